@@ -18,6 +18,7 @@ mod nodes;
 pub(crate) mod objects;
 pub(crate) mod servers;
 pub(crate) mod services;
+mod strays;
 pub(crate) mod survey;
 pub(crate) mod text;
 

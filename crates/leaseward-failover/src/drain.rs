@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, DrainCommand, cycle_time};
+use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, DrainCommand, cycle_time, timed_spec};
 use leaseward_state::machine::Cordon;
 use leaseward_state::server::{Cause, Placement, Server, Wanted};
 use leaseward_state::timer::Timer;
@@ -110,5 +110,6 @@ pub fn default_deadline(state: &State, machine: &MachineName) -> Duration {
     let predicted = foresee(state, &Command::Cordon { machine: machine.clone(), cordon }).unwrap_or_default();
     let any_leaves = predicted.iter().any(|it| servers.contains_key(&it.server) && it.to != it.from);
     let others = services.chain(timer).map(Duration::from_millis).chain(any_leaves.then_some(DRAIN_MARGIN));
-    servers.values().map(|server| cycle_time(&server.spec)).chain(others).fold(DRAIN_BASE, Duration::saturating_add)
+    let cycles = servers.iter().map(|(name, server)| cycle_time(&timed_spec(state, name, server)));
+    cycles.chain(others).fold(DRAIN_BASE, Duration::saturating_add)
 }

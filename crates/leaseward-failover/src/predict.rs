@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use leaseward_state::command::ServerReport;
 use leaseward_state::internal::{
-    Duty, DutyResult, Position, ReplicaAction, ReportUnits, Respond, UnitOrders, UnitsPoll, server_grace_ms,
-    unit_obstacle, unit_servers,
+    Duty, DutyResult, Position, ReplicaAction, ReportMounts, ReportUnits, Respond, UnitOrders, UnitsPoll, disk_servers,
+    server_grace_ms, timed_spec, unit_obstacle, unit_servers,
 };
 use leaseward_state::internal::{ReportStandby, Standby};
 use leaseward_state::order::Action;
@@ -163,15 +163,20 @@ impl DryRun {
         found
     }
 
-    /// Assumes that the checks of standbys and units whose first results are not due yet will pass.
+    /// Assumes that the checks of standbys, units and disks whose first results are not due yet will pass.
     fn pass_new_checks(&mut self) {
         let start = self.state.clone();
         for (machine, session) in start.machines().filter_map(|(name, machine)| Some((name, machine.session?))) {
             let is_new = |name| unit_obstacle(&start, name, machine).is_some_and(|why| why.is_pending());
-            if unit_servers(&start).any(|(name, _)| is_new(name)) {
-                let (_, UnitOrders { units, mut recorded }) = UnitsPoll(machine.clone()).respond(&start);
+            if unit_servers(&start).any(|(name, _)| is_new(name)) || disk_servers(&start).any(is_new) {
+                let (_, UnitOrders { units, mut recorded, devices, mut recorded_mounts, .. }) =
+                    UnitsPoll(machine.clone()).respond(&start);
                 units.into_iter().for_each(|unit| _ = recorded.entry(unit).or_default());
                 self.apply(ReportUnits { machine: machine.clone(), session, statuses: recorded }.into());
+                if !devices.is_empty() {
+                    devices.into_keys().for_each(|device| _ = recorded_mounts.entry(device).or_default());
+                    self.apply(ReportMounts { machine: machine.clone(), session, statuses: recorded_mounts }.into());
+                }
             }
             for order in start.standby_orders(machine) {
                 if start.standby(&order.server, machine) == Some(Standby::Pending) {
@@ -277,7 +282,9 @@ impl DryRun {
                         ServerReport::Status { status: ServerStatus::Running { pid: 0 }, restarts: 0 }
                     }
                     Action::Stop { grace_ms } => {
-                        let took = last_stop_ms(before, &order.server).unwrap_or(grace_ms);
+                        let timed = |server| timed_spec(&self.state, &order.server, server).stop_grace_ms;
+                        let limit = self.state.server(&order.server).map_or(grace_ms, timed);
+                        let took = last_stop_ms(before, &order.server).unwrap_or(limit);
                         self.waits.insert(order.server.clone(), Some(took));
                         self.dead(&order)
                     }

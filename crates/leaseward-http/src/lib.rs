@@ -95,6 +95,7 @@ pub mod internal {
     pub use crate::notify::spec::{NotificationFormat, ReceiverFile};
     pub use crate::server::model::{Server, ServerList};
     pub use crate::server::spec::ServerFile;
+    pub use crate::server::spec::convert::inherited_timeouts;
     pub use crate::service::model::{ReplicaPhase, Service, ServiceList, ServiceReplica};
     pub use crate::service::spec::ServiceFile;
     pub use crate::timer::spec::timer_warnings;

@@ -58,6 +58,9 @@ pub(crate) struct CauseRecord {
     pub(crate) is_permanent: bool,
 }
 
+/// The cause of a run that its shim has stopped ahead of the deadline.
+pub(crate) const UNRENEWED: &str = "stopped because the agent did not renew the lease in time";
+
 /// The highest token seen for a server. Written before a shim starts, and before a token is reported as retired.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct TokenRecord {

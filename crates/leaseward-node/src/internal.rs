@@ -3,15 +3,21 @@
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
+use leaseward_state::ServerName;
+use leaseward_state::server::Exit;
+
 pub use crate::doctor::attack::unit::attack_units;
 pub use crate::doctor::unit::check as check_unit;
+use crate::files::{self, CauseRecord, Files};
 use crate::guarded::{Capture, GuardOrder, Guarded};
 pub use crate::os::disk::disk_faults;
 pub use crate::piped::run_piped;
+pub use crate::resources::mount::stray::MountScanner;
 pub use crate::spawn_error::SpawnError;
 use crate::supervisor::{StartOrder, Started, Supervisor};
 pub use crate::unit::guard::UnitGuards;
 pub use crate::unit::inspect::{UnitInspection, inspect_unit};
+pub use crate::unit::setup::{UnitSetup, inspect_setup};
 
 /// As [`Supervisor::start`]. With `unit`, the server is that systemd unit, and its spec has no command.
 ///
@@ -25,6 +31,18 @@ pub async fn start_server(supervisor: &Supervisor, order: StartOrder, unit: Opti
 #[must_use]
 pub fn unit_guards(supervisor: &Supervisor) -> UnitGuards {
     UnitGuards::of(&supervisor.config.run_dir)
+}
+
+/// Tells a supervisor which timeouts the servers in these orders leave to their units.
+pub fn inherit_timeouts(supervisor: &Supervisor, orders: &leaseward_state::internal::UnitOrders) {
+    supervisor.inherited.send_replace(orders.servers.iter().map(|(unit, it)| (unit.clone(), it.inherited)).collect());
+}
+
+/// Returns whether a server's last run, which had this exit, was ended by its lease's deadline.
+#[must_use]
+pub fn ran_out_of_lease(supervisor: &Supervisor, server: &ServerName, exit: Exit) -> bool {
+    let cause = Files::of(&supervisor.config.run_dir, server.as_str()).cause();
+    exit == Exit::Unseen || files::read(&cause).is_ok_and(|it: CauseRecord| it.why == files::UNRENEWED)
 }
 
 /// As [`Guarded::spawn`] or [`Guarded::spawn_unfenced`].
@@ -50,6 +68,6 @@ pub async fn has_exited(command: &Guarded) -> bool {
 
 /// Returns whether a server's latest [`crate::NodeEventKind::Unhealthy`] was for a miss that its spec allows.
 #[must_use]
-pub fn is_miss_tolerated(supervisor: &Supervisor, server: &leaseward_state::ServerName) -> bool {
+pub fn is_miss_tolerated(supervisor: &Supervisor, server: &ServerName) -> bool {
     supervisor.tolerated.borrow().contains(server)
 }

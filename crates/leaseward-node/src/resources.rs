@@ -161,7 +161,11 @@ impl ServerResources {
         let limited = cgroup::limit(&self.order.server, &self.spec.limits);
         let cgroup = limited.map_err(|why| Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) })?;
         if !stands {
+            // A hook may mount through systemd, which the unit's guard allows only meanwhile.
+            let by_hook = unit_run.as_ref().filter(|_| self.hook(HookStep::Mount).is_some());
+            let permit = by_hook.map(|run| run.lease().permit_mounts()).transpose().map_err(Failure::launch)?;
             self.mount_all(&mut record, until).await?;
+            drop(permit);
             self.note(&mut record, SetupStage::Addresses)?;
             self.claim_addresses(until).await?;
         }

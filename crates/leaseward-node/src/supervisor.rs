@@ -259,6 +259,7 @@ pub struct Supervisor {
     addresses: Addresses,
     leftovers: watch::Receiver<BTreeMap<PathBuf, String>>,
     pub(crate) tolerated: watch::Receiver<BTreeSet<ServerName>>,
+    pub(crate) inherited: watch::Sender<health::unit::Inherited>,
 }
 
 impl Supervisor {
@@ -283,13 +284,13 @@ impl Supervisor {
             opening.join_all().await.pop().ok_or(Error::Closed)??
         };
         let (addresses, leftovers) = (owner.addresses.clone(), owner.leftovers.subscribe());
-        let tolerated = owner.tolerated.subscribe();
+        let (tolerated, inherited) = (owner.tolerated.subscribe(), owner.inherited.clone());
         let room = tokio::spawn(log_rotation::keep(kept.log_dir.clone()));
         tokio::spawn(async move {
             owner.run(ordered).await;
             room.abort();
         });
-        Ok((Self { commands, config: kept, addresses, leftovers, tolerated }, adopted, happened))
+        Ok((Self { commands, config: kept, addresses, leftovers, tolerated, inherited }, adopted, happened))
     }
 
     /// Watches the resources that may have outlived their lease: a warning for each, by the path of its record.

@@ -319,11 +319,12 @@ fn the_wire() {
         RpcResponse::Stats { .. }, RpcResponse::Polled(_), RpcResponse::Busy(_));
     check_enum!("about", samples::about(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
-        AgentQueryKind::Act(_), AgentQueryKind::Directory(_), AgentQueryKind::Unit(_));
+        AgentQueryKind::Act(_), AgentQueryKind::Directory(_), AgentQueryKind::Unit(_),
+        AgentQueryKind::UnitSetup { .. });
     check_enum!("told", samples::told(), AgentQueryResult:
         AgentQueryResult::Lines(_), AgentQueryResult::NotHere, AgentQueryResult::Failed { .. },
         AgentQueryResult::Tree(_), AgentQueryResult::Pieces(_), AgentQueryResult::Pending, AgentQueryResult::Done,
-        AgentQueryResult::Output { .. }, AgentQueryResult::Unit { .. });
+        AgentQueryResult::Output { .. }, AgentQueryResult::Unit { .. }, AgentQueryResult::UnitSetup { .. });
     check_enum!("outcome", samples::outcomes(), Outcome:
         Outcome::Committed { .. }, Outcome::NotLeader, Outcome::Unknown, Outcome::Overloaded(_));
     check_enum!("appended", samples::appended(), Appended:

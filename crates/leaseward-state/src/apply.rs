@@ -144,6 +144,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
         Command::Named(command) => match command.get()? {
             NamedCommand::Disks(report) => report_disks(state, report),
             NamedCommand::Instances(command) => step_instances(state, command, events),
+            NamedCommand::Mounts(report) => crate::unit::apply::mounts::report_mounts(state, report),
             NamedCommand::Units(report) => crate::unit::apply::report_units(state, report),
             NamedCommand::Standby(report) => report_standby(state, report, events),
             NamedCommand::Rearrange(command) => rearrange(state, command, events),

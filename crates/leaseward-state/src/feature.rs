@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 28;
+pub const FEATURE_LEVEL: u32 = 29;
 
 /// From this level on, only a successor of the last agent ([`crate::session::Incarnation::follows`]) supersedes its
 /// session and has its sweep trusted. Earlier releases chose instance numbers at random.
@@ -199,3 +199,8 @@ pub const AUDITED_KEYS: u32 = 28;
 /// From this level on, a key lease belongs to its token and may last longer than a day, tokens that hold little have a
 /// reserve of leases and quota, and a role may only read keys.
 pub(crate) const KEY_OWNERS: u32 = 28;
+
+/// From this level on, agents report disks that are mounted without the lease, a spec may leave its timeouts to its
+/// unit, and the state records why a paused server has stopped.
+#[doc(hidden)]
+pub const SHARED_HOSTS: u32 = 29;

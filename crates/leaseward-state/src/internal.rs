@@ -14,6 +14,7 @@ pub use crate::extension::Extension;
 pub use crate::kv::poll::{KeyChangesPoll, KeyCursor, KeyPage, KeysPoll};
 pub use crate::lease::command::LeaseCommand;
 pub use crate::legacy::error_text::{join_hook_output, split_hook_output};
+pub use crate::legacy::markers::{UNIT_STOPPED, UNIT_UPGRADING, unit_downtime};
 pub use crate::legacy::withheld::OrderedSpec;
 pub use crate::machine::backups::{BackupFile, BackupReport};
 pub use crate::machine::command::MachineCommand;
@@ -33,9 +34,9 @@ pub use crate::server::durations::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycl
 pub use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name};
 pub use crate::server::marks::ServerCommand;
 pub use crate::server::poll::TeardownPoll;
-pub use crate::server::query::{is_pruned, is_serving};
+pub use crate::server::query::{is_pruned, is_serving, resumes_on};
 pub use crate::server::rearrange::{Departure, PlannedMove, Rearrange, Violation};
-pub use crate::server::spec::ServerExtension;
+pub use crate::server::spec::{InheritedTimeouts, ServerExtension};
 pub use crate::service::poll::ServicePoll;
 pub use crate::service::query::{service_crashes, service_is_retried};
 pub use crate::service::replication::command::{DutyResult, ReplicaAction, ReplicaCommand};
@@ -47,16 +48,23 @@ pub use crate::standby::poll::{StandbyOrder, StandbyPoll};
 pub use crate::standby::query::Standby;
 pub use crate::standby::spec::StandbyCheck;
 pub use crate::state::replies::expires_more_replies;
+pub use crate::text::shell::{shell_quoted, shell_word};
 pub use crate::timer::change::{EndedSchedule, ScheduleChange};
 pub use crate::timer::command::StopRun;
 pub use crate::timer::poll::{TimerPoll, TimerStopsPoll};
 pub use crate::timer::spec::TimerExtension;
-pub use crate::unit::command::ReportUnits;
-pub use crate::unit::poll::{UnitOrders, UnitsPoll};
+pub use crate::unit::command::{ReportMounts, ReportUnits};
+pub use crate::unit::mounts::{
+    DiskIdentity, FoundMount, MountStatus, MountStatuses, is_exclusive_disk, is_multi_mount_type,
+};
+pub use crate::unit::poll::{MountOrder, UnitOrders, UnitServer, UnitsPoll};
+pub use crate::unit::query::mounts::{StrayMount, disk_servers, stray_mounts};
+pub use crate::unit::query::timeouts::{inherited_timeouts, timed_spec};
 pub use crate::unit::query::{
     UNIT_GRACE_MS, UnitObstacle, server_grace_ms, unit_obstacle, unit_of, unit_reports, unit_servers, unit_wait,
 };
 pub use crate::unit::spec::{check_name as check_unit_name, check_unit};
+pub use crate::unit::timeouts::UnitTimeouts;
 pub use crate::unit::{UnitStatus, UnitStatuses};
 
 /// The key-value store.

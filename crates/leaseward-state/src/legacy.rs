@@ -4,7 +4,7 @@
 
 mod config_hook;
 pub(crate) mod error_text;
-mod markers;
+pub(crate) mod markers;
 mod server_hook;
 mod server_options;
 pub(crate) mod withheld;

@@ -12,6 +12,7 @@ use crate::name::{MachineName, ServerName};
 use crate::server::{Cause, Connection, Placement, Server, ServerSpec, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
+use crate::unit::query::timeouts::ordered_grace_ms;
 
 /// What an agent should do with one server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,10 +76,11 @@ impl State {
                     let action = if services().any(|(_, at)| at.fencing) {
                         Action::Kill
                     } else if stop && self.stop_blocker(name).is_none() && (is_cut_off || is_idle()) {
-                        Action::Stop { grace_ms: server.spec.stop_grace_ms }
+                        Action::Stop { grace_ms: ordered_grace_ms(self, name, &server.spec) }
                     } else {
                         let spec = stop.then(|| self.held_spec(name)).flatten().unwrap_or(&server.spec);
-                        let (version, spec) = (server.version, Box::new(spec.clone()));
+                        let stop_grace_ms = ordered_grace_ms(self, name, spec);
+                        let (version, spec) = (server.version, Box::new(ServerSpec { stop_grace_ms, ..spec.clone() }));
                         let (paused, clients) = (self.pause_of(server).is_some(), server.clients.clone());
                         Action::Run { version, spec, paused, clients }
                     };

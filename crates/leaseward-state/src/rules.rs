@@ -114,6 +114,8 @@ pub enum SafetyRule {
     LagLimit,
     /// A follower that fails its check runs `follow` again.
     FollowRepair,
+    /// A server does not start while its disk is mounted without the lease on another candidate.
+    MountStrays,
 }
 
 #[cfg(feature = "mutants")]

@@ -1,7 +1,8 @@
-//! Servers that are systemd units: which machines must guard a unit, and what their agents have found.
+//! Guards against what runs or is mounted without the lease: the systemd units of servers, and their disks.
 //!
 //! Anything on a machine can start a unit, so each candidate's agent installs a guard that forbids that without the
-//! lease. It reports the result, and whether the unit was already running. Such an instance is a *stray*.
+//! lease. It reports the result, and whether the unit was already running. Such an instance is a *stray*. So is a mount
+//! of a server's disk, which the agent reports in the same way.
 //!
 //! Invariants:
 //! - A machine gets the server only after it has reported, in its current session, that it can run the unit.
@@ -9,21 +10,25 @@
 //! - A server's unit changes only while no instance can be alive, so a guard is never removed from a running unit.
 //! - No two servers can claim one unit on one machine.
 //!
-//! `apply.rs` checks specs and records the reports of `command.rs`. `poll.rs` gives an agent its units, and `query.rs`
-//! gives the planner the results.
+//! `apply.rs` checks specs and records the reports of `command.rs`. `poll.rs` gives an agent its units and disks, and
+//! `query.rs` gives the planner the results. `query/mounts.rs` decides which mounts are strays.
 
 pub(crate) mod apply;
 pub(crate) mod check;
 pub(crate) mod command;
+pub(crate) mod mounts;
 pub(crate) mod poll;
 pub(crate) mod query;
 pub(crate) mod spec;
+pub(crate) mod timeouts;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use self::mounts::{MachineMounts, ServerDisks};
+use self::timeouts::UnitTimeouts;
 use crate::doc::document;
-use crate::feature::UNITS;
+use crate::feature::{SHARED_HOSTS, UNITS};
 use crate::name::{MachineName, ServerName};
 use crate::table::Table;
 use crate::token::ClusterMillis;
@@ -37,6 +42,12 @@ document! {
         pub is_stray: bool = since UNITS,
         /// Whether it is installed, and nothing keeps it from starting.
         pub is_unguarded: bool = since UNITS,
+        /// The units that depend on it, and run without the lease. They do not keep the server from starting.
+        pub stray_dependents: Vec<String> = since SHARED_HOSTS,
+        /// What systemd starts with it that the guard cannot make safe, with the fix.
+        pub hazard: Option<String> = since SHARED_HOSTS,
+        /// Its own timeouts.
+        pub timeouts: Option<UnitTimeouts> = since SHARED_HOSTS,
     }
 }
 
@@ -59,9 +70,11 @@ document! {
     }
 }
 
-/// The units and their statuses.
+/// The units and disks, and their statuses.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Units {
     servers: Table<ServerName, Arc<ServerUnit>>,
     machines: Table<MachineName, Arc<MachineUnits>>,
+    server_disks: Table<ServerName, Arc<ServerDisks>>,
+    machine_mounts: Table<MachineName, Arc<MachineMounts>>,
 }

@@ -113,6 +113,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("rollout-waits", Mutant::Capability(SafetyRule::RolloutWaits)),
     ("standby-fit", Mutant::Capability(SafetyRule::StandbyFit)),
     ("unit-strays", Mutant::Capability(SafetyRule::UnitStrays)),
+    ("mount-strays", Mutant::Capability(SafetyRule::MountStrays)),
     ("anti-affinity", Mutant::Capability(SafetyRule::AntiAffinity)),
     ("group-with", Mutant::Capability(SafetyRule::GroupWith)),
     ("group-start", Mutant::Capability(SafetyRule::GroupStart)),

@@ -102,23 +102,12 @@ pub(super) fn toml(document: &str) -> String {
 
 /// Quotes one word of a suggested command. Validated names of objects need no quotes.
 pub(crate) fn shell_word(word: impl Display) -> String {
-    let word = word.to_string();
-    let is_plain = |c: char| (c.is_alphanumeric() && !is_escaped(c)) || "_-./:=@,+".contains(c);
-    if !word.is_empty() && word.chars().all(is_plain) { word } else { shell_quoted(&word) }
+    leaseward_state::internal::shell_word(&word.to_string(), is_escaped)
 }
 
 /// As [`shell_word`], but always in quotes: for a word that the user is likely to edit.
 pub(crate) fn shell_quoted(word: &str) -> String {
-    if word.contains(is_escaped) {
-        // Only this form can hold such characters without printing them. Octal escapes have a fixed length.
-        let byte = |byte: u8| match byte {
-            b' '..=b'~' if !b"'\\!".contains(&byte) => char::from(byte).to_string(),
-            _ => format!("\\{byte:03o}"),
-        };
-        format!("$'{}'", word.bytes().map(byte).collect::<String>())
-    } else {
-        format!("'{}'", word.replace('\'', r"'\''"))
-    }
+    leaseward_state::internal::shell_quoted(word, is_escaped)
 }
 
 /// Rebuilds a usage error that would repeat an argument with control characters in it.

@@ -291,7 +291,7 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String
         return instances::wait_for_rollout(session, &server).await.map(|()| vec![name]);
     }
 
-    let stop = before.as_ref().and_then(|old| old.spec.to_spec().ok()).map(|old| stop_time(&old));
+    let stop = before.as_ref().and_then(|old| super::specs::timed(&old.spec)).map(|old| stop_time(&old));
     let extra = async {
         let specs = Specs::fetch(session).await;
         let names = moves.iter().map(|it| &it.server).filter(|other| **other != name).chain([&name]);

@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_http::internal::{ServerList, SetPolicy, reload_warning_among};
+use leaseward_http::internal::{ServerFile, ServerList, SetPolicy, inherited_timeouts, reload_warning_among};
 use leaseward_http::model::Operation;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
@@ -26,7 +26,7 @@ impl Specs {
         let units = list.items.iter().chain(&list.per_machine).filter(|it| it.spec.unit.is_some());
         let units = units.map(|it| it.name.clone()).collect();
         let servers = list.items.into_iter().chain(list.per_machine);
-        let specs = servers.filter_map(|it| Some((it.name, (it.spec.to_spec().ok()?, it.machine.or(it.last_machine)))));
+        let specs = servers.filter_map(|it| Some((it.name, (timed(&it.spec)?, it.machine.or(it.last_machine)))));
         Self(specs.collect(), counts, units)
     }
 
@@ -87,10 +87,18 @@ impl Specs {
     }
 }
 
+/// Returns a spec with the timeouts that it probably has. Only its machines know those that it leaves to a unit.
+pub(crate) fn timed(file: &ServerFile) -> Option<ServerSpec> {
+    /// systemd's default.
+    const UNIT_TIMEOUT_MS: u64 = 90_000;
+    let (mut spec, inherited) = (file.to_spec().ok()?, inherited_timeouts(file));
+    spec.start_timeout_ms = if inherited.start { UNIT_TIMEOUT_MS } else { spec.start_timeout_ms };
+    spec.stop_grace_ms = if inherited.stop { UNIT_TIMEOUT_MS } else { spec.stop_grace_ms };
+    Some(spec)
+}
+
 #[cfg(test)]
 mod tests {
-    use leaseward_http::internal::ServerFile;
-
     use super::*;
 
     #[test]

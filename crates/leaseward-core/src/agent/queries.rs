@@ -9,13 +9,14 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_node::internal::inspect_unit;
+use leaseward_node::internal::{inspect_setup, inspect_unit};
 use leaseward_raft::limits::{ASKED_ABOUT_WITHIN, PRINTED_BYTES_MAX};
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
 use leaseward_raft::runtime::random;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
+use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::internal::check_unit_name;
 use leaseward_state::{Code, MachineName, ServerName, SetName};
 use leaseward_sync::format::frame;
@@ -71,10 +72,10 @@ pub(crate) async fn answer(
             polls.spawn(async move { client.answered(&from, id, result.await).await });
             continue;
         }
-        if let AgentQueryKind::Unit(unit) = question.about {
+        if let AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. } = question.about {
             // A stuck systemd must not delay the other queries.
             while polls.try_join_next().is_some() {}
-            let (client, result) = (client.clone(), tokio::task::spawn_blocking(move || inspected(&unit)));
+            let (client, result) = (client.clone(), tokio::task::spawn_blocking(move || inspected(&question.about)));
             polls.spawn(async move {
                 client.answered(&from, question.id, result.await.unwrap_or(AgentQueryResult::NotHere)).await
             });
@@ -109,8 +110,9 @@ impl QueryHandler {
     fn look(&mut self, about: AgentQueryKind) -> AgentQueryResult {
         match about {
             _ if about == AgentQueryKind::identify() => AgentQueryResult::Lines(vec![self.agent.clone()]),
+            _ if about == AgentQueryKind::level() => AgentQueryResult::Lines(vec![FEATURE_LEVEL.to_string()]),
             AgentQueryKind::Act(_) => failed(Code::Internal, "an action was handled as a query".to_owned()),
-            AgentQueryKind::Unit(unit) => inspected(&unit),
+            AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. } => inspected(&about),
             AgentQueryKind::Printed { server, lines } => printed(&self.log_dir, &server, lines),
             AgentQueryKind::Tree { set, ignore, only, xattrs } => self.tree(set, &ignore, only.as_deref(), xattrs),
             AgentQueryKind::Directory(set) => {
@@ -175,9 +177,19 @@ fn failed(code: impl Into<String>, why: String) -> AgentQueryResult {
     AgentQueryResult::Failed { code: code.into(), why }
 }
 
-fn inspected(unit: &str) -> AgentQueryResult {
+fn inspected(about: &AgentQueryKind) -> AgentQueryResult {
+    let (AgentQueryKind::Unit(unit) | AgentQueryKind::UnitSetup { unit, .. }) = about else {
+        return AgentQueryResult::NotHere;
+    };
     if let Err(why) = check_unit_name(unit) {
         return failed(Code::Invalid, why);
+    }
+    if let AgentQueryKind::UnitSetup { mounts, .. } = about {
+        return inspect_setup(unit, mounts).map_or(AgentQueryResult::NotHere, |setup| AgentQueryResult::UnitSetup {
+            timeouts_ms: setup.timeouts.map(|own| (own.start_ms, own.stop_ms)),
+            hazards: setup.hazards,
+            warnings: setup.warnings,
+        });
     }
     let found = inspect_unit(unit);
     AgentQueryResult::Unit { fault: found.fault, is_stray: found.is_stray, delegate: found.delegate.map(str::to_owned) }

@@ -55,6 +55,7 @@ kinds! {
     SERVER_FAILED = "server_failed", Critical, degrades: true, after: 2;
     SERVER_UNREACHABLE = "server_unreachable", Critical, degrades: true, after: 15;
     UNIT_WITHOUT_LEASE = "unit_without_lease", Critical, degrades: true, after: 15;
+    MOUNT_WITHOUT_LEASE = "mount_without_lease", Critical, degrades: true, after: 15;
     SERVICE_DOWN = "service_down", Critical, degrades: true, after: 15;
     SERVICE_HALTED = "service_halted", Critical, degrades: true, after: 2;
     SERVER_FLAPPING = "server_flapping", Warning, degrades: false, after: 15;
@@ -66,6 +67,7 @@ kinds! {
     INSTANCE_MISSING = "instance_missing", Warning, degrades: true, after: 60;
     NO_FIT_STANDBY = "no_fit_standby", Warning, degrades: true, after: 15;
     UNIT_UNUSABLE = "unit_unusable", Warning, degrades: true, after: 60;
+    UNIT_UNSAFE = "unit_unsafe", Warning, degrades: true, after: 60;
     ROLLOUT_BLOCKED = "rollout_blocked", Warning, degrades: true, after: 300;
     ROLLOUT_HALTED = "rollout_halted", Warning, degrades: true, after: 2;
     REPLICA_FAILING = "replica_failing", Warning, degrades: true, after: 15;
@@ -113,5 +115,6 @@ kinds! {
     LOW_VOTERS_MIN = "low_voters_min", Info, degrades: false, after: 0;
     FENCE_HOOK_CODES = "fence_hook_codes", Info, degrades: false, after: 0;
     RELOAD_UNREACHABLE = "reload_unreachable", Info, degrades: false, after: 0;
+    UNIT_TIMEOUT = "unit_timeout", Info, degrades: false, after: 0;
     MACHINE_TAKEN_OVER = "machine_taken_over", Info, degrades: false, after: 0;
 }

@@ -5,7 +5,7 @@ use std::cell::LazyCell;
 use leaseward_failover::internal::{InstanceRollout, InstanceSet, Obstacles};
 use leaseward_failover::placement::{Load, Unfit, rank};
 use leaseward_state::internal::notify::Problem;
-use leaseward_state::internal::{UnitObstacle, instance_name, is_serving, unit_reports, unit_servers};
+use leaseward_state::internal::{is_serving, unit_downtime};
 use leaseward_state::network::{FaultyLink, Severity};
 use leaseward_state::server::{Failure, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::{MachineName, ServerName, State};
@@ -32,7 +32,7 @@ pub(super) fn find(state: &State, now_ms: u64) -> Vec<Problem> {
     all.extend(state.servers().flat_map(|(name, server)| risks(state, name, server, now_ms)));
     let is_wanted = |set: &InstanceSet<'_>| state.server(set.name).is_some_and(|it| it.wanted == Wanted::Running);
     all.extend(InstanceSet::all(state).filter(is_wanted).flat_map(|set| of_instances(state, &set)));
-    all.extend(unit_servers(state).flat_map(|(name, unit)| of_unit(state, name, unit)));
+    all.extend(super::strays::find(state));
     all.extend(fit_counts(state).into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| {
         kinds::NO_FIT_STANDBY.of("server", name, format!("server {name} has no fit standby, so it cannot fail over"))
     }));
@@ -72,6 +72,9 @@ fn outage(
         status if status.is_suspended() => {
             let text = format!("server {name} is suspended, and serves nothing until it is resumed");
             kinds::SERVER_SUSPENDED.of("server", name, text).then(format!("leaseward server resume {name}"))
+        }
+        status if unit_downtime(status).is_some() => {
+            kind.of("server", name, format!("server {name} is down on {}: {words}", at.machine))
         }
         ServerStatus::Restarting { .. } if at.moving.is_none() => {
             blocked("has ended and is being restarted").then(logs)
@@ -154,38 +157,6 @@ fn of_instances(state: &State, set: &InstanceSet<'_>) -> Vec<Problem> {
     all
 }
 
-/// Returns the problems of a server's unit on its candidates.
-fn of_unit(state: &State, name: &ServerName, unit: &str) -> Vec<Problem> {
-    // Without a list, every machine is a candidate, and most need not have the unit.
-    let is_meant = state.server(name).is_some_and(|it| !it.spec.candidates.is_empty() || !it.spec.labels.is_empty());
-    let is_host = |machine: &MachineName| {
-        let instance = instance_name(name, machine).ok().filter(|_| state.is_per_machine(name));
-        let at = state.server(instance.as_ref().unwrap_or(name)).and_then(Server::assignment);
-        at.is_some_and(|at| at.machine == *machine)
-    };
-    let problems = unit_reports(state, name).into_iter().filter_map(|(machine, status)| {
-        let unusable = |why: &str, is_unguarded: bool| {
-            let risk = if is_unguarded { ", where the unit can start without the lease" } else { "" };
-            kinds::UNIT_UNUSABLE.of("server", name, format!("server {name} cannot run on {machine}{risk}: {why}"))
-        };
-        let problem = match status {
-            // Every agent is silent for a moment after it has connected.
-            None => Problem { is_expected: true, ..unusable(&UnitObstacle::Silent(unit).to_string(), true) },
-            // It is being adopted.
-            Some(status) if status.is_stray && is_host(machine) => return None,
-            Some(status) if status.is_stray => {
-                let text = format!("server {name}: {}", UnitObstacle::Strays(unit, vec![machine]));
-                kinds::UNIT_WITHOUT_LEASE.of("server", name, text)
-            }
-            Some(status) => {
-                unusable(status.fault.as_ref().filter(|_| is_meant || status.is_unguarded)?, status.is_unguarded)
-            }
-        };
-        Some(problem.on(machine))
-    });
-    problems.collect()
-}
-
 /// Returns whether a server's cleanup is blocked. The `pre_stop` hook is tried once and blocks nothing.
 #[must_use]
 pub fn is_stuck(status: &ServerStatus) -> bool {
@@ -200,6 +171,7 @@ pub fn status_text(status: &ServerStatus) -> (String, Option<u32>) {
         ServerStatus::Starting { pid } => ("starting".into(), Some(*pid)),
         ServerStatus::Running { pid } => ("running".into(), Some(*pid)),
         _ if status.is_suspended() => ("suspended".into(), None),
+        ServerStatus::Unhealthy { why, .. } if unit_downtime(status).is_some() => (why.clone(), None),
         ServerStatus::Unhealthy { pid, why } => (format!("health check failed: {why}"), Some(*pid)),
         ServerStatus::Restarting { why } => (format!("restarted in place: {why}"), None),
         ServerStatus::Stopping => ("stopping".into(), None),

@@ -425,7 +425,12 @@ impl Reconciler<'_> {
 
     /// Gives the supervisor the paused servers. This also clears pauses from an earlier session.
     fn hold(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
-        let paused = |order: &&Order| matches!(order.action, Action::Run { paused: true, .. });
+        // An order to stop does not end a pause. A unit that the operator has stopped would start just before that stop.
+        let paused = |order: &&Order| match order.action {
+            Action::Run { paused, .. } => paused,
+            Action::Stop { .. } | Action::Kill => here.held.as_ref().is_some_and(|held| held.contains(&order.server)),
+            Action::Prepare { .. } => false,
+        };
         let held: BTreeSet<_> = view.orders.iter().filter(paused).map(|order| order.server.clone()).collect();
         if here.held.as_ref() == Some(&held) {
             return;

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use leaseward_state::command::Assign;
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::Violation;
+use leaseward_state::internal::{Violation, resumes_on};
 use leaseward_state::server::{Cause, Destination, FenceProof, HookStep, Placement, Wanted};
 use leaseward_state::{Command, MachineName, ServerName, State, Term};
 
@@ -186,9 +186,7 @@ impl<'a> Round<'a> {
             return Ok(());
         }
         // A server that was sent somewhere was stopped only for that, so neither a pause nor old failures keep it down.
-        if let Some(pause) = state.pause_of(server).filter(|_| !is_sent) {
-            return Err(format!("paused: {}", pause.why));
-        }
+        let own = if is_sent { None } else { self.machine_while_paused((name, server), home.as_ref())? };
         if let (Some((why, left)), Some(_)) = (&self.brake, expired) {
             self.plan.schedule_round(*left);
             return Err(why.clone());
@@ -200,8 +198,10 @@ impl<'a> Round<'a> {
             return Ok(());
         }
         self.await_related(name)?;
-        self.await_capacity((name, server), home.as_ref())?;
-        let machine = self.pick((name, server), home.as_ref())?;
+        if own.is_none() {
+            self.await_capacity((name, server), home.as_ref())?;
+        }
+        let machine = self.pick((name, server), own.or(home.as_ref()))?;
         if let Some(member) = state.group_blocker(name, &machine) {
             return Err(format!("waiting for {member} in its group to stop"));
         }
@@ -211,6 +211,23 @@ impl<'a> Round<'a> {
             self.load.reserve_group(state, &machine, name);
         }
         Ok(())
+    }
+
+    /// Returns the only machine on which a paused server may start, or `None` if it is not paused.
+    ///
+    /// A pause suspends failover and restarts. It must not keep a server down that only lost its lease for a while.
+    fn machine_while_paused(
+        &self,
+        (name, server): Member<'_>,
+        home: Option<&MachineName>,
+    ) -> Result<Option<&'a MachineName>, String> {
+        let Some(pause) = self.state.pause_of(server) else { return Ok(None) };
+        let own = resumes_on(self.state, name).filter(|own| home.is_none_or(|home| home == *own));
+        let own = own.ok_or_else(|| format!("paused: {}", pause.why))?;
+        match check_joining(self.state, &self.load, (name, server), own) {
+            Err(why) if why.is_lasting() => Err(format!("paused: {}; it can start only on {own}: {why}", pause.why)),
+            _ => Ok(Some(own)),
+        }
     }
 
     /// Fails until a server's prerequisites run, and the lost members of its group are fenced.
@@ -307,7 +324,9 @@ impl<'a> Round<'a> {
             return match check_joining(self.state, &self.load, (name, server), home) {
                 Err(rejection) if !matches!(rejection.why, Unfit::FailedThere(_)) => {
                     self.plan.schedule_start_timeout(&self.load);
-                    Err(format!("its group runs on {home}: {rejection}"))
+                    let tie =
+                        if self.state.pause_of(server).is_some() { "it can start only" } else { "its group runs" };
+                    Err(format!("{tie} on {home}: {rejection}"))
                 }
                 _ => Ok(home.clone()),
             };

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::{service_is_retried, stop_time};
+use leaseward_state::internal::{service_is_retried, stop_time, timed_spec};
 use leaseward_state::limits::SERVICE_STABLE_MS;
 use leaseward_state::server::{Placement, Wanted};
 use leaseward_state::service::{MigrationPolicy, Service, ServiceAction};
@@ -78,8 +78,8 @@ pub(crate) fn next_step(
             let stopping: BTreeMap<_, _> =
                 companions.flat_map(|own| state.dependents(own.0).into_iter().chain([own])).collect();
             stopping
-                .values()
-                .map(|server| stop_time(&server.spec))
+                .iter()
+                .map(|(name, server)| stop_time(&timed_spec(state, name, server)))
                 .fold(COMPANION_STOP_MARGIN, Duration::saturating_add)
         }
         Some(_) if is_connected && at.ending.is_some() && !at.fencing => {

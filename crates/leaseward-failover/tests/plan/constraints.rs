@@ -308,7 +308,13 @@ fn in_maintenance_nothing_is_moved_and_stopped_servers_are_still_settled() {
     world.wanted("b", Wanted::Stopped);
     world.plan_text();
     world.now = ms(1_000);
-    check(&mut world, &expect!["settle b proof Grace(100)\na waits: paused: network\n"]);
+    check(
+        &mut world,
+        &expect![[r#"
+        settle b proof Grace(100)
+        a waits: paused: network; it can start only on m1: its agent is not connected
+    "#]],
+    );
     world.policy(|policy| policy.maintenance = None);
     world.carry_out();
     assert_eq!(world.at("a").as_deref(), Some("m2"));

@@ -1,16 +1,18 @@
 //! Tests how the reports on a systemd unit affect placement, and which machines guard it.
 
-use leaseward_failover::internal::InstancePlanner;
+use leaseward_failover::internal::{InstancePlanner, default_deadline};
 use leaseward_failover::predict::{foresee, foresee_deaths};
 use leaseward_state::internal::{
-    MachinePoll, Orders, ReportUnits, Respond, ServerExtension, UnitStatus, UnitsPoll, server_grace_ms, unit_wait,
+    InheritedTimeouts, MachinePoll, Orders, ReportUnits, Respond, ServerExtension, UnitStatus, UnitTimeouts, UnitsPoll,
+    server_grace_ms, unit_wait,
 };
+use leaseward_state::order::Action;
 use leaseward_state::server::{FenceEarned, FenceLevel, Mount, ServerKind, ServerSpec, Wanted};
 use leaseward_state::{Command, Reply, Revision, Term};
 
 use crate::world::{World, machine, machines, ms, server};
 
-fn put_as(name: &str, change: impl FnOnce(&mut ServerSpec, &mut ServerExtension)) -> Command {
+pub(crate) fn put_as(name: &str, change: impl FnOnce(&mut ServerSpec, &mut ServerExtension)) -> Command {
     let mut spec = ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::ResourcesOnly);
     let mut added = ServerExtension::default();
     (spec.candidates, added.unit) = (machines(&["m1", "m2", "m3"]), Some("nginx.service".into()));
@@ -87,7 +89,7 @@ fn a_sole_stray_is_adopted_and_several_block_the_start() {
     assert_eq!(reported(&mut world, "!m1 +m3"), "", "a later stray does not disturb the running server");
 
     let mount = Mount { device: "/dev/a".into(), at: "/srv".into(), fs_type: "ext4".into(), options: Vec::new() };
-    let mut world = defined(|spec, _| spec.mounts.push(mount));
+    let mut world = defined(|spec, _| spec.mounts.push(Mount { fs_type: "gfs2".into(), ..mount }));
     assert_eq!(reported(&mut world, "+m1 !m2 +m3"), "");
     assert_eq!(reported(&mut world, "+m2"), "+web@m1");
 }
@@ -128,6 +130,7 @@ fn the_guard_stays_wherever_the_unit_may_run_and_goes_with_the_server() {
     let mut world = running();
     world.apply(put(|spec, _| spec.candidates = machines(&["m3"])));
     assert_eq!(["m1", "m2", "m3"].map(|name| guarded(&world, name).len()), [1, 0, 1]);
+    assert_eq!(UnitsPoll(machine("m2")).respond(&world.state).1.others[&server("web")], "nginx.service");
     assert_eq!(world.converge(), "-web +web@m3");
     assert_eq!(guarded(&world, "m1").len(), 0);
 
@@ -189,4 +192,34 @@ fn an_agent_that_cannot_read_the_unit_gets_no_usable_spec() {
     let view = || MachinePoll(machine("m1"), Revision(0)).respond(&world.state);
     assert!(view().into_released().has_withheld());
     assert!(!view().read().0.has_withheld());
+}
+
+#[test]
+fn a_stop_is_left_to_systemd_only_if_the_spec_says_so_and_a_drain_allows_for_it() {
+    let both = InheritedTimeouts { start: true, stop: true };
+    let results = [InheritedTimeouts::default(), both].map(|inherited| {
+        let mut world = defined(|_, added| added.inherited_timeouts = inherited);
+        assert_eq!(reported(&mut world, "+m1 +m2 +m3"), "+web@m1");
+        assert!(!MachinePoll(machine("m1"), Revision(0)).respond(&world.state).read().0.has_withheld());
+
+        let (mut status, session) =
+            (UnitStatus::default(), world.state.machine(&machine("m1")).unwrap().session.unwrap());
+        status.timeouts = Some(UnitTimeouts { start_ms: 900_000, stop_ms: UnitTimeouts::INFINITY });
+        let statuses = [("nginx.service".into(), status)].into();
+        world.apply(ReportUnits { machine: machine("m1"), session, statuses }.into());
+        let deadline = default_deadline(&world.state, &machine("m1")).as_secs();
+
+        world.wanted("web", Wanted::Stopped);
+        let Action::Stop { grace_ms } = world.state.orders(&machine("m1"))[0].action else { panic!("no stop") };
+        (grace_ms / 1_000, deadline)
+    });
+    assert_eq!(results, [(30, 310 + 60 + 30), (30 * 86_400, 310 + 900 + 3_600)]);
+}
+
+#[test]
+fn only_a_timeout_that_the_spec_sets_can_overrule_the_units() {
+    let (own, spec) = (UnitTimeouts { start_ms: 900_000, stop_ms: 5_000 }, ServerSpec::new(["a"]));
+    let warnings = own.overruled_by("db.service", &spec, InheritedTimeouts::default());
+    assert!(matches!(&warnings[..], [only] if only.contains("`start_timeout` is 60s") && only.contains("=900s")));
+    assert!(own.overruled_by("db.service", &spec, InheritedTimeouts { start: true, stop: false }).is_empty());
 }

@@ -211,7 +211,7 @@ impl World {
         self.state.server(&server(name))?.assignment().map(|at| at.machine.to_string())
     }
 
-    fn report(&mut self, name: &str, report: impl FnOnce(FencingToken) -> ServerReport) {
+    pub(crate) fn report(&mut self, name: &str, report: impl FnOnce(FencingToken) -> ServerReport) {
         let token = self.state.server(&server(name)).and_then(|server| server.last_token);
         if let Some(token) = token {
             self.apply(Command::ReportServer { server: server(name), token, report: report(token) });

@@ -201,7 +201,10 @@ fn stored(state: &State, own: &str, spec: &Spec) -> Result<Target, Fault> {
             let new = file.to_checked(state.set(&set).map_or(&[][..], |old| &old.spec.ignore[..]))?;
             Target::Set(set, Some(new.into()))
         }
-        Spec::Server(file) => Target::Server(name(own)?, Some(file.to_stored()?.into())),
+        Spec::Server(file) => {
+            let (server, (spec, added)) = (name(own)?, file.to_stored()?);
+            Target::Server(server, Some((spec, added.at_level(state.feature_level())).into()))
+        }
         Spec::Service(file) => Target::Service(name(own)?, Some(file.to_stored()?.into())),
         Spec::Timer(file) => Target::Timer(name(own)?, Some(timer::routes::stored(state, &name(own)?, file)?.into())),
     })

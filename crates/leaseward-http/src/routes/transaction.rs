@@ -66,7 +66,8 @@ async fn command(api: &Api, state: &leaseward_state::State, operation: Change) -
         Change::PutServer { server, spec, if_version } => {
             let (server, (spec, added)) = (name(&server)?, spec.to_stored()?);
             let stored = state.server_extension(&server);
-            Command::PutServer { server, spec: spec.into(), if_version }.extended(added, stored)
+            Command::PutServer { server, spec: spec.into(), if_version }
+                .extended(added.at_level(state.feature_level()), stored)
         }
         Change::RemoveServer { server } => Command::RemoveServer { server: name(&server)?, if_version: None },
         Change::SetWanted { server, wanted } => Command::SetWanted {

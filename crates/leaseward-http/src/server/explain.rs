@@ -3,7 +3,7 @@
 use leaseward_core::internal::problems::is_unreachable;
 use leaseward_failover::internal::Obstacles;
 use leaseward_failover::placement::{Choice, Load, Ranking, rank};
-use leaseward_state::internal::{server_grace_ms, unit_of};
+use leaseward_state::internal::{server_grace_ms, unit_downtime, unit_of};
 use leaseward_state::server::{Cause, Expired, Placement, Readiness, Server, ServerStatus, Wanted};
 use leaseward_state::{Event, ServerName, State};
 
@@ -49,6 +49,9 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
             }));
             match &assignment.status {
                 status if status.is_suspended() => explanation.because("an operator suspended the server"),
+                status @ ServerStatus::Unhealthy { why, .. } if unit_downtime(status).is_some() => {
+                    explanation.because(why.as_str());
+                }
                 ServerStatus::Unhealthy { why, .. } => explanation.because(format!("health check failed: {why}")),
                 ServerStatus::Restarting { why } => explanation.because(format!("the process ended: {why}")),
                 ServerStatus::Stuck { why, .. } => explanation.because(why.as_str()),
@@ -198,6 +201,9 @@ fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
                 }
                 (None, status) if status.is_suspended() => {
                     format!("{name} is suspended on {machine}, token {token}: its processes are frozen.")
+                }
+                (None, status) if unit_downtime(status).is_some() => {
+                    format!("{name} is DOWN on {machine}, token {token}: it keeps its lease, and waits for its unit.")
                 }
                 (None, ServerStatus::Unhealthy { .. }) => {
                     format!(

@@ -129,6 +129,7 @@ async fn put(
     }
     let (spec, added) = file.to_stored()?;
     let state = api.read_now().await?;
+    let added = added.at_level(state.feature_level());
     // A retry must not be refused because of its own effect.
     if !how.force && api.kept(&write, 0, &state).is_none() {
         check_satisfiable(&state, &server, &spec, &added)?;

@@ -85,10 +85,10 @@ pub struct ServerFile {
     /// The check that an idle machine must pass before it gets the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) standby_check: Option<StandbyCheckFile>,
-    /// Maximum time until the first successful health check. Default: `60s`.
+    /// Maximum time until the first successful health check. Default: `60s`, or that of the `unit`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_timeout: Option<Duration>,
-    /// Time from the stop signal until the server is killed. Default: `30s`.
+    /// Time from the stop signal until the server is killed. Default: `30s`, or that of the `unit`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stop_grace: Option<Duration>,
     /// The restart policy after a crash.

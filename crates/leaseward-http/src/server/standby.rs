@@ -2,7 +2,7 @@
 //!
 //! Invariant: a check's output ends its string, where the filter for restricted readers removes it.
 
-use leaseward_state::internal::{Standby, join_hook_output, unit_obstacle, unit_reports};
+use leaseward_state::internal::{Standby, join_hook_output, unit_obstacle};
 use leaseward_state::server::Wanted;
 use leaseward_state::{MachineName, ServerName, State};
 
@@ -28,11 +28,12 @@ pub(super) fn results(state: &State, name: &ServerName) -> Vec<StandbyResult> {
     results.collect()
 }
 
-/// Returns why the unit or the check of a server, or of a member of its group, forbids a move to a machine.
+/// Returns why the unit, the disks or the check of a server, or of a member of its group, forbids a move to a machine.
 pub(super) fn objection(state: &State, name: &ServerName, to: &MachineName) -> Option<String> {
     let of = |name: &ServerName| {
         // Other machines have no report, and are rejected for not being candidates.
-        let is_candidate = unit_reports(state, name).iter().any(|(machine, _)| *machine == to);
+        let is_candidate = state.server(name).is_some_and(|server| state.selects(&server.spec, to))
+            && state.machine(to).is_some_and(|machine| machine.session.is_some());
         let of_unit = unit_obstacle(state, name, to).filter(|_| is_candidate).map(|why| why.to_string());
         of_unit.or_else(|| state.standby(name, to).filter(|result| *result != Standby::Passed).map(describe))
     };

@@ -4,9 +4,9 @@
 
 use futures_util::future::join_all;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
-use leaseward_state::feature::UNITS;
-use leaseward_state::internal::{ServerExtension, UnitObstacle, escape_warning, unit_of};
-use leaseward_state::server::ServerSpec;
+use leaseward_state::feature::{SHARED_HOSTS, UNITS};
+use leaseward_state::internal::{ServerExtension, UnitObstacle, UnitTimeouts, escape_warning, unit_of};
+use leaseward_state::server::{Placement, ServerSpec};
 use leaseward_state::{Code, MachineName, ServerName, State};
 
 use crate::api::Api;
@@ -21,8 +21,11 @@ const QUERIED_MACHINES_MAX: usize = 32;
 pub(crate) struct Survey {
     server: String,
     unit: String,
-    /// Each fault, with the machines that have it.
-    faults: Vec<(String, Vec<MachineName>)>,
+    /// Why machines cannot run the unit.
+    faults: Findings,
+    /// What systemd would do around the unit that the guard cannot make safe.
+    hazards: Findings,
+    warnings: Findings,
     /// The machines on which the unit runs without the lease, unless it can be adopted there.
     strays: Vec<MachineName>,
     unanswered: Vec<MachineName>,
@@ -31,6 +34,27 @@ pub(crate) struct Survey {
     may_run: bool,
     /// Whether the server already has this unit. The spec is then accepted, because it cannot make matters worse.
     is_known: bool,
+    /// Whether it also has these mounts.
+    has_same_mounts: bool,
+}
+
+/// Each text, with the machines that have answered it.
+#[derive(Default)]
+struct Findings(Vec<(String, Vec<MachineName>)>);
+
+impl Findings {
+    fn add(&mut self, machine: &MachineName, texts: impl IntoIterator<Item = String>) {
+        for text in texts {
+            match self.0.iter_mut().find(|(known, _)| *known == text) {
+                Some((_, machines)) => machines.push(machine.clone()),
+                None => self.0.push((text, vec![machine.clone()])),
+            }
+        }
+    }
+
+    fn texts(&self) -> Vec<String> {
+        self.0.iter().map(|(text, machines)| format!("{}: {text}", list(machines))).collect()
+    }
 }
 
 pub(crate) async fn survey(
@@ -41,26 +65,57 @@ pub(crate) async fn survey(
     added: &ServerExtension,
 ) -> Survey {
     let Some(unit) = added.unit.clone().filter(|_| state.feature_level() >= UNITS) else { return Survey::default() };
+    let (is_known, known) = (unit_of(state, name) == Some(&unit), state.server(name));
+    // The cluster refuses this change with the first step to take.
+    if !is_known && known.is_some_and(|it| matches!(it.placement, Placement::Assigned(_) | Placement::Expired(_))) {
+        return Survey::default();
+    }
+
     let candidates =
         state.machines().filter(|(it, known)| state.selects(spec, it) && !known.profile.may_have_control_script());
     let candidates: Vec<_> = candidates.collect();
-    let query = &AgentQueryKind::Unit(unit.clone());
-    let asks = candidates.iter().take(QUERIED_MACHINES_MAX).map(async |(machine, known)| match known.session {
-        Some(_) => api.replica.told((*machine).clone(), query.clone()).await,
-        None => None,
+    let asks = candidates.iter().take(QUERIED_MACHINES_MAX).map(async |(machine, known)| {
+        known.session?;
+        let found = api.replica.told((*machine).clone(), AgentQueryKind::Unit(unit.clone())).await?;
+        Some((found, ask_setup(api, state, machine, &unit, spec).await))
     });
     let answers = join_all(asks.collect::<Vec<_>>()).await;
 
-    let is_known = unit_of(state, name) == Some(&unit);
-    let mut survey = Survey { server: name.to_string(), unit, is_known, ..Survey::default() };
+    let has_same_mounts = is_known && known.is_some_and(|it| it.spec.mounts == spec.mounts);
+    let mut survey = Survey { server: name.to_string(), unit, is_known, has_same_mounts, ..Survey::default() };
     survey.may_run = candidates.len() > QUERIED_MACHINES_MAX;
     for ((machine, _), answer) in candidates.into_iter().zip(answers) {
-        survey.add(machine, answer);
+        let (found, setup) = answer.unzip();
+        survey.add(machine, found);
+        if let Some(AgentQueryResult::UnitSetup { hazards, warnings, timeouts_ms }) = setup.flatten() {
+            let own = timeouts_ms.map(|(start_ms, stop_ms)| UnitTimeouts { start_ms, stop_ms });
+            let overruled = own.map(|own| own.overruled_by(&survey.unit, spec, added.inherited_timeouts));
+            survey.hazards.add(machine, hazards);
+            survey.warnings.add(machine, warnings.into_iter().chain(overruled.into_iter().flatten()));
+        }
     }
     if spec.mounts.is_empty() && (added.per_machine || survey.strays.len() == 1) {
         survey.strays.clear();
     }
     survey
+}
+
+/// An older node or agent would close its connection at this query, so their levels are checked first.
+async fn ask_setup(
+    api: &Api,
+    state: &State,
+    machine: &MachineName,
+    unit: &str,
+    spec: &ServerSpec,
+) -> Option<AgentQueryResult> {
+    if state.feature_level() < SHARED_HOSTS {
+        return None;
+    }
+    let AgentQueryResult::Lines(_) = api.replica.told(machine.clone(), AgentQueryKind::level()).await? else {
+        return None;
+    };
+    let query = AgentQueryKind::UnitSetup { unit: unit.to_owned(), mounts: spec.mounts.clone() };
+    api.replica.told(machine.clone(), query).await
 }
 
 fn list(machines: &[MachineName]) -> String {
@@ -74,25 +129,27 @@ impl Survey {
         };
         self.strays.extend(is_stray.then(|| machine.clone()));
         self.delegate = self.delegate.take().or(delegate);
-        let Some(fault) = fault else { return self.may_run = true };
-        match self.faults.iter_mut().find(|(known, _)| *known == fault) {
-            Some((_, machines)) => machines.push(machine.clone()),
-            None => self.faults.push((fault, vec![machine.clone()])),
-        }
+        self.may_run |= fault.is_none();
+        self.faults.add(machine, fault);
     }
 
     fn stray_text(&self) -> Option<String> {
         (!self.strays.is_empty()).then(|| UnitObstacle::Strays(&self.unit, self.strays.iter().collect()).to_string())
     }
 
-    /// Refuses a new unit that could not start until an operator acts.
+    /// Refuses a new unit that is unsafe, or could not start until an operator acts.
     pub(crate) fn verdict(&self) -> Result<(), Box<Problem>> {
-        let faults = self.faults.iter().map(|(why, machines)| format!("{}: {why}", list(machines)));
+        if !self.hazards.0.is_empty() && !self.has_same_mounts {
+            let why = format!("server {} would be unsafe on {}", self.server, self.hazards.texts().join("; "));
+            let mut problem = problem::of(Code::NoEligibleMachine, why);
+            problem.hint = "correct that and apply again, or leave those machines out of `candidates`".into();
+            return Err(problem.into());
+        }
         let why = match self.stray_text() {
             _ if self.is_known => return Ok(()),
             Some(strays) => strays,
-            None if self.may_run || self.faults.is_empty() => return Ok(()),
-            None => faults.collect::<Vec<_>>().join("; "),
+            None if self.may_run || self.faults.0.is_empty() => return Ok(()),
+            None => self.faults.texts().join("; "),
         };
         let mut problem =
             problem::of(Code::NoEligibleMachine, format!("server {} could not start: {why}", self.server));
@@ -102,10 +159,10 @@ impl Survey {
 
     pub(crate) fn warnings(&self) -> Vec<String> {
         let Self { server, unit, .. } = self;
-        let faults = self
-            .faults
-            .iter()
-            .map(|(why, machines)| format!("server {server} cannot run on {}: {why}", list(machines)));
+        let all = [(&self.faults, "cannot run on"), (&self.hazards, "is unsafe on"), (&self.warnings, "on")];
+        let faults = all.into_iter().flat_map(|(findings, relation)| {
+            findings.texts().into_iter().map(move |text| format!("server {server} {relation} {text}"))
+        });
         let unanswered = (!self.unanswered.is_empty()).then(|| {
             format!(
                 "cannot check {unit} on {}, whose agent is down or too old; until a current agent connects, the unit can \

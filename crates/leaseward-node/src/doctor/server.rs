@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use leaseward_os::internal::find_user;
+use leaseward_state::internal::is_exclusive_disk;
 use leaseward_state::server::{CheckContext, FenceLevel, FloatingAddress, HookStep, Mount, Probe, Reload, ServerSpec};
 use nix::unistd::User;
 use rustix::thread::CapabilitySet;
@@ -16,7 +17,7 @@ use super::host::{nftables, privileges};
 use super::program::{self, Lookup};
 use crate::address::inspect;
 use crate::os::env_file;
-use crate::resources::mount;
+use crate::resources::mount::{self, fstab, stray};
 use crate::shim::DEFAULT_PATH;
 use crate::supervisor::prepare;
 
@@ -36,8 +37,10 @@ pub fn check(spec: &ServerSpec, interfaces: &BTreeMap<String, String>) -> Vec<Fi
         }
     }
     if !spec.mounts.is_empty() && !spec.hooks.contains_key(&HookStep::Mount) {
-        let fstab = std::fs::read_to_string("/etc/fstab").unwrap_or_default();
+        let fstab = fstab::read();
         found.extend(spec.mounts.iter().map(|each| storage(each, &fstab)));
+        found
+            .extend(spec.mounts.iter().filter(|each| is_exclusive_disk(each)).filter_map(|each| misplaced(each, spec)));
         found.extend(["mount", "umount"].map(|tool| program::check("command", &[tool.to_owned()])));
         found.push(privileges("mounting", CapabilitySet::SYS_ADMIN));
     }
@@ -150,14 +153,36 @@ fn address(address: &FloatingAddress, interfaces: &BTreeMap<String, String>) -> 
     }
 }
 
-fn storage(wanted: &Mount, fstab: &str) -> Finding {
+/// Returns a warning if a disk is mounted here, but not as its server would mount it.
+fn misplaced(disk: &Mount, spec: &ServerSpec) -> Option<Finding> {
+    let points = spec.mounts.iter().map(|each| mount::place(&each.at)).collect();
+    let found = stray::find_mounted(&disk.device, &points).ok()?.filter(|found| !found.is_adoptable)?;
+    let fact = format!("{} is mounted {}", disk.device, found.place);
+    Some(bad("storage", State::Warning, fact, &format!("if other machines share the disk, run `{}`", found.command)))
+}
+
+fn storage(wanted: &Mount, fstab: &[fstab::Entry]) -> Finding {
+    let (source, at) = (&wanted.device, &wanted.at);
+    let advice = "remove the entry: only the machine that holds the lease may mount it";
+    let entries: Vec<_> = fstab.iter().filter(|entry| entry.overlaps(wanted)).collect();
+    if entries.iter().any(|entry| entry.is_mounted_at_boot() || entry.has_option("x-systemd.automount")) {
+        return bad("storage", State::Failed, format!("/etc/fstab mounts {source} or {at} by itself"), advice);
+    }
+    match presence(wanted) {
+        found if found.state == State::Ok && !entries.is_empty() && is_exclusive_disk(wanted) => {
+            let fact =
+                format!("/etc/fstab lists {source} or {at}; despite noauto, a unit that needs the path mounts it");
+            bad("storage", State::Warning, fact, advice)
+        }
+        found => found,
+    }
+}
+
+/// Checks that the device exists, and that nothing else is at the mount point.
+fn presence(wanted: &Mount) -> Finding {
     const NAME: &str = "storage";
     let failed = |fact: String, advice: &str| bad(NAME, State::Failed, fact, advice);
     let (source, at) = (&wanted.device, &wanted.at);
-    if mounts_at_boot(fstab, wanted) {
-        let advice = "remove the entry or add noauto: only the machine that holds the lease may mount it";
-        return failed(format!("/etc/fstab mounts {source} or {at} at boot"), advice);
-    }
     let table = match mount::table() {
         Ok(table) => table,
         Err(error) => return failed(format!("cannot read the mount table: {error}"), "mount /proc"),
@@ -197,29 +222,12 @@ fn storage(wanted: &Mount, fstab: &str) -> Finding {
     }
 }
 
-/// Returns whether `fstab` mounts the same disk, or anything at the same path, without Leaseward.
-fn mounts_at_boot(fstab: &str, wanted: &Mount) -> bool {
-    let disk = |name: &str| mount::device(name).canonicalize().ok().filter(|path| path.starts_with("/dev"));
-    boot_mounts(fstab).any(|(source, at)| {
-        Path::new(at) == Path::new(&wanted.at) || disk(&wanted.device).is_some_and(|ours| disk(source) == Some(ours))
-    })
-}
-
-/// Returns the source and the mount point of each entry without `noauto`.
-pub(crate) fn boot_mounts(fstab: &str) -> impl Iterator<Item = (&str, &str)> {
-    fstab.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(|line| {
-        let fields: Vec<_> = line.split_ascii_whitespace().collect();
-        let [source, at, _, options, ..] = fields[..] else { return None };
-        options.split(',').all(|option| option != "noauto").then_some((source, at))
-    })
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn storage_that_is_mounted_at_boot_fails() {
+    fn storage_in_fstab_is_never_ok() {
         let wanted = Mount {
             device: "/dev/null".into(),
             at: "/nonexistent/pay".into(),
@@ -229,10 +237,11 @@ mod tests {
         for (fstab, state) in [
             ("/dev/null /mnt ext4 defaults 0 2", State::Failed),
             ("LABEL=pay /nonexistent/pay/ ext4 defaults", State::Failed),
-            ("/dev/null /nonexistent/pay ext4 rw,noauto 0 0", State::Ok),
+            ("/dev/null /nonexistent/pay ext4 rw,noauto 0 0", State::Warning),
+            ("/dev/null /mnt ext4 noauto,x-systemd.automount", State::Failed),
             ("#/dev/null /nonexistent/pay ext4 defaults\n/dev/zero / ext4 defaults", State::Ok),
         ] {
-            assert_eq!(storage(&wanted, fstab).state, state, "{fstab}");
+            assert_eq!(storage(&wanted, &fstab::parse(fstab)).state, state, "{fstab}");
         }
     }
 }

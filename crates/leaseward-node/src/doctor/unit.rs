@@ -1,19 +1,20 @@
 //! Checks a server's systemd unit against this machine. It starts and changes nothing.
 
+use leaseward_state::internal::InheritedTimeouts;
+use leaseward_state::server::ServerSpec;
+
 use super::finding::{Finding, State, bad, ok};
 use crate::unit::inspect::inspect_unit;
+use crate::unit::setup::inspect_setup;
 
 const NAME: &str = "unit";
 
 /// Checks that the unit can run here, inside the fence. Blocks while systemd does not respond.
 #[must_use]
-pub fn check(unit: &str) -> Vec<Finding> {
+pub fn check(unit: &str, spec: &ServerSpec, inherited: InheritedTimeouts) -> Vec<Finding> {
     let found = inspect_unit(unit);
     let mut findings = vec![match &found.fault {
-        Some(fault) => {
-            let (fact, advice) = fault.split_once(": ").unwrap_or((fault, "leave this machine out of `candidates`"));
-            bad(NAME, State::Failed, fact.to_owned(), advice)
-        }
+        Some(fault) => finding(State::Failed, fault),
         None => ok(NAME, format!("{unit} is installed")),
     }];
     if found.is_stray {
@@ -25,5 +26,17 @@ pub fn check(unit: &str) -> Vec<Finding> {
             format!("{unit} uses {program}, whose work runs outside the fence, and can run on two machines at once");
         findings.push(bad(NAME, State::Warning, fact, "run a container with `podman run --cgroups=split`"));
     }
+
+    // Without systemd, the fault above says it all.
+    let setup = inspect_setup(unit, &spec.mounts).unwrap_or_default();
+    let overruled = setup.timeouts.map(|own| own.overruled_by(unit, spec, inherited)).unwrap_or_default();
+    findings.extend(setup.hazards.iter().map(|text| finding(State::Failed, text)));
+    findings.extend(setup.warnings.iter().chain(&overruled).map(|text| finding(State::Warning, text)));
     findings
+}
+
+/// Returns the finding for a text that ends with its fix.
+fn finding(state: State, text: &str) -> Finding {
+    let (fact, advice) = text.split_once(": ").unwrap_or((text, "leave this machine out of `candidates`"));
+    bad(NAME, state, fact.to_owned(), advice)
 }

@@ -11,7 +11,6 @@ use crate::address::link::Subnet;
 use crate::address::{connections, frame, netlink};
 use crate::doctor::attack::namespace;
 use crate::doctor::program::parse_shebang;
-use crate::doctor::server::boot_mounts;
 use crate::hook::guard::GuardUpdate;
 use crate::hook::tree::ProcessStat;
 use crate::os::{cgroup, env_file, family, process};
@@ -112,8 +111,11 @@ pub fn guard_updates(bytes: &[u8]) -> bool {
 
 /// Parses an `fstab` and a script's `#!` line.
 pub fn doctor_files(text: &str) -> bool {
-    let (mounts, programs) = (boot_mounts(text).collect::<Vec<_>>(), parse_shebang(text));
-    assert!(mounts.iter().all(|(source, _)| !source.starts_with('#')), "a comment counts as a mount");
+    let (mounts, programs) = (crate::resources::mount::fstab::parse(text), parse_shebang(text));
+    assert!(
+        mounts.iter().all(|entry| !entry.source.starts_with('#') || text.contains("\\043")),
+        "a comment is a mount"
+    );
     assert!(programs.iter().all(|program| !program.is_empty() && !program.contains([' ', '\t', '\n'])));
     !mounts.is_empty() || !programs.is_empty()
 }

@@ -202,6 +202,18 @@ fn leave(descriptor: RawFd) {
     }
 }
 
+mod loop_call {
+    // `struct loop_info64`, which begins with the device and the inode of the backing file.
+    nix::ioctl_read_bad!(get_status, 0x4C05, [u64; 29]);
+}
+
+/// Returns the inode number of the file behind a loop device.
+pub(crate) fn loop_inode(device: &std::fs::File) -> nix::Result<u64> {
+    let mut status = [0; 29];
+    // SAFETY: the descriptor is open, and the kernel writes one `loop_info64`, which has the size of `status`.
+    unsafe { loop_call::get_status(device.as_raw_fd(), &raw mut status) }.map(|_| status[1])
+}
+
 mod watchdog_call {
     nix::ioctl_readwrite!(set_timeout, b'W', 6, nix::libc::c_int);
     nix::ioctl_read!(get_timeout, b'W', 7, nix::libc::c_int);

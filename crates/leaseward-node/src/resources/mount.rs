@@ -9,8 +9,12 @@
 
 mod disk;
 mod expected;
+pub(crate) mod fstab;
 mod holders;
+mod identity;
+mod namespaces;
 mod release;
+pub(crate) mod stray;
 
 use std::ffi::OsString;
 use std::fs;
@@ -34,6 +38,7 @@ pub(crate) use release::{Progress, prove_released};
 pub(crate) struct Mounted {
     pub(crate) point: PathBuf,
     pub(crate) source: String,
+    fs_type: String,
     /// The kernel's number of the file system, `major:minor`.
     number: String,
     mount: MountId,
@@ -107,6 +112,7 @@ pub(crate) fn parse(table: &[u8]) -> io::Result<Vec<Mounted>> {
             is_writable: !options.any(|option| matches!(option, b"ro" | b"emergency_ro" | b"shutdown")),
             point: unescape(point).into(),
             source: unescape(rest.get(2)?).to_string_lossy().into_owned(),
+            fs_type: String::from_utf8_lossy(rest.get(1)?).into_owned(),
             number: str::from_utf8(number).ok()?.to_owned(),
             mount: MountId { id: str::from_utf8(id).ok()?.parse().ok()?, root: unescape(root).into() },
             shared: tags.iter().any(|tag| tag.starts_with(b"shared:")),
@@ -231,7 +237,8 @@ mod tests {
         let text = "27 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n\
                     30 27 0:30 /x /a\\040b rw - tmpfs none rw\n\
                     31 27 0:31 / /c rw shared:2 master:1 - nfs host:/e rw\n";
-        let line = |id, root: &str, point: &str, source: &str, number: &str, shared| Mounted {
+        let line = |id, root: &str, point: &str, (fs_type, source): (&str, &str), number: &str, shared| Mounted {
+            fs_type: fs_type.into(),
             point: point.into(),
             source: source.into(),
             number: number.into(),
@@ -240,9 +247,9 @@ mod tests {
             is_writable: true,
         };
         let [root, plain, remote] = [
-            line(27, "/", "/", "/dev/vda", "254:0", true),
-            line(30, "/x", "/a b", "none", "0:30", false),
-            line(31, "/", "/c", "host:/e", "0:31", true),
+            line(27, "/", "/", ("ext4", "/dev/vda"), "254:0", true),
+            line(30, "/x", "/a b", ("tmpfs", "none"), "0:30", false),
+            line(31, "/", "/c", ("nfs", "host:/e"), "0:31", true),
         ];
         assert_eq!(parse(text), [root, plain, remote]);
     }

@@ -317,7 +317,7 @@ impl Shim {
         // Write the records while the lock is held, so that they cannot overwrite those of the next run.
         if let Some(files) = &self.files {
             if is_unrenewed {
-                let why = "stopped because the agent did not renew the lease in time".to_owned();
+                let why = files::UNRENEWED.to_owned();
                 let _ = files::write(&files.cause(), &CauseRecord { why, is_permanent: false });
             }
             let record = ExitRecord { order: self.order, init: status.init, at, exit };

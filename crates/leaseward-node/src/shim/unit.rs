@@ -7,9 +7,11 @@
 //! Invariants:
 //! - The unit starts only after both parts of [`fence`] are armed.
 //! - Init exits when the unit has stopped, or cannot be fenced. The fence then kills whatever is left.
-//! - A restart or reload that systemd completes is no failure.
+//! - A restart or reload that systemd completes is no failure. Nor is a stop for which [`wait`] waits.
 
 pub(super) mod fence;
+mod stop;
+mod wait;
 
 use std::fmt::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -18,11 +20,14 @@ use std::time::{Duration, SystemTime};
 use leaseward_state::server::{Exit, ServerSpec};
 use nix::unistd::Pid;
 
+use self::wait::Down;
 use super::exec::marks;
 use super::reaper::{Event, Killed, Reaper};
 use crate::os::clock::BootInstant;
 use crate::os::kernel;
 use crate::os::process::{Pidfd, ProcessId};
+use crate::unit::dependents::{self, Dependent};
+use crate::unit::downtime::Downtime;
 use crate::unit::run::UnitRun;
 use crate::unit::systemd::{self, Properties, RESPONDS_WITHIN};
 
@@ -36,7 +41,9 @@ const IDLE_POLL: Duration = Duration::from_secs(2);
 enum End {
     /// The shim has asked for the stop.
     Stop,
-    /// The unit has stopped, or failed to start.
+    /// The unit has stopped.
+    Down(Down),
+    /// The unit has failed to start, or cannot be followed.
     Failed {
         why: String,
         exit: Exit,
@@ -64,13 +71,14 @@ struct Unit<'a, 'b> {
     spec: &'b ServerSpec,
     /// The `journalctl` that copies the unit's output to the server's log.
     journal: Option<Pid>,
+    downtime: Downtime,
 }
 
 /// Runs the unit until it ends or the shim asks for its stop. The supervisor and the shim enforce the timeouts.
 pub(super) fn supervise<'b>(reaper: &mut Reaper<'b>, run: &'b UnitRun) -> Result<Exit, Killed> {
     let spec = reaper.server.spec().ok_or(Killed)?;
     let _ = kernel::schedule_ordinary();
-    let mut unit = Unit { reaper, run, spec, journal: None };
+    let mut unit = Unit { reaper, run, spec, journal: None, downtime: Downtime::default() };
     let end = unit.start().err().unwrap_or_else(|| unit.follow());
 
     // From here on, neither a socket nor an operator can start it again.
@@ -79,6 +87,12 @@ pub(super) fn supervise<'b>(reaper: &mut Reaper<'b>, run: &'b UnitRun) -> Result
     let (why, is_permanent, exit) = match end {
         End::Killed => return Err(Killed),
         End::Stop => return unit.stop(),
+        End::Down(Down { shown, .. }) => match shown.get("Result") {
+            "success" => {
+                (format!("{} has stopped: it exited, or was stopped outside Leaseward", run.unit), false, shown.exit())
+            }
+            result => (format!("{} failed ({result})", run.unit), false, shown.exit()),
+        },
         End::Failed { why, exit } => (why, false, exit),
         End::Unfit(why) => (why, true, Exit::Code(1)),
     };
@@ -87,6 +101,8 @@ pub(super) fn supervise<'b>(reaper: &mut Reaper<'b>, run: &'b UnitRun) -> Result
     if is_permanent {
         // Only the unit's own stop can reach what has left its cgroup.
         unit.stop()?;
+    } else {
+        unit.stop_dependents()?;
     }
     Ok(exit)
 }
@@ -102,10 +118,23 @@ impl Unit<'_, '_> {
         self.start_lease_unit()?;
         self.run.context.enter()?;
         self.write_variables()?;
+        self.downtime.write(&self.run.lease())?;
+        self.copy_journal(began);
+        self.start_unit()
+    }
+
+    /// Starts the unit with its sockets and its enabled dependents, as a boot would.
+    fn start_unit(&mut self) -> Result<(), End> {
+        // A connection on a standby leaves a socket failed.
+        let (sockets, others): (Vec<_>, Vec<_>) =
+            dependents::recorded(&self.run.lease()).into_iter().partition(Dependent::is_socket);
+        let has_failed = |it: &Dependent| systemd::show(&it.unit).is_ok_and(|it| it.get("ActiveState") == "failed");
+        let sockets: Vec<_> = sockets.iter().filter(|it| it.is_enabled || has_failed(it)).collect();
+        dependents::tell(&["reset-failed"], sockets.iter().copied());
+        dependents::tell(&["start"], sockets);
 
         // This does nothing to a unit that already runs, which is thereby adopted.
         let start = self.spawn("systemctl", &["start", "--", &self.run.unit])?;
-        self.copy_journal(began);
         let exit = loop {
             match self.next(None)? {
                 Event::Exited(pid, exit) if pid == start => break exit,
@@ -123,6 +152,7 @@ impl Unit<'_, '_> {
             return Err(End::Failed { why, exit: shown.exit() });
         }
         self.track(shown)?;
+        dependents::tell(&["start", "--no-block"], others.iter().filter(|it| it.is_enabled));
         self.reaper.is_started = true;
         Ok(())
     }
@@ -130,13 +160,15 @@ impl Unit<'_, '_> {
     /// Starts the lease unit, and waits until its main process is tied to the shim.
     fn start_lease_unit(&self) -> Result<(), String> {
         let (lease, systemctl) = (self.run.lease(), systemd::tool("systemctl"));
-        let unit = self.run.unit.replace('\\', "\\\\");
+        let dependents = self.run.dependents_to_stop();
+        let units = [&self.run.unit].into_iter().chain(dependents.iter().map(|it| &it.unit));
+        let units = units.map(|unit| unit.replace('\\', "\\\\")).collect::<Vec<_>>().join(" ");
         let properties = [
             format!("Description=Leaseward lease of server {}", self.reaper.server.order.server),
             format!("RuntimeDirectory={}", lease.stem),
             // The stop comes first, so that a start in progress cannot go on with its next command after the kill.
-            format!("ExecStopPost=-{systemctl} stop --no-block --job-mode=ignore-dependencies -- {unit}"),
-            format!("ExecStopPost=-{systemctl} kill --signal=SIGKILL -- {unit}"),
+            format!("ExecStopPost=-{systemctl} stop --no-block {} -- {units}", systemd::STOP_AT_ONCE),
+            format!("ExecStopPost=-{systemctl} kill --signal=SIGKILL -- {units}"),
         ];
         // Only the shim's end may end it: not a shutdown, `systemctl isolate`, needrestart or the lack of memory.
         let fixed = "Type=exec Slice=system.slice DefaultDependencies=no IgnoreOnIsolate=yes RefuseManualStop=yes \
@@ -186,7 +218,11 @@ impl Unit<'_, '_> {
     /// Follows the unit through its restarts and reloads, until it ends.
     fn follow(&mut self) -> End {
         loop {
-            if let Err(end) = self.wait_for_change().and_then(|()| self.track(systemd::show(&self.run.unit)?)) {
+            let followed = match self.wait_for_change().and_then(|()| self.track(systemd::show(&self.run.unit)?)) {
+                Err(End::Down(down)) => self.wait_for_start(down),
+                followed => followed,
+            };
+            if let Err(end) = followed {
                 return end;
             }
         }
@@ -213,13 +249,11 @@ impl Unit<'_, '_> {
     fn track(&mut self, mut shown: Properties) -> Result<(), End> {
         let (unit, began) = (&self.run.unit, BootInstant::now());
         (self.reaper.main, self.reaper.watched) = (None, None);
+        let mut had_job = false;
         loop {
+            had_job |= shown.has_job();
             if shown.is_down() {
-                let why = match shown.get("Result") {
-                    "success" => format!("{unit} has stopped: it exited, or was stopped outside Leaseward"),
-                    result => format!("{unit} failed ({result})"),
-                };
-                return Err(End::Failed { why, exit: shown.exit() });
+                return Err(End::Down(Down { shown, had_job }));
             }
             // systemd may not have noticed the exit of the main process yet.
             let has_waited = began + IDLE_POLL < BootInstant::now();
@@ -230,7 +264,8 @@ impl Unit<'_, '_> {
             let is_starting = shown.has_job() || shown.get("ActiveState") != "deactivating";
             let limit =
                 self.spec.stop_grace_ms.saturating_add(if is_starting { self.spec.start_timeout_ms } else { 0 });
-            if began + Duration::from_millis(limit) < BootInstant::now() {
+            let is_timed_by_unit = self.run.inherits_start_timeout && shown.get("ActiveState") != "deactivating";
+            if !is_timed_by_unit && began + Duration::from_millis(limit) < BootInstant::now() {
                 return Err(format!("{unit} is still {} after {limit} ms", shown.get("ActiveState")).into());
             }
             if let Event::Stop = self.next(Some(CHANGE_POLL))? {
@@ -264,21 +299,6 @@ impl Unit<'_, '_> {
         self.reaper.main = main.is_some().then(|| Pid::from_raw(pid.cast_signed()));
         self.reaper.watched = main;
         Ok(self.reaper.watched.is_some())
-    }
-
-    /// Stops the unit with its own commands and timeouts.
-    fn stop(&mut self) -> Result<Exit, Killed> {
-        // At a shutdown, its stop job is queued behind the hand-over, which is waiting for this stop.
-        let is_queued = systemd::show(&self.run.unit).is_ok_and(|shown| shown.has_job());
-        let mode = if is_queued { "--job-mode=ignore-dependencies" } else { "--job-mode=replace" };
-        let Ok(stop) = self.spawn("systemctl", &["stop", mode, "--", &self.run.unit]) else { return Ok(Exit::Code(1)) };
-        loop {
-            if let Event::Exited(pid, exit) = self.next(None)?
-                && pid == stop
-            {
-                return Ok(exit);
-            }
-        }
     }
 
     fn next(&mut self, timeout: Option<Duration>) -> Result<Event, Killed> {

@@ -23,6 +23,7 @@ use crate::shim::link::Link;
 use crate::shim::protocol::{Order, Work};
 use crate::supervisor::probe;
 use crate::supervisor::state_file::{Line, NodeManagerState};
+use crate::unit::downtime::Downtime;
 use crate::{Result, files};
 
 /// The effect of a health check's result.
@@ -38,6 +39,10 @@ pub(crate) enum Verdict {
     Hung(String),
     /// As [`Self::Hung`], and a restart on this machine would not help.
     Unfit(String),
+    /// As [`Self::Hung`], and the stop must not be left to a unit that has no timeout.
+    HungUnit(String),
+    /// The server is out of service, but must not be stopped for that.
+    Excused(String),
 }
 
 /// A background task's message to the event loop, about one run.
@@ -55,6 +60,8 @@ pub(super) enum Notice {
     MountsRestored,
     /// A daemon has started, with this main process.
     MainProcess(u32),
+    /// Init has begun or ended a wait for a stopped unit.
+    Downtime(Downtime),
     /// Init has exited, but at fence level F0 other processes may remain.
     Unproven,
     Ended {
@@ -70,6 +77,8 @@ pub(super) struct Entry {
     pub(super) spec: ServerSpec,
     /// The systemd unit that the server is, if it is one.
     pub(super) unit: Option<String>,
+    /// How often init has waited for that unit in this run, which `attempt` includes, and whether it does now.
+    pub(super) downtime: Downtime,
     pub(super) deadline: BootInstant,
     pub(super) attempt: u32,
     pub(super) restarts: Vec<BootInstant>,
@@ -157,6 +166,7 @@ impl Entry {
             token,
             spec,
             unit: None,
+            downtime: Downtime::default(),
             deadline,
             attempt,
             restarts: Vec::new(),

@@ -3,6 +3,8 @@
 //! A server is ready after its first successful check. It is hung after `misses` consecutive failures, or if no check
 //! succeeds within `start_timeout_ms`. The verdict is pure; the loop around it only sleeps and probes.
 
+pub(crate) mod unit;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +12,7 @@ use leaseward_os::internal::Backoff;
 use leaseward_state::server::{HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::time::{Instant, sleep, timeout};
 
+use self::unit::{Condition, TimedUnit};
 use crate::limits::{MOUNT_CHECK_EACH, STARTING_PAUSE};
 use crate::resources::ServerResources;
 use crate::supervisor::entry::{Notice, Verdict};
@@ -69,14 +72,15 @@ pub(super) struct Plan {
     awaited: Option<String>,
     /// Whether the check may fail until `start_timeout`.
     is_warming_up: bool,
+    unit: Option<TimedUnit>,
 }
 
 impl Plan {
     /// Returns `None` if a live process is a healthy one.
-    pub(super) fn of(spec: &ServerSpec, unit: Option<&str>, is_ready: bool) -> Option<Self> {
+    pub(super) fn of(spec: &ServerSpec, unit: Option<TimedUnit>, is_ready: bool) -> Option<Self> {
         let (kind, mut check) = (spec.options().kind, spec.check.clone());
         let awaited = match &kind {
-            ServerKind::Simple | ServerKind::ResourcesOnly => unit.map(|unit| format!("{unit} to start")),
+            ServerKind::Simple | ServerKind::ResourcesOnly => unit.as_ref().map(|it| format!("{} to start", it.name)),
             ServerKind::Forking { pid_file: None } => {
                 Some("the command to exit, as `type = \"forking\"` expects".to_owned())
             }
@@ -91,17 +95,20 @@ impl Plan {
         };
         let (start_timeout, is_warming_up) =
             (Duration::from_millis(spec.start_timeout_ms), !is_ready && (kind.has_command() || unit.is_some()));
-        (check.is_some() || awaited.is_some()).then_some(Self { check, start_timeout, awaited, is_warming_up })
+        (check.is_some() || awaited.is_some()).then_some(Self { check, start_timeout, awaited, is_warming_up, unit })
     }
 }
 
 /// Checks a server until it is cancelled. A paused server that has failed is still checked, because it may recover.
 pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl AsyncFnMut(Notice)) {
-    let began = Instant::now();
+    let mut began = Instant::now();
     while let Some(awaited) = &plan.awaited {
         if let Ok(pid) = timeout(plan.start_timeout.max(STARTING_PAUSE), prober.started()).await {
             notify(Notice::MainProcess(pid)).await;
             break;
+        }
+        if plan.unit.as_ref().is_some_and(|unit| unit.inherited().start) {
+            continue;
         }
         let why = format!("timed out after {} ms waiting for {awaited}", plan.start_timeout.as_millis());
         notify(Notice::Checked(Err(why.clone()), Verdict::Hung(why))).await;
@@ -112,15 +119,31 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
             notify(Notice::MainProcess(prober.main_replaced().await)).await;
         }
     };
-    let mut tracker = HealthTracker::new(&check, plan.is_warming_up.then_some(plan.start_timeout));
+
+    let mut warm_up = plan.start_timeout;
+    if let Some(unit) = &plan.unit
+        && let Some(own) = unit.warm_up().await
+    {
+        (began, warm_up) = (Instant::now(), warm_up.max(own));
+    }
+    let mut tracker = HealthTracker::new(&check, plan.is_warming_up.then_some(warm_up));
     let interval = Duration::from_millis(check.interval_ms.max(1));
     // A starting server is checked more often, so that it does not wait an interval to become ready.
     let mut backoff = Backoff::new((STARTING_PAUSE * 2).min(interval), interval);
     loop {
         let result = prober.probe(&check).await;
-        let verdict = match tracker.record(result.clone(), began.elapsed()) {
-            Verdict::Hung(why) if prober.failed_permanently => Verdict::Unfit(why),
-            verdict => verdict,
+        let verdict = match (tracker.record(result.clone(), began.elapsed()), &plan.unit) {
+            (Verdict::Hung(why), _) if prober.failed_permanently => Verdict::Unfit(why),
+            (Verdict::Hung(why), Some(unit)) => match unit.condition().await {
+                // The daemon that systemd starts next needs its time too.
+                Condition::InTransition => {
+                    (began, tracker) = (Instant::now(), HealthTracker::new(&check, Some(warm_up)));
+                    Verdict::Excused(why)
+                }
+                Condition::HungWithEndlessStop => Verdict::HungUnit(why),
+                Condition::Hung => Verdict::Hung(why),
+            },
+            (verdict, _) => verdict,
         };
         notify(Notice::Checked(result, verdict)).await;
         let pause = if tracker.ready || !plan.is_warming_up { interval } else { backoff.fail() };

@@ -6,6 +6,7 @@
 
 mod actions;
 mod adopt;
+mod downtime;
 mod former;
 mod leftovers;
 mod lifecycle;
@@ -30,6 +31,7 @@ use self::leftovers::Leftovers;
 use self::setup::launch_in;
 use self::tokens::{Tokens, Writing};
 use super::entry::{Conclusion, Entry, Notice, State, check, order};
+use super::health::unit::Inherited;
 use super::{NodeConfig, NodeEvent, NodeEventKind, ServerReport, StartOrder, Started, StopMode};
 use crate::Result;
 use crate::address::Addresses;
@@ -43,6 +45,8 @@ use crate::shim::launch::Program;
 use crate::shim::launch::spares::Spares;
 use crate::shim::protocol::Request;
 use crate::supervisor::state_file::{NodeManagerState, StateFile};
+use crate::unit::downtime::Downtime;
+use crate::unit::run::help_earlier_init;
 
 /// The subdirectory of the run directory that holds the address records.
 pub(super) const ADDRESSES: &str = "addresses";
@@ -120,8 +124,10 @@ pub(super) struct Owner {
     pub(super) boot_id: String,
     pub(super) entries: BTreeMap<ServerName, Entry>,
     tokens: Tokens,
-    /// The paused servers, which are neither restarted when they exit nor stopped when they hang.
-    pub(super) held: BTreeSet<ServerName>,
+    /// The paused servers, which are neither restarted when they exit nor stopped when they hang. `None` until the agent
+    /// has its orders.
+    held: watch::Sender<Option<BTreeSet<ServerName>>>,
+    pub(super) inherited: watch::Sender<Inherited>,
     pub(super) addresses: Addresses,
     pub(super) spares: Arc<Spares>,
     /// The overdue server for which watchdog keepalives are withheld.
@@ -155,7 +161,8 @@ impl Owner {
         Self {
             spares: Arc::new(Spares::of(program)),
             tokens: Tokens::new(config.run_dir.clone()),
-            held: BTreeSet::new(),
+            held: watch::Sender::default(),
+            inherited: watch::Sender::default(),
             overdue: None,
             addresses,
             config,
@@ -260,7 +267,7 @@ impl Owner {
                 let _ = answer.send(self.stop(&server, token, mode));
             }
             Command::Hold { servers, answer } => {
-                self.held = servers;
+                self.held.send_replace(Some(servers));
                 self.entries.values_mut().for_each(|entry| entry.pause_unknown_until = BootInstant(0));
                 self.resume_unpaused();
                 let _ = answer.send(());
@@ -374,7 +381,7 @@ impl Owner {
         debug_assert!(entry.stop.is_none(), "a stop takes precedence over a restart");
         entry.run = self.runs;
         entry.state = State::Launching;
-        entry.stop_lead = self.stop_lead;
+        (entry.stop_lead, entry.downtime) = (self.stop_lead, Downtime::default());
         (entry.last_check, entry.hung, entry.outcome) = (None, None, None);
         (entry.hang_reported, entry.pre_stop_begun, entry.post_start_begun, entry.has_been_ready) =
             (false, false, false, false);
@@ -385,12 +392,12 @@ impl Owner {
         let order = order(&self.config, &self.boot_id, server, entry);
         let log = self.config.log_dir.join(format!("{server}.shim"));
         let (run, turn) = (entry.run, entry.turn.clone());
+        let inherited =
+            entry.unit.as_ref().and_then(|unit| self.inherited.borrow().get(unit).copied()).unwrap_or_default();
         let around = ServerResources::of(order.clone(), turn, self.addresses.clone(), self.spares.program.clone());
-        self.send_later(
-            server,
-            run,
-            async move { Notice::Launched(launch_in(&spares, order, &log, around, &until).await) },
-        );
+        self.send_later(server, run, async move {
+            Notice::Launched(launch_in(&spares, order, &log, around, &until, inherited).await)
+        });
     }
 
     /// Runs a task whose outcome concerns one run.
@@ -405,6 +412,21 @@ impl Owner {
             let notice = work.await;
             let _ = notices.send((server, run, notice)).await;
         });
+    }
+
+    /// Runs a task until the server's current run is stopped or ends.
+    fn while_running(&mut self, server: &ServerName, work: impl Future<Output = ()> + Send + 'static) {
+        let Some(mut until) = self.entries.get(server).map(|entry| entry.until.subscribe()) else { return };
+        self.tasks.spawn(async move {
+            tokio::select! {
+                () = work => {}
+                _ = until.wait_for(|at| *at == BootInstant(0)) => {}
+            }
+        });
+    }
+
+    fn is_paused(&self, server: &ServerName) -> bool {
+        self.held.borrow().as_ref().is_some_and(|held| held.contains(server))
     }
 
     fn extend(&mut self, which: &ExtendTarget, deadline: BootInstant) -> oneshot::Receiver<Extended> {
@@ -495,7 +517,7 @@ impl Owner {
         };
         // A server that is stopping need not pass its check, and an OCF agent runs one action at a time.
         checks.take().inspect(AbortHandle::abort);
-        let (link, init, token) = (link.clone(), init.clone(), entry.token);
+        let (link, init, token, unit) = (link.clone(), init.clone(), entry.token, entry.unit.clone());
 
         // `pre_stop` may need the server to respond.
         let resume =
@@ -518,7 +540,15 @@ impl Owner {
                 let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
                 // An unresponsive shim cannot pass the request on, so the server is then killed at once.
                 if link.ask(Request::Stop { token, grace_ms }).await.is_ok() {
-                    tokio::time::sleep(grace + STOP_MARGIN).await;
+                    if let Some(unit) = unit {
+                        tokio::task::spawn_blocking(move || help_earlier_init(&unit));
+                    }
+                    // A grace period can be very long, and must not outlast its server.
+                    let ended = async { init.as_ref()?.ended().await.ok() };
+                    let until = tokio::time::Instant::now() + grace + STOP_MARGIN;
+                    if let Ok(None) = tokio::time::timeout_at(until, ended).await {
+                        tokio::time::sleep_until(until).await;
+                    }
                 }
             }
             kill();
@@ -534,7 +564,10 @@ impl Owner {
         let Some(entry) = self.entries.get(server) else {
             return;
         };
-        let event = NodeEvent { server: server.clone(), token: entry.token, attempt: entry.attempt, what };
+        self.send_event(NodeEvent { server: server.clone(), token: entry.token, attempt: entry.attempt, what });
+    }
+
+    fn send_event(&self, event: NodeEvent) {
         if let Err(mpsc::error::TrySendError::Full(event)) = self.events.try_send(event) {
             error!(?event, "supervisor event queue is full; dropped an event");
         }

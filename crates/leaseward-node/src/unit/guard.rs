@@ -1,104 +1,141 @@
-//! The guard: a drop-in that keeps a unit from starting without its lease, also at boot and while no agent runs.
+//! The guard: drop-ins that keep a unit from starting without its lease, also at boot and while no agent runs. They
+//! cover the unit, its dependents, and the units that would mount its server's disks.
 //!
 //! Invariants:
 //! - A guard is on disk and loaded before this machine reports that it can run the unit, and before it starts it.
 //! - An agent changes only its own guards. A demo or a second agent on the machine leaves them alone.
-//! - A guard stays while its unit has the lease here.
+//! - A guard stays while its unit has the lease here, and while its server exists.
 
-use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io;
-use std::os::unix::fs::PermissionsExt;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
-use leaseward_os::internal::{Durability, Replacement};
-use leaseward_state::internal::UnitStatus;
+use leaseward_state::internal::{UnitOrders, UnitServer, UnitStatus};
 use tracing::info;
 
+use super::dependents;
+use super::drop_ins::{self, DropIns};
 use super::inspect::{UnitInspection, inspect};
-use super::names::Lease;
+use super::names::{GUARD_FILE, Lease};
+use super::setup::{UnitSetup, is_disk_unit};
 use super::systemd::{self, Properties};
 
 const UNITS: &str = "/etc/systemd/system";
 
-/// It sorts after `override.conf`, so that its settings win.
-const FILE: &str = "zz-leaseward.conf";
+/// Begins a guard's first line, which names the agent's run directory. No two agents share one.
+const AGENT_LINE: &str = "# Written by the Leaseward agent of ";
+
+/// Begins the line that names the server. The guards of earlier releases have none.
+const SERVER_LINE: &str = "# Server: ";
 
 /// The periodic check and a start may install the same guard.
 static CHANGING: Mutex<()> = Mutex::new(());
 
+/// Whether files have changed since the last successful reload.
+static IS_RELOAD_DUE: AtomicBool = AtomicBool::new(false);
+
 /// The guards of one agent. Every method blocks.
 #[derive(Debug, Clone)]
 pub struct UnitGuards {
-    /// The first line of its guards. It names the agent's run directory, which no two agents share.
-    signature: String,
-    units: PathBuf,
+    run_dir: PathBuf,
+    drop_ins: DropIns,
+}
+
+/// A unit after an attempt to guard it.
+pub(super) struct Guarded {
+    /// Its `needs_guard` is left only if the attempt failed.
+    pub(super) found: UnitInspection,
+    pub(super) properties: Option<Properties>,
+    setup: UnitSetup,
 }
 
 impl UnitGuards {
     pub(crate) fn of(run_dir: &Path) -> Self {
         let run_dir = fs::canonicalize(run_dir).unwrap_or_else(|_| run_dir.to_owned());
-        let signature = format!("# Written by the Leaseward agent of {:?}.\n", run_dir.to_string_lossy());
-        Self { signature, units: UNITS.into() }
+        Self { run_dir, drop_ins: DropIns(UNITS.into()) }
     }
 
     /// Guards a unit, and returns what the cluster should know of it.
     #[must_use]
-    pub fn check(&self, unit: &str) -> UnitStatus {
-        let (found, properties) = self.guard(unit);
+    pub fn check(&self, unit: &str, server: Option<&UnitServer>) -> UnitStatus {
+        let is_leased = || Lease::on(unit).directory().exists();
+        let was_leased = is_leased();
+        let Guarded { found, properties, setup } = self.guard(unit, server);
+
         let mut status = UnitStatus::default();
         let is_installed = properties.is_some_and(|it| it.get("LoadState") == "loaded");
         status.is_unguarded = found.needs_guard && is_installed;
         (status.fault, status.is_stray) = (found.fault, found.is_stray);
+        (status.hazard, status.timeouts) = (setup.hazards.into_iter().next(), setup.timeouts);
+        if !was_leased && !is_leased() && !found.is_stray {
+            status.stray_dependents = setup.running;
+        }
         status
     }
 
-    /// Guards a unit. In the result, `needs_guard` is left only if that failed.
-    pub(super) fn guard(&self, unit: &str) -> (UnitInspection, Option<Properties>) {
+    /// Guards a unit. Without `server`, the guard keeps the name that it has, and covers the same disks.
+    pub(super) fn guard(&self, unit: &str, server: Option<&UnitServer>) -> Guarded {
         let _alone = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
         let (found, properties) = inspect(unit);
-        let Some(shown) = properties.as_ref().filter(|_| found.needs_guard && nix::unistd::geteuid().is_root()) else {
-            return (found, properties);
+        let mut guarded = Guarded { found, properties, setup: UnitSetup::default() };
+        if guarded.found.needs_guard && nix::unistd::geteuid().is_root() {
+            match self.install(unit, server, &mut guarded) {
+                Ok(()) => guarded.found.needs_guard = false,
+                Err(why) => {
+                    guarded.found.fault = Some(format!("cannot keep {unit} from starting without the lease: {why}"));
+                }
+            }
+        }
+        guarded
+    }
+
+    fn install(&self, unit: &str, server: Option<&UnitServer>, guarded: &mut Guarded) -> Result<(), String> {
+        let shown = guarded.properties.as_ref().ok_or("systemd did not respond")?;
+        let has_changed = self.write(unit, server.map(|it| it.name.as_str()))?;
+        guarded.setup = match server {
+            Some(server) => UnitSetup::of(unit, shown, &server.mounts, &server.own_devices)?,
+            None => {
+                let mut disk_units = self.drop_ins.units_with(&drop_ins::file_for(unit));
+                disk_units.retain(|name| is_disk_unit(name));
+                UnitSetup { disk_units, ..UnitSetup::of(unit, shown, &[], &BTreeSet::new())? }
+            }
         };
-        let unguarded = |mut found: UnitInspection, properties, why: String| {
-            found.fault = Some(format!("cannot keep {unit} from starting without the lease: {why}"));
-            (found, properties)
-        };
+        let has_changed = self.write_others(unit, &guarded.setup)? || has_changed;
+        IS_RELOAD_DUE.fetch_or(has_changed, Ordering::Relaxed);
+        dependents::record(&Lease::on(unit), &guarded.setup.dependents)?;
 
         // A missing or masked unit loads its drop-ins when it appears.
-        let path = self.path(unit);
-        let is_in_force = |shown: &Properties| {
-            shown.get("LoadState") != "loaded" || shown.get("DropInPaths").contains(&format!("/{FILE}"))
-        };
-        match self.write(unit) {
-            Ok(false) if is_in_force(shown) => return (UnitInspection { needs_guard: false, ..found }, properties),
-            Ok(_) => info!(unit, path = %path.display(), "the unit now starts only under its lease"),
-            Err(error) => return unguarded(found, properties, format!("write {}: {error}", path.display())),
+        let is_in_force = |shown: &Properties| shown.get("LoadState") != "loaded" || shown.is_server();
+        if !IS_RELOAD_DUE.load(Ordering::Relaxed) && is_in_force(shown) {
+            return Ok(());
         }
-        if let Err(why) = systemd::systemctl(&["daemon-reload"]) {
-            return unguarded(found, properties, why);
-        }
+        let path = self.drop_ins.path(unit, GUARD_FILE);
+        info!(unit, path = %path.display(), "the unit now starts only under its lease");
+        systemd::systemctl(&["daemon-reload"])?;
+        IS_RELOAD_DUE.store(false, Ordering::Relaxed);
 
         // The unit may have started before the guard took effect.
-        match inspect(unit) {
-            (found, Some(shown)) if !is_in_force(&shown) => {
-                unguarded(found, Some(shown), format!("systemd does not load {}", path.display()))
-            }
-            (found, properties) => (UnitInspection { needs_guard: false, ..found }, properties),
+        (guarded.found, guarded.properties) = inspect(unit);
+        match guarded.properties.as_ref().is_none_or(is_in_force) {
+            true => Ok(()),
+            false => Err(format!("systemd does not load {}", path.display())),
         }
     }
 
-    /// Removes the guards of all other units. Returns false if one has to stay until its run has ended.
+    /// Removes the guards that no server needs. Returns false if one has to stay until its run has ended.
+    ///
+    /// A former candidate keeps its guard, or its next boot would start an enabled unit beside the server.
     ///
     /// # Errors
     /// Why a guard could not be removed.
-    pub fn keep_only(&self, wanted: &BTreeSet<String>) -> Result<bool, String> {
+    pub fn remove_surplus(&self, orders: &UnitOrders) -> Result<bool, String> {
         let _alone = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
-        let surplus = self.installed().into_iter().filter(|unit| !wanted.contains(unit));
-        let (leased, free): (Vec<_>, Vec<_>) = surplus.partition(|unit| Lease::on(unit).directory().exists());
+        let (leased, free): (Vec<_>, Vec<_>) =
+            self.surplus(orders).into_iter().partition(|unit| Lease::on(unit).directory().exists());
         for unit in &free {
-            self.remove(unit).map_err(|e| format!("remove {}: {e}", self.path(unit).display()))?;
+            self.remove(unit)?;
             info!(unit, "the unit no longer needs a lease");
         }
         if !free.is_empty() && systemd::is_booted() {
@@ -107,92 +144,117 @@ impl UnitGuards {
         Ok(leased.is_empty())
     }
 
-    fn path(&self, unit: &str) -> PathBuf {
-        self.units.join(format!("{unit}.d/{FILE}"))
+    fn surplus(&self, orders: &UnitOrders) -> Vec<String> {
+        let is_surplus = |unit: &String| {
+            let Some(text) = self.drop_ins.read(unit, GUARD_FILE).filter(|text| self.is_own(text)) else {
+                return false;
+            };
+            let mut servers = orders.others.iter().filter(|(_, other)| *other == unit).map(|(name, _)| name.as_str());
+            !orders.units.contains(unit) && !servers.any(|name| server_of(&text).is_none_or(|own| own == name))
+        };
+        self.drop_ins.units_with(GUARD_FILE).into_iter().filter(is_surplus).collect()
     }
 
-    fn installed(&self) -> Vec<String> {
-        let names = fs::read_dir(&self.units).into_iter().flatten().flatten().map(|entry| entry.file_name());
-        let units = names.filter_map(|name| Some(name.to_str()?.strip_suffix(".d")?.to_owned()));
-        units
-            .filter(|unit| fs::read_to_string(self.path(unit)).is_ok_and(|it| it.starts_with(&self.signature)))
-            .collect()
+    fn agent_line(&self) -> String {
+        format!("{AGENT_LINE}{:?}.\n", self.run_dir.to_string_lossy())
     }
 
-    /// Returns whether the file has changed. It must survive a power loss, or the unit would start at the next boot.
-    fn write(&self, unit: &str) -> io::Result<bool> {
-        let (path, text) = (self.path(unit), format!("{}{}", self.signature, settings(unit)));
-        match fs::read_to_string(&path) {
-            Ok(old) if old == text => return Ok(false),
-            Ok(old) if old.starts_with("# Written by") && !old.starts_with(&self.signature) => {
-                return Err(io::Error::other("it is another agent's; delete it if that agent is gone"));
-            }
-            _ => {}
+    /// The run directory may have been moved behind a symbolic link since the guard was written.
+    fn is_own(&self, text: &str) -> bool {
+        let named =
+            text.lines().next().and_then(|it| it.strip_prefix(AGENT_LINE)?.strip_prefix('"')?.strip_suffix("\"."));
+        text.starts_with(&self.agent_line())
+            || named.is_some_and(|path| fs::canonicalize(path).is_ok_and(|path| path == self.run_dir))
+    }
+
+    /// Writes the guard of the unit itself, and returns whether it has changed.
+    fn write(&self, unit: &str, server: Option<&str>) -> Result<bool, String> {
+        let old = self.drop_ins.read(unit, GUARD_FILE).unwrap_or_default();
+        if old.starts_with(AGENT_LINE) && !self.is_own(&old) {
+            let path = self.drop_ins.path(unit, GUARD_FILE);
+            return Err(format!("{} is another agent's; delete it if that agent is gone", path.display()));
         }
-        let directory = self.units.join(format!("{unit}.d"));
-        if !directory.is_dir() {
-            fs::create_dir(&directory)?;
-            fs::set_permissions(&directory, fs::Permissions::from_mode(0o755))?;
-        }
-        Replacement::new(&path, Durability::Durable).mode(0o644).write(text.as_bytes())?;
-        // The drop-in's directory may be new too.
-        File::open(&self.units)?.sync_all()?;
-        Ok(true)
+        let server = server.or(server_of(&old)).map(|name| format!("{SERVER_LINE}{name}\n")).unwrap_or_default();
+        self.drop_ins.write(unit, GUARD_FILE, &[self.agent_line(), server, drop_ins::of_unit(unit)].concat())
     }
 
-    fn remove(&self, unit: &str) -> io::Result<()> {
-        fs::remove_file(self.path(unit))?;
-        // It stays if it has the operator's own drop-ins.
-        let _ = fs::remove_dir(self.units.join(format!("{unit}.d")));
-        Ok(())
+    /// Guards exactly the other units of a setup, and returns whether anything has changed.
+    fn write_others(&self, unit: &str, setup: &UnitSetup) -> Result<bool, String> {
+        let dependents = setup.dependents.iter().map(|it| (&it.unit, drop_ins::of_dependent(unit)));
+        let disk_units = setup.disk_units.iter().map(|name| (name, drop_ins::of_disk_unit(unit)));
+        let (wanted, file): (BTreeMap<_, _>, _) = (dependents.chain(disk_units).collect(), drop_ins::file_for(unit));
+
+        let mut has_changed = false;
+        for (other, text) in &wanted {
+            has_changed |= self.drop_ins.write(other, &file, text)?;
+        }
+        for other in self.drop_ins.units_with(&file).iter().filter(|other| !wanted.contains_key(other)) {
+            self.drop_ins.remove(other, &file)?;
+            has_changed = true;
+        }
+        Ok(has_changed)
+    }
+
+    /// The unit's own guard goes last, because only that one shows whose guards these are.
+    fn remove(&self, unit: &str) -> Result<(), String> {
+        self.write_others(unit, &UnitSetup::default())?;
+        dependents::record(&Lease::on(unit), &[])?;
+        self.drop_ins.remove(unit, GUARD_FILE)
     }
 }
 
-pub(crate) fn settings(unit: &str) -> String {
-    let lease = Lease::on(unit);
-    let (marker, variables) = (lease.marker(), lease.variables());
-    let (marker, variables) = (marker.display(), variables.display());
-    format!(
-        "# Leaseward starts this unit on the machine that holds its lease, and nothing else may start it.
-# `leaseward server ls` shows that machine. `leaseward server rm` removes this file.
-[Unit]
-AssertPathExists={marker}
-# While dpkg runs, skip the start instead of failing it, because that would fail a package's upgrade.
-ConditionPathExists=|{marker}
-ConditionPathExists=|!/var/lib/dpkg/updates/tmp.i
-# At a shutdown, leave the stop to the hand-over.
-Before=leaseward-shutdown.service
-
-[Service]
-# The server's restart policy applies instead.
-Restart=no
-RestartForceExitStatus=
-EnvironmentFile=-{variables}
-"
-    )
+fn server_of(guard: &str) -> Option<&str> {
+    guard.lines().find_map(|line| line.strip_prefix(SERVER_LINE))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn agent(units: &Path, run_dir: impl AsRef<Path>) -> UnitGuards {
+        UnitGuards { drop_ins: DropIns(units.into()), ..UnitGuards::of(run_dir.as_ref()) }
+    }
+
     #[test]
     fn an_agent_changes_only_its_own_guards() {
         let dir = tempfile::tempdir().unwrap();
-        let agent = |run_dir: &str| UnitGuards { units: dir.path().into(), ..UnitGuards::of(Path::new(run_dir)) };
-        let (ours, demo) = (agent("/nowhere/agent"), agent("/nowhere/agent\nRestart=always"));
-        let own_file = dir.path().join("b.service.d/override.conf");
-        assert!(ours.write("a@1.service").unwrap() && ours.write("b.service").unwrap());
-        assert!(!ours.write("b.service").unwrap(), "a repeated write needs no reload");
+        let (ours, demo) = (agent(dir.path(), "/nowhere/agent"), agent(dir.path(), "/nowhere/agent\nRestart=always"));
+        let (own_file, none) = (dir.path().join("b.service.d/override.conf"), UnitOrders::default());
+        assert!(ours.write("a@1.service", None).unwrap() && ours.write("b.service", Some("b")).unwrap());
+        assert!(!ours.write("b.service", None).unwrap(), "a repeated write needs no reload");
+        let setup = UnitSetup { disk_units: ["srv.mount".into()].into(), ..UnitSetup::default() };
+        assert!(ours.write_others("b.service", &setup).unwrap() && !ours.write_others("b.service", &setup).unwrap());
         fs::write(&own_file, "[Service]").unwrap();
 
-        assert_eq!((demo.installed(), demo.signature.lines().count()), (vec![], 1));
-        assert!(demo.write("b.service").unwrap_err().to_string().contains("another agent"));
-        fs::write(ours.path("b.service"), "").unwrap();
-        assert!(ours.write("b.service").unwrap(), "an emptied guard is repaired");
+        assert_eq!((demo.surplus(&none), demo.agent_line().lines().count()), (vec![], 1));
+        assert!(demo.write("b.service", None).unwrap_err().contains("another agent"));
+        fs::write(ours.drop_ins.path("b.service", GUARD_FILE), "").unwrap();
+        assert!(ours.write("b.service", None).unwrap(), "an emptied guard is repaired");
 
-        ours.installed().iter().try_for_each(|unit| ours.remove(unit)).unwrap();
+        ours.surplus(&none).iter().try_for_each(|unit| ours.remove(unit)).unwrap();
         assert_eq!((fs::read_dir(dir.path()).unwrap().count(), own_file.exists()), (1, true));
-        assert_eq!(ours.installed(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn a_guard_is_still_its_agents_after_the_directory_has_moved_behind_a_link() {
+        let (units, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (old, new) = (data.path().join("old"), data.path().join("new"));
+        fs::create_dir(&old).unwrap();
+        agent(units.path(), &old).write("a.service", None).unwrap();
+        fs::rename(&old, &new).and_then(|()| std::os::unix::fs::symlink(&new, &old)).unwrap();
+        assert_eq!(agent(units.path(), &old).write("a.service", None), Ok(true));
+    }
+
+    #[test]
+    fn a_former_candidate_keeps_the_guard_while_its_own_server_exists() {
+        let dir = tempfile::tempdir().unwrap();
+        let ours = agent(dir.path(), "/nowhere/agent");
+        ours.write("a.service", Some("web")).unwrap();
+        for (server, unit, is_kept) in
+            [("web", "a.service", true), ("web", "b.service", false), ("db", "a.service", false)]
+        {
+            let others = [(server.parse().unwrap(), unit.to_owned())].into();
+            assert_eq!(ours.surplus(&UnitOrders { others, ..UnitOrders::default() }).is_empty(), is_kept, "{server}");
+        }
     }
 }

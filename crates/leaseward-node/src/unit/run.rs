@@ -6,7 +6,9 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::Cgroup;
-use super::guard::UnitGuards;
+use super::dependents::{self, Dependent};
+use super::downtime::Downtime;
+use super::guard::{Guarded, UnitGuards};
 use super::names::Lease;
 use super::systemd;
 use crate::os::clock::BootInstant;
@@ -29,6 +31,9 @@ pub(crate) struct UnitRun {
     pub(crate) delegates: bool,
     /// The arguments that make the shim's executable a shim.
     pub(crate) shim_arguments: Vec<String>,
+    /// Whether only systemd limits the time of a start.
+    #[serde(default)]
+    pub(crate) inherits_start_timeout: bool,
 }
 
 impl UnitRun {
@@ -48,7 +53,7 @@ impl UnitRun {
             std::thread::sleep(POLL * 4);
         }
 
-        let (found, properties) = UnitGuards::of(run_dir).guard(unit);
+        let Guarded { found, properties, .. } = UnitGuards::of(run_dir).guard(unit, None);
         found.fault.map_or(Ok(()), Err)?;
         if found.is_stray && !may_adopt {
             return Err(format!("{unit} already runs without its mounts: run `systemctl stop {unit}`"));
@@ -60,6 +65,7 @@ impl UnitRun {
             context: Cgroup::of(&lease.unit(), "system.slice")?.child("context"),
             delegates: found.delegate.is_some(),
             shim_arguments: Vec::new(),
+            inherits_start_timeout: false,
         })
     }
 
@@ -67,10 +73,15 @@ impl UnitRun {
         Lease::on(&self.unit)
     }
 
+    pub(crate) fn dependents_to_stop(&self) -> Vec<Dependent> {
+        dependents::recorded(&self.lease()).into_iter().filter(Dependent::stops_with_unit).collect()
+    }
+
     /// Kills every process of the run. It needs neither systemd nor a disk.
     pub(crate) fn kill(&self) {
         self.cgroup.kill();
         self.context.kill();
+        dependents::recorded(&self.lease()).iter().flat_map(|it| &it.cgroup).for_each(Cgroup::kill);
     }
 
     /// Kills what is left, and returns once the kernel reports that it is gone. Blocks.
@@ -80,12 +91,13 @@ impl UnitRun {
 
         // A start job that is under way could spawn its next command. If systemd is stuck, it cannot; once it
         // continues, it runs the lease unit's cleanup.
-        let ask =
-            |verb| systemd::call("systemctl", &[verb, "--job-mode=ignore-dependencies", "--", &self.unit], ENDS_WITHIN);
-        let has_stopped = ask("stop").is_ok();
+        let ask = |verb| systemd::call("systemctl", &[verb, systemd::STOP_AT_ONCE, "--", &self.unit], ENDS_WITHIN);
+        let (has_stopped, dependents) = (ask("stop").is_ok(), self.dependents_to_stop());
+        dependents::tell(&["stop", systemd::STOP_AT_ONCE], &dependents);
 
         let until = BootInstant::now() + ENDS_WITHIN;
-        while !(self.cgroup.is_empty() && self.context.is_empty()) {
+        let cgroups = dependents.iter().flat_map(|it| &it.cgroup).chain([&self.cgroup, &self.context]);
+        while !cgroups.clone().all(Cgroup::is_empty) {
             if BootInstant::now() > until {
                 return Err(format!(
                     "processes of {} have not exited after SIGKILL; check for hung storage",
@@ -99,8 +111,20 @@ impl UnitRun {
         // Otherwise the machine would count as degraded, and systemd's start limit would overrule the restart policy.
         if has_stopped {
             let _ = ask("reset-failed");
+            dependents::tell(&["reset-failed"], &dependents);
         }
         Ok(())
+    }
+}
+
+/// Stops a unit during a hand-over, if its init is from a release that would wait for the hand-over instead. Blocks.
+pub(crate) fn help_earlier_init(unit: &str) {
+    let lease = Lease::on(unit);
+    if Downtime::read(&lease).is_none() && systemd::is_handing_over() {
+        for dependent in dependents::recorded(&lease).iter().filter(|it| it.cgroup.is_some() && !it.stops_last) {
+            let _ = systemd::systemctl(&["stop", systemd::STOP_IN_ORDER, "--", &dependent.unit]);
+        }
+        let _ = systemd::systemctl(&["stop", "--no-block", systemd::STOP_AT_ONCE, "--", unit]);
     }
 }
 

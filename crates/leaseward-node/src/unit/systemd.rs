@@ -9,16 +9,26 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use leaseward_os::internal::exits_within;
+use leaseward_state::internal::UnitTimeouts;
 use leaseward_state::server::Exit;
 use rustix::fs::{MemfdFlags, memfd_create};
 
+use super::names::GUARD_FILE;
 use crate::os::output::with_output;
 
 /// How long systemd may take to respond. A `daemon-reload` on a busy machine delays it by seconds.
 pub(crate) const RESPONDS_WITHIN: Duration = Duration::from_secs(20);
 
 const PROPERTIES: &str = "Id,LoadState,ActiveState,Result,Job,Type,RemainAfterExit,ExecStart,Slice,ControlGroup,MainPID,\
-                          ExecMainCode,ExecMainStatus,DropInPaths,ConsistsOf,RefuseManualStart,RefuseManualStop";
+                          ExecMainCode,ExecMainStatus,DropInPaths,ConsistsOf,RefuseManualStart,RefuseManualStop,\
+                          Requires,Wants,BindsTo,RequiredBy,RequisiteOf,WantedBy,BoundBy,TriggeredBy,After,Conflicts,\
+                          ConflictedBy,PropagatesStopTo,TimeoutStartUSec,TimeoutStopUSec,What,Where";
+
+/// The mode of a stop that waits for the units that are ordered after its own, and stops those that need it.
+pub(crate) const STOP_IN_ORDER: &str = "--job-mode=replace";
+
+/// The mode of a stop that waits for no other job.
+pub(crate) const STOP_AT_ONCE: &str = "--job-mode=ignore-dependencies";
 
 /// Returns whether systemd is this machine's init.
 pub(crate) fn is_booted() -> bool {
@@ -68,6 +78,40 @@ pub(crate) fn show(unit: &str) -> Result<Properties, String> {
     systemctl(&["show", "--property", PROPERTIES, "--", unit]).map(Properties)
 }
 
+/// As [`show`], for several units in one call.
+pub(crate) fn show_all(units: &[String]) -> Result<Vec<Properties>, String> {
+    if units.is_empty() {
+        return Ok(Vec::new());
+    }
+    let command = ["show", "--property", PROPERTIES, "--"].into_iter().chain(units.iter().map(String::as_str));
+    Ok(systemctl(&command.collect::<Vec<_>>())?.split("\n\n").map(|text| Properties(text.to_owned())).collect())
+}
+
+/// Returns whether systemd is stopping the unit that runs the hand-over.
+pub(crate) fn is_handing_over() -> bool {
+    show("leaseward-shutdown.service").is_ok_and(|shown| shown.has_job())
+}
+
+/// Reads a time such as `1min 30s`. Anything else, such as `infinity`, is no limit.
+fn millis(text: &str) -> u64 {
+    const DAY: f64 = 86_400_000.0;
+    let units = [
+        ("us", 0.001),
+        ("ms", 1.0),
+        ("s", 1e3),
+        ("min", 6e4),
+        ("h", 3.6e6),
+        ("d", DAY),
+        ("w", 7.0 * DAY),
+        ("month", 30.44 * DAY),
+        ("y", 365.25 * DAY),
+    ];
+    let part =
+        |word: &str| units.iter().find_map(|(unit, size)| Some(word.strip_suffix(unit)?.parse::<f64>().ok()? * size));
+    let total = text.split(' ').map(part).sum::<Option<f64>>();
+    total.filter(|total| *total > 0.0).map_or(UnitTimeouts::INFINITY, |total| total.ceil() as u64)
+}
+
 /// The output of `systemctl show`.
 #[derive(Debug, Clone)]
 pub(crate) struct Properties(pub(super) String);
@@ -80,6 +124,33 @@ impl Properties {
     /// Returns a property, or nothing if systemd omitted it.
     pub(crate) fn get(&self, name: &str) -> &str {
         self.all(name).next().unwrap_or_default()
+    }
+
+    /// Returns the units in a property. systemctl quotes a name that has a backslash.
+    pub(crate) fn list(&self, name: &str) -> Vec<String> {
+        let plain = |word: &str| match word.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+            Some(quoted) => quoted.replace(r"\\", r"\"),
+            None => word.to_owned(),
+        };
+        self.get(name).split_whitespace().map(plain).collect()
+    }
+
+    /// Returns the units that systemd starts together with this one.
+    pub(crate) fn pulls_in(&self) -> Vec<String> {
+        ["Requires", "Wants", "BindsTo"].map(|name| self.list(name)).concat()
+    }
+
+    pub(crate) fn pulled_in_by(&self) -> Vec<String> {
+        ["RequiredBy", "WantedBy", "BoundBy"].map(|name| self.list(name)).concat()
+    }
+
+    /// Returns whether the unit has the guard of a server.
+    pub(crate) fn is_server(&self) -> bool {
+        self.get("DropInPaths").contains(&format!("/{GUARD_FILE}"))
+    }
+
+    pub(crate) fn timeouts(&self) -> UnitTimeouts {
+        UnitTimeouts { start_ms: millis(self.get("TimeoutStartUSec")), stop_ms: millis(self.get("TimeoutStopUSec")) }
     }
 
     /// Returns the words of each `ExecStart=` line. systemd does not show their quoting.
@@ -114,5 +185,17 @@ impl Properties {
             (Ok(libc::CLD_KILLED | libc::CLD_DUMPED), Ok(signal)) => Exit::Signal(signal),
             _ => Exit::Code(i32::from(self.get("ActiveState") == "failed")),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn timeouts_are_read_in_each_unit_of_time() {
+        let read = ["1min 30s", "500ms", "1.500000s", "1h", "1d 2h", "infinity", "0", ""].map(millis);
+        let none = UnitTimeouts::INFINITY;
+        assert_eq!(read, [90_000, 500, 1_500, 3_600_000, 93_600_000, none, none, none]);
     }
 }

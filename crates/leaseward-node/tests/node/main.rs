@@ -9,5 +9,6 @@ mod guarded;
 mod mounts;
 mod resources;
 mod restart;
+mod strays;
 mod supervise;
 mod wrong_moment;

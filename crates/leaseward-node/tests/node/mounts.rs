@@ -34,14 +34,18 @@ impl Drop for Squatter {
 }
 
 /// A disk with a file system, behind a loop device; detached when dropped.
-struct Loop(String);
+pub(crate) struct Loop(pub(crate) String);
 
 impl Loop {
-    fn new(stage: &Stage) -> Option<Self> {
+    pub(crate) fn new(stage: &Stage) -> Option<Self> {
         let image = stage.path().join("image");
         std::fs::File::create(&image).unwrap().set_len(4 << 20).unwrap();
         let image = image.to_str().unwrap();
         run("mkfs.ext4", &["-q", "-F", image]);
+        Self::attach(image)
+    }
+
+    pub(crate) fn attach(image: &str) -> Option<Self> {
         let attached = system_command("losetup").args(["-f", "--show", image]).output();
         let Some(attached) = attached.ok().filter(|attached| attached.status.success()) else {
             left_out!("this machine has no loop devices");
@@ -57,7 +61,7 @@ impl Drop for Loop {
     }
 }
 
-fn needs_root() -> bool {
+pub(crate) fn needs_root() -> bool {
     if !is_root() {
         left_out!("mounts need root");
     }

@@ -41,7 +41,12 @@ impl Waiting {
     fn deliver(&mut self) -> Option<AgentQuery> {
         // The agent answers these in the background, and polls again meanwhile.
         self.question
-            .take_if(|query| matches!(query.about, AgentQueryKind::Act(_) | AgentQueryKind::Unit(_)))
+            .take_if(|query| {
+                matches!(
+                    query.about,
+                    AgentQueryKind::Act(_) | AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. }
+                )
+            })
             .or_else(|| self.question.clone())
     }
 }

@@ -186,6 +186,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         super::problems::commands(),
         services::follower_commands(),
         vec![unit_report()],
+        shared_host_commands(),
     ]
     .concat()
 }
@@ -195,6 +196,24 @@ fn unit_report() -> Command {
     let mut status = UnitStatus::default();
     (status.fault, status.is_stray, status.is_unguarded) = (Some("masked".into()), true, true);
     ReportUnits { machine: machine(), session: SessionId(1), statuses: [("a.service".into(), status)].into() }.into()
+}
+
+fn shared_host_commands() -> Vec<Command> {
+    use leaseward_state::internal::{
+        DiskIdentity, FoundMount, MountStatus, ReportMounts, ReportUnits, ServerCommand, UnitStatus, UnitTimeouts,
+    };
+    let (mut unit, mut disk, session) = (UnitStatus::default(), MountStatus::default(), SessionId(1));
+    (unit.stray_dependents, unit.hazard) = (vec!["b.service".into()], Some("h".into()));
+    unit.timeouts = Some(UnitTimeouts { start_ms: 1, stop_ms: UnitTimeouts::INFINITY });
+    disk.mount = Some(FoundMount { place: "p".into(), command: "c".into(), is_adoptable: true });
+    disk.is_boot_mount = true;
+    disk.identity = Some(DiskIdentity { uuid: "u".into(), hardware: ["w".into()].into(), host: "h".into() });
+    let server = "pay".parse().expect("a name");
+    vec![
+        ReportUnits { machine: machine(), session, statuses: [("a.service".into(), unit)].into() }.into(),
+        ReportMounts { machine: machine(), session, statuses: [("/dev/a".into(), disk)].into() }.into(),
+        ServerCommand::ExplainExit { machine: machine(), server, token: super::TOKEN }.into(),
+    ]
 }
 
 fn console_commands() -> Vec<Command> {

@@ -161,6 +161,8 @@ pub(crate) fn about() -> Vec<AgentQueryKind> {
         act(ServerAction::Kill),
         AgentQueryKind::Directory(set()),
         AgentQueryKind::Unit("a.service".into()),
+        AgentQueryKind::UnitSetup { unit: "a.service".into(), mounts: Vec::new() },
+        AgentQueryKind::level(),
     ]
 }
 
@@ -177,6 +179,11 @@ pub(crate) fn told() -> Vec<AgentQueryResult> {
         AgentQueryResult::Done,
         AgentQueryResult::Output { exit: None, stdout: vec![1].into(), stderr: vec![2].into(), truncated: true },
         AgentQueryResult::Unit { fault: Some("f".into()), is_stray: true, delegate: Some("docker".into()) },
+        AgentQueryResult::UnitSetup {
+            hazards: vec!["h".into()],
+            warnings: vec!["w".into()],
+            timeouts_ms: Some((1, 2)),
+        },
     ]
 }
 

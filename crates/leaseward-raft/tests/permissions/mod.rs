@@ -57,7 +57,7 @@ fn allowed(name: &str) -> String {
             "n1 n2 operator admin"
         }
         "put_service" | "remove_service" | "move_service" | "Extended" => "n1 n2 operator admin",
-        "report_miss" => "n1 n2 m1",
+        "report_miss" | "explain_exit" => "n1 n2 m1",
         "stop_for_removal" => "n1 n2 operator admin",
         "set_max_ttl" | "end_restore_wait" | "drain" | "force_service" => "n1 n2 operator admin",
         "rearrange" | "step_instances" | "hand_over_service" | "roll_back_service" => "",
@@ -70,8 +70,8 @@ fn allowed(name: &str) -> String {
         "grant_service" | "time_out_service" | "advance_timers" | "end_drain" => "",
         "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "stop_timer_run" | "declare_timer"
         | "offer_timers" => "n1 n2 operator admin",
-        "open_timer_worker" | "report_disks" | "report_standby" | "report_units" | "step_down_service"
-        | "report_replica" => "n1 n2 m1",
+        "open_timer_worker" | "report_disks" | "report_standby" | "report_units" | "report_mounts"
+        | "step_down_service" | "report_replica" => "n1 n2 m1",
         "withdraw_timer_worker" | "finish_timer_runs" => "n1 n2 m1 m2 READERS",
         "kv_txn" | "kv_grant" | "kv_revoke" | "kv_compact" | "kv_set_quota" | "kv_begin_import" | "kv_import"
         | "kv_finish_import" | "kv_abort_import" => "n1 n2 operator admin",

@@ -58,6 +58,7 @@ named_commands! {
     Server(ServerCommand),
     KeyHistory(crate::policy::history::SetKeyHistory),
     Units(crate::unit::command::ReportUnits),
+    Mounts(crate::unit::command::ReportMounts),
 }
 
 /// Returns the command that creates a token, which also has the role `keys:PREFIX` for each of `prefixes`.

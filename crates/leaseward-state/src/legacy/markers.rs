@@ -65,6 +65,19 @@ impl Incarnation {
     }
 }
 
+/// The reason of the [`ServerStatus::Unhealthy`] status of a paused server whose unit is stopped.
+pub const UNIT_STOPPED: &str = "its unit is stopped; start it with systemctl, or end the pause";
+
+/// The same for a unit that a package has stopped.
+pub const UNIT_UPGRADING: &str = "its unit is stopped while a package manager runs";
+
+/// Returns the reason, if a status means that a server's unit is stopped while its run goes on.
+#[must_use]
+pub fn unit_downtime(status: &ServerStatus) -> Option<&str> {
+    let ServerStatus::Unhealthy { why, .. } = status else { return None };
+    (why == UNIT_STOPPED || why == UNIT_UPGRADING).then_some(why)
+}
+
 impl ServerStatus {
     /// The reason of the [`Self::Unhealthy`] status that stands for a suspension.
     #[doc(hidden)]

@@ -204,6 +204,9 @@ fn change_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &
     let started_again = wanted == Wanted::Running && state.feature_level() >= STARTED_AFRESH;
     let mut server = server.clone();
     server.wanted = wanted;
+    if server.assignment().is_none() {
+        edit_marks(state, name, |marks| marks.is_interrupted = false);
+    }
     if failed {
         server.placement = Placement::Unplaced { next: None };
     }
@@ -417,6 +420,7 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
         notify_move(state, &assign.server, &from, &assign.machine, assign.cause);
     }
     store_server(state, &assign.server, server);
+    marks::forget_stop(state, &assign.server);
     state.machines.orders_changed(&assign.machine, state.revision());
     events.push(Event::ServerAssigned {
         server: assign.server.clone(),

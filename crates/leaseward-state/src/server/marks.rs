@@ -4,8 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Document, document};
-use crate::feature::PROBLEMS;
+use crate::feature::{PROBLEMS, SHARED_HOSTS};
 use crate::name::{MachineName, ServerName};
+use crate::token::FencingToken;
 
 document! {
     pub(crate) struct ServerMarks {
@@ -13,6 +14,10 @@ document! {
         pub(super) tolerated_miss: Option<String> = since PROBLEMS,
         /// Whether a prune stopped it, and no operator has started or stopped it since.
         pub(super) is_pruned: bool = since PROBLEMS,
+        /// Whether an operator has suspended its latest instance, or stopped its unit. It was then not serving anyway.
+        pub(super) is_idle: bool = since SHARED_HOSTS,
+        /// Whether its latest instance has stopped only because its machine gave up or lost the lease.
+        pub(super) is_interrupted: bool = since SHARED_HOSTS,
     }
 }
 
@@ -30,11 +35,23 @@ pub enum ServerCommand {
     },
     /// Stops a server for a prune. An `apply` that has its spec starts it again.
     StopForRemoval(ServerName),
+    /// Precedes the report of an exit that was caused by the lease's deadline.
+    ExplainExit {
+        /// The server's machine.
+        machine: MachineName,
+        /// The server.
+        server: ServerName,
+        /// The token of the instance.
+        token: FencingToken,
+    },
 }
 
 impl Document for ServerCommand {
     fn level(&self) -> u32 {
-        PROBLEMS
+        match self {
+            Self::TolerateMiss { .. } | Self::StopForRemoval(_) => PROBLEMS,
+            Self::ExplainExit { .. } => SHARED_HOSTS,
+        }
     }
 }
 
@@ -42,6 +59,7 @@ impl ServerCommand {
     pub(crate) fn info(&self) -> CommandInfo<'_> {
         match self {
             Self::TolerateMiss { machine, .. } => Proposer::Agent(Some(machine)).command("report_miss"),
+            Self::ExplainExit { machine, .. } => Proposer::Agent(Some(machine)).command("explain_exit"),
             Self::StopForRemoval(server) => {
                 Proposer::Operator.command("stop_for_removal").on("server", server.as_str()).in_transactions()
             }

@@ -171,3 +171,18 @@ pub fn is_serving(state: &State, name: &ServerName) -> bool {
 pub fn is_pruned(state: &State, name: &ServerName) -> bool {
     state.servers.marks.get(name).is_some_and(|marks| marks.is_pruned)
 }
+
+/// Returns the machine on which a paused server starts again, if it has stopped only because its lease ended there.
+///
+/// After a restore it has none: lost commits may have moved the server, which is one reason to pause it.
+#[must_use]
+pub fn resumes_on<'a>(state: &'a State, name: &ServerName) -> Option<&'a MachineName> {
+    let (server, marks) = (state.server(name)?, state.servers.marks.get(name));
+    let is_interrupted = match server.placement {
+        Placement::Expired(_) => true,
+        Placement::Unplaced { .. } => marks.is_some_and(|marks| marks.is_interrupted),
+        Placement::Assigned(_) | Placement::Failed { .. } => false,
+    };
+    let is_current = server.last_token?.generation() == state.generation();
+    server.last_machine.as_ref().filter(|_| is_interrupted && is_current && !marks.is_some_and(|marks| marks.is_idle))
+}

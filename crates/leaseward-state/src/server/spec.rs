@@ -341,6 +341,15 @@ impl Default for RestartPolicy {
     }
 }
 
+/// The timeouts that a spec leaves to its unit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct InheritedTimeouts {
+    /// Whether it has no `start_timeout`.
+    pub start: bool,
+    /// Whether it has no `stop_grace`.
+    pub stop: bool,
+}
+
 document! {
     /// The settings that [`ServerSpec`] cannot gain, because its layout is released. Add new ones here.
     pub struct ServerExtension {
@@ -356,12 +365,24 @@ document! {
         pub preemptible: bool = since crate::feature::REPLICAS,
         /// The systemd unit to run. The spec then has no command.
         pub unit: Option<String> = since crate::feature::UNITS,
+        /// The timeouts that are left to that unit. The spec has the defaults for them, which still limit its hooks.
+        pub inherited_timeouts: InheritedTimeouts = since crate::feature::SHARED_HOSTS,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
 }
 
 impl ServerExtension {
+    /// Returns it as a cluster of this feature level stores it. A spec that sets no timeouts is valid at every level, and
+    /// gets the defaults where it cannot leave them to its unit.
+    #[must_use]
+    pub fn at_level(mut self, level: u32) -> Self {
+        if level < crate::feature::SHARED_HOSTS {
+            self.inherited_timeouts = InheritedTimeouts::default();
+        }
+        self
+    }
+
     /// Returns the settings that an agent needs to run the server. Any other would only stop it on an older agent.
     pub(crate) fn for_agent(&self) -> Option<Self> {
         let needed = Self {

@@ -1,5 +1,7 @@
 //! Wakes the agents that must guard units, and records their reports.
 
+pub(crate) mod mounts;
+
 use std::sync::Arc;
 
 use super::command::ReportUnits;
@@ -20,7 +22,10 @@ use crate::token::ClusterMillis;
 /// The time for an agent to fetch its units, reload systemd and report.
 const REPORT_WITHIN_MS: u64 = 15_000;
 
-stored!(Units: servers, machines);
+/// A report names at most this many of the units that depend on one unit.
+const STRAY_DEPENDENTS_MAX: usize = 8;
+
+stored!(Units: servers, machines, server_disks, machine_mounts);
 
 impl Capability for Units {
     const HOOKS: Hooks = Hooks {
@@ -30,7 +35,10 @@ impl Capability for Units {
                 state.units.machines.remove(machine);
             }
         },
-        restored: |state, _, _| state.units.machines.remove_where(|_, _| true),
+        restored: |state, _, _| {
+            state.units.machines.remove_where(|_, _| true);
+            state.units.machine_mounts.remove_where(|_, _| true);
+        },
         ..Hooks::NONE
     };
 }
@@ -49,7 +57,19 @@ impl UnitStatus {
     /// Returns it as it is recorded, with its text cut to the limit.
     #[must_use]
     pub fn bounded(self) -> Self {
-        Self { fault: self.fault.as_deref().map(cut), ..self }
+        let stray_dependents = self.stray_dependents.iter().take(STRAY_DEPENDENTS_MAX).map(|it| cut(it)).collect();
+        Self {
+            fault: self.fault.as_deref().map(cut),
+            hazard: self.hazard.as_deref().map(cut),
+            stray_dependents,
+            ..self
+        }
+    }
+
+    /// Returns it without the fields that a cluster below feature level 29 cannot record.
+    #[must_use]
+    pub fn without_details(self) -> Self {
+        Self { stray_dependents: Vec::new(), hazard: None, timeouts: None, ..self }
     }
 }
 
@@ -61,7 +81,7 @@ pub(crate) fn report_units(state: &mut State, report: &ReportUnits) -> Outcome {
     let wanted = guarded_units(state, machine);
     let statuses = statuses
         .iter()
-        .filter(|(unit, _)| wanted.contains(*unit))
+        .filter(|(unit, _)| wanted.contains_key(unit.as_str()))
         .map(|(unit, status)| (unit.clone(), status.clone().bounded()));
     state.units.machines.set(machine, MachineUnits { statuses: statuses.collect() });
     // The agent then reads what was recorded.
@@ -69,10 +89,15 @@ pub(crate) fn report_units(state: &mut State, report: &ReportUnits) -> Outcome {
     Ok(Reply::Done)
 }
 
+fn report_due(state: &State) -> ClusterMillis {
+    ClusterMillis(state.elapsed().0.saturating_add(REPORT_WITHIN_MS))
+}
+
 fn follow(state: &mut State, event: &Event) {
+    mounts::follow(state, event);
     match event {
         Event::ServerDefined { server, .. } | Event::ServerRemoved { server } => follow_spec(state, server),
-        _ if state.units.servers.is_empty() => {}
+        _ if state.units.servers.is_empty() && state.units.server_disks.is_empty() => {}
         Event::MachineLabelled { machine, .. } => state.machines.orders_changed(machine, state.revision()),
         Event::PolicyChanged { .. } => all_orders_changed(state),
         _ => {}
@@ -87,7 +112,7 @@ fn follow_spec(state: &mut State, name: &ServerName) {
         None if old.is_none() => return,
         None => drop(state.units.servers.remove(name)),
         Some(unit) if old.as_ref() != Some(&unit) => {
-            let due = ClusterMillis(state.elapsed().0.saturating_add(REPORT_WITHIN_MS));
+            let due = report_due(state);
             state.units.servers.insert(name.clone(), Arc::new(ServerUnit { unit, due }));
         }
         Some(_) => {}
@@ -96,7 +121,7 @@ fn follow_spec(state: &mut State, name: &ServerName) {
     // A machine that no longer guards a unit must report on it afresh if the unit returns.
     for (machine, report) in state.units.machines.clone().iter() {
         let (wanted, mut statuses) = (guarded_units(state, machine), report.statuses.clone());
-        statuses.retain(|unit, _| wanted.contains(unit));
+        statuses.retain(|unit, _| wanted.contains_key(unit.as_str()));
         if statuses != report.statuses {
             state.units.machines.set(machine, MachineUnits { statuses });
         }

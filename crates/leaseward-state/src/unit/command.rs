@@ -1,11 +1,12 @@
-//! The command with which an agent reports on its units.
+//! The commands with which an agent reports on its units and disks.
 
 use serde::{Deserialize, Serialize};
 
 use super::UnitStatuses;
+use super::mounts::MountStatuses;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::UNITS;
+use crate::feature::{SHARED_HOSTS, UNITS};
 use crate::name::MachineName;
 use crate::token::SessionId;
 
@@ -22,12 +23,35 @@ pub struct ReportUnits {
 
 impl Document for ReportUnits {
     fn level(&self) -> u32 {
-        UNITS
+        self.statuses.values().map(Document::level).fold(UNITS, u32::max)
     }
 }
 
 impl ReportUnits {
     pub(crate) fn info(&self) -> CommandInfo<'_> {
         Proposer::Agent(Some(&self.machine)).command("report_units")
+    }
+}
+
+/// Replaces the statuses of a machine's devices.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ReportMounts {
+    /// The machine.
+    pub machine: MachineName,
+    /// Its session.
+    pub session: SessionId,
+    /// The status of each device that it was asked to check.
+    pub statuses: MountStatuses,
+}
+
+impl Document for ReportMounts {
+    fn level(&self) -> u32 {
+        SHARED_HOSTS
+    }
+}
+
+impl ReportMounts {
+    pub(crate) fn info(&self) -> CommandInfo<'_> {
+        Proposer::Agent(Some(&self.machine)).command("report_mounts")
     }
 }

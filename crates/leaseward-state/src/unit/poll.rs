@@ -1,27 +1,69 @@
-//! The poll with which an agent reads the units that it must guard, after its orders have changed.
+//! The poll with which an agent reads the units that it must guard and the disks that it must check, after its orders
+//! have changed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use super::UnitStatuses;
-use super::query::guarded_units;
+use super::mounts::{MountStatuses, is_exclusive_disk};
+use super::query::mounts::{is_compared, is_concerned, may_mount_at_boot};
+use super::query::timeouts::inherited_timeouts;
+use super::query::{guarded_units, unit_servers};
 use crate::audit::Principal;
-use crate::name::MachineName;
+use crate::feature::SHARED_HOSTS;
+use crate::name::{MachineName, ServerName};
 use crate::poll::{Poll, Respond};
+use crate::server::Mount;
+use crate::server::spec::InheritedTimeouts;
 use crate::state::State;
 use crate::token::Revision;
 
-/// The units of one machine.
+/// The units and disks of one machine. A node below feature level 29 sends only the first two fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct UnitOrders {
-    /// Those that it must guard.
+    /// The units that it must guard.
     pub units: BTreeSet<String>,
     /// Its recorded report. The agent reports whenever its findings differ, which also corrects a delayed report.
     pub recorded: UnitStatuses,
+    /// The server of each of those units.
+    pub servers: BTreeMap<String, UnitServer>,
+    /// The unit of each other server. A former candidate keeps the guard that it has for one.
+    pub others: BTreeMap<ServerName, String>,
+    /// Whether the cluster can record the statuses' fields of feature level 29.
+    pub takes_details: bool,
+    /// The devices that it must check.
+    pub devices: BTreeMap<String, MountOrder>,
+    /// Its recorded report on them, unless that is from an earlier session.
+    pub recorded_mounts: MountStatuses,
 }
 
-/// Reads a machine's units.
+/// What an agent needs to know of a unit's server before it runs it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UnitServer {
+    /// The name under which the operator has defined it.
+    pub name: ServerName,
+    /// Its mounts, which systemd must not mount without the lease.
+    pub mounts: Vec<Mount>,
+    /// The devices among them that are this machine's own, so that `/etc/fstab` may go on mounting them at boot.
+    pub own_devices: BTreeSet<String>,
+    /// The timeouts that it leaves to the unit.
+    pub inherited: InheritedTimeouts,
+}
+
+/// What to find out about a device.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MountOrder {
+    /// The mount points of the servers that use it.
+    pub points: BTreeSet<String>,
+    /// Whether this machine may have it mounted.
+    pub is_leased: bool,
+    /// Whether some machine has it mounted without the lease or at boot, so that the disk must be identified.
+    pub needs_identity: bool,
+}
+
+/// Reads a machine's units and disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnitsPoll(pub MachineName);
 
@@ -44,7 +86,49 @@ impl Respond for UnitsPoll {
     type Response = (Revision, UnitOrders);
 
     fn respond(&self, state: &State) -> Self::Response {
-        let recorded = state.units.machines.get(&self.0).map(|it| it.statuses.clone()).unwrap_or_default();
-        (state.revision(), UnitOrders { units: guarded_units(state, &self.0), recorded })
+        let (machine, mut orders) = (&self.0, UnitOrders::default());
+        orders.recorded = state.units.machines.get(machine).map(|it| it.statuses.clone()).unwrap_or_default();
+        for (unit, name) in guarded_units(state, machine) {
+            let mounts = state.server(name).map(|server| without_options(&server.spec.mounts)).unwrap_or_default();
+            let own =
+                mounts.iter().map(|it| it.device.clone()).filter(|it| may_mount_at_boot(state, name, it, machine));
+            let (own_devices, inherited) = (own.collect(), inherited_timeouts(state, name));
+            let server = UnitServer { name: name.clone(), mounts, own_devices, inherited };
+            orders.units.insert(unit.to_owned());
+            orders.servers.insert(unit.to_owned(), server);
+        }
+        let others = unit_servers(state).filter(|(_, unit)| !orders.units.contains(*unit));
+        orders.others = others.map(|(name, unit)| (name.clone(), unit.to_owned())).collect();
+        orders.takes_details = !orders.units.is_empty() && state.feature_level() >= SHARED_HOSTS;
+
+        orders.devices = mount_orders(state, machine);
+        let current = state.units.machine_mounts.get(machine).filter(|it| it.due.is_none());
+        orders.recorded_mounts = current.map(|it| it.statuses.clone()).unwrap_or_default();
+        (state.revision(), orders)
     }
+}
+
+/// Returns the exclusive disks among some mounts. Any local user may send the poll, and options can hold a password.
+fn without_options(mounts: &[Mount]) -> Vec<Mount> {
+    let disks = mounts.iter().filter(|mount| is_exclusive_disk(mount));
+    disks.map(|mount| Mount { options: Vec::new(), ..mount.clone() }).collect()
+}
+
+/// Returns the devices that a machine must check.
+pub(super) fn mount_orders(state: &State, machine: &MachineName) -> BTreeMap<String, MountOrder> {
+    let recorded = state.units.machine_mounts.get(machine);
+    let mut orders = BTreeMap::<String, MountOrder>::new();
+    for (name, disks) in state.units.server_disks.iter() {
+        let Some(server) = state.server(name).filter(|server| is_concerned(state, server, machine)) else { continue };
+        let is_host = server.assignment().is_some_and(|at| at.machine == *machine);
+        for device in &disks.devices {
+            // A mount from before the assignment is watched until the server has adopted it.
+            let was_mounted = recorded.and_then(|it| it.statuses.get(device)).is_some_and(|it| it.mount.is_some());
+            let order = orders.entry(device.clone()).or_default();
+            order.points.extend(server.spec.mounts.iter().map(|mount| mount.at.clone()));
+            order.is_leased |= is_host && !was_mounted;
+            order.needs_identity = is_compared(state, device);
+        }
+    }
+    orders
 }

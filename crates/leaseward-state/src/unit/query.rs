@@ -1,9 +1,13 @@
 //! Read-only queries about units, for the planner and for explanations.
 
-use std::collections::BTreeSet;
+pub(crate) mod mounts;
+pub(crate) mod timeouts;
+
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
+use self::mounts::{StrayMount, awaited_report, mount_obstacle};
 use super::UnitStatus;
 use crate::name::{MachineName, ServerName};
 use crate::rules::SafetyRule;
@@ -14,10 +18,10 @@ use crate::state::State;
 /// dead, systemd has to run two commands.
 pub const UNIT_GRACE_MS: u64 = 500;
 
-/// Why a machine cannot take a server now, because of its unit.
+/// Why a machine cannot take a server now, because of its unit or its disks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UnitObstacle<'a> {
-    /// The unit is new, and this candidate's first report is not due yet. It could have a stray.
+    /// This candidate's first report on a unit or a device is not due yet. It could have a stray.
     Pending(&'a str, &'a MachineName),
     /// The machine has not reported on the unit in its session.
     Silent(&'a str),
@@ -25,13 +29,17 @@ pub enum UnitObstacle<'a> {
     Fault(&'a str),
     /// The unit runs without the lease on these machines.
     Strays(&'a str, Vec<&'a MachineName>),
+    /// A machine has this device mounted without the lease, and the candidates are finding out whether they share it.
+    Comparing(&'a str),
+    /// The server's disk is mounted without the lease.
+    StrayMount(StrayMount<'a>),
 }
 
 impl UnitObstacle<'_> {
     /// Returns whether it ends by itself, soon.
     #[must_use]
     pub fn is_pending(&self) -> bool {
-        matches!(self, Self::Pending(..))
+        matches!(self, Self::Pending(..) | Self::Comparing(_))
     }
 }
 
@@ -43,6 +51,8 @@ impl fmt::Display for UnitObstacle<'_> {
                 write!(f, "its agent has not checked {unit}: it has just started, or is too old for units")
             }
             Self::Fault(why) => f.write_str(why),
+            Self::Comparing(device) => write!(f, "waiting for the candidates to identify {device}"),
+            Self::StrayMount(stray) => stray.fmt(f),
             Self::Strays(unit, machines) => {
                 let machines: Vec<_> = machines.iter().map(|machine| machine.as_str()).collect();
                 let machines = machines.join(", ");
@@ -63,8 +73,9 @@ pub fn unit_servers(state: &State) -> impl Iterator<Item = (&ServerName, &str)> 
     state.units.servers.iter().map(|(name, it)| (name, it.unit.as_str()))
 }
 
-/// Returns the units that a machine must guard: those of which it is a candidate, or may still run an instance.
-pub(super) fn guarded_units(state: &State, machine: &MachineName) -> BTreeSet<String> {
+/// Returns the units that a machine must guard, with their servers: those of which it is a candidate, or may still run
+/// an instance.
+pub(super) fn guarded_units<'a>(state: &'a State, machine: &MachineName) -> BTreeMap<&'a str, &'a ServerName> {
     let may_host = |server: &Server| match &server.placement {
         Placement::Assigned(at) => at.machine == *machine,
         Placement::Expired(at) => at.machine == *machine,
@@ -74,31 +85,46 @@ pub(super) fn guarded_units(state: &State, machine: &MachineName) -> BTreeSet<St
         state.server(name).is_some_and(|server| state.selects(&server.spec, machine))
             || state.expand(name).into_iter().filter_map(|name| state.server(name)).any(may_host)
     };
-    unit_servers(state).filter(|(name, _)| is_guarded(name)).map(|(_, unit)| unit.to_owned()).collect()
+    unit_servers(state).filter(|(name, _)| is_guarded(name)).map(|(name, unit)| (unit, name)).collect()
+}
+
+/// Returns the connected candidates of a server that have an agent.
+fn agent_candidates<'a>(state: &'a State, server: &'a Server) -> impl Iterator<Item = &'a MachineName> {
+    let listed = state.listed_machines(&server.spec);
+    let all = listed.is_empty().then(|| state.machines().map(|(name, _)| name)).into_iter().flatten();
+    let has_agent = |name: &&MachineName| {
+        state.machine(name).is_some_and(|it| it.session.is_some() && !it.profile.may_have_control_script())
+    };
+    listed.iter().chain(all).filter(has_agent).filter(|name| state.selects(&server.spec, name))
 }
 
 /// Returns what each connected candidate with an agent has reported on a server's unit, if it has.
 #[must_use]
 pub fn unit_reports<'a>(state: &'a State, name: &ServerName) -> Vec<(&'a MachineName, Option<&'a UnitStatus>)> {
     let Some((unit, server)) = unit_of(state, name).zip(state.server(name)) else { return Vec::new() };
-    let listed = state.listed_machines(&server.spec);
-    let all = listed.is_empty().then(|| state.machines().map(|(name, _)| name)).into_iter().flatten();
-    let has_agent = |name: &&MachineName| {
-        state.machine(name).is_some_and(|it| it.session.is_some() && !it.profile.may_have_control_script())
-    };
-    let candidates = listed.iter().chain(all).filter(has_agent).filter(|name| state.selects(&server.spec, name));
-    candidates
+    agent_candidates(state, server)
         .map(|machine| (machine, state.units.machines.get(machine).and_then(|it| it.statuses.get(unit))))
         .collect()
 }
 
-/// Returns why a server's unit keeps it from starting on a machine. Its own machine has no obstacle.
+/// Returns why a server's unit or disks keep it from starting on a machine. Its own machine has no obstacle.
 #[must_use]
 pub fn unit_obstacle<'a>(state: &'a State, name: &ServerName, machine: &MachineName) -> Option<UnitObstacle<'a>> {
-    let (unit, server) = unit_of(state, name).zip(state.server(name))?;
+    let server = state.server(name)?;
     if server.assignment().is_some_and(|at| at.machine == *machine) {
         return None;
     }
+    let of_unit = unit_of(state, name).and_then(|unit| obstacle_of_unit(state, (name, server), unit, machine));
+    // One that needs an operator comes first.
+    mount_obstacle(state, name, machine).into_iter().chain(of_unit).min_by_key(UnitObstacle::is_pending)
+}
+
+fn obstacle_of_unit<'a>(
+    state: &'a State,
+    (name, server): (&ServerName, &Server),
+    unit: &'a str,
+    machine: &MachineName,
+) -> Option<UnitObstacle<'a>> {
     let own = state.units.machines.get(machine).and_then(|it| it.statuses.get(unit));
     if let Some(why) = own.and_then(|status| status.fault.as_deref()) {
         return Some(UnitObstacle::Fault(why));
@@ -121,10 +147,12 @@ pub fn unit_obstacle<'a>(state: &'a State, name: &ServerName, machine: &MachineN
     blocks.then_some(UnitObstacle::Strays(unit, strays))
 }
 
-/// Returns the cluster time until the next unit's first reports are due.
+/// Returns the cluster time until the next first report on a unit or a disk is due.
 #[must_use]
 pub fn unit_wait(state: &State) -> Option<Duration> {
-    let left = state.units.servers.values().map(|it| it.due.0.saturating_sub(state.elapsed().0));
+    let of_disks = state.units.server_disks.keys().filter_map(|name| Some(awaited_report(state, name)?.2));
+    let due = state.units.servers.values().map(|it| it.due).chain(of_disks);
+    let left = due.map(|due| due.0.saturating_sub(state.elapsed().0));
     left.filter(|left| *left > 0).min().map(Duration::from_millis)
 }
 

@@ -1,4 +1,4 @@
-//! Checks anti-affinity, standby checks and stray units against the instances that execute.
+//! Checks anti-affinity, standby checks, stray units and stray mounts against the instances that execute.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,6 +15,8 @@ pub(super) struct Standbys {
     known_since: BTreeMap<usize, Revision>,
     /// The host on which the unit runs without the lease, and the revision from which the leader has known that.
     stray: Option<(usize, Option<Revision>)>,
+    /// The same for a mount of the shared disk.
+    stray_mount: Option<(usize, Option<Revision>)>,
 }
 
 impl Judge {
@@ -76,6 +78,32 @@ impl Judge {
                 self.violated(now, &format!("{server} starts on host {host}, while its unit runs on host {stray}"));
             }
             None => {}
+        }
+    }
+
+    /// Has an operator mount the shared disk on a host, or unmount it.
+    pub(crate) fn mount_by_hand(&self, host: Option<usize>) {
+        self.lock().standbys.stray_mount = host.map(|host| (host, None));
+    }
+
+    pub(crate) fn has_stray_mount(&self, host: usize) -> bool {
+        self.lock().standbys.stray_mount.is_some_and(|(at, _)| at == host)
+    }
+
+    pub(crate) fn known_stray_mount(&self, since: Revision) {
+        self.count("stray mounts");
+        self.lock().standbys.stray_mount.iter_mut().for_each(|(_, known)| _ = known.get_or_insert(since));
+    }
+
+    /// Checks that `server` was not started while its disk was known to be mounted without the lease.
+    pub(crate) fn check_stray_mount(&self, now: At, server: &str) {
+        let inner = self.lock();
+        let Some((stray, Some(since))) = inner.standbys.stray_mount else { return };
+        let started = inner.shims.values().find(|it| it.server.as_str() == server && since < it.token.revision());
+        let host = started.map(|it| it.host.id());
+        drop(inner);
+        if let Some(host) = host {
+            self.violated(now, &format!("{server} starts on host {host}, while its disk is mounted on host {stray}"));
         }
     }
 

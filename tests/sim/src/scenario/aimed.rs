@@ -61,6 +61,7 @@ pub const ALL: &[Scenario] = &[
     super::replicas::ROLLING_UPDATE,
     super::replicas::DISPLACEMENT,
     super::replicas::STRAY_UNIT,
+    super::replicas::STRAY_MOUNT,
     super::churn::STORE_CHAOS,
     super::churn::STORE_CHURN,
     Scenario { name: "late-answers", cast: rivals, play: late_answers, notices: &[Mutant::Lease(Rule::R1)] },

@@ -3,9 +3,9 @@
 use leaseward_state::Command;
 use leaseward_state::internal::Replication;
 use leaseward_state::internal::SafetyRule::{
-    AntiAffinity, CompanionStart, CompanionStop, Descendant, ExcuseBound, FollowRepair, LagLimit, MoveCatchUp,
-    PositionFloor, PromoteHighest, RestartVoids, RolloutWaits, RoundAfterFence, RoundAwaits, ServiceFence, StandbyFit,
-    UnitStrays,
+    AntiAffinity, CompanionStart, CompanionStop, Descendant, ExcuseBound, FollowRepair, LagLimit, MountStrays,
+    MoveCatchUp, PositionFloor, PromoteHighest, RestartVoids, RolloutWaits, RoundAfterFence, RoundAwaits, ServiceFence,
+    StandbyFit, UnitStrays,
 };
 use leaseward_state::machine::Cordon;
 use leaseward_state::server::Wanted;
@@ -17,7 +17,7 @@ use crate::mutant::Mutant::Capability;
 use crate::stage::{Cast, Stage};
 use crate::workload::services::{SERVICE, move_to};
 use crate::workload::store::{define_instances, define_limited_service};
-use crate::workload::units::UNIT_SERVER;
+use crate::workload::units::{DISK_SERVER, UNIT_SERVER};
 use crate::workload::{Workload, name};
 
 pub(super) const PRIMARY_CRASHES: Scenario = Scenario {
@@ -71,6 +71,9 @@ pub(super) const DISPLACEMENT: Scenario = Scenario {
 
 pub(super) const STRAY_UNIT: Scenario =
     Scenario { name: "stray-unit", play: stray_unit, notices: &[Capability(UnitStrays)], ..DISPLACEMENT };
+
+pub(super) const STRAY_MOUNT: Scenario =
+    Scenario { name: "stray-mount", play: stray_mount, notices: &[Capability(MountStrays)], ..DISPLACEMENT };
 
 /// The time limit of each step. It is below the 10 s after which the leader gives up a wait.
 const WITHIN: At = 8 * SECOND;
@@ -255,6 +258,27 @@ fn stray_unit(stage: &mut Stage) {
     until_placed(stage, [Some(m0), Some(m1), Some(m1)]);
     stage.crash(m1, true);
     until_placed(stage, [Some(m0), Some(m2), Some(m2)]);
+}
+
+/// The disk of `s1` is found mounted on a standby. The server stays, but its next start waits for the unmount, also
+/// while that standby is down.
+fn stray_mount(stage: &mut Stage) {
+    let [m0, m1, m2] = [0, 1, 2].map(|i| stage.agents().start + i);
+    until_placed(stage, [Some(m0), Some(m1), Some(m2)]);
+    stage.judge.mount_by_hand(Some(m2));
+    stage.until_counted(&["stray mounts"]);
+    stage.run_for(DECISION);
+    until_placed(stage, [Some(m0), Some(m1), Some(m2)]);
+
+    stage.operate(Command::Restart { server: name(DISK_SERVER) });
+    until_placed(stage, [Some(m0), None, Some(m2)]);
+    stage.crash(m2, true);
+    until_placed(stage, [Some(m0), None, Some(m1)]);
+    stage.run_for(DECISION);
+
+    stage.judge.mount_by_hand(None);
+    stage.boot(m2);
+    stage.until("s1 runs again", WITHIN, |stage| stage.judge.host_of(stage.world.now, DISK_SERVER).is_some());
 }
 
 /// `s0` displaces a server that is slow to stop. Then it fails over, and the only free machine is unfit.

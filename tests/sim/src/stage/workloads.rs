@@ -102,6 +102,7 @@ impl Stage {
                 Workload::Placement => {
                     self.judge.check_standbys(now, placement::CHECKED);
                     self.judge.check_strays(now, crate::workload::units::UNIT_SERVER);
+                    self.judge.check_stray_mount(now, crate::workload::units::DISK_SERVER);
                     self.judge.check_anti_affinity(now, placement::APART);
                 }
                 Workload::Timers if now.is_multiple_of(100 * MS) => {

@@ -1,7 +1,7 @@
 //! Three servers that compete for three machines, and a model of the agent's standby checks.
 //!
-//! `s0` has the highest priority and a standby check. It displaces `s1`, which can only be moved, and `s2`, which is
-//! a preemptible unit and cannot run on `m0`.
+//! `s0` has the highest priority and a standby check. It displaces `s1`, which has a disk and can only be moved,
+//! and `s2`, which is a preemptible unit and cannot run on `m0`.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use leaseward::client::Client;
 use leaseward::{MachineName, ServerName};
 use leaseward_raft::net::wire::{MachineView, RpcRequest, RpcResponse};
 use leaseward_state::internal::{Doc, NamedPoll, ReportStandby, Respond, ServerExtension, StandbyCheck, StandbyPoll};
-use leaseward_state::server::{ServerKind, ServerSpec};
+use leaseward_state::server::{Mount, ServerKind, ServerSpec};
 use leaseward_state::{Command, Revision, SessionId};
 use tokio::sync::watch;
 
@@ -40,7 +40,11 @@ pub(crate) fn define(server: ServerName) -> Command {
             spec.priority = 10;
             &["m0", "m1", "m2"]
         }
-        "s1" => &["m1", "m2", "m0"],
+        "s1" => {
+            spec.mounts =
+                vec![Mount { device: "/dev/s1".into(), at: "/s1".into(), fs_type: "ext4".into(), options: Vec::new() }];
+            &["m1", "m2", "m0"]
+        }
         _ => {
             (added.preemptible, added.unit) = (true, Some("s2.service".into()));
             *spec = ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::ResourcesOnly);

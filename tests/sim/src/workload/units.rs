@@ -1,4 +1,4 @@
-//! A model of the agent's reports on units. The unit itself runs under the modelled shim, like a command.
+//! A model of the agent's reports on units and disks. The unit itself runs under the modelled shim, like a command.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,7 +6,10 @@ use std::time::Duration;
 use leaseward::MachineName;
 use leaseward::client::Client;
 use leaseward_raft::net::wire::MachineView;
-use leaseward_state::internal::{ReportUnits, UnitOrders, UnitStatus, UnitStatuses, UnitsPoll};
+use leaseward_state::internal::{
+    DiskIdentity, FoundMount, MountOrder, MountStatus, MountStatuses, ReportMounts, ReportUnits, UnitOrders,
+    UnitStatus, UnitStatuses, UnitsPoll,
+};
 use leaseward_state::{Revision, SessionId};
 use tokio::sync::watch;
 
@@ -18,9 +21,12 @@ use crate::judge::Judge;
 /// The server that is a unit.
 pub(crate) const UNIT_SERVER: &str = "s2";
 
+/// The server that has a shared disk.
+pub(crate) const DISK_SERVER: &str = "s1";
+
 const WITHIN: Duration = Duration::from_secs(2);
 
-/// Reports on the machine's units for one session, whenever its findings differ from the recorded ones.
+/// Reports on the machine's units and disks for one session, whenever its findings differ from the recorded ones.
 pub(crate) async fn check_units(
     host: Arc<Host>,
     judge: Judge,
@@ -47,5 +53,25 @@ pub(crate) async fn check_units(
         } else if status.is_stray && !statuses.is_empty() {
             judge.known_stray(fetched);
         }
+
+        let scan = |order| found(order, &machine, judge.has_stray_mount(host.id()));
+        let statuses: MountStatuses = orders.devices.iter().map(|(name, it)| (name.clone(), scan(it))).collect();
+        if statuses != orders.recorded_mounts {
+            let report = ReportMounts { machine: machine.clone(), session, statuses };
+            if let Ok(committed) = client.write_within(report.into(), WITHIN).await {
+                needed = committed.revision;
+            }
+        } else if statuses.values().any(|status| status.mount.is_some()) {
+            judge.known_stray_mount(fetched);
+        }
     }
+}
+
+fn found(order: &MountOrder, machine: &MachineName, is_mounted: bool) -> MountStatus {
+    let mut status = MountStatus::default();
+    let mount = || FoundMount { place: "at /mnt".into(), command: "umount /mnt".into(), is_adoptable: false };
+    status.mount = (is_mounted && !order.is_leased).then(mount);
+    let identity = || DiskIdentity { uuid: "shared".into(), host: machine.to_string(), ..DiskIdentity::default() };
+    status.identity = (order.needs_identity || status.mount.is_some()).then(identity);
+    status
 }

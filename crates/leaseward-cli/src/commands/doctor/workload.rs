@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use leaseward_http::internal::{ConfigSetList, ServerList, SetHookFile, SetPolicy};
-use leaseward_http::model::{LabelReport, LayoutWord, Policy, Problem};
+use leaseward_http::internal::{ConfigSetList, ServerFile, ServerList, SetHookFile, SetPolicy, inherited_timeouts};
+use leaseward_http::model::{LabelReport, LayoutWord, Policy, Problem, StatusReport};
 use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
 use leaseward_node::doctor::{directory, host, program, server};
 use leaseward_node::internal::check_unit;
 use leaseward_state::Code;
+use leaseward_state::internal::InheritedTimeouts;
 use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
 use leaseward_sync::Owners;
 use rustix::thread::CapabilitySet;
@@ -23,12 +24,19 @@ use crate::settings::{Role, Settings};
 /// The servers and config sets to check, by name.
 #[derive(Default)]
 pub(super) struct Workload {
-    servers: BTreeMap<String, (ServerSpec, Option<String>, Source)>,
+    servers: BTreeMap<String, (ServerSpec, Option<Unit>, Source)>,
     sets: BTreeMap<String, (SetPolicy, Source)>,
     /// The cluster's candidates for servers that list none.
     candidates: Vec<String>,
     /// The cluster's overrides of this machine's labels.
     labels: Option<LabelReport>,
+}
+
+/// A server's unit, with the timeouts that the spec leaves to it.
+type Unit = (String, InheritedTimeouts);
+
+fn unit_of(file: &ServerFile) -> Option<Unit> {
+    Some((file.unit.clone()?, inherited_timeouts(file)))
 }
 
 /// A file is always checked. An object of the cluster is checked only if it can come to this machine.
@@ -53,7 +61,7 @@ impl Workload {
         for path in specs {
             let (name, file) = crate::server::commands::open(path)?;
             let spec = file.to_spec().map_err(|problem| invalid(path.display(), &problem))?;
-            if workload.servers.insert(name.clone(), (spec, file.unit, Source::File)).is_some() {
+            if workload.servers.insert(name.clone(), (spec, unit_of(&file), Source::File)).is_some() {
                 return Err(duplicate(&name));
             }
         }
@@ -85,6 +93,7 @@ impl Workload {
         } else if let Some(route) = settings.and_then(|settings| Route::machine(&settings.node.name).ok()) {
             // A machine that has not joined yet has no overrides, nor has a cluster of an older release.
             self.labels = api.get(route.then("labels")).await.ok();
+            found.extend(strays(api, settings.map(|settings| &settings.node.name)).await);
         }
         found
     }
@@ -97,7 +106,7 @@ impl Workload {
         for server in servers.items {
             match server.spec.to_spec() {
                 Ok(spec) => {
-                    self.servers.entry(server.name).or_insert((spec, server.spec.unit, Source::Cluster));
+                    self.servers.entry(server.name).or_insert((spec, unit_of(&server.spec), Source::Cluster));
                 }
                 // The library accepts specs that a spec file cannot express.
                 Err(problem) => {
@@ -144,7 +153,7 @@ impl Workload {
             let (is_file, interfaces) = (source == Source::File, effective.machine.interfaces.clone());
             let checks = move || {
                 let mut found = match is_file || is_candidate {
-                    true => check_server(&spec, unit.as_deref(), level, is_file || is_listed, &interfaces),
+                    true => check_server(&spec, unit.as_ref(), level, is_file || is_listed, &interfaces),
                     false => Vec::new(),
                 };
                 let hook = spec.hooks.get(&HookStep::Fence).filter(|_| may_lead);
@@ -164,10 +173,17 @@ impl Workload {
     }
 }
 
+/// Returns this machine's mounts without the lease. Only the cluster knows whether other machines share a disk.
+async fn strays(api: &Api, machine: Option<&String>) -> Vec<Finding> {
+    let problems = api.get::<StatusReport>("/v1/cluster").await.map(|status| status.problems).unwrap_or_default();
+    let own = problems.into_iter().filter(|it| it.kind == "mount_without_lease" && it.place.as_ref() == machine);
+    own.map(|it| bad("storage", State::Failed, it.text, "unmount it, and remove whatever mounts it")).collect()
+}
+
 /// The planner avoids a machine whose fence level is too low, so that fails only for a server that is `expected` here.
 fn check_server(
     spec: &ServerSpec,
-    unit: Option<&str>,
+    unit: Option<&Unit>,
     level: FenceLevel,
     expected: bool,
     interfaces: &BTreeMap<String, String>,
@@ -178,7 +194,8 @@ fn check_server(
     }
     // Without `candidates`, every machine is one, and most need not have the unit.
     let worst = if expected { State::Failed } else { State::Warning };
-    let of_unit = unit.into_iter().flat_map(check_unit).map(|finding| finding.at_most(worst)).collect();
+    let of_unit = unit.into_iter().flat_map(|(unit, inherited)| check_unit(unit, spec, *inherited));
+    let of_unit = of_unit.map(|finding| finding.at_most(worst)).collect();
     [vec![fence], of_unit, server::check(spec, interfaces)].concat()
 }
 

@@ -216,6 +216,10 @@ impl Reconciler<'_> {
             _ if is_end && ours => return,
             NodeEventKind::Exited { exit, certificate, restarts_in: None } => {
                 here.running.remove(&server);
+                if leaseward_node::internal::ran_out_of_lease(self.supervisor, &server, exit) {
+                    let (machine, server) = (self.config.machine.clone(), server.clone());
+                    self.reports.send(ServerCommand::ExplainExit { machine, server, token }.into()).await.ok();
+                }
                 ServerReport::Dead { certificate, failure: Some(explain(exit)) }
             }
             NodeEventKind::NeverBegan { certificate } => {

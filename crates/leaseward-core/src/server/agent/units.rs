@@ -1,18 +1,21 @@
-//! Guards the systemd units of the servers that this machine could run, and reports on them.
+//! Guards the systemd units of the servers that this machine could run, looks for mounts of their disks, and reports on
+//! both.
 //!
 //! Invariants:
-//! - A guard is removed only on a current response that lacks its unit. An unreachable cluster removes none.
+//! - A guard is removed only on a current response that lacks its server. An unreachable cluster removes none.
 //! - Findings are reported only while they differ from those that the cluster has recorded.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_node::Supervisor;
-use leaseward_node::internal::{UnitGuards, unit_guards};
+use leaseward_node::internal::{MountScanner, UnitGuards, inherit_timeouts, unit_guards};
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::feature::UNITS;
-use leaseward_state::internal::{Extension, Extensions, ReportUnits, UnitOrders, UnitStatus, UnitStatuses, UnitsPoll};
-use leaseward_state::{Revision, ServerName};
+use leaseward_state::internal::{
+    Extension, Extensions, MountStatuses, ReportMounts, ReportUnits, UnitOrders, UnitStatus, UnitStatuses, UnitsPoll,
+};
+use leaseward_state::{Command, Revision, ServerName};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
@@ -25,7 +28,8 @@ use crate::client::keepalive::SessionStatus;
 /// The pause between two checks. Each runs `systemctl` once for each unit.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// The pause while the server waits for an operator to stop a stray, and before a report or a removal is repeated.
+/// The pause while the server waits for an operator to stop a stray, before a report or a removal is repeated, and
+/// between two searches for mounts.
 const RECHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The units of the servers in one view, which is published right after them.
@@ -59,25 +63,41 @@ pub(super) async fn follow(
     let (publish, orders) = watch::channel(None);
     let fetch = async {
         while let Some(new) = polls.next(UnitsPoll(reporter.machine.clone())).await {
+            inherit_timeouts(&supervisor, &new);
             publish.send_if_modified(|old| old.replace(new) != *old);
         }
     };
-    tokio::join!(fetch, check(&reporter, unit_guards(&supervisor), orders));
+    // Apart, so that a stuck systemd does not hide a mount, nor a hung disk a unit.
+    tokio::join!(
+        fetch,
+        check_units(&reporter, unit_guards(&supervisor), orders.clone()),
+        check_mounts(&reporter, orders)
+    );
 }
 
-async fn check(reporter: &Reporter, guards: UnitGuards, mut orders: watch::Receiver<Option<UnitOrders>>) {
+/// Waits for new orders or until `due`, and returns the orders; `None` once there will be no more.
+async fn next_round(orders: &mut watch::Receiver<Option<UnitOrders>>, due: Option<Instant>) -> Option<UnitOrders> {
+    tokio::select! {
+        Ok(()) = orders.changed() => {}
+        () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
+        else => return None,
+    }
+    orders.borrow_and_update().clone()
+}
+
+async fn report(reporter: &Reporter, command: Command) {
+    // Reports are rare, so the connection is not kept.
+    if let Err(error) = reporter.client.another_at_same_node().write_negotiated(command).await {
+        debug!(%error, "failed to report the units or mounts; retrying");
+    }
+}
+
+async fn check_units(reporter: &Reporter, guards: UnitGuards, mut orders: watch::Receiver<Option<UnitOrders>>) {
     let (mut known, mut removal) = (UnitStatuses::new(), Ok(true));
     let mut due = None;
-    loop {
-        tokio::select! {
-            Ok(()) = orders.changed() => {}
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
-            else => return,
-        }
-        let Some(UnitOrders { units, recorded }) = orders.borrow_and_update().clone() else { continue };
-
-        let (guards, began) = (guards.clone(), Instant::now());
-        let Ok((statuses, removed)) = spawn_blocking(move || guard_only(&guards, &units)).await else { return };
+    while let Some(orders) = next_round(&mut orders, due).await {
+        let (guards, began, recorded) = (guards.clone(), Instant::now(), orders.recorded.clone());
+        let Ok((statuses, removed)) = spawn_blocking(move || guard_only(&guards, &orders)).await else { return };
         log_changes(&known, &statuses);
         if let (Err(why), true) = (&removed, removed != removal) {
             warn!(why, "cannot remove the guard of a unit that is no longer a server; retrying");
@@ -92,22 +112,57 @@ async fn check(reporter: &Reporter, guards: UnitGuards, mut orders: watch::Recei
         due = (is_urgent || !statuses.is_empty() || removal.is_err()).then(|| Instant::now() + pause);
 
         if !is_recorded {
-            let report = ReportUnits { machine: reporter.machine.clone(), session: reporter.session, statuses };
-            // Reports are rare, so the connection is not kept.
-            if let Err(error) = reporter.client.another_at_same_node().write_negotiated(report.into()).await {
-                debug!(%error, "failed to report the units; retrying");
+            let (machine, session) = (reporter.machine.clone(), reporter.session);
+            report(reporter, ReportUnits { machine, session, statuses }.into()).await;
+        }
+    }
+}
+
+fn guard_only(guards: &UnitGuards, orders: &UnitOrders) -> (UnitStatuses, Result<bool, String>) {
+    let statuses = orders.units.iter().map(|unit| {
+        let status = guards.check(unit, orders.servers.get(unit)).bounded();
+        (unit.clone(), if orders.takes_details { status } else { status.without_details() })
+    });
+    (statuses.collect(), guards.remove_surplus(orders))
+}
+
+async fn check_mounts(reporter: &Reporter, mut orders: watch::Receiver<Option<UnitOrders>>) {
+    let (mut scanner, mut known, mut due) = (MountScanner::default(), Ok(MountStatuses::new()), None);
+    while let Some(UnitOrders { devices, recorded_mounts, .. }) = next_round(&mut orders, due).await {
+        let (began, is_idle) = (Instant::now(), devices.is_empty());
+        let scan = spawn_blocking(move || (scanner.scan(&devices).map_err(|error| error.to_string()), scanner));
+        let Ok((found, returned)) = scan.await else { return };
+        // A machine with many processes must not keep a processor busy.
+        due = (!is_idle).then(|| Instant::now() + (began.elapsed() * 50).clamp(RECHECK_EVERY, CHECK_EVERY));
+        log_mounts(&known, &found);
+        (scanner, known) = (returned, found.clone());
+
+        if let Some(statuses) = found.ok().filter(|statuses| *statuses != recorded_mounts) {
+            let (machine, session) = (reporter.machine.clone(), reporter.session);
+            report(reporter, ReportMounts { machine, session, statuses }.into()).await;
+        }
+    }
+}
+
+/// Only the leader knows whether a mount is a stray, because the disk may be this machine's own.
+fn log_mounts(before: &Result<MountStatuses, String>, after: &Result<MountStatuses, String>) {
+    let had = |device: &str| before.as_ref().ok()?.get(device)?.mount.as_ref();
+    match after {
+        _ if before == after => {}
+        Err(why) => warn!(why, "cannot search for mounts of the servers' disks; retrying"),
+        Ok(statuses) => {
+            let mounts = statuses.iter().filter_map(|(device, status)| Some((device, status.mount.as_ref()?)));
+            for (device, mount) in mounts.filter(|(device, mount)| had(device) != Some(mount)) {
+                info!(device, place = mount.place, "a server's device is mounted without the lease");
             }
         }
     }
 }
 
-fn guard_only(guards: &UnitGuards, units: &BTreeSet<String>) -> (UnitStatuses, Result<bool, String>) {
-    (units.iter().map(|unit| (unit.clone(), guards.check(unit).bounded())).collect(), guards.keep_only(units))
-}
-
 fn log_changes(before: &UnitStatuses, after: &UnitStatuses) {
     let fit = UnitStatus::default();
-    for (unit, status) in after.iter().filter(|(unit, status)| before.get(*unit).unwrap_or(&fit) != *status) {
+    let essence = |status: &UnitStatus| status.clone().without_details();
+    for (unit, status) in after.iter().filter(|(unit, it)| essence(before.get(*unit).unwrap_or(&fit)) != essence(it)) {
         match &status.fault {
             _ if status.is_stray => warn!(unit, "the unit runs without the lease"),
             Some(why) => warn!(unit, why, "this machine cannot run the unit"),

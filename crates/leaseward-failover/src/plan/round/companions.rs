@@ -35,9 +35,7 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
     }
     let fence = round.proof(member)?;
     if !matches!(server.placement, Placement::Unplaced { next: Some(_) }) {
-        if let Some(pause) = state.pause_of(server) {
-            return Err(format!("paused: {}", pause.why));
-        }
+        round.machine_while_paused(member, state.active_machine(service))?;
         // An address cannot have brought down the machines to which it followed its service.
         let is_harmless = server.spec.options().kind == ServerKind::ResourcesOnly
             && server.spec.mounts.is_empty()

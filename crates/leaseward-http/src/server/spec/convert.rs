@@ -2,7 +2,7 @@
 //!
 //! Invariants: every default is applied here, and is explicit when a spec is shown. An error names the key and the fix.
 
-use leaseward_state::internal::{ServerExtension, check_unit};
+use leaseward_state::internal::{InheritedTimeouts, ServerExtension, check_unit};
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{
     CheckContext, Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerKind, ServerSpec,
@@ -22,6 +22,13 @@ pub(crate) const STOP_GRACE: Duration = Duration::from_millis(STOP_GRACE_MS);
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(2_000);
 pub(crate) const CHECK_TIMEOUT: Duration = Duration::from_millis(1_000);
 pub(crate) const CHECK_MISSES: u32 = 3;
+
+/// Returns the timeouts that a spec leaves to its unit.
+#[must_use]
+pub fn inherited_timeouts(file: &ServerFile) -> InheritedTimeouts {
+    let is_unit = file.unit.is_some();
+    InheritedTimeouts { start: is_unit && file.start_timeout.is_none(), stop: is_unit && file.stop_grace.is_none() }
+}
 
 impl ServerFile {
     /// Reads the TOML form, and checks it as a request would be checked.
@@ -55,6 +62,7 @@ impl ServerFile {
         added.preemptible = self.preemptible;
         added.per_machine = self.per_machine;
         added.unit.clone_from(&self.unit);
+        added.inherited_timeouts = inherited_timeouts(self);
         for vip in self.vips.iter().filter(|vip| vip.probe == Some(false)) {
             added.unprobed.insert(vip.parse_ip()?);
         }
@@ -71,6 +79,8 @@ impl ServerFile {
         file.preemptible = added.preemptible;
         file.per_machine = added.per_machine;
         file.unit.clone_from(&added.unit);
+        file.start_timeout.take_if(|_| added.inherited_timeouts.start);
+        file.stop_grace.take_if(|_| added.inherited_timeouts.stop);
         file.with = added.with_service.as_ref().map(|service| format!("service/{service}")).or(file.with);
         for vip in &mut file.vips {
             vip.probe = vip.parse_ip().is_ok_and(|ip| added.unprobed.contains(&ip)).then_some(false);

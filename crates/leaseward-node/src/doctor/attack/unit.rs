@@ -26,7 +26,7 @@ use crate::shim::protocol::{Order, Reply, Request, Work};
 use crate::unit::cgroup::Cgroup;
 use crate::unit::names::Lease;
 use crate::unit::run::UnitRun;
-use crate::unit::{guard, systemd};
+use crate::unit::{drop_ins, systemd};
 
 const RUNTIME_UNITS: &str = "/run/systemd/system";
 
@@ -99,6 +99,7 @@ impl TestUnit {
             unit: name,
             delegates: false,
             shim_arguments: vec!["shim".into()],
+            inherits_start_timeout: false,
         };
         let unit = Self { run, attack, dir: dir.to_owned() };
 
@@ -113,7 +114,7 @@ impl TestUnit {
                 fs::create_dir(unit.lease_drop_ins())?;
                 fs::write(unit.lease_drop_ins().join("doctor.conf"), "[Service]\nExecStopPost=\n")?;
             }
-            fs::write(unit.file(), own + &guard::settings(&unit.run.unit))
+            fs::write(unit.file(), own + &drop_ins::of_unit(&unit.run.unit))
         };
         write().map_err(broken("write the test unit"))?;
         // This also makes systemd notice the new files.

@@ -5,7 +5,6 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use leaseward_state::server::Mount;
 use rustix::fs::{major, minor};
 
 use super::{Identity, Mounted, backing_file, device};
@@ -15,7 +14,7 @@ use super::{Identity, Mounted, backing_file, device};
 pub(super) struct Disk {
     pub(super) node: PathBuf,
     /// `major:minor`.
-    number: String,
+    pub(super) number: String,
 }
 
 impl Disk {
@@ -45,9 +44,9 @@ impl Disk {
         source.starts_with("/dev/").then(|| Self::at(Path::new(source)))?
     }
 
-    /// Returns the disks that a specification names: its device, or the loop devices of its image.
-    pub(super) fn of_spec(mount: &Mount) -> io::Result<Vec<Self>> {
-        let Ok(path) = device(&mount.device).canonicalize() else { return Ok(Vec::new()) };
+    /// Returns the disks behind the `device` of a spec: that device, or the loop devices of an image.
+    pub(super) fn named(name: &str) -> io::Result<Vec<Self>> {
+        let Ok(path) = device(name).canonicalize() else { return Ok(Vec::new()) };
         if !path.is_file() {
             return Ok(Self::at(&path).into_iter().collect());
         }

@@ -4,17 +4,15 @@
 //! nothing. A file system without a disk, such as an NFS export, may have unrelated mounts, so only its own paths
 //! count.
 
-use std::collections::BTreeSet;
+use std::io;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 use leaseward_state::server::Mount;
 
 use super::disk::Disk;
-use super::{Identity, Mounted, holders, is_bind, is_from, parse};
+use super::{Identity, Mounted, holders, is_bind, is_from, namespaces};
 use crate::limits::DISK_RELEASED_WITHIN;
 use crate::os::clock::BootInstant;
-use crate::os::process::{is_gone, is_hidden, processes};
 
 /// How far a mount had come.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -71,31 +69,11 @@ fn disks(mount: &Mount, progress: &Progress) -> io::Result<Vec<Disk>> {
             Ok(Disk::of_seen(seen).into_iter().collect())
         }
         // A hook may have bound a directory of a local disk, which stays. So the specification decides.
-        Progress::Seen(_) | Progress::Started | Progress::Misplaced => Disk::of_spec(mount),
+        Progress::Seen(_) | Progress::Started | Progress::Misplaced => Disk::named(&mount.device),
     }
 }
 
 /// Returns a matching mount of any mount namespace, with a process that is in it.
 fn find_mount(matches: impl Fn(&Mounted) -> bool) -> io::Result<Option<(u32, Mounted)>> {
-    let mut searched = BTreeSet::new();
-    for pid in processes()? {
-        // A table shows only what lies below the root directory of its process.
-        let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).ok();
-        let view = link("ns/mnt").zip(link("root"));
-        if view.as_ref().is_some_and(|view| searched.contains(view)) {
-            continue;
-        }
-        let table = match fs::read(format!("/proc/{pid}/mountinfo")) {
-            // A process that is exiting has no namespace, and gives EINVAL.
-            Err(error) if is_gone(&error) || is_hidden(&error) || error.raw_os_error() == Some(libc::EINVAL) => {
-                continue;
-            }
-            read => parse(&read?)?,
-        };
-        if let Some(found) = table.into_iter().find(&matches) {
-            return Ok(Some((pid, found)));
-        }
-        searched.extend(view);
-    }
-    Ok(None)
+    Ok(namespaces::all()?.into_iter().find_map(|it| Some((it.pid, it.table.into_iter().find(&matches)?))))
 }

@@ -14,7 +14,7 @@
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, symlink};
+use std::os::unix::fs::{OpenOptionsExt, symlink};
 
 use nix::sys::mman::{MlockAllFlags, mlockall};
 use nix::sys::signal::Signal;
@@ -24,7 +24,7 @@ use nix::unistd::{Pid, dup2_stdin, dup2_stdout, mkfifo};
 
 use crate::files;
 use crate::os::kernel;
-use crate::unit::names::{Lease, RUN_DIR};
+use crate::unit::names::{Lease, RUN_DIR, create_run_dir};
 use crate::unit::run::UnitRun;
 
 /// The shim's first argument for the role of [`hold`].
@@ -46,7 +46,7 @@ impl UnitFence {
     pub(in crate::shim) fn arm(run: &UnitRun, real_time: bool) -> Result<Self, String> {
         let (lease, unit) = (run.lease(), &run.unit);
         let failed = |error: io::Error| format!("set up the fence of {unit} in {RUN_DIR}: {error}");
-        fs::DirBuilder::new().recursive(true).mode(0o700).create(RUN_DIR).map_err(failed)?;
+        create_run_dir().map_err(failed)?;
         let lock = files::lock(&lease.lock()).map_err(|e| format!("{unit} is held by another server: {e}"))?;
 
         let _ = fs::remove_file(lease.fifo());

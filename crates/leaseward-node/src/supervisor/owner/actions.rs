@@ -192,9 +192,9 @@ impl Supervisor {
 
 impl Owner {
     pub(super) fn act(&mut self, server: &ServerName, token: FencingToken, action: Action) {
+        let is_paused = self.is_paused(server);
         let Some(entry) = self.entries.get_mut(server).filter(|entry| entry.token == token) else { return };
         let State::Running { ready, .. } = entry.state else { return };
-        let is_paused = self.held.contains(server);
         match action {
             Action::Inspect(answer) => {
                 let context = Context { socket: Files::of(&self.config.run_dir, server.as_str()).context(), token };
@@ -231,7 +231,7 @@ impl Owner {
     /// Continues the suspended servers whose pause has ended.
     pub(super) fn resume_unpaused(&mut self) {
         let running = self.entries.iter().filter(|(_, entry)| matches!(entry.state, State::Running { .. }));
-        let due = running.filter(|(server, entry)| entry.suspended && !self.held.contains(*server));
+        let due = running.filter(|(server, entry)| entry.suspended && !self.is_paused(server));
         for server in due.map(|(server, _)| server.clone()).collect::<Vec<_>>() {
             let resume = self.set_suspended(&server, false);
             self.tasks.spawn(async move {

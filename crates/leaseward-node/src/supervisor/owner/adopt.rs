@@ -155,7 +155,7 @@ impl Owner {
             Ok(running) if running.status.init == live.init && running.status.token == live.order.token => {
                 let status = &running.status;
                 info!(%server, token = %status.token, deadline = %status.deadline, "server adopted");
-                let adopted = Adopted {
+                let mut adopted = Adopted {
                     server: name.clone(),
                     token: status.token,
                     pid: status.server_pid,
@@ -164,6 +164,7 @@ impl Owner {
                     spec: (**spec).clone(),
                 };
                 self.adopt(&name, &live.order, (**spec).clone(), running);
+                adopted.attempt = self.entries.get(&name).map_or(adopted.attempt, |entry| entry.attempt);
                 return Ok(Some(adopted));
             }
             Ok(_) => {

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_state::limits::STOP_GRACE_MS;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec, ServerStatus};
 use leaseward_state::token::FencingToken;
@@ -27,11 +28,13 @@ use crate::shim::launch::{self, Running};
 use crate::shim::protocol::{Order, Request};
 use crate::shim::unfenced;
 use crate::supervisor::entry::{Conclusion, Entry, Notice, State, Verdict, check, order};
-use crate::supervisor::health;
+use crate::supervisor::health::{self, unit::TimedUnit};
 use crate::supervisor::probe::Prober;
 use crate::supervisor::restart::{self, Next};
 use crate::supervisor::state_file::NodeManagerState;
 use crate::supervisor::{NodeEventKind, Started, StopMode};
+use crate::unit::downtime::Downtime;
+use crate::unit::names::Lease;
 
 impl Owner {
     /// Handles a task's notice, unless it concerns an earlier run.
@@ -49,6 +52,7 @@ impl Owner {
             Notice::Checked(look, verdict) => self.checked(server, look, verdict),
             Notice::MountsRestored => self.start_checks(server),
             Notice::MainProcess(main) => self.note_main_process(server, main),
+            Notice::Downtime(new) => self.note_downtime(server, new),
             Notice::Unproven => self.unproven(server),
             Notice::Ended { at, exit } => self.ended(server, at, exit),
             Notice::RestartDue => self.restart(server),
@@ -100,6 +104,7 @@ impl Owner {
 
         self.start_checks(server);
         self.watch_mounts(server);
+        self.watch_downtime(server);
 
         // A stop that arrived during the launch takes effect now.
         if let Some(mode) = stop {
@@ -124,21 +129,16 @@ impl Owner {
     fn watch_mounts(&mut self, server: &ServerName) {
         let Some(entry) = self.entries.get(server).filter(|entry| !entry.spec.mounts.is_empty()) else { return };
         let Some(resources) = self.resources_of(server) else { return };
-        let (notices, name, run, mut until) =
-            (self.notices.clone(), server.clone(), entry.run, entry.until.subscribe());
+        let (notices, name, run) = (self.notices.clone(), server.clone(), entry.run);
         let watch =
             health::watch_mounts(resources, async move |notice| drop(notices.send((name.clone(), run, notice)).await));
-        self.tasks.spawn(async move {
-            tokio::select! {
-                () = watch => {}
-                _ = until.wait_for(|at| *at == BootInstant(0)) => {}
-            }
-        });
+        self.while_running(server, watch);
     }
 
     /// Starts the health checks of a running server's spec, replacing any earlier ones.
     pub(super) fn start_checks(&mut self, server: &ServerName) {
-        let Some(entry) = self.entries.get_mut(server).filter(|entry| !entry.is_stopping()) else { return };
+        let is_serving = |entry: &&mut Entry| !entry.is_stopping() && entry.downtime.wait.is_none();
+        let Some(entry) = self.entries.get_mut(server).filter(is_serving) else { return };
         let order = order(&self.config, &self.boot_id, server, entry);
         let State::Running { pid, checks, ready, .. } = &mut entry.state else { return };
         if let Some(before) = checks.take() {
@@ -148,7 +148,8 @@ impl Owner {
         if entry.suspended {
             return self.emit_untolerated(server, ServerStatus::SUSPENDED.to_owned());
         }
-        let Some(plan) = health::Plan::of(&entry.spec, entry.unit.as_deref(), *ready) else {
+        let unit = entry.unit.clone().map(|name| TimedUnit { name, inherited: self.inherited.subscribe() });
+        let Some(plan) = health::Plan::of(&entry.spec, unit, *ready) else {
             let (pid, is_ready) = (*pid, *ready);
             entry.last_check = None;
             match is_ready {
@@ -216,6 +217,7 @@ impl Owner {
     }
 
     fn checked(&mut self, server: &ServerName, look: Result<(), String>, verdict: Verdict) {
+        let is_paused = self.is_paused(server);
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
@@ -223,10 +225,15 @@ impl Owner {
         let State::Running { pid, ready, .. } = entry.state else {
             return;
         };
-        if entry.is_stopping() || entry.suspended {
+        if entry.is_stopping() || entry.suspended || entry.downtime.wait.is_some() {
             return;
         }
         let is_permanent = matches!(verdict, Verdict::Unfit(_));
+        let may_stop = !is_paused && entry.pause_unknown_until <= BootInstant::now();
+        let mode = match verdict {
+            Verdict::HungUnit(_) => StopMode::Graceful { grace: Duration::from_millis(STOP_GRACE_MS) },
+            _ => entry.graceful(),
+        };
         if verdict == Verdict::Good {
             entry.hang_reported = false;
         }
@@ -244,20 +251,17 @@ impl Owner {
                 self.emit(server, NodeEventKind::Unhealthy { why });
             }
 
-            Verdict::Hung(why) | Verdict::Unfit(why)
-                if self.held.contains(server) || BootInstant::now() < entry.pause_unknown_until =>
-            {
-                if !std::mem::replace(&mut entry.hang_reported, true) {
-                    self.emit_untolerated(server, why);
-                }
-            }
-            Verdict::Hung(why) | Verdict::Unfit(why) => {
+            Verdict::Hung(why) | Verdict::HungUnit(why) | Verdict::Unfit(why) if may_stop => {
                 warn!(%server, token = %entry.token, why, "health check failed; stopping the server");
                 entry.outcome = is_permanent.then_some(HookOutcome::WrongHere);
-                let mode = entry.graceful();
                 entry.hung = Some(why.clone());
                 self.emit_untolerated(server, why);
                 self.end(server, mode);
+            }
+            Verdict::Hung(why) | Verdict::HungUnit(why) | Verdict::Unfit(why) | Verdict::Excused(why) => {
+                if !std::mem::replace(&mut entry.hang_reported, true) {
+                    self.emit_untolerated(server, why);
+                }
             }
         }
     }
@@ -302,6 +306,7 @@ impl Owner {
 
     /// Decides what follows a proven exit.
     fn after_end(&mut self, server: &ServerName, certificate: Certificate) {
+        let is_paused = self.is_paused(server);
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
@@ -335,7 +340,7 @@ impl Owner {
         let last = entry.hung.clone().unwrap_or_else(|| exit.to_string());
         entry.restarted.drain(..).for_each(|caller| drop(caller.send(Err(last.clone()))));
         let next = match entry.outcome {
-            _ if self.held.contains(server) => Next::GiveUp,
+            _ if is_paused => Next::GiveUp,
             Some(HookOutcome::TryLater) => Next::Restart(TRY_LATER_PAUSE),
             Some(outcome) if is_permanent_here(outcome) => Next::GiveUp,
             _ => restart::next(&entry.spec.restart, &mut entry.restarts, now),
@@ -392,6 +397,8 @@ impl Owner {
         let deadline = running.status.deadline;
         let mut entry = Entry::new(entry_of.token, spec, deadline, entry_of.attempt);
         entry.unit = entry_of.unit().map(str::to_owned);
+        let stops = entry_of.unit().and_then(|unit| Downtime::read(&Lease::on(unit))).map_or(0, |it| it.stops);
+        (entry.attempt, entry.downtime.stops) = (entry.attempt + stops, stops);
         entry.pause_unknown_until = BootInstant::now() + Duration::from_millis(entry.spec.start_timeout_ms);
         entry.run = self.runs;
         self.entries.insert(server.clone(), entry);

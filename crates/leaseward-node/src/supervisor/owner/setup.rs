@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use leaseward_os::internal::Backoff;
 use leaseward_state::Code;
+use leaseward_state::internal::InheritedTimeouts;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Announce, FenceLevel, HookStep, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -30,6 +31,7 @@ use crate::shim::protocol::{Order, Work};
 use crate::supervisor::NodeEventKind;
 use crate::supervisor::entry::{Conclusion, Entry, Notice, State, order};
 use crate::supervisor::state_file::StateFile;
+use crate::unit::run::UnitRun;
 
 impl Owner {
     /// Returns the resources of a server's current run.
@@ -275,6 +277,7 @@ pub(super) async fn launch_in(
     shim_log: &Path,
     around: Option<ServerResources>,
     until: &DeadlineWatch,
+    inherited: InheritedTimeouts,
 ) -> Result<Running, Failure> {
     if let Work::Server { spec, .. } = &order.work
         && spares.program.unfenced
@@ -289,7 +292,8 @@ pub(super) async fn launch_in(
     if let Some(around) = around {
         let made = around.up(until).await?;
         if let Work::Server { cgroup, unit_run, .. } = &mut order.work {
-            (*cgroup, *unit_run) = (made.cgroup, made.unit_run.map(Box::new));
+            let run = made.unit_run.map(|run| UnitRun { inherits_start_timeout: inherited.start, ..run });
+            (*cgroup, *unit_run) = (made.cgroup, run.map(Box::new));
         }
     }
 

@@ -2,7 +2,7 @@
 
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
-use leaseward_state::server::Exit;
+use leaseward_state::server::{Exit, Mount};
 use leaseward_state::{FencingToken, Revision, ServerName, SetName};
 use serde::{Deserialize, Serialize};
 
@@ -49,6 +49,14 @@ pub enum AgentQueryKind {
     Directory(SetName),
     /// Requests an [`AgentQueryResult::Unit`] for a systemd unit. Agents know it from feature level 28 on.
     Unit(String),
+    /// Requests an [`AgentQueryResult::UnitSetup`]. Only for an agent whose [`AgentQueryKind::level`] is at least 29.
+    #[doc(hidden)]
+    UnitSetup {
+        /// A systemd unit.
+        unit: String,
+        /// The mounts of its server.
+        mounts: Vec<Mount>,
+    },
 }
 
 impl AgentQueryKind {
@@ -59,6 +67,14 @@ impl AgentQueryKind {
     #[must_use]
     pub fn identify() -> Self {
         Self::Pieces { set: SetName::new("agent-id").expect("the name is valid"), digests: Vec::new() }
+    }
+
+    /// Returns the query for the feature level that the agent can read, which comes back as one line. As with
+    /// [`Self::identify`], an agent below level 29 answers with another kind of result.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn level() -> Self {
+        Self::Pieces { set: SetName::new("agent-level").expect("the name is valid"), digests: Vec::new() }
     }
 }
 
@@ -160,5 +176,15 @@ pub enum AgentQueryResult {
         is_stray: bool,
         /// The daemon to which it hands its work, outside the fence.
         delegate: Option<String>,
+    },
+    /// What systemd would do around a unit on the machine. Each text ends with its fix.
+    #[doc(hidden)]
+    UnitSetup {
+        /// What the guard cannot make safe.
+        hazards: Vec<String>,
+        /// What may be intended, but can run without the lease.
+        warnings: Vec<String>,
+        /// The unit's start and stop timeouts in milliseconds, if it is installed.
+        timeouts_ms: Option<(u64, u64)>,
     },
 }

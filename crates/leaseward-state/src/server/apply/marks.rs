@@ -1,13 +1,15 @@
-//! Records tolerated misses of health checks, and the stops of a prune.
+//! Records tolerated misses of health checks, the stops of a prune, and why an instance has stopped.
 
 use super::{cut, edit_marks, known_server, set_wanted};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
+use crate::feature::SHARED_HOSTS;
+use crate::legacy::markers::UNIT_STOPPED;
 use crate::name::ServerName;
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
-use crate::server::Wanted;
 use crate::server::marks::{ServerCommand, ServerMarks};
+use crate::server::{ServerStatus, Wanted};
 use crate::state::State;
 
 impl DocRow for ServerMarks {
@@ -29,5 +31,35 @@ pub(crate) fn mark_server(state: &mut State, command: &ServerCommand, events: &m
             edit_marks(state, server, |marks| marks.is_pruned = true);
             Ok(reply)
         }
+        ServerCommand::ExplainExit { machine, server, token } => {
+            if known_server(state, server)?.assignment().is_none_or(|at| at.machine != *machine || at.token != *token) {
+                return Err(Refusal::Outdated(format!("server/{server} is not on {machine} under token {token}")));
+            }
+            mark_interrupted(state, server);
+            Ok(Reply::Done)
+        }
     }
+}
+
+/// Records whether an operator has taken an instance out of service. A later `Stopping` report hides that status.
+pub(super) fn mark_idle(state: &mut State, name: &ServerName, status: &ServerStatus) {
+    let is_idle = match status {
+        ServerStatus::Unhealthy { why, .. } if status.is_suspended() || why == UNIT_STOPPED => true,
+        ServerStatus::Starting { .. } | ServerStatus::Running { .. } => false,
+        _ => return,
+    };
+    if state.feature_level() >= SHARED_HOSTS {
+        edit_marks(state, name, |marks| marks.is_idle = is_idle);
+    }
+}
+
+pub(super) fn mark_interrupted(state: &mut State, name: &ServerName) {
+    if state.feature_level() >= SHARED_HOSTS {
+        edit_marks(state, name, |marks| marks.is_interrupted = true);
+    }
+}
+
+/// Forgets why the last instance has stopped.
+pub(super) fn forget_stop(state: &mut State, name: &ServerName) {
+    edit_marks(state, name, |marks| (marks.is_idle, marks.is_interrupted) = (false, false));
 }

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use super::marks::{mark_idle, mark_interrupted};
 use super::{cut, known_server, set_placement, store_server};
 use crate::command::{Outcome, Reply, ServerReport};
 use crate::event::Event;
@@ -17,7 +18,7 @@ use crate::server::apply::group::restart_dependents;
 use crate::server::apply::instances::follow_report;
 use crate::server::apply::rearrange::record_try;
 use crate::server::{
-    Assignment, Cause, Certificate, Destination, Failure, FenceProof, HookStep, Placement, Server, ServerStatus,
+    Assignment, Cause, Certificate, Destination, Failure, FenceProof, HookStep, Placement, Server, ServerStatus, Wanted,
 };
 use crate::state::State;
 use crate::token::FencingToken;
@@ -95,6 +96,7 @@ fn report_assigned(
                 return;
             }
             events.push(reported(status));
+            mark_idle(state, name, status);
             // A new run has a higher count. If its agent restarted meanwhile, the first report says that it is running.
             let may_be_first = match status {
                 ServerStatus::Running { .. } => state.feature_level() >= crate::feature::PROBLEMS,
@@ -161,6 +163,11 @@ fn record_stop(
     certificate: Option<&Certificate>,
     events: &mut Vec<Event>,
 ) {
+    // Neither the cluster nor a failure has stopped it, so its agent has: for a shutdown, or ahead of the deadline.
+    if why.is_none() && server.wanted == Wanted::Running && assignment.moving.is_none() {
+        mark_interrupted(state, name);
+    }
+
     // A server that cannot start after a move returns to the machine where it worked.
     let back = assignment.back_to.clone().filter(|_| why.is_some());
     let back = back.map(|machine| Destination { machine, cause: Cause::RolledBack, back_to: None });

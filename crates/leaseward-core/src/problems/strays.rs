@@ -1,0 +1,88 @@
+//! Finds what runs or is mounted without the lease, and the other problems that agents report of servers' units.
+
+use leaseward_state::internal::notify::Problem;
+use leaseward_state::internal::{
+    UnitObstacle, disk_servers, inherited_timeouts, instance_name, shell_word, stray_mounts, unit_reports, unit_servers,
+};
+use leaseward_state::server::Server;
+use leaseward_state::text::needs_escape;
+use leaseward_state::{MachineName, ServerName, State};
+
+use super::kinds;
+
+pub(super) fn find(state: &State) -> Vec<Problem> {
+    let mounts = disk_servers(state).flat_map(|name| of_mounts(state, name));
+    let units = unit_servers(state).flat_map(|(name, unit)| [of_unit(state, name, unit), of_setup(state, name, unit)]);
+    mounts.chain(units.flatten()).collect()
+}
+
+/// Returns one problem for each machine that has a server's disk mounted without the lease.
+fn of_mounts(state: &State, name: &ServerName) -> Vec<Problem> {
+    let mut strays = stray_mounts(state, name);
+    strays.retain(|stray| !stray.is_provisional);
+    strays.sort_by_key(|stray| stray.machine);
+    let problems = strays.chunk_by(|one, other| one.machine == other.machine).map(|own| {
+        let text = own.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        kinds::MOUNT_WITHOUT_LEASE.of("server", name, format!("server {name}: {text}")).on(own[0].machine)
+    });
+    problems.collect()
+}
+
+/// Returns the problems of a server's unit on its candidates.
+fn of_unit(state: &State, name: &ServerName, unit: &str) -> Vec<Problem> {
+    // Without a list, every machine is a candidate, and most need not have the unit.
+    let is_meant = state.server(name).is_some_and(|it| !it.spec.candidates.is_empty() || !it.spec.labels.is_empty());
+    let is_host = |machine: &MachineName| {
+        let instance = instance_name(name, machine).ok().filter(|_| state.is_per_machine(name));
+        let at = state.server(instance.as_ref().unwrap_or(name)).and_then(Server::assignment);
+        at.is_some_and(|at| at.machine == *machine)
+    };
+    let problems = unit_reports(state, name).into_iter().filter_map(|(machine, status)| {
+        let unusable = |why: &str, is_unguarded: bool| {
+            let risk = if is_unguarded { ", where the unit can start without the lease" } else { "" };
+            kinds::UNIT_UNUSABLE.of("server", name, format!("server {name} cannot run on {machine}{risk}: {why}"))
+        };
+        let problem = match status {
+            // Every agent is silent for a moment after it has connected.
+            None => Problem { is_expected: true, ..unusable(&UnitObstacle::Silent(unit).to_string(), true) },
+            // It is being adopted.
+            Some(status) if status.is_stray && is_host(machine) => return None,
+            Some(status) if status.is_stray => {
+                let text = format!("server {name}: {}", UnitObstacle::Strays(unit, vec![machine]));
+                kinds::UNIT_WITHOUT_LEASE.of("server", name, text)
+            }
+            Some(status) if !status.stray_dependents.is_empty() && !is_host(machine) => {
+                let names = status.stray_dependents.iter().map(|name| shell_word(name, needs_escape));
+                let names = names.collect::<Vec<_>>().join(" ");
+                let text = format!(
+                    "server {name}: services that depend on {unit} run without the lease on {machine}: run `systemctl \
+                     stop {names}` there"
+                );
+                kinds::UNIT_WITHOUT_LEASE.of("server", name, text)
+            }
+            Some(status) => {
+                unusable(status.fault.as_ref().filter(|_| is_meant || status.is_unguarded)?, status.is_unguarded)
+            }
+        };
+        Some(problem.on(machine))
+    });
+    problems.collect()
+}
+
+/// Returns what systemd can do around a unit that the guard does not cover, and the timeouts that the spec cuts short.
+fn of_setup(state: &State, name: &ServerName, unit: &str) -> Vec<Problem> {
+    let Some(server) = state.server(name) else { return Vec::new() };
+    let reports: Vec<_> = unit_reports(state, name).into_iter().filter_map(|(at, it)| Some((at, it?))).collect();
+    let hazards = reports.iter().filter_map(|(machine, status)| {
+        let text = format!("server {name} is unsafe on {machine}: {}", status.hazard.as_ref()?);
+        Some(kinds::UNIT_UNSAFE.of("server", name, text).on(machine))
+    });
+
+    let own = reports.iter().filter_map(|(_, status)| status.timeouts);
+    let mut overruled = own.map(|own| own.overruled_by(unit, &server.spec, inherited_timeouts(state, name)));
+    let timeout = overruled.find(|texts| !texts.is_empty()).map(|texts| {
+        let problem = kinds::UNIT_TIMEOUT.of("server", name, format!("server {name}: {}", texts.join("; ")));
+        problem.then(format!("leaseward server get {name} -o toml"))
+    });
+    hazards.chain(timeout).collect()
+}

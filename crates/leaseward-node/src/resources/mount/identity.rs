@@ -1,0 +1,154 @@
+//! Identifies the disk behind a device name, so that the cluster can tell a shared disk from each machine's own.
+//!
+//! Invariants:
+//! - A disk is read only on request, and never opened exclusively or for writing.
+//! - A hung disk blocks one thread, and counts as unidentified.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::mpsc::{self, Receiver};
+use std::time::Duration;
+
+use leaseward_state::internal::DiskIdentity;
+use rustix::fs::{Advice, fadvise, major, minor};
+
+use super::device;
+use crate::os::clock::{BootInstant, boot_id};
+use crate::os::kernel;
+use crate::shim::DEFAULT_PATH;
+
+/// How long a scan waits for a disk.
+const READ_WITHIN: Duration = Duration::from_secs(2);
+
+/// How long an identity is used before the disk is read again.
+const VALID_FOR: Duration = Duration::from_secs(10);
+
+const LOOP_MAJOR: u32 = 7;
+
+/// The identities of the devices that are being compared.
+#[derive(Debug, Default)]
+pub(super) struct Identities(BTreeMap<String, Reading>);
+
+#[derive(Debug)]
+struct Reading {
+    last: DiskIdentity,
+    valid_until: BootInstant,
+    in_progress: Option<Receiver<DiskIdentity>>,
+}
+
+impl Identities {
+    /// Returns the identity of a device. Blocks, but not for long.
+    pub(super) fn of(&mut self, name: &str) -> DiskIdentity {
+        let unread = || Reading { last: unidentified(), valid_until: BootInstant(0), in_progress: None };
+        let reading = self.0.entry(name.to_owned()).or_insert_with(unread);
+        let mut wait = Duration::ZERO;
+        if reading.in_progress.is_none() && reading.valid_until <= BootInstant::now() {
+            let ((sender, receiver), path) = (mpsc::channel(), device(name));
+            let thread = std::thread::Builder::new().spawn(move || sender.send(identify(&path)));
+            (reading.in_progress, wait) = (thread.ok().map(|_| receiver), READ_WITHIN);
+        }
+        if let Some(Ok(identity)) = reading.in_progress.as_ref().map(|result| result.recv_timeout(wait)) {
+            *reading = Reading { last: identity, valid_until: BootInstant::now() + VALID_FOR, in_progress: None };
+        }
+        reading.last.clone()
+    }
+
+    /// Forgets the other devices, except those whose thread is still blocked.
+    pub(super) fn retain(&mut self, is_wanted: impl Fn(&str) -> bool) {
+        let is_blocked = |result: &Receiver<_>| result.try_recv() == Err(mpsc::TryRecvError::Empty);
+        self.0.retain(|device, reading| is_wanted(device) || reading.in_progress.as_ref().is_some_and(is_blocked));
+    }
+}
+
+fn unidentified() -> DiskIdentity {
+    let namespace = |kind| fs::metadata(format!("/proc/self/ns/{kind}")).map_or(0, |it| it.ino());
+    let host = boot_id().map(|boot| format!("{boot}:{}:{}", namespace("pid"), namespace("net"))).unwrap_or_default();
+    DiskIdentity { host, ..DiskIdentity::default() }
+}
+
+fn identify(path: &Path) -> DiskIdentity {
+    let Ok(found) = fs::metadata(path) else { return unidentified() };
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path).ok();
+    // Another machine may have created a new file system since this one cached the superblock.
+    file.iter().for_each(|file| _ = fadvise(file, 0, std::num::NonZero::new(1 << 20), Advice::DontNeed));
+
+    // An image on a network file system has the same inode number on every client.
+    let of_image = |inode: u64| format!("inode {inode}");
+    let (major, minor) = (major(found.rdev()), minor(found.rdev()));
+    let hardware = match major {
+        _ if found.is_file() => [of_image(found.ino())].into(),
+        LOOP_MAJOR => file.iter().filter_map(|file| kernel::loop_inode(file).ok()).map(of_image).collect(),
+        _ => serial_numbers(Path::new(&format!("/sys/dev/block/{major}:{minor}"))).unwrap_or_default(),
+    };
+    let uuid = probed_uuid(path).or_else(|| linked_uuid(found.rdev())).unwrap_or_default();
+    DiskIdentity { uuid, hardware, ..unidentified() }
+}
+
+fn probed_uuid(path: &Path) -> Option<String> {
+    let mut blkid = Command::new("blkid");
+    blkid.env_clear().env("PATH", DEFAULT_PATH).stdin(Stdio::null());
+    let output = blkid.args(["-p", "-s", "UUID", "-o", "value"]).arg(path).output().ok()?;
+    Some(String::from_utf8_lossy(&output.stdout).trim().to_owned()).filter(|uuid| !uuid.is_empty())
+}
+
+/// Returns the UUID that udev has found, for an agent that may not read the disk.
+fn linked_uuid(number: u64) -> Option<String> {
+    let mut links = fs::read_dir("/dev/disk/by-uuid").ok()?.flatten();
+    let link = links.find(|link| fs::metadata(link.path()).is_ok_and(|disk| disk.rdev() == number))?;
+    link.file_name().into_string().ok()
+}
+
+/// Returns the serial numbers of the disks below a block device in sysfs, unless one of them has none.
+fn serial_numbers(block: &Path) -> Option<BTreeSet<String>> {
+    let block = block.canonicalize().ok()?;
+    if block.join("partition").exists() {
+        return serial_numbers(block.parent()?);
+    }
+
+    // Only the device mapper is followed. The disks below DRBD or a mirror differ, although they hold one file system.
+    if block.join("dm").exists() {
+        let below = fs::read_dir(block.join("slaves")).ok()?.map(|disk| serial_numbers(&disk.ok()?.path()));
+        return Some(below.collect::<Option<Vec<_>>>()?.into_iter().flatten().collect());
+    }
+
+    // Other forms of a WWID name the slot of a virtual machine, and not the disk. `serial` is that of virtio.
+    let read = |file: &str| Some(fs::read_to_string(block.join(file)).ok()?.trim().to_owned());
+    let is_unique = |id: &String| ["naa.", "eui.", "uuid.", "nvme."].iter().any(|form| id.starts_with(form));
+    let wwid = read("wwid").or_else(|| read("device/wwid")).filter(is_unique);
+    Some([wwid.or_else(|| read("serial")).filter(|id| !id.is_empty())?].into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::symlink;
+
+    use super::*;
+
+    #[test]
+    fn serial_numbers_are_found_below_partitions_and_the_device_mapper_but_not_below_drbd() {
+        let sys = tempfile::tempdir().unwrap();
+        for (file, text) in [
+            ("sda/device/wwid", "naa.6001\n"),
+            ("sda/sda1/partition", "1"),
+            ("sdb/device/wwid", "t10.QEMU drive-scsi0"),
+            ("vda/serial", "volume-7"),
+            ("dm-0/dm/name", "db"),
+            ("dm-1/dm/name", "mixed"),
+        ] {
+            let path = sys.path().join(file);
+            fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, text)).unwrap();
+        }
+        for (upper, lower) in
+            [("dm-0", "sda/sda1"), ("dm-0", "vda"), ("dm-1", "vda"), ("dm-1", "sdb"), ("drbd0", "vda")]
+        {
+            let slaves = sys.path().join(upper).join("slaves");
+            fs::create_dir_all(&slaves).unwrap();
+            symlink(sys.path().join(lower), slaves.join(lower.replace('/', "-"))).unwrap();
+        }
+        let of = |name| Vec::from_iter(serial_numbers(&sys.path().join(name)).unwrap_or_default()).join(" ");
+        assert_eq!(["sda/sda1", "dm-0", "sdb", "dm-1", "drbd0"].map(of), ["naa.6001", "naa.6001 volume-7", "", "", ""]);
+    }
+}

@@ -1,0 +1,166 @@
+//! Keeps the list of servers with exclusive disks, and records the agents' reports on those disks.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::report_due;
+use crate::command::{Outcome, Reply};
+use crate::event::Event;
+use crate::feature::SHARED_HOSTS;
+use crate::machine::apply::all_orders_changed;
+use crate::name::{MachineName, ServerName};
+use crate::record::stored::DocRow;
+use crate::refusal::Refusal;
+use crate::server::ServerStatus;
+use crate::server::apply::cut;
+use crate::session::Owner;
+use crate::state::State;
+use crate::token::ClusterMillis;
+use crate::unit::command::ReportMounts;
+use crate::unit::mounts::{DiskIdentity, FoundMount, MachineMounts, MountStatus, ServerDisks, is_exclusive_disk};
+use crate::unit::poll::mount_orders;
+
+/// More serial numbers than these tell no more about a disk.
+const HARDWARE_IDS_MAX: usize = 16;
+
+impl DocRow for ServerDisks {
+    const TABLE: &str = "server_disks";
+    type Key = ServerName;
+}
+
+impl DocRow for MachineMounts {
+    const TABLE: &str = "machine_mounts";
+    type Key = MachineName;
+}
+
+impl MountStatus {
+    /// Returns it as it is recorded, with its texts cut to the limit.
+    #[must_use]
+    pub fn bounded(self) -> Self {
+        let mount = self.mount.map(|it| FoundMount { place: cut(&it.place), command: cut(&it.command), ..it });
+        let identity = self.identity.map(|it| DiskIdentity {
+            uuid: cut(&it.uuid),
+            hardware: it.hardware.iter().take(HARDWARE_IDS_MAX).map(|id| cut(id)).collect(),
+            host: cut(&it.host),
+        });
+        Self { mount, identity, ..self }
+    }
+}
+
+pub(crate) fn report_mounts(state: &mut State, report: &ReportMounts) -> Outcome {
+    let ReportMounts { machine, session, statuses } = report;
+    if state.machine(machine).and_then(|machine| machine.session) != Some(*session) {
+        return Err(Refusal::NoSession { session: *session });
+    }
+
+    // The agent may have seen the mount of a server that it was just given. Such a stray would block the failover.
+    let orders = mount_orders(state, machine);
+    let statuses = statuses.iter().filter_map(|(device, status)| {
+        let is_leased = orders.get(device)?.is_leased;
+        let status = status.clone().bounded();
+        Some((device.clone(), MountStatus { mount: status.mount.filter(|_| !is_leased), ..status }))
+    });
+    store(state, machine, MachineMounts { statuses: statuses.collect(), due: None });
+    Ok(Reply::Done)
+}
+
+/// Stores a machine's record, and wakes the agents whose orders change with it.
+fn store(state: &mut State, machine: &MachineName, new: MachineMounts) {
+    let compared = |record: &MachineMounts| -> BTreeSet<String> {
+        record.statuses.iter().filter(|(_, it)| it.needs_comparison()).map(|(device, _)| device.clone()).collect()
+    };
+    let changed =
+        &state.units.machine_mounts.get(machine).map(|old| compared(old)).unwrap_or_default() ^ &compared(&new);
+    state.units.machine_mounts.set(machine, new);
+
+    // Any identity can decide whether a boot mount is guarded.
+    let is_affected = |(device, status): (&String, &MountStatus)| status.is_boot_mount || changed.contains(device);
+    let others = state.units.machine_mounts.clone();
+    let others = others.iter().filter(|(_, record)| record.statuses.iter().any(is_affected));
+    for machine in others.map(|(other, _)| other).chain([machine]) {
+        state.machines.orders_changed(machine, state.revision());
+    }
+}
+
+fn edit(state: &mut State, machine: &MachineName, change: impl FnOnce(&mut MachineMounts)) {
+    let before = state.units.machine_mounts.get(machine).map(|it| MachineMounts::clone(it)).unwrap_or_default();
+    let mut after = before.clone();
+    change(&mut after);
+    if after != before {
+        store(state, machine, after);
+    }
+}
+
+pub(super) fn follow(state: &mut State, event: &Event) {
+    if state.feature_level() < SHARED_HOSTS {
+        return;
+    }
+    match event {
+        Event::ServerDefined { server, .. } | Event::ServerRemoved { server } => {
+            let is_affected = index(state, server, report_due(state));
+            if is_affected {
+                forget_unwanted(state);
+            }
+        }
+        // The servers are not new, so an upgrade does not make their failovers wait for reports.
+        Event::FeatureLevelRaised { .. } => {
+            let names: Vec<_> = state.servers().map(|(name, _)| name.clone()).collect();
+            names.iter().for_each(|name| _ = index(state, name, ClusterMillis::default()));
+            if !state.units.server_disks.is_empty() || !state.units.servers.is_empty() {
+                all_orders_changed(state);
+            }
+        }
+        _ if state.units.server_disks.is_empty() => {}
+
+        // The machine may have booted, and mounted a disk on its way.
+        Event::SessionOpened { owner: Owner::Machine(machine), .. } if !mount_orders(state, machine).is_empty() => {
+            let due = report_due(state);
+            edit(state, machine, |record| record.due = Some(due));
+        }
+        Event::MachineConfirmedDead { machine, .. } | Event::MachineRemoved { machine } => {
+            edit(state, machine, |record| *record = MachineMounts::default());
+        }
+
+        // Only now has the server adopted the mount. A start that fails earlier leaves it behind.
+        Event::ServerReported {
+            server,
+            machine,
+            status: ServerStatus::Starting { .. } | ServerStatus::Running { .. },
+            ..
+        } => {
+            let Some(disks) = state.units.server_disks.get(server).cloned() else { return };
+            edit(state, machine, |record| {
+                let own = record.statuses.iter_mut().filter(|(device, _)| disks.devices.contains(*device));
+                own.for_each(|(_, status)| status.mount = None);
+            });
+        }
+        _ => {}
+    }
+}
+
+/// Updates the record of a server's disks. Returns whether it has or had any.
+fn index(state: &mut State, name: &ServerName, due: ClusterMillis) -> bool {
+    // Each instance of a per-machine server stays on its machine, and so has its own disk.
+    let server = state.server(name).filter(|_| !state.is_per_machine(name) && state.instance(name).is_none());
+    let disks = server.into_iter().flat_map(|server| &server.spec.mounts).filter(|mount| is_exclusive_disk(mount));
+    let devices: BTreeSet<_> = disks.map(|mount| mount.device.clone()).collect();
+    if devices.is_empty() {
+        return state.units.server_disks.remove(name).is_some();
+    }
+    if state.units.server_disks.get(name).is_none_or(|old| old.devices != devices) {
+        state.units.server_disks.insert(name.clone(), Arc::new(ServerDisks { devices, due }));
+    }
+    true
+}
+
+/// A machine that no longer checks a device must report on it afresh if the device returns.
+fn forget_unwanted(state: &mut State) {
+    for machine in state.units.machine_mounts.clone().keys() {
+        let orders = mount_orders(state, machine);
+        edit(state, machine, |record| {
+            record.statuses.retain(|device, _| orders.contains_key(device));
+            record.due.take_if(|_| orders.is_empty());
+        });
+    }
+    all_orders_changed(state);
+}

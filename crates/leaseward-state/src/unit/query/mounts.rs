@@ -1,0 +1,180 @@
+//! Decides whether a server's disk is mounted without the lease, from what the candidates' agents have found.
+//!
+//! One device name can be a shared disk, or each machine's own. So once any machine has the device mounted without the
+//! lease, every candidate identifies the disk behind the name, and the mount is a stray only if another one has it too.
+//!
+//! Invariants:
+//! - No server starts on a machine whose disk may be the one of a stray, except to adopt a sole stray in place.
+//! - A stray outlives its machine's session, because a mount does not end with a lease.
+//! - An agent that is too old to report delays a start, but never prevents it.
+
+use std::fmt;
+
+use super::{UnitObstacle, agent_candidates};
+use crate::name::{MachineName, ServerName};
+use crate::rules::SafetyRule;
+use crate::server::Server;
+use crate::state::State;
+use crate::token::ClusterMillis;
+use crate::unit::mounts::{DiskIdentity, FoundMount, MountStatus};
+
+/// A mount without the lease, of a disk that another candidate may have too.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StrayMount<'a> {
+    /// The machine that has it.
+    pub machine: &'a MachineName,
+    device: &'a str,
+    mount: &'a FoundMount,
+    identity: Option<&'a DiskIdentity>,
+    is_connected: bool,
+    /// Whether a candidate has yet to identify its disk, which may show that the mount is harmless.
+    pub is_provisional: bool,
+}
+
+impl fmt::Display for StrayMount<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { machine, device, mount: FoundMount { place, command, .. }, .. } = self;
+        write!(f, "{device} is mounted without the lease on {machine}, {place}: run `{command}` there")?;
+        if !self.is_connected {
+            write!(f, " and start its agent, or run `leaseward machine confirm-dead {machine}` if it is off")?;
+        }
+        Ok(())
+    }
+}
+
+fn conflict(one: Option<&DiskIdentity>, other: Option<&DiskIdentity>) -> Option<bool> {
+    one?.conflicts_with(other?)
+}
+
+fn status<'a>(state: &'a State, machine: &MachineName, device: &str) -> Option<&'a MountStatus> {
+    state.units.machine_mounts.get(machine)?.statuses.get(device)
+}
+
+fn is_connected(state: &State, machine: &MachineName) -> bool {
+    state.machine(machine).is_some_and(|it| it.session.is_some())
+}
+
+/// Returns the servers that have exclusive disks.
+pub fn disk_servers(state: &State) -> impl Iterator<Item = &ServerName> {
+    state.units.server_disks.keys()
+}
+
+/// Returns the strays of a server's disks. The machine that has the server has none.
+#[must_use]
+pub fn stray_mounts<'a>(state: &'a State, name: &ServerName) -> Vec<StrayMount<'a>> {
+    let Some((disks, server)) = state.units.server_disks.get(name).zip(state.server(name)) else { return Vec::new() };
+    let is_host = |machine: &MachineName| server.assignment().is_some_and(|at| at.machine == *machine);
+    let mut strays = Vec::new();
+    for device in &disks.devices {
+        for (machine, own) in reports(state, server, device).filter(|(machine, _)| !is_host(machine)) {
+            let (Some(mount), identity) = (&own.mount, own.identity.as_ref()) else { continue };
+            let sharing = sharing(state, server, device, machine);
+            if sharing != Sharing::Own {
+                let (is_connected, is_provisional) = (is_connected(state, machine), sharing == Sharing::Awaited);
+                strays.push(StrayMount { machine, device, mount, identity, is_connected, is_provisional });
+            }
+        }
+    }
+    strays
+}
+
+fn reports<'a>(
+    state: &'a State,
+    server: &'a Server,
+    device: &'a str,
+) -> impl Iterator<Item = (&'a MachineName, &'a MountStatus)> {
+    let all = state.units.machine_mounts.iter().filter_map(move |(at, it)| Some((at, it.statuses.get(device)?)));
+    all.filter(move |(machine, _)| is_concerned(state, server, machine))
+}
+
+/// Whether another candidate has the disk that one machine has.
+#[derive(PartialEq, Eq)]
+enum Sharing {
+    Own,
+    Shared,
+    /// A candidate has yet to identify its disk.
+    Awaited,
+}
+
+/// A disk that cannot be compared counts as shared, unless others show that each machine has its own.
+fn sharing(state: &State, server: &Server, device: &str, machine: &MachineName) -> Sharing {
+    let identity = status(state, machine, device).and_then(|own| own.identity.as_ref());
+    let others = || reports(state, server, device).filter(|(other, _)| *other != machine);
+    let has = |result| others().any(|(_, other)| conflict(identity, other.identity.as_ref()) == result);
+    if has(Some(true)) {
+        Sharing::Shared
+    } else if !has(None) || has(Some(false)) {
+        Sharing::Own
+    } else if others().any(|(at, other)| other.identity.is_none() && is_connected(state, at)) {
+        Sharing::Awaited
+    } else {
+        Sharing::Shared
+    }
+}
+
+/// Returns whether a machine may go on mounting a server's device at boot, because nothing shows it to be shared.
+pub(in crate::unit) fn may_mount_at_boot(
+    state: &State,
+    name: &ServerName,
+    device: &str,
+    machine: &MachineName,
+) -> bool {
+    // Below feature level 29 no disk is compared, and those of a per-machine server never are.
+    let Some(server) = state.server(name).filter(|_| state.units.server_disks.contains_key(name)) else { return true };
+    status(state, machine, device).is_some_and(|own| own.is_boot_mount)
+        && sharing(state, server, device, machine) == Sharing::Own
+}
+
+/// Returns whether a machine must check a server's disks: it is a candidate, or it had the server last.
+pub(in crate::unit) fn is_concerned(state: &State, server: &Server, machine: &MachineName) -> bool {
+    state.selects(&server.spec, machine) || server.last_machine.as_ref() == Some(machine)
+}
+
+/// Returns why a server's disks keep it from starting on a machine.
+pub(super) fn mount_obstacle<'a>(state: &'a State, name: &ServerName, to: &MachineName) -> Option<UnitObstacle<'a>> {
+    if SafetyRule::MountStrays.is_disabled() {
+        return None;
+    }
+    for stray in stray_mounts(state, name) {
+        let own = status(state, to, stray.device);
+        let blocks = match own {
+            _ if stray.machine == to => !stray.mount.is_adoptable,
+            Some(own) => conflict(stray.identity, own.identity.as_ref()) != Some(false),
+            None => true,
+        };
+        if blocks {
+            return Some(match stray.is_provisional {
+                true => UnitObstacle::Comparing(stray.device),
+                false => UnitObstacle::StrayMount(stray),
+            });
+        }
+    }
+
+    // Otherwise a mount would draw the server to its machine, before the others have shown that it is harmless.
+    let devices = &state.units.server_disks.get(name)?.devices;
+    let is_unidentified = |device: &&String| {
+        status(state, to, device).is_some_and(|own| own.identity.is_none()) && is_compared(state, device)
+    };
+    let comparing = devices.iter().find(is_unidentified).map(|device| UnitObstacle::Comparing(device));
+    comparing.or_else(|| awaited_report(state, name).map(|(device, machine, _)| UnitObstacle::Pending(device, machine)))
+}
+
+/// Returns whether any machine has a device mounted without the lease, or would mount it at boot.
+pub(in crate::unit) fn is_compared(state: &State, device: &str) -> bool {
+    state.units.machine_mounts.values().any(|it| it.statuses.get(device).is_some_and(MountStatus::needs_comparison))
+}
+
+/// Returns a device and a candidate whose first report on it is not due yet, with the time at which it is.
+pub(super) fn awaited_report<'a>(
+    state: &'a State,
+    name: &ServerName,
+) -> Option<(&'a str, &'a MachineName, ClusterMillis)> {
+    let (disks, server) = state.units.server_disks.get(name).zip(state.server(name))?;
+    let is_live = |machine: &&MachineName| state.machine(machine).is_some_and(|it| it.suspected.is_none());
+    agent_candidates(state, server).filter(is_live).find_map(|machine| {
+        let of_session = state.units.machine_mounts.get(machine).and_then(|it| it.due);
+        let device = disks.devices.iter().find(|it| of_session.is_some() || status(state, machine, it).is_none())?;
+        let due = disks.due.max(of_session.unwrap_or_default());
+        (due > state.elapsed()).then_some((device.as_str(), machine, due))
+    })
+}
