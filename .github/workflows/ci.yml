@@ -61,6 +61,7 @@ jobs:
           - aged aged-postgres restart replicas-postgresql replicas-redis
           - upgrade upgrade-chaos install etcd-clients fuzz guides
           - systemd ansible units rpm nfs kernel
+          - units-trixie
           - kubernetes rabbitmq
     container:
       image: rust:1-bookworm

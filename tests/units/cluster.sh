@@ -1,6 +1,9 @@
 # shellcheck shell=bash
 # A Leaseward cluster on the hosts, and assertions about its servers and units.
-: "${scenario:?}" "${package:?}" "${repository:?}"
+: "${scenario:?}" "${package:?}" "${repository:?}" "${image:?}"
+
+# shellcheck disable=SC2034
+postgresql_version=$(ls "$image/usr/lib/postgresql" 2>/dev/null || true)
 
 # The host on which `lw` runs.
 console=m1
@@ -120,9 +123,17 @@ drop_in() { echo "$1/root/etc/systemd/system/$2.service.d/zz-leaseward.conf"; }
 guarded() { [[ $(property "$1" "$2" DropInPaths) == *zz-leaseward.conf* ]]; }
 refuses_start() { fails_with 'Assertion failed' on "$1" systemctl start "$2" && not has_processes "$1" "$2"; }
 
-await_guards() {
+await_guards() { await_guards_on "$1" m1 m2 m3; }
+await_guards_on() {
     local host
-    for host in m1 m2 m3; do eventually guarded "$host" "$1"; done
+    for host in "${@:2}"; do eventually guarded "$host" "$1"; done
+}
+
+reboot_host() {
+    on "$1" systemctl poweroff || true
+    await_power_off "$1"
+    power_on "$1"
+    eventually mentions 'machines 3 connected' lw status
 }
 
 # Whether Leaseward and the kernel agree that a server runs on just one host: runs SERVER UNIT [HOST_PATTERN]

@@ -101,32 +101,32 @@ scenario_environment() {
 }
 
 scenario_postgresql() {
-    local unit=postgresql@15-main query="runuser -u postgres -- psql -h /run/postgresql -Atc"
+    local unit=postgresql@${postgresql_version:?}-main query="runuser -u postgres -- psql -h /run/postgresql -Atc"
     share_disk /dev/mapper/db
     start_cluster 5s
     on m1 'mkfs.ext4 -q /dev/mapper/db && mount /dev/mapper/db /mnt && cp -a /var/lib/postgresql/. /mnt && umount /mnt'
     on_all 'rm -r /var/lib/postgresql/* && systemctl enable postgresql'
-    observe $unit
+    observe "$unit"
     apply db "unit = \"$unit.service\"" 'candidates = ["m1", "m2", "m3"]' 'grace = "1s"' \
         'mounts = [{ device = "/dev/mapper/db", at = "/var/lib/postgresql", type = "ext4" }]' \
         'check = { type = "tcp", address = "127.0.0.1:5432" }'
-    eventually runs db $unit m1
+    eventually runs db "$unit" m1
     on m1 "cd / && $query 'create table kept as select 42'" >log
     ok "a template instance runs on a mounted disk"
 
-    await_guards $unit
+    await_guards "$unit"
     on m2 systemctl start postgresql >log 2>&1 || true
     lw server move db --to m2 --yes >log 2>&1
-    eventually runs db $unit m2
+    eventually runs db "$unit" m2
     not on m1 mountpoint -q /var/lib/postgresql
     ok "it moves with the disk"
 
     cut_power m2
-    eventually runs db $unit m1
+    eventually runs db "$unit" m1
     eventually prints '^42$' on m1 "cd / && $query 'table kept'"
     power_on m2
     eventually whole
-    runs db $unit m1 >log
+    runs db "$unit" m1 >log
     ok "it keeps its data through a power loss, and the wrapper does not start it at boot"
 }
 

@@ -133,7 +133,7 @@ scenario_validation() {
     refused absent.service 'absent.service.*(not found|not installed|missing|does not exist)'
     refused haproxy.service 'haproxy.service.*masked'
     refused redis.service 'redis-server.service'
-    refused postgresql.service 'postgresql@15-main.service'
+    refused postgresql.service "postgresql@${postgresql_version:?}-main.service"
     not prints . find m{1,2,3}/root/etc/systemd -name 'zz-leaseward*'
     ok "a missing unit, a masked one, an alias and an empty wrapper are refused"
 
@@ -178,4 +178,78 @@ scenario_unprivileged_agent() {
     eventually runs nginx nginx m3
     mentions 'm2.*root' lw explain server/nginx
     ok "an agent without root is not eligible, and explain says why"
+}
+
+scenario_dependents() {
+    local unit
+    start_cluster 5s
+    put /usr/local/bin/app <<'END'
+#!/usr/bin/perl
+$ENV{LISTEN_FDS} && open(my $listener, "+<&=3") or die "no socket was passed\n";
+while (accept(my $client, $listener)) { sysread($client, my $request, 999); print $client "HTTP/1.0 200 OK\r\n\r\nhello\n"; close $client }
+END
+    printf '%s\n' '[Unit]' 'Wants=helper.service' '[Service]' 'ExecStart=/usr/local/bin/app' '[Install]' 'WantedBy=multi-user.target' | add_unit app.service
+    printf '%s\n' '[Socket]' 'ListenStream=9000' '[Install]' 'WantedBy=sockets.target' | add_unit app.socket
+    sleeper | add_unit helper.service
+    add_stubborn_unit part.service
+    printf '%s\n' '[Unit]' 'PartOf=app.service' '[Service]' 'TimeoutStopSec=2' '[Install]' 'WantedBy=app.service' | put /etc/systemd/system/part.service.d/app.conf
+    { printf '%s\n' '[Unit]' 'Requires=part.service' '[Install]' 'WantedBy=multi-user.target'; sleeper; } | add_unit indirect.service
+    on_all 'chmod +x /usr/local/bin/app && systemctl enable app part indirect && systemctl enable --now app.socket'
+
+    on m3 systemctl start part
+    apply app 'unit = "app.service"' 'candidates = ["m1", "m2", "m3"]'
+    grep -q 'warning.*helper.service.*PartOf=app.service' log
+    eventually mentions 'without the lease on m3.*systemctl stop part.service' lw status
+    on m3 systemctl stop part
+    ok "apply warns of a service that nothing stops, and status of a dependent that already runs"
+
+    observe app part indirect
+    eventually prints hello get 10.0.0.11:9000
+    eventually has_processes m1 indirect
+    await_guards app
+    reboot_host m3
+    on m3 systemctl start part indirect app.socket
+    for unit in app part indirect; do [ "$(hosts_of $unit)" = m1 ]; done
+    [ "$(property m3 app.socket ActiveState)" = inactive ]
+    ok "the socket and the dependents start with the unit, and not on a standby"
+
+    not get 10.0.0.12:9000
+    eventually prints '^failed$' property m2 app.socket ActiveState
+    use_console m3
+    lw server move app --to m2 --yes >log 2>&1
+    eventually prints hello get 10.0.0.12:9000
+    for unit in part indirect; do eventually prints '^m2$' hosts_of $unit; done
+    [ "$(property m1 app.socket ActiveState)" = inactive ]
+    ok "they move with it, also to a standby whose socket has failed"
+
+    apply app 'unit = "app.service"' 'candidates = ["m1", "m2", "m3"]' 'restart = { in_place = 0 }'
+    on m2 systemctl kill --signal KILL app
+    for unit in part indirect; do eventually prints '^m1$' hosts_of $unit; done
+    ok "they do not outlive its crash"
+
+    { printf '%s\n' '[Unit]' 'BindsTo=app.service'; sleeper; } | add_unit late.service
+    on m1 systemctl start late
+    eventually prints zz-leaseward property m1 late DropInPaths
+    stop_systemd
+    signal_agent STOP m1
+    for unit in app part indirect late; do within 10 not has_processes m1 $unit; done
+    eventually runs app app 'm[23]'
+    ok "the fence kills them without systemd, also one that was added during the run"
+}
+
+scenario_former_candidate() {
+    start_cluster 10s
+    on_all systemctl enable nginx
+    observe nginx
+    apply nginx 'unit = "nginx.service"' 'candidates = ["m1", "m2"]'
+    eventually guarded m2 nginx
+    apply nginx 'unit = "nginx.service"' 'candidates = ["m1", "m3"]'
+    eventually guarded m3 nginx
+    reboot_host m2
+    refuses_start m2 nginx
+    ok "a former candidate does not start the unit at its next boot"
+
+    remove nginx
+    eventually not guarded m2 nginx
+    ok "its drop-in goes with the server"
 }
