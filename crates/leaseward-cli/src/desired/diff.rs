@@ -14,6 +14,7 @@ use super::prune;
 use crate::args::apply::FolderArguments;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
+use crate::server::specs::without_stored_defaults;
 use crate::server::steady::Workload;
 use crate::session::Session;
 use crate::spec_secrets;
@@ -127,7 +128,10 @@ pub(super) async fn compare(
         let (live, hidden_keys, (kind, name)) = (live.objects.remove(&id), hidden_keys.remove(&id), id);
         let is_same = match (&live, &file, &hidden_keys) {
             (Some(_), Some(_), Some(keys)) => keys.is_empty(),
-            (Some(live), Some(file), None) => !live.is_removing && canonical(&live.spec)? == canonical(&file.spec)?,
+            (Some(live), Some(file), None) => {
+                !live.is_removing
+                    && canonical(&without_stored_defaults(&live.spec, &file.spec))? == canonical(&file.spec)?
+            }
             _ => false,
         };
         if kind == Kind::Server && file.is_some() && live.as_ref().is_some_and(|it| it.is_off && !it.is_removing) {

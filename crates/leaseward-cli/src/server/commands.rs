@@ -195,6 +195,9 @@ async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
         let changed = spec_secrets::changed_keys(session, [(name.as_str(), &new)]).await?;
         assume_hidden_values(old, &new, changed.values().next().map_or(&[], Vec::as_slice));
     }
+    let json = |spec: &Spec| serde_json::to_value(spec).ok();
+    let stored = old.as_ref().map(|old| super::specs::without_stored_defaults(old, &new));
+    let mut old = stored.filter(|stored| json(stored) == json(&new)).or(old);
     mask_variables(old.as_mut(), Some(&mut new));
     let [old, new] = [old, Some(new)].map(|spec| serde_json::to_value(spec).unwrap_or_default());
     let keys: BTreeSet<_> =

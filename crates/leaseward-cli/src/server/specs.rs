@@ -5,10 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_http::internal::{ServerFile, ServerList, SetPolicy, inherited_timeouts, reload_warning_among};
+use leaseward_http::internal::{ServerFile, ServerList, SetPolicy, Spec, inherited_timeouts, reload_warning_among};
 use leaseward_http::model::Operation;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, INSTANCE_SOAK, cycle_time, stop_time};
+use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::ServerSpec;
 
 use crate::output::printer::note;
@@ -97,9 +98,33 @@ pub(crate) fn timed(file: &ServerFile) -> Option<ServerSpec> {
     Some(spec)
 }
 
+/// Returns a stored spec without the default timeouts that its file leaves to a unit.
+///
+/// Below feature level 29, such a file was stored with those defaults. An upgrade alone must not look like drift.
+pub(crate) fn without_stored_defaults(live: &Spec, file: &Spec) -> Spec {
+    let (Spec::Server(stored), Spec::Server(file)) = (live, file) else { return live.clone() };
+    let (mut stored, inherited) = (stored.clone(), inherited_timeouts(file));
+    stored.start_timeout.take_if(|it| inherited.start && it.millis() == START_TIMEOUT_MS);
+    stored.stop_grace.take_if(|it| inherited.stop && it.millis() == STOP_GRACE_MS);
+    Spec::Server(stored)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_default_timeouts_of_a_unit_equal_unset_ones() {
+        let spec = |text: &str| Spec::Server(ServerFile::from_toml(&text.replace(", ", "\n")).unwrap());
+        for (live, file, is_same) in [
+            ("unit = 'a.service', start_timeout = '60s', stop_grace = '30s'", "unit = 'a.service'", true),
+            ("unit = 'a.service', start_timeout = '61s'", "unit = 'a.service'", false),
+            ("unit = 'a.service'", "unit = 'a.service', stop_grace = '30s'", false),
+        ] {
+            let stored = without_stored_defaults(&spec(live), &spec(file));
+            assert_eq!(stored.canonical().unwrap() == spec(file).canonical().unwrap(), is_same, "{live}");
+        }
+    }
 
     #[test]
     fn waits_cover_hooks_and_linked_servers() {
