@@ -132,5 +132,5 @@ scenario_standby_disk() {
     lw server apply -f own.toml --no-wait >log 2>&1
     await_guards db
     eventually test ! -e m3/root/etc/systemd/system/srv-db.mount.d
-    ok "each machine's own disk is still mounted at boot"
+    ok "the boot mount of each machine's own disk gets no drop-in"
 }
