@@ -185,7 +185,11 @@ pub(super) fn report(failure: &Failure) {
 
 /// The tasks that answer in the voter's place.
 #[derive(Default)]
-struct Refusals(JoinSet<()>);
+struct Refusals {
+    tasks: JoinSet<()>,
+    /// The failure that they report.
+    failure: String,
+}
 
 impl Refusals {
     /// Follows one run to its end. Returns how long it took to listen, or zero if it never did.
@@ -193,20 +197,25 @@ impl Refusals {
         let (began, mut opened_in, mut phases) = (Instant::now(), Duration::ZERO, shared.phase.subscribe());
         let refuse = |code, why: &str| ports.refuse(&shared.settings, &shared.tls, code, why).unwrap_or_default();
         if !has_identity {
-            self.0.shutdown().await;
+            self.tasks.shutdown().await;
         }
         let mut run = std::pin::pin!(run);
         loop {
-            let is_silent = self.0.is_empty() && has_identity && matches!(*phases.borrow(), Phase::Opening);
+            let is_silent = self.tasks.is_empty() && has_identity && matches!(*phases.borrow(), Phase::Opening);
             tokio::select! {
                 biased;
                 _ = phases.changed() => match &*phases.borrow_and_update() {
-                    Phase::Down(failure) => self.0 = refuse(Code::NodeFailed, &failure.why()),
-                    _ => (self.0, opened_in) = (JoinSet::new(), began.elapsed()),
+                    // New tasks would drop the requests in progress, such as a liveness probe, at every retry.
+                    Phase::Down(failure) if !self.tasks.is_empty() && self.failure == failure.why() => {}
+                    Phase::Down(failure) => {
+                        self.failure = failure.why();
+                        self.tasks = refuse(Code::NodeFailed, &self.failure);
+                    }
+                    _ => (self.tasks, opened_in) = (JoinSet::new(), began.elapsed()),
                 },
                 _ = &mut run => return opened_in,
                 () = sleep(OPENING_REPORTED_AFTER), if is_silent => {
-                    self.0 = refuse(Code::NodeOpening, &format!("it is opening its data directory ({})", Code::NodeOpening));
+                    self.tasks = refuse(Code::NodeOpening, &format!("it is opening its data directory ({})", Code::NodeOpening));
                 }
             }
         }
