@@ -6,6 +6,7 @@ pub(crate) mod disk_pace;
 pub mod election;
 pub(crate) mod freshness;
 pub mod leader_contact;
+pub(crate) mod leader_probe;
 pub(crate) mod leader_ready;
 pub mod log_store;
 pub(crate) mod log_sync;

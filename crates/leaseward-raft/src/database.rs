@@ -36,6 +36,7 @@ pub(crate) use self::timeouts::allowance;
 use crate::consensus::confirm::Waiter;
 use crate::consensus::election::LeaderContact;
 use crate::consensus::freshness::Freshness;
+use crate::consensus::leader_probe::LeaderProbe;
 use crate::consensus::state_machine::{Published, StateMachine};
 use crate::limits::DISK_WAIT_MIN;
 use crate::net::links::Links;
@@ -145,7 +146,14 @@ impl DatabaseLog {
             self.applier.mark.subscribe(),
             &self.node.sync_times,
         );
+        let probe = LeaderProbe {
+            node: self.node.identity.node,
+            links: self.node.links.clone(),
+            contact: Arc::clone(&self.node.heard),
+            timing: self.node.settings.timing,
+        };
         tokio::join!(
+            probe.run(self.metrics.subscribe()),
             follower::run(&self),
             confirm,
             marks,

@@ -116,6 +116,8 @@ pub enum SafetyRule {
     FollowRepair,
     /// A server does not start while its disk is mounted without the lease on another candidate.
     MountStrays,
+    /// The followers replace a leader that sends heartbeats, but cannot be called.
+    LeaderProbe,
 }
 
 #[cfg(feature = "mutants")]

@@ -55,7 +55,7 @@ impl Pair {
     }
 
     fn drop_packets(&self, at: &str, from: Option<IpAddr>) {
-        self.hosts.network().set_filter(at, &Filter { deaf_to: from.into_iter().collect(), loses_percent: 0 });
+        self.hosts.network().set_filter(at, &Filter { deaf_to: from.into_iter().collect(), ..Filter::default() });
     }
 
     fn accepts_write(&self, host: usize) -> bool {

@@ -114,6 +114,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("standby-fit", Mutant::Capability(SafetyRule::StandbyFit)),
     ("unit-strays", Mutant::Capability(SafetyRule::UnitStrays)),
     ("mount-strays", Mutant::Capability(SafetyRule::MountStrays)),
+    ("leader-probe", Mutant::Capability(SafetyRule::LeaderProbe)),
     ("anti-affinity", Mutant::Capability(SafetyRule::AntiAffinity)),
     ("group-with", Mutant::Capability(SafetyRule::GroupWith)),
     ("group-start", Mutant::Capability(SafetyRule::GroupStart)),

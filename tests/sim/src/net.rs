@@ -53,6 +53,18 @@ struct Node {
     address: SocketAddr,
     powered: bool,
     listening: Option<Backlog>,
+    firewall: Option<Firewall>,
+}
+
+/// The incoming packets that a host drops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Firewall {
+    /// Those of every connection that another host opened.
+    Port,
+    /// Those that open a connection.
+    NewConnections,
+    /// Those of more than this many bytes.
+    LargerThan(usize),
 }
 
 #[derive(Default)]
@@ -122,7 +134,8 @@ impl Net {
     /// Returns a network of these hosts.
     #[must_use]
     pub fn new(seed: u64, addresses: &[SocketAddr], trace: Trace) -> Self {
-        let nodes = addresses.iter().map(|address| Node { address: *address, powered: false, listening: None });
+        let nodes =
+            addresses.iter().map(|address| Node { address: *address, powered: false, listening: None, firewall: None });
         let usual = Link { cut: false, delay: (MS, 2 * MS), carries: None, loses_percent: 0 };
         let inner = Inner {
             random: SmallRng::seed_from_u64(seed),
@@ -146,6 +159,11 @@ impl Net {
     /// Changes one direction between two hosts.
     pub fn link(&self, from: usize, to: usize, change: impl FnOnce(&mut Link)) {
         change(&mut self.lock().links[from][to]);
+    }
+
+    /// Sets or removes a host's firewall.
+    pub fn firewall(&self, host: usize, firewall: Option<Firewall>) {
+        self.lock().nodes[host].firewall = firewall;
     }
 
     /// Returns whether nothing comes through in this direction.
@@ -212,6 +230,16 @@ impl Net {
 }
 
 impl Pair {
+    /// Returns whether a firewall drops the next packet from this end. The end 0 has opened the stream.
+    fn is_blocked(&self, side: usize, nodes: &[Node]) -> bool {
+        let (from, to) = (&self.ends[side], self.ends[1 - side].host);
+        match nodes[to].firewall.filter(|_| from.host != to) {
+            Some(Firewall::Port) => side == 0,
+            Some(Firewall::LargerThan(bytes)) => matches!(from.sent.front(), Some(Some(piece)) if piece.len() > bytes),
+            Some(Firewall::NewConnections) | None => false,
+        }
+    }
+
     fn is_between(&self, one: usize, other: usize) -> bool {
         let hosts = (self.ends[0].host, self.ends[1].host);
         hosts == (one, other) || hosts == (other, one)
@@ -283,7 +311,8 @@ impl Inner {
         if pair.ends[0].lost || !self.nodes[to].powered {
             return;
         }
-        if from != to && self.links[from][to].cut {
+        let is_dropped = matches!(self.nodes[to].firewall, Some(Firewall::Port | Firewall::NewConnections));
+        if from != to && (self.links[from][to].cut || is_dropped) {
             return self.push(now + AGAIN, Event::Open(id));
         }
         let back = self.delay(to, from);
@@ -301,7 +330,7 @@ impl Inner {
     fn arrive(&mut self, id: u64, side: usize, now: At, wakers: &mut Vec<Waker>) {
         let Some(pair) = self.streams.get_mut(&id) else { return };
         let (from, to) = (pair.ends[side].host, pair.ends[1 - side].host);
-        if !self.nodes[to].powered || (from != to && self.links[from][to].cut) {
+        if !self.nodes[to].powered || (from != to && self.links[from][to].cut) || pair.is_blocked(side, &self.nodes) {
             return self.push(now + AGAIN, Event::Bytes(id, side));
         }
         let Some(piece) = pair.ends[side].sent.pop_front() else { return };
@@ -329,7 +358,7 @@ impl Inner {
             let [one, other] = [pair.ends[0].host, pair.ends[1].host];
             let dead = !self.nodes[one].powered || !self.nodes[other].powered;
             let cut = one != other && (self.links[one][other].cut || self.links[other][one].cut);
-            if !dead && !cut {
+            if !dead && !cut && !(0..2).any(|side| pair.is_blocked(side, &self.nodes)) {
                 pair.silent = None;
                 // A machine that was started again does not know the stream.
                 for side in 0..2 {

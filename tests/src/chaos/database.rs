@@ -35,7 +35,7 @@ pub(super) async fn cut(hosts: &RefCell<&mut Hosts>, lines: &RefCell<Lines>, fau
     let Some(database) = hosts.borrow().database() else { return false };
     let until = Instant::now() + fault.lasting;
     let cut = if fault.nemesis == Nemesis::DatabaseCutAll { fault.order.clone() } else { vec![host] };
-    let deaf = |deaf_to: BTreeSet<IpAddr>| Line { filter: Filter { deaf_to, loses_percent: 0 }, kilobits: None };
+    let deaf = |deaf_to: BTreeSet<IpAddr>| Line { filter: Filter { deaf_to, ..Filter::default() }, kilobits: None };
     let mut parts = Vec::new();
     // With only requests dropped, a statement can arrive late. With only responses dropped, it commits unacknowledged.
     let (requests, responses) = [(true, true), (true, false), (false, true)][usize::from(fault.strength % 3)];

@@ -244,7 +244,7 @@ impl<'a> Faults<'a> {
         let hosts = self.hosts.borrow();
         let deaf_to: BTreeSet<_> =
             to.into_iter().filter(|other| *other != host).map(|other| hosts.address(other)).collect();
-        (self.names[host], Line { filter: Filter { deaf_to, loses_percent: 0 }, kilobits: None })
+        (self.names[host], Line { filter: Filter { deaf_to, ..Filter::default() }, kilobits: None })
     }
 
     /// Returns the faults of the links between hosts.
@@ -270,7 +270,7 @@ impl<'a> Faults<'a> {
                 vec![self.deaf(deaf, [to])]
             }
             Nemesis::Loss => {
-                let filter = Filter { deaf_to: BTreeSet::new(), loses_percent: fault.strength };
+                let filter = Filter { loses_percent: fault.strength, ..Filter::default() };
                 everywhere(&Line { filter, kilobits: None })
             }
             Nemesis::Slow => {

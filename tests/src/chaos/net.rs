@@ -20,6 +20,7 @@ impl Line {
     /// Returns both at a time.
     fn and(mut self, other: &Self) -> Self {
         self.filter.deaf_to.extend(&other.filter.deaf_to);
+        self.filter.matching.extend(other.filter.matching.iter().cloned());
         self.filter.loses_percent = self.filter.loses_percent.max(other.filter.loses_percent);
         self.kilobits = self.kilobits.into_iter().chain(other.kilobits).min();
         self
@@ -73,7 +74,7 @@ mod tests {
     fn a_line_has_what_all_faults_have_broken_and_keeps_it_when_one_of_them_ends() {
         let deaf = |to: &str, loses_percent, kilobits| {
             let deaf_to = [to.parse().expect("an address")].into();
-            ("h1", Line { filter: Filter { deaf_to, loses_percent }, kilobits })
+            ("h1", Line { filter: Filter { deaf_to, loses_percent, ..Filter::default() }, kilobits })
         };
         let mut lines = Lines::default();
         lines.broken.insert(0, vec![deaf("10.0.0.1", 0, Some(1_000))]);

@@ -19,6 +19,8 @@ pub struct Filter {
     pub deaf_to: BTreeSet<IpAddr>,
     /// So many percent of all packets.
     pub loses_percent: u8,
+    /// The packets from other hosts that match one of these nftables expressions.
+    pub matching: BTreeSet<String>,
 }
 
 impl Filter {
@@ -29,6 +31,9 @@ impl Filter {
         for address in &self.deaf_to {
             let family = if address.is_ipv4() { "ip" } else { "ip6" };
             writeln!(rules, "{family} saddr {address} drop").expect("a string grows");
+        }
+        for expression in &self.matching {
+            writeln!(rules, "iif != lo {expression} drop").expect("a string grows");
         }
         if self.loses_percent > 0 {
             writeln!(rules, "numgen random mod 100 < {} drop", self.loses_percent).expect("a string grows");
@@ -88,7 +93,7 @@ mod tests {
     #[test]
     fn rules_say_what_is_dropped_and_replace_what_was() {
         let deaf_to = ["10.0.0.1", "fd77::1"].map(|text| text.parse().expect("an address")).into();
-        let rules = Filter { deaf_to, loses_percent: 7 }.rules();
+        let rules = Filter { deaf_to, loses_percent: 7, ..Filter::default() }.rules();
         for line in ["delete table inet chaos", "ip saddr 10.0.0.1 drop", "ip6 saddr fd77::1 drop", "mod 100 < 7 drop"]
         {
             assert!(rules.contains(line), "{line}: {rules}");

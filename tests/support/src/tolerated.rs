@@ -14,6 +14,9 @@ pub const TTL_LONG: Duration = Duration::from_secs(10);
 /// The packets that [`Kind::Loss`] drops.
 pub const LOSS_PERCENT: u8 = 1;
 
+/// The largest packet that [`Kind::LargePackets`] lets through, in bytes.
+pub const PACKET_BYTES_MAX: usize = 1_200;
+
 /// The concurrent writes of [`Kind::Requests`].
 pub const BURST: usize = 200;
 
@@ -43,6 +46,9 @@ pub enum Kind {
     DnsOutage,
     LeaderTransfer,
     LeaderLoss,
+    LeaderPort,
+    LeaderBacklog,
+    LargePackets,
     Restart,
     PlannedRestart,
     LogStall,
@@ -68,7 +74,7 @@ enum Bound {
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 22] = [
         Self::ClockBack,
         Self::ClockForward,
         Self::Loss,
@@ -82,6 +88,9 @@ impl Kind {
         Self::DnsOutage,
         Self::LeaderTransfer,
         Self::LeaderLoss,
+        Self::LeaderPort,
+        Self::LeaderBacklog,
+        Self::LargePackets,
         Self::Restart,
         Self::PlannedRestart,
         Self::LogStall,
@@ -107,6 +116,11 @@ impl Kind {
             Self::DnsOutage => ("dns-outage", "DNS fails or is silent", Endless),
             Self::LeaderTransfer => ("leader-transfer", "Leadership is transferred", Instant),
             Self::LeaderLoss => ("leader-loss", "The leader loses its power or network", Endless),
+            Self::LeaderPort => {
+                ("leader-port", "A firewall drops the connections to the leader, but not its own", Endless)
+            }
+            Self::LeaderBacklog => ("leader-backlog", "The leader accepts no new connection", Endless),
+            Self::LargePackets => ("large-packets", "The leader receives no large packet", Endless),
             Self::Restart => ("restart", "An agent is killed and starts again", Lasts(4)),
             Self::PlannedRestart => {
                 ("planned-restart", "An agent is stopped and starts again, also with another TTL", Lasts(2))

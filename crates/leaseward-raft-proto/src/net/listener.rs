@@ -10,12 +10,14 @@ use leaseward_state::Code;
 use tokio::io::{BufReader, split};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
-use tokio::time::{Duration, sleep, timeout};
+use tokio::time::{Duration, Instant, sleep, timeout};
 use tracing::{debug, warn};
 
 use self::admission::Admission;
 use crate::codec::Kind;
-use crate::limits::{CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, REQUESTS_PER_CONNECTION_MAX};
+use crate::limits::{
+    CLIENTS_MAX, CONNECTIONS_MAX, CONTENT_ANSWERS_MAX, HELLO_TIMEOUT, IDLE_TIMEOUT, REQUESTS_PER_CONNECTION_MAX,
+};
 use crate::net::caller::{self, Caller, Credential};
 use crate::net::executor::{Executor, Executors};
 use crate::net::frame::{self, FrameError};
@@ -108,12 +110,15 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
     // The rest is reserved for nodes.
     let common = ClientBudget::of(slots.capacity() * CLIENTS_MAX / CONNECTIONS_MAX);
     let mut connections = JoinSet::new();
+    let mut failed_at: Option<Instant> = None;
     loop {
         let (stream, peer) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
                 // Most likely the process is out of file descriptors, so wait for connections to close.
-                warn!(%error, "cannot accept a connection");
+                if failed_at.replace(Instant::now()).is_none_or(|at| at.elapsed() > IDLE_TIMEOUT) {
+                    warn!(%error, "cannot accept a connection");
+                }
                 sleep(Duration::from_millis(100)).await;
                 continue;
             }

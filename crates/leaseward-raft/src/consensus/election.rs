@@ -1,7 +1,8 @@
 //! Election timing and pre-vote. The election itself is run by openraft.
 //!
 //! A pre-vote starts at once when the connection to the leader breaks, and after the election timeout when the
-//! leader is silent. A restarted leader starts one at once, which tells its followers that they have no leader.
+//! leader is silent or cannot be called (`leader_probe.rs`). A restarted leader starts one at once, which tells its
+//! followers that they have no leader.
 //!
 //! Invariant: a node campaigns only after a quorum has confirmed that it would grant the vote and has also lost the
 //! leader. So neither a node that returns from a partition nor a single broken link deposes the leader.
@@ -12,15 +13,15 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use leaseward_os::internal::Backoff;
 use leaseward_state::internal::SafetyRule;
 use openraft::ServerState;
+use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
-use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
 use crate::consensus::confirm::is_quorum;
+use crate::consensus::leader_probe::LeaderProbe;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::workers::Workers;
 use crate::limits::VOTE_WITHIN;
@@ -49,10 +50,6 @@ const TRIES_LONGER_MAX: u32 = 5;
 /// append completes, and the other voters also notice the broken connection.
 const SETTLE_SHARE: u32 = 5;
 
-/// The pause between checks of an unreachable leader doubles from the first value to the last.
-const RECHECK_FIRST: Duration = Duration::from_millis(5);
-const RECHECK_LAST: Duration = Duration::from_millis(50);
-
 /// Tracks this node's contact with its leader.
 #[derive(Debug, Default)]
 pub struct LeaderContact {
@@ -66,6 +63,8 @@ struct LeaderContactState {
     at: Option<Instant>,
     /// The connection to this leader broke, and no message has arrived from it since.
     lost: bool,
+    /// The leader that does not respond to this node, whether or not its own messages arrive.
+    unreachable: Option<NodeId>,
     yes_to_other: Option<Instant>,
     /// The term and ID of the newest leader that contacted this node. The core may not know it yet, because it handles
     /// no messages while the disk is stalled.
@@ -128,6 +127,18 @@ impl LeaderContact {
         self.changed.notify_one();
     }
 
+    pub(super) fn set_unreachable(&self, leader: Option<NodeId>) {
+        self.lock().unreachable = leader;
+        if leader.is_some() {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Returns the leader, if it does not respond to this node.
+    pub(crate) fn unreachable(&self) -> Option<NodeId> {
+        self.lock().unreachable
+    }
+
     fn silence(&self, since_start: Instant) -> Duration {
         self.lock().at.unwrap_or(since_start).elapsed()
     }
@@ -138,7 +149,8 @@ impl LeaderContact {
     }
 
     fn is_lost(&self) -> bool {
-        self.lock().lost
+        let inner = self.lock();
+        inner.lost || inner.unreachable.is_some()
     }
 
     fn holds_back(&self) -> bool {
@@ -178,6 +190,12 @@ impl Elections {
         if waited >= self.timing.election_min / 2 && !SafetyRule::StalledPreVote.is_disabled() {
             return false;
         }
+        // A leader that cannot be called must not win the election that replaces it, unless no other node does.
+        let is_unreachable = candidate.is_some() && candidate == self.heard.unreachable();
+        if is_unreachable && self.heard.silence(self.started) < 2 * self.timing.election_max {
+            return false;
+        }
+
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         // A pre-vote from the leader itself means that it restarted and no longer leads.
@@ -206,7 +224,8 @@ impl Elections {
     pub(crate) async fn run(self) {
         // The watcher must end with this task: it would keep the core, and a connection to the leader, alive.
         let mut watcher = tokio::task::JoinSet::new();
-        watcher.spawn(self.clone().watch_connection());
+        let (links, contact) = (self.links.clone(), Arc::clone(&self.heard));
+        watcher.spawn(LeaderProbe { node: self.node, links, contact, timing: self.timing }.run(self.raft.metrics()));
         let (mut tries, mut needs_longer) = (0, false);
         loop {
             let time_limit = random::between(self.timing.election_min, self.timing.election_max);
@@ -305,57 +324,5 @@ impl Elections {
             }
         }
         true
-    }
-
-    /// Keeps a connection to the leader open, and notices when it breaks.
-    async fn watch_connection(self) {
-        let mut metrics = self.raft.metrics();
-        loop {
-            let leader = self.leader(&metrics.borrow_and_update());
-            tokio::select! {
-                biased;
-                changed = self.leader_changed(&mut metrics, leader.as_ref()) => if !changed { return },
-                () = self.watch(leader.as_ref()) => {}
-            }
-        }
-    }
-
-    /// Returns the ID and address of the leader, if that is another node. A restarted node may have confirmed a leader
-    /// from which openraft has had no append yet.
-    fn leader(&self, metrics: &Metrics) -> Option<(NodeId, String)> {
-        let id = self.heard.successor(metrics.current_term).or(metrics.current_leader).filter(|id| *id != self.node)?;
-        Some((id, metrics.membership_config.membership().get_node(&id)?.peer_address.clone()))
-    }
-
-    /// Waits until the leader or its address differs from `known`. Returns false if the core is gone.
-    async fn leader_changed(&self, metrics: &mut watch::Receiver<Metrics>, known: Option<&(NodeId, String)>) -> bool {
-        loop {
-            // Created before the check, so that no notification is missed.
-            let next = self.heard.next();
-            if self.leader(&metrics.borrow_and_update()).as_ref() != known {
-                return true;
-            }
-            tokio::select! {
-                changed = metrics.changed() => if changed.is_err() { return false },
-                () = next => {}
-            }
-        }
-    }
-
-    /// Marks the leader as lost whenever it accepts no connection. The pre-vote shows whether the other voters agree.
-    async fn watch(&self, leader: Option<&(NodeId, String)>) {
-        let Some((leader, address)) = leader else { return std::future::pending().await };
-        let mut backoff = Backoff::new(RECHECK_FIRST, RECHECK_LAST);
-        loop {
-            if let Ok(connection) = self.links.connection(*leader, address, Purpose::Control).await {
-                connection.closed().await;
-                debug!(leader, "the connection to the leader broke");
-                backoff.reset();
-            } else {
-                // Repeated, because an append that was still in progress clears the mark.
-                self.heard.lost_leader();
-                sleep(backoff.fail()).await;
-            }
-        }
     }
 }

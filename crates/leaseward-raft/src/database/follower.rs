@@ -1,4 +1,5 @@
-//! Polls the tables, and takes over when the leader's beat has not advanced for an election timeout.
+//! Polls the tables, and takes over when the leader's beat has not advanced for an election timeout, or when the
+//! leader can call this node but cannot be called.
 //!
 //! The timeout runs on this node's clock, and only decides when to try. A takeover is safe at any time, because the
 //! old leader's statements fail from then on. A locked row shows that a commit is in progress, which is awaited.
@@ -16,6 +17,7 @@ use super::catch_up::{Fault, catch_up};
 use super::verify::Objection;
 use super::{DatabaseLog, beat, leader, query_timeout};
 use crate::runtime::random;
+use crate::types::NodeId;
 
 /// How often a node retries after an error that a person must fix.
 const RETRY_EACH: Duration = Duration::from_secs(1);
@@ -86,6 +88,7 @@ async fn follow(
     let spread = timing.election_max.saturating_sub(timing.election_min);
     let election = timing.election_min + spread * (random::unique() % 100) as u32 / 100;
     let mut seen: Option<(Reign, u64, Instant)> = None;
+    let mut one_way_since = None;
     loop {
         set_attempt_timeout(tables, log.statement_timeout(1));
         let asked = Instant::now();
@@ -109,14 +112,16 @@ async fn follow(
             continue;
         }
         let voters: Vec<_> = log.metrics.borrow().membership_config.membership().voter_ids().collect();
-        let is_invited = *invited.borrow_and_update() == Some(head.reign.term);
+        one_way_since = is_one_way(log, head.reign.leader).then(|| one_way_since.unwrap_or(asked));
+        let replaces_live_leader = *invited.borrow_and_update() == Some(head.reign.term)
+            || one_way_since.is_some_and(|since| asked >= since + election);
         let is_due = asked >= since + election || resumes == Some(head.reign) || is_starting && voters == [me];
         let is_overdue = asked >= since + beat(timing) + log.statement_timeout(1);
-        if voters.contains(&me) && (is_invited || is_due && !is_head_locked(tables, is_overdue).await?) {
-            // An invited node waits behind the leader's commit.
-            set_attempt_timeout(tables, log.statement_timeout(1 + u32::from(is_invited)));
+        if voters.contains(&me) && (replaces_live_leader || is_due && !is_head_locked(tables, is_overdue).await?) {
+            // The takeover waits behind a live leader's commit.
+            set_attempt_timeout(tables, log.statement_timeout(1 + u32::from(replaces_live_leader)));
             log.invited.send_if_modified(|term| term.take().is_some());
-            if let Some(reign) = tables.take_over(&head, me, is_invited).await? {
+            if let Some(reign) = tables.take_over(&head, me, replaces_live_leader).await? {
                 if head.is_promoted {
                     info!(timeline = head.timeline, "continuing on the promoted standby");
                 }
@@ -128,4 +133,12 @@ async fn follow(
         log.health.survey(tables).await?;
         timeout(beat(timing), invited.changed()).await.ok();
     }
+}
+
+/// Returns whether the leader's messages arrive, although it cannot be called. It can then renew through this node after
+/// a takeover. Two nodes that are cut off in both directions would only take the leadership from each other in turn.
+fn is_one_way(log: &DatabaseLog, leader: NodeId) -> bool {
+    let contact = &log.node.heard;
+    contact.unreachable() == Some(leader)
+        && contact.ago().is_some_and(|ago| ago < log.node.settings.timing.election_min)
 }

@@ -30,6 +30,8 @@ pub const ALL: &[Scenario] = &[
     super::tolerated::SHORT,
     super::tolerated::LONG,
     super::tolerated::DATABASE,
+    tolerated::UNREACHABLE,
+    tolerated::UNREACHABLE_DATABASE,
     Scenario { name: "crowd", cast: crowd, play: chaos, notices: &[] },
     capabilities::TIMERS,
     capabilities::TIMER_CHANGES,

@@ -9,14 +9,15 @@ use leaseward::LeaseName;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_raft::postgres::internal::DatabaseModel;
 use leaseward_state::Command;
+use leaseward_state::internal::SafetyRule;
 use leaseward_test_support::tolerated::{
-    Action, BURST, Fault, Kind, LOSS_PERCENT, TTL_LONG, TTL_MIN, beyond_bounds, schedule,
+    Action, BURST, Fault, Kind, LOSS_PERCENT, PACKET_BYTES_MAX, TTL_LONG, TTL_MIN, beyond_bounds, schedule,
 };
 
 use super::{Scenario, everybody};
 use crate::clocks::{At, MS, SECOND};
 use crate::mutant::Mutant;
-use crate::net::Link;
+use crate::net::{Firewall, Link};
 use crate::stage::{Cast, Errand, Stage};
 use crate::voter::Backend;
 
@@ -36,15 +37,34 @@ pub(super) const DATABASE: Scenario = Scenario {
     notices: &[],
 };
 
+/// A leader that cannot be called, in each way and for longer than its connections take to time out.
+pub(super) const UNREACHABLE: Scenario = Scenario {
+    name: "unreachable-leader",
+    play: unreachable_leader,
+    notices: &[Mutant::Capability(SafetyRule::LeaderProbe)],
+    ..SHORT
+};
+
+pub(super) const UNREACHABLE_DATABASE: Scenario =
+    Scenario { name: "unreachable-leader-database", play: unreachable_leader, ..DATABASE };
+
+fn unreachable_leader(stage: &mut Stage) {
+    let (ttl, mut actions) = (stage.cast.ttl, Vec::new());
+    for kind in [Kind::LeaderPort, Kind::LeaderBacklog, Kind::LargePackets] {
+        let fault = Fault { kind, size: ttl.max(Duration::from_secs(7)), choice: 0 };
+        let pause = ttl / 2 + ttl / 4 * stage.world.draw(0, 100) as u32 / 100;
+        actions.extend([Action::Wait(pause), Action::Begin(fault), Action::Wait(fault.size), Action::End(fault)]);
+    }
+    run(stage, actions);
+}
+
 fn cast(ttl: Duration, backend: Backend) -> Cast {
     let (holds, effects_take) = ((Duration::from_secs(3_600), Duration::from_secs(3_600)), Duration::ZERO);
     Cast { ttl, backend, clients: 1, registers: 0, holds, effects_take, ..everybody() }
 }
 
 fn play(stage: &mut Stage) {
-    let Cast { ttl, servers, leases, .. } = stage.cast;
-    stage.until("the lease is held", 20 * SECOND, |stage| stage.judge.holder().is_some());
-    let mut kinds = Kind::ALL.to_vec();
+    let (ttl, mut kinds) = (stage.cast.ttl, Kind::ALL.to_vec());
     let has_database = matches!(stage.cast.backend, Backend::Database(_));
     kinds.retain(|kind| match kind {
         Kind::DnsOutage | Kind::KeyLoad | Kind::LogStall | Kind::PlannedRestart => false,
@@ -57,6 +77,12 @@ fn play(stage: &mut Stage) {
         Some(Mutant::Bounds) => beyond_bounds(ttl),
         _ => schedule(ttl, &kinds, &mut |below| stage.world.draw(0, below - 1)),
     };
+    run(stage, actions);
+}
+
+fn run(stage: &mut Stage, actions: Vec<Action>) {
+    let Cast { ttl, servers, leases, .. } = stage.cast;
+    stage.until("the lease is held", 20 * SECOND, |stage| stage.judge.holder().is_some());
     // Only an interruption is healed on one host, and nothing begins during it.
     let mut host = 0;
     for action in actions {
@@ -91,7 +117,8 @@ fn aim(stage: &Stage, fault: Fault) -> usize {
     let (leader, voters, any) = (stage.leader().unwrap_or(0), stage.cast.voters, fault.choice / 4);
     match fault.kind {
         Kind::LeaderTransfer => (leader + 1 + any % (voters - 1)) % voters,
-        _ if fault.kind == Kind::LeaderLoss || fault.choice % 2 == 1 => leader,
+        Kind::LeaderLoss | Kind::LeaderPort | Kind::LeaderBacklog | Kind::LargePackets => leader,
+        _ if fault.choice % 2 == 1 => leader,
         Kind::DiskStall | Kind::DiskFull | Kind::DiskSlow | Kind::Requests => any % voters,
         // A program that restarts gives up its leases.
         Kind::Restart => any % stage.agents().end,
@@ -109,6 +136,18 @@ fn set(stage: &mut Stage, fault: Fault, host: usize, is_on: bool) {
         Kind::LeaderLoss if variant && is_on => stage.crash(host, true),
         Kind::LeaderLoss if variant => stage.boot(host),
         Kind::LeaderLoss | Kind::Blackout => stage.isolate(host, 0..=stage.ops(), is_on),
+        Kind::LeaderPort => stage.world.net.firewall(host, is_on.then_some(Firewall::Port)),
+        Kind::LeaderBacklog => {
+            stage.world.net.firewall(host, is_on.then_some(Firewall::NewConnections));
+            // Only a host that must connect again notices the fault.
+            if is_on && variant {
+                (0..=stage.ops()).for_each(|other| stage.world.net.reset(host, other, stage.world.now));
+            }
+        }
+        Kind::LargePackets => {
+            stage.world.net.firewall(host, is_on.then_some(Firewall::LargerThan(PACKET_BYTES_MAX)));
+            set(stage, Fault { kind: Kind::Requests, ..fault }, (host + 1) % stage.cast.voters, is_on);
+        }
         Kind::DiskStall => stall(host),
         Kind::DiskSlow => {
             stage.world.machines[host].host.slow_disk(if is_on { fault.size } else { Duration::from_millis(1) });

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_raft::limits::SEGMENT_BYTES;
-use leaseward_test_support::tolerated::{Fault, Kind, LOSS_PERCENT};
+use leaseward_state::value::PEER_PORT;
+use leaseward_test_support::tolerated::{Fault, Kind, LOSS_PERCENT, PACKET_BYTES_MAX};
 use rustix::process::Signal;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -81,6 +82,7 @@ impl<'a> Injector<'a> {
                 sleep(self.ttl / 2).await;
                 Ok(SPARE)
             }
+            Kind::LeaderPort | Kind::LeaderBacklog | Kind::LargePackets => Ok(self.leader().await.unwrap_or(any)),
             _ if fault.choice % 2 == 1 => Ok(self.leader().await.unwrap_or(any)),
             _ => Ok(any),
         }
@@ -102,7 +104,7 @@ impl<'a> Injector<'a> {
                 // The client and the database have the next two addresses.
                 let others = (0..HOSTS.len() + 2).filter(|other| *other != host);
                 let deaf_to = others.map(|other| self.hosts.address(other)).collect();
-                self.filter(fault, &HOSTS[host..=host], &Filter { deaf_to, loses_percent: 0 });
+                self.filter(fault, &HOSTS[host..=host], &Filter { deaf_to, ..Filter::default() });
                 return began.elapsed();
             }
             Kind::Delay => {
@@ -130,6 +132,12 @@ impl<'a> Injector<'a> {
             // `aim` has done it.
             Kind::LeaderTransfer => {}
             Kind::LeaderLoss => self.hosts.cut_off(host),
+            Kind::LeaderPort => self.drop_packets(fault, host, format!("tcp dport {PEER_PORT}")),
+            Kind::LeaderBacklog => self.drop_packets(fault, host, format!("tcp dport {PEER_PORT} tcp flags syn")),
+            Kind::LargePackets => {
+                self.drop_packets(fault, host, format!("meta length > {PACKET_BYTES_MAX}"));
+                self.bursts.send((host + 1) % HOSTS.len()).ok();
+            }
             Kind::Restart => {
                 self.hosts.kill_agent(host);
                 // The other half is for the startup.
@@ -150,7 +158,9 @@ impl<'a> Injector<'a> {
         let host = self.targets[&fault.kind];
         match fault.kind {
             Kind::ClockBack | Kind::ClockForward | Kind::LeaderTransfer | Kind::Requests => {}
-            Kind::Loss | Kind::Blackout => self.lines.remove(self.filters[&fault.kind], self.hosts.network()),
+            Kind::Loss | Kind::Blackout | Kind::LeaderPort | Kind::LeaderBacklog | Kind::LargePackets => {
+                self.lines.remove(self.filters[&fault.kind], self.hosts.network());
+            }
             Kind::Delay => {
                 self.delay = None;
                 self.settle().await;
@@ -171,9 +181,12 @@ impl<'a> Injector<'a> {
             Kind::KeyLoad => self.key_requests += self.load.take().map_or(0, |load| load.served()),
         }
         match fault.kind {
-            Kind::Restart | Kind::PlannedRestart | Kind::DiskFull | Kind::LeaderLoss => {
-                self.until_caught_up(host).await
-            }
+            Kind::Restart
+            | Kind::PlannedRestart
+            | Kind::DiskFull
+            | Kind::LeaderLoss
+            | Kind::LeaderPort
+            | Kind::LargePackets => self.until_caught_up(host).await,
             _ => Ok(()),
         }
     }
@@ -213,6 +226,10 @@ impl<'a> Injector<'a> {
     fn filter(&mut self, fault: Fault, on: &[&'static str], filter: &Filter) {
         let lines = on.iter().map(|host| (*host, Line { filter: filter.clone(), kilobits: None })).collect();
         self.filters.insert(fault.kind, self.lines.add(lines, self.hosts.network()));
+    }
+
+    fn drop_packets(&mut self, fault: Fault, host: usize, expression: String) {
+        self.filter(fault, &HOSTS[host..=host], &Filter { matching: [expression].into(), ..Filter::default() });
     }
 
     async fn slow_commits(&self, by: Duration) {
