@@ -342,6 +342,9 @@ impl Agent {
                 || Reporter { client: self.client.clone(), machine: self.config.machine.clone(), session: id };
             reporters.spawn(reporter().run(network.clone(), inherited == Some(id)));
             reporters.spawn(reporter().run(disks.clone(), inherited == Some(id)));
+            // It outlives the session, whose end may be the first sign that the quorum is back.
+            while monitor.try_join_next().is_some() {}
+            monitor.spawn(self.own_node.clone().log_outages(self.config.ttl, keeper.standing()));
             let (config, client, supervisor) = (&self.config, &self.client, &self.supervisor);
             let context = AgentContext { config, client, supervisor, keeper, fence: self.profile.fence };
             let stop_tasks = stop_requested.child_token();
@@ -404,7 +407,8 @@ impl Agent {
         if let Some(saved) = &memory
             && let Some(incarnation) = saved.incarnation()
             && saved.ttl_ms > 0
-            && let Some(keeper) = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl)).await
+            && let resuming = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl))
+            && let Some(keeper) = self.own_node.log_outage(self.config.ttl, resuming).await
         {
             info!(
                 machine = %self.config.machine, session = %keeper.session(), servers = adopted.len(),

@@ -12,6 +12,7 @@ pub use crate::client::lockout::{Admission, lockout_repair, try_certificate};
 use crate::cluster::{self, Cluster};
 pub use crate::notify::leader::{LostVersions, run_notifications};
 pub use crate::notify::term::Sender;
+pub use crate::problems::quorum::watch_quorum;
 pub use crate::service::agent::run_services;
 pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 pub use crate::timer::dialect::{check_zone, make_portable, schedule_warnings};

@@ -16,6 +16,7 @@ pub(crate) mod kinds;
 pub(crate) mod local;
 mod nodes;
 pub(crate) mod objects;
+pub(crate) mod quorum;
 pub(crate) mod servers;
 pub(crate) mod services;
 mod strays;

@@ -41,6 +41,7 @@ pub use legacy::*;
 /// Items that only Leaseward's own crates use. They can change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::replica::stats::set_renewal_gap;
     pub use crate::replica::unopened::refuse_peers;
 }
 

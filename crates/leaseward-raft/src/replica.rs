@@ -34,7 +34,7 @@ pub(crate) mod open;
 pub mod restore;
 pub(crate) mod rpc;
 mod start;
-mod stats;
+pub(crate) mod stats;
 mod stop;
 pub mod survivor;
 pub(crate) mod unopened;

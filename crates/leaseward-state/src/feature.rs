@@ -204,3 +204,6 @@ pub(crate) const KEY_OWNERS: u32 = 28;
 /// unit, and the state records why a paused server has stopped.
 #[doc(hidden)]
 pub const SHARED_HOSTS: u32 = 29;
+
+/// From this level on, the state records and announces each loss of the quorum.
+pub(crate) const QUORUM_LOSSES: u32 = 29;

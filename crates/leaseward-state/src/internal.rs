@@ -90,6 +90,7 @@ pub mod notify {
     pub use crate::notify::notification::{EventKind, Notification, Opening};
     pub use crate::notify::problem::{Problem, Urgency};
     pub use crate::notify::query::{Delivery, announced_problems, delivery_after, recorded_problems};
+    pub use crate::notify::quorum::{QuorumLoss, RenewalGap, quorum_losses};
     pub use crate::notify::spec::{Format, ReceiverSpec};
     pub use crate::notify::{DeliveryFailure, Ongoing, Receiver, TestResult};
 }

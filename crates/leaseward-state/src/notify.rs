@@ -7,7 +7,8 @@
 //!
 //! `spec.rs` defines a receiver, and `notification.rs` what it is sent. `backlog.rs` queues notifications, and
 //! `query.rs` gives the leader the next one. `apply.rs` follows the events, and applies the commands of `command.rs`.
-//! `problem.rs` defines a problem, and `ongoing.rs` announces its start and its end.
+//! `problem.rs` defines a problem, and `ongoing.rs` announces its start and its end. `quorum.rs` announces a loss of
+//! the quorum afterwards.
 
 pub(crate) mod apply;
 mod backlog;
@@ -17,6 +18,7 @@ pub(crate) mod notification;
 pub(crate) mod ongoing;
 pub(crate) mod problem;
 pub(crate) mod query;
+pub(crate) mod quorum;
 pub(crate) mod spec;
 
 use std::collections::BTreeMap;
@@ -25,6 +27,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use self::notification::{EventKind, Notification};
+use self::quorum::QuorumLoss;
 use self::spec::ReceiverSpec;
 use crate::doc::document;
 use crate::feature::{NOTIFICATIONS, PROBLEMS};
@@ -150,4 +153,5 @@ pub(crate) struct Receivers {
     /// `ongoing.rs` defines the key.
     ongoing: Table<(EventKind, String), Arc<Ongoing>>,
     serial: Single<Serial>,
+    quorum_losses: Table<Revision, Arc<QuorumLoss>>,
 }

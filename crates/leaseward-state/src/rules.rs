@@ -118,6 +118,8 @@ pub enum SafetyRule {
     MountStrays,
     /// The followers replace a leader that sends heartbeats, but cannot be called.
     LeaderProbe,
+    /// A loss of the quorum is announced once.
+    QuorumLossOnce,
 }
 
 #[cfg(feature = "mutants")]

@@ -115,6 +115,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("unit-strays", Mutant::Capability(SafetyRule::UnitStrays)),
     ("mount-strays", Mutant::Capability(SafetyRule::MountStrays)),
     ("leader-probe", Mutant::Capability(SafetyRule::LeaderProbe)),
+    ("quorum-loss-once", Mutant::Capability(SafetyRule::QuorumLossOnce)),
     ("anti-affinity", Mutant::Capability(SafetyRule::AntiAffinity)),
     ("group-with", Mutant::Capability(SafetyRule::GroupWith)),
     ("group-start", Mutant::Capability(SafetyRule::GroupStart)),

@@ -5,10 +5,12 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
+use crate::client::keepalive::SessionStatus;
 use crate::content::Arrivals;
+use crate::problems::quorum::{log_outage, outage_after};
 use crate::voter::Voter;
 
 /// A busy cluster must not wake the link for every entry.
@@ -40,6 +42,16 @@ impl OwnNode {
 
     pub(super) fn blobs(&self) -> Option<Arrivals> {
         self.lock().clone()
+    }
+
+    /// Waits for a renewal of the agent's session, and logs an outage unless the voter does.
+    pub(super) async fn log_outage<T>(&self, ttl: Duration, renewal: impl Future<Output = T>) -> T {
+        log_outage(renewal, || self.lock().is_none().then(|| outage_after(ttl))).await
+    }
+
+    /// Does the same for every renewal of a session.
+    pub(super) async fn log_outages(self, ttl: Duration, mut session: watch::Receiver<SessionStatus>) {
+        while self.log_outage(ttl, session.changed()).await.is_ok() && !session.borrow().over {}
     }
 
     pub(super) async fn members_changed(&self) {

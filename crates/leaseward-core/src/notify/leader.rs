@@ -25,6 +25,7 @@ use super::term::{Leader, Sender};
 use super::tracker::{Round, Tracker};
 use crate::leader::LeaderContext;
 use crate::limits::{OBSERVATIONS_MAX, PROBLEM_ROUND, PROBLEM_ROUND_MAX};
+use crate::problems::quorum::find_loss;
 use crate::problems::survey::Survey;
 use crate::problems::{Sources, find};
 use crate::timer::leader::compare;
@@ -122,9 +123,15 @@ async fn track_problems(leader: Leader, lost_versions: LostVersions) -> Option<(
                 age_of: &age_of,
             })
         });
+        let loss = find_loss(&survey, &state, replica.leasing().database.is_some(), now);
         drop(state);
         // In a large cluster the rounds get longer, so that they take at most 2% of one core.
         pause = (began.elapsed() * 50).clamp(PROBLEM_ROUND, PROBLEM_ROUND_MAX);
+
+        if let Some((loss, notification)) = loss {
+            let notification = Box::new(notification);
+            leader.commit(NotifyCommand::QuorumReturned { loss, notification, term: leader.term }).await?;
+        }
 
         let is_of_certificate = |it: &Notification| it.kind == EventKind::CertificateExpiring;
         if changes.iter().any(|it| is_of_certificate(it.notification()))

@@ -5,17 +5,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use leaseward_core::limits::TTL;
 use leaseward_failover::internal::Obstacles;
 use leaseward_failover::plan::was_lost_with_most;
 use leaseward_state::event::RecordedEvent;
+use leaseward_state::internal::notify::{QuorumLoss, quorum_losses};
 use leaseward_state::server::{Cause, FenceProof, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 
 use super::events::{cause_word, planned_move, proof};
 use super::view;
-use crate::model::{Duration, History, Incident, IncidentOutcome, Phase, Timeline};
+use crate::model::{Duration, History, Incident, IncidentOutcome, Phase, Time, Timeline};
 use crate::view::describe::{describe, describe_with_reason};
 use crate::view::position::{Position, steady_time};
+
+/// How far the recorded start and end of a loss of the quorum can be off.
+const LOSS_ERROR_MS: u64 = 2_000;
 
 /// Returns a server's incidents in the event history, oldest first.
 pub(crate) fn of(state: &State, name: &ServerName) -> History {
@@ -69,6 +74,8 @@ fn replay(state: &State, obstacles: &Obstacles<'_>, name: &ServerName, events: &
     let (mut items, mut open, mut at) = (Vec::new(), None::<OpenIncident<'_>>, position.machine.cloned());
     let mut is_wanted = true;
     let mut link_outage = None;
+    // When the instance was placed, or its last incident ended.
+    let mut undisturbed_since = UnixMillis(0);
     // Events from the time when the machine was unreachable but its lease had not expired.
     let mut early: Vec<&RecordedEvent> = Vec::new();
     for &recorded in events {
@@ -116,12 +123,16 @@ fn replay(state: &State, obstacles: &Obstacles<'_>, name: &ServerName, events: &
                     let mut begun = OpenIncident::begin(state, recorded, at.as_ref(), suspected)?;
                     begun.is_longer = begun.silent_ms.is_some() && was_lost_with_most(state, recorded.at);
                     begun.take_early(&early);
+                    begun.blame_quorum(recorded, undisturbed_since);
                     Some(begun)
                 });
                 if let Some(incident) = incident.as_mut().filter(|_| is_link_lost) {
                     incident.blame_link(link_outage);
                 }
                 let ended = incident.as_mut().is_some_and(|incident| incident.take(recorded));
+                if ended || matches!(event, Event::ServerAssigned { .. }) {
+                    undisturbed_since = recorded.at;
+                }
                 match incident {
                     Some(incident) if ended => items.push(incident.close(name)),
                     other => open = other,
@@ -154,6 +165,8 @@ struct OpenIncident<'a> {
     obstacle: Option<String>,
     /// The incident began while no session could renew, such as without a quorum. The length of that period is unknown.
     is_longer: bool,
+    /// The recorded loss of the quorum that caused the incident.
+    quorum_loss: Option<&'a QuorumLoss>,
     decided: Option<UnixMillis>,
     grace_ms: u64,
 }
@@ -206,6 +219,7 @@ impl<'a> OpenIncident<'a> {
             silent_ms: silent,
             obstacle: None,
             is_longer: false,
+            quorum_loss: None,
             decided: None,
             grace_ms: 0,
         };
@@ -234,10 +248,46 @@ impl<'a> OpenIncident<'a> {
     fn blame_link(&mut self, report: Option<&'a RecordedEvent>) {
         cause_word(Cause::NetworkLost).clone_into(&mut self.incident.cause);
         let Some(report) = report else { return };
-        self.began = self.began.min(self.time(report));
-        (self.incident.began, self.broken) = (self.began.into(), Some(self.began));
         self.machine = machine_of(&report.event);
-        self.phase("link", self.time(report), describe(report).text);
+        self.backdate("link", self.time(report), describe(report).text);
+    }
+
+    /// Moves the start of the incident back to a loss of the quorum, during which no event could be recorded.
+    fn blame_quorum(&mut self, first: &RecordedEvent, undisturbed_since: UnixMillis) {
+        let session = self.machine.and_then(|name| self.state.session(self.state.machine(name)?.session?));
+        let ttl_ms = self.silent_ms.or(session.map(|it| it.ttl_ms)).unwrap_or(TTL.as_millis() as u64);
+        // An agent that survived has kept its server for most of one more TTL.
+        let kept_ms = match first.event {
+            Event::ServerReported { status: ServerStatus::Stopping, .. } => ttl_ms * 2 / 3,
+            Event::ServerStopped { .. } | Event::ServerExpired { .. } => 0,
+            _ => return,
+        };
+
+        // Within a TTL of the quorum's return, the agent has reported or its session has expired.
+        self.quorum_loss = quorum_losses(self.state).find(|loss| {
+            let reported = loss.began.0 + kept_ms..=loss.began.0 + loss.length_ms + ttl_ms + LOSS_ERROR_MS;
+            undisturbed_since.0 < loss.began.0 + LOSS_ERROR_MS
+                && loss.length_ms >= kept_ms
+                && reported.contains(&first.at.0)
+        });
+        let Some(loss) = self.quorum_loss else { return };
+        let mut text = format!("the cluster had no quorum for {}", Duration::from_millis(loss.length_ms));
+        if kept_ms > 0 {
+            text += &format!("; the agent kept the server for about the first {}", Duration::from_millis(kept_ms));
+        }
+        self.is_longer = true;
+        self.phases.retain(|(phase, _)| {
+            phase.name != "last_renewal" || phase.at.unix_millis() < Time::from(loss.began).unix_millis()
+        });
+        self.backdate("no_quorum", loss.began, text);
+        self.broken = Some(UnixMillis(self.began.0 + kept_ms));
+    }
+
+    /// Adds a phase that may precede the others, and lets the outage begin with the earliest.
+    fn backdate(&mut self, name: &str, at: UnixMillis, text: String) {
+        self.began = self.began.min(at);
+        (self.incident.began, self.broken) = (self.began.into(), Some(self.began));
+        self.phase(name, at, text);
         self.phases.sort_by_key(|(phase, _)| phase.at.unix_millis());
         for (phase, _) in &mut self.phases {
             phase.after = Duration::from_millis(phase.at.unix_millis().abs_diff(self.incident.began.unix_millis()));
@@ -354,6 +404,10 @@ impl<'a> OpenIncident<'a> {
         };
         let obstacle = self.obstacle.map_or_else(String::new, |why| format!(": {why}"));
         incident.sentence = match incident.out_of_service {
+            Some(gap) if let Some(loss) = self.quorum_loss => {
+                let length = Duration::from_millis(loss.length_ms);
+                format!("{name}{way}: {cause}; out of service about {gap}: the cluster had no quorum for {length}")
+            }
             Some(gap) if self.is_longer => {
                 format!(
                     "{name}{way}: {cause}; out of service {gap} or longer: most machines were lost at once, which \

@@ -62,6 +62,8 @@ impl Link {
 struct Slot {
     address: String,
     failed_at: Option<Instant>,
+    /// The code and the reason, if the node refused that attempt.
+    refusal: Option<(String, String)>,
 }
 
 impl Links {
@@ -155,7 +157,11 @@ impl Links {
             return Err(CallError::Broken("this node has stopped".into()));
         }
         if slot.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
-            return Err(CallError::Broken(format!("a recent attempt to connect to {address} failed")));
+            // A leader retries all the time, so its other requests would otherwise never learn the reason.
+            return Err(match slot.refusal.clone() {
+                Some((code, why)) => CallError::Refused { code, why },
+                None => CallError::Broken(format!("a recent attempt to connect to {address} failed")),
+            });
         }
         let hello = Hello {
             protocol: PROTOCOL,
@@ -184,12 +190,12 @@ impl Links {
                 Ok(connection)
             }
             Err(error) => {
-                slot.failed_at = Some(Instant::now());
-                if let CallError::Refused { code, why } = &error
-                    && is_verified
-                    && *code == Code::WrongCluster
-                {
-                    self.shared.refusals.send_replace((address.to_owned(), why.clone()));
+                (slot.failed_at, slot.refusal) = (Some(Instant::now()), None);
+                if let CallError::Refused { code, why } = &error {
+                    slot.refusal = Some((code.clone(), why.clone()));
+                    if is_verified && *code == Code::WrongCluster {
+                        self.shared.refusals.send_replace((address.to_owned(), why.clone()));
+                    }
                 }
                 Err(error)
             }

@@ -1,6 +1,6 @@
 //! Reports a node's measurements to its peers and to the metrics endpoint.
 
-use leaseward_state::internal::notify::Problem;
+use leaseward_state::internal::notify::{Problem, RenewalGap};
 use leaseward_state::internal::{BackupReport, NodeHealth};
 use prometheus::{Histogram, Registry};
 
@@ -72,4 +72,9 @@ impl Replica {
     pub fn fsync_p99_us(&self) -> Option<u64> {
         self.parts.view.log_store().writer().sync_times.recent_p99_us()
     }
+}
+
+/// Replaces a node's latest period without a leader, which its peers ask for.
+pub fn set_renewal_gap(replica: &Replica, gap: RenewalGap) {
+    replica.parts.health.reported().renewal_gap = Some(gap);
 }

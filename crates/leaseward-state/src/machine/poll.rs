@@ -127,6 +127,8 @@ pub struct NodeHealth {
     pub etcd_limits: Vec<String>,
     /// Its scheduled backups. `None` if it has no scheduler, as an embedded node.
     pub backups: Option<super::backups::BackupReport>,
+    /// Its latest period without a leader. `None` if it keeps no such record.
+    pub renewal_gap: Option<crate::notify::quorum::RenewalGap>,
 }
 
 impl NodeHealth {

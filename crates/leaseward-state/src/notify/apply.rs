@@ -26,7 +26,7 @@ use crate::state::capability::{Capability, Hooks};
 use crate::timer::TimerEvent;
 use crate::token::Revision;
 
-stored!(Receivers: all, specs, backlog, ongoing, serial);
+stored!(Receivers: all, specs, backlog, ongoing, serial, quorum_losses);
 
 impl Capability for Receivers {
     const HOOKS: Hooks = Hooks {
@@ -110,6 +110,7 @@ pub(crate) fn apply_notify(state: &mut State, command: &NotifyCommand, events: &
                 state.receivers.pop(name, next.notification.kind);
             }
         }
+        NotifyCommand::QuorumReturned { loss, notification, .. } => super::quorum::record(state, loss, notification),
         NotifyCommand::Observed { changes, .. } => changes.iter().for_each(|change| observe(state, change)),
     }
     Ok(Reply::Done)

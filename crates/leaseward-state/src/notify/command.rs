@@ -4,10 +4,11 @@ use serde::{Deserialize, Serialize};
 
 use super::TestResult;
 use super::notification::Notification;
+use super::quorum::QuorumLoss;
 use super::spec::ReceiverSpec;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::{NOTIFICATIONS, PROBLEMS};
+use crate::feature::{NOTIFICATIONS, PROBLEMS, QUORUM_LOSSES};
 use crate::name::ReceiverName;
 use crate::token::{Revision, Term};
 
@@ -75,6 +76,15 @@ pub enum NotifyCommand {
         /// The leader's term.
         term: Term,
     },
+    /// Records and announces a loss of the quorum that has ended.
+    QuorumReturned {
+        /// The loss.
+        loss: QuorumLoss,
+        /// What the receivers are sent.
+        notification: Box<Notification>,
+        /// The leader's term.
+        term: Term,
+    },
 }
 
 /// A change in a lasting problem. Repeating one has no effect.
@@ -112,6 +122,7 @@ impl Document for NotifyCommand {
             Self::Remove { .. } | Self::Test { .. } | Self::Tested { .. } | Self::Attempted { .. } => NOTIFICATIONS,
             Self::Observed { changes, .. } => changes.iter().map(Observation::level).fold(NOTIFICATIONS, u32::max),
             Self::Refused { .. } => PROBLEMS,
+            Self::QuorumReturned { .. } => QUORUM_LOSSES,
         }
     }
 }
@@ -129,7 +140,9 @@ impl NotifyCommand {
             Self::Tested { term, .. } | Self::Attempted { term, .. } | Self::Refused { term, .. } => {
                 Proposer::Leader(*term).command("record_delivery")
             }
-            Self::Observed { term, .. } => Proposer::Leader(*term).command("record_observations"),
+            Self::Observed { term, .. } | Self::QuorumReturned { term, .. } => {
+                Proposer::Leader(*term).command("record_observations")
+            }
         }
     }
 }

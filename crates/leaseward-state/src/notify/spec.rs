@@ -106,7 +106,7 @@ impl ReceiverSpec {
     /// Returns whether the receiver `name`, which has this spec, is sent a notification.
     #[must_use]
     pub fn receives(&self, name: &ReceiverName, it: &Notification) -> bool {
-        if it.since.is_none() {
+        if it.since.is_none() && it.kind != EventKind::Problem {
             return self.wants(it.kind);
         }
         // That would arrive only once it is no longer true.

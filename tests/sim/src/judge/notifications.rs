@@ -53,6 +53,10 @@ impl Judge {
         self.lock().inbox.open.contains(id)
     }
 
+    pub(crate) fn received_quorum_losses(&self) -> usize {
+        self.lock().inbox.received.iter().filter(|it| it.problem == "no_leader" && it.is_critical).count()
+    }
+
     pub(crate) fn received(&self, kind: EventKind) -> usize {
         self.lock().inbox.received.iter().filter(|it| it.kind == kind).count()
     }

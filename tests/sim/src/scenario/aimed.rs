@@ -49,6 +49,7 @@ pub const ALL: &[Scenario] = &[
     super::inputs::DATABASE,
     super::notifications::RAFT,
     super::notifications::DATABASE,
+    notifications::LOST_QUORUM,
     super::keys::RAFT,
     super::keys::DATABASE,
     super::keys::CHAOS,

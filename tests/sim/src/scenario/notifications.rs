@@ -2,7 +2,7 @@
 
 use leaseward_raft::postgres::internal::DatabaseModel;
 use leaseward_state::internal::SafetyRule;
-use leaseward_state::internal::notify::{EventKind, NotifyCommand, Receiver, ReceiverSpec};
+use leaseward_state::internal::notify::{EventKind, NotifyCommand, Receiver, ReceiverSpec, quorum_losses};
 
 use super::{Scenario, machines};
 use crate::chaos::Chaos;
@@ -31,6 +31,9 @@ pub(super) const DATABASE: Scenario = Scenario {
     notices: &[],
 };
 
+pub(super) const LOST_QUORUM: Scenario =
+    Scenario { name: "lost-quorum", cast, play: lost_quorum, notices: &[Capability(SafetyRule::QuorumLossOnce)] };
+
 const WITHIN: At = 40 * SECOND;
 
 fn cast() -> Cast {
@@ -43,14 +46,39 @@ fn until_receiver(stage: &mut Stage, what: &str, holds: fn(&Receiver) -> bool) {
     });
 }
 
-/// A server fails over while one receiver is down and another hangs. Then the leader dies during a delivery.
-fn outage(stage: &mut Stage) {
+fn define_receivers(stage: &mut Stage) {
     for receiver in ["hanging", RECEIVER] {
         let (command, events) = (vec!["/bin/true".into()], EventKind::ALL.iter().copied().collect());
         let spec = ReceiverSpec { command, events, timeout_ms: 1_000, ..ReceiverSpec::default() }.into();
         stage.operate(NotifyCommand::Put { name: name(receiver), spec, if_version: None }.into());
     }
     until_receiver(stage, "the receiver is defined", |_| true);
+}
+
+/// One voter is down, then two, then all. Each loss of the quorum is announced once, with its length.
+fn lost_quorum(stage: &mut Stage) {
+    const DOWN: At = 8 * SECOND;
+    define_receivers(stage);
+    stage.run_for(2 * SECOND);
+    for down in 1..=3 {
+        (0..down).for_each(|id| stage.crash(id, down < 3));
+        stage.run_for(DOWN);
+        (0..down).for_each(|id| stage.boot(id));
+        stage.until("the loss is announced", WITHIN, |stage| stage.judge.received_quorum_losses() >= down - 1);
+        stage.run_for(4 * SECOND);
+
+        let state = stage.leader_state().unwrap_or_default();
+        let lengths: Vec<_> = quorum_losses(&state).map(|loss| loss.length_ms * MS).collect();
+        let are_true = lengths.iter().all(|length| (DOWN - SECOND..DOWN + 4 * SECOND).contains(length));
+        if stage.judge.received_quorum_losses() != down - 1 || !are_true {
+            stage.judge.violated(stage.world.now, &format!("{} losses were reported as {lengths:?}", down - 1));
+        }
+    }
+}
+
+/// A server fails over while one receiver is down and another hangs. Then the leader dies during a delivery.
+fn outage(stage: &mut Stage) {
+    define_receivers(stage);
     stage.judge.set_receiver_down(true);
     let host = stage.judge.host_of(stage.world.now, "s0").unwrap_or_default();
     stage.crash(host, true);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use leaseward_core::internal::{Sender, run_notifications};
+use leaseward_core::internal::{Sender, run_notifications, watch_quorum};
 use leaseward_raft::Replica;
 
 use super::pause;
@@ -13,6 +13,7 @@ use crate::judge::Judge;
 pub(crate) const RECEIVER: &str = "ops";
 
 pub(crate) fn start(host: Arc<Host>, judge: Judge, replica: &Replica) {
+    tokio::spawn(watch_quorum(replica.clone(), host.data().to_owned()));
     let send: Sender = Arc::new(move |delivery| {
         let (host, judge) = (Arc::clone(&host), judge.clone());
         Box::pin(async move {

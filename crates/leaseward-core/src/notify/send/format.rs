@@ -87,7 +87,7 @@ impl<'a> Message<'a> {
             "sequence": self.delivery.number,
             "dropped": self.delivery.dropped,
             "cluster_name": self.cluster_name,
-            "problem": event.since.map(|_| event.problem_id()),
+            "problem": (event.since.is_some() || event.kind == EventKind::Problem).then(|| event.problem_id()),
             "since": event.since.map(time),
             "next": self.next(),
             "reminder": event.is_reminder,
