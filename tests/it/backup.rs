@@ -74,7 +74,7 @@ fn lose_and_restore(lab: &mut Lab, backup: &Path) -> Value {
     }
     let data = lab.voter_data(0);
     let restored = works(lab, &["backup", "restore", text(backup), "--to", text(&data)]);
-    fails(lab, &["backup", "restore", text(backup), "--to", text(&data)], 1, "LW0616");
+    fails(lab, &["backup", "restore", text(backup), "--to", text(lab.dir())], 1, "LW0616");
     for voter in 0..3 {
         lab.start_voter(voter);
     }

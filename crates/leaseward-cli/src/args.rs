@@ -485,7 +485,8 @@ pub(crate) enum NodeCommand {
     /// Recover from a permanent loss of quorum, using a surviving node's data.
     ///
     /// Creates a new cluster generation from the survivor's data directory. Stop every node of the old cluster first.
-    /// Writes that the survivor did not receive are lost. If the command is interrupted, repeat it.
+    /// It refuses while another node may have a leader. Writes that the survivor did not receive are lost.
+    /// If the command is interrupted, repeat it.
     #[command(after_help = "Examples:\n  \
             leaseward node recover survivor --to recovered\n  \
             leaseward node recover survivor --wait 6s")]

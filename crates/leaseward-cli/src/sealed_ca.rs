@@ -66,6 +66,26 @@ impl CaLock {
 pub(crate) struct Sealer(Vec<Box<dyn Recipient + Send>>);
 
 impl Sealer {
+    /// Checks that age accepts these recipients together.
+    pub(crate) fn check(&self) -> Result<(), Diagnostic> {
+        // One recipient always works, and a passphrase would take a second.
+        if self.0.len() < 2 {
+            return Ok(());
+        }
+        self.encryptor().map(drop).map_err(|_| {
+            Diagnostic::new(
+                Code::BadValue,
+                "the recipients of the CA mix post-quantum and other keys, which age refuses",
+            )
+            .hint("use keys of one kind")
+        })
+    }
+
+    fn encryptor(&self) -> std::io::Result<Encryptor> {
+        let recipients = self.0.iter().map(|recipient| recipient.as_ref() as &dyn Recipient);
+        Encryptor::with_recipients(recipients).map_err(std::io::Error::other)
+    }
+
     /// Encrypts a CA with its key from this node's files. Blocks for up to a second.
     pub(crate) fn seal(&self, files: &TlsFiles, ca: &Authority) -> Result<Vec<u8>, Diagnostic> {
         let signer = files.signer(ca)?.ok_or_else(|| {
@@ -76,9 +96,7 @@ impl Sealer {
             .hint("run this command as root on a voter or witness of that cluster")
         })?;
         let encrypt = || {
-            let recipients = self.0.iter().map(|recipient| recipient.as_ref() as &dyn Recipient);
-            let encryptor = Encryptor::with_recipients(recipients).map_err(std::io::Error::other)?;
-            let mut writer = encryptor.wrap_output(Vec::new())?;
+            let mut writer = self.encryptor()?.wrap_output(Vec::new())?;
             writer.write_all(signer.export().as_bytes())?;
             writer.finish()
         };
@@ -142,6 +160,15 @@ mod tests {
     use age::secrecy::ExposeSecret as _;
 
     use super::*;
+
+    #[test]
+    fn mixed_kinds_of_recipient_are_refused() {
+        let classic = "age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p".to_owned();
+        let check = |other: String| CaLock::PublicKeys(vec![classic.clone(), other]).load().unwrap().check();
+        assert!(
+            check(classic.clone()).is_ok() && check(age::pq::Identity::generate().to_public().to_string()).is_err()
+        );
+    }
 
     #[test]
     fn only_the_right_secret_unlocks_the_ca() {

@@ -8,6 +8,7 @@ pub use crate::agent::identity::saved_machine_name;
 pub use crate::agent::own_node::OwnNode;
 pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
 use crate::client::Client;
+pub use crate::client::cluster_id::{pin_conflict, read_id};
 pub use crate::client::lockout::{Admission, lockout_repair, try_certificate};
 use crate::cluster::{self, Cluster};
 pub use crate::notify::leader::{LostVersions, run_notifications};
@@ -20,7 +21,7 @@ pub use crate::timer::leader::run_timers;
 pub use crate::voter::backup::check::{Checked, examine};
 pub use crate::voter::backup::format::append_ca;
 pub use crate::voter::backup::recover::{back_up, recover_in_place};
-pub use crate::voter::backup::restore::{rehearse, restore_with};
+pub use crate::voter::backup::restore::{Progress, rehearse, restore_with};
 pub use crate::voter::backup::schedule::{BackupSchedule, SealCa};
 pub use crate::webhook::{Undelivered, check_webhook, webhook_origin};
 

@@ -41,7 +41,10 @@ pub use legacy::*;
 /// Items that only Leaseward's own crates use. They can change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::replica::restore::peers::Peers;
+    pub use crate::replica::restore::unfinished::{AWAITS_INIT, OldNode};
     pub use crate::replica::stats::set_renewal_gap;
+    pub use crate::replica::survivor::peers_of;
     pub use crate::replica::unopened::refuse_peers;
 }
 

@@ -19,6 +19,7 @@
 //! - A failure of the core is fatal to the node, because the core's metrics would keep reporting it as healthy.
 
 pub(crate) mod agent_queries;
+mod aside;
 pub(crate) mod blobs;
 mod certificates;
 mod error;

@@ -120,6 +120,8 @@ pub enum SafetyRule {
     LeaderProbe,
     /// A loss of the quorum is announced once.
     QuorumLossOnce,
+    /// No new generation starts while a peer has a leader.
+    AskPeers,
 }
 
 #[cfg(feature = "mutants")]

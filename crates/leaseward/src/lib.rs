@@ -129,8 +129,8 @@ pub use legacy::*;
 #[doc(hidden)]
 pub mod internal {
     pub use leaseward_core::internal::{
-        AddressBook, Admission, BackupSchedule, Checked, OwnNode, SealCa, append_ca, examine, lockout_repair,
-        recover_in_place, rehearse, restore_with, saved_machine_name, try_certificate,
+        AddressBook, Admission, BackupSchedule, Checked, OwnNode, Progress, SealCa, append_ca, examine, lockout_repair,
+        pin_conflict, read_id, recover_in_place, rehearse, restore_with, saved_machine_name, try_certificate,
     };
 }
 

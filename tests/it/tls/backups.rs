@@ -42,6 +42,8 @@ async fn failures_of_backups_and_copies_are_problems_until_they_are_repaired() {
     site.until(&has("backup_missing")).await;
 
     site.works("rm disk");
+    site.until("leaseward status | grep 'backup.dir. does not exist'").await;
+    site.works("mkdir disk 'disk/a b'");
     site.until("leaseward status | grep 'cannot include the CA: cannot read'").await;
     site.until(&has("backup_not_copied")).await;
     site.works("! leaseward status -o json | grep hunter2; grep hunter2 log/n1");

@@ -15,6 +15,18 @@ async fn old_voters_stand_down_after_a_recovery_and_can_join_again() {
     site.fails("leaseward node recover n1", "LW0606");
     ["n1", "n2", "n3"].iter().for_each(|name| site.kill(name));
 
+    // The majority returns during the wait. The command is paused, so that it cannot finish first.
+    site.works("leaseward node recover n1 >said 2>&1 & echo $! >pid");
+    site.until("grep 'waiting [0-9]' said; kill -STOP $(cat pid)").await;
+    ["n2", "n3"].iter().for_each(|name| site.start(name));
+    site.until("leaseward --addr unix:n2/agent.sock kv put late 1").await;
+    site.works("kill -CONT $(cat pid)");
+    site.until("grep 'has a leader' said").await;
+    site.until("leaseward node recover n1 --wait 1h 2>&1 | grep 'has a leader'").await;
+    site.start("n1");
+    site.until("leaseward --addr unix:n1/agent.sock kv get late").await;
+    ["n1", "n2", "n3"].iter().for_each(|name| site.kill(name));
+
     site.works("leaseward node recover n1; test -d n1/generation-0/wal");
     site.start("n1");
     site.until("leaseward kv get answer | grep -x 42").await;
@@ -42,6 +54,65 @@ async fn old_voters_stand_down_after_a_recovery_and_can_join_again() {
         site.start(name);
     }
     site.until_three_vote("n1").await;
+}
+
+#[tokio::test]
+async fn restore_and_disk_replacement_work_in_place() {
+    let mut site = Site::new();
+    site.init("").await;
+    site.works("leaseward cert ca --to first-ca.pem; leaseward cert rotate-ca");
+    site.join("n2", "voter").await;
+    site.join("n3", "voter").await;
+    site.until_three_vote("n1").await;
+    site.works("leaseward kv put answer 42; leaseward backup create b.lwb; leaseward kv put answer 43");
+    site.works("mkdir -p n1/backups copy; touch n1/backups/kept n1/agent/kept n2/agent/kept; cp b.lwb copy");
+
+    let restore = "leaseward backup restore b.lwb --to n1";
+    site.fails(restore, "stop the agent first");
+    site.stop("n1");
+    site.fails(restore, "LW0409");
+    ["n2", "n3"].iter().for_each(|name| site.kill(name));
+
+    // The second restore finds the first one's generation without its marker.
+    site.works(&format!("{restore}; test -d n1/generation-0/wal"));
+    assert_eq!(site.works("leaseward backup restore copy/b.lwb --to n1 -o field=.generation"), "2");
+    site.fails("leaseward agent --config n1.toml", "leaseward init");
+    let joins = site.init("--machines 3").await;
+    site.works("leaseward lease resume; echo damaged >n3/identity");
+    for (name, join) in ["n2", "n3"].into_iter().zip(joins.lines()) {
+        site.works(&format!("{join} --config {name}.toml"));
+        site.start(name);
+    }
+    site.until_three_vote("n1").await;
+    assert_eq!(site.works(&format!("leaseward --addr {} --ca-file first-ca.pem kv get answer", site.api("n1"))), "42");
+
+    // A disk is replaced with a token, and then with the certificate that the node has.
+    for how in ["--token $(leaseward token create n2 --join --replace)", "--replace"] {
+        site.stop("n2");
+        site.works(&format!("leaseward join {} --config n2.toml {how}; test ! -e n2/wal", site.peer("n1")));
+        site.start("n2");
+        site.until_three_vote("n1").await;
+    }
+    site.works("ls n2/generation-2/wal n2/generation-2.2/wal n1/backups/kept n1/agent/kept n2/agent/kept");
+}
+
+#[tokio::test]
+async fn restored_leader_never_fences_its_own_host() {
+    let mut site = Site::new();
+    site.init("").await;
+    let hook = serde_json::json!({ "command": ["/bin/touch", site.path("powered-off")] });
+    let spec =
+        serde_json::json!({ "command": ["/bin/sleep", "inf"], "requires_fence": "F0", "hooks": { "fence": hook } });
+    site.works(&format!("leaseward api PUT /v1/servers/pay '{spec}'; leaseward wait server/pay=running"));
+    site.works("leaseward backup create b.lwb; leaseward cert export-ca ca.pem --config n1.toml");
+    site.works("leaseward server stop pay");
+    site.kill("n1");
+
+    site.works("rm -r n1; leaseward backup restore b.lwb --to n1");
+    site.init("--ca-cert ca.pem").await;
+    site.until("leaseward status >said || true; grep 'confirm-dead n1' said; ! grep 'claims the name' said").await;
+    site.works("leaseward server resume pay || true; sleep 2; leaseward machine confirm-dead n1");
+    site.works("leaseward wait server/pay=running; test ! -e powered-off");
 }
 
 #[tokio::test]
@@ -73,7 +144,7 @@ async fn init_refuses_an_unfinished_restore_and_the_wrong_ca() {
     site.fails(&format!("{init} --ca-cert ca.pem"), "has not finished");
     site.fails("leaseward agent --config n1.toml", "LW0616");
     site.until("leaseward backup restore b.lwb --to n1").await;
-    site.fails("leaseward backup restore b.lwb --to n1", "finished restore of generation 1");
+    site.fails("leaseward backup restore b.lwb --to n1 --rehearse", "finished restore of generation 1");
 
     site.fails(&init, "no --ca-cert was given");
     site.fails(&format!("{init} --ca-cert stale.pem"), "may have been rotated out");

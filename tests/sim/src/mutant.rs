@@ -116,6 +116,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("mount-strays", Mutant::Capability(SafetyRule::MountStrays)),
     ("leader-probe", Mutant::Capability(SafetyRule::LeaderProbe)),
     ("quorum-loss-once", Mutant::Capability(SafetyRule::QuorumLossOnce)),
+    ("ask-peers", Mutant::Capability(SafetyRule::AskPeers)),
     ("anti-affinity", Mutant::Capability(SafetyRule::AntiAffinity)),
     ("group-with", Mutant::Capability(SafetyRule::GroupWith)),
     ("group-start", Mutant::Capability(SafetyRule::GroupStart)),

@@ -58,9 +58,10 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
         ca_unlock: Option<PathBuf>,
     },
-    /// Restore a backup into an empty data directory, as the first voter of a new cluster generation.
+    /// Restore a backup into a data directory, as the first voter of a new cluster generation.
     ///
-    /// Stop the old cluster on every machine first, unless this is a rehearsal. If the command is interrupted, repeat it.
+    /// Stop every node of the old cluster first, unless this is a rehearsal. The command refuses while a node that it
+    /// knows may have a leader. If it is interrupted, repeat it.
     #[command(after_help = "Examples:\n  \
             leaseward backup restore app.lwb --to restored\n  \
             leaseward backup restore app.lwb --to restored-too --wait 6s")]
@@ -68,7 +69,8 @@ pub(crate) enum BackupCommand {
         /// Backup file to restore.
         #[arg(value_parser = crate::value::path_flag())]
         file: PathBuf,
-        /// Data directory (`node.data`) for the new generation's first voter. Must be empty.
+        /// Data directory (`node.data`) for the new generation's first voter. The old node's data in it moves to a
+        /// subdirectory. For a rehearsal it must be empty.
         #[arg(long, value_name = "DIR", value_parser = crate::value::path_flag())]
         to: PathBuf,
         /// Minimum time to wait for the old cluster's servers to stop. The restore always waits for the time computed
@@ -76,8 +78,8 @@ pub(crate) enum BackupCommand {
         #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = crate::value::duration)]
         wait: Duration,
         /// Number of the new generation: one more than the last restore printed, so that fencing tokens and versions
-        /// keep increasing. Default: one more than the highest generation in the backup and in the marker files next to
-        /// it.
+        /// keep increasing. Default: one more than the highest generation in the data directory, and in the backups and
+        /// marker files beside the backup.
         #[arg(long, value_name = "N")]
         generation: Option<u16>,
         /// Restore a separate copy that cannot affect the live cluster. Its servers are stopped, its timers paused and

@@ -74,6 +74,10 @@ pub(crate) struct JoinArguments {
     /// Join token. To keep it out of the process list, pass a file with --token-file instead.
     #[arg(long)]
     pub(crate) token: Option<String>,
+    /// Replace this node's data with a copy from the cluster. Only for a cluster without join tokens, which uses
+    /// plaintext or certificates that you issue.
+    #[arg(long, conflicts_with_all = ["token", "role"])]
+    pub(crate) replace: bool,
     /// Role of this machine: voter, witness or member. Default: the token's.
     #[arg(long)]
     pub(crate) role: Option<MachineRole>,

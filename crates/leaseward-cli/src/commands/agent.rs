@@ -66,7 +66,7 @@ pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
         for path in settings.machine.keys.iter().filter(|_| settings.is_machine()) {
             Key::read(path).map_err(|error| Diagnostic::new(error.code(), format!("machine.keys: {error}")))?;
         }
-        settings.backup.ca_lock().map(|lock| lock.load()).transpose()?;
+        settings.backup.ca_lock().map(|lock| lock.load()?.check()).transpose()?;
         printer::line(&format!("{} is valid", arguments.config.display()));
         return Ok(());
     }

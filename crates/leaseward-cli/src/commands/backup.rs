@@ -10,10 +10,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward::internal::{Checked, append_ca, examine, recover_in_place, rehearse, restore_with};
+use leaseward::internal::{Checked, Progress, append_ca, examine, recover_in_place, rehearse, restore_with};
 use leaseward::voter::backup::{self, BackupError, Contents, Restored};
 use leaseward_http::internal::BackupSurvey;
 use leaseward_http::model::Time;
+use leaseward_raft::internal::AWAITS_INIT;
 use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_state::{Code, Generation, SetName};
 use serde_json::{Value, json};
@@ -146,15 +147,15 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
         }
         BackupCommand::Restore { file, to, wait, generation, .. } => {
             note!("reading {}", file.display());
-            let restored =
-                restore_with(file, to.clone(), wait, generation.map(Generation), note_wait).await.map_err(of_backup)?;
+            let restored = restore_with(file, to.clone(), wait, generation.map(Generation), note_progress)
+                .await
+                .map_err(of_backup)?;
             show(output, &shown_restored(&restored, &to))?;
             let this = restored.generation.0;
             if generation.is_none() {
                 note!(
-                    "restored as generation {this}; if the cluster was previously restored from a backup in \
-                     another directory, empty the data directory and restore again with a --generation above \
-                     that restore's"
+                    "restored as generation {this}; if the cluster has had that generation on other machines, \
+                     repeat the command with a higher --generation"
                 );
             }
             match &restored.mark {
@@ -175,12 +176,20 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
     }
 }
 
-fn note_wait(wait: Duration) {
-    let wait = leaseward_http::model::Duration::from(wait);
-    note!("waiting {wait}, the longest TTL plus the longest grace period, so that the old servers have stopped");
+fn note_progress(progress: Progress) {
+    match progress {
+        Progress::Waiting(wait) => note!(
+            "waiting {}, the longest TTL plus the longest grace period, so that the old servers have stopped",
+            leaseward_http::model::Duration::from(wait)
+        ),
+        Progress::SetAside(dir) => note!("✓ the node's old data moved to {}", dir.display()),
+    }
 }
 
 fn note_init(data: &Path) {
+    if data.join(AWAITS_INIT).exists() {
+        return note!("next: run `leaseward init`; it asks for the backup's CA if this machine no longer has its key");
+    }
     if data.join(RESTORED_CA).exists() {
         return note!(
             "next: with `node.data` at {}, run `leaseward init --ca-unlock FILE` with the passphrase or age identity of \
@@ -207,14 +216,9 @@ pub(crate) async fn recover(
     let generation = generation.map(Generation);
     let recovered = match to {
         Some(to) => backup::recover(from.to_owned(), to.to_owned(), wait, generation).await,
-        None => recover_in_place(from.to_owned(), wait, generation, note_wait).await,
+        None => recover_in_place(from.to_owned(), wait, generation, note_progress).await,
     };
-    let recovered = recovered.map_err(|error| match Code::parse(error.code()) {
-        Some(Code::DataDirLocked) => {
-            Diagnostic::new(Code::DataDirLocked, error.to_string()).hint("stop the agent first")
-        }
-        _ => Diagnostic::new(error.code(), error.to_string()),
-    })?;
+    let recovered = recovered.map_err(of_backup)?;
     let (restored, last_write) = (&recovered.restored, Time::from(recovered.last_write));
     let mut shown = shown_restored(restored, to.unwrap_or(from));
     shown["last_write"] = json!(last_write);
@@ -307,6 +311,7 @@ fn of_backup(error: BackupError) -> Diagnostic {
     match error {
         BackupError::NotWhole(_) => diagnostic
             .hint("leaseward backup create FILE      create a new backup; if the cluster is lost, use an older one"),
+        _ if error.code() == Code::DataDirLocked => diagnostic.hint("stop the agent first"),
         BackupError::Newer(_) => diagnostic.hint("use the release that wrote the backup, or a later one"),
         BackupError::Directory { .. } | BackupError::Io(_) | BackupError::Unfit(_) => diagnostic,
     }

@@ -42,7 +42,7 @@ async fn recover(output: &Output, config: &Path, generation: Option<Generation>)
     note!("all sessions and leases have ended; timer runs since then may repeat, and revocations may be undone");
     if was_empty {
         note!("next: run `leaseward init --ca-cert FILE` with the exported CA, or start the agent if there is no CA");
-        note!("then: join the other nodes with empty data directories");
+        note!("then: stop the agent of each other node, and run `leaseward join` there");
     } else {
         note!("next: start the agent; the other nodes exit, and rejoin at their next start");
     }

@@ -7,6 +7,7 @@
 pub(crate) mod database;
 pub(crate) mod init;
 pub(crate) mod join;
+mod replace;
 mod settings_file;
 
 use std::io::{IsTerminal, stdin};
@@ -88,6 +89,12 @@ fn has_unit(arguments: &SetupArguments) -> bool {
         && systemctl(&["cat"]).is_ok_and(|output| output.status.success())
 }
 
+fn stop_unit(arguments: &SetupArguments) {
+    if has_unit(arguments) {
+        systemctl(&["stop"]).ok();
+    }
+}
+
 /// Starts the unit and waits until the machine has joined, or prints how to start the agent.
 async fn start(arguments: &SetupArguments, settings: &Settings) -> Result<(), Diagnostic> {
     if !has_unit(arguments) {
@@ -120,12 +127,15 @@ async fn start(arguments: &SetupArguments, settings: &Settings) -> Result<(), Di
 
 async fn takes_part(settings: &Settings) -> Result<(), Diagnostic> {
     let tls = Tls::open(settings.tls_files(), false)?;
-    let request = RpcRequest::View { machine: tls.enrolled()?.certificate.subject.name.clone(), known: Revision(0) };
     let (addresses, request) = match settings.node.role {
-        Role::Member => (settings.cluster.join.clone(), request),
+        Role::Member => {
+            let machine = tls.enrolled()?.certificate.subject.name.clone();
+            (settings.cluster.join.clone(), RpcRequest::View { machine, known: Revision(0) })
+        }
         _ => (vec![settings.peer_listen().to_string()], RpcRequest::ReadPoint),
     };
-    let client = Client::with_connector(addresses, Connector::Machine(tls));
+    let connector = if tls.credentials().is_some() { Connector::Machine(tls) } else { settings.transport().into() };
+    let client = Client::with_connector(addresses, connector);
     while !matches!(
         client.ask(&request, STARTED_WITHIN).await,
         Ok(RpcResponse::View(_) | RpcResponse::ReadPoint(Some(_)))

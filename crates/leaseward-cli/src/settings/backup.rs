@@ -30,9 +30,10 @@ pub(crate) struct Backup {
     pub(crate) enabled: Option<bool>,
     /// Time between two backups. Default: `12h`.
     pub(crate) every: DurationSetting,
-    /// Number of backups to keep, from 1 to 100. Default: `5`.
-    pub(crate) keep: usize,
-    /// Their directory. Default: `backups` in `node.data`.
+    /// Keep only this many of the newest backups, from 1 to 100. Default: five, and up to three older ones that reach
+    /// back a week.
+    pub(crate) keep: Option<usize>,
+    /// Their directory, which must exist. Default: `backups` in `node.data`.
     #[serde(deserialize_with = "crate::value::optional_path")]
     pub(crate) dir: Option<PathBuf>,
     /// Their total size; fewer are kept to stay below it. Default: a tenth of the file system.
@@ -54,7 +55,7 @@ impl Default for Backup {
         Self {
             enabled: None,
             every: DurationSetting(Duration::from_secs(12 * 3_600)),
-            keep: 5,
+            keep: None,
             dir: None,
             max_bytes: None,
             copy: Vec::new(),
@@ -76,7 +77,7 @@ impl Backup {
         if !EVERY.contains(&self.every.0) {
             return bad("backup.every: must be from 1s to 366d", "to take no backups, set backup.enabled to false");
         }
-        if !(1..=KEEP_MAX).contains(&self.keep) {
+        if self.keep.is_some_and(|keep| !(1..=KEEP_MAX).contains(&keep)) {
             return bad("backup.keep: must be from 1 to 100", "to keep more, copy them elsewhere with backup.copy");
         }
         if self.max_bytes.is_some_and(|bytes| bytes < MAX_BYTES_MIN) {
@@ -120,6 +121,7 @@ impl Settings {
         BackupSchedule {
             is_enabled: backup.enabled,
             every: backup.every.0,
+            creates_dir: dir == self.node.data.join("backups"),
             dir: std::path::absolute(&dir).unwrap_or(dir),
             keep: backup.keep,
             max_bytes: backup.max_bytes,

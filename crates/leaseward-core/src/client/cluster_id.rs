@@ -103,8 +103,7 @@ impl ClusterPin {
                 inner.warned_at = None;
                 return Ok(());
             }
-            Some(ClusterRelation::Earlier) => "the node belongs to a generation from before the cluster was restored",
-            Some(ClusterRelation::Foreign) => "the node belongs to another cluster",
+            Some(_) => inner.cluster.and_then(|known| pin_conflict(known, cluster)).unwrap_or_default(),
         };
         if inner.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
             inner.warned_at = Some(Instant::now());
@@ -117,6 +116,32 @@ impl ClusterPin {
         // A panic under the lock cannot leave the pin inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Reads a file that holds a cluster ID, such as the pin `cluster` in an agent's directory.
+#[cfg(feature = "server")]
+#[must_use]
+pub fn read_id(file: &Path) -> Option<u128> {
+    u128::from_str_radix(fs::read_to_string(file).ok()?.trim(), 16).ok()
+}
+
+/// Returns why a machine that is pinned to `known` does not use a node of the cluster `found`, if it does not.
+#[cfg_attr(not(feature = "server"), expect(unreachable_pub, reason = "only the daemon needs it"))]
+#[must_use]
+pub fn pin_conflict(known: u128, found: u128) -> Option<String> {
+    let (known, found) = (ClusterId::of(known), ClusterId::of(found));
+    let (own, other) = (known.generation().0, found.generation().0);
+    let what = match known.meets(found) {
+        ClusterRelation::Same | ClusterRelation::Later => return None,
+        _ if known.lineage() != found.lineage() => return Some("the node belongs to another cluster".to_owned()),
+        ClusterRelation::Earlier => format!("generation {other}, and this machine has already used generation {own}"),
+        ClusterRelation::Foreign => format!("a second generation {other}, and this machine has used the first"),
+    };
+    Some(format!(
+        "the node belongs to {what}; its fencing tokens would go back. If its cluster is to continue, stop all its \
+         nodes, and run `leaseward node recover DIR --generation {}` on one",
+        own.saturating_add(1)
+    ))
 }
 
 /// Replaces the file atomically.
@@ -148,7 +173,7 @@ mod tests {
             // The two generations respond alternately.
             assert!(known.meet(first.id()).is_err(), "back to the life before");
             assert!(known.meet(second.id()).is_ok());
-            assert!(known.meet(twin.id()).is_err(), "the same backup, restored elsewhere");
+            assert!(known.meet(twin.id()).is_err_and(|error| error.to_string().contains("--generation 2")));
         }
         assert!(known.is_of(second.id()) && !known.is_of(first.id()));
 

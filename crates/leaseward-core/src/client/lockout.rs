@@ -4,29 +4,27 @@ use leaseward_raft::net::connection::{CallError, Connection};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::wire::{Hello, PROTOCOL, Purpose};
 use leaseward_raft::runtime::random;
-use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 
 /// The result of connecting as a machine's agent does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Admission {
-    /// The node at this address accepts the certificate.
-    Accepted(String),
+    /// The node at this address accepts the certificate. It has this cluster ID.
+    Accepted(String, u128),
     /// No node does, and one says why, with a code.
     LockedOut(String),
     /// No node responds, or none gives a reason that concerns certificates.
     Unknown,
 }
 
-/// Connects to each of the peer `addresses` with the machine's certificate. It sends no request.
-pub async fn try_certificate(tls: &Tls, addresses: &[String]) -> Admission {
-    let connector = &Connector::Machine(tls.clone());
+/// Connects to each of the peer `addresses` with the machine's credentials. It sends no request.
+pub async fn try_certificate(connector: &Connector, addresses: &[String]) -> Admission {
     let hello =
         &Hello { protocol: PROTOCOL, cluster: None, node: None, instance: random::unique(), purpose: Purpose::Client };
     let mut admission = Admission::Unknown;
     for address in addresses {
         match Connection::open_with(connector, address, hello).await {
-            Ok(_) => return Admission::Accepted(address.clone()),
+            Ok(node) => return Admission::Accepted(address.clone(), node.cluster()),
             Err(CallError::Refused { code, why }) if is_lockout(&code) => {
                 admission = Admission::LockedOut(format!("{address}: {why} ({code})"));
             }

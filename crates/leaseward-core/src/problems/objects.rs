@@ -15,11 +15,24 @@ use crate::limits::{CLAIM_REPORTED_FOR, KV_QUOTA_WARN_PERCENT, TAKEOVER_REPORTED
 /// A run that is this many milliseconds late for no other reason points to the leader's clock.
 pub const OVERDUE_MS: u64 = 10_000;
 
+/// Returns the machines for whose names a new host is waiting.
+pub(crate) fn awaited_names<'a>(replica: &Replica, state: &'a State) -> Vec<&'a leaseward_state::MachineName> {
+    let is_recent =
+        |it| matches!(it, HostConflict::Waiting(at, revision) if replica.age_of(at, revision) < CLAIM_REPORTED_FOR);
+    host_conflicts(state).filter(|(_, conflict)| is_recent(*conflict)).map(|(name, _)| name).collect()
+}
+
 pub(super) fn machines(replica: &Replica, state: &State) -> Vec<Problem> {
-    let mut all = Vec::new();
+    let (mut all, awaited) = (Vec::new(), awaited_names(replica, state));
     for (name, machine) in state.machines() {
         if machine.session.is_none() {
-            let text = format!("machine {name} has been lost since {}", time(machine.since));
+            let mut text = format!("machine {name} has been lost since {}", time(machine.since));
+            if awaited.contains(&name) {
+                text += &format!(
+                    "; an agent with a new host or disk gets the name once the old servers are fenced. If they have \
+                     stopped, and their disks are unmounted, run `leaseward machine confirm-dead {name}`"
+                );
+            }
             all.push(Problem { since: Some(machine.since), ..kinds::MACHINE_LOST.of("machine", name, text) });
         }
         if let Some(cordon) = machine.cordoned.as_ref().filter(|cordon| cordon.quarantine) {
@@ -42,6 +55,7 @@ pub(super) fn machines(replica: &Replica, state: &State) -> Vec<Problem> {
     all.extend(host_conflicts(state).filter_map(|(name, conflict)| {
         let fix = "its own name and an empty data directory";
         match conflict {
+            HostConflict::Waiting(..) => None,
             HostConflict::Claimed(at, revision) => (replica.age_of(at, revision) < CLAIM_REPORTED_FOR).then(|| {
                 let text = format!(
                     "another host claims the name of machine {name}, probably with a copy of its disk; stop that \

@@ -23,9 +23,8 @@ pub(crate) const FENCE_DIR: &str = "fence";
 pub(crate) async fn run(node: &LeaderContext) {
     let LeaderContext { replica, states, reign, data, .. } = node;
     let (managers, clock) = (Agents { states: states.clone() }, MasterClock { start: KernelClock.now() });
-    let (name, fences) = (replica.status().name, data.join(FENCE_DIR));
     tokio::select! {
-        () = fence_hook::run(replica.internal(), states.clone(), reign.clone(), name, fences) => {}
+        () = fence_hook::run(replica, states.clone(), reign.clone(), data.join(FENCE_DIR)) => {}
         () = master::run(replica.internal(), states.clone(), reign.clone(), managers, clock) => {}
     }
 }

@@ -18,6 +18,7 @@ mod create;
 pub(crate) mod format;
 mod leasing;
 mod marks;
+mod peers;
 pub(crate) mod recover;
 mod rehearse;
 pub(crate) mod restore;

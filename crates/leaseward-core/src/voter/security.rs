@@ -94,8 +94,20 @@ impl Administrator {
     ///
     /// # Errors
     /// As [`Replica::init_ca`].
-    pub async fn require_tls(&self, ca: Signer, lifetime_ms: u64) -> Result<()> {
-        let trust = Trust { mode: TlsMode::Require, restricts_reads: true, lifetime_ms, ..Trust::default() };
+    pub async fn require_tls(&self, mut ca: Signer, lifetime_ms: u64) -> Result<()> {
+        let mut trust = Trust { mode: TlsMode::Require, restricts_reads: true, lifetime_ms, ..Trust::default() };
+
+        // Only a restored state has the chain to the earlier CAs, whose files clients may still use. During a rotation,
+        // some members also still have certificates from the CA before.
+        let restored = std::sync::Arc::clone(&self.replica.read().await?.state.tls().trust);
+        if let Some(known) = restored.authorities().find(|known| known.certificate == ca.authority().certificate) {
+            ca = Signer::new(known.clone(), ca.key.to_pem().as_bytes())?;
+            trust.previous = match Some(known) {
+                known if known == restored.current.as_ref() => restored.previous.clone(),
+                known if known == restored.next.as_ref() => restored.current.clone(),
+                _ => None,
+            };
+        }
         Ok(self.replica.init_ca(ca, trust, true, self.principal()).await?)
     }
 

@@ -106,8 +106,8 @@ impl Health {
             Some(_) => error!("{why}"),
             None => error!(
                 why,
-                "{}: this node is quarantined. Move its data directory away and restart it with `cluster.replace = \
-                 true`: it joins under a new ID and copies all data from its peers",
+                "{}: this node is quarantined. Stop it, and replace its data with `leaseward join`: it gets a new \
+                 ID, and copies all data from its peers",
                 Code::Quarantined
             ),
         }

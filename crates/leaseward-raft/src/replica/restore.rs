@@ -4,16 +4,16 @@
 //!
 //! Invariants:
 //! - The result is an ordinary data directory, which needs no special startup.
-//! - A directory that is not empty is never written to.
+//! - The files of an earlier node are set aside, and never overwritten.
 //! - An interrupted restore cannot be started; see `unfinished.rs`.
 //!
 //! [`StoppedNode`] starts a new generation in place instead, for a cluster with a leasing database.
 
 mod convert;
-mod peers;
+pub(crate) mod peers;
 mod recover;
 mod stopped;
-mod unfinished;
+pub(crate) mod unfinished;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

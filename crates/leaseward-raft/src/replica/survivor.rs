@@ -3,6 +3,7 @@
 //! Invariant: the result includes the whole log. Entries that this node does not know to be committed may have been
 //! acknowledged by the leader, and the stored state may lag behind the log.
 
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
@@ -35,6 +36,7 @@ pub struct Survivor {
     /// Why the node had stopped serving, if its state differed from the others'.
     pub divergence: Option<String>,
     superseded_by: Option<u128>,
+    peers: BTreeMap<String, String>,
     data: DataDir,
 }
 
@@ -56,9 +58,9 @@ impl Survivor {
         let identity = data.identity().ok_or_else(not_a_node)?;
         let (Image { cluster, state, membership, .. }, _) = read_image(&data, identity).await?;
         let others = membership.nodes.into_iter().filter(|(id, _)| *id != identity.node);
-        let others = others.map(|(_, node)| node.name).collect();
+        let (others, peers) = others.map(|(_, node)| (node.name.clone(), (node.peer_address, node.name))).unzip();
         let (divergence, superseded_by) = Divergence::recorded(dir).map(|it| (it.why, it.superseded_by)).unzip();
-        Ok(Self { cluster, state, others, divergence, superseded_by: superseded_by.flatten(), data })
+        Ok(Self { cluster, state, others, divergence, superseded_by: superseded_by.flatten(), peers, data })
     }
 
     /// Returns the ID of the later generation for which the node has stood down, if it has.
@@ -71,6 +73,12 @@ impl Survivor {
     pub(crate) fn into_directory(self) -> DataDir {
         self.data
     }
+}
+
+/// Returns the names of a survivor's peers, by address.
+#[must_use]
+pub fn peers_of(survivor: &Survivor) -> BTreeMap<String, String> {
+    survivor.peers.clone()
 }
 
 /// Returns the cluster as of the end of a stopped node's log, and the last entry of its stored state.

@@ -170,7 +170,22 @@ impl DataDir {
         Self::open_with(path, sync_names)
     }
 
+    /// Locks a directory whose node is about to be replaced. A damaged identity counts as none.
+    pub(crate) fn open_damaged(path: &Path) -> Result<Self, IdentityError> {
+        Ok(Self { identity: Identity::read(path).ok().flatten(), ..Self::lock(path, sync_names)? })
+    }
+
     fn open_with(path: &Path, sync_names: SyncNames) -> Result<Self, IdentityError> {
+        let mut opened = Self::lock(path, sync_names)?;
+        opened.identity = Identity::read(path)?;
+        if opened.identity.is_some() {
+            // The process that wrote the identity may have died before syncing it, and future votes depend on it.
+            opened.sync_all_names().map_err(|error| IdentityError::Io { path: path.to_owned(), error })?;
+        }
+        Ok(opened)
+    }
+
+    fn lock(path: &Path, sync_names: SyncNames) -> Result<Self, IdentityError> {
         let io_error = |path: &Path| {
             let path = path.to_owned();
             move |error| IdentityError::Io { path, error }
@@ -182,13 +197,7 @@ impl DataDir {
             return Err(IdentityError::Locked(path.to_owned()));
         }
         check_format(path)?;
-        let identity = Identity::read(path)?;
-        let opened = Self { path: path.to_owned(), identity, _lock: lock, sync_names };
-        if opened.identity.is_some() {
-            // The process that wrote the identity may have died before syncing it, and future votes depend on it.
-            opened.sync_all_names().map_err(io_error(path))?;
-        }
-        Ok(opened)
+        Ok(Self { path: path.to_owned(), identity: None, _lock: lock, sync_names })
     }
 
     /// Returns the directory's identity, if it has been claimed.

@@ -50,7 +50,9 @@ impl HostRecord {
 /// Evidence that two hosts use one machine's name. Each has the time and entry of its latest occurrence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HostConflict {
-    /// Another host claimed the name, and has not got it.
+    /// Another host, or the same one with a new disk, waits for the name of a machine that has not renewed since.
+    Waiting(UnixMillis, Revision),
+    /// Another host claimed the name while the machine ran, and has not got it.
     Claimed(UnixMillis, Revision),
     /// A host that ran beside the machine got the name after the machine was lost.
     TakenOver(UnixMillis, Revision),

@@ -147,7 +147,10 @@ pub fn unconfirmed_claim(state: &State, machine: &MachineName) -> Option<Revisio
 pub fn host_conflicts(state: &State) -> impl Iterator<Item = (&MachineName, HostConflict)> {
     state.machines.hosts.iter().flat_map(|(name, record)| {
         let claimed = record.claims.iter().rfind(|claim| record.is_other_host(claim));
-        let claimed = claimed.map(|claim| HostConflict::Claimed(claim.latest.0, claim.latest.1));
+        let claimed = claimed.map(|claim| match claim.ran_beside {
+            true => HostConflict::Claimed(claim.latest.0, claim.latest.1),
+            false => HostConflict::Waiting(claim.latest.0, claim.latest.1),
+        });
         let taken_over = record.taken_over.map(|(at, revision)| HostConflict::TakenOver(at, revision));
         claimed.into_iter().chain(taken_over).map(move |conflict| (name, conflict))
     })

@@ -61,8 +61,8 @@ fn only_the_same_host_proves_a_reboot() {
             let upto = unconfirmed_claim(&cluster.state, &machine()).unwrap();
             cluster.apply(MachineCommand::ConfirmRivals { machine: machine(), upto, term: Term(1) }.into());
         }
-        let is_reported = host_conflicts(&cluster.state).any(|(_, it)| matches!(it, HostConflict::Claimed(..)));
-        assert_eq!(is_reported, host != "a" || ran_beside);
+        let is_copy = host_conflicts(&cluster.state).next().map(|(_, it)| matches!(it, HostConflict::Claimed(..)));
+        assert_eq!(is_copy, (host != "a" || ran_beside).then_some(ran_beside));
 
         cluster.apply(Command::EndSession { session });
         let is_admitted = matches!(cluster.apply(open("second", address)), Reply::Session(_));

@@ -43,6 +43,7 @@ pub const ALL: &[Scenario] = &[
     capabilities::RESTORE_SERVERS,
     super::recovery::BACKUPS,
     super::recovery::OLD_VOTERS,
+    recovery::LIVE_MAJORITY,
     super::recovery::REHEARSAL,
     capabilities::ALL_WORKLOADS,
     super::inputs::RAFT,

@@ -1,6 +1,6 @@
 //! Scenarios for scheduled backups, for voters that return after a recovery, and for a rehearsed restore.
 
-use leaseward_state::internal::SafetyRule::{BackupDurable, RehearsalApart, StandDown};
+use leaseward_state::internal::SafetyRule::{AskPeers, BackupDurable, RehearsalApart, StandDown};
 
 use super::{Scenario, machines};
 use crate::chaos::Chaos;
@@ -19,6 +19,13 @@ pub(super) const BACKUPS: Scenario = Scenario {
 
 pub(super) const OLD_VOTERS: Scenario =
     Scenario { name: "old-voters", cast: machines, play: old_voters, notices: &[Capability(StandDown)] };
+
+pub(super) const LIVE_MAJORITY: Scenario = Scenario {
+    name: "live-majority",
+    cast: machines,
+    play: |stage| stage.recover_by_mistake(0),
+    notices: &[Capability(AskPeers)],
+};
 
 pub(super) const REHEARSAL: Scenario =
     Scenario { name: "rehearsal", cast: machines, play: rehearsal, notices: &[Capability(RehearsalApart)] };

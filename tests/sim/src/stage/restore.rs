@@ -8,7 +8,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_core::internal::{back_up, rehearse};
+use leaseward_core::internal::{back_up, recover_in_place, rehearse};
 use leaseward_core::voter::backup::restore;
 use leaseward_raft::net::wire::RpcRequest;
 use leaseward_raft::runtime::simulation::SimDisk;
@@ -65,6 +65,32 @@ impl Stage {
         self.restore_on(0, false);
         self.install_voter(0, None, false);
         self.boot(0);
+    }
+
+    /// Stops a voter, tries to recover the cluster from it, and starts it again. The recovery must be refused.
+    pub(crate) fn recover_by_mistake(&mut self, id: usize) {
+        let judge = self.judge.clone();
+        let program: Program = Arc::new(move |host| {
+            let judge = judge.clone();
+            Box::pin(async move {
+                match recover_in_place(host.data().to_owned(), Duration::ZERO, None, drop).await {
+                    Err(error) if error.code() == leaseward_state::Code::AlreadyExists => {
+                        judge.count("refused recoveries")
+                    }
+                    other => {
+                        judge.violated(host.now(), &format!("a recovery beside a majority: {:?}", other.map(drop)))
+                    }
+                }
+            })
+        });
+        self.crash(id, false);
+        self.world.install(id, program);
+        self.boot(id);
+        self.until_counted(&["refused recoveries"]);
+        self.crash(id, false);
+        self.install_voter(id, None, false);
+        self.boot(id);
+        self.until("the voter returns", 20 * SECOND, |stage| stage.is_whole());
     }
 
     /// Replaces a voter with a rehearsal of the backup. The judge does not take it for a node of the cluster.

@@ -4,6 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
 use leaseward::voter::security::PRIVATE_DIRS;
+use leaseward_raft::internal::AWAITS_INIT;
 use leaseward_raft::replica::restore::check_finished;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
@@ -17,6 +18,10 @@ pub(super) fn load(settings: &Settings) -> Result<Tls, Diagnostic> {
     // An unfinished restore is why a certificate is missing, and `init` would refuse it.
     if tls.credentials().is_none() {
         check_finished(&settings.node.data).map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
+    }
+    if settings.node.data.join(AWAITS_INIT).exists() {
+        let what = format!("the cluster that was restored in {} has no certificate yet", settings.node.data.display());
+        return Err(Diagnostic::new(Code::BadCertificate, what).hint("leaseward init      finish the restore"));
     }
     if settings.expects_certificate() || tls.credentials().is_some() {
         let own = &tls.enrolled()?.certificate.subject;

@@ -1,21 +1,32 @@
-//! Checks that the cluster accepts this machine's certificate, by connecting as its agent does.
+//! Checks that this machine and its cluster accept each other, by connecting as its agent does.
 
-use leaseward::internal::{Admission, lockout_repair, try_certificate};
+use leaseward::internal::{Admission, lockout_repair, pin_conflict, read_id, try_certificate};
 use leaseward_node::doctor::checkup::{Finding, State, bad, ok};
+use leaseward_raft::net::connector::Connector;
 use leaseward_raft::tls::Tls;
 
 use crate::settings::Settings;
 
 const NAME: &str = "certificate";
 
-/// Finds nothing on a machine without a certificate or peers, or for a user who may not read its key.
+/// Finds nothing on a machine without peers, or for a user who may not read its key.
 pub(super) async fn check(settings: &Settings) -> Option<Finding> {
-    let files = settings.tls_files();
-    let tls = files.dir.is_dir().then(|| Tls::open(files, false).ok()).flatten()?;
-    let (own, addresses) = (tls.credentials()?, &settings.cluster.join);
+    let (tls, addresses) = (Tls::open(settings.tls_files(), false).ok()?, &settings.cluster.join);
+    let (own, pinned) = (tls.credentials(), read_id(&settings.agent_dir().join("cluster")));
+    let connector =
+        if own.is_some() { Connector::Machine(tls) } else { pinned.map(|_| settings.transport().into())? };
+    let admission = try_certificate(&connector, addresses).await;
+    if let (Admission::Accepted(address, found), Some(pinned)) = (&admission, pinned)
+        && let Some(why) = pin_conflict(pinned, *found)
+    {
+        let fact = format!("the agent does not use {address}: {why}");
+        return Some(bad("cluster", State::Failed, fact, "see `leaseward explain LW0614`"));
+    }
+
+    let own = own?;
     let name = own.certificate.subject.name.as_str();
-    match try_certificate(&tls, addresses).await {
-        Admission::Accepted(address) => Some(ok(NAME, format!("{address} accepts the certificate of {name}"))),
+    match admission {
+        Admission::Accepted(address, _) => Some(ok(NAME, format!("{address} accepts the certificate of {name}"))),
         Admission::LockedOut(why) => {
             let fact = format!("this machine is locked out by {why}");
             Some(bad(NAME, State::Failed, fact, &lockout_repair(name, own.trust.current.is_some())))

@@ -3,10 +3,13 @@
 //! It runs the node briefly in this process, on loopback, so the agent requires TLS and tokens from its first moment.
 
 use std::net::{Ipv4Addr, SocketAddr};
+use std::path::Path;
 
 use leaseward::voter::security::{Administrator, numbered};
+use leaseward_raft::internal::AWAITS_INIT;
 use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_raft::replica::survivor::Survivor;
+use leaseward_raft::runtime::disk::sync_names;
 use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{Signer, Tls};
@@ -31,8 +34,14 @@ use crate::settings::Settings;
 pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(), Diagnostic> {
     let mut file = SettingsFile::open(&arguments.machine)?;
     let draft = file.draft()?;
-    let tls = Tls::open(draft.tls_files(), false)?;
     let has_data = cluster_of(&draft)?.is_some();
+    let awaits_init = draft.node.data.join(AWAITS_INIT);
+    if awaits_init.exists() && draft.tls.cert.is_none() {
+        // The restored cluster may not know this certificate, or have another CA.
+        let cert = draft.tls_files().cert;
+        change_durably(&cert, |cert| std::fs::rename(cert, cert.with_extension("pem.old")))?;
+    }
+    let tls = Tls::open(draft.tls_files(), false)?;
     let was_set_up = draft.expects_certificate() || tls.credentials().is_some() || !draft.cluster.join.is_empty();
     if was_set_up && !has_data {
         return Err(Diagnostic::new(
@@ -75,6 +84,7 @@ pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(),
         None => create(global, &arguments, &settings, tls, database.as_ref(), has_data).await?,
     };
     file.save()?;
+    change_durably(&awaits_init, |marker| std::fs::remove_file(marker))?;
     note!("✓ settings are in {}", arguments.machine.config.display());
     start(&arguments.machine, &settings).await?;
     if !invitations.is_empty() {
@@ -96,6 +106,12 @@ pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(),
     Ok(())
 }
 
+/// Moves or removes a file, if it exists.
+fn change_durably(path: &Path, change: fn(&Path) -> std::io::Result<()>) -> Result<(), Diagnostic> {
+    let changed = if path.exists() { change(path).and_then(|()| sync_names(&path.with_file_name(""))) } else { Ok(()) };
+    changed.map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot remove {}: {error}", path.display())))
+}
+
 async fn create(
     global: &Global,
     arguments: &InitArguments,
@@ -106,7 +122,10 @@ async fn create(
 ) -> Result<Vec<Invitation>, Diagnostic> {
     let ca = match &arguments.ca_unlock {
         Some(secret) => restored_ca(settings, secret)?,
-        None => own_ca(&arguments.ca)?.map_or_else(Signer::generate, |(signer, _)| Ok(signer))?,
+        None => {
+            let given = own_ca(&arguments.ca)?.map(|(signer, _)| signer);
+            given.or_else(|| kept_ca(settings).filter(|_| !arguments.replace_ca)).map_or_else(Signer::generate, Ok)?
+        }
     };
     let lifetime_ms = u64::try_from(arguments.cert_ttl.as_millis()).unwrap_or(u64::MAX);
     if !CERTIFICATE_LIFETIME_MS.contains(&lifetime_ms) {
@@ -147,7 +166,7 @@ async fn create(
 }
 
 /// Unlocks the CA that a restore has left in the data directory.
-fn restored_ca(settings: &Settings, secret: &std::path::Path) -> Result<Signer, Diagnostic> {
+fn restored_ca(settings: &Settings, secret: &Path) -> Result<Signer, Diagnostic> {
     let file = settings.node.data.join(RESTORED_CA);
     let sealed = std::fs::read(&file).map_err(|error| {
         Diagnostic::new(Code::NotFound, format!("no restored backup with a CA is in {}", settings.node.data.display()))
@@ -156,6 +175,12 @@ fn restored_ca(settings: &Settings, secret: &std::path::Path) -> Result<Signer, 
             .hint("--ca-cert FILE      if the backup does not include the CA, pass its export instead")
     })?;
     unseal(&sealed, secret)
+}
+
+/// Returns the CA whose key this machine has kept through a restore in place.
+fn kept_ca(settings: &Settings) -> Option<Signer> {
+    let files = settings.node.data.join(AWAITS_INIT).exists().then(|| settings.tls_files())?;
+    files.signer(&files.trust().ok()?.current?).ok()?
 }
 
 fn is_beginning(settings: &Settings) -> bool {

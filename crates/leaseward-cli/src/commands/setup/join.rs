@@ -8,17 +8,16 @@ use leaseward::client::enrolment::Applicant;
 use leaseward_raft::net::connection::{CallError, Connection};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::wire::{Hello, Issued, PROTOCOL, Purpose, RpcRequest, RpcResponse};
-use leaseward_raft::replica::restore::leave_generation;
-use leaseward_raft::storage::cluster_id::{ClusterId, ClusterRelation};
-use leaseward_raft::storage::identity::{DataDir, Identity};
+use leaseward_raft::replica::restore::check_finished;
+use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
 use leaseward_raft::{Backend, Database};
 use leaseward_state::tls::{MachineRole, TlsMode};
 use leaseward_state::{Code, value};
 
-use super::settings_file::{SettingsFile, cluster_of};
-use super::{confirm, database, has_unit, preflight, save_context, start, systemctl};
+use super::settings_file::SettingsFile;
+use super::{confirm, database, has_unit, preflight, replace, save_context, start, stop_unit};
 use crate::args::{Global, JoinArguments, SetupArguments};
 use crate::commands::token::read_invitation;
 use crate::output::diagnostic::Diagnostic;
@@ -27,6 +26,9 @@ use crate::output::printer::note;
 use crate::settings::{Role, Settings, with_port};
 
 pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(), Diagnostic> {
+    if arguments.replace {
+        return replace::run(global, &arguments.machine, peer_address(&arguments.address)?).await;
+    }
     let token = invitation(global, &arguments)?;
     let mut file = SettingsFile::open(&arguments.machine)?;
     arguments.role.map_or(Ok(()), |role| file.require("node", "role", &role.to_string()))?;
@@ -46,12 +48,11 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
         Ok(accepted) => (accepted, false),
         Err(error) => (existing(&applicant, &files, &error).await.ok_or(error)?, true),
     };
-    let outdated = check_same_cluster(&draft, cluster, &offer)?;
-    if outdated.is_some() && !has_unit(&arguments.machine) {
-        DataDir::open(&draft.node.data)
-            .map_err(|error| Diagnostic::new(error.code(), error.to_string()).hint("stop the agent first"))?;
+    let replaces = replaces_data(&draft, &arguments.machine, cluster, &offer, is_enrolled)?;
+    if replaces && !has_unit(&arguments.machine) {
+        replace::lock(&draft)?;
     }
-    configure(&mut file, &applicant, &offer, outdated.is_some())?;
+    configure(&mut file, &applicant, &offer, replaces)?;
     let database = configure_leasing(&mut file, &arguments.machine, backend_of(&applicant).await?)?;
     let (settings, name, role) = (file.settings()?, &applicant.name, offer.role);
     if let Some(database) = &database {
@@ -59,29 +60,26 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
         database::prepare(database).await?;
     }
     if !is_enrolled {
-        if !file.is_in_use {
+        if !file.is_in_use && !replaces {
             preflight(&settings).await?;
         }
         confirm(global, &format!("This enrols {name} as a {role} of the cluster at {}.", applicant.addresses[0]))?;
+    }
+    // The enrolment comes last, because a repeated run takes it as the sign that the data is the new node's.
+    if replaces {
+        file.save()?;
+        stop_unit(&arguments.machine);
+        replace::set_aside(replace::lock(&settings)?)?;
+    }
+    if !is_enrolled {
         applicant.enrol(&files).await?;
     }
     file.save()?;
 
-    // The settings name the cluster by now, so the emptied node cannot create one of its own.
-    if let Some(generation) = outdated {
-        if has_unit(&arguments.machine) {
-            systemctl(&["stop"]).ok();
-        }
-        let data = &settings.node.data;
-        leave_generation(data).map_err(|error| {
-            Diagnostic::new(error.code(), error.to_string()).hint("stop the agent, and run this command again")
-        })?;
-        note!("✓ the data of generation {generation} moved to {}/generation-{generation}", data.display());
-    }
     let trust = files.trust()?;
     note!("✓ {name} is {}enrolled in {} as a {role}", if is_enrolled { "already " } else { "" }, trust.cluster);
     note!("✓ settings are in {}", arguments.machine.config.display());
-    if trust.mode != TlsMode::Require && file.is_in_use && outdated.is_none() {
+    if trust.mode != TlsMode::Require && file.is_in_use && !replaces {
         note!("  a running agent loads the certificate by itself");
         return Ok(());
     }
@@ -150,40 +148,38 @@ async fn existing(applicant: &Applicant, files: &TlsFiles, refusal: &Diagnostic)
     Some((node.cluster(), Issued { role, trust: None, certificate: None, nodes }))
 }
 
-/// Refuses data that cannot join. Returns the generation of a node that the cluster has been recovered without.
-fn check_same_cluster(settings: &Settings, cluster: u128, offer: &Issued) -> Result<Option<u16>, Diagnostic> {
-    let data = &settings.node.data;
-    let enrolled = settings.tls_files().trust().unwrap_or_default().cluster;
-    let is_foreign = cluster_of(settings)?
-        .is_some_and(|own| ClusterId::of(own).lineage() != ClusterId::of(cluster).lineage())
-        || offer.trust.as_ref().is_some_and(|trust| !enrolled.is_empty() && trust.cluster != enrolled);
+/// Refuses data that cannot join. Returns whether the machine has a node's data that must be set aside.
+fn replaces_data(
+    settings: &Settings,
+    arguments: &SetupArguments,
+    cluster: u128,
+    offer: &Issued,
+    is_enrolled: bool,
+) -> Result<bool, Diagnostic> {
+    let (data, enrolled) = (&settings.node.data, settings.tls_files().trust().unwrap_or_default().cluster);
+    check_finished(data).map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
+    replace::check_can_follow(settings, cluster)?;
+    if offer.trust.as_ref().is_some_and(|trust| !enrolled.is_empty() && trust.cluster != enrolled) {
+        return Err(replace::foreign(settings));
+    }
+
     let is_listed = offer.nodes.iter().any(|node| node.name == settings.node.name);
-    let (code, what) = match Identity::read(data).ok().flatten() {
-        _ if is_foreign => (Code::ForeignCluster, "belongs to another cluster"),
-        Some(node)
-            if ClusterId::of(cluster).meets(ClusterId::of(node.cluster)) == ClusterRelation::Earlier
-                && matches!(Backend::of(data), Ok(Backend::Raft)) =>
-        {
-            return Ok(Some(node.generation));
-        }
-        Some(node) if node.cluster != cluster || !is_listed => {
-            (Code::Quarantined, "is that of a node that was removed")
-        }
-        _ => return Ok(None),
-    };
-    Err(Diagnostic::new(code, format!("the data in {} {what}", data.display()))
-        .hint("stop the agent and move that directory away, then run this command again"))
+    let requires_tls = offer.trust.as_ref().is_some_and(|trust| trust.mode == TlsMode::Require);
+    Ok(match Identity::read(data) {
+        Ok(Some(node)) if node.cluster != cluster => true,
+        _ if is_enrolled => false,
+        // The cluster enrols such a node only while it is out of service, and nothing here shows a rolled-back disk. A
+        // running agent that cannot be restarted, and a node that moves from plaintext to TLS, only get a certificate.
+        Ok(Some(_)) if is_listed => requires_tls && (has_unit(arguments) || replace::lock(settings).is_ok()),
+        Ok(None) => ["wal", "state", "snapshots", "anchor"].iter().any(|part| data.join(part).exists()),
+        Ok(Some(_)) | Err(_) => true,
+    })
 }
 
-fn configure(
-    file: &mut SettingsFile,
-    applicant: &Applicant,
-    offer: &Issued,
-    is_outdated: bool,
-) -> Result<(), Diagnostic> {
+fn configure(file: &mut SettingsFile, applicant: &Applicant, offer: &Issued, replaces: bool) -> Result<(), Diagnostic> {
     file.require("node", "role", &offer.role.to_string())?;
     let (draft, given) = (file.draft()?, &applicant.addresses[0]);
-    let has_log = !is_outdated && Identity::read(&draft.node.data).is_ok_and(|node| node.is_some());
+    let has_log = !replaces && Identity::read(&draft.node.data).is_ok_and(|node| node.is_some());
     let (namesakes, others): (Vec<_>, Vec<_>) = offer.nodes.iter().partition(|node| node.name == draft.node.name);
     if !has_log && !draft.cluster.join.contains(given) && (offer.role.is_node() || !file.is_in_use) {
         let mut join = draft.cluster.join.clone();

@@ -5,9 +5,10 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
+use leaseward::internal::read_id;
 use leaseward_os::internal::{Durability, Replacement};
 use leaseward_raft::replica::restore::check_finished;
-use leaseward_raft::storage::identity::Identity;
+use leaseward_raft::storage::identity::{Identity, IdentityError};
 use leaseward_raft::tls::tokens::Secret;
 use leaseward_state::Code;
 use toml_edit::{DocumentMut, Value};
@@ -164,9 +165,12 @@ fn save_secret(path: &Path, secret: &Secret) -> io::Result<()> {
 pub(super) fn cluster_of(settings: &Settings) -> Result<Option<u128>, Diagnostic> {
     let data = &settings.node.data;
     check_finished(data).map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
-    let node = Identity::read(data).map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
-    let agent = || u128::from_str_radix(fs::read_to_string(data.join("agent/cluster")).ok()?.trim(), 16).ok();
-    Ok(node.map(|node| node.cluster).or_else(agent))
+    let node = match Identity::read(data) {
+        // `join` replaces such a node.
+        Err(IdentityError::Damaged { .. }) => None,
+        node => node.map_err(|error| Diagnostic::new(error.code(), error.to_string()))?,
+    };
+    Ok(node.map(|node| node.cluster).or_else(|| read_id(&settings.agent_dir().join("cluster"))))
 }
 
 fn failed(verb: &str, path: &Path, error: &io::Error) -> Diagnostic {

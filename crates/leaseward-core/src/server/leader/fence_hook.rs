@@ -6,23 +6,29 @@
 //! - A hook may run twice, even on two nodes. It gets the same operation ID, and powering off a machine twice is
 //!   harmless.
 //! - No hook starts while failover is paused, or while many machines are lost at once: they may only be partitioned.
+//! - No hook runs against the leader's own machine. The leader gives way to a node that can run it.
 //!
 //! The grace period runs independently. Whichever finishes first allows the failover.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_failover::plan::{LeaderObservations, brake};
 use leaseward_node::hook::run_fence;
+use leaseward_raft::Replica;
+use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{FenceProof, Hook, HookStep, Placement};
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
+
+use crate::problems::objects::awaited_names;
 
 /// The pause before a failed hook is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(5);
@@ -40,12 +46,12 @@ struct LostInstance {
 /// Runs fence hooks while this node leads, until the state is no longer published. `dir` holds their output. Cancel
 /// safe.
 pub(crate) async fn run(
-    propose: impl Propose,
+    replica: &Replica,
     mut states: watch::Receiver<Arc<State>>,
     mut reign: watch::Receiver<Option<Term>>,
-    name: String,
     dir: PathBuf,
 ) {
+    let name = replica.status().name;
     let mut running: JoinSet<(ServerName, FencingToken)> = JoinSet::new();
     // When each hook may run next, or `None` while it runs.
     let mut next: BTreeMap<(ServerName, FencingToken), Option<Instant>> = BTreeMap::new();
@@ -66,6 +72,10 @@ pub(crate) async fn run(
         let lost = if term.is_some() { lost(&state) } else { Vec::new() };
         // A running hook always keeps its entry, because starting another would kill it.
         next.retain(|key, at| at.is_none() || lost.iter().any(|lost| (&lost.server, &lost.token) == (&key.0, &key.1)));
+        let own = replica.leader().filter(|(id, _)| *id == replica.node()).map(|(_, own)| own.peer_address);
+        let is_own = |lost: &LostInstance| is_same_host(&name, own.as_deref(), lost.machine.as_str(), &lost.address);
+        // A transfer would cancel the other hooks.
+        let are_all_own = lost.iter().all(is_own);
         for (lost, term) in lost.into_iter().zip(std::iter::repeat(term)) {
             let (Some(term), now) = (term, Instant::now()) else { continue };
             let due = next.entry((lost.server.clone(), lost.token)).or_insert(Some(now));
@@ -74,7 +84,11 @@ pub(crate) async fn run(
             }
             if due.is_some_and(|at| at <= now) {
                 *due = None;
-                running.spawn(fence(propose.clone(), lost, term, name.clone(), dir.clone()));
+                if is_own(&lost) {
+                    running.spawn(give_way(replica.clone(), lost, are_all_own));
+                } else {
+                    running.spawn(fence(replica.internal(), lost, term, name.clone(), dir.clone()));
+                }
             }
         }
         let wake = next.values().flatten().min().copied();
@@ -108,6 +122,31 @@ fn lost(state: &State) -> Vec<LostInstance> {
     state.servers().filter_map(of).collect()
 }
 
+/// Returns whether a machine has the name or the address of a node. Loopback addresses say nothing about the host.
+fn is_same_host(node: &str, peer_address: Option<&str>, machine: &str, address: &str) -> bool {
+    let host = peer_address.and_then(|peer| peer.rsplit_once(':')).map(|(host, _)| host.trim_matches(['[', ']']));
+    let is_loopback = address == "localhost" || address.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    node == machine || host == Some(address) && !is_loopback
+}
+
+/// Transfers the leadership if this machine's agent hangs, so that another node can fence the machine.
+async fn give_way(replica: Replica, instance: LostInstance, may_transfer: bool) -> (ServerName, FencingToken) {
+    // An agent that works reports the instance as dead in this time, or asks for the name as a new host.
+    sleep(RETRY_AFTER).await;
+    let (LostInstance { server, token, machine, .. }, state) =
+        (instance, Arc::clone(&replica.published().borrow().state));
+    let hangs = machine.as_str() == replica.status().name
+        && lost(&state).iter().any(|it| it.server == server && it.token == token)
+        && !awaited_names(&replica, &state).contains(&&machine);
+    if hangs
+        && may_transfer
+        && replica.ask_self(RpcRequest::Members(MemberChange::Transfer(None))).await == RpcResponse::Done
+    {
+        warn!(%server, "transferred leadership, because only another node may fence this machine");
+    }
+    (server, token)
+}
+
 async fn fence(
     propose: impl Propose,
     lost: LostInstance,
@@ -138,4 +177,17 @@ async fn fence(
         }
     }
     (server, token)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn own_host_is_known_by_its_name_or_its_address() {
+        assert!(is_same_host("m1", Some("10.0.0.1:7421"), "m1", "10.0.0.9"));
+        assert!(is_same_host("new", Some("[fd00::1]:7421"), "m1", "fd00::1"));
+        assert!(!is_same_host("m2", Some("10.0.0.2:7421"), "m1", "10.0.0.1"));
+        assert!(!is_same_host("m2", Some("127.0.0.1:7421"), "m1", "127.0.0.1"));
+    }
 }

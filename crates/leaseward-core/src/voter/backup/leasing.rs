@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::replica::restore::{StoppedNode, Transition};
+use leaseward_raft::storage::cluster_id::ClusterId;
 use leaseward_raft::tls::Tls;
 use leaseward_raft::{Backend, Database, Settings, VotingEligibility};
 use leaseward_state::{Generation, Revision, ServerName, SetName, UnixMillis};
@@ -17,6 +18,7 @@ use leaseward_sync::BlobStore;
 use tokio::time::{Instant, sleep_until};
 
 use super::BackupError;
+use super::marks::Taken;
 use super::restore::{longest_grace, longest_ttl, refused, spawn};
 use crate::content::shared::{download_all, upload_all};
 
@@ -91,6 +93,12 @@ impl OfflineLeasing {
     /// [`BackupError`] if a node still serves or is further ahead, or the tables are another cluster's.
     pub async fn recover(&mut self, generation: Option<Generation>) -> Result<Option<KeptState>, BackupError> {
         let Some(mut next) = self.node.begin_recovery(generation).await.map_err(refused)? else { return Ok(None) };
+
+        // The tables and the node may both have gone back to before a generation that a backup or the agent has seen.
+        let (chosen, mut taken) = (ClusterId::of(next.cluster), Taken::by(ClusterId::first(next.cluster).id()));
+        taken.search_data(&self.settings.data);
+        next.cluster = chosen.restored(taken.next(generation)?.max(chosen.generation()), next.cluster).id();
+
         let kept = self.prepare(&mut next, Backend::Postgres).await?;
         self.node.finish_recovery(&next).await.map_err(refused)?;
         Ok(Some(kept))

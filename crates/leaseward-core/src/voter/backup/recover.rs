@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::Backend;
+use leaseward_raft::internal::peers_of;
 use leaseward_raft::replica::restore::{Unfinished, check_finished};
 use leaseward_raft::replica::survivor::Survivor;
 use leaseward_raft::storage::cluster_id::ClusterId;
@@ -18,8 +19,7 @@ use leaseward_state::config::{Digest, Version};
 use leaseward_state::{Code, Generation, SetName, State, UnixMillis};
 use leaseward_sync::BlobStore;
 
-use super::marks::Marks;
-use super::restore::{Restore, next_generation, refused, spawn};
+use super::restore::{Progress, Restore, Target, refused, spawn};
 use super::write::{Completion, ReadError, Sink, Source, write};
 use super::{BackupError, Restored, inspect};
 use crate::content::apply_delta;
@@ -49,7 +49,7 @@ pub struct Recovered {
 /// See [`super::restore()`] for `at_least` and `generation`.
 ///
 /// # Errors
-/// [`BackupError`], with `LW0606` if the node is still running.
+/// [`BackupError`], with `LW0606` if the node is still running, and `LW0409` if another node may have a leader.
 ///
 /// # Cancel safety
 /// As [`super::restore()`].
@@ -68,8 +68,8 @@ pub async fn recover(
     });
     let target = target.await?;
     let (survivor, omitted) = save(survivor, from.clone()).await?;
-    let restore = Restore { file: from.join(BACKUP), at_least, generation, is_rehearsal: false, on_wait: |_| () };
-    let restored = restore.run(target).await?;
+    let restore = Restore { peers: peers_of(&survivor), ..Restore::new(from.join(BACKUP), from, at_least, generation) };
+    let restored = restore.run(Target::Unfinished(target)).await?;
     let Survivor { state, others, divergence, .. } = survivor;
     Ok(Recovered { restored, last_write: state.now(), omitted, others, divergence })
 }
@@ -83,11 +83,11 @@ pub async fn recover_in_place(
     dir: PathBuf,
     at_least: Duration,
     generation: Option<Generation>,
-    on_wait: fn(Duration),
+    on_progress: fn(Progress),
 ) -> Result<Recovered, BackupError> {
-    let restore = Restore { file: dir.join(BACKUP), at_least, generation, is_rehearsal: false, on_wait };
+    let restore = Restore { on_progress, ..Restore::new(dir.join(BACKUP), dir.clone(), at_least, generation) };
     if let Some(target) = Unfinished::resume_recovery(&dir).map_err(refused)? {
-        let restored = restore.run(target).await?;
+        let restored = restore.run(Target::Unfinished(target)).await?;
         let omitted = spawn(move || Ok(inspect(&dir.join(BACKUP))?.1)).await?;
         return Ok(Recovered {
             last_write: restored.contents.head.at,
@@ -98,15 +98,13 @@ pub async fn recover_in_place(
         });
     }
 
-    // A refusal must come before the marker, which keeps the old node from starting.
     let survivor = open(&dir, generation).await?;
-    let marks = Marks::beside(&dir.canonicalize()?.join(BACKUP), ClusterId::of(survivor.cluster));
-    next_generation(survivor.state.generation(), &marks, generation)?;
     let (mut survivor, omitted) = save(survivor, dir).await?;
     let (last_write, others, divergence) =
         (survivor.state.now(), take(&mut survivor.others), survivor.divergence.take());
-    let target = spawn(move || Unfinished::recover_in(survivor).map_err(refused)).await?;
-    Ok(Recovered { restored: restore.run(target).await?, last_write, omitted, others, divergence })
+    let restore = Restore { peers: peers_of(&survivor), ..restore };
+    let restored = restore.run(Target::Recovered(Box::new(survivor))).await?;
+    Ok(Recovered { restored, last_write, omitted, others, divergence })
 }
 
 /// Opens a stopped node, unless a recovery from it would create a second cluster.

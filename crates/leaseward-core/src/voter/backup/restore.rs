@@ -3,32 +3,39 @@
 //! Invariants:
 //! - The directory becomes startable only after the whole backup is verified and its content is durable.
 //! - It also waits out the deadline of every server instance that the old generation may have started after the backup,
-//!   as the new one has no record of them. This assumes that the old generation stopped before the restore began.
+//!   as the new one has no record of them. The known nodes must have no leader, before and after that wait.
+//! - A node that is in the directory stays unchanged until then. So it starts as before if the command is refused.
 //! - The new generation starts with a wait of its own for the clients' leases, whose TTLs can be much longer.
 
+use std::collections::BTreeMap;
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::StartError;
+use leaseward_raft::internal::{OldNode, Peers, peers_of};
 use leaseward_raft::replica::restore::Unfinished;
+use leaseward_raft::replica::survivor::Survivor;
 use leaseward_raft::runtime::background::blocking;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::random;
 use leaseward_raft::storage::cluster_id::ClusterId;
+use leaseward_raft::storage::identity::Identity;
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::internal::{SafetyRule, server_grace_ms};
 use leaseward_state::machine::Machine;
 use leaseward_state::server::{FenceEarned, Placement, Server};
 use leaseward_state::session::Owner;
-use leaseward_state::{Generation, Revision, ServerName, State, UnixMillis};
+use leaseward_state::{Code, Generation, Revision, ServerName, State, UnixMillis};
 use leaseward_sync::BlobStore;
 use tokio::time::{Instant, sleep_until};
 
 use super::check::{Checked, Contents, examine, open, read};
 use super::format::BackupError;
-use super::marks::Marks;
+use super::marks::Taken;
+use super::peers;
 use super::rehearse::disarm;
+use crate::client::cluster_id::read_id;
 use crate::limits::TTL;
 
 /// The longest default grace period that the leader adds without a death certificate (fence level F1).
@@ -51,7 +58,7 @@ pub struct Restored {
 }
 
 /// Restores the backup `file` into the empty directory `dir`, for the first voter of a new generation. The directory is
-/// durable on return. Stop the old cluster first.
+/// durable on return. Stop the old cluster first: the call fails if it finds a node that may have a leader.
 ///
 /// The call waits until the old cluster's servers must have stopped, judging by the TTLs and grace periods in the
 /// backup. `at_least` is a minimum for that wait, to cover settings changed after the backup.
@@ -63,7 +70,7 @@ pub struct Restored {
 /// wait.
 ///
 /// `generation` must be higher than the cluster's latest one. `None` picks the next one after the backup's and after
-/// every restore marker in the backup's directory.
+/// every backup and restore marker in the backup's directory.
 ///
 /// # Errors
 /// [`BackupError`]. `dir` is then not startable, and the call can be repeated.
@@ -76,22 +83,41 @@ pub async fn restore(
     at_least: Duration,
     generation: Option<Generation>,
 ) -> Result<Restored, BackupError> {
-    restore_with(file, dir, at_least, generation, |_| ()).await
+    let target = Target::empty(&dir).await?;
+    Restore::new(file, dir, at_least, generation).run(target).await
 }
 
-/// As [`restore`]. `on_wait` is told how long the call is about to wait for the old cluster's servers.
+/// A step of a restore or a recovery that its operator should know of.
+#[derive(Debug)]
+pub enum Progress {
+    /// It is about to wait this long for the old cluster's servers.
+    Waiting(Duration),
+    /// The old node's files have moved to this directory.
+    SetAside(PathBuf),
+}
+
+/// As [`restore`], but `dir` may also belong to a machine of that cluster. The files of its node move to a subdirectory.
+/// The agent's files, the certificates and the backups stay.
 ///
 /// # Errors
-/// As [`restore`].
+/// As [`restore`], with `LW0606` if the node is running.
 pub async fn restore_with(
     file: PathBuf,
     dir: PathBuf,
     at_least: Duration,
     generation: Option<Generation>,
-    on_wait: fn(Duration),
+    on_progress: fn(Progress),
 ) -> Result<Restored, BackupError> {
-    let target = spawn(move || Unfinished::restore_into(&dir).map_err(refused)).await?;
-    Restore { file, at_least, generation, is_rehearsal: false, on_wait }.run(target).await
+    let mut restore = Restore { on_progress, ..Restore::new(file, dir.clone(), at_least, generation) };
+    if !OldNode::is_in(&dir) {
+        return restore.run(Target::empty(&dir).await?).await;
+    }
+
+    // If the old node can still be read, it knows its peers, and any TTL that has grown since the backup.
+    if let Ok(old) = Survivor::open(&dir).await {
+        (restore.peers, restore.at_least) = (peers_of(&old), at_least.max(copies_end_within(&old.state)));
+    }
+    restore.run(Target::Replaced(spawn(move || OldNode::open(&dir).map_err(refused)).await?)).await
 }
 
 /// As [`restore`], but the result is a cluster of its own, which can run beside the one that the backup is of. Its
@@ -100,33 +126,92 @@ pub async fn restore_with(
 /// # Errors
 /// As [`restore`].
 pub async fn rehearse(file: PathBuf, dir: PathBuf) -> Result<Restored, BackupError> {
-    let target = spawn(move || Unfinished::restore_into(&dir).map_err(refused)).await?;
-    Restore { file, at_least: Duration::ZERO, generation: None, is_rehearsal: true, on_wait: |_| () }.run(target).await
+    let target = Target::empty(&dir).await?;
+    Restore { is_rehearsal: true, ..Restore::new(file, dir, Duration::ZERO, None) }.run(target).await
+}
+
+/// The locked directory that a restore writes to.
+pub(super) enum Target {
+    /// It was empty, or an interrupted command has already changed it.
+    Unfinished(Unfinished),
+    /// The backup replaces its node.
+    Replaced(OldNode),
+    /// Its node continues as the next generation.
+    Recovered(Box<Survivor>),
+}
+
+impl Target {
+    pub(super) async fn empty(dir: &Path) -> Result<Self, BackupError> {
+        let dir = dir.to_owned();
+        spawn(move || Unfinished::restore_into(&dir).map(Self::Unfinished).map_err(refused)).await
+    }
 }
 
 /// One restore, whatever directory it goes to.
+#[derive(Clone)]
 pub(super) struct Restore {
     pub(super) file: PathBuf,
+    /// The data directory that has whatever is left of the old node.
+    pub(super) old_data: PathBuf,
+    /// The names of that node's peers, by address.
+    pub(super) peers: BTreeMap<String, String>,
     pub(super) at_least: Duration,
     pub(super) generation: Option<Generation>,
     pub(super) is_rehearsal: bool,
-    pub(super) on_wait: fn(Duration),
+    pub(super) on_progress: fn(Progress),
+}
+
+/// A restore that has passed its first checks.
+struct Prepared {
+    taken: Taken,
+    peers: Peers,
+    generation: Generation,
+    /// How long the old generation's servers can still run.
+    wait: Duration,
+    has_ca: bool,
 }
 
 impl Restore {
-    pub(super) async fn run(self, target: Unfinished) -> Result<Restored, BackupError> {
-        let (began, Self { file, at_least, generation, is_rehearsal, on_wait }) = (Instant::now(), self);
-        let reading = move || match unpack(&file, &target, generation) {
-            Ok(unpacked) => Ok((unpacked, target)),
-            Err(error) => {
+    pub(super) fn new(file: PathBuf, old_data: PathBuf, at_least: Duration, generation: Option<Generation>) -> Self {
+        Self { file, old_data, peers: BTreeMap::new(), at_least, generation, is_rehearsal: false, on_progress: drop }
+    }
+
+    pub(super) async fn run(self, target: Target) -> Result<Restored, BackupError> {
+        let (mut prepared, target) = match (self.prepare().await, target) {
+            (Err(error), Target::Unfinished(target)) => {
                 target.give_up();
-                Err(error)
+                return Err(error);
             }
+            (prepared, target) => (prepared?, target),
         };
-        let (Unpacked { contents, mut state, generation, marks }, target) = spawn(reading).await?;
+
+        // The content is written during the wait, unless an old node must stay as it is.
+        let (began, file, on_progress) = (Instant::now(), self.file.clone(), self.on_progress);
+        let is_occupied = !matches!(target, Target::Unfinished(_));
+        if is_occupied {
+            self.outwait_old_generation(began, &mut prepared).await?;
+        }
+        let has_ca = prepared.has_ca;
+        let (Checked { contents, mut state, .. }, target) = spawn(move || {
+            let target = match target {
+                Target::Unfinished(target) => target,
+                Target::Recovered(survivor) => Unfinished::recover_in(*survivor).map_err(refused)?,
+                Target::Replaced(old) => {
+                    let (target, aside) = old.replace(has_ca).map_err(refused)?;
+                    aside.map(Progress::SetAside).into_iter().for_each(on_progress);
+                    target
+                }
+            };
+            Ok((unpack(&file, &target)?, target))
+        })
+        .await?;
+        if !is_occupied && !self.is_rehearsal {
+            self.outwait_old_generation(began, &mut prepared).await?;
+        }
 
         // The old generation may have started servers and granted leases after the backup.
-        if !is_rehearsal {
+        let Prepared { taken, generation, .. } = prepared;
+        if !self.is_rehearsal {
             state.pause_servers_without_grace();
             if !SafetyRule::RestoreLeases.is_disabled() {
                 state.begin_restore_wait();
@@ -134,27 +219,21 @@ impl Restore {
         }
         let mut next_state = state_of_generation(&state, generation)?;
         let mut lineage = ClusterId::of(contents.head.cluster);
-        if is_rehearsal {
+        if self.is_rehearsal {
             // No node or agent of the live cluster takes another lineage for its own successor.
             if !SafetyRule::RehearsalApart.is_disabled() {
                 lineage = ClusterId::first(random::unique());
             }
             disarm(&mut next_state)?;
-        } else if !SafetyRule::RestoreServers.is_disabled() {
-            let wait = copies_end_within(&state).max(at_least);
-            on_wait(wait);
-            sleep_until(began + wait).await;
         }
 
         let (cluster, revision, old) =
             (lineage.restored(generation, random::unique()), next_state.revision(), state.generation());
         let mark = spawn(move || {
             // Backups are often in a read-only directory, which is no reason to leave a cluster down.
-            let mark = match is_rehearsal {
+            let mark = match self.is_rehearsal {
                 true => Err("a rehearsal needs none".to_owned()),
-                false => {
-                    marks.leave(generation).map_err(|error| format!("{}: {error}", marks.of(generation).display()))
-                }
+                false => taken.leave_marker(&self.backup_dir(), generation),
             };
             target.finish(old, cluster, &next_state).map_err(refused)?;
             Ok(mark)
@@ -162,31 +241,71 @@ impl Restore {
         .await?;
         Ok(Restored { contents, cluster: cluster.id(), generation, revision, mark })
     }
+
+    /// Verifies the backup, asks the peers and chooses the generation. It writes nothing.
+    async fn prepare(&self) -> Result<Prepared, BackupError> {
+        let this = self.clone();
+        let (state, mut taken, peers) = spawn(move || {
+            let Checked { contents, state, .. } = verify_restorable(&this.file)?;
+            let (cluster, mut taken) = (contents.head.cluster, Taken::by(contents.head.cluster));
+            if !this.is_rehearsal {
+                check_same_cluster(&this.old_data, cluster)?;
+            }
+            taken.search_data(&this.old_data);
+            if let (Err(error), None) = (taken.search_backups(&this.backup_dir()), this.generation) {
+                let why = format!(
+                    "cannot search the backup's directory for earlier restores ({error}): specify a generation"
+                );
+                return Err(BackupError::Unfit(why));
+            }
+            let peers = peers::known(cluster, &state, &this.old_data, this.peers);
+            Ok((state, taken, peers))
+        })
+        .await?;
+
+        if !self.is_rehearsal {
+            ask_peers(&peers, &mut taken).await?;
+        }
+        let generation = taken.next(self.generation)?;
+        state_of_generation(&state, generation)?;
+        let (wait, has_ca) = (copies_end_within(&state).max(self.at_least), state.authority().is_ok());
+        Ok(Prepared { taken, peers, generation, wait, has_ca })
+    }
+
+    /// Waits until no server of the old generation can run, and checks that its nodes have not returned meanwhile.
+    async fn outwait_old_generation(&self, began: Instant, prepared: &mut Prepared) -> Result<(), BackupError> {
+        if !SafetyRule::RestoreServers.is_disabled() {
+            (self.on_progress)(Progress::Waiting(prepared.wait));
+            sleep_until(began + prepared.wait).await;
+        }
+        ask_peers(&prepared.peers, &mut prepared.taken).await?;
+        prepared.taken.next(Some(prepared.generation)).map(drop)
+    }
+
+    /// A symbolic link to the backup is resolved first.
+    fn backup_dir(&self) -> PathBuf {
+        self.file.canonicalize().unwrap_or_else(|_| self.file.clone()).with_file_name("")
+    }
 }
 
-/// Returns a generation above that of the backup, `own`, and above those of earlier restores.
-pub(super) fn next_generation(
-    own: Generation,
-    marks: &Marks,
-    asked: Option<Generation>,
-) -> Result<Generation, BackupError> {
-    let unfit = |why| Err(BackupError::Unfit(why));
-    match (asked, marks.last()) {
-        (Some(asked), _) if asked.0 <= own.0 => {
-            unfit(format!("the generation must be higher than the backup's ({}); got {}", own.0, asked.0))
-        }
-        (Some(asked), Ok(Some(last))) if asked.0 <= last.0 => unfit(format!(
-            "the cluster was already restored as generation {}: specify a higher one, or remove {} if that \
-             generation was never used",
-            last.0,
-            marks.of(last).display()
-        )),
-        (Some(asked), _) => Ok(asked),
-        (None, Ok(last)) => Ok(Generation(last.map_or(own.0, |last| last.0.max(own.0)).saturating_add(1))),
-        (None, Err(error)) => {
-            unfit(format!("cannot search the backup's directory for earlier restores ({error}): specify a generation"))
-        }
+async fn ask_peers(peers: &Peers, taken: &mut Taken) -> Result<(), BackupError> {
+    let latest = peers.check_down().await.map_err(refused)?;
+    latest.into_iter().for_each(|generation| taken.add(generation, "a node that still runs"));
+    Ok(())
+}
+
+/// Refuses the directory of another cluster's machine. The agent decides, because a node that lost its data may have
+/// created a new cluster by itself.
+fn check_same_cluster(data: &Path, cluster: u128) -> Result<(), BackupError> {
+    let own = read_id(&data.join("agent/cluster")).or_else(|| Some(Identity::read(data).ok()??.cluster));
+    if own.is_none_or(|own| ClusterId::of(own).lineage() == ClusterId::of(cluster).lineage()) {
+        return Ok(());
     }
+    let why = format!(
+        "{} belongs to another cluster than this backup, or to a rehearsal: check the file, or choose an empty directory",
+        data.display()
+    );
+    Err(BackupError::Directory { code: Code::TargetExists.into(), why })
 }
 
 fn state_of_generation(state: &State, generation: Generation) -> Result<State, BackupError> {
@@ -195,42 +314,31 @@ fn state_of_generation(state: &State, generation: Generation) -> Result<State, B
     })
 }
 
-/// A backup whose blobs are in the new directory.
-struct Unpacked {
-    contents: Contents,
-    state: State,
-    /// The new generation.
-    generation: Generation,
-    marks: Marks,
-}
-
-/// Checks all of the backup, and puts its blobs and its encrypted CA into the new directory.
-fn unpack(file: &Path, target: &Unfinished, generation: Option<Generation>) -> Result<Unpacked, BackupError> {
+fn verify_restorable(file: &Path) -> Result<Checked, BackupError> {
     if file.metadata().is_ok_and(|it| it.file_type().is_fifo()) {
         return Err(BackupError::Unfit(format!(
             "{} is a pipe, but a restore reads the backup twice: save it to a file first",
             file.display()
         )));
     }
-    // Verify before writing, so that a truncated or corrupt backup leaves nothing behind.
-    let Checked { contents, state, .. } = examine(file)?;
-    if contents.head.feature_level > FEATURE_LEVEL {
-        let why =
-            format!("it needs feature level {}; this release supports {FEATURE_LEVEL}", contents.head.feature_level);
-        return Err(BackupError::Newer(why));
+    let checked = examine(file)?;
+    match checked.contents.head.feature_level {
+        ..=FEATURE_LEVEL => Ok(checked),
+        level => {
+            Err(BackupError::Newer(format!("it needs feature level {level}; this release supports {FEATURE_LEVEL}")))
+        }
     }
-    let marks = Marks::beside(file, ClusterId::of(contents.head.cluster));
-    let generation = next_generation(state.generation(), &marks, generation)?;
-    state_of_generation(&state, generation)?;
-    drop(state);
+}
+
+/// Reads the backup again, and puts its blobs and its encrypted CA into the new directory.
+fn unpack(file: &Path, target: &Unfinished) -> Result<Checked, BackupError> {
     let blob_error =
         |error: leaseward_sync::Error| BackupError::Directory { code: error.code().to_owned(), why: error.to_string() };
     let store = BlobStore::open(&target.path().join("blobs")).map_err(blob_error)?;
-    let Checked { contents, state, sealed_ca } =
-        read(open(file)?, file, |blobs| store.put_loose(&blobs).map_err(blob_error))?;
+    let checked = read(open(file)?, file, |blobs| store.put_loose(&blobs).map_err(blob_error))?;
     store.settle().map_err(blob_error)?;
-    sealed_ca.map_or(Ok(()), |sealed| target.keep_ca(&sealed)).map_err(refused)?;
-    Ok(Unpacked { contents, state, generation, marks })
+    checked.sealed_ca.as_ref().map_or(Ok(()), |sealed| target.keep_ca(sealed)).map_err(refused)?;
+    Ok(checked)
 }
 
 /// Returns the longest TTL plus the longest grace period of the backup's servers and timers. The TTL of a disconnected

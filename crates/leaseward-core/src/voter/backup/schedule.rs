@@ -50,8 +50,10 @@ pub struct BackupSchedule {
     pub every: Duration,
     /// The absolute path of their directory.
     pub dir: PathBuf,
-    /// How many to keep.
-    pub keep: usize,
+    /// Whether that directory is created if it is missing.
+    pub creates_dir: bool,
+    /// How many of the newest to keep. `None` keeps five, and three more that reach back a week.
+    pub keep: Option<usize>,
     /// Their total size. `None` stands for a tenth of the file system.
     pub max_bytes: Option<u64>,
     /// The free space below which the node refuses writes.
@@ -75,8 +77,8 @@ impl BackupSchedule {
         // A node that joins knows nothing yet about its cluster's age.
         replica.published().wait_for(|published| published.state.revision() > Revision(0)).await.ok();
         let (stem, dir) = (format!("{}-{}-", replica.cluster_name(), replica.status().name), self.dir.clone());
-        let shelf =
-            Shelf { dir, stem, keep: self.keep, max_bytes: self.max_bytes, free_bytes_min: self.free_bytes_min };
+        let Self { creates_dir, keep, max_bytes, free_bytes_min, .. } = self;
+        let shelf = Shelf { dir, stem, creates_dir, keep, max_bytes, free_bytes_min };
         let is_on = self.is_enabled.unwrap_or_else(|| has_default_backups(&replica.published().borrow().state));
         let report = BackupReport {
             every_ms: is_on.then_some(self.every.as_millis() as u64),

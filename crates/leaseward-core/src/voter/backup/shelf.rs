@@ -29,6 +29,11 @@ const TIME_SHAPE: &str = "00000000T000000Z";
 /// A backup whose time is further ahead than this was taken while the clock was wrong.
 const AHEAD_MS_MAX: u64 = 60_000;
 
+/// By default, the newest backups stay, and the first one of each of the last periods. That reaches back a week or more.
+const NEWEST_KEPT: usize = 5;
+const PERIODS_KEPT: usize = 3;
+const PERIOD_MS: u64 = 4 * 86_400_000;
+
 /// The free space that a backup leaves on a large disk. On a smaller one it leaves a tenth.
 const RESERVE_BYTES: u64 = 1 << 30;
 
@@ -41,7 +46,10 @@ pub(super) struct Shelf {
     pub(super) dir: PathBuf,
     /// The start of each name, which has the cluster and the node.
     pub(super) stem: String,
-    pub(super) keep: usize,
+    /// Whether a missing directory is created. One that the operator chose may be on a share that is not mounted.
+    pub(super) creates_dir: bool,
+    /// How many of the newest are kept. `None` stands for [`is_kept_by_default`].
+    pub(super) keep: Option<usize>,
     /// `None` stands for a tenth of the file system.
     pub(super) max_bytes: Option<u64>,
     /// The free space below which the node refuses writes.
@@ -52,7 +60,10 @@ impl Shelf {
     /// Returns the finished backups, newest first. Those with a time in the future come last.
     pub(super) fn list(&self) -> io::Result<Vec<BackupFile>> {
         let entries = match fs::read_dir(&self.dir) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound && self.creates_dir => return Ok(Vec::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Err(io::Error::other("`backup.dir` does not exist; mount or create it"));
+            }
             entries => entries?,
         };
         let mut files = Vec::new();
@@ -110,9 +121,10 @@ impl Shelf {
 
     /// Begins a backup, in place of any that was interrupted.
     pub(super) fn begin(&self) -> io::Result<Partial> {
-        let is_new = !self.dir.exists();
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
-        self.dir.parent().filter(|_| is_new).map_or(Ok(()), sync_names)?;
+        if self.creates_dir && !self.dir.exists() {
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.dir)?;
+            self.dir.parent().map_or(Ok(()), sync_names)?;
+        }
 
         let path = self.dir.join(format!(".{}partial", self.stem));
         remove(&path)?;
@@ -123,6 +135,13 @@ impl Shelf {
             (self.max_bytes.unwrap_or(tenth), tenth.min(RESERVE_BYTES).max(2 * self.free_bytes_min));
         Ok(Partial { shelf: self.clone(), path, file, older, max_bytes, reserve, written: 0, synced: 0 })
     }
+}
+
+/// Returns whether the backup at `place` stays beside a new one. `older` has the newest first.
+fn is_kept_by_default(older: &[BackupFile], place: usize) -> bool {
+    let dated: Vec<_> = older.iter().filter(|file| file.at.0 > 0 && !is_ahead(file)).collect();
+    let periods = dated.chunk_by(|a, b| a.at.0 / PERIOD_MS == b.at.0 / PERIOD_MS).take(PERIODS_KEPT);
+    place + 1 < NEWEST_KEPT || periods.filter_map(<[_]>::last).any(|first| first.name == older[place].name)
 }
 
 /// Returns whether a backup's time is in the future, so that it says nothing about its age.
@@ -204,9 +223,12 @@ impl Partial {
         self.shelf.sync()?;
 
         let mut used = self.file.metadata()?.len();
-        for (place, file) in self.older.iter().filter(|file| file.name != name).enumerate() {
-            used += file.bytes;
-            if place + 2 > self.shelf.keep || used > self.max_bytes {
+        self.older.retain(|file| file.name != name);
+        for (place, file) in self.older.iter().enumerate() {
+            let is_kept =
+                self.shelf.keep.map_or_else(|| is_kept_by_default(&self.older, place), |keep| place + 1 < keep);
+            used += if is_kept { file.bytes } else { 0 };
+            if !is_kept || used > self.max_bytes {
                 self.shelf.remove(&file.name)?;
             }
         }
@@ -233,7 +255,7 @@ mod tests {
 
     fn shelf(dir: &tempfile::TempDir) -> Shelf {
         let (dir, stem) = (dir.path().join("backups"), "cluster-0-m1-".to_owned());
-        Shelf { dir, stem, keep: 3, max_bytes: None, free_bytes_min: 0 }
+        Shelf { dir, stem, creates_dir: true, keep: Some(3), max_bytes: None, free_bytes_min: 0 }
     }
 
     fn backup(at: u64) -> Vec<u8> {
@@ -287,6 +309,26 @@ mod tests {
 
         assert_eq!(hours(&shelf), [3, 2, 1]);
         assert_eq!(fs::read_dir(&shelf.dir).unwrap().count(), 3);
+    }
+
+    #[test]
+    fn default_retention_reaches_back_a_week_with_few_files() {
+        for every in [5, 12, 24] {
+            let dir = tempfile::tempdir().unwrap();
+            let shelf = Shelf { keep: None, ..shelf(&dir) };
+            for hour in (11..17 * 24).step_by(every) {
+                take(&shelf, &backup(hour * HOUR_MS)).unwrap();
+                let kept = hours(&shelf);
+                assert!(kept.len() <= 8 && kept[kept.len() - 1] <= hour.saturating_sub(7 * 24).max(11), "{kept:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn configured_directory_is_not_created() {
+        let dir = tempfile::tempdir().unwrap();
+        let shelf = Shelf { creates_dir: false, ..shelf(&dir) };
+        assert!(shelf.list().is_err() && take(&shelf, &backup(HOUR_MS)).is_err() && !shelf.dir.exists());
     }
 
     #[test]

@@ -76,6 +76,13 @@ fn connection(says: &mut Explanation, state: &State, name: &MachineName, machine
             _ => format!("it has had no session since {since}"),
         });
         lockout(says, state, name);
+        if state.generation().0 > 0 && !matches!(end, Some(SessionEnd::Expired | SessionEnd::Ended)) {
+            let generation = state.generation().0;
+            says.because(format!(
+                "the cluster was restored as generation {generation}; an agent stays away if it has used a later one, or \
+                 another with that number (LW0614)"
+            ));
+        }
         says.hint("leaseward machine check", "run on the machine to find out why its agent does not connect");
     }
     if let Some(at) = machine.suspected {

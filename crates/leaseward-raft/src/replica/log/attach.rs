@@ -5,7 +5,6 @@
 //! - A start fills the tables only for a cluster that has never run, and only if they are empty.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::{fs, io};
 
 use leaseward_postgres::internal::{keep_addresses_in, set_attempt_timeout};
 use leaseward_postgres::{BULK_WITHIN, Database, DatabaseError, Head, Tables};
@@ -14,11 +13,10 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::database::offline::{self, Image};
-use crate::database::{mark, query_timeout};
+use crate::database::query_timeout;
+use crate::replica::aside::set_aside;
 use crate::replica::error::StartError;
-use crate::replica::health::marker::{MARKER, SUPERSEDED};
 use crate::replica::membership::join::WARN_AFTER;
-use crate::runtime::disk::sync_names;
 use crate::settings::Settings;
 use crate::storage::cluster_id::{ClusterId, ClusterRelation};
 use crate::storage::identity::{Backend, DataDir, Identity};
@@ -133,28 +131,12 @@ async fn adopt(
     let image =
         image.ok_or_else(|| DatabaseError::Unavailable("the snapshot was replaced while it was read".into()))?;
     if image.membership.nodes.get(&own.node).is_none_or(|node| node.name != name) {
-        let why = format!("the recovered cluster has no node {name}: move its data directory away, and join again");
+        let why = format!("the recovered cluster has no node {name}: stop its agent, and run `leaseward join`");
         return Err(refused(Code::Quarantined, why));
     }
-    set_aside(data, own.generation)
+    set_aside(data.path(), Some(own.generation), &[])
         .map_err(|error| StartError::Io { what: "cannot move the old state aside".into(), error })?;
     let generation = ClusterId::of(image.cluster).generation().0;
     info!(generation, "the cluster was recovered; joining its new generation");
     Ok(data.claim(image.cluster, own.node, generation)?)
-}
-
-/// Moves the state of a generation that is over into a subdirectory. It can be repeated after an interruption.
-pub(crate) fn set_aside(data: &DataDir, generation: u16) -> io::Result<()> {
-    let aside = data.join(&format!("generation-{generation}"));
-    fs::create_dir_all(&aside)?;
-    for part in ["wal", "state", "snapshots", "recall", mark::FILE, mark::WAIT_FILE, MARKER, SUPERSEDED] {
-        let (from, to) = (data.join(part), aside.join(part));
-        match (from.try_exists()?, to.is_dir()) {
-            (true, true) => fs::remove_dir_all(from)?,
-            (true, false) => fs::rename(from, to)?,
-            (false, _) => {}
-        }
-    }
-    sync_names(&aside)?;
-    sync_names(data.path())
 }

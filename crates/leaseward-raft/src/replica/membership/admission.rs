@@ -174,8 +174,7 @@ impl Members {
                     missed = ?check.missed(false).keys(),
                     ?join,
                     "waiting for a majority of the known voters to confirm that this node has lost no log entries. \
-                     If they were permanently replaced, restart it with an empty data directory and \
-                     `cluster.replace = true`"
+                     If they were permanently replaced, stop it, and replace its data with `leaseward join`"
                 );
             }
             drop(this);

@@ -54,6 +54,10 @@ impl StoppedNode {
 
     /// Starts the new generation on the backend `to`, which must have the config content.
     pub async fn finish_conversion(&mut self, to: Backend, next: &Transition) -> Result<(), StartError> {
+        // A node may have returned during the wait.
+        if next.may_lack_commits {
+            self.peers(next.cluster, &[&next.membership]).check_down().await?;
+        }
         // Raft's nodes must all get the same state, so they do not read their clocks.
         let image = next.image(if to == Backend::Raft { next.state.now() } else { UnixMillis(wall_millis()) })?;
         self.mark_converting(to, next.cluster)?;
@@ -76,7 +80,11 @@ impl StoppedNode {
             if self.has_leader(&head).await? {
                 return Err(still_runs("the cluster"));
             }
-            self.load_all(&head).await?;
+            // These tables may be an idle copy of those that the other nodes use.
+            let image = self.load_all(&head).await?;
+            if self.peers(image.cluster, &[&image.membership]).has_leader().await {
+                return Err(still_runs("the cluster"));
+            }
             head = self.halt(&head, CONVERTED).await?;
             if !is_converted(&head) {
                 return Err(changed_meanwhile());

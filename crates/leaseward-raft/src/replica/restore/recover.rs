@@ -118,7 +118,9 @@ impl StoppedNode {
             Instant::now() + resumes_within(&self.database, self.settings.timing, allowance(&self.database, None));
         loop {
             let peers = self.query_peers(cluster, memberships).await;
-            if Instant::now() >= deadline || peers.iter().all(|(_, peer)| *peer != Peer::Active) {
+            if Instant::now() >= deadline
+                || peers.iter().all(|(_, peer)| !matches!(peer, Peer::Serving | Peer::Waiting { .. }))
+            {
                 return peers;
             }
             sleep(self.settings.timing.election_min).await;
@@ -148,7 +150,7 @@ fn choose_generation(
     for (name, peer) in peers {
         match peer {
             Peer::Silent => silent.push(name.as_str()),
-            Peer::Active => {
+            Peer::Serving | Peer::Waiting { .. } => {
                 let why = format!(
                     "{name} has not stopped serving, and may use another primary: fence the old primary and let \
                      {name} reach this database, or stop its agent"
@@ -201,7 +203,8 @@ mod tests {
     #[test]
     fn the_operator_can_vouch_only_for_a_silent_node() {
         assert_eq!([None, Some(2), Some(9)].map(|asked| chosen(Peer::Silent, asked)), [None, None, Some(9)]);
-        for peer in [Peer::Active, Peer::Refuses(String::new()), Peer::Halted { generation: 2, revision: Revision(11) }]
+        for peer in
+            [Peer::Serving, Peer::Refuses(String::new()), Peer::Halted { generation: 2, revision: Revision(11) }]
         {
             assert_eq!(chosen(peer, Some(9)), None);
         }

@@ -12,11 +12,13 @@ use leaseward_postgres::{BULK_WITHIN, Database, Head, SCHEMA_VERSION, Tables};
 use leaseward_state::{Code, Generation, State, UnixMillis};
 use tokio::time::sleep;
 
+use super::peers::{Peer, Peers};
 use crate::database::mark;
 use crate::database::offline::{self, Image, Verdict};
 use crate::net::connector::Connector;
+use crate::replica::aside::set_aside;
 use crate::replica::error::StartError;
-use crate::replica::log::attach::{CONVERTING, refused, set_aside};
+use crate::replica::log::attach::{CONVERTING, refused};
 use crate::replica::survivor::read_image;
 use crate::runtime::background;
 use crate::runtime::disk::sync_names;
@@ -171,12 +173,24 @@ impl StoppedNode {
         let (node, name) = (self.identity()?.node, &self.settings.name);
         if membership.nodes.get(&node).is_none_or(|listed| listed.name != *name) {
             let why = format!(
-                "the cluster has no node {name} with the ID {node}: use another node, then join this one with an \
-                 empty data directory"
+                "the cluster has no node {name} with the ID {node}: use another node, then join this one again"
             );
             return Err(refused(Code::Quarantined, why));
         }
         Ok(node)
+    }
+
+    /// Asks every other node of these memberships. Returns each with its name.
+    pub(super) async fn query_peers(&self, cluster: u128, memberships: &[&Membership]) -> Vec<(String, Peer)> {
+        self.peers(cluster, memberships).query().await
+    }
+
+    pub(super) fn peers(&self, cluster: u128, memberships: &[&Membership]) -> Peers {
+        let me = self.data.identity().map(|own| (own.node, &self.settings.name));
+        let nodes = memberships.iter().flat_map(|membership| &membership.nodes);
+        let others = nodes.filter(|(id, node)| Some((**id, &node.name)) != me);
+        let names = others.map(|(_, node)| (node.peer_address.clone(), node.name.clone())).collect();
+        Peers { cluster, connectors: vec![self.connector.clone()], names }
     }
 
     /// Returns the target of an unfinished conversion.
@@ -210,7 +224,7 @@ impl StoppedNode {
     pub(super) fn enter(&mut self, cluster: u128, node: NodeId) -> Result<(), StartError> {
         match self.data.identity() {
             Some(own) if own.cluster == cluster => return Ok(()),
-            Some(own) => set_aside(&self.data, own.generation).map_err(|error| self.io(error))?,
+            Some(own) => _ = set_aside(self.data.path(), Some(own.generation), &[]).map_err(|error| self.io(error))?,
             None => self.data.set_backend(Backend::Postgres)?,
         }
         self.data.has_begun().map_err(|error| self.io(error))?;

@@ -3,24 +3,35 @@
 //! Invariants:
 //! - A marker is durable before the first change, and is removed only after the last one is durable.
 //! - While it exists, no node starts, so a half-restored directory never becomes an empty cluster.
-//! - Only the command that left a marker continues after it.
+//! - Only the command that left a marker continues after it, or a restore replaces everything.
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use leaseward_state::{Code, Generation, State};
 
 use super::{claimable, write_start};
+use crate::replica::aside::set_aside;
 use crate::replica::error::StartError;
-use crate::replica::log::attach::set_aside;
+use crate::replica::log::attach::CONVERTING;
 use crate::replica::survivor::Survivor;
 use crate::runtime::disk::sync_names;
 use crate::storage::cluster_id::ClusterId;
-use crate::storage::identity::{DataDir, Identity, write_durably};
+use crate::storage::identity::{Backend, DataDir, Identity, write_durably};
 use crate::storage::sled_store::SledStore;
 
-/// The marker of a restore into an empty directory.
+/// The marker of a restore that is setting the old node's files aside. It then becomes [`RESTORING`].
+const REPLACING: &str = "replacing";
+
+/// The marker of a finished restore, beside a certificate from before it. `init` replaces that certificate.
+pub const AWAITS_INIT: &str = "awaits-init";
+
+/// What belongs to a node, apart from its state. The identity goes last, so that an interrupted move is noticed.
+const NODE_PARTS: [&str; 8] =
+    ["blobs", RESTORED_CA, "beginning", CONVERTING, RECOVERING, AWAITS_INIT, "anchor", "identity"];
+
+/// The marker of a restore into a directory without an old node's files.
 const RESTORING: &str = "restoring";
 
 /// The marker of a recovery in a survivor's own directory.
@@ -51,7 +62,7 @@ pub fn check_finished(dir: &Path) -> Result<(), StartError> {
             "the recovery in {shown} has not finished: run `leaseward node recover {shown}` again"
         )));
     }
-    if dir.join(RESTORING).exists() {
+    if dir.join(RESTORING).exists() || dir.join(REPLACING).exists() {
         let fix = "let it finish, or repeat `leaseward backup restore` or `leaseward node recover` with the same --to";
         return Err(refused(format!("the restore into {shown} has not finished: {fix}")));
     }
@@ -136,7 +147,7 @@ impl Unfinished {
     pub fn finish(mut self, old: Generation, cluster: ClusterId, state: &State) -> Result<(), StartError> {
         let dir = self.path().to_owned();
         if self.marker == RECOVERING {
-            set_aside(&self.data, old.0).and_then(|()| self.data.has_begun()).map_err(failed(&dir))?;
+            set_aside(&dir, Some(old.0), &[]).and_then(|_| self.data.has_begun()).map_err(failed(&dir))?;
         }
         write_start(&mut self.data, cluster, state)?;
         fs::remove_file(dir.join(self.marker)).and_then(|()| sync_names(&dir)).map_err(failed(&dir))
@@ -149,22 +160,59 @@ impl Unfinished {
 /// # Errors
 /// [`StartError`], with `LW0606` if the node is running.
 pub fn leave_generation(dir: &Path) -> Result<(), StartError> {
-    let data = DataDir::open(dir)?;
-    let Some(generation) = data.identity().map(|own| own.generation) else { return Ok(()) };
-    let aside = dir.join(format!("generation-{generation}"));
-    let leave = || {
-        set_aside(&data, generation)?;
-        for part in ["blobs", "anchor", "identity"].into_iter().filter(|part| dir.join(part).exists()) {
-            // An agent that started after an interruption has created the directory again.
-            if aside.join(part).is_dir() {
-                fs::remove_dir_all(dir.join(part))
-            } else {
-                fs::rename(dir.join(part), aside.join(part))
-            }?;
+    let node = OldNode::open(dir)?;
+    if dir.join("identity").exists() { node.set_aside().map(drop) } else { Ok(()) }
+}
+
+/// The locked data directory of a stopped node that is about to be replaced. Its files may be damaged or missing. The
+/// node can start again as long as no method has moved them. Every method blocks.
+#[derive(Debug)]
+pub struct OldNode(DataDir);
+
+impl OldNode {
+    /// Returns whether a directory is a machine's, and not an unrelated one or that of an interrupted restore.
+    #[must_use]
+    pub fn is_in(dir: &Path) -> bool {
+        let has = |part: &str| dir.join(part).exists();
+        let is_kept = |name: &std::ffi::OsStr| ["agent", "backups", "tls", "lost+found"].iter().any(|it| name == *it);
+        let names = || fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
+        let has_only_kept = names().all(|name| is_kept(&name)) && names().any(|name| name != "lost+found");
+        !has(RESTORING) && (has("LOCK") && has("VERSION") || has("agent/cluster") || has("tls/trust") || has_only_kept)
+    }
+
+    /// Locks the directory.
+    ///
+    /// # Errors
+    /// [`StartError`], with `LW0606` if the node is running.
+    pub fn open(dir: &Path) -> Result<Self, StartError> {
+        Ok(Self(DataDir::open_damaged(dir)?))
+    }
+
+    /// Moves the node's files into a subdirectory, and returns that if there were any.
+    ///
+    /// # Errors
+    /// [`StartError::Io`]; the call can then be repeated.
+    pub fn set_aside(&self) -> Result<Option<PathBuf>, StartError> {
+        let dir = self.0.path();
+        SledStore::close_unused(&dir.join("state"));
+        set_aside(dir, self.0.identity().map(|own| own.generation), &NODE_PARTS).map_err(failed(dir))
+    }
+
+    /// As [`OldNode::set_aside`], for a restore. No node starts here from now on, until that restore has finished.
+    ///
+    /// # Errors
+    /// [`StartError::Io`]; the restore can then be repeated.
+    pub fn replace(self, needs_init: bool) -> Result<(Unfinished, Option<PathBuf>), StartError> {
+        let dir = &self.0.path().to_owned();
+        write_durably(dir, REPLACING, b"").map_err(failed(dir))?;
+        let aside = self.set_aside()?;
+        self.0.set_backend(Backend::Raft)?;
+        if needs_init {
+            write_durably(dir, AWAITS_INIT, b"").map_err(failed(dir))?;
         }
-        sync_names(&aside).and_then(|()| sync_names(dir))
-    };
-    leave().map_err(failed(dir))
+        fs::rename(dir.join(REPLACING), dir.join(RESTORING)).and_then(|()| sync_names(dir)).map_err(failed(dir))?;
+        Ok((Unfinished { data: self.0, marker: RESTORING }, aside))
+    }
 }
 
 /// If an operator repeats a finished restore, the error must say so, and not that the directory is in the way.

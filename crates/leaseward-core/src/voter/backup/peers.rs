@@ -1,0 +1,41 @@
+//! Collects the nodes that a restore or a recovery must ask, and the credentials for that.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use leaseward_raft::internal::Peers;
+use leaseward_raft::net::connector::Connector;
+use leaseward_raft::net::transport::Transport;
+use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
+use leaseward_state::tls::TlsMode;
+use leaseward_state::{State, value};
+
+use crate::agent::address_book::AddressBook;
+
+/// Adds the nodes that the data directory's agent and the `state` know to `names`, the stopped node's own list. Blocks.
+pub(super) fn known(cluster: u128, state: &State, data: &Path, mut names: BTreeMap<String, String>) -> Peers {
+    // A backup has the hosts of the enrolled nodes, but not their ports.
+    let nodes = state.enrolments().filter(|it| !it.revoked && it.subject.role.is_node()).map(|it| &it.subject.name);
+    for (name, machine) in nodes.filter_map(|name| Some((name, state.machine(name)?))) {
+        let host = &machine.profile.address;
+        let address = match host.parse() {
+            Ok(ip) => std::net::SocketAddr::new(ip, value::PEER_PORT).to_string(),
+            Err(_) => format!("{host}:{}", value::PEER_PORT),
+        };
+        if names.values().all(|known| known != name.as_str()) {
+            names.entry(address).or_insert_with(|| name.to_string());
+        }
+    }
+    for address in AddressBook::all_in(&data.join("agent")) {
+        names.entry(address).or_insert_with_key(|address| format!("the node at {address}"));
+    }
+
+    // Without a certificate, the handshake still shows whether a node of this cluster runs. No request holds a secret.
+    let (trust, own) = (&state.tls().trust, Tls::open(TlsFiles::in_dir(data.join("tls")), false).ok());
+    let connectors = [
+        own.filter(|own| own.credentials().is_some()).map(Connector::Machine),
+        (trust.current.is_none() || trust.mode != TlsMode::Require).then(|| Transport::PlainAnywhere.into()),
+        trust.current.as_ref().map(|ca| Connector::Program(ClientTls::pinned(ca.id), None)),
+    ];
+    Peers { cluster, connectors: connectors.into_iter().flatten().collect(), names }
+}
