@@ -65,6 +65,35 @@ async fn an_outage_is_one_problem_on_every_node_and_under_two_leaders() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_quorum_is_logged_announced_and_in_the_history() {
+    let Some(mut site) = site_with("python3").await else { return };
+    site.join("m1", "member").await;
+    site.works("echo 200 >status");
+    let hook = Listener::start(&site, WEBHOOK).await;
+    apply(&site, "notify", "ops", &format!("url = 'http://127.0.0.1:{}'", hook.port));
+    apply(&site, "server", "pay", "command = ['sleep', '600']\ncandidates = ['m1']");
+
+    // No node survives to see the outage.
+    site.kill("n1");
+    site.until("grep 'lost its quorum' log/m1; grep 'stopping the server' log/m1").await;
+    tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+    site.start("n1");
+    site.until("leaseward server history pay | grep 'out of service about .* had no quorum for'").await;
+    let outage = site.works("leaseward api GET /v1/servers/pay/history");
+    let outage = serde_json::from_str::<Value>(&outage).unwrap()["items"][0]["out_of_service"].take();
+    assert!(
+        outage.as_str().unwrap().parse::<leaseward_http::model::Duration>().unwrap().millis() >= 10_000,
+        "{outage}"
+    );
+
+    let bodies = || received(&site).into_iter().map(|it| it["body"].clone());
+    let losses = || Vec::from_iter(bodies().filter(|it| it["problem"] == "no_leader:cluster/voters"));
+    eventually("the loss is announced", async || !losses().is_empty()).await;
+    assert!(matches!(&losses()[..], [one] if one["severity"] == "critical"), "{:?}", losses());
+    assert_eq!(site.works("grep -c 'lost its quorum' log/m1; grep -c 'quorum again' log/m1"), "1\n1");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_alert_fires_while_its_problem_lasts_even_after_a_restart_of_alertmanager() {
     let Some(site) = site_with("python3 curl prometheus-alertmanager").await else { return };
     site.works("echo 200 >status");

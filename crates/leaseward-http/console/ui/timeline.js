@@ -15,6 +15,7 @@ import { millis, span } from "./time.js";
 /** What goes on from a phase until the next one. Any other phase prepares a resource. @type {Map<string, [string, Mood]>} */
 const ACTIVITIES = new Map([
   ["last_renewal", ["waits for the lease to expire", "moving"]],
+  ["no_quorum", ["has no quorum", "bad"]],
   ["expired", ["fences the old instance", "moving"]],
   ["fenced", ["chooses a machine", "moving"]],
   ["stopped", ["chooses a machine", "moving"]],
@@ -38,7 +39,7 @@ const MOMENTS = new Map([
   ["abandoned", ["an operator stops the server", "idle"]],
 ]);
 
-const OF_LEADER = ["last_renewal", "suspect", "expired", "fenced", "stopped", "asked", "failed"];
+const OF_LEADER = ["no_quorum", "last_renewal", "suspect", "expired", "fenced", "stopped", "asked", "failed"];
 
 /**
  * @param {Api.Timeline} found

@@ -89,7 +89,7 @@ pub struct TimelineList {
 /// One phase of an incident.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Phase {
-    /// `last_renewal`, `suspect`, `asked`, `crashed`, `unhealthy`, `suspended`,
+    /// `no_quorum`, `last_renewal`, `suspect`, `asked`, `crashed`, `unhealthy`, `suspended`,
     /// `stopping`, `stopped`, `expired`, `fenced`, `decided`,
     /// a step of preparation such as `mount` or `address`, `exec`, `ready`, `failed`.
     pub name: String,

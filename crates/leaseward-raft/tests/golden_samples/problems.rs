@@ -1,7 +1,9 @@
 //! Samples of the commands about lasting problems, refused notifications and the marks of servers.
 
 use leaseward_state::internal::ServerCommand;
-use leaseward_state::internal::notify::{EventKind, NotifyCommand, Observation, Problem, ReceiverSpec, Urgency};
+use leaseward_state::internal::notify::{
+    EventKind, NotifyCommand, Observation, Problem, QuorumLoss, ReceiverSpec, Urgency,
+};
 use leaseward_state::{Command, Revision, Term, UnixMillis};
 
 use super::machine;
@@ -36,4 +38,9 @@ pub(super) fn commands() -> Vec<Command> {
         ServerCommand::TolerateMiss { machine: machine(), server: server(), why: "w".into() }.into(),
         ServerCommand::StopForRemoval(server()).into(),
     ]
+}
+
+pub(super) fn quorum_returned() -> Command {
+    let loss = QuorumLoss { began: UnixMillis(1), length_ms: 2, after: Revision(3) };
+    NotifyCommand::QuorumReturned { loss, notification: Box::default(), term: Term(2) }.into()
 }

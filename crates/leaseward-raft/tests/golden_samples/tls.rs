@@ -187,6 +187,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         services::follower_commands(),
         vec![unit_report()],
         shared_host_commands(),
+        vec![super::problems::quorum_returned()],
     ]
     .concat()
 }
