@@ -160,6 +160,25 @@ fn each_nemesis_has_its_turn_in_a_short_run() {
 mod heavy {
     use super::*;
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn routine_events_log_no_error_and_repeat_no_warning() {
+        let mut out = Out::new();
+        let plan = tolerated::Plan {
+            with_database: false,
+            seed: first_seed(),
+            lasting: Duration::ZERO,
+            ttl: TTL_LONG,
+            age: None,
+            only: Some(vec![Kind::PlannedRestart, Kind::LeaderTransfer, Kind::LeaderPort]),
+            exceeds: false,
+            checks_logs: true,
+            out: out.path().to_owned(),
+        };
+        let Some(report) = tolerated::run(&plan).await else { return };
+        out.report = json!(report).to_string();
+        assert_eq!((report.failure, report.by_kind.len()), (None, 3));
+    }
+
     /// The faults that test the agent's independence of its voter. `.ci/slow aged` has every kind, and far more data.
     async fn aged_cluster_keeps_its_servers(with_database: bool) {
         let kinds = vec![Kind::DiskFull, Kind::PlannedRestart, Kind::LogStall, Kind::DnsOutage];
@@ -172,6 +191,7 @@ mod heavy {
             age: Some(Age::SHORT),
             only: Some(kinds.clone()),
             exceeds: false,
+            checks_logs: false,
             out: out.path().to_owned(),
         };
         let Some(report) = tolerated::run(&plan).await else { return };

@@ -8,9 +8,7 @@ async fn healthy_start_logs_no_warning() {
     lab.works(&["lease", "acquire", "job"]);
     for name in ["n1", "n2", "n3", "m1", "m2"] {
         let log = std::fs::read_to_string(lab.dir().join(format!("log/{name}.log"))).expect("it has a log");
-        // The lab polls the API before there is a leader, and those requests do fail.
-        let mut lines = log.lines().filter(|line| !line.contains("request failed"));
         assert!(log.contains(" INFO "), "{name}: {log}");
-        assert_eq!(lines.find(|line| line.contains(" WARN ") || line.contains(" ERROR ")), None, "{name}");
+        assert_eq!(log.lines().find(|line| line.contains(" WARN ") || line.contains(" ERROR ")), None, "{name}");
     }
 }

@@ -10,7 +10,7 @@ use std::panic::PanicHookInfo;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use leaseward_raft::{REPETITIONS, STALE_MESSAGES};
+use leaseward_raft::REPETITIONS;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -98,15 +98,15 @@ pub(crate) fn set_level(level: &str) {
     }
 }
 
-/// Returns what is said. openraft speaks at `warn` and above unless asked for more, and of replication not at all: it says
-/// of each attempt to reach a dead peer that it failed, some eighty times a second. We say once that a node is not heard,
-/// and what ends the core comes from the core.
+/// Returns the filter for a `log.level`. Unless that asks for more, it leaves out openraft, which logs an error for each
+/// failed attempt to reach a peer. The node reports an unreachable peer once, and any error that stops the core.
 fn directives(level: &str) -> String {
-    let query_parameter = ["debug", "trace", "openraft"].iter().any(|word| level.contains(word));
-    let replication = if query_parameter { "warn" } else { "off" };
-    let repetitions: String = REPETITIONS.iter().map(|target| format!("{target}={replication},")).collect();
-    let core = if query_parameter { String::new() } else { format!("{STALE_MESSAGES}=error,") };
-    format!("openraft=warn,{repetitions}{core}sled=warn,{level}")
+    let is_verbose = ["debug", "trace", "openraft"].iter().any(|word| level.contains(word));
+    if !is_verbose {
+        return format!("openraft=off,sled=warn,{level}");
+    }
+    let repetitions: String = REPETITIONS.iter().map(|target| format!("{target}=warn,")).collect();
+    format!("openraft=warn,{repetitions}sled=warn,{level}")
 }
 
 #[cfg(test)]
@@ -127,7 +127,7 @@ mod tests {
     #[test]
     fn replication_is_logged_only_on_request() {
         for level in ["info", "warn", "error,leaseward_raft=info"] {
-            assert_eq!(directives(level).matches("=off").count(), 2, "{level}");
+            assert!(directives(level).starts_with("openraft=off,"), "{level}");
         }
         for level in ["debug", "info,openraft=info", "info,leaseward_raft=trace"] {
             assert!(!directives(level).contains("=off"), "{level}");

@@ -188,6 +188,9 @@ pub const STATE_RECORD_BYTES_MAX: usize = 64 << 20;
 /// A leader that was not scheduled for longer than this has stalled, and extends its deadlines (rule R6).
 pub const DEAF_AFTER: Duration = Duration::from_millis(100);
 
+/// The shortest time between two warnings of a stalled leader, or of a stalled disk.
+pub(crate) const STALL_WARNED_EACH: Duration = Duration::from_secs(300);
+
 /// A leader yields once its disk has stalled for longer than both this and the election timeout. Busy disks have
 /// shorter stalls, and on a shared disk no other node would do better.
 pub const DISK_WAIT_MIN: Duration = Duration::from_secs(1);

@@ -149,6 +149,7 @@ fn tolerated_plan(words: &[String]) -> Result<tolerated::Plan, String> {
         ttl: TTL_LONG,
         age: words.iter().any(|word| word == "--aged").then_some(Age::FULL),
         only: None,
+        checks_logs: false,
         exceeds: words.iter().any(|word| word == "--exceed"),
         out: PathBuf::from(OUT),
     };

@@ -5,6 +5,7 @@
 //! each host.
 
 mod inject;
+mod logs;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,6 +26,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::inject::Injector;
+use self::logs::Logs;
 use crate::aged::Age;
 use crate::hosts::outage::Timing;
 use crate::hosts::{CLIENT, HOSTS, Hosts, Setup};
@@ -56,6 +58,8 @@ pub struct Plan {
     pub only: Option<Vec<Kind>>,
     /// Whether to inject a fault beyond the bounds instead, so that the run must fail.
     pub exceeds: bool,
+    /// Whether the start, each fault and a final failover must log no error, and no warning twice.
+    pub checks_logs: bool,
     /// Where the logs of a failed run are kept.
     pub out: PathBuf,
 }
@@ -108,20 +112,24 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     }
     let servers = join_all((0..SPARE).map(|host| start_server(&hosts, host))).await;
     let (bursts, mut losses) = start_client(&hosts, plan.ttl).await;
+    let mut checked_logs = plan.checks_logs.then(|| Logs::in_dir(&hosts.dir().join("log")));
     let mut injector = Injector::new(&mut hosts, plan.ttl, bursts).await;
     println!("the cluster is up: seed {}, TTL {:?}", plan.seed, plan.ttl);
     let (began, mut by_kind) = (Instant::now(), BTreeMap::new());
-    let failure = tokio::select! {
+    let mut failure = tokio::select! {
         biased;
         host = first_stop(&servers) => Some(format!("the server on {host} stopped")),
         lost = losses.recv() => Some(lost.unwrap_or_else(|| "the client ended".to_owned())),
         () = sleep(plan.lasting), if plan.only.is_none() => None,
-        played = play(plan, &mut injector, &mut by_kind) => played.err(),
+        played = play(plan, &mut injector, &mut by_kind, &mut checked_logs) => played.err(),
     };
     let seconds = began.elapsed().as_secs();
     let key_requests = injector.key_requests;
     drop(injector);
     hosts.stall_logs(false);
+    if let (None, Some(logs)) = (&failure, &mut checked_logs) {
+        failure = fail_over(&mut hosts, logs).await.err();
+    }
     let logs = failure.is_some().then(|| plan.out.join(format!("tolerated-{}.logs", plan.seed)));
     if let Some(to) = &logs {
         super::report::copy_logs(&hosts.dir().join("log"), to);
@@ -129,12 +137,24 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     Some(Report { seed: plan.seed, seconds, faults: by_kind.values().sum(), by_kind, key_requests, failure, logs })
 }
 
+/// Cuts the power of a leader that runs a server, and checks the logs once that server runs again.
+async fn fail_over(hosts: &mut Hosts, logs: &mut Logs) -> Result<(), String> {
+    hosts.lead(0).await;
+    logs.check("the last fault")?;
+    hosts.power_off(0);
+    let has_moved = async |hosts: &Hosts| hosts.network().processes(HOSTS[SPARE]).into_iter().any(is_server);
+    hosts.until("the server fails over", has_moved).await;
+    logs.check("a failover")
+}
+
 /// Plays one schedule after another. Fails if a fault cannot be injected, or a voter does not recover from it.
 async fn play(
     plan: &Plan,
     injector: &mut Injector<'_>,
     counts: &mut BTreeMap<&'static str, usize>,
+    logs: &mut Option<Logs>,
 ) -> Result<(), String> {
+    let mut last_event = "the start";
     let (began, mut random) = (Instant::now(), SmallRng::seed_from_u64(plan.seed));
     let mut kinds = plan.only.clone().unwrap_or_else(|| Kind::ALL.to_vec());
     kinds.retain(|kind| plan.with_database || *kind != Kind::DatabaseLatency);
@@ -147,6 +167,8 @@ async fn play(
         for action in actions {
             match action {
                 Action::Begin(fault) => {
+                    logs.as_mut().map_or(Ok(()), |logs| logs.check(last_event))?;
+                    last_event = fault.kind.name();
                     let host = injector.aim(fault).await?;
                     let (at, name) = (began.elapsed().as_secs_f64(), fault.kind.name());
                     println!("{at:>7.1} s  {name} {}, {:.2?}", HOSTS[host], fault.size);

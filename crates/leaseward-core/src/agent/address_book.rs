@@ -52,18 +52,19 @@ impl AddressBook {
 
     /// Keeps the client and the file up to date, until it is dropped.
     pub async fn keep(mut self, client: Client, mut balancer: Balancer, own: OwnNode) {
-        let mut was_heard = true;
+        let mut failures = 0_u32;
         loop {
             let learned = balancer.learn().await;
             match &learned {
                 // A node that has not joined yet returns an empty list.
                 Ok(nodes) if !nodes.is_empty() && *nodes != self.nodes => self.write(nodes).await,
-                Err(error) if was_heard => {
+                // The first attempt may come before this machine's own voter has opened.
+                Err(error) if failures == 1 => {
                     warn!(tried = ?client.addresses(), %error, "cannot reach any cluster node; retrying");
                 }
                 _ => {}
             }
-            was_heard = learned.is_ok();
+            failures = if learned.is_ok() { 0 } else { failures.saturating_add(1) };
             tokio::select! {
                 () = balancer.rebalance() => {}
                 // The agent needs the other nodes as soon as its own voter fails.

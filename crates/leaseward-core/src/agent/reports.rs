@@ -66,6 +66,7 @@ impl ReportSender {
     }
 
     async fn deliver(&mut self, command: &Command) {
+        let mut has_warned = false;
         loop {
             match self.write(command).await {
                 Ok(()) => return,
@@ -78,7 +79,11 @@ impl ReportSender {
                 Err(error)
                     if error.is_retryable() || error.code() == Code::Quarantined || is_about_tls(error.code()) =>
                 {
-                    warn!(%error, "failed to deliver a report; retrying");
+                    if error.is_retryable() || std::mem::replace(&mut has_warned, true) {
+                        debug!(%error, "failed to deliver a report; retrying");
+                    } else {
+                        warn!(%error, "failed to deliver a report; retrying");
+                    }
                     sleep(retry_delay(&error)).await;
                 }
                 Err(error) => {

@@ -23,6 +23,9 @@ use crate::limits::resume_timeout;
 const AGAIN: Duration = Duration::from_millis(100);
 const AGAIN_MAX: Duration = Duration::from_secs(1);
 
+/// An agent warns once its cluster has been unavailable for this long.
+const UNREACHABLE_WARNED_AFTER: Duration = Duration::from_secs(5);
+
 /// How often a refused agent repeats its identification, which keeps the warning in the cluster's status.
 const IDENTIFY_EACH: Duration = Duration::from_secs(5);
 
@@ -51,8 +54,8 @@ pub(crate) async fn open(
     identification: Option<&Command>,
     refused: impl Fn(bool),
 ) -> (SessionId, Moment) {
-    let sent = Moment::now();
-    let (mut pause, mut last_logged, mut identified) = (AGAIN, String::new(), None::<Instant>);
+    let (sent, began) = (Moment::now(), Instant::now());
+    let (mut pause, mut last_logged, mut identified) = (AGAIN, None, None::<Instant>);
     loop {
         let attempt = async {
             if let Some(command) = identification.filter(|_| identified.is_none_or(|at| at.elapsed() > IDENTIFY_EACH)) {
@@ -63,16 +66,19 @@ pub(crate) async fn open(
         };
         let answer = attempt.await;
         refused(matches!(answer, Err(Error::Refused(_))));
+        let is_outage = answer.as_ref().is_err_and(|error| !matches!(error, Error::Refused(_)) && error.is_retryable());
         let why = match answer {
             Ok(Reply::Session(session)) => return (session, sent),
             Ok(other) => format!("unexpected response: {other:?}"),
             Err(error) => error.to_string(),
         };
-        if last_logged == why {
+        // An outage has many texts, and a short one is part of every start.
+        let cause = Some((!is_outage).then(|| why.clone()));
+        if last_logged == cause || is_outage && began.elapsed() < UNREACHABLE_WARNED_AFTER {
             debug!(why, "still cannot open a session; retrying");
         } else {
             warn!(why, "cannot open a session; retrying");
-            last_logged = why;
+            last_logged = cause;
         }
         sleep(pause).await;
         pause = (pause * 5 / 4).min(AGAIN_MAX);

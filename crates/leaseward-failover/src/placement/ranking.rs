@@ -23,7 +23,11 @@ pub struct Ranking {
 impl Ranking {
     /// Returns the unfit machines with their reasons, by name.
     pub fn reasons(&self) -> impl Iterator<Item = (&MachineName, String)> {
-        let unfit = self.choice.unfit.iter();
+        // A machine that is no candidate explains the least, so it comes last.
+        let of = |is_candidate| {
+            self.choice.unfit.iter().filter(move |(_, why)| (**why != Unfit::NotCandidate) == is_candidate)
+        };
+        let unfit = of(true).chain(of(false));
         unfit.map(|(machine, why)| (machine, self.details.get(machine).cloned().unwrap_or_else(|| why.to_string())))
     }
 }

@@ -73,7 +73,8 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
         problem.instance = format!("urn:leaseward:request:{id}");
         problem.leader = api.leader_name();
         crate::leasing::add_cause(&api.replica, &mut problem);
-        if problem.status >= 500 && has_room {
+        // A node that is unavailable logs the cause once, and not for each request or readiness probe.
+        if problem.status >= 500 && !matches!(problem.status, 503 | 504) {
             warn!(%method, path, request = id, code = problem.code, detail = problem.detail, "request failed");
         } else {
             debug!(%method, path, request = id, code = problem.code, detail = problem.detail, "request refused");

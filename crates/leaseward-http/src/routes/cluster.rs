@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::{Extension, Json};
 use leaseward_core::internal::problems::{Sources, Survey, list};
 use leaseward_raft::Replica;
-use leaseward_state::internal::notify::Problem;
+use leaseward_state::internal::notify::{Problem, Urgency};
 use leaseward_state::{Code, State as ClusterState};
 use serde_json::Value;
 use tokio::time::timeout;
@@ -77,7 +77,7 @@ fn summary(
 ) -> ClusterStatus {
     let (voters, learners): (Vec<_>, Vec<_>) =
         nodes.into_iter().partition(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
-    let degrading: Vec<_> = problems.iter().filter(|it| it.degrades).map(|it| it.text.clone()).collect();
+    let degrading: Vec<_> = problems.iter().filter(|it| it.degrades).collect();
     let (health, sentence) = health(&voters, leader.as_deref(), &degrading, leasing);
 
     let mut in_sync = Count::default();
@@ -118,7 +118,7 @@ fn count<'a>(words: impl Iterator<Item = &'a str>) -> BTreeMap<String, u64> {
     counts
 }
 
-fn health(voters: &[Node], leader: Option<&str>, warnings: &[String], leasing: &Leasing) -> (Health, String) {
+fn health(voters: &[Node], leader: Option<&str>, problems: &[&Problem], leasing: &Leasing) -> (Health, String) {
     let (all, down) = (voters.len(), voters.iter().filter(|node| !node.up).count());
     let Some(leader) = leader else {
         let sentence = match &leasing.problem {
@@ -140,12 +140,14 @@ fn health(voters: &[Node], leader: Option<&str>, warnings: &[String], leasing: &
             0 => "no further failure can be tolerated".to_owned(),
             spare => format!("{spare} more may fail"),
         };
-        return (Health::Degraded, format!("{down} of {all} voters down, {room}"));
+        let critical = problems.first().filter(|it| it.severity == Urgency::Critical);
+        let critical = critical.map_or_else(String::new, |it| format!("; {}", it.text));
+        return (Health::Degraded, format!("{down} of {all} voters down, {room}{critical}"));
     }
-    match warnings.len() {
+    match problems.len() {
         0 => (Health::Ok, format!("all {all} voters up, {leader} leads, {spare} may fail")),
-        1 => (Health::Degraded, warnings[0].clone()),
-        more => (Health::Degraded, format!("{more} problems, first: {}", warnings[0])),
+        1 => (Health::Degraded, problems[0].text.clone()),
+        more => (Health::Degraded, format!("{more} problems, first: {}", problems[0].text)),
     }
 }
 

@@ -1,22 +1,29 @@
 //! Renders the planner's predictions for dry runs and what-if queries.
 
-use leaseward_failover::predict::Foreseen;
+use leaseward_failover::predict::{Foreseen, last_stop_ms};
 use leaseward_state::State;
+use leaseward_state::internal::timed_spec;
 
 use crate::model::{Duration, Predicted, Prediction};
 
 /// Returns a prediction as the API shows it.
 pub(crate) fn prediction(state: &State, event: String, foreseen: &[Foreseen]) -> Prediction {
-    let servers: Vec<Predicted> = foreseen.iter().map(predicted).collect();
+    let servers: Vec<Predicted> = foreseen.iter().map(|one| predicted(state, one)).collect();
     let out = foreseen.iter().filter(|one| one.to.is_none() && one.why_not.is_some()).count();
     let moved = foreseen.iter().filter(|one| one.from.is_some() && one.to.is_some() && one.from != one.to).count();
-    let longest = foreseen.iter().filter(|one| one.to.is_some()).filter_map(Foreseen::gap_ms).max();
+    let longest = foreseen
+        .iter()
+        .filter(|one| one.to.is_some())
+        .filter_map(|one| Some((one.gap_ms()?, one)))
+        .max_by_key(|(ms, _)| *ms);
     let kept = foreseen.iter().filter(|one| is_kept(one)).count();
     let sentence = match (servers.len() - kept, longest) {
         (0, _) => "no server would change".to_owned(),
         (all, longest) => {
-            let gap =
-                longest.map_or_else(String::new, |ms| format!("; longest downtime {}", Duration::from_millis(ms)));
+            let gap = longest.map_or_else(String::new, |(ms, one)| {
+                let bound = if is_stop_unknown(state, one) { "unknown, up to " } else { "" };
+                format!("; longest downtime {bound}{}", Duration::from_millis(ms))
+            });
             let noun = if all == 1 { "server" } else { "servers" };
             format!("{all} {noun} would change: {moved} would move, {out} would be unplaced{gap}")
         }
@@ -30,7 +37,14 @@ fn is_kept(foreseen: &Foreseen) -> bool {
     foreseen.to.is_some() && foreseen.why_not.is_some()
 }
 
-fn predicted(foreseen: &Foreseen) -> Predicted {
+/// Returns whether the wait is only the time limit of a stop, because the server's history has none.
+fn is_stop_unknown(state: &State, foreseen: &Foreseen) -> bool {
+    let name = &foreseen.server;
+    let limit = state.server(name).map(|server| timed_spec(state, name, server).stop_grace_ms).filter(|ms| *ms > 0);
+    limit.is_some() && foreseen.wait_ms == limit && last_stop_ms(state, name).is_none()
+}
+
+fn predicted(state: &State, foreseen: &Foreseen) -> Predicted {
     let Foreseen { server, from, to, wait_ms, start_ms, why_not } = foreseen;
     let (wait, start) = (wait_ms.map(Duration::from_millis), start_ms.map(Duration::from_millis));
     let way = match (from, to) {
@@ -47,6 +61,10 @@ fn predicted(foreseen: &Foreseen) -> Predicted {
         (Some(_), None, _) => ", once an operator confirms that its machine is dead".to_owned(),
         (Some(_), Some(wait), start) if wait.millis() == 0 => {
             start.map_or_else(String::new, |start| format!(", and needs about {start} to start"))
+        }
+        (Some(_), Some(wait), start) if is_stop_unknown(state, foreseen) => {
+            let start = start.map_or("an unknown start time".to_owned(), |start| format!("{start} to start"));
+            format!(", out of service for an unknown stop time of at most {wait}, plus {start}")
         }
         (Some(_), Some(wait), Some(start)) => format!(", out of service for about {wait}, plus {start} to start"),
         (Some(_), Some(wait), None) => format!(", out of service for about {wait}, plus an unknown start time"),

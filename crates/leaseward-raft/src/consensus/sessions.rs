@@ -39,7 +39,7 @@ use self::suspicion::{Checks, Suspicion};
 use crate::consensus::confirm::Confirmer;
 use crate::consensus::leader_contact::{AckTimes, Ballots};
 use crate::consensus::state_machine::Published;
-use crate::limits::DEAF_AFTER;
+use crate::limits::{DEAF_AFTER, STALL_WARNED_EACH};
 use crate::net::wire::{HeldLeases, Renewal, Renewed};
 use crate::rules::{Rule, broken};
 use crate::runtime::clock::{GrantClock, Reading};
@@ -107,6 +107,8 @@ struct Table {
     pending_suspicions: BTreeSet<SessionId>,
     checks: Checks,
     rivals: Rivals,
+    /// When a stall was last logged as a warning.
+    stall_warned: Option<Reading>,
 }
 
 /// What the leader knows of the renewals that previous leaders acknowledged.
@@ -415,6 +417,19 @@ impl Table {
         }
     }
 
+    /// A busy machine stalls often. That deserves a warning only if it can cost a session a renewal.
+    fn log_stall(&mut self, gap: Duration, now: Reading) {
+        const MESSAGE: &str = "the leader stalled; extending all deadlines by the length of the stall";
+        let gap_ms = gap.as_millis() as u64;
+        let is_news = self.stall_warned.is_none_or(|at| now.since(at) > STALL_WARNED_EACH);
+        if is_news && self.sessions.values().any(|(_, ttl)| gap > *ttl / 4) {
+            self.stall_warned = Some(now);
+            warn!(gap_ms, "{MESSAGE}");
+        } else {
+            debug!(gap_ms, "{MESSAGE}");
+        }
+    }
+
     /// R6: extends the deadlines of key leases while there is no quorum. Returns whether to ask for a confirmation.
     fn allow_for_outage(&mut self, state: &State, now: Reading) -> bool {
         if state.kv().leases().next().is_none() || SafetyRule::KeyOutage.is_disabled() {
@@ -518,10 +533,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             let gap = now.since(awake);
             if term.is_some() {
                 if gap > DEAF_AFTER {
-                    warn!(
-                        gap_ms = gap.as_millis() as u64,
-                        "the leader stalled; extending all deadlines by the length of the stall"
-                    );
+                    table.log_stall(gap, now);
                     table.shift(gap);
                     table.outage.confirm(now);
                 }
@@ -627,7 +639,6 @@ fn suspect(shared: &Arc<Shared>, propose: &impl Propose, term: Term, suspicions:
 /// Retries until the command is committed or the leadership ends. A duplicate is harmless, because the command names
 /// the session, token or claim that it applies to.
 async fn propose_until_committed(shared: &Shared, propose: &impl Propose, term: Term, command: Command) {
-    let is_suspicion = matches!(command, Command::Suspect { .. });
     while *shared.leadership.borrow() == Some(term) {
         match propose.propose_internal(Request::from(command.clone())).await {
             Ok(_) => {
@@ -635,13 +646,8 @@ async fn propose_until_committed(shared: &Shared, propose: &impl Propose, term: 
                 return;
             }
             Err(error) => {
-                let command = command.name();
-                // There may be thousands of suspicion commands, and no lease depends on them.
-                if is_suspicion {
-                    debug!(%error, command, "cannot commit an internal command; retrying");
-                } else {
-                    warn!(%error, command, "cannot commit an internal command; retrying");
-                }
+                // The causes, a lost quorum and a full or stalled disk, are each logged once elsewhere.
+                debug!(%error, command = command.name(), "cannot commit an internal command; retrying");
                 sleep(CLOSE_RETRY).await;
             }
         }

@@ -15,7 +15,7 @@ use leaseward_state::{Command, Revision, SetName, State, Term};
 use leaseward_sync::rollout::{Next, is_quiet, next};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
-use tracing::{info, warn};
+use tracing::{debug, info};
 
 /// The pause before a step that was not committed is planned again.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -48,7 +48,7 @@ pub(crate) async fn run(
                 match propose.propose_internal(command.into()).await {
                     Ok(_) => info!(%set, version, step = step_name, "rollout step committed"),
                     Err(error) => {
-                        warn!(%set, version, %error, "failed to commit a rollout step; retrying");
+                        debug!(%set, version, %error, "failed to commit a rollout step; retrying");
                         again = Some(RETRY_AFTER);
                     }
                 }

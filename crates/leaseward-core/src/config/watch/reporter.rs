@@ -128,7 +128,11 @@ async fn keep_reporting(
                 debug!(%session, "config watch session ended; opening a new one");
             }
             Err(error) => {
-                warn!(%error, "failed to open a session for config status reports; retrying");
+                if error.is_retryable() {
+                    debug!(%error, "failed to open a session for config status reports; retrying");
+                } else {
+                    warn!(%error, "failed to open a session for config status reports; retrying");
+                }
                 tokio::select! {
                     () = sleep(CONFIG_RETRY.1) => {}
                     _ = closing.run_until_cancelled(gone(&mut pending)) => return,

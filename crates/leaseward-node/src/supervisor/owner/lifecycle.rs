@@ -12,7 +12,7 @@ use leaseward_state::limits::STOP_GRACE_MS;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, HookStep, ServerSpec, ServerStatus};
 use leaseward_state::token::FencingToken;
-use tracing::{error, info, warn};
+use tracing::{debug, error, info, warn};
 
 use super::Owner;
 use super::setup::{is_permanent_here, refusal};
@@ -73,7 +73,7 @@ impl Owner {
             let _ = starter.send(Ok(started));
         }
         entry.state = State::Running { pid, ready: false, link: link.clone(), init: init.clone(), checks: None };
-        info!(%server, token = %entry.token, pid, attempt = entry.attempt, "server started");
+        debug!(%server, token = %entry.token, pid, attempt = entry.attempt, "supervising the server's process");
 
         // Extensions that arrived during the launch were only recorded, so the shim gets the latest one now.
         if entry.deadline > status.deadline {

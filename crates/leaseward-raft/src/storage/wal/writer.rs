@@ -102,6 +102,7 @@ impl Writer {
             stats: Arc::clone(&stats),
             sync_times: Arc::clone(&sync_times),
             failed: None,
+            stall_warned: None,
             preparing: None,
         };
         #[cfg(feature = "simulation")]
@@ -194,6 +195,7 @@ struct Thread {
     lazy: Arc<Mutex<Option<Record>>>,
     stats: Arc<WriterStats>,
     sync_times: Arc<SyncTimes>,
+    stall_warned: Option<Instant>,
     failed: Option<String>,
     preparing: Option<JoinHandle<()>>,
 }
@@ -307,7 +309,8 @@ impl Thread {
         let took = began.elapsed();
         self.stats.sync_us.fetch_add(took.as_micros() as u64, Ordering::Relaxed);
         self.sync_times.observe(took);
-        if took > DISK_WAIT_MIN {
+        if took > DISK_WAIT_MIN && self.stall_warned.is_none_or(|at| at.elapsed() > STALL_WARNED_EACH) {
+            self.stall_warned = Some(began);
             let took_ms = took.as_millis() as u64;
             warn!(
                 took_ms,
