@@ -192,7 +192,7 @@ pub(super) fn scan(bytes: &[u8]) -> Scan {
                 end = next;
             }
             Parsed::Newer => break Tail::Newer,
-            Parsed::Nothing if bytes[end..].iter().all(|byte| *byte == 0) => break unfinished(&records),
+            Parsed::Nothing if is_zeroed(&bytes[end..]) => break unfinished(&records),
             Parsed::Nothing => break judge(bytes, end, &records),
         }
     };
@@ -222,6 +222,12 @@ fn judge(bytes: &[u8], hole: usize, records: &[ScannedRecord]) -> Tail {
         }
     }
     Tail::Torn
+}
+
+/// Compares whole pages, because most of a new segment's megabytes are unused.
+fn is_zeroed(bytes: &[u8]) -> bool {
+    static PAGE: [u8; 4096] = [0; 4096];
+    bytes.chunks(PAGE.len()).all(|page| *page == PAGE[..page.len()])
 }
 
 #[cfg(test)]
