@@ -4,10 +4,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use leaseward_raft::Replica;
-use leaseward_state::{State, Term};
+use leaseward_state::internal::{HostConflict, host_conflicts};
+use leaseward_state::{MachineName, State, Term};
 use tokio::sync::watch;
 
 use crate::content::QuorumContent;
+use crate::limits::CLAIM_REPORTED_FOR;
 
 /// A node that may lead. Leader loops run on every such node, and act only while `reign` holds a term.
 pub(crate) struct LeaderContext {
@@ -19,4 +21,11 @@ pub(crate) struct LeaderContext {
     pub(crate) reign: watch::Receiver<Option<Term>>,
     /// The node's data directory.
     pub(crate) data: PathBuf,
+}
+
+/// Returns the machines for whose names a new host is waiting.
+pub(crate) fn awaited_names<'a>(replica: &Replica, state: &'a State) -> Vec<&'a MachineName> {
+    let is_recent =
+        |it| matches!(it, HostConflict::Waiting(at, revision) if replica.age_of(at, revision) < CLAIM_REPORTED_FOR);
+    host_conflicts(state).filter(|(_, conflict)| is_recent(*conflict)).map(|(name, _)| name).collect()
 }

@@ -16,7 +16,7 @@ use leaseward_state::{Command, State, Term, UnixMillis};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
-use tracing::info;
+use tracing::{debug, info};
 
 use crate::drain::end_drains;
 use crate::limits::{PERIOD_TICK, PLAN_AGAIN, PROPOSALS_AT_ONCE, PUBLISHED_WITHIN, RESTORE_WAIT_TICK};

@@ -89,8 +89,10 @@ pub mod notify {
     pub use crate::notify::command::{NotifyCommand, Observation};
     pub use crate::notify::notification::{EventKind, Notification, Opening};
     pub use crate::notify::problem::{Problem, Urgency};
-    pub use crate::notify::query::{Delivery, announced_problems, delivery_after, recorded_problems};
-    pub use crate::notify::quorum::{QuorumLoss, RenewalGap, quorum_losses};
+    pub use crate::notify::query::{
+        Delivery, announced_problems, delivery_after, is_new_loss, quorum_losses, recorded_problems,
+    };
+    pub use crate::notify::quorum::{QuorumLoss, RenewalGap};
     pub use crate::notify::spec::{Format, ReceiverSpec};
     pub use crate::notify::{DeliveryFailure, Ongoing, Receiver, TestResult};
 }

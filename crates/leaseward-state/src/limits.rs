@@ -240,3 +240,6 @@ pub(crate) const NOTIFICATION_CHARS_MAX: usize = 512;
 
 /// Claims of other agents that are kept for one machine's name. An image may have been copied many times.
 pub(crate) const CLAIMS_KEPT_MAX: usize = 16;
+
+/// Losses of the quorum that are kept for the servers' histories.
+pub(crate) const QUORUM_LOSSES_KEPT: usize = 32;

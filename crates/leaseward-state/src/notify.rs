@@ -7,8 +7,8 @@
 //!
 //! `spec.rs` defines a receiver, and `notification.rs` what it is sent. `backlog.rs` queues notifications, and
 //! `query.rs` gives the leader the next one. `apply.rs` follows the events, and applies the commands of `command.rs`.
-//! `problem.rs` defines a problem, and `ongoing.rs` announces its start and its end. `quorum.rs` announces a loss of
-//! the quorum afterwards.
+//! `problem.rs` defines a problem, and `ongoing.rs` announces its start and its end. `quorum.rs` defines a loss of the
+//! quorum.
 
 pub(crate) mod apply;
 mod backlog;

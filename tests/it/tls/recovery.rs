@@ -60,6 +60,7 @@ async fn old_voters_stand_down_after_a_recovery_and_can_join_again() {
 async fn restore_and_disk_replacement_work_in_place() {
     let mut site = Site::new();
     site.init("").await;
+    site.works("leaseward token create app --role admin --to app.token");
     site.works("leaseward cert ca --to first-ca.pem; leaseward cert rotate-ca");
     site.join("n2", "voter").await;
     site.join("n3", "voter").await;
@@ -84,7 +85,8 @@ async fn restore_and_disk_replacement_work_in_place() {
         site.start(name);
     }
     site.until_three_vote("n1").await;
-    assert_eq!(site.works(&format!("leaseward --addr {} --ca-file first-ca.pem kv get answer", site.api("n1"))), "42");
+    let client = format!("leaseward --addr {} --ca-file first-ca.pem --token-file app.token", site.api("n1"));
+    assert_eq!(site.works(&format!("{client} kv get answer")), "42");
 
     // A disk is replaced with a token, and then with the certificate that the node has.
     for how in ["--token $(leaseward token create n2 --join --replace)", "--replace"] {
@@ -111,7 +113,7 @@ async fn restored_leader_never_fences_its_own_host() {
     site.works("rm -r n1; leaseward backup restore b.lwb --to n1");
     site.init("--ca-cert ca.pem").await;
     site.until("leaseward status >said || true; grep 'confirm-dead n1' said; ! grep 'claims the name' said").await;
-    site.works("leaseward server resume pay || true; sleep 2; leaseward machine confirm-dead n1");
+    site.works("leaseward server resume pay; sleep 2; leaseward machine confirm-dead n1 --confirm n1");
     site.works("leaseward wait server/pay=running; test ! -e powered-off");
 }
 

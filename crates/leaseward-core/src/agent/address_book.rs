@@ -20,12 +20,6 @@ pub struct AddressBook {
 }
 
 impl AddressBook {
-    /// Returns every address in the file, whatever `cluster.join` is now.
-    pub(crate) fn all_in(data: &Path) -> Vec<String> {
-        let text = std::fs::read_to_string(data.join("nodes")).unwrap_or_default();
-        text.split(['\n', ',']).filter(|address| !address.is_empty()).map(str::to_owned).collect()
-    }
-
     /// Loads the addresses that were saved under this `cluster.join`.
     #[must_use]
     pub fn open(data: &Path, join: &[String]) -> Self {

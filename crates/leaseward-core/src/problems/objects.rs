@@ -10,17 +10,11 @@ use leaseward_state::{SetName, State, TimerName};
 
 use super::kinds;
 use super::text::{and_others, duration_text, time};
+use crate::leader::awaited_names;
 use crate::limits::{CLAIM_REPORTED_FOR, KV_QUOTA_WARN_PERCENT, TAKEOVER_REPORTED_FOR};
 
 /// A run that is this many milliseconds late for no other reason points to the leader's clock.
 pub const OVERDUE_MS: u64 = 10_000;
-
-/// Returns the machines for whose names a new host is waiting.
-pub(crate) fn awaited_names<'a>(replica: &Replica, state: &'a State) -> Vec<&'a leaseward_state::MachineName> {
-    let is_recent =
-        |it| matches!(it, HostConflict::Waiting(at, revision) if replica.age_of(at, revision) < CLAIM_REPORTED_FOR);
-    host_conflicts(state).filter(|(_, conflict)| is_recent(*conflict)).map(|(name, _)| name).collect()
-}
 
 pub(super) fn machines(replica: &Replica, state: &State) -> Vec<Problem> {
     let (mut all, awaited) = (Vec::new(), awaited_names(replica, state));

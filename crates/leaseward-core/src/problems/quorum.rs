@@ -15,7 +15,8 @@ use leaseward_raft::Replica;
 use leaseward_raft::internal::set_renewal_gap;
 use leaseward_raft::runtime::background::blocking;
 use leaseward_raft::runtime::clock::wall_millis;
-use leaseward_state::internal::notify::{Notification, QuorumLoss, RenewalGap};
+use leaseward_raft::runtime::disk::sync_names;
+use leaseward_state::internal::notify::{Notification, QuorumLoss, RenewalGap, is_new_loss};
 use leaseward_state::{Revision, State, UnixMillis};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -130,7 +131,10 @@ fn load(path: &Path) -> Option<(u64, Revision)> {
 /// Overwrites the file without a sync, so that it costs the log nothing. After a power loss it may be half a minute old.
 fn save(path: &Path, (at, revision): (u64, Revision)) -> std::io::Result<()> {
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
-    file.write_all(format!("{at:020} {:020}\n", revision.0).as_bytes())
+    let is_new = file.metadata()?.len() == 0;
+    file.write_all(format!("{at:020} {:020}\n", revision.0).as_bytes())?;
+    // Without the file, the node would count as new, and report no gap.
+    if is_new { file.sync_all().and_then(|()| path.parent().map_or(Ok(()), sync_names)) } else { Ok(()) }
 }
 
 /// Returns a loss that has ended and is not recorded yet, with its notification.
@@ -143,7 +147,7 @@ pub(crate) fn find_loss(
     let voters = survey.nodes.iter().filter(|node| node.votes);
     let gaps: Vec<_> = voters.map(|node| node.response.health.renewal_gap).collect();
     let loss = shared_gap(&gaps, has_database, now)
-        .filter(|loss| loss.is_new(state) && Duration::from_millis(loss.length_ms) >= shortest_outage(state))?;
+        .filter(|loss| is_new_loss(state, loss) && Duration::from_millis(loss.length_ms) >= shortest_outage(state))?;
 
     let cause = if has_database { "no node could use the leasing database" } else { "it had lost its quorum" };
     let text = format!(
@@ -168,11 +172,8 @@ fn shared_gap(voters: &[Option<RenewalGap>], has_database: bool, now: UnixMillis
     };
     let began_ago = gaps().map(|gap| gap.began_ago_ms).min().filter(|_| is_conclusive)?;
     let ended_ago = gaps().filter_map(|gap| gap.ended_ago_ms).max().filter(|ago| *ago < REPORTED_WITHIN_MS)?;
-    Some(QuorumLoss {
-        began: UnixMillis(now.0.saturating_sub(began_ago)),
-        length_ms: began_ago.checked_sub(ended_ago).filter(|length| *length > 0)?,
-        after: gaps().map(|gap| gap.after).max()?,
-    })
+    let length_ms = began_ago.checked_sub(ended_ago).filter(|length| *length > 0)?;
+    Some(QuorumLoss::new(UnixMillis(now.0.saturating_sub(began_ago)), length_ms, gaps().map(|gap| gap.after).max()?))
 }
 
 #[cfg(test)]

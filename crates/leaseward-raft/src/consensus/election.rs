@@ -21,7 +21,6 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
 use crate::consensus::confirm::is_quorum;
-use crate::consensus::leader_probe::LeaderProbe;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::workers::Workers;
 use crate::limits::VOTE_WITHIN;
@@ -220,12 +219,8 @@ impl Elections {
         self.heard.is_lost() || self.heard.silence(self.started) >= self.timing.election_min
     }
 
-    /// Watches the leader and campaigns when it is gone. Ends with openraft's core.
+    /// Campaigns when the leader is gone. Ends with openraft's core.
     pub(crate) async fn run(self) {
-        // The watcher must end with this task: it would keep the core, and a connection to the leader, alive.
-        let mut watcher = tokio::task::JoinSet::new();
-        let (links, contact) = (self.links.clone(), Arc::clone(&self.heard));
-        watcher.spawn(LeaderProbe { node: self.node, links, contact, timing: self.timing }.run(self.raft.metrics()));
         let (mut tries, mut needs_longer) = (0, false);
         loop {
             let time_limit = random::between(self.timing.election_min, self.timing.election_max);

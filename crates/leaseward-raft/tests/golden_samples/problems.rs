@@ -41,6 +41,6 @@ pub(super) fn commands() -> Vec<Command> {
 }
 
 pub(super) fn quorum_returned() -> Command {
-    let loss = QuorumLoss { began: UnixMillis(1), length_ms: 2, after: Revision(3) };
+    let loss = QuorumLoss::new(UnixMillis(1), 2, Revision(3));
     NotifyCommand::QuorumReturned { loss, notification: Box::default(), term: Term(2) }.into()
 }

@@ -7,7 +7,8 @@ use super::backlog::notify;
 use super::command::{NotifyCommand, Observation};
 use super::notification::{EventKind, Notification, shorten};
 use super::ongoing::{observe, raise};
-use super::query::announced_problems;
+use super::query::{announced_problems, is_new_loss};
+use super::quorum::QuorumLoss;
 use super::spec::ReceiverSpec;
 use super::{DeliveryFailure, Ongoing, Receiver, Receivers, Serial, TestResult};
 use crate::audit::Action;
@@ -15,7 +16,7 @@ use crate::command::{Outcome, Reply};
 use crate::event::{Event, RolloutChange};
 use crate::feature::PROBLEMS;
 use crate::legacy::error_text::split_hook_output;
-use crate::limits::RECEIVERS_MAX;
+use crate::limits::{QUORUM_LOSSES_KEPT, RECEIVERS_MAX};
 use crate::name::{MachineName, ReceiverName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
@@ -58,6 +59,12 @@ impl DocRow for Notification {
 impl DocRow for Ongoing {
     const TABLE: &str = "ongoing_problems";
     type Key = (EventKind, String);
+}
+
+impl DocRow for QuorumLoss {
+    const TABLE: &str = "quorum_losses";
+    /// The entry that recorded it.
+    type Key = Revision;
 }
 
 impl DocRow for Serial {
@@ -110,10 +117,24 @@ pub(crate) fn apply_notify(state: &mut State, command: &NotifyCommand, events: &
                 state.receivers.pop(name, next.notification.kind);
             }
         }
-        NotifyCommand::QuorumReturned { loss, notification, .. } => super::quorum::record(state, loss, notification),
+        NotifyCommand::QuorumReturned { loss, notification, .. } => record_quorum_loss(state, loss, notification),
         NotifyCommand::Observed { changes, .. } => changes.iter().for_each(|change| observe(state, change)),
     }
     Ok(Reply::Done)
+}
+
+/// Records and announces a loss once, whichever leaders report it.
+fn record_quorum_loss(state: &mut State, loss: &QuorumLoss, notification: &Notification) {
+    if !is_new_loss(state, loss) {
+        return;
+    }
+    let (revision, all) = (state.revision(), &mut state.receivers.quorum_losses);
+    all.insert(revision, Arc::new(loss.clone()));
+    let oldest = all.keys().next().copied();
+    if let Some(oldest) = oldest.filter(|_| all.len() > QUORUM_LOSSES_KEPT) {
+        all.remove(&oldest);
+    }
+    notify(state, notification.clone());
 }
 
 fn edit_receiver<'a>(state: &'a mut State, name: &ReceiverName) -> Result<&'a mut Receiver, Refusal> {

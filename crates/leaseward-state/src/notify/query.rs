@@ -3,9 +3,12 @@
 use std::sync::Arc;
 
 use super::notification::{EventKind, Notification};
+use super::quorum::QuorumLoss;
 use super::spec::ReceiverSpec;
 use super::{Ongoing, Receiver};
+use crate::feature::QUORUM_LOSSES;
 use crate::name::ReceiverName;
+use crate::rules::SafetyRule;
 use crate::state::State;
 
 /// A notification on its way to one receiver.
@@ -76,4 +79,16 @@ pub fn recorded_problems(state: &State) -> impl Iterator<Item = &Ongoing> {
 /// Returns the notifications of those that were announced.
 pub fn announced_problems(state: &State) -> impl Iterator<Item = &Notification> {
     recorded_problems(state).filter(|it| !it.is_pending).map(|it| &it.notification)
+}
+
+/// Returns the recorded losses of the quorum, oldest first.
+pub fn quorum_losses(state: &State) -> impl Iterator<Item = &QuorumLoss> {
+    state.receivers.quorum_losses.values().map(|loss| &**loss)
+}
+
+/// Returns whether the state can record this loss, and has recorded none since it began.
+#[must_use]
+pub fn is_new_loss(state: &State, loss: &QuorumLoss) -> bool {
+    let is_recorded = state.receivers.quorum_losses.keys().any(|recorded| *recorded > loss.after);
+    state.feature_level() >= QUORUM_LOSSES && (!is_recorded || SafetyRule::QuorumLossOnce.is_disabled())
 }

@@ -41,11 +41,11 @@ async fn check(site: &Site, token: &mut u64) {
 }
 
 /// Lets a conversion fail after it has changed the database, when it moves the old files aside.
-fn interrupt(site: &Site, name: &str, generation: u16, command: &str) {
-    site.works(&format!("touch {name}/generation-{generation}"));
+fn interrupt(site: &Site, name: &str, command: &str) {
+    site.works(&format!("touch {name}/generation-partial"));
     site.fails(&on(name, command), "LW0600");
     site.fails(&on(name, "timeout 30 leaseward agent"), "was interrupted");
-    site.works(&format!("rm {name}/generation-{generation}"));
+    site.works(&format!("rm {name}/generation-partial"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,7 +74,7 @@ async fn a_round_trip_keeps_state_certificates_and_token_order() {
         site.kill("n3");
         site.fails(&on("n2", TO_POSTGRES), "not the only voter");
         if generation == 3 {
-            interrupt(&site, "n1", 2, TO_POSTGRES);
+            interrupt(&site, "n1", TO_POSTGRES);
         }
         for name in NODES {
             println!("{}", site.works(&on(name, TO_POSTGRES)));
@@ -92,7 +92,7 @@ async fn a_round_trip_keeps_state_certificates_and_token_order() {
         site.fails("leaseward node recover n1 --to elsewhere", "LW0643");
         // Only the database has the state and the content now.
         site.works("test -d n1/generation-0/wal; rm -r n?/blobs n?/state");
-        interrupt(&site, "n2", 1, TO_RAFT);
+        interrupt(&site, "n2", TO_RAFT);
         site.fails(&on("n1", "leaseward leasing recover"), "converted to Raft");
         for name in ["n3", "n2", "n1"] {
             println!("{}", site.works(&on(name, TO_RAFT)));
@@ -136,17 +136,21 @@ async fn the_database_or_a_backup_outlives_all_nodes() {
     site.until("leaseward config monitor app | grep '^m1 .* 5000002 '").await;
 
     site.kill("n1");
+    site.fails("leaseward backup restore app.lwb --to n1 --generation 5", "would repeat fencing tokens");
     site.works(
-        "mv n1 lost-again; leaseward backup restore app.lwb --to early --generation 5 &
-        leaseward backup restore app.lwb --to restored --generation 6; wait $!; mv early n1",
+        "leaseward backup restore app.lwb --to early --generation 5 &
+        leaseward backup restore app.lwb --to n1; wait $!; mv n1 restored; mv early n1",
     );
     site.fails(&on("n1", TO_POSTGRES), "--generation above 5");
     site.works("rm -r n1; mv restored n1");
     site.works(&on("n1", TO_POSTGRES));
-    site.init("--ca-cert ca.pem").await;
+    site.init("").await;
     site.until("leaseward status | grep 'lease resume'; leaseward lease resume --yes").await;
     check(&site, &mut token).await;
 
     // The cluster was created with scheduled backups, and keeps them through all of that.
-    site.until("leaseward backup verify n1/backups/*.lwb -o field=.sets | grep -x 1").await;
+    site.until(
+        "leaseward backup verify $(ls n1/backups/*.lwb | tail -1) | grep -Ec '^(sets +1|generation +7)$' | grep -x 2",
+    )
+    .await;
 }

@@ -75,10 +75,10 @@ impl Stage {
             Box::pin(async move {
                 match recover_in_place(host.data().to_owned(), Duration::ZERO, None, drop).await {
                     Err(error) if error.code() == leaseward_state::Code::AlreadyExists => {
-                        judge.count("refused recoveries")
+                        judge.count("refused recoveries");
                     }
                     other => {
-                        judge.violated(host.now(), &format!("a recovery beside a majority: {:?}", other.map(drop)))
+                        judge.violated(host.now(), &format!("a recovery beside a majority: {:?}", other.map(drop)));
                     }
                 }
             })

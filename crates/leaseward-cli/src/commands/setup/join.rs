@@ -54,7 +54,7 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
     }
     configure(&mut file, &applicant, &offer, replaces)?;
     let database = configure_leasing(&mut file, &arguments.machine, backend_of(&applicant).await?)?;
-    let (settings, name, role) = (file.settings()?, &applicant.name, offer.role);
+    let (settings, name, role) = (file.settings()?, applicant.name.clone(), offer.role);
     if let Some(database) = &database {
         database::check(database, Some(cluster)).await?;
         database::prepare(database).await?;
@@ -69,7 +69,12 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
     if replaces {
         file.save()?;
         stop_unit(&arguments.machine);
-        replace::set_aside(replace::lock(&settings)?)?;
+        let old = replace::lock(&settings)?;
+        if !is_enrolled {
+            // Only now does a response prove that the cluster works without this node.
+            check(&mut applicant, &files).await.map_err(|error| error.hint("its data is intact: start this agent"))?;
+        }
+        replace::set_aside(old)?;
     }
     if !is_enrolled {
         applicant.enrol(&files).await?;
@@ -165,13 +170,16 @@ fn replaces_data(
 
     let is_listed = offer.nodes.iter().any(|node| node.name == settings.node.name);
     let requires_tls = offer.trust.as_ref().is_some_and(|trust| trust.mode == TlsMode::Require);
+    let has_files = |part| data.join(part).read_dir().is_ok_and(|mut files| files.next().is_some());
     Ok(match Identity::read(data) {
         Ok(Some(node)) if node.cluster != cluster => true,
         _ if is_enrolled => false,
         // The cluster enrols such a node only while it is out of service, and nothing here shows a rolled-back disk. A
         // running agent that cannot be restarted, and a node that moves from plaintext to TLS, only get a certificate.
-        Ok(Some(_)) if is_listed => requires_tls && (has_unit(arguments) || replace::lock(settings).is_ok()),
-        Ok(None) => ["wal", "state", "snapshots", "anchor"].iter().any(|part| data.join(part).exists()),
+        Ok(Some(_)) if is_listed => {
+            requires_tls && offer.nodes.len() > 1 && (has_unit(arguments) || replace::lock(settings).is_ok())
+        }
+        Ok(None) => ["wal", "state", "snapshots"].into_iter().any(has_files),
         Ok(Some(_)) | Err(_) => true,
     })
 }

@@ -28,7 +28,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use crate::problems::objects::awaited_names;
+use crate::leader::awaited_names;
 
 /// The pause before a failed hook is retried.
 const RETRY_AFTER: Duration = Duration::from_secs(5);

@@ -10,8 +10,6 @@ use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
 use leaseward_state::tls::TlsMode;
 use leaseward_state::{State, value};
 
-use crate::agent::address_book::AddressBook;
-
 /// Adds the nodes that the data directory's agent and the `state` know to `names`, the stopped node's own list. Blocks.
 pub(super) fn known(cluster: u128, state: &State, data: &Path, mut names: BTreeMap<String, String>) -> Peers {
     // A backup has the hosts of the enrolled nodes, but not their ports.
@@ -26,8 +24,11 @@ pub(super) fn known(cluster: u128, state: &State, data: &Path, mut names: BTreeM
             names.entry(address).or_insert_with(|| name.to_string());
         }
     }
-    for address in AddressBook::all_in(&data.join("agent")) {
-        names.entry(address).or_insert_with_key(|address| format!("the node at {address}"));
+
+    // The agent's address book has `cluster.join` on its first line, and then one node on each.
+    let book = std::fs::read_to_string(data.join("agent/nodes")).unwrap_or_default();
+    for address in book.split(['\n', ',']).filter(|address| !address.is_empty()) {
+        names.entry(address.to_owned()).or_insert_with_key(|address| format!("the node at {address}"));
     }
 
     // Without a certificate, the handshake still shows whether a node of this cluster runs. No request holds a secret.

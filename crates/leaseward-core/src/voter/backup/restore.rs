@@ -205,8 +205,12 @@ impl Restore {
             Ok((unpack(&file, &target)?, target))
         })
         .await?;
-        if !is_occupied && !self.is_rehearsal {
-            self.outwait_old_generation(began, &mut prepared).await?;
+        if !is_occupied
+            && !self.is_rehearsal
+            && let Err(error) = self.outwait_old_generation(began, &mut prepared).await
+        {
+            discard(target);
+            return Err(error);
         }
 
         // The old generation may have started servers and granted leases after the backup.
@@ -286,6 +290,14 @@ impl Restore {
     fn backup_dir(&self) -> PathBuf {
         self.file.canonicalize().unwrap_or_else(|_| self.file.clone()).with_file_name("")
     }
+}
+
+/// Empties the directory of a refused restore again, so that its machine can join the cluster instead.
+fn discard(target: Unfinished) {
+    let dir = target.path().to_owned();
+    drop(target);
+    // Taking the directory again removes what was unpacked.
+    Unfinished::restore_into(&dir).map(Unfinished::give_up).ok();
 }
 
 async fn ask_peers(peers: &Peers, taken: &mut Taken) -> Result<(), BackupError> {

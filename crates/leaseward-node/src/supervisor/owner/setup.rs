@@ -191,7 +191,6 @@ impl Owner {
                 if entry.spec.addresses.iter().any(|address| address.announce == Announce::AfterReady) {
                     self.addresses.announce(server);
                 }
-                info!(%server, token = %entry.token, pid, "server ready");
                 self.emit(server, NodeEventKind::Ready { pid });
             }
             // The hook was cancelled.

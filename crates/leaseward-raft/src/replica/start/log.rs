@@ -15,6 +15,7 @@ use crate::consensus::confirm::{Confirmer, Rounds};
 use crate::consensus::disk_pace::DiskPace;
 use crate::consensus::election::{self, Elections};
 use crate::consensus::leader_contact::Ballots;
+use crate::consensus::leader_probe::LeaderProbe;
 use crate::consensus::leader_ready;
 use crate::consensus::network::Network;
 use crate::consensus::network::commit_notice::Readers;
@@ -148,7 +149,10 @@ impl LogStarter<'_> {
             started: Instant::now(),
             workers,
         };
+        let (links, contact) = (elections.links.clone(), Arc::clone(&elections.heard));
+        let probe = LeaderProbe { node: elections.node, links, contact, timing: elections.timing };
         let confirmer = consensus.enter(|| {
+            self.health.spawn_until_halted(probe.run(raft.metrics()));
             self.node.spawn(leader_ready::follow(raft.clone(), reign));
             self.health.spawn_until_halted(elections.clone().run());
             Confirmer::start(rounds)

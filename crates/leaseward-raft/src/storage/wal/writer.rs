@@ -15,7 +15,7 @@ use tracing::{error, warn};
 
 use super::format::{Record, RecordKind};
 use super::segments::{EntryLocation, Wal};
-use crate::limits::DISK_WAIT_MIN;
+use crate::limits::{DISK_WAIT_MIN, STALL_WARNED_EACH};
 use crate::runtime::disk::{Disk, DiskFile};
 use crate::timings::SyncTimes;
 
