@@ -297,6 +297,7 @@ mod alone {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_short_run_on_postgres_finds_nothing() {
+        leaseward_test_support::only_in_slow_suite!();
         let (mut out, hosts, lasting, overlap) = (Out::new(), 2, Duration::from_secs(22), 1);
         let mut nemeses = DATABASE_NEMESES.map(|(_, nemesis)| nemesis).to_vec();
         nemeses.extend([Nemesis::Partition, Nemesis::Power]);
@@ -325,6 +326,7 @@ mod alone {
     /// Only devices need real root: an ordinary user runs the rest as root of a user namespace.
     #[test]
     fn an_ordinary_user_breaks_what_needs_no_devices() {
+        leaseward_test_support::only_in_slow_suite!();
         let (dir, out) = (tempfile::tempdir().expect("a directory"), Out::new());
         let may = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o777)).expect("our own");
         may(dir.path());

@@ -112,6 +112,7 @@ async fn in_a_row(hosts: &Hosts, name: &str) -> f64 {
 /// A quorum does not wait for this voter. It and its member learn of each version while it is still receiving it.
 #[tokio::test]
 async fn slow_link_carries_each_chunk_once_and_its_voter_outlasts_a_stalled_sender() {
+    leaseward_test_support::only_in_slow_suite!();
     let Some(mut hosts) = hosts(Setup::default()).await else { return };
     hosts.lead(1).await;
     // One transfer takes longer than a sender may be silent.

@@ -58,6 +58,7 @@ async fn peak(lab: &Lab, words: &[&str], output: &Path) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_file_needs_no_memory_of_its_size_where_it_is_published_and_pulled() {
+    leaseward_test_support::only_in_slow_suite!();
     let lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
     let [from, sealed_from, pulled, tar, shown, said] =
         ["from", "sealed", "pulled", "set.tar", "shown", "said"].map(|name| lab.dir().join(name));

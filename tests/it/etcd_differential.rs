@@ -67,7 +67,7 @@ async fn responses_and_events_match(base: Plan) {
     fixed::intended_differences(&pair).await;
     pair.finish("the expiry");
 }
-on_both_backends!(responses_and_events_match);
+on_both_backends!(responses_and_events_match, slow_on_postgres);
 
 async fn round(pair: &mut Pair, generator: &mut Generator) {
     generator.observe(&pair.call(Method::Range, &json!({ "key": bytes(b"\0"), "range_end": bytes(b"\0") })).await);

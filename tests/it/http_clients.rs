@@ -37,6 +37,7 @@ fn save_programs(dir: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn generated_client_holds_a_lease_and_moves_a_server() {
+    leaseward_test_support::only_in_slow_suite!();
     if !installed(&["openapi-spec-validator", "openapi-python-client", "curl", "jq"]) {
         return;
     }

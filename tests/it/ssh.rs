@@ -270,6 +270,7 @@ mod timed {
 
     #[tokio::test]
     async fn a_control_script_starts_stops_and_restarts_through_a_noisy_login() {
+        leaseward_test_support::only_in_slow_suite!();
         // A new gateway needs several logins before it renews, and each takes a second or more on a busy machine.
         let ttl_ms = 2 * LONG_TTL_MS;
         let Some(mut scenario) = Scenario::with_control_script_and_ttl(ttl_ms).await else { return };

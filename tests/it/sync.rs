@@ -224,7 +224,7 @@ fn publishing(lab: &Lab, from: &Path) -> Child {
     child
 }
 
-on_both_backends!(a_member_that_was_down_catches_up);
+on_both_backends!(a_member_that_was_down_catches_up, slow_on_postgres);
 async fn a_member_that_was_down_catches_up(base: Plan) {
     let mut lab = Lab::start(Plan { machines: 2, ..base }).await;
     let source = large(&lab, "large", 1);

@@ -55,8 +55,8 @@ impl Build {
         nextest.args(build.packages()).args(["--list-type=binaries-only", "--message-format=json"]).stdout(list);
         let is_built = nextest.status().is_ok_and(|status| status.success())
             && build.cargo(&["build", "--locked", "--examples"])
-            // That release takes minutes to build, so a selection of tests uses it only if it is there.
-            && (!build.is_whole() || upgrade::build_newest());
+            // That release takes minutes to build, so the gate and a selection of tests use it only if it is there.
+            && (is_rest || !build.is_whole() || upgrade::build_newest());
         is_built.then_some(build)
     }
 

@@ -9,7 +9,7 @@ pub(crate) fn run() -> bool {
     BASELINES.lines().all(build) && test::run(&["compat::upgrade::".to_owned()])
 }
 
-/// Builds the newest baseline, from which every full run of the tests upgrades.
+/// Builds the newest baseline, from which a plain `cargo xtask test` upgrades.
 pub(crate) fn build_newest() -> bool {
     BASELINES.lines().next_back().is_some_and(build)
 }

@@ -82,6 +82,7 @@ impl Default for Tally {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
+    leaseward_test_support::only_in_slow_suite!();
     let lab = Lab::start(Plan { log: "warn", ..Plan::default() }).await;
     let tally = Arc::<Tally>::default();
     let began = Instant::now();

@@ -138,6 +138,7 @@ async fn make_leader(site: &Site, voter: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn patroni_moves_from_etcd_and_fails_over_only_when_the_primary_is_lost() {
+    leaseward_test_support::only_in_slow_suite!();
     let probe = "command -v patroni; python3 -c 'import etcd'; command -v etcd; ls /usr/lib/postgresql/*/bin/initdb";
     if !has_etcdctl() || !installed("patroni, python3-etcd, etcd-server and postgresql", probe) {
         return;

@@ -48,7 +48,7 @@ fn fails(lab: &Lab, from: &str, text: &str) {
     assert!(code != Some(0) && error.contains(text) && !error.contains("hunter2"), "expected {text}: {error}");
 }
 
-on_both_backends!(keys_revisions_and_leases_equal_the_source);
+on_both_backends!(keys_revisions_and_leases_equal_the_source, slow_on_postgres);
 async fn keys_revisions_and_leases_equal_the_source(plan: Plan) {
     if !has_etcd() {
         return;

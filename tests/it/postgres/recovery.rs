@@ -135,6 +135,7 @@ async fn a_promoted_standby_that_lost_a_grant() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_dump() {
+    leaseward_test_support::only_in_slow_suite!();
     let Some(mut postgres) = Postgres::new().await else { return };
     survives(&mut postgres, async |postgres, _, _| postgres.run("psql", &["-vON_ERROR_STOP=1", "-f", "full.sql"]))
         .await;
@@ -174,6 +175,7 @@ async fn a_dropped_table() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollback_while_the_nodes_were_down() {
+    leaseward_test_support::only_in_slow_suite!();
     let Some(mut postgres) = Postgres::new().await else { return };
     survives(&mut postgres, async |postgres, copy, lab| {
         stop(lab, 0).await;

@@ -135,12 +135,14 @@ async fn keeps_acknowledged_writes(recipe: Recipe) {
 
 #[test]
 fn redis_hook_handles_rare_situations() {
+    leaseward_test_support::only_in_slow_suite!();
     let Some(site) = Machines::client(&["redis-server"]) else { return };
     site.works("\"$CONFIG\"/../tests/hooks/redis-replica");
 }
 
 #[test]
 fn postgresql_hook_handles_rare_situations() {
+    leaseward_test_support::only_in_slow_suite!();
     let Some(site) = Machines::client(&[INITDB]) else { return };
     site.works("\"$CONFIG\"/../tests/hooks/postgresql-replica");
 }
@@ -157,6 +159,7 @@ mod timed {
 
         #[tokio::test]
         async fn postgresql_keeps_acknowledged_writes() {
+            leaseward_test_support::only_in_slow_suite!();
             keeps_acknowledged_writes(POSTGRESQL).await;
         }
     }

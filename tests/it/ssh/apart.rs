@@ -99,6 +99,7 @@ mod timed {
 
     #[tokio::test]
     async fn a_near_end_without_its_memory_makes_no_two_copies() {
+        leaseward_test_support::only_in_slow_suite!();
         for lost in ["near/far/may-live.json", "near/far"] {
             let Some(mut scenario) = Scenario::with_control_script().await else { return };
             scenario.apply(&["--ignore-term"], FOR_EVER);

@@ -24,6 +24,16 @@ macro_rules! left_out {
     ($($reason:tt)+) => { $crate::report_skip(&format!($($reason)+)) };
 }
 
+/// Ends a long test with a skip, unless `LEASEWARD_SLOW` is set, as it is in `.ci/slow`.
+#[macro_export]
+macro_rules! only_in_slow_suite {
+    () => {
+        if std::env::var_os("LEASEWARD_SLOW").is_none() {
+            return $crate::left_out!("it takes long; set LEASEWARD_SLOW=1");
+        }
+    };
+}
+
 /// Implements [`left_out!`].
 ///
 /// # Panics

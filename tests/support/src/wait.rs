@@ -15,7 +15,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(5);
 /// The longest pause after a poll that took no time.
 const CHEAP_PAUSE_MAX: Duration = Duration::from_millis(50);
 
-const PAUSE_MAX: Duration = Duration::from_millis(200);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// One wait for a condition.
 #[derive(Debug)]
