@@ -312,6 +312,9 @@ fn of_backup(error: BackupError) -> Diagnostic {
         BackupError::NotWhole(_) => diagnostic
             .hint("leaseward backup create FILE      create a new backup; if the cluster is lost, use an older one"),
         _ if error.code() == Code::DataDirLocked => diagnostic.hint("stop the agent first"),
+        _ if error.code() == Code::AlreadyExists => {
+            diagnostic.hint("to try a backup beside a live cluster, stop nothing, and restore it with --rehearse")
+        }
         BackupError::Newer(_) => diagnostic.hint("use the release that wrote the backup, or a later one"),
         BackupError::Directory { .. } | BackupError::Io(_) | BackupError::Unfit(_) => diagnostic,
     }

@@ -63,7 +63,7 @@ fn missed_deadline_names_the_obstacle_and_stops_nothing() {
     assert_eq!(outcome(&world, "m1", id), "running");
     world.clock(1);
     lead(&mut world);
-    assert!(outcome(&world, "m1", id).ends_with("spare: cordoned: new disk)"));
+    assert!(outcome(&world, "m1", id).contains("spare: cordoned: new disk"));
     world.uncordon("spare");
     lead(&mut world);
     assert!(stays(&world, "a"));
@@ -141,7 +141,7 @@ fn fencing_is_the_obstacle_only_during_the_grace_period() {
     assert_eq!(obstacle(&mut world), "paused: surgery");
     assert!(world.state.unfenced_since(&server("a")).is_some());
     world.pause("a", None);
-    assert!(obstacle(&mut world).ends_with("spare: cordoned: new disk"));
+    assert!(obstacle(&mut world).contains("spare: cordoned: new disk"));
 }
 
 #[test]

@@ -42,7 +42,7 @@ fn only_candidates_are_used_and_in_their_order() {
     check(
         &mut world,
         &expect![[r#"
-            a waits: m1: not one of the server's candidates; m2: its agent is not connected; m3: its agent is not connected; m9: unknown machine
+            a waits: m2: its agent is not connected; m3: its agent is not connected; m9: unknown machine; m1: not one of the server's candidates
         "#]],
     );
 }

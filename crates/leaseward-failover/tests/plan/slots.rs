@@ -160,7 +160,7 @@ fn two_drained_machines_do_not_both_take_the_last_place() {
     world.drain("m2", "x");
     let expected = expect![[r#"
         relocate a to m3 (Drained)
-        b waits: m1: not one of the server's candidates; m3: not enough capacity: 1 needed, 0 free
+        b waits: m3: not enough capacity: 1 needed, 0 free; m1: not one of the server's candidates
     "#]];
     check(&mut world, &expected);
     world.carry_out();

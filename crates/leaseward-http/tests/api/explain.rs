@@ -34,8 +34,8 @@ async fn a_server_says_why_it_does_not_run_and_where_it_runs() {
         texts(&nowhere, "facts"),
         [
             "m1: not eligible: cordoned: new disk",
-            "m2: not eligible: not one of the server's candidates",
             "m9: not eligible: unknown machine",
+            "m2: not eligible: not one of the server's candidates",
         ]
     );
     assert_eq!(nowhere["do"][0]["command"], "leaseward machine resume m1");

@@ -20,7 +20,7 @@ pub(super) async fn check(settings: &Settings) -> Option<Finding> {
         && let Some(why) = pin_conflict(pinned, *found)
     {
         let fact = format!("the agent does not use {address}: {why}");
-        return Some(bad("cluster", State::Failed, fact, "see `leaseward explain LW0614`"));
+        return Some(bad("generation", State::Failed, fact, "see `leaseward explain LW0614`"));
     }
 
     let own = own?;
