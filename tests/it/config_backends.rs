@@ -40,7 +40,7 @@ async fn a_backend_stays_through_an_agent_restart_and_tolerated_misses_and_leave
     site.start("m1");
     site.until("grep 'server adopted' log/m1").await;
     // The check of the previous agent may take the first result.
-    while site.run("test $(grep -c 'server is running' log/m1) = 2").is_err() {
+    while site.run("sed '1,/server adopted/d' log/m1 | grep 'server is running'").is_err() {
         next_check(&site, 0).await;
     }
     assert_eq!(site.works(&format!("{probe} >/dev/null; cat loaded")), "running,");
