@@ -58,7 +58,11 @@ fn outage(
         Placement::Failed { why } => {
             return Some(kinds::SERVER_FAILED.of("server", name, format!("server {name} failed: {why}")));
         }
-        Placement::Unplaced { .. } => return is_wanted.then(|| blocked("has no machine")),
+        // Every start and every move passes through this state, until the leader's next plan.
+        Placement::Unplaced { .. } => {
+            return is_wanted
+                .then(|| Problem { is_expected: obstacles.of(name).is_none(), ..blocked("has no machine") });
+        }
         Placement::Expired(lost) => return (is_wanted || lost.fence.is_none()).then(|| blocked("has no machine")),
         Placement::Assigned(at) => at,
     };
