@@ -18,7 +18,7 @@ async fn one_voter() -> Lab {
 
 async fn acquire(lab: &Lab) -> Lease {
     let request = Cluster::with_client(lab.client()).lease("job").expect("a name");
-    request.ttl(TTL).stop_budget(TTL / 2).acquire_timeout(WAIT_MAX).await.expect("granted")
+    request.ttl(TTL).stall_limit(TTL / 8).stop_budget(TTL / 2).acquire_timeout(WAIT_MAX).await.expect("granted")
 }
 
 fn assert_expired(lease: &Lease) {
@@ -26,7 +26,7 @@ fn assert_expired(lease: &Lease) {
     assert!(lease.cancelled().is_cancelled() && lease.remaining().is_zero());
 }
 
-/// Runs `work` with a lease that a single-threaded runtime of its own renews.
+/// Runs `work` with a lease that a single-threaded runtime of its own has acquired.
 async fn with_own_runtime(work: fn(Runtime, Lease)) {
     let lab = one_voter().await;
     let run = move || {
@@ -63,7 +63,7 @@ async fn dropping_the_runtime_cancels_the_lease() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hold_fails_if_blocking_work_outlives_the_lease() {
     with_own_runtime(|runtime, lease| {
-        runtime.block_on(lease.hold(async { std::thread::sleep(TTL) })).expect_err("it was lost meanwhile");
+        runtime.block_on(lease.hold(async { std::thread::sleep(TTL * 3 / 2) })).expect_err("it was lost meanwhile");
         assert_expired(&lease);
     })
     .await;

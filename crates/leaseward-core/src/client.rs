@@ -17,6 +17,7 @@ pub(crate) mod connect;
 #[cfg(feature = "server")]
 pub mod enrolment;
 pub(crate) mod holder;
+pub(crate) mod host_runtime;
 pub mod keepalive;
 pub mod lease;
 pub(crate) mod lifecycle;
@@ -24,6 +25,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod lockout;
 pub(crate) mod negotiate;
 pub(crate) mod recheck;
+mod renewal_thread;
 mod sharing;
 
 use std::any::Any;
@@ -114,14 +116,15 @@ impl Client {
     /// Creates a client of the same cluster with its own connection, so that large transfers do not delay renewals.
     #[must_use]
     pub fn another(&self) -> Self {
-        let another = Self::knowing(
-            Arc::clone(&self.shared.addresses),
-            self.shared.connector.clone(),
-            self.shared.known.clone(),
-            Arc::clone(&self.shared.lifecycle),
-        );
+        let another = self.another_without_node();
         another.keep(self.shared.keeps.get().cloned());
         another
+    }
+
+    /// As [`Client::another`], but the new client does not keep an embedded node running.
+    fn another_without_node(&self) -> Self {
+        let Shared { addresses, connector, known, lifecycle, .. } = &*self.shared;
+        Self::knowing(Arc::clone(addresses), connector.clone(), known.clone(), Arc::clone(lifecycle))
     }
 
     /// Keeps `what` alive for as long as this client, its clones, or the clients made from it exist.
@@ -240,6 +243,17 @@ impl Client {
         let mut connection = self.shared.connection.lock().await;
         let next = &self.shared.next;
         if next.compare_exchange(turn, turn.wrapping_add(1), Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+            retire(&mut connection);
+        }
+    }
+
+    /// Leaves a node that `other` has left, so that only one of the two must notice its failure. Never waits.
+    fn follow(&self, other: &Self) {
+        let turn = other.turn();
+        if turn > self.turn()
+            && let Ok(mut connection) = self.shared.connection.try_lock()
+        {
+            self.shared.next.store(turn, Ordering::Relaxed);
             retire(&mut connection);
         }
     }

@@ -138,7 +138,7 @@ impl From<NotCommitted> for Error {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LostReason {
-    /// The lease was not renewed in time by the holder's clock, or the runtime that renewed it shut down.
+    /// The lease was not renewed in time by the holder's clock, or the runtime that acquired it shut down.
     Expired,
     /// The cluster reported that the lease was revoked or its session ended.
     Revoked,

@@ -8,6 +8,9 @@ pub const CLOCK_RATE_ERROR: f64 = 0.001;
 /// Default time to live of a session.
 pub const TTL: Duration = Duration::from_secs(3);
 
+/// By default, a lease is renewed for this long while its program's runtime runs no task.
+pub(crate) const STALL_LIMIT: Duration = Duration::from_secs(120);
+
 /// Renewals per TTL, so that a session survives lost renewals.
 pub const RENEWALS_PER_TTL: u32 = 4;
 

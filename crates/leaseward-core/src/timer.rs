@@ -19,6 +19,7 @@
 pub(crate) mod agent;
 mod attempt;
 mod calendar;
+mod call;
 #[cfg_attr(not(feature = "server"), allow(unreachable_pub, reason = "`internal` exports its items"))]
 pub(crate) mod dialect;
 mod handlers;
@@ -41,8 +42,9 @@ pub use leaseward_state::timer::{
 use leaseward_state::{Command, MachineName, Refusal, Reply, Revision, TimerName};
 
 pub use self::calendar::{Calendar, run_id};
+pub use self::call::TimerRun;
+pub use self::handlers::TimerHandle;
 pub(crate) use self::handlers::Workers;
-pub use self::handlers::{TimerHandle, TimerRun};
 use crate::BoxError;
 use crate::client::Client;
 use crate::client::acquire::millis;
@@ -121,7 +123,8 @@ impl TimerRequest {
         self
     }
 
-    /// Sets the time after which the handler's future is dropped. Default: one hour.
+    /// Sets the time after which the handler's future is dropped. Until then, a handler that blocks keeps its run. If
+    /// it still blocks one TTL later, the attempt ends without it. Default: one hour.
     pub fn timeout(mut self, limit: Duration) -> Self {
         self.options.timeout = Some(limit);
         self

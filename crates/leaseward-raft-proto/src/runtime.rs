@@ -22,3 +22,17 @@ use std::pin::Pin;
 /// The entry points of large subsystems return one, because the body of an `async fn`, and everything generic that it
 /// uses, is compiled again in each crate that awaits it.
 pub type BoxedFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Unstable items for the other Leaseward crates.
+#[doc(hidden)]
+pub mod internal {
+    /// Returns whether this thread runs a simulated host, which has no other threads.
+    #[must_use]
+    pub fn is_simulated() -> bool {
+        #[cfg(feature = "simulation")]
+        if super::simulation::host().is_some() {
+            return true;
+        }
+        false
+    }
+}

@@ -58,6 +58,8 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
         .lease(name.as_str())
         .map_err(|error| own(error.into()))?
         .ttl(arguments.ttl)
+        // If this runtime hangs, the command is killed at its deadline, so the lease must end then too.
+        .stall_limit(Duration::ZERO)
         .stop_budget(budget);
     let (mut signals, mut backoff) = (Signals::listen(), RestartBackoff::default());
     loop {

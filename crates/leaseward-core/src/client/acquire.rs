@@ -18,7 +18,9 @@ use crate::client::clock::{Moment, Validity};
 use crate::client::keepalive::{Keeper, SessionStatus};
 use crate::client::lease::{Lease, Timing};
 use crate::error::{Error, Result};
-use crate::limits::{ATTEMPT, QUEUE_RETRY, RENEWAL_HEADROOM, RENEWALS_PER_TTL, TIMEOUT_MAX, TTL, WRITE_WITHIN};
+use crate::limits::{
+    ATTEMPT, QUEUE_RETRY, RENEWAL_HEADROOM, RENEWALS_PER_TTL, STALL_LIMIT, TIMEOUT_MAX, TTL, WRITE_WITHIN,
+};
 
 /// The options for acquiring a lease, from [`Cluster::lease`](crate::Cluster::lease). Each acquisition opens its own
 /// session.
@@ -28,6 +30,7 @@ pub struct LeaseRequest {
     pub(crate) lease: LeaseName,
     ttl: Duration,
     stop_budget: Option<Duration>,
+    stall_limit: Duration,
     priority: i32,
     lock_delay: Duration,
     meta: std::collections::BTreeMap<String, String>,
@@ -42,6 +45,7 @@ impl LeaseRequest {
             lease,
             ttl: TTL,
             stop_budget: None,
+            stall_limit: STALL_LIMIT,
             priority: 0,
             lock_delay: Duration::ZERO,
             meta: Default::default(),
@@ -75,6 +79,16 @@ impl LeaseRequest {
     #[must_use]
     pub fn stop_budget(mut self, budget: Duration) -> Self {
         self.stop_budget = Some(budget);
+        self
+    }
+
+    /// Sets for how long the lease is still renewed while the runtime that acquired it runs no task, as when blocking
+    /// calls occupy all its workers. After that the lease expires, so that a hung program gives way. Default: 2 minutes.
+    ///
+    /// [`Duration::MAX`] removes the limit. With zero, the lease is renewed only while that runtime runs.
+    #[must_use]
+    pub fn stall_limit(mut self, limit: Duration) -> Self {
+        self.stall_limit = limit;
         self
     }
 
@@ -152,7 +166,7 @@ impl LeaseRequest {
     }
 
     async fn acquire_until(self, deadline: Option<Instant>) -> Result<Lease> {
-        let timing = Timing::checked(&self.lease, self.ttl, self.stop_budget)?;
+        let timing = Timing::checked(&self.lease, self.ttl, self.stop_budget, self.stall_limit)?;
         let (closing, _waiting) = (&self.client.shared.lifecycle.closing, self.client.work_guard());
         let mut was_queued = false;
         loop {
@@ -250,7 +264,7 @@ impl LeaseRequest {
 }
 
 impl Timing {
-    fn checked(lease: &LeaseName, ttl: Duration, stop_budget: Option<Duration>) -> Result<Self> {
+    fn checked(lease: &LeaseName, ttl: Duration, stop_budget: Option<Duration>, stall_limit: Duration) -> Result<Self> {
         let ttl_ms = millis(ttl);
         if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
             return Err(Refusal::Ttl { ttl_ms, min_ms: TTL_MS_MIN, max_ms: TTL_MS_MAX }.into());
@@ -269,7 +283,7 @@ impl Timing {
             );
             return Err(Error::Failed { code: Code::BadValue.into(), why });
         }
-        Ok(Self { ttl, stop_budget })
+        Ok(Self { ttl, stop_budget, stall_limit: stall_limit.min(TIMEOUT_MAX) })
     }
 }
 

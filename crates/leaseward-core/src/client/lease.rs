@@ -31,7 +31,7 @@ use crate::client::keepalive::SessionStatus;
 use crate::client::lifecycle::LeaseRegistration;
 use crate::error::{LeaseLost, LostReason, Result};
 
-/// An exclusive lease, renewed in the background. Acquire one through [`crate::Cluster::lease`].
+/// An exclusive lease, renewed on the library's own thread. Acquire one through [`crate::Cluster::lease`].
 ///
 /// Dropping it releases the lease in the background, on a best-effort basis. Call [`Lease::release`] before exiting, or
 /// the next holder may have to wait for the TTL.
@@ -69,7 +69,8 @@ impl Lease {
         timing: Timing,
         chosen_budget: Option<Duration>,
     ) -> Self {
-        let tenure = Tenure::new(client.shared.renewers.current(), lease, token, session, status, timing);
+        let tenure =
+            Tenure::new(client.shared.renewers.current(timing.stall_limit), lease, token, session, status, timing);
         let ended = Arc::clone(&tenure);
         let registration = client.register_lease(session, timing.ttl, chosen_budget, move || {
             ended.end(LostReason::ShutDown);
@@ -133,7 +134,7 @@ impl Lease {
     }
 
     /// Returns a token that is cancelled when [`Lease::lost`] would fire, or when the runtime that acquired the lease
-    /// shuts down. Code that blocks that runtime must call [`Lease::check`] instead. Cancelling the returned token
+    /// shuts down. Blocking code should call [`Lease::check`], which reads the clock. Cancelling the returned token
     /// affects neither the lease nor the tokens from other calls.
     #[must_use]
     pub fn cancelled(&self) -> CancellationToken {
@@ -193,7 +194,7 @@ impl Drop for Inner {
         }
         let (client, session) = (self.client.clone(), self.tenure.session);
         let releasing = client.work_guard();
-        self.tenure.renewer.runtime.spawn(async move {
+        self.tenure.renewer.host.handle.spawn(async move {
             client.write(Command::EndSession { session }).await.ok();
             drop(releasing);
         });

@@ -9,7 +9,9 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use leaseward_raft_proto::net::connection::ConnectionGroup;
+use leaseward_raft_proto::runtime::internal::is_simulated;
 use leaseward_state::{Command, SessionId};
+use tokio::runtime::Handle;
 use tokio::task::{JoinSet, yield_now};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -18,6 +20,7 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::warn;
 
 use crate::client::Client;
+use crate::client::renewal_thread::RenewalThread;
 
 /// How long a shutdown waits for singletons and timer runs, and then again for the work under other leases.
 const WORK_STOPS_WITHIN: Duration = Duration::from_secs(5);
@@ -35,6 +38,7 @@ pub(crate) struct Lifecycle {
     pub(super) work: TaskTracker,
     pub(super) connections: ConnectionGroup,
     leases: Mutex<Leases>,
+    renewal_thread: Mutex<Option<Arc<RenewalThread>>>,
 }
 
 #[derive(Default)]
@@ -131,6 +135,19 @@ impl Client {
         LeaseRegistration(held)
     }
 
+    /// Returns the runtime of the renewal thread, or the caller's if there can be no such thread.
+    pub(crate) fn renewal_runtime(&self) -> Handle {
+        let lifecycle = &self.shared.lifecycle;
+        let mut thread = lifecycle.renewal_thread.lock().expect("the lock is not poisoned");
+        if thread.is_none() && !lifecycle.closed.is_cancelled() && !is_simulated() {
+            match RenewalThread::shared() {
+                Ok(running) => *thread = Some(running),
+                Err(error) => warn!(%error, "cannot start the renewal thread; blocking code can now delay renewals"),
+            }
+        }
+        thread.as_ref().map_or_else(Handle::current, |thread| thread.runtime.clone())
+    }
+
     /// Returns a token that is cancelled once requests fail.
     pub(crate) fn closed(&self) -> CancellationToken {
         self.shared.lifecycle.closed.child_token()
@@ -157,6 +174,10 @@ impl Client {
             });
         }
         lifecycle.closed.cancelled().await;
+        let thread = lifecycle.renewal_thread.lock().expect("the lock is not poisoned").take();
+        if let Some(thread) = thread {
+            thread.release().await;
+        }
         // The sockets close when the runtime drops their aborted tasks.
         yield_now().await;
     }

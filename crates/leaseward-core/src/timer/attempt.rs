@@ -76,11 +76,14 @@ impl Assignment {
         while !self.is_stopped() && stops.changed().await.is_ok() {}
     }
 
+    pub(super) fn timeout(&self) -> Duration {
+        Duration::from_millis(self.run.spec.timeout_ms)
+    }
+
     /// Waits until the attempt must be stopped, and returns why.
     pub(crate) async fn must_stop(&self, started: Instant) -> Outcome {
-        let limit = Duration::from_millis(self.run.spec.timeout_ms);
         tokio::select! {
-            () = sleep(limit.saturating_sub(started.elapsed())) => Outcome::TimedOut,
+            () = sleep(self.timeout().saturating_sub(started.elapsed())) => Outcome::TimedOut,
             () = self.stopped() => Outcome::Interrupted,
             () = self.lost() => Outcome::Interrupted,
             () = self.stopping.cancelled() => Outcome::Interrupted,

@@ -1,59 +1,29 @@
 //! Runs a program's timer handlers. All handlers of a cluster handle with the same TTL share one session.
+//!
+//! The worker runs on the renewal thread, and only the handlers run on the program's runtime.
+//!
+//! Invariant: the session outlives blocking code, so the worker offers only the timers that the program can run now.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use leaseward_raft_proto::runtime::BoxedFuture;
-use leaseward_state::timer::{AttemptResult, Occurrence, Outcome, TimerCommand};
-use leaseward_state::{Command, FencingToken, Refusal, SessionId, TimerName};
+use leaseward_state::timer::{AttemptResult, Outcome, TimerCommand};
+use leaseward_state::{Command, Refusal, SessionId, TimerName};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio_util::task::TaskTracker;
 
-use super::attempt::{Assignment, STOP_WITHIN};
-use super::calendar::run_id;
+use super::attempt::Assignment;
+use super::call::{Handler, call};
 use super::worker::{self, Executor};
-use crate::BoxError;
 use crate::client::Client;
-use crate::error::{LeaseLost, LostReason, Result};
-
-pub(super) type Handler = Arc<dyn Fn(TimerRun) -> BoxedFuture<'static, Result<(), BoxError>> + Send + Sync>;
-
-/// One attempt of a timer's run, as its handler sees it.
-#[derive(Debug, Clone)]
-pub struct TimerRun {
-    /// The run's ID. A retry has the same one, so use it to make the work idempotent.
-    pub id: String,
-    /// The attempt's number, from 1.
-    pub attempt: u32,
-    /// The fencing token, which grows with every attempt of the timer.
-    pub token: FencingToken,
-    /// When the run was due, or `None` for a manual run.
-    pub due: Option<SystemTime>,
-    assignment: Assignment,
-    ended: CancellationToken,
-}
-
-impl TimerRun {
-    /// Checks that the attempt may continue. Blocking code and spawned tasks must call it, since they are not dropped
-    /// with the handler's future.
-    ///
-    /// # Errors
-    /// [`LeaseLost`] once the attempt has ended, timed out, been stopped or lost its lease.
-    pub fn check(&self) -> Result<(), LeaseLost> {
-        let reason = match self.assignment.remaining() {
-            None => LostReason::Revoked,
-            Some(left) if left <= self.assignment.stop_budget => LostReason::Expired,
-            Some(_) if self.ended.is_cancelled() => LostReason::Released,
-            Some(_) => return Ok(()),
-        };
-        Err(LeaseLost { lease: self.assignment.timer.lease(), token: self.token, reason })
-    }
-}
+use crate::client::host_runtime::HostRuntime;
+use crate::error::Result;
 
 #[derive(Clone)]
 struct Registration {
@@ -80,11 +50,12 @@ impl Workers {
             return running;
         }
         let (registered, receiver) = watch::channel(BTreeMap::new());
-        let executor = Handlers { name, ttl, registered: receiver, offered: watch::Sender::default() };
+        let (host, (blocked, offered)) = (HostRuntime::current(), Default::default());
+        let executor = Handlers { name, ttl, host, registered: receiver, blocked, offered };
         let (stop, guard, client) = (client.closing(), client.work_guard(), client.another());
         let stopped = stop.clone();
-        let task = tokio::spawn(async move {
-            worker::run(&client, &executor, ttl, &stopped).await;
+        let task = client.renewal_runtime().spawn(async move {
+            executor.run(&client, &stopped).await;
             drop(guard);
         });
         let running = Arc::new(Running { registered, task, stop: stop.drop_guard() });
@@ -150,9 +121,36 @@ impl Drop for TimerHandle {
 struct Handlers {
     name: String,
     ttl: Duration,
+    host: HostRuntime,
     registered: watch::Receiver<BTreeMap<TimerName, Registration>>,
-    /// Changes when an offer has been committed.
-    offered: watch::Sender<()>,
+    blocked: watch::Sender<Blocked>,
+    /// The timers of the last committed offer.
+    offered: watch::Sender<BTreeSet<TimerName>>,
+}
+
+/// What keeps a program from taking runs.
+#[derive(Default)]
+struct Blocked {
+    is_runtime_hung: bool,
+    /// The timers whose handlers have outlived their attempts.
+    timers: BTreeSet<TimerName>,
+}
+
+impl Handlers {
+    async fn run(&self, client: &Client, stop: &CancellationToken) {
+        let set_hung = |now| self.blocked.send_modify(|blocked| blocked.is_runtime_hung = now);
+        tokio::select! {
+            biased;
+            () = self.host.gone.cancelled() => {}
+            never = self.host.watch_stalls(self.ttl, "it takes no further timer runs", set_hung) => match never {},
+            () = worker::run(client, self, self.ttl, stop) => {}
+        }
+    }
+
+    fn available(&self) -> BTreeSet<TimerName> {
+        let (registered, blocked) = (self.registered.borrow(), self.blocked.borrow());
+        registered.keys().filter(|timer| !blocked.is_runtime_hung && !blocked.timers.contains(timer)).cloned().collect()
+    }
 }
 
 impl Executor for Handlers {
@@ -161,81 +159,49 @@ impl Executor for Handlers {
     }
 
     async fn offer(&self, client: &Client, session: SessionId) -> Infallible {
-        let mut registered = self.registered.clone();
+        let (mut registered, mut blocked) = (self.registered.clone(), self.blocked.subscribe());
         for sequence in 0.. {
-            let timers = registered.borrow_and_update().keys().cloned().collect();
+            registered.mark_unchanged();
+            let available = self.available();
+            let timers = available.iter().cloned().collect();
             worker::deliver(client, TimerCommand::Offer { session, sequence, timers }.into()).await;
-            self.offered.send_replace(());
-            if registered.changed().await.is_err() {
-                break;
+            self.offered.send_replace(available);
+            tokio::select! {
+                biased;
+                Ok(()) = registered.changed() => {}
+                _ = blocked.changed() => {}
             }
         }
         std::future::pending().await
     }
 
     fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, AttemptResult> {
-        let registered = self.registered.borrow();
-        let Some(own) = registered.get(&assignment.timer) else {
-            // Until the next offer, the leader would assign the retry to this worker again.
-            let mut offered = self.offered.subscribe();
+        // Until an offer lacks the timer, the leader would assign the retry to this worker again.
+        let (mut offered, timer, within) = (self.offered.subscribe(), assignment.timer.clone(), assignment.stop_budget);
+        let withdrawn = async move { drop(timeout(within, offered.wait_for(|all| !all.contains(&timer))).await) };
+
+        let own = self.registered.borrow().get(&assignment.timer).cloned();
+        let Some(own) = own.filter(|_| !self.blocked.borrow().timers.contains(&assignment.timer)) else {
             return Box::pin(async move {
-                timeout(assignment.stop_budget, offered.changed()).await.ok();
+                withdrawn.await;
                 Outcome::Interrupted.into()
             });
         };
-        let assignment = Assignment { stopping: own.stop.clone(), ..assignment };
-        Box::pin(own.attempts.track_future(call(Arc::clone(&own.handler), assignment)))
-    }
-}
 
-async fn call(handler: Handler, assignment: Assignment) -> AttemptResult {
-    let (attempt, ended) = (&assignment.run.attempt, CancellationToken::new());
-    let run = TimerRun {
-        id: run_id(&assignment.timer, attempt.occurrence),
-        attempt: attempt.number,
-        token: attempt.token,
-        due: match attempt.occurrence {
-            Occurrence::Scheduled(due) => SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(due.0)),
-            Occurrence::Manual(_) => None,
-        },
-        assignment: assignment.clone(),
-        ended: ended.clone(),
-    };
-    let (ended, guarded) = (ended.drop_guard(), assignment.clone());
-    // The lease is checked before each poll, so a handler does not resume after its process was paused.
-    let mut task = AbortOnDropHandle::new(tokio::spawn(async move {
-        tokio::select! {
-            biased;
-            () = guarded.lost() => None,
-            result = async { handler(run).await } => Some(result),
-        }
-    }));
-    let must_stop = async {
-        let why = assignment.must_stop(Instant::now()).await;
-        if why == Outcome::Interrupted {
-            tokio::select! {
-                _ = timeout(STOP_WITHIN, assignment.lost()) => {}
-                () = assignment.stopped() => {}
+        let (host, blocked, ttl) = (self.host.handle.clone(), self.blocked.clone(), self.ttl);
+        let assignment = Assignment { stopping: own.stop.clone(), ..assignment };
+        Box::pin(own.attempts.clone().track_future(async move {
+            let (result, unfinished) = call(&host, own.handler, &assignment, ttl).await;
+            if let Some(task) = unfinished {
+                let timer = assignment.timer;
+                blocked.send_modify(|blocked| _ = blocked.timers.insert(timer.clone()));
+                tokio::spawn(async move {
+                    task.await.ok();
+                    blocked.send_modify(|blocked| _ = blocked.timers.remove(&timer));
+                });
+                withdrawn.await;
             }
-        }
-        why
-    };
-    let (result, stopped) = tokio::select! {
-        result = &mut task => (result, None),
-        why = must_stop => {
-            drop(ended);
-            task.abort();
-            (task.await, Some(why))
-        }
-    };
-    let (outcome, output) = match result {
-        Ok(Some(Ok(()))) => return Outcome::Succeeded.into(),
-        Ok(Some(Err(error))) => {
-            let is_lost = error.downcast_ref::<LeaseLost>().is_some_and(|lost| lost.token == attempt.token);
-            (if is_lost { Outcome::Interrupted } else { Outcome::Failed }, error.to_string())
-        }
-        Err(error) if error.is_panic() => (Outcome::Failed, error.to_string()),
-        Ok(None) | Err(_) => (Outcome::Interrupted, String::new()),
-    };
-    AttemptResult { output, ..stopped.unwrap_or(outcome).into() }
+            result
+        }))
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Each attempt starts at most once, because orders are requested by ascending revision.
-//! - An attempt is reported only after it has stopped.
+//! - An attempt is reported only after it has stopped, unless a program's handler blocks beyond its timeout.
 
 use std::convert::Infallible;
 use std::future::pending;

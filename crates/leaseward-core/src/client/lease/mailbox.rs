@@ -2,14 +2,18 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use crate::client::clock::Moment;
+use crate::client::host_runtime::HostRuntime;
 
 pub(super) struct Mailbox<L> {
-    pub(super) runtime: Handle,
+    /// The runtime that acquired the leases.
+    pub(super) host: HostRuntime,
+    pub(super) stall_limit: Duration,
     ids: AtomicU64,
     inbox: Mutex<Inbox<L>>,
     pub(super) wake: Notify,
@@ -28,9 +32,9 @@ impl<L> Default for Inbox<L> {
 }
 
 impl<L> Mailbox<L> {
-    pub(super) fn new(runtime: Handle) -> Self {
+    pub(super) fn new(stall_limit: Duration) -> Self {
         let (ids, inbox, wake) = Default::default();
-        Self { runtime, ids, inbox, wake, clock_checked: Mutex::new(Moment::now()) }
+        Self { host: HostRuntime::current(), stall_limit, ids, inbox, wake, clock_checked: Mutex::new(Moment::now()) }
     }
 
     pub(super) fn inbox(&self) -> MutexGuard<'_, Inbox<L>> {
@@ -41,8 +45,13 @@ impl<L> Mailbox<L> {
         self.ids.fetch_add(1, Ordering::Relaxed)
     }
 
-    pub(super) fn runs_on(&self, runtime: &Handle) -> bool {
-        self.runtime.id() == runtime.id()
+    pub(super) fn is_of_current_runtime(&self) -> bool {
+        self.host.handle.id() == Handle::current().id()
+    }
+
+    /// Leases that may outlast no stall are renewed by the runtime that acquired them.
+    pub(super) fn uses_renewal_thread(&self) -> bool {
+        !self.stall_limit.is_zero()
     }
 
     /// Returns when the task last checked for a step of the wall clock.

@@ -1,19 +1,20 @@
 //! One task that renews and watches all the leases that a client has acquired on one runtime.
 //!
 //! Invariants:
-//! - The task runs while a lease is held. If its runtime drops it, all its leases are lost.
+//! - The task runs while a lease is held. If the acquiring runtime shuts down, all its leases are lost.
+//! - While that runtime is stalled beyond the limit, no renewal is sent. The leases then expire as in an outage.
 //! - A new or released lease does not wake the task, unless a renewal is due before the next tick.
 //! - The task never waits for a request.
 
 use std::mem::{replace, take};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
+use std::time::Duration;
 
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
-use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use super::mailbox::Mailbox;
@@ -25,21 +26,34 @@ use crate::client::{Client, Shared, is_of_one_node};
 use crate::error::LostReason;
 use crate::limits::CLOCK_STEP_CHECK;
 
-/// A client's renewers. Each runtime has its own, so that a lease depends only on the runtime that acquired it.
+/// A client's renewers: one for each runtime and stall limit, so that a lease depends only on its own.
 #[derive(Default)]
-pub(in crate::client) struct Renewers(Mutex<Vec<Weak<Mailbox<Tenure>>>>);
+pub(in crate::client) struct Renewers {
+    all: Mutex<Vec<Weak<Mailbox<Tenure>>>>,
+    /// The client that they share on the renewal thread.
+    own_client: Mutex<Weak<Shared>>,
+}
 
 impl Renewers {
-    pub(super) fn current(&self) -> Arc<Mailbox<Tenure>> {
-        let runtime = Handle::current();
-        let mut all = self.0.lock().expect("the lock is not poisoned");
-        if let Some(renewer) = all.iter().filter_map(Weak::upgrade).find(|renewer| renewer.runs_on(&runtime)) {
+    pub(super) fn current(&self, stall_limit: Duration) -> Arc<Mailbox<Tenure>> {
+        let mut all = self.all.lock().expect("the lock is not poisoned");
+        let fits =
+            |renewer: &Arc<Mailbox<Tenure>>| renewer.is_of_current_runtime() && renewer.stall_limit == stall_limit;
+        if let Some(renewer) = all.iter().filter_map(Weak::upgrade).find(fits) {
             return renewer;
         }
-        let renewer = Arc::new(Mailbox::new(runtime));
+        let renewer = Arc::new(Mailbox::new(stall_limit));
         all.retain(|renewer| renewer.strong_count() > 0);
         all.push(Arc::downgrade(&renewer));
         renewer
+    }
+
+    /// The holder's own connection would not do, because the program's runtime reads and writes it.
+    fn own_client(&self, holder: &Client) -> Client {
+        let mut known = self.own_client.lock().expect("the lock is not poisoned");
+        let shared = known.upgrade().unwrap_or_else(|| holder.another_without_node().shared);
+        *known = Arc::downgrade(&shared);
+        Client { shared }
     }
 }
 
@@ -53,7 +67,7 @@ pub(super) fn add(client: &Client, tenure: &Arc<Tenure>) {
     let now = Moment::now();
     if !has_task {
         let task = Task { renewer: Arc::clone(renewer), schedule: Schedule::new(now), is_retired: false };
-        renewer.runtime.spawn(task.run(Arc::downgrade(&client.shared), client.closed()));
+        task.spawn(client);
     } else if tenure.renew_in(&now) <= CLOCK_STEP_CHECK {
         renewer.wake.notify_one();
     }
@@ -67,8 +81,29 @@ struct Task {
 }
 
 impl Task {
-    /// `client` is weak, so that an embedded node stops as soon as its last user is dropped.
-    async fn run(mut self, client: Weak<Shared>, closed: CancellationToken) {
+    fn spawn(self, holder: &Client) {
+        let renewer = Arc::clone(&self.renewer);
+        let (runtime, own_client) = match renewer.uses_renewal_thread() {
+            true => (holder.renewal_runtime(), Some(holder.shared.renewers.own_client(holder))),
+            false => (renewer.host.handle.clone(), None),
+        };
+        // Weak, so that an embedded node stops as soon as its last user is dropped.
+        let (closed, holder) = (holder.closed(), Arc::downgrade(&holder.shared));
+        runtime.spawn(async move {
+            let is_hung = AtomicBool::new(false);
+            let set_hung = |now| is_hung.store(now, Ordering::Relaxed);
+            let stalls = renewer.host.watch_stalls(renewer.stall_limit, "its leases are no longer renewed", set_hung);
+            tokio::select! {
+                biased;
+                () = closed.cancelled() => {}
+                () = renewer.host.gone.cancelled() => {}
+                never = stalls, if renewer.uses_renewal_thread() => match never {},
+                () = self.run(holder, own_client, &is_hung) => {}
+            }
+        });
+    }
+
+    async fn run(mut self, holder: Weak<Shared>, own_client: Option<Client>, is_hung: &AtomicBool) {
         let mut requests = JoinSet::new();
         let mut finished = Outcome::default();
         loop {
@@ -77,13 +112,18 @@ impl Task {
             if self.retire_if_idle() {
                 return;
             }
+
             while let Some(batch) = self.schedule.next_batch() {
-                let Some(shared) = client.upgrade() else { return };
-                requests.spawn(renew(Client { shared }, batch));
+                let Some(holder) = holder.upgrade().map(|shared| Client { shared }) else { return };
+                if is_hung.load(Ordering::Relaxed) {
+                    requests.spawn(async { Outcome { batch, was_refused: false } });
+                } else {
+                    requests.spawn(renew(own_client.as_ref().unwrap_or(&holder).clone(), holder, batch));
+                }
             }
+
             tokio::select! {
                 biased;
-                () = closed.cancelled() => return,
                 Some(outcome) = requests.join_next() => finished = outcome.unwrap_or_default(),
                 () = self.renewer.wake.notified() => {}
                 () = sleep_until(began + self.schedule.idle_for()) => {}
@@ -128,11 +168,13 @@ struct Outcome {
     was_refused: bool,
 }
 
-async fn renew(client: Client, batch: Vec<Arc<Tenure>>) -> Outcome {
+async fn renew(client: Client, holder: Client, batch: Vec<Arc<Tenure>>) -> Outcome {
+    client.follow(&holder);
     let was_refused = request(&client, &batch).await.unwrap_or_else(|error| {
         debug!(sessions = batch.len(), %error, "session renewal failed");
         false
     });
+    holder.follow(&client);
     Outcome { batch, was_refused }
 }
 

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use leaseward_raft_proto::net::wire::{Renewal, Renewed};
 use leaseward_state::{FencingToken, LeaseName, SessionId};
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -25,6 +24,7 @@ use crate::limits::RENEWALS_PER_TTL;
 pub(in crate::client) struct Timing {
     pub(in crate::client) ttl: Duration,
     pub(in crate::client) stop_budget: Duration,
+    pub(in crate::client) stall_limit: Duration,
 }
 
 pub(super) struct Tenure {
@@ -61,7 +61,7 @@ impl Tenure {
             token,
             session,
             timing,
-            cancelled: CancellationToken::new(),
+            cancelled: renewer.host.gone.child_token(),
             renewer,
             state: Mutex::new(State { status, publish: None }),
             lost: OnceLock::new(),
@@ -81,6 +81,10 @@ impl Tenure {
     fn evaluate(&self, now: impl FnOnce() -> Moment) -> Result<Duration, LostReason> {
         if let Some(reason) = self.lost.get() {
             return Err(*reason);
+        }
+        // The runtime that acquired the lease has shut down.
+        if self.cancelled.is_cancelled() {
+            return Err(LostReason::Expired);
         }
         let mut state = self.state();
         let (status, now) = (&mut state.status, now());
@@ -117,7 +121,8 @@ impl Tenure {
                 Ok(left) => left.saturating_sub(self.timing.stop_budget),
                 Err(lost) => return lost,
             };
-            let wait = if self.renewer.runs_on(&Handle::current()) { left } else { left.min(CHECK_EACH) };
+            let is_signalled = self.renewer.uses_renewal_thread() || self.renewer.is_of_current_runtime();
+            let wait = if is_signalled { left } else { left.min(CHECK_EACH) };
             self.cancelled.run_until_cancelled(sleep_unless(wait, || self.evaluate(Moment::now).is_err())).await;
         }
     }

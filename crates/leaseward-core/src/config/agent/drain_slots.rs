@@ -111,7 +111,7 @@ impl SlotRequester {
         let request = |next: u32| -> Result<LeaseRequest> {
             let name = LeaseName::new(format!("config-drain/{}", (own + u64::from(next)) % u64::from(most)))?;
             let lease = LeaseRequest::new(self.client.clone(), name, self.machine.as_str().to_owned());
-            Ok(lease.lock_delay(TURN_GRACE).until_cancelled(waits.clone()))
+            Ok(lease.stall_limit(std::time::Duration::ZERO).lock_delay(TURN_GRACE).until_cancelled(waits.clone()))
         };
         for next in (0..most.min(TURNS_TRIED_MAX)).filter(|_| most > 1) {
             if let Some(lease) = request(next)?.try_acquire().await? {

@@ -101,7 +101,14 @@ impl Manager {
         let ttl = self.config.ttl / 2;
         while !stop.is_cancelled() {
             let name = format!("remote/{}", self.config.machine);
-            let acquired = async { Cluster::with_client(self.client.another()).lease(name)?.ttl(ttl).acquire().await };
+            let acquired = async {
+                Cluster::with_client(self.client.another())
+                    .lease(name)?
+                    .ttl(ttl)
+                    .stall_limit(Duration::ZERO)
+                    .acquire()
+                    .await
+            };
             let lease = tokio::select! {
                 lease = acquired => lease,
                 () = stop.cancelled() => return,
