@@ -1,6 +1,8 @@
 //! The entry point of the library: one handle for both remote and embedded clusters.
 
 #[cfg(feature = "server")]
+mod backups;
+#[cfg(feature = "server")]
 pub(crate) mod builder;
 #[cfg(feature = "config")]
 mod config;
@@ -15,6 +17,7 @@ use leaseward_raft_proto::net::connector::Connector;
 use leaseward_raft_proto::net::transport::Transport;
 use leaseward_raft_proto::tls::ClientTls;
 use leaseward_raft_proto::tls::tokens::Secret;
+use leaseward_state::internal::LeaseCommand;
 use leaseward_state::{LeaseName, TimerName};
 
 use crate::client::Client;
@@ -22,9 +25,9 @@ use crate::error::{Error, Result};
 use crate::timer::{TimerRequest, Workers};
 use crate::{Holder, HolderWatch, Kv, Singleton, SingletonHandle};
 
-#[cfg(feature = "server")]
-pub use self::builder::Builder;
 pub use self::nodes::Node;
+#[cfg(feature = "server")]
+pub use self::{backups::Backups, builder::Builder};
 pub use crate::client::acquire::LeaseRequest;
 
 /// A handle to a cluster, from [`Cluster::connect`] or [`Cluster::builder`]. Clones share the connection.
@@ -166,6 +169,18 @@ impl Cluster {
         self.kv.get_or_init(|| Kv::new(&self.client)).clone()
     }
 
+    /// Ends the wait after a restore or a recovery, during which programs get no leases, singletons or timer runs. By
+    /// default that lasts a day. Without such a wait, the call does nothing.
+    ///
+    /// Stop every program that may hold a lease of the old cluster first, or a lease can have two holders. So do not
+    /// call this at every start.
+    ///
+    /// # Errors
+    /// As [`Client::write`]. A remote handle needs the role `operator`.
+    pub async fn resume_leases(&self) -> Result<()> {
+        crate::client::negotiate::write_if_supported(&self.client, LeaseCommand::EndRestoreWait.into()).await.map(drop)
+    }
+
     /// Returns the underlying client of the peer protocol.
     #[must_use]
     pub fn client(&self) -> &Client {
@@ -195,7 +210,8 @@ impl Cluster {
     }
 
     /// Waits until the embedded node has stopped, and returns why: `LW0631` after a fatal error such as a failed disk
-    /// write, or `LW0630` after [`Cluster::shutdown`]. A remote handle waits for the shutdown. Cancel safe.
+    /// write, `LW0603` if the node was removed or its data can no longer be used, or `LW0630` after
+    /// [`Cluster::shutdown`]. A remote handle waits for the shutdown. Cancel safe.
     ///
     /// After a fatal error, the handle and its leases keep working through the other nodes.
     pub async fn stopped(&self) -> Error {

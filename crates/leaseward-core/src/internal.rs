@@ -23,6 +23,7 @@ pub use crate::voter::backup::format::append_ca;
 pub use crate::voter::backup::recover::{back_up, recover_in_place};
 pub use crate::voter::backup::restore::{Progress, rehearse, restore_with};
 pub use crate::voter::backup::schedule::{BackupSchedule, SealCa};
+pub use crate::voter::security::{finish_init, kept_ca, retire_certificate};
 pub use crate::webhook::{Undelivered, check_webhook, webhook_origin};
 
 /// The list of problems, and the descriptions that it shares with the API's views.

@@ -91,7 +91,7 @@ pub use self::{
 #[cfg(feature = "server")]
 pub use self::{
     agent::{Agent, AgentConfig},
-    cluster::Builder,
+    cluster::{Backups, Builder},
     config::sync::{SetSync, SyncRequest},
     content::{Arrivals, PreparedVersion, QuorumContent},
 };

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_raft::internal::Hosting;
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_raft::{Replica, Settings, Start, StartError, StartOptions};
 use leaseward_state::Code;
@@ -85,7 +86,7 @@ impl Voter {
             tasks.spawn(content.clone().catch_up());
             tasks.spawn(content.clone().maintain_home());
             tasks.spawn(audit_log::run(replica.published(), settings_data.clone()));
-            tasks.spawn(crate::problems::local::run(replica.clone()));
+            tasks.spawn(crate::problems::local::run(replica.clone(), Hosting::of(&settings_data)));
             tasks.spawn(crate::problems::quorum::watch_quorum(replica.clone(), settings_data.clone()));
             tasks.spawn(lead(replica.clone(), content, settings_data));
             Ok(Self { replica, content: shared, _tasks: tasks })
@@ -110,7 +111,7 @@ impl Voter {
     }
 }
 
-fn start_error(error: &StartError) -> Error {
+pub(crate) fn start_error(error: &StartError) -> Error {
     let why = if let StartError::Refused { why, .. } = error { why.clone() } else { error.to_string() };
     Error::Start { code: error.code().to_owned(), why }
 }

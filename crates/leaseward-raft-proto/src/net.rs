@@ -16,6 +16,8 @@ pub mod connector;
 mod executor;
 pub mod frame;
 #[cfg(feature = "server")]
+mod greeting;
+#[cfg(feature = "server")]
 mod inbox;
 #[cfg(feature = "server")]
 pub mod links;
@@ -43,6 +45,8 @@ pub mod internal {
     use super::connector::Connector;
     #[cfg(feature = "server")]
     pub use super::executor::{Executor, Executors};
+    #[cfg(feature = "server")]
+    pub use super::greeting::is_from_a_cluster;
     pub use super::resolver::{ADDRESSES_FILE, keep_addresses_in, last_known};
     #[cfg(feature = "server")]
     pub use super::slots::lending::borrowing_slots;

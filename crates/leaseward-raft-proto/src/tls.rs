@@ -32,6 +32,8 @@ mod issue;
 #[cfg(feature = "server")]
 mod machine;
 
+#[cfg(feature = "server")]
+pub(crate) use self::client::FROM_MACHINE;
 pub use self::client::{ClientTls, Port};
 pub use self::error::TlsError;
 #[cfg(feature = "server")]

@@ -14,6 +14,7 @@
 
 pub mod consensus;
 mod database;
+mod hosting;
 mod legacy;
 pub mod limits;
 pub mod replica;
@@ -41,11 +42,15 @@ pub use legacy::*;
 /// Items that only Leaseward's own crates use. They can change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::hosting::Hosting;
+    pub use crate::replica::membership::founding::{Listed, check_no_cluster, probe_listed};
+    pub use crate::replica::membership::readiness::Unready;
     pub use crate::replica::restore::peers::Peers;
     pub use crate::replica::restore::unfinished::{AWAITS_INIT, OldNode};
     pub use crate::replica::stats::set_renewal_gap;
     pub use crate::replica::survivor::peers_of;
     pub use crate::replica::unopened::refuse_peers;
+    pub use crate::replica::{check_ready, exclusion, hosting_of};
 }
 
 /// Log targets under which openraft reports every failed attempt to reach a peer, dozens of times a second. Fatal

@@ -30,7 +30,7 @@ pub(crate) mod housekeeping;
 pub(crate) mod leasing;
 mod local;
 mod log;
-mod membership;
+pub(crate) mod membership;
 pub(crate) mod open;
 pub mod restore;
 pub(crate) mod rpc;
@@ -63,6 +63,7 @@ use crate::replica::forward::Forwarder;
 use crate::replica::health::Health;
 use crate::replica::local::LocalNode;
 use crate::replica::membership::Members;
+use crate::replica::membership::readiness::Unready;
 use crate::replica::rpc::PeerServer;
 use crate::replica::view::NodeView;
 use crate::tls::Tls;
@@ -203,11 +204,7 @@ impl Replica {
     #[doc(hidden)]
     #[must_use]
     pub fn is_leaderless(&self) -> bool {
-        let Parts { view, node, .. } = &*self.parts;
-        // A leader that has lost its database reports no age until its statement times out.
-        let confirmed = node.database().and_then(|_| view.freshness().as_of(view.applied()));
-        let age = confirmed.map(|at| at.elapsed()).or_else(|| view.state_age());
-        age.is_none_or(|age| age > 3 * node.settings().timing.election_max)
+        self.parts.view.is_leaderless()
     }
 
     /// Returns the cluster time that has passed since the entry with this stamp and revision.
@@ -334,6 +331,26 @@ impl Replica {
     pub fn divergence(&self) -> Option<String> {
         self.parts.health.divergence()
     }
+}
+
+/// Checks that a node counts in its cluster, so that another one may be stopped. Cancel safe.
+///
+/// # Errors
+/// What it still waits for.
+pub fn check_ready(replica: &Replica) -> crate::BoxedFuture<'_, Result<(), Unready>> {
+    Box::pin(replica.parts.members.check_ready())
+}
+
+/// Returns what runs a node.
+#[must_use]
+pub fn hosting_of(replica: &Replica) -> crate::hosting::Hosting {
+    replica.parts.node.settings().hosting()
+}
+
+/// Returns why a node is out of its cluster until an operator acts: it was removed, superseded or quarantined.
+#[must_use]
+pub fn exclusion(replica: &Replica) -> Option<String> {
+    replica.parts.health.exclusion()
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::time::Duration;
 use leaseward_state::Code;
 use leaseward_state::feature::FEATURE_LEVEL;
 
+use crate::hosting::Hosting;
 use crate::limits::{FREE_BYTES_MIN, LOG_BYTES_KEPT, SEGMENT_BYTES, SNAPSHOT_AFTER_BYTES};
 use crate::net::transport::Transport;
 use crate::types::{NodeInfo, VotingEligibility};
@@ -98,6 +99,10 @@ pub struct Settings {
 }
 
 impl Settings {
+    pub(crate) fn hosting(&self) -> Hosting {
+        Hosting::of(&self.data)
+    }
+
     /// Returns the node's membership record.
     pub(crate) fn node_info(&self) -> NodeInfo {
         NodeInfo {

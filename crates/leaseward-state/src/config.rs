@@ -24,6 +24,7 @@ pub(crate) mod extension;
 pub mod hook;
 pub(crate) mod inputs;
 pub mod links;
+pub(crate) mod poll;
 pub mod program;
 mod query;
 mod records;

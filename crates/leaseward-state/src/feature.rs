@@ -207,3 +207,6 @@ pub const SHARED_HOSTS: u32 = 29;
 
 /// From this level on, the state records and announces each loss of the quorum.
 pub(crate) const QUORUM_LOSSES: u32 = 29;
+
+/// From this level on, a node tells programs the earlier versions of a config set.
+pub(crate) const EARLIER_VERSIONS: u32 = 29;

@@ -46,6 +46,7 @@ macro_rules! named_polls {
 }
 
 named_polls! {
+    EarlierVersion(crate::config::poll::EarlierVersionPoll) = since crate::feature::EARLIER_VERSIONS,
     Inputs(crate::config::inputs::poll::InputsPoll) = since crate::feature::TEMPLATE_INPUTS,
     KeyChanges(crate::kv::poll::KeyChangesPoll) = since crate::feature::KEYS,
     Keys(crate::kv::poll::KeysPoll) = since crate::feature::KEYS,

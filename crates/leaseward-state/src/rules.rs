@@ -122,6 +122,8 @@ pub enum SafetyRule {
     QuorumLossOnce,
     /// No new generation starts while a peer has a leader.
     AskPeers,
+    /// A node is ready only once it has taken the place of its predecessor.
+    Readiness,
 }
 
 #[cfg(feature = "mutants")]

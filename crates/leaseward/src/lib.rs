@@ -61,8 +61,8 @@
 //!
 //! # Embed a node
 //!
-//! A node without peers creates a cluster, and further nodes join it with [`Builder::peers`]. Alternatively, give all
-//! nodes the same list with [`Builder::bootstrap`]. [`Cluster::stopped`] reports a fatal error of the node.
+//! Give every node the same list with [`Builder::bootstrap`], at every start. A node without peers is a cluster of one.
+//! [`Cluster::ready`] tells a deploy when to go on, and [`Cluster::stopped`] reports a fatal error of the node.
 //!
 //! ```no_run
 //! # async fn example() -> leaseward::Result<()> {
@@ -79,7 +79,7 @@
 //! # }
 //! ```
 //!
-//! To reach other machines, use TLS: see [`Builder::init_tls`] and [`Cluster::connect_tls`]. Plaintext is limited to
+//! To reach other machines, use TLS: see [`Builder::tls`] and [`Cluster::connect_tls`]. Plaintext is limited to
 //! this machine, unless you lift that limit with [`Builder::plain`] or [`Cluster::connect_plain`].
 //!
 //! # Handle errors
@@ -101,6 +101,7 @@
 //! | Read, write and watch keys | [`Cluster::kv`] |
 //! | Find out who holds a lease | [`Cluster::holder`], [`Cluster::watch_holder`] |
 //! | Publish a config set, or keep one on disk | [`Cluster::publish`], [`Cluster::sync`] |
+//! | Back up and restore an embedded cluster | [`Backups`], [`Builder::restore`] |
 //! | Test your program's failover | [`testing`] |
 //! | Supervise servers and sync config sets on a machine | [`host`], [`Agent`] |
 //! | Serve the HTTP API and the console | [`http::serve`] |
@@ -116,9 +117,9 @@ mod legacy;
 
 #[doc(inline)]
 pub use leaseward_core::{
-    Agent, AgentConfig, Arrivals, BoxError, Builder, CancellationToken, Cluster, Code, ConfigVersion, ConfigWatch,
-    Database, DatabaseError, Error, FencingToken, Holder, HolderWatch, KeyChange, KeyValue, KeyWatch, Kv, Lease,
-    LeaseLost, LeaseName, LeaseRequest, LostReason, MachineName, Misfire, Node, PublishRequest, Result, Role,
+    Agent, AgentConfig, Arrivals, Backups, BoxError, Builder, CancellationToken, Cluster, Code, ConfigVersion,
+    ConfigWatch, Database, DatabaseError, Error, FencingToken, Holder, HolderWatch, KeyChange, KeyValue, KeyWatch, Kv,
+    Lease, LeaseLost, LeaseName, LeaseRequest, LostReason, MachineName, Misfire, Node, PublishRequest, Result, Role,
     ServerName, ServiceName, SetName, SetSync, Singleton, SingletonHandle, SyncRequest, TimerHandle, TimerName,
     TimerRequest, TimerRun, host, testing, timer,
 };
@@ -129,8 +130,9 @@ pub use legacy::*;
 #[doc(hidden)]
 pub mod internal {
     pub use leaseward_core::internal::{
-        AddressBook, Admission, BackupSchedule, Checked, OwnNode, Progress, SealCa, append_ca, examine, lockout_repair,
-        pin_conflict, read_id, recover_in_place, rehearse, restore_with, saved_machine_name, try_certificate,
+        AddressBook, Admission, BackupSchedule, Checked, OwnNode, Progress, SealCa, append_ca, examine, finish_init,
+        kept_ca, lockout_repair, pin_conflict, read_id, recover_in_place, rehearse, restore_with, retire_certificate,
+        saved_machine_name, try_certificate,
     };
 }
 

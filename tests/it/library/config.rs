@@ -94,3 +94,24 @@ async fn publish_and_sync_follow_the_rules_of_the_command_line_over_tls() {
     site.works("leaseward config policy app templates=true");
     assert_eq!(code(soon(sync(&cluster, "rendered").start()).await), "LW0814");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn watch_starts_from_the_newest_version_that_parses_and_that_it_may_read() {
+    let mut site = Site::new();
+    site.init("").await;
+    let (cluster, viewer) = (site.program("p", "publisher:app").await, site.program("v", "viewer").await);
+    let publish = async |mode, text| cluster.publish("app").unwrap().mode(mode).file("max.json", text).await.unwrap();
+    for (mode, text) in [(0o644, "1"), (0o600, "2"), (0o644, "true"), (0o644, "{")] {
+        publish(mode, text).await;
+    }
+
+    let mut max = cluster.config::<u32>("app", "max.json").await.unwrap();
+    assert_eq!((max.current().version, *max.current().value), (2, 2));
+    site.until("leaseward status 2>&1 | grep 'config app v4 was rejected by program'").await;
+    assert_eq!(code(viewer.config::<u32>("app", "max.json").await), "LW0815", "version 2 is private");
+    assert_eq!(code(cluster.config::<String>("app", "max.json").await), "LW0815");
+
+    publish(0o644, "5").await;
+    site.works("! leaseward status 2>&1 | grep rejected");
+    assert_eq!(*soon(max.changed()).await.unwrap().value, 5);
+}

@@ -117,6 +117,7 @@ pub const ALL: &[(&str, Mutant)] = &[
     ("leader-probe", Mutant::Capability(SafetyRule::LeaderProbe)),
     ("quorum-loss-once", Mutant::Capability(SafetyRule::QuorumLossOnce)),
     ("ask-peers", Mutant::Capability(SafetyRule::AskPeers)),
+    ("readiness", Mutant::Capability(SafetyRule::Readiness)),
     ("anti-affinity", Mutant::Capability(SafetyRule::AntiAffinity)),
     ("group-with", Mutant::Capability(SafetyRule::GroupWith)),
     ("group-start", Mutant::Capability(SafetyRule::GroupStart)),

@@ -40,6 +40,8 @@ pub enum Workload {
     Notifications,
     /// Every voter takes scheduled backups.
     Backups,
+    /// Each voter reports when it is ready, as a deploy would ask it.
+    Readiness,
 }
 
 /// Each server, and the one whose machine it shares.

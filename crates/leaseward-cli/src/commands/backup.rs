@@ -14,7 +14,7 @@ use leaseward::internal::{Checked, Progress, append_ca, examine, recover_in_plac
 use leaseward::voter::backup::{self, BackupError, Contents, Restored};
 use leaseward_http::internal::BackupSurvey;
 use leaseward_http::model::Time;
-use leaseward_raft::internal::AWAITS_INIT;
+use leaseward_raft::internal::{AWAITS_INIT, Hosting};
 use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_state::{Code, Generation, SetName};
 use serde_json::{Value, json};
@@ -32,6 +32,9 @@ use crate::unfinished::TempPath;
 
 const LEASES_WAIT: &str = "then: clients get no leases while an earlier holder may still use one, by default for a day; \
     `leaseward status` shows the wait, and `leaseward lease resume` ends it once all holders have stopped";
+
+const START_PROGRAM: &str = "start the program with this data directory, and its other instances with empty ones; once \
+    all earlier lease holders have stopped, call `Cluster::resume_leases` or run `leaseward lease resume`";
 
 /// Lists the scheduled backups, and says why a node has none.
 pub(crate) async fn list(session: &Session) -> Result<(), Diagnostic> {
@@ -52,7 +55,10 @@ pub(crate) async fn list(session: &Session) -> Result<(), Diagnostic> {
         let name = &node.name;
         match (node.up, &node.every, &node.failure) {
             (false, ..) => note!("{name} does not respond, so its backups are not listed"),
-            (_, None, _) => note!("{name} takes no scheduled backups; `backup.enabled` in its settings turns them on"),
+            (_, None, _) => note!(
+                "{name} takes no scheduled backups; turn them on with `backup.enabled`, or in a program with \
+                 `Builder::backups`"
+            ),
             (_, _, Some(why)) => note!("warning: the last backup of {name} failed: {why}"),
             _ if list.items.iter().all(|backup| backup.node != *name) => {
                 note!("{name} has no backup yet; it takes one within a minute of its start, if there is a leader");
@@ -168,9 +174,16 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
                      --generation above {this}"
                 ),
             }
+            if Hosting::of(&to) == Hosting::Embedded {
+                note!("next: {START_PROGRAM}");
+                return Ok(());
+            }
             note_init(&to);
             note!("then: add --machines COUNT to that command, and run the `leaseward join` lines that it prints");
             note!("{LEASES_WAIT}");
+            if !to.join("agent").exists() {
+                note!("for an embedded node instead: start the program with this directory in `Builder::data_dir`");
+            }
             Ok(())
         }
     }
@@ -237,6 +250,10 @@ pub(crate) async fn recover(
     );
     if !recovered.others.is_empty() {
         note!("never start these nodes with their old data, or two clusters may run: {}", recovered.others.join(", "));
+    }
+    if Hosting::of(from) == Hosting::Embedded {
+        note!("next: {START_PROGRAM}");
+        return check_complete(&shown);
     }
     // Config sets, the socket and the certificates are found by the path of the data directory, so that must not
     // change.

@@ -13,14 +13,6 @@ use super::{DurationSetting, Settings};
 use crate::output::diagnostic::Diagnostic;
 use crate::sealed_ca::CaLock;
 
-const EVERY: std::ops::RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(366 * 86_400);
-
-/// Bounds the list that a node reports.
-const KEEP_MAX: usize = 100;
-
-/// Below this, a limit is probably a number that lacks its unit.
-const MAX_BYTES_MIN: u64 = 64 << 10;
-
 /// Scheduled backups of a voter or witness.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -54,7 +46,7 @@ impl Default for Backup {
     fn default() -> Self {
         Self {
             enabled: None,
-            every: DurationSetting(Duration::from_secs(12 * 3_600)),
+            every: DurationSetting(BackupSchedule::EVERY_DEFAULT),
             keep: None,
             dir: None,
             max_bytes: None,
@@ -74,13 +66,13 @@ impl Backup {
     /// Files are not read here: one that is missing must not keep the agent from starting.
     pub(super) fn validate(&self) -> Result<(), Diagnostic> {
         let bad = |why: &str, fix: &str| Err(Diagnostic::new(Code::BadValue, why).hint(fix));
-        if !EVERY.contains(&self.every.0) {
+        if !BackupSchedule::EVERY.contains(&self.every.0) {
             return bad("backup.every: must be from 1s to 366d", "to take no backups, set backup.enabled to false");
         }
-        if self.keep.is_some_and(|keep| !(1..=KEEP_MAX).contains(&keep)) {
+        if self.keep.is_some_and(|keep| !BackupSchedule::KEEP.contains(&keep)) {
             return bad("backup.keep: must be from 1 to 100", "to keep more, copy them elsewhere with backup.copy");
         }
-        if self.max_bytes.is_some_and(|bytes| bytes < MAX_BYTES_MIN) {
+        if self.max_bytes.is_some_and(|bytes| bytes < BackupSchedule::MAX_BYTES_MIN) {
             return bad("backup.max_bytes: must be at least 64KiB", "give a size with its unit, such as \"10GiB\"");
         }
         if self

@@ -1,11 +1,13 @@
 //! Configures and starts an embedded node.
 
+mod recovery;
+
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 
+use leaseward_raft::internal::AWAITS_INIT;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::internal::{ADDRESSES_FILE, keep_addresses_in};
 use leaseward_raft::net::transport::Transport;
@@ -17,10 +19,11 @@ use leaseward_state::tls::MachineRole;
 use leaseward_state::value;
 use leaseward_state::{Code, MachineName};
 
-use super::{Cluster, program, program_name};
+use super::{Backups, Cluster, program, program_name};
 use crate::client::Client;
 use crate::client::enrolment::Applicant;
 use crate::error::{Error, Result};
+use crate::voter::embedded::startup::StartWait;
 use crate::voter::embedded::{self, EmbeddedNode, Launch};
 use crate::voter::{file_error, security};
 
@@ -29,9 +32,6 @@ const NAME_FILE: &str = "node-name";
 
 /// The file in the data directory that keeps the port that was chosen for port 0.
 const PORT_FILE: &str = "node-port";
-
-/// How long a start waits for enough voters to survive a loss. A node may have died since the cluster was formed.
-const PROMOTED_WITHIN: Duration = Duration::from_secs(20);
 
 /// Configures and starts an embedded node. [`Builder::data_dir`] and [`Builder::listen`] are required.
 #[derive(Debug, Clone, Default)]
@@ -49,6 +49,7 @@ pub struct Builder {
     creates_ca: bool,
     join_token: Option<Secret>,
     database: Option<Database>,
+    backups: Option<Backups>,
 }
 
 /// How the machine of a node reaches the other nodes.
@@ -60,7 +61,8 @@ pub(crate) struct Contacts {
 
 impl Builder {
     /// Sets the node's name, which is also the default owner of its leases. Default: the program's name with a
-    /// random suffix, which the data directory keeps for later starts.
+    /// suffix, which the data directory keeps for later starts. With [`Builder::bootstrap`], the suffix comes from the
+    /// node's address, so it also survives the loss of that directory.
     #[must_use]
     pub fn node(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
@@ -92,8 +94,10 @@ impl Builder {
         self
     }
 
-    /// Sets the peer addresses (`host:port`) of the cluster to join. Without peers, a new node bootstraps its own
-    /// cluster.
+    /// Sets the peer addresses (`host:port`) of the cluster to join. Prefer [`Builder::bootstrap`].
+    ///
+    /// Without peers, a new node creates its own cluster. On a fixed port it first listens for 2 s, and fails with
+    /// `LW0409` if a node of an existing cluster calls it.
     #[must_use]
     pub fn peers<S: Into<String>>(mut self, peers: impl IntoIterator<Item = S>) -> Self {
         self.peers = peers.into_iter().map(Into::into).collect();
@@ -142,6 +146,14 @@ impl Builder {
         self
     }
 
+    /// Takes backups on a schedule. Default: none. A backup that fails or is late is a problem in `leaseward status`.
+    /// [`Builder::restore`] uses the files.
+    #[must_use]
+    pub fn backups(mut self, backups: Backups) -> Self {
+        self.backups = Some(backups);
+        self
+    }
+
     /// Uses short Raft timeouts, for low-latency networks and tests: a 50 ms heartbeat and a 200 to 400 ms election
     /// timeout.
     #[must_use]
@@ -167,7 +179,14 @@ impl Builder {
     }
 
     /// Creates a cluster that requires TLS and access tokens, as `leaseward init` does. Use it on the first node only,
-    /// with [`Builder::node`]. It has no effect once the node has a certificate.
+    /// with [`Builder::node`]. It has no effect once the node has a certificate, or beside a join token.
+    ///
+    /// A node that has lost its data must not create a second cluster. So the start fails with `LW0409` if a machine
+    /// calls this node's address within 2 s, or if one of its [peers](Builder::peers) is running. It waits while the
+    /// host of a peer does not respond. Only [`Builder::tls`] with [`Builder::bootstrap`] also notices stopped peers.
+    ///
+    /// After a [restore](Builder::restore), the cluster keeps its CA if the TLS directory still has that key, and
+    /// otherwise gets a new one.
     ///
     /// The [TLS directory](Builder::tls) gets the CA certificate in `ca.pem`, and an admin token in `admin.token`.
     ///
@@ -203,9 +222,12 @@ impl Builder {
         self
     }
 
-    /// Starts the node on its own threads, and waits until it participates in the cluster. A joining node keeps
+    /// Starts the node on its own threads, and waits until it is [ready](Cluster::ready). A joining node keeps
     /// retrying, since its peers may also be starting. A restarted Raft node waits until a majority of the voters runs.
     /// A program that also runs servers should start its [agent](Builder::agent) first.
+    ///
+    /// With [`Builder::bootstrap`], it never returns before a leader has reached the node and its predecessor is gone.
+    /// Any other wait for readiness ends after 20 s, with a warning.
     ///
     /// # Errors
     /// [`Error::Start`], with a code such as `LW0104` if a required setting is missing, or `LW0603` if the data
@@ -214,26 +236,25 @@ impl Builder {
     /// # Cancel safety
     /// Dropping the future stops the node.
     pub async fn start(mut self) -> Result<Cluster> {
-        for peer in &mut self.peers {
-            *peer = value::address(peer, value::PEER_PORT)?;
-        }
+        self.peers = self.peer_addresses()?;
         // Port 0 stands for the listener's port.
         if let Some(address) = self.advertise.as_mut().filter(|address| !address.ends_with(":0")) {
             *address = value::address(address, 0)?;
         }
-        let enough = if self.database.is_some() { 2 } else { 3 };
-        let can_tolerate_a_loss = self.forms_cluster && self.peers.len() >= enough;
         let (cluster, node) = self.launch(StartOptions::default()).await?;
-        node.ready().await?;
-        if can_tolerate_a_loss {
-            // A new cluster begins with one voter.
-            let mut published = node.running()?.replica().published();
-            let promoted = published.wait_for(
-                |now| matches!(&now.applied.membership.membership.voters[..], [voters] if voters.len() >= enough),
-            );
-            tokio::time::timeout(PROMOTED_WITHIN, promoted).await.ok();
-        }
-        Ok(cluster)
+        node.started().await.map(|()| cluster)
+    }
+
+    fn start_wait(&self) -> StartWait {
+        // Nodes that need join tokens start one after the other.
+        let start_together = self.forms_cluster && !self.creates_ca && self.join_token.is_none();
+        let enough = if self.database.is_some() { 2 } else { 3 };
+        let voters = if start_together && self.peers.len() >= enough { enough } else { 0 };
+        StartWait { is_listed: self.forms_cluster, voters }
+    }
+
+    fn peer_addresses(&self) -> Result<Vec<String>> {
+        Ok(self.peers.iter().map(|peer| value::address(peer, value::PEER_PORT)).collect::<Result<_, _>>()?)
     }
 
     /// Starts the node, and returns once it listens. `options` may supply the listener and the connector.
@@ -251,12 +272,16 @@ impl Builder {
             if chooses_port {
                 options.listener = Some(Arc::new(bind_free_port(&data, &mut listen)?));
             }
+
             (options.tls, options.form_cluster) = (self.credentials(&data).await?, self.forms_cluster);
             options.database.clone_from(&self.database);
             let own = options.tls.as_ref().and_then(Tls::credentials);
-            let creates_ca = self.creates_ca && own.is_none();
+            let creates_ca = options.tls.is_some() && own.is_none();
             let name = self.name.clone().or(own.map(|own| own.certificate.subject.name.to_string()));
-            let settings = self.settings(name.clone().map_or_else(|| generated_name(&data), Ok)?, &data, listen);
+            let settings =
+                self.settings(name.clone().map_or_else(|| self.generated_name(&data, listen), Ok)?, &data, listen);
+            let (wait, backups) = (self.start_wait(), self.backups.map(|it| it.schedule(&settings)).transpose()?);
+
             let connector = match (options.connector.clone(), options.tls.clone()) {
                 (Some(connector), _) => connector,
                 (None, Some(tls)) => Connector::Migrating(settings.transport, tls),
@@ -264,6 +289,7 @@ impl Builder {
             };
             let client = Client::with_connector(vec![settings.advertise.clone()], connector);
             client.add_addresses(self.peers.iter());
+
             let start = if self.peers.is_empty() {
                 Start::Bootstrap
             } else {
@@ -271,7 +297,15 @@ impl Builder {
             };
             let saved_addresses = keep_addresses_in(data.join(ADDRESSES_FILE));
             let node = EmbeddedNode::start(
-                Launch { settings, start, options, creates_ca, saved_addresses: Box::pin(saved_addresses) },
+                Launch {
+                    settings,
+                    start,
+                    options,
+                    creates_ca,
+                    wait,
+                    backups,
+                    saved_addresses: Box::pin(saved_addresses),
+                },
                 &client,
             )
             .await?;
@@ -294,7 +328,7 @@ impl Builder {
     /// Returns what an agent needs to reach the cluster before this node runs.
     pub(crate) fn contacts(&self) -> Result<Contacts> {
         let (data, _) = self.check()?;
-        let peers = self.peers.iter().map(|peer| value::address(peer, value::PEER_PORT)).collect::<Result<_, _>>()?;
+        let peers = self.peer_addresses()?;
         let tls = Tls::open(TlsFiles::in_dir(self.tls.clone().unwrap_or_else(|| data.join("tls"))), self.plain)?;
         let transport = if self.plain { Transport::PlainAnywhere } else { Transport::PlainLoopback };
         Ok(Contacts { peers, tls, transport })
@@ -311,7 +345,6 @@ impl Builder {
 
     /// Checks that the settings fit together, and returns the required ones.
     fn check(&self) -> Result<(&Path, SocketAddr)> {
-        let needs = |what: &str| Error::Start { code: Code::BadValue.into(), why: format!("the builder needs {what}") };
         let listen = self.listen.ok_or_else(|| needs("listen()"))?;
         let data = self.data.as_deref().ok_or_else(|| needs("data_dir()"))?;
         let (joins, enrols, any_port) = (!self.peers.is_empty(), self.join_token.is_some(), listen.port() == 0);
@@ -325,7 +358,7 @@ impl Builder {
             (any_port && self.forms_cluster, "a fixed port in listen(), because bootstrap() lists this node's address"),
             (self.forms_cluster && !joins, "at least one address in bootstrap()"),
             ((self.replaces || enrols) && !joins, "peers() for replace() and join_token()"),
-            (self.creates_ca && joins, "join_token() instead of init_tls() on a node that has peers"),
+            (self.creates_ca && self.replaces && !enrols, "join_token() for replace() beside init_tls()"),
             ((self.creates_ca || enrols) && self.name.is_none(), "node() for the name in the certificate"),
             (self.replaces && self.name.is_none() && self.tls.is_none(), "node() with the name of the node to replace"),
         ];
@@ -345,25 +378,64 @@ impl Builder {
         settings
     }
 
-    /// Opens the TLS directory, and uses the join token if there is no certificate yet.
+    /// Opens the TLS directory, and uses the join token if there is no certificate yet. If the result still has none, the
+    /// node must issue its own.
     async fn credentials(&self, data: &Path) -> Result<Option<Tls>> {
         let files = TlsFiles::in_dir(self.tls.clone().unwrap_or_else(|| data.join("tls")));
+        let is_restored = data.join(AWAITS_INIT).exists();
+        if is_restored {
+            self.certified_name()?;
+            security::retire_certificate(&files).map_err(|error| file_error(&files.cert, &error))?;
+        }
         let tls = Tls::open(files.clone(), self.plain)?;
-        if tls.credentials().is_some() {
+        if is_restored || tls.credentials().is_some() {
             return Ok(Some(tls));
         }
-        if !self.creates_ca && self.join_token.is_none() {
-            return if self.tls.is_some() { Ok(tls.enrolled().map(|_| None)?) } else { Ok(None) };
-        }
-        let name = MachineName::new(self.name.clone().unwrap_or_default())?;
-        security::protect_data(data)?;
+
         if let Some(Secret(token)) = &self.join_token {
-            let (addresses, role) = (self.peers.clone(), Some(MachineRole::Voter));
+            let (name, addresses, role) = (self.certified_name()?, self.peers.clone(), Some(MachineRole::Voter));
+            security::protect_data(data)?;
             Applicant { addresses, token: token.parse()?, name, role }.enrol(&files).await?;
             tls.reload().await?;
+            return Ok(Some(tls));
         }
-        Ok(Some(tls))
+        if self.creates_ca {
+            return self.certified_name().map(|_| Some(tls));
+        }
+        self.check_plaintext(&files).map(|()| None)
     }
+
+    fn certified_name(&self) -> Result<MachineName> {
+        Ok(MachineName::new(self.name.clone().ok_or_else(|| needs("node() for the name in the certificate"))?)?)
+    }
+
+    /// Checks that the node may run without a certificate.
+    fn check_plaintext(&self, files: &TlsFiles) -> Result<()> {
+        if self.tls.is_some() {
+            let path = files.cert.display();
+            let why = format!("there is no certificate at {path}: put one there, or add init_tls() or join_token()");
+            return Err(Error::Failed { code: Code::BadCertificate.into(), why });
+        }
+        let Some(exposed) = self.listen.filter(|it| !self.plain && !it.ip().is_loopback()) else { return Ok(()) };
+        let why = format!("cannot listen on {exposed} without encryption: use tls(), or plain() on a trusted network");
+        Err(Error::Start { code: Code::Io.into(), why })
+    }
+
+    /// Returns the name of a node that was given none. A process ID would change at a restart, and repeat in containers.
+    fn generated_name(&self, data: &Path, listen: SocketAddr) -> Result<String> {
+        // A listed node must get its old name again after it has lost its data, or it would not replace itself.
+        let suffix = match self.forms_cluster {
+            true => blake3::hash(self.settings(String::new(), data, listen).advertise.as_bytes()).to_string(),
+            false => format!("{:08x}", random::unique() as u32),
+        };
+        let file = data.join(NAME_FILE);
+        let name = recall(&file).unwrap_or_else(|| format!("{}-{suffix:.8}", program()));
+        remember(&file, &name).map(|()| name)
+    }
+}
+
+fn needs(what: &str) -> Error {
+    Error::Start { code: Code::BadValue.into(), why: format!("the builder needs {what}") }
 }
 
 /// Binds the port of the last start, or else any port, and sets it in `address`.
@@ -375,13 +447,6 @@ fn bind_free_port(data: &Path, address: &mut SocketAddr) -> Result<TcpListener> 
         .map_err(|error| Error::Start { code: Code::Io.into(), why: format!("cannot listen on {address}: {error}") })?;
     *address = actual;
     Ok(listener)
-}
-
-/// Returns the name of a node that was given none. A process ID would change at a restart, and repeat in containers.
-fn generated_name(data: &Path) -> Result<String> {
-    let file = data.join(NAME_FILE);
-    let name = recall(&file).unwrap_or_else(|| format!("{}-{:08x}", program(), random::unique() as u32));
-    remember(&file, &name).map(|()| name)
 }
 
 fn recall(file: &Path) -> Option<String> {

@@ -26,6 +26,9 @@ impl Cluster {
     /// The program appears in `leaseward config monitor`. The initial version counts as applied unless the program
     /// rejects it.
     ///
+    /// If the current version lacks a file that parses, the watch rejects it, as a running one would, and starts from
+    /// the newest retained version that has one. `leaseward status` lists the rejection as a problem.
+    ///
     /// Programs get the file as published, without overlays. During a rollout they stay on the previous version. A pin
     /// of all members applies to them; a pin of one machine does not.
     ///
@@ -48,7 +51,7 @@ impl Cluster {
     /// ```
     ///
     /// # Errors
-    /// [`Error::Config`] with:
+    /// If no retained version is usable, [`Error::Config`] with:
     /// - `LW0101` if the path is invalid or the extension is unsupported.
     /// - `LW0404` if the set or file does not exist, or no version has finished rolling out.
     /// - `LW0808` if the file exceeds [`crate::limits::CONFIG_FILE_BYTES_MAX`].

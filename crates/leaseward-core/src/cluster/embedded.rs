@@ -10,6 +10,7 @@ use leaseward_state::{Code, MachineName, TokenName};
 use super::{Builder, Cluster};
 use crate::error::{Error, Result};
 use crate::voter::Voter;
+use crate::voter::embedded::EmbeddedNode;
 use crate::voter::security::Administrator;
 
 impl Cluster {
@@ -32,14 +33,31 @@ impl Cluster {
 
     /// Returns the embedded voter without keeping it, or why there is none.
     pub(crate) fn running_voter(&self) -> Result<Arc<Voter>> {
+        self.embedded_node()?.running()
+    }
+
+    fn embedded_node(&self) -> Result<&EmbeddedNode> {
         let why = "this call needs an embedded node: use a handle from Cluster::builder(), or the HTTP API";
-        self.node.as_ref().ok_or_else(|| Error::Failed { code: Code::Unsupported.into(), why: why.into() })?.running()
+        self.node.as_deref().ok_or_else(|| Error::Failed { code: Code::Unsupported.into(), why: why.into() })
     }
 
     /// Returns the address on which the embedded node listens, or `None` for a remote handle.
     #[must_use]
     pub fn local_addr(&self) -> Option<SocketAddr> {
         self.node.as_ref().map(|node| node.address())
+    }
+
+    /// Waits until a rolling deploy may stop the next instance: a leader keeps this node current, the node votes or is
+    /// not needed as a voter, and the node that it replaces is gone. Cancel safe.
+    ///
+    /// It returns at once while all that holds, so a readiness route can call it with a short timeout. `/readyz` of the
+    /// HTTP API makes the same check.
+    ///
+    /// # Errors
+    /// As [`Cluster::stopped`] once the node stops or a shutdown begins. `LW0107` on a remote handle.
+    pub async fn ready(&self) -> Result<()> {
+        let ready = self.embedded_node()?.ready();
+        self.client.closing().run_until_cancelled(ready).await.unwrap_or_else(|| Err(Error::shut_down()))
     }
 
     fn administrator(&self) -> Result<Administrator> {

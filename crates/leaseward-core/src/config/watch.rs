@@ -101,6 +101,17 @@ impl WatchTarget {
         let rejected = rejected.map(|rejected| RejectedVersion { why: truncate_reason(&rejected.why), ..rejected });
         ProgramReport { set: self.set.clone(), file: self.file.clone(), applied, rejected }
     }
+
+    /// Shows the monitor why a watch cannot start, and returns that as an error.
+    async fn fail_start(&self, client: &Client, name: &str, code: &'static str, rejected: RejectedVersion) -> Error {
+        let Self { set, file } = self;
+        let why = format!("config/{set} v{} {file}: {}", rejected.version, rejected.why);
+        let reported = report_once(client, name, self.status_report(0, Some(rejected)));
+        if !matches!(timeout(ATTEMPT, reported).await, Ok(Ok(()))) {
+            debug!(%set, file, "failed to report the rejection of the initial version");
+        }
+        Error::Config { code, why }
+    }
 }
 
 impl<T: DeserializeOwned> ConfigWatch<T> {
@@ -115,21 +126,25 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
         }
         let mut follow = FileFollower::new(client.clone(), about.set.clone(), about.file.clone());
         let (view, order) = first(&follow, &about.set).await?;
-        let (content, value) = match first_value(&mut follow, format, &view, order).await? {
-            Ok(first) => first,
+
+        let (tracker, (content, value)) = match first_value(&mut follow, format, &view, order).await? {
+            Ok(first) => (VersionTracker::starting_at(order.number), first),
+            // The instances that run have kept an earlier version, so one that restarts must be able to do the same.
             Err((code, why)) => {
-                let rejected = Some(RejectedVersion { version: order.number, why: why.clone() });
-                let word = report_once(&client, name, about.status_report(0, rejected));
-                if !matches!(timeout(ATTEMPT, word).await, Ok(Ok(()))) {
-                    debug!(set, file, "failed to report the rejection of the initial version");
-                }
-                let why = format!("config/{set} v{} {file}: {why}", order.number);
-                return Err(Error::Config { code, why });
+                let Some((version, first)) = earlier_value(&mut follow, format, &view, order).await? else {
+                    return Err(about
+                        .fail_start(&client, name, code, RejectedVersion { version: order.number, why })
+                        .await);
+                };
+                warn!(set, file, rejected = order.number, version, why, "starting from an earlier config version");
+                let mut tracker = VersionTracker::starting_at(version);
+                tracker.unreadable(order.number, why);
+                (tracker, first)
             }
         };
+
         follow.done(&view);
-        let current = ConfigVersion { version: order.number, value: Arc::new(value) };
-        let tracker = VersionTracker::starting_at(order.number);
+        let current = ConfigVersion { version: tracker.in_use(), value: Arc::new(value) };
         let closing = client.closing();
         let reporter =
             Reporter::start(client, name.to_owned(), about.status_report(tracker.in_use(), tracker.refused()));
@@ -294,6 +309,25 @@ async fn first_value<T: DeserializeOwned>(
             Err(_) => sleep(backoff.fail()).await,
         }
     }
+}
+
+/// Returns the newest version before `order` that parses, with its digest and value.
+async fn earlier_value<T: DeserializeOwned>(
+    follow: &mut FileFollower,
+    format: Format,
+    view: &SetView,
+    mut order: VersionOrder,
+) -> Result<Option<(u64, (Digest, T))>> {
+    while let Some(earlier) = follow.version_before(order.number).await? {
+        order = earlier;
+        match first_value(follow, format, view, order).await {
+            Ok(Ok(found)) => return Ok(Some((order.number, found))),
+            // A version that was published with a key does not match its manifest.
+            Err(error) if error.code() != Code::DigestMismatch => return Err(error),
+            Ok(Err(_)) | Err(_) => {}
+        }
+    }
+    Ok(None)
 }
 
 pub(crate) fn truncate_reason(why: &str) -> String {

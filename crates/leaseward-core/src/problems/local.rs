@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use leaseward_node::doctor::program;
 use leaseward_raft::Replica;
+use leaseward_raft::internal::Hosting;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::internal::notify::{Problem, ReceiverName, ReceiverSpec};
 use leaseward_state::{Revision, State};
@@ -18,7 +19,7 @@ use crate::limits::{LOCAL_CHECK_EACH, LOCAL_CHECK_PAUSE};
 use crate::webhook::{self, on_own_thread};
 
 /// Runs until the node stops. Cancel safe.
-pub(crate) async fn run(replica: Replica) {
+pub(crate) async fn run(replica: Replica, hosting: Hosting) {
     let mut objects = replica.objects();
     loop {
         let (state, node) = (objects.state(), replica.status().name);
@@ -28,7 +29,7 @@ pub(crate) async fn run(replica: Replica) {
         let specs: Vec<_> = specs.collect();
         drop(state);
 
-        let mut problems: Vec<_> = replica.earlier_callers().iter().map(|caller| outdated(caller)).collect();
+        let mut problems: Vec<_> = replica.earlier_callers().iter().map(|caller| outdated(caller, hosting)).collect();
         for (name, spec) in specs {
             let (receiver, own) = (name.clone(), node.clone());
             let mut check = std::pin::pin!(on_own_thread(move || check_receiver(&receiver, &spec, &own)));
@@ -62,10 +63,9 @@ fn versions(state: &State) -> Vec<(Revision, Option<Revision>)> {
     tested.collect()
 }
 
-fn outdated(caller: &str) -> Problem {
-    let text = format!(
-        "{caller} still runs with the data of an earlier generation: run `leaseward join` there, with a --replace token"
-    );
+fn outdated(caller: &str, hosting: Hosting) -> Problem {
+    let fix = hosting.pick("run `leaseward join` there, with a --replace token", hosting.rejoin());
+    let text = format!("{caller} still runs with the data of an earlier generation: {fix}");
     kinds::EARLIER_GENERATION.of_cluster("voters", text, "leaseward explain LW0602").on(caller)
 }
 

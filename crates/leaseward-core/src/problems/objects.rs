@@ -87,11 +87,19 @@ fn of_set(state: &State, name: &SetName, set: &ConfigSet) -> Vec<Problem> {
     let (mut rejections, mut drifted) = (Vec::new(), Vec::new());
     for (machine, _) in state.members_of(name, set) {
         match state.sync(name, machine).map(|sync| &sync.state) {
-            Some(SyncState::Rejected { version, why }) => rejections.push((machine, version, why)),
+            Some(SyncState::Rejected { version, why }) => rejections.push((machine.to_string(), version, why)),
             Some(SyncState::Drifted { .. }) => drifted.push(machine),
             _ => {}
         }
     }
+
+    // A program reports again only when it takes the next version, so its rejection may be of one that was replaced.
+    let current = set.for_programs().map(|version| version.number);
+    rejections.extend(state.programs_of(name).filter_map(|(session, sync)| {
+        let rejected = sync.report.rejected.as_ref().filter(|it| Some(it.version) == current)?;
+        let program = state.session(session)?.owner.name();
+        Some((format!("program {program}"), &rejected.version, &rejected.why))
+    }));
 
     let (monitor, mut all) = (format!("leaseward config monitor {name}"), Vec::new());
     if let Some(((machine, version, why), others)) = rejections.split_first() {

@@ -11,7 +11,7 @@
 //! - A restored cluster is a new generation of the old one.
 //!
 //! Backups exclude the servers' own data, the keys of encrypted sets and machine settings. The daemon takes them on a
-//! schedule; a program that embeds a node schedules its own.
+//! schedule, and so does an embedded node with [`crate::Builder::backups`].
 
 pub(crate) mod check;
 mod create;

@@ -6,19 +6,25 @@
 //! - A node counts as stopped only after its runtime is gone, and with it all its tasks and sockets.
 //! - The node's thread holds nothing that keeps the node running.
 
+pub(crate) mod startup;
+
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
+use leaseward_raft::internal::{Hosting, exclusion};
 use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::{BoxedFuture, DatabaseError, Replica, Settings, Start, StartOptions};
 use leaseward_state::Code;
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
+use self::startup::StartWait;
+use super::backup::schedule::BackupSchedule;
 use super::log_filter::NodeLog;
 use super::{Voter, security};
 use crate::client::Client;
@@ -40,6 +46,9 @@ const HANDLES_DROP_WITHIN: Duration = Duration::from_secs(1);
 /// The interval of the checks that nothing wakes.
 const POLL_EACH: Duration = Duration::from_millis(20);
 
+/// How often a node checks whether its cluster has excluded it.
+const EXCLUSION_CHECK_EACH: Duration = Duration::from_millis(500);
+
 /// How to start a node.
 pub(crate) struct Launch {
     pub(crate) settings: Settings,
@@ -47,6 +56,8 @@ pub(crate) struct Launch {
     pub(crate) options: StartOptions,
     /// Whether to create a CA first.
     pub(crate) creates_ca: bool,
+    pub(crate) wait: StartWait,
+    pub(crate) backups: Option<BackupSchedule>,
     /// Saves the peers' IP addresses for as long as the node runs.
     pub(crate) saved_addresses: BoxedFuture<'static, ()>,
 }
@@ -65,7 +76,9 @@ struct Shared {
     voter: OnceLock<Weak<Voter>>,
     error: OnceLock<Error>,
     listening: CancellationToken,
-    ready: CancellationToken,
+    started: CancellationToken,
+    /// The node has been ready once.
+    settled: CancellationToken,
     /// The node's client, and all that were made from it, are dropped.
     abandoned: CancellationToken,
     killed: CancellationToken,
@@ -109,7 +122,8 @@ impl EmbeddedNode {
             voter: OnceLock::new(),
             error: OnceLock::new(),
             listening: CancellationToken::new(),
-            ready: CancellationToken::new(),
+            started: CancellationToken::new(),
+            settled: CancellationToken::new(),
             abandoned: CancellationToken::new(),
             killed: CancellationToken::new(),
             stopped: CancellationToken::new(),
@@ -134,9 +148,18 @@ impl EmbeddedNode {
         Ok(node)
     }
 
-    /// Waits until the node participates in its cluster.
+    /// Waits for as long as its [`StartWait`] says.
+    pub(crate) async fn started(&self) -> Result<()> {
+        self.reaches(&self.shared.started).await
+    }
+
+    /// Waits until the node counts in its cluster, and is in contact with a leader.
     pub(crate) async fn ready(&self) -> Result<()> {
-        self.reaches(&self.shared.ready).await
+        self.reaches(&self.shared.settled).await?;
+        while self.running()?.replica().is_leaderless() {
+            sleep(POLL_EACH).await;
+        }
+        Ok(())
     }
 
     async fn reaches(&self, stage: &CancellationToken) -> Result<()> {
@@ -255,11 +278,14 @@ impl Shared {
     }
 
     async fn serve(self: Arc<Self>, launch: Launch, client: Client) -> Result<()> {
-        let Launch { settings, start, options, creates_ca, saved_addresses } = launch;
+        let Launch { settings, start, mut options, creates_ca, wait, backups, saved_addresses } = launch;
+        let preparing = startup::prepare(&settings, &start, &mut options, creates_ca);
+        let Some(()) = self.abandoned.run_until_cancelled(preparing).await.transpose()? else { return Ok(()) };
         tokio::spawn(saved_addresses);
         if creates_ca && let Some(tls) = options.tls.clone() {
             security::create_cluster(settings.clone(), tls, options.database.clone()).await?;
         }
+
         let starting = Voter::start_with(settings, start, options, PROMISED_FOR);
         let Some(voter) = self.abandoned.run_until_cancelled(starting).await else { return Ok(()) };
         let voter = Arc::new(voter?);
@@ -268,6 +294,13 @@ impl Shared {
         client.known().meet(replica.cluster()).ok();
         self.voter.get_or_init(|| Arc::downgrade(&voter));
         self.listening.cancel();
+
+        let _backups = backups.map(|it| AbortOnDropHandle::new(tokio::spawn(it.run(voter.content().clone()))));
+        let take_part = async {
+            replica.ready().await;
+            tokio::join!(follow_membership(replica, &client), wait.run(replica, &self.started, &self.settled));
+            std::future::pending().await
+        };
         let leave = async {
             client.closed().run_until_cancelled(self.unused(&voter)).await;
             timeout(STEP_DOWN_WITHIN, replica.step_down()).await.ok();
@@ -277,7 +310,8 @@ impl Shared {
             why = replica.failed() => Err(failure(&why)),
             () = self.killed.cancelled() => Ok(()),
             () = leave => Ok(()),
-            Err(error) = self.follow_membership(replica, &client) => Err(error),
+            error = excluded(replica) => Err(error),
+            never = take_part => never,
         };
         voter.stop().await;
         outcome
@@ -290,22 +324,33 @@ impl Shared {
             sleep(POLL_EACH).await;
         }
     }
+}
 
-    /// Reports readiness, and gives the client the address of every node, so that it can do without this one.
-    async fn follow_membership(&self, replica: &Replica, client: &Client) -> Result<()> {
-        replica.ready_or_kept_out().await.map_err(|why| Error::Start { code: Code::Quarantined.into(), why })?;
-        let (mut published, mut known) = (replica.published(), None);
-        loop {
-            let applied = published.borrow_and_update().applied.membership.clone();
-            if known.replace(applied.at) != Some(applied.at) {
-                client.add_addresses(applied.membership.nodes.values().map(|node| &node.peer_address));
-            }
-            self.ready.cancel();
-            // A busy cluster must not wake this task for every entry.
-            sleep(POLL_EACH).await;
-            if published.changed().await.is_err() {
-                return Ok(());
-            }
+/// Waits until the node cannot take part in its cluster. Its program would otherwise look healthy, but cast no vote.
+async fn excluded(replica: &Replica) -> Error {
+    let mut why = replica.ready_or_kept_out().await.err();
+    loop {
+        if let Some(why) = why {
+            let why = format!("{why}; to rejoin, {}", Hosting::Embedded.rejoin());
+            return Error::Start { code: Code::Quarantined.into(), why };
+        }
+        sleep(EXCLUSION_CHECK_EACH).await;
+        why = exclusion(replica);
+    }
+}
+
+/// Gives the client the address of every node, so that it can do without this one.
+async fn follow_membership(replica: &Replica, client: &Client) {
+    let (mut published, mut known) = (replica.published(), None);
+    loop {
+        let applied = published.borrow_and_update().applied.membership.clone();
+        if known.replace(applied.at) != Some(applied.at) {
+            client.add_addresses(applied.membership.nodes.values().map(|node| &node.peer_address));
+        }
+        // A busy cluster must not wake this task for every entry.
+        sleep(POLL_EACH).await;
+        if published.changed().await.is_err() {
+            return;
         }
     }
 }

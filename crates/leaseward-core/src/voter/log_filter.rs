@@ -1,4 +1,4 @@
-//! Keeps openraft out of the host's log, unless the host enables it at the debug level.
+//! Keeps openraft out of the host's log, unless the host enables it by name at the debug level.
 //!
 //! openraft logs every failed attempt to reach a peer as an error, dozens of times a second. The node itself reports an
 //! unreachable peer once, and reports the errors that stop the core.
@@ -31,7 +31,9 @@ impl NodeLog {
     fn dispatch(&self) -> Option<&Dispatch> {
         self.0.get().or_else(|| {
             let host = dispatcher::get_default(|host| (!host.is::<NoSubscriber>()).then(|| host.clone()))?;
-            let wants_all = tracing::enabled!(target: "openraft", Level::DEBUG);
+            // One layer without a filter, such as an error reporter, enables every target.
+            let wants_all = tracing::enabled!(target: "openraft", Level::DEBUG)
+                && !tracing::enabled!(target: "any_other_crate", Level::DEBUG);
             Some(self.0.get_or_init(|| if wants_all { host } else { Dispatch::new(WithoutOpenraft(host)) }))
         })
     }

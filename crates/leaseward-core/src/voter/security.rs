@@ -10,12 +10,15 @@ use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::time::Duration;
 
+use leaseward_raft::internal::AWAITS_INIT;
 use leaseward_raft::limits::CERTIFICATE_LIFETIME;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
+use leaseward_raft::replica::survivor::Survivor;
 use leaseward_raft::runtime::clock::wall_millis;
+use leaseward_raft::runtime::disk::sync_names;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::{Invitation, Secret, hash, spell};
-use leaseward_raft::tls::{Signer, Tls};
+use leaseward_raft::tls::{Signer, Tls, TlsFiles};
 use leaseward_raft::{Database, Replica, Settings, Start, StartOptions};
 use leaseward_state::access::{AccessToken, Role};
 use leaseward_state::audit::Principal;
@@ -23,6 +26,7 @@ use leaseward_state::internal::create_key_token;
 use leaseward_state::propose::Propose;
 use leaseward_state::tls::{JoinToken, MachineRole, TlsChange, TlsMode, Trust};
 use leaseward_state::{Code, Command, MachineName, Reply, TokenName, UnixMillis};
+use tracing::warn;
 
 use super::{file_error, start_error};
 use crate::error::{Error, Result};
@@ -142,18 +146,70 @@ pub fn numbered(word: &str, n: u32) -> String {
     if n == 1 { word.to_owned() } else { format!("{word}-{n}") }
 }
 
-/// Creates a cluster that requires TLS and tokens. The node runs briefly on loopback, so its port is never unprotected.
-pub(super) async fn create_cluster(mut settings: Settings, tls: Tls, database: Option<Database>) -> Result<()> {
-    let files = tls.with_files(|files| Ok(files.clone())).await?;
+/// Sets a node's certificate aside after a restore in place. The restored cluster may not know it, or have another CA.
+///
+/// # Errors
+/// If the file cannot be renamed.
+pub fn retire_certificate(files: &TlsFiles) -> std::io::Result<()> {
+    change_durably(&files.cert, |cert| fs::rename(cert, cert.with_extension("pem.old")))
+}
+
+/// Records that a restored node has its new certificate.
+///
+/// # Errors
+/// If the marker of the restore cannot be removed.
+pub fn finish_init(data: &Path) -> std::io::Result<()> {
+    change_durably(&data.join(AWAITS_INIT), |marker| fs::remove_file(marker))
+}
+
+/// Moves or removes a file, if it exists.
+fn change_durably(path: &Path, change: fn(&Path) -> std::io::Result<()>) -> std::io::Result<()> {
+    if path.exists() { change(path).and_then(|()| sync_names(&path.with_file_name(""))) } else { Ok(()) }
+}
+
+/// Returns the CA whose key a machine has kept through a restore.
+#[must_use]
+pub fn kept_ca(files: &TlsFiles) -> Option<Signer> {
+    files.signer(&files.trust().ok()?.current?).ok()?
+}
+
+/// Returns the CA for a new or a restored cluster, and refuses the data of any other.
+async fn choose_ca(data: &Path, files: &TlsFiles) -> Result<Signer> {
+    let Some(identity) = Identity::read(data).map_err(|error| start_error(&error.into()))? else {
+        return Ok(Signer::generate()?);
+    };
     // The pending key marks the data of an interrupted attempt.
-    if !files.has_pending_key() && !matches!(Identity::read(&settings.data), Ok(None)) {
+    if identity.generation == 0 && files.has_pending_key() {
+        return Ok(Signer::generate()?);
+    }
+
+    let restored = match identity.generation {
+        0 => None,
+        _ => Some(Survivor::open(data).await.map_err(|error| start_error(&error))?),
+    };
+    let Some(Survivor { state, .. }) = restored.filter(|it| it.others.is_empty()) else {
         let why = format!(
             "init_tls() creates a new cluster, but {} holds one and has no certificate: use an empty directory",
-            settings.data.display()
+            data.display()
         );
         return Err(Error::Start { code: Code::AlreadyExists.into(), why });
+    };
+
+    let ca = kept_ca(files).map_or_else(Signer::generate, Ok)?;
+    if state.tls().trust.authorities().all(|known| known.id != ca.authority().id) {
+        warn!(ca = %files.ca.display(), "the restored cluster has another CA than its backup; give clients the new file");
     }
+    Ok(ca)
+}
+
+/// Makes a new or a restored cluster require TLS and tokens. The node runs briefly on loopback, so its port is never
+/// unprotected.
+pub(super) async fn create_cluster(mut settings: Settings, tls: Tls, database: Option<Database>) -> Result<()> {
+    let (files, data) = (tls.with_files(|files| Ok(files.clone())).await?, settings.data.clone());
+    let ca = choose_ca(&data, &files).await?;
+    protect_data(&data)?;
     files.pending_key()?;
+
     (settings.listen, settings.propose_within) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), WRITE_WITHIN);
     let (name, mut options) = (settings.name.clone(), StartOptions::default());
     (options.tls, options.database) = (Some(tls), database);
@@ -162,11 +218,11 @@ pub(super) async fn create_cluster(mut settings: Settings, tls: Tls, database: O
     let (admin, path) = (Administrator::new(replica.clone(), name), files.dir.join("admin.token"));
     let secure = async {
         admin.create_admin_token(|token| save_token(&path, token).map_err(|error| file_error(&path, &error))).await?;
-        admin.require_tls(Signer::generate()?, CERTIFICATE_LIFETIME.as_secs() * 1_000).await
+        admin.require_tls(ca, CERTIFICATE_LIFETIME.as_secs() * 1_000).await
     };
     let secured = secure.await;
     replica.stop().await;
-    secured
+    secured.and_then(|()| finish_init(&data).map_err(|error| file_error(&data, &error)))
 }
 
 fn save_token(path: &Path, token: &str) -> std::io::Result<()> {

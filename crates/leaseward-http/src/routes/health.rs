@@ -7,6 +7,7 @@ use axum::extract::{Path, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use leaseward_core::internal::problems::Survey;
+use leaseward_raft::internal::{Unready, check_ready};
 use leaseward_state::internal::is_serving;
 use leaseward_state::{Code, ServerName};
 use serde::Deserialize;
@@ -39,7 +40,8 @@ async fn livez() -> &'static str {
 /// Readiness probe: returns 200 if this node can serve reads and writes.
 ///
 /// The node must have completed a linearizable read within the last second, and must have free disk space and a log
-/// writer that makes progress.
+/// writer that makes progress. A node that has just started must also have its vote, unless it stays a standby, and
+/// the node that it replaces must be gone. A rolling deploy may then stop the next node.
 #[utoipa::path(get, path = "/readyz", responses((status = 200, body = String, content_type = "text/plain")))]
 async fn readyz(State(api): State<Api>) -> Result<String, Fault> {
     let unavailable = |why| Fault::from(problem::of(Code::Unavailable, why));
@@ -74,7 +76,7 @@ async fn check_serving(api: &Api) -> Result<(), &'static str> {
     let responsive = timeout_at(deadline, api.replica.responsive()).await;
     responsive.map_err(|_| "this node's log writer or apply loop makes no progress")?;
     match timeout_at(deadline, api.replica.read()).await {
-        Ok(Ok(_)) => Ok(()),
+        Ok(Ok(_)) => check_ready(&api.replica).await.map_err(Unready::text),
         _ => Err("this node cannot complete a linearizable read through the leader"),
     }
 }

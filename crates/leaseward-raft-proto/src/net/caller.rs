@@ -13,7 +13,7 @@ use crate::tls::tokens::Bearer;
 use crate::tls::{Certificate, Port, Tls, TlsError};
 
 /// The first byte of a TLS handshake. Neither an envelope nor an HTTP request starts with it.
-const HANDSHAKE: u8 = 0x16;
+pub(super) const HANDSHAKE: u8 = 0x16;
 
 /// The other side of a connection.
 #[derive(Debug)]

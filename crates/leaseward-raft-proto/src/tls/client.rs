@@ -45,6 +45,10 @@ impl Port {
     }
 }
 
+/// A machine also offers this protocol name, which no node selects. It tells a node that has lost its certificate, and
+/// so cannot complete the handshake, that its cluster still exists.
+pub(crate) const FROM_MACHINE: &[u8] = b"leaseward-machine";
+
 /// How a client recognizes the nodes of its cluster.
 #[derive(Debug, Clone)]
 pub struct ClientTls(pub(super) Arc<ClientConfig>);
@@ -70,7 +74,11 @@ impl ClientTls {
     ) -> io::Result<client::TlsStream<S>> {
         let name = ServerName::try_from("node.leaseward").expect("a valid DNS name");
         let connector = TlsConnector::from(self.0.clone());
-        connector.with_alpn(port.protocols()).connect(name, stream).await.map_err(|error| {
+        let mut protocols = port.protocols();
+        if matches!(port, Port::Peer) && self.0.client_auth_cert_resolver.has_certs() {
+            protocols.push(FROM_MACHINE.to_vec());
+        }
+        connector.with_alpn(protocols).connect(name, stream).await.map_err(|error| {
             match error.downcast::<rustls::Error>() {
                 Ok(cause) => io::Error::other(TlsError::from(cause).about(format!("cannot verify {address}"))),
                 Err(error) => io::Error::new(error.kind(), format!("TLS handshake with {address} failed: {error}")),

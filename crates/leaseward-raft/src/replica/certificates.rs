@@ -122,6 +122,7 @@ pub(crate) struct Certificates {
     plaintext: Mutex<PlaintextUse>,
     /// The names of this node beside those in its settings.
     added_hosts: Mutex<BTreeSet<String>>,
+    fetching_key: tokio::sync::Mutex<()>,
     forwarder: Arc<Forwarder>,
     view: Arc<NodeView>,
     node: Arc<LocalNode>,
@@ -129,7 +130,8 @@ pub(crate) struct Certificates {
 
 impl Certificates {
     pub(super) fn new(node: Arc<LocalNode>, view: Arc<NodeView>, forwarder: Arc<Forwarder>, tls: Option<Tls>) -> Self {
-        Self { tls, plaintext: Mutex::default(), added_hosts: Mutex::default(), forwarder, view, node }
+        let (plaintext, added_hosts, fetching_key) = Default::default();
+        Self { tls, plaintext, added_hosts, fetching_key, forwarder, view, node }
     }
 
     pub(super) fn add_hosts(&self, hosts: impl IntoIterator<Item = String>) {

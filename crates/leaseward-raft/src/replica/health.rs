@@ -106,9 +106,9 @@ impl Health {
             Some(_) => error!("{why}"),
             None => error!(
                 why,
-                "{}: this node is quarantined. Stop it, and replace its data with `leaseward join`: it gets a new \
-                 ID, and copies all data from its peers",
-                Code::Quarantined
+                "{}: this node is quarantined. Stop it, and {}: it gets a new ID, and copies all data from its peers",
+                Code::Quarantined,
+                self.node.settings().hosting().rejoin()
             ),
         }
         self.set_quarantined(Some(why));
@@ -125,6 +125,12 @@ impl Health {
     pub(crate) fn quarantined(&self) -> Option<String> {
         let stopped = || self.view.core()?.log.health()?.stopped().map(|(code, why)| format!("{why} ({code})"));
         self.divergence().or_else(stopped).or_else(|| self.quarantined.lock().expect("lock is not poisoned").clone())
+    }
+
+    /// As [`Health::quarantined`], without a suspected divergence or a fault of the database, which can pass.
+    pub(super) fn exclusion(&self) -> Option<String> {
+        let halted = self.divergence().filter(|_| self.is_halted());
+        halted.or_else(|| self.quarantined.lock().expect("lock is not poisoned").clone())
     }
 
     pub(crate) fn reported(&self) -> MutexGuard<'_, NodeHealth> {

@@ -6,11 +6,14 @@ pub(crate) mod admission;
 pub(crate) mod autopilot;
 pub(crate) mod changes;
 pub(crate) mod formation;
+pub(crate) mod founding;
 pub(crate) mod join;
+pub(crate) mod readiness;
 pub(crate) mod removal;
 pub(crate) mod upgrade;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use tokio::sync::Mutex;
 
@@ -24,6 +27,8 @@ use crate::replica::view::NodeView;
 pub(crate) struct Members {
     /// Held during a membership change.
     changing: Mutex<()>,
+    /// Whether this node has found its place in the membership since it started.
+    has_settled: AtomicBool,
     certificates: Arc<Certificates>,
     forwarder: Arc<Forwarder>,
     health: Arc<Health>,
@@ -39,6 +44,6 @@ impl Members {
         forwarder: Arc<Forwarder>,
         certificates: Arc<Certificates>,
     ) -> Self {
-        Self { changing: Mutex::default(), certificates, forwarder, health, view, node }
+        Self { changing: Mutex::default(), has_settled: false.into(), certificates, forwarder, health, view, node }
     }
 }

@@ -201,9 +201,9 @@ async fn claim(
         (Start::Bootstrap, None) => {}
         (Start::Bootstrap, Some(own)) => {
             let why = format!(
-                "this node is enrolled in cluster {}, but has lost its data, and will not create a second cluster: \
-                 run `leaseward join`",
-                own.trust.cluster
+                "this node is enrolled in cluster {}, but has lost its data, and will not create a second cluster: {}",
+                own.trust.cluster,
+                settings.hosting().pick("run `leaseward join`", "use `Builder::peers` and `Builder::replace`")
             );
             return Err(StartError::Refused { code: Code::Quarantined.into(), why });
         }

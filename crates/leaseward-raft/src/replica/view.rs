@@ -133,6 +133,13 @@ impl NodeView {
         self.freshness().as_of(self.applied()).map(|at| at.elapsed())
     }
 
+    pub(crate) fn is_leaderless(&self) -> bool {
+        // A leader that has lost its database reports no age until its statement times out.
+        let confirmed = self.node.database().and_then(|_| self.freshness().as_of(self.applied()));
+        let age = confirmed.map(|at| at.elapsed()).or_else(|| self.state_age());
+        age.is_none_or(|age| age > 3 * self.node.settings().timing.election_max)
+    }
+
     /// Refuses to remove a node whose machine runs servers, unless another node of that name keeps the machine.
     pub(crate) fn check_removal(&self, change: &MemberChange) -> Result<(), leaseward_state::Refusal> {
         let (MemberChange::Remove(id) | MemberChange::Replace { old: id, .. }) = change else { return Ok(()) };

@@ -354,6 +354,7 @@ pub(crate) fn all_requests() -> Vec<RpcRequest> {
         ),
         RpcRequest::Poll(leaseward_state::internal::NodeHealthPoll.into()),
         RpcRequest::Poll(leaseward_state::internal::UnitsPoll(machine()).into()),
+        RpcRequest::Poll(leaseward_state::internal::EarlierVersionPoll("app".parse().expect("a name"), 2).into()),
     ];
     [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }

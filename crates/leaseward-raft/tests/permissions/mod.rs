@@ -120,6 +120,7 @@ async fn every_request_is_allowed_only_to_its_callers() {
         let name = match &request {
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "TimerStops" => "Orders".to_owned(),
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "NodeHealth" => "NodeHealth".to_owned(),
+            RpcRequest::Poll(poll) if variant(&poll.get().unwrap()) == "EarlierVersion" => "Set".to_owned(),
             RpcRequest::Timers(query) => variant(query),
             RpcRequest::Poll(poll) if variant(&poll.get().unwrap()).starts_with("Key") => "Keys".to_owned(),
             _ => variant(&request),

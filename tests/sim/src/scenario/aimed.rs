@@ -44,6 +44,7 @@ pub const ALL: &[Scenario] = &[
     super::recovery::BACKUPS,
     super::recovery::OLD_VOTERS,
     super::recovery::LIVE_MAJORITY,
+    super::voters::ROLLING_DEPLOY,
     super::recovery::REHEARSAL,
     capabilities::ALL_WORKLOADS,
     super::inputs::RAFT,

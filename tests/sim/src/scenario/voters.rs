@@ -1,9 +1,34 @@
 //! Scenarios for voter changes. Failed nodes stay down, because restarting them would hide that the others depend on
 //! them.
 
+use leaseward_state::internal::SafetyRule;
+
 use super::aimed::leader;
+use super::{Scenario, rivals};
 use crate::clocks::{At, MS, SECOND};
-use crate::stage::Stage;
+use crate::mutant::Mutant;
+use crate::stage::{Cast, Stage};
+use crate::workload::Workload;
+
+pub(super) const ROLLING_DEPLOY: Scenario = Scenario {
+    name: "rolling-deploy",
+    cast: || Cast { workloads: &[Workload::Readiness], ..rivals() },
+    play: rolling_deploy,
+    notices: &[Mutant::Capability(SafetyRule::Readiness)],
+};
+
+/// Each voter gets an empty disk in the very step in which the one before is ready. The cluster must keep its majority.
+fn rolling_deploy(stage: &mut Stage) {
+    stage.run_for(SECOND);
+    let (first, count) = (stage.world.draw(0, 2) as usize, stage.cast.voters);
+    for id in (first..=first + count).map(|turn| turn % count) {
+        let before = stage.judge.counted("ready nodes");
+        stage.replace(id, (id + 1) % count);
+        if !is_met(stage, "the new node is ready", 20 * SECOND, |stage| stage.judge.counted("ready nodes") > before) {
+            return;
+        }
+    }
+}
 
 /// Five voters become three, and the entry that ends the change is on its way.
 struct Shrinking {

@@ -65,6 +65,15 @@ impl Stage {
             if workloads.contains(&Workload::Backups) {
                 crate::workload::backups::start(host, replica);
             }
+            if workloads.contains(&Workload::Readiness) {
+                let (replica, judge) = (replica.clone(), judge.clone());
+                tokio::spawn(async move {
+                    while leaseward_raft::internal::check_ready(&replica).await.is_err() {
+                        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+                    }
+                    judge.count("ready nodes");
+                });
+            }
             if workloads.contains(&Workload::Keys) {
                 keys::start(host, &judge, replica);
             }
@@ -120,6 +129,7 @@ impl Stage {
                 | Workload::Tokens
                 | Workload::Keys
                 | Workload::Notifications
+                | Workload::Readiness
                 | Workload::Backups => {}
             }
         }
@@ -136,7 +146,7 @@ impl Stage {
                     self.judge.check_due_runs(self.world.now, work::EVERY_MS);
                 }
                 Workload::Store => self.settle_store(300 * MS),
-                Workload::Placement => {}
+                Workload::Placement | Workload::Readiness => {}
                 Workload::Backups => self.until("every voter has a backup of this generation", 30 * SECOND, |stage| {
                     let generation = stage.leader_state().map(|state| state.generation().0);
                     let newest = |id| Some(stage.replica(id)?.local_health().backups?.files.first()?.generation);

@@ -5,11 +5,11 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
+use leaseward::internal::{finish_init, retire_certificate};
 use leaseward::voter::security::{Administrator, numbered};
 use leaseward_raft::internal::AWAITS_INIT;
 use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_raft::replica::survivor::Survivor;
-use leaseward_raft::runtime::disk::sync_names;
 use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{Signer, Tls};
@@ -37,9 +37,7 @@ pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(),
     let has_data = cluster_of(&draft)?.is_some();
     let awaits_init = draft.node.data.join(AWAITS_INIT);
     if awaits_init.exists() && draft.tls.cert.is_none() {
-        // The restored cluster may not know this certificate, or have another CA.
-        let cert = draft.tls_files().cert;
-        change_durably(&cert, |cert| std::fs::rename(cert, cert.with_extension("pem.old")))?;
+        retire_certificate(&draft.tls_files()).map_err(|error| cannot_remove(&draft.tls_files().cert, &error))?;
     }
     let tls = Tls::open(draft.tls_files(), false)?;
     let was_set_up = draft.expects_certificate() || tls.credentials().is_some() || !draft.cluster.join.is_empty();
@@ -84,7 +82,7 @@ pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(),
         None => create(global, &arguments, &settings, tls, database.as_ref(), has_data).await?,
     };
     file.save()?;
-    change_durably(&awaits_init, |marker| std::fs::remove_file(marker))?;
+    finish_init(&draft.node.data).map_err(|error| cannot_remove(&awaits_init, &error))?;
     note!("✓ settings are in {}", arguments.machine.config.display());
     start(&arguments.machine, &settings).await?;
     if !invitations.is_empty() {
@@ -106,10 +104,8 @@ pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(),
     Ok(())
 }
 
-/// Moves or removes a file, if it exists.
-fn change_durably(path: &Path, change: fn(&Path) -> std::io::Result<()>) -> Result<(), Diagnostic> {
-    let changed = if path.exists() { change(path).and_then(|()| sync_names(&path.with_file_name(""))) } else { Ok(()) };
-    changed.map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot remove {}: {error}", path.display())))
+fn cannot_remove(path: &Path, error: &std::io::Error) -> Diagnostic {
+    Diagnostic::new(Code::LocalFile, format!("cannot remove {}: {error}", path.display()))
 }
 
 async fn create(
@@ -180,7 +176,7 @@ fn restored_ca(settings: &Settings, secret: &Path) -> Result<Signer, Diagnostic>
 /// Returns the CA whose key this machine has kept through a restore in place.
 fn kept_ca(settings: &Settings) -> Option<Signer> {
     let files = settings.node.data.join(AWAITS_INIT).exists().then(|| settings.tls_files())?;
-    files.signer(&files.trust().ok()?.current?).ok()?
+    leaseward::internal::kept_ca(&files)
 }
 
 fn is_beginning(settings: &Settings) -> bool {

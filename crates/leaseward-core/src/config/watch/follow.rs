@@ -13,8 +13,9 @@ use std::time::Duration;
 
 use leaseward_os::internal::Backoff;
 use leaseward_raft_proto::net::connection::CallError;
-use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse, SetView};
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse, SetView, VersionOrder};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestNode};
+use leaseward_state::internal::{EarlierVersionPoll, Respond};
 use leaseward_state::{Code, Revision, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::{frame, manifest};
@@ -24,6 +25,7 @@ use tokio::time::{interval, sleep};
 use tracing::debug;
 
 use crate::client::Client;
+use crate::client::negotiate::{Negotiator, unexpected};
 use crate::error::{Error, Result};
 use crate::fetch::FromVoters;
 use crate::limits::{CONFIG_FILE_BYTES_MAX, CONFIG_RETRY, VIEW_WITHIN, WRITE_WITHIN};
@@ -85,6 +87,17 @@ impl FileFollower {
                 code: Code::MalformedMessage.into(),
                 why: format!("unexpected response: {other:?}"),
             }),
+        }
+    }
+
+    /// Returns the newest retained version below `number`, if the cluster can tell and the program may read it.
+    pub(super) async fn version_before(&self, number: u64) -> Result<Option<VersionOrder>> {
+        let request = RpcRequest::Poll(EarlierVersionPoll(self.set.clone(), number).into());
+        match Negotiator::of_level(EarlierVersionPoll::LEVEL).ask(&self.client, &request, WRITE_WITHIN).await {
+            Ok(RpcResponse::Polled(bytes)) => Ok(EarlierVersionPoll::decode(bytes.as_slice()).flatten()),
+            Ok(other) => Err(unexpected(&other)),
+            Err(error) if error.code() == Code::Unsupported || error.code() == Code::PermissionDenied => Ok(None),
+            Err(error) => Err(error),
         }
     }
 

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_raft::Backend;
-use leaseward_raft::internal::peers_of;
+use leaseward_raft::internal::{Hosting, peers_of};
 use leaseward_raft::replica::restore::{Unfinished, check_finished};
 use leaseward_raft::replica::survivor::Survivor;
 use leaseward_raft::storage::cluster_id::ClusterId;
@@ -126,8 +126,9 @@ async fn open(dir: &Path, generation: Option<Generation>) -> Result<Survivor, Ba
         Some(later) => {
             let why = format!(
                 "the cluster of {} was already recovered as generation {later}: join this node to it, or, if all of that \
-                 generation is lost, pass --generation {}",
+                 generation is lost, pass {} {}",
                 dir.display(),
+                Hosting::of(dir).pick("--generation", "generation"),
                 later.saturating_add(1)
             );
             Err(BackupError::Directory { code: Code::WrongCluster.into(), why })

@@ -108,16 +108,7 @@ pub async fn restore_with(
     generation: Option<Generation>,
     on_progress: fn(Progress),
 ) -> Result<Restored, BackupError> {
-    let mut restore = Restore { on_progress, ..Restore::new(file, dir.clone(), at_least, generation) };
-    if !OldNode::is_in(&dir) {
-        return restore.run(Target::empty(&dir).await?).await;
-    }
-
-    // If the old node can still be read, it knows its peers, and any TTL that has grown since the backup.
-    if let Ok(old) = Survivor::open(&dir).await {
-        (restore.peers, restore.at_least) = (peers_of(&old), at_least.max(copies_end_within(&old.state)));
-    }
-    restore.run(Target::Replaced(spawn(move || OldNode::open(&dir).map_err(refused)).await?)).await
+    Restore { on_progress, ..Restore::new(file, dir, at_least, generation) }.in_place().await
 }
 
 /// As [`restore`], but the result is a cluster of its own, which can run beside the one that the backup is of. Its
@@ -149,7 +140,7 @@ impl Target {
 
 /// One restore, whatever directory it goes to.
 #[derive(Clone)]
-pub(super) struct Restore {
+pub(crate) struct Restore {
     pub(super) file: PathBuf,
     /// The data directory that has whatever is left of the old node.
     pub(super) old_data: PathBuf,
@@ -174,6 +165,27 @@ struct Prepared {
 impl Restore {
     pub(super) fn new(file: PathBuf, old_data: PathBuf, at_least: Duration, generation: Option<Generation>) -> Self {
         Self { file, old_data, peers: BTreeMap::new(), at_least, generation, is_rehearsal: false, on_progress: drop }
+    }
+
+    /// Returns a restore that also asks the nodes at these addresses.
+    pub(crate) fn among(peers: &[String], file: PathBuf, data: PathBuf, generation: Option<Generation>) -> Self {
+        let peers = peers.iter().map(|address| (address.clone(), format!("the node at {address}"))).collect();
+        Self { peers, ..Self::new(file, data, Duration::ZERO, generation) }
+    }
+
+    /// Restores into the old node's directory, which may also be empty.
+    pub(crate) async fn in_place(mut self) -> Result<Restored, BackupError> {
+        let dir = self.old_data.clone();
+        if !OldNode::is_in(&dir) {
+            return self.run(Target::empty(&dir).await?).await;
+        }
+
+        // If the old node can still be read, it knows its peers, and any TTL that has grown since the backup.
+        if let Ok(old) = Survivor::open(&dir).await {
+            self.peers.extend(peers_of(&old));
+            self.at_least = self.at_least.max(copies_end_within(&old.state));
+        }
+        self.run(Target::Replaced(spawn(move || OldNode::open(&dir).map_err(refused)).await?)).await
     }
 
     pub(super) async fn run(self, target: Target) -> Result<Restored, BackupError> {

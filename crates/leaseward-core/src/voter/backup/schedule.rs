@@ -6,6 +6,7 @@
 //! - Files are used on a thread of low priority, so a slow or hung directory delays nothing else.
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,6 +14,7 @@ use std::time::Duration;
 use leaseward_node::internal::run_piped;
 use leaseward_os::internal::Backoff;
 use leaseward_raft::Replica;
+use leaseward_raft::internal::hosting_of;
 use leaseward_raft::runtime::background::detached;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_state::internal::{BackupFile, BackupReport, has_default_backups};
@@ -67,6 +69,18 @@ pub struct BackupSchedule {
 }
 
 impl BackupSchedule {
+    /// The default time between two backups.
+    pub const EVERY_DEFAULT: Duration = Duration::from_secs(12 * 3_600);
+
+    /// The accepted times between two backups.
+    pub const EVERY: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(366 * 86_400);
+
+    /// The accepted counts of backups. They bound the list that a node reports.
+    pub const KEEP: RangeInclusive<usize> = 1..=100;
+
+    /// Below this, a size limit is probably a number that lacks its unit.
+    pub const MAX_BYTES_MIN: u64 = 64 << 10;
+
     /// Runs until it is dropped. Cancel safe: the next start removes a partial file.
     pub async fn run(self, content: QuorumContent) {
         self.run_with(content.replica().clone(), move |state| content.backup_of(state, true)).await;
@@ -78,7 +92,7 @@ impl BackupSchedule {
         replica.published().wait_for(|published| published.state.revision() > Revision(0)).await.ok();
         let (stem, dir) = (format!("{}-{}-", replica.cluster_name(), replica.status().name), self.dir.clone());
         let Self { creates_dir, keep, max_bytes, free_bytes_min, .. } = self;
-        let shelf = Shelf { dir, stem, creates_dir, keep, max_bytes, free_bytes_min };
+        let shelf = Shelf { dir, stem, creates_dir, keep, max_bytes, free_bytes_min, hosting: hosting_of(&replica) };
         let is_on = self.is_enabled.unwrap_or_else(|| has_default_backups(&replica.published().borrow().state));
         let report = BackupReport {
             every_ms: is_on.then_some(self.every.as_millis() as u64),

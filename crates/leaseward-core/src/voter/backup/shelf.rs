@@ -11,6 +11,7 @@ use std::io::{self, BufReader, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
+use leaseward_raft::internal::Hosting;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::runtime::disk::sync_names;
 use leaseward_state::internal::{BackupFile, SafetyRule};
@@ -54,15 +55,20 @@ pub(super) struct Shelf {
     pub(super) max_bytes: Option<u64>,
     /// The free space below which the node refuses writes.
     pub(super) free_bytes_min: u64,
+    pub(super) hosting: Hosting,
 }
 
 impl Shelf {
+    fn dir_setting(&self) -> &'static str {
+        self.hosting.pick("`backup.dir`", "`Backups::dir`")
+    }
+
     /// Returns the finished backups, newest first. Those with a time in the future come last.
     pub(super) fn list(&self) -> io::Result<Vec<BackupFile>> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound && self.creates_dir => return Ok(Vec::new()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Err(io::Error::other("`backup.dir` does not exist; mount or create it"));
+                return Err(io::Error::other(format!("{} does not exist; mount or create it", self.dir_setting())));
             }
             entries => entries?,
         };
@@ -173,7 +179,8 @@ impl Partial {
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.written += bytes.len() as u64;
         if self.written > self.max_bytes {
-            let why = format!("it is larger than {} bytes; raise `backup.max_bytes`", self.max_bytes);
+            let setting = self.shelf.hosting.pick("`backup.max_bytes`", "`Backups::max_bytes`");
+            let why = format!("it is larger than {} bytes; raise {setting}", self.max_bytes);
             return Err(io::Error::other(why));
         }
         self.make_room(bytes.len() as u64)?;
@@ -192,8 +199,9 @@ impl Partial {
         let mut lacking = self.reserve.saturating_add(bytes).saturating_sub(free);
         if lacking > self.older.iter().skip(1).map(|file| file.bytes).sum::<u64>() {
             let why = format!(
-                "it would leave less than {} MiB free; free some space, or set `backup.dir` to another disk",
-                self.reserve >> 20
+                "it would leave less than {} MiB free; free some space, or set {} to another disk",
+                self.reserve >> 20,
+                self.shelf.dir_setting()
             );
             return Err(io::Error::other(why));
         }
@@ -255,7 +263,15 @@ mod tests {
 
     fn shelf(dir: &tempfile::TempDir) -> Shelf {
         let (dir, stem) = (dir.path().join("backups"), "cluster-0-m1-".to_owned());
-        Shelf { dir, stem, creates_dir: true, keep: Some(3), max_bytes: None, free_bytes_min: 0 }
+        Shelf {
+            dir,
+            stem,
+            creates_dir: true,
+            keep: Some(3),
+            max_bytes: None,
+            free_bytes_min: 0,
+            hosting: Hosting::Daemon,
+        }
     }
 
     fn backup(at: u64) -> Vec<u8> {

@@ -38,7 +38,8 @@ pub(crate) fn node(
             if let Some(why) = &node.instead {
                 says.because(format!("another node responds at that address: {why}"));
                 says.because(
-                    "if its disk was wiped, the node started a new cluster: restart it with `cluster.replace = true`",
+                    "if its disk was wiped, the node started a new cluster: restart it with `cluster.replace = true`, \
+                     or in a program with `Builder::bootstrap`",
                 );
             }
         }

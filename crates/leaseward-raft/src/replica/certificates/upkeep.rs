@@ -69,8 +69,16 @@ impl Certificates {
         Ok(())
     }
 
+    /// Gets the current CA's key now, if a reachable node has it.
+    pub(crate) async fn fetch_current_key(&self) {
+        if let (Some(tls), Ok(current)) = (self.tls(), self.view.state().authority()) {
+            self.fetch_key(tls, current).await.ok();
+        }
+    }
+
     /// Gets a CA's key from another node, unless this node has it.
     async fn fetch_key(&self, tls: &Tls, authority: &Authority) -> Result<(), TlsError> {
+        let _one_at_a_time = self.fetching_key.lock().await;
         if self.signer(authority).await.is_ok() {
             return Ok(());
         }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use crate::hosting::Hosting;
 use crate::storage::cluster_id::ClusterId;
 
 /// The file in the data directory that says why the node stopped.
@@ -25,11 +26,12 @@ impl Divergence {
         Self { why, is_final, superseded_by: None }
     }
 
-    pub(super) fn superseded(later: u128) -> Self {
+    pub(super) fn superseded(later: u128, data: &Path) -> Self {
         let why = format!(
-            "this node has stood down, because its cluster was recovered as generation {}: run `leaseward join` \
-             here, with a --replace token (LW0602)",
-            ClusterId::of(later).generation().0
+            "this node has stood down, because its cluster was recovered as generation {}{} (LW0602)",
+            ClusterId::of(later).generation().0,
+            // An embedded node stops, and its error has the fix.
+            Hosting::of(data).pick(": run `leaseward join` here, with a --replace token", "")
         );
         Self { why, is_final: true, superseded_by: Some(later) }
     }
@@ -44,7 +46,7 @@ impl Divergence {
         if let Some(text) = read(SUPERSEDED) {
             let later = text.and_then(|text| u128::from_str_radix(text.trim(), 16).map_err(|error| error.to_string()));
             let unreadable = |error| Self::new(format!("cannot read the file `{SUPERSEDED}`: {error} (LW0602)"), true);
-            return Some(later.map_or_else(unreadable, Self::superseded));
+            return Some(later.map_or_else(unreadable, |later| Self::superseded(later, data)));
         }
         let why = read(MARKER)?.unwrap_or_else(|error| format!("cannot read the file `{MARKER}`: {error} (LW0617)"));
         Some(Self::new(why, true))

@@ -70,7 +70,7 @@ impl Health {
     }
 
     async fn stand_down(&self, later: u128, address: &str) {
-        let divergence = Divergence::superseded(later);
+        let divergence = Divergence::superseded(later, &self.node.settings().data);
         error!(peer = address, "{}", divergence.why);
         self.divergence.send_replace(Some(divergence));
         // Wakes the tasks that wait for a core that will not start.

@@ -14,6 +14,7 @@ use tracing::{info, warn};
 
 use crate::database::offline::{self, Image};
 use crate::database::query_timeout;
+use crate::hosting::Hosting;
 use crate::replica::aside::set_aside;
 use crate::replica::error::StartError;
 use crate::replica::membership::join::WARN_AFTER;
@@ -131,7 +132,8 @@ async fn adopt(
     let image =
         image.ok_or_else(|| DatabaseError::Unavailable("the snapshot was replaced while it was read".into()))?;
     if image.membership.nodes.get(&own.node).is_none_or(|node| node.name != name) {
-        let why = format!("the recovered cluster has no node {name}: stop its agent, and run `leaseward join`");
+        let why =
+            format!("the recovered cluster has no node {name}: stop it, and {}", Hosting::of(data.path()).rejoin());
         return Err(refused(Code::Quarantined, why));
     }
     set_aside(data.path(), Some(own.generation), &[])

@@ -103,11 +103,11 @@ impl Members {
             false => (own.voters.iter().flatten().all(|id| *id == me), &[][..]),
         };
         if holds_log && own.voters.is_empty() && join.is_empty() {
-            let why = format!(
-                "node {me} has lost its log, and `cluster.join` lists no peer that could report which entries \
-                     it acknowledged"
-            );
-            weak.upgrade().inspect(|this| this.health.quarantine(why));
+            let Some(this) = weak.upgrade() else { return false };
+            this.health.quarantine(format!(
+                "node {me} has lost its log, and {} lists no peer that could report which entries it acknowledged",
+                this.node.settings().hosting().peer_list()
+            ));
             return false;
         }
         let last_index = opened.log.last().map_or(0, |last| last.index);
@@ -174,7 +174,8 @@ impl Members {
                     missed = ?check.missed(false).keys(),
                     ?join,
                     "waiting for a majority of the known voters to confirm that this node has lost no log entries. \
-                     If they were permanently replaced, stop it, and replace its data with `leaseward join`"
+                     If they were permanently replaced, stop it, and {}",
+                    this.node.settings().hosting().rejoin()
                 );
             }
             drop(this);

@@ -62,9 +62,9 @@ impl Members {
         for namesake in namesakes {
             let votes = voters.contains(&namesake);
             if votes && !replace {
+                let setting = self.node.settings().hosting().pick("cluster.replace = true", "`Builder::replace`");
                 let why = format!(
-                    "node {namesake} is already a voter named {}; if its disk is lost, join with cluster.replace = \
-                     true",
+                    "node {namesake} is already a voter named {}; if its disk is lost, join with {setting}",
                     info.name
                 );
                 return failed(Code::NodeNameTaken, why);

@@ -70,7 +70,7 @@ pub(crate) async fn is_founder(
             }
             if !warned && began.elapsed() >= WARN_AFTER {
                 warned = true;
-                warn!(?problems, "cannot form the cluster until every node in cluster.join responds; retrying");
+                warn!(?problems, "cannot form the cluster until every listed node responds; retrying");
             }
             sleep(Duration::from_millis(200)).await;
         }
@@ -84,7 +84,7 @@ pub(crate) async fn is_founder(
 impl Serve for Unformed {
     fn welcome(&self, hello: &Hello) -> Welcome {
         if hello.cluster != Some(self.list) {
-            let why = "this node waits to form a cluster with nodes that have the same cluster.join".to_owned();
+            let why = "this node waits to form a cluster with nodes that have the same list of peers".to_owned();
             return Welcome::Refused { code: Code::Unavailable.into(), why };
         }
         Welcome::Welcome {

@@ -74,7 +74,8 @@ pub(crate) async fn ask(
             warn!(
                 ?addresses,
                 why = last,
-                "cannot join the cluster; retrying. To form a new cluster of these nodes, set cluster.bootstrap_expect"
+                "cannot join the cluster; retrying. To form a new cluster of these nodes, {}",
+                settings.hosting().pick("set cluster.bootstrap_expect", "use `Builder::bootstrap`")
             );
         }
         sleep(Duration::from_millis(100)).await;

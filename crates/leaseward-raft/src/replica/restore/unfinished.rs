@@ -12,6 +12,8 @@ use std::path::{Path, PathBuf};
 use leaseward_state::{Code, Generation, State};
 
 use super::{claimable, write_start};
+use crate::hosting::Hosting;
+use crate::net::internal::ADDRESSES_FILE;
 use crate::replica::aside::set_aside;
 use crate::replica::error::StartError;
 use crate::replica::log::attach::CONVERTING;
@@ -40,6 +42,10 @@ const RECOVERING: &str = "recovering";
 /// What a restore writes. Anything else in the directory is not its own, such as the files of a machine's agent.
 const RESTORED_PARTS: [&str; 5] = ["identity", "anchor", "snapshots", "blobs", RESTORED_CA];
 
+/// What a machine or a program can have in a data directory that has no node.
+const KEPT_PARTS: [&str; 8] =
+    ["agent", "backups", "tls", "embedded", "node-name", "node-port", ADDRESSES_FILE, "lost+found"];
+
 /// The encrypted CA from a backup, which `init` unlocks.
 pub const RESTORED_CA: &str = "ca.age";
 
@@ -57,6 +63,12 @@ fn refused(why: String) -> StartError {
 /// [`StartError`] with `LW0616`, and the command that finishes it.
 pub fn check_finished(dir: &Path) -> Result<(), StartError> {
     let shown = dir.display();
+    if [RECOVERING, RESTORING, REPLACING].iter().any(|it| dir.join(it).exists())
+        && Hosting::of(dir) == Hosting::Embedded
+    {
+        let call = if dir.join(RECOVERING).exists() { "recover" } else { "restore" };
+        return Err(refused(format!("`Builder::{call}` has not finished in {shown}: let it finish, or repeat it")));
+    }
     if dir.join(RECOVERING).exists() {
         return Err(refused(format!(
             "the recovery in {shown} has not finished: run `leaseward node recover {shown}` again"
@@ -174,7 +186,7 @@ impl OldNode {
     #[must_use]
     pub fn is_in(dir: &Path) -> bool {
         let has = |part: &str| dir.join(part).exists();
-        let is_kept = |name: &std::ffi::OsStr| ["agent", "backups", "tls", "lost+found"].iter().any(|it| name == *it);
+        let is_kept = |name: &std::ffi::OsStr| KEPT_PARTS.iter().any(|it| name == *it);
         let names = || fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
         let has_only_kept = names().all(|name| is_kept(&name)) && names().any(|name| name != "lost+found");
         !has(RESTORING) && (has("LOCK") && has("VERSION") || has("agent/cluster") || has("tls/trust") || has_only_kept)

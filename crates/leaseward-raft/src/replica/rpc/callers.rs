@@ -10,6 +10,7 @@ use std::sync::{Arc, Weak};
 use leaseward_state::access::{self, Permission};
 use leaseward_state::audit::Principal;
 use leaseward_state::feature::SAFEGUARDS;
+use leaseward_state::internal::{EarlierVersionPoll, NamedPoll, Respond};
 use leaseward_state::tls::Subject;
 use leaseward_state::{Code, Command, Request, SessionId, SetName, State, UnixMillis};
 
@@ -19,7 +20,7 @@ use crate::legacy;
 use crate::limits::HELLO_TIMEOUT;
 use crate::net::caller::{Caller, Credential};
 use crate::net::origin::Origin;
-use crate::net::wire::{Hello, Outcome, RpcRequest, RpcResponse, SetView};
+use crate::net::wire::{Hello, Outcome, RpcRequest, RpcResponse, VersionOrder};
 use crate::replica::rpc::PeerServer;
 use crate::replica::rpc::permissions::permits;
 use crate::runtime::clock::wall_millis;
@@ -37,11 +38,13 @@ impl PeerServer {
             Credential::Invalid(error) => Err(error.clone()),
             Credential::Anonymous => Ok(None),
             Credential::Plaintext if self.certificates.accepts_plaintext(&caller.origin) => Ok(None),
-            Credential::Plaintext => Err(TlsError::new(
-                Code::TlsRequired,
-                "this cluster requires TLS: enrol a machine with `leaseward join`, and give a program the CA \
-                 certificate and an access token",
-            )),
+            Credential::Plaintext => {
+                let fix = self.node.settings().hosting().pick(
+                    "enrol a machine with `leaseward join`, and give a program the CA certificate and an access token",
+                    "use `Builder::tls` or `Builder::join_token` for a node, and `Cluster::connect_tls` for a client",
+                );
+                Err(TlsError::new(Code::TlsRequired, format!("this cluster requires TLS: {fix}")))
+            }
             Credential::Program(bearer) => {
                 bearer.verify(self.view.state().access(), UnixMillis(wall_millis()))?;
                 Ok(Some(Principal::Program(bearer.name.clone())))
@@ -49,8 +52,8 @@ impl PeerServer {
             Credential::Machine(certificate) => {
                 let Subject { name, role, .. } = &certificate.subject;
                 if !self.accepts_key(&certificate.subject) {
-                    let why =
-                        format!("the certificate of {name} is revoked or not enrolled: run `leaseward join` again");
+                    let fix = self.node.settings().hosting().pick("run `leaseward join` again", "give it a new one");
+                    let why = format!("the certificate of {name} is revoked or not enrolled: {fix}");
                     return Err(TlsError::new(Code::CertificateRevoked, why));
                 }
                 Ok(Some(if role.is_node() { Principal::Node(name.clone()) } else { Principal::Member(name.clone()) }))
@@ -179,8 +182,8 @@ impl PeerServer {
                 };
                 // The caller may have been revoked during the long poll.
                 let who = self.identify(caller)?;
-                if let (Some(who), RpcRequest::Set { set, .. }, RpcResponse::Set(view)) = (who, &request, &response) {
-                    self.check_watch(&who, set, view).await?;
+                if let (Some(who), Some((set, version))) = (who, disclosed_version(&request, &response)) {
+                    self.check_watch(&who, &set, version).await?;
                 }
                 Ok(response)
             }
@@ -274,12 +277,14 @@ impl PeerServer {
     }
 
     /// Refuses to reveal the manifest of a version with private files, whose digests would give access to them.
-    async fn check_watch(&self, who: &Principal, set: &SetName, view: &SetView) -> Result<(), TlsError> {
+    async fn check_watch(&self, who: &Principal, set: &SetName, version: VersionOrder) -> Result<(), TlsError> {
         let state = self.view.state();
         let is_restricted = state.tls().trust.restricts_reads
             && matches!(who, Principal::Program(_))
             && !state.grants(who, &Permission::Publish(set.clone()));
-        let Some(version) = view.version.filter(|_| is_restricted) else { return Ok(()) };
+        if !is_restricted {
+            return Ok(());
+        }
         let unknown =
             || TlsError::new(Code::Unavailable, format!("this node cannot read the manifest of config/{set}"));
         let content = self.content.publish_check().and_then(Weak::upgrade).ok_or_else(unknown)?;
@@ -289,6 +294,18 @@ impl PeerServer {
             return Err(denied(why));
         }
         Ok(())
+    }
+}
+
+/// Returns the config version whose content a response lets a program fetch.
+fn disclosed_version(request: &RpcRequest, response: &RpcResponse) -> Option<(SetName, VersionOrder)> {
+    match (request, response) {
+        (RpcRequest::Set { set, .. }, RpcResponse::Set(view)) => Some((set.clone(), view.version?)),
+        (RpcRequest::Poll(poll), RpcResponse::Polled(bytes)) => {
+            let NamedPoll::EarlierVersion(poll) = &poll.get().ok()? else { return None };
+            Some((poll.0.clone(), EarlierVersionPoll::decode(bytes.as_slice())??))
+        }
+        _ => None,
     }
 }
 

@@ -82,6 +82,7 @@ impl Run {
         }
 
         let (mut replica, start) = settings.replica();
+        leaseward_raft::internal::Hosting::Daemon.record(&replica.data).ok();
         // The failure is logged when it is published.
         replica.fatal = Arc::new(|_| ());
         let mut options = StartOptions::default();
