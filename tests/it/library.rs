@@ -1,10 +1,12 @@
 //! The library as a host program uses it. Of the product's crates, these tests name only `leaseward`.
 
 mod acquire;
+mod blocking;
 mod config;
 mod etcd;
 mod examples;
 mod hosting;
+mod service;
 mod singleton;
 
 use std::time::Duration;

@@ -1,7 +1,9 @@
 //! Starting and stopping embedded nodes and cluster handles, through the `leaseward` crate alone.
 
 mod builder;
+mod deploy;
 mod host;
+mod recovery;
 mod shutdown;
 mod test_kit;
 

@@ -4,10 +4,16 @@ use tokio::process::Command;
 
 use super::soon;
 
+pub(super) fn example(name: &str) -> Command {
+    let profile = std::env::current_exe().expect("a path").ancestors().nth(2).expect("a target directory").to_owned();
+    let mut command = Command::new(profile.join("examples").join(name));
+    command.kill_on_drop(true);
+    command
+}
+
 /// Returns the lines that an example prints, without the fencing tokens, which must increase.
 async fn output(name: &str) -> Vec<String> {
-    let profile = std::env::current_exe().expect("a path").ancestors().nth(2).expect("a target directory").to_owned();
-    let output = soon(Command::new(profile.join("examples").join(name)).kill_on_drop(true).output()).await;
+    let output = soon(example(name).output()).await;
     let output = output.expect("the example is built: run `cargo build --workspace --examples`");
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
     let mut last = 0;

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
 
-use leaseward::{Builder, Cluster, Role};
+use leaseward::{Backups, Builder, Cluster, Role};
 use leaseward_tests::eventually;
 
 use super::{Trio, code, commits, job, shut_down, until_voters, within};
@@ -39,6 +39,7 @@ async fn shared_peer_list_refuses_a_copy_and_replaces_a_lost_disk() {
     nodes[2].shutdown().await;
     nodes[0].remove_node("n2").await.unwrap();
     eventually("the node is removed", async || nodes[0].nodes().await.unwrap().len() == 2).await;
+    assert_eq!(code(within(trio.node(2).start()).await), "LW0603", "a removed node does not start");
     shut_down(&nodes).await;
 }
 
@@ -125,7 +126,8 @@ async fn settings_that_cannot_work_are_refused() {
         node().node("a").replace(),
         node().peers(peers).replace(),
         node().init_tls(),
-        node().node("a").peers(peers).init_tls(),
+        node().node("a").peers(peers).replace().init_tls(),
+        node().backups(Backups::default().keep(0)),
         node().node("a").join_token("x"),
     ] {
         assert_eq!(code(within(wrong.clone().start()).await), "LW0104", "{wrong:?}");

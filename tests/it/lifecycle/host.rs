@@ -9,6 +9,8 @@ use leaseward::Cluster;
 use leaseward::testing::TestCluster;
 use leaseward_tests::{binary, eventually, free_port};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
+use tracing_subscriber::filter::LevelFilter;
+use tracing_subscriber::prelude::*;
 
 use super::{Trio, commits, job, shut_down, within};
 
@@ -125,7 +127,9 @@ async fn unreachable_peer_does_not_flood_the_log() {
     }
     let mut cluster = TestCluster::start(3).await.unwrap();
     let file = cluster.dir().join("log");
-    tracing_subscriber::fmt().with_ansi(false).with_writer(File::create(&file).unwrap()).init();
+    let console = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(File::create(&file).unwrap());
+    let unfiltered = tracing_subscriber::fmt::layer().with_writer(std::io::sink);
+    tracing_subscriber::registry().with(console.with_filter(LevelFilter::INFO)).with(unfiltered).init();
     let log = || fs::read_to_string(&file).unwrap();
     // One node starts after the subscriber is set, and two started before.
     cluster.restart(0).await.unwrap();
@@ -136,4 +140,33 @@ async fn unreachable_peer_does_not_flood_the_log() {
     tokio::time::sleep(Duration::from_secs(1)).await;
     let since = &log()[before..];
     assert!(!since.contains("openraft") && since.lines().count() < 30, "{since}");
+}
+
+#[tokio::test]
+async fn tls_neither_sets_nor_uses_the_default_provider_of_rustls() {
+    if !is_own_process("tls_neither_sets_nor_uses_the_default_provider_of_rustls") {
+        return;
+    }
+    for is_installed in [false, true] {
+        if is_installed {
+            #[allow(deprecated, reason = "it is the only provider in this build")]
+            let mut useless = rustls::crypto::ring::default_provider();
+            useless.cipher_suites.clear();
+            useless.install_default().expect("the first round has left the choice to the host");
+        }
+        let (dir, any_port) = (tempfile::tempdir().unwrap(), ([127, 0, 0, 1], 0).into());
+        let builder = |name| Cluster::builder().node(name).data_dir(dir.path().join(name)).listen(any_port);
+        let first = builder("a").init_tls().start().await.unwrap();
+        let (peer, tls) = (first.local_addr().unwrap().to_string(), dir.path().join("a/tls"));
+        let joining = builder("b").peers([&peer]).join_token(first.create_join_token("b").await.unwrap());
+        let second = within(joining.start()).await.unwrap();
+        let token = fs::read_to_string(tls.join("admin.token")).unwrap();
+        commits(&Cluster::connect_tls(&peer, tls.join("ca.pem"), &token).await.unwrap()).await;
+
+        let api = leaseward::http::serve(&second, any_port).await.unwrap();
+        let mut cli = tokio::process::Command::new(binary());
+        cli.current_dir(tls).args(["lease", "ls", "--ca-file", "ca.pem", "--token-file", "admin.token", "--addr"]);
+        assert!(cli.arg(api.address().to_string()).output().await.unwrap().status.success());
+        shut_down(&[second, first]).await;
+    }
 }
