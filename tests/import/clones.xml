@@ -38,7 +38,11 @@
         </instance_attributes>
       </primitive>
       <primitive id="job-a" class="ocf" provider="heartbeat" type="Dummy"/>
-      <primitive id="job-b" class="ocf" provider="heartbeat" type="Dummy"/>
+      <primitive id="job-b" class="ocf" provider="heartbeat" type="Dummy">
+        <meta_attributes id="job-b-meta">
+          <nvpair id="job-b-migration-threshold" name="migration-threshold" value="3"/>
+        </meta_attributes>
+      </primitive>
     </resources>
     <constraints>
       <rsc_location id="proxy-in-east" rsc="proxy-clone">

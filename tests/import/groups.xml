@@ -12,7 +12,11 @@
       <node id="3" uname="m3"/>
     </nodes>
     <resources>
-      <primitive id="db" class="ocf" provider="heartbeat" type="Dummy"/>
+      <primitive id="db" class="ocf" provider="heartbeat" type="Dummy">
+        <meta_attributes id="db-meta">
+          <nvpair id="db-failure-timeout" name="failure-timeout" value="5min"/>
+        </meta_attributes>
+      </primitive>
       <group id="web">
         <primitive id="web-ip" class="ocf" provider="heartbeat" type="IPaddr2">
           <instance_attributes id="web-ip-inst">
@@ -23,7 +27,6 @@
         <primitive id="web-server" class="ocf" provider="heartbeat" type="Dummy">
           <meta_attributes id="web-server-meta">
             <nvpair id="web-server-migration-threshold" name="migration-threshold" value="2"/>
-            <nvpair id="web-server-failure-timeout" name="failure-timeout" value="5min"/>
           </meta_attributes>
           <operations>
             <op id="web-start" name="start" interval="0" timeout="40s"/>

@@ -2,11 +2,13 @@
 //!
 //! `cib` parses the XML, and `cluster` reads the nodes and the cluster's properties. `primitive` translates each
 //! resource, with the help of `agents`, and `resources` arranges the results as groups and clones do. `relations` then
-//! adds the orders and colocations, and `location` and `placement` turn scores into `candidates`.
+//! adds the orders and colocations, and `location` and `placement` turn scores into `candidates`. `dependents`
+//! keeps a resource from hindering the one that it is colocated with.
 
 mod agents;
 mod cib;
 mod cluster;
+mod dependents;
 mod gaps;
 mod location;
 mod placement;
@@ -32,6 +34,8 @@ pub fn import_pacemaker(source: &Source) -> Result<Import, ImportError> {
     let mut plan = resources::read(&mut cib, &cluster)?;
     relations::read(&mut cib, &mut plan);
     location::read(&mut cib, &cluster, &mut plan);
+    dependents::give_way(&mut cib, &mut plan);
+    dependents::limit_retries(&mut cib, &mut plan);
     placement::choose(&mut cib, &cluster, &mut plan);
 
     let servers: Vec<_> = plan.drafts.into_iter().map(|draft| draft.server).collect();

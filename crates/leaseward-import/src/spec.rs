@@ -28,6 +28,8 @@ pub(crate) struct Server {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) anti_affinity: Vec<String>,
     pub(crate) priority: Option<i32>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) preemptible: bool,
     pub(crate) failback: Option<String>,
     pub(crate) requires_fence: Option<&'static str>,
     pub(crate) grace: Option<Millis>,
@@ -35,6 +37,9 @@ pub(crate) struct Server {
     pub(crate) stop_grace: Option<Millis>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) vips: Vec<Vip>,
+    /// The prefix lengths of those `vips` that have one.
+    #[serde(skip)]
+    pub(crate) prefixes: BTreeMap<IpAddr, u8>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) mounts: Vec<Mount>,
     pub(crate) ocf: Option<Ocf>,
@@ -127,7 +132,10 @@ const TODO_HEADER: &str =
 
 impl Server {
     pub(crate) fn to_toml(&self) -> String {
-        let keys = toml::to_string(self).expect("TOML has every type of a spec");
+        let mut keys = toml::to_string(self).expect("TOML has every type of a spec");
+        for (ip, prefix) in &self.prefixes {
+            keys = keys.replacen(&format!("[[vips]]\nip = \"{ip}\""), &format!("[[vips]]\nip = \"{ip}/{prefix}\""), 1);
+        }
         if self.todo.is_empty() {
             return keys;
         }

@@ -1,6 +1,7 @@
 //! Chooses what a primitive's agent becomes: an address, a mount, a unit, an OCF resource or nothing.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
 
 use leaseward_state::internal::check_unit_name;
 
@@ -28,7 +29,10 @@ const WITHOUT_SPEC: Table = &[
     ("remote", gaps::REMOTE_NODE),
     ("NodeUtilization", gaps::CAPACITY),
     ("ClusterMon", gaps::ALERTS),
-    ("controld o2cb clvm clvmd lvmlockd attribute corosync-qnetd", gaps::PART_OF_PACEMAKER),
+    (
+        "controld o2cb clvm clvmd lvmlockd attribute corosync-qnetd lxd-info machine-info openstack-info",
+        gaps::PART_OF_PACEMAKER,
+    ),
 ];
 
 /// Agents whose spec is unsafe.
@@ -43,7 +47,10 @@ const UNSAFE: Table = &[
         "aws-vpc-* awseip awsvip gcp-vpc-* aliyun-vpc-* ocivip openstack-floating-ip openstack-virtual-ip powervs-*",
         gaps::CLOUD_ADDRESS,
     ),
-    ("Stateful galera rabbitmq-cluster rabbitmq-server-ha redis pgsqlms SAPHana* conntrackd", gaps::NEEDS_PACEMAKER),
+    (
+        "Stateful galera mariadb SAPInstance rabbitmq-cluster rabbitmq-server-ha redis pgsqlms SAPHana* conntrackd",
+        gaps::NEEDS_PACEMAKER,
+    ),
 ];
 
 /// A server of these file systems arbitrates between its clients, so two mounts do not corrupt them.
@@ -123,6 +130,9 @@ fn address(cib: &mut Cib<'_>, parameters: &Pairs<'_>, draft: &mut Draft, taken: 
     if interface.is_some_and(|name| !is_interface(name)) {
         return Err(gaps::INCOMPLETE);
     }
+    let masks = [parameters.value("cidr_netmask"), parameters.value("netmask"), text.split('/').nth(1)];
+    let mask = masks.into_iter().flatten().map(str::trim).find(|mask| !mask.is_empty());
+    let prefix = mask.map(|mask| prefix_length(ip, mask).ok_or(gaps::INCOMPLETE)).transpose()?;
     if draft.server.per_machine {
         return Err(gaps::CLONED_ADDRESS);
     }
@@ -131,11 +141,36 @@ fn address(cib: &mut Cib<'_>, parameters: &Pairs<'_>, draft: &mut Draft, taken: 
     }
 
     draft.server.vips.push(Vip { ip, interface: interface.map(str::to_owned) });
-    let unused = "cidr_netmask netmask broadcast iflabel arp_interval arp_count arp_count_refresh arp_bg arp_mac arp_sender \
-                  send_arp_opts flush_routes run_arping noprefixroute nodad preferred_lft monitor_retries";
-    let why = "the agent adds a single address without a label, and announces it";
-    judge(cib, parameters, ("ip ipv6addr nic", "`vips`"), (unused, why));
+    if parameters.flag("noprefixroute") != Some(true) {
+        draft.server.prefixes.extend(prefix.map(|prefix| (ip, prefix)));
+    }
+    let unused = "broadcast iflabel arp_interval arp_count arp_count_refresh arp_bg arp_mac arp_sender \
+                  send_arp_opts flush_routes run_arping nodad preferred_lft monitor_retries";
+    let why = "the agent adds the address without a label, and announces it";
+    judge(cib, parameters, ("ip ipv6addr nic cidr_netmask netmask noprefixroute", "`vips`"), (unused, why));
+
+    // These are needless only with their default values.
+    for (name, default, gap) in [
+        ("arp_count_refresh", "0", gaps::ANNOUNCEMENT),
+        ("arp_sender", "send_arp", gaps::ANNOUNCEMENT),
+        ("send_arp_opts", "", gaps::ANNOUNCEMENT),
+        ("arp_mac", "ffffffffffff", gaps::ANNOUNCEMENT),
+        ("preferred_lft", "forever", gaps::PARAMETER),
+    ] {
+        if let Some(pair) = parameters.all.get(name).filter(|pair| !["", default].contains(&pair.value)) {
+            cib.ledger.needs_work(pair.id, gap);
+        }
+    }
     Ok(())
+}
+
+/// Reads `24` or `255.255.255.0`.
+fn prefix_length(ip: IpAddr, mask: &str) -> Option<u8> {
+    let length = match mask.parse().map(Ipv4Addr::to_bits) {
+        Ok(bits) if bits.leading_ones() == bits.count_ones() => u8::try_from(bits.count_ones()).ok()?,
+        _ => mask.parse().ok()?,
+    };
+    (1..=if ip.is_ipv4() { 32 } else { 128 }).contains(&length).then_some(length)
 }
 
 fn mount(cib: &mut Cib<'_>, parameters: &Pairs<'_>, draft: &mut Draft) -> Result<(), Gap> {
@@ -170,6 +205,9 @@ fn mount(cib: &mut Cib<'_>, parameters: &Pairs<'_>, draft: &mut Draft) -> Result
     let unused = "force_unmount fast_stop signal_delay term_signals kill_signals statusfile_prefix";
     let why = "the agent ends the server's processes, unmounts, and verifies that";
     judge(cib, parameters, ("device directory fstype options", "`mounts`"), (unused, why));
+    if parameters.flag("force_unmount") != Some(false) {
+        cib.ledger.needs_work(draft.id, gaps::BUSY_MOUNT);
+    }
     Ok(())
 }
 

@@ -26,7 +26,7 @@ const OWN_PROPERTIES: &str = "dc-version dc-deadtime cluster-infrastructure clus
     pe-input-series-max pe-error-series-max pe-warn-series-max shutdown-escalation batch-limit node-action-limit \
     migration-limit load-threshold cluster-recheck-interval cluster-ipc-limit election-timeout transition-delay \
     transition-idle-timeout transition-timeout crmd-transition-delay crmd-integration-timeout crmd-finalization-timeout \
-    join-integration-timeout join-finalization-timeout expected-quorum-votes start-failure-is-fatal enable-startup-probes \
+    join-integration-timeout join-finalization-timeout expected-quorum-votes enable-startup-probes \
     stop-orphan-resources stop-orphan-actions stop-removed-resources cancel-removed-actions remove-after-stop \
     node-pending-timeout node-health-base node-health-red node-health-yellow node-health-green enable-acl \
     stonith-enabled stonith-action stonith-timeout stonith-max-attempts fencing-enabled fencing-action fencing-timeout \
@@ -55,6 +55,10 @@ pub(super) fn read<'a>(cib: &mut Cib<'a>) -> Result<Cluster<'a>, ImportError> {
     }
 
     let nodes = nodes(cib, &properties)?;
+    // Corosync's `two_node` lets one node of a pair go on, and is not in the CIB.
+    if nodes.len() == 2 {
+        cib.ledger.note("two machines survive the loss of one only with a witness or PostgreSQL (see how-to/two-machines.md in the manual)");
+    }
     Ok(Cluster { nodes, properties, resource_defaults, operation_defaults })
 }
 
@@ -65,6 +69,7 @@ fn judge_property(cib: &mut Cib<'_>, name: &str, Pair { id, value }: Pair<'_>) {
         "symmetric-cluster" => ledger.translated(id, "decides which machines are `candidates`"),
         "no-quorum-policy" if ["ignore", "freeze", "demote"].contains(&value) => ledger.needs_work(id, gaps::QUORUM),
         "no-quorum-policy" => ledger.not_needed(id, "without a quorum, Leaseward always stops every server"),
+        "start-failure-is-fatal" => ledger.not_needed(id, "a failed start is retried, and then the server moves"),
         "maintenance-mode" if is_on => ledger.needs_work(id, gaps::MAINTENANCE),
         "have-watchdog" if is_on => ledger.needs_work(id, gaps::WATCHDOG),
         "shutdown-lock" if is_on => ledger.needs_work(id, gaps::MAINTENANCE),

@@ -51,7 +51,8 @@ crate::report::gaps! {
         "create a token for each user",
         "how-to/access.md";
     STONITH:
-        "fence devices are not carried over; the kernel fences only processes and addresses",
+        "fence devices are not carried over; the kernel fences only processes and addresses, and a failed stop leaves a \
+         server stuck",
         "call the device from a fence hook of each server that uses shared storage",
         "reference/hooks.md#fence-hook";
     WATCHDOG:
@@ -124,6 +125,16 @@ crate::report::gaps! {
         "`vips` and `mounts` have no equivalent of this parameter, and a unit takes none",
         "if it matters, use address or mount hooks, or `env`",
         "reference/hooks.md#steps";
+    ANNOUNCEMENT:
+        "an address is announced only when it moves, and in one way, so a router that needs more keeps sending to the \
+         old machine",
+        "test a move, and if necessary announce the address in a `post_start` hook",
+        "reference/hooks.md#steps";
+    BUSY_MOUNT:
+        "Pacemaker kills every process that uses this mount; here one outside the server, such as a shell, leaves a \
+         failed server stuck",
+        "add an `unmount` hook that kills them, or keep other processes out of the directory",
+        "how-to/from-pacemaker.md#busy-mounts";
 
     STOPPED:
         "the resource is disabled or unmanaged, but applying its spec would start it",
@@ -136,6 +147,26 @@ crate::report::gaps! {
     ON_FAIL:
         "after a failure, a server is restarted and then moves",
         "set `restart` and `auto_migrate` to come closer",
+        "reference/server-spec.md#restart-policy";
+    FAILED_STOP:
+        "a failed stop is retried and fences no machine, so the server stays down until the stop succeeds",
+        "alert on stuck servers, and power their machine off by hand",
+        "reference/hooks.md#free-a-stuck-server";
+    GIVEN_UP:
+        "Pacemaker keeps retrying this resource; here it takes its group to each machine, and then stays failed",
+        "alert on failed servers, or set `restart.cluster = 0` if the group may keep moving",
+        "how-to/from-pacemaker.md#repeated-failures";
+    MULTIPLE_ACTIVE:
+        "an instance that was started outside the cluster does not stop or block the server",
+        "make sure that nothing else starts it, such as the boot of a machine",
+        "how-to/from-pacemaker.md#differences";
+    DELAY:
+        "a start or a stop is not delayed, so it may come too early",
+        "wait in a `pre_start` or `pre_stop` hook",
+        "reference/hooks.md#steps";
+    ALWAYS_MONITORED:
+        "this monitor is disabled, but a server is always monitored, and restarted if that fails",
+        "check that the monitor passes, or pause the server",
         "reference/server-spec.md#restart-policy";
     MONITOR:
         "a server has one monitor, at the default depth, and only where it runs",
@@ -155,9 +186,31 @@ crate::report::gaps! {
         "`after` is stricter than this order: the server stops whenever its prerequisite does",
         "keep `after` if that is acceptable, and otherwise wait in a `pre_start` hook",
         "reference/placement.md#groups";
+    LIFETIME:
+        "the constraint holds only at certain times, but the specs always obey it",
+        "delete the constraint if it has expired, then import again",
+        "how-to/from-pacemaker.md#differences";
+    NARROWS_GROUP:
+        "a ban or a clone can keep this resource from a machine; Pacemaker runs those colocated with it there, but \
+         here they stay down too",
+        "let the whole group run on the same machines, or stop this server when only such a machine is left",
+        "how-to/from-pacemaker.md#colocations";
+    CANNOT_YIELD:
+        "`rsc` cannot give way without a resource that Pacemaker keeps running, so `with-rsc` stays down if no other \
+         machine is left",
+        "keep a spare machine, or choose the side that stops with `priority` and `preemptible`",
+        "how-to/from-pacemaker.md#colocations";
+    WAITS_IN_THE_WAY:
+        "`rsc` also waits for the group that it avoids, and can meanwhile keep part of that group from starting",
+        "give them separate `candidates`, or replace `after` with a wait in a `pre_start` hook",
+        "how-to/from-pacemaker.md#colocations";
+    NO_ROOM:
+        "Pacemaker can move `with-rsc` to leave a node to `rsc`; here it stays, and `rsc` may find no machine",
+        "add `candidates` to that server, or make room with `leaseward server move` after a failure",
+        "how-to/from-pacemaker.md#colocations";
     LOCAL_ORDER:
-        "`after` waits for the clone's instance on the same machine, and some candidates have none",
-        "add those machines to the clone's `candidates`, or wait in a `pre_start` hook",
+        "`after` needs the clone's instance on the same machine, so the server stops where Pacemaker accepts another one",
+        "keep `after` if that is acceptable, and otherwise wait in a `pre_start` hook",
         "reference/per-machine.md";
     LOST_COLOCATION:
         "`with` and `anti_affinity` cannot express this colocation: it has a role, an attribute, a clone, a \

@@ -21,6 +21,10 @@ pub(super) fn read<'a>(cib: &mut Cib<'a>, cluster: &Cluster<'a>, plan: &mut Plan
             continue;
         }
 
+        if !cib.named(element, "lifetime").is_empty() {
+            cib.ledger.needs_work(id, gaps::LIFETIME);
+        }
+
         // The constraint names a node itself, or each of its rules gives scores.
         let rules = cib.named(element, "rule");
         for part in if rules.is_empty() { vec![element] } else { rules } {

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::cib::Cib;
 use super::cluster::Cluster;
 use super::plan::{Draft, Plan};
-use super::{gaps, values};
+use super::{dependents, gaps, values};
 
 /// Pacemaker moves a resource back at once. This delay lets a machine that has just returned settle first.
 const FAILBACK: &str = "auto-after 5s";
@@ -21,9 +21,9 @@ pub(super) fn choose(cib: &mut Cib<'_>, cluster: &Cluster<'_>, plan: &mut Plan<'
     let allowed: Vec<BTreeSet<usize>> =
         plan.drafts.iter().map(|draft| (0..cluster.nodes.len()).filter(|node| allows(draft, node)).collect()).collect();
 
-    let mut groups: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
-    (0..plan.drafts.len()).for_each(|at| groups.entry(plan.root(at)).or_default().push(at));
-    let mut groups: Vec<_> = groups.into_iter().collect();
+    dependents::check_machines(cib, plan, &allowed);
+
+    let mut groups: Vec<_> = plan.groups().into_iter().collect();
     groups.sort_by_key(|(root, _)| Reverse(plan.drafts[*root].server.priority.unwrap_or(0)));
 
     // The number of primitives on each node so far, and the first choice for each server.
@@ -67,12 +67,6 @@ pub(super) fn choose(cib: &mut Cib<'_>, cluster: &Cluster<'_>, plan: &mut Plan<'
             if let Some((id, _)) = draft.instances_max.filter(|(_, max)| *max < usable.len()) {
                 cib.ledger.hold(id, gaps::CLONE_COUNT, &mut draft.server);
             }
-        }
-    }
-
-    for &(id, dependent, clone) in &plan.clone_orders {
-        if !allowed[dependent].is_subset(&allowed[clone]) {
-            cib.ledger.needs_work(id, gaps::LOCAL_ORDER);
         }
     }
 }

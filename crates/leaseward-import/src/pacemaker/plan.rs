@@ -23,6 +23,10 @@ pub(super) struct Draft {
     pub(super) scores: BTreeMap<usize, i64>,
     /// A clone's `clone-max`.
     pub(super) instances_max: Option<(Id, usize)>,
+    /// Whether it is a clone whose orders concern only the instances on one node.
+    pub(super) is_interleaved: bool,
+    /// The servers that Pacemaker colocates it with. `with` joins the same groups, but loses the direction.
+    pub(super) primaries: BTreeSet<usize>,
     pub(super) with: Option<usize>,
     pub(super) after: BTreeSet<usize>,
     /// The servers on the other side of an `anti_affinity`, whichever has the key.
@@ -31,8 +35,25 @@ pub(super) struct Draft {
 
 impl Draft {
     pub(super) fn new(id: Id, server: Server) -> Self {
-        let (scores, after, apart) = Default::default();
-        Self { server, id, primitives: 1, stickiness: 0, scores, instances_max: None, with: None, after, apart }
+        let (scores, primaries, after, apart) = Default::default();
+        Self {
+            server,
+            id,
+            primitives: 1,
+            stickiness: 0,
+            scores,
+            instances_max: None,
+            is_interleaved: false,
+            primaries,
+            with: None,
+            after,
+            apart,
+        }
+    }
+
+    /// Returns whether it has only addresses and mounts.
+    pub(super) fn is_passive(&self) -> bool {
+        self.server.command.is_none() && self.server.unit.is_none() && self.server.ocf.is_none()
     }
 
     /// Makes it a valid spec that does nothing, so that other specs can refer to it.
@@ -64,6 +85,13 @@ impl Target {
     }
 }
 
+/// A constraint between two servers.
+pub(super) struct Link {
+    pub(super) id: Id,
+    pub(super) dependent: usize,
+    pub(super) primary: usize,
+}
+
 #[derive(Default)]
 pub(super) struct Plan<'a> {
     pub(super) drafts: Vec<Draft>,
@@ -71,8 +99,10 @@ pub(super) struct Plan<'a> {
     /// The resources that each tag or template stands for.
     pub(super) lists: BTreeMap<&'a str, Vec<&'a str>>,
     pub(super) top_level: Vec<&'a str>,
-    /// The orders after a clone, as the constraint, the dependent and the clone.
-    pub(super) clone_orders: Vec<(Id, usize, usize)>,
+    /// The orders after a clone.
+    pub(super) clone_orders: Vec<Link>,
+    /// The negative colocations.
+    pub(super) separations: Vec<Link>,
 }
 
 impl Plan<'_> {
@@ -95,6 +125,13 @@ impl Plan<'_> {
     /// Returns the member of a server's group that has no `with`.
     pub(super) fn root(&self, at: usize) -> usize {
         std::iter::successors(Some(at), |at| self.drafts[*at].with).last().unwrap_or(at)
+    }
+
+    /// Returns the members of each group, by its root.
+    pub(super) fn groups(&self) -> BTreeMap<usize, Vec<usize>> {
+        let mut groups: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+        (0..self.drafts.len()).for_each(|at| groups.entry(self.root(at)).or_default().push(at));
+        groups
     }
 
     fn group(&self, root: usize) -> Vec<usize> {
@@ -120,6 +157,7 @@ impl Plan<'_> {
 
     /// Runs `dependent` only where `primary` runs.
     pub(super) fn colocate(&mut self, cib: &Cib<'_>, dependent: usize, primary: usize) -> bool {
+        self.drafts[dependent].primaries.insert(primary);
         let (own, other) = (self.root(dependent), self.root(primary));
         if own == other {
             return true;
@@ -144,10 +182,11 @@ impl Plan<'_> {
     }
 
     /// Keeps two servers on different machines.
-    pub(super) fn separate(&mut self, dependent: usize, primary: usize) -> bool {
+    pub(super) fn separate(&mut self, id: Id, dependent: usize, primary: usize) -> bool {
         if self.is_clone(dependent) || self.is_clone(primary) || self.root(dependent) == self.root(primary) {
             return false;
         }
+        self.separations.push(Link { id, dependent, primary });
         if self.drafts[dependent].apart.insert(primary) {
             self.drafts[primary].apart.insert(dependent);
             let name = self.drafts[primary].server.name.clone();

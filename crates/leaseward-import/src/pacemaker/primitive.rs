@@ -90,6 +90,10 @@ pub(super) fn read<'a>(
 const OF_PARENTS: &str = "ordered collocated interleave notify globally-unique clone-max clone-min clone-node-max \
                           promotable promoted-max promoted-node-max master-max master-node-max";
 
+/// The highest `migration-threshold` that is kept. Pacemaker moves a resource after one failed start, whereas a server
+/// first uses up its restarts in place, with growing delays.
+const THRESHOLD_MAX: i64 = 5;
+
 fn meta_attribute(cib: &mut Cib<'_>, name: &str, Pair { id, value }: Pair<'_>, draft: &mut Draft) {
     let (ledger, server) = (&mut cib.ledger, &mut draft.server);
     let (flag, score) = (values::boolean(value), values::score(value));
@@ -109,18 +113,21 @@ fn meta_attribute(cib: &mut Cib<'_>, name: &str, Pair { id, value }: Pair<'_>, d
             server.priority = i32::try_from(score).ok().filter(|priority| *priority != 0);
             ledger.translated(id, "`priority`");
         }
-        ("migration-threshold", Some(threshold @ 1..values::INFINITY)) => {
+        ("migration-threshold", Some(threshold @ 1..=THRESHOLD_MAX)) => {
             server.restart.get_or_insert_default().in_place = u32::try_from(threshold - 1).ok();
             ledger.translated(id, "`restart.in_place`");
         }
-        ("migration-threshold", Some(0 | values::INFINITY)) => {
-            ledger.not_needed(id, "it is the default; Leaseward's default moves a server that keeps failing");
+        ("migration-threshold", Some(0..)) => {
+            ledger.not_needed(
+                id,
+                "the default of `restart.in_place` applies, so that a server that cannot start moves soon",
+            );
         }
         ("failure-timeout", _) => match values::duration(value) {
             Some(Millis(0)) => ledger.not_needed(id, "it is off; failures count for `restart.per`"),
             Some(timeout) => {
                 server.restart.get_or_insert_default().per = Some(timeout);
-                ledger.translated(id, "`restart.per`");
+                ledger.translated(id, "`restart.per`, and the server is never given up");
             }
             None => ledger.needs_work(id, gaps::BAD_VALUE),
         },
@@ -128,6 +135,10 @@ fn meta_attribute(cib: &mut Cib<'_>, name: &str, Pair { id, value }: Pair<'_>, d
 
         ("allow-migrate", _) if flag == Some(true) => ledger.needs_work(id, gaps::LIVE_MIGRATION),
         ("requires", _) if value == "unfencing" => ledger.hold(id, gaps::STONITH, server),
+        ("requires", _) if value == "nothing" => ledger.needs_work(id, gaps::QUORUM),
+        ("multiple-active", _) if ["block", "stop_only"].contains(&value) => {
+            ledger.needs_work(id, gaps::MULTIPLE_ACTIVE)
+        }
         ("remote-node" | "container", _) => ledger.hold(id, gaps::REMOTE_NODE, server),
         ("remote-addr" | "remote-port" | "remote-connect-timeout", _) => ledger.needs_work(id, gaps::REMOTE_NODE),
         ("requires" | "multiple-active" | "allow-migrate", _) => {
@@ -146,19 +157,29 @@ fn operations<'a>(cib: &mut Cib<'a>, cluster: &Cluster<'a>, owners: &[Element<'a
     let lists = owners.iter().flat_map(|owner| cib.named(*owner, "operations"));
     let elements: Vec<_> = lists.flat_map(|list| cib.named(list, "op")).collect();
 
+    let mut delay = time(cib, defaults, "start-delay");
     for element in elements {
         let (id, name) = (cib.id(element), element.attribute("name").unwrap_or_default());
         let mut options = cib.pairs(&[element], "meta_attributes");
         options
             .all
             .extend(element.attributes().map(|it| (it.name().replace('_', "-"), Pair { id, value: it.value() })));
-        if options.flag("enabled") == Some(false) || !["start", "stop", "monitor"].contains(&name) {
+        let is_disabled = options.flag("enabled").or(defaults.flag("enabled")) == Some(false);
+        if is_disabled && name == "monitor" {
+            cib.skip(element, gaps::ALWAYS_MONITORED);
+            continue;
+        }
+        if is_disabled || !["start", "stop", "monitor"].contains(&name) {
             cib.ignore(element, "it is disabled, or Leaseward does not call this action by itself");
             continue;
         }
 
         cib.ledger.not_needed(id, "Leaseward's default applies");
         operation(cib, id, name, &options, server);
+        match time(cib, &options, "start-delay") {
+            Some(_) if name != "monitor" => cib.ledger.needs_work(id, gaps::DELAY),
+            own => delay = delay.max(own),
+        }
         for (name, pair) in cib.pairs(&[element], "instance_attributes").all {
             match (name.as_str(), pair.value) {
                 ("depth" | "OCF_CHECK_LEVEL", "0") => cib.ledger.not_needed(pair.id, "it is the default"),
@@ -176,6 +197,11 @@ fn operations<'a>(cib: &mut Cib<'a>, cluster: &Cluster<'a>, owners: &[Element<'a
         server.stop_grace.get_or_insert(timeout);
         server.ocf.iter_mut().for_each(|ocf| _ = ocf.monitor_timeout.get_or_insert(timeout));
         cib.ledger.translated(defaults.all["timeout"].id, "the timeouts that no operation sets");
+    }
+
+    // The first monitor is repeated until it passes, which must happen within `start_timeout`.
+    if let Some(delay) = delay.filter(|_| server.ocf.is_some()) {
+        server.start_timeout = Some(Millis(server.start_timeout.unwrap_or(values::TIMEOUT).0 + delay.0));
     }
 }
 
@@ -218,11 +244,12 @@ fn judge_options(cib: &mut Cib<'_>, operation: &str, options: &Pairs<'_>) {
     for (name, Pair { id, value }) in &options.all {
         match (name.as_str(), *value) {
             // A server whose stop fails stays stuck, and does not start elsewhere.
-            ("on-fail", "block" | "fence") if operation == "stop" => {}
+            ("on-fail", "block") if operation == "stop" => {}
+            ("on-fail", _) if operation == "stop" => cib.ledger.needs_work(*id, gaps::FAILED_STOP),
             ("on-fail", "restart") => {}
+            ("requires", "nothing") => cib.ledger.needs_work(*id, gaps::QUORUM),
             ("on-fail", _) => cib.ledger.needs_work(*id, gaps::ON_FAIL),
             ("id" | "name" | "description" | "role" | "interval" | "timeout" | "enabled" | "requires", _) => {}
-            // The first monitor is repeated until it passes, so it needs no delay.
             ("start-delay" | "interval-origin" | "record-pending", _) => {}
             _ => cib.ledger.needs_work(*id, gaps::UNKNOWN),
         }

@@ -3,7 +3,7 @@
 //! Invariant: a server that loses an order or a mandatory colocation gets a `todo`.
 
 use super::cib::{Cib, Element};
-use super::plan::{Plan, Target};
+use super::plan::{Link, Plan, Target};
 use super::{gaps, values};
 use crate::report::Id;
 
@@ -14,6 +14,10 @@ pub(super) fn read<'a>(cib: &mut Cib<'a>, plan: &mut Plan<'a>) {
             let id = cib.id(element);
             cib.ledger.cover(id);
             cib.ledger.not_needed(id, "it concerns no server");
+
+            if !cib.named(element, "lifetime").is_empty() {
+                cib.ledger.needs_work(id, gaps::LIFETIME);
+            }
 
             let sets = sets(cib, plan, element);
             match tag {
@@ -60,7 +64,8 @@ fn sets<'a>(cib: &mut Cib<'a>, plan: &Plan<'a>, constraint: Element<'a>) -> Vec<
     for set in cib.named(constraint, "resource_set") {
         let flag = |name| set.attribute(name).and_then(values::boolean).unwrap_or(true);
         let names: Vec<_> = cib.named(set, "resource_ref").iter().filter_map(|it| it.attribute("id")).collect();
-        let is_known = Cib::has_only(set, "sequential require-all action role ordering");
+        let is_known = Cib::has_only(set, "sequential require-all action role ordering")
+            && set.attribute("ordering").is_none_or(|it| it == "group");
         sets.push(Set {
             resources: resolve(cib, &names),
             is_sequential: flag("sequential"),
@@ -143,7 +148,7 @@ fn link_order(cib: &mut Cib<'_>, plan: &mut Plan<'_>, id: Id, first: &Target, th
             if !plan.order(cib, dependent, prerequisite) {
                 plan.hold(cib, id, gaps::LOST_ORDER, &[dependent]);
             } else if plan.is_clone(prerequisite) {
-                plan.clone_orders.push((id, dependent, prerequisite));
+                plan.clone_orders.push(Link { id, dependent, primary: prerequisite });
             }
         }
         cib.ledger.translated(id, "`after`");
@@ -193,11 +198,18 @@ fn colocation<'a>(cib: &mut Cib<'a>, plan: &mut Plan<'a>, element: Element<'a>, 
             // The later members of an ordered group follow its first.
             let is_implied = !is_apart && plan.is_clone(other) && !dependent.heads().contains(&own);
             let is_linked =
-                is_implied || if is_apart { plan.separate(own, other) } else { plan.colocate(cib, own, other) };
+                is_implied || if is_apart { plan.separate(id, own, other) } else { plan.colocate(cib, own, other) };
             if !is_linked {
                 plan.hold(cib, id, gaps::LOST_COLOCATION, &[own]);
             }
-            cib.ledger.translated(id, if is_apart { "`anti_affinity`" } else { "`with`, or `after` for a clone" });
+            cib.ledger.translated(
+                id,
+                if is_apart {
+                    "`anti_affinity`, `priority` and `preemptible`"
+                } else {
+                    "`with`, or `after` for a clone"
+                },
+            );
         }
     }
 }

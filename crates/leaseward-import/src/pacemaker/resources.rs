@@ -14,7 +14,7 @@ use super::{gaps, values};
 use crate::input::{CORRECT, ImportError, SPLIT};
 use crate::limits::{OBJECTS_MAX, TEXT_BYTES_MAX};
 use crate::report::Id;
-use crate::spec::{Names, Server};
+use crate::spec::{Millis, Names, Server};
 
 pub(super) fn read<'a>(cib: &mut Cib<'a>, cluster: &Cluster<'a>) -> Result<Plan<'a>, ImportError> {
     let constraints = [cib.sections("constraints"), cib.sections("tags")].concat();
@@ -180,8 +180,7 @@ impl<'a> Walker<'a, '_> {
         let (Primitive::Server(first), Primitive::Server(second)) = (&earlier.primitive, &next.primitive) else {
             return false;
         };
-        let (first, second) = (&first.server, &second.server);
-        let is_passive = first.command.is_none() && first.unit.is_none() && first.ocf.is_none();
+        let (is_passive, first, second) = (first.is_passive(), &first.server, &second.server);
         let is_named = |it: &Element<'a>| {
             ["id", "template"].iter().filter_map(|name| it.attribute(*name)).any(|name| self.named.contains(name))
         };
@@ -222,6 +221,7 @@ impl<'a> Walker<'a, '_> {
                 }
                 ("notify", _) if is_on && !is_promotable => self.cib.ledger.needs_work(id, gaps::CLONE_NOTIFY),
                 ("interleave", _) => {
+                    target.servers.iter().for_each(|at| self.plan.drafts[*at].is_interleaved = is_on);
                     self.cib.ledger.not_needed(id, "an instance always waits for the one on its own machine");
                 }
                 (
@@ -260,15 +260,19 @@ impl Member<'_> {
         draft.primitives += first.primitives;
         draft.stickiness = values::add(draft.stickiness, first.stickiness);
 
-        let (server, first) = (&mut draft.server, first.server);
+        let (is_passive, server, first) = (draft.is_passive(), &mut draft.server, first.server);
         server.vips.splice(..0, first.vips);
+        server.prefixes.extend(first.prefixes);
         server.mounts.splice(..0, first.mounts);
         server.todo.retain(|todo| !first.todo.contains(todo));
         server.todo.splice(..0, first.todo);
-        server.start_timeout = server.start_timeout.max(first.start_timeout);
-        server.stop_grace = server.stop_grace.max(first.stop_grace);
+        // A short timeout of a mount must not cut the time of a program that sets none.
+        let longer = |own: Option<Millis>, other: Option<Millis>| own.or(other.and(Some(values::TIMEOUT))).max(other);
+        server.start_timeout = longer(server.start_timeout, first.start_timeout);
+        server.stop_grace = longer(server.stop_grace, first.stop_grace);
         server.priority = server.priority.max(first.priority);
-        server.restart = server.restart.take().or(first.restart);
+        // The failures of a program do not count against the threshold of its address.
+        server.restart = server.restart.take().or(first.restart.filter(|_| is_passive));
 
         // A grace period would end the wait for a watchdog early.
         server.requires_fence = server.requires_fence.or(first.requires_fence);

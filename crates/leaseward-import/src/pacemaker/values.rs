@@ -4,6 +4,12 @@ use crate::spec::Millis;
 
 pub(super) const INFINITY: i64 = 1_000_000;
 
+/// Pacemaker's default timeout of an operation.
+pub(super) const TIMEOUT: Millis = Millis(20_000);
+
+/// A year.
+pub(super) const DURATION_MAX: Millis = Millis(365 * 86_400_000);
+
 pub(super) fn score(text: &str) -> Option<i64> {
     match text.trim().to_ascii_uppercase().as_str() {
         "INFINITY" | "+INFINITY" => Some(INFINITY),
@@ -56,7 +62,7 @@ pub(super) fn duration(text: &str) -> Option<Millis> {
         *total.get_or_insert(0.0) += number.parse::<f64>().ok()? * millis;
         rest = &after[length..];
     }
-    total.filter(|total| *total <= 365.0 * 864e5).map(|total: f64| Millis(total.ceil() as u64))
+    total.map(|total: f64| Millis(total.ceil() as u64)).filter(|total| *total <= DURATION_MAX)
 }
 
 #[cfg(test)]

@@ -78,7 +78,8 @@ fn rule_that_contains_itself_needs_work() {
 
 #[test]
 fn unsafe_resource_cannot_be_applied() {
-    let disk = |kind| ocf("a", "Filesystem", &format!("device=/dev/sdb1 directory=/srv fstype={kind}"));
+    let disk =
+        |kind| ocf("a", "Filesystem", &format!("device=/dev/sdb1 directory=/srv fstype={kind} force_unmount=false"));
     let clone = |inner: &str, options| format!("<clone id='c'>{inner}{}</clone>", meta(options));
     for (resources, reason) in [
         (disk("ext4"), "no STONITH device was carried over"),
@@ -241,6 +242,121 @@ fn unknown_parts_are_listed_with_their_line() {
     ] {
         import(&resources, constraints).assert_open(&[finding]);
     }
+}
+
+#[test]
+fn address_keeps_the_prefix_that_gives_it_a_route() {
+    for (parameters, ip) in [
+        ("ip=10.9.0.1 cidr_netmask=24", "10.9.0.1/24"),
+        ("ip=10.9.0.1 netmask=255.255.240.0", "10.9.0.1/20"),
+        ("ipv6addr=fd00::1/64", "fd00::1/64"),
+        ("ip=10.9.0.1 cidr_netmask=24 noprefixroute=true", "10.9.0.1"),
+        ("ip=10.9.0.1 cidr_netmask= arp_count_refresh=0", "10.9.0.1"),
+    ] {
+        let imported =
+            import(&format!("<group id='g'>{}{}</group>", ocf("a", "IPaddr2", parameters), dummies("b")), "");
+        imported.assert_open(&[]);
+        assert_eq!(imported.spec("g")["vips"], json!([{ "ip": ip }]));
+    }
+    for mask in ["33", "255.0.255.0"] {
+        assert_eq!(import(&ocf("a", "IPaddr2", &format!("ip=10.9.0.1 cidr_netmask={mask}")), "").held(), ["a"]);
+    }
+}
+
+fn colocation(dependent: &str, primary: &str, sign: char) -> String {
+    format!("<rsc_colocation rsc='{dependent}' with-rsc='{primary}' score='{sign}INFINITY'/>")
+}
+
+#[test]
+fn dependent_of_a_negative_colocation_gives_way_with_its_followers() {
+    let resources = dummies("prod staging") + &dummy("tests", &meta("priority=7"));
+    let imported =
+        import(&resources, &(colocation("staging", "prod", '-') + "<rsc_order first='staging' then='tests'/>"));
+    imported.assert_open(&[]);
+    assert_eq!(imported.spec("prod")["priority"], 8);
+    assert_eq!(
+        ["prod", "staging", "tests"].map(|name| imported.spec(name)["preemptible"] == true),
+        [false, true, true]
+    );
+}
+
+#[test]
+fn dependent_that_could_keep_its_primary_down_needs_work() {
+    let resources = format!(
+        "{}{}<clone id='c'>{}</clone>",
+        dummies("a x"),
+        dummy("b", &meta("migration-threshold=1")),
+        dummies("each")
+    );
+    let ban = |name| format!("<rsc_location rsc='{name}' node='m2' score='-INFINITY'/>");
+    for (constraints, open) in [
+        (ban("a"), &[][..]),
+        (ban("b"), &["they stay down too"]),
+        (colocation("b", "c", '+'), &["they stay down too"]),
+        (colocation("b", "x", '-'), &["cannot give way"]),
+        (colocation("x", "a", '-') + "<rsc_order first='x' then='a'/>", &["cannot give way"]),
+        (colocation("x", "b", '-') + "<rsc_order first='b' then='x'/>", &["part of that group"]),
+        (colocation("x", "a", '-') + &ban("x"), &["may find no machine"]),
+        ("<rsc_order first='c' then='x'/>".to_owned(), &["accepts another one"]),
+        (colocation("x", "c", '+') + "<rsc_order first='c' then='x'/>", &[]),
+    ] {
+        import(&resources, &(colocation("b", "a", '+') + &constraints)).assert_open(open);
+    }
+}
+
+#[test]
+fn server_is_given_up_only_to_spare_its_group() {
+    for (options, alone, open) in [
+        ("", json!({ "cluster": 0 }), &["stays failed"][..]),
+        ("migration-threshold=100", json!({ "cluster": 0 }), &["stays failed"]),
+        ("migration-threshold=2", json!({ "cluster": 0, "in_place": 1 }), &[]),
+        (
+            "migration-threshold=2 failure-timeout=15s",
+            json!({ "cluster": 0, "in_place": 1, "per": "180s" }),
+            &["stays failed"],
+        ),
+    ] {
+        let resources = dummies("a") + &dummy("b", &meta(options));
+        assert_eq!(import(&resources, "").spec("b")["restart"], alone);
+
+        let grouped = import(&resources, &colocation("b", "a", '+'));
+        grouped.assert_open(open);
+        assert_eq!(["a", "b"].map(|name| grouped.spec(name)["restart"]["cluster"].clone()), [0, 6]);
+    }
+}
+
+#[test]
+fn member_of_a_group_that_displaces_has_a_budget() {
+    let resources = ocf("a", "IPaddr2", "ip=10.0.0.5") + &ocf("b", "IPaddr2", "ip=10.0.0.6") + &dummies("x");
+    let together = colocation("b", "a", '+');
+    assert_eq!(import(&resources, &together).spec("b")["restart"], Value::Null);
+    assert_eq!(import(&resources, &(together + &colocation("x", "a", '-'))).spec("b")["restart"]["cluster"], 6);
+}
+
+#[test]
+fn slow_start_gets_its_time_and_still_moves() {
+    let operations =
+        "<operations><op name='start' timeout='4min'/><op name='monitor' interval='5' start-delay='30'/></operations>";
+    let spec = import(&dummy("a", operations), "").spec("a");
+    assert_eq!([&spec["start_timeout"], &spec["restart"]["per"]], ["270s", "1200s"]);
+}
+
+#[test]
+fn setting_that_changes_a_failure_needs_work() {
+    let operation = |options| dummy("a", &format!("<operations><op {options}/></operations>"));
+    for (resource, finding) in [
+        (ocf("a", "Filesystem", "device=files:/x directory=/x fstype=nfs"), "failed server stuck"),
+        (ocf("a", "IPaddr2", "ip=10.0.0.5 arp_count_refresh=2"), "announced only when it moves"),
+        (dummy("a", &meta("requires=nothing")), "without a quorum"),
+        (dummy("a", &meta("multiple-active=block")), "outside the cluster"),
+        (operation("name='stop' on-fail='fence'"), "fences no machine"),
+        (operation("name='start' start-delay='10s'"), "not delayed"),
+        (operation("name='monitor' interval='5' enabled='false'"), "always monitored"),
+    ] {
+        import(&resource, "").assert_open(&[finding]);
+    }
+    let expiring = "<rsc_location rsc='a' node='m1' score='-INFINITY'><lifetime/></rsc_location>";
+    import(&dummies("a"), expiring).assert_open(&["only at certain times"]);
 }
 
 #[test]

@@ -1,0 +1,179 @@
+//! Keeps the direction of colocations.
+//!
+//! In Pacemaker, the *primary* of a colocation (`with-rsc`, or an earlier member of a group) runs even if its
+//! *dependent* cannot. `with` and `anti_affinity` bind both sides.
+//!
+//! Invariant: either a dependent gives way to its primary, or the report says that it does not.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use leaseward_state::server::{RestartPolicy, ServerSpec};
+
+use super::cib::Cib;
+use super::plan::{Link, Plan};
+use super::{gaps, values};
+use crate::spec::{Millis, Server};
+
+/// Returns a server and all that `next` leads to from it.
+fn reach<I: Iterator<Item = usize>>(cib: &Cib<'_>, start: usize, next: impl Fn(usize) -> I) -> BTreeSet<usize> {
+    let (mut open, mut seen) = (vec![start], BTreeSet::from([start]));
+    while let Some(at) = open.pop() {
+        open.extend(next(at).take_while(|_| cib.spend(1)).filter(|other| seen.insert(*other)));
+    }
+    seen
+}
+
+/// Returns a server and those on whose machine it must run.
+fn primaries(cib: &Cib<'_>, plan: &Plan<'_>, at: usize) -> BTreeSet<usize> {
+    reach(cib, at, |at| plan.drafts[at].primaries.iter().copied())
+}
+
+/// Returns a server and those without which Pacemaker does not run it.
+fn needs(cib: &Cib<'_>, plan: &Plan<'_>, at: usize) -> BTreeSet<usize> {
+    reach(cib, at, |at| plan.drafts[at].primaries.union(&plan.drafts[at].after).copied())
+}
+
+/// Lets the primary of each negative colocation displace its dependent.
+pub(super) fn give_way(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
+    let groups = plan.groups();
+
+    // For each group, the groups whose priority must exceed its own, and by how much. The planner gives a prerequisite
+    // the priority of its dependents.
+    let mut above = vec![BTreeMap::new(); plan.drafts.len()];
+    let mut followers = vec![Vec::new(); plan.drafts.len()];
+    for (at, draft) in plan.drafts.iter().enumerate() {
+        above[plan.root(at)].extend(draft.after.iter().map(|first| (plan.root(*first), 0)));
+        draft.after.iter().for_each(|first| followers[*first].push(at));
+    }
+
+    let mut yielding: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    for &Link { id, dependent, primary } in &plan.separations {
+        yielding.entry((plan.root(dependent), plan.root(primary))).or_default().insert(dependent, id);
+    }
+    for ((own, other), dependents) in yielding {
+        // A group is displaced as a whole, which is right only if Pacemaker would stop all of it.
+        let stops = |at: &usize| needs(cib, plan, *at).iter().any(|it| dependents.contains_key(it));
+        let is_circular = reach(cib, other, |at| above[at].keys().copied()).contains(&own);
+        if is_circular || !groups[&own].iter().all(stops) {
+            dependents.values().for_each(|id| cib.ledger.needs_work(*id, gaps::CANNOT_YIELD));
+            continue;
+        }
+
+        // While it waits for a prerequisite, a server keeps its machine from the later members of a group.
+        let awaits = |at: &usize| needs(cib, plan, *at).iter().any(|it| plan.root(*it) == other);
+        if groups[&other].len() > 1 && groups[&own].iter().any(awaits) {
+            dependents.values().for_each(|id| cib.ledger.needs_work(*id, gaps::WAITS_IN_THE_WAY));
+        }
+
+        above[own].insert(other, 1);
+        for at in groups[&own].iter().flat_map(|at| reach(cib, *at, |at| followers[at].iter().copied())) {
+            plan.drafts[at].server.preemptible = true;
+        }
+    }
+
+    let highest = |members: &[usize]| members.iter().map(|at| plan.drafts[*at].server.priority.unwrap_or(0)).max();
+    let mut ranks: BTreeMap<_, _> = groups.iter().map(|(root, all)| (*root, highest(all).unwrap_or(0))).collect();
+    let mut open: BTreeSet<_> = groups.into_keys().collect();
+    while let Some(own) = open.pop_last().filter(|own| cib.spend(above[*own].len())) {
+        for (&other, &step) in &above[own] {
+            let least = ranks[&own] + step;
+            if ranks[&other] < least {
+                ranks.insert(other, least);
+                open.insert(other);
+                if step > 0 {
+                    plan.drafts[other].server.priority = Some(least);
+                }
+            }
+        }
+    }
+}
+
+/// Reports the servers that keep another one from a machine on which Pacemaker would run it. `allowed` has the nodes
+/// that the location constraints leave to each server.
+pub(super) fn check_machines(cib: &mut Cib<'_>, plan: &Plan<'_>, allowed: &[BTreeSet<usize>]) {
+    let nodes = |servers: &BTreeSet<usize>| {
+        servers.iter().map(|at| allowed[*at].clone()).reduce(|all, own| &all & &own).unwrap_or_default()
+    };
+    for members in plan.groups().values().filter(|members| members.len() > 1) {
+        for &at in members {
+            let own = primaries(cib, plan, at);
+            let usable = nodes(&own);
+
+            for other in members.iter().filter(|other| !own.contains(other)) {
+                let draft = &plan.drafts[*other];
+                let needs_clone = draft.after.iter().any(|it| plan.is_clone(*it) && !own.contains(it));
+                if needs_clone || !usable.is_subset(&allowed[*other]) {
+                    cib.ledger.needs_work(draft.id, gaps::NARROWS_GROUP);
+                }
+            }
+        }
+    }
+
+    // Pacemaker may move a primary to leave a node to its dependent. That matters if the primaries can fill all of the
+    // dependent's nodes but a lost one, and could also share a node or use another.
+    let mut avoided: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    for link in &plan.separations {
+        avoided.entry(link.dependent).or_default().insert(plan.root(link.primary), link.id);
+    }
+    for (at, others) in avoided {
+        let own = nodes(&primaries(cib, plan, at));
+        let has_choice = others.len() > 1 || others.keys().any(|other| !allowed[*other].is_subset(&own));
+        let rivals = others.keys().filter(|other| !allowed[**other].is_disjoint(&own)).count();
+        if has_choice && rivals > 0 && own.len() <= rivals + 1 {
+            others.values().for_each(|id| cib.ledger.needs_work(*id, gaps::NO_ROOM));
+        }
+    }
+
+    // Any instance satisfies an order in Pacemaker, unless the dependent is tied to the local one.
+    for &Link { id, dependent, primary } in &plan.clone_orders {
+        if !plan.drafts[dependent].is_interleaved && !primaries(cib, plan, dependent).contains(&primary) {
+            cib.ledger.needs_work(id, gaps::LOCAL_ORDER);
+        }
+    }
+}
+
+/// Decides whether each server is ever given up.
+///
+/// Pacemaker restarts a resource for ever, unless it has a `migration-threshold` whose failures never expire. But a
+/// server that tries the machines in turn takes its group along, so it must stop trying if that interrupts a program.
+/// And a partly running group displaces other servers only for a member that has used up `restart.cluster`.
+pub(super) fn limit_retries(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
+    for members in plan.groups().values() {
+        let displaces = members.iter().any(|at| !plan.drafts[*at].apart.is_empty());
+        let spared = members.iter().filter(|at| members.len() > 1 && (displaces || !plan.drafts[**at].is_passive()));
+        let needed: Vec<_> = spared.map(|at| needs(cib, plan, *at)).collect();
+
+        for at in members {
+            let draft = &mut plan.drafts[*at];
+            let is_passive = draft.is_passive();
+            if needed.iter().any(|servers| !servers.contains(at)) {
+                let restart = draft.server.restart.get_or_insert_default();
+                restart.cluster = Some(RestartPolicy::default().cluster);
+                // An address or a mount that keeps failing does so in its start, which Pacemaker does not repeat.
+                if restart.per.is_some() || restart.in_place.is_none() && !is_passive {
+                    cib.ledger.needs_work(draft.id, gaps::GIVEN_UP);
+                }
+            } else if !is_passive {
+                // It is the default for a server without a program.
+                draft.server.restart.get_or_insert_default().cluster = Some(0);
+            }
+            widen_window(&mut draft.server);
+        }
+    }
+}
+
+/// Makes `restart.per` long enough for all restarts in place, or a server that fails slowly would never move.
+///
+/// Until now it holds `failure-timeout`, which Pacemaker counts from the last failure, not from the first.
+fn widen_window(server: &mut Server) {
+    let Some(restart) = &mut server.restart else { return };
+    let usual = ServerSpec::new([""]);
+    let millis = |own: Option<Millis>, default| own.map_or(default, |it| it.0);
+
+    let attempt = millis(server.start_timeout, usual.start_timeout_ms) + millis(server.stop_grace, usual.stop_grace_ms);
+    let attempts = u64::from(restart.in_place.unwrap_or(usual.restart.in_place)) + 1;
+    let window = attempts * attempt.max(millis(restart.per, 0));
+    if restart.per.is_some() || window > usual.restart.per_ms {
+        restart.per = Some(Millis(window.min(values::DURATION_MAX.0)));
+    }
+}
