@@ -3,10 +3,12 @@
 # The test has the hook's name, runs in namespaces of its own, and defines `enter N` to set up instance N.
 # That instance listens on 127.0.0.N. Root runs the test as $account; any other user needs user namespaces.
 set -euo pipefail
+# shellcheck source=tests/hooks/versions.sh
+. "${0%/*}/versions.sh"
 if (($$ != 1)); then
     dir=$(mktemp -d -p /dev/shm)
     trap 'rm -rf "$dir"' EXIT
-    cp "$0" "${BASH_SOURCE[0]}" "$dir"
+    cp "$0" "${BASH_SOURCE[0]}" "${0%/*}/versions.sh" "$dir"
     cp "${0%/*}/../../config/hooks/${0##*/}" "$dir/hook"
     if ((EUID == 0)); then
         chown -R "${account:?}" "$dir"
