@@ -15,7 +15,7 @@ mod merge;
 mod tree;
 mod view;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
@@ -69,7 +69,9 @@ pub fn import_keepalived(machines: &[Machine], includes: &mut dyn Includes) -> R
     for machine in machines {
         let lines = lines::read(machine, &names, includes, &mut ledger)?;
         let directives = tree::parse(lines, &mut ledger)?;
-        configs.push(config::read(machine.name.clone().unwrap_or_default(), &directives, &mut ledger)?);
+        let mut config = config::read(machine.name.clone().unwrap_or_default(), &directives, &mut ledger)?;
+        search_scripts(&mut config, &machine.source.path, includes);
+        configs.push(config);
     }
 
     let paths = machines.iter().map(|machine| machine.source.path.as_str()).collect::<Vec<_>>().join(", ");
@@ -88,7 +90,7 @@ pub fn import_keepalived(machines: &[Machine], includes: &mut dyn Includes) -> R
     if let [_] = machines {
         ledger.note(
             "with the file of only one machine, the specs have no `candidates`: any machine of the cluster may take an \
-             address, and none preempts. To keep the priorities, import the files of all machines together",
+             address, even one without your service, and none preempts. Import the files of all machines together",
         );
     } else {
         let pairs = machines.iter().zip(&configs).map(|(it, config)| format!("{}={}", config.machine, it.source.path));
@@ -97,6 +99,18 @@ pub fn import_keepalived(machines: &[Machine], includes: &mut dyn Includes) -> R
     }
     let servers = merge::servers(&configs, &mut ledger);
     Ok(ledger.finish(&servers, gaps::UNKNOWN))
+}
+
+/// Marks the trackers that stop keepalived, as far as their scripts are beside the file `main`.
+fn search_scripts(config: &mut config::Config, main: &str, includes: &mut dyn Includes) {
+    let mut results = BTreeMap::new();
+    for tracker in config.trackers.values_mut() {
+        for path in tracker.command.iter().flatten().filter(|word| command::is_copied(word)) {
+            tracker.stops_keepalived |= *results.entry(path).or_insert_with(|| {
+                includes.read(main, main, path).iter().flatten().any(|file| command::stops_keepalived(&file.bytes))
+            });
+        }
+    }
 }
 
 /// Returns the machines' names, which must be valid and distinct.

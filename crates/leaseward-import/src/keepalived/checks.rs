@@ -1,43 +1,68 @@
 //! Turns tracked scripts, processes and interfaces into a server's `check` and `standby_check`.
 //!
 //! keepalived runs a script on every machine. Leaseward runs `check` on the machine that has the server, and
-//! `standby_check` on the others, so both get the same command.
+//! `standby_check` on the others, so both get the same command. The exception is a test with a weight: keepalived
+//! gives the address to some machine even if all fail it, so it must not become a condition for starting.
 
-use super::config::{Config, OWNER, Tracked, Tracker, TrackerKind};
+use super::config::{Config, OWNER, Tracker, TrackerKind, Weight};
 use super::view::{View, report_differences};
 use super::{command, gaps};
 use crate::limits::TEXT_BYTES_MAX;
 use crate::report::{Directives, Id};
 use crate::spec::{Check, Millis, Restart, Server, StandbyCheck};
 
+/// How much later than in keepalived a joined check may notice a failure or a recovery without being reported.
+const LATENESS_MS_MAX: u64 = 5000;
+
 /// One test that a machine must pass.
 struct Test {
     /// The directive that asks for it.
     id: Id,
+    kind: TrackerKind,
     command: Vec<String>,
     tracker: Tracker,
 }
 
+impl Test {
+    fn is_weighted(&self) -> bool {
+        self.tracker.weight.amount != 0
+    }
+
+    fn timeout_ms(&self) -> u64 {
+        self.tracker.timeout_ms.unwrap_or(self.tracker.interval_ms)
+    }
+
+    /// Returns everything that decides when the test moves the address.
+    fn behaviour(&self) -> impl Ord + use<> {
+        let Tracker { user, interval_ms, rise, fall, .. } = &self.tracker;
+        (self.command.clone(), user.clone(), [*interval_ms, self.timeout_ms(), *rise, *fall], self.is_weighted())
+    }
+
+    /// Returns the test as a part of a shell command, in which a script keeps its own timeout.
+    fn for_shell(&self) -> String {
+        let (line, seconds) = (command::for_shell(&self.command), self.timeout_ms() as f64 / 1000.0);
+        if self.kind == TrackerKind::Script { format!("timeout -s KILL {seconds} {line}") } else { line }
+    }
+}
+
 pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Directives) {
     let mut lists: Vec<_> = views.iter().map(|view| tests(view, views, ledger)).collect();
-    report_differences(&lists, |test| (test.id, (test.command.clone(), test.tracker.user.clone())), ledger);
+    report_differences(&lists, |test| (test.id, test.behaviour()), ledger);
 
     // The spec follows the preferred machine. The instances of a sync group often repeat a test.
     let (mut tests, mut bytes): (Vec<Test>, _) = (Vec::new(), 0);
     for test in lists.swap_remove(0) {
-        if tests.iter().any(|known| known.command == test.command) {
+        if tests.iter().any(|known| known.command == test.command && known.behaviour() == test.behaviour()) {
             continue;
         }
-        bytes += command::for_shell(&test.command).len();
+        bytes += test.for_shell().len();
         if bytes > TEXT_BYTES_MAX / 2 {
             ledger.needs_work(test.id, gaps::TOO_LONG);
         } else {
             tests.push(test);
         }
     }
-    if !tests.is_empty() {
-        combine(&tests, server, ledger);
-    }
+    combine(&tests, server, ledger);
 }
 
 /// Returns the tests of one machine.
@@ -48,15 +73,20 @@ fn tests(view: &View<'_>, views: &[View<'_>], ledger: &mut Directives) -> Vec<Te
     };
     let mut tests = Vec::new();
 
-    let own_links = view.instances.iter().filter(|it| it.tracks_interface && !it.addresses.is_empty());
+    let own_links = view.instances.iter().filter(|it| it.tracks_interface);
     for (id, name) in own_links.filter_map(|it| it.interface.as_ref()).filter(|(_, name)| !is_watched(name)) {
         ledger.translated(*id, "checks of the link's state");
-        tests.push(Test { id: *id, command: link_check(name), tracker: Tracker::new(*id) });
+        tests.push(Test {
+            id: *id,
+            kind: TrackerKind::Interface,
+            command: link_check(name),
+            tracker: Tracker::new(*id),
+        });
     }
 
     for tracked in view.blocks().flat_map(|block| &block.tracked) {
         let id = tracked.id;
-        let tracker = match view.config.trackers.get(&(tracked.kind, tracked.name.clone())) {
+        let mut tracker = match view.config.trackers.get(&(tracked.kind, tracked.name.clone())) {
             Some(tracker) => Tracker { user: view.user(tracker.user.as_ref()), ..tracker.clone() },
             None if tracked.kind != TrackerKind::Interface => {
                 ledger.needs_work(id, gaps::UNDEFINED);
@@ -71,17 +101,21 @@ fn tests(view: &View<'_>, views: &[View<'_>], ledger: &mut Directives) -> Vec<Te
 
         ledger.translated(id, "`check` and `standby_check`");
         ledger.translated(tracker.id, "`check` and `standby_check`");
+        tracker.weight = tracked.weight.unwrap_or(tracker.weight);
+        if tracker.stops_keepalived {
+            ledger.needs_work(id, gaps::USES_KEEPALIVED);
+        }
         match tracker.command.clone() {
             None => ledger.needs_work(id, gaps::NO_PROGRAM),
-            Some(command) if judge_weight(tracked, &tracker, view, views, ledger) => {
-                tests.push(Test { id, command, tracker });
+            Some(command) if judge_weight(id, tracker.weight, view, views, ledger) => {
+                tests.push(Test { id, kind: tracked.kind, command, tracker });
             }
             Some(_) => {}
         }
         if tracked.kind == TrackerKind::Script {
             ledger.note(
-                "the import does not read scripts. A check must exit with 1 to give up the address, instead of stopping \
-                 keepalived, and it runs as root unless the file names a user",
+                "run each check on each machine before you stop keepalived, which skips a script that it cannot run. A \
+                 check must exit with 1 to give up the address, and it runs as root unless the file names a user",
             );
         }
     }
@@ -89,16 +123,9 @@ fn tests(view: &View<'_>, views: &[View<'_>], ledger: &mut Directives) -> Vec<Te
 }
 
 /// Reports how a weight differs from a check, which always moves the address. Returns whether to keep the test.
-fn judge_weight(
-    tracked: &Tracked,
-    tracker: &Tracker,
-    view: &View<'_>,
-    views: &[View<'_>],
-    ledger: &mut Directives,
-) -> bool {
-    let weight = tracked.weight.unwrap_or(tracker.weight);
+fn judge_weight(id: Id, weight: Weight, view: &View<'_>, views: &[View<'_>], ledger: &mut Directives) -> bool {
     if weight.is_reversed {
-        ledger.needs_work(tracked.id, gaps::REVERSE_WEIGHT);
+        ledger.needs_work(id, gaps::REVERSE_WEIGHT);
         return false;
     }
     if weight.amount == 0 {
@@ -115,12 +142,9 @@ fn judge_weight(
         _ => views.array_windows().all(is_overtaken),
     };
     if is_ignored || !moves {
-        ledger.needs_work(tracked.id, gaps::WEAK_WEIGHT);
+        ledger.needs_work(id, gaps::WEAK_WEIGHT);
     }
-    ledger.note(
-        "checks have no weights: a machine that fails one cannot have the address, even if all machines fail. \
-         keepalived kept the address in that case",
-    );
+    ledger.needs_work(id, gaps::WEIGHT);
     true
 }
 
@@ -129,22 +153,28 @@ fn link_check(interface: &str) -> Vec<String> {
     ["/bin/grep", "-qxE", "up|unknown", &format!("/sys/class/net/{interface}/operstate")].map(String::from).into()
 }
 
-/// Writes one check that passes if all tests do.
-fn combine(tests: &[Test], server: &mut Server, ledger: &mut Directives) {
-    let command = match tests {
-        [only] => only.command.clone(),
-        _ => {
-            let commands: Vec<_> = tests.iter().map(|test| command::for_shell(&test.command)).collect();
-            for test in tests.iter().filter(|test| searches_command_lines(&test.command)) {
-                ledger.needs_work(test.id, gaps::MATCHES_SHELL);
-            }
-            vec!["/bin/sh".to_owned(), "-c".to_owned(), commands.join(" && ")]
+/// Returns a command that passes if all tests do.
+fn joined<'a>(tests: impl Iterator<Item = &'a Test>) -> Option<Vec<String>> {
+    match &tests.collect::<Vec<_>>()[..] {
+        [] => None,
+        [only] => Some(only.command.clone()),
+        several => {
+            let commands: Vec<_> = several.iter().map(|test| test.for_shell()).collect();
+            Some(vec!["/bin/sh".to_owned(), "-c".to_owned(), commands.join(" && ")])
         }
-    };
+    }
+}
+
+/// Writes one check for all tests, and one standby check for those without a weight.
+fn combine(tests: &[Test], server: &mut Server, ledger: &mut Directives) {
+    let Some(command) = joined(tests.iter()) else { return };
+    for test in tests.iter().filter(|test| tests.len() > 1 && searches_command_lines(&test.command)) {
+        ledger.needs_work(test.id, gaps::MATCHES_SHELL);
+    }
 
     // Any user can test a link, so only a script that names one decides.
     let user = tests.iter().find_map(|test| test.tracker.user.clone());
-    for test in tests.iter().filter(|test| test.tracker.user != user && test.id != test.tracker.id) {
+    for test in tests.iter().filter(|test| test.tracker.user != user && test.kind != TrackerKind::Interface) {
         ledger.needs_work(test.id, gaps::ACCOUNT);
     }
 
@@ -155,15 +185,33 @@ fn combine(tests: &[Test], server: &mut Server, ledger: &mut Directives) {
         trackers().map(|it| (count(it) * it.interval_ms).div_ceil(interval)).max().unwrap_or(1)
     };
     let (rise, fall) = (runs(|it| it.rise), runs(|it| it.fall));
-    let timeout = trackers().map(|it| it.timeout_ms.unwrap_or(it.interval_ms)).sum::<u64>().min(3_600_000);
+    let timeout = tests.iter().map(Test::timeout_ms).sum::<u64>().min(3_600_000);
+    for Test { id, tracker, .. } in tests {
+        let is_late = |runs, own| runs * interval > own * tracker.interval_ms + LATENESS_MS_MAX;
+        if is_late(fall, tracker.fall) || is_late(rise, tracker.rise) {
+            ledger.needs_work(*id, gaps::MIXED_TIMING);
+        }
+    }
 
-    // A failed check prevents failback for `cluster_per`. That need only last until the standby check has failed too.
-    let window = Some(Millis((fall * (interval + timeout)).div_ceil(1000) * 1000 + 2000));
+    // Without a standby check, a failback would return the address to a broken machine again and again.
+    if tests.iter().any(Test::is_weighted) {
+        server.failback = None;
+    }
+
+    // A failed check prevents failback for `cluster_per`. A machine that the server has just left counts as fit, so
+    // that must last until the standby check has failed too, or has passed `rise` times.
+    let window = Some(Millis((fall * (interval + timeout)).max(rise * interval).div_ceil(1000) * 1000 + 2000));
     let has_command = server.command.is_some();
     let (interval, timeout, none) = (Millis(interval), Millis(timeout), has_command.then_some(0));
     server.restart = Some(Restart { in_place: none, per: window, cluster: none, cluster_per: window });
-    server.standby_check =
-        Some(StandbyCheck { command: command.clone(), user: user.clone(), interval, timeout, rise, fall });
+    server.standby_check = joined(tests.iter().filter(|test| !test.is_weighted())).map(|command| StandbyCheck {
+        command,
+        user: user.clone(),
+        interval,
+        timeout,
+        rise,
+        fall,
+    });
     let context = has_command.then_some("host");
     server.check = Some(Check { kind: "command", command, context, interval, timeout, misses: fall });
     server.user = user;

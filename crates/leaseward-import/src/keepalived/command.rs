@@ -44,6 +44,21 @@ pub(super) fn read(directive: &Directive, ledger: &mut Directives) -> (Option<Ve
     (Some(search.into_iter().chain(argv).collect()), rest)
 }
 
+/// Returns whether a word of a command names a file that is copied with keepalived's own.
+pub(super) fn is_copied(word: &str) -> bool {
+    word.starts_with("/etc/keepalived/") && is_plain(word)
+}
+
+/// Returns whether a script's text seems to stop keepalived, which is a common way to give up the address.
+pub(super) fn stops_keepalived(script: &[u8]) -> bool {
+    let is_name =
+        |word: &str| ["keepalived", "keepalived.service", "keepalived.pid"].iter().any(|it| word.ends_with(it));
+    String::from_utf8_lossy(script).lines().filter(|line| !line.trim_start().starts_with('#')).any(|line| {
+        let mut words = line.split(|c: char| c.is_whitespace() || ";&|)>`'\"".contains(c));
+        ["stop", "kill", "restart"].iter().any(|verb| line.contains(verb)) && words.any(is_name)
+    })
+}
+
 fn is_shell_operator(word: &str) -> bool {
     let is_redirection = word.trim_start_matches(['1', '2', '&']).starts_with(['>', '<']);
     ["|", "||", "&", "&&"].contains(&word) || !word.contains(' ') && (is_redirection || word.ends_with(';'))

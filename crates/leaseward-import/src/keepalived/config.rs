@@ -18,6 +18,8 @@ pub(super) const OWNER: u8 = 255;
 pub(super) struct Config {
     pub(super) machine: String,
     pub(super) script_user: Option<String>,
+    /// How long keepalived waits after a boot before it starts the instances.
+    pub(super) startup_delay_ms: u64,
     pub(super) trackers: BTreeMap<(TrackerKind, String), Tracker>,
     pub(super) instances: Vec<Instance>,
     pub(super) groups: Vec<Group>,
@@ -42,12 +44,22 @@ pub(super) struct Tracker {
     pub(super) rise: u64,
     pub(super) fall: u64,
     pub(super) weight: Weight,
+    pub(super) stops_keepalived: bool,
 }
 
 impl Tracker {
     pub(super) fn new(id: Id) -> Self {
-        let weight = Weight::default();
-        Self { id, command: None, user: None, interval_ms: 1000, timeout_ms: None, rise: 1, fall: 1, weight }
+        Self {
+            id,
+            command: None,
+            user: None,
+            interval_ms: 1000,
+            timeout_ms: None,
+            rise: 1,
+            fall: 1,
+            weight: Weight::default(),
+            stops_keepalived: false,
+        }
     }
 }
 
@@ -94,6 +106,7 @@ pub(super) struct Block {
 pub(super) struct Address {
     pub(super) id: Id,
     pub(super) ip: IpAddr,
+    /// The prefix, if it gives the machine a route.
     pub(super) prefix: Option<u8>,
     /// Its own `dev`, or else the instance's interface.
     pub(super) interface: Option<String>,
@@ -128,7 +141,7 @@ pub(super) fn read(machine: String, directives: &[Directive], ledger: &mut Direc
     let (groups, others): (Vec<_>, Vec<_>) = directives.iter().partition(|it| it.keyword() == "vrrp_sync_group");
     for directive in others.into_iter().chain(groups) {
         match directive.keyword() {
-            "global_defs" => reader.globals(directive),
+            "global_defs" => reader.globals(directive)?,
             "vrrp_script" => reader.tracker(directive, TrackerKind::Script)?,
             "vrrp_track_process" => reader.tracker(directive, TrackerKind::Process)?,
             "vrrp_instance" => reader.instance(directive)?,
@@ -136,7 +149,19 @@ pub(super) fn read(machine: String, directives: &[Directive], ledger: &mut Direc
             _ => keywords::judge(directive, reader.ledger),
         }
     }
+
+    let security = directives.iter().flat_map(|it| &it.children).find(|it| it.keyword() == "enable_script_security");
+    if let Some(security) = security.filter(|_| has_script_without_user(&reader.config)) {
+        reader.ledger.needs_work(security.id, gaps::DEFAULT_USER);
+    }
     Ok(reader.config)
+}
+
+fn has_script_without_user(config: &Config) -> bool {
+    let blocks = config.instances.iter().map(|it| &it.block).chain(config.groups.iter().map(|it| &it.block));
+    let scripts = config.trackers.iter().filter(|((kind, _), _)| *kind == TrackerKind::Script);
+    let mut users = scripts.map(|(_, it)| &it.user).chain(blocks.flat_map(|it| &it.notify).map(|it| &it.user));
+    config.script_user.is_none() && users.any(Option::is_none)
 }
 
 struct Reader<'a> {
@@ -146,15 +171,20 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn globals(&mut self, block: &Directive) {
+    fn globals(&mut self, block: &Directive) -> Result<(), ImportError> {
         self.ledger.container(block.id);
         for directive in &block.children {
             match directive.keyword() {
                 "script_user" => self.config.script_user = self.account(directive, &directive.words[1..]),
                 "smtp_alert" | "smtp_alert_vrrp" => self.mail(directive),
+                "vrrp_startup_delay" | "vrrp_delay_after_boot" => {
+                    let delay = self.number(directive, 1000, 0..=3_600_000, "the delay of `failback`")?;
+                    self.config.startup_delay_ms = self.config.startup_delay_ms.max(delay.unwrap_or(0));
+                }
                 _ => keywords::judge(directive, self.ledger),
             }
         }
+        Ok(())
     }
 
     fn mail(&mut self, directive: &Directive) {
@@ -260,6 +290,10 @@ impl Reader<'_> {
                 "advert_int" => {
                     let detail = "the delay of `failback`; a failover waits for the machine's `timing.lease_ttl`";
                     advert_ms = self.number(directive, 1000, 1..=255_000, detail)?.unwrap_or(1000);
+                    // Three intervals of a second are the default TTL.
+                    if advert_ms < 1000 {
+                        self.ledger.needs_work(id, gaps::FAILOVER_TIME);
+                    }
                 }
                 "interface" => {
                     instance.interface = Some((id, self.interface(directive, directive.value())?));
@@ -394,17 +428,21 @@ impl Reader<'_> {
         self.refuse_placeholder(line, ip)?;
         let invalid = || self.ledger.place(line.id).error("this is not an address that can float", CORRECT);
         let ip = floating_ip(ip).ok_or_else(invalid)?;
-        let is_prefix = |prefix: &u8| *prefix <= if ip.is_ipv4() { 32 } else { 128 };
+        let bits = if ip.is_ipv4() { 32 } else { 128 };
+        let is_prefix = |prefix: &u8| *prefix <= bits;
         let prefix = prefix.map(|text| text.parse().ok().filter(is_prefix).ok_or_else(invalid)).transpose()?;
 
-        let mut address = Address { id: line.id, ip, prefix, interface: None };
+        let mut address =
+            Address { id: line.id, ip, prefix: prefix.filter(|it| (1..bits).contains(it)), interface: None };
         let mut options = line.words[1..].iter().map(String::as_str);
         while let Some(option) = options.next() {
             match option {
                 "dev" => address.interface = Some(self.interface(line, options.next())?),
+                "noprefixroute" => address.prefix = None,
+                "scope" if matches!(options.next(), Some("global" | "universe" | "0")) => {}
                 // These have no effect on who answers for the address.
-                "label" | "scope" | "brd" | "broadcast" | "preferred_lft" => _ = options.next(),
-                "noprefixroute" | "no_track" | "-nodad" | "nodad" => {}
+                "label" | "brd" | "broadcast" | "preferred_lft" => _ = options.next(),
+                "no_track" | "-nodad" | "nodad" => {}
                 _ => self.ledger.needs_work(line.id, gaps::ADDRESS_OPTION),
             }
         }

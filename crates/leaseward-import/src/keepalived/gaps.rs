@@ -55,13 +55,36 @@ crate::report::gaps! {
         "drop them in the firewall if the machine only routes",
         "how-to/from-keepalived.md#differences";
     ADDRESS_OPTION:
-        "the address has an option that Leaseward lacks, such as `peer`, or a second address on its line",
+        "the address has an option that Leaseward lacks, such as `peer` or `scope`, or a second address on its line",
         "give each address its own line, or add it with address hooks",
         "reference/hooks.md#steps";
-    OWN_SUBNET:
-        "the address is outside the machine's subnet, and Leaseward adds it without a route to its own",
-        "give each machine a permanent route to that subnet",
+    STRICT:
+        "in strict mode, keepalived drops packets for the address unless the priority is 255, and ignores \
+         `preempt_delay`; the spec does neither",
+        "check `failback`, and drop the packets in the firewall if the machine only routes",
         "how-to/from-keepalived.md#differences";
+    FAILOVER_TIME:
+        "the address leaves a lost machine when its lease expires, by default after 3 s, whatever this value is",
+        "set `timing.lease_ttl` on each machine to the time that a backup should wait",
+        "reference/server-spec.md#machine-loss";
+    REFRESH:
+        "the agent announces an address for 1.5 s and then once a minute, so a neighbour that missed a move sends to \
+         the old machine for longer",
+        "if your network needs the repeats, run `arping -U` in a server that is `with` this one",
+        "how-to/from-keepalived.md#differences";
+    LINK_POLLING:
+        "the agent relies on the kernel's link state, so the address stays on a dead link whose driver does not \
+         report it",
+        "if `ip link` does not show a pulled cable, set `machine.gateways`",
+        "reference/placement.md#gateway-probe";
+    LINK_DELAY:
+        "a link that is down for half a second loses its addresses, whatever these delays are",
+        "check that a move after a short loss of the carrier is acceptable",
+        "reference/placement.md#service-network";
+    SNMP:
+        "Leaseward has no SNMP agent, so a monitor that polls keepalived would miss a failure",
+        "monitor the metrics instead",
+        "how-to/monitoring.md";
     MAIL:
         "Leaseward sends no mail",
         "add a receiver with a webhook, or with a command that sends mail",
@@ -87,6 +110,11 @@ crate::report::gaps! {
         "this instance shares an address with another, or is in a sync group only on another machine",
         "check the spec, in which their addresses move together",
         "how-to/from-keepalived.md#differences";
+    MIXED_INTERFACES:
+        "the machines name different interfaces, so each agent looks for the address's subnet, and cannot add the \
+         address if it has none of its own there",
+        "on such a machine, give the subnet's interface in `machine.interfaces`",
+        "reference/server-spec.md#floating-addresses";
     MIXED_PRIORITIES:
         "the instances of this sync group prefer different machines",
         "check the order of `candidates`",
@@ -108,10 +136,19 @@ crate::report::gaps! {
         "a check or hook has one user, with that user's own groups",
         "check `user` in the spec",
         "reference/server-spec.md#keys";
+    DEFAULT_USER:
+        "keepalived ran a script without a user as keepalived_script, or not at all, but the spec runs it as root",
+        "add `script_user` to global_defs, and import again",
+        "how-to/from-keepalived.md#scripts";
     TOO_LONG:
         "the scripts are too long for a spec, so it lacks this one",
         "move the commands into a file",
         "reference/server-spec.md#validation";
+    WEIGHT:
+        "checks have no weights: if this one fails on every machine, the address keeps moving, with outages, where \
+         keepalived kept it. The spec also does not run it on standbys, and so has no `failback`",
+        "if it passes on a healthy backup, remove the weight and import again",
+        "how-to/from-keepalived.md#weights";
     WEAK_WEIGHT:
         "with this weight, priority and preemption, a failure did not move the address, but a failed check does",
         "keep the check if a failure should move the address, and otherwise remove it",
@@ -121,9 +158,15 @@ crate::report::gaps! {
         "write a check that passes where the address should be",
         "how-to/from-keepalived.md#weights";
     TRACKER:
-        "Leaseward does not track files, BFD sessions or numbers of processes",
+        "Leaseward does not track files, BFD sessions, source addresses or numbers of processes, so the address \
+         stays when one fails",
         "test the same in `check` and `standby_check`",
         "reference/placement.md#standby-checks";
+    MIXED_TIMING:
+        "all tests become one check, which waits as long as the most tolerant, so this one would move the address \
+         more than 5 s later than in keepalived",
+        "choose `check.misses`, and `rise` and `fall` of `standby_check`, to suit all tests",
+        "how-to/from-keepalived.md#scripts";
     MATCHES_SHELL:
         "this script searches command lines, and would find the shell that joins it with the other checks",
         "move the checks into one file",
@@ -136,9 +179,9 @@ crate::report::gaps! {
         "the script starts a service outside the fence, where it can run on two machines at once",
         "give the server the `unit` instead of these hooks",
         "reference/units.md";
-    CHANGES_ROLE:
-        "the script seems to change the role of a database or a disk, but no hook runs on a machine that returns \
-         after a crash",
-        "use a service with replicas, or make sure that a returning machine cannot act as the primary",
-        "reference/replicas.md";
+    MAY_SET_ROLE:
+        "no hook runs on a backup that starts or fails, so if this script sets the role of a database, a disk or a \
+         service, a rebooted machine takes the address with stale data, and writes are lost",
+        "read the script: keep the hook if it only reports, and otherwise use a service with replicas, or a `unit`",
+        "how-to/from-keepalived.md#notify-scripts";
 }

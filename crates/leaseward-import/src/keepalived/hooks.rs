@@ -9,10 +9,6 @@ use crate::limits::TEXT_BYTES_MAX;
 use crate::report::Directives;
 use crate::spec::{Hook, Server};
 
-/// Parts of a command that suggest that it promotes a database or mounts a disk.
-const ROLE_WORDS: [&str; 11] =
-    ["redis", "mysql", "maria", "postgres", "pgsql", "pg_", "mongo", "drbd", "mount", "promote", "slaveof"];
-
 /// One script of a hook.
 struct Call<'a> {
     notify: &'a Notify,
@@ -27,21 +23,15 @@ pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Directiv
         report_differences(&lists, |call| (call.notify.id, (call.notify.command.clone(), call.user.clone())), ledger);
 
         for Call { notify, .. } in lists.iter().flatten() {
-            let text = notify.command.join(" ").to_lowercase();
-            if is_start && ROLE_WORDS.iter().any(|word| text.contains(word)) {
-                ledger.hold(notify.id, gaps::CHANGES_ROLE, server);
-            } else if is_start && delegate(&notify.command).is_some() {
+            // keepalived also runs these on a machine that starts as a backup, which is how a database learns that it
+            // is no longer the primary. A command line does not tell such a script from one that sends a message.
+            if !is_start {
+                ledger.hold(notify.id, gaps::MAY_SET_ROLE, server);
+            } else if delegate(&notify.command).is_some() {
                 ledger.needs_work(notify.id, gaps::ESCAPES);
             }
         }
         server.hooks.extend(hook(&lists[0], ledger).map(|hook| (step, hook)));
-    }
-
-    if !server.hooks.is_empty() {
-        ledger.note(
-            "notify scripts run only on the machine that takes or gives up the address, for at most 30 s. None runs on a \
-             standby when it starts, or returns after a crash. A `notify` script gets MASTER or BACKUP, never FAULT",
-        );
     }
 }
 
@@ -74,10 +64,10 @@ fn calls<'a>(view: &View<'a>, is_start: bool, ledger: &mut Directives) -> Vec<Ca
     calls
 }
 
-/// Returns a hook that runs the scripts in turn.
+/// Returns a hook that starts the scripts in the background.
 ///
-/// The shell drops the step's name, which a hook gets as its last argument. It also ignores failures, as keepalived
-/// does: a failed `post_stop` would keep the address from moving.
+/// keepalived neither waits for a script, nor kills it, nor reads its exit code, whereas a slow or failed `post_stop`
+/// would keep the address from moving. The shell also drops the step's name, which a hook gets as its last argument.
 fn hook(calls: &[Call<'_>], ledger: &mut Directives) -> Option<Hook> {
     let user = calls.first()?.user.clone();
     let mut script = String::new();
@@ -89,7 +79,7 @@ fn hook(calls: &[Call<'_>], ledger: &mut Directives) -> Option<Hook> {
         if script.len() + line.len() > TEXT_BYTES_MAX / 4 {
             ledger.needs_work(notify.id, gaps::TOO_LONG);
         } else {
-            script = format!("{script}{line}; ");
+            script = format!("{script}{line} & ");
         }
     }
     Some(Hook { command: vec!["/bin/sh".to_owned(), "-c".to_owned(), script + "exit 0"], user, success_codes: [0] })

@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use super::config::{Address, Config, Instance};
+use super::config::{Config, Instance};
 use super::view::{View, report_differences};
 use super::{checks, gaps, hooks};
 use crate::report::Directives;
@@ -125,34 +125,25 @@ fn add_addresses(views: &[View<'_>], server: &mut Server, ledger: &mut Directive
         if view.instances.len() > view.groups.first().map_or(1, |group| group.members.len()) {
             view.instances.iter().for_each(|instance| ledger.needs_work(instance.block.id, gaps::JOINED));
         }
-        for (instance, address) in view.instances.iter().flat_map(|it| it.addresses.iter().map(move |one| (it, one))) {
+        for address in view.instances.iter().flat_map(|it| &it.addresses) {
             let position = *positions.entry(address.ip).or_insert(server.vips.len());
             match server.vips.get_mut(position) {
-                // If the machines call the interface by different names, each agent finds it by its subnet.
-                Some(vip) => {
-                    vip.interface = vip.interface.take().filter(|name| Some(name) == address.interface.as_ref());
+                Some(vip) if vip.interface != address.interface => {
+                    vip.interface = None;
+                    ledger.needs_work(address.id, gaps::MIXED_INTERFACES);
                 }
+                Some(_) => {}
                 None => server.vips.push(Vip { ip: address.ip, interface: address.interface.clone() }),
             }
-            ledger.translated(address.id, "`vips`, as a single address without a label");
-            if has_own_subnet(address, instance) {
-                ledger.needs_work(address.id, gaps::OWN_SUBNET);
+            if let Some(prefix) = address.prefix {
+                server.prefixes.entry(address.ip).or_insert(prefix);
             }
+            ledger.translated(address.id, "`vips`, without a label");
         }
     }
 
-    let addresses =
-        |view: &View<'_>| view.instances.iter().flat_map(|it| &it.addresses).map(|it| (it.id, it.ip)).collect();
+    let addresses = |view: &View<'_>| {
+        view.instances.iter().flat_map(|it| &it.addresses).map(|it| (it.id, (it.ip, it.prefix))).collect()
+    };
     report_differences(&views.iter().map(addresses).collect::<Vec<Vec<_>>>(), |address| *address, ledger);
-}
-
-/// Returns whether the machine's own address on the same interface is known to be outside the address's subnet.
-fn has_own_subnet(address: &Address, instance: &Instance) -> bool {
-    let is_same_link = address.interface.as_ref() == instance.interface.as_ref().map(|(_, name)| name);
-    match (address.ip, address.prefix, instance.source) {
-        (IpAddr::V4(ip), Some(prefix @ ..32), Some(IpAddr::V4(own))) => {
-            is_same_link && (ip.to_bits() ^ own.to_bits()).leading_zeros() < prefix.into()
-        }
-        _ => false,
-    }
 }

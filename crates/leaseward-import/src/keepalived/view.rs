@@ -18,7 +18,8 @@ impl<'a> View<'a> {
 
     /// A sync group takes over only when all of its instances do.
     pub(super) fn preempts_after_ms(&self) -> Option<u64> {
-        self.instances.iter().try_fold(0, |longest, instance| Some(instance.preempts_after_ms?.max(longest)))
+        let longest = self.instances.iter().try_fold(0, |longest, it| Some(it.preempts_after_ms?.max(longest)))?;
+        Some(self.config.startup_delay_ms + longest)
     }
 
     /// Returns the instances, and then the sync groups, which is the order in which keepalived notifies.

@@ -1,12 +1,12 @@
 //! Tests the translation of keepalived files.
 
-use std::io;
-use std::process::Command;
+use std::io::{self, Write as _};
+use std::process::{Command, Stdio};
 
 use leaseward_import::internal::{Import, ImportError, Includes, Machine, Source, import_keepalived};
 use serde_json::{Value, json};
 
-use super::Imported;
+use super::{Imported, folder, run};
 
 struct NoIncludes;
 
@@ -134,7 +134,7 @@ fn priorities_and_preemption_give_candidates_and_failback() {
 #[test]
 fn instances_are_merged_by_address_and_differences_are_reported() {
     let renamed = import(&[instance("priority 110"), instance("").replace(" A ", " B ").replace("eth0", "ens3")]);
-    renamed.assert_open(&[]);
+    renamed.assert_open(&["different interfaces"]);
     assert_eq!((renamed.names(), &renamed.spec("A")["vips"]), (vec!["A"], &json!([{ "ip": "10.0.0.5" }])));
 
     let unrelated = import(&[instance("virtual_router_id 1"), instance("virtual_router_id 2").replace(".5", ".6")]);
@@ -143,6 +143,7 @@ fn instances_are_merged_by_address_and_differences_are_reported() {
 
     for (lines, reason) in [
         ("virtual_ipaddress { 10.0.0.6 }", "m2.conf:4: needs work: 10.0.0.6: the machines' files differ"),
+        ("virtual_ipaddress { 10.0.0.5/24 }", "10.0.0.5/24: the machines' files differ"),
         ("notify_master /bin/up", "notify_master: the machines' files differ"),
         ("track_interface { eth1 }", "eth1: the machines' files differ"),
         ("unicast_peer { ; 10.0.0.1 ; 10.0.0.3 ; }", "more peers"),
@@ -152,18 +153,24 @@ fn instances_are_merged_by_address_and_differences_are_reported() {
 }
 
 #[test]
-fn weight_needs_work_unless_it_moved_the_address() {
-    for (weight, second, moved) in [
-        ("weight -20", "priority 90", true),
-        ("weight 11", "priority 90", true),
-        ("weight -10", "priority 90", false),
-        ("weight -20", "priority 90 ; nopreempt", false),
-        ("weight 0", "priority 1 ; nopreempt", true),
+fn weighted_test_needs_work_and_is_no_condition_for_starting() {
+    let (strong, weak) = (&["checks have no weights"][..], &["checks have no weights", "did not move the address"][..]);
+    for (weight, second, open) in [
+        ("weight -20", "priority 90", strong),
+        ("weight 11", "priority 90", strong),
+        ("weight -10", "priority 90", weak),
+        ("weight -20", "priority 90 ; nopreempt", weak),
+        ("weight 0", "priority 1 ; nopreempt", &[]),
     ] {
         let script = format!("script /bin/check ; {weight}");
         let imported = import(&[with_script(&script, ""), with_script(&script, second)]);
-        imported.assert_open(if moved { &[] } else { &["a failure did not move the address"] });
+        imported.assert_open(open);
+        let has = ["check", "standby_check", "failback"].map(|key| !imported.spec("A")[key].is_null());
+        assert_eq!(has, [true, open.is_empty(), open.is_empty()], "{weight}");
     }
+    let mixed = import(&[with_script("script /bin/check", "track_interface { eth1 weight 5 }")]);
+    assert_eq!(mixed.spec("A")["standby_check"]["command"], json!(["/bin/check"]));
+
     let reversed = import(&[with_script("script /bin/check ; weight 5 reverse", "")]);
     reversed.assert_open(&["`reverse`"]);
     assert_eq!(reversed.spec("A")["check"], Value::Null);
@@ -179,7 +186,18 @@ fn every_other_directive_is_listed() {
         (instance("priority 300"), "missing or invalid"),
         (instance("track_script { missing }"), "no block defines"),
         (instance("virtual_ipaddress { 10.0.0.6 10.0.0.7 }"), "second address"),
-        (instance("notify_backup /bin/a ; notify_fault /bin/b"), "notify_fault: `post_stop` runs the same script"),
+        (instance("virtual_ipaddress { 10.0.0.6 scope host }"), "an option that Leaseward lacks"),
+        (instance("advert_int 0.2"), "lease_ttl"),
+        (instance("down_timer_adverts 10"), "lease_ttl"),
+        (instance("garp_master_refresh 5"), "once a minute"),
+        (instance("garp_master_delay 30"), "once a minute"),
+        (instance("track_src_ip"), "source addresses"),
+        (instance("linkbeat_use_polling"), "dead link"),
+        (instance("") + "interface_up_down_delays { eth0 1.5 }", "whatever these delays are"),
+        (instance("") + "global_defs { vrrp_strict }", "drops packets"),
+        (instance("") + "global_defs { enable_snmp_vrrp }", "no SNMP agent"),
+        (instance("notify_master /bin/a") + "global_defs { enable_script_security }", "runs it as root"),
+        (with_script("script /bin/a ; fall 30", "track_interface { eth1 }"), "eth1: all tests become one check"),
         (instance("notify_master \"systemctl start app\""), "outside the fence"),
         (instance("smtp_alert") + "global_defs { smtp_server 10.0.0.1 }", "sends no mail"),
         (instance("") + "virtual_server 10.0.0.5 80 {\nreal_server 10.0.0.7 80 { }\n}", "IPVS"),
@@ -191,11 +209,72 @@ fn every_other_directive_is_listed() {
         import(&[text]).assert_open(&[reason]);
     }
     import(&[instance("smtp_alert ; garp_master_delay 1 ; virtual_routes { }")]).assert_open(&[]);
+    import(&[instance("strict_mode off ; garp_master_refresh 60 ; down_timer_adverts 3")]).assert_open(&[]);
+    import(&[instance("notify_master /bin/a nobody") + "global_defs { enable_script_security }"]).assert_open(&[]);
 }
 
 #[test]
-fn script_that_promotes_a_database_cannot_be_applied() {
-    assert_eq!(import(&[instance("notify_master \"/usr/bin/redis-cli slaveof no one\"")]).held(), ["A"]);
+fn script_that_may_demote_a_database_cannot_be_applied() {
+    for keyword in ["notify", "notify_backup", "notify_fault", "notify_stop"] {
+        assert_eq!(import(&[instance("priority 110"), instance(&format!("{keyword} /bin/a"))]).held(), ["A"]);
+    }
+    import(&[instance("notify_backup /bin/a ; notify_fault /bin/b")])
+        .assert_open(&["unsafe: notify_backup", "notify_fault: `post_stop` runs the same script"]);
+    import(&[instance("notify_master /bin/a")]).assert_open(&[]);
+}
+
+#[test]
+fn address_keeps_a_prefix_that_gives_it_a_route() {
+    for (line, ip) in [
+        ("10.9.0.1/24 scope global", "10.9.0.1/24"),
+        ("10.9.0.1/24 noprefixroute", "10.9.0.1"),
+        ("10.9.0.1/32", "10.9.0.1"),
+        ("fd00::1/32", "fd00::1/32"),
+        ("fd00::1/128", "fd00::1"),
+    ] {
+        let imported = import(&[instance("unicast_src_ip 10.0.0.1").replace("10.0.0.5", line)]);
+        imported.assert_open(&[]);
+        assert_eq!(imported.spec("A")["vips"][0]["ip"], ip);
+    }
+}
+
+#[test]
+fn failback_waits_for_the_startup_delay_and_for_rise() {
+    let file = |lines| with_script("script /bin/a ; rise 30", lines) + "global_defs { vrrp_startup_delay 60 }";
+    let spec = import(&[file("priority 110"), file("")]).spec("A");
+    assert_eq!([&spec["failback"], &spec["restart"]["cluster_per"]], ["auto-after 63s", "32s"]);
+}
+
+#[test]
+fn script_with_another_timeout_on_one_machine_needs_work() {
+    import(&[with_script("script /bin/a", ""), with_script("script /bin/a ; timeout 9", "")]).assert_open(&["differ"]);
+}
+
+#[test]
+fn joined_script_keeps_its_own_timeout() {
+    let other = "vrrp_script t {\nscript true\ntimeout 60\n}";
+    let spec = import(&[with_script("script \"sleep 30\" ; timeout 0.01", "track_script { t }") + other]).spec("A");
+    assert_eq!(execute(&spec["check"]["command"]).status.code(), Some(137));
+}
+
+#[test]
+fn instance_without_addresses_tracks_its_link() {
+    let spec = import(&["vrrp_instance A { interface eth1 }"]).spec("A");
+    assert_eq!(spec["check"]["command"][3], "/sys/class/net/eth1/operstate");
+}
+
+#[test]
+fn copied_script_that_stops_keepalived_needs_work() {
+    for (script, exit) in [
+        ("pidof nginx || systemctl stop keepalived.service", 1),
+        ("if ! pidof nginx; then /etc/init.d/keepalived stop; fi", 1),
+        ("kill $(cat /run/keepalived.pid)", 1),
+        ("# killall keepalived\nkillall -0 nginx 2>/etc/keepalived/log", 0),
+    ] {
+        let dir = folder(&[("a.conf", &with_script("script \"sh /etc/keepalived/check\"", "")), ("check", script)]);
+        let printed = run(&dir, "import keepalived m1=a.conf m2=a.conf --to out", exit);
+        assert_eq!(printed.contains("stops keepalived"), exit == 1, "{printed}");
+    }
 }
 
 #[test]
@@ -226,6 +305,19 @@ fn imported_text_stays_text_in_names_and_commands() {
 }
 
 #[test]
+fn hook_neither_waits_for_a_notify_script_nor_ends_it() {
+    // The script blocks until the test writes to it, which is only after the hook has exited.
+    let spec = import(&[instance("notify_backup \"/bin/sh -c 'timeout 60 head -n 1 <&2'\"")]).spec("A");
+    let argv: Vec<String> = serde_json::from_value(spec["hooks"]["post_stop"]["command"].clone()).unwrap();
+    let (reader, mut writer) = io::pipe().unwrap();
+    let mut hook = Command::new(&argv[0]).args(&argv[1..]).stderr(reader).stdout(Stdio::piped()).spawn().unwrap();
+    assert!(hook.wait().unwrap().success());
+
+    writer.write_all(b"alive\n").unwrap();
+    assert_eq!(hook.wait_with_output().unwrap().stdout, b"alive\n");
+}
+
+#[test]
 fn failed_notify_script_does_not_fail_its_hook() {
     let spec = import(&[instance("notify_backup /bin/false")]).spec("A");
     assert!(execute(&spec["hooks"]["post_stop"]["command"]).status.success());
@@ -240,7 +332,7 @@ fn tracked_process_becomes_a_check_that_finds_it() {
     let mut sleeper = Command::new("/bin/sleep").arg(&argument).spawn().unwrap();
     let passes = |lines: &str| {
         let tracker = format!("vrrp_track_process p {{\n{}\n}}\n", lines.replace(" ; ", "\n"));
-        let imported = import(&[tracker + &with_script("script true", "track_process { p }")]);
+        let imported = import(&[tracker + &with_script("script true ; timeout 60", "track_process { p }")]);
         imported.assert_open(&[]);
         execute(&imported.spec("A")["check"]["command"]).status.success()
     };
