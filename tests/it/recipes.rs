@@ -1,4 +1,4 @@
-//! Applies the unchanged files of `config/examples`, with the real programs.
+//! Applies the files of `config/examples` with the real programs, changing only the paths of the databases.
 
 mod hooks;
 mod replicas;

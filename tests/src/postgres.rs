@@ -19,6 +19,13 @@ pub const PASSWORD: &str = "tr0ub4dor-secret";
 
 const NOBODY: u32 = 65_534;
 
+/// Returns the directory of PostgreSQL's programs: `TEST_PGBIN`, or else that of the newest Debian package.
+pub fn programs() -> Option<PathBuf> {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let installed = versions.map(|version| version.path().join("bin")).filter(|bin| bin.join("initdb").exists());
+    std::env::var_os("TEST_PGBIN").map(PathBuf::from).or_else(|| installed.max())
+}
+
 /// A server. Dropping it stops it.
 #[derive(Debug)]
 pub struct Postgres {
@@ -32,9 +39,7 @@ pub struct Postgres {
 impl Postgres {
     /// Creates and starts a server. Says that the test is left out if PostgreSQL cannot run here.
     pub async fn new() -> Option<Self> {
-        let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-        let bin = versions.map(|version| version.path().join("bin")).filter(|bin| bin.join("initdb").exists()).max();
-        let Some(mut postgres) = bin.and_then(Self::empty) else {
+        let Some(mut postgres) = programs().and_then(Self::empty) else {
             left_out!("PostgreSQL is not installed, or has no ordinary user to run as");
             return None;
         };

@@ -9,7 +9,7 @@ pub mod machines;
 pub mod replicas;
 pub mod writer;
 
-/// The program whose presence shows that the guides' version of PostgreSQL is installed.
-pub const INITDB: &str = "/usr/lib/postgresql/15/bin/initdb";
+/// The path of `initdb` on the machines, where `/run/pgbin` links to [`crate::postgres::programs`].
+pub const INITDB: &str = "/run/pgbin/initdb";
 
 const REPOSITORY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");

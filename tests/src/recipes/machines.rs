@@ -2,6 +2,7 @@
 //!
 //! `m1` to `m3` are 10.0.0.11 to 10.0.0.13 on `eth0`, and `client` has no agent. Each has its own `/etc`, `/dev`,
 //! `/run`, `/srv` and `/var/log`. Scripts run in a shared directory that has a copy of the examples.
+//! `TEST_PGBIN` and `TEST_REDIS_BIN` select the directories of the database programs.
 
 use std::fs;
 use std::path::Path;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use leaseward_test_support::left_out;
 
 use crate::hosts::{is_installed, network::Network};
-use crate::{Wait, binary, owns_machine, print_logs_of};
+use crate::{Wait, binary, owns_machine, postgres, print_logs_of};
 
 /// The hosts that run an agent.
 pub const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
@@ -25,6 +26,10 @@ const PRIVATE_PATHS: &str = "chmod 755 .; cp \"$CONFIG\"/examples/* .
     cp -a /dev/null /dev/zero /dev/*random /dev/std* /dev/fd /run/dev; chmod 1777 /run/dev/shm
     mount --bind /run/dev /dev
     mkdir -p /etc/leaseward; cp -r \"$CONFIG\"/hooks /etc/leaseward; chmod -R a+rX /etc/leaseward";
+
+const SELECT_VERSIONS: &str = r#"[ -z "$TEST_PGBIN" ] || ln -s "$TEST_PGBIN" /run/pgbin
+    sed -i 's|/usr/lib/postgresql/[0-9]*/bin|/run/pgbin|' database.toml postgresql.toml
+    [ -z "$TEST_REDIS_BIN" ] || echo "env.PATH = '$TEST_REDIS_BIN:$PATH'" >>redis.toml"#;
 
 const REBOOT: &str = "cd /proc/sys/kernel/random; cat uuid >/run/boot_id; mount --bind /run/boot_id boot_id
     ip -4 addr flush dev eth0 dynamic";
@@ -41,7 +46,9 @@ pub struct Machines {
 impl Machines {
     /// Returns only the host `client`, or `None` without root or one of `programs`.
     pub fn client(programs: &[&str]) -> Option<Self> {
-        if !owns_machine() || !programs.iter().all(|program| is_installed(program)) {
+        let exists =
+            |program| if program == super::INITDB { postgres::programs().is_some() } else { is_installed(program) };
+        if !owns_machine() || !programs.iter().copied().all(exists) {
             left_out!("needs root and {programs:?}");
             return None;
         }
@@ -82,7 +89,8 @@ impl Machines {
         let log = self.dir.path().join("log");
         fs::create_dir_all(&log).expect("a directory");
         self.network.add(name, &log, &log, None);
-        self.run(name, &format!("{PRIVATE_PATHS}; ip addr add {ip}/24 dev eth0")).expect("the host is set up");
+        self.run(name, &format!("{PRIVATE_PATHS}; {SELECT_VERSIONS}; ip addr add {ip}/24 dev eth0"))
+            .expect("the host is set up");
     }
 
     /// Writes a file in the shared directory.
@@ -99,6 +107,8 @@ impl Machines {
         shell.args(["-ec", &format!("cd; {script}")]).env_clear().env("HOME", self.dir.path());
         shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", binary().with_file_name("").display()));
         shell.env("CONFIG", Path::new(super::REPOSITORY).join("config"));
+        shell.env("TEST_PGBIN", postgres::programs().unwrap_or_default());
+        shell.env("TEST_REDIS_BIN", std::env::var_os("TEST_REDIS_BIN").unwrap_or_default());
         // Files, because a daemon would keep a pipe open.
         let files = [(); 2].map(|()| tempfile::NamedTempFile::new().expect("a file"));
         shell.stdout(files[0].reopen().expect("open")).stderr(files[1].reopen().expect("open"));

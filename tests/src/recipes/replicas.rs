@@ -58,7 +58,7 @@ pub const POSTGRESQL: Recipe = Recipe {
     ip: "10.0.0.61",
     port: 5432,
     create: "timeout 60 runuser -u postgres -- psql -c \"alter role postgres password 'secret'; create table t (n int)\"",
-    read: "timeout 20 runuser -u postgres -- /usr/lib/postgresql/15/bin/psql -Atc 'table t'",
+    read: "timeout 20 runuser -u postgres -- /run/pgbin/psql -Atc 'table t'",
     crash: "kill -KILL $(head -n 1 $PGDATA/postmaster.pid)",
     change: ["s/8MB/9MB/", "runuser -u postgres -- psql -c 'show work_mem' | grep 9MB"],
 };

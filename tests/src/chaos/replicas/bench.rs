@@ -104,7 +104,7 @@ impl Bench {
         if self.is_redis() {
             return format!("REDISCLI_AUTH=secret redis-cli -e {request}");
         }
-        format!("runuser -u postgres -- /usr/lib/postgresql/15/bin/psql -XAtq -c {}", quote(request))
+        format!("runuser -u postgres -- /run/pgbin/psql -XAtq -c {}", quote(request))
     }
 
     /// Sends SQL or a Redis command to a machine's instance, and returns the result.
