@@ -58,11 +58,18 @@ pub(crate) fn verify(
     if let Some(LogPosition { term, node, index }) = known.filter(|known| known.index >= head.first_index)
         && (poll.verified != Some(Position { index, term, leader: node }) || index > head.last_index)
     {
-        let how = if head.is_promoted { "a standby was promoted without" } else { "the database has lost" };
+        let how = if head.is_promoted {
+            "a promotion or a pg_upgrade of the database has lost"
+        } else {
+            "the database has lost"
+        };
         return witnessed(format!("{how} the committed log entry {index}"));
     }
     if head.is_promoted && !lossless_failover {
-        return evident("a standby was promoted, which may lack commits, and leasing.lossless_failover is not set");
+        return evident(
+            "the database's timeline has changed, because a standby was promoted or pg_upgrade has run; it may lack \
+             commits, and leasing.lossless_failover is not set",
+        );
     }
     Ok(poll)
 }
