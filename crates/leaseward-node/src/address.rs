@@ -28,6 +28,7 @@ mod neighbours;
 pub(crate) mod netlink;
 mod nft;
 mod record;
+mod route;
 mod segment;
 mod wire;
 
@@ -84,6 +85,8 @@ struct State {
     free: BTreeMap<IpAddr, BootInstant>,
     /// The addresses that are claimed without a probe.
     unprobed: BTreeSet<IpAddr>,
+    /// The prefix lengths of the addresses that bring a route.
+    prefixes: BTreeMap<IpAddr, u8>,
     alerts: BTreeMap<alerts::Subject, alerts::Alert>,
     /// The interfaces whose gateways do not answer.
     silent_gateways: BTreeSet<String>,

@@ -275,13 +275,17 @@ pub(crate) fn log_path(dir: &Path, server: &ServerName) -> PathBuf {
 /// Returns the process IDs of the shims that `run_dir` records as running. For simulating the crash of a whole machine.
 #[must_use]
 pub fn live_shims(run_dir: &Path) -> Vec<u32> {
+    live_records(run_dir).iter().map(|live| live.shim.pid).collect()
+}
+
+/// Returns the records of the shims that run.
+pub(crate) fn live_records(run_dir: &Path) -> Vec<LiveRecord> {
     let Ok(entries) = fs::read_dir(run_dir) else { return Vec::new() };
     entries
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| path.extension().is_some_and(|extension| extension == "live"))
         .filter_map(|path| read::<LiveRecord>(&path).ok())
         .filter(|live| live.shim.open().is_ok_and(|found| found.is_some()))
-        .map(|live| live.shim.pid)
         .collect()
 }
 

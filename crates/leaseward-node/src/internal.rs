@@ -12,6 +12,7 @@ use crate::files::{self, CauseRecord, Files};
 use crate::guarded::{Capture, GuardOrder, Guarded};
 pub use crate::os::disk::disk_faults;
 pub use crate::piped::run_piped;
+pub use crate::resources::mount::busy::busy_mounts;
 pub use crate::resources::mount::stray::MountScanner;
 pub use crate::spawn_error::SpawnError;
 use crate::supervisor::{StartOrder, Started, Supervisor};

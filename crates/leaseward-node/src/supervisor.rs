@@ -309,11 +309,12 @@ impl Supervisor {
     /// Replaces the added settings of the servers that this machine runs or prepares for.
     #[doc(hidden)]
     pub fn set_extensions(&self, extensions: &[(String, Extension)]) {
-        let unprobed = extensions.iter().filter_map(|(_, extension)| match extension {
-            Extension::Server(added) => Some(&added.unprobed),
+        let servers = extensions.iter().filter_map(|(_, extension)| match extension {
+            Extension::Server(added) => Some(added),
             _ => None,
         });
-        self.addresses.set_unprobed(unprobed.flatten().copied().collect());
+        self.addresses.set_unprobed(servers.clone().flat_map(|added| &added.unprobed).copied().collect());
+        self.addresses.set_prefixes(servers.flat_map(|added| added.prefixes.clone()).collect());
     }
 
     /// Returns a server that is past its deadline, but whose processes or resources may remain. While there is one, the

@@ -320,7 +320,7 @@ fn the_wire() {
     check_enum!("about", samples::about(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
         AgentQueryKind::Act(_), AgentQueryKind::Directory(_), AgentQueryKind::Unit(_),
-        AgentQueryKind::UnitSetup { .. });
+        AgentQueryKind::UnitSetup { .. }, AgentQueryKind::BusyMounts(_));
     check_enum!("told", samples::told(), AgentQueryResult:
         AgentQueryResult::Lines(_), AgentQueryResult::NotHere, AgentQueryResult::Failed { .. },
         AgentQueryResult::Tree(_), AgentQueryResult::Pieces(_), AgentQueryResult::Pending, AgentQueryResult::Done,

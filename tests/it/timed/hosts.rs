@@ -380,3 +380,26 @@ async fn a_former_owner_that_lags_behind() {
     assert!(took >= Duration::from_secs(1), "it should have waited: {took:?}");
     scenario.only_on(0);
 }
+
+#[tokio::test]
+async fn an_address_with_a_prefix_brings_the_route_that_its_host_lacks() {
+    let Some(hosts) = Hosts::timed(Timing::short()).await else { return };
+    let ips = ["10.200.9.1/21".to_owned(), "fd77:ffff::1/64".to_owned(), format!("{}/24", hosts.floating())];
+    let vips = ips.each_ref().map(|ip| format!("{{ ip = '{ip}', interface = 'eth0' }}")).join(", ");
+    let file = hosts.dir().join("gateway.toml");
+    fs::write(&file, format!("candidates = {HOSTS:?}\nvips = [{vips}]")).unwrap();
+    hosts.must(&["server", "apply", "-f", file.to_str().unwrap()]);
+    assert_eq!(hosts.phase("gateway", "running").await["spec"]["vips"][0]["ip"], ips[0]);
+
+    let routes = |host: usize| {
+        let mut ip = hosts.network().command(HOSTS[host], "ip".as_ref());
+        let all = String::from_utf8(ip.args(["route", "show", "table", "all"]).output().unwrap().stdout).unwrap();
+        let added = all.lines().filter(|line| line.contains("metric 4096") && !line.contains("expires -"));
+        added.filter_map(|line| line.split(' ').next()).collect::<Vec<_>>().join(" ")
+    };
+    assert_eq!(routes(0), "10.200.8.0/21 fd77:ffff::/64");
+    hosts.must(&["server", "move", "gateway", "--to", HOSTS[1]]);
+    hosts.until("the old host has no route", async |_| routes(0).is_empty()).await;
+    sleep(TTL).await;
+    assert_eq!(routes(1), "10.200.8.0/21 fd77:ffff::/64", "they are renewed");
+}

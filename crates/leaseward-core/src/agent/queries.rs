@@ -58,7 +58,7 @@ pub(super) async fn next(client: &Client, machine: &MachineName) -> (AgentQuery,
 pub(crate) async fn answer(
     client: Client,
     machine: MachineName,
-    log_dir: PathBuf,
+    (log_dir, run_dir): (PathBuf, PathBuf),
     sets: MemberConfig,
     mut actions: Actions,
 ) {
@@ -72,10 +72,13 @@ pub(crate) async fn answer(
             polls.spawn(async move { client.answered(&from, id, result.await).await });
             continue;
         }
-        if let AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. } = question.about {
-            // A stuck systemd must not delay the other queries.
+        if let AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. } | AgentQueryKind::BusyMounts(_) =
+            question.about
+        {
+            // A stuck systemd or file system must not delay the other queries.
             while polls.try_join_next().is_some() {}
-            let (client, result) = (client.clone(), tokio::task::spawn_blocking(move || inspected(&question.about)));
+            let (client, run_dir) = (client.clone(), run_dir.clone());
+            let result = tokio::task::spawn_blocking(move || inspected(&question.about, &run_dir));
             polls.spawn(async move {
                 client.answered(&from, question.id, result.await.unwrap_or(AgentQueryResult::NotHere)).await
             });
@@ -111,8 +114,12 @@ impl QueryHandler {
         match about {
             _ if about == AgentQueryKind::identify() => AgentQueryResult::Lines(vec![self.agent.clone()]),
             _ if about == AgentQueryKind::level() => AgentQueryResult::Lines(vec![FEATURE_LEVEL.to_string()]),
-            AgentQueryKind::Act(_) => failed(Code::Internal, "an action was handled as a query".to_owned()),
-            AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. } => inspected(&about),
+            AgentQueryKind::Act(_)
+            | AgentQueryKind::Unit(_)
+            | AgentQueryKind::UnitSetup { .. }
+            | AgentQueryKind::BusyMounts(_) => {
+                failed(Code::Internal, "this query is answered in the background".to_owned())
+            }
             AgentQueryKind::Printed { server, lines } => printed(&self.log_dir, &server, lines),
             AgentQueryKind::Tree { set, ignore, only, xattrs } => self.tree(set, &ignore, only.as_deref(), xattrs),
             AgentQueryKind::Directory(set) => {
@@ -177,7 +184,10 @@ fn failed(code: impl Into<String>, why: String) -> AgentQueryResult {
     AgentQueryResult::Failed { code: code.into(), why }
 }
 
-fn inspected(about: &AgentQueryKind) -> AgentQueryResult {
+fn inspected(about: &AgentQueryKind, run_dir: &Path) -> AgentQueryResult {
+    if let AgentQueryKind::BusyMounts(points) = about {
+        return AgentQueryResult::Lines(leaseward_node::internal::busy_mounts(run_dir, points));
+    }
     let (AgentQueryKind::Unit(unit) | AgentQueryKind::UnitSetup { unit, .. }) = about else {
         return AgentQueryResult::NotHere;
     };

@@ -205,6 +205,7 @@ impl<'a> Round<'a> {
                 let spec = ServerSpec { addresses: Vec::new(), ..old.spec.clone() };
                 let mut added = self.state.server_extension(name).cloned().unwrap_or_default();
                 added.unprobed.clear();
+                added.prefixes.clear();
                 // After a refusal, the replacement reports that the address is in use.
                 self.push(vec![put_server(&self.state, name, spec, added)]).ok();
             }

@@ -46,7 +46,7 @@ async fn predict(
     let (state, force) = (api.read_now().await?, request.force);
     let (revision, state) = (state.revision(), before_next_write(state));
     let (changes, mut errors) = pending(&api, &write, &state, &request).await?;
-    let warnings = check_units(&api, &state, &changes, force, &mut errors).await;
+    let warnings = check_units(&api, &state, &changes, (force, true), &mut errors).await;
     if !errors.is_empty() {
         return Ok(At(revision, Json(ApplyPlan { errors, ..ApplyPlan::default() })));
     }
@@ -101,7 +101,7 @@ async fn commit(
     let (mut revision, state) = (state.revision(), before_next_write(state));
     let (changes, mut errors) = pending(&api, &write, &state, &request).await?;
     if !force {
-        check_units(&api, &state, &changes, force, &mut errors).await;
+        check_units(&api, &state, &changes, (force, write.dry_run), &mut errors).await;
     }
     first_error(errors)?;
     // The key of a retry cannot commit a further round.
@@ -179,14 +179,14 @@ async fn check_units(
     api: &Api,
     state: &ClusterState,
     changes: &[Change],
-    force: bool,
+    (force, is_dry_run): (bool, bool),
     errors: &mut Vec<Problem>,
 ) -> Vec<String> {
     let mut warnings = Vec::new();
     for change in changes {
         let Target::Server(name, Some(stored)) = &change.target else { continue };
         let survey = survey(api, state, name, &stored.0, &stored.1).await;
-        match survey.verdict() {
+        match survey.verdict(is_dry_run) {
             Err(problem) if !force => errors.push(Problem { part: Some(change.index), ..*problem }),
             _ => warnings.extend(survey.warnings()),
         }

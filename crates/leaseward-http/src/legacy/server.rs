@@ -130,6 +130,11 @@ impl ServerFile {
 
     /// Returns the stored form, with every default filled in. An error names the key.
     pub fn to_spec(&self) -> Result<ServerSpec, Box<Problem>> {
+        // The result has no place for a prefix, which must not be lost silently.
+        if let Some(VipFile { ip, .. }) = self.vips.iter().find(|vip| vip.ip.contains('/')) {
+            let why = format!("`vips.ip` must be an IP address without a prefix in this type, not \"{ip}\"");
+            return Err(crate::problem::of(leaseward_state::Code::Invalid, why).into());
+        }
         spec::ServerFile::from(self.clone()).to_spec()
     }
 

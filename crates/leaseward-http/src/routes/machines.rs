@@ -193,6 +193,7 @@ async fn drain(
         return Err(problem::of(Code::Invalid, why).into());
     }
     let (state, conditions) = (api.read_now().await?, if_match(&write, &machine));
+    crate::server::mounts::check_drain(&api, &write, &state, &machine).await?;
     let cordon = of(&api, model::Cordon { reason, lasting, quarantine }, true, false).await?;
     let command = if deadline.is_none() && (write.dry_run || state.feature_level() < QUERIES) {
         Command::Cordon { machine, cordon: Some(cordon) }

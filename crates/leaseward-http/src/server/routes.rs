@@ -33,6 +33,7 @@ use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
+use crate::server::mounts::{check_move, check_stop};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -134,7 +135,7 @@ async fn put(
     if !how.force && api.kept(&write, 0, &state).is_none() {
         check_satisfiable(&state, &server, &spec, &added)?;
         check_restart(&state, &server, &spec)?;
-        super::unit::survey(&api, &state, &server, &spec, &added).await.verdict()?;
+        super::unit::survey(&api, &state, &server, &spec, &added).await.verdict(write.dry_run)?;
     }
     let command = Command::PutServer { server: server.clone(), spec: spec.into(), if_version: write.version() }
         .extended(added, state.server_extension(&server));
@@ -273,6 +274,7 @@ async fn relocate(
         let why = format!("{to} is not eligible: {why}");
         return Err(api.refused(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));
     }
+    check_move(&api, &write, &state, &server, &to).await?;
     let command = Command::Move { server, to, rollback: params.rollback.unwrap_or(true) };
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     accepted(&api, revision)
@@ -292,7 +294,9 @@ async fn restart(
     write: Write,
 ) -> Result<At<Response>, Fault> {
     write.without_version()?;
-    let command = Command::Restart { server: name(&server)? };
+    let server: ServerName = name(&server)?;
+    check_stop(&api, &write, &api.here(), vec![&server]).await?;
+    let command = Command::Restart { server };
     let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
     accepted(&api, revision)
 }
@@ -339,6 +343,7 @@ async fn failback(
         let why = ranking.reasons().map(|(machine, why)| format!("{machine}: {why}")).collect::<Vec<_>>().join("; ");
         return Err(in_use(format!("no candidate is eligible: {why}")));
     };
+    check_move(&api, &write, &state, &server, &to).await?;
     let (revision, _) = api.commit(&write, 0, Vec::new(), Command::Move { server, to, rollback: true }).await?;
     accepted(&api, revision)
 }

@@ -77,7 +77,8 @@ pub(crate) async fn survey(
     let asks = candidates.iter().take(QUERIED_MACHINES_MAX).map(async |(machine, known)| {
         known.session?;
         let found = api.replica.told((*machine).clone(), AgentQueryKind::Unit(unit.clone())).await?;
-        Some((found, ask_setup(api, state, machine, &unit, spec).await))
+        let setup = AgentQueryKind::UnitSetup { unit: unit.clone(), mounts: spec.mounts.clone() };
+        Some((found, ask_if_known(api, state, machine, setup).await))
     });
     let answers = join_all(asks.collect::<Vec<_>>()).await;
 
@@ -100,13 +101,12 @@ pub(crate) async fn survey(
     survey
 }
 
-/// An older node or agent would close its connection at this query, so their levels are checked first.
-async fn ask_setup(
+/// Sends a query of feature level 29. An older node or agent would close its connection, so their levels come first.
+pub(super) async fn ask_if_known(
     api: &Api,
     state: &State,
     machine: &MachineName,
-    unit: &str,
-    spec: &ServerSpec,
+    query: AgentQueryKind,
 ) -> Option<AgentQueryResult> {
     if state.feature_level() < SHARED_HOSTS {
         return None;
@@ -114,7 +114,6 @@ async fn ask_setup(
     let AgentQueryResult::Lines(_) = api.replica.told(machine.clone(), AgentQueryKind::level()).await? else {
         return None;
     };
-    let query = AgentQueryKind::UnitSetup { unit: unit.to_owned(), mounts: spec.mounts.clone() };
     api.replica.told(machine.clone(), query).await
 }
 
@@ -138,14 +137,15 @@ impl Survey {
     }
 
     /// Refuses a new unit that is unsafe, or could not start until an operator acts.
-    pub(crate) fn verdict(&self) -> Result<(), Box<Problem>> {
+    /// A dry run only warns of a unit that runs, because another cluster manager may keep it until the cut-over.
+    pub(crate) fn verdict(&self, is_dry_run: bool) -> Result<(), Box<Problem>> {
         if !self.hazards.0.is_empty() && !self.has_same_mounts {
             let why = format!("server {} would be unsafe on {}", self.server, self.hazards.texts().join("; "));
             let mut problem = problem::of(Code::NoEligibleMachine, why);
             problem.hint = "correct that and apply again, or leave those machines out of `candidates`".into();
             return Err(problem.into());
         }
-        let why = match self.stray_text() {
+        let why = match self.stray_text().filter(|_| !is_dry_run) {
             _ if self.is_known => return Ok(()),
             Some(strays) => strays,
             None if self.may_run || self.faults.0.is_empty() => return Ok(()),
@@ -177,6 +177,27 @@ impl Survey {
             };
             escape_warning(unit, server, program, fix)
         });
-        faults.chain(self.stray_text()).chain(unanswered.filter(|_| !self.is_known)).chain(delegation).collect()
+        let strays = self.stray_text().map(|text| match self.is_known {
+            true => text,
+            false => format!(
+                "{unit} still runs on {}; it must be stopped before server {server} can start",
+                list(&self.strays)
+            ),
+        });
+        faults.chain(strays).chain(unanswered.filter(|_| !self.is_known)).chain(delegation).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dry_run_only_warns_of_a_unit_that_still_runs() {
+        let mut survey = Survey { server: "db".into(), unit: "db.service".into(), ..Survey::default() };
+        survey
+            .add(&"m1".parse().unwrap(), Some(AgentQueryResult::Unit { fault: None, is_stray: true, delegate: None }));
+        assert!(survey.verdict(true).is_ok() && survey.verdict(false).is_err());
+        assert_eq!(survey.warnings(), ["db.service still runs on m1; it must be stopped before server db can start"]);
     }
 }

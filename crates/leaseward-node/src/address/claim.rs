@@ -78,9 +78,11 @@ impl Addresses {
         // Fence and add the address. `EEXIST` means that another program added it after the probe, so the rollback must
         // not remove it.
         let fenced: Vec<IpAddr> = record.network_fence.then_some(ip).into_iter().collect();
-        if let Err(error) =
-            set_lifetimes(self, &[AddressAssignment { ip, interface: link.index, is_new }], &fenced, until).await
-        {
+        let added = async {
+            set_lifetimes(self, &[AddressAssignment { ip, interface: link.index, is_new }], &fenced, until).await?;
+            self.route(vec![ip], until).await
+        };
+        if let Err(error) = added.await {
             let is_foreign = is_new && errno(&error) == Some(libc::EEXIST);
             if is_new {
                 self.undo(&record, is_foreign).await;
@@ -146,7 +148,7 @@ impl Addresses {
                 self.announce_one(entry.ip);
             }
         }
-        result
+        result.and(self.route(assignments.iter().map(|entry| entry.ip).collect(), until).await)
     }
 
     /// Returns the interface of a held address. Probes the address again if it has vanished.

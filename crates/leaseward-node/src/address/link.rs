@@ -122,8 +122,12 @@ impl Links {
 
     /// Returns whether a subnet of `interface` contains `ip`.
     pub(super) fn in_subnet(&self, interface: &str, ip: IpAddr) -> bool {
-        let containing =
-            self.found(|assigned| assigned.prefix < bits(assigned.ip) && Subnet::of(assigned).contains(ip));
+        self.covers(interface, ip, bits(ip) - 1)
+    }
+
+    /// Returns whether a subnet of `interface` contains all of the subnet `ip/prefix`.
+    pub(super) fn covers(&self, interface: &str, ip: IpAddr, prefix: u8) -> bool {
+        let containing = self.found(|assigned| assigned.prefix <= prefix && Subnet::of(assigned).contains(ip));
         containing.iter().any(|link| link.name == interface)
     }
 

@@ -1,6 +1,6 @@
-//! Netlink requests to add an address, change its lifetime and remove it, and a subscription to link events.
+//! Netlink requests for an address, its lifetime and its route, and a subscription to link events.
 //!
-//! The messages are encoded here because only three are needed and a netlink crate brings about thirty dependencies. A
+//! The messages are encoded here because only four are needed and a netlink crate brings about thirty dependencies. A
 //! call blocks for tens of microseconds, or longer while another process reconfigures the network.
 //!
 //! Invariants:
@@ -21,6 +21,12 @@ use tokio::io::unix::AsyncFd;
 use crate::os::kernel;
 
 const HEADER: usize = 16;
+
+/// Above the metrics that the kernel and network managers use, so that the machine's own routes win.
+const ROUTE_METRIC: u32 = 4_096;
+
+/// Not every C library defines it.
+const RTA_EXPIRES: u16 = 23;
 
 /// A subscription to changes of links and addresses.
 pub(super) struct Changes(AsyncFd<OwnedFd>);
@@ -70,11 +76,38 @@ pub(super) fn remove(ip: IpAddr, interface: u32) -> io::Result<()> {
     }
 }
 
-fn request(kind: u16, flags: i32, ip: IpAddr, interface: u32, seconds: u32) -> Vec<u8> {
-    let (family, octets) = match ip {
+/// Adds the route to the subnet `ip/prefix` on an interface that has `ip`. An IPv6 route lasts for `seconds` from now.
+pub(super) fn add_route(ip: IpAddr, prefix: u8, interface: u32, seconds: u32) -> io::Result<()> {
+    let (family, octets) = family_and_octets(ip);
+    let mask = |index: usize| (0xff00_u16 >> usize::from(prefix).saturating_sub(index * 8).min(8)) as u8;
+    let network: Vec<u8> = octets.iter().enumerate().map(|(index, octet)| octet & mask(index)).collect();
+
+    let mut body = vec![family as u8, prefix, 0, 0];
+    body.extend([libc::RT_TABLE_MAIN, libc::RTPROT_STATIC, libc::RT_SCOPE_LINK, libc::RTN_UNICAST, 0, 0, 0, 0]);
+    body.extend(attribute(libc::RTA_DST, &network));
+    body.extend(attribute(libc::RTA_OIF, &interface.to_ne_bytes()));
+    body.extend(attribute(libc::RTA_PRIORITY, &ROUTE_METRIC.to_ne_bytes()));
+    body.extend(match ip {
+        IpAddr::V4(_) => attribute(libc::RTA_PREFSRC, &octets),
+        IpAddr::V6(_) => attribute(RTA_EXPIRES, &seconds.to_ne_bytes()),
+    });
+
+    // With `EEXIST` the kernel has renewed the route. A link that is down is reported by the monitor.
+    match ask(&message(libc::RTM_NEWROUTE, libc::NLM_F_CREATE | libc::NLM_F_APPEND, body)) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENETDOWN)) => Ok(()),
+        done => done,
+    }
+}
+
+fn family_and_octets(ip: IpAddr) -> (i32, Vec<u8>) {
+    match ip {
         IpAddr::V4(ip) => (libc::AF_INET, ip.octets().to_vec()),
         IpAddr::V6(ip) => (libc::AF_INET6, ip.octets().to_vec()),
-    };
+    }
+}
+
+fn request(kind: u16, flags: i32, ip: IpAddr, interface: u32, seconds: u32) -> Vec<u8> {
+    let (family, octets) = family_and_octets(ip);
     // The kernel's duplicate address detection takes two seconds, and the claim has already probed.
     let address_flags = if ip.is_ipv6() { libc::IFA_F_NODAD } else { 0 };
     let mut body = vec![family as u8, octets.len() as u8 * 8, address_flags as u8, libc::RT_SCOPE_UNIVERSE];
@@ -86,6 +119,10 @@ fn request(kind: u16, flags: i32, ip: IpAddr, interface: u32, seconds: u32) -> V
         let lifetime = [0, seconds, 0, 0].map(u32::to_ne_bytes).concat();
         body.extend(attribute(libc::IFA_CACHEINFO, &lifetime));
     }
+    message(kind, flags, body)
+}
+
+fn message(kind: u16, flags: i32, body: Vec<u8>) -> Vec<u8> {
     let flags = (libc::NLM_F_REQUEST | libc::NLM_F_ACK | flags) as u16;
     let mut message = ((HEADER + body.len()) as u32).to_ne_bytes().to_vec();
     message.extend(kind.to_ne_bytes());

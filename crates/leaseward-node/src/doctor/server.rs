@@ -146,7 +146,7 @@ fn address(address: &FloatingAddress, interfaces: &BTreeMap<String, String>) -> 
         let advice = format!("run `ip link set {interface} up`, and check the cable");
         bad("interface", State::Failed, format!("{interface}, for {ip}, is down"), &advice)
     } else if !seen.in_subnet {
-        let advice = "use an address of that interface's subnet, or make sure that routers send this one to its link";
+        let advice = "make sure that `vips.ip` has its subnet's prefix, or that routers send the address to this link";
         bad("subnet", State::Warning, format!("{ip} is outside the subnets of {interface}"), advice)
     } else {
         ok("subnet", format!("{ip} is in a subnet of {interface}"))

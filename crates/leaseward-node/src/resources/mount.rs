@@ -7,6 +7,7 @@
 //!   and a mount moves when a parent directory is renamed.
 //! - Reading the table accesses no mounted file system, so a dead network file server cannot block it.
 
+pub(crate) mod busy;
 mod disk;
 mod expected;
 pub(crate) mod fstab;

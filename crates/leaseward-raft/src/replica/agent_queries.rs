@@ -44,7 +44,10 @@ impl Waiting {
             .take_if(|query| {
                 matches!(
                     query.about,
-                    AgentQueryKind::Act(_) | AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. }
+                    AgentQueryKind::Act(_)
+                        | AgentQueryKind::Unit(_)
+                        | AgentQueryKind::UnitSetup { .. }
+                        | AgentQueryKind::BusyMounts(_)
                 )
             })
             .or_else(|| self.question.clone())

@@ -162,6 +162,7 @@ pub(crate) fn about() -> Vec<AgentQueryKind> {
         AgentQueryKind::Directory(set()),
         AgentQueryKind::Unit("a.service".into()),
         AgentQueryKind::UnitSetup { unit: "a.service".into(), mounts: Vec::new() },
+        AgentQueryKind::BusyMounts(vec!["/srv".into()]),
         AgentQueryKind::level(),
     ]
 }

@@ -367,6 +367,8 @@ document! {
         pub unit: Option<String> = since crate::feature::UNITS,
         /// The timeouts that are left to that unit. The spec has the defaults for them, which still limit its hooks.
         pub inherited_timeouts: InheritedTimeouts = since crate::feature::SHARED_HOSTS,
+        /// The prefix lengths of the floating addresses that bring a route to their subnet.
+        pub prefixes: BTreeMap<IpAddr, u8> = since crate::feature::ADDRESS_PREFIXES,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }
@@ -387,6 +389,7 @@ impl ServerExtension {
     pub(crate) fn for_agent(&self) -> Option<Self> {
         let needed = Self {
             unprobed: self.unprobed.clone(),
+            prefixes: self.prefixes.clone(),
             unit: self.unit.clone(),
             #[cfg(test)]
             example: self.example,

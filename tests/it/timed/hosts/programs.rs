@@ -275,6 +275,22 @@ async fn a_file_system() {
     );
     apply(&hosts, "files", &settings);
     assert_eq!(hosts.phase("files", "running").await["machine"], HOSTS[0]);
+
+    // A shell in the directory would keep the stopped server from moving on.
+    let (mut shell, entered) = (hosts.network().command(HOSTS[0], Path::new("sh")), hosts.dir().join("entered"));
+    let shell = shell.args(["-c", r#"cd "$0" && : >"$1" && read line"#]).args([&at, &entered]);
+    let mut shell = shell.stdin(std::process::Stdio::piped()).spawn().expect("it starts");
+    hosts.until("the shell is in the directory", async |_| entered.exists()).await;
+    for command in [
+        &["server", "move", "files", "--to", HOSTS[1]][..],
+        &["server", "restart", "files"],
+        &["machine", "drain", HOSTS[0]],
+    ] {
+        let refusal = String::from_utf8(hosts.cli(&[command, &["--yes"]].concat()).stderr).expect("text");
+        assert!(refusal.contains("LW0413") && refusal.contains("(sh)"), "{command:?}: {refusal}");
+    }
+    shell.wait().expect("it ends with its input");
+
     let mounts = watch_mounts(&hosts, &at, [0, 1]);
     let asked = boot_ns();
     hosts.must(&["server", "move", "files", "--to", HOSTS[1]]);

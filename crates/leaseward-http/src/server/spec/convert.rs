@@ -63,8 +63,10 @@ impl ServerFile {
         added.per_machine = self.per_machine;
         added.unit.clone_from(&self.unit);
         added.inherited_timeouts = inherited_timeouts(self);
-        for vip in self.vips.iter().filter(|vip| vip.probe == Some(false)) {
-            added.unprobed.insert(vip.parse_ip()?);
+        for vip in &self.vips {
+            let (ip, prefix) = vip.parse_ip()?;
+            added.unprobed.extend((vip.probe == Some(false)).then_some(ip));
+            added.prefixes.extend(prefix.map(|prefix| (ip, prefix)));
         }
         added.standby_check = self.standby_check.as_ref().map(StandbyCheckFile::to_check).transpose()?;
         added.with_service = self.with_service().map_err(invalid)?;
@@ -83,7 +85,11 @@ impl ServerFile {
         file.stop_grace.take_if(|_| added.inherited_timeouts.stop);
         file.with = added.with_service.as_ref().map(|service| format!("service/{service}")).or(file.with);
         for vip in &mut file.vips {
-            vip.probe = vip.parse_ip().is_ok_and(|ip| added.unprobed.contains(&ip)).then_some(false);
+            let Ok((ip, _)) = vip.parse_ip() else { continue };
+            vip.probe = added.unprobed.contains(&ip).then_some(false);
+            if let Some(prefix) = added.prefixes.get(&ip) {
+                vip.ip = format!("{ip}/{prefix}");
+            }
         }
         file.standby_check = added.standby_check.as_ref().map(StandbyCheckFile::from_check);
         file

@@ -20,7 +20,7 @@ const MIB: u64 = 1 << 20;
 #[serde(deny_unknown_fields)]
 #[non_exhaustive]
 pub struct VipFile {
-    /// IPv4 or IPv6, without a prefix; added as /32 or /128.
+    /// IPv4 or IPv6. With a prefix, as in `10.9.0.1/24`, the machine also gets a route to that subnet.
     #[schema(example = "10.0.0.51")]
     pub(crate) ip: String,
     /// The network interface. Default: longest match in `machine.interfaces`, then in the interfaces' subnets.
@@ -111,14 +111,21 @@ pub struct LimitsFile {
 }
 
 impl VipFile {
-    pub(super) fn parse_ip(&self) -> Result<IpAddr, Box<Problem>> {
-        self.ip
-            .parse()
-            .map_err(|_| invalid(format!("`vips.ip` must be an IP address without a prefix, not \"{}\"", self.ip)))
+    /// Returns the address, and its prefix length unless that covers only the address itself.
+    pub(super) fn parse_ip(&self) -> Result<(IpAddr, Option<u8>), Box<Problem>> {
+        let (ip, prefix) = self.ip.split_once('/').map_or((&*self.ip, None), |(ip, prefix)| (ip, Some(prefix)));
+        let ip: IpAddr = ip.parse().map_err(|_| {
+            invalid(format!("`vips.ip` must be an IP address, such as 10.0.0.51 or 10.0.0.51/24, not \"{}\"", self.ip))
+        })?;
+        let bits = if ip.is_ipv4() { 32 } else { 128 };
+        let prefix = prefix.map_or(Some(bits), |text| text.parse().ok()).filter(|it| (1..=bits).contains(it));
+        let prefix = prefix
+            .ok_or_else(|| invalid(format!("`vips.ip`: the prefix of \"{}\" must be from 1 to {bits}", self.ip)))?;
+        Ok((ip, (prefix < bits).then_some(prefix)))
     }
 
     pub(super) fn to_address(&self) -> Result<FloatingAddress, Box<Problem>> {
-        let ip = self.parse_ip()?;
+        let (ip, _) = self.parse_ip()?;
         if ip.is_unspecified() || ip.is_multicast() || ip.is_loopback() && matches!(ip, IpAddr::V6(_)) {
             return Err(invalid(format!("`vips.ip`: {ip} cannot be a floating address")));
         }

@@ -150,7 +150,9 @@ fn resources_are_shown_with_every_default() {
 #[test]
 fn invalid_resources_are_refused_with_the_key() {
     for (text, why) in [
-        ("vips = [{ ip = \"10.0.0.51/24\" }]", "without a prefix"),
+        ("vips = [{ ip = \"10.0.0.51/33\" }]", "from 1 to 32"),
+        ("vips = [{ ip = \"fd00::1/0\" }]", "from 1 to 128"),
+        ("vips = [{ ip = \"10.0.0/24\" }]", "must be an IP address"),
         ("vips = [{ ip = \"224.0.0.1\" }]", "cannot be a floating address"),
         ("vips = [{ ip = \"10.0.0.51\", fence = \"iptables\" }]", "nft"),
         ("grace = \"1s\"\nmounts = [{ device = \"/dev/x\", at = \"/srv/../etc\", type = \"ext4\" }]", "`mounts.at`"),

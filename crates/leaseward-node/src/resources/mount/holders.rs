@@ -1,4 +1,4 @@
-//! Finds the processes that keep a mount busy. The result is used only in messages, never for decisions.
+//! Finds the processes that keep a mount busy. The result may be incomplete, so no proof rests on it.
 
 use std::fs;
 use std::path::Path;
@@ -10,6 +10,15 @@ use crate::os::process::processes;
 /// Describes the processes that keep the mount at `point` busy, or returns an empty string if none is found. Blocks
 /// while it scans all processes.
 pub(crate) fn holders(point: &Path) -> String {
+    holders_among(point, |_| true, |_| true)
+}
+
+/// As [`holders`], with only some of the processes, and of the mounts below `point`.
+pub(super) fn holders_among(
+    point: &Path,
+    counts: impl Fn(u32) -> bool,
+    counts_mount: impl Fn(&Path) -> bool,
+) -> String {
     let inside = |path: &Path| path.starts_with(point);
     let mut found = Vec::new();
     for pid in processes().unwrap_or_default() {
@@ -23,7 +32,7 @@ pub(crate) fn holders(point: &Path) -> String {
             let maps = fs::read_to_string(dir.join("maps")).unwrap_or_default();
             maps.lines().any(|line| line.find('/').is_some_and(|at| inside(Path::new(&line[at..]))))
         };
-        if link("cwd") || link("root") || link("exe") || files() || mapped() {
+        if (link("cwd") || link("root") || link("exe") || files() || mapped()) && counts(pid) {
             found.push(format!("{pid} ({})", name(pid)));
         }
     }
@@ -34,7 +43,8 @@ pub(crate) fn holders(point: &Path) -> String {
     if more > 0 {
         description.push_str(&format!(" and {more} more"));
     }
-    for below in table().unwrap_or_default().iter().filter(|other| inside(&other.point) && other.point != point) {
+    let is_below = |other: &Path| inside(other) && other != point && counts_mount(other);
+    for below in table().unwrap_or_default().iter().filter(|other| is_below(&other.point)) {
         description.push_str(&format!("; {} is mounted below it", below.point.display()));
     }
     description.trim_start_matches("; ").to_owned()

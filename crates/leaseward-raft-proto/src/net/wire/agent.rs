@@ -57,6 +57,10 @@ pub enum AgentQueryKind {
         /// The mounts of its server.
         mounts: Vec<Mount>,
     },
+    /// Requests one line for each of these mount points that would stay busy after the machine's servers have stopped.
+    /// Only for an agent whose [`AgentQueryKind::level`] is at least 29.
+    #[doc(hidden)]
+    BusyMounts(Vec<String>),
 }
 
 impl AgentQueryKind {
