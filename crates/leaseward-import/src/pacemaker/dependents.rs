@@ -54,7 +54,10 @@ pub(super) fn give_way(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
         // A group is displaced as a whole, which is right only if Pacemaker would stop all of it.
         let stops = |at: &usize| needs(cib, plan, *at).iter().any(|it| dependents.contains_key(it));
         let is_circular = reach(cib, other, |at| above[at].keys().copied()).contains(&own);
-        if is_circular || !groups[&own].iter().all(stops) {
+        // What starts after it must be `preemptible` too, and a per-machine server cannot be.
+        let stopped: BTreeSet<_> =
+            groups[&own].iter().flat_map(|at| reach(cib, *at, |at| followers[at].iter().copied())).collect();
+        if is_circular || stopped.iter().any(|at| plan.is_clone(*at)) || !groups[&own].iter().all(stops) {
             dependents.values().for_each(|id| cib.ledger.needs_work(*id, gaps::CANNOT_YIELD));
             continue;
         }
@@ -66,7 +69,7 @@ pub(super) fn give_way(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
         }
 
         above[own].insert(other, 1);
-        for at in groups[&own].iter().flat_map(|at| reach(cib, *at, |at| followers[at].iter().copied())) {
+        for at in stopped {
             plan.drafts[at].server.preemptible = true;
         }
     }
@@ -141,7 +144,9 @@ pub(super) fn limit_retries(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
     for members in plan.groups().values() {
         let displaces = members.iter().any(|at| !plan.drafts[*at].apart.is_empty());
         let spared = members.iter().filter(|at| members.len() > 1 && (displaces || !plan.drafts[**at].is_passive()));
-        let needed: Vec<_> = spared.map(|at| needs(cib, plan, *at)).collect();
+        // Only `after` stops a member when another one fails.
+        let stops_with = |at| reach(cib, at, |at| plan.drafts[at].after.iter().copied());
+        let needed: Vec<_> = spared.map(|at| if displaces { stops_with(*at) } else { needs(cib, plan, *at) }).collect();
 
         for at in members {
             let draft = &mut plan.drafts[*at];

@@ -196,8 +196,8 @@ crate::report::gaps! {
         "let the whole group run on the same machines, or stop this server when only such a machine is left",
         "how-to/from-pacemaker.md#colocations";
     CANNOT_YIELD:
-        "`rsc` cannot give way without a resource that Pacemaker keeps running, so `with-rsc` stays down if no other \
-         machine is left",
+        "`rsc` cannot give way, because a clone or a resource that must keep running would stop too, so `with-rsc` \
+         stays down if no other machine is left",
         "keep a spare machine, or choose the side that stops with `priority` and `preemptible`",
         "how-to/from-pacemaker.md#colocations";
     WAITS_IN_THE_WAY:

@@ -297,10 +297,12 @@ fn dependent_that_could_keep_its_primary_down_needs_work() {
         (colocation("x", "a", '-') + "<rsc_order first='x' then='a'/>", &["cannot give way"]),
         (colocation("x", "b", '-') + "<rsc_order first='b' then='x'/>", &["part of that group"]),
         (colocation("x", "a", '-') + &ban("x"), &["may find no machine"]),
+        (colocation("x", "a", '-') + "<rsc_order first='x' then='c'/>", &["cannot give way"]),
         ("<rsc_order first='c' then='x'/>".to_owned(), &["accepts another one"]),
         (colocation("x", "c", '+') + "<rsc_order first='c' then='x'/>", &[]),
     ] {
-        import(&resources, &(colocation("b", "a", '+') + &constraints)).assert_open(open);
+        import(&resources, &(colocation("b", "a", '+') + "<rsc_order first='a' then='b'/>" + &constraints))
+            .assert_open(open);
     }
 }
 
@@ -330,7 +332,8 @@ fn member_of_a_group_that_displaces_has_a_budget() {
     let resources = ocf("a", "IPaddr2", "ip=10.0.0.5") + &ocf("b", "IPaddr2", "ip=10.0.0.6") + &dummies("x");
     let together = colocation("b", "a", '+');
     assert_eq!(import(&resources, &together).spec("b")["restart"], Value::Null);
-    assert_eq!(import(&resources, &(together + &colocation("x", "a", '-'))).spec("b")["restart"]["cluster"], 6);
+    let apart = import(&resources, &(together + &colocation("x", "a", '-')));
+    assert_eq!(["a", "b"].map(|name| apart.spec(name)["restart"]["cluster"].clone()), [6, 6]);
 }
 
 #[test]
