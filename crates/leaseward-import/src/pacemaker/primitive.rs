@@ -137,7 +137,7 @@ fn meta_attribute(cib: &mut Cib<'_>, name: &str, Pair { id, value }: Pair<'_>, d
         ("requires", _) if value == "unfencing" => ledger.hold(id, gaps::STONITH, server),
         ("requires", _) if value == "nothing" => ledger.needs_work(id, gaps::QUORUM),
         ("multiple-active", _) if ["block", "stop_only"].contains(&value) => {
-            ledger.needs_work(id, gaps::MULTIPLE_ACTIVE)
+            ledger.needs_work(id, gaps::MULTIPLE_ACTIVE);
         }
         ("remote-node" | "container", _) => ledger.hold(id, gaps::REMOTE_NODE, server),
         ("remote-addr" | "remote-port" | "remote-connect-timeout", _) => ledger.needs_work(id, gaps::REMOTE_NODE),
