@@ -14,7 +14,7 @@ use crate::api::Api;
 use crate::extract::Write;
 use crate::response::Fault;
 
-/// Checks the servers that move with this one.
+/// Checks a server, and the group that moves with it.
 pub(super) async fn check_move(
     api: &Api,
     write: &Write,
@@ -22,7 +22,8 @@ pub(super) async fn check_move(
     name: &ServerName,
     to: &MachineName,
 ) -> Result<(), Fault> {
-    let leaving = state.group(name).into_iter().filter(|(_, it)| it.assignment().is_some_and(|at| at.machine != *to));
+    let moving = state.group(name).into_iter().chain(state.server(name).map(|own| (name, own)));
+    let leaving = moving.filter(|(_, it)| it.assignment().is_some_and(|at| at.machine != *to));
     check_stop(api, write, state, leaving.map(|(name, _)| name).collect()).await
 }
 
