@@ -1,5 +1,6 @@
 //! Tests `leaseward import`: the command here, and the two translations in the submodules.
 
+mod crm_simulate;
 mod keepalived;
 mod pacemaker;
 
