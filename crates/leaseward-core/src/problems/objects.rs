@@ -87,23 +87,17 @@ fn of_set(state: &State, name: &SetName, set: &ConfigSet) -> Vec<Problem> {
     let (mut rejections, mut drifted) = (Vec::new(), Vec::new());
     for (machine, _) in state.members_of(name, set) {
         match state.sync(name, machine).map(|sync| &sync.state) {
-            Some(SyncState::Rejected { version, why }) => rejections.push((machine.to_string(), version, why)),
+            Some(SyncState::Rejected { version, why }) => rejections.push((machine, version, why)),
             Some(SyncState::Drifted { .. }) => drifted.push(machine),
             _ => {}
         }
     }
 
-    // A program reports again only when it takes the next version, so its rejection may be of one that was replaced.
-    let current = set.for_programs().map(|version| version.number);
-    rejections.extend(state.programs_of(name).filter_map(|(session, sync)| {
-        let rejected = sync.report.rejected.as_ref().filter(|it| Some(it.version) == current)?;
-        let program = state.session(session)?.owner.name();
-        Some((format!("program {program}"), &rejected.version, &rejected.why))
-    }));
-
     let (monitor, mut all) = (format!("leaseward config monitor {name}"), Vec::new());
     if let Some(((machine, version, why), others)) = rejections.split_first() {
         let text = format!("config {name} v{version} was rejected by {}: {why}", and_others(machine, others.len()));
+        all.push(kinds::CONFIG_REJECTED.of("config", name, text).then(&monitor));
+    } else if let Some(text) = rejection_by_programs(state, name, set) {
         all.push(kinds::CONFIG_REJECTED.of("config", name, text).then(&monitor));
     }
     if let Some((machine, others)) = drifted.split_first() {
@@ -116,6 +110,21 @@ fn of_set(state: &State, name: &SetName, set: &ConfigSet) -> Vec<Problem> {
         all.push(Problem { degrades: false, ..kinds::ROLLOUT_HALTED.of("config", name, text) });
     }
     all
+}
+
+fn rejection_by_programs(state: &State, name: &SetName, set: &ConfigSet) -> Option<String> {
+    // A program reports again only when it takes the next version, so its rejection may be of one that was replaced.
+    let version = set.for_programs()?.number;
+    let mut rejections = state.programs_of(name).filter_map(|(session, sync)| {
+        let rejected = sync.report.rejected.as_ref().filter(|it| it.version == version)?;
+        Some((state.session(session)?.owner.name(), &rejected.why))
+    });
+    let (program, why) = rejections.next()?;
+    let others = match rejections.count() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    Some(format!("config {name} v{version} was rejected by program {program}{others}: {why}"))
 }
 
 pub(super) fn others(state: &State, now_ms: u64) -> Vec<Problem> {
