@@ -284,7 +284,7 @@ async fn a_file_system() {
     for command in [
         &["server", "move", "files", "--to", HOSTS[1]][..],
         &["server", "restart", "files"],
-        &["machine", "drain", HOSTS[0]],
+        &["machine", "drain", HOSTS[0], "-m", "patch"],
     ] {
         let refusal = String::from_utf8(hosts.cli(&[command, &["--yes"]].concat()).stderr).expect("text");
         assert!(refusal.contains("LW0413") && refusal.contains("(sh)"), "{command:?}: {refusal}");
