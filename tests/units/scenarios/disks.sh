@@ -134,3 +134,29 @@ scenario_standby_disk() {
     eventually test ! -e m3/root/etc/systemd/system/srv-db.mount.d
     ok "the boot mount of each machine's own disk gets no drop-in"
 }
+
+scenario_busy_mount() {
+    local host pid
+    start_with_disk 10s
+    for host in m1 m2 m3; do
+        printf '[Service]\nExecStart=/bin/sh -c "cd /srv/db; exec sleep infinity"\n' | put /etc/systemd/system/db.service "$host"
+        on "$host" systemctl daemon-reload
+    done
+    on m1 'mkdir -p /srv/db && mount /dev/mapper/db /srv/db && systemctl start db'
+    not apply db 'unit = "db.service"' "${disk_spec[@]}"
+    lw apply -f db.toml --dry-run >log 2>&1
+    grep -q 'db.service still runs on m1' log
+    ok "a dry run only warns of a unit that another cluster still runs"
+
+    on m1 'systemctl stop db && umount /srv/db'
+    lw apply -f db.toml --yes >log 2>&1
+    eventually runs_on db m1
+    pid=$(main_pid m1 db)
+    on m1 systemd-run --quiet --unit=visitor --service-type=exec --working-directory=/srv/db tail -f /dev/null
+    fails_with 'held by process [0-9]+ \(tail\);' lw server move db --to m2 --yes
+    [ "$(main_pid m1 db)" = "$pid" ]
+    on m1 systemctl stop visitor
+    lw server move db --to m2 --yes >log 2>&1
+    runs_on db m2
+    ok "another process in the mount refuses a move before the stop, and the unit's own does not"
+}
