@@ -7,6 +7,7 @@ mod clock;
 mod exchange;
 mod leaderless;
 mod link;
+mod message;
 mod one_cluster;
 mod overload;
 pub(crate) mod route;
@@ -26,7 +27,6 @@ use leaseward_http::internal::ProblemBody;
 use leaseward_http::limits::PAGE_MAX;
 use leaseward_http::model::{EventList, Node, NodeList, Prediction};
 use leaseward_state::Code;
-use leaseward_state::internal::plain_type_error;
 use reqwest::{Method, StatusCode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -35,13 +35,14 @@ use tokio::sync::OnceCell;
 
 use crate::api::exchange::{is_of_one_node, share, silent};
 use crate::api::link::{Failure, Link};
+use crate::api::message::{Request, Response, json};
 use crate::api::route::Route;
 use crate::api::target::Target;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::Output;
 
 /// Idempotency key of a change. Every node is sent the same key, so a retry on another node does not apply it twice.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Key(String);
 
 impl Key {
@@ -122,14 +123,18 @@ impl Api {
     }
 
     /// Returns an object.
-    pub(crate) async fn get<T: DeserializeOwned>(&self, route: impl Into<Route>) -> Result<T, Diagnostic> {
+    pub(crate) fn get<T: DeserializeOwned>(&self, route: impl Into<Route>) -> Response<'_, T> {
         let route = route.into().with("consistency", &self.consistency);
-        self.send(Method::GET, &route, None::<&()>, &[]).await
+        self.send(Method::GET, route, None::<&()>, &[])
     }
 
     /// Returns a list, with the items of all its pages.
-    pub(crate) async fn list<T: DeserializeOwned>(&self, route: impl Into<Route>) -> Result<T, Diagnostic> {
+    pub(crate) fn list<T: DeserializeOwned>(&self, route: impl Into<Route>) -> Response<'_, T> {
         let route = route.into().with("limit", PAGE_MAX);
+        Response::new(route.clone(), Box::pin(self.all_pages(route)))
+    }
+
+    async fn all_pages(&self, route: Route) -> Result<Vec<u8>, Diagnostic> {
         let strange = |why: &str| {
             Diagnostic::new(Code::MalformedMessage, format!("unexpected response from {}: {why}", route.as_str()))
         };
@@ -147,101 +152,73 @@ impl Api {
             };
             items.append(others);
         }
-        serde_json::from_value(whole).map_err(|error| strange(&plain_type_error(&error.to_string())))
+        Ok(json(&whole))
     }
 
     /// Requests a change.
-    pub(crate) async fn call<T: DeserializeOwned>(
+    pub(crate) fn call<T: DeserializeOwned>(
         &self,
         method: Method,
         route: impl Into<Route>,
-        body: Option<&(impl Serialize + Sync)>,
-    ) -> Result<T, Diagnostic> {
-        self.send(method, route, body, &[]).await
+        body: Option<&impl Serialize>,
+    ) -> Response<'_, T> {
+        self.send(method, route, body, &[])
     }
 
     /// As [`Api::call`], for a change that may be a retry. It is applied once per key.
-    pub(crate) async fn call_again<T: DeserializeOwned>(
+    pub(crate) fn call_again<T: DeserializeOwned>(
         &self,
         key: &Key,
         method: Method,
         route: impl Into<Route>,
-        body: Option<&(impl Serialize + Sync)>,
-    ) -> Result<T, Diagnostic> {
-        self.send_as(key, method, route.into(), body, &[]).await
+        body: Option<&impl Serialize>,
+    ) -> Response<'_, T> {
+        let request = Request { key: key.clone(), ..Request::new(method, route.into(), body.map(json), &[]) };
+        Response::new(request.route.clone(), Box::pin(self.send_or_show(request)))
     }
 
     /// As [`Api::call`], with headers.
-    pub(crate) async fn send<T: DeserializeOwned>(
+    pub(crate) fn send<T: DeserializeOwned>(
         &self,
         method: Method,
         route: impl Into<Route>,
-        body: Option<&(impl Serialize + Sync)>,
+        body: Option<&impl Serialize>,
         headers: &[(&'static str, String)],
-    ) -> Result<T, Diagnostic> {
-        self.send_as(&Key::new(), method, route.into(), body, headers).await
+    ) -> Response<'_, T> {
+        let request = Request::new(method, route.into(), body.map(json), headers);
+        Response::new(request.route.clone(), Box::pin(self.send_or_show(request)))
     }
 
-    async fn send_as<T: DeserializeOwned>(
-        &self,
-        key: &Key,
-        method: Method,
-        route: Route,
-        body: Option<&(impl Serialize + Sync)>,
-        headers: &[(&'static str, String)],
-    ) -> Result<T, Diagnostic> {
-        if let (Some(output), true) = (&self.dry_run, method != Method::GET) {
-            let path = route.as_str();
-            if leaseward_http::can_be_tried(path) {
-                let prediction = self.foresee(method, route, body, headers).await?;
-                crate::output::prediction::show(output, &prediction)?;
-                return Err(Diagnostic::new("", "").exit(0));
-            }
-            let body = body.map(|body| serde_json::to_string(body).unwrap_or_default()).unwrap_or_default();
-            return Err(Diagnostic::new("", format!("would send: {method} {path} {body}")).exit(0));
+    /// Sends a request. In a dry run, a change is shown instead, and the command ends.
+    async fn send_or_show(&self, request: Request) -> Result<Vec<u8>, Diagnostic> {
+        let Some(output) = self.dry_run.as_ref().filter(|_| request.method != Method::GET) else {
+            return self.deliver(request).await;
+        };
+        if leaseward_http::can_be_tried(request.route.as_str()) {
+            crate::output::prediction::show(output, &self.predict(request).await?)?;
+            return Err(Diagnostic::new("", "").exit(0));
         }
-        self.ask(key, method, route.as_str(), body, headers).await
+        Err(Diagnostic::new("", format!("would send: {request}")).exit(0))
     }
 
-    async fn ask<T: DeserializeOwned>(
-        &self,
-        key: &Key,
-        method: Method,
-        path: &str,
-        body: Option<&(impl Serialize + Sync)>,
-        headers: &[(&'static str, String)],
-    ) -> Result<T, Diagnostic> {
-        let bytes = self
-            .exchange_with_retries(&method, path, &|request| {
-                let mut request = request;
-                if method != Method::GET {
-                    request = request.header("Idempotency-Key", &key.0);
-                }
-                for (name, value) in headers {
-                    request = request.header(*name, value);
-                }
-                match body {
-                    Some(body) => request.json(body),
-                    None => request,
-                }
-            })
-            .await?;
-        let bytes = if bytes.is_empty() { b"null".to_vec() } else { bytes };
-        serde_json::from_slice(&bytes).map_err(|error| {
-            Diagnostic::new(Code::MalformedMessage, format!("unexpected response from {path}: {error}"))
-        })
+    async fn deliver(&self, request: Request) -> Result<Vec<u8>, Diagnostic> {
+        self.exchange_with_retries(&request.method, request.route.as_str(), &|builder| request.fill(builder)).await
     }
 
     /// Returns the predicted effect of a change, without making it.
-    pub(crate) async fn foresee(
+    pub(crate) fn foresee(
         &self,
         method: Method,
         route: impl Into<Route>,
-        body: Option<&(impl Serialize + Sync)>,
+        body: Option<&impl Serialize>,
         headers: &[(&'static str, String)],
-    ) -> Result<Prediction, Diagnostic> {
-        let route = route.into().with("dry_run", true);
-        self.ask(&Key::new(), method, route.as_str(), body, headers).await
+    ) -> Response<'_, Prediction> {
+        self.predict(Request::new(method, route.into(), body.map(json), headers))
+    }
+
+    fn predict(&self, request: Request) -> Response<'_, Prediction> {
+        let request = Request { key: Key::new(), route: request.route.with("dry_run", true), ..request };
+        Response::new(request.route.clone(), Box::pin(self.deliver(request)))
     }
 
     /// Returns the address that responded last, unless it is a UNIX socket.

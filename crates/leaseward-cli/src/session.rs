@@ -4,6 +4,7 @@ use std::future::Future;
 use std::io::{IsTerminal, stdin, stdout};
 use std::time::Duration;
 
+use futures_util::future::LocalBoxFuture;
 use leaseward_state::Code;
 use serde_json::Value;
 
@@ -21,6 +22,20 @@ const REFRESH_EACH: Duration = Duration::from_secs(1);
 
 /// The retry interval while the cluster is unavailable.
 const RETRY_AFTER: Duration = Duration::from_millis(300);
+
+/// A command's part in a watch or a wait. It is boxed, so that those loops are compiled once.
+type Step<'a, T> = LocalBoxFuture<'a, Result<T, Diagnostic>>;
+
+/// What a command waits for.
+trait Condition {
+    fn holds(&mut self) -> Step<'_, bool>;
+}
+
+impl<F: AsyncFnMut() -> Result<bool, Diagnostic>> Condition for F {
+    fn holds(&mut self) -> Step<'_, bool> {
+        Box::pin(self())
+    }
+}
 
 /// Whether watched output changes only with events, or also between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,9 +116,9 @@ impl Session {
     where
         F: Future<Output = Result<(), Diagnostic>>,
     {
-        self.show_moving(|| {
+        self.watch(&mut || {
             let shown = once();
-            async { shown.await.map(|()| RefreshMode::WithEvents) }
+            Box::pin(async { shown.await.map(|()| RefreshMode::WithEvents) })
         })
         .await
     }
@@ -113,6 +128,10 @@ impl Session {
     where
         F: Future<Output = Result<RefreshMode, Diagnostic>>,
     {
+        self.watch(&mut || Box::pin(once())).await
+    }
+
+    async fn watch<'a>(&self, once: &mut dyn FnMut() -> Step<'a, RefreshMode>) -> Result<(), Diagnostic> {
         if !self.global.watch {
             return once().await.map(drop);
         }
@@ -175,13 +194,17 @@ impl Session {
         what: &str,
         mut holds: impl AsyncFnMut() -> Result<bool, Diagnostic>,
     ) -> Result<(), Diagnostic> {
+        self.wait_for(left, what, &mut holds).await
+    }
+
+    async fn wait_for(&self, left: Duration, what: &str, condition: &mut dyn Condition) -> Result<(), Diagnostic> {
         // In the remainder of a wait, a missing response does not show that the cluster is down.
         let mut unanswered = (left >= self.global.timeout).then(|| "the cluster did not respond".to_owned());
         let comes_true = async {
             loop {
                 let looked = async {
                     let after = self.revision().await?;
-                    Ok((after, holds().await?))
+                    Ok((after, condition.holds().await?))
                 };
                 let is_calm = match looked.await {
                     Ok((_, true)) => return Ok(()),

@@ -16,7 +16,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 
 use leaseward_sync::patterns::Patterns;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use serde_json::Value;
 
 use crate::config::spec::SetPolicy;
@@ -206,13 +206,15 @@ impl Spec {
     }
 
     fn from_json(kind: Kind, keys: &Value) -> serde_json::Result<Self> {
+        // The API reads specs from text. Reading them from a `Value` would compile each one again.
+        let text = serde_json::to_vec(keys)?;
         match kind {
-            Kind::Policy => Deserialize::deserialize(keys).map(Self::Policy),
-            Kind::Receiver => Deserialize::deserialize(keys).map(Self::Receiver),
-            Kind::Set => Deserialize::deserialize(keys).map(Self::Set),
-            Kind::Server => Deserialize::deserialize(keys).map(Self::Server),
-            Kind::Service => Deserialize::deserialize(keys).map(Self::Service),
-            Kind::Timer => Deserialize::deserialize(keys).map(Self::Timer),
+            Kind::Policy => serde_json::from_slice(&text).map(Self::Policy),
+            Kind::Receiver => serde_json::from_slice(&text).map(Self::Receiver),
+            Kind::Set => serde_json::from_slice(&text).map(Self::Set),
+            Kind::Server => serde_json::from_slice(&text).map(Self::Server),
+            Kind::Service => serde_json::from_slice(&text).map(Self::Service),
+            Kind::Timer => serde_json::from_slice(&text).map(Self::Timer),
         }
     }
 

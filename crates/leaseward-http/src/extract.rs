@@ -6,7 +6,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use axum::body::Bytes;
-use axum::extract::rejection::BytesRejection;
+use axum::extract::rejection::{BytesRejection, QueryRejection};
 use axum::extract::{FromRequest, FromRequestParts, Query, Request};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
@@ -45,22 +45,27 @@ pub(crate) struct Body<T>(pub(crate) T);
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
     type Rejection = Fault;
 
-    async fn from_request(request: Request, state: &S) -> Result<Self, Fault> {
-        let given = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-        let kind = given.map(|value| value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
-        // Requiring the content type forces a CORS preflight, which keeps other sites' pages from posting here.
-        if kind.as_deref() != Some("application/json") {
-            let given = given.unwrap_or("an unspecified type");
-            let detail = format!("the body must be application/json, not {given}");
-            return Err(problem::of(Code::MediaType, detail).into());
-        }
-        let body_hash = request.extensions().get::<BodyHash>().cloned();
-        let bytes = bytes(Bytes::from_request(request, state).await)?;
-        if let Some(BodyHash(body_hash)) = body_hash {
-            body_hash.set(blake3::hash(&bytes)).ok();
-        }
-        decode(&bytes).map(Self)
+    async fn from_request(request: Request, _: &S) -> Result<Self, Fault> {
+        decode(&json_bytes(request).await?).map(Self)
     }
+}
+
+/// Reads a body that is declared as JSON, and records its hash.
+async fn json_bytes(request: Request) -> Result<Bytes, Fault> {
+    let given = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let kind = given.map(|value| value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
+    // Requiring the content type forces a CORS preflight, which keeps other sites' pages from posting here.
+    if kind.as_deref() != Some("application/json") {
+        let given = given.unwrap_or("an unspecified type");
+        let detail = format!("the body must be application/json, not {given}");
+        return Err(problem::of(Code::MediaType, detail).into());
+    }
+    let body_hash = request.extensions().get::<BodyHash>().cloned();
+    let bytes = bytes(Bytes::from_request(request, &()).await)?;
+    if let Some(BodyHash(body_hash)) = body_hash {
+        body_hash.set(blake3::hash(&bytes)).ok();
+    }
+    Ok(bytes)
 }
 
 /// A JSON body that may be left out.
@@ -87,10 +92,12 @@ pub(crate) fn bytes(read: Result<Bytes, BytesRejection>) -> Result<Bytes, Fault>
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Fault> {
-    serde_json::from_slice(bytes).map_err(|error| {
-        let code = if error.is_data() { Code::Invalid } else { Code::BadValue };
-        suggest::problem(&error.to_string(), code).into()
-    })
+    serde_json::from_slice(bytes).map_err(bad_body)
+}
+
+fn bad_body(error: serde_json::Error) -> Fault {
+    let code = if error.is_data() { Code::Invalid } else { Code::BadValue };
+    suggest::problem(&error.to_string(), code).into()
 }
 
 /// The query, without the parameters that every read accepts.
@@ -120,29 +127,31 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
     type Rejection = Fault;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Fault> {
-        let can_be_tried = !parts.method.is_safe() && accepts_dry_run(parts.uri.path());
-        let is_common = |word: &str| COMMON.contains(&word) || (word == DRY_RUN && can_be_tried);
-        let query = parts.uri.query().unwrap_or_default();
-        for name in COMMON.into_iter().chain([DRY_RUN]) {
-            word(query, name)?;
-        }
-        let own: Vec<&str> =
-            query.split('&').filter(|pair| !is_common(pair.split('=').next().unwrap_or_default())).collect();
-        let unreadable = |why: String| Fault::from(problem::of(Code::BadValue, why));
-        let uri: Uri =
-            format!("/?{}", own.join("&")).parse().map_err(|_| unreadable("malformed query string".into()))?;
-        match Query::<T>::try_from_uri(&uri) {
-            Ok(Query(params)) => Ok(Self(params)),
-            Err(error) => {
-                let text = error.body_text();
-                let message = text.rsplit_once("query string: ").map_or(text.as_str(), |(_, message)| message);
-                // A wrong value is named as `key: what is wrong`.
-                let inner = message.split_once(": ").map_or(message, |(_, inner)| inner);
-                let message = if inner.starts_with("unknown ") { inner } else { message };
-                Err(suggest::problem(message, Code::Invalid).into())
-            }
-        }
+        let Query(params) = Query::try_from_uri(&own_query(parts)?).map_err(bad_query)?;
+        Ok(Self(params))
     }
+}
+
+/// Returns a URI with only the route's own parameters.
+fn own_query(parts: &Parts) -> Result<Uri, Fault> {
+    let can_be_tried = !parts.method.is_safe() && accepts_dry_run(parts.uri.path());
+    let is_common = |word: &str| COMMON.contains(&word) || (word == DRY_RUN && can_be_tried);
+    let query = parts.uri.query().unwrap_or_default();
+    for name in COMMON.into_iter().chain([DRY_RUN]) {
+        word(query, name)?;
+    }
+    let own: Vec<&str> =
+        query.split('&').filter(|pair| !is_common(pair.split('=').next().unwrap_or_default())).collect();
+    format!("/?{}", own.join("&")).parse().map_err(|_| problem::of(Code::BadValue, "malformed query string").into())
+}
+
+fn bad_query(error: QueryRejection) -> Fault {
+    let text = error.body_text();
+    let message = text.rsplit_once("query string: ").map_or(text.as_str(), |(_, message)| message);
+    // A wrong value is named as `key: what is wrong`.
+    let inner = message.split_once(": ").map_or(message, |(_, inner)| inner);
+    let message = if inner.starts_with("unknown ") { inner } else { message };
+    suggest::problem(message, Code::Invalid).into()
 }
 
 /// The parameter that requests the predicted effect of a write.

@@ -59,8 +59,13 @@ pub struct Kind {
     pub max: usize,
 }
 
-fn options(limit: usize) -> impl Options {
-    bincode::DefaultOptions::new().with_fixint_encoding().with_limit(limit as u64).reject_trailing_bytes()
+/// Has no limit, for which bincode would compile every type again, and pass over each value twice.
+fn options() -> impl Options {
+    bincode::DefaultOptions::new().with_fixint_encoding().reject_trailing_bytes()
+}
+
+fn append<T: Serialize>(out: &mut Vec<u8>, value: &T) {
+    options().serialize_into(out, value).expect("plain types without serde attributes encode");
 }
 
 /// Encodes `value`, without an envelope.
@@ -68,7 +73,9 @@ fn options(limit: usize) -> impl Options {
 /// # Panics
 /// If the type cannot be encoded, which is a bug in the type.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    options(usize::MAX >> 1).serialize(value).expect("plain types without serde attributes encode")
+    let mut out = Vec::with_capacity(encoded_len(value));
+    append(&mut out, value);
+    out
 }
 
 /// Decodes a value from bytes without an envelope.
@@ -76,12 +83,12 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 /// # Errors
 /// [`CodecError::Damaged`] if the bytes do not hold such a value, or have trailing data.
 pub fn decode<T: DeserializeOwned>(kind: &'static str, bytes: &[u8]) -> Result<T, CodecError> {
-    options(bytes.len()).deserialize(bytes).map_err(|_| CodecError::Damaged(kind))
+    options().with_limit(bytes.len() as u64).deserialize(bytes).map_err(|_| CodecError::Damaged(kind))
 }
 
 /// Returns the encoded size of `value` in bytes, without an envelope.
 pub fn encoded_len<T: Serialize>(value: &T) -> usize {
-    options(usize::MAX >> 1).serialized_size(value).map_or(usize::MAX, |size| size as usize)
+    options().serialized_size(value).map_or(usize::MAX, |size| size as usize)
 }
 
 /// Returns `payload` in an envelope.
@@ -108,7 +115,7 @@ pub fn seal_value<T: Serialize>(kind: Kind, value: &T) -> Result<Vec<u8>, CodecE
     }
     let mut out = Vec::with_capacity(ENVELOPE_BYTES + size);
     out.extend_from_slice(&[0; ENVELOPE_BYTES]);
-    options(usize::MAX >> 1).serialize_into(&mut out, value).expect("plain types without serde attributes encode");
+    append(&mut out, value);
     put_head(kind, &mut out);
     Ok(out)
 }

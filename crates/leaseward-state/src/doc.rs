@@ -22,7 +22,31 @@ use crate::refusal::Refusal;
 pub trait Document: Serialize + DeserializeOwned {
     /// Returns the lowest feature level that can read this value.
     fn level(&self) -> u32;
+
+    /// Returns the value as CBOR.
+    fn encode(&self) -> Vec<u8> {
+        to_cbor(self)
+    }
+
+    /// Reads a value from CBOR, without the checks of [`RawDoc::read`].
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        from_cbor(bytes)
+    }
 }
+
+/// Repeats the provided methods of [`Document`] for a type in messages, which every other crate would compile again.
+macro_rules! compiled_once {
+    () => {
+        fn encode(&self) -> Vec<u8> {
+            $crate::doc::to_cbor(self)
+        }
+
+        fn decode(bytes: &[u8]) -> Option<Self> {
+            $crate::doc::from_cbor(bytes)
+        }
+    };
+}
+pub(crate) use compiled_once;
 
 /// Defines a struct that can gain fields. Each field names the feature level that introduced it, as in
 /// `pub user: Option<String> = since HOOK_USERS`. A field's own type cannot change afterwards.
@@ -78,7 +102,7 @@ pub struct RawDoc {
 impl RawDoc {
     /// Encodes a value.
     pub fn new(value: &impl Document) -> Self {
-        Self { level: value.level(), body: to_cbor(value).into() }
+        Self { level: value.level(), body: value.encode().into() }
     }
 
     /// Returns the lowest feature level that can read it.
@@ -96,7 +120,7 @@ impl RawDoc {
             return Err(Refusal::FeatureLevel { needs: self.level, level: FEATURE_LEVEL });
         }
         let malformed = "the document is malformed, or has a field that its feature level lacks";
-        let value = from_cbor(self.body.as_slice()).filter(|value| Self::new(value) == *self);
+        let value = T::decode(self.body.as_slice()).filter(|value| Self::new(value) == *self);
         value.ok_or_else(|| Refusal::Invalid(malformed.into()))
     }
 }

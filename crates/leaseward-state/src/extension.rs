@@ -56,6 +56,8 @@ impl From<SetExtension> for Extension {
 }
 
 impl Document for Extension {
+    crate::doc::compiled_once!();
+
     fn level(&self) -> u32 {
         match self {
             Self::Server(added) => added.level(),

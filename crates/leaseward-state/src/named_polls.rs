@@ -18,6 +18,8 @@ macro_rules! named_polls {
         }
 
         impl Document for NamedPoll {
+            crate::doc::compiled_once!();
+
             fn level(&self) -> u32 {
                 match self { $(Self::$name(_) => $level,)* }
             }

@@ -127,7 +127,11 @@ fn text(value: &Value) -> String {
 
 /// Prints a list: the document as it came, or its items.
 pub(crate) fn list(output: &Output, document: &impl Serialize, columns: &[Column]) -> Result<(), Diagnostic> {
-    let document = to_value(document);
+    print_list(output, &to_value(document), columns);
+    Ok(())
+}
+
+fn print_list(output: &Output, document: &Value, columns: &[Column]) {
     let empty = Vec::new();
     let items = document["items"].as_array().unwrap_or(&empty);
     match output {
@@ -135,22 +139,24 @@ pub(crate) fn list(output: &Output, document: &impl Serialize, columns: &[Column
         Output::JsonLines => items.iter().for_each(|item| document_line(&item.to_string())),
         Output::Name => items.iter().for_each(|item| name_line(&name(item))),
         Output::Field(path) => items.iter().for_each(|item| field_line(&at_path(item, path))),
-        Output::Json | Output::Yaml => document_as(output, &document),
+        Output::Json | Output::Yaml => document_as(output, document),
     }
-    Ok(())
 }
 
 /// Prints one object.
 pub(crate) fn object(output: &Output, object: &impl Serialize, columns: &[Column]) -> Result<(), Diagnostic> {
-    let object = to_value(object);
-    match output {
-        Output::Table | Output::Wide => print_table(std::slice::from_ref(&object), columns, *output == Output::Wide),
-        Output::JsonLines => document_line(&object.to_string()),
-        Output::Name => name_line(&name(&object)),
-        Output::Field(path) => field_line(&at_path(&object, path)),
-        Output::Json | Output::Yaml => document_as(output, &object),
-    }
+    print_object(output, &to_value(object), columns);
     Ok(())
+}
+
+fn print_object(output: &Output, object: &Value, columns: &[Column]) {
+    match output {
+        Output::Table | Output::Wide => print_table(std::slice::from_ref(object), columns, *output == Output::Wide),
+        Output::JsonLines => document_line(&object.to_string()),
+        Output::Name => name_line(&name(object)),
+        Output::Field(path) => field_line(&at_path(object, path)),
+        Output::Json | Output::Yaml => document_as(output, object),
+    }
 }
 
 fn document_as(output: &Output, document: &Value) {

@@ -12,6 +12,20 @@ pub(super) fn counter<P: Atomic>(name: &str, help: &str, labels: &[&str]) -> Gen
     GenericCounterVec::new(options(name, help), labels).expect("the names are valid")
 }
 
+fn labelled_gauge(labels: &[&str], values: &[&str], value: f64) -> Metric {
+    let pair = |(&label, &value): (&&str, &&str)| {
+        let mut pair = LabelPair::default();
+        pair.set_name(label.to_owned());
+        pair.set_value(value.to_owned());
+        pair
+    };
+    let (mut metric, mut gauge) = (Metric::default(), Gauge::default());
+    gauge.set_value(value);
+    metric.set_gauge(gauge);
+    metric.set_label(labels.iter().zip(values).map(pair).collect());
+    metric
+}
+
 /// The response to a scrape.
 #[derive(Default)]
 pub(super) struct Page(pub(super) String);
@@ -39,24 +53,19 @@ impl Page {
         labels: [&str; N],
         series: impl IntoIterator<Item = ([&'a str; N], f64)>,
     ) {
-        let pair = |(label, value): (&str, &str)| {
-            let mut pair = LabelPair::default();
-            pair.set_name(label.to_owned());
-            pair.set_value(value.to_owned());
-            pair
-        };
-        let metrics = series.into_iter().map(|(values, value)| {
-            let (mut metric, mut gauge) = (Metric::default(), Gauge::default());
-            gauge.set_value(value);
-            metric.set_gauge(gauge);
-            metric.set_label(labels.into_iter().zip(values).map(pair).collect());
-            metric
-        });
+        let mut metrics = Vec::new();
+        for (values, value) in series {
+            metrics.push(labelled_gauge(&labels, &values, value));
+        }
+        self.gauge_family(name, help, metrics);
+    }
+
+    fn gauge_family(&mut self, name: &str, help: &str, metrics: Vec<Metric>) {
         let (mut family, options) = (MetricFamily::default(), options(name, help));
         family.set_name(options.fq_name());
         family.set_help(options.help);
         family.set_field_type(MetricType::GAUGE);
-        family.set_metric(metrics.collect());
+        family.set_metric(metrics);
         self.encode(family);
     }
 

@@ -22,6 +22,8 @@ macro_rules! named_commands {
         }
 
         impl Document for NamedCommand {
+            crate::doc::compiled_once!();
+
             fn level(&self) -> u32 {
                 match self { $(Self::$name(command) => command.level(),)* }
             }
