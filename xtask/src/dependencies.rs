@@ -20,7 +20,7 @@ const FLOORS: &[(&str, &[&str])] = &[
     ("leaseward-node", &["leaseward-state", "leaseward-os"]),
     ("leaseward-sync", &["leaseward-state", "leaseward-os"]),
     ("leaseward-import", &["leaseward-state"]),
-    ("leaseward-etcd", &["leaseward-state", "leaseward-raft"]),
+    ("leaseward-etcd", &["leaseward-state", "leaseward-os", "leaseward-raft"]),
     (
         "leaseward-core",
         &[
@@ -35,7 +35,14 @@ const FLOORS: &[(&str, &[&str])] = &[
     ),
     (
         "leaseward-http",
-        &["leaseward-core", "leaseward-state", "leaseward-raft", "leaseward-failover", "leaseward-sync"],
+        &[
+            "leaseward-core",
+            "leaseward-state",
+            "leaseward-os",
+            "leaseward-raft",
+            "leaseward-failover",
+            "leaseward-sync",
+        ],
     ),
     ("leaseward", &["leaseward-core", "leaseward-etcd", "leaseward-http"]),
     (

@@ -10,6 +10,9 @@ pub(crate) mod style;
 mod yaml;
 
 use std::sync::OnceLock;
+use std::time::Duration;
+
+use similar::TextDiff;
 
 use crate::args::OutputFlags;
 
@@ -23,4 +26,9 @@ pub(crate) fn init(flags: OutputFlags) {
 /// Returns the flags, which are all off before [`init`].
 pub(crate) fn flags() -> OutputFlags {
     FLAGS.get().copied().unwrap_or_default()
+}
+
+/// Compares two texts by line. The shortest diff of large, unrelated texts takes minutes, so they get a longer one.
+pub(crate) fn line_diff<'a>(old: &'a str, new: &'a str) -> TextDiff<'a, 'a, 'a, str> {
+    TextDiff::configure().timeout(Duration::from_secs(1)).diff_lines(old, new)
 }

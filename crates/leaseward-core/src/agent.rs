@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_node::{Adopted, NodeConfig, NodeEvent, Supervisor, Watchdog, boot_id, fence};
+use leaseward_os::internal::{TaskSet, spawn, spawn_blocking};
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::machine::MachineProfile;
@@ -35,7 +36,6 @@ use leaseward_state::session::Incarnation;
 use leaseward_state::{Code, Command, ServerName};
 use leaseward_sync::member::{Report, Wanted};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::{AbortOnDropHandle, TaskTracker};
@@ -76,7 +76,7 @@ fn failed(code: impl Into<String>, why: String) -> Error {
 
 /// Runs work that may wait for the disk.
 async fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    spawn_blocking(work).await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 /// Opens the machine's watchdog. Opening pets it, so a running one is left to reset the machine while a server is
@@ -178,7 +178,7 @@ impl Agent {
             let run_mark = run_mark.map_err(|error| failed(Code::Io, error.to_string()))?;
 
             let (real_time, network_fence) = (config.real_time, config.network_fence);
-            let level = tokio::task::spawn_blocking(move || fence::level(real_time)).await.unwrap_or_default();
+            let level = spawn_blocking(move || fence::level(real_time)).await.unwrap_or_default();
             if network_fence {
                 leaseward_node::address::check_network_fence()
                     .await
@@ -249,14 +249,14 @@ impl Agent {
     pub fn run(mut self, adopted: Vec<Adopted>, stop: CancellationToken) -> BoxedFuture<'static, ()> {
         let run: BoxedFuture<'static, ()> = Box::pin(async move {
             let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
-            let reporter = tokio::spawn(crate::agent::reports::send(self.client.clone(), report_queue));
+            let reporter = spawn(crate::agent::reports::send(self.client.clone(), report_queue));
             let (machine, dirs) =
                 (self.config.machine.clone(), (self.config.log_dir.clone(), self.config.run_dir.clone()));
             let readiness = Arc::clone(&self.config.readiness);
-            let drained = tokio::spawn(readiness.follow(self.client.sharing(), machine.clone()));
+            let drained = spawn(readiness.follow(self.client.sharing(), machine.clone()));
             let actions = Actions::new(self.supervisor.clone(), self.kills.clone());
             let sets = config::agent::locations(&self.config);
-            let answering = tokio::spawn(queries::answer(self.client.sharing(), machine, dirs, sets, actions));
+            let answering = spawn(queries::answer(self.client.sharing(), machine, dirs, sets, actions));
 
             let (given, own_node) = (self.config.blobs.clone(), self.own_node.clone());
             let own_blobs = move || given.clone().or_else(|| own_node.blobs());
@@ -265,7 +265,7 @@ impl Agent {
 
             // A reload or a timer's command may outlast the session's TTL, so renewals continue while they end.
             let (stop_requested, stop, renewed) = (stop, CancellationToken::new(), self.config.renewed_while_stopping);
-            let member_stopped = tokio::spawn({
+            let member_stopped = spawn({
                 let (stop_requested, stop, tasks) = (stop_requested.clone(), stop.clone(), self.tasks.clone());
                 async move {
                     stop_requested.cancelled().await;
@@ -299,7 +299,7 @@ impl Agent {
         // The agent runs in its own task, so that a wait for the disk does not block the runtime's other tasks.
         Box::pin(async move {
             if let Err(Ok(panic)) =
-                AbortOnDropHandle::new(tokio::spawn(run)).await.map_err(tokio::task::JoinError::try_into_panic)
+                AbortOnDropHandle::new(spawn(run)).await.map_err(tokio::task::JoinError::try_into_panic)
             {
                 std::panic::resume_unwind(panic);
             }
@@ -319,7 +319,7 @@ impl Agent {
     ) {
         let mut set_reports = BTreeMap::new();
         let (publish, network) = watch::channel(None);
-        let mut monitor = JoinSet::new();
+        let mut monitor = TaskSet::new();
         let (addresses, leftovers) = (self.supervisor.addresses().clone(), self.supervisor.leftovers());
         monitor.spawn(network::monitor(addresses, leftovers, self.gateways.clone(), publish));
         let (publish, disks) = watch::channel(None);
@@ -338,7 +338,7 @@ impl Agent {
                 }
             };
 
-            let (mut reporters, keeper, id) = (JoinSet::new(), &session.keeper, session.keeper.session());
+            let (mut reporters, keeper, id) = (TaskSet::new(), &session.keeper, session.keeper.session());
             let reporter =
                 || Reporter { client: self.client.clone(), machine: self.config.machine.clone(), session: id };
             reporters.spawn(reporter().run(network.clone(), inherited == Some(id)));
@@ -490,7 +490,7 @@ impl Agent {
     /// server has one.
     async fn sweep(&self, adopted: &mut Vec<Adopted>) -> (Vec<(ServerName, Certificate)>, bool) {
         adopted.clear();
-        let mut ends = JoinSet::new();
+        let mut ends = TaskSet::new();
         let Ok(living) = self.supervisor.status().await else { return (Vec::new(), false) };
         for server in living {
             let supervisor = self.supervisor.clone();

@@ -2,6 +2,7 @@
 //!
 //! Invariant: a shutdown waits for the task, from the moment at which it is spawned.
 
+use leaseward_os::internal::spawn;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -24,7 +25,7 @@ impl Background {
         let (stop, guard) = (client.closing(), client.work_guard());
         let (publish, outcome) = watch::channel(None);
         let work = Box::pin(work(stop.clone()));
-        tokio::spawn(async move {
+        spawn(async move {
             publish.send_replace(Some(work.await));
             drop(guard);
         });

@@ -5,7 +5,7 @@
 //!
 //! The agent parts of servers and config are the exception. They outlive a session, so `agent.rs` drives them itself.
 
-use tokio::task::JoinSet;
+use leaseward_os::internal::TaskSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -31,8 +31,8 @@ pub(crate) fn start_agents(
     session: &AgentContext<'_>,
     graceful: &TaskTracker,
     stop: &CancellationToken,
-) -> JoinSet<()> {
-    let mut tasks = JoinSet::new();
+) -> TaskSet<()> {
+    let mut tasks = TaskSet::new();
     tasks.spawn(service::agent::run(session));
     graceful.spawn(timer::agent::run(session, stop.clone()));
     tasks

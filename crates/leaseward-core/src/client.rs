@@ -33,6 +33,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::connector::Connector;
 use leaseward_raft_proto::net::internal::prefetch;
@@ -213,7 +214,7 @@ impl Client {
         let Some(owner) = self.owner().cloned() else { return self.own_connection().await };
         retire(&mut *self.shared.connection.lock().await);
         // In a task, because a renewal may be waiting for the same handshake when this request is cancelled.
-        let connecting = tokio::spawn(async move { owner.closed().run_until_cancelled(owner.own_connection()).await });
+        let connecting = spawn(async move { owner.closed().run_until_cancelled(owner.own_connection()).await });
         connecting.await.ok().flatten().unwrap_or_else(|| Err(client_closed()))
     }
 

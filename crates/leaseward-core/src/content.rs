@@ -28,6 +28,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::consensus::state_machine::Published;
 use leaseward_raft::net::wire::RpcResponse;
 use leaseward_raft::{BlobSender, Blobs, BoxedFuture, Frames, NodeId, Replica};
@@ -38,7 +39,6 @@ use leaseward_sync::format::delta::Delta;
 use leaseward_sync::limits::{FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
 use leaseward_sync::{BlobStore, DigestSet, EncodedManifest};
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
 use tracing::warn;
 
 use self::delta_commit::DurableRevision;
@@ -425,7 +425,7 @@ impl QuorumContent {
         self.pins.keep(&digests);
         let digests = self.fetch_shared(digests).await?;
         let (others, rest) = (self.others(), self.other_non_voters());
-        let mut running = JoinSet::new();
+        let mut running = TaskSet::new();
         let mut waiting: Vec<Vec<Digest>> = digests.chunks(FRAMES_ASKED_MAX / 8).map(<[_]>::to_vec).collect();
         waiting.reverse();
         let (mut turn, mut lacking) = (0, Vec::new());

@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::net::internal::last_known;
 use leaseward_raft_proto::net::is_here;
@@ -120,7 +121,7 @@ impl Voter {
         if *look_at <= Instant::now() {
             *look_at = Instant::now() + SILENT_LOOK_EACH;
             let voter = Arc::clone(self);
-            tokio::spawn(async move {
+            spawn(async move {
                 match voter.ask(&RpcRequest::Ping, ATTEMPT, &[]).await {
                     Ok(_) => info!(voter = voter.address, "voter is responding again"),
                     Err(error) => debug!(voter = voter.address, %error, "voter is still not responding"),

@@ -28,13 +28,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use leaseward_os::internal::{TaskSet, spawn};
 use leaseward_raft::BoxedFuture;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::internal::{ADDRESSES_FILE, keep_addresses_in};
 use leaseward_raft::tls::{Tls, TlsFiles};
 use leaseward_state::{Code, MachineName};
 use leaseward_sync::member::template::{self, Filler};
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -109,7 +109,7 @@ impl Cluster {
         tls.enrolled()?;
         let addresses = leaseward_state::value::peers(addresses)?;
         let client = Client::with_connector(addresses, Connector::Machine(tls));
-        client.keep(Some(Arc::new(AbortOnDropHandle::new(tokio::spawn(saved_addresses)))));
+        client.keep(Some(Arc::new(AbortOnDropHandle::new(spawn(saved_addresses)))));
         client.learn().await?;
         Ok(Self::with_client(client))
     }
@@ -195,7 +195,7 @@ async fn start(mut config: AgentConfig, client: Client, upkeep: Upkeep) -> Resul
     let task = Background::spawn(&client, |stop| {
         let (handle, exit) = (handle.clone(), exit.clone());
         let run = async move {
-            let _upkeep = JoinSet::from_iter(upkeep);
+            let _upkeep = TaskSet::from_iter(upkeep);
             let hand_over = async {
                 stop.cancelled().await;
                 let outcome = if exit.is_cancelled() { Ok(()) } else { handle.hand_over().await };

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::{Code, Refusal};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -158,7 +159,7 @@ async fn run_terms(request: LeaseRequest, singleton: Arc<impl Singleton>) -> Res
 async fn run_term(singleton: Arc<impl Singleton>, lease: &Lease, stop: &CancellationToken, closing: CancellationToken) {
     let (name, token) = (lease.name(), lease.token());
     info!(lease = %name, %token, "singleton term began");
-    let mut task = tokio::spawn(run_until_deadline(singleton, lease.lend()));
+    let mut task = spawn(run_until_deadline(singleton, lease.lend()));
     let overdue = async {
         stop.run_until_cancelled(lease.lost()).await;
         lease.resign();

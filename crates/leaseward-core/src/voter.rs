@@ -11,13 +11,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::internal::Hosting;
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_raft::{Replica, Settings, Start, StartError, StartOptions};
 use leaseward_state::Code;
 use leaseward_sync::BlobStore;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use crate::capabilities;
 use crate::content::QuorumContent;
@@ -34,7 +34,7 @@ pub struct Voter {
     replica: Replica,
     content: Arc<QuorumContent>,
     /// Ends with the voter.
-    _tasks: JoinSet<()>,
+    _tasks: TaskSet<()>,
 }
 
 impl Voter {
@@ -82,7 +82,7 @@ impl Voter {
             let shared = Arc::new(content.clone());
             replica.check_publications(Arc::<QuorumContent>::downgrade(&shared));
             replica.serve_blobs(Arc::new(content.local()));
-            let mut tasks = JoinSet::new();
+            let mut tasks = TaskSet::new();
             tasks.spawn(content.clone().catch_up());
             tasks.spawn(content.clone().maintain_home());
             tasks.spawn(audit_log::run(replica.published(), settings_data.clone()));

@@ -20,6 +20,7 @@ use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::limits::PLAINTEXT_LISTED_FOR;
 use leaseward_raft::net::caller::starts_handshake;
 use leaseward_raft::net::internal::{Throttle, borrowing_slots};
@@ -32,7 +33,6 @@ use leaseward_raft::{BoxedFuture, Replica};
 use rustix::net::sockopt;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio::task::coop::has_budget_remaining;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -59,7 +59,7 @@ pub fn serve(
         endpoint.hosts().into_iter().for_each(|host| replica.certify_host(host));
         let ((slots, capacity), throttle) = (borrowing_slots(CONNECTIONS_MAX), Arc::new(Throttle::default()));
         let (node, mut tasks) = Node::start(replica, endpoint, capacity, stop.clone());
-        let (mut connections, open) = (JoinSet::new(), node.metrics.in_use.with_label_values(&["connections"]));
+        let (mut connections, open) = (TaskSet::new(), node.metrics.in_use.with_label_values(&["connections"]));
         rustix::net::listen(&listener, ACCEPT_BACKLOG).ok();
         info!(address = %node.endpoint.listen, "etcd API listening");
         loop {

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use leaseward_os::internal::{TaskSet, spawn_blocking};
 use leaseward_raft::Replica;
 use leaseward_raft::net::wire::{Renewal, Renewed};
 use leaseward_raft::runtime::clock::wall_millis;
@@ -15,7 +16,6 @@ use leaseward_state::propose::Propose;
 use leaseward_state::{Command, Reply, SessionId, State, UnixMillis};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
-use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -83,7 +83,7 @@ impl Node {
         endpoint: Endpoint,
         connections: usize,
         stop: CancellationToken,
-    ) -> (Arc<Self>, JoinSet<()>) {
+    ) -> (Arc<Self>, TaskSet<()>) {
         let ((readers, reads), (renewers, renewals)) = (mpsc::channel(CALLS_MAX), mpsc::channel(STREAMS_MAX));
         let hash = blake3::hash(&replica.cluster().to_le_bytes());
         let lanes = |small, large| Lanes { small: Pool::new(small), large: Pool::new(large) };
@@ -121,7 +121,7 @@ impl Node {
             renewers,
         });
         node.metrics.register(node.replica.registry());
-        let (mut tasks, hub, rest) = (JoinSet::new(), Arc::clone(&node), Arc::clone(&node));
+        let (mut tasks, hub, rest) = (TaskSet::new(), Arc::clone(&node), Arc::clone(&node));
         tasks.spawn(batch_reads(Arc::clone(&node), reads));
         tasks.spawn(batch_renewals(node.replica.clone(), renewals));
         tasks.spawn(async move { hub.hub.run().await });

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use hyper::body::Bytes;
+use leaseward_os::internal::spawn_on;
 use leaseward_state::internal::kv::{
     self, Compare, Delete, KeyRange, KvCommand, KvError, KvStore, Op, OpResult, Put, Range, Relation, Target, Txn,
     TxnOutcome, number_of,
@@ -235,7 +236,7 @@ impl Drop for Waiter {
             (Arc::clone(&self.call), Txn { compare: vec![is_first], success: Vec::new(), failure: leave });
         // After a failure the key stays until its lease ends.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
-            runtime.spawn(async move { commit(&call, txn).await.ok() });
+            spawn_on(&runtime, async move { commit(&call, txn).await.ok() });
         }
     }
 }

@@ -27,6 +27,7 @@ use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use leaseward_core::CancellationToken;
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::limits::IDLE_TIMEOUT;
 use leaseward_raft::net::caller::starts_handshake;
 use leaseward_raft::net::internal::{Throttle, Traffic};
@@ -36,7 +37,6 @@ use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_raft::tls::{Port, Tls};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -75,7 +75,7 @@ impl Server {
 
 /// Serves until `stop` is cancelled, lets the requests in progress finish, and closes every connection.
 async fn serve_until(mut listener: TcpListener, server: Arc<Server>, stop: CancellationToken) {
-    let (slots, mut connections) = (Slots::new(CONNECTIONS_MAX), JoinSet::new());
+    let (slots, mut connections) = (Slots::new(CONNECTIONS_MAX), TaskSet::new());
     while let Some((stream, _)) = stop.run_until_cancelled(Listener::accept(&mut listener)).await {
         while connections.try_join_next().is_some() {}
         if let Some(slot) = slots.admit().await {

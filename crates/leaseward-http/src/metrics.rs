@@ -13,12 +13,13 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use leaseward_core::internal::problems::{Sources, Survey, list};
+use leaseward_os::internal::{TaskSet, spawn_blocking};
 use leaseward_raft::Replica;
 use leaseward_state::SetName;
 use prometheus::IntCounterVec;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
-use tokio::task::{JoinError, JoinSet, spawn_blocking};
+use tokio::task::JoinError;
 use tokio::time::{Instant, sleep};
 
 use self::counters::Counters;
@@ -39,7 +40,7 @@ pub(crate) struct Metrics {
     counters: Arc<Mutex<Counters>>,
     /// Lets one scrape render at a time, which bounds their CPU and memory use.
     rendering: Arc<Mutex<()>>,
-    task: std::sync::OnceLock<JoinSet<()>>,
+    task: std::sync::OnceLock<TaskSet<()>>,
 }
 
 impl Metrics {
@@ -58,7 +59,7 @@ impl Metrics {
     }
 
     fn start_counting(&self, replica: &Replica) {
-        self.task.get_or_init(|| JoinSet::from_iter([count_events(replica.clone(), Arc::clone(&self.counters))]));
+        self.task.get_or_init(|| TaskSet::from_iter([count_events(replica.clone(), Arc::clone(&self.counters))]));
     }
 
     /// Creates the series that error rates are computed from.

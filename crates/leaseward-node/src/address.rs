@@ -38,10 +38,11 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::FloatingAddress;
 use tokio::sync::Notify;
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::AbortHandle;
 
 use announcer::AnnounceGate;
 pub use connections::{Connection, connections};

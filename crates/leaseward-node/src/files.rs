@@ -14,7 +14,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::internal::{Durability, Replacement, spawn_blocking};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
@@ -237,7 +237,7 @@ fn is_too_large(log: &Path, bytes_max: u64) -> bool {
 /// As [`open_log`], but returns `/dev/null` if the log cannot be opened in time. A log must never cause a failure.
 pub(crate) async fn open_log_or_discard(path: &Path, bytes_max: u64) -> io::Result<fs::File> {
     let owned = path.to_owned();
-    let opening = tokio::task::spawn_blocking(move || open_log(&owned, bytes_max));
+    let opening = spawn_blocking(move || open_log(&owned, bytes_max));
     let why = match tokio::time::timeout(DISK_WRITE_WITHIN, opening).await {
         Ok(Ok(Ok(log))) => return Ok(log),
         Ok(Ok(Err(error))) => error.to_string(),

@@ -16,6 +16,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::name::{LeaseName, MachineName};
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -149,7 +150,7 @@ impl Guarded {
         })?;
         let (tell, ended) = watch::channel(None);
         let (seen, watched) = (status.clone(), init.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             let (at, exit) = launch::wait_for_exit(None, &seen, watched.as_deref(), shim.as_deref(), over).await;
             let proven_at_boottime_ns = at.0;
             let _ =

@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use leaseward_os::internal::{Account, clean_command};
+use leaseward_os::internal::{Account, clean_command, spawn_blocking};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Hook, HookStep};
 use tokio::process::{Child, Command};
@@ -284,9 +284,9 @@ impl Program {
         time.dismiss_guard();
         tree.remove_cgroup();
         let _ = stall::remove_file(&self.record);
-        let _ = tokio::task::spawn_blocking(move || log_pipe::flush(&output)).await;
+        let _ = spawn_blocking(move || log_pipe::flush(&output)).await;
         if ended.is_ok() && self.reports_leftovers {
-            tokio::spawn(report_leftovers(tree, self.step, self.label.clone(), log));
+            leaseward_os::internal::spawn(report_leftovers(tree, self.step, self.label.clone(), log));
         }
         let (outcome, how) = match ended {
             Err(how) => (HookOutcome::cut_short(self.step), how),
@@ -334,7 +334,7 @@ impl Program {
 /// Warns, in the agent's log and the server's, about processes that outlive their hook.
 async fn report_leftovers(tree: Tree, step: HookStep, label: String, mut log: File) {
     tokio::time::sleep(HOOK_LEFTOVER_DELAY).await;
-    tokio::task::spawn_blocking(move || {
+    spawn_blocking(move || {
         let pids = tree.leftovers();
         if !pids.is_empty() {
             let warning = format!(

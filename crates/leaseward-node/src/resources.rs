@@ -21,10 +21,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::server::{Hook, HookStep, ServerKind, ServerSpec};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, watch};
-use tokio::task::spawn_blocking;
 use tracing::warn;
 
 use crate::address::Addresses;

@@ -28,6 +28,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::{TaskSet, spawn};
 use leaseward_state::internal::Extension;
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{Certificate, Connection, Exit, HookStep, ServerSpec};
@@ -279,14 +280,14 @@ impl Supervisor {
         let kept = Arc::new(config.clone());
         let (owner, adopted) = {
             // This runs in its own task, so that a wait for the disk does not block the runtime's other tasks.
-            let mut opening = tokio::task::JoinSet::new();
+            let mut opening = TaskSet::new();
             opening.spawn(Owner::open(config, events));
             opening.join_all().await.pop().ok_or(Error::Closed)??
         };
         let (addresses, leftovers) = (owner.addresses.clone(), owner.leftovers.subscribe());
         let (tolerated, inherited) = (owner.tolerated.subscribe(), owner.inherited.clone());
-        let room = tokio::spawn(log_rotation::keep(kept.log_dir.clone()));
-        tokio::spawn(async move {
+        let room = spawn(log_rotation::keep(kept.log_dir.clone()));
+        spawn(async move {
             owner.run(ordered).await;
             room.abort();
         });

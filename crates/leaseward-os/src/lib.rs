@@ -1,5 +1,5 @@
 //! The operating-system jobs that several crates need: replacing a file, caching DNS, trusting certificates, backing
-//! off, running a command and addressing a socket.
+//! off, starting a task, running a command and addressing a socket.
 //!
 //! This crate knows nothing about leases or clusters. Callers pass in their own limits.
 
@@ -9,6 +9,7 @@ mod command;
 mod dns;
 mod file;
 mod socket;
+mod task;
 #[cfg(feature = "tls")]
 mod trust;
 
@@ -23,6 +24,7 @@ pub mod internal {
     pub use crate::dns::{CachedName, format_addresses, parse_addresses};
     pub use crate::file::{Durability, Replacement};
     pub use crate::socket::SocketPath;
+    pub use crate::task::{Blocking, TaskSet, spawn, spawn_blocking, spawn_on};
     #[cfg(feature = "tls")]
     pub use crate::trust::{Trust, client_builder, parse_certificates, read_certificates};
 }

@@ -6,6 +6,8 @@
 use std::future::poll_fn;
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use leaseward_os::internal::spawn;
 use tokio::time::{Instant, timeout};
 use tokio_postgres::types::{FromSql, ToSql, Type};
 use tokio_postgres::{AsyncMessage, Client, Row};
@@ -115,8 +117,16 @@ impl Tables {
         Box::pin(Connection::open(&self.database, self.is_retried.then_some(self.within))).await
     }
 
-    /// Runs a statement in which `@` stands for the schema.
-    pub(crate) async fn query(&mut self, sql: &str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
+    /// Runs a statement in which `@` stands for the schema. The box keeps other crates from compiling the driver again.
+    pub(crate) fn query<'a>(
+        &'a mut self,
+        sql: &'a str,
+        values: &'a [Value<'_>],
+    ) -> BoxFuture<'a, Result<Vec<Row>, DatabaseError>> {
+        Box::pin(self.run_statement(sql, values))
+    }
+
+    async fn run_statement(&mut self, sql: &str, values: &[Value<'_>]) -> Result<Vec<Row>, DatabaseError> {
         modelled!(self, query());
         let connection = self.connection().await?;
         let sql = sql.replace('@', &format!("\"{}\"", self.database.schema));
@@ -132,7 +142,7 @@ impl Tables {
             Ok(Err(error)) => Err(DatabaseError::of(&error)),
             Err(_) => {
                 self.database.target.avoid(connection.host);
-                tokio::spawn(timeout(self.database.connects_within(), connection.cancel()));
+                spawn(timeout(self.database.connects_within(), connection.cancel()));
                 Err(DatabaseError::Unavailable(format!("a statement timed out after {:?}", self.within)))
             }
         }
@@ -142,7 +152,7 @@ impl Tables {
 impl Connection {
     async fn open(database: &Database, attempt: Option<Duration>) -> Result<Self, DatabaseError> {
         let ((client, mut connection, tls), host) = database.target.connect(attempt).await?;
-        let driver = tokio::spawn(async move {
+        let driver = spawn(async move {
             loop {
                 match poll_fn(|context| connection.poll_message(context)).await? {
                     // PostgreSQL reports success after this warning. Closing now keeps that from the caller. The source

@@ -23,6 +23,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::select_ok;
 use futures_util::stream::FuturesUnordered;
+use leaseward_os::internal::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::config::{SslMode, TargetSessionAttrs};
 use tokio_postgres::error::SqlState;
@@ -174,7 +175,7 @@ impl Target {
     async fn connect_to(&self, host: &Host, addresses: Vec<IpAddr>) -> Result<Connected, DatabaseError> {
         let expiry = ExpirySlot::default();
         let (target, own, slot) = (self.clone(), host.clone(), Arc::clone(&expiry));
-        let prepared = tokio::task::spawn_blocking(move || target.prepare(&own, slot)).await;
+        let prepared = spawn_blocking(move || target.prepare(&own, slot)).await;
         let (config, tls) = prepared.map_err(|error| DatabaseError::Unavailable(error.to_string()))??;
         let mut configs: Vec<_> = addresses.into_iter().map(|ip| config.clone().hostaddr(ip).clone()).collect();
         if configs.is_empty() {

@@ -45,9 +45,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::{MachineName, Revision, Term, UnixMillis};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 
 use crate::consensus::sessions::Sessions;
 use crate::consensus::state_machine::Published;
@@ -309,7 +309,7 @@ impl Replica {
     /// Queries a machine's agent. Returns `None` if it does not respond in time. Logs are limited to their last
     /// [`crate::limits::PRINTED_BYTES_MAX`] bytes.
     pub async fn told(&self, machine: MachineName, about: AgentQueryKind) -> Option<AgentQueryResult> {
-        let mut asked = JoinSet::new();
+        let mut asked = TaskSet::new();
         for node in self.status().membership.nodes.into_keys().filter(|node| *node != self.node()) {
             let replica = self.clone();
             let ask = RpcRequest::Told { machine: machine.clone(), about: about.clone() };

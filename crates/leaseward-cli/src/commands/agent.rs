@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward::internal::OwnNode;
+use leaseward_os::internal::{TaskSet, spawn};
 use leaseward_raft::Backend;
 use leaseward_raft::net::internal::{ADDRESSES_FILE, keep_addresses_in};
 use leaseward_raft::tls::Tls;
@@ -22,7 +23,7 @@ use leaseward_sync::format::secret::Key;
 use rustix::fs::Mode;
 use rustix::process::umask;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
@@ -91,7 +92,7 @@ async fn run(
     umask(umask(no_writes) | no_writes);
 
     // Before a watchdog is opened, because the default action of a signal would then reset the machine.
-    let (stop_requested, heard, mut tasks) = (CancellationToken::new(), stopped(), JoinSet::new());
+    let (stop_requested, heard, mut tasks) = (CancellationToken::new(), stopped(), TaskSet::new());
     let tell = stop_requested.clone();
     tasks.spawn(async move {
         heard.await;
@@ -118,7 +119,7 @@ async fn run(
             open_machine(&settings, &tls, voter.as_ref(), own_node, &stop_requested).await?;
         stays = Stays::of(!adopted.is_empty(), has_peers);
         handle = Some(agent.handle());
-        running = Some((tokio::spawn(agent.run(adopted, stop.clone())), upkeep));
+        running = Some((spawn(agent.run(adopted, stop.clone())), upkeep));
     }
     service.started(voter.as_ref().map(|voter| voter.phase.clone()), handle);
 

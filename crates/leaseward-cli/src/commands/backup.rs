@@ -14,6 +14,7 @@ use leaseward::internal::{Checked, Progress, append_ca, examine, recover_in_plac
 use leaseward::voter::backup::{self, BackupError, Contents, Restored};
 use leaseward_http::internal::BackupSurvey;
 use leaseward_http::model::Time;
+use leaseward_os::internal::spawn_blocking;
 use leaseward_raft::internal::{AWAITS_INIT, Hosting};
 use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_state::{Code, Generation, SetName};
@@ -309,7 +310,7 @@ fn check_complete(shown: &Value) -> Result<(), Diagnostic> {
 
 /// Verifies a backup.
 async fn check(file: PathBuf) -> Result<Checked, Diagnostic> {
-    let reading = tokio::task::spawn_blocking(move || examine(&file)).await;
+    let reading = spawn_blocking(move || examine(&file)).await;
     reading.map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?.map_err(of_backup)
 }
 

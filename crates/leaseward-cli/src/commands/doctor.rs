@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use leaseward_node::doctor::checkup::{self, Finding, State, bad};
 use leaseward_node::doctor::directory;
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::Code;
 use serde::Serialize;
 
@@ -82,7 +83,7 @@ pub(crate) async fn run(global: Global, mut doctor: DoctorArguments) -> Result<u
     let (inputs, limit) = (&doctor.inputs, global.timeout);
     let mut workload = Workload::read(&inputs.file, &inputs.policy)?;
     let (data, watchdog) = (data(&doctor), doctor.watchdog.clone());
-    let looked = tokio::task::spawn_blocking(move || checkup::look(&data, watchdog.as_deref())).await;
+    let looked = spawn_blocking(move || checkup::look(&data, watchdog.as_deref())).await;
     let mut items = looked.map_err(|error| broken(error.to_string()))?;
     items.extend(unread);
     if let Some((settings, config)) = settings.as_ref().zip(doctor.config.as_deref()) {
@@ -158,7 +159,7 @@ fn verdict(items: &[Finding]) -> Result<(), Diagnostic> {
 
 /// Runs checks that can block forever, as on a dead NFS server, and gives up after `limit`.
 async fn within(limit: Duration, checks: impl FnOnce() -> Vec<Finding> + Send + 'static) -> Vec<Finding> {
-    match tokio::time::timeout(limit, tokio::task::spawn_blocking(checks)).await {
+    match tokio::time::timeout(limit, spawn_blocking(checks)).await {
         Ok(Ok(found)) => found,
         Ok(Err(error)) => vec![bad("checks", State::Failed, error.to_string(), "report this as a bug")],
         Err(_) => {

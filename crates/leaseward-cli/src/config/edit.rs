@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use leaseward_http::internal::ConfigSet;
 use leaseward_http::model::{ChangeFiles, ConfigVersion, FileKind};
+use leaseward_os::internal::spawn;
 use leaseward_state::Code;
 use leaseward_sync::format::secret::{Key, is_sealed};
 use reqwest::Method;
@@ -63,7 +64,7 @@ pub(super) async fn edit(
             let token = field(&held, "token");
             let renewing = api.clone();
             let renewed = id.clone();
-            let renew = tokio::spawn(async move {
+            let renew = spawn(async move {
                 loop {
                     tokio::time::sleep(EDIT_RENEWED_EACH).await;
                     let ask = json!({ "sessions": [{ "session": renewed }] });

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_http::model::{FileEntry, FileKind, ManifestListing};
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::Code;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::{BadPath, Manifest, ManifestEntry, ManifestNode, Xattrs};
@@ -247,7 +248,7 @@ pub(super) async fn verify(
     listing.entries.retain(|entry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory));
     let (root, rules, ignore) = (place.clone(), ScanRules::new(xattrs, &policy.stored_ignore()), policy.ignore.clone());
     let is_part = move |path: &str| !ignored.ignores(path) && excludes.keeps(&root, path);
-    let scanned = tokio::task::spawn_blocking(move || rules.scan(&place, None, &is_part))
+    let scanned = spawn_blocking(move || rules.scan(&place, None, &is_part))
         .await
         .map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?
         .map_err(refused)?;

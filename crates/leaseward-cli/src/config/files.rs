@@ -17,7 +17,6 @@ use leaseward_sync::internal::Acl;
 use leaseward_sync::patterns::Excludes;
 use reqwest::Method;
 use serde_json::json;
-use similar::TextDiff;
 
 use super::contents::{self, file, key_of};
 use super::local_files::{failed, refused};
@@ -296,7 +295,7 @@ pub(super) fn text_diff(path: &str, old: &[u8], new: &[u8]) -> String {
     }
     match (std::str::from_utf8(old), std::str::from_utf8(new)) {
         (Ok(old), Ok(new)) => {
-            TextDiff::from_lines(old, new).unified_diff().context_radius(2).missing_newline_hint(false).to_string()
+            crate::output::line_diff(old, new).unified_diff().context_radius(2).missing_newline_hint(false).to_string()
         }
         _ => format!("  {path} is not text: {}, {} before\n", counted(new.len(), "byte"), counted(old.len(), "byte")),
     }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use leaseward_http::internal::ConfigSet;
 use leaseward_http::model::{ConfigVersion, MissingBlobs, Publish, PublishSize};
+use leaseward_os::internal::{TaskSet, spawn_blocking};
 use leaseward_state::Code;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_state::text::counted;
@@ -20,7 +21,6 @@ use leaseward_sync::member::template::{Filler, Source, check_syntax};
 use leaseward_sync::patterns::Excludes;
 use leaseward_sync::{DigestSet, ScanRules, Scanned, digest_of};
 use reqwest::Method;
-use tokio::task::JoinSet;
 
 use crate::api::route::Route;
 use crate::api::{Api, Key};
@@ -89,7 +89,7 @@ fn failed(error: &leaseward_sync::Error) -> Diagnostic {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> leaseward_sync::Result<T> + Send + 'static,
 ) -> Result<T, Diagnostic> {
-    tokio::task::spawn_blocking(work)
+    spawn_blocking(work)
         .await
         .map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?
         .map_err(|error| failed(&error))
@@ -179,7 +179,7 @@ impl PreparedPublish {
     pub(crate) async fn send(&self, api: &Api) -> Result<(), Diagnostic> {
         let mut whole = patching::send_all(api, &self.scanned, &self.edited).await;
         whole.extend(&self.missing);
-        let mut sending = JoinSet::new();
+        let mut sending = TaskSet::new();
         let (batches, bytes) = self.batches(whole);
         // A small upload does not justify the extra request, and may fit in the log entry.
         let is_first = bytes > PLAIN_BYTES_MAX && matches!(newest(api, &self.set).await, Ok(None));

@@ -6,7 +6,6 @@ use std::path::Path;
 use leaseward_http::internal::{Kind, ReceiverFile, Spec, assume_hidden_values, mask_variables};
 use leaseward_state::Code;
 use serde_json::{Value, json};
-use similar::TextDiff;
 
 use super::live::{Live, LiveObject};
 use super::load::{Loaded, load};
@@ -68,7 +67,7 @@ impl Difference {
             }
             Some(spec) => canonical(spec),
         };
-        Ok(TextDiff::from_lines(&text(old.as_ref())?, &text(new.as_ref())?).unified_diff().to_string())
+        Ok(crate::output::line_diff(&text(old.as_ref())?, &text(new.as_ref())?).unified_diff().to_string())
     }
 }
 

@@ -4,7 +4,7 @@
 
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::internal::{Durability, Replacement, spawn_blocking};
 use leaseward_state::MachineName;
 use tracing::{debug, warn};
 
@@ -70,7 +70,7 @@ impl AddressBook {
     async fn write(&mut self, nodes: &[String]) {
         let (path, text) = (self.path.clone(), format!("{}\n{}\n", self.join.join(","), nodes.join("\n")));
         let write = move || Replacement::new(&path, Durability::Whole).write(text.as_bytes());
-        match tokio::task::spawn_blocking(write).await {
+        match spawn_blocking(write).await {
             Ok(Ok(())) => self.nodes = nodes.to_vec(),
             failed => debug!(path = %self.path.display(), ?failed, "cannot save the node addresses"),
         }

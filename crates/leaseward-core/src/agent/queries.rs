@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_node::internal::{inspect_setup, inspect_unit};
+use leaseward_os::internal::{TaskSet, spawn_blocking};
 use leaseward_raft::limits::{ASKED_ABOUT_WITHIN, PRINTED_BYTES_MAX};
 use leaseward_raft::net::connection::Connection;
 use leaseward_raft::net::wire::{AgentQuery, AgentQueryKind, AgentQueryResult};
@@ -24,7 +25,6 @@ use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::member::MemberConfig;
 use leaseward_sync::patterns::Patterns;
 use leaseward_sync::{ScanRules, Scanned};
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::debug;
 
@@ -62,7 +62,7 @@ pub(crate) async fn answer(
     sets: MemberConfig,
     mut actions: Actions,
 ) {
-    let mut polls = JoinSet::new();
+    let mut polls = TaskSet::new();
     let mut here = QueryHandler { agent: actions.agent().to_owned(), log_dir, sets, scanned: BTreeMap::new() };
     loop {
         let (question, from) = next(&client, &machine).await;
@@ -78,13 +78,13 @@ pub(crate) async fn answer(
             // A stuck systemd or file system must not delay the other queries.
             while polls.try_join_next().is_some() {}
             let (client, run_dir) = (client.clone(), run_dir.clone());
-            let result = tokio::task::spawn_blocking(move || inspected(&question.about, &run_dir));
+            let result = spawn_blocking(move || inspected(&question.about, &run_dir));
             polls.spawn(async move {
                 client.answered(&from, question.id, result.await.unwrap_or(AgentQueryResult::NotHere)).await
             });
             continue;
         }
-        let look = tokio::task::spawn_blocking(move || {
+        let look = spawn_blocking(move || {
             let told = here.look(question.about);
             (here, told)
         });

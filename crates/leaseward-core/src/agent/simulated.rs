@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::{AgentQueryResult, MachineView};
 use leaseward_state::{MachineName, SessionId};
 use leaseward_sync::member::Source;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::agent::queries;
@@ -24,14 +24,14 @@ pub struct Polls {
     pub views: watch::Receiver<MachineView>,
     /// The client for config reports.
     pub reports: Client,
-    _tasks: JoinSet<()>,
+    _tasks: TaskSet<()>,
 }
 
 impl Polls {
     /// Starts them on the client of `keeper`. Only a machine behind a load balancer polls for its drain status.
     #[must_use]
     pub fn start(client: &Client, machine: &MachineName, keeper: &Keeper, has_load_balancer: bool) -> Self {
-        let (mut tasks, (publish, views)) = (JoinSet::new(), watch::channel(MachineView::default()));
+        let (mut tasks, (publish, views)) = (TaskSet::new(), watch::channel(MachineView::default()));
         tasks.spawn(Balancer::new(client, machine.clone(), None).run());
         tasks.spawn(follow_views(
             client.sharing(),

@@ -8,12 +8,12 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft_proto::net::connection::Connection;
 use leaseward_raft_proto::net::wire::{NodeStatus, RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::random;
 use leaseward_raft_proto::types::VotingEligibility;
 use leaseward_state::MachineName;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::debug;
 
@@ -113,7 +113,7 @@ impl Balancer {
     /// renewal does not wait for this, because a silent node would delay it.
     async fn find_latest_generation(&self) {
         let clients = self.client.addresses().into_iter().map(|address| self.client.of_one(&address));
-        clients.map(|client| async move { client.connection().await }).collect::<JoinSet<_>>().join_all().await;
+        clients.map(|client| async move { client.connection().await }).collect::<TaskSet<_>>().join_all().await;
     }
 
     async fn current(&self) -> Option<Connection> {

@@ -3,12 +3,12 @@
 //! Invariant: before its first connection, a client asks all its addresses. If the nodes that respond belong to
 //! different clusters, it uses none of them.
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft_proto::cluster_id::{ClusterId, ClusterRelation};
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::connector::Connector;
 use leaseward_raft_proto::net::wire::{Hello, PROTOCOL, Purpose};
 use leaseward_state::Code;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
 
@@ -51,7 +51,7 @@ pub(super) async fn open(
     };
     let (mut turns, compares) = (first..first + addresses.len(), pin.is_unset());
     let mut last = CallError::Broken("no node address is configured".into());
-    let mut opening = JoinSet::new();
+    let mut opening = TaskSet::new();
     loop {
         for turn in turns.by_ref().take(if compares { usize::MAX } else { 1 }) {
             opening.spawn(attempt(turn));

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_os::internal::spawn;
 use leaseward_raft_proto::net::wire::{LeaseView, RpcRequest, RpcResponse};
 use leaseward_state::lease::Grant;
 use leaseward_state::{FencingToken, LeaseName, SessionId, UnixMillis};
@@ -62,7 +63,7 @@ impl HolderWatch {
         let current = Holder::of(&view);
         let (publish, latest) = watch::channel(Ok(current.clone()));
         let closing = client.closing();
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             closing.run_until_cancelled(reader.follow(view, publish)).await;
         });
         Ok(Self { current, latest, _task: AbortOnDropHandle::new(task) })

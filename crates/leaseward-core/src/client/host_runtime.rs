@@ -6,6 +6,7 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use leaseward_os::internal::spawn_on;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -29,7 +30,7 @@ impl HostRuntime {
         let (handle, gone) = (Handle::current(), CancellationToken::new());
         // A runtime drops its tasks when it shuts down.
         let (unused, guard) = (gone.clone().cancelled_owned(), gone.clone().drop_guard());
-        handle.spawn(async move {
+        spawn_on(&handle, async move {
             unused.await;
             drop(guard);
         });
@@ -42,7 +43,7 @@ impl HostRuntime {
         let warn_after = WARN_AFTER.min(limit / 2);
         loop {
             sleep(PROBE_EACH).await;
-            let (began, mut probe) = (Instant::now(), self.handle.spawn(async {}));
+            let (began, mut probe) = (Instant::now(), spawn_on(&self.handle, async {}));
             if timeout(warn_after, &mut probe).await.is_ok() {
                 continue;
             }

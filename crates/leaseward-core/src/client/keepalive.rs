@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_raft_proto::net::wire::{Renewal, Renewed};
 use leaseward_raft_proto::rules::{Rule, broken};
 use leaseward_state::{FencingToken, LeaseName, Revision, SessionId};
@@ -125,7 +126,7 @@ impl Keeper {
         let (publish, standing) = watch::channel(SessionStatus::opened(sent, ttl, &Moment::now()));
         let now = Arc::new(Notify::new());
         let (early, (ttl, ttls)) = (Arc::clone(&now), watch::channel(ttl));
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             tokio::select! {
                 biased;
                 () = keep(client, session, ttls, &publish, &early) => {}

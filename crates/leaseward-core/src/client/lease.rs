@@ -20,6 +20,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::spawn_on;
 use leaseward_state::{Command, FencingToken, LeaseName, SessionId};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -194,7 +195,7 @@ impl Drop for Inner {
         }
         let (client, session) = (self.client.clone(), self.tenure.session);
         let releasing = client.work_guard();
-        self.tenure.renewer.host.handle.spawn(async move {
+        spawn_on(&self.tenure.renewer.host.handle, async move {
             client.write(Command::EndSession { session }).await.ok();
             drop(releasing);
         });

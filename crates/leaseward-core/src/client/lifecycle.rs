@@ -8,11 +8,12 @@
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
+use leaseward_os::internal::{TaskSet, spawn};
 use leaseward_raft_proto::net::connection::ConnectionGroup;
 use leaseward_raft_proto::runtime::internal::is_simulated;
 use leaseward_state::{Command, SessionId};
 use tokio::runtime::Handle;
-use tokio::task::{JoinSet, yield_now};
+use tokio::task::yield_now;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -168,7 +169,7 @@ impl Client {
         if !std::mem::replace(&mut lifecycle.leases().is_shutting_down, true) {
             lifecycle.closing.cancel();
             let client = CloseOnDrop(self.clone());
-            tokio::spawn(async move {
+            spawn(async move {
                 client.0.drain().await;
                 drop(client);
             });
@@ -186,7 +187,7 @@ impl Client {
         let lifecycle = &self.shared.lifecycle;
         lifecycle.work.close();
         let is_idle = timeout(WORK_STOPS_WITHIN, lifecycle.work.wait()).await.is_ok();
-        let mut releases = JoinSet::new();
+        let mut releases = TaskSet::new();
         for held in lifecycle.lose_leases() {
             releases.spawn(self.clone().release_when_stopped(held, is_idle));
         }

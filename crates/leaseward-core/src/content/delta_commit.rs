@@ -11,13 +11,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::NodeId;
 use leaseward_raft::consensus::confirm::is_quorum;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::stored::Membership;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::{Revision, SetName};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::QuorumContent;
@@ -96,7 +96,7 @@ impl QuorumContent {
             return true;
         }
         let mut reported = BTreeMap::from([(own.node, own.content_complete)]);
-        let mut asking = JoinSet::new();
+        let mut asking = TaskSet::new();
         for id in self.others() {
             let replica = self.replica.clone();
             asking.spawn(async move { (id, replica.ask(id, Purpose::Bulk, &RpcRequest::Status, ATTEMPT).await) });

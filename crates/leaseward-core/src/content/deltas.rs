@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use leaseward_os::internal::spawn_blocking;
 use leaseward_raft::consensus::state_machine::Published;
 use leaseward_state::config::Digest;
 use leaseward_state::config::delta::SharedBytes;
@@ -14,7 +15,6 @@ use leaseward_sync::format::delta::{self, Delta, Form};
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, EncodedManifest};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tracing::debug;
 

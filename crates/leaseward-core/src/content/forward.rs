@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use leaseward_os::internal::spawn;
 use leaseward_raft::NodeId;
 use leaseward_state::config::Digest;
 use leaseward_sync::DigestSet;
@@ -68,7 +69,7 @@ impl QuorumContent {
             let mut all = self.backlogs.all();
             let backlog = all.entry(id).or_insert_with(|| {
                 let sending = Arc::default();
-                tokio::spawn(self.clone().work_off(id, Arc::clone(&sending)));
+                spawn(self.clone().work_off(id, Arc::clone(&sending)));
                 Backlog { sending, ..Backlog::default() }
             });
             backlog.waiting.extend(digests.iter().take(FORWARDED_WAITING_MAX - backlog.waiting.len()));

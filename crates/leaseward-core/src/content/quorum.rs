@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use leaseward_os::internal::{TaskSet, spawn};
 use leaseward_raft::NodeId;
 use leaseward_raft::consensus::confirm::is_quorum;
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
@@ -22,7 +23,6 @@ use leaseward_sync::format::delta::Delta;
 use leaseward_sync::limits::FRAMES_ASKED_MAX;
 use leaseward_sync::{BlobStore, DigestSet};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -105,7 +105,7 @@ impl QuorumContent {
 
     /// Replicates local blobs to a quorum. A voter that can build some of them from `change` is sent that.
     pub(super) async fn store_on_quorum(&self, change: Option<Arc<Change>>, digests: &[Digest]) -> Result<()> {
-        let (mut under_way, has_quorum) = (JoinSet::new(), Arc::new(AtomicBool::new(false)));
+        let (mut under_way, has_quorum) = (TaskSet::new(), Arc::new(AtomicBool::new(false)));
         for id in self.others() {
             let (content, change, digests) = (self.clone(), change.clone(), digests.to_vec());
             let has_quorum = Arc::clone(&has_quorum);
@@ -135,7 +135,7 @@ impl QuorumContent {
         let rest = async { while under_way.join_next().await.is_some() {} };
         let time_limit = (began.elapsed() / 2).max(Duration::from_millis(50));
         if timeout(time_limit, rest).await.is_err() {
-            tokio::spawn(async move { while under_way.join_next().await.is_some() {} });
+            spawn(async move { while under_way.join_next().await.is_some() {} });
         }
         Ok(())
     }
@@ -199,7 +199,7 @@ impl QuorumContent {
     /// Sends a voter the first blobs of `left`, as many as it can sync at once. Returns them, and advances `left`.
     pub(super) async fn send<'a>(&self, id: NodeId, left: &mut &'a [Digest]) -> Result<&'a [Digest]> {
         let (all_left, mut bytes) = (*left, 0);
-        let mut sending = JoinSet::new();
+        let mut sending = TaskSet::new();
         while !left.is_empty() && bytes < PROVEN_BYTES {
             let all = left[..left.len().min(FRAMES_ASKED_MAX)].to_vec();
             let (frames, lacking) = self.with(move |store| Ok(read_frames(store, &all))).await?;

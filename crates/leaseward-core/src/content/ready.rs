@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::feature::DELTAS_BETWEEN_VOTERS;
@@ -15,7 +16,6 @@ use leaseward_state::limits::DELTA_BYTES_MAX;
 use leaseward_sync::format::delta::{self, Form};
 use leaseward_sync::limits::DELTA_SENT_BYTES_MAX;
 use leaseward_sync::{BlobStore, DigestSet, EncodedManifest};
-use tokio::task::spawn_blocking;
 use tracing::{debug, warn};
 
 use super::quorum::Change;

@@ -6,6 +6,7 @@
 
 use std::convert::Infallible;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::internal::kv::KeyRange;
 use leaseward_state::internal::{KeyChangesPoll, KeyCursor};
 use tokio::sync::mpsc;
@@ -47,7 +48,7 @@ impl KeyWatch {
         let (revision, current) = reader.list(keys.clone()).await?;
         let poll = KeyChangesPoll { keys, from: KeyCursor::after(revision) };
         let ((deliver, changes), closing) = (mpsc::channel(1), client.closing());
-        let task = tokio::spawn(async move {
+        let task = spawn(async move {
             if let Some(Err(error)) = closing.run_until_cancelled(follow(reader, poll, &deliver)).await {
                 deliver.send(Err(error)).await.ok();
             }

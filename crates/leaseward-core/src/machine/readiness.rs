@@ -20,6 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use leaseward_os::internal::{spawn, spawn_blocking};
 use leaseward_raft::runtime::background::may_block;
 use leaseward_state::{MachineName, SetName};
 use leaseward_sync::member::{cut_short, had_sets};
@@ -365,7 +366,7 @@ impl Readiness {
             // Excess connections are closed. Load balancers probe again.
             let Ok(slot) = Arc::clone(&slots).try_acquire_owned() else { continue };
             let this = Arc::clone(&self);
-            tokio::spawn(async move {
+            spawn(async move {
                 let _slot = slot;
                 timeout(Duration::from_secs(2), this.answer(stream, from.ip())).await.ok();
             });
@@ -435,7 +436,7 @@ impl Readiness {
     /// The kernel can take seconds to list the connections of a busy host.
     async fn open_sessions(&self) -> usize {
         let ports = self.ports.clone();
-        tokio::task::spawn_blocking(move || sessions(&ports)).await.unwrap_or(0)
+        spawn_blocking(move || sessions(&ports)).await.unwrap_or(0)
     }
 
     /// Returns whether a drain for this set would stop any traffic. Some load balancers probe only one set.

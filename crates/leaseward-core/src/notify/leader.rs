@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::Replica;
 use leaseward_raft::runtime::background::may_block;
 use leaseward_raft::runtime::clock::wall_millis;
@@ -16,7 +17,6 @@ use leaseward_state::feature::PROBLEMS;
 use leaseward_state::internal::notify::{Delivery, EventKind, Notification, NotifyCommand, ReceiverName, TestResult};
 use leaseward_state::{Revision, SetName, Term, UnixMillis};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::courier::Courier;
@@ -64,8 +64,8 @@ pub async fn run_notifications(
 
 /// Keeps the tasks of one term running. Like them, it returns `None` if the node stops.
 async fn supervise(leader: Leader, lost_versions: LostVersions) -> Option<()> {
-    let _tracking = JoinSet::from_iter([track_problems(leader.clone(), lost_versions)]);
-    let mut running: BTreeMap<(ReceiverName, Revision), JoinSet<Option<()>>> = BTreeMap::new();
+    let _tracking = TaskSet::from_iter([track_problems(leader.clone(), lost_versions)]);
+    let mut running: BTreeMap<(ReceiverName, Revision), TaskSet<Option<()>>> = BTreeMap::new();
     let mut objects = leader.replica.objects();
     loop {
         let state = objects.state();

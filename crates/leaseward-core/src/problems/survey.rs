@@ -6,6 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{NodeStatus, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
@@ -13,7 +14,6 @@ use leaseward_raft::{NodeId, NodeInfo, Replica, VotingEligibility};
 use leaseward_state::feature::{ENDURANCE, NODE_STATS, NODES_SAY_FULL};
 use leaseward_state::internal::{NodeHealth, NodeHealthPoll, Respond};
 use leaseward_state::{Code, Revision};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::limits::{CONTENT_LATE_AFTER, SURVEY_WITHIN};
@@ -77,7 +77,7 @@ impl SurveyedNode {
 impl Survey {
     /// Asks all nodes at the same time. It needs no leader.
     pub async fn take(replica: &Replica) -> Self {
-        let (own, mut probes) = (replica.status(), JoinSet::new());
+        let (own, mut probes) = (replica.status(), TaskSet::new());
         let (leader, membership) = (own.leader, own.membership);
         for (id, info) in membership.nodes {
             let (replica, leads) = (replica.clone(), leader == Some(id));

@@ -10,13 +10,13 @@ use std::io;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::transport::{Duplex, Transport};
 use leaseward_state::{Code, MachineName};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tracing::{debug, warn};
 
 use crate::client::Client;
@@ -93,7 +93,7 @@ where
             why: format!("cannot listen on loopback: {error}"),
         };
         let (accept, accepted) = mpsc::channel(usize::from(VOTERS));
-        let mut listeners = JoinSet::new();
+        let mut listeners = TaskSet::new();
         let mut addresses = Vec::new();
         for voter in 0..VOTERS {
             let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(failed)?;

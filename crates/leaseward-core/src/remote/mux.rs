@@ -16,10 +16,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use leaseward_os::internal::{TaskSet, spawn};
 use leaseward_state::Code;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
 use tokio::sync::{Semaphore, mpsc};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, interval, sleep_until};
 use tracing::debug;
 
@@ -131,10 +132,10 @@ where
 {
     let Stream { mut read, write, mut decoder } = stream;
     let (outward, queue) = mpsc::channel(FRAMES_TO_SSH_MAX);
-    let mut writer = tokio::spawn(write_frames(write, queue));
+    let mut writer = spawn(write_frames(write, queue));
     let _writer_ends_with_us = AbortOnDrop(writer.abort_handle());
     // Returning drops this set, which closes every tunnelled connection.
-    let mut tasks: JoinSet<u32> = JoinSet::new();
+    let mut tasks: TaskSet<u32> = TaskSet::new();
     let mut channels: BTreeMap<u32, Channel> = BTreeMap::new();
     let mut next = 0_u32;
     let mut pings = interval(PING_EVERY);
@@ -208,7 +209,7 @@ async fn write_frames(mut write: impl AsyncWrite + Unpin, mut queue: mpsc::Recei
 fn take<D: Dial>(
     frame: Frame,
     channels: &mut BTreeMap<u32, Channel>,
-    tasks: &mut JoinSet<u32>,
+    tasks: &mut TaskSet<u32>,
     dial: Option<&D>,
     outward: &mpsc::Sender<Frame>,
 ) -> Result<(), Broken> {
@@ -259,7 +260,7 @@ fn take<D: Dial>(
 }
 
 fn start<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
-    tasks: &mut JoinSet<u32>,
+    tasks: &mut TaskSet<u32>,
     channel: u32,
     first: Option<Frame>,
     connect: impl Future<Output = io::Result<C>> + Send + 'static,

@@ -1,5 +1,6 @@
 //! Tests multiplexing over an in-memory stream, against a real peer or scripted frames.
 
+use leaseward_os::internal::TaskSet;
 use tokio::io::{DuplexStream, ReadHalf, WriteHalf, duplex};
 use tokio::time::timeout;
 
@@ -74,7 +75,7 @@ async fn receive(frames: &[u8]) -> (CloseReason, Vec<Frame>) {
 #[tokio::test]
 async fn many_connections_carry_more_than_their_window_and_end_half_by_half() {
     let accept = both();
-    let mut clients = JoinSet::new();
+    let mut clients = TaskSet::new();
     for voter in 0..4_u8 {
         let connection = connect(&accept, voter).await;
         clients.spawn(async move {
@@ -172,7 +173,7 @@ async fn protocol_violation_ends_the_stream() {
 
 #[tokio::test]
 async fn frames_that_use_no_window_are_not_queued() {
-    let ((inward, queue), outward, mut tasks) = (mpsc::unbounded_channel(), mpsc::channel(1).0, JoinSet::new());
+    let ((inward, queue), outward, mut tasks) = (mpsc::unbounded_channel(), mpsc::channel(1).0, TaskSet::new());
     let mut stalled = start(&mut tasks, 1, None, std::future::pending::<io::Result<DuplexStream>>(), &outward);
     stalled.inward = Some(inward);
     let mut channels = BTreeMap::from([(1, stalled)]);

@@ -9,7 +9,7 @@ use std::io;
 use std::process::ExitStatus;
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::internal::{Backoff, spawn};
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::{Duplex, Transport};
 use leaseward_state::{Code, MachineName};
@@ -120,7 +120,7 @@ impl SshTunnel {
         else {
             return Code::SshSpawn.message("cannot open pipes to ssh");
         };
-        let words = tokio::spawn(follow_errors(errors, self.machine.clone()));
+        let words = spawn(follow_errors(errors, self.machine.clone()));
 
         let decoder = match timeout(SENTINEL_WITHIN, skip_noise(&mut read)).await {
             Ok(Ok(decoder)) => decoder,

@@ -33,6 +33,7 @@ use std::time::Duration;
 
 use leaseward_node::address::connections;
 use leaseward_node::{Adopted, NodeEvent, StopMode, Supervisor};
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::command::ServerReport;
 use leaseward_state::limits::CLIENTS_KEPT_MAX;
@@ -41,7 +42,6 @@ use leaseward_state::server::{Certificate, Connection, HookStep, ServerSpec, Ser
 use leaseward_state::{Command, FencingToken, Revision, ServerName, SetName};
 use leaseward_sync::member::{Report, Wanted};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -143,7 +143,7 @@ struct LocalServers {
     /// Instances on other machines for which this machine is the failover target.
     prepared: BTreeMap<ServerName, FencingToken>,
     /// Tasks that monitor the addresses of those instances.
-    watched: BTreeMap<ServerName, JoinSet<()>>,
+    watched: BTreeMap<ServerName, TaskSet<()>>,
     /// The paused servers, or `None` until the supervisor has been given them in this session.
     held: Option<BTreeSet<ServerName>>,
     /// The client connections that were reported last.
@@ -202,7 +202,7 @@ impl Reconciler<'_> {
             here.running.insert(server.server.clone(), (server.token, server.spec.clone()));
             here.adoptions.add(server);
         }
-        let mut helpers = JoinSet::new();
+        let mut helpers = TaskSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         let (supervisor, ordered_units) = (self.supervisor.clone(), here.units.clone());
         helpers.spawn(follow_views(
@@ -224,7 +224,7 @@ impl Reconciler<'_> {
         let mut client_scans = interval(CLIENTS_EVERY);
         client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         helpers.spawn(extend_deadlines(self.supervisor.clone(), self.keeper.standing()));
-        let mut steps: JoinSet<Step> = JoinSet::new();
+        let mut steps: TaskSet<Step> = TaskSet::new();
         let mut standing = self.keeper.standing();
         let (mut shim_budget, mut gave_warning) = (None, false);
         let mut previous = MachineView::default();
@@ -322,7 +322,7 @@ impl Reconciler<'_> {
     }
 
     /// Compares what is ordered with what runs, and closes the gap in the background.
-    fn reconcile(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
+    fn reconcile(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
         if view.revision == Revision(0) {
             return;
         }
@@ -403,7 +403,7 @@ impl Reconciler<'_> {
     }
 
     /// Lists the connections to floating addresses, so that the next owner can make those clients reconnect.
-    fn scan_clients(&self, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
+    fn scan_clients(&self, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
         let LocalServers { running, clients, .. } = here;
         clients.retain(|server, _| running.contains_key(server));
         for (server, (token, spec)) in running {
@@ -424,7 +424,7 @@ impl Reconciler<'_> {
     }
 
     /// Gives the supervisor the paused servers. This also clears pauses from an earlier session.
-    fn hold(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
+    fn hold(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
         // An order to stop does not end a pause. A unit that the operator has stopped would start just before that stop.
         let paused = |order: &&Order| match order.action {
             Action::Run { paused, .. } => paused,
@@ -446,7 +446,7 @@ impl Reconciler<'_> {
         });
     }
 
-    fn start(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>, order: &Order) {
+    fn start(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>, order: &Order) {
         let Action::Run { spec, clients, .. } = &order.action else { return };
         // Otherwise a newer view is about to arrive.
         let Some(unit) = here.units.in_view(view, &order.server) else { return };
@@ -494,7 +494,7 @@ impl Reconciler<'_> {
     fn stop(
         &self,
         here: &mut LocalServers,
-        steps: &mut JoinSet<Step>,
+        steps: &mut TaskSet<Step>,
         server: &ServerName,
         token: FencingToken,
         mode: StopMode,
@@ -541,7 +541,7 @@ impl Reconciler<'_> {
     }
 
     /// Stops all servers while there is still time to do so gracefully. Called when renewals fail.
-    fn stop_in_time(&self, here: &mut LocalServers, steps: &mut JoinSet<Step>, left: Duration) {
+    fn stop_in_time(&self, here: &mut LocalServers, steps: &mut TaskSet<Step>, left: Duration) {
         let running: Vec<_> = here.running.iter().map(|(server, (token, _))| (server.clone(), *token)).collect();
         for (server, token) in running {
             warn!(
@@ -561,7 +561,7 @@ impl Reconciler<'_> {
     /// Kills all servers, because their leases ended with the session.
     async fn end_everything(&self) {
         let Ok(servers) = self.supervisor.status().await else { return };
-        let mut ends = JoinSet::new();
+        let mut ends = TaskSet::new();
         for server in servers.into_iter().filter(|server| server.certificate.is_none()) {
             let supervisor = self.supervisor.clone();
             ends.spawn(async move { supervisor.end(&server.server, server.token).await });

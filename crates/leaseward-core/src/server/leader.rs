@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, LeaderClock};
+use leaseward_os::internal::spawn;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_state::order::Order;
 use leaseward_state::server::{Placement, ServerStatus};
@@ -53,7 +54,7 @@ struct Agents {
 impl NodeManager for Agents {
     fn order(&self, machine: &MachineName, order: &Order) {
         let (mut states, machine, order) = (self.states.clone(), machine.clone(), order.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             let taken = states.wait_for(|state| !is_waiting(state, &order));
             if tokio::time::timeout(leaseward_failover::limits::ORDER_TAKEN_WITHIN, taken).await.is_err() {
                 warn!(

@@ -16,13 +16,13 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use leaseward_node::ExecFailure;
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::feature::TIMERS_AND_SERVICES;
 use leaseward_state::internal::ServicePoll;
 use leaseward_state::service::{Activation, ServiceAction, ServiceCheck, ServiceOrder, ServiceReport};
 use leaseward_state::{FencingToken, MachineName, ServerName, ServiceName};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -90,7 +90,7 @@ impl<H: ServiceHosts> Services<H> {
     /// Keeps one worker for each service lease of the session. Cancelling kills their running commands.
     async fn run(shared: Arc<Self>) {
         let mut status = shared.status.clone();
-        let mut workers: BTreeMap<(ServiceName, FencingToken), JoinSet<Infallible>> = BTreeMap::new();
+        let mut workers: BTreeMap<(ServiceName, FencingToken), TaskSet<Infallible>> = BTreeMap::new();
         loop {
             let held = Arc::clone(&status.borrow_and_update().held);
             workers.retain(|(name, token), _| held.get(&name.lease()) == Some(token));
@@ -104,7 +104,7 @@ impl<H: ServiceHosts> Services<H> {
                         misses: 0,
                         passed: None,
                     };
-                    JoinSet::from_iter([worker.run()])
+                    TaskSet::from_iter([worker.run()])
                 });
             }
             if status.changed().await.is_err() {

@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_raft_proto::runtime::BoxedFuture;
 use leaseward_state::timer::{AttemptResult, Outcome, TimerCommand};
 use leaseward_state::{Command, Refusal, SessionId, TimerName};
@@ -195,7 +196,7 @@ impl Executor for Handlers {
             if let Some(task) = unfinished {
                 let timer = assignment.timer;
                 blocked.send_modify(|blocked| _ = blocked.timers.insert(timer.clone()));
-                tokio::spawn(async move {
+                spawn(async move {
                     task.await.ok();
                     blocked.send_modify(|blocked| _ = blocked.timers.remove(&timer));
                 });

@@ -9,6 +9,7 @@ mod plan;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::Replica;
 use leaseward_raft::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft::net::wire::{Purpose, RpcRequest, RpcResponse};
@@ -17,7 +18,6 @@ use leaseward_state::propose::Propose;
 use leaseward_state::timer::TimerCommand;
 use leaseward_state::{Code, Command, Reply, Term, UnixMillis};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error};
 
@@ -110,7 +110,7 @@ impl Clock {
 
 /// Checks that a quorum agrees with a reading of the clock. The error is the number of voters that differ.
 pub(crate) async fn compare(replica: &Replica, now: u64) -> Result<(), usize> {
-    let (membership, mut requests) = (replica.status().membership, JoinSet::new());
+    let (membership, mut requests) = (replica.status().membership, TaskSet::new());
     for node in membership.voters.iter().flatten().copied().filter(|node| *node != replica.node()) {
         let (replica, request) = (replica.clone(), RpcRequest::Timers(TimerQuery::Clock));
         requests.spawn(async move { (node, timeout(TICK, replica.ask(node, Purpose::Control, &request, TICK)).await) });

@@ -8,7 +8,7 @@ use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::internal::{Backoff, TaskSet};
 use leaseward_raft_proto::net::wire::timer::{TimerQuery, TimerResponse};
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::BoxedFuture;
@@ -16,7 +16,6 @@ use leaseward_state::internal::TimerPoll;
 use leaseward_state::timer::{AttemptReport, AttemptResult, Outcome, Run, TimerCommand};
 use leaseward_state::{Command, Reply, Revision, SessionId, TimerName};
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
@@ -126,7 +125,7 @@ impl Worker<'_> {
     }
 
     async fn work(&self, executor: &impl Executor, results: mpsc::UnboundedSender<AttemptReport>) {
-        let (mut known, mut attempts) = (Revision(0), JoinSet::new());
+        let (mut known, mut attempts) = (Revision(0), TaskSet::new());
         let mut start = |(revision, orders): (Revision, Vec<(TimerName, Run)>)| {
             while attempts.try_join_next().is_some() {}
             for (timer, run) in orders {

@@ -10,6 +10,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
+use leaseward_os::internal::spawn_blocking;
 use leaseward_raft::Published;
 use leaseward_state::Revision;
 use leaseward_state::audit::AuditRecord;
@@ -40,7 +41,7 @@ pub(super) async fn run(mut published: watch::Receiver<Published>, dir: PathBuf)
         let records: Vec<_> = published.borrow_and_update().state.audit_after(position.0).cloned().collect();
         if let Some(last) = records.last() {
             let (dir, text, next) = (dir.clone(), lines(&records, position.1), (last.revision, last.number));
-            match tokio::task::spawn_blocking(move || append(&dir, &text, next)).await {
+            match spawn_blocking(move || append(&dir, &text, next)).await {
                 Ok(Ok(())) => (position, warned) = (next, false),
                 Ok(Err(error)) if !warned => {
                     warned = true;

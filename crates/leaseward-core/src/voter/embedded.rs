@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
 
+use leaseward_os::internal::{spawn, spawn_on};
 use leaseward_raft::internal::{Hosting, exclusion};
 use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::{BoxedFuture, DatabaseError, Replica, Settings, Start, StartOptions};
@@ -271,7 +272,7 @@ impl Shared {
         let (runtime, consensus) = (own_runtime(&log, WORKERS, "leaseward")?, own_runtime(&log, 1, "leaseward-raft")?);
         launch.options.consensus_runtime = Some(consensus.handle().clone());
         // On a worker, because only workers pick up a subscriber that the host sets later.
-        let served = runtime.block_on(runtime.spawn(Arc::clone(self).serve(launch, client)));
+        let served = runtime.block_on(spawn_on(runtime.handle(), Arc::clone(self).serve(launch, client)));
         drop((runtime, consensus));
         SledStore::close_unused(&self.data.join("state"));
         served.unwrap_or_else(|panic| Err(failure(&panic.to_string())))
@@ -281,7 +282,7 @@ impl Shared {
         let Launch { settings, start, mut options, creates_ca, wait, backups, saved_addresses } = launch;
         let preparing = startup::prepare(&settings, &start, &mut options, creates_ca);
         let Some(()) = self.abandoned.run_until_cancelled(preparing).await.transpose()? else { return Ok(()) };
-        tokio::spawn(saved_addresses);
+        spawn(saved_addresses);
         if creates_ca && let Some(tls) = options.tls.clone() {
             security::create_cluster(settings.clone(), tls, options.database.clone()).await?;
         }
@@ -295,7 +296,7 @@ impl Shared {
         self.voter.get_or_init(|| Arc::downgrade(&voter));
         self.listening.cancel();
 
-        let _backups = backups.map(|it| AbortOnDropHandle::new(tokio::spawn(it.run(voter.content().clone()))));
+        let _backups = backups.map(|it| AbortOnDropHandle::new(spawn(it.run(voter.content().clone()))));
         let take_part = async {
             replica.ready().await;
             tokio::join!(follow_membership(replica, &client), wait.run(replica, &self.started, &self.settled));

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use axum::Json;
 use axum::extract::{DefaultBodyLimit, State};
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::{Code, State as ClusterState};
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
@@ -200,6 +201,6 @@ fn first_error(errors: Vec<Problem>) -> Result<(), Fault> {
 
 /// Runs the planner away from the threads that serve lease renewals.
 async fn compute<T: Send + 'static>(work: impl FnOnce() -> Result<T, Fault> + Send + 'static) -> Result<T, Fault> {
-    let outcome = tokio::task::spawn_blocking(work).await;
+    let outcome = spawn_blocking(work).await;
     outcome.map_err(|error| problem::of(Code::Internal, format!("failed to plan the changes: {error}")))?
 }

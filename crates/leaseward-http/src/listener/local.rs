@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use axum::serve::Listener;
 use leaseward_core::CancellationToken;
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::internal::local_slots;
 use leaseward_raft::runtime::BoxedFuture;
 use tokio::net::{UnixListener, UnixStream};
-use tokio::task::JoinSet;
 use tracing::{debug, warn};
 
 use super::{Server, exchange};
@@ -28,7 +28,7 @@ pub fn serve_local(listener: UnixListener, api: Api, own: u32) -> BoxedFuture<'s
 }
 
 pub(super) async fn run(mut listener: UnixListener, server: Arc<Server>, own: u32) -> Infallible {
-    let (slots, mut connections) = (local_slots(CONNECTIONS_MAX), JoinSet::new());
+    let (slots, mut connections) = (local_slots(CONNECTIONS_MAX), TaskSet::new());
     loop {
         let (stream, user) = accept(&mut listener, own).await;
         while connections.try_join_next().is_some() {}

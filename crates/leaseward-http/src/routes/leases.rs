@@ -10,6 +10,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use leaseward_os::internal::spawn;
 use leaseward_raft::net::wire::Renewal;
 use leaseward_state::command::Acquire;
 use leaseward_state::internal::LeaseCommand;
@@ -125,7 +126,7 @@ async fn acquire(
     // Propose in a separate task. If the client disconnects meanwhile, the task still produces the claim, and dropping
     // it withdraws the acquire.
     let claim = Claim::make(api.clone(), write, lease, body, ttl_ms, time_limit.is_some());
-    let mut claim = tokio::spawn(claim).await.map_err(|error| problem::of(Code::Internal, error.to_string()))??;
+    let mut claim = spawn(claim).await.map_err(|error| problem::of(Code::Internal, error.to_string()))??;
 
     let outcome = match claim.queued {
         true => claim.wait(begun + time_limit.unwrap_or_default(), ttl_ms).await,
@@ -410,7 +411,7 @@ impl Drop for Claim {
             open: false,
             ..*self
         };
-        tokio::spawn(async move { claim.give_up().await });
+        spawn(async move { claim.give_up().await });
     }
 }
 

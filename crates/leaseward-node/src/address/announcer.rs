@@ -7,6 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 
+use leaseward_os::internal::spawn;
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -43,7 +44,7 @@ impl AnnounceGate {
 /// Starts a task that announces `ip` until it is aborted or `owner` is dropped. Must be called within the runtime.
 pub(super) fn start(owner: &Arc<Inner>, ip: IpAddr, gate: Arc<AnnounceGate>) -> AbortHandle {
     let owner = Arc::downgrade(owner);
-    tokio::spawn(async move {
+    spawn(async move {
         let start = Instant::now();
         for after in ADDRESS_BURST {
             sleep_until(start + after).await;

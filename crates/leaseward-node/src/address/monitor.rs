@@ -8,10 +8,11 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::limits::NETWORK_ENTRIES_MAX;
 use leaseward_state::network::{FaultyLink, LinkFault, NetworkReport, Route};
 use tokio::sync::watch;
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
@@ -37,7 +38,7 @@ struct Monitor<'a> {
     addresses: &'a Addresses,
     gateways: &'a BTreeMap<String, IpAddr>,
     health: LinkHealth,
-    tasks: JoinSet<()>,
+    tasks: TaskSet<()>,
     /// By the interface's index and hardware address.
     jobs: BTreeMap<(u32, [u8; 6], Job), AbortHandle>,
     /// The faults of the needed interfaces at the previous reading.

@@ -6,6 +6,7 @@ use std::io;
 use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 
+use leaseward_os::internal::spawn_blocking;
 use nix::sys::socket::{SockaddrIn, SockaddrIn6};
 use rustix::net::{
     AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, eth, ipproto, recv, send, socket_with,
@@ -30,7 +31,7 @@ pub(super) async fn holder(link: &Link, ip: IpAddr) -> io::Result<Option<Mac>> {
     let socket = kernel::watch(super::blocking(move || open(&link, Some(protocol))).await?)?;
     let holder = probe(&socket, own, ip).await;
     let socket = socket.into_inner();
-    tokio::task::spawn_blocking(move || drop(socket));
+    spawn_blocking(move || drop(socket));
     holder
 }
 

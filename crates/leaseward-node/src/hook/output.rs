@@ -17,7 +17,7 @@ use crate::shim::launch::Program;
 pub(super) fn connect(log: &File, shim: Option<&Program>) -> io::Result<File> {
     let (log, (reader, output)) = (log.try_clone()?, log_pipe::open()?);
     let writer = shim.and_then(|shim| spawn(shim, &reader, &log).ok());
-    tokio::spawn(async move {
+    leaseward_os::internal::spawn(async move {
         if let Some(mut writer) = writer
             && writer.wait().await.is_ok_and(|status| status.success())
         {

@@ -12,6 +12,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use leaseward_os::internal::spawn_blocking;
 use serde::{Deserialize, Serialize};
 
 use crate::files;
@@ -56,7 +57,7 @@ impl Tree {
     /// The processes that remain after the timeout, because they are uninterruptible or may not be signalled.
     pub(super) async fn kill(&self, record: &Path) -> Result<(), String> {
         let tree = self.clone();
-        let killed = tokio::task::spawn_blocking(move || tree.kill_now()).await;
+        let killed = spawn_blocking(move || tree.kill_now()).await;
         killed.unwrap_or_else(|error| Err(error.to_string())).inspect_err(|_| {
             let _ = files::write(record, &Self { survived_kill: true, ..self.clone() });
         })

@@ -9,6 +9,7 @@
 
 use std::path::{Path, PathBuf};
 
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::server::{HookStep, Mount};
 use serde::{Deserialize, Serialize};
 use tracing::warn;
@@ -170,7 +171,7 @@ impl ServerResources {
         // Only now, because several of the mounts may be of one disk.
         for (points, UnmountTarget { mount, point, progress, .. }) in unmounted {
             let mount = mount.clone();
-            let proof = tokio::task::spawn_blocking(move || prove_released(&mount, &progress, &points)).await;
+            let proof = spawn_blocking(move || prove_released(&mount, &progress, &points)).await;
             proof.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| stuck_at(&point, why))?;
         }
         Ok(())
@@ -222,7 +223,7 @@ fn stuck_at(at: &Path, why: String) -> Failure {
 
 async fn holders_of(point: &Path) -> String {
     let point = point.to_owned();
-    let held_by = tokio::task::spawn_blocking(move || holders(&point)).await.unwrap_or_default();
+    let held_by = spawn_blocking(move || holders(&point)).await.unwrap_or_default();
     if held_by.is_empty() { "found no process using the mount".to_owned() } else { held_by }
 }
 

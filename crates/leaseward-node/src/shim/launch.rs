@@ -13,7 +13,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::SocketPath;
+use leaseward_os::internal::{SocketPath, spawn};
 use leaseward_state::limits::NAME_BYTES_MAX;
 use leaseward_state::server::Exit;
 use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
@@ -218,7 +218,7 @@ async fn begin(ours: std::os::unix::net::UnixStream, order: &Order, unfenced: bo
 
 /// Reaps a child in the background when it exits.
 fn reap(mut child: Child) {
-    tokio::spawn(async move {
+    spawn(async move {
         let _ = child.wait().await;
     });
 }

@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::io;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::server::Exit;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
@@ -37,7 +38,7 @@ impl Link {
     pub(crate) fn over(server: &str, lines: Lines) -> (Self, oneshot::Receiver<Exit>) {
         let (asks, asked) = mpsc::channel(REQUESTS_WAITING_MAX);
         let (over, when_over) = oneshot::channel();
-        tokio::spawn(carry(lines, asked, over));
+        spawn(carry(lines, asked, over));
         (Self { server: server.to_owned(), asks }, when_over)
     }
 

@@ -8,7 +8,7 @@ pub(crate) mod unit;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::internal::{Backoff, spawn_blocking};
 use leaseward_state::server::{HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -159,7 +159,7 @@ pub(super) async fn watch_mounts(resources: ServerResources, mut notify: impl As
     loop {
         sleep(MOUNT_CHECK_EACH).await;
         let resources = Arc::clone(&resources);
-        let fault = tokio::task::spawn_blocking(move || resources.mount_fault()).await.unwrap_or_default();
+        let fault = spawn_blocking(move || resources.mount_fault()).await.unwrap_or_default();
         match (std::mem::replace(&mut had_fault, fault.is_some()), fault) {
             (_, Some(why)) => notify(Notice::Checked(Err(why.clone()), Verdict::Unfit(why))).await,
             (true, None) => notify(Notice::MountsRestored).await,

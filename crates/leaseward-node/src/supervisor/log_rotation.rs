@@ -8,6 +8,7 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use leaseward_os::internal::spawn_blocking;
 use rustix::fs::{FallocateFlags, fallocate};
 use tokio::time::sleep;
 use tracing::warn;
@@ -22,7 +23,7 @@ pub(crate) async fn keep(dir: PathBuf) {
     loop {
         sleep(LOG_LOOK_EACH).await;
         let dir = dir.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || trim_all(&dir)).await {
+        if let Ok(Err(error)) = spawn_blocking(move || trim_all(&dir)).await {
             warn!(%error, "failed to trim the server logs");
         }
     }

@@ -18,11 +18,12 @@ use std::fs::File;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::{TaskSet, spawn_blocking};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use leaseward_state::token::FencingToken;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 use tokio::time::{Interval, MissedTickBehavior, interval};
 use tracing::{error, info, warn};
 
@@ -138,7 +139,7 @@ pub(super) struct Owner {
     events: mpsc::Sender<NodeEvent>,
     pub(super) notices: mpsc::Sender<(ServerName, u64, Notice)>,
     noticed: mpsc::Receiver<(ServerName, u64, Notice)>,
-    pub(super) tasks: JoinSet<()>,
+    pub(super) tasks: TaskSet<()>,
     pub(super) state_files: BTreeMap<ServerName, StateFile>,
     pub(super) leftovers: Leftovers,
     /// The servers whose latest [`NodeEventKind::Unhealthy`] was for a miss that their spec allows.
@@ -173,7 +174,7 @@ impl Owner {
             events,
             notices,
             noticed,
-            tasks: JoinSet::new(),
+            tasks: TaskSet::new(),
             state_files: BTreeMap::new(),
             leftovers: Leftovers::default(),
             tolerated: watch::Sender::default(),
@@ -184,7 +185,7 @@ impl Owner {
     /// Runs until the last handle is dropped. The servers keep running.
     pub(super) async fn run(mut self, mut ordered: mpsc::Receiver<Command>) {
         let (mut watchdog, mut pets) = (None, ticks(WATCHDOG_NONE));
-        let (mut scans, mut scanning) = (ticks(FORMER_SERVER_KEPT_MIN), JoinSet::new());
+        let (mut scans, mut scanning) = (ticks(FORMER_SERVER_KEPT_MIN), TaskSet::new());
         let spares = Arc::clone(&self.spares);
         self.tasks.spawn(async move { spares.refill_soon().await });
         loop {
@@ -432,7 +433,7 @@ impl Owner {
     fn extend(&mut self, which: &ExtendTarget, deadline: BootInstant) -> oneshot::Receiver<Extended> {
         let (answer, answered) = oneshot::channel();
         let mut results = Extended::new();
-        let mut asks = JoinSet::new();
+        let mut asks = TaskSet::new();
         let lives = |entry: &Entry| !matches!(entry.state, State::Over(_));
         let found = self.entries.iter_mut().filter(|(server, entry)| lives(entry) && which.names(server, entry.token));
         let mut any = false;
@@ -541,7 +542,7 @@ impl Owner {
                 // An unresponsive shim cannot pass the request on, so the server is then killed at once.
                 if link.ask(Request::Stop { token, grace_ms }).await.is_ok() {
                     if let Some(unit) = unit {
-                        tokio::task::spawn_blocking(move || help_earlier_init(&unit));
+                        spawn_blocking(move || help_earlier_init(&unit));
                     }
                     // A grace period can be very long, and must not outlast its server.
                     let ended = async { init.as_ref()?.ended().await.ok() };

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{HookStep, ServerKind, ServerSpec};
 use leaseward_state::token::FencingToken;
-use tokio::task::JoinSet;
 
 use super::{NodeConfig, Supervisor};
 use crate::files::{self, Files};
@@ -56,7 +56,7 @@ impl Supervisor {
     /// Probes the addresses of a server that may fail over to this machine, until it is cancelled. Once their owner has
     /// stopped responding, they can be claimed without another probe.
     pub async fn keep_an_eye_on(&self, spec: &ServerSpec) {
-        let mut probes = JoinSet::new();
+        let mut probes = TaskSet::new();
         for address in spec.addresses.clone() {
             let addresses = self.addresses.clone();
             probes.spawn(async move { addresses.keep_an_eye_on(&address).await });

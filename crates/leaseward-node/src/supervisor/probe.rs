@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use leaseward_os::internal::{Account, clean_command, kill_group};
+use leaseward_os::internal::{Account, clean_command, kill_group, spawn_blocking};
 use leaseward_state::server::{CheckContext, HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -110,7 +110,7 @@ impl Prober {
             self.pid = main.first().map_or(init, |pid| pid.cast_unsigned());
             return self.pid;
         }
-        let all = tokio::task::spawn_blocking(move || family::descendants(init)).await.unwrap_or_default();
+        let all = spawn_blocking(move || family::descendants(init)).await.unwrap_or_default();
         self.pid =
             all.iter().find(|process| main.contains(&process.pid.as_raw())).map_or(init, |process| process.listed);
         self.pid

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use leaseward_os::internal::{spawn, spawn_blocking};
 use leaseward_state::internal::StandbyOrder;
 use leaseward_state::server::HookStep;
 use tokio::sync::watch;
@@ -57,9 +58,9 @@ impl Supervisor {
             record: Files::of(&self.config.run_dir, server.as_str()).standby(),
             guard: None,
         };
-        let _ = tokio::task::spawn_blocking(move || std::fs::remove_file(log)).await;
+        let _ = spawn_blocking(move || std::fs::remove_file(log)).await;
         let cancel = Cancel(watch::Sender::new(BootInstant(u64::MAX)));
-        let ended = tokio::spawn(program.run(Some(cancel.0.subscribe()))).await;
+        let ended = spawn(program.run(Some(cancel.0.subscribe()))).await;
         ended.map_err(|error| error.to_string())?.map_err(|failure| failure.why)
     }
 }

@@ -10,7 +10,7 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::internal::{Durability, Replacement, spawn, spawn_blocking};
 use leaseward_state::server::ServerSpec;
 use tokio::sync::watch;
 use tracing::warn;
@@ -70,11 +70,10 @@ impl StateFile {
     /// Must be called inside the runtime.
     pub(crate) fn new() -> Self {
         let (update, mut wanted) = watch::channel(None::<StateUpdate>);
-        tokio::spawn(async move {
+        spawn(async move {
             while wanted.changed().await.is_ok() {
                 let Some((path, mounts, line)) = wanted.borrow_and_update().clone() else { continue };
-                let written =
-                    tokio::task::spawn_blocking(move || write(&path, &mounts, line).map_err(|error| (path, error)));
+                let written = spawn_blocking(move || write(&path, &mounts, line).map_err(|error| (path, error)));
                 if let Ok(Err((path, error))) = written.await {
                     warn!(path = %path.display(), %error, "cannot write a state file");
                 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use tokio::io::{BufReader, split};
 use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
@@ -143,7 +144,7 @@ impl Connection {
         let (pending, close_reader) = (Arc::clone(&waiting), close.clone());
         // A larger response bypasses the buffer.
         let capacity = if hello.node.is_some() { 64 << 10 } else { 8 << 10 };
-        let reader = tokio::spawn(async move {
+        let reader = spawn(async move {
             let mut read = BufReader::with_capacity(capacity, read);
             while let Ok((id, answer)) = frame::read::<(u64, RpcResponse)>(&mut read, kind).await {
                 let waiter = pending.lock().expect("lock is not poisoned").as_mut().and_then(|map| map.remove(&id));
@@ -156,14 +157,14 @@ impl Connection {
             pending.lock().expect("lock is not poisoned").take();
         });
         let (pending, close_writer) = (Arc::clone(&waiting), close.clone());
-        let writer = tokio::spawn(async move {
+        let writer = spawn(async move {
             queue.write_to(write).await;
             close_writer.send_replace(true);
             pending.lock().expect("lock is not poisoned").take();
         });
         let mut tasks = vec![reader.abort_handle(), writer.abort_handle()];
         if hello.node.is_some() {
-            tasks.push(tokio::spawn(send_pings(frames.clone(), kind)).abort_handle());
+            tasks.push(spawn(send_pings(frames.clone(), kind)).abort_handle());
         }
         let next = AtomicU64::new(1);
         let (retired, address) = (watch::Sender::new(false), address.to_owned());

@@ -3,8 +3,8 @@
 //! Invariant: work on the consensus thread neither blocks nor takes time in proportion to the state, because
 //! heartbeats and confirmations would wait for it.
 
+use leaseward_os::internal::TaskSet;
 use tokio::runtime::Handle;
-use tokio::task::JoinSet;
 
 /// A node's runtimes. By default, all work stays on the runtime of its caller.
 #[derive(Clone, Default)]
@@ -45,7 +45,7 @@ impl Executor {
     /// Runs `work` on this runtime, and passes on its panic. Dropping the future cancels the work.
     pub async fn run<T: Send + 'static>(&self, work: crate::runtime::BoxedFuture<'static, T>) -> T {
         let Some(runtime) = &self.0 else { return work.await };
-        let mut task = JoinSet::new();
+        let mut task = TaskSet::new();
         task.spawn_on(work, runtime);
         match task.join_next().await {
             Some(Ok(result)) => result,

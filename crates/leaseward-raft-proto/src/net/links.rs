@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::Code;
 use tokio::sync::{Mutex as AsyncMutex, watch};
 use tokio::time::Instant;
@@ -208,7 +209,7 @@ impl Links {
         let links = self.shared.links.lock().expect("lock is not poisoned");
         let of_node: Vec<_> = links.range((node, Purpose::Control)..=(node, Purpose::Client)).collect();
         for link in of_node.into_iter().map(|(_, link)| Arc::clone(link)) {
-            tokio::spawn(async move { link.close_if(|connection| connection.instance() == instance).await });
+            spawn(async move { link.close_if(|connection| connection.instance() == instance).await });
         }
     }
 

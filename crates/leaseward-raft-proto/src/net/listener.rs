@@ -6,10 +6,10 @@ use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::Code;
 use tokio::io::{BufReader, split};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::task::JoinSet;
 use tokio::time::{Duration, Instant, sleep, timeout};
 use tracing::{debug, warn};
 
@@ -109,7 +109,7 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
     let slots = Slots::new(CONNECTIONS_MAX);
     // The rest is reserved for nodes.
     let common = ClientBudget::of(slots.capacity() * CLIENTS_MAX / CONNECTIONS_MAX);
-    let mut connections = JoinSet::new();
+    let mut connections = TaskSet::new();
     let mut failed_at: Option<Instant> = None;
     loop {
         let (stream, peer) = match listener.accept().await {
@@ -239,7 +239,7 @@ async fn exchange<S: Serve>(
     let capacity = if hello.node.is_some() { 64 << 10 } else { 2 << 10 };
     let mut read = BufReader::with_capacity(capacity, CountingReader::to(read, serve.counter(&hello)));
     let (answers, queue) = outbox();
-    let mut tasks = JoinSet::new();
+    let mut tasks = TaskSet::new();
     let writer = Arc::clone(&admission);
     tasks.spawn(async move { writer.write(pin!(queue.write_to(write))).await });
     let room = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));

@@ -8,7 +8,7 @@ use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::PathBuf;
 use std::sync::{LazyLock, Mutex, PoisonError};
 
-use leaseward_os::internal::{CachedName, Durability, Replacement, format_addresses, parse_addresses};
+use leaseward_os::internal::{CachedName, Durability, Replacement, format_addresses, parse_addresses, spawn_blocking};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
@@ -39,7 +39,7 @@ pub fn keep_addresses_in(file: PathBuf) -> impl Future<Output = ()> + Send + 'st
             if text != saved {
                 let (file, content) = (file.clone(), text.clone());
                 let save = move || Replacement::new(&file, Durability::Volatile).write(content.as_bytes());
-                match tokio::task::spawn_blocking(save).await {
+                match spawn_blocking(save).await {
                     Ok(Ok(())) => saved = text,
                     failed => {
                         debug!(?failed, "cannot save the addresses of the peers; retrying");

@@ -1,5 +1,6 @@
 //! Runs blocking work on separate threads, and lowers the priority of threads whose work can wait.
 
+use leaseward_os::internal::spawn_blocking;
 use rustix::process::{getpriority_process, setpriority_process};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tracing::debug;
@@ -19,7 +20,7 @@ pub async fn blocking<T: Send + 'static>(
     if crate::runtime::simulation::host().is_some() {
         return Ok(work());
     }
-    tokio::task::spawn_blocking(work).await
+    spawn_blocking(work).await
 }
 
 /// Runs `work` on a new thread of low priority. If it hangs, it neither takes a thread of the runtime nor delays its

@@ -58,7 +58,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        Tokio::spawn(future)
+        leaseward_os::internal::spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use leaseward_os::internal::spawn;
 use leaseward_state::{SessionId, Term};
 use tokio::sync::{mpsc, oneshot};
 
@@ -56,7 +57,7 @@ impl Confirmer {
     /// Starts the task that runs the rounds; it ends with the last handle.
     pub(crate) fn start(rounds: Rounds) -> Self {
         let (confirmer, queue) = Self::queue();
-        tokio::spawn(run(rounds, queue));
+        spawn(run(rounds, queue));
         confirmer
     }
 
@@ -141,7 +142,7 @@ impl Rounds {
             }
         }
         // Let the remaining requests finish, so that no response is cut off partway on its connection.
-        tokio::spawn(async move { while responses.next().await.is_some() {} });
+        spawn(async move { while responses.next().await.is_some() {} });
 
         // The vote or the membership may have changed during the round, so check both again.
         let (now, after) = self.own_vote()?;

@@ -16,6 +16,7 @@ mod snapshot;
 use std::future::Future;
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::Term;
 use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
@@ -139,12 +140,12 @@ impl Peer {
         if is_known {
             // The follower still needs heartbeats meanwhile.
             let beat = RpcRequest::Append { vote, previous: None, entries: Vec::new(), committed: None };
-            tokio::spawn(async move { links.call(node, &address, Purpose::Control, &beat, within).await.ok() });
+            spawn(async move { links.call(node, &address, Purpose::Control, &beat, within).await.ok() });
         } else {
             let is_search = previous.is_some() && self.agreed != previous.map(|previous| (vote, previous));
             let way = FollowerRoute { links, node, address, time_limit: within.max(APPENDED_WITHIN) };
             let (sync, pace) = (self.network.sync.clone(), self.network.pace.clone());
-            let asked = tokio::spawn(async move {
+            let asked = spawn(async move {
                 let sent = Instant::now();
                 let found = if is_search { way.search(vote, previous, &entries).await } else { Ok(None) };
                 let answer = match found {

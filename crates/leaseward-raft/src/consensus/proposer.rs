@@ -11,6 +11,7 @@
 
 use std::sync::Arc;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::internal::is_key_traffic;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Command, Request, UnixMillis};
@@ -58,7 +59,7 @@ pub struct Batcher {
 impl Batcher {
     pub(crate) fn start(log: impl Append, time: ClusterTime) -> Self {
         let (batcher, queue) = Self::queue();
-        tokio::spawn(run(log, time, queue, Arc::clone(&batcher.slots)));
+        spawn(run(log, time, queue, Arc::clone(&batcher.slots)));
         batcher
     }
 
@@ -203,7 +204,7 @@ async fn run(log: impl Append, time: ClusterTime, mut queue: Queue, slots: Arc<S
 
         // The task holds the slot until the entry is applied or has failed, which bounds the entries in flight.
         let (log, time) = (log.clone(), time.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             commit(&log, &time, batch).await;
             drop(slot);
         });

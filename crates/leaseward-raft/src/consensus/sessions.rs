@@ -24,6 +24,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::internal::{MachineCommand, SafetyRule, unconfirmed_claim};
 use leaseward_state::propose::Propose;
 use leaseward_state::session::Owner;
@@ -151,7 +152,7 @@ impl Sessions {
             #[cfg(test)]
             lock_attempts: Default::default(),
         });
-        tokio::spawn(keep_time(Arc::clone(&shared), propose));
+        spawn(keep_time(Arc::clone(&shared), propose));
         Self { shared }
     }
 
@@ -540,7 +541,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                 table.follow(&state, now);
                 // A database's outage ends the term instead.
                 if shared.resume_slack.get().is_none() && table.allow_for_outage(&state, now) {
-                    tokio::spawn(probe_quorum(Arc::clone(&shared)));
+                    spawn(probe_quorum(Arc::clone(&shared)));
                 }
                 if table.due.first().is_some_and(|(raw, _)| *raw <= now.raw) {
                     table.backlog.unconfirmed = shared.unconfirmed.backlog();
@@ -612,7 +613,7 @@ fn close(shared: &Arc<Shared>, propose: &impl Propose, term: Term, sessions: Vec
         info!(count = missed.len(), %first, "expiring sessions that were not renewed in time");
     }
     let (shared, propose) = (Arc::clone(shared), propose.clone());
-    tokio::spawn(async move {
+    spawn(async move {
         let command = Command::CloseSessions { sessions, term };
         propose_until_committed(&shared, &propose, term, command).await;
     });
@@ -621,14 +622,14 @@ fn close(shared: &Arc<Shared>, propose: &impl Propose, term: Term, sessions: Vec
 fn propose_each(shared: &Arc<Shared>, propose: &impl Propose, term: Term, commands: impl Iterator<Item = Command>) {
     for command in commands {
         let (shared, propose) = (Arc::clone(shared), propose.clone());
-        tokio::spawn(async move { propose_until_committed(&shared, &propose, term, command).await });
+        spawn(async move { propose_until_committed(&shared, &propose, term, command).await });
     }
 }
 
 fn suspect(shared: &Arc<Shared>, propose: &impl Propose, term: Term, suspicions: Vec<Suspicion>) {
     for Suspicion { machine, session, suspected } in suspicions {
         let (shared, propose) = (Arc::clone(shared), propose.clone());
-        tokio::spawn(async move {
+        spawn(async move {
             propose_until_committed(&shared, &propose, term, Command::Suspect { machine, session, suspected, term })
                 .await;
             shared.lock().pending_suspicions.remove(&session);

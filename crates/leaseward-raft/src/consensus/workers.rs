@@ -8,6 +8,7 @@
 
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::internal::SafetyRule;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -63,7 +64,7 @@ impl Workers {
                 Executor::scheduled().await;
                 probe.send_modify(|probe| probe.is_pending = false);
             };
-            self.general.enter(|| tokio::spawn(answer));
+            self.general.enter(|| spawn(answer));
         }
     }
 

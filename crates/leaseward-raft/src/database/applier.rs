@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
+use leaseward_os::internal::spawn;
 use leaseward_postgres::DatabaseError;
 use openraft::storage::RaftStateMachine;
 use tokio::sync::watch;
@@ -80,7 +81,7 @@ impl Applier {
             return self.apply_in_order(previous, entries, true).await;
         }
         let applier = Arc::clone(self);
-        joined(tokio::spawn(async move { applier.apply_in_order(previous, entries, false).await })).await
+        joined(spawn(async move { applier.apply_in_order(previous, entries, false).await })).await
     }
 
     fn is_slow(&self, entry: &Entry) -> bool {

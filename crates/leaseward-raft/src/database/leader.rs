@@ -11,13 +11,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_postgres::internal::set_attempt_timeout;
 use leaseward_postgres::{DatabaseError, Reign, Tables};
 use leaseward_state::Term;
 use leaseward_state::propose::NotCommitted;
 use openraft::ServerState;
 use tokio::sync::mpsc;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::info;
 
@@ -73,7 +73,7 @@ pub(super) async fn lead(
     });
     log.node.reign.send_replace(Some(Term(reign.term)));
     info!(term = reign.term, "this node is the leader");
-    let mut tasks = JoinSet::new();
+    let mut tasks = TaskSet::new();
     tasks.spawn(push::run(Arc::clone(log), reign));
     tasks.spawn(snapshots::compact(Arc::clone(log), reign, leader.last.index));
     Ok(leader.serve().await?)

@@ -12,9 +12,9 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::{Code, MachineName};
 use tokio::sync::{oneshot, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::limits::{ASKED_ABOUT_WITHIN, PRINTED_WITHIN, QUESTIONS_WAITING_MAX};
@@ -125,7 +125,7 @@ impl Drop for Withdraw<'_> {
 }
 
 /// Returns the agent's first result, even a failure. A node's overload error is returned only if no result arrives.
-pub(crate) async fn first(mut asked: JoinSet<Option<AgentQueryResult>>) -> Option<AgentQueryResult> {
+pub(crate) async fn first(mut asked: TaskSet<Option<AgentQueryResult>>) -> Option<AgentQueryResult> {
     let until = Instant::now() + PRINTED_WITHIN;
     let mut full = None;
     while let Ok(Some(answer)) = timeout_at(until, asked.join_next()).await {
@@ -198,7 +198,7 @@ mod tests {
     async fn agents_refusal_takes_precedence_over_a_nodes_overload() {
         let failed = |code: &str| Some(AgentQueryResult::Failed { code: code.into(), why: "w".into() });
         let asked = |answers: Vec<Option<AgentQueryResult>>| {
-            let mut asked = JoinSet::new();
+            let mut asked = TaskSet::new();
             for (seconds, answer) in answers.into_iter().enumerate() {
                 asked.spawn(async move {
                     sleep(Duration::from_secs(seconds as u64)).await;

@@ -8,6 +8,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::internal::SafetyRule;
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -34,13 +35,13 @@ impl GiveWay {
 
         let (health, members) = (Arc::clone(health), Arc::clone(members));
         let transfer = if health.is_disk_full() {
-            tokio::spawn(async move {
+            spawn(async move {
                 if let Ok(to) = members.hand_over(|_| health.is_disk_full()).await {
                     info!(to, "transferred leadership because this node's disk is nearly full");
                 }
             })
         } else if let Some(faster) = faster_quorum(view) {
-            tokio::spawn(async move {
+            spawn(async move {
                 if let Ok(to) = members.hand_over(|id| faster.contains(&id)).await {
                     warn!(to, "transferred leadership because this node's disk is much slower than its followers'");
                 }

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use tokio::task::JoinSet;
+use leaseward_os::internal::TaskSet;
 use tracing::warn;
 
 use crate::Database;
@@ -29,7 +29,7 @@ pub(crate) struct LocalNode {
     links: Links,
     executors: Executors,
     database: Option<Database>,
-    tasks: Mutex<JoinSet<()>>,
+    tasks: Mutex<TaskSet<()>>,
     store_writer: Mutex<Option<JoinHandle<()>>>,
     stopping: tokio::sync::Mutex<()>,
     data: Mutex<Option<DataDir>>,

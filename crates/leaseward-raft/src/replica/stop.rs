@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, Weak};
 
+use leaseward_os::internal::spawn;
 use tokio::sync::watch;
 
 use crate::replica::Replica;
@@ -34,7 +35,7 @@ pub(super) fn stop_on_failure(node: Weak<LocalNode>, view: Weak<NodeView>, mut f
     if crate::runtime::simulation::host().is_some() {
         return;
     }
-    tokio::spawn(async move {
+    spawn(async move {
         let has_failed = failure.wait_for(Option::is_some).await.is_ok();
         if has_failed && let Some((node, view)) = node.upgrade().zip(view.upgrade()) {
             stop(&node, &view).await;

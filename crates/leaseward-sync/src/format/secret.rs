@@ -14,7 +14,7 @@ use std::fmt;
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
 
-use chacha20poly1305::aead::{AeadInPlace, KeyInit};
+use chacha20poly1305::aead::{AeadInOut, KeyInit};
 use chacha20poly1305::{Tag, XChaCha20Poly1305, XNonce};
 
 use crate::error::{Error, Result, at};
@@ -98,9 +98,9 @@ impl Key {
         let mut hasher = blake3::Hasher::new_keyed(&blake3::derive_key("leaseward 1 nonces of a set's files", &self.0));
         hasher.update(&(path.len() as u64).to_le_bytes()).update(path.as_bytes()).update(&plain);
         let hash = hasher.finalize();
-        let nonce = &hash.as_bytes()[..NONCE];
+        let nonce = XNonce::try_from(&hash.as_bytes()[..NONCE]).expect("the length is that of a nonce");
         let mut bytes = plain;
-        let tag = self.cipher().encrypt_in_place_detached(XNonce::from_slice(nonce), path.as_bytes(), &mut bytes);
+        let tag = self.cipher().encrypt_inout_detached(&nonce, path.as_bytes(), bytes.as_mut_slice().into());
         let limit = leaseward_state::limits::SET_BYTES_MAX;
         let tag = tag.map_err(|_| Error::TooLarge { what: "bytes in a secret", size: bytes.len() as u64, limit })?;
         bytes.reserve_exact(MORE_BYTES as usize);
@@ -123,9 +123,10 @@ impl Key {
         let (header, body) = bytes.split_at_mut_checked(MAGIC.len() + NONCE).ok_or_else(cut)?;
         let length = body.len().checked_sub(TAG).ok_or_else(cut)?;
         let (text, tag) = body.split_at_mut(length);
-        let nonce = XNonce::from_slice(&header[MAGIC.len()..]);
+        let nonce = XNonce::try_from(&header[MAGIC.len()..]).map_err(|_| cut())?;
+        let tag = Tag::try_from(&*tag).map_err(|_| cut())?;
         self.cipher()
-            .decrypt_in_place_detached(nonce, path.as_bytes(), text, Tag::from_slice(tag))
+            .decrypt_inout_detached(&nonce, path.as_bytes(), text.into(), &tag)
             .map_err(|_| refuse("decryption failed: wrong key, or the file was moved or modified"))?;
         bytes.truncate(MAGIC.len() + NONCE + length);
         bytes.drain(..MAGIC.len() + NONCE);

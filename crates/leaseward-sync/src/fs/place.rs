@@ -4,6 +4,8 @@
 
 use std::path::{Path, PathBuf};
 
+use leaseward_os::internal::spawn_blocking;
+
 /// Where an open set's path resolves. A parent directory may have been replaced, mounted over or unmounted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TargetLocation {
@@ -24,7 +26,7 @@ pub(crate) fn identity(path: &Path) -> Option<(u64, u64)> {
 /// Resolves symbolic links in the existing ancestors of `target`.
 pub(crate) async fn resolved(target: PathBuf) -> PathBuf {
     let given = target.clone();
-    let found = tokio::task::spawn_blocking(move || {
+    let found = spawn_blocking(move || {
         let by = |above: &Path| Some(above.canonicalize().ok()?.join(target.strip_prefix(above).ok()?));
         target.ancestors().skip(1).find_map(by)
     });

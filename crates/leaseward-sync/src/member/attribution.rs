@@ -14,13 +14,14 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
+use leaseward_os::internal::{spawn, spawn_blocking};
 use nix::fcntl::AT_FDCWD;
 use nix::libc;
 use nix::sys::fanotify::{EventFFlags, Fanotify, InitFlags, MarkFlags, MaskFlags};
 use nix::unistd::{Uid, User};
 use tokio::io::unix::AsyncFd;
 use tokio::runtime::Handle;
-use tokio::task::{AbortHandle, spawn_blocking};
+use tokio::task::AbortHandle;
 use tokio::time::{sleep, timeout};
 
 use super::watch_scope::WatchScope;
@@ -165,7 +166,7 @@ impl AttributionTask {
                 sleep(ATTRIBUTION_PAUSE).await;
             }
         };
-        Ok(Self(tokio::spawn(noting).abort_handle()))
+        Ok(Self(spawn(noting).abort_handle()))
     }
 }
 

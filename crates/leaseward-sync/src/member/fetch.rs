@@ -12,13 +12,13 @@ use std::path::Path;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use leaseward_os::internal::{TaskSet, spawn_blocking};
 use leaseward_state::config::spec::Layout;
 use leaseward_state::config::{Chunk, Digest, Manifest};
 use leaseward_state::internal::CodedError;
 use leaseward_state::name::SetName;
 use tokio::runtime::Handle;
 use tokio::sync::RwLock;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::cache::Cache;
@@ -66,7 +66,7 @@ impl std::fmt::Display for Failure {
 pub(crate) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
-    match tokio::task::spawn_blocking(work).await {
+    match spawn_blocking(work).await {
         Ok(outcome) => outcome,
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
         Err(error) => Err(Error::io("run a task on", "a blocking thread", std::io::Error::other(error))),
@@ -365,7 +365,7 @@ impl Fetch {
     /// Fetches all of `pieces`. Cancel safe: fetched blobs stay cached.
     async fn all(&self, pieces: Vec<Piece>) -> Result<(), Failure> {
         self.progress.expect(bytes(&pieces));
-        let mut running: JoinSet<Result<(), Failure>> = JoinSet::new();
+        let mut running: TaskSet<Result<(), Failure>> = TaskSet::new();
         let mut waiting = batches(pieces, FRAMES_BYTES_MAX / 2).into_iter().enumerate();
         loop {
             while running.len() < self.parallel

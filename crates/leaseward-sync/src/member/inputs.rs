@@ -16,12 +16,12 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::config::Digest;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::{InputReads, InputsView, TemplateInputs};
 use leaseward_state::name::SetName;
 use tokio::sync::{Notify, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::backoff::Throttle;
@@ -74,7 +74,7 @@ struct Followed {
     /// Whether the next render must read the cluster first.
     is_expired: bool,
     latest: watch::Receiver<Values>,
-    _task: JoinSet<()>,
+    _task: TaskSet<()>,
 }
 
 impl Followed {
@@ -230,7 +230,7 @@ impl Inputs {
         let (publish, latest) = watch::channel(current.clone());
         let (source, news) = (Arc::clone(&self.source), Arc::clone(&self.news));
         let (set, polled) = (self.set.clone(), reads.clone());
-        let mut task = JoinSet::new();
+        let mut task = TaskSet::new();
         task.spawn(async move {
             let (mut cursor, mut throttle) = (Cursor::default(), Throttle::default());
             loop {

@@ -36,13 +36,14 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, SyncState};
 use leaseward_state::name::SetName;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use self::cache::MemoryBudget;
@@ -61,6 +62,7 @@ use crate::member::template::{Facts, Filler};
 pub mod internal {
     use std::sync::Arc;
 
+    use leaseward_os::internal::spawn;
     use tokio::sync::{mpsc, oneshot, watch};
 
     pub use super::inputs::{InputSource, InputsError, Polling};
@@ -80,7 +82,7 @@ pub mod internal {
         let room = Arc::new(MemoryBudget::default());
         let servers = servers.unwrap_or_else(|| Arc::new(NoServers));
         let running = run(config, wanted, (source, inputs), (gate, servers), reports, stopped, Arc::clone(&room));
-        Member { stop, task: tokio::spawn(running), room }
+        Member { stop, task: spawn(running), room }
     }
 }
 
@@ -422,7 +424,7 @@ async fn run(
     // The sets' tasks watch this copy, and end when it is dropped.
     let (copy, watching) = watch::channel(Wanted::new());
     let (claims, mut known) = (Arc::new(Claims::default()), BTreeSet::new());
-    let mut tasks = JoinSet::new();
+    let mut tasks = TaskSet::new();
     let (facts, keys) = (Arc::new(config.facts.clone()), Arc::new(config.keys.clone()));
 
     loop {

@@ -7,13 +7,13 @@ use leaseward::client::balance::Balancer;
 use leaseward::client::{Client, enrolment};
 use leaseward::internal::{AddressBook, OwnNode};
 use leaseward_node::Adopted;
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tracing::info;
 
 use super::voter::{LocalVoter, Phase};
@@ -29,7 +29,7 @@ pub(super) struct Machine {
     /// Whether it knows a node other than its own.
     pub(super) has_peers: bool,
     /// The tasks that run for as long as the agent does.
-    pub(super) upkeep: JoinSet<()>,
+    pub(super) upkeep: TaskSet<()>,
 }
 
 pub(super) async fn open(
@@ -38,7 +38,7 @@ pub(super) async fn open(
     voter: Option<&LocalVoter>,
     own_node: OwnNode,
 ) -> Result<Machine, Diagnostic> {
-    let (config, mut upkeep) = (agent_config(settings)?, JoinSet::new());
+    let (config, mut upkeep) = (agent_config(settings)?, TaskSet::new());
     if let Some(address) = settings.machine.readiness {
         let listener = TcpListener::from_std(ports::listen(address, "machine.readiness").await?);
         let listener = listener.map_err(|error| Diagnostic::new(Code::Io, format!("cannot use {address}: {error}")))?;

@@ -6,6 +6,7 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::time::Duration;
 use std::{env, io};
 
+use leaseward_os::internal::spawn_blocking;
 use tracing::warn;
 
 /// A busy systemd delays the sender by at most this.
@@ -29,7 +30,7 @@ pub(super) async fn send(state: impl Into<String>) {
         socket.set_write_timeout(Some(SEND_WITHIN))?;
         socket.send_to_addr(state.as_bytes(), &address)
     };
-    if let Ok(Err(error)) = tokio::task::spawn_blocking(send).await {
+    if let Ok(Err(error)) = spawn_blocking(send).await {
         warn!(%error, "cannot notify systemd");
     }
 }

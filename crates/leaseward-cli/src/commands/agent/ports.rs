@@ -8,13 +8,12 @@ use std::path::Path;
 use std::sync::Arc;
 
 use leaseward_http::internal::{serve_unopened, serve_unopened_local};
-use leaseward_os::internal::SocketPath;
+use leaseward_os::internal::{SocketPath, TaskSet, spawn_blocking};
 use leaseward_raft::internal::refuse_peers;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 use tokio::net::{TcpListener, UnixListener};
-use tokio::task::{JoinSet, spawn_blocking};
 use tracing::{info, warn};
 
 use crate::output::diagnostic::Diagnostic;
@@ -71,8 +70,8 @@ impl Ports {
     }
 
     /// Refuses every caller with the reason `why`, until the returned tasks are dropped.
-    pub(super) fn refuse(&self, settings: &Settings, tls: &Tls, code: Code, why: &str) -> io::Result<JoinSet<()>> {
-        let (Listeners { api, etcd, local }, mut tasks) = (self.listeners()?, JoinSet::new());
+    pub(super) fn refuse(&self, settings: &Settings, tls: &Tls, code: Code, why: &str) -> io::Result<TaskSet<()>> {
+        let (Listeners { api, etcd, local }, mut tasks) = (self.listeners()?, TaskSet::new());
         tasks.spawn(refuse_peers(peer_transport(settings, tls).adopt(&self.peer)?, tls.clone(), code, why.to_owned()));
         tasks.spawn(serve_unopened(api, tls.clone(), why.to_owned()));
         if let Some(local) = local {

@@ -8,8 +8,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use leaseward::agent::AgentHandle;
+use leaseward_os::internal::TaskSet;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::notify;
@@ -32,13 +32,13 @@ pub(super) struct Parts {
 /// The service's background tasks, which end when it is dropped.
 pub(super) struct Service {
     parts: watch::Sender<Option<Parts>>,
-    tasks: JoinSet<()>,
+    tasks: TaskSet<()>,
 }
 
 impl Service {
     /// Call this before anything that may wait for other nodes.
     pub(super) fn begin(control_socket: Option<&Path>) -> Result<Self, Diagnostic> {
-        let (parts, mut tasks) = (watch::Sender::new(None), JoinSet::new());
+        let (parts, mut tasks) = (watch::Sender::new(None), TaskSet::new());
         if let Some(path) = control_socket {
             tasks.spawn(control::serve(control::listen(path)?, parts.subscribe()));
         }

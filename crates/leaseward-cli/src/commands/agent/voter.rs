@@ -12,13 +12,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward::internal::OwnNode;
-use leaseward_os::internal::Backoff;
+use leaseward_os::internal::{Backoff, TaskSet};
 use leaseward_raft::Replica;
 use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error};
@@ -70,7 +69,7 @@ impl Failure {
 pub(super) struct LocalVoter {
     pub(super) phase: watch::Receiver<Phase>,
     shared: Arc<Shared>,
-    _task: JoinSet<()>,
+    _task: TaskSet<()>,
 }
 
 /// What the runs of a voter share.
@@ -98,7 +97,7 @@ impl LocalVoter {
         let (sender, phase) = watch::channel(Phase::Opening);
         let (stop, stopped) = Default::default();
         let shared = Arc::new(Shared { settings, tls, own_node, phase: sender, draining, stop, stopped });
-        Self { phase, _task: JoinSet::from_iter([keep_running(Arc::clone(&shared), inherited)]), shared }
+        Self { phase, _task: TaskSet::from_iter([keep_running(Arc::clone(&shared), inherited)]), shared }
     }
 
     /// Waits until the first run listens or has failed. Cancel safe.
@@ -186,7 +185,7 @@ pub(super) fn report(failure: &Failure) {
 /// The tasks that answer in the voter's place.
 #[derive(Default)]
 struct Refusals {
-    tasks: JoinSet<()>,
+    tasks: TaskSet<()>,
     /// The failure that they report.
     failure: String,
 }
@@ -211,7 +210,7 @@ impl Refusals {
                         self.failure = failure.why();
                         self.tasks = refuse(Code::NodeFailed, &self.failure);
                     }
-                    _ => (self.tasks, opened_in) = (JoinSet::new(), began.elapsed()),
+                    _ => (self.tasks, opened_in) = (TaskSet::new(), began.elapsed()),
                 },
                 _ = &mut run => return opened_in,
                 () = sleep(OPENING_REPORTED_AFTER), if is_silent => {

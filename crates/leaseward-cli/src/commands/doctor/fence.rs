@@ -16,6 +16,7 @@ use leaseward_node::doctor::checkup;
 use leaseward_node::internal::attack_units;
 use leaseward_node::limits::ATTACK_SERVERS_MAX;
 use leaseward_node::os::watchdog;
+use leaseward_os::internal::{spawn, spawn_blocking};
 use leaseward_state::Code;
 use leaseward_state::internal::UNIT_GRACE_MS;
 use leaseward_state::server::FenceLevel;
@@ -241,12 +242,12 @@ async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Resul
     for kind in kinds.into_iter().filter(|kind| *kind != SignalKind::hangup() || !hangup_is_ignored()) {
         let mut signals = signal(kind).map_err(|error| broken(error.to_string()))?;
         let interrupted = interrupted.clone();
-        tokio::spawn(async move { while signals.recv().await.is_some() && interrupted.send(()).await.is_ok() {} });
+        spawn(async move { while signals.recv().await.is_some() && interrupted.send(()).await.is_ok() {} });
     }
     let abandon = Arc::new(AtomicBool::new(false));
     let (seen, dir) = (abandon.clone(), corner.0.clone());
     // The agent under attack dies with the thread that started it.
-    let mut attacking = tokio::task::spawn_blocking(move || {
+    let mut attacking = spawn_blocking(move || {
         let until = budget.and_then(|budget| Instant::now().checked_add(budget));
         let arena = Arena::new(exe.clone(), dir.clone(), None).map_err(|error| Fault::Broken(error.to_string()))?;
         let trials = rows.first().map_or(0, |row| row.trials).min(UNIT_TRIALS_MAX);

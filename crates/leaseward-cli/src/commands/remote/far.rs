@@ -10,6 +10,7 @@ use std::time::Duration;
 use leaseward::agent::Agent;
 use leaseward::remote::MANAGER_LABEL;
 use leaseward::remote::far::Far;
+use leaseward_os::internal::spawn;
 use leaseward_state::Code;
 use tokio::fs::File;
 use tokio_util::sync::CancellationToken;
@@ -56,10 +57,10 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
     let silence = (config.ttl * 2 / 3).max(SILENCE_MIN);
     let (client, carried) = far.client(silence).await?;
     // Start relaying now: opening the machine takes a while, and the near side needs heartbeats meanwhile.
-    let carried = tokio::spawn(carried);
+    let carried = spawn(carried);
     let (agent, adopted) = Agent::open(config, client).await?;
     let stop = CancellationToken::new();
-    let running = tokio::spawn(agent.run(adopted, stop.clone()));
+    let running = spawn(agent.run(adopted, stop.clone()));
     let lost = tokio::select! {
         why = carried => Some(why.unwrap_or_else(|error| error.to_string())),
         () = stopped() => None,

@@ -6,13 +6,13 @@ use leaseward::MachineName;
 use leaseward::client::Client;
 use leaseward::client::enrolment::{self, Applicant};
 use leaseward::remote::control::{self, ControlConfig};
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::connector::Connector;
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::tls::Tls;
 use leaseward_state::Code;
 use leaseward_state::text::counted;
 use leaseward_state::tls::MachineRole;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, error, info};
 
@@ -43,8 +43,8 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
     let transport = if settings.tls.plain { Transport::PlainAnywhere } else { Transport::PlainLoopback };
 
     let stop = CancellationToken::new();
-    let mut tasks = JoinSet::new();
-    let mut upkeep = JoinSet::new();
+    let mut tasks = TaskSet::new();
+    let mut upkeep = TaskSet::new();
     for machine in machines {
         let stop = stop.clone();
         let name = match &machine {

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use leaseward::internal::{finish_init, retire_certificate};
 use leaseward::voter::security::{Administrator, numbered};
+use leaseward_os::internal::spawn_blocking;
 use leaseward_raft::internal::AWAITS_INIT;
 use leaseward_raft::replica::restore::RESTORED_CA;
 use leaseward_raft::replica::survivor::Survivor;
@@ -157,7 +158,7 @@ async fn create(
     drop(replica);
     // The agent is about to open the store.
     let store = settings.node.data.join("state");
-    tokio::task::spawn_blocking(move || SledStore::close_unused(&store)).await.ok();
+    spawn_blocking(move || SledStore::close_unused(&store)).await.ok();
     secured
 }
 

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use leaseward_os::internal::spawn_on;
 use leaseward_state::command::Acquire;
 use leaseward_state::{Command, FencingToken, LeaseName, Reply, RequestKey, SessionId};
 use tokio::runtime::Handle;
@@ -74,7 +75,7 @@ impl Claim {
         let (client, lease, within) =
             (self.client.clone(), self.lease.clone(), self.ttl.clamp(WRITE_WITHIN, WITHDRAWAL_RETRIED_MAX));
         let (closing, guard) = (client.closing(), client.work_guard());
-        Some(self.runtime.spawn(async move {
+        Some(spawn_on(&self.runtime, async move {
             let retries = async {
                 while end_session(&client, &lease, stage).await.is_err_and(|error| error.is_retryable()) {
                     sleep(QUEUE_RETRY).await;

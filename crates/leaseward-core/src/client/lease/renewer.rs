@@ -11,9 +11,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use leaseward_os::internal::{TaskSet, spawn_on};
 use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
@@ -89,7 +89,7 @@ impl Task {
         };
         // Weak, so that an embedded node stops as soon as its last user is dropped.
         let (closed, holder) = (holder.closed(), Arc::downgrade(&holder.shared));
-        runtime.spawn(async move {
+        spawn_on(&runtime, async move {
             let is_hung = AtomicBool::new(false);
             let set_hung = |now| is_hung.store(now, Ordering::Relaxed);
             let stalls = renewer.host.watch_stalls(renewer.stall_limit, "its leases are no longer renewed", set_hung);
@@ -104,7 +104,7 @@ impl Task {
     }
 
     async fn run(mut self, holder: Weak<Shared>, own_client: Option<Client>, is_hung: &AtomicBool) {
-        let mut requests = JoinSet::new();
+        let mut requests = TaskSet::new();
         let mut finished = Outcome::default();
         loop {
             let began = Instant::now();

@@ -12,11 +12,11 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use leaseward_os::internal::{TaskSet, spawn};
 use leaseward_state::{LeaseName, MachineName, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::member::{Gate, Leaving, Turn, Turning};
 use tokio::sync::{Mutex, oneshot};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, warn};
@@ -74,7 +74,7 @@ impl DrainSlots {
         let ends = over.clone().drop_guard();
         let (requester, readiness) = (self.requester.clone(), Arc::clone(&self.readiness));
         // A separate task, so that it leaves the queue or releases the lease after the caller is cancelled.
-        tokio::spawn(async move {
+        spawn(async move {
             let Some(lease) = requester.wait(most, &over).await else { return };
             granted.send(lease.cancelled()).ok();
             over.cancelled().await;
@@ -119,7 +119,7 @@ impl SlotRequester {
             }
         }
         // Queues for every slot, because the holder of any one may hang.
-        let mut queued = JoinSet::new();
+        let mut queued = TaskSet::new();
         for next in 0..most.min(TURNS_TRIED_MAX) {
             queued.spawn(request(next)?.acquire());
         }

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use leaseward_os::internal::spawn_blocking;
 use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use leaseward_state::Code;
 use leaseward_state::config::Digest;
@@ -82,6 +83,6 @@ pub(super) async fn download(client: &Client, digest: Digest) -> Result<Vec<u8>>
 
 /// Runs work that reads or hashes files on another thread, so that it does not delay renewals.
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = spawn_blocking(work).await;
     done.map_err(|error| Error::Failed { code: Code::Internal.into(), why: error.to_string() })?
 }

@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::internal::{Backoff, spawn};
 use leaseward_raft_proto::net::wire::SetView;
 use leaseward_state::Revision;
 use leaseward_state::config::Digest;
@@ -48,7 +48,7 @@ impl Prefetcher {
     pub(super) fn start(follow: FileFollower, closing: CancellationToken) -> Self {
         let latest = watch::Sender::new(Latest::default());
         let fetching = closing.clone().run_until_cancelled_owned(prefetch(follow, latest.clone()));
-        Self { _task: AbortOnDropHandle::new(tokio::spawn(fetching)), closing, latest }
+        Self { _task: AbortOnDropHandle::new(spawn(fetching)), closing, latest }
     }
 
     /// Waits for a new version, or for the same version after another change to the set. Cancel safe.

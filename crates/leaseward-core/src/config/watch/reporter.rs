@@ -4,6 +4,7 @@
 //! - The monitor ends up showing the latest report, however long an outage lasts.
 //! - A session that ends is replaced. A closed watch disappears from the monitor.
 
+use leaseward_os::internal::spawn;
 use leaseward_state::config::program::ProgramReport;
 use leaseward_state::{Code, Command, Refusal, Reply, SessionId};
 use tokio::sync::watch;
@@ -43,7 +44,7 @@ impl Reporter {
     pub(crate) fn start(client: Client, name: String, report: ProgramReport) -> Self {
         let (pending, to_say) = watch::channel(PendingReport { step: 1, report });
         let (tell, acknowledged) = watch::channel(ReportAck { step: 0, refused: None });
-        let task = tokio::spawn(keep_reporting(client, name, to_say, tell));
+        let task = spawn(keep_reporting(client, name, to_say, tell));
         Self { pending, acknowledged, task }
     }
 

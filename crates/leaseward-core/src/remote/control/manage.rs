@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use leaseward_os::internal::{TaskSet, spawn};
 use leaseward_raft::net::wire::MachineView;
 use leaseward_raft::runtime::BoxedFuture;
 use leaseward_state::command::OpenMachine;
@@ -17,7 +18,7 @@ use leaseward_state::server::FenceLevel;
 use leaseward_state::session::Incarnation;
 use leaseward_state::{Code, Command, FencingToken, Reply, Revision, ServerName};
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinHandle, JoinSet};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -55,7 +56,7 @@ pub fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> Bo
             why: format!("{}: {error}", config.data.display()),
         })?;
         let (reports, queue) = mpsc::channel(REPORTS_WAITING_MAX);
-        let reporter = tokio::spawn(crate::agent::reports::send(client.clone(), queue));
+        let reporter = spawn(crate::agent::reports::send(client.clone(), queue));
         let script_client = ScriptClient::new(config.ssh.clone(), config.control.clone());
         let file = SessionFile::in_dir(&config.data);
         let mut manager = Manager {
@@ -247,7 +248,7 @@ impl Manager {
 
     /// Carries out the orders, until the session ends or SSH has not responded for a TTL.
     async fn follow(&mut self, keeper: &Keeper) {
-        let mut helpers = JoinSet::new();
+        let mut helpers = TaskSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         helpers.spawn(follow_views(self.client.another(), self.config.machine.clone(), publish));
         helpers.spawn(look(
@@ -370,7 +371,7 @@ impl Manager {
             reports: self.reports.clone(),
             poll: self.config.poll,
         };
-        let task = tokio::spawn(controller.run());
+        let task = spawn(controller.run());
         self.controllers.insert(server, ControllerHandle { token, desired, task });
     }
 }

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering;
 
+use leaseward_os::internal::TaskSet;
 use tokio::io::{Empty, empty};
 use tokio::sync::mpsc;
-use tokio::task::{JoinSet, yield_now};
+use tokio::task::yield_now;
 
 use super::{Dial, take};
 use crate::limits::{CARRIED_MAX, FRAMES_TO_SSH_MAX, WINDOW_BYTES};
@@ -26,7 +27,7 @@ impl Dial for Voters {
 
 /// Stops at the first protocol violation. Connections run only at a ping, so the input decides when they stall.
 pub(crate) async fn check(frames: &[Frame]) {
-    let (mut channels, mut tasks) = (BTreeMap::new(), JoinSet::new());
+    let (mut channels, mut tasks) = (BTreeMap::new(), TaskSet::new());
     let (outward, mut sent) = mpsc::channel(FRAMES_TO_SSH_MAX);
     for frame in frames {
         if take(frame.clone(), &mut channels, &mut tasks, Some(&Voters), &outward).is_err() {

@@ -9,11 +9,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_node::{Exec, Supervisor};
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::limits::{ACTION_ABANDONED_AFTER, ACTION_POLL};
 use leaseward_raft::net::wire::{ActionRequest, AgentQueryResult, ServerAction};
 use leaseward_state::{Code, Revision};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tracing::info;
 
@@ -59,7 +59,7 @@ struct Runs {
     known: BTreeMap<Revision, (Progress, watch::Sender<()>)>,
     /// The highest ID whose result was discarded.
     forgotten: Option<Revision>,
-    tasks: JoinSet<()>,
+    tasks: TaskSet<()>,
 }
 
 impl Runs {

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use leaseward_node::internal::disk_faults;
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::internal::{DiskFaults, ReportDisks};
 use leaseward_state::{Command, MachineName, SessionId};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use tracing::{error, info};
 

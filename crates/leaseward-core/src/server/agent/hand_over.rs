@@ -15,11 +15,11 @@ use std::time::Duration;
 
 use leaseward_node::supervisor::Phase;
 use leaseward_node::{StopMode, Supervisor};
+use leaseward_os::internal::TaskSet;
 use leaseward_state::command::{OpenMachine, ServerReport};
 use leaseward_state::internal::instance_name;
 use leaseward_state::server::{ServerSpec, ServerStatus};
 use leaseward_state::{Command, FencingToken, MachineName, ServerName};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -56,7 +56,7 @@ pub(crate) struct HandOver<'a> {
     client: &'a Client,
     specs: BTreeMap<ServerName, ServerSpec>,
     seen: BTreeSet<Instance>,
-    stops: JoinSet<Result<Command, String>>,
+    stops: TaskSet<Result<Command, String>>,
     /// Cancelled when there is no time left to stop in order.
     hurry: CancellationToken,
     /// The instances that wait for their dependents.
@@ -70,7 +70,7 @@ impl<'a> HandOver<'a> {
             client,
             specs,
             seen: BTreeSet::new(),
-            stops: JoinSet::new(),
+            stops: TaskSet::new(),
             hurry: CancellationToken::new(),
             delayed: Vec::new(),
         }
@@ -87,7 +87,7 @@ impl<'a> HandOver<'a> {
             return self.report().await;
         };
 
-        let mut renewals = JoinSet::new();
+        let mut renewals = TaskSet::new();
         renewals.spawn(extend_deadlines(self.supervisor.clone(), keeper.standing()));
         let (standing, hurry, reserve) = (keeper.standing(), self.hurry.clone(), keeper.ttl() / 3);
         renewals.spawn(async move {

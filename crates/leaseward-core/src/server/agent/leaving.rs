@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::order::Order;
-use tokio::task::JoinSet;
 
 use super::{LocalServers, Reconciler, Step};
 
 impl Reconciler<'_> {
     /// Returns whether a server may stop now. If not, [`Step::Left`] follows when it may.
-    pub(super) fn may_stop(&self, order: &Order, here: &mut LocalServers, steps: &mut JoinSet<Step>) -> bool {
+    pub(super) fn may_stop(&self, order: &Order, here: &mut LocalServers, steps: &mut TaskSet<Step>) -> bool {
         let LocalServers { running, leaving, .. } = here;
         let runs = |server: &_, token: &_| running.get(server).is_some_and(|(running, _)| running == token);
         leaving.retain(|(server, token), _| runs(server, token));

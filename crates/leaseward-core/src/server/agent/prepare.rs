@@ -4,16 +4,16 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::order::{Action, Order};
-use tokio::task::JoinSet;
 use tracing::{info, warn};
 
 use super::{LocalServers, Reconciler, Step};
 
 impl Reconciler<'_> {
     /// Starts the preparations that are ordered, and cancels those that no longer are.
-    pub(super) fn prepare(&self, view: &MachineView, here: &mut LocalServers, steps: &mut JoinSet<Step>) {
+    pub(super) fn prepare(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
         let mut wanted = BTreeMap::new();
         for order in &view.orders {
             if let Action::Prepare { spec } = &order.action {

@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_node::Supervisor;
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::ServerName;
 use leaseward_state::feature::REPLICAS;
 use leaseward_state::internal::{ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
@@ -28,7 +28,7 @@ const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
 /// The task of one check, which ends when this is dropped.
 struct Worker {
     order: watch::Sender<StandbyOrder>,
-    _task: JoinSet<()>,
+    _task: TaskSet<()>,
 }
 
 /// Keeps one worker for each of the machine's checks, until cancelled.
@@ -57,7 +57,7 @@ impl Worker {
             old.order.send_replace(order);
             return old;
         }
-        let (reporter, supervisor, mut task) = (reporter.clone(), supervisor.clone(), JoinSet::new());
+        let (reporter, supervisor, mut task) = (reporter.clone(), supervisor.clone(), TaskSet::new());
         let ((sender, orders), (publish, results)) = (watch::channel(order.clone()), watch::channel(None));
         task.spawn(async move {
             tokio::join!(check(&supervisor, &order, publish), report(&reporter, orders, results));

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use leaseward_node::Supervisor;
 use leaseward_node::internal::{MountScanner, UnitGuards, inherit_timeouts, unit_guards};
+use leaseward_os::internal::spawn_blocking;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::feature::UNITS;
 use leaseward_state::internal::{
@@ -17,7 +18,6 @@ use leaseward_state::internal::{
 };
 use leaseward_state::{Command, Revision, ServerName};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 

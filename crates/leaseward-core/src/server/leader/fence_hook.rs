@@ -18,13 +18,13 @@ use std::time::Duration;
 
 use leaseward_failover::plan::{LeaderObservations, brake};
 use leaseward_node::hook::run_fence;
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::Replica;
 use leaseward_raft::net::wire::{MemberChange, RpcRequest, RpcResponse};
 use leaseward_state::propose::Propose;
 use leaseward_state::server::{FenceProof, Hook, HookStep, Placement};
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term};
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
@@ -52,7 +52,7 @@ pub(crate) async fn run(
     dir: PathBuf,
 ) {
     let name = replica.status().name;
-    let mut running: JoinSet<(ServerName, FencingToken)> = JoinSet::new();
+    let mut running: TaskSet<(ServerName, FencingToken)> = TaskSet::new();
     // When each hook may run next, or `None` while it runs.
     let mut next: BTreeMap<(ServerName, FencingToken), Option<Instant>> = BTreeMap::new();
     let (mut last_term, begun) = (None, Instant::now());
@@ -61,7 +61,7 @@ pub(crate) async fn run(
         let term = *reign.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
         if term != last_term {
-            (running, next, last_term) = (JoinSet::new(), BTreeMap::new(), term);
+            (running, next, last_term) = (TaskSet::new(), BTreeMap::new(), term);
             observed = LeaderObservations::default();
         }
         let since = begun.elapsed();

@@ -8,12 +8,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::feature::REPLICAS;
 use leaseward_state::internal::{
     Duty, DutyResult, Position, ReplicaAction, ReplicaOrder, ReplicaPoll, join_hook_output,
 };
 use leaseward_state::{Refusal, Revision};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{debug, info, warn};
@@ -45,7 +45,7 @@ const QUOTED_MAX: usize = 100;
 /// Keeps one task for each duty, until the session ends. Cancelling kills their commands.
 pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
     let (mut status, mut negotiator) = (services.status.clone(), Negotiator::of_level(REPLICAS));
-    let (mut known, mut tasks) = (Revision(0), JoinSet::new());
+    let (mut known, mut tasks) = (Revision(0), TaskSet::new());
     let mut duties: Vec<(ReplicaOrder, DropGuard)> = Vec::new();
     loop {
         let Ok(wanted) = status.wait_for(|it| it.orders > known).await.map(|it| it.orders) else { return };

@@ -10,6 +10,7 @@ use std::cell::OnceCell;
 use std::io::{self, Write};
 use std::sync::Arc;
 
+use leaseward_os::internal::spawn_blocking;
 use leaseward_raft::Frames;
 use leaseward_state::config::{Digest, Version};
 use leaseward_state::{Revision, State};
@@ -67,7 +68,7 @@ impl QuorumContent {
         let (send, pieces) = mpsc::channel(PIECES_WAITING);
         let (cluster, revision) = (self.replica().cluster(), state.revision());
         let source = Nodes { content: self.clone(), runtime: Handle::current(), has_quorum, built_by: OnceCell::new() };
-        tokio::task::spawn_blocking(move || {
+        spawn_blocking(move || {
             let pieces = Pieces { send: send.clone(), piece: Vec::new() };
             match write(pieces, cluster, &state, &source).and_then(Pieces::flush_last) {
                 Ok(()) => info!(%revision, "backup created"),

@@ -7,6 +7,7 @@ use axum::body::Bytes;
 use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::Code;
 use leaseward_state::config::Digest;
 use leaseward_sync::format::delta::only_in;
@@ -131,7 +132,7 @@ impl PatchPermit {
         self,
         work: impl FnOnce() -> leaseward_sync::Result<T> + Send + 'static,
     ) -> Result<(T, Self), Fault> {
-        let done = tokio::task::spawn_blocking(move || Ok((work()?, self))).await;
+        let done = spawn_blocking(move || Ok((work()?, self))).await;
         done.map_err(|error| problem::of(Code::CorruptData, error.to_string()))?.map_err(refused)
     }
 }

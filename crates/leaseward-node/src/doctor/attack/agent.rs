@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use leaseward_os::internal::spawn;
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{Announce, FloatingAddress, RestartPolicy, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -74,7 +75,7 @@ async fn host(
     }
     let extender = supervisor.clone();
     let held: BTreeMap<_, _> = (0..count as usize).map(|n| Ok((server(n)?, TOKEN))).collect::<Result<_, String>>()?;
-    let extend = tokio::spawn(async move {
+    let extend = spawn(async move {
         let mut ticks = interval(ttl / 5);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {

@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::server::{Announce, FloatingAddress};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind, setsockopt, socket, sockopt};
-use tokio::task::JoinSet;
 
 use super::Fault;
 use crate::address::{AddressError, Addresses, check_network_fence};
@@ -175,7 +175,7 @@ impl<'a> Traffic<'a> {
         let asked = || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
             runtime.block_on(async {
-                let mut probes = JoinSet::new();
+                let mut probes = TaskSet::new();
                 for (server, ip, _) in &self.seen {
                     let (server, address) = (*server, named(*ip));
                     let addresses = Addresses::new("/nonexistent".into(), std::collections::BTreeMap::new());

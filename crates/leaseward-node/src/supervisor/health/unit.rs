@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use leaseward_os::internal::spawn_blocking;
 use leaseward_state::internal::{InheritedTimeouts, UnitTimeouts};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 
 use crate::unit::downtime::is_package_manager_running;
 use crate::unit::systemd::{self, Properties};

@@ -13,7 +13,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use leaseward_os::internal::{Durability, Replacement};
+use leaseward_os::internal::{Durability, Replacement, spawn_blocking};
 use leaseward_state::name::ServerName;
 use leaseward_state::server::{Certificate, Exit, ServerSpec};
 use serde::de::IgnoredAny;
@@ -48,7 +48,7 @@ impl Owner {
             return Err(Error::BadOrder { server: "*".to_owned(), why: format!("{} must be UTF-8", dir.display()) });
         }
 
-        let forbidden = tokio::task::spawn_blocking(fence::namespaces_forbidden).await.map_err(|_| Error::Closed)?;
+        let forbidden = spawn_blocking(fence::namespaces_forbidden).await.map_err(|_| Error::Closed)?;
         if let Some(fence::NamespacesForbidden { cause, fix }) = forbidden {
             warn!(cause, fix, "fence level F0: only servers with requires_fence = \"F0\" can run on this machine");
         }

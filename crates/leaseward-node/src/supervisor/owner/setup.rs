@@ -8,7 +8,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use leaseward_os::internal::Backoff;
+use leaseward_os::internal::{Backoff, spawn};
 use leaseward_state::Code;
 use leaseward_state::internal::InheritedTimeouts;
 use leaseward_state::name::ServerName;
@@ -305,6 +305,6 @@ pub(super) async fn launch_in(
         return Err(Failure::launch("the start was cancelled"));
     }
     let missing = Arc::clone(spares);
-    tokio::spawn(async move { missing.refill_soon().await });
+    spawn(async move { missing.refill_soon().await });
     launch::server(spares, &order, log).await.map_err(Failure::launch)
 }

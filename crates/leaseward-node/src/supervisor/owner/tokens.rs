@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use leaseward_os::internal::{spawn, spawn_blocking};
 use leaseward_state::name::ServerName;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::JoinHandle;
@@ -65,9 +66,9 @@ impl Tokens {
             Ok(written) if written >= record => Ok(()),
             _ => files::write(&path, &record).map_err(io_error("write", &path)),
         };
-        Ok(Writing(tokio::spawn(async move {
+        Ok(Writing(spawn(async move {
             let _alone = writing.lock().await;
-            tokio::task::spawn_blocking(write).await.map_err(|_| Error::Closed)?
+            spawn_blocking(write).await.map_err(|_| Error::Closed)?
         })))
     }
 

@@ -8,9 +8,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
+use leaseward_os::internal::{Blocking, spawn_blocking};
 use leaseward_state::Code;
 use rustix::fs::StatVfs;
-use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tracing::{error, info};
 
@@ -23,7 +23,7 @@ pub(crate) struct DiskWatch {
     /// As of the last check. Unlimited before the first.
     free_bytes: AtomicU64,
     /// The latest sync of the directory, and when it began.
-    probe: Mutex<Option<(Instant, JoinHandle<()>)>>,
+    probe: Mutex<Option<(Instant, Blocking<()>)>>,
 }
 
 impl DiskWatch {
@@ -72,12 +72,12 @@ impl DiskWatch {
         if probe.as_ref().is_none_or(|(at, sync)| sync.is_finished() && at.elapsed() >= DISK_PROBE_EACH) {
             let dir = self.dir.clone();
             // Only the time counts. The log reports I/O errors.
-            let sync = tokio::task::spawn_blocking(move || drop(File::open(dir).and_then(|dir| dir.sync_all())));
+            let sync = spawn_blocking(move || drop(File::open(dir).and_then(|dir| dir.sync_all())));
             *probe = Some((Instant::now(), sync));
         }
     }
 
-    fn probe(&self) -> MutexGuard<'_, Option<(Instant, JoinHandle<()>)>> {
+    fn probe(&self) -> MutexGuard<'_, Option<(Instant, Blocking<()>)>> {
         self.probe.lock().expect("lock is not poisoned")
     }
 }

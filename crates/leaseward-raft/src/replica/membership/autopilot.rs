@@ -12,10 +12,10 @@ use std::io::ErrorKind;
 use std::sync::Weak;
 use std::time::Duration;
 
+use leaseward_os::internal::TaskSet;
 use leaseward_state::Code;
 use leaseward_state::{Command, MachineName, Revision, State, Term};
 use openraft::ChangeMembers;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
@@ -112,7 +112,7 @@ impl Members {
         recent: &mut RecentContent,
     ) {
         known.retain(|id, _| membership.nodes.contains_key(id));
-        let mut asked = JoinSet::new();
+        let mut asked = TaskSet::new();
         for (id, node) in membership.nodes.iter().filter(|(id, _)| **id != self.node.id()) {
             let (links, id, address) = (self.node.links().clone(), *id, node.peer_address.clone());
 

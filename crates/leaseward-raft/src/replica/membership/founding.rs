@@ -10,9 +10,9 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use leaseward_os::internal::TaskSet;
 use leaseward_state::Code;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
@@ -109,7 +109,7 @@ async fn running_peer(settings: &Settings, peers: &[String]) -> Option<String> {
 /// Waits until a machine of some cluster connects. Programs and health checks do not count.
 async fn first_caller(port: &std::net::TcpListener) -> io::Result<SocketAddr> {
     port.set_nonblocking(true)?;
-    let (port, mut callers) = (TcpListener::from_std(port.try_clone()?)?, JoinSet::new());
+    let (port, mut callers) = (TcpListener::from_std(port.try_clone()?)?, TaskSet::new());
     loop {
         tokio::select! {
             accepted = port.accept() => {

@@ -6,12 +6,12 @@ use std::time::Duration;
 use leaseward::voter::Voter;
 use leaseward_etcd::internal as etcd;
 use leaseward_http::Api;
+use leaseward_os::internal::TaskSet;
 use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::{Replica, StartOptions};
 use leaseward_state::Code;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
-use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -124,9 +124,9 @@ impl Run {
         }
     }
 
-    fn serve_apis(&self, voter: &Voter) -> std::io::Result<JoinSet<()>> {
+    fn serve_apis(&self, voter: &Voter) -> std::io::Result<TaskSet<()>> {
         let Listeners { api: listener, etcd: etcd_listener, local } = self.ports.listeners()?;
-        let (replica, mut tasks) = (voter.replica().clone(), JoinSet::new());
+        let (replica, mut tasks) = (voter.replica().clone(), TaskSet::new());
         replica.registry().register(Box::new(queue::DROPPED.clone())).ok();
         tasks.spawn(warn_of_open_access(replica.clone()));
         tasks.spawn(self.shared.settings.backup_schedule().run(voter.content().clone()));
