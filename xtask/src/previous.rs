@@ -1,7 +1,7 @@
 //! Builds the binary of an earlier commit, for upgrade tests.
 //!
-//! The build uses its own tree below `target/previous`, and its result is cached. It shares the dependencies that the
-//! current tree has built.
+//! The build uses its own tree below `target/previous`, and its result is cached. It shares the dependencies that other
+//! commits have built with the same profile.
 
 use std::fs;
 use std::path::{Path, PathBuf};
