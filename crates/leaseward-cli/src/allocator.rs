@@ -29,6 +29,8 @@ fn is_agent(command_line: &[u8]) -> bool {
     command_line.split(|byte| *byte == 0).nth(1) == Some(b"agent")
 }
 
+// This crate is optimised for size, which would add several calls to every allocation.
+#[inline(always)]
 fn uses_mimalloc(size: usize) -> bool {
     size <= SMALL_BYTES_MAX && *IS_AGENT
 }
@@ -58,16 +60,19 @@ struct Allocator;
 
 // SAFETY: callers pass a block's current layout, so each call reaches the allocator that owns the block.
 unsafe impl GlobalAlloc for Allocator {
+    #[inline(always)]
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         unsafe { if uses_mimalloc(layout.size()) { MiMalloc.alloc(layout) } else { System.alloc(layout) } }
     }
 
+    #[inline(always)]
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
         unsafe {
             if uses_mimalloc(layout.size()) { MiMalloc.alloc_zeroed(layout) } else { System.alloc_zeroed(layout) }
         }
     }
 
+    #[inline(always)]
     unsafe fn realloc(&self, block: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         match (uses_mimalloc(layout.size()), uses_mimalloc(size)) {
             (true, true) => unsafe { MiMalloc.realloc(block, layout, size) },
@@ -83,6 +88,7 @@ unsafe impl GlobalAlloc for Allocator {
         }
     }
 
+    #[inline(always)]
     unsafe fn dealloc(&self, block: *mut u8, layout: Layout) {
         unsafe {
             if uses_mimalloc(layout.size()) { MiMalloc.dealloc(block, layout) } else { System.dealloc(block, layout) }
