@@ -1,5 +1,6 @@
 //! Raft itself: the openraft adapters, elections, leadership confirmation, proposals and session deadlines.
 
+pub(crate) mod benchmark;
 pub(crate) mod cluster_time;
 pub mod confirm;
 pub(crate) mod disk_pace;

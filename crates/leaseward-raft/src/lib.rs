@@ -42,6 +42,7 @@ pub use legacy::*;
 /// Items that only Leaseward's own crates use. They can change in any release.
 #[doc(hidden)]
 pub mod internal {
+    pub use crate::consensus::benchmark::apply_encoded;
     pub use crate::hosting::Hosting;
     pub use crate::replica::membership::founding::{Listed, check_no_cluster, probe_listed};
     pub use crate::replica::membership::readiness::Unready;
