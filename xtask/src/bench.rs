@@ -4,6 +4,9 @@ use std::process::Command;
 
 use crate::{build_binaries, target};
 
+/// The package and the program of the benchmark `state-machine`, which starts no other binary.
+pub(crate) const STATE_MACHINE: &str = "leaseward-state-bench";
+
 /// Runs the named benchmark. `--debug` skips optimisation: that checks a benchmark, but its figures mean nothing.
 pub(crate) fn run(arguments: &[String]) -> bool {
     let (debug, names): (Vec<_>, Vec<_>) = arguments.iter().partition(|argument| *argument == "--debug");
@@ -12,6 +15,7 @@ pub(crate) fn run(arguments: &[String]) -> bool {
         return false;
     }
     let profile = if debug.is_empty() { "release" } else { "debug" };
-    let program = target().join(profile).join("leaseward-benches");
-    build_binaries(profile) && Command::new(program).args(names).status().is_ok_and(|status| status.success())
+    let only = (names[0] == "state-machine").then_some(STATE_MACHINE);
+    let program = target().join(profile).join(only.unwrap_or("leaseward-benches"));
+    build_binaries(profile, only) && Command::new(program).args(names).status().is_ok_and(|status| status.success())
 }

@@ -23,7 +23,7 @@ pub(crate) fn chaos(words: &[String]) -> bool {
             _ => passed.push(word),
         }
     }
-    if !build_binaries(profile) {
+    if !build_binaries(profile, None) {
         return false;
     }
     let target = crate::target();

@@ -15,6 +15,7 @@ mod package;
 mod packaged;
 mod previous;
 mod sim;
+mod size;
 mod suites;
 mod surface;
 mod test;
@@ -34,6 +35,7 @@ const USAGE: &str = "cargo xtask TASK
   tidy         check the source tree and the docs, without a build
   book         build the manual in target/book/site and check its links; needs mdbook
   surface      update the list of public items (CONTRIBUTING.md)
+  size         check that the generated code has not grown (CONTRIBUTING.md)
   client-only  lint the client-only builds and check their dependencies
   deb          build the Debian package (docs/how-to/install.md)
   rpm          build the RPM package (docs/how-to/install.md)
@@ -63,6 +65,7 @@ fn main() -> ExitCode {
         "sim" => sim::run(&arguments),
         "client-only" => step("client-only", client_only::check),
         "surface" => report("surface", &surface::update(&root())),
+        "size" => report("size", size::check().err().as_slice()),
         "tidy" => step("tidy", is_tidy),
         "book" => step("book", build_book),
         _ => {
@@ -146,9 +149,11 @@ fn advisories() -> bool {
 
 /// Builds the binaries that benchmarks and chaos runs start, in the profile `release` or `debug`. Both use one package
 /// list, so that neither recompiles the other's work with different features.
-fn build_binaries(profile: &str) -> bool {
-    let mut build =
-        vec!["build", "--locked", "-p", "leaseward-cli", "-p", "leaseward-tests", "-p", "leaseward-benches", PEERS];
+fn build_binaries(profile: &str, only: Option<&str>) -> bool {
+    let packages = ["leaseward-cli", "leaseward-tests", "leaseward-benches", bench::STATE_MACHINE];
+    let mut build = vec!["build", "--locked", PEERS];
+    build.extend(packages.into_iter().flat_map(|package| ["-p", package]));
+    build.extend(only.into_iter().flat_map(|binary| ["--bin", binary]));
     if profile == "release" {
         build.push("--release");
     }
