@@ -26,6 +26,7 @@ pub(crate) type Marks = BTreeMap<i64, i64>;
 pub(crate) struct Hub {
     published: watch::Receiver<Published>,
     index: Mutex<Index>,
+    watcher_added: Notify,
 }
 
 #[derive(Default)]
@@ -42,13 +43,17 @@ struct Index {
 
 impl Hub {
     pub(crate) fn new(published: watch::Receiver<Published>) -> Self {
-        Self { published, index: Mutex::default() }
+        Self { published, index: Mutex::default(), watcher_added: Notify::new() }
     }
 
     pub(crate) async fn run(&self) {
         let mut published = self.published.clone();
         while published.changed().await.is_ok() {
-            drop(self.advance());
+            // Without watchers, a write need not wake this task. A new watcher advances the index itself.
+            let is_idle = self.advance().0.by_stem.is_empty();
+            if is_idle {
+                self.watcher_added.notified().await;
+            }
         }
     }
 
@@ -131,6 +136,7 @@ impl Subscriber<'_> {
         index.by_stem.entry(stem.to_vec()).or_default().insert((self.id, watcher));
         *index.lengths.entry(stem.len()).or_default() += 1;
         self.stems.insert(watcher, stem.to_vec());
+        self.hub.watcher_added.notify_one();
         index.revision
     }
 

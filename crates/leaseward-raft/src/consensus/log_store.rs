@@ -38,6 +38,9 @@ use crate::types::{NodeId, TypeConfig};
 type Failure = StorageError<NodeId>;
 type RaftEntry = openraft::Entry<TypeConfig>;
 
+/// The entries that are also kept decoded. A healthy follower is no further behind.
+const DECODED_ENTRIES: u64 = 8;
+
 /// The newest vote that this node has given or is about to give.
 #[derive(Debug, Clone, Default)]
 pub struct Promise(Arc<Mutex<Option<Vote>>>);
@@ -81,6 +84,8 @@ struct Slot {
     /// Distinguishes this entry from an earlier one at the same index.
     stamp: u64,
     bytes: Option<Arc<Vec<u8>>>,
+    /// Kept for the newest entries, which are about to be read for each follower and for the state machine.
+    decoded: Option<Arc<Entry>>,
     place: Option<EntryLocation>,
 }
 
@@ -125,7 +130,9 @@ impl LogStore {
         let slots = recovered
             .entries
             .into_iter()
-            .map(|(index, (position, place))| (index, Slot { position, stamp: 0, bytes: None, place: Some(place) }))
+            .map(|(index, (position, place))| {
+                (index, Slot { position, stamp: 0, bytes: None, decoded: None, place: Some(place) })
+            })
             .collect();
         let index = Index {
             slots,
@@ -307,10 +314,13 @@ impl LogStore {
     }
 
     fn load_all(&self, slots: Vec<Slot>) -> Result<Vec<RaftEntry>, Failure> {
-        slots.into_iter().map(|slot| self.load(slot.bytes, slot.place)).collect()
+        slots.into_iter().map(|slot| self.load(slot)).collect()
     }
 
-    fn load(&self, bytes: Option<Arc<Vec<u8>>>, place: Option<EntryLocation>) -> Result<RaftEntry, Failure> {
+    fn load(&self, Slot { bytes, decoded, place, .. }: Slot) -> Result<RaftEntry, Failure> {
+        if let Some(entry) = decoded {
+            return Ok(Entry::clone(&entry).into());
+        }
         let read_failed = |error: io::Error| failure(ErrorSubject::Logs, ErrorVerb::Read, &error);
         let bytes = match (bytes, place) {
             (Some(bytes), _) => bytes,
@@ -337,12 +347,16 @@ fn failure(subject: ErrorSubject<NodeId>, verb: ErrorVerb, error: &(impl std::er
 }
 
 impl Index {
-    fn insert(&mut self, position: LogPosition, bytes: Vec<u8>) -> (u64, u64) {
-        let stamp = self.next_stamp;
+    fn insert(&mut self, entry: Entry, bytes: Vec<u8>) -> (u64, u64) {
+        let (position, stamp) = (entry.position, self.next_stamp);
         self.next_stamp += 1;
         self.cached += bytes.len();
         self.appended += bytes.len() as u64;
-        self.slots.insert(position.index, Slot { position, stamp, bytes: Some(Arc::new(bytes)), place: None });
+        let decoded = (bytes.len() <= BATCH_BYTES_MAX).then(|| Arc::new(entry));
+        self.slots.insert(position.index, Slot { position, stamp, bytes: Some(Arc::new(bytes)), decoded, place: None });
+        if let Some(older) = position.index.checked_sub(DECODED_ENTRIES).and_then(|index| self.slots.get_mut(&index)) {
+            older.decoded = None;
+        }
         (position.index, stamp)
     }
 
@@ -456,9 +470,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut stamps = Vec::new();
         {
             let mut index = self.lock();
-            for entry in &entries {
-                let bytes = codec::encode(entry);
-                stamps.push(index.insert(entry.position, bytes.clone()));
+            for entry in entries {
+                let bytes = codec::encode(&entry);
+                stamps.push(index.insert(entry, bytes.clone()));
                 records.push(Record::new(RecordKind::Entry, bytes));
             }
             index.shrink();

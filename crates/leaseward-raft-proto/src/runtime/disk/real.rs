@@ -49,7 +49,8 @@ impl Disk for RealDisk {
     fn create_zeroed(&self, name: &str, size: u64) -> io::Result<Box<dyn DiskFile>> {
         let path = self.dir.join(name);
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
-        let zeros = vec![0; 1 << 20];
+        // The kernel caches a large write in large pages, and would then walk a whole one for each commit.
+        let zeros = vec![0; 16 << 10];
         let mut written = 0;
         while written < size {
             let piece = zeros.len().min((size - written) as usize);
