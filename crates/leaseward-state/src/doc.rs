@@ -9,7 +9,7 @@
 //!   agree on what they refuse.
 //! - An unreadable document does not make the message around it unreadable, so its sender gets a refusal.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -81,7 +81,8 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 pub(crate) fn to_cbor(value: &impl Serialize) -> Vec<u8> {
-    let mut bytes = Vec::new();
+    // Growing from nothing would allocate five times for a typical document.
+    let mut bytes = Vec::with_capacity(512);
     ciborium::into_writer(value, &mut bytes).expect("a document encodes into memory");
     bytes
 }
@@ -120,16 +121,31 @@ impl RawDoc {
             return Err(Refusal::FeatureLevel { needs: self.level, level: FEATURE_LEVEL });
         }
         let malformed = "the document is malformed, or has a field that its feature level lacks";
-        let value = T::decode(self.body.as_slice()).filter(|value| Self::new(value) == *self);
+        let value = T::decode(self.body.as_slice())
+            .filter(|value| value.level() == self.level && value.encode() == self.body.as_slice());
         value.ok_or_else(|| Refusal::Invalid(malformed.into()))
     }
 }
 
-/// A document in a message. It is decoded once, and passed on with its original bytes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+/// A document in a message. It is decoded once, at its first use, and passed on with its original bytes.
+#[derive(Clone)]
 pub struct Doc<T> {
     raw: RawDoc,
-    value: Arc<Result<T, Refusal>>,
+    value: Arc<OnceLock<Result<T, Refusal>>>,
+}
+
+impl<T> PartialEq for Doc<T> {
+    fn eq(&self, other: &Self) -> bool {
+        self.raw == other.raw
+    }
+}
+
+impl<T> Eq for Doc<T> {}
+
+impl<T: Document + std::fmt::Debug> std::fmt::Debug for Doc<T> {
+    fn fmt(&self, out: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        out.debug_struct("Doc").field("raw", &self.raw).field("value", &self.get()).finish()
+    }
 }
 
 impl<T: Document> Doc<T> {
@@ -150,13 +166,13 @@ impl<T: Document> Doc<T> {
     /// # Errors
     /// As [`RawDoc::read`].
     pub fn get(&self) -> Result<&T, Refusal> {
-        Result::as_ref(&self.value).map_err(Refusal::clone)
+        self.value.get_or_init(|| self.raw.read()).as_ref().map_err(Refusal::clone)
     }
 }
 
 impl<T: Document> From<RawDoc> for Doc<T> {
     fn from(raw: RawDoc) -> Self {
-        Self { value: Arc::new(raw.read()), raw }
+        Self { value: Arc::default(), raw }
     }
 }
 

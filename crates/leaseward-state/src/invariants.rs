@@ -1,5 +1,6 @@
 //! The invariants of every state. They are checked after each test step, and when a stored state is loaded.
 
+use crate::kv::apply::check_key_indexes;
 use crate::record::{Record, RecordKey};
 use crate::state::{CAPABILITIES, State};
 
@@ -13,6 +14,7 @@ impl State {
             Record::Doc(doc) => Some((doc.level(), key)),
             _ => None,
         };
+        check_key_indexes(self)?;
         self.check_invariants_with(self.document_keys().filter_map(level).max())
     }
 

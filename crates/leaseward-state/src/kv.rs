@@ -15,6 +15,7 @@ pub(crate) mod apply;
 pub(crate) mod audit;
 pub(crate) mod command;
 mod cost;
+mod encoding;
 pub(crate) mod error;
 mod history;
 pub(crate) mod poll;

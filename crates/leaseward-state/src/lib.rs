@@ -47,6 +47,7 @@ mod plain_errors;
 pub mod policy;
 mod poll;
 pub mod propose;
+mod queue;
 pub mod record;
 pub mod refusal;
 #[cfg(not(feature = "mutants"))]

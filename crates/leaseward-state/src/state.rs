@@ -1,9 +1,9 @@
 //! The replicated state: one value that is cheap to clone, so that each reader keeps a consistent snapshot.
 //!
-//! The maps are persistent (`imbl`) and their values are reference-counted, so a clone or a change copies only
-//! pointers. The state holds no deadlines, connections or file contents.
+//! The maps (`imbl`) and queues are persistent and their values are reference-counted, so a clone or a change copies
+//! only pointers. The state holds no deadlines, connections or file contents.
 //!
-//! [`State`] itself has only the clocks and the event history. Each capability keeps its tables in a struct whose
+//! [`State`] itself has only the clocks. Each capability keeps its tables in a struct whose
 //! fields are private to its folder. There, `query.rs` has the read-only methods of `State`, and `apply.rs` the rules.
 //!
 //! Invariant: only [`State::apply`] changes it.
@@ -11,19 +11,16 @@
 pub(crate) mod capability;
 mod clock;
 mod entry;
-mod records;
+mod events;
+pub(crate) mod records;
 pub(crate) mod replies;
 mod restore;
 
-use std::collections::BTreeSet;
-use std::sync::Arc;
-
 use self::capability::{Capability, Hooks};
 use crate::command::{Outcome, Reply};
-use crate::event::{Event, RecordedEvent};
-use crate::record::RecordKey;
+use crate::event::Event;
 use crate::record::stored::stored;
-use crate::table::{Single, Table};
+use crate::table::Single;
 use crate::token::{ClusterMillis, Generation, Revision, UnixMillis};
 
 pub use crate::config::set::{ConfigSet, ForgottenSet};
@@ -51,18 +48,18 @@ macro_rules! capabilities {
             generation: Generation,
             feature_level: u32,
             compacted: Revision,
-            events: Table<(Revision, u32), Arc<RecordedEvent>>,
-            touched: BTreeSet<RecordKey>,
+            touched: records::Touched,
             $(pub(crate) $name: $type,)*
         }
 
-        stored!(State: events, clock, $($name),*; revision, now, elapsed, generation, feature_level, compacted, touched);
+        stored!(State: clock, $($name),*; revision, now, elapsed, generation, feature_level, compacted, touched);
 
         pub(crate) static CAPABILITIES: &[Hooks] = &[$(<$type as Capability>::HOOKS),*];
     };
 }
 
 capabilities! {
+    events: events::Events,
     replies: replies::Replies,
     leases: crate::lease::Leases,
     sessions: crate::session::Sessions,
@@ -94,8 +91,8 @@ impl State {
         events: &mut Vec<Event>,
         change: impl FnOnce(&mut Self, &mut Vec<Event>) -> Outcome,
     ) -> Outcome {
-        // A clone shares everything but this set, which grows through a batch.
-        let touched = self.take_touched();
+        // A clone shares everything but these keys, which grow through a batch.
+        let touched = records::Touched::take(self);
         let (before, mut happened) = (self.clone(), Vec::new());
         let outcome = change(self, &mut happened);
         if outcome.is_ok() {
@@ -104,7 +101,8 @@ impl State {
             *self = before;
         }
         let nested = std::mem::replace(&mut self.touched, touched);
-        self.touched.extend(nested);
+        debug_assert!(nested.queued.is_empty(), "replies and events are stored after the command");
+        self.touched.objects.extend(nested.objects);
         outcome
     }
 

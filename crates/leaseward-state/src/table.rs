@@ -11,7 +11,7 @@ use imbl::OrdMap;
 #[derive(Debug, Clone)]
 pub(crate) struct Table<K: Ord, V> {
     rows: OrdMap<K, V>,
-    /// Emptied after each log entry.
+    /// The keys that were written since the last flush. They may repeat.
     changed: Vec<K>,
 }
 
@@ -49,10 +49,10 @@ impl<K: Ord + Clone, V: Clone> Table<K, V> {
         }
     }
 
-    /// Removes a row that the current log entry has added, as if it had never existed.
+    /// Removes a row that the last write has added, as if it had never existed.
     pub(crate) fn undo_insert(&mut self, key: &K) {
         self.rows.remove(key);
-        self.changed.retain(|other| other != key);
+        self.changed.pop_if(|last| last == key);
     }
 
     /// Gives access without recording a change, to load the stored rows.

@@ -27,8 +27,7 @@ impl StateDigest {
     }
 
     pub(crate) fn update(&mut self, before: &State, after: &State, touched: &BTreeSet<RecordKey>) {
-        // These are most of the keys, and count for nothing.
-        for key in touched.iter().filter(|key| !matches!(key, RecordKey::Answer(_) | RecordKey::Ledger(..))) {
+        for key in touched {
             self.0 = self.0.wrapping_sub(of_record(before, key)).wrapping_add(of_record(after, key));
         }
     }

@@ -5,12 +5,11 @@
 //! - The state is published only at the end of an apply call, so readers never see part of a batch.
 //! - Commits take priority, so the state store may lag. Replaying the log brings it up to date.
 
-use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use leaseward_state::internal::{expires_more_replies, is_key_traffic};
+use leaseward_state::internal::{Touched, expires_more_replies, is_key_traffic};
 use leaseward_state::record::RecordKey;
 use leaseward_state::{Code, Command, Entry, Request, Revision, State, Term};
 use openraft::storage::RaftStateMachine;
@@ -176,7 +175,7 @@ impl StateMachine {
                     advance(&self.state, digest, term, batch)
                 };
                 (self.state, self.digest) = (state, digest);
-                changes.extend(touched);
+                changes.extend(touched.objects.into_iter().chain(touched.queued));
                 replies
             }
         };
@@ -229,11 +228,11 @@ fn advance(
     mut digest: StateDigest,
     term: Term,
     batch: Batch,
-) -> (Arc<State>, StateDigest, BatchReplies, BTreeSet<RecordKey>) {
+) -> (Arc<State>, StateDigest, BatchReplies, Touched) {
     let mut state = before.clone();
     let replies = apply_batch(&mut state, term, batch);
-    let touched = state.take_touched();
-    digest.update(before, &state, &touched);
+    let touched = Touched::take(&mut state);
+    digest.update(before, &state, &touched.objects);
     (Arc::new(state), digest, replies, touched)
 }
 

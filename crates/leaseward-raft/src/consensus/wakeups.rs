@@ -65,7 +65,8 @@ pub(crate) struct Waker(pub(crate) Wakeups);
 
 impl Waker {
     pub(crate) fn wake(&self, touched: &[RecordKey]) {
-        let topics: BTreeSet<_> = touched.iter().flat_map(Topic::of).flatten().collect();
+        let mut topics = BTreeSet::new();
+        topics.extend(touched.iter().flat_map(Topic::of).flatten());
         let subscribers = self.0.lock();
         for topic in topics {
             subscribers.wake(topic);

@@ -15,7 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use leaseward_os::internal::Backoff;
-use leaseward_state::internal::{CodedError, is_key_traffic};
+use leaseward_state::internal::{CodedError, is_decodable, is_key_traffic};
 use leaseward_state::limits::ANSWERS_KEPT_MAX;
 use leaseward_state::propose::{Committed, NotCommitted, Propose};
 use leaseward_state::{Code, Command, Request, RequestKey, Revision, Term};
@@ -237,6 +237,10 @@ impl Forwarder {
         let limit = if is_of_keys { KEY_COMMAND_BYTES_MAX } else { COMMAND_BYTES_MAX };
         if size > limit {
             let why = format!("the command exceeds the limit of {limit} bytes");
+            return Err(CodedError::new(Code::LimitReached, why).into());
+        }
+        if !is_decodable(&request.command) {
+            let why = "the command is nested too deeply; a transaction cannot contain another one";
             return Err(CodedError::new(Code::LimitReached, why).into());
         }
         if request.command.is_internal() {

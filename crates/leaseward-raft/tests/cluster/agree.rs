@@ -5,9 +5,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leaseward_raft::net::wire::{Appended, MemberChange, NodeStatus, Renewal, Renewed, RpcRequest, RpcResponse};
 use leaseward_raft::stored::{Entry, LogPosition, Payload, Vote};
-use leaseward_raft::{Replica, Start};
+use leaseward_raft::{Replica, Start, codec};
 use leaseward_state::propose::Propose;
-use leaseward_state::{LeaseName, Reply, Request, RequestKey, Revision};
+use leaseward_state::{Command, LeaseName, Reply, Request, RequestKey, Revision};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::nodes::{Cluster, WAIT_MAX, acquire, eventually, free_address, open, open_session};
@@ -241,4 +241,17 @@ mod timed {
             eventually("it follows", || cluster.node(leader).status().leader == Some(new)).await;
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn command_that_no_node_could_decode_stays_out_of_the_log() {
+    let cluster = Cluster::of(3).await;
+    let leader = cluster.node(cluster.leader().await);
+    let mut command = open(60_000).command;
+    for depth in 1..20 {
+        command = Command::Atomic { conditions: Vec::new(), commands: vec![command] };
+        let decodes = codec::decode::<Command>("command", &codec::encode(&command)).is_ok();
+        assert_eq!(leader.propose(command.clone().into()).await.is_ok(), decodes, "depth {depth}");
+    }
+    open_session(leader, 60_000).await;
 }

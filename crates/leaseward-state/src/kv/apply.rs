@@ -155,10 +155,16 @@ fn restore(state: &mut State, backup: &State) {
     state.kv.urls.remove_where(|_, _| true);
 }
 
+/// Not a hook, because a state that is being loaded has just derived its indexes.
+pub(crate) fn check_key_indexes(state: &State) -> Result<(), String> {
+    let differ = || "the indexes of the key-value store differ from its records".into();
+    state.kv.history.is_consistent().then_some(()).ok_or_else(differ)
+}
+
 fn check_store(state: &State) -> Result<(), String> {
     let store = &state.kv;
-    if *store.history.index() != store.history.derive_index() || store.sessions.len() != store.leases.len() {
-        return Err("the indexes of the key-value store differ from its records".into());
+    if store.sessions.len() != store.leases.len() {
+        return Err("the leases of the key-value store do not have one session each".into());
     }
     if let Some((id, _)) = store.leases.iter().find(|(_, lease)| state.session(lease.session).is_none()) {
         return Err(format!("key lease {id} has no session"));

@@ -1,7 +1,11 @@
 //! The versions of all keys: one stored record for each change, and the indexes that follow from the records.
 //!
+//! Each record links to the version that it replaced. A read of the past follows those links back, from the key's current
+//! version or from a nearer *checkpoint*. So most puts change only one tree that is ordered by key.
+//!
 //! Invariants:
-//! - A record never changes. It is in `live`, in `replaced`, or a tombstone.
+//! - A record never changes.
+//! - Each deletion is a checkpoint, so a read of the past finds the keys that no longer exist.
 //! - A key changes at most once in a revision.
 //! - A read of the current keys visits no old version.
 
@@ -9,10 +13,12 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
+use super::encoding::{decode_position, decode_record, encode_position, encode_record};
 use super::spec::{Bytes, KeyRange, KeyValue};
 use crate::doc::Document;
 use crate::feature::KEYS;
-use crate::record::stored::{DocRow, stored};
+use crate::record::stored::{DocRow, Row, stored};
+use crate::record::{Record, RecordKey};
 use crate::table::Table;
 
 /// A revision, and the number of a change within it. A read *at* a position sees the changes before it.
@@ -24,9 +30,56 @@ pub(super) const END: Position = (i64::MAX, u32::MAX);
 /// A record, with the number of its change within the revision.
 type Version = (u32, Arc<KeyValue>);
 
+/// The versions of a key from one checkpoint to the next, which bounds the links that a read follows.
+const CHECKPOINT_EACH: i64 = if cfg!(test) { 3 } else { 16 };
+
+/// A put or a deletion.
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Change {
+    kv: Arc<KeyValue>,
+    /// The version that it replaced, which may have been swept. Not stored.
+    replaced: Option<Position>,
+}
+
+impl Row for Change {
+    type Key = Position;
+
+    fn to_key(at: Position) -> RecordKey {
+        RecordKey::Doc(KeyValue::TABLE.into(), encode_position(at).into())
+    }
+
+    fn from_key(key: &RecordKey) -> Option<Position> {
+        match key {
+            RecordKey::Doc(table, at) if **table == *KeyValue::TABLE => decode_position(at),
+            _ => None,
+        }
+    }
+
+    fn to_record(self) -> Record {
+        self.kv.to_record()
+    }
+
+    fn from_record(record: Record) -> Option<Self> {
+        Row::from_record(record).map(|kv| Self { kv, replaced: None })
+    }
+}
+
+/// A tombstone has version 0.
+fn is_checkpoint(kv: &KeyValue) -> bool {
+    kv.version % CHECKPOINT_EACH == 0
+}
+
 impl Document for KeyValue {
     fn level(&self) -> u32 {
         KEYS
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        encode_record(self)
+    }
+
+    fn decode(bytes: &[u8]) -> Option<Self> {
+        decode_record(bytes)
     }
 }
 
@@ -37,7 +90,7 @@ impl DocRow for KeyValue {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct History {
-    records: Table<Position, Arc<KeyValue>>,
+    records: Table<Position, Change>,
     index: Index,
 }
 
@@ -46,8 +99,8 @@ stored!(History: records; index);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Index {
     pub(super) live: OrdMap<Bytes, Version>,
-    /// The old versions, by the position of the put or the tombstone that replaced them.
-    replaced: OrdMap<(Bytes, Position), Version>,
+    /// The versions that checkpoints have replaced, by the key and the position of the checkpoint.
+    checkpoints: OrdMap<(Bytes, Position), Version>,
     /// The live keys that have a lease.
     pub(super) leased: OrdMap<(i64, Bytes), ()>,
     pub(super) live_bytes: u64,
@@ -56,7 +109,8 @@ pub(super) struct Index {
 }
 
 impl Index {
-    fn add(&mut self, at: Position, kv: &Arc<KeyValue>) {
+    /// Returns the position of the version that this change replaces.
+    fn add(&mut self, at: Position, kv: &Arc<KeyValue>) -> Option<Position> {
         let old = if kv.is_deleted() {
             self.old_bytes += kv.size();
             self.live.remove(&kv.key)
@@ -64,17 +118,25 @@ impl Index {
             self.live_bytes += kv.size();
             self.live.insert(kv.key.clone(), (at.1, Arc::clone(kv)))
         };
+        let replaced = old.as_ref().map(|(change, old)| (old.mod_revision, *change));
+
+        // A put that keeps the key's lease leaves that index alone.
+        let old_lease = old.as_ref().map_or(0, |(_, old)| old.lease);
+        if old_lease != kv.lease && old_lease != 0 {
+            self.leased.remove(&(old_lease, kv.key.clone()));
+        }
+        if old_lease != kv.lease && kv.lease != 0 {
+            self.leased.insert((kv.lease, kv.key.clone()), ());
+        }
+
         if let Some((change, old)) = old {
             self.live_bytes -= old.size();
             self.old_bytes += old.size();
-            if old.lease != 0 {
-                self.leased.remove(&(old.lease, kv.key.clone()));
+            if is_checkpoint(kv) {
+                self.checkpoints.insert((kv.key.clone(), at), (change, old));
             }
-            self.replaced.insert((kv.key.clone(), at), (change, old));
         }
-        if kv.lease != 0 {
-            self.leased.insert((kv.lease, kv.key.clone()), ());
-        }
+        replaced
     }
 }
 
@@ -83,14 +145,19 @@ impl History {
         &self.index
     }
 
-    pub(super) fn derive_index(&self) -> Index {
+    /// Returns whether the indexes and the links are those that follow from the records.
+    pub(super) fn is_consistent(&self) -> bool {
         let mut index = Index::default();
-        self.records.iter().for_each(|(at, kv)| index.add(*at, kv));
-        index
+        let link = |change: &Change| change.replaced.filter(|at| self.records.contains_key(at));
+        self.records.iter().all(|(at, change)| index.add(*at, &change.kv) == link(change)) && index == self.index
     }
 
+    /// Derives the indexes and the links of the loaded records.
     pub(super) fn reindex(&mut self) {
-        self.index = self.derive_index();
+        let links = self.records.iter().filter_map(|(at, change)| Some((*at, self.index.add(*at, &change.kv)?)));
+        for (at, replaced) in links.collect::<Vec<_>>() {
+            self.records.loading()[&at].replaced = Some(replaced);
+        }
     }
 
     pub(super) fn last(&self) -> Position {
@@ -98,20 +165,33 @@ impl History {
     }
 
     pub(super) fn records_from(&self, at: Position) -> impl Iterator<Item = (&Position, &Arc<KeyValue>)> {
-        self.records.range(at..)
+        self.records.range(at..).map(|(at, change)| (at, &change.kv))
     }
 
     /// Returns the version that the change at this position replaced.
     pub(super) fn replaced_by(&self, key: &Bytes, at: Position) -> Option<&Arc<KeyValue>> {
-        self.index.replaced.get(&(key.clone(), at)).map(|(_, kv)| kv)
+        let replaced = self.records.get(&at).filter(|change| change.kv.key == *key)?.replaced?;
+        self.records.get(&replaced).map(|change| &change.kv)
+    }
+
+    /// Follows the links from a version to the last one before `at`. Returns `None` if the key was created later.
+    fn rewind<'a>(&'a self, (number, kv): &'a Version, at: Position) -> Option<&'a Arc<KeyValue>> {
+        let mut position = (kv.mod_revision, *number);
+        if position < at {
+            return Some(kv);
+        }
+        while position >= at {
+            position = self.records.get(&position)?.replaced?;
+        }
+        self.records.get(&position).map(|change| &change.kv)
     }
 
     /// Returns the keys of a range at a position, in ascending order.
     pub(super) fn scan<'a>(&'a self, keys: &'a KeyRange, at: Position) -> impl Iterator<Item = &'a Arc<KeyValue>> {
-        let Index { live, replaced, .. } = &self.index;
-        let next_replaced = move |key: &Bytes, at: Position| replaced.get_next(&(key.clone(), at));
+        let Index { live, checkpoints, .. } = &self.index;
+        let next_checkpoint = move |key: &Bytes, at: Position| checkpoints.get_next(&(key.clone(), at));
         let next_old_key = move |key: &Bytes, at: Position| {
-            next_replaced(key, at).map(|((key, _), _)| key).filter(|key| keys.contains(key))
+            next_checkpoint(key, at).map(|((key, _), _)| key).filter(|key| keys.contains(key))
         };
         let mut live = live.range(keys.key.clone()..).take_while(move |(key, _)| keys.contains(key)).peekable();
         let mut old_key = if at > self.last() { None } else { next_old_key(&keys.key, (0, 0)) };
@@ -121,13 +201,11 @@ impl History {
                 let key = current.map(|(key, _)| key).or(old_key)?;
                 let mut version = current.map(|(_, version)| version);
                 if old_key == Some(key) {
-                    let old = next_replaced(key, at).filter(|((of, _), _)| of == key);
+                    let old = next_checkpoint(key, at).filter(|((of, _), _)| of == key);
                     version = old.map(|(_, version)| version).or(version);
                     old_key = next_old_key(key, END);
                 }
-                if let Some((change, kv)) = version
-                    && (kv.mod_revision, *change) < at
-                {
+                if let Some(kv) = version.and_then(|version| self.rewind(version, at)) {
                     return Some(kv);
                 }
             }
@@ -142,8 +220,8 @@ impl History {
             last = self.records.get_prev(&(revision, u32::MAX)).map_or((0, 0), |(at, _)| *at);
         }
         let (at, kv) = ((revision, if last.0 == revision { last.1 + 1 } else { 0 }), Arc::new(kv));
-        self.index.add(at, &kv);
-        self.records.insert(at, kv);
+        let replaced = self.index.add(at, &kv);
+        self.records.insert(at, Change { kv, replaced });
     }
 
     pub(super) fn delete(&mut self, keys: Vec<Bytes>, revision: i64) {
@@ -152,22 +230,71 @@ impl History {
         }
     }
 
-    /// Frees what only reads up to this record need: the version that it replaced, and the record if it is a tombstone.
-    pub(super) fn sweep(&mut self, at: Position, kv: &KeyValue) {
-        if kv.version != 1
-            && let Some((change, old)) = self.index.replaced.remove(&(kv.key.clone(), at))
-        {
-            self.records.remove(&(old.mod_revision, change));
-            self.index.old_bytes -= old.size();
+    /// Sweeps the first record from a position on, if it is before the revision `end`, and returns its position. That
+    /// frees what only earlier reads need: the version that it replaced, and the record itself if it is a tombstone.
+    pub(super) fn sweep(&mut self, from: Position, end: i64) -> Option<Position> {
+        let (&at, change) = self.records.get_next(&from).filter(|(at, _)| at.0 < end)?;
+        let Change { kv, replaced } = change.clone();
+        if let Some(old) = replaced.and_then(|replaced| self.records.remove(&replaced)) {
+            self.index.old_bytes -= old.kv.size();
+        }
+        if is_checkpoint(&kv) {
+            self.index.checkpoints.remove(&(kv.key.clone(), at));
         }
         if kv.is_deleted() {
             self.records.remove(&at);
             self.index.old_bytes -= kv.size();
         }
+        Some(at)
     }
 
     pub(super) fn clear(&mut self) {
         self.records.remove_where(|_, _| true);
         self.index = Index::default();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn every_kept_revision_reads_as_a_copy_of_the_keys(steps in prop::collection::vec((1..4_u8, 0..12_u8), 0..50)) {
+            let (mut history, mut swept) = (History::default(), (0, 0));
+            // The keys before each revision.
+            let mut copies = vec![BTreeMap::<Bytes, KeyValue>::new()];
+            for (revision, (key, action)) in (0..).zip(steps) {
+                let (key, mut keys) = (Bytes::from(vec![key]), copies[revision as usize].clone());
+                let old = keys.get(&key).cloned();
+                match action {
+                    0 => history.delete(keys.remove(&key).map(|old| old.key).into_iter().collect(), revision),
+                    1..4 => swept = history.sweep(swept, revision).map_or(swept, |at| (at.0 + 1, 0)),
+                    4 => {
+                        for (at, change) in std::mem::take(&mut history).records.iter() {
+                            history.records.insert(*at, Change::from_record(change.clone().to_record()).unwrap());
+                        }
+                        history.reindex();
+                    }
+                    _ => {
+                        let (version, lease) = (old.as_ref().map_or(1, |old| old.version + 1), i64::from(action % 3));
+                        let kv = KeyValue { key: key.clone(), mod_revision: revision, version, lease, ..KeyValue::default() };
+                        history.push(kv.clone());
+                        prop_assert_eq!(history.replaced_by(&key, (revision, 0)).map(Arc::as_ref), old.as_ref());
+                        keys.insert(key, kv);
+                    }
+                }
+                copies.push(keys);
+
+                prop_assert!(history.is_consistent());
+                for (at, keys) in (0..).zip(&copies).skip(swept.0 as usize) {
+                    prop_assert!(history.scan(&KeyRange::prefix(""), (at, 0)).map(Arc::as_ref).eq(keys.values()));
+                }
+            }
+        }
     }
 }

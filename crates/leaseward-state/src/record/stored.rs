@@ -7,14 +7,13 @@ use imbl::OrdMap;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Record, RecordKey, StoredReply};
+use super::{Record, RecordKey};
 use crate::access::Access;
 use crate::audit::AuditRecord;
 use crate::config::Digest;
 use crate::config::program::ProgramSync;
 use crate::config::set::{ForgottenSet, MemberReport};
 use crate::doc::{Document, RawDoc, from_cbor, is_default, to_cbor};
-use crate::event::RecordedEvent;
 use crate::label::LabelSources;
 use crate::lease::Lease;
 use crate::machine::Machine;
@@ -26,7 +25,7 @@ use crate::service::Service;
 use crate::table::{Single, Table};
 use crate::timer::{HistoryEntry, Timer, Worker};
 use crate::tls::{Enrolment, TlsState};
-use crate::token::{RequestKey, Revision, SessionId};
+use crate::token::{Revision, SessionId};
 
 pub(crate) type Keys<'a> = Box<dyn Iterator<Item = RecordKey> + Send + Sync + 'a>;
 
@@ -76,7 +75,7 @@ pub(crate) trait DocRow: Document {
 }
 
 /// The stored form of a table's entries.
-trait Row: Clone {
+pub(crate) trait Row: Clone {
     type Key: Ord + Clone;
     fn to_key(key: Self::Key) -> RecordKey;
     fn from_key(key: &RecordKey) -> Option<Self::Key>;
@@ -145,14 +144,12 @@ released_rows! {
     SessionId, Arc<Worker>: k = (RecordKey::TimerWorker(k)), v = (Record::TimerWorker(v));
     SessionId, Arc<ProgramSync>: k = (RecordKey::Program(k)), v = (Record::Program(v));
     SetName, ForgottenSet: k = (RecordKey::Forgotten(k)), v = (Record::Forgotten(v));
-    RequestKey, Arc<StoredReply>: k = (RecordKey::Answer(k)), v = (Record::Answer(v));
     Digest, Arc<Enrolment>: k = (RecordKey::Enrolment(k)), v = (Record::Enrolment(v));
     Revision, Arc<AuditRecord>: k = (RecordKey::Audit(k)), v = (Record::Audit(v));
     (), Arc<Access>: () = (RecordKey::Access), v = (Record::Access(v));
     (), Arc<TlsState>: () = (RecordKey::Tls), v = (Record::Tls(v));
     (), Arc<Policy>: () = (RecordKey::Policy), v = (Record::Policy(v));
     (), u32: () = (RecordKey::InitialLevel), v = (Record::InitialLevel(v));
-    (Revision, u32), Arc<RecordedEvent>: (k, n) = (RecordKey::Ledger(k, n)), v = (Record::Ledger(v));
     (TimerName, u64), Arc<HistoryEntry>: (k, n) = (RecordKey::TimerEntry(k, n)), v = (Record::TimerEntry(v));
     MachineName, (u64, Arc<NetworkReport>): k = (RecordKey::Network(k)), (n, v) = (Record::Network(n, v));
     (SetName, MachineName), MemberReport: (set, machine) = (RecordKey::Sync(set, machine)),

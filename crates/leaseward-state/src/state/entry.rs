@@ -5,10 +5,7 @@ use std::sync::Arc;
 use super::{Applied, State, replies};
 use crate::apply::execute;
 use crate::command::Entry;
-use crate::event::{Event, RecordedEvent};
-use crate::limits::LEDGER_MAX;
 use crate::record::{RecordKey, StoredReply};
-use crate::token::Revision;
 
 impl State {
     /// Applies one entry. A refusal is a reply; there is no failure.
@@ -22,8 +19,8 @@ impl State {
         // time, so every node agrees on which requests count as retries.
         self.revision = entry.revision;
         self.advance_clocks(entry.at, entry.elapsed);
-        self.touched.insert(RecordKey::Meta);
-        self.replies.prune(self.elapsed, self.feature_level);
+        self.touched.objects.insert(RecordKey::Meta);
+        self.replies.prune(self.elapsed, self.feature_level, &mut self.touched.queued);
 
         // A retry gets the original reply and revision, and changes nothing else.
         if let Some(key) = entry.request.key
@@ -37,44 +34,11 @@ impl State {
         let reply = execute(self, entry, &mut events);
         if let Some(key) = entry.request.key {
             let until = replies::kept_until(self, entry.request.named, &reply);
-            self.replies.insert(key, StoredReply { reply: reply.clone(), revision: self.revision, until });
+            self.replies.insert(key, Arc::new(StoredReply { reply: reply.clone(), revision: self.revision, until }));
+            self.touched.queued.push(RecordKey::Answer(key));
         }
 
         self.record_events(&events);
-        self.touched = self.take_touched();
         Applied { revision: entry.revision, reply, events }
-    }
-
-    pub(super) fn record_events(&mut self, events: &[Event]) {
-        for (part, event) in (0..).zip(events) {
-            let key = (self.revision, part);
-            let recorded = RecordedEvent { revision: self.revision, part, at: self.now, event: event.clone() };
-            self.events.insert(key, Arc::new(recorded));
-        }
-        while self.events.len() > LEDGER_MAX {
-            let Some((revision, part)) = self.events.get_min().map(|(place, _)| *place) else { break };
-            self.events.remove(&(revision, part));
-            self.compacted = self.compacted.max(revision);
-        }
-    }
-
-    /// Returns the number of entries in the event history.
-    #[must_use]
-    pub fn events_kept(&self) -> usize {
-        self.events.len()
-    }
-
-    /// Returns the kept events after `revision`, oldest first, or `None` if some of them are no longer kept.
-    #[must_use]
-    pub fn events_after(&self, revision: Revision) -> Option<impl Iterator<Item = &RecordedEvent>> {
-        if revision < self.compacted {
-            return None;
-        }
-        Some(self.events.range((revision.next(), 0)..).map(|(_, recorded)| &**recorded))
-    }
-
-    /// Returns all kept events, oldest first.
-    pub fn ledger(&self) -> impl DoubleEndedIterator<Item = &RecordedEvent> {
-        self.events.iter().map(|(_, recorded)| &**recorded)
     }
 }

@@ -52,6 +52,10 @@ impl State {
     /// # Errors
     /// [`InconsistentState`] if a record is unreadable or missing, or if the objects contradict each other.
     pub fn restore(records: impl IntoIterator<Item = (RecordKey, Record)>) -> Result<Self, InconsistentState> {
+        Self::from_records(&mut records.into_iter())
+    }
+
+    fn from_records(records: &mut dyn Iterator<Item = (RecordKey, Record)>) -> Result<Self, InconsistentState> {
         let (mut state, mut meta, mut deferred) = (Self::default(), None, Vec::new());
         let mut newest: Option<(u32, RecordKey)> = None;
         for (key, record) in records {
@@ -82,8 +86,26 @@ impl State {
 
     /// Returns the keys of the records that changed since the last call.
     pub fn take_touched(&mut self) -> BTreeSet<RecordKey> {
-        let mut touched = std::mem::take(&mut self.touched);
-        self.flush(&mut touched);
+        let Touched { mut objects, queued } = Touched::take(self);
+        objects.extend(queued);
+        objects
+    }
+}
+
+/// The keys of changed records.
+#[derive(Debug, Clone, Default)]
+pub struct Touched {
+    /// Those of everything but replies and events.
+    pub objects: BTreeSet<RecordKey>,
+    /// Those of replies and events, which may repeat. They are the majority, and only the state store needs them.
+    pub queued: Vec<RecordKey>,
+}
+
+impl Touched {
+    /// As [`State::take_touched`], without sorting most of the keys.
+    pub fn take(state: &mut State) -> Self {
+        let mut touched = std::mem::take(&mut state.touched);
+        state.flush(&mut touched.objects);
         touched
     }
 }

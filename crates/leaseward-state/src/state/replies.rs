@@ -1,59 +1,78 @@
 //! The replies that are kept, so that a retried request is applied only once.
+//!
+//! Invariant: within a queue, neither the revisions nor the expiry times decrease. So the oldest reply, and the next to
+//! expire, are each at the front of a queue. Replies have one of two lifetimes, so there are at most two queues.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-
-use imbl::OrdMap;
 
 use super::State;
 use crate::command::Reply;
 use crate::feature::{OLDEST_ANSWERS_GO, REFUSALS_PASS};
 use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
-use crate::record::StoredReply;
-use crate::record::stored::stored;
+use crate::queue::keyed::KeyedQueue;
+use crate::record::stored::{Keys, Stored};
+use crate::record::{Record, RecordKey, StoredReply};
 use crate::state::capability::{Capability, Hooks};
-use crate::table::Table;
-use crate::token::{ClusterMillis, RequestKey, Revision};
+use crate::token::{ClusterMillis, RequestKey};
 
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Replies {
-    all: Table<RequestKey, Arc<StoredReply>>,
-    by_expiry: OrdMap<(ClusterMillis, RequestKey), ()>,
-    by_age: OrdMap<Revision, RequestKey>,
+    /// Ordered by the expiry of their last replies, latest first.
+    queues: Vec<KeyedQueue<RequestKey, Arc<StoredReply>>>,
+    /// The stored replies, until all of them are loaded.
+    loading: Vec<(RequestKey, Arc<StoredReply>)>,
 }
 
 impl Replies {
-    pub(super) fn insert(&mut self, key: RequestKey, reply: StoredReply) {
-        self.index(key, &reply);
-        self.all.insert(key, Arc::new(reply));
+    fn get(&self, key: RequestKey) -> Option<&Arc<StoredReply>> {
+        self.queues.iter().find_map(|queue| queue.find(&key))
     }
 
-    fn index(&mut self, key: RequestKey, reply: &StoredReply) {
-        self.by_expiry.insert((reply.until, key), ());
-        self.by_age.insert(reply.revision, key);
+    fn len(&self) -> usize {
+        self.queues.iter().map(|queue| queue.len()).sum()
     }
 
-    /// Removes the expired replies, and the oldest ones if there are too many.
-    pub(super) fn prune(&mut self, now: ClusterMillis, feature_level: u32) {
-        let evicts_by_age = feature_level >= OLDEST_ANSWERS_GO;
-        while let Some((until, key)) = self.by_expiry.get_min().map(|(place, ())| *place) {
-            if until > now && (evicts_by_age || self.all.len() < ANSWERS_KEPT_MAX) {
-                break;
+    /// Adds the newest reply, to the first queue that stays in order.
+    pub(super) fn insert(&mut self, key: RequestKey, reply: Arc<StoredReply>) {
+        let later = self.queues.partition_point(|queue| queue.back().is_some_and(|(_, last)| last.until > reply.until));
+        if later == self.queues.len() {
+            self.queues.push(KeyedQueue::default());
+        }
+        self.queues[later].push_back(key, reply);
+    }
+
+    /// Removes the expired replies, and makes room for one more. Adds their keys to `removed`.
+    pub(super) fn prune(&mut self, now: ClusterMillis, feature_level: u32, removed: &mut Vec<RecordKey>) {
+        self.expire(now, removed);
+        self.evict(ANSWERS_KEPT_MAX - 1, feature_level >= OLDEST_ANSWERS_GO, removed);
+    }
+
+    fn expire(&mut self, now: ClusterMillis, removed: &mut Vec<RecordKey>) {
+        for queue in &mut self.queues {
+            while let Some((key, _)) = queue.front().filter(|(_, reply)| reply.until <= now) {
+                removed.push(RecordKey::Answer(*key));
+                queue.pop_front();
             }
-            self.remove(key);
-        }
-        while evicts_by_age
-            && self.all.len() >= ANSWERS_KEPT_MAX
-            && let Some(key) = self.by_age.get_min().map(|(_, key)| *key)
-        {
-            self.remove(key);
         }
     }
 
-    fn remove(&mut self, key: RequestKey) {
-        if let Some(reply) = self.all.remove(&key) {
-            self.by_expiry.remove(&(reply.until, key));
-            self.by_age.remove(&reply.revision);
+    /// Removes the oldest replies, or else those that expire first, until at most `kept` remain.
+    fn evict(&mut self, kept: usize, is_by_age: bool, removed: &mut Vec<RecordKey>) {
+        for _ in kept..self.len() {
+            let fronts = self.queues.iter().enumerate().filter_map(|(index, queue)| Some((index, queue.front()?)));
+            let first = fronts.min_by_key(|(_, (_, reply))| ((!is_by_age).then_some(reply.until), reply.revision));
+            let Some((index, (key, _))) = first else { break };
+            removed.push(RecordKey::Answer(*key));
+            self.queues[index].pop_front();
         }
+        self.queues.retain(|queue| queue.front().is_some());
+    }
+
+    fn finish_loading(&mut self) {
+        let mut all = std::mem::take(&mut self.loading);
+        all.sort_unstable_by_key(|(_, reply)| reply.revision);
+        all.into_iter().for_each(|(key, reply)| self.insert(key, reply));
     }
 }
 
@@ -66,14 +85,35 @@ pub(super) fn kept_until(state: &State, is_named: bool, reply: &Reply) -> Cluste
 /// Returns whether an entry with this cluster time would remove more than `count` stored replies.
 #[must_use]
 pub fn expires_more_replies(state: &State, now: ClusterMillis, count: usize) -> bool {
-    state.replies.by_expiry.keys().take_while(|(until, _)| *until <= now).nth(count).is_some()
+    let queues = state.replies.queues.iter();
+    queues.flat_map(|queue| queue.iter().take_while(|(_, reply)| reply.until <= now)).nth(count).is_some()
 }
 
-stored!(Replies: all; by_expiry, by_age);
+impl Stored for Replies {
+    fn record(&self, key: &RecordKey) -> Option<Record> {
+        let RecordKey::Answer(key) = key else { return None };
+        self.get(*key).cloned().map(Record::Answer)
+    }
+
+    fn keys<'a>(&'a self, kinds: &mut Vec<Keys<'a>>) {
+        let mut keys: Vec<_> = self.queues.iter().flat_map(|queue| queue.iter()).map(|(key, _)| *key).collect();
+        keys.sort_unstable();
+        kinds.push(Box::new(keys.into_iter().map(RecordKey::Answer)));
+    }
+
+    fn load(&mut self, key: &RecordKey, record: &Record) -> Option<()> {
+        let (RecordKey::Answer(key), Record::Answer(reply)) = (key, record) else { return None };
+        self.loading.push((*key, Arc::clone(reply)));
+        Some(())
+    }
+
+    /// [`State::apply`] records the changes itself.
+    fn flush(&mut self, _: &mut BTreeSet<RecordKey>) {}
+}
 
 impl Capability for Replies {
     const HOOKS: Hooks = Hooks {
-        loaded: |state| state.replies.all.clone().iter().for_each(|(key, reply)| state.replies.index(*key, reply)),
+        loaded: |state| state.replies.finish_loading(),
         // The replies describe grants that have ended.
         restored: |state, _, _| state.replies = Self::default(),
         ..Hooks::NONE
@@ -84,12 +124,59 @@ impl State {
     /// Returns the reply to a request, if it is still kept for late retries.
     #[must_use]
     pub fn answer(&self, key: RequestKey) -> Option<&StoredReply> {
-        self.replies.all.get(&key).map(Arc::as_ref)
+        self.replies.get(key).map(Arc::as_ref)
     }
 
     /// Returns how many replies are kept for late retries.
     #[must_use]
     pub fn answers_kept(&self) -> usize {
-        self.replies.all.len()
+        self.replies.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::token::Revision;
+
+    const KEPT: usize = 8;
+
+    proptest! {
+        #[test]
+        fn cache_keeps_the_same_replies_as_a_list(
+            steps in prop::collection::vec((0..3_u64, 0..20_u64, any::<bool>(), 0..10_u8), 0..100),
+        ) {
+            let (mut replies, mut now) = (Replies::default(), ClusterMillis(0));
+            let mut model: Vec<(RequestKey, Arc<StoredReply>)> = Vec::new();
+            let keys = |model: &[(RequestKey, _)]| BTreeSet::from_iter(model.iter().map(|it| RecordKey::Answer(it.0)));
+            for (revision, (passed, sequence, is_named, reload)) in (0..).map(Revision).zip(steps) {
+                now.0 += passed;
+                let (before, mut removed) = (keys(&model), Vec::new());
+                model.retain(|(_, reply)| reply.until > now);
+                model.drain(..model.len().saturating_sub(KEPT));
+                replies.expire(now, &mut removed);
+                replies.evict(KEPT, true, &mut removed);
+                prop_assert_eq!(BTreeSet::from_iter(removed), &before - &keys(&model));
+
+                let key = RequestKey { client: 1, sequence };
+                prop_assert_eq!(replies.get(key), model.iter().find(|it| it.0 == key).map(|it| &it.1));
+                if replies.get(key).is_none() {
+                    let until = ClusterMillis(now.0 + if is_named { 25 } else { 6 });
+                    let reply = Arc::new(StoredReply { reply: Reply::Done, revision, until });
+                    replies.insert(key, Arc::clone(&reply));
+                    model.push((key, reply));
+                }
+
+                if reload == 0 {
+                    let stored = std::mem::take(&mut replies);
+                    keys(&model).iter().for_each(|key| replies.load(key, &stored.record(key).unwrap()).unwrap());
+                    replies.finish_loading();
+                }
+                prop_assert_eq!(replies.len(), model.len());
+                prop_assert!(replies.queues.len() <= 2);
+            }
+        }
     }
 }

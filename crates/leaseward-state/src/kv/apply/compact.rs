@@ -4,8 +4,6 @@
 //! - The sweep stays behind the settled revision, so that a node can still derive the result of a recent transaction.
 //! - A command sweeps a number of records that is bounded by its own size, and more than it adds.
 
-use std::sync::Arc;
-
 use crate::kv::KvStore;
 use crate::kv::error::KvError;
 use crate::limits::keys::{RECORD_OVERHEAD_BYTES, SETTLED_AFTER_BYTES, SETTLED_AFTER_MS, SWEPT_PER_COMMAND};
@@ -56,14 +54,12 @@ fn sweep(store: &mut KvStore, limits: HistoryLimits, records: u64) {
         if store.head.swept.0 >= end {
             return;
         }
-        let next = store.history.records_from(store.head.swept).next().map(|(at, kv)| (*at, Arc::clone(kv)));
         let head = store.head.edit();
-        let Some((at, kv)) = next.filter(|(at, _)| at.0 < end) else {
+        let Some(at) = store.history.sweep(head.swept, end) else {
             head.swept = (end, 0);
             head.compacted = head.compacted.max(Some(end));
             return;
         };
-        store.history.sweep(at, &kv);
         head.swept = (at.0, at.1 + 1);
         head.compacted = head.compacted.max(Some(at.0 + 1));
     }
