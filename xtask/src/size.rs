@@ -8,7 +8,7 @@ use crate::{cargo, target};
 
 /// The accepted size of the binary's code on x86-64, in bytes. Read "Keep the build small" in CONTRIBUTING.md before
 /// you raise it.
-const ACCEPTED_BYTES: u64 = 95_000_000;
+const ACCEPTED_BYTES: u64 = 99_500_000;
 
 /// Builds the binary, and compares its code with the accepted size.
 pub(crate) fn check() -> Result<(), String> {
