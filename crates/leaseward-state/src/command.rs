@@ -6,6 +6,7 @@
 //! - A command with a `term` is internal to the leader. It is never forwarded, and takes effect only if it was
 //!   appended in that term (rule R5).
 
+pub(crate) mod depth;
 pub(crate) mod info;
 mod kind;
 pub(crate) mod named;

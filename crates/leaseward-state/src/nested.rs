@@ -6,28 +6,8 @@ use std::cell::Cell;
 
 use serde::{Deserialize, Deserializer};
 
-use crate::command::Command;
-
 /// The deepest nesting of lists that is decoded. Valid commands have one level; deeper ones are refused when applied.
-const DEPTH_MAX: u32 = 16;
-
-/// Returns whether a command is shallow enough for the log. A node wraps a client's command in further levels, and no
-/// node could then read the entry.
-#[must_use]
-pub fn is_decodable(command: &Command) -> bool {
-    fits(command, DEPTH_MAX)
-}
-
-fn fits(command: &Command, levels: u32) -> bool {
-    let inner = match command {
-        Command::Atomic { commands, .. } => commands,
-        Command::As { command, .. } | Command::Authorized { command, .. } | Command::Extended { put: command, .. } => {
-            std::slice::from_ref(&**command)
-        }
-        _ => return true,
-    };
-    levels > 0 && inner.iter().all(|command| fits(command, levels - 1))
-}
+pub(crate) const DEPTH_MAX: u32 = 16;
 
 thread_local! {
     static DEPTH: Cell<u32> = const { Cell::new(0) };

@@ -3,7 +3,6 @@
 //!
 //! Invariant: the bytes are exactly the CBOR that serde writes for these types.
 
-use super::history::Position;
 use super::spec::{Bytes, KeyValue};
 
 // CBOR's major types.
@@ -56,7 +55,7 @@ pub(super) fn decode_record(bytes: &[u8]) -> Option<KeyValue> {
     Some(kv)
 }
 
-pub(super) fn encode_position((revision, change): Position) -> Vec<u8> {
+pub(super) fn encode_position((revision, change): (i64, u32)) -> Vec<u8> {
     let mut out = Writer(Vec::with_capacity(16));
     out.head(ARRAY, 2);
     out.number(revision);
@@ -64,7 +63,7 @@ pub(super) fn encode_position((revision, change): Position) -> Vec<u8> {
     out.0
 }
 
-pub(super) fn decode_position(bytes: &[u8]) -> Option<Position> {
+pub(super) fn decode_position(bytes: &[u8]) -> Option<(i64, u32)> {
     let mut from = Reader(bytes);
     from.head(ARRAY).filter(|length| *length == 2)?;
     Some((from.number()?, from.number()?.try_into().ok()?))
