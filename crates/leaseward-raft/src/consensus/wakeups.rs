@@ -65,8 +65,7 @@ pub(crate) struct Waker(pub(crate) Wakeups);
 
 impl Waker {
     pub(crate) fn wake(&self, touched: &[RecordKey]) {
-        let mut topics = BTreeSet::new();
-        topics.extend(touched.iter().flat_map(Topic::of).flatten());
+        let topics: BTreeSet<_> = touched.iter().flat_map(Topic::of).flatten().collect();
         let subscribers = self.0.lock();
         for topic in topics {
             subscribers.wake(topic);
