@@ -55,7 +55,7 @@ jobs:
       # The whole suite would exceed the six hours that a job may take.
       matrix:
         steps:
-          - sim repeats crash power-cut
+          - size sim repeats crash power-cut
           - chaos overlap postgres keys keys-postgres peer
           - tolerated tolerated-postgres exceeded load soak
           - aged aged-postgres restart replicas-postgresql replicas-redis
