@@ -30,6 +30,7 @@ mod kv;
 mod lease;
 mod listener;
 mod metrics;
+mod multiplex;
 mod node;
 mod queue;
 mod routes;

@@ -6,12 +6,10 @@
 //! - These tasks take turns on at most half of the worker threads, so consensus and agents' renewals overtake them.
 
 use std::convert::Infallible;
-use std::future::poll_fn;
 use std::io;
 use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
-use std::task::Poll;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -33,7 +31,6 @@ use leaseward_raft::{BoxedFuture, Replica};
 use rustix::net::sockopt;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::coop::has_budget_remaining;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info};
@@ -45,6 +42,7 @@ use crate::body::Body;
 use crate::internal::limits::{
     ACCEPT_BACKLOG, BATCH_BYTES, CALLS_MAX, CHECK_EACH, CONNECTIONS_MAX, DRAIN_WITHIN, PROBE_EACH, STREAMS_MAX,
 };
+use crate::multiplex::Calls;
 use crate::node::Node;
 use crate::routes::handle;
 
@@ -139,16 +137,24 @@ async fn connection(node: &Arc<Node>, stream: TcpStream, slot: &Slot) -> io::Res
         }
     };
     let mut is_out = node.is_out.subscribe();
+    let interrupted = async {
+        tokio::select! {
+            biased;
+            () = peer.leave.cancelled() => Ok(()),
+            () = node.disconnect.notified() => Ok(()),
+            _ = async { is_out.wait_for(|is_out| *is_out).await.is_ok() } => Ok(()),
+            () = peer.close.cancelled() => {
+                node.metrics.stalled.inc();
+                Err(io::Error::other("the client has stalled, and others need the memory that it holds"))
+            }
+            ended = keep => ended,
+        }
+    };
+    // The set polls these rare conditions only when one of them has woken the task, and not for every request.
+    let mut interrupted = FuturesUnordered::from_iter([interrupted]);
     tokio::select! {
         biased;
-        () = peer.leave.cancelled() => Ok(()),
-        () = node.disconnect.notified() => Ok(()),
-        _ = async { is_out.wait_for(|is_out| *is_out).await.is_ok() } => Ok(()),
-        () = peer.close.cancelled() => {
-            node.metrics.stalled.inc();
-            Err(io::Error::other("the client has stalled, and others need the memory that it holds"))
-        }
-        ended = keep => ended,
+        Some(ended) = interrupted.next() => ended,
         ended = served => ended.map_err(io::Error::other),
     }
 }
@@ -192,34 +198,4 @@ where
         shut_down(http.as_mut());
         http.await
     })
-}
-
-/// The calls that an HTTP/2 connection has just accepted.
-#[derive(Clone, Default)]
-struct Calls(Arc<Mutex<Vec<BoxedFuture<'static, ()>>>>);
-
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
-    fn execute(&self, call: F) {
-        self.0.lock().expect("lock is not poisoned").push(Box::pin(call));
-    }
-}
-
-impl Calls {
-    /// Runs a connection and its calls. A call that has queued data wakes the task again.
-    fn run_with(self, mut connection: Exchange<'_>) -> Exchange<'_> {
-        let mut running = FuturesUnordered::<BoxedFuture<'static, ()>>::new();
-        Box::pin(poll_fn(move |cx| {
-            if let Poll::Ready(ended) = connection.as_mut().poll(cx) {
-                return Poll::Ready(ended);
-            }
-            running.extend(self.0.lock().expect("lock is not poisoned").drain(..));
-            while running.poll_next_unpin(cx) == Poll::Ready(Some(())) {
-                if !has_budget_remaining() {
-                    cx.waker().wake_by_ref();
-                    break;
-                }
-            }
-            Poll::Pending
-        }))
-    }
 }
