@@ -104,6 +104,7 @@ impl Writer {
             failed: None,
             stall_warned: None,
             preparing: None,
+            prepared_after: None,
         };
         #[cfg(feature = "simulation")]
         if let Some(host) = crate::runtime::simulation::host() {
@@ -198,6 +199,8 @@ struct Thread {
     stall_warned: Option<Instant>,
     failed: Option<String>,
     preparing: Option<JoinHandle<()>>,
+    /// The last segment whose successor was prepared. If that failed, the log creates the file when it needs it.
+    prepared_after: Option<u64>,
 }
 
 impl Thread {
@@ -322,7 +325,7 @@ impl Thread {
         // Publish a new segment's file before the callers learn of locations in it.
         match committed {
             Ok(places) => {
-                self.after_commit();
+                self.after_commit(places.last().map(|place| place.segment));
                 Ok(places)
             }
             Err(error) => {
@@ -342,7 +345,7 @@ impl Thread {
         (self.fatal)(&why);
     }
 
-    fn after_commit(&mut self) {
+    fn after_commit(&mut self, segment: Option<u64>) {
         let known = self.files.lock().expect("lock is not poisoned").len();
         if self.wal.segment_count() != known {
             self.publish_files();
@@ -350,7 +353,8 @@ impl Thread {
         if self.preparing.as_ref().is_some_and(JoinHandle::is_finished) {
             self.preparing = None;
         }
-        if self.wal.wants_preparation() && self.preparing.is_none() {
+        if self.wal.wants_preparation() && self.preparing.is_none() && self.prepared_after != segment {
+            self.prepared_after = segment;
             let (disk, size) = (Arc::clone(&self.disk), self.segment_bytes);
             let prepare = move || Wal::prepare_segment(disk.as_ref(), size);
             #[cfg(feature = "simulation")]
