@@ -190,9 +190,12 @@ pub fn router(api: Api) -> Router {
         .merge(crate::console::routes())
         .fallback(middleware::no_route)
         .method_not_allowed_fallback(middleware::no_method)
-        .layer(axum::extract::DefaultBodyLimit::max(crate::limits::BODY_BYTES_MAX))
-        .layer(axum::Extension(document))
-        .layer(axum::middleware::from_fn_with_state(api.clone(), crate::access::check))
-        .layer(axum::middleware::from_fn_with_state(api.clone(), middleware::finish))
+        // Outermost first. Each further call of `layer` would box every route again, and each request clones those boxes.
+        .layer((
+            axum::middleware::from_fn_with_state(api.clone(), middleware::finish),
+            axum::middleware::from_fn_with_state(api.clone(), crate::access::check),
+            axum::Extension(document),
+            axum::extract::DefaultBodyLimit::max(crate::limits::BODY_BYTES_MAX),
+        ))
         .with_state(api)
 }
