@@ -42,6 +42,12 @@ pub trait StateStore: Send + 'static {
     #[allow(clippy::type_complexity, reason = "a pair of a marker and the records under it")]
     fn load(&mut self) -> Result<Option<(AppliedTo, Vec<(RecordKey, Record)>)>, Unusable>;
 
+    /// Returns how far the stored state is applied, if that is known without reading it.
+    #[doc(hidden)]
+    fn peek_applied(&self) -> Option<AppliedTo> {
+        None
+    }
+
     /// Atomically writes changes, together with the log position that they lead to.
     ///
     /// # Errors
@@ -140,6 +146,10 @@ impl MemoryStore {
 }
 
 impl StateStore for MemoryStore {
+    fn peek_applied(&self) -> Option<AppliedTo> {
+        Some(self.0.lock().expect("lock is not poisoned").now.applied.clone().unwrap_or_default())
+    }
+
     fn load(&mut self) -> Result<Option<(AppliedTo, Vec<(RecordKey, Record)>)>, Unusable> {
         let memory = self.0.lock().expect("lock is not poisoned");
         Ok(memory.now.applied.clone().map(|applied| {

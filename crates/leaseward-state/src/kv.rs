@@ -105,6 +105,13 @@ pub struct KvStore {
 
 stored!(KvStore: head, history, leases, urls; sessions);
 
+impl KvStore {
+    /// Returns the number of current and old versions of all keys.
+    pub(crate) fn versions(&self) -> usize {
+        self.history.len()
+    }
+}
+
 /// Returns whether a table changes with the traffic of the store's clients.
 pub(crate) fn is_key_table(table: &str) -> bool {
     matches!(table, Head::TABLE | KeyLease::TABLE | spec::KeyValue::TABLE)

@@ -118,6 +118,10 @@ pub(crate) struct Leases {
 }
 
 impl Leases {
+    pub(crate) fn len(&self) -> usize {
+        self.all.len()
+    }
+
     pub(crate) fn awaited_by(&self, session: SessionId) -> Option<&OrdSet<LeaseName>> {
         self.waits.get(&session)
     }

@@ -59,12 +59,18 @@ impl From<StoredMembership> for openraft::StoredMembership<NodeId, NodeInfo> {
 
 impl From<&openraft::Entry<TypeConfig>> for Entry {
     fn from(entry: &openraft::Entry<TypeConfig>) -> Self {
-        let payload = match &entry.payload {
+        entry.clone().into()
+    }
+}
+
+impl From<openraft::Entry<TypeConfig>> for Entry {
+    fn from(entry: openraft::Entry<TypeConfig>) -> Self {
+        let payload = match entry.payload {
             openraft::EntryPayload::Blank => Payload::Blank,
-            openraft::EntryPayload::Normal(batch) => {
-                Payload::Commands { at: batch.at, requests: batch.requests.clone(), elapsed: batch.elapsed }
+            openraft::EntryPayload::Normal(Batch { at, elapsed, requests }) => {
+                Payload::Commands { at, requests, elapsed }
             }
-            openraft::EntryPayload::Membership(membership) => Payload::Membership(membership.into()),
+            openraft::EntryPayload::Membership(membership) => Payload::Membership((&membership).into()),
         };
         Self { position: entry.log_id.into(), payload }
     }

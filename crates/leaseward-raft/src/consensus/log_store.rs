@@ -452,7 +452,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries: Vec<Entry> = entries.into_iter().map(|entry| Entry::from(&entry)).collect();
+        let entries: Vec<Entry> = entries.into_iter().map(Entry::from).collect();
 
         // Wait for the previous append. Then decide whether the flush may be reported before the sync, which is safe
         // only for a leader's own entries (see `log_sync.rs`).

@@ -272,7 +272,7 @@ impl RaftNetwork<TypeConfig> for Peer {
         if !self.network.promise.allows(&vote) {
             return Err(unreachable(&CallError::Broken("this node is no longer the leader".to_owned())));
         }
-        let mut entries: Vec<Entry> = request.entries.iter().map(Into::into).collect();
+        let mut entries: Vec<Entry> = request.entries.into_iter().map(Into::into).collect();
         let committed = request.leader_commit.map(Into::into);
         let wanted = entries.last().map(|entry| entry.position);
         if let Some(held_back) = entries.iter().position(|entry| self.comes_too_early(entry, vote, committed)) {

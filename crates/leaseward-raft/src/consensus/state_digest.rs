@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
+use std::thread;
 
 use leaseward_state::State;
 use leaseward_state::record::{Record, RecordKey};
@@ -22,8 +23,16 @@ pub(crate) struct StateDigest(u64);
 impl StateDigest {
     pub(crate) fn of(state: &State) -> Self {
         // The policy counts whether or not it was ever stored.
-        let keys = state.keys().filter(|key| *key != RecordKey::Policy).chain([RecordKey::Policy]);
-        Self(keys.map(|key| of_record(state, &key)).fold(0, u64::wrapping_add))
+        let keys = || state.keys().filter(|key| *key != RecordKey::Policy).chain([RecordKey::Policy]);
+        let half = |first| keys().skip(first).step_by(2).map(|key| of_record(state, &key)).fold(0, u64::wrapping_add);
+
+        // A starting node waits for this, so a second thread takes every other record.
+        thread::scope(|scope| {
+            let helper = thread::Builder::new().name("state-digest".into()).spawn_scoped(scope, || half(1));
+            let even = half(0);
+            let odd = helper.ok().and_then(|helper| helper.join().ok()).unwrap_or_else(|| half(1));
+            Self(even.wrapping_add(odd))
+        })
     }
 
     pub(crate) fn update(&mut self, before: &State, after: &State, touched: &BTreeSet<RecordKey>) {

@@ -72,6 +72,8 @@ pub struct StateMachine {
     pub(crate) store: StoreWriter,
     /// Makes `apply` finish in one poll, for a caller that may be cancelled.
     pub(crate) applies_inline: bool,
+    /// This node, to recognize the entries of another leader.
+    pub(crate) node: Option<NodeId>,
     snapshots: Snapshots,
     current: Current,
 }
@@ -101,6 +103,7 @@ impl StateMachine {
             digests,
             store,
             applies_inline: false,
+            node: None,
             waker: Arc::default(),
             snapshots,
             current,
@@ -281,8 +284,10 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (mut changes, mut replies) = (Vec::new(), Vec::new());
         let next_key_revision = self.state.kv().revision() + 1;
         for entry in entries {
-            // A long backlog must not keep the consensus thread from its connections.
-            if !replies.is_empty() && !self.applies_inline {
+            // A long backlog must not keep the consensus thread from its connections. Also, a follower learns of a
+            // commit together with the next entry, and the leader is waiting for the response to that one.
+            let is_following = self.node.is_some_and(|node| node != entry.log_id.leader_id.node_id);
+            if (is_following || !replies.is_empty()) && !self.applies_inline {
                 tokio::task::yield_now().await;
             }
             replies.push(self.apply_one(entry, &mut changes).await);

@@ -5,6 +5,7 @@
 //! is missed.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use leaseward_state::State;
@@ -24,22 +25,28 @@ pub(crate) struct Wakeups(Arc<Mutex<Subscribers>>);
 #[derive(Default)]
 struct Subscribers {
     last_id: u64,
-    all: BTreeMap<(Topic, u64), Arc<Notify>>,
+    /// The signals of each topic that has any, by the ID of their subscription.
+    all: BTreeMap<Topic, BTreeMap<u64, Arc<Notify>>>,
 }
 
 impl Subscribers {
-    fn wake(&self, topic: Topic) {
-        self.all.range((topic.clone(), 0)..(topic, u64::MAX)).for_each(|(_, signal)| signal.notify_one());
+    fn wake(&self, topic: &Topic) {
+        self.all.get(topic).into_iter().flat_map(BTreeMap::values).for_each(|signal| signal.notify_one());
+    }
+
+    fn wake_all(&self) {
+        self.all.keys().for_each(|topic| self.wake(topic));
     }
 
     /// Returns the subscribed prefixes of a key, longest first. Each step skips all others up to a shorter prefix.
     fn prefixes_of(&self, key: &Bytes) -> Vec<&Bytes> {
-        let (mut found, mut below) = (Vec::new(), (Topic::KeysUnder(key.clone()), u64::MAX));
-        while let Some(((Topic::KeysUnder(nearest), _), _)) = self.all.range(..below).next_back() {
+        let (mut found, mut below) = (Vec::new(), Included(Topic::KeysUnder(key.clone())));
+        while let Some((Topic::KeysUnder(nearest), _)) = self.all.range((Unbounded, below)).next_back() {
             let common = nearest.iter().zip(key.iter()).take_while(|(a, b)| a == b).count();
             let is_prefix = common == nearest.len();
             found.extend(is_prefix.then_some(nearest));
-            below = (Topic::KeysUnder(Bytes::from(&key[..common])), if is_prefix { 0 } else { u64::MAX });
+            let shorter = Topic::KeysUnder(Bytes::from(&key[..common]));
+            below = if is_prefix { Excluded(shorter) } else { Included(shorter) };
         }
         found
     }
@@ -54,7 +61,9 @@ impl Wakeups {
         let (mut subscribers, signal) = (self.lock(), Arc::new(Notify::new()));
         subscribers.last_id += 1;
         let id = subscribers.last_id;
-        subscribers.all.extend(topics.iter().map(|topic| ((topic.clone(), id), Arc::clone(&signal))));
+        for topic in &topics {
+            subscribers.all.entry(topic.clone()).or_default().insert(id, Arc::clone(&signal));
+        }
         Subscription { wakeups: self.clone(), id, topics, signal, published }
     }
 }
@@ -65,10 +74,12 @@ pub(crate) struct Waker(pub(crate) Wakeups);
 
 impl Waker {
     pub(crate) fn wake(&self, touched: &[RecordKey]) {
-        let topics: BTreeSet<_> = touched.iter().flat_map(Topic::of).flatten().collect();
+        // Most changes are of leases and sessions that no task waits for, so those are not even sorted.
         let subscribers = self.0.lock();
+        let topics = touched.iter().flat_map(Topic::of).flatten();
+        let topics: BTreeSet<_> = topics.filter(|topic| subscribers.all.contains_key(topic)).collect();
         for topic in topics {
-            subscribers.wake(topic);
+            subscribers.wake(&topic);
         }
     }
 
@@ -80,14 +91,14 @@ impl Waker {
         let subscribers = self.0.lock();
         // An import leaves no history of its changes.
         let Ok(changes) = store.live_history(from) else {
-            return subscribers.all.values().for_each(|signal| signal.notify_one());
+            return subscribers.wake_all();
         };
         let prefixes: BTreeSet<_> = changes.flat_map(|kv| subscribers.prefixes_of(&kv.key)).collect();
-        prefixes.into_iter().for_each(|prefix| subscribers.wake(Topic::KeysUnder(prefix.clone())));
+        prefixes.into_iter().for_each(|prefix| subscribers.wake(&Topic::KeysUnder(prefix.clone())));
     }
 
     pub(crate) fn wake_all(&self) {
-        self.0.lock().all.values().for_each(|signal| signal.notify_one());
+        self.0.lock().wake_all();
     }
 }
 
@@ -138,7 +149,11 @@ impl Drop for Subscription {
     fn drop(&mut self) {
         let mut subscribers = self.wakeups.lock();
         for topic in self.topics.drain(..) {
-            subscribers.all.remove(&(topic, self.id));
+            let Some(signals) = subscribers.all.get_mut(&topic) else { continue };
+            signals.remove(&self.id);
+            if signals.is_empty() {
+                subscribers.all.remove(&topic);
+            }
         }
     }
 }

@@ -72,9 +72,8 @@ pub(crate) async fn stores(
         let log = LogStore::new(writer, recovered).with_word(word);
 
         let mut store = state_store(&state_dir).map_err(io("cannot open the state store"))?;
-        let stored = load_store(store.as_mut(), purged);
-        let (current, newest) = load_snapshot(&snapshots, stored.as_ref().map(|(applied, _)| applied), purged)
-            .map_err(io("cannot read the snapshots"))?;
+        let (stored, current, newest) =
+            load_states(store.as_mut(), &snapshots, purged).map_err(io("cannot read the snapshots"))?;
         let installed = newest.as_ref().and_then(|(applied, _)| applied.position);
         // Otherwise the store is outdated, empty or partly unreadable, so it must be replaced and not updated.
         let is_kept = stored.is_some() && newest.is_none();
@@ -103,7 +102,8 @@ pub(crate) async fn stores(
         let in_log = in_log.filter(|(index, _)| applied.position.is_none_or(|at| at.index < *index));
         let (membership, membership_as_of) =
             (applied.membership.membership.clone(), applied.position.map_or(0, |at| at.index));
-        let (machine, published, store_thread) = StateMachine::new(state, applied, snapshots, current, store);
+        let (mut machine, published, store_thread) = StateMachine::new(state, applied, snapshots, current, store);
+        machine.node = Some(identity.node);
         if !is_kept {
             machine.keep_whole();
         }
@@ -141,6 +141,9 @@ fn state_store(dir: &Path) -> io::Result<Box<dyn StateStore>> {
 /// The current snapshot: its log position and its file.
 type Current = Option<(AppliedTo, SnapshotFile)>;
 
+/// A state with its log position, if one is usable.
+type Loaded = Option<(AppliedTo, State)>;
+
 /// Fills in the name and addresses of a restored cluster's only node from its settings, because the restore did not
 /// know them. That needs no log entry: no other node can know the cluster yet.
 fn fill_in_own_info(
@@ -160,12 +163,26 @@ fn fill_in_own_info(
     Ok((applied.clone(), Some((applied, file))))
 }
 
-/// Returns the newest snapshot from which the log continues, and its state if that is newer than the stored one.
-fn load_snapshot(
+/// Returns the stored state, the current snapshot, and the snapshot's state if that is newer. It reads only one of the two
+/// states, unless that one is damaged.
+fn load_states(
+    store: &mut dyn StateStore,
     snapshots: &Snapshots,
-    stored: Option<&AppliedTo>,
     purged: u64,
-) -> io::Result<(Current, Option<(AppliedTo, State)>)> {
+) -> io::Result<(Loaded, Current, Loaded)> {
+    if let Some(applied) = store.peek_applied()
+        && let (current, newer @ Some(_)) = load_snapshot(snapshots, Some(&applied), purged)?
+    {
+        return Ok((None, current, newer));
+    }
+
+    let stored = load_store(store, purged);
+    let (current, newer) = load_snapshot(snapshots, stored.as_ref().map(|(applied, _)| applied), purged)?;
+    Ok((stored, current, newer))
+}
+
+/// Returns the newest snapshot from which the log continues, and its state if that is newer than the stored one.
+fn load_snapshot(snapshots: &Snapshots, stored: Option<&AppliedTo>, purged: u64) -> io::Result<(Current, Loaded)> {
     let continues = |head: &SnapshotHead| head.applied.position.map_or(0, |at| at.index) >= purged;
     let is_needed = |head: &SnapshotHead| stored.is_none_or(|stored| is_newer(&head.applied, stored));
 
@@ -189,7 +206,7 @@ fn is_newer(snapshot: &AppliedTo, stored: &AppliedTo) -> bool {
 }
 
 /// Returns the stored state, if the log continues from it.
-fn load_store(store: &mut dyn StateStore, purged: u64) -> Option<(AppliedTo, State)> {
+fn load_store(store: &mut dyn StateStore, purged: u64) -> Loaded {
     let (applied, records) = match store.load() {
         Ok(found) => found?,
         Err(error) => {

@@ -478,6 +478,11 @@ impl SledStore {
 }
 
 impl StateStore for SledStore {
+    fn peek_applied(&self) -> Option<AppliedTo> {
+        let marker = catch_unwind(AssertUnwindSafe(|| self.marker())).ok()?.ok()?;
+        Some(marker.map(|(applied, _)| applied).unwrap_or_default())
+    }
+
     fn load(&mut self) -> Result<Loaded, Unusable> {
         // sled may report a corrupt page by panicking, even long after opening.
         let read = catch_unwind(AssertUnwindSafe(|| self.read()));

@@ -11,6 +11,8 @@
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{SyncSender, sync_channel};
+use std::thread;
 
 use leaseward_state::State;
 use leaseward_state::record::{Record, RecordKey};
@@ -27,6 +29,10 @@ pub use crate::types::SnapshotFile;
 const HEAD: Kind = Kind { name: "snapshot head", code: 0x30, version: 1, max: 1 << 20 };
 const RECORD: Kind = Kind { name: "snapshot record", code: 0x31, version: 1, max: STATE_RECORD_BYTES_MAX };
 const END: Kind = Kind { name: "snapshot end", code: 0x32, version: 1, max: 64 };
+
+/// These bound the records that have been read, and are not yet in the state.
+const READ_BATCH_RECORDS: usize = 512;
+const READ_BATCHES_AHEAD: usize = 4;
 
 /// The header of a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -226,10 +232,38 @@ impl Snapshots {
     /// # Errors
     /// A [`SnapshotError`] that names the problem.
     pub fn read(&self, path: &Path) -> Result<(SnapshotHead, State), SnapshotError> {
-        let mut records: Vec<(RecordKey, Record)> = Vec::new();
-        let head = self.scan(path, |bytes| codec::decode(RECORD.name, bytes).map(|record| records.push(record)))?;
-        let state = State::restore(records).map_err(|error| SnapshotError::Unfit(error.to_string()))?;
-        Ok((head, state))
+        // One thread reads and checks the records, while this one builds the state from them.
+        let (sender, batches) = sync_channel(READ_BATCHES_AHEAD);
+        thread::scope(|scope| {
+            let reader = thread::Builder::new().name("snapshot-read".into());
+            let reader = reader.spawn_scoped(scope, move || self.send_records(path, &sender))?;
+            let state = State::restore(batches.into_iter().flatten());
+            let head = reader.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+            Ok((head, state.map_err(|error| SnapshotError::Unfit(error.to_string()))?))
+        })
+    }
+
+    /// Sends the metadata last, and only if the whole file is intact. So a part of a file never makes a state.
+    fn send_records(
+        &self,
+        path: &Path,
+        to: &SyncSender<Vec<(RecordKey, Record)>>,
+    ) -> Result<SnapshotHead, SnapshotError> {
+        let (mut batch, mut meta) = (Vec::new(), Vec::new());
+        let head = self.scan(path, |bytes| {
+            match codec::decode(RECORD.name, bytes)? {
+                record @ (RecordKey::Meta, _) => meta.push(record),
+                record => batch.push(record),
+            }
+            if batch.len() == READ_BATCH_RECORDS {
+                to.send(std::mem::take(&mut batch)).ok();
+            }
+            Ok(())
+        })?;
+
+        batch.append(&mut meta);
+        to.send(batch).ok();
+        Ok(head)
     }
 
     /// Verifies the checksums of the newest snapshot, which must cover the log up to `index`. A damaged file is linked

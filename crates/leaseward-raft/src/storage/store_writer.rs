@@ -4,6 +4,8 @@
 //! - After each write, the store holds the state as of one log entry.
 //! - The more records have changed, the longer a write waits, so the store takes little CPU time from commits. It is
 //!   only a cache: after a crash, the snapshot and the log supply the rest.
+//! - A load that changes most of the state between two writes postpones them until it ends. Snapshots would outdate each
+//!   write within seconds, and the state as last written would be a second copy in memory.
 //! - Changes to credentials never wait longer than the minimum, because a restarted node authenticates callers from the
 //!   store until it has replayed its log.
 
@@ -13,6 +15,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use leaseward_state::State;
+use leaseward_state::internal::records_about;
 use leaseward_state::record::RecordKey;
 use tokio::time::Instant;
 use tracing::error;
@@ -46,6 +49,8 @@ struct Pending {
     dirty: Dirty,
     /// The bytes of keys and values that were written during the wait.
     key_bytes: u64,
+    /// The changes during the wait, with repetitions.
+    touches: usize,
     since: Instant,
     is_urgent: bool,
 }
@@ -56,13 +61,15 @@ enum Dirty {
     Many,
     /// The store's content is unknown.
     All,
+    /// As `All`, but the write is large enough to wait for a quiet period.
+    Outdated,
 }
 
 impl StoreWriter {
     /// Starts the thread for a store that holds `stored`. A simulated host gets a task instead.
     pub(crate) fn start(store: Box<dyn StateStore>, stored: Arc<State>) -> (Self, Option<JoinHandle<()>>) {
         let shared = Arc::<Shared>::default();
-        let (writer, mut target) = (Self(Arc::clone(&shared)), Target { store, stored });
+        let (writer, mut target) = (Self(Arc::clone(&shared)), Target { store, stored: Some(stored) });
         #[cfg(feature = "simulation")]
         if crate::runtime::simulation::host().is_some() {
             tokio::spawn(run_simulated(shared, target));
@@ -70,7 +77,7 @@ impl StoreWriter {
         }
         let run = move || {
             background::yield_to_commits();
-            while shared.next().is_some_and(|pending| target.write(pending)) {}
+            while shared.next(&mut target.stored).is_some_and(|pending| target.write(pending)) {}
         };
         let thread = std::thread::Builder::new().name("state-store".into()).spawn(run);
         (writer, Some(thread.expect("failed to start the state store thread")))
@@ -106,13 +113,20 @@ impl Shared {
         self.inbox.lock().expect("lock is not poisoned")
     }
 
-    /// Blocks until a write is due. Returns `None` after the last one.
-    fn next(&self) -> Option<Pending> {
+    /// Blocks until a write is due. Returns `None` after the last one. Frees `stored` once no write needs it.
+    fn next(&self, stored: &mut Option<Arc<State>>) -> Option<Pending> {
         let mut inbox = self.lock();
         while !inbox.is_closed {
+            let is_outdated = inbox.pending.as_ref().is_some_and(|pending| matches!(pending.dirty, Dirty::Outdated));
             inbox = match inbox.pending.as_ref().map(Pending::due_in) {
                 None => self.filled.wait(inbox).expect("lock is not poisoned"),
                 Some(Duration::ZERO) => break,
+                // Freeing takes long, and the state machine needs the lock.
+                Some(_) if is_outdated && stored.is_some() => {
+                    drop(inbox);
+                    *stored = None;
+                    self.lock()
+                }
                 // The write may become urgent meanwhile.
                 Some(left) => {
                     self.filled.wait_timeout(inbox, left.min(STORE_GATHERS_FOR)).expect("lock is not poisoned").0
@@ -127,19 +141,30 @@ impl Shared {
 
 impl Pending {
     fn merge(older: Option<Self>, state: Arc<State>, applied: AppliedTo, touched: Option<Vec<RecordKey>>) -> Self {
-        let key_bytes = older.as_ref().map_or(0, |older| {
+        let mut touches = older.as_ref().map_or(0, |older| older.touches) + touched.as_ref().map_or(0, Vec::len);
+        let key_bytes = older.as_ref().filter(|older| matches!(older.dirty, Dirty::Keys(_))).map_or(0, |older| {
             let written = state.kv().history(older.state.kv().revision() + 1).into_iter().flatten();
             older.key_bytes + written.take(STORE_BACKLOG_RECORDS_MAX).map(|kv| kv.size()).sum::<u64>()
         });
-        let (dirty, since, was_urgent) = match older {
+        let (dirty, mut since, was_urgent) = match older {
             Some(older) => (older.dirty, older.since, older.is_urgent),
             None => (Dirty::Keys(BTreeSet::new()), Instant::now(), false),
         };
         let is_credential =
             |key: &RecordKey| matches!(key, RecordKey::Access | RecordKey::Tls | RecordKey::Enrolment(_));
         let is_urgent = was_urgent || touched.iter().flatten().any(is_credential);
+
+        let records = records_about(&state);
         let dirty = match (dirty, touched) {
+            (_, None) if records > STORE_BACKLOG_RECORDS_MAX => Dirty::Outdated,
             (_, None) => Dirty::All,
+            // Replacing everything now costs about as much as writing the changes.
+            (Dirty::Many | Dirty::Outdated, _)
+                if !is_urgent && touches > (records / 2).max(4 * STORE_BACKLOG_RECORDS_MAX) =>
+            {
+                (touches, since) = (0, Instant::now());
+                Dirty::Outdated
+            }
             (Dirty::Keys(_), Some(touched)) if touched.len() > 4 * STORE_BACKLOG_RECORDS_MAX => Dirty::Many,
             (Dirty::Keys(mut keys), Some(touched)) => {
                 keys.extend(touched);
@@ -147,18 +172,19 @@ impl Pending {
             }
             (dirty, Some(_)) => dirty,
         };
-        Self { state, applied, dirty, key_bytes, since, is_urgent }
+        Self { state, applied, dirty, key_bytes, touches, since, is_urgent }
     }
 
     fn delay(&self) -> Duration {
         match &self.dirty {
             Dirty::All => Duration::ZERO,
+            Dirty::Outdated if self.is_urgent => Duration::ZERO,
             _ if self.is_urgent => STORE_GATHERS_FOR,
             Dirty::Keys(keys) => {
                 let records = u32::try_from(keys.len() as u64 + self.key_bytes / STORE_BYTES_PER_RECORD);
                 (STORE_DELAY_PER_RECORD * records.unwrap_or(u32::MAX)).clamp(STORE_GATHERS_FOR, STORE_DELAY_MAX)
             }
-            Dirty::Many => STORE_DELAY_MAX,
+            Dirty::Many | Dirty::Outdated => STORE_DELAY_MAX,
         }
     }
 
@@ -170,20 +196,22 @@ impl Pending {
 /// A store, and the state that it holds.
 struct Target {
     store: Box<dyn StateStore>,
-    stored: Arc<State>,
+    stored: Option<Arc<State>>,
 }
 
 impl Target {
     /// Returns false if the store has failed, and must not be written again.
     fn write(&mut self, Pending { state, applied, dirty, .. }: Pending) -> bool {
-        let old = std::mem::replace(&mut self.stored, Arc::clone(&state));
-        let outcome = match dirty {
-            Dirty::Keys(keys) => self.store.write_from(&mut changes(&old, &state, keys.into_iter()), &applied),
-            Dirty::Many => {
+        let old = self.stored.replace(Arc::clone(&state));
+        let outcome = match (dirty, old) {
+            (Dirty::Keys(keys), Some(old)) => {
+                self.store.write_from(&mut changes(&old, &state, keys.into_iter()), &applied)
+            }
+            (Dirty::Many, Some(old)) => {
                 let removed = old.keys().filter(|key| state.record(key).is_none());
                 self.store.write_from(&mut changes(&old, &state, removed.chain(state.keys())), &applied)
             }
-            Dirty::All => self.store.replace_from(&mut state.records(), &applied),
+            (Dirty::All | Dirty::Outdated, _) | (_, None) => self.store.replace_from(&mut state.records(), &applied),
         };
         outcome
             .inspect_err(
@@ -252,6 +280,46 @@ mod tests {
         assert_eq!(delay(&[None, many()]), Duration::ZERO);
     }
 
+    #[tokio::test(start_paused = true)]
+    async fn heavy_load_postpones_the_write_until_it_ends_or_credentials_change() {
+        let merge = |older, touched| Pending::merge(older, Arc::default(), AppliedTo::default(), Some(touched));
+        let mut pending = merge(None, Vec::new());
+        for (touched, is_due) in [(STORE_BACKLOG_RECORDS_MAX, false), (100, true)] {
+            for _ in 0..20 {
+                tokio::time::advance(STORE_DELAY_MAX / 10).await;
+                pending = merge(Some(pending), sessions(touched + 1));
+            }
+            assert_eq!(pending.due_in().is_zero(), is_due);
+        }
+
+        let flood = |older| merge(Some(older), sessions(5 * STORE_BACKLOG_RECORDS_MAX));
+        pending = flood(pending);
+        assert_eq!(pending.due_in(), STORE_DELAY_MAX);
+        assert_eq!(flood(merge(Some(pending), vec![RecordKey::Access])).due_in(), Duration::ZERO);
+    }
+
+    #[test]
+    fn an_outdated_store_frees_its_state_and_is_replaced_whole() {
+        let (mut store, mut state) = (crate::storage::store::MemoryStore::default(), State::default());
+        apply(&mut state, open());
+        store.replace_from(&mut state.records(), &AppliedTo::default()).unwrap();
+        let stored = Arc::new(state.clone());
+        let (writer, thread) = StoreWriter::start(Box::new(store.clone()), Arc::clone(&stored));
+        apply(&mut state, Command::EndSession { session: SessionId(1) });
+        let update = |touched| writer.update(Arc::new(state.clone()), AppliedTo::default(), Some(touched));
+        (0..2).for_each(|_| update(sessions(5 * STORE_BACKLOG_RECORDS_MAX)));
+
+        let began = Instant::now();
+        while Arc::strong_count(&stored) > 1 {
+            assert!(began.elapsed() < STORE_DELAY_MAX / 2, "the old state is still in memory");
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        update(vec![RecordKey::Access]);
+        drop(writer);
+        thread.unwrap().join().unwrap();
+        assert!(state.records().eq(store.load().unwrap().unwrap().1));
+    }
+
     #[test]
     fn large_values_delay_the_write_and_are_stored_in_several_batches() {
         let (dir, mut state, mut pending) = (tempfile::tempdir().unwrap(), State::default(), None);
@@ -263,7 +331,7 @@ mod tests {
             pending = Some(Pending::merge(pending, Arc::new(state.clone()), AppliedTo::default(), touched));
         }
         assert!(pending.as_ref().unwrap().delay() > Duration::from_secs(5));
-        let mut target = Target { store: Box::new(SledStore::open(dir.path()).unwrap()), stored: Arc::default() };
+        let mut target = Target { store: Box::new(SledStore::open(dir.path()).unwrap()), stored: Some(Arc::default()) };
         assert!(target.write(pending.unwrap()));
         let loaded = State::restore(target.store.load().unwrap().unwrap().1).unwrap();
         assert!(loaded.records().eq(state.records()));

@@ -141,6 +141,10 @@ impl Index {
 }
 
 impl History {
+    pub(super) fn len(&self) -> usize {
+        self.records.len()
+    }
+
     pub(super) fn index(&self) -> &Index {
         &self.index
     }

@@ -5,6 +5,7 @@ use std::iter::once;
 use std::sync::Arc;
 
 use super::{CAPABILITIES, State};
+use crate::kv::is_key_table;
 use crate::record::stored::Stored;
 use crate::record::{InconsistentState, Meta, Record, RecordKey};
 
@@ -19,6 +20,10 @@ impl State {
             }
             // State digests cover the policy even if it is not stored.
             RecordKey::Policy => Some(Record::Policy(Arc::new(self.policy().clone()))),
+            // Every write looks these up for its digest, so they skip the search through all tables.
+            RecordKey::Lease(_) => self.leases.record(key),
+            RecordKey::Session(_) => self.sessions.record(key),
+            RecordKey::Doc(table, _) if is_key_table(table) => self.kv.record(key),
             _ => Stored::record(self, key),
         }
     }
@@ -66,6 +71,8 @@ impl State {
             }
             match (key, record) {
                 (RecordKey::Meta, Record::Meta(found)) => meta = Some(found),
+                // Most of a large state, so they skip the search through all tables.
+                (key @ RecordKey::Doc(..), record) if state.kv.load(&key, &record).is_some() => {}
                 // A config version may precede its set.
                 (key, record) => deferred.extend(state.load(&key, &record).is_none().then_some((key, record))),
             }
@@ -90,6 +97,12 @@ impl State {
         objects.extend(queued);
         objects
     }
+}
+
+/// Estimates the number of records in constant time, from the tables that can be large.
+#[must_use]
+pub fn records_about(state: &State) -> usize {
+    state.answers_kept() + state.sessions.len() + state.leases.len() + state.kv.versions()
 }
 
 /// The keys of changed records.
