@@ -29,6 +29,7 @@ pub fn end_drains(plan: &mut Plan, state: &State, idle: Duration, term: Term) {
             tick = Some(Duration::from_millis(drain.deadline.0 - elapsed.0).min(tick.unwrap_or(DRAIN_TICK)));
         }
     }
+
     // Cluster time advances only with entries, and an idle cluster has none.
     match tick.map(|tick| tick.saturating_sub(idle)) {
         Some(left) if left.is_zero() => plan.commands.push(Command::EndPauses { term }),

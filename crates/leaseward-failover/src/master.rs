@@ -39,49 +39,58 @@ pub trait LeaderClock: Send + 'static {
 
 /// Runs this node's failover loop until the state is no longer published. Cancel safe.
 ///
-/// `states` gives the newest state that this node has applied. `reign` gives the term in which this node leads and has
-/// applied the log that it inherited.
+/// `states` gives the newest state that this node has applied. `leadership` gives the term in which this node leads and
+/// has applied the log that it inherited.
 pub async fn run(
     propose: impl Propose,
     mut states: watch::Receiver<Arc<State>>,
-    mut reign: watch::Receiver<Option<Term>>,
+    mut leadership: watch::Receiver<Option<Term>>,
     managers: impl NodeManager,
     clock: impl LeaderClock,
 ) {
     let mut observed = LeaderObservations::default();
     let mut services = ServicePlanner::default();
     let mut instances = InstancePlanner::default();
-    let (mut reigned, mut tick) = (None, None);
+    let (mut last_term, mut tick) = (None, None);
     let mut last_entry = (states.borrow().elapsed(), clock.now());
+
     loop {
-        let term = *reign.borrow_and_update();
+        let term = *leadership.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
-        if term != reigned {
+        if term != last_term {
             // A new leader restarts every grace period.
             observed = LeaderObservations::default();
             services = ServicePlanner::default();
             instances = InstancePlanner::default();
-            reigned = term;
+            last_term = term;
         }
+
         if last_entry.0 != state.elapsed() {
             last_entry = (state.elapsed(), clock.now());
         }
+
         let mut again = None;
         if let Some(term) = term {
+            // From `CLOCK_STEPS` on, the present is the state's time plus the idle time, so setting the wall clock does
+            // not affect it.
             let now = clock.now();
             let idle = (state.feature_level() >= CLOCK_STEPS).then(|| now.saturating_sub(last_entry.1));
             let present = idle.map(|idle| UnixMillis(state.now().0.saturating_add(idle.as_millis() as u64)));
             observed.look(&state, now, present.unwrap_or_else(|| clock.wall()));
+
             let mut planned = plan(&state, &observed, now, term);
             end_drains(&mut planned, &state, idle.unwrap_or_default(), term);
             services.extend(&mut planned, &state, now, term);
             instances.extend(&mut planned, &state, now, term);
+
             // Cluster time advances only with entries, and an idle cluster has none.
             tick = state.restore_wait().map(|left| tick.unwrap_or(now + left.min(RESTORE_WAIT_TICK)));
             if tick.take_if(|due| *due <= now).is_some() {
                 planned.commands.push(Command::EndPauses { term });
             }
             tick.inspect(|due| planned.schedule_round(*due - now));
+
+            // The waits for first results of standby and unit checks also end only with an entry.
             match state
                 .standby_wait()
                 .into_iter()
@@ -93,27 +102,32 @@ pub async fn run(
                 Some(left) => planned.schedule_round(left),
                 None => {}
             }
+
+            // Record the progress of windows and deadlines, so that a restart of all nodes repeats little of them.
             match idle {
                 Some(idle) if idle < PERIOD_TICK => planned.schedule_round(PERIOD_TICK - idle),
                 Some(_) if state.has_running_periods() => planned.commands.push(Command::EndPauses { term }),
                 _ => {}
             }
+
+            // A failed proposal may leave the state unchanged, so only a timer is sure to wake the loop.
             again = planned.again;
-            if !planned.commands.is_empty() && !carry_out(&propose, &managers, &states, planned.commands).await {
+            if !planned.commands.is_empty() && !propose_all(&propose, &managers, &states, planned.commands).await {
                 again = Some(PLAN_AGAIN);
             }
         }
+
         let wake = again.map(|again| Instant::now() + again);
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
-            changed = reign.changed() => if changed.is_err() { return },
+            changed = leadership.changed() => if changed.is_err() { return },
             () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
         }
     }
 }
 
 /// Proposes everything at once. Returns false if something was not committed and should be planned again.
-async fn carry_out(
+async fn propose_all(
     propose: &impl Propose,
     managers: &impl NodeManager,
     states: &watch::Receiver<Arc<State>>,
@@ -122,25 +136,31 @@ async fn carry_out(
     // A separate receiver, so that the loop still sees every change.
     let mut states = states.clone();
     let (mut all_committed, mut lags) = (true, false);
-    let mut under_way = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     for command in commands.into_iter().take(PROPOSALS_AT_ONCE) {
         let propose = propose.clone();
-        under_way.spawn(async move {
+        in_flight.spawn(async move {
             let outcome = propose.propose_internal(command.clone().into()).await;
             (command, outcome)
         });
     }
-    while let Some(Ok((command, outcome))) = under_way.join_next().await {
+
+    while let Some(Ok((command, outcome))) = in_flight.join_next().await {
         match outcome {
             Ok(committed) => match committed.reply {
                 Reply::Refused(refusal) => {
-                    info!(command = command.name(), %refusal, "failover command refused: the state changed after planning");
+                    info!(
+                        command = command.name(),
+                        %refusal,
+                        "failover command refused: the state changed after planning"
+                    );
                 }
+                // Wait for a lagging state only once. Agents also find their orders in their own views.
                 _ if lags => {}
                 _ => {
                     // The order is read from the published state, which may lag slightly behind the commit.
-                    let has_it = states.wait_for(|state| state.revision() >= committed.revision);
-                    match timeout(PUBLISHED_WITHIN, has_it).await {
+                    let published = states.wait_for(|state| state.revision() >= committed.revision);
+                    match timeout(PUBLISHED_WITHIN, published).await {
                         Ok(Ok(state)) => invoke(managers, &state, &command),
                         Ok(Err(_)) | Err(_) => lags = true,
                     }
@@ -152,6 +172,7 @@ async fn carry_out(
             }
         }
     }
+
     all_committed
 }
 

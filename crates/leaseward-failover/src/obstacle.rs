@@ -43,6 +43,8 @@ impl<'a> Obstacles<'a> {
     #[must_use]
     pub fn of(&self, name: &ServerName) -> Option<String> {
         let (state, server) = (self.state, self.state.server(name)?);
+
+        // These obstacles can be read from the state, which saves running the planner.
         match &server.placement {
             Placement::Expired(lost) if lost.fence.is_none() => {
                 return Some(match state.pause_of(server).filter(|_| server.wanted == Wanted::Running) {
@@ -59,6 +61,7 @@ impl<'a> Obstacles<'a> {
                 {
                     return Some(format!("its cleanup on {} is stuck at {step}", at.machine));
                 }
+
                 if let Some((service, on)) =
                     state.activations().find(|(_, on)| on.server == *name && !server.is_staying())
                 {
@@ -69,6 +72,8 @@ impl<'a> Obstacles<'a> {
                     }
                     return Some(format!("waiting for service {service} to be deactivated"));
                 }
+
+                // During a planned move, the old primary still holds the service after its deactivation.
                 let mut services = state.services().filter(|_| !server.is_staying());
                 if let Some((service, _)) = services.find(|(it, _)| state.service_holder(it) == Some(name)) {
                     return Some(format!("waiting for a replica of service {service} to catch up"));
@@ -76,6 +81,8 @@ impl<'a> Obstacles<'a> {
             }
             _ => {}
         }
+
+        // The planner's text may give a reason for each of thousands of machines, so it is truncated.
         let why = self.planned.get_or_init(|| waits(state)).get(name)?;
         Some(
             why.char_indices()

@@ -175,13 +175,16 @@ impl Load {
         let mut load = Self::default();
         let mut joining = Vec::new();
         for (name, server) in state.servers() {
+            // A lost instance may be alive until it is fenced, so anti-affinity must still see it.
             if let Placement::Expired(lost) = &server.placement
                 && lost.fence.is_none()
             {
-                let carried = load.machines.entry(lost.machine.clone()).or_default();
-                carried.unfenced.insert(name.clone());
-                carried.has_anti_affinity |= !server.spec.apart_from.is_empty();
+                let machine_load = load.machines.entry(lost.machine.clone()).or_default();
+                machine_load.unfenced.insert(name.clone());
+                machine_load.has_anti_affinity |= !server.spec.apart_from.is_empty();
             }
+
+            // A member that has yet to join its group is counted last, when the load of that machine is known.
             if server.assignment().is_none()
                 && should_run(server)
                 && let Some(home) = home(state, name)
@@ -189,8 +192,10 @@ impl Load {
                 joining.push((name, server, home));
                 continue;
             }
+
             let next = match &server.placement {
                 Placement::Assigned(at) => {
+                    // Correct for clock steps since the assignment, so that they do not change the timeout.
                     let began = at.at.0.saturating_add_signed(state.stepped_ms(at.token.revision(), state.revision()));
                     let left = began.saturating_add(server.spec.start_timeout_ms).saturating_sub(now.0);
                     let is_starting = !at.ready && left > 0;
@@ -202,6 +207,7 @@ impl Load {
                         true => load.give(state, &at.machine, name, server),
                         false => load.add(&at.machine, name, server, false),
                     }
+
                     let next = at.moving.as_ref().filter(|moving| moving.machine != at.machine);
                     load.moving += usize::from(next.is_some() && !matches!(at.status, ServerStatus::Stuck { .. }));
                     next
@@ -209,6 +215,7 @@ impl Load {
                 Placement::Unplaced { next } => next.as_ref(),
                 Placement::Expired(_) | Placement::Failed { .. } => None,
             };
+
             // A moving server reserves capacity but no start slot. Otherwise servers could wait for each other and
             // deadlock. A companion reserves nothing, because its service's host may need the room first.
             if let Some(next) = next.filter(|_| server.wanted == Wanted::Running && state.companion_of(name).is_none())
@@ -220,12 +227,14 @@ impl Load {
                 }
             }
         }
+
         // Members start one after another, and the later ones must still find capacity.
         for (name, server, home) in joining {
             if check_joining(state, &load, (name, server), home).err().is_none_or(|why| !why.is_lasting()) {
                 load.add(home, name, server, false);
             }
         }
+
         load
     }
 
@@ -256,13 +265,13 @@ impl Load {
     }
 
     fn add(&mut self, machine: &MachineName, name: &ServerName, server: &Server, is_starting: bool) {
-        let carried = self.machines.entry(machine.clone()).or_default();
-        if carried.servers.insert(name.clone()) {
-            carried.weight = carried.weight.saturating_add(server.spec.weight);
+        let machine_load = self.machines.entry(machine.clone()).or_default();
+        if machine_load.servers.insert(name.clone()) {
+            machine_load.weight = machine_load.weight.saturating_add(server.spec.weight);
         }
-        carried.has_anti_affinity |= !server.spec.apart_from.is_empty();
+        machine_load.has_anti_affinity |= !server.spec.apart_from.is_empty();
         if is_starting {
-            carried.starting.insert(name.clone());
+            machine_load.starting.insert(name.clone());
             self.starting.insert(name.clone());
         }
     }
@@ -276,7 +285,7 @@ impl Load {
 
     /// Frees the capacity that is reserved for a server.
     fn release(&mut self, member: Member<'_>) {
-        self.machines.values_mut().for_each(|carried| carried.release(member));
+        self.machines.values_mut().for_each(|machine_load| machine_load.release(member));
     }
 
     /// Reserves capacity, but no start slot.
@@ -285,20 +294,20 @@ impl Load {
     }
 
     pub(crate) fn release_on(&mut self, machine: &MachineName, member: Member<'_>) {
-        self.machines.get_mut(machine).into_iter().for_each(|carried| carried.release(member));
+        self.machines.get_mut(machine).into_iter().for_each(|machine_load| machine_load.release(member));
     }
 
     /// Returns the servers that are on a machine, or have a reservation there.
     pub(crate) fn servers_on(&self, machine: &MachineName) -> impl Iterator<Item = &ServerName> {
-        self.machines.get(machine).into_iter().flat_map(|carried| &carried.servers)
+        self.machines.get(machine).into_iter().flat_map(|machine_load| &machine_load.servers)
     }
 
     fn unfenced_on(&self, machine: &MachineName) -> impl Iterator<Item = &ServerName> {
-        self.machines.get(machine).into_iter().flat_map(|carried| &carried.unfenced)
+        self.machines.get(machine).into_iter().flat_map(|machine_load| &machine_load.unfenced)
     }
 
     fn carries(&self, machine: &MachineName, name: &ServerName) -> bool {
-        self.machines.get(machine).is_some_and(|carried| carried.servers.contains(name))
+        self.machines.get(machine).is_some_and(|machine_load| machine_load.servers.contains(name))
     }
 
     /// Returns how many servers are moving or starting.
@@ -308,9 +317,9 @@ impl Load {
 
     /// Returns the weight that a machine carries besides these servers.
     fn weight_besides(&self, machine: &MachineName, members: &[Member<'_>]) -> u32 {
-        let Some(carried) = self.machines.get(machine) else { return 0 };
-        let there = members.iter().filter(|(name, _)| carried.servers.contains(*name));
-        there.fold(carried.weight, |weight, (_, server)| weight.saturating_sub(server.spec.weight))
+        let Some(machine_load) = self.machines.get(machine) else { return 0 };
+        let there = members.iter().filter(|(name, _)| machine_load.servers.contains(*name));
+        there.fold(machine_load.weight, |weight, (_, server)| weight.saturating_sub(server.spec.weight))
     }
 }
 
@@ -392,7 +401,7 @@ fn lacked_sets<'a>(
 }
 
 /// Returns whether a machine should get a config set, and has neither rejected it nor lost its directory.
-fn comes(state: &State, set: &SetName, machine: &MachineName) -> bool {
+fn will_receive_set(state: &State, set: &SetName, machine: &MachineName) -> bool {
     let is_stuck = |sync: &MemberSync| matches!(sync.state, SyncState::Rejected { .. }) || sync.state.is_gone();
     !state.sync(set, machine).is_some_and(is_stuck) && state.wanted_sets(machine).any(|(wanted, _)| wanted == set)
 }
@@ -409,6 +418,7 @@ pub fn candidates<'a>(state: &'a State, server: &'a Server) -> Option<&'a [Machi
 /// # Errors
 /// The requirement that the machine does not meet.
 pub fn able(spec: &ServerSpec, profile: &MachineProfile) -> Result<(), Unfit> {
+    // A control script cannot set up resources. The fence hook is exempt, because the leader runs it.
     if profile.may_have_control_script() {
         if spec.manager != ManagerKind::Ssh {
             return Err(Unfit::Manager);
@@ -419,6 +429,7 @@ pub fn able(spec: &ServerSpec, profile: &MachineProfile) -> Result<(), Unfit> {
             return Err(Unfit::Surrounded);
         }
     }
+
     // F5 is F4 plus a fence hook, which the server's spec provides.
     let has = match profile.fence {
         FenceLevel::F4 if spec.hooks.contains_key(&HookStep::Fence) => FenceLevel::F5,
@@ -428,12 +439,14 @@ pub fn able(spec: &ServerSpec, profile: &MachineProfile) -> Result<(), Unfit> {
     if has < required {
         return Err(Unfit::Fence { has, required });
     }
+
     for (key, required) in &spec.labels {
         let has = profile.labels.get(key);
         if has != Some(required) {
             return Err(Unfit::Label { key: key.clone(), required: required.clone(), has: has.cloned() });
         }
     }
+
     if let Some(free) = profile.capacity.filter(|capacity| *capacity < spec.weight) {
         return Err(Unfit::Full { free, weight: spec.weight });
     }

@@ -52,11 +52,14 @@ impl LeaderObservations {
                 _ => backoff::failed_token(server).map(|token| ((name.clone(), token), now)),
             })
             .collect();
+
+        // An existing entry keeps its time, because a grace period or a backoff counts from it.
         self.expired.retain(|key, _| expired.contains_key(key));
         for (key, now) in expired {
             self.expired.entry(key).or_insert(now);
         }
-        relocate::look(self, state, now);
+
+        relocate::observe(self, state, now);
     }
 }
 
@@ -99,14 +102,18 @@ pub(crate) fn plan_assuming(
     term: Term,
 ) -> Plan {
     let mut plan = Plan::default();
-    relocate::ends(state, observed, &mut plan, term);
+    relocate::end_pauses(state, observed, &mut plan, term);
     relocate::quarantine(state, observed, &mut plan, term);
+
     let mut round = Round::new(state, observed, now, term, plan);
     round.load.starts_are_instant = starts_are_instant;
     let mut servers: Vec<_> = state.servers().collect();
+
     // Higher priority first, and among equals those for which room was made. Then prerequisites, so that a drain
     // interrupts their dependents only once. The sort is stable and names ascend, so every node plans alike.
     servers.sort_by_cached_key(|member| (Reverse(round.precedence(*member)), state.prerequisites(member.0).len()));
+
+    // A companion follows its service. A group is planned once, as a whole, in the turn of its earliest member.
     let mut planned_groups = BTreeSet::new();
     for (name, server) in servers {
         if let Some(service) = state.companion_of(name) {
@@ -120,6 +127,8 @@ pub(crate) fn plan_assuming(
             Some(_) => {}
         }
     }
+
+    // These steps read the commands for servers, so that they do not repeat or contradict them.
     service::drain_services(&mut round.plan, state, term);
     service::fence_hosts(&mut round.plan, state, observed, now, term);
     round.plan
@@ -155,10 +164,11 @@ fn fenced(state: &State, observed: &LeaderObservations, now: Duration, name: &Se
     let Some(grace_ms) = server_grace_ms(state, name, expired.earned) else {
         return Fenced::Never;
     };
+
     // First the instance's own deadline, then the grace period in which the fence takes effect.
     let wait = Duration::from_millis(expired.wait_ms + grace_ms);
-    let Some(seen) = observed.expired.get(&(name.clone(), expired.token)) else { return Fenced::In(wait) };
-    let due = *seen + wait;
+    let Some(observed_at) = observed.expired.get(&(name.clone(), expired.token)) else { return Fenced::In(wait) };
+    let due = *observed_at + wait;
     if now >= due { Fenced::Yes(FenceProof::Grace(grace_ms)) } else { Fenced::In(due - now) }
 }
 
@@ -168,22 +178,28 @@ fn fenced(state: &State, observed: &LeaderObservations, now: Duration, name: &Se
 pub fn brake(state: &State, observed: &LeaderObservations, now: Duration) -> Option<(String, Duration)> {
     let policy = state.policy();
     let mut lost: BTreeMap<&MachineName, Duration> = BTreeMap::new();
-    for ((name, token), seen) in &observed.expired {
+    for ((name, token), observed_at) in &observed.expired {
         if let Some(Placement::Expired(expired)) = state.server(name).map(|server| &server.placement)
             && expired.token == *token
             && expired.cause == Cause::MachineLost
             && state.machine(&expired.machine).is_some_and(|machine| machine.session.is_none())
         {
-            lost.entry(&expired.machine).or_insert(*seen);
+            lost.entry(&expired.machine).or_insert(*observed_at);
         }
     }
+
+    // Count only the losses close to the latest one. Two machines never suffice, however small the cluster is.
     let newest = *lost.values().max()?;
-    let together: BTreeSet<_> =
-        lost.iter().filter(|(_, seen)| newest.saturating_sub(**seen) <= BRAKE_WINDOW).map(|(name, _)| *name).collect();
+    let together: BTreeSet<_> = lost
+        .iter()
+        .filter(|(_, observed_at)| newest.saturating_sub(**observed_at) <= BRAKE_WINDOW)
+        .map(|(name, _)| *name)
+        .collect();
     let all = state.machines().count();
     if together.len() <= 2.max(all * policy.brake_percent as usize / 100) {
         return None;
     }
+
     let left = (newest + Duration::from_millis(policy.brake_ms)).checked_sub(now).filter(|left| !left.is_zero())?;
     let count = together.len();
     Some((
@@ -228,6 +244,7 @@ fn poison(state: &State, server: &Server) -> Option<String> {
     let most = state.policy().poison_after as usize;
     let window = state.now().0.saturating_sub(server.spec.restart.cluster_per_ms);
     let recent = server.failures.iter().rev().take_while(|failure| failure.at.0 >= window);
+
     // Two losses of one server have nearly equal timestamps only while the state's time is frozen after a fast clock.
     let is_repeated = |failure: &Failure| {
         let is_near = |other: &&Failure| other.token != failure.token && are_together(other.at, failure.at);
@@ -236,11 +253,14 @@ fn poison(state: &State, server: &Server) -> Option<String> {
     let is_own =
         |failure: &&Failure| !failure.machine_lost || is_repeated(failure) || !was_lost_with_most(state, failure.at);
     let own = recent.filter(is_own);
+
+    // A failure that the machine survived ends the series. Repeated losses of one machine count once.
     let in_a_row: Vec<_> = own.take_while(|failure| failure.machine_lost).collect();
     let machines: BTreeSet<_> = in_a_row.iter().map(|failure| failure.machine.as_str()).collect();
     if most == 0 || machines.len() < most {
         return None;
     }
+
     let machines: Vec<_> = machines.into_iter().collect();
     Some(format!(
         "poison: machines {} were lost in a row, each soon after the server was placed on it",

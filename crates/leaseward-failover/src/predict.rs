@@ -60,19 +60,19 @@ impl Prediction {
 /// # Errors
 /// The refusal, in its reply.
 pub fn foresee(state: &State, command: &Command) -> Result<Vec<Prediction>, Reply> {
-    let mut copy = DryRun::of(state);
-    match copy.apply(command.clone()) {
+    let mut dry_run = DryRun::of(state);
+    match dry_run.apply(command.clone()) {
         refused @ Reply::Refused(_) => Err(refused),
-        _ => Ok(copy.settle(state)),
+        _ => Ok(dry_run.settle(state)),
     }
 }
 
 /// Predicts the effect on each affected server if these machines failed now without warning.
 #[must_use]
 pub fn foresee_deaths(state: &State, machines: &[MachineName]) -> Vec<Prediction> {
-    let mut copy = DryRun::of(state);
-    copy.apply(loss_of(state, machines));
-    copy.settle(state)
+    let mut dry_run = DryRun::of(state);
+    dry_run.apply(loss_of(state, machines));
+    dry_run.settle(state)
 }
 
 /// Returns the command that stands for the loss of these machines in a prediction.
@@ -86,17 +86,17 @@ pub fn loss_of(state: &State, machines: &[MachineName]) -> Command {
 /// there are no services.
 #[must_use]
 pub fn settled_state(state: &State, command: &Command) -> Option<State> {
-    let mut copy = DryRun::of(state);
-    copy.apply(command.clone());
-    state.services().chain(copy.state.services()).next()?;
-    copy.settle(state);
-    Some(copy.state)
+    let mut dry_run = DryRun::of(state);
+    dry_run.apply(command.clone());
+    state.services().chain(dry_run.state.services()).next()?;
+    dry_run.settle(state);
+    Some(dry_run.state)
 }
 
 /// Returns the state as it would be directly after a command, unless that is refused.
 pub(crate) fn state_after(state: &State, command: Command) -> Option<State> {
-    let mut copy = DryRun::of(state);
-    (!matches!(copy.apply(command), Reply::Refused(_))).then_some(copy.state)
+    let mut dry_run = DryRun::of(state);
+    (!matches!(dry_run.apply(command), Reply::Refused(_))).then_some(dry_run.state)
 }
 
 /// The term of the leader's commands in a dry run.
@@ -122,15 +122,17 @@ impl DryRun {
     fn settle(&mut self, before: &State) -> Vec<Prediction> {
         self.pass_new_checks();
         for _ in 0..FORESEEN_ROUNDS_MAX {
-            let mut changed = self.services_obey() | self.machines_obey(before);
+            let mut changed = self.simulate_services() | self.simulate_machines(before);
+
             // All waits count as elapsed. Their lengths are computed instead.
             let mut observed = LeaderObservations::default();
             observed.look(&self.state, Duration::ZERO, self.state.now());
             let late = Duration::from_secs(366 * 86_400);
             let planned = plan_assuming(self.has_long_queue(), &self.state, &observed, late, TERM);
             self.why_not = planned.waiting;
+
             for command in planned.commands.into_iter().chain(steps_without_waits(&self.state, TERM)) {
-                if is_brought_by_time(&command) {
+                if is_caused_by_time(&command) {
                     continue;
                 }
                 changed = !matches!(self.apply(command), Reply::Refused(_)) || changed;
@@ -139,6 +141,8 @@ impl DryRun {
                 break;
             }
         }
+
+        // The change may add or remove servers, so both states supply names.
         let names = before.servers().map(|(name, _)| name).chain(self.state.servers().map(|(name, _)| name));
         let names: std::collections::BTreeSet<_> = names.cloned().collect();
         self.add_displacement_waits(before);
@@ -178,6 +182,7 @@ impl DryRun {
                     self.apply(ReportMounts { machine: machine.clone(), session, statuses: recorded_mounts }.into());
                 }
             }
+
             for order in start.standby_orders(machine) {
                 if start.standby(&order.server, machine) == Some(Standby::Pending) {
                     let (machine, server, epoch) = (machine.clone(), order.server, order.epoch);
@@ -209,10 +214,13 @@ impl DryRun {
     /// Lengthens each wait by those for the server's group, its prerequisites and its service's lost host.
     fn add_related_waits(&mut self, before: &State) {
         let own = self.waits.clone();
+
+        // Prerequisites come first, so that their waits are final when their dependents read them.
         let mut names: Vec<_> = own.keys().collect();
         names.sort_by_cached_key(|name| self.state.prerequisites(name).len());
         for name in names {
             let group = self.state.group(name).into_iter().filter_map(|(member, _)| own.get(member).copied());
+
             // An orderly stop precedes those of the prerequisites. Lost servers are fenced at the same time.
             let machine = before.server(name).and_then(|server| self.state.machine(&server.assignment()?.machine));
             let stop = own[name].filter(|_| machine.is_some_and(|machine| machine.session.is_some())).unwrap_or(0);
@@ -224,10 +232,13 @@ impl DryRun {
                 let start = last_start_ms(before, other).unwrap_or(server.spec.start_timeout_ms);
                 Some(wait.map(|wait| wait.saturating_add(start).saturating_add(stop)))
             });
+
             let service = self.state.companion_of(name).and_then(|service| before.service(service));
             let is_lost = |machine| self.state.machine(machine).is_some_and(|it| it.session.is_none());
             let host = service.and_then(|it| it.activation.as_ref()).filter(|at| is_lost(&at.machine));
             let group = group.chain(host.and_then(|at| own.get(&at.server).copied()));
+
+            // `None` means that only an operator can end a wait, so it outweighs every duration.
             let longest =
                 group.chain(prerequisites).chain([own[name]]).try_fold(0, |longest, wait| Some(wait?.max(longest)));
             self.waits.insert(name.clone(), longest);
@@ -235,7 +246,7 @@ impl DryRun {
     }
 
     /// Takes all steps of services that need no change of a server. Their commands succeed.
-    fn services_obey(&mut self) -> bool {
+    fn simulate_services(&mut self) -> bool {
         let (mut changed, start) = (false, self.state.clone());
         for (name, _) in start.services() {
             while let Some(service) = self.state.service(name) {
@@ -252,6 +263,8 @@ impl DryRun {
                         report.map(|report| ServiceAction::Report { token, attempt, report }.on(name))
                     }
                 };
+
+                // Replicas report first, because the leader's next step depends on their positions.
                 let action = replica_report(&self.state, name).or(action);
                 if action.is_none_or(|action| matches!(self.apply(action), Reply::Refused(_))) {
                     break;
@@ -263,13 +276,14 @@ impl DryRun {
     }
 
     /// Every machine does what it is ordered to: starts succeed, stops prove the death.
-    fn machines_obey(&mut self, before: &State) -> bool {
+    fn simulate_machines(&mut self, before: &State) -> bool {
         let machines: Vec<_> = self
             .state
             .machines()
             .filter(|(_, machine)| machine.session.is_some())
             .map(|(name, _)| name.clone())
             .collect();
+
         let mut changed = false;
         for machine in machines {
             for order in self.state.orders(&machine) {
@@ -297,7 +311,13 @@ impl DryRun {
                 changed = !matches!(self.apply(command), Reply::Refused(_)) || changed;
             }
         }
-        // Servers on a lost machine wait for its session to expire, and then for the grace period.
+
+        self.add_fencing_waits(before);
+        changed
+    }
+
+    /// Records the waits of the servers on lost machines: for the session to expire, and then for the grace period.
+    fn add_fencing_waits(&mut self, before: &State) {
         let expired: Vec<_> = self
             .state
             .servers()
@@ -306,6 +326,7 @@ impl DryRun {
                 _ => None,
             })
             .collect();
+
         for (name, expired) in expired {
             let ttl = before
                 .machine(&expired.machine)
@@ -315,7 +336,6 @@ impl DryRun {
             let wait = if expired.fence.is_some() { Some(0) } else { grace.map(|grace| ttl + grace) };
             self.waits.entry(name).or_insert(wait);
         }
-        changed
     }
 
     fn dead(&self, order: &leaseward_state::order::Order) -> ServerReport {
@@ -348,19 +368,22 @@ impl DryRun {
         let (old, new) = (before.server(name), self.state.server(name));
         let place = |server: Option<&Server>| Some(server?.assignment()?.machine.clone());
         let token = |server: Option<&Server>| Some(server?.assignment()?.token);
+
         // The server should leave its machine, but cannot.
         if let Some(why) = self.why_not.get(name).filter(|_| self.is_kept(before, name)).or(misplaced) {
             let (from, to) = (place(old), place(new));
             let why_not = Some(why.clone());
             return Some(Prediction { server: name.clone(), from, to, wait_ms: Some(0), start_ms: None, why_not });
         }
+
         // The agent restarts such a server under the same token.
-        let is_anew = old.zip(new).is_some_and(|(old, new)| is_up(old) && !old.spec.runs_alike(&new.spec));
-        let stays = new.is_some_and(|new| is_up(new) && !is_anew || token(Some(new)).is_none());
+        let restarts_in_place = old.zip(new).is_some_and(|(old, new)| is_up(old) && !old.spec.runs_alike(&new.spec));
+        let stays = new.is_some_and(|new| is_up(new) && !restarts_in_place || token(Some(new)).is_none());
         if old.is_some() && token(old) == token(new) && stays {
             return None;
         }
-        let stop_ms = || is_anew.then(|| last_stop_ms(before, name).or(Some(new?.spec.stop_grace_ms)));
+
+        let stop_ms = || restarts_in_place.then(|| last_stop_ms(before, name).or(Some(new?.spec.stop_grace_ms)));
         let wanted = new.is_some_and(|new| new.wanted == Wanted::Running);
         let to = place(new);
         Some(Prediction {
@@ -403,7 +426,7 @@ fn replica_report(state: &State, name: &ServiceName) -> Option<Command> {
 }
 
 /// Returns whether time alone would cause the command, so that it is not an effect of the predicted change.
-fn is_brought_by_time(command: &Command) -> bool {
+fn is_caused_by_time(command: &Command) -> bool {
     match command {
         Command::EndPauses { .. } | Command::Quarantine { .. } => true,
         Command::Relocate { to, .. } => to.cause == Cause::FailedBack,

@@ -61,6 +61,7 @@ pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<Uns
             Some((machine, why))
         })
         .collect();
+
     let fit = pool(state, spec);
     if fit.is_empty() && !unfit.is_empty() && state.machines().next().is_some() {
         return Some(UnsatisfiableSpec::Nowhere(unfit));
@@ -68,6 +69,7 @@ pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<Uns
     if let Some(unfit) = group_misfit(state, name, spec, &fit) {
         return Some(UnsatisfiableSpec::Nowhere(unfit));
     }
+
     let others = |server: &ServerName| *server != *name;
     let before = state.server(name).map(|server| &server.spec);
     let known_before = before.is_some_and(|before| without_one(state, &fit, others, Some(before)).is_some());
@@ -88,11 +90,15 @@ fn group_misfit(
     if pool.is_empty() || (spec.options().with.is_none() && state.group(name).is_empty()) {
         return None;
     }
+
+    // The spec may change who is in the group, so the group is read from a state that has it.
     let put = Command::PutServer { server: name.clone(), spec: spec.clone().into(), if_version: None };
     // No added setting affects placement.
     let state = &state_after(state, put.extended(ServerExtension::default(), state.server_extension(name)))?;
     let members = members(state, name, state.server(name)?);
     let weight = members.iter().map(|(_, server)| server.spec.weight).fold(0, u32::saturating_add);
+
+    // One machine without an obstacle makes the whole result `None`.
     let obstacle = |machine: &MachineName| {
         let profile = &state.machine(machine)?.profile;
         let of_member = members.iter().find_map(|(_, server)| match candidates(state, server) {
@@ -135,10 +141,12 @@ fn without_one(
     let (largest, lost) = capacities.iter().max()?;
     let left = capacities.iter().map(|(capacity, _)| capacity).sum::<u64>() - largest;
     let added = and.filter(|spec| spec.migrates).map_or(0, |spec| u64::from(spec.weight));
+
     // Usually every server fits, and no server's pool has to be worked out.
     if state.servers().map(|(_, server)| u64::from(server.spec.weight)).sum::<u64>() + added <= left {
         return None;
     }
+
     let bound_here = |server: &Server| {
         let theirs = self::pool(state, &server.spec);
         server.spec.migrates && !theirs.is_empty() && theirs.is_subset(pool)

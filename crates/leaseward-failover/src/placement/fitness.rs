@@ -91,6 +91,8 @@ impl Request<'_> {
         tolerated: Severity,
     ) -> Result<(), Rejection> {
         let Self { state, load, members, subject: (subject_name, subject), .. } = *self;
+
+        // These come before the machine's health, so that no server waits for a suspected machine that it may not use.
         self.each(|(_, server)| {
             if candidates(state, server).is_some_and(|listed| !listed.contains(name)) {
                 return Err(Unfit::NotCandidate.into());
@@ -98,6 +100,7 @@ impl Request<'_> {
             let pinned = pin(server).filter(|pinned| *pinned != name && !self.by_operator);
             pinned.map_or(Ok(()), |pinned| Err(Unfit::Pinned(pinned.clone()).into()))
         })?;
+
         let machine = state.machine(name).ok_or(Unfit::Unknown)?;
         if machine.session.is_none() {
             return Err(Unfit::NotConnected.into());
@@ -108,12 +111,15 @@ impl Request<'_> {
         if let Some(cordon) = machine.cordoned.as_ref().filter(|cordon| !passes(cordon)) {
             return Err(Unfit::Cordoned(cordon.why.clone()).into());
         }
+
         // A faulty disk counts as an impaired link, except that it does not affect a server which already runs there.
         let arrives = subject.assignment().is_none_or(|at| at.machine != *name);
         if let Some(fault) = state.disk_fault(name).filter(|_| arrives && tolerated < Severity::Impaired) {
             return Err(Rejection { why: Unfit::Cordoned(fault.clone()), detail: Some(fault) });
         }
-        let carried = load.machines.get(name);
+
+        // `Unfit` is released and cannot grow, so newer reasons borrow a variant and put their text in `detail`.
+        let machine_load = load.machines.get(name);
         self.each(|(member, server)| {
             able(&server.spec, &machine.profile)?;
             if let Some(other) = state.local_blocker(member, name) {
@@ -133,13 +139,16 @@ impl Request<'_> {
             if let Some(why) = unit_obstacle(state, member, name).filter(|why| !why.is_pending()) {
                 return Err(Rejection { why: Unfit::Cordoned(why.to_string()), detail: Some(why.to_string()) });
             }
+
             // Without any `apart_from`, the cost of a placement does not grow with the number of servers.
-            let carried = carried.filter(|carried| carried.has_anti_affinity || !server.spec.apart_from.is_empty());
-            let mut there = carried.into_iter().flat_map(|carried| carried.servers.iter().chain(&carried.unfenced));
+            let machine_load = machine_load.filter(|it| it.has_anti_affinity || !server.spec.apart_from.is_empty());
+            let mut there = machine_load.into_iter().flat_map(|it| it.servers.iter().chain(&it.unfenced));
             let other = there.find(|other| are_apart(state, (member, server), other));
             let other = other.filter(|_| !SafetyRule::AntiAffinity.is_disabled());
             other.map_or(Ok(()), |other| Err(Unfit::Apart(other.clone()).into()))
         })?;
+
+        // Members may already count on this machine, and must not count twice.
         if let Some(capacity) = machine.profile.capacity {
             let free = capacity.saturating_sub(load.weight_besides(name, members));
             let weight = members.iter().map(|(_, server)| server.spec.weight).fold(0, u32::saturating_add);
@@ -147,6 +156,8 @@ impl Request<'_> {
                 return Err(Unfit::Full { free, weight }.into());
             }
         }
+
+        // No lasting obstacle remains. Callers may wait out or override the following ones.
         self.each(|(member, _)| match state.standby(member, name) {
             Some(result @ Standby::Pending) => Err(Rejection { why: PENDING, detail: Some(result.to_string()) }),
             _ => match unit_obstacle(state, member, name).filter(UnitObstacle::is_pending) {
@@ -160,12 +171,14 @@ impl Request<'_> {
             }
             _ => Ok(()),
         })?;
+
+        // Zero slots means no limit.
         let slots = machine.profile.start_slots;
-        let Some(carried) = carried.filter(|_| slots > 0) else { return Ok(()) };
+        let Some(machine_load) = machine_load.filter(|_| slots > 0) else { return Ok(()) };
         // A running server keeps running until those that were sent there before it are up.
-        let coming = carried.coming.iter().filter(|other| members.iter().all(|(member, _)| member != other));
+        let coming = machine_load.coming.iter().filter(|other| members.iter().all(|(member, _)| member != other));
         let before = if subject.assignment().is_some() { coming.count() } else { 0 };
-        let starting = load.in_the_way(&carried.starting, subject_name, awaits_set(state, &subject.spec, name));
+        let starting = load.in_the_way(&machine_load.starting, subject_name, awaits_set(state, &subject.spec, name));
         if starting as usize + before >= slots as usize { Err(Unfit::Busy(slots).into()) } else { Ok(()) }
     }
 

@@ -24,24 +24,30 @@ impl<'a> Priorities<'a> {
         if state.feature_level() < REPLICAS {
             return Self::default();
         }
+
         let wanted = || state.servers().filter(|(_, server)| should_run(server));
         let lowest = wanted().map(|(_, server)| server.spec.priority).min();
         let mut sources: Vec<_> = wanted().filter(|(_, server)| Some(server.spec.priority) > lowest).collect();
         sources.sort_by_key(|(_, server)| Reverse(server.spec.priority));
-        let mut raised = BTreeMap::new();
+
+        // Sources are visited by falling priority, so the first priority that reaches a server is its highest.
+        let mut raised: BTreeMap<&ServerName, i32> = BTreeMap::new();
         for source in sources {
             let mut open = vec![source];
             while let Some((name, server)) = open.pop() {
                 if raised.contains_key(name) {
+                    debug_assert!(raised[name] >= source.1.spec.priority, "{name} inherited too low a priority");
                     continue;
                 }
                 raised.insert(name, source.1.spec.priority);
                 open.extend(state.group(name));
+                // A stopped or failed member needs no prerequisites.
                 if should_run(server) {
                     open.extend(state.prerequisites(name));
                 }
             }
         }
+
         Self { raised, lowest }
     }
 

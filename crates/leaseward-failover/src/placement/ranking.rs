@@ -9,7 +9,8 @@ use leaseward_state::{MachineName, ServerName, SetName, State};
 
 use super::fitness::{Rejection, Request};
 use super::{
-    Choice, Load, Member, Unfit, comes, failures_on, has_sound_links, lacked_sets, last_failure, members, preferred,
+    Choice, Load, Member, Unfit, failures_on, has_sound_links, lacked_sets, last_failure, members, preferred,
+    will_receive_set,
 };
 
 /// A [`Choice`] whose reasons also cover links and groups.
@@ -49,6 +50,8 @@ pub(crate) fn rank_among(state: &State, load: &Load, (name, server): Member<'_>,
     if !is_nowhere(&ranking.choice) {
         return ranking;
     }
+
+    // Dependents cannot start before these servers do, so try again without their reservations.
     let waiting = waiting_dependents(state, members);
     if waiting.is_empty() {
         return ranking;
@@ -91,16 +94,20 @@ fn rank_request(request: Request<'_>, allowed: Allowed<'_>) -> Ranking {
     let missing_set = |machine: &MachineName| {
         let mut arriving =
             members.iter().filter(|(_, server)| server.assignment().is_none_or(|at| at.machine != *machine));
-        arriving
-            .find_map(|(_, server)| lacked_sets(state, &server.spec, machine).find(|set| !comes(state, set, machine)))
+        arriving.find_map(|(_, server)| {
+            lacked_sets(state, &server.spec, machine).find(|set| !will_receive_set(state, set, machine))
+        })
     };
+
     let mut ranking = select(request, allowed, &missing_set);
     let lacks_set = || ranking.choice.unfit.values().any(|why| matches!(why, Unfit::Set(_)));
     if is_nowhere(&ranking.choice) && server.assignment().is_none() && lacks_set() {
         // An agent may have a copy that the cluster has forgotten. No running server is stopped on that chance.
         ranking = select(request, allowed, &|_| None);
     }
+
     order(request, &mut ranking.choice);
+    debug_assert!(ranking.choice.fit.iter().all(allowed), "a last resort must not bring back an excluded machine");
     ranking
 }
 
@@ -115,6 +122,9 @@ fn select(
     let listed = preferred(state, members);
     let names: Vec<_> =
         listed.map_or_else(|| state.machines().map(|(name, _)| name.clone()).collect(), <[MachineName]>::to_vec);
+
+    // A cordon keeps new servers away. Unless it drains, it does not affect a per-machine instance, or a server that
+    // restarts on the machine or is rolled back to it.
     let is_instance = state.instance(request.subject.0).is_some();
     let stays = |machine: &MachineName| match &server.placement {
         _ if is_instance => true,
@@ -125,6 +135,7 @@ fn select(
     };
     for machine in names.into_iter().filter(allowed) {
         let rejection = request.check(&machine, |cordon| stays(&machine) && !cordon.drains, Severity::Unproven).err();
+        // A missing set overrides a transient reason, so that the server does not wait for this machine in vain.
         let set = missing_set(&machine).filter(|_| !rejection.as_ref().is_some_and(Rejection::is_lasting));
         match set.map(|set| Unfit::Set(set).into()).or(rejection) {
             None => choice.fit.push(machine),
@@ -134,6 +145,8 @@ fn select(
             }
         }
     }
+
+    // Listed candidates keep their order. The other machines are added only to explain why they are not used.
     match listed {
         Some(_) if is_instance => {}
         Some(listed) => {
@@ -144,6 +157,7 @@ fn select(
         // The lightest first. The sort is stable and names ascend, so every node chooses alike.
         None => choice.fit.sort_by_key(|machine| load.weight_besides(machine, members)),
     }
+
     if is_nowhere(&choice) {
         // Better where it failed than nowhere: its cluster-wide budget still applies.
         let failed = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::FailedThere(_)));
@@ -162,6 +176,7 @@ fn select(
         let cordoned = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Cordoned(_)));
         choice.fit = cordoned.map(|(machine, _)| machine).filter(may).cloned().collect();
     }
+
     Ranking { choice, details }
 }
 
@@ -171,30 +186,17 @@ fn order(request: Request<'_>, choice: &mut Choice) {
     if members.iter().any(|(_, server)| !server.spec.addresses.is_empty()) {
         choice.fit.sort_by_cached_key(|machine| !has_sound_links(state, members, machine));
     }
+
+    // After a failure, an explicit destination overrides the search for a better machine.
     let sent = match &server.placement {
         Placement::Unplaced { next: Some(next) } => Some(&next.machine),
         _ => None,
     };
-    let times = |machine: &MachineName| failures_on(state, server, machine);
-    if sent.is_none() && last_failure(server).is_some_and(|last| times(&last.machine) > 0) {
-        // The failure history is bounded, and would make the earliest machines look untried.
-        let turns: BTreeMap<_, _> = state.tried_machines(name).iter().zip(0_u32..).collect();
-        choice.fit.sort_by_key(|machine| (times(machine), turns.get(machine).copied()));
-        if server.spec.restart.cluster == 0 {
-            // It never gives up, so it tries the machines in turn.
-            let latest = |machine: &MachineName| {
-                server.failures.iter().rposition(|failure| failure.machine == *machine && !failure.machine_lost)
-            };
-            choice.fit.sort_by_key(latest);
-        }
-        let is_untried = |(machine, why): (&MachineName, &Unfit)| matches!(why, Unfit::Busy(_)) && times(machine) == 0;
-        let is_down = matches!(server.placement, Placement::Unplaced { .. });
-        if is_down && choice.fit.first().is_some_and(|best| times(best) > 0) && choice.unfit.iter().any(is_untried) {
-            // It waits for a busy machine rather than use up its budget where it fails.
-            let failed = |machine: MachineName| (Unfit::FailedThere(times(&machine) as u32), machine);
-            choice.unfit.extend(choice.fit.drain(..).map(failed).map(|(why, machine)| (machine, why)));
-        }
+    if sent.is_none() && last_failure(server).is_some_and(|last| failures_on(state, server, &last.machine) > 0) {
+        prefer_untried(state, (name, server), choice);
     }
+
+    // Prefer a failover target that is prepared. In a group, one member that lacks something there decides.
     let targets = members.iter().filter_map(|(_, server)| server.heir());
     if let Some(target) = targets.max_by_key(|target| matches!(target.readiness, Readiness::Lacking(_)))
         && let Some(place) = choice.fit.iter().position(|machine| *machine == target.machine)
@@ -206,6 +208,7 @@ fn order(request: Request<'_>, choice: &mut Choice) {
             Readiness::Lacking(_) => choice.fit[place..].rotate_left(1),
         }
     }
+
     // A machine that has come back has everything that the server needs.
     let first = match &server.placement {
         Placement::Expired(expired) => Some(&expired.machine),
@@ -213,5 +216,29 @@ fn order(request: Request<'_>, choice: &mut Choice) {
     };
     if let Some(place) = first.and_then(|first| choice.fit.iter().position(|machine| machine == first)) {
         choice.fit[..=place].rotate_right(1);
+    }
+}
+
+/// Orders the machines for a server that has just failed, so that it tries the others before it returns to one.
+fn prefer_untried(state: &State, (name, server): Member<'_>, choice: &mut Choice) {
+    let times = |machine: &MachineName| failures_on(state, server, machine);
+
+    // The failure history is bounded, and would make the earliest machines look untried.
+    let turns: BTreeMap<_, _> = state.tried_machines(name).iter().zip(0_u32..).collect();
+    choice.fit.sort_by_key(|machine| (times(machine), turns.get(machine).copied()));
+    if server.spec.restart.cluster == 0 {
+        // It never gives up, so it tries the machines in turn.
+        let latest = |machine: &MachineName| {
+            server.failures.iter().rposition(|failure| failure.machine == *machine && !failure.machine_lost)
+        };
+        choice.fit.sort_by_key(latest);
+    }
+
+    let is_untried = |(machine, why): (&MachineName, &Unfit)| matches!(why, Unfit::Busy(_)) && times(machine) == 0;
+    let is_down = matches!(server.placement, Placement::Unplaced { .. });
+    if is_down && choice.fit.first().is_some_and(|best| times(best) > 0) && choice.unfit.iter().any(is_untried) {
+        // It waits for a busy machine rather than use up its budget where it fails.
+        let failed = |machine: MachineName| (Unfit::FailedThere(times(&machine) as u32), machine);
+        choice.unfit.extend(choice.fit.drain(..).map(failed).map(|(why, machine)| (machine, why)));
     }
 }

@@ -130,6 +130,7 @@ impl<'a> DisplacementSearch<'a> {
         claim: Claim<'_>,
         machines: &[MachineName],
     ) -> Option<Displacement<'a>> {
+        // An estimate is optimistic: it assumes that every victim which could move alone finds a destination.
         let mut estimates = Vec::new();
         for machine in machines {
             let occupancy = self.occupancy(load, machine);
@@ -137,6 +138,8 @@ impl<'a> DisplacementSearch<'a> {
             estimates.extend(estimate.map(|estimate| (estimate, machine)));
         }
         estimates.sort_by_key(|(estimate, _)| *estimate);
+
+        // Finding the destinations is expensive, so stop once no remaining estimate beats the best result.
         let mut best: Option<(Cost, Displacement<'a>)> = None;
         for (estimate, machine) in estimates {
             if best.as_ref().is_some_and(|(cost, _)| *cost <= estimate) {
@@ -151,12 +154,18 @@ impl<'a> DisplacementSearch<'a> {
     fn clear(&mut self, load: &mut Load, claim: Claim<'_>, machine: &MachineName) -> Option<(Cost, Displacement<'a>)> {
         let (occupancy, mut stranded) = (self.occupancy(load, machine), Vec::new());
         loop {
+            // Tenants that may not stop get the first choice of destinations.
             let mut chosen = select(self.state, load, claim, machine, &occupancy, &stranded)?;
             chosen.sort_by_key(|(tenant, _)| (tenant.may_stop, Reverse((tenant.priority, tenant.weight))));
+
             let (mut victims, known) = (Vec::new(), stranded.len());
             for &(tenant, stops) in &chosen {
                 let to = if stops { None } else { self.best_destination(load, &tenant.members, machine) };
                 if to.is_none() && !stops {
+                    debug_assert!(
+                        !stranded[..known].contains(&tenant.members[0].0),
+                        "a stranded tenant was chosen to move again, so the search would not end"
+                    );
                     stranded.push(tenant.members[0].0);
                 }
                 for &member in &tenant.members {
@@ -164,9 +173,13 @@ impl<'a> DisplacementSearch<'a> {
                     victims.push((member, to));
                 }
             }
+
+            // The reservations only kept the victims from counting on the same capacity. Another machine may yet win.
             for &(member, to) in &victims {
                 to.inspect(|to| load.release_on(to, member));
             }
+
+            // A newly stranded tenant must stop or stay, which may change the best choice of victims.
             if stranded.len() == known {
                 let leaving = occupancy.leaving.iter().map(|(name, _)| *name).collect();
                 return Some((cost(&chosen), Displacement { machine: machine.clone(), victims, leaving }));
@@ -178,6 +191,7 @@ impl<'a> DisplacementSearch<'a> {
         if let Some(known) = self.occupancies.get(machine) {
             return Rc::clone(known);
         }
+
         let (state, mut occupancy, mut seen) = (self.state, Occupancy::default(), BTreeSet::new());
         for (name, server) in load.servers_on(machine).filter_map(|name| state.named_server(name)) {
             if self.departed.get(name) == Some(machine) || is_leaving(state, (name, server), machine) {
@@ -199,6 +213,8 @@ impl<'a> DisplacementSearch<'a> {
         if !are_movable(state, &members) || members.iter().any(is_elsewhere) {
             return None;
         }
+
+        // Stopping a server also stops its dependents, so each of them must be allowed to stay down too.
         let may_stay_down = |(name, server): Member<'_>| {
             let needs_operator = || state.prerequisites(name).iter().any(|(_, other)| !should_run(other));
             !should_run(server)
@@ -207,6 +223,7 @@ impl<'a> DisplacementSearch<'a> {
         };
         let may_stop =
             members.iter().all(|it| may_stay_down(*it) && state.dependents(it.0).into_iter().all(may_stay_down));
+
         let may_move =
             self.pool(load, &members).iter().any(|(_, to)| takes(state, load, &members, machine, to).is_some());
         let weight = weight(members.iter().filter(|(name, _)| load.carries(machine, name)));
@@ -279,6 +296,7 @@ fn select<'t, 'a>(
     occupancy: &'t Occupancy<'a>,
     stranded: &[&ServerName],
 ) -> Option<Vec<Victim<'t, 'a>>> {
+    // Only a strictly lower priority gives way, so displacements form no cycle.
     let lower = occupancy.tenants.iter().filter(|tenant| tenant.priority < claim.priority);
     let mut options: Vec<Victim<'t, 'a>> = lower
         .filter(|tenant| !tenant.members.iter().any(|(name, _)| has(claim.ignored, name)))
@@ -288,10 +306,14 @@ fn select<'t, 'a>(
     if options.is_empty() && occupancy.leaving.is_empty() {
         return None;
     }
+
+    // A lost instance cannot be sent away. Only fencing ends a conflict with it.
     let conflicts = |other: &ServerName| claim.members.iter().any(|member| are_apart(state, *member, other));
     if load.unfenced_on(machine).any(conflicts) {
         return None;
     }
+
+    // Tenants that conflict by anti-affinity must leave, whatever the capacity. If one cannot, the machine is no use.
     let (mut chosen, mut needed) = (Vec::<Victim<'t, 'a>>::new(), weight(claim.members));
     for other in load.servers_on(machine) {
         if has(claim.members, other) || has(claim.ignored, other) || has(&occupancy.leaving, other) {
@@ -303,10 +325,12 @@ fn select<'t, 'a>(
             chosen.push(options.remove(place));
         }
     }
+
     // A server without weight fits on an overloaded machine.
     let capacity = state.machine(machine)?.profile.capacity.filter(|_| weight(claim.members) > 0);
     let lacking = capacity.map_or(0, |capacity| needed.saturating_sub(capacity.into()));
     let (required, mut freed) = (chosen.len(), chosen.iter().map(|(tenant, _)| tenant.weight).sum::<u64>());
+
     // Among equals, the smallest tenant that suffices, or else the largest.
     let rest = lacking.saturating_sub(freed);
     options.sort_by_key(|(it, stops)| (*stops, it.priority, Reverse(it.weight.min(rest)), it.members.len(), it.weight));
@@ -316,10 +340,16 @@ fn select<'t, 'a>(
         freed += next.0.weight;
         chosen.push(next);
     }
+
+    // A later, larger victim may have made an earlier one needless. Spare the most costly ones first.
     for place in (required..chosen.len()).rev() {
         if freed - chosen[place].0.weight >= lacking {
             freed -= chosen.remove(place).0.weight;
         }
     }
+    debug_assert!(
+        chosen.iter().map(|(tenant, _)| tenant.weight).sum::<u64>() >= lacking,
+        "the victims do not make enough room on {machine}"
+    );
     Some(chosen)
 }

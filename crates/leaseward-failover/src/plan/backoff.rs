@@ -23,12 +23,14 @@ pub(super) fn delay(state: &State, server: &Server, machine: &MachineName) -> Du
     let recent = server.failures.iter().filter(|failure| failure.at.0 >= window && !failure.machine_lost);
     let (tokens, machines): (BTreeSet<_>, BTreeSet<_>) =
         recent.map(|failure| (failure.token, &failure.machine)).unzip();
+
     let repeats = match machines.contains(machine) {
         // Older failures are forgotten, so a large cluster always seems to have an untried machine.
         _ if tokens.len() == FAILURES_KEPT_MAX => usize::MAX,
         true => tokens.len().saturating_sub(machines.len()),
         false => return Duration::ZERO,
     };
+
     let delay =
         Duration::from_millis(policy.backoff_ms.get(repeats).or(policy.backoff_ms.last()).copied().unwrap_or(0));
     if repeats == 0 { delay } else { delay.max(BACKOFF_MIN) }

@@ -25,7 +25,7 @@ pub(super) fn needed_move(
     let settle = match state.link_fault(machine, &member.1.spec).map(|link| link.fault.severity()) {
         Some(Severity::Unusable) => LINK_SETTLE,
         Some(Severity::Impaired) => IMPAIRED_SETTLE,
-        _ if is_kept_out(state, member, machine) => IMPAIRED_SETTLE,
+        _ if is_ruled_out(state, member, machine) => IMPAIRED_SETTLE,
         _ => return None,
     };
     let is_sound = |host: &ServerName| companion_fit(state, service, host) == CompanionFit::Sound;
@@ -39,7 +39,7 @@ pub(super) fn could_leave(state: &State, service: &ServiceName, member: Member<'
 }
 
 /// Returns whether the companion's spec or standby check rules the machine out, or it finds no room there.
-fn is_kept_out(state: &State, (name, server): Member<'_>, machine: &MachineName) -> bool {
+fn is_ruled_out(state: &State, (name, server): Member<'_>, machine: &MachineName) -> bool {
     let is_waiting = server.assignment().is_none();
     let unable = state.machine(machine).and_then(|found| able(&server.spec, &found.profile).err());
     let lacks_room = || {

@@ -25,7 +25,10 @@ pub(super) fn pause(state: &State, group: &[Member<'_>]) -> Option<String> {
     wanted.find_map(|(name, server)| Some(format!("{name} in its group is paused: {}", state.pause_of(server)?.why)))
 }
 
+/// Decides whether the running members of a group stay, so that the others may join them.
 pub(super) fn judge<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Verdict<'a> {
+    // Only members that are assigned and not due to stop tie the group to a machine. Without one, ordinary placement
+    // chooses the machine.
     let staying = || {
         let staying = group.iter().filter(|(_, server)| server.is_staying());
         staying.filter_map(|member| Some((*member, &member.1.assignment()?.machine)))
@@ -36,21 +39,30 @@ pub(super) fn judge<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Ver
     if !is_split && !group.iter().any(|(_, server)| is_pending(server)) {
         return Verdict::Stay;
     }
+
+    // A move would stop the paused member too. The others may still join a group that is on one machine.
     if let Some(why) = pause(state, group) {
         return if is_split { Verdict::Wait(why) } else { Verdict::Stay };
     }
+
     let ranking = rank(state, load, first.0, first.1);
     let (fit, unfit) = (&ranking.choice.fit, &ranking.choice.unfit);
     let wait = || Verdict::Wait(format!("no machine can take its whole group now: {}", nowhere(ranking.reasons())));
     let is_busy = |machine: &MachineName| matches!(unfit.get(machine), Some(Unfit::Busy(_)));
+
+    // Reunite the group where some members already run, even if that means waiting for a start slot, because those
+    // members then need no restart.
     if is_split {
         let occupied = staying().map(|(_, machine)| machine).find(|machine| fit.contains(machine) || is_busy(machine));
         let to = occupied.or(fit.first()).filter(|to| !is_busy(to));
         let moved = to.and_then(|to| Some((staying().find(|(_, machine)| *machine != to)?.0, to)));
         return moved.map_or_else(wait, |(member, to)| Verdict::Move(member, to.clone(), Cause::Grouped));
     }
+
+    // The group is on one machine. It leaves only for a pending member that cannot or should not start there.
     let others = || fit.iter().filter(|machine| *machine != home);
     for &(name, server) in group.iter().filter(|(_, server)| is_pending(server)) {
+        // A member that has used up `restart.cluster` may start only on a machine that it has not tried.
         if retry::is_spent(state, (name, server)) {
             let untried = retry::rank_remaining(state, load, (name, server)).choice;
             let may_stay = untried.fit.contains(home) || untried.unfit.get(home).is_some_and(Unfit::is_passing);
@@ -59,12 +71,15 @@ pub(super) fn judge<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Ver
                 None => continue,
             }
         }
+
         let (to, cause) = match &server.placement {
+            // Below this feature level the member is given up, so a move would not help it.
             Placement::Unplaced { next: None }
                 if state.feature_level() < REPLICAS && exhausted(state, server).is_some() =>
             {
                 continue;
             }
+            // The member could not start after a move, so the whole group moves back.
             Placement::Unplaced { next: Some(next) }
                 if next.cause == Cause::RolledBack
                     && next.machine != *home
@@ -72,9 +87,12 @@ pub(super) fn judge<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Ver
             {
                 (Some(&next.machine), Cause::RolledBack)
             }
+            // Neither waiting nor another attempt would let the member start here.
             _ if check_joining(state, load, (name, server), home).is_err_and(|why| why.is_lasting()) => {
                 (others().next(), Cause::Grouped)
             }
+            // The member has just failed here. Stopping the others is worthwhile only for a machine on which it failed
+            // less often, and which is no last resort.
             Placement::Unplaced { next: None } if last_failure(server).is_some_and(|last| last.machine == *home) => {
                 let times = |machine: &MachineName| failures_on(state, server, machine);
                 let sound = others().filter(|machine| !unfit.contains_key(*machine));
@@ -83,9 +101,13 @@ pub(super) fn judge<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Ver
             }
             _ => continue,
         };
+
+        // Without a target, nothing is stopped. For a busy one, the members keep running until it has a start slot.
         if let Some(to) = to {
+            debug_assert_ne!(to, home, "a move to the group's own machine would only restart a member");
             return if is_busy(to) { wait() } else { Verdict::Move(first, to.clone(), cause) };
         }
     }
+
     Verdict::Stay
 }

@@ -33,6 +33,8 @@ impl InstancePlanner {
         for set in InstanceSet::all(state) {
             plan.commands.extend(set.upkeep(term));
             let Ok((command, _)) = set.next_step(term) else { continue };
+
+            // Updated instances must stay healthy for the soak time before the next step. Any change restarts it.
             if let Some(changed) = set.last_change_on_trial().filter(|_| !SafetyRule::RolloutWaits.is_disabled()) {
                 let since = before.get(set.name).filter(|(seen, _)| *seen == changed).map_or(now, |(_, since)| *since);
                 self.0.insert(set.name.clone(), (changed, since));
@@ -153,6 +155,7 @@ impl<'a> InstanceSet<'a> {
                 Placement::Unplaced { .. } | Placement::Failed { .. } if is_surplus && !instance.status.has_failed => {
                     InstanceAction::Remove
                 }
+                // A lost instance may still be alive, so it cannot be removed yet.
                 Placement::Expired(_) if is_surplus && is_wanted => InstanceAction::Park,
                 _ if self.is_draining(instance) && is_wanted && self.drain_obstacle(name).is_none() => {
                     InstanceAction::Park
@@ -164,6 +167,7 @@ impl<'a> InstanceSet<'a> {
             };
             Some(action(name.clone()))
         };
+
         // A new instance would get the spec that halted the rollout.
         let arriving = Some(self.arriving()).filter(|all| !all.is_empty() && self.failed().is_none());
         let actions = arriving.map(InstanceAction::Create).into_iter().chain(self.rows.iter().filter_map(step));
@@ -266,10 +270,14 @@ impl<'a> InstanceSet<'a> {
         if let Some(name) = self.failed() {
             return Err(InstanceRollout::Halted(name.clone()));
         }
+
+        // One instance is replaced at a time.
         let is_stopping = |(_, server, instance): &&Row<'_>| {
             !server.is_staying() && server.assignment().is_some_and(|at| Some(at.token) == instance.status.replaces)
         };
         wait_for(self.rows.iter().find(is_stopping).map(|row| format!("stopping {}", row.0)))?;
+
+        // Hosts of services go last. Broken instances go first, because restarting them takes nothing away.
         let due = self.live().filter(|(.., instance)| instance.status.is_outdated || self.is_surplus(instance));
         // An instance in a crash loop looks healthy between its crashes.
         let next = due.min_by_key(|(name, server, _)| {
@@ -279,6 +287,7 @@ impl<'a> InstanceSet<'a> {
                 server.failures.last().map(|it| it.token) != server.last_token,
             )
         });
+
         let on_trial = || self.live().filter(|row| row.2.status.is_on_trial);
         let unhealthy = |row: Row<'_>| (!self.is_healthy(row)).then(|| format!("waiting for {} to be healthy", row.0));
         let Some((name, server, instance)) = next else {
@@ -287,7 +296,11 @@ impl<'a> InstanceSet<'a> {
             wait_for(on_trial().find_map(|row| unhealthy(row).or_else(|| self.awaited_follower(row.0))))?;
             return Ok((self.command(InstanceAction::Finish, term), "checking that the instances stay healthy".into()));
         };
+
         wait_for(self.state.pause_of(server).map(|pause| format!("{name} is paused: {}", pause.why)))?;
+
+        // A broken instance waits only for the updated ones. If it waited for all, two broken instances would block the
+        // update that repairs them.
         if self.is_broken(name) {
             wait_for(on_trial().filter(|row| row.0 != name).find_map(unhealthy))?;
         } else if !SafetyRule::RolloutWaits.is_disabled() {
@@ -302,12 +315,15 @@ impl<'a> InstanceSet<'a> {
                 )));
             }
         }
+
+        // Services leave before their host stops, one per step.
         let is_surplus = self.is_surplus(instance);
         for service in self.hosted(name) {
             if let Some(command) = self.vacate(name, service, is_surplus, term)? {
                 return Ok((command, format!("service {} leaves {name} next", service.0)));
             }
         }
+
         Ok(match is_surplus {
             true => (self.command(InstanceAction::Park(name.clone()), term), format!("{name} is removed next")),
             false => (self.command(InstanceAction::Update(name.clone()), term), format!("{name} restarts next")),
@@ -330,9 +346,11 @@ impl<'a> InstanceSet<'a> {
         if let Some((other, ..)) = self.live().find(rejects_service) {
             return blocked(format!("it failed in the updated instance {other}"));
         }
+
         match hand_over(self.state, name, term) {
             HandOver::Propose(command) => Ok(Some(command)),
             HandOver::InProgress => Err(InstanceRollout::Running(format!("service {name} is leaving {host}"))),
+            // A surplus host does not come back, and a primary that has replicas is not interrupted for an update.
             HandOver::Impossible(why) if is_surplus || self.is_replicated(name) && self.rows.len() > 1 => blocked(why),
             HandOver::Impossible(_) => Ok(None),
         }

@@ -15,9 +15,9 @@ use crate::limits::{CLOCK_AGAIN, QUARANTINED_PERCENT_MAX};
 use crate::placement::{Load, Member, Unfit, choose, has_sound_links, members, preferred};
 
 /// Records since when servers could fail back, or leave a faulty link.
-pub(super) fn look(observed: &mut LeaderObservations, state: &State, now: Duration) {
+pub(super) fn observe(observed: &mut LeaderObservations, state: &State, now: Duration) {
     let load = LazyCell::new(|| Load::of(state));
-    let could: Vec<_> = state
+    let movable: Vec<_> = state
         .servers()
         .filter_map(|(name, server)| {
             if let Some(service) = state.companion_of(name) {
@@ -31,8 +31,10 @@ pub(super) fn look(observed: &mut LeaderObservations, state: &State, now: Durati
             Some((name.clone(), machine))
         })
         .collect();
-    observed.could_return.retain(|name, (machine, _)| could.iter().any(|(other, to)| other == name && to == machine));
-    for (name, machine) in could {
+
+    // The wait starts over whenever the move becomes impossible, or the recorded machine changes.
+    observed.could_return.retain(|name, (machine, _)| movable.iter().any(|(other, to)| other == name && to == machine));
+    for (name, machine) in movable {
         observed.could_return.entry(name).or_insert((machine, now));
     }
 }
@@ -44,6 +46,7 @@ pub(super) fn better_place(state: &State, load: &Load, name: &ServerName, server
     let members = members(state, name, server);
     let list = preferred(state, &members)?;
     let first = list.first().filter(|first| **first != assignment.machine)?;
+
     // Avoid an optional move to a machine where the server failed recently: each attempt would use its failure budget.
     let failed_there = |(_, server): &Member<'_>| {
         let window = state.now().0.saturating_sub(server.spec.restart.cluster_per_ms);
@@ -55,6 +58,7 @@ pub(super) fn better_place(state: &State, load: &Load, name: &ServerName, server
     if members.iter().any(failed_there) || !has_sound_links(state, &members, first) {
         return None;
     }
+
     could_go(state, load, name, server, first).then(|| first.clone())
 }
 
@@ -65,7 +69,7 @@ pub(super) fn could_go(state: &State, load: &Load, name: &ServerName, server: &S
 }
 
 /// Ends expired cordons, pauses and maintenance.
-pub(super) fn ends(state: &State, observed: &LeaderObservations, plan: &mut Plan, term: Term) {
+pub(super) fn end_pauses(state: &State, observed: &LeaderObservations, plan: &mut Plan, term: Term) {
     let cordons = state.machines().filter_map(|(_, machine)| machine.cordoned.as_ref()?.until);
     let pauses = state.servers().filter_map(|(_, server)| server.paused.as_ref()?.until);
     let all = cordons.chain(pauses).chain(state.policy().maintenance.as_ref().and_then(|pause| pause.until));
@@ -83,15 +87,19 @@ pub(super) fn quarantine(state: &State, observed: &LeaderObservations, plan: &mu
     if policy.quarantine_losses == 0 {
         return;
     }
+
     let window = observed.wall.0.saturating_sub(policy.quarantine_window_ms);
     let losses = |machine: &Machine| machine.losses.iter().filter(|at| at.0 >= window).count();
     // Thousands may have been lost in one moment.
     let mut moments = BTreeMap::new();
     let mut is_own = |at: &UnixMillis| !*moments.entry(*at).or_insert_with(|| was_lost_with_most(state, *at));
+
     let is_quarantined = |machine: &Machine| machine.cordoned.as_ref().is_some_and(|cordon| cordon.quarantine);
     let all = state.machines().count();
     let mut quarantined = state.machines().filter(|(_, machine)| is_quarantined(machine)).count();
     for (name, machine) in state.machines() {
+        // The plain count is cheap, and rules out most machines. The second one omits the losses that a machine shared
+        // with most others, which are no evidence against it.
         if machine.cordoned.is_some() || losses(machine) < policy.quarantine_losses as usize {
             continue;
         }
@@ -99,11 +107,13 @@ pub(super) fn quarantine(state: &State, observed: &LeaderObservations, plan: &mu
         if times < policy.quarantine_losses as usize {
             continue;
         }
+
         // Where many machines are lost, the fault is elsewhere, and the rest is needed.
         let most = (all * QUARANTINED_PERCENT_MAX / 100).max(usize::from(all > 2));
         if quarantined >= most {
             continue;
         }
+
         quarantined += 1;
         let cordon = Cordon {
             why: format!("quarantine: lost {times} times within {} min", policy.quarantine_window_ms / 60_000),

@@ -80,6 +80,8 @@ impl<'a> Round<'a> {
         if self.has_rearranged(members) {
             return;
         }
+
+        // A group that has no machine to move to may get one by displacing other servers.
         let held = match group::judge(self.state, &self.load, members) {
             Verdict::Move(member, to, cause) => return self.relocate(member, &to, cause),
             Verdict::Wait(why) => {
@@ -88,6 +90,8 @@ impl<'a> Round<'a> {
             }
             Verdict::Stay => None,
         };
+
+        // The move of one member takes the others along, so nothing more is planned for them in this round.
         let before = self.plan.commands.len();
         for member in members {
             moves::of_assigned(self, *member);
@@ -97,6 +101,8 @@ impl<'a> Round<'a> {
                 return;
             }
         }
+
+        // The group stays. Its members share `home`, so those that start in this round get the same machine.
         let mut home = members.first().and_then(|(name, _)| home(self.state, name)).cloned();
         for &(name, server) in members {
             self.order_stop((name, server));
@@ -116,10 +122,14 @@ impl<'a> Round<'a> {
     /// Moves a running server with its group, or restarts it if `to` is its own machine.
     pub(super) fn relocate(&mut self, (name, server): Member<'_>, to: &MachineName, cause: Cause) {
         let Some(at) = server.assignment() else { return };
+        debug_assert!(self.state.pause_of(server).is_none(), "the leader must not relocate the paused server {name}");
+
         if at.machine != *to {
             self.load.give(self.state, to, name, server);
             self.load.reserve_group(self.state, to, name);
         }
+
+        // A failback is optional, so it is rolled back if the server cannot start on the target.
         let back_to = (cause == Cause::FailedBack).then(|| at.machine.clone());
         let to = Destination { machine: to.clone(), cause, back_to };
         self.plan.commands.push(Command::Relocate { server: name.clone(), token: at.token, to, term: self.term });
@@ -134,6 +144,7 @@ impl<'a> Round<'a> {
             }
             return false;
         }
+
         let must_stop = self.state.prerequisites(name).iter().any(|(_, other)| !other.is_staying())
             && self.state.pause_of(server).is_none();
         if must_stop {
@@ -170,6 +181,7 @@ impl<'a> Round<'a> {
         self.wait(name, why);
     }
 
+    /// Assigns, settles or gives up a server that has no machine, or returns why it must wait.
     fn try_start(&mut self, (name, server): Member<'_>, home: &mut Option<MachineName>) -> Result<(), String> {
         let (state, term) = (self.state, self.term);
         let (expired, is_sent) = match &server.placement {
@@ -177,6 +189,8 @@ impl<'a> Round<'a> {
             Placement::Expired(expired) => (Some(expired), false),
             Placement::Assigned(_) | Placement::Failed { .. } => return Ok(()),
         };
+
+        // Fencing comes first, even for a server that is to stay stopped: its old instance may still be alive.
         let fence = self.proof((name, server))?;
         let settle = || {
             expired.map(|old| Command::Settle { server: name.clone(), token: old.token, fence: fence.clone(), term })
@@ -185,18 +199,25 @@ impl<'a> Round<'a> {
             self.plan.commands.extend(settle());
             return Ok(());
         }
+
         // A server that was sent somewhere was stopped only for that, so neither a pause nor old failures keep it down.
         let own = if is_sent { None } else { self.machine_while_paused((name, server), home.as_ref())? };
+
+        // The brake delays only the servers whose assignments have expired.
         if let (Some((why, left)), Some(_)) = (&self.brake, expired) {
             self.plan.schedule_round(*left);
             return Err(why.clone());
         }
+
+        // An expired assignment is settled first. A later round can then give the server up.
         if let Some(why) =
             self.out_of_attempts((name, server), is_sent).or_else(|| poison(state, server).filter(|_| !is_sent))
         {
             self.plan.commands.push(settle().unwrap_or(Command::GiveUp { server: name.clone(), why, term }));
             return Ok(());
         }
+
+        // Choose the machine. A paused server has only its own, and displaces nothing.
         self.await_related(name)?;
         if own.is_none() {
             self.await_capacity((name, server), home.as_ref())?;
@@ -206,6 +227,8 @@ impl<'a> Round<'a> {
             return Err(format!("waiting for {member} in its group to stop"));
         }
         self.back_off((name, server), &machine)?;
+
+        // The first member to be placed decides the group's machine, and the later ones must still find capacity there.
         self.assign((name, server), machine.clone(), fence)?;
         if home.replace(machine.clone()).is_none() {
             self.load.reserve_group(state, &machine, name);
@@ -248,9 +271,18 @@ impl<'a> Round<'a> {
         machine: MachineName,
         fence: Option<FenceProof>,
     ) -> Result<(), String> {
+        debug_assert_eq!(
+            fence.is_some(),
+            matches!(server.placement, Placement::Expired(_)),
+            "{name} needs a proof of death exactly if its assignment has expired"
+        );
+        debug_assert!(should_run(server) && server.assignment().is_none(), "{name} is not waiting for a machine");
+
         let (state, term) = (self.state, self.term);
         let session = state.machine(&machine).and_then(|machine| machine.session);
         let session = session.ok_or_else(|| format!("{machine}: {}", Unfit::NotConnected))?;
+
+        // Record the load now, so that the rest of this round does not give the capacity to another server.
         self.load.give(state, &machine, name, server);
         let (after, cause) = (server.last_token, cause(server));
         self.plan.commands.push(Command::Assign(Assign {
@@ -272,6 +304,8 @@ impl<'a> Round<'a> {
         if state.feature_level() < REPLICAS {
             return (!is_sent).then_some(why);
         }
+
+        // An untried machine still counts if displacing other servers would make room on it.
         let is_over = retry::is_spent(state, member)
             && is_nowhere(&retry::rank_remaining(state, &self.load, member).choice)
             && (state.start_blocker(member.0).is_some() || displace::make_room(self, member).is_none());
@@ -282,12 +316,15 @@ impl<'a> Round<'a> {
     fn await_capacity(&mut self, member: Member<'_>, home: Option<&MachineName>) -> Result<(), String> {
         let state = self.state;
         let must_move_on = home.is_some_and(|home| retry::barred(state, &[member]).contains(home));
-        let is_kept_out = |to| check_joining(state, &self.load, member, to).is_err_and(|why| why.is_lasting());
+        let is_ruled_out = |to| check_joining(state, &self.load, member, to).is_err_and(|why| why.is_lasting());
         let is_expected = matches!(&member.1.placement, Placement::Unplaced { next: Some(next) }
             if state.machine(&next.machine).is_some_and(|machine| machine.suspected.is_some()));
-        if must_move_on || home.map_or(!is_expected, is_kept_out) {
+
+        // Displace nothing for a server that can join its group, or that waits for a suspected target to respond.
+        if must_move_on || home.map_or(!is_expected, is_ruled_out) {
             displace::make_room(self, member).map_or(Ok(()), Err)?;
         }
+
         if must_move_on {
             self.plan.schedule_start_timeout(&self.load);
             return Err("waiting for its group to move to a machine that it has not tried".into());
@@ -314,12 +351,15 @@ impl<'a> Round<'a> {
     fn pick(&mut self, (name, server): Member<'_>, home: Option<&MachineName>) -> Result<MachineName, String> {
         let ranking = retry::rank_remaining(self.state, &self.load, (name, server));
         let best = home.or(ranking.choice.fit.first());
+
         let awaits = best.is_some_and(|machine| awaits_set(self.state, &server.spec, machine));
         let most = self.state.policy().concurrent_starts;
         if most > 0 && self.load.starting_besides(name, awaits) >= most {
             self.plan.schedule_start_timeout(&self.load);
             return Err(format!("the limit of {most} concurrent starts has been reached"));
         }
+
+        // A server that is tied to a machine has no alternative, so its earlier failures there are no obstacle.
         if let Some(home) = home {
             return match check_joining(self.state, &self.load, (name, server), home) {
                 Err(rejection) if !matches!(rejection.why, Unfit::FailedThere(_)) => {
@@ -331,10 +371,13 @@ impl<'a> Round<'a> {
                 _ => Ok(home.clone()),
             };
         }
+
+        // A start slot also becomes free when a start times out, which changes nothing in the state.
         if ranking.choice.unfit.values().any(|why| matches!(why, Unfit::Busy(_))) {
             self.plan.schedule_start_timeout(&self.load);
         }
         standby::awaited(self.state, (name, server), &ranking.choice).map_or(Ok(()), Err)?;
+
         // A server waits for a machine that was chosen for it. One that only had to leave takes any.
         if let Placement::Unplaced { next: Some(next) } = &server.placement
             && !matches!(next.cause, Cause::Drained | Cause::NetworkLost)
@@ -342,6 +385,7 @@ impl<'a> Round<'a> {
         {
             return Err(format!("{}: {why}", next.machine));
         }
+
         best.cloned().ok_or_else(|| match self.state.preempted_by(name) {
             Some(other) => format!("preempted by {other}; {}", nowhere(ranking.reasons())),
             None => nowhere(ranking.reasons()),

@@ -31,11 +31,13 @@ pub struct ServicePlanner(BTreeMap<ServiceName, (Revision, Duration)>);
 impl ServicePlanner {
     /// Adds the commands for services to a plan. `now` is the leader's clock.
     pub fn extend(&mut self, plan: &mut Plan, state: &State, now: Duration, term: Term) {
+        // A wait starts over when the service changes, or a new round opens.
         let changed = |name: &ServiceName, service: &Service| {
             let round = state.replication(name).filter(|it| it.is_open);
             round.map_or(service.modified, |round| round.epoch.max(service.modified))
         };
         self.0.retain(|name, (seen, _)| state.service(name).is_some_and(|service| changed(name, service) == *seen));
+
         for (name, service) in state.services() {
             let Some((wait, command)) = next_step(state, name, service, term) else { continue };
             let (_, since) = *self.0.entry(name.clone()).or_insert((changed(name, service), now));
@@ -61,6 +63,8 @@ pub(crate) fn next_step(
     term: Term,
 ) -> Option<(Duration, Command)> {
     let seen = service.modified;
+
+    // An inactive service is granted to its next host. Without one, a planned move may have to be rolled back.
     let Some(at) = &service.activation else {
         let (wait, to) = match choose_next(state, name, service) {
             Ok(next) => next,
@@ -70,9 +74,12 @@ pub(crate) fn next_step(
         let wait = wait.max(backoff(failures)).max(crash_delay(state, name));
         return Some((wait, ServiceAction::Grant { to, seen, term }.on(name)));
     };
+
+    // The service is granted, so the leader only limits how long each step may take.
     let is_connected = state.server(&at.server)?.assignment().is_some();
     let wait = match at.claim {
         None => SERVICE_CLAIM_WITHIN,
+        // `deactivate` waits for the companions and their dependents, which may stop one after another.
         Some(_) if state.deactivation_blocker(name).is_some() => {
             let companions = state.companions(name).into_iter();
             let stopping: BTreeMap<_, _> =
@@ -139,9 +146,11 @@ fn choose_among<'a>(
     candidates: &'a [ServerName],
     outranked: impl Fn(&ServerName) -> Option<String>,
 ) -> Result<&'a ServerName, String> {
+    // The service may still be active in a lost host.
     if let Some((server, ..)) = state.unfenced_hosts(service).next() {
         return Err(format!("waiting until {server} is fenced"));
     }
+
     let home = candidates.iter().find(|server| **server == service.home).or(candidates.first());
     let home = home.ok_or("no machine has an instance of its candidates")?;
     let is_blocked = |server: &ServerName| service.failures.get(server).is_some_and(|failure| failure.blocked);
@@ -156,12 +165,16 @@ fn choose_among<'a>(
         Some(_) if server != home && state.is_paused(server) => Some(format!("{server} is paused")),
         Some(_) => outranked(server),
     };
+
+    // A service that may not move waits for its home. One that may move still prefers it, except after a failure.
     if let Some(why) = reason_to_stay(state, service, state.ready_host(home).is_some() && outranked(home).is_some()) {
         return obstacle(home).map_or(Ok(home), |obstacle| Err(format!("{obstacle}, and {why}")));
     }
     if !service.recovering && !is_blocked(home) && obstacle(home).is_none() {
         return Ok(home);
     }
+
+    // Among otherwise equal hosts the home comes last: if it is usable here, it is blocked or the service has failed.
     let failures = |server: &ServerName| service.failures.get(server).map_or(0, |failure| failure.count);
     let fit = |server: &ServerName| name.map(|name| companion_fit(state, name, server));
     let usable = candidates.iter().filter(|server| obstacle(server).is_none());
@@ -194,6 +207,7 @@ pub(super) fn fence_hosts(plan: &mut Plan, state: &State, observed: &LeaderObser
         _ => None,
     };
     let mut planned: BTreeSet<_> = plan.commands.iter().filter_map(proves_death).collect();
+
     // A round can do without a lost replica only once that is proven stopped.
     let replicas = state.services().filter_map(|(name, _)| state.replication(name)).flat_map(|it| it.replicas.keys());
     let replicas = replicas.filter_map(|name| {
@@ -201,6 +215,7 @@ pub(super) fn fence_hosts(plan: &mut Plan, state: &State, observed: &LeaderObser
         let Placement::Expired(expired) = &server.placement else { return None };
         expired.fence.is_none().then_some((name, server, expired))
     });
+
     let hosts = state.services().flat_map(|(_, service)| state.unfenced_hosts(service));
     for (name, _, expired) in hosts.chain(replicas) {
         if !planned.insert(name.clone()) {
@@ -208,6 +223,7 @@ pub(super) fn fence_hosts(plan: &mut Plan, state: &State, observed: &LeaderObser
         }
         match (fenced(state, observed, now, name, expired), brake(state, observed, now)) {
             (Fenced::Never, _) => {}
+            // The brake also delays the proof, because the proof lets the service fail over.
             (Fenced::In(left), _) | (_, Some((_, left))) => plan.schedule_round(left),
             (Fenced::Yes(proof), None) => {
                 plan.commands.push(Command::ProveDead { server: name.clone(), token: expired.token, proof, term });

@@ -13,15 +13,15 @@ pub fn foresee_rounds(
     state: &State,
     next: &mut dyn FnMut(&State) -> Option<Command>,
 ) -> Result<(Vec<Prediction>, State), Refusal> {
-    let mut copy = DryRun::of(state);
+    let mut dry_run = DryRun::of(state);
     let mut settled = None;
     loop {
         // Settling visits every server, so it waits until no command is possible without it.
-        match (next(&copy.state), settled.take()) {
-            (None, Some(servers)) => return Ok((servers, copy.state)),
-            (None, None) => settled = Some(copy.settle(state)),
+        match (next(&dry_run.state), settled.take()) {
+            (None, Some(servers)) => return Ok((servers, dry_run.state)),
+            (None, None) => settled = Some(dry_run.settle(state)),
             (Some(command), _) => {
-                if let Reply::Refused(refusal) = copy.apply(command) {
+                if let Reply::Refused(refusal) = dry_run.apply(command) {
                     return Err(refusal);
                 }
             }

@@ -22,6 +22,7 @@ pub(in crate::plan) fn plan(round: &mut Round<'_>, service: &ServiceName, member
     } else if let Err(why) = try_start(round, service, member) {
         round.hold(member, why);
     }
+
     if let Some(why) = move_service(round, service, member) {
         let before = round.plan.waiting.get(member.0).map_or_else(String::new, |before| format!("{before}; "));
         round.wait(member.0, format!("{before}service {service} cannot move: {why}"));
@@ -30,10 +31,16 @@ pub(in crate::plan) fn plan(round: &mut Round<'_>, service: &ServiceName, member
 
 fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -> Result<(), String> {
     let (state, term, (name, server)) = (round.state, round.term, member);
+
+    // Such a companion needs no machine. The ordinary path settles its expired assignment, if it has one.
     if server.wanted == Wanted::Stopped || matches!(server.placement, Placement::Failed { .. }) {
         return round.try_start(member, &mut None);
     }
+
     let fence = round.proof(member)?;
+
+    // A companion that has a destination was stopped only to move or restart, so neither a pause nor old failures keep
+    // it down.
     if !matches!(server.placement, Placement::Unplaced { next: Some(_) }) {
         round.machine_while_paused(member, state.active_machine(service))?;
         // An address cannot have brought down the machines to which it followed its service.
@@ -48,11 +55,15 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
             return Ok(());
         }
     }
+
     let machine = state.active_machine(service).ok_or_else(|| format!("waiting for service {service} to be active"))?;
     round.await_related(name)?;
     if let Some(other) = state.group_blocker(name, machine) {
         return Err(format!("waiting for {other} in its group to stop"));
     }
+
+    // Busy start slots and earlier failures do not delay a companion. A pending check also appears as `Unfit::Busy`,
+    // but must be awaited.
     let is_pending =
         state.standby(name, machine) == Some(Standby::Pending) || unit_obstacle(state, name, machine).is_some();
     if let Err(why) = check_joining(state, &round.load, member, machine)
@@ -61,6 +72,8 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
         let room = displace::make_room(round, member);
         return Err(room.unwrap_or_else(|| format!("service {service} is active on {machine}: {why}")));
     }
+
+    // Back off only if the failed instance began during this activation. Following the service is never delayed.
     let activation = state.service(service).and_then(|service| service.activation.as_ref());
     if server.last_token > activation.map(|at| at.token) {
         round.back_off(member, machine)?;
@@ -86,8 +99,10 @@ fn move_service(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>
     let (state, term) = (round.state, round.term);
     // The companion may only be waiting for a displaced server to leave.
     let awaits_room = member.1.assignment().is_none() && round.claimants.contains(member.0);
+
     match needed_move(state, service, member, term).filter(|_| !awaits_room) {
         Some((HandOver::Propose(command), settle)) => {
+            // Several companions may need the same move, which is proposed once.
             let since = round.observed.could_return.get(member.0).map_or(round.now, |(_, since)| *since);
             if is_due(round, since + settle) && !round.plan.commands.contains(&command) {
                 round.plan.commands.push(command);
@@ -95,6 +110,7 @@ fn move_service(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>
             None
         }
         Some((HandOver::Impossible(why), _)) => Some(why),
+        // `drain_services` proposes the move for a drain, so only its obstacle is reported here.
         _ if member.1.is_staying() && state.is_on_draining_machine(member.0) => {
             let HandOver::Impossible(why) = hand_over(state, service, term) else { return None };
             Some(why)

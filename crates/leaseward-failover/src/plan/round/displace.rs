@@ -40,11 +40,15 @@ pub(super) fn make_room(round: &mut Round<'_>, (name, server): Member<'_>) -> Op
     if !round.rooms.priorities.is_raised(name) {
         return None;
     }
+
+    // Search once per group and round, so that its members do not each displace servers.
     let members = members(round.state, name, server);
     let root = members[0].0;
     if let Some(known) = round.awaited_rooms.get(root) {
         return known.clone();
     }
+
+    // The reservation is not stored, so it is needed even if all victims are leaving already.
     let awaited = find_capacity(round, (name, server), &members).map(|Displacement { machine, victims, leaving }| {
         members.iter().for_each(|member| round.load.reserve(&machine, *member));
         if !victims.is_empty() {
@@ -60,11 +64,13 @@ pub(super) fn make_room(round: &mut Round<'_>, (name, server): Member<'_>) -> Op
     awaited
 }
 
+/// Returns whom to displace for these servers, or `None` if that is needless, forbidden or not enough.
 fn find_capacity<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Member<'_>]) -> Option<Displacement<'a>> {
     let state = round.state;
     if members.iter().any(|(_, server)| state.pause_of(server).is_some()) {
         return None;
     }
+
     let barred = retry::barred(state, members);
     let needs_link = members.iter().any(|(_, server)| outage(state, server).is_some());
     let service = state.companion_of(subject.0);
@@ -72,6 +78,8 @@ fn find_capacity<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Memb
     let allowed = |to: &MachineName| {
         is_beside(to) && !barred.contains(to) && (!needs_link || has_sound_links(state, members, to))
     };
+
+    // Nothing is displaced if a machine can take the servers now, or as soon as it has a start slot.
     let choice = rank_among(state, &round.load, subject, &allowed).choice;
     let busy = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Busy(_))).map(|(machine, _)| machine);
     let mut open =
@@ -83,16 +91,21 @@ fn find_capacity<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Memb
         }
         return None;
     }
+
     // A server that could retry where it failed displaces others only for a machine that it has not tried.
     let (failed, ignored) = match choice.fit.is_empty() {
         true => (Vec::new(), waiting_dependents(state, members)),
         false => (members.iter().flat_map(|member| retry::failed_on(state, *member)).collect(), Vec::new()),
     };
+
+    // Displacement only removes load, so it helps only on a machine that would be fit if it were empty.
     let empty = Load::default();
     let mut machines = rank_among(state, &empty, subject, &allowed).choice.fit;
     machines.retain(|to| {
         !failed.contains(&to) && has_sets(state, members, to) && admit(state, &empty, members, to).is_ok()
     });
+
+    // At equal cost, prefer the machine on which the server or its group already runs.
     let own = subject.1.assignment().map(|at| &at.machine).or_else(|| home(state, subject.0));
     machines.sort_by_key(|machine| Some(machine) != own);
     let claim = Claim { members, priority: round.rooms.priorities.of(subject), ignored: &ignored };
@@ -117,6 +130,8 @@ pub(super) fn send_away(
             to: to.cloned(),
         });
     }
+
+    // One entry carries all departures, so the room is never made in part.
     let room_for = room_for.map(|name| (name.clone(), from.clone()));
     round.plan.commands.push(Rearrange { room_for, departures, term: round.term }.into());
 }

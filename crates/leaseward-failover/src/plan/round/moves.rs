@@ -25,6 +25,8 @@ fn prepare(round: &mut Round<'_>, (name, server): Member<'_>, assignment: &Assig
     if !server.spec.migrates {
         return;
     }
+
+    // Keep the current target while it is fit. Once it has reported its readiness, only a link fault replaces it.
     let state = round.state;
     let choice = choose(state, &round.load, name, server);
     let stays = |target: &FailoverTarget| {
@@ -35,12 +37,18 @@ fn prepare(round: &mut Round<'_>, (name, server): Member<'_>, assignment: &Assig
     if server.heir().is_some_and(stays) {
         return;
     }
+
+    // Each member of a group gets here, but the first one plans the preparation for all.
     let Some(to) = choice.fit.first().filter(|machine| **machine != assignment.machine) else { return };
     let members = members(state, name, server);
-    let is_planned = |command: &Command| matches!(command, Command::Prepare { server, .. } if members.iter().any(|(member, _)| *member == server));
+    let is_planned = |command: &Command| match command {
+        Command::Prepare { server, .. } => members.iter().any(|(member, _)| *member == server),
+        _ => false,
+    };
     if round.plan.commands.last().is_some_and(is_planned) {
         return;
     }
+
     for (name, server) in members {
         let Some(at) = server.assignment().filter(|at| at.machine == assignment.machine) else { continue };
         round.load.give(state, to, name, server);
@@ -59,19 +67,24 @@ pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
     let Some(at) = server.assignment().filter(|at| server.wanted == Wanted::Running && at.moving.is_none()) else {
         return;
     };
+
     let machine = state.machine(&at.machine);
     let is_draining = machine.and_then(|machine| machine.cordoned.as_ref()).is_some_and(|cordon| cordon.drains);
     let outage = outage(state, server);
     let must_leave = is_draining || outage.is_some();
     let is_misplaced = !violations(round, name).is_empty();
     let pause = state.pause_of(server).map(|pause| format!("paused: {}", pause.why));
+
+    // Only the first case that applies is handled, so a server gets at most one move in a round.
     if let Some(why) = pause.or_else(|| group::pause(state, &state.group(name))) {
         if must_leave || is_misplaced {
             round.wait(name, why);
         }
     } else if machine.is_some_and(|machine| machine.suspected.is_some()) {
+        // A move needs the agent to stop the server, and the agent is not responding.
         prepare(round, member, at);
     } else if let Some(instance) = state.instance(name) {
+        // An instance never moves. `InstancePlanner` parks it, so only the obstacle is reported here.
         if is_draining && let Some(why) = InstanceSet::of(state, &instance.of).and_then(|set| set.drain_obstacle(name))
         {
             round.wait(name, why);
@@ -123,6 +136,9 @@ fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) 
     if let Some(why) = of_primary.or_else(|| crate::plan::service::follower_obstacle(round.state, name)) {
         return round.wait(name, why);
     }
+
+    // A drain moves one server at a time. A queued server displaces nothing, but must renew its claim on room that was
+    // already made for it.
     let is_overdue = round.state.drain(from).is_some_and(|drain| drain.deadline <= round.state.elapsed());
     let is_queued = is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from);
     if !is_overdue
@@ -134,8 +150,10 @@ fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) 
     if is_queued {
         return;
     }
+
     let ranking = rank(round.state, &round.load, name, server);
     match ranking.choice.fit.first() {
+        // A drain that has missed its deadline begins no further move.
         Some(_) if is_overdue => {}
         Some(to) => round.relocate((name, server), to, Cause::Drained),
         None => round.wait(name, nowhere(ranking.reasons().filter(|(machine, _)| *machine != from))),
@@ -146,12 +164,15 @@ fn leave_link(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineN
     let state = round.state;
     let settle = if severity == Severity::Unusable { LINK_SETTLE } else { IMPAIRED_SETTLE };
     let since = round.observed.could_return.get(name).map(|(_, since)| *since);
+
+    // Displacing others waits for the settle time, like the move itself. An existing claim is renewed at once.
     if round.rooms.priorities.is_raised(name)
         && (round.claimants.contains(name) || since.is_some_and(|since| is_due(round, since + settle)))
         && let Some(why) = make_room(round, (name, server))
     {
         return round.wait(name, why);
     }
+
     let (ranking, members) = (rank(state, &round.load, name, server), members(state, name, server));
     let Some(to) = ranking.choice.fit.iter().find(|machine| has_sound_links(state, &members, machine)) else {
         let recovering = ranking.choice.fit.iter().map(|machine| (machine, "its link has just recovered".to_owned()));
@@ -159,6 +180,8 @@ fn leave_link(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineN
         round.plan.schedule_start_timeout(&round.load);
         return round.wait(name, format!("no machine is better: {}", nowhere(others)));
     };
+
+    // A failed switch takes all links, and their reports arrive one by one. So the target may only seem better.
     let due = since.unwrap_or(round.now) + settle;
     if is_due(round, due) {
         round.relocate((name, server), to, Cause::NetworkLost);

@@ -27,11 +27,16 @@ pub(super) fn violations(round: &Round<'_>, name: &ServerName) -> Vec<Violation>
 /// Moves a misplaced server with its group, or returns why it stays for now.
 pub(super) fn revise(round: &mut Round<'_>, member: Member<'_>, from: &MachineName) -> Result<(), String> {
     let (state, (name, server)) = (round.state, member);
+
+    // The server stays if each of its violations ends with the move of another server.
     let violations = violations(round, name);
     let others: Option<Vec<_>> = violations.iter().map(|it| gives_way(round, member, it)).collect();
     if let Some(others) = others {
         return Err(format!("waiting for {} to move", others.join(", ")));
     }
+
+    // A server that waits for the start limit displaces nothing, but must renew its claim on room that was already made
+    // for it.
     let members = members(state, name, server);
     let most = state.policy().concurrent_starts;
     let is_queued = most > 0 && round.load.in_transit() >= most as usize;
@@ -39,6 +44,7 @@ pub(super) fn revise(round: &mut Round<'_>, member: Member<'_>, from: &MachineNa
     if let Some(awaited) = awaited {
         return Err(awaited);
     }
+
     if !server.spec.migrates {
         return Err("automatic migration is disabled: move or stop the server".into());
     }
@@ -49,11 +55,14 @@ pub(super) fn revise(round: &mut Round<'_>, member: Member<'_>, from: &MachineNa
     if !are_movable(state, &members) {
         return Err("waiting for a member of its group to stop".into());
     }
+
     let ranking = rank(state, &round.load, name, server);
     let Some(to) = target(&ranking.choice) else {
         let others = ranking.reasons().filter(|(machine, _)| *machine != from);
         return Err(format!("no other machine can take it: {}", nowhere(others)));
     };
+
+    // Members that already run on the target keep running.
     let elsewhere = members.iter().filter(|(_, server)| server.assignment().is_none_or(|at| at.machine != *to));
     send_away(round, from, &elsewhere.map(|member| (*member, Some(to))).collect::<Vec<_>>(), None);
     round.load.give(state, to, name, server);
@@ -70,15 +79,18 @@ fn target(choice: &Choice) -> Option<&MachineName> {
 fn gives_way<'v>(round: &Round<'_>, member: Member<'_>, violation: &'v Violation) -> Option<&'v str> {
     let (state, Violation::AntiAffinity(name)) = (round.state, violation) else { return None };
     let other = (name, state.server(name)?);
-    let standing = |own: Member<'_>, rival: Member<'_>| {
+
+    // The server with the lower precedence moves. The name breaks ties, so both servers reach the same result.
+    let precedence = |own: Member<'_>, rival: Member<'_>| {
         (round.rooms.priorities.of(own), !own.1.spec.apart_from.contains(rival.0), Reverse(own.0.clone()))
     };
-    if standing(other, member) > standing(member, other)
+    if precedence(other, member) > precedence(member, other)
         || state.tolerates(name, &Violation::AntiAffinity(member.0.clone()))
         || !are_movable(state, &members(state, name, other.1))
     {
         return None;
     }
+
     let choice = rank(state, &round.load, name, other.1).choice;
     let can_move = target(&choice).is_some() || choice.unfit.values().any(|why| matches!(why, Unfit::Busy(_)));
     can_move.then_some(name.as_str())

@@ -51,6 +51,8 @@ pub(crate) fn hand_over_where(
     if let Some((companion, _)) = wanted_companions(state, name).iter().find(|(_, it)| it.paused.is_some()) {
         return HandOver::Impossible(format!("its companion {companion} is paused"));
     }
+
+    // A replica that is still running `follow` may soon be a successor, so the lack of one is not final.
     let mut replicas = state.replication(name).into_iter().flat_map(|it| &it.replicas);
     let is_joining =
         replicas.any(|(server, it)| matches!(it.duty, Some(Duty::Follow(_))) && it.error.is_none() && suits(server));
@@ -97,8 +99,8 @@ pub(crate) fn follower_obstacle(state: &State, server: &ServerName) -> Option<St
         let left = candidates.iter().filter(|other| *other != primary).filter(remains).count();
         (is_useful && primary != server && candidates.contains(server) && left < wanted).then(|| {
             format!(
-                "service {name} would be left with {left} of the {wanted} healthy replicas that `min_followers` requires: \
-                 bring another replica back, or accept that with `leaseward server stop {server}`"
+                "service {name} would be left with {left} of the {wanted} healthy replicas that `min_followers` \
+                 requires: bring another replica back, or accept that with `leaseward server stop {server}`"
             )
         })
     })
@@ -118,6 +120,7 @@ pub(crate) fn drain_services(plan: &mut Plan, state: &State, term: Term) {
         let Some(at) = service.activation.as_ref().filter(|at| must_leave(&at.server)) else {
             continue;
         };
+
         // That move may take the host along, and then deactivates the service itself.
         let leaves_machine = |command: &Command| {
             let Command::Relocate { server, .. } = command else { return false };

@@ -21,10 +21,13 @@ pub(super) fn choose_winner(
     round: &Replication,
     candidates: &[ServerName],
 ) -> Result<(Duration, ServerName), String> {
+    // A forced promotion, or the return to the old primary, needs no comparison of positions.
     let can_host = |server: &ServerName| candidates.contains(server) && state.ready_host(server).is_some();
     if let Some(run) = round.forced.as_ref().filter(|run| can_host(&run.server)).or(round.returning()) {
         return Ok((Duration::ZERO, run.server.clone()));
     }
+
+    // A replica that has not reported may hold acknowledged writes. `may_miss` limits how many the round does without.
     let may_miss = state.service_extension(name).map_or(0, |added| added.may_miss);
     let missing: Vec<_> = round.missing().map(|(server, _)| server.as_str()).collect();
     if !missing.is_empty() && !candidates.iter().any(|server| round.may_promote(server, may_miss)) {
@@ -34,13 +37,16 @@ pub(super) fn choose_winner(
         let (missing, reported) = (missing.join(" and "), round.describe_positions());
         return Err(format!("waiting for the position of {missing} ({reported}{lag})"));
     }
-    let absent = unheard_machines(state, service, round);
+
+    // A machine that has no instance yet counts against the same limit.
+    let absent = machines_without_instance(state, service, round);
     if let Some(machine) = absent.first().filter(|_| absent.len() + missing.len() > may_miss as usize) {
         return Err(format!(
             "waiting for an instance on {machine}, which may have data: connect or resume that machine, or exclude it \
              with the server's `candidates`"
         ));
     }
+
     let outranked = |server: &ServerName| match round.position(server) {
         _ if round.may_promote(server, may_miss) => None,
         _ if round.replicas.get(server).is_some_and(|it| it.is_diverged) => {
@@ -51,6 +57,8 @@ pub(super) fn choose_winner(
     };
     let candidates = target(state, service, round).map_or(candidates, std::slice::from_ref);
     let winner = choose_among(state, Some(name), service, candidates, outranked)?;
+    debug_assert!(round.may_promote(winner, may_miss), "{winner} was chosen, but may not be promoted");
+
     // A last primary that still runs is about to report, and may have writes that reached no replica.
     let is_due = |server: &ServerName| {
         state.ready_host(server).is_some()
@@ -64,7 +72,7 @@ pub(super) fn choose_winner(
 
 /// Returns, in the first round and after a restore, the machines that have yet to get their instance of a per-machine
 /// candidate. One may hold the newest data, which `follow` would discard.
-fn unheard_machines<'a>(state: &'a State, service: &Service, round: &Replication) -> Vec<&'a MachineName> {
+fn machines_without_instance<'a>(state: &'a State, service: &Service, round: &Replication) -> Vec<&'a MachineName> {
     if !round.is_first() && !round.is_restored {
         return Vec::new();
     }
@@ -98,6 +106,7 @@ pub(super) fn roll_back(
 ) -> Option<(Duration, Command)> {
     let round = state.replication(name).filter(|it| it.is_open)?;
     let from = &round.leaving()?.server;
+
     let is_ready = |server: &ServerName| state.ready_host(server).is_some();
     let is_futile = round.position(from).is_some()
         && match target(state, service, round) {
@@ -110,6 +119,8 @@ pub(super) fn roll_back(
                 others.is_empty() || stays && others.iter().any(|server| round.may_promote(server, 0))
             }
         };
+
+    // No write is accepted during the move, so a wait that cannot help ends at once.
     let limit = Duration::from_millis(state.service_extension(name)?.position.as_ref()?.timeout_ms);
     let wait = if is_futile { Duration::ZERO } else { CATCH_UP_WITHIN.max(limit) };
     Some((wait, ReplicaAction::RollBack { why, seen: service.modified, term }.on(name)))
