@@ -101,10 +101,11 @@ enum Step {
         server: ServerName,
         token: FencingToken,
         outcome: Result<Certificate, leaseward_node::Error>,
+        /// False for a restart in place, which keeps the token.
         report: bool,
     },
     /// Load balancers and client connections no longer delay the server's stop.
-    Left {
+    Drained {
         server: ServerName,
         token: FencingToken,
     },
@@ -128,6 +129,7 @@ enum Step {
 struct LocalServers {
     adoptions: adoptions::Adoptions,
     running: BTreeMap<ServerName, (FencingToken, ServerSpec)>,
+    /// Servers with a start or a stop in progress.
     busy: BTreeSet<ServerName>,
     /// Instances that the agent is stopping. Their exit is not a failure.
     ending: BTreeSet<(ServerName, FencingToken)>,
@@ -145,7 +147,7 @@ struct LocalServers {
     /// Tasks that monitor the addresses of those instances.
     watched: BTreeMap<ServerName, TaskSet<()>>,
     /// The paused servers, or `None` until the supervisor has been given them in this session.
-    held: Option<BTreeSet<ServerName>>,
+    paused: Option<BTreeSet<ServerName>>,
     /// The client connections that were reported last.
     clients: BTreeMap<ServerName, Vec<Connection>>,
     /// Why the current run of a server is failing, if an event has said so.
@@ -202,6 +204,8 @@ impl Reconciler<'_> {
             here.running.insert(server.server.clone(), (server.token, server.spec.clone()));
             here.adoptions.add(server);
         }
+
+        // Separate tasks, so that a wait in this loop delays neither the polls nor the extension of deadlines.
         let mut helpers = TaskSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         let (supervisor, ordered_units) = (self.supervisor.clone(), here.units.clone());
@@ -224,51 +228,60 @@ impl Reconciler<'_> {
         let mut client_scans = interval(CLIENTS_EVERY);
         client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         helpers.spawn(extend_deadlines(self.supervisor.clone(), self.keeper.standing()));
+
         let mut steps: TaskSet<Step> = TaskSet::new();
-        let mut standing = self.keeper.standing();
-        let (mut shim_budget, mut gave_warning) = (None, false);
+        let mut status = self.keeper.standing();
+        let (mut shim_budget, mut is_stopping) = (None, false);
         let mut previous = MachineView::default();
         let mut tick = Instant::now() + RETRY_AFTER;
         // The loop goes on meanwhile, because a planned move needs it to stop the service's companions.
         let mut hand_over =
             pin!(hand_over::prepare_hand_over(self.requests, self.client.another(), &self.config.machine, self.keeper));
+
         loop {
             self.requests.begin_iteration();
+
             // After the TTL was raised, the remaining time still follows the old one until the next renewal.
-            let budget = super::outage::stop_budget(standing.borrow().validity.ttl(), false);
+            let budget = super::outage::stop_budget(status.borrow().validity.ttl(), false);
             if shim_budget.replace(budget) != Some(budget) {
                 // Later than the agent's own stop, so that a shim acts only if the agent does not.
                 self.supervisor.stop_before_deadlines(budget.mul_f64(0.8)).await.ok();
             }
-            let left = standing.borrow_and_update().remaining();
-            if standing.borrow().over {
+
+            let left = status.borrow_and_update().remaining();
+            if status.borrow().over {
                 self.requests.leave_loop();
                 self.end_everything().await;
                 return Ended::SessionOver;
             }
+
+            // Servers are stopped once per outage. A renewal that restores the margin ends the outage.
             if left > budget {
-                gave_warning = false;
-            } else if !gave_warning {
-                gave_warning = true;
+                is_stopping = false;
+            } else if !is_stopping {
+                is_stopping = true;
                 self.stop_in_time(&mut here, &mut steps, left);
             }
             if left.is_zero() && self.everything_is_dead().await {
                 // The cluster is unreachable. Either the leader ends the session, or renewals resume.
                 here.running.clear();
             }
-            let warning = Instant::now() + left.saturating_sub(budget).max(Duration::from_millis(5));
+
+            let stop_at = Instant::now() + left.saturating_sub(budget).max(Duration::from_millis(5));
             tokio::select! {
                 () = stop.cancelled() => {
+                    // The servers outlive this agent, so the next one needs time to adopt them.
                     if !here.running.is_empty() && !self.config.renewed_while_stopping.is_zero() {
                         renew_last(self.supervisor, self.keeper).await;
                     }
                     return Ended::Stopped;
                 }
                 () = &mut hand_over => {
+                    // No start may be in flight when the hand-over begins.
                     steps.shutdown().await;
                     return Ended::HandOver(here.into_specs(&views.borrow()));
                 }
-                changed = standing.changed() => if changed.is_err() { return Ended::SessionOver },
+                changed = status.changed() => if changed.is_err() { return Ended::SessionOver },
                 changed = views.changed() => {
                     if changed.is_ok() {
                         let view = views.borrow_and_update().clone();
@@ -284,18 +297,20 @@ impl Reconciler<'_> {
                 Some(event) = self.events.recv() => self.handle_event(event, &mut here).await,
                 Some(report) = self.synced.recv() => {
                     self.synced(report, &mut here).await;
+                    // A start may be waiting for this config set.
                     let view = views.borrow().clone();
                     self.reconcile(&view, &mut here, &mut steps);
                 }
                 Some(done) = steps.join_next() => {
                     if let Ok(step) = done {
                         self.step_done(step, &mut here).await;
+                        // A deferred start may be due before the next regular tick.
                         tick = here.deferred.values().map(|deferred| deferred.until).fold(tick, Instant::min);
                     }
                     let view = views.borrow().clone();
                     self.reconcile(&view, &mut here, &mut steps);
                 }
-                () = sleep_until(warning), if !gave_warning => {}
+                () = sleep_until(stop_at), if !is_stopping => {}
                 _ = client_scans.tick() => self.scan_clients(&mut here, &mut steps),
                 () = sleep_until(tick) => {
                     tick = Instant::now() + RETRY_AFTER;
@@ -323,70 +338,93 @@ impl Reconciler<'_> {
 
     /// Compares what is ordered with what runs, and closes the gap in the background.
     fn reconcile(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
+        // No view has arrived yet. The empty placeholder does not mean that nothing is ordered.
         if view.revision == Revision(0) {
             return;
         }
-        self.hold(view, here, steps);
+
+        self.update_pauses(view, here, steps);
         self.prepare(view, here, steps);
         for order in &view.orders {
-            if let Some(kill) = self.kills.overriding(order) {
-                if kill == Kill::Confirmed {
-                    here.starting.remove(&order.server);
-                    here.busy.remove(&order.server);
-                    self.stop(here, steps, &order.server, order.token, StopMode::Force, true);
-                }
-                continue;
-            }
-            // A start can take long, so a stop cancels it.
-            let overtakes = !matches!(order.action, Action::Run { .. } | Action::Prepare { .. })
-                && here.starting.get(&order.server) == Some(&order.token);
-            if overtakes {
+            self.reconcile_order(view, here, steps, order);
+        }
+        self.stop_surplus(view, here, steps);
+    }
+
+    /// Begins the next step that one order needs, if any.
+    fn reconcile_order(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>, order: &Order) {
+        // The log records an operator's kill as an ordinary stop. An announced kill holds back that stop, so that
+        // `pre_stop` does not run. A confirmed kill does not wait for the step in progress.
+        if let Some(kill) = self.kills.overriding(order) {
+            if kill == Kill::Confirmed {
                 here.starting.remove(&order.server);
                 here.busy.remove(&order.server);
+                self.stop(here, steps, &order.server, order.token, StopMode::Force, true);
             }
-            let ended = here.ended.get(&order.server).is_some_and(|token| *token >= order.token);
-            if ended || here.busy.contains(&order.server) {
-                continue;
-            }
-            let running = here.running.get(&order.server);
-            match &order.action {
-                Action::Run { spec, .. } => match running {
-                    Some((token, runs)) if *token == order.token && runs.runs_alike(spec) => {
-                        if *runs != **spec {
-                            here.running.insert(order.server.clone(), (order.token, (**spec).clone()));
-                            let (supervisor, order) = (self.supervisor.clone(), order.clone());
-                            steps.spawn(async move {
-                                if let Action::Run { spec, .. } = order.action {
-                                    supervisor.revise(&order.server, order.token, *spec).await.ok();
-                                }
-                                Step::Done
-                            });
-                        }
-                    }
-                    Some((token, _)) if *token == order.token => {
-                        info!(server = %order.server, "server spec changed; restarting in place");
-                        let mode = StopMode::Graceful { grace: Duration::from_millis(spec.stop_grace_ms) };
-                        self.stop(here, steps, &order.server, *token, mode, false);
-                    }
-                    Some((token, _)) => {
-                        let token = *token;
-                        self.stop(here, steps, &order.server, token, StopMode::Force, true);
-                    }
-                    None => self.start(view, here, steps, order),
-                },
-                Action::Stop { .. } if !self.may_stop(order, here, steps) => {}
-                Action::Stop { grace_ms } => {
-                    let mode = StopMode::Graceful { grace: Duration::from_millis(*grace_ms) };
-                    self.stop(here, steps, &order.server, order.token, mode, true);
-                }
-                Action::Kill => self.stop(here, steps, &order.server, order.token, StopMode::Force, true),
-                // A local instance belongs to an older placement, and is stopped below.
-                Action::Prepare { .. } => {}
-            }
+            return;
         }
-        // An instance without an order belongs to a server that was moved or removed in the meantime.
-        let ours = view.orders.iter().filter(|order| !matches!(order.action, Action::Prepare { .. }));
-        let ordered: BTreeSet<_> = ours.map(|order| (&order.server, order.token)).collect();
+
+        // A start can take long, so a stop cancels it.
+        let cancels_start = !matches!(order.action, Action::Run { .. } | Action::Prepare { .. })
+            && here.starting.get(&order.server) == Some(&order.token);
+        if cancels_start {
+            here.starting.remove(&order.server);
+            here.busy.remove(&order.server);
+        }
+
+        // The view can predate the report of the instance's end. A busy server is reconciled when its step ends.
+        let ended = here.ended.get(&order.server).is_some_and(|token| *token >= order.token);
+        if ended || here.busy.contains(&order.server) {
+            return;
+        }
+
+        let running = here.running.get(&order.server);
+        match &order.action {
+            Action::Run { spec, .. } => match running {
+                // The ordered instance runs, and any change of its spec applies without a restart.
+                Some((token, running_spec)) if *token == order.token && running_spec.runs_alike(spec) => {
+                    if *running_spec != **spec {
+                        here.running.insert(order.server.clone(), (order.token, (**spec).clone()));
+                        let (supervisor, order) = (self.supervisor.clone(), order.clone());
+                        steps.spawn(async move {
+                            if let Action::Run { spec, .. } = order.action {
+                                supervisor.revise(&order.server, order.token, *spec).await.ok();
+                            }
+                            Step::Done
+                        });
+                    }
+                }
+                // This stop is not reported, so the token stays valid and a later pass starts the new spec.
+                Some((token, _)) if *token == order.token => {
+                    info!(server = %order.server, "server spec changed; restarting in place");
+                    let mode = StopMode::Graceful { grace: Duration::from_millis(spec.stop_grace_ms) };
+                    self.stop(here, steps, &order.server, *token, mode, false);
+                }
+                // The local instance belongs to another placement, and must be gone before the ordered one starts.
+                Some((token, _)) => {
+                    let token = *token;
+                    self.stop(here, steps, &order.server, token, StopMode::Force, true);
+                }
+                None => self.start(view, here, steps, order),
+            },
+            // A drained machine first leaves its load balancers.
+            Action::Stop { .. } if !self.may_stop(order, here, steps) => {}
+            Action::Stop { grace_ms } => {
+                let mode = StopMode::Graceful { grace: Duration::from_millis(*grace_ms) };
+                self.stop(here, steps, &order.server, order.token, mode, true);
+            }
+            Action::Kill => self.stop(here, steps, &order.server, order.token, StopMode::Force, true),
+            // A local instance belongs to an older placement, and `stop_surplus` stops it.
+            Action::Prepare { .. } => {}
+        }
+    }
+
+    /// Kills the instances that have no order. Their servers were moved or removed in the meantime.
+    fn stop_surplus(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
+        let assigned = view.orders.iter().filter(|order| !matches!(order.action, Action::Prepare { .. }));
+        let ordered: BTreeSet<_> = assigned.map(|order| (&order.server, order.token)).collect();
+
+        // A view that is older than a token cannot contain its order, so it says nothing about that instance.
         let surplus: Vec<_> = here
             .running
             .iter()
@@ -407,15 +445,17 @@ impl Reconciler<'_> {
         let LocalServers { running, clients, .. } = here;
         clients.retain(|server, _| running.contains_key(server));
         for (server, (token, spec)) in running {
-            let wakes = spec.addresses.iter().filter(|address| address.tickle);
-            let ips: Vec<IpAddr> = wakes.filter_map(|address| address.ip.parse().ok()).collect();
+            let tickled = spec.addresses.iter().filter(|address| address.tickle);
+            let ips: Vec<IpAddr> = tickled.filter_map(|address| address.ip.parse().ok()).collect();
             if ips.is_empty() {
                 continue;
             }
+
             let (server, token) = (server.clone(), *token);
             steps.spawn_blocking(move || {
                 let found = ips.into_iter().filter_map(|ip| connections(ip).ok()).flatten();
                 let mut clients: Vec<_> = found.map(|(local, peer)| Connection { local, peer }).collect();
+                // Sorted, so that the same connections compare equal and are not reported again.
                 clients.sort_unstable();
                 clients.truncate(CLIENTS_KEPT_MAX);
                 Step::Clients { server, token, clients }
@@ -424,22 +464,27 @@ impl Reconciler<'_> {
     }
 
     /// Gives the supervisor the paused servers. This also clears pauses from an earlier session.
-    fn hold(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
-        // An order to stop does not end a pause. A unit that the operator has stopped would start just before that stop.
-        let paused = |order: &&Order| match order.action {
+    fn update_pauses(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
+        // An order to stop does not end a pause. A unit that the operator has stopped would start just before that
+        // stop.
+        let is_paused = |order: &&Order| match order.action {
             Action::Run { paused, .. } => paused,
-            Action::Stop { .. } | Action::Kill => here.held.as_ref().is_some_and(|held| held.contains(&order.server)),
+            Action::Stop { .. } | Action::Kill => {
+                here.paused.as_ref().is_some_and(|paused| paused.contains(&order.server))
+            }
             Action::Prepare { .. } => false,
         };
-        let held: BTreeSet<_> = view.orders.iter().filter(paused).map(|order| order.server.clone()).collect();
-        if here.held.as_ref() == Some(&held) {
+        let paused_servers: BTreeSet<_> =
+            view.orders.iter().filter(is_paused).map(|order| order.server.clone()).collect();
+        if here.paused.as_ref() == Some(&paused_servers) {
             return;
         }
-        here.held = Some(held.clone());
+
+        here.paused = Some(paused_servers.clone());
         let supervisor = self.supervisor.clone();
         steps.spawn(async move {
-            let paused: Vec<_> = held.iter().map(ToString::to_string).collect();
-            if supervisor.hold(held).await.is_ok() && !paused.is_empty() {
+            let paused: Vec<_> = paused_servers.iter().map(ToString::to_string).collect();
+            if supervisor.hold(paused_servers).await.is_ok() && !paused.is_empty() {
                 info!(servers = paused.join(", "), "leaving paused servers unchanged");
             }
             Step::Done
@@ -447,14 +492,19 @@ impl Reconciler<'_> {
     }
 
     fn start(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>, order: &Order) {
+        debug_assert!(!here.busy.contains(&order.server), "a start waits for the server's previous step");
+        debug_assert!(!here.running.contains_key(&order.server), "the old instance stops before a new one starts");
+        debug_assert!(here.ended.get(&order.server) < Some(&order.token), "an ended instance never starts again");
+
         let Action::Run { spec, clients, .. } = &order.action else { return };
-        // Otherwise a newer view is about to arrive.
+        // If the units belong to another revision, a newer view is about to arrive.
         let Some(unit) = here.units.in_view(view, &order.server) else { return };
         let deferred = here.deferred.get(&order.server).filter(|deferred| deferred.token == order.token);
         let deferred = deferred.map(|deferred| deferred.until);
         if deferred.is_some_and(|until| Instant::now() < until) {
             return;
         }
+
         let is_stuck = here.stuck.get(&order.server) == Some(&order.token);
         let report_step = |step| {
             if is_stuck {
@@ -464,6 +514,8 @@ impl Reconciler<'_> {
             let command = Command::ReportServer { server: order.server.clone(), token: order.token, report };
             self.reports.try_send(command).ok();
         };
+
+        // A server that waits for config is not marked busy, so every pass checks its sets again.
         let needed = here.sets.needed_by(view, order, spec);
         if let SetAvailability::Awaited { set, is_new } = &needed {
             if *is_new {
@@ -471,26 +523,34 @@ impl Reconciler<'_> {
             }
             return;
         }
+
         here.busy.insert(order.server.clone());
         here.starting.insert(order.server.clone(), order.token);
         if let SetAvailability::Missing(why) = needed {
+            // Handled like any failed launch, so that the leader can try another machine.
             let outcome = Err(leaseward_node::Error::Launch { server: order.server.to_string(), why });
             steps.spawn(std::future::ready(Step::Started { order: order.clone(), outcome }));
             return;
         }
+
         // Reported only on the first attempt.
         if let Some(step) = preparing(spec).filter(|_| deferred.is_none()) {
             report_step(step);
         }
-        let (supervisor, standing) = (self.supervisor.clone(), self.keeper.standing());
+
+        // The order may be stale, so the start waits for a renewal that confirms its token. Renewing now shortens that
+        // wait.
+        let (supervisor, status) = (self.supervisor.clone(), self.keeper.standing());
         self.keeper.renew_now();
         let (order, spec, clients) = (order.clone(), (**spec).clone(), clients.clone());
         steps.spawn(async move {
-            let outcome = start_granted(&supervisor, standing, &order, spec, clients, unit).await;
+            let outcome = start_granted(&supervisor, status, &order, spec, clients, unit).await;
             Step::Started { order, outcome }
         });
     }
 
+    /// Begins to stop an instance, unless its server is busy. With `report`, the token is retired and the end is
+    /// reported. Without it, the server can start again under the same token.
     fn stop(
         &self,
         here: &mut LocalServers,
@@ -503,14 +563,18 @@ impl Reconciler<'_> {
         if !here.busy.insert(server.clone()) {
             return;
         }
+
         here.ending.insert((server.clone(), token));
         if report {
+            // A full queue may drop this status, because the report of the end follows.
             let status = ServerReport::Status { status: ServerStatus::Stopping, restarts: 0 };
             let command = Command::ReportServer { server: server.clone(), token, report: status };
             self.reports.try_send(command).ok();
         }
+
         let (supervisor, server) = (self.supervisor.clone(), server.clone());
         steps.spawn(async move {
+            // A start may still wait for its renewal. Retiring first keeps it from launching after this stop.
             if report {
                 retire(&supervisor, &server, token).await;
             }

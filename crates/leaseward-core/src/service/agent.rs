@@ -92,6 +92,7 @@ impl<H: ServiceHosts> Services<H> {
         let mut status = shared.status.clone();
         let mut workers: BTreeMap<(ServiceName, FencingToken), TaskSet<Infallible>> = BTreeMap::new();
         loop {
+            // Dropping a worker cancels it, so none outlives its token.
             let held = Arc::clone(&status.borrow_and_update().held);
             workers.retain(|(name, token), _| held.get(&name.lease()) == Some(token));
             for (name, token) in held.iter().filter_map(|(lease, token)| Some((lease.service()?, *token))) {
@@ -107,6 +108,7 @@ impl<H: ServiceHosts> Services<H> {
                     TaskSet::from_iter([worker.run()])
                 });
             }
+
             if status.changed().await.is_err() {
                 return;
             }
@@ -129,6 +131,7 @@ impl<H: ServiceHosts> Worker<H> {
     async fn run(mut self) -> Infallible {
         let mut status = self.shared.status.clone();
         loop {
+            // The revision is read before the order, so that a change during the read causes another read.
             let known = status.borrow().orders;
             let order = self.read_order().await;
             while status.borrow_and_update().orders == known {
@@ -157,6 +160,7 @@ impl<H: ServiceHosts> Worker<H> {
                 if node.feature_level < TIMERS_AND_SERVICES {
                     return None;
                 }
+
                 // The read waits for the same commits as a renewal, which may be slow.
                 let within = READ_WITHIN.max(self.shared.status.borrow().remaining() / 2);
                 if let Ok(RpcResponse::ServiceOrder(order)) = client.ask_once(&request, within).await
@@ -167,6 +171,7 @@ impl<H: ServiceHosts> Worker<H> {
                         .filter(|it| it.activation.token == self.token && !it.activation.fencing);
                 }
             }
+
             debug!(service = %self.name, "cannot read the service's order; retrying");
             client.rotate(turn).await;
             sleep(REPORTED_AGAIN_AFTER).await;
@@ -176,11 +181,15 @@ impl<H: ServiceHosts> Worker<H> {
     /// Does what is due. Returns whether that has outdated the order.
     async fn step(&mut self, order: &ServiceOrder) -> bool {
         let at = &order.activation;
+        debug_assert_eq!(at.token, self.token, "a worker acts only under the token that a renewal confirmed");
+        debug_assert!(!at.fencing, "no command runs in a host that is being fenced");
+
         let (attempt, report) = match self.shared.hosts.phase(&host_of(at), at.claim).await {
             HostPhase::Unavailable => return false,
             HostPhase::Exited(attempt) => (attempt, Some(ServiceReport::HostExited)),
             HostPhase::Running(attempt) if at.claim.is_none() => (attempt, self.activate(at, attempt).await),
             HostPhase::Running(attempt) if at.ending.is_some() => (attempt, self.deactivate(at, attempt).await),
+            // The claim has no result, so `activate` may have run in part. It is not run a second time.
             HostPhase::Running(attempt) if at.active_since.is_none() => {
                 (attempt, Some(ServiceReport::ActivateFailed("the agent restarted during activate".into())))
             }
@@ -190,6 +199,7 @@ impl<H: ServiceHosts> Worker<H> {
                 (attempt, Some(report))
             }
         };
+
         if let Some(report) = report {
             self.report(attempt, report).await;
         }
@@ -197,9 +207,11 @@ impl<H: ServiceHosts> Worker<H> {
     }
 
     async fn activate(&mut self, at: &Activation, attempt: u32) -> Option<ServiceReport> {
+        // The claim is committed first, so that the cluster and the next agent know that `activate` may have run.
         if !self.report(attempt, ServiceReport::Claim).await {
             return None;
         }
+
         info!(service = %self.name, server = %at.server, token = %self.token, "activating the service");
         let result = self.execute(at, attempt, command(&at.spec.activate, at.spec.activate_timeout_ms)).await?;
         (self.checked, self.misses, self.passed) = (Instant::now(), 0, None);
@@ -211,6 +223,7 @@ impl<H: ServiceHosts> Worker<H> {
     }
 
     async fn deactivate(&self, at: &Activation, attempt: u32) -> Option<ServiceReport> {
+        debug_assert!(at.claim.is_some(), "only a claimed activation is deactivated");
         info!(service = %self.name, server = %at.server, token = %self.token, "deactivating the service");
         Some(match self.execute(at, attempt, command(&at.spec.deactivate, at.spec.deactivate_timeout_ms)).await? {
             Ok(()) => ServiceReport::Deactivated,
@@ -223,12 +236,15 @@ impl<H: ServiceHosts> Worker<H> {
         if self.checked.elapsed() < Duration::from_millis(check.interval_ms) {
             return None;
         }
+
         let command = HostCommand { is_check: true, ..command(&check.command, check.timeout_ms) };
         let result = self.execute(at, attempt, command).await?;
         (self.checked, self.misses) = (Instant::now(), if result.is_ok() { 0 } else { self.misses.saturating_add(1) });
         if result.is_ok() {
             self.passed = Some(check.command.clone());
         }
+
+        // If this check has never passed, the activation did not work, and that is what is reported.
         let why = result.err().filter(|_| self.misses >= check.misses)?;
         Some(match self.passed.as_ref() == Some(&check.command) {
             true => ServiceReport::Unhealthy(format!("health check failed: {why}")),
@@ -246,10 +262,13 @@ impl<H: ServiceHosts> Worker<H> {
         let host = host_of(at);
         let mut env = variables(&self.name, &host, &at.spec.environment);
         env.insert("LEASEWARD_TOKEN".to_owned(), at.token.to_string());
+
+        // The recorded token keeps an outdated `follow` from running here after this command.
         let mut activated = self.shared.lock(&self.name, &at.server).lock_owned().await;
         *activated = Some(at.token);
         let result = self.shared.hosts.run_command(&host, attempt, HostCommand { env, ..command }).await.map(drop);
         drop(activated);
+
         if let Err(error) = &result {
             // The supervisor learns of an exit a little later than the command's caller.
             sleep(HOST_POLL).await;

@@ -84,6 +84,7 @@ impl Commands {
             deadline: deadline(assignment),
             real_time: self.config.real_time,
         };
+
         let (sender, receiver) = pipe()?;
         let capture = Capture {
             user: spec.user.clone(),
@@ -123,16 +124,19 @@ async fn supervise(assignment: &Assignment, command: &Guarded, mut pipe: Receive
     let capture = async {
         let mut chunk = vec![0; 16 << 10];
         while let Ok(length @ 1..) = pipe.read(&mut chunk).await {
+            // Only the end of the output is kept. Reading goes on, so that a full pipe never blocks the command.
             output.drain(..output.len().saturating_sub(TIMER_OUTPUT_BYTES_MAX));
             output.extend_from_slice(&chunk[..length]);
         }
     };
+
     let extend = async {
         let mut status = assignment.status.clone();
         while status.changed().await.is_ok() && assignment.remaining().is_some() {
             command.extend(deadline(assignment)).await.ok();
         }
     };
+
     let stop = async {
         let why = assignment.must_stop(Instant::now()).await;
         // If only background processes remain, the command's own result stands.
@@ -143,14 +147,18 @@ async fn supervise(assignment: &Assignment, command: &Guarded, mut pipe: Receive
         }
         command.kill();
     };
+
+    // The command's exit cancels the three futures above. Without a proof of that exit, the outcome is unknown.
     let proof = tokio::select! {
         biased;
         proof = command.wait() => proof,
         proof = async { tokio::join!(capture, extend, stop); command.wait().await } => proof,
     };
     let Ok(proof) = proof else { return Outcome::Lost.into() };
+
     // Reads what is buffered, without waiting for the shim to close its end.
     pipe.into_nonblocking_fd().and_then(|rest| std::fs::File::from(rest).take(1 << 20).read_to_end(&mut output)).ok();
+
     // A command that was told to stop may exit with 0 without having done its work.
     let outcome = stopped.unwrap_or(match proof.exit {
         Exit::Code(0) => Outcome::Succeeded,

@@ -38,13 +38,13 @@ pub(crate) async fn run(node: &LeaderContext) {
     run_timers(&node.replica, node.reign.clone()).await;
 }
 
-/// Starts the runs of timers whenever `reign` holds a term, until the node stops. Cancel safe.
-pub async fn run_timers(replica: &Replica, mut reign: watch::Receiver<Option<Term>>) {
+/// Starts the runs of timers whenever `leadership` holds a term, until the node stops. Cancel safe.
+pub async fn run_timers(replica: &Replica, mut leadership: watch::Receiver<Option<Term>>) {
     loop {
-        let term = *reign.borrow_and_update();
+        let term = *leadership.borrow_and_update();
         tokio::select! {
             Some(()) = async { lead(replica, term?).await } => {}
-            changed = reign.changed() => if changed.is_err() { return },
+            changed = leadership.changed() => if changed.is_err() { return },
         }
     }
 }
@@ -54,9 +54,12 @@ async fn lead(replica: &Replica, term: Term) -> Option<()> {
     let (mut published, mut planner, mut clock) = (replica.published(), Planner::default(), Clock::default());
     let (mut objects, began) = (replica.objects(), Instant::now());
     loop {
+        // A cluster without timers compares no clocks.
         while objects.state().timers().next().is_none() {
             objects.changed().await.then_some(())?;
         }
+
+        // Reading the clock may wait for a quorum, so the state is read afterwards.
         let now = clock.read(replica).await;
         let state = objects.state();
         let (steps, wake) = planner.plan(&state, now, began.elapsed().as_millis() as u64);
@@ -65,9 +68,11 @@ async fn lead(replica: &Replica, term: Term) -> Option<()> {
             timeout(wait, objects.changed()).await.unwrap_or(true).then_some(())?;
             continue;
         }
+
         let command = Command::from(TimerCommand::Advance { steps, now, term });
         match replica.internal().propose_internal(command.into()).await {
             Ok(entry) if entry.reply == Reply::Done => {
+                // A plan from an older state would propose the same steps again.
                 published.wait_for(|now| now.state.revision() >= entry.revision).await.ok()?;
             }
             outcome => {
@@ -87,6 +92,7 @@ impl Clock {
     async fn read(&mut self, replica: &Replica) -> UnixMillis {
         let mut is_logged = false;
         loop {
+            // The last comparison holds while the wall clock has kept pace with the monotonic one.
             let (instant, now) = (Instant::now(), wall_millis());
             if let Some((at, then)) = self.0
                 && instant - at < COMPARISON_LASTS
@@ -94,8 +100,10 @@ impl Clock {
             {
                 return UnixMillis(now);
             }
+
             match compare(replica, now).await {
                 Ok(()) => self.0 = Some((instant, now)),
+                // No voter disagrees. Too few have responded, which is no sign of skew.
                 Err(0) => sleep(RETRY_AFTER).await,
                 Err(differing) => {
                     if !std::mem::replace(&mut is_logged, true) {
@@ -115,6 +123,8 @@ pub(crate) async fn compare(replica: &Replica, now: u64) -> Result<(), usize> {
         let (replica, request) = (replica.clone(), RpcRequest::Timers(TimerQuery::Clock));
         requests.spawn(async move { (node, timeout(TICK, replica.ask(node, Purpose::Control, &request, TICK)).await) });
     }
+
+    // The loop ends as soon as enough voters agree, and fails once no response is outstanding.
     let (mut agreeing, mut differing) = (BTreeSet::from([replica.node()]), 0_usize);
     let mut silent = BTreeSet::new();
     while !replica.is_agreed(&agreeing, &silent) {

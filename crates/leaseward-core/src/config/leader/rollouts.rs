@@ -27,21 +27,23 @@ type SoakTimers = BTreeMap<SetName, (Revision, Instant)>;
 pub(crate) async fn run(
     propose: impl Propose,
     mut states: watch::Receiver<Arc<State>>,
-    mut reign: watch::Receiver<Option<Term>>,
+    mut leadership: watch::Receiver<Option<Term>>,
 ) {
-    let mut quiet = SoakTimers::new();
+    let mut soak_timers = SoakTimers::new();
     let mut last_term = None;
     loop {
-        let term = *reign.borrow_and_update();
+        let term = *leadership.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
         if term != last_term {
-            quiet.clear();
+            // This node did not watch the rollouts while another one led, so that time does not count.
+            soak_timers.clear();
             last_term = term;
         }
-        let mut again = None;
+
+        let mut replan_after = None;
         if let Some(term) = term {
-            let (steps, wait) = plan(&state, &mut quiet, Instant::now());
-            again = wait;
+            let (steps, wait) = plan(&state, &mut soak_timers, Instant::now());
+            replan_after = wait;
             for (set, version, step) in steps {
                 let step_name = step_name(&step);
                 let command = Command::StepRollout { set: set.clone(), version, step, term };
@@ -49,15 +51,16 @@ pub(crate) async fn run(
                     Ok(_) => info!(%set, version, step = step_name, "rollout step committed"),
                     Err(error) => {
                         debug!(%set, version, %error, "failed to commit a rollout step; retrying");
-                        again = Some(RETRY_AFTER);
+                        replan_after = Some(RETRY_AFTER);
                     }
                 }
             }
         }
-        let wake = again.map(|again| Instant::now() + again);
+
+        let wake = replan_after.map(|wait| Instant::now() + wait);
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
-            changed = reign.changed() => if changed.is_err() { return },
+            changed = leadership.changed() => if changed.is_err() { return },
             () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
         }
     }
@@ -73,35 +76,43 @@ fn step_name(step: &RolloutStep) -> &'static str {
 }
 
 /// Returns the steps to take now, and when to plan again if the state does not change.
-fn plan(state: &State, quiet: &mut SoakTimers, now: Instant) -> (Vec<(SetName, u64, RolloutStep)>, Option<Duration>) {
+fn plan(
+    state: &State,
+    soak_timers: &mut SoakTimers,
+    now: Instant,
+) -> (Vec<(SetName, u64, RolloutStep)>, Option<Duration>) {
     let mut steps = Vec::new();
-    let mut again: Option<Duration> = None;
-    let mut leaves = false;
-    quiet.retain(|name, _| state.set(name).is_some_and(|set| set.rollout.is_some()));
+    let mut replan_after: Option<Duration> = None;
+    let mut is_draining = false;
+    soak_timers.retain(|name, _| state.set(name).is_some_and(|set| set.rollout.is_some()));
+
     for (name, set) in state.sets() {
         let Some(rollout) = &set.rollout else { continue };
-        let since = if is_quiet(state, name, set, rollout) {
-            let since = quiet.entry(name.clone()).or_insert((rollout.stepped, now));
+
+        // The soak time must be unbroken, so a new step or any instability restarts the timer.
+        let soaked = if is_quiet(state, name, set, rollout) {
+            let since = soak_timers.entry(name.clone()).or_insert((rollout.stepped, now));
             if since.0 != rollout.stepped {
                 *since = (rollout.stepped, now);
             }
             Some(now.duration_since(since.1))
         } else {
-            quiet.remove(name);
+            soak_timers.remove(name);
             None
         };
-        match next(state, name, set, rollout, since) {
+
+        match next(state, name, set, rollout, soaked) {
             Next::Step(step) => {
                 // Only one set drains machines per plan, because the next must know which ones are out of service.
                 let drains = set.drains() && matches!(step, RolloutStep::Release(_));
-                if !(drains && leaves) {
+                if !(drains && is_draining) {
                     steps.push((name.clone(), rollout.version, step));
                 }
-                leaves |= drains;
+                is_draining |= drains;
             }
-            Next::Wait(Some(wait)) => again = Some(again.map_or(wait, |again| again.min(wait))),
+            Next::Wait(Some(wait)) => replan_after = Some(replan_after.map_or(wait, |earliest| earliest.min(wait))),
             Next::Wait(None) => {}
         }
     }
-    (steps, again)
+    (steps, replan_after)
 }

@@ -58,25 +58,32 @@ struct Runs {
     /// Each action's progress, and a sender that reports polls to it.
     known: BTreeMap<Revision, (Progress, watch::Sender<()>)>,
     /// The highest ID whose result was discarded.
-    forgotten: Option<Revision>,
+    last_discarded: Option<Revision>,
     tasks: TaskSet<()>,
 }
 
 impl Runs {
+    /// Returns an action's progress, and starts `work` only if the action cannot have run before.
     fn join(
         &mut self,
         request: &ActionRequest,
         work: impl Future<Output = AgentQueryResult> + Send + 'static,
     ) -> Progress {
+        // A repeated request is a poll, which keeps the action from being cancelled.
         if let Some((progress, polls)) = self.known.get(&request.id) {
             polls.send_replace(());
             return progress.clone();
         }
-        if !request.may_start || request.agent != self.agent || Some(request.id) <= self.forgotten {
+
+        // An unknown ID need not be new: an earlier agent may have run the action, or its result was discarded.
+        if !request.may_start || request.agent != self.agent || Some(request.id) <= self.last_discarded {
             let why = "the agent has no record of the action, which may have run; check before you repeat it";
             return watch::channel(failed(why)).1;
         }
-        self.forget_old_results();
+
+        // Only commands are limited, so a kill or a resume always runs. A refusal is recorded like any result, so that
+        // a repeated request cannot start the action after all.
+        self.discard_old_results();
         let is_command = matches!(request.action, ServerAction::Exec { .. } | ServerAction::Reload { .. });
         let is_full = is_command && self.tasks.len() >= COMMANDS_RUNNING_MAX;
         let ((result, progress), (polls, mut polled)) = (watch::channel(AgentQueryResult::Pending), watch::channel(()));
@@ -86,6 +93,7 @@ impl Runs {
                 .send_replace(failed(format!("{COMMANDS_RUNNING_MAX} commands are already running; try again later")));
             return progress;
         }
+
         self.tasks.spawn(async move {
             let abandoned = async { while let Ok(Ok(())) = timeout(ACTION_ABANDONED_AFTER, polled.changed()).await {} };
             result.send_replace(tokio::select! {
@@ -96,11 +104,11 @@ impl Runs {
         progress
     }
 
-    fn forget_old_results(&mut self) {
+    fn discard_old_results(&mut self) {
         while self.tasks.try_join_next().is_some() {}
         let surplus = self.known.len().saturating_sub(self.tasks.len() + ACTION_RESULTS_KEPT);
         let finished = self.known.extract_if(.., |_, (_, polls)| polls.is_closed());
-        self.forgotten = self.forgotten.max(finished.take(surplus).map(|(id, _)| id).max());
+        self.last_discarded = self.last_discarded.max(finished.take(surplus).map(|(id, _)| id).max());
     }
 }
 
@@ -111,6 +119,7 @@ fn failed(why: impl Into<String>) -> AgentQueryResult {
 async fn perform(supervisor: Supervisor, kills: Kills, request: ActionRequest) -> AgentQueryResult {
     let ActionRequest { id, server, token, action, .. } = request;
     info!(%server, %token, revision = %id, action = action.name(), "running an operator's action");
+
     let done = |()| AgentQueryResult::Done;
     let outcome = match action {
         ServerAction::Exec { argv, timeout_ms } => {
@@ -130,11 +139,13 @@ async fn perform(supervisor: Supervisor, kills: Kills, request: ActionRequest) -
         }
         ServerAction::Suspend => supervisor.suspend(&server, token).await.map(done),
         ServerAction::Resume => supervisor.resume(&server, token).await.map(done),
+        // The reconcile loop carries out the kill, because it retires the token and reports the end.
         ServerAction::AnnounceKill | ServerAction::Kill => {
-            kills.note(server, token, if action == ServerAction::Kill { Kill::Confirmed } else { Kill::Announced });
+            kills.record(server, token, if action == ServerAction::Kill { Kill::Confirmed } else { Kill::Announced });
             Ok(AgentQueryResult::Done)
         }
     };
+
     outcome.unwrap_or_else(|error| match error {
         leaseward_node::Error::NotHere { .. } => failed("the server has no running process"),
         error => failed(error.to_string()),

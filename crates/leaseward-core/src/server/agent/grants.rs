@@ -22,21 +22,23 @@ const LAST_RENEWAL_WITHIN: Duration = Duration::from_millis(750);
 /// Starts a server once a renewal confirms its token.
 pub(super) async fn start_granted(
     supervisor: &Supervisor,
-    mut standing: watch::Receiver<SessionStatus>,
+    mut status: watch::Receiver<SessionStatus>,
     order: &Order,
     spec: ServerSpec,
     clients: Vec<Connection>,
     unit: Option<String>,
 ) -> Result<(), leaseward_node::Error> {
     let lease = order.server.lease();
-    let granted = standing.wait_for(|standing| {
-        standing.over || standing.held.get(&lease) == Some(&order.token) && !standing.is_in_doubt()
-    });
+    let granted =
+        status.wait_for(|status| status.over || status.held.get(&lease) == Some(&order.token) && !status.is_in_doubt());
+
     // Computed before any further wait, which would outdate the remaining time.
     let deadline = match timeout(GRANT_WITHIN, granted).await {
-        Ok(Ok(standing)) => BootInstant::after(|| standing.remaining()),
+        Ok(Ok(status)) => BootInstant::after(|| status.remaining()),
+        // The token is unconfirmed. The supervisor refuses a start whose deadline has passed.
         Ok(Err(_)) | Err(_) => BootInstant::now(),
     };
+
     if let Err(why) = supervisor.end_preparation(&order.server).await {
         warn!(server = %order.server, why, "failed to cancel the failover preparation");
     }
@@ -60,35 +62,36 @@ pub(super) async fn retire_if_over(supervisor: &Supervisor, server: &ServerName,
 }
 
 /// Extends the deadlines of the instances whose tokens the session holds, after each acknowledged renewal.
-pub(super) async fn extend_deadlines(supervisor: Supervisor, mut standing: watch::Receiver<SessionStatus>) {
-    while standing.changed().await.is_ok() {
-        extend(&supervisor, &mut standing).await;
+pub(super) async fn extend_deadlines(supervisor: Supervisor, mut status: watch::Receiver<SessionStatus>) {
+    while status.changed().await.is_ok() {
+        extend(&supervisor, &mut status).await;
     }
 }
 
 /// Renews the session of a stopping agent, so that its servers have a whole TTL for the next agent to start.
 pub(super) async fn renew_last(supervisor: &Supervisor, keeper: &Keeper) {
-    let mut standing = keeper.standing();
-    standing.mark_unchanged();
+    let mut status = keeper.standing();
+    status.mark_unchanged();
     keeper.renew_now();
     let renewal = async {
-        standing.changed().await.ok();
-        extend(supervisor, &mut standing).await;
+        status.changed().await.ok();
+        extend(supervisor, &mut status).await;
     };
     if timeout((keeper.ttl() / 4).min(LAST_RENEWAL_WITHIN), renewal).await.is_err() {
         debug!("timed out waiting for the last renewal");
     }
 }
 
-async fn extend(supervisor: &Supervisor, standing: &mut watch::Receiver<SessionStatus>) {
+async fn extend(supervisor: &Supervisor, status: &mut watch::Receiver<SessionStatus>) {
     let (held, deadline) = {
-        let standing = standing.borrow_and_update();
-        if standing.remaining().is_zero() {
+        let status = status.borrow_and_update();
+        if status.remaining().is_zero() {
             return;
         }
-        let held = standing.held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect();
-        (held, BootInstant::after(|| standing.remaining()))
+        let held = status.held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect();
+        (held, BootInstant::after(|| status.remaining()))
     };
+
     match supervisor.extend_all(held, deadline).await {
         Ok(outcomes) => {
             for (server, outcome) in outcomes {

@@ -78,26 +78,32 @@ impl<'a> HandOver<'a> {
 
     /// Hands over all servers. `session` is the machine's session, if any, with the command that opened it.
     pub(crate) async fn run(mut self, session: Option<(Keeper, OpenMachine)>) -> Result<(), String> {
+        // The stops begin before any request, so that an unreachable cluster cannot delay them.
         let servers = self.supervisor.status().await.map_err(|error| error.to_string())?;
         let live = servers.into_iter().filter(|server| server.phase != Phase::Over);
         self.stop(live.map(|server| (server.server, server.token)).collect());
         info!(servers = self.seen.len(), "handing over this machine's servers");
         let Some((keeper, mut open)) = session else {
+            // Nothing extends the deadlines without a session, so no server waits for its dependents.
             self.hurry.cancel();
             return self.report().await;
         };
 
+        // A graceful stop can take longer than the TTL, so deadlines are still extended. If renewals fail, the last
+        // third of the TTL is reserved for stopping all servers at once.
         let mut renewals = TaskSet::new();
         renewals.spawn(extend_deadlines(self.supervisor.clone(), keeper.standing()));
-        let (standing, hurry, reserve) = (keeper.standing(), self.hurry.clone(), keeper.ttl() / 3);
+        let (status, hurry, reserve) = (keeper.standing(), self.hurry.clone(), keeper.ttl() / 3);
         renewals.spawn(async move {
-            let spare = || standing.borrow().remaining().checked_sub(reserve);
+            let spare = || status.borrow().remaining().checked_sub(reserve);
             while let Some(spare) = spare() {
                 sleep(spare).await;
             }
             hurry.cancel();
         });
         keeper.renew_now();
+
+        // The capacity is withdrawn before any end is reported, or the planner could send the servers back.
         open.profile.capacity = Some(0);
         let withdraw =
             update_profile(self.client.another(), Command::OpenMachine(open), keeper.standing(), keeper.ttl());
@@ -113,6 +119,7 @@ impl<'a> HandOver<'a> {
             // Servers that were assigned, but not started yet.
             self.stop(assigned(&keeper).await);
         }
+
         self.report().await?;
         if !is_connected && self.seen.is_empty() {
             return Ok(());
@@ -131,6 +138,7 @@ impl<'a> HandOver<'a> {
         let mut new: Vec<_> = new.map(|instance| (prerequisites(&self.specs, &instance.0), instance)).collect();
         // Dependents come first, and a stop waits only for earlier ones. So outdated specs cannot cause a deadlock.
         new.sort_by_key(|(prerequisites, _)| Reverse(prerequisites.len()));
+
         for (prerequisites, (server, token)) in new {
             let (dependents, stopped) = (blockers.remove(&server).unwrap_or_default(), self.hurry.child_token());
             for prerequisite in prerequisites {
@@ -139,16 +147,20 @@ impl<'a> HandOver<'a> {
             if !dependents.is_empty() {
                 self.delayed.push((server.clone(), token));
             }
+
             let spec = self.specs.get(&server);
             let grace = Duration::from_millis(spec.map_or(0, |spec| spec.stop_grace_ms));
             let hooks = spec.into_iter().flat_map(|spec| &spec.hooks).filter(|(step, _)| step.is_stop_side());
             let hooks: Duration = hooks.map(|(_, hook)| Duration::from_millis(hook.timeout_ms)).sum();
             let (supervisor, within) = (self.supervisor.clone(), grace + hooks + TEARDOWN_WITHIN);
+
             self.stops.spawn(async move {
+                // The guard releases the prerequisites even if this stop fails or times out.
                 let _stopped = stopped.drop_guard();
                 for dependent in dependents {
                     dependent.cancelled().await;
                 }
+
                 retire(&supervisor, &server, token).await;
                 let report = match timeout(within, supervisor.stop(&server, token, StopMode::Graceful { grace })).await
                 {
@@ -192,6 +204,7 @@ fn prerequisites(specs: &BTreeMap<ServerName, ServerSpec>, server: &ServerName) 
     let local_instance = |of: &ServerName| {
         specs.iter().find_map(|(name, spec)| instance_name(of, spec.candidates.first()?).ok().filter(|it| it == name))
     };
+
     let (mut found, mut open) = (BTreeSet::new(), vec![server.clone()]);
     while let Some(server) = open.pop() {
         let options = specs.get(&server).map(ServerSpec::options).unwrap_or_default();

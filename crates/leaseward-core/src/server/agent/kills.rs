@@ -36,9 +36,10 @@ impl Kills {
         pending
     }
 
-    pub(super) fn note(&self, server: ServerName, token: FencingToken, kill: Kill) {
+    pub(super) fn record(&self, server: ServerName, token: FencingToken, kill: Kill) {
         let mut pending = self.pending();
         let known = pending.entry((server, token)).or_insert((kill, Instant::now()));
+        // A late announcement must not undo a confirmation.
         if known.0 == Kill::Announced {
             *known = (kill, Instant::now());
         }
@@ -65,11 +66,11 @@ mod tests {
         let of =
             |token, action| kills.overriding(&Order { server: server.clone(), token: FencingToken(token), action });
         let stop = || Action::Stop { grace_ms: 1 };
-        kills.note(server.clone(), FencingToken(7), Kill::Announced);
+        kills.record(server.clone(), FencingToken(7), Kill::Announced);
         assert_eq!([of(7, stop()), of(8, stop()), of(7, Action::Kill)], [Some(Kill::Announced), None, None]);
         tokio::time::advance(KILL_CONFIRMED_WITHIN).await;
         assert_eq!(of(7, stop()), None);
-        kills.note(server.clone(), FencingToken(7), Kill::Confirmed);
+        kills.record(server.clone(), FencingToken(7), Kill::Confirmed);
         assert_eq!([of(8, stop()), of(7, stop()), of(7, stop())], [None, Some(Kill::Confirmed), None]);
     }
 }

@@ -11,7 +11,7 @@ use leaseward_state::order::Order;
 use super::{LocalServers, Reconciler, Step};
 
 impl Reconciler<'_> {
-    /// Returns whether a server may stop now. If not, [`Step::Left`] follows when it may.
+    /// Returns whether a server may stop now. If not, [`Step::Drained`] follows when it may.
     pub(super) fn may_stop(&self, order: &Order, here: &mut LocalServers, steps: &mut TaskSet<Step>) -> bool {
         let LocalServers { running, leaving, .. } = here;
         let runs = |server: &_, token: &_| running.get(server).is_some_and(|(running, _)| running == token);
@@ -19,12 +19,14 @@ impl Reconciler<'_> {
         if !self.config.readiness.is_probed() || !runs(&order.server, &order.token) {
             return true;
         }
+
+        // Every pass repeats the order, but only the first begins the wait.
         *leaving.entry((order.server.clone(), order.token)).or_insert_with(|| {
             let (readiness, machine) = (Arc::clone(&self.config.readiness), self.config.machine.clone());
             let (client, server, token) = (self.client.another(), order.server.clone(), order.token);
             steps.spawn(async move {
                 readiness.wait_if_drained(&client, &machine).await;
-                Step::Left { server, token }
+                Step::Drained { server, token }
             });
             false
         })

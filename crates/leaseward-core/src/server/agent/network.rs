@@ -27,6 +27,7 @@ pub(crate) async fn monitor(
             of_links.send_replace(Some(NetworkReport::default()));
         }
     };
+
     let merge = async {
         loop {
             tokio::select! {
@@ -34,13 +35,17 @@ pub(crate) async fn monitor(
                 Ok(()) = leftovers.changed() => {}
                 else => return,
             }
+
+            // Nothing is published before the links are known, because an empty report means that they are healthy.
             let Some(mut report) = links.borrow().clone() else { continue };
-            let cut = |text: &String| text[..text.floor_char_boundary(NETWORK_TEXT_BYTES_MAX)].to_owned();
-            report.alerts.splice(..0, leftovers.borrow().values().map(cut));
+            let truncate = |text: &String| text[..text.floor_char_boundary(NETWORK_TEXT_BYTES_MAX)].to_owned();
+            // Leftovers come first, so the limit drops the alerts of links before them.
+            report.alerts.splice(..0, leftovers.borrow().values().map(truncate));
             report.alerts.truncate(NETWORK_ENTRIES_MAX);
             publish.send_replace(Some(report));
         }
     };
+
     tokio::join!(watch_links, merge);
 }
 

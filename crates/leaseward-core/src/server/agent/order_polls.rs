@@ -22,7 +22,7 @@ pub(super) struct OrderPolls {
     client: Client,
     negotiator: Negotiator,
     views: watch::Receiver<MachineView>,
-    standing: watch::Receiver<SessionStatus>,
+    status: watch::Receiver<SessionStatus>,
     /// The revision of the last response.
     fetched: Revision,
     /// Whether that response had any orders.
@@ -36,10 +36,10 @@ impl OrderPolls {
         client: &Client,
         level: u32,
         views: watch::Receiver<MachineView>,
-        standing: watch::Receiver<SessionStatus>,
+        status: watch::Receiver<SessionStatus>,
     ) -> Self {
         let (client, negotiator) = (client.sharing(), Negotiator::of_level(level));
-        Self { client, negotiator, views, standing, fetched: Revision(0), has_orders: false, sets: BTreeMap::new() }
+        Self { client, negotiator, views, status, fetched: Revision(0), has_orders: false, sets: BTreeMap::new() }
     }
 
     /// Waits until the orders may have changed, and returns the response to `poll`; `None` once the session is over.
@@ -55,9 +55,10 @@ impl OrderPolls {
                     let before = std::mem::replace(&mut self.sets, self.views.borrow().sets.clone());
                     before == self.sets || self.fetched == Revision(0)
                 }
-                Ok(()) = self.standing.changed() => self.standing.borrow().orders > self.fetched,
+                Ok(()) = self.status.changed() => self.status.borrow().orders > self.fetched,
                 else => return None,
             };
+
             let needed = self.views.borrow().revision;
             while may_have_changed && self.fetched < needed {
                 let turn = self.client.turn();
@@ -68,6 +69,7 @@ impl OrderPolls {
                     }
                     // A cluster with such a node has no such orders.
                     Err(error) if error.code() == Code::Unsupported && !self.has_orders => self.fetched = needed,
+                    // The voter failed, or it lags behind the view and its response could undo an order.
                     outcome => {
                         debug!(error = ?outcome.err(), "failed to read the machine's current orders; retrying");
                         self.client.rotate(turn).await;

@@ -10,8 +10,8 @@ use leaseward_node::limits::TRY_LATER_PAUSE;
 use leaseward_node::{HookOutcome, NodeEvent, NodeEventKind};
 use leaseward_state::command::ServerReport;
 use leaseward_state::internal::ServerCommand;
-use leaseward_state::order::Action;
-use leaseward_state::server::{Exit, ServerStatus};
+use leaseward_state::order::{Action, Order};
+use leaseward_state::server::{Certificate, Exit, ServerStatus};
 use leaseward_state::{Command, FencingToken, ServerName};
 use tracing::{debug, info, warn};
 
@@ -23,11 +23,13 @@ impl Reconciler<'_> {
     pub(super) async fn step_done(&self, step: Step, here: &mut LocalServers) {
         match step {
             Step::Done => {}
-            Step::Left { server, token } => drop(here.leaving.insert((server, token), true)),
+            Step::Drained { server, token } => drop(here.leaving.insert((server, token), true)),
             Step::Prepared { server, token, lacking } => {
+                // The preparation was cancelled or replaced while it ran.
                 if here.prepared.get(&server) != Some(&token) {
                     return;
                 }
+
                 match &lacking {
                     None => info!(%server, %token, "ready to take over the server"),
                     Some(what) => warn!(%server, %token, what, "failed to prepare for failover"),
@@ -38,119 +40,131 @@ impl Reconciler<'_> {
             Step::Clients { server, token, clients } => {
                 let runs = here.running.get(&server).is_some_and(|(running, _)| *running == token);
                 // The next scan repeats this report, so it leaves queue space for reports that are sent only once.
-                let has_room = self.reports.capacity() > REPORTS_WAITING_MAX / 2;
-                if runs && has_room && here.clients.get(&server) != Some(&clients) {
+                let has_capacity = self.reports.capacity() > REPORTS_WAITING_MAX / 2;
+                if runs && has_capacity && here.clients.get(&server) != Some(&clients) {
                     here.clients.insert(server.clone(), clients.clone());
                     let command = Command::ReportServer { server, token, report: ServerReport::Clients(clients) };
                     self.reports.try_send(command).ok();
                 }
             }
-            Step::Started { order, outcome } => {
-                // If a stop cancelled the start, that stop reports the outcome.
-                if here.starting.get(&order.server) != Some(&order.token) {
+            Step::Started { order, outcome } => self.start_done(here, order, outcome).await,
+            Step::Stopped { server, token, outcome, report } => {
+                self.stop_done(here, server, token, outcome, report).await
+            }
+        }
+    }
+
+    /// Records a started instance, or decides whether a failed start is retried here or reported to the leader.
+    async fn start_done(&self, here: &mut LocalServers, order: Order, outcome: Result<(), leaseward_node::Error>) {
+        debug_assert!(matches!(order.action, Action::Run { .. }), "only an order to run starts a server");
+
+        // If a stop cancelled the start, that stop reports the outcome.
+        if here.starting.get(&order.server) != Some(&order.token) {
+            return;
+        }
+        here.starting.remove(&order.server);
+        here.busy.remove(&order.server);
+
+        let Action::Run { spec, .. } = &order.action else { return };
+        match outcome {
+            Ok(()) => {
+                here.deferred.remove(&order.server);
+                // A restart in place keeps the token, and an exit of the new run is a failure again.
+                here.ending.retain(|(server, _)| *server != order.server);
+                here.running.insert(order.server.clone(), (order.token, (**spec).clone()));
+            }
+            // A retry on this machine is unlikely to help, so the leader decides where the server goes next.
+            Err(
+                error @ (leaseward_node::Error::Launch { .. }
+                | leaseward_node::Error::BadOrder { .. }
+                | leaseward_node::Error::StaleToken { .. }
+                | leaseward_node::Error::Io { .. }),
+            ) => {
+                // The report frees the lease, so an earlier attempt under this token must be over.
+                let is_alive = |run: &leaseward_node::supervisor::ServerReport| {
+                    run.server == order.server
+                        && run.token == order.token
+                        && run.phase != leaseward_node::supervisor::Phase::Over
+                };
+                if !self.supervisor.status().await.is_ok_and(|all| !all.iter().any(is_alive)) {
+                    here.defer(&order, Some(TRY_LATER_PAUSE));
                     return;
                 }
-                here.starting.remove(&order.server);
-                here.busy.remove(&order.server);
-                let Action::Run { spec, .. } = &order.action else { return };
-                match outcome {
-                    Ok(()) => {
-                        here.deferred.remove(&order.server);
-                        here.ending.retain(|(server, _)| *server != order.server);
-                        here.running.insert(order.server.clone(), (order.token, (**spec).clone()));
-                    }
-                    Err(
-                        error @ (leaseward_node::Error::Launch { .. }
-                        | leaseward_node::Error::BadOrder { .. }
-                        | leaseward_node::Error::StaleToken { .. }
-                        | leaseward_node::Error::Io { .. }),
-                    ) => {
-                        // The report frees the lease, so an earlier attempt under this token must be over.
-                        let lives = |run: &leaseward_node::supervisor::ServerReport| {
-                            run.server == order.server
-                                && run.token == order.token
-                                && run.phase != leaseward_node::supervisor::Phase::Over
-                        };
-                        if !self.supervisor.status().await.is_ok_and(|all| !all.iter().any(lives)) {
-                            here.defer(&order, Some(TRY_LATER_PAUSE));
-                            return;
-                        }
-                        warn!(
-                            server = %order.server, token = %order.token, %error,
-                            "cannot start server on this machine"
-                        );
-                        let report = ServerReport::NotStarted { why: error.to_string() };
-                        self.report(here, order.server, order.token, report).await;
-                    }
-                    Err(error @ leaseward_node::Error::Retired { .. }) => {
-                        // The previous agent retired the token, and was about to report that.
-                        info!(
-                            server = %order.server, token = %order.token, %error,
-                            "token is retired; reporting the server absent"
-                        );
-                        self.report(here, order.server, order.token, ServerReport::Absent).await;
-                    }
-                    Err(leaseward_node::Error::Hook { outcome: HookOutcome::TryLater, why, .. }) => {
-                        debug!(server = %order.server, why, "a hook asked to retry the start later");
-                        here.defer(&order, Some(TRY_LATER_PAUSE));
-                    }
-                    Err(
-                        error @ (leaseward_node::Error::Remains { .. } | leaseward_node::Error::OtherTokenLives { .. }),
-                    ) => {
-                        // The obstacle may persist while another machine could run the server. A stop gets its full
-                        // time.
-                        let since = here.defer(&order, None);
-                        let hooks = spec.hooks.iter().filter(|(step, _)| step.is_stop_side());
-                        let stop_ms = match &error {
-                            leaseward_node::Error::Remains { .. } => 0,
-                            _ => spec.stop_grace_ms + hooks.map(|(_, hook)| hook.timeout_ms).sum::<u64>(),
-                        };
-                        if since.elapsed() > Duration::from_millis(spec.start_timeout_ms.saturating_add(stop_ms)) {
-                            warn!(
-                                server = %order.server, token = %order.token, %error,
-                                "cannot start server on this machine"
-                            );
-                            here.deferred.remove(&order.server);
-                            let report = ServerReport::NotStarted { why: error.to_string() };
-                            self.report(here, order.server, order.token, report).await;
-                        }
-                    }
-                    Err(error @ leaseward_node::Error::Hook { .. }) => {
-                        warn!(
-                            server = %order.server, token = %order.token, %error,
-                            "cannot start server on this machine"
-                        );
-                        let report = ServerReport::NotStarted { why: error.to_string() };
-                        self.report(here, order.server, order.token, report).await;
-                    }
-                    Err(error) => {
-                        debug!(server = %order.server, %error, "cannot start server yet; retrying");
-                        here.defer(&order, None);
-                    }
+
+                self.report_not_started(here, order, error).await;
+            }
+            Err(error @ leaseward_node::Error::Retired { .. }) => {
+                // The previous agent retired the token, and was about to report that.
+                info!(
+                    server = %order.server, token = %order.token, %error,
+                    "token is retired; reporting the server absent"
+                );
+                self.report(here, order.server, order.token, ServerReport::Absent).await;
+            }
+            Err(leaseward_node::Error::Hook { outcome: HookOutcome::TryLater, why, .. }) => {
+                debug!(server = %order.server, why, "a hook asked to retry the start later");
+                here.defer(&order, Some(TRY_LATER_PAUSE));
+            }
+            Err(error @ (leaseward_node::Error::Remains { .. } | leaseward_node::Error::OtherTokenLives { .. })) => {
+                // The obstacle may persist while another machine could run the server. A stop gets its full time.
+                let since = here.defer(&order, None);
+                let hooks = spec.hooks.iter().filter(|(step, _)| step.is_stop_side());
+                let stop_ms = match &error {
+                    leaseward_node::Error::Remains { .. } => 0,
+                    _ => spec.stop_grace_ms + hooks.map(|(_, hook)| hook.timeout_ms).sum::<u64>(),
+                };
+                if since.elapsed() > Duration::from_millis(spec.start_timeout_ms.saturating_add(stop_ms)) {
+                    here.deferred.remove(&order.server);
+                    self.report_not_started(here, order, error).await;
                 }
             }
-            Step::Stopped { server, token, outcome, report } => {
-                here.busy.remove(&server);
-                match outcome {
-                    Ok(certificate) => {
-                        here.running.remove(&server);
-                        if report {
-                            self.report(here, server, token, ServerReport::Dead { certificate, failure: None }).await;
-                        }
-                    }
-                    Err(leaseward_node::Error::NotHere { .. }) => {
-                        // The instance never ran here, or its end was already reported.
-                        here.running.remove(&server);
-                        if report && self.can_find(token) {
-                            self.report(here, server, token, ServerReport::Absent).await;
-                        } else if report {
-                            debug!(%server, %token, "server of an earlier session not found; cannot confirm its death");
-                            here.ended(&server, token);
-                        }
-                    }
-                    Err(error) => warn!(%server, %token, %error, "failed to stop server; retrying"),
+            Err(error @ leaseward_node::Error::Hook { .. }) => {
+                self.report_not_started(here, order, error).await;
+            }
+            // For example, no renewal has confirmed the token yet.
+            Err(error) => {
+                debug!(server = %order.server, %error, "cannot start server yet; retrying");
+                here.defer(&order, None);
+            }
+        }
+    }
+
+    async fn report_not_started(&self, here: &mut LocalServers, order: Order, error: leaseward_node::Error) {
+        warn!(server = %order.server, token = %order.token, %error, "cannot start server on this machine");
+        let report = ServerReport::NotStarted { why: error.to_string() };
+        self.report(here, order.server, order.token, report).await;
+    }
+
+    /// Records the result of a stop. With `report`, it also reports the instance's end, if that is proven.
+    async fn stop_done(
+        &self,
+        here: &mut LocalServers,
+        server: ServerName,
+        token: FencingToken,
+        outcome: Result<Certificate, leaseward_node::Error>,
+        report: bool,
+    ) {
+        here.busy.remove(&server);
+        match outcome {
+            Ok(certificate) => {
+                here.running.remove(&server);
+                if report {
+                    self.report(here, server, token, ServerReport::Dead { certificate, failure: None }).await;
                 }
             }
+            Err(leaseward_node::Error::NotHere { .. }) => {
+                // The instance never ran here, or its end was already reported.
+                here.running.remove(&server);
+                if report && self.can_find(token) {
+                    self.report(here, server, token, ServerReport::Absent).await;
+                } else if report {
+                    // It may be alive under another run directory, so `Absent` could be a false proof of death.
+                    debug!(%server, %token, "server of an earlier session not found; cannot confirm its death");
+                    here.ended(&server, token);
+                }
+            }
+            // The server is no longer busy, so the next pass can repeat the stop.
+            Err(error) => warn!(%server, %token, %error, "failed to stop server; retrying"),
         }
     }
 
@@ -160,7 +174,10 @@ impl Reconciler<'_> {
             NodeEventKind::Stuck { .. } => here.stuck.insert(server.clone(), token),
             _ => here.stuck.remove(&server),
         };
-        let ours = here.ending.contains(&(server.clone(), token));
+
+        // Reporting an end frees the lease. The event may have waited in the queue while another run began under the
+        // same token, so the supervisor must confirm the end as it retires the token.
+        let is_own_stop = here.ending.contains(&(server.clone(), token));
         let is_end = matches!(
             what,
             NodeEventKind::Exited { restarts_in: None, .. }
@@ -168,10 +185,12 @@ impl Reconciler<'_> {
                 | NodeEventKind::GaveUp { .. }
                 | NodeEventKind::DeadlinePassed { .. }
         );
-        if is_end && !ours && !retire_if_over(self.supervisor, &server, token).await {
+        if is_end && !is_own_stop && !retire_if_over(self.supervisor, &server, token).await {
             debug!(%server, %token, attempt, "ignoring the exit of an earlier run; a new run has started");
             return;
         }
+
+        // An exit code alone says little, so the preceding event is kept to explain the exit.
         let cause = match &what {
             NodeEventKind::Unhealthy { why } | NodeEventKind::Failed { why } => {
                 here.causes.insert(server.clone(), why.clone())
@@ -213,7 +232,8 @@ impl Reconciler<'_> {
                 warn!(%server, %token, why, ?wait, "server exited; restarting in place");
                 ServerReport::Crashed { restarts: attempt + 1, why }
             }
-            _ if is_end && ours => return,
+            // `stop_done` handles the end of an instance that the agent stopped.
+            _ if is_end && is_own_stop => return,
             NodeEventKind::Exited { exit, certificate, restarts_in: None } => {
                 here.running.remove(&server);
                 if leaseward_node::internal::ran_out_of_lease(self.supervisor, &server, exit) {
@@ -225,6 +245,7 @@ impl Reconciler<'_> {
             NodeEventKind::NeverBegan { certificate } => {
                 info!(%server, %token, "the previous agent exited while starting the server");
                 here.running.remove(&server);
+                // The server is not at fault, so no failure is reported.
                 ServerReport::Dead { certificate, failure: None }
             }
             NodeEventKind::GaveUp { why, certificate } => {
@@ -247,6 +268,7 @@ impl Reconciler<'_> {
                 return;
             }
         };
+
         self.report(here, server, token, report).await;
     }
 
@@ -260,6 +282,9 @@ impl Reconciler<'_> {
         if here.adoptions.holds_back(&server, token, &report) {
             return;
         }
+
+        // These reports let the leader reassign the server. The order stands until they are committed, so neither this
+        // agent nor the next may start it again.
         if matches!(report, ServerReport::Dead { .. } | ServerReport::NotStarted { .. } | ServerReport::Absent) {
             here.ended(&server, token);
             retire(self.supervisor, &server, token).await;

@@ -18,15 +18,18 @@ impl Reconciler<'_> {
         for order in &view.orders {
             if let Action::Prepare { spec } = &order.action {
                 wanted.insert(order.server.clone(), order.token);
+                // Every pass repeats the order, but an instance is prepared for only once.
                 if here.prepared.insert(order.server.clone(), order.token) == Some(order.token) {
                     continue;
                 }
+
                 let (supervisor, order, spec) = (self.supervisor.clone(), order.clone(), (**spec).clone());
                 if !spec.addresses.is_empty() {
                     let (supervisor, spec) = (supervisor.clone(), spec.clone());
                     let watch = here.watched.entry(order.server.clone()).or_default();
                     watch.spawn(async move { supervisor.keep_an_eye_on(&spec).await });
                 }
+
                 info!(
                     server = %order.server, token = %order.token,
                     "the server's machine is unreachable; preparing for failover"
@@ -38,8 +41,10 @@ impl Reconciler<'_> {
                 });
             }
         }
-        let over: Vec<_> = here.prepared.extract_if(.., |server, token| wanted.get(server) != Some(token)).collect();
-        for (server, _) in over {
+
+        let cancelled: Vec<_> =
+            here.prepared.extract_if(.., |server, token| wanted.get(server) != Some(token)).collect();
+        for (server, _) in cancelled {
             here.watched.remove(&server);
             let supervisor = self.supervisor.clone();
             steps.spawn(async move {

@@ -39,6 +39,7 @@ impl Reporter {
         loop {
             let newest = reports.borrow_and_update().clone();
             if let Some(report) = newest.filter(|report| delivered.as_ref() != Some(report)) {
+                // An interrupted delivery may still be committed, so the cluster's report is unknown until one ends.
                 delivered = None;
                 tokio::select! {
                     () = self.deliver(&report) => delivered = Some(report),
@@ -57,6 +58,7 @@ impl Reporter {
             match self.send(&client, report).await {
                 Ok(()) | Err(Error::Refused(Refusal::NoSession { .. })) => return,
                 Err(error) if error.code() == Code::FeatureLevelTooLow || error.code() == Code::Unsupported => {
+                    // A cluster that cannot store such a report has none to clear.
                     if *report == P::default() {
                         return;
                     }

@@ -59,6 +59,7 @@ impl Sets {
             self.refused.insert(report.set.clone(), "its directory is missing".to_owned());
             return;
         }
+
         if report.applied > 0 {
             self.applied.insert(report.set.clone(), report.applied);
         }
@@ -76,35 +77,49 @@ impl Sets {
         if spec.needs_sets.is_empty() {
             return SetAvailability::Available;
         }
+
+        // A wait is kept only as long as its order, so that a new placement gets the full timeout.
+        debug_assert!(
+            view.orders.iter().any(|it| it.server == order.server && it.token == order.token),
+            "the order is in the view, or its timeout would restart at every call"
+        );
         self.waiting.retain(|server, waited| {
             view.orders.iter().any(|order| (&order.server, order.token) == (server, waited.token))
         });
         let waited = self.waiting.get(&order.server);
         let since = waited.map_or_else(Instant::now, |waited| waited.since);
+
         let mut needed = SetAvailability::Available;
         for set in spec.needs_sets.iter().filter_map(|name| SetName::new(name.clone()).ok()) {
-            let given = view.sets.get(&set);
-            let wanted = given.and_then(|given| given.live).map(|live| live.number);
+            let assigned = view.sets.get(&set);
+            let wanted = assigned.and_then(|assigned| assigned.live).map(|live| live.number);
+
             // Files of a deleted or unassigned set do not count, because the next agent would not know of them.
-            let why = match (given.and(self.applied.get(&set)), self.refused.get(&set)) {
+            let why = match (assigned.and(self.applied.get(&set)), self.refused.get(&set)) {
                 (Some(applied), _) if wanted.is_none_or(|wanted| wanted == *applied) => continue,
                 (Some(_), _) if self.rejected.get(&set) == wanted.as_ref() => {
-                    warn!(server = %order.server, %set, "the newest config was rejected; starting with an older version");
+                    warn!(
+                        server = %order.server, %set,
+                        "the newest config was rejected; starting with an older version"
+                    );
                     continue;
                 }
                 // An operator pinned the current files.
-                _ if given.is_some_and(|given| given.live.is_none() && given.staged.is_none()) => continue,
+                _ if assigned.is_some_and(|assigned| assigned.live.is_none() && assigned.staged.is_none()) => continue,
+                // The remaining cases may resolve themselves, so each gets a short wait first.
                 _ if since.elapsed() < SETS_WITHIN => None,
                 (Some(_), _) => {
                     warn!(server = %order.server, %set, "timed out waiting for config; starting with an older version");
                     continue;
                 }
-                (None, _) if given.is_none() => Some("no version is assigned to this machine".to_owned()),
+                (None, _) if assigned.is_none() => Some("no version is assigned to this machine".to_owned()),
                 (None, Some(why)) => Some(why.clone()),
                 // A large set takes time, and a first version may wait for its rollout step.
                 (None, None) if since.elapsed() < Duration::from_millis(spec.start_timeout_ms) => None,
                 (None, None) => Some("timed out after the server's start_timeout".to_owned()),
             };
+
+            // An awaited set does not end the loop, because a later set may already be known to be missing.
             match why {
                 Some(why) => {
                     return SetAvailability::Missing(format!("required config set {set} is unavailable: {why}"));
@@ -114,6 +129,7 @@ impl Sets {
                 }
             }
         }
+
         if let SetAvailability::Awaited { set, .. } = &needed {
             self.waiting.insert(order.server.clone(), ConfigWait { token: order.token, since, set: set.clone() });
         }
@@ -134,13 +150,13 @@ mod tests {
 
     /// Returns the availability at once, after a short wait, and after the start timeout, until it is decided.
     async fn availability(
-        given: Option<(Option<u64>, Option<u64>)>,
+        assigned: Option<(Option<u64>, Option<u64>)>,
         applied: u64,
         state: SyncState,
     ) -> Vec<SetAvailability> {
         let set = SetName::new("app").expect("a name");
         let version = |number| VersionOrder { number, manifest: Digest([0; 32]) };
-        let sets = given.map(|(live, staged)| {
+        let sets = assigned.map(|(live, staged)| {
             let (live, staged) = (live.map(version), staged.map(version));
             (set.clone(), SetOrder { live, staged, attempt: 0, spec: Default::default() })
         });

@@ -36,9 +36,9 @@ pub(super) async fn follow(
     reporter: Reporter,
     supervisor: Supervisor,
     views: watch::Receiver<MachineView>,
-    standing: watch::Receiver<SessionStatus>,
+    status: watch::Receiver<SessionStatus>,
 ) {
-    let mut polls = OrderPolls::new(&reporter.client, REPLICAS, views, standing);
+    let mut polls = OrderPolls::new(&reporter.client, REPLICAS, views, status);
     let mut workers = BTreeMap::<ServerName, Worker>::new();
     while let Some(orders) = polls.next(StandbyPoll(reporter.machine.clone())).await {
         let mut old = std::mem::take(&mut workers);
@@ -57,6 +57,7 @@ impl Worker {
             old.order.send_replace(order);
             return old;
         }
+
         let (reporter, supervisor, mut task) = (reporter.clone(), supervisor.clone(), TaskSet::new());
         let ((sender, orders), (publish, results)) = (watch::channel(order.clone()), watch::channel(None));
         task.spawn(async move {
@@ -73,6 +74,7 @@ async fn check(supervisor: &Supervisor, order: &StandbyOrder, publish: watch::Se
     let mut verdict = Verdict { passed: order.passed, contrary: 0 };
     loop {
         let (before, result) = (verdict.passed, supervisor.check_standby(order).await);
+        // The first confirmed result is published, and after that only a change of the verdict.
         if verdict.count(result.is_ok(), &order.check) && (before != verdict.passed || publish.borrow().is_none()) {
             match &result {
                 Ok(()) => info!(server = %order.server, "standby check passed"),
@@ -95,6 +97,8 @@ async fn report(reporter: &Reporter, mut orders: watch::Receiver<StandbyOrder>, 
             if let Err(error) = reporter.client.another_at_same_node().write_negotiated(command.into()).await {
                 debug!(%error, "failed to report a standby check; retrying");
             }
+
+            // Only the orders confirm a report, so one rule repeats both a failed and a lost one.
             if let Ok(Err(_)) = timeout(CONFIRM_WITHIN, orders.changed()).await {
                 return;
             }

@@ -57,9 +57,9 @@ pub(super) async fn follow(
     reporter: Reporter,
     supervisor: Supervisor,
     views: watch::Receiver<MachineView>,
-    standing: watch::Receiver<SessionStatus>,
+    status: watch::Receiver<SessionStatus>,
 ) {
-    let mut polls = OrderPolls::new(&reporter.client, UNITS, views, standing);
+    let mut polls = OrderPolls::new(&reporter.client, UNITS, views, status);
     let (publish, orders) = watch::channel(None);
     let fetch = async {
         while let Some(new) = polls.next(UnitsPoll(reporter.machine.clone())).await {
@@ -67,6 +67,7 @@ pub(super) async fn follow(
             publish.send_if_modified(|old| old.replace(new) != *old);
         }
     };
+
     // Apart, so that a stuck systemd does not hide a mount, nor a hung disk a unit.
     tokio::join!(
         fetch,
@@ -98,6 +99,7 @@ async fn check_units(reporter: &Reporter, guards: UnitGuards, mut orders: watch:
     while let Some(orders) = next_round(&mut orders, due).await {
         let (guards, began, recorded) = (guards.clone(), Instant::now(), orders.recorded.clone());
         let Ok((statuses, removed)) = spawn_blocking(move || guard_only(&guards, &orders)).await else { return };
+
         log_changes(&known, &statuses);
         if let (Err(why), true) = (&removed, removed != removal) {
             warn!(why, "cannot remove the guard of a unit that is no longer a server; retrying");
@@ -109,6 +111,7 @@ async fn check_units(reporter: &Reporter, guards: UnitGuards, mut orders: watch:
         let is_urgent = !is_recorded || removal == Ok(false) || statuses.values().any(|status| status.is_stray);
         let pause =
             if is_urgent { RECHECK_EVERY } else { CHECK_EVERY.max((began.elapsed() * 20).min(CHECK_EVERY * 6)) };
+        // With no unit to check and nothing to retry, only new orders begin another round.
         due = (is_urgent || !statuses.is_empty() || removal.is_err()).then(|| Instant::now() + pause);
 
         if !is_recorded {
@@ -132,6 +135,7 @@ async fn check_mounts(reporter: &Reporter, mut orders: watch::Receiver<Option<Un
         let (began, is_idle) = (Instant::now(), devices.is_empty());
         let scan = spawn_blocking(move || (scanner.scan(&devices).map_err(|error| error.to_string()), scanner));
         let Ok((found, returned)) = scan.await else { return };
+
         // A machine with many processes must not keep a processor busy.
         due = (!is_idle).then(|| Instant::now() + (began.elapsed() * 50).clamp(RECHECK_EVERY, CHECK_EVERY));
         log_mounts(&known, &found);

@@ -28,7 +28,7 @@ pub(crate) async fn follow_views(
     client: Client,
     machine: MachineName,
     ttl: Duration,
-    mut standing: watch::Receiver<SessionStatus>,
+    mut status: watch::Receiver<SessionStatus>,
     publish: watch::Sender<MachineView>,
     extend: impl Fn(Revision, Extensions),
 ) {
@@ -39,12 +39,13 @@ pub(crate) async fn follow_views(
         // After a detour the voter may still be behind. It answers a poll from revision 0 only if it is current.
         let from = if is_shared && !was_shared { Revision(0) } else { known };
         was_shared = is_shared;
+
         let view = async {
             client.with_extensions(client.view(&machine, from).await?, MachinePoll(machine.clone(), from)).await
         };
-        let answer = tokio::select! {
-            answer = view => answer,
-            () = overdue(&mut standing, known, delivery_timeout(ttl, known, misses)) => {
+        let response = tokio::select! {
+            response = view => response,
+            () = overdue(&mut status, known, delivery_timeout(ttl, known, misses)) => {
                 misses += 1;
                 debug!("voter has not delivered new orders; trying another");
                 client.rotate(turn).await;
@@ -56,7 +57,8 @@ pub(crate) async fn follow_views(
                 continue;
             }
         };
-        match answer {
+
+        match response {
             // Ignores the older view of a lagging voter.
             Ok((view, extensions)) if view.revision > known => {
                 misses = 0;
@@ -69,7 +71,7 @@ pub(crate) async fn follow_views(
                 sleep(Duration::from_millis(50)).await;
                 // The members of a lost voter must not all reconnect at once. After a renewal, there is a connection.
                 let spread = random::between(Duration::ZERO, (ttl / 10).min(RECONNECT_SPREAD_MAX));
-                timeout(spread, standing.changed()).await.ok();
+                timeout(spread, status.changed()).await.ok();
             }
         }
     }
@@ -88,8 +90,8 @@ async fn silent(client: &Client, ttl: Duration) {
 }
 
 /// Waits until renewals have announced newer orders for a while, which means that the polled voter is stopped or lags.
-async fn overdue(standing: &mut watch::Receiver<SessionStatus>, known: Revision, delivery_timeout: Duration) {
-    if standing.wait_for(|standing| standing.orders > known).await.is_err() {
+async fn overdue(status: &mut watch::Receiver<SessionStatus>, known: Revision, delivery_timeout: Duration) {
+    if status.wait_for(|status| status.orders > known).await.is_err() {
         std::future::pending::<()>().await;
     }
     sleep(delivery_timeout).await;

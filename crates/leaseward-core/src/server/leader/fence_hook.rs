@@ -6,7 +6,7 @@
 //! - A hook may run twice, even on two nodes. It gets the same operation ID, and powering off a machine twice is
 //!   harmless.
 //! - No hook starts while failover is paused, or while many machines are lost at once: they may only be partitioned.
-//! - No hook runs against the leader's own machine. The leader gives way to a node that can run it.
+//! - No hook runs against the leader's own machine. The leader transfers leadership to a node that can run it.
 //!
 //! The grace period runs independently. Whichever finishes first allows the failover.
 
@@ -48,22 +48,25 @@ struct LostInstance {
 pub(crate) async fn run(
     replica: &Replica,
     mut states: watch::Receiver<Arc<State>>,
-    mut reign: watch::Receiver<Option<Term>>,
+    mut leadership: watch::Receiver<Option<Term>>,
     dir: PathBuf,
 ) {
     let name = replica.status().name;
     let mut running: TaskSet<(ServerName, FencingToken)> = TaskSet::new();
     // When each hook may run next, or `None` while it runs.
-    let mut next: BTreeMap<(ServerName, FencingToken), Option<Instant>> = BTreeMap::new();
+    let mut next_runs: BTreeMap<(ServerName, FencingToken), Option<Instant>> = BTreeMap::new();
     let (mut last_term, begun) = (None, Instant::now());
     let mut observed = LeaderObservations::default();
+
     loop {
-        let term = *reign.borrow_and_update();
+        let term = *leadership.borrow_and_update();
         let state = Arc::clone(&states.borrow_and_update());
         if term != last_term {
-            (running, next, last_term) = (TaskSet::new(), BTreeMap::new(), term);
+            // Dropping the tasks cancels the hooks of the old term, whose proofs would be refused.
+            (running, next_runs, last_term) = (TaskSet::new(), BTreeMap::new(), term);
             observed = LeaderObservations::default();
         }
+
         let since = begun.elapsed();
         if term.is_some() {
             observed.look(&state, since, state.now());
@@ -71,33 +74,40 @@ pub(crate) async fn run(
         let brake = brake(&state, &observed, since).map(|(_, left)| Instant::now() + left);
         let lost = if term.is_some() { lost(&state) } else { Vec::new() };
         // A running hook always keeps its entry, because starting another would kill it.
-        next.retain(|key, at| at.is_none() || lost.iter().any(|lost| (&lost.server, &lost.token) == (&key.0, &key.1)));
+        next_runs
+            .retain(|key, at| at.is_none() || lost.iter().any(|lost| (&lost.server, &lost.token) == (&key.0, &key.1)));
+
         let own = replica.leader().filter(|(id, _)| *id == replica.node()).map(|(_, own)| own.peer_address);
         let is_own = |lost: &LostInstance| is_same_host(&name, own.as_deref(), lost.machine.as_str(), &lost.address);
         // A transfer would cancel the other hooks.
         let are_all_own = lost.iter().all(is_own);
+
         for (lost, term) in lost.into_iter().zip(std::iter::repeat(term)) {
             let (Some(term), now) = (term, Instant::now()) else { continue };
-            let due = next.entry((lost.server.clone(), lost.token)).or_insert(Some(now));
+            let due = next_runs.entry((lost.server.clone(), lost.token)).or_insert(Some(now));
+            // Many machines were lost at once and may only be partitioned, so the hook waits for the brake to end.
             if let (Some(at), Some(until)) = (due.as_mut(), brake) {
                 *at = until.max(*at);
             }
             if due.is_some_and(|at| at <= now) {
                 *due = None;
+                // The hook could power off this node before it has committed the proof.
                 if is_own(&lost) {
-                    running.spawn(give_way(replica.clone(), lost, are_all_own));
+                    running.spawn(transfer_if_hung(replica.clone(), lost, are_all_own));
                 } else {
                     running.spawn(fence(replica.internal(), lost, term, name.clone(), dir.clone()));
                 }
             }
         }
-        let wake = next.values().flatten().min().copied();
+
+        let wake = next_runs.values().flatten().min().copied();
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
-            changed = reign.changed() => if changed.is_err() { return },
+            changed = leadership.changed() => if changed.is_err() { return },
             Some(done) = running.join_next() => if let Ok(key) = done {
+                debug_assert!(matches!(next_runs.get(&key), Some(None)), "a running hook is never scheduled again");
                 // The retry is dropped once the proof is in the state.
-                next.insert(key, Some(Instant::now() + RETRY_AFTER));
+                next_runs.insert(key, Some(Instant::now() + RETRY_AFTER));
             },
             () = sleep_until(wake.unwrap_or_else(Instant::now)), if wake.is_some() => {}
         }
@@ -130,9 +140,10 @@ fn is_same_host(node: &str, peer_address: Option<&str>, machine: &str, address: 
 }
 
 /// Transfers the leadership if this machine's agent hangs, so that another node can fence the machine.
-async fn give_way(replica: Replica, instance: LostInstance, may_transfer: bool) -> (ServerName, FencingToken) {
+async fn transfer_if_hung(replica: Replica, instance: LostInstance, may_transfer: bool) -> (ServerName, FencingToken) {
     // An agent that works reports the instance as dead in this time, or asks for the name as a new host.
     sleep(RETRY_AFTER).await;
+
     let (LostInstance { server, token, machine, .. }, state) =
         (instance, Arc::clone(&replica.published().borrow().state));
     let hangs = machine.as_str() == replica.status().name
@@ -164,6 +175,7 @@ async fn fence(
         ("LEASEWARD_OPERATION_ID", format!("{server}:{token}:fence")),
     ];
     let environment = environment.map(|(key, value)| (key.to_owned(), value)).into();
+
     warn!(%server, %machine, %token, "running the fence hook for a lost instance");
     match run_fence(&server, &hook, environment, &dir).await {
         Err(why) => warn!(%server, %machine, why, "fence hook failed; retrying"),

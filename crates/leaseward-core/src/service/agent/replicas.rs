@@ -49,6 +49,8 @@ pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
     let mut duties: Vec<(ReplicaOrder, DropGuard)> = Vec::new();
     loop {
         let Ok(wanted) = status.wait_for(|it| it.orders > known).await.map(|it| it.orders) else { return };
+
+        // Duties run inside servers, so a machine without any needs no poll.
         let has_servers = status.borrow().held.keys().any(|lease| lease.server().is_some());
         let poll = ReplicaPoll(services.machine.clone(), wanted);
         let view = if has_servers { services.polls.replica_view(&mut negotiator, poll).await } else { Ok(None) };
@@ -56,12 +58,15 @@ pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
         (known, orders) = match view {
             Ok(None) => (wanted, Vec::new()),
             Ok(Some(view)) if view.revision >= wanted => (view.revision, [view.orders, view.checks].concat()),
+            // The poll failed or its voter lags. The current duties continue until newer orders are read.
             other => {
                 debug!(error = ?other.err(), "cannot read the orders of replicas; retrying");
                 sleep(REPORTED_AGAIN_AFTER).await;
                 continue;
             }
         };
+
+        // Dropping a guard cancels its duty, so a changed order replaces the old task.
         duties.retain(|(order, _)| orders.contains(order));
         for order in orders {
             if duties.iter().all(|(running, _)| *running != order) {
@@ -159,10 +164,14 @@ async fn execute<H: ServiceHosts>(
     cancel: &CancellationToken,
 ) -> Option<DutyResult> {
     let ReplicaOrder { service, run, hook, primary, .. } = order;
+
+    // Checked under the lock, because the server may be activated during the wait for it. It must then not follow an
+    // older primary.
     let activated = services.lock(service, &run.server).lock_owned().await;
     if cancel.is_cancelled() || primary.as_ref().is_some_and(|(primary, _)| *activated > Some(primary.token)) {
         return None;
     }
+
     let host = ServiceHost { server: run.server.clone(), token: run.token };
     let mut env = variables(service, &host, &order.environment);
     if let Some((primary, address)) = primary {
@@ -170,6 +179,7 @@ async fn execute<H: ServiceHosts>(
         env.insert("LEASEWARD_PRIMARY".to_owned(), primary.run.server.to_string());
         env.insert("LEASEWARD_PRIMARY_ADDRESS".to_owned(), address.clone());
     }
+
     let (is_check, cancel) = (!matches!(order.duty, Duty::Follow(_)), cancel.clone());
     let command = HostCommand { is_check, env, cancel, ..command(&hook.command, hook.timeout_ms) };
     let result = services.hosts.run_command(&host, run.attempt, command).await;
