@@ -69,6 +69,7 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     if known.is_none() && state.machines.all.len() >= MACHINES_MAX {
         return Err(Refusal::TooMany { what: "machines".into(), max: MACHINES_MAX as u64 });
     }
+
     // The same run registers again: the reply was lost, or the next agent resumes its session. That agent may not know
     // whether a change of the TTL was committed.
     let has_changed_ttl = state.machines.ttl_changes.get(&open.machine).is_some();
@@ -83,10 +84,13 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
         }
         return Ok(Reply::Session(session));
     }
+
+    // Replacing a session does not add to their number.
     let old = known.as_ref().and_then(|machine| machine.session);
     if old.is_none() && state.sessions.len() >= SESSIONS_MAX {
         return Err(Refusal::TooMany { what: "open sessions".into(), max: SESSIONS_MAX as u64 });
     }
+
     // A rebooted machine is indistinguishable from a second one of the same name. The newcomer is refused while the
     // first renews its session. After a real reboot, that session expires.
     let rebooted = known.as_ref().is_some_and(|machine| machine.incarnation.boot_id != open.incarnation.boot_id);
@@ -103,6 +107,7 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
                 .into(),
         });
     }
+
     // Within one boot, only a successor of the last run knows which processes that run left behind.
     let follows = known.as_ref().is_none_or(|machine| open.incarnation.follows(&machine.incarnation))
         || state.feature_level() < INCARNATIONS_COUNTED;
@@ -115,15 +120,19 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
                 .into(),
         });
     }
+
     let is_successor = known.as_ref().is_some_and(|machine| open.incarnation.follows(&machine.incarnation));
     if let Some(known) = &known {
         host::check_host(state, known, open)?;
     }
 
+    // This expires the old session's servers, so it must precede the proofs of death below.
     if let Some(old) = old {
         finish_sessions(state, &[old], SessionEnd::Superseded, events);
     }
     let id = new_session(state, Owner::Machine(open.machine.clone()), open.ttl_ms, events)?;
+
+    // The cordon and the losses outlast the session, so that reconnecting does not end a quarantine.
     let machine = Machine {
         created: known.as_ref().map_or(state.revision(), |machine| machine.created),
         modified: state.revision(),
@@ -140,6 +149,8 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     state.machines.all.insert(open.machine.clone(), Arc::new(machine));
     host::admit(state, open, is_successor);
 
+    // A proof of death spares the expired servers their grace period. An unreadable boot ID proves no reboot, and a
+    // sweep counts only if the agent knows what the last run started.
     if rebooted && (are_boot_ids_known || state.feature_level() < REBOOTS_NEED_BOOT_IDS) {
         // An OCF resource can survive a reboot. The agent has checked, and says whether it found none.
         let covers_ocf = open.swept || state.feature_level() < SAFEGUARDS;
@@ -168,6 +179,7 @@ fn update_profile(state: &mut State, name: &MachineName, machine: Machine) {
             set_placement(state, &server_name, Placement::Assigned(assignment));
         }
     }
+
     state.machines.all.insert(name.clone(), Arc::new(Machine { modified: state.revision(), ..machine }));
     // Its labels say which config sets are for it.
     state.machines.orders_changed(name, state.revision());
@@ -178,16 +190,21 @@ fn machine_lost_session(state: &mut State, session: &Session, why: SessionEnd) {
     if state.machine(name).is_none_or(|machine| machine.session != Some(session.id)) {
         return;
     }
+
     let now = state.now();
     let machine = edit_machine(state, name);
     machine.session = None;
     machine.suspected = None;
     machine.since = now;
+
+    // Only an expiry counts towards a quarantine. A clean stop or a restart of the agent does not.
     if why == SessionEnd::Expired {
         machine.losses.push(now);
         let surplus = machine.losses.len().saturating_sub(LOSSES_KEPT_MAX);
         machine.losses.drain(..surplus);
     }
+
+    // These records and their sequence numbers belong to the session.
     state.machines.networks.remove(name);
     state.machines.disks.remove(name);
     state.machines.ttl_changes.remove(name);
@@ -209,6 +226,7 @@ pub(crate) fn suspect(
             "machine/{name}: the session has changed, or this status is already recorded"
         )));
     }
+
     let machine = edit_machine(state, name);
     machine.suspected = suspected.then_some(now);
     events.push(Event::MachineSuspected { machine: name.clone(), suspected });
@@ -227,13 +245,15 @@ pub(crate) fn set_cordon(
     if cordon.is_some_and(|cordon| cordon.why.len() > TEXT_BYTES_MAX) {
         return Err(Refusal::Invalid(format!("the reason must be at most {TEXT_BYTES_MAX} bytes")));
     }
+
     let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
     let is_drain = cordon.is_some_and(|cordon| cordon.drains);
-    let is_distrusted = cordon.is_none() && !machine.losses.is_empty();
+    let clears_losses = cordon.is_none() && !machine.losses.is_empty();
     let known = machine.cordoned.as_ref().and_then(|known| known.until);
     let cordon = cordon.map(|given| Cordon { until: state.rewritten_deadline(given.until, known), ..given.clone() });
     let cordon = cordon.as_ref();
-    if machine.cordoned.as_ref() != cordon || is_distrusted {
+
+    if machine.cordoned.as_ref() != cordon || clears_losses {
         let machine = edit_machine(state, name);
         machine.cordoned = cordon.cloned();
         if cordon.is_none() {
@@ -245,6 +265,8 @@ pub(crate) fn set_cordon(
         // An operation appears in the event history even if it changes nothing.
         events.push(Event::MachineCordoned { machine: name.clone(), cordon: cordon.cloned() });
     }
+
+    // A repeated drain keeps the progress of one that is under way, but not of one that has failed.
     if !is_drain || state.drain(name).is_some_and(|drain| drain.has_failed) {
         state.machines.drains.remove(name);
     }
@@ -280,6 +302,7 @@ pub(crate) fn confirm_dead(state: &mut State, name: &MachineName, by: &str, even
             "`by` is empty or too long: it must name the person who confirms that the machine is dead".into(),
         ));
     }
+
     if !machine.confirmed_dead {
         edit_machine(state, name).confirmed_dead = true;
     }
@@ -297,6 +320,7 @@ pub(crate) fn remove_machine(state: &mut State, name: &MachineName, events: &mut
     if let Some(server) = unfenced_server(state, name) {
         return Err(in_use(format!("server/{server} is not fenced and may still be running on it")));
     }
+
     for capability in CAPABILITIES {
         (capability.machine_removed)(state, name, events);
     }

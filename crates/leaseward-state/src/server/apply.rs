@@ -20,8 +20,8 @@ use self::group::{
 };
 use self::validate::{check_addresses, check_preemptible, check_spec, check_standby};
 use super::{
-    Assignment, Cause, Destination, FenceEarned, Placement, Server, ServerOptions, ServerSpec, ServerStatus, Servers,
-    Wanted,
+    Assignment, Cause, Destination, FenceEarned, FenceProof, Placement, Server, ServerOptions, ServerSpec,
+    ServerStatus, Servers, Wanted,
 };
 use crate::command::{Assign, Outcome, Reply};
 use crate::event::Event;
@@ -83,26 +83,36 @@ pub(crate) fn put_server(
     check_preemptible(&extension)?;
     check_standby(spec, &extension)?;
     check_addresses(state, name, spec, &extension)?;
+
+    // An unchanged spec keeps its version, and wakes no agent.
     let version = known.map_or(1, |server| server.version + 1);
     if is_same && known.is_some_and(|server| server.spec == *spec) {
         return Ok(Reply::Version(version - 1));
     }
+
+    // These are the last checks. They work on a copy of the relations, because a refusal must change nothing.
     if known.is_none() && state.servers.all.len() >= SERVERS_MAX {
         return Err(Refusal::TooMany { what: "servers".into(), max: SERVERS_MAX as u64 });
     }
     let relations = relations_with(state, name, spec)?;
     check_companion(state, name, spec, &extension, &relations.group(name))?;
+
     let server = match known {
         Some(server) => Server { spec: spec.clone(), version, modified: state.revision(), ..Server::clone(server) },
         None => new_server(state, spec.clone()),
     };
     let machine = server.assignment().map(|assignment| assignment.machine.clone());
+
+    // A primary's host keeps running with the old spec until its service has moved.
     let is_held = state.hold_spec(name, spec);
+
     // A stop may be waiting because of the old relations, or have to wait because of the new ones.
     wake_prerequisites(state, name);
     state.servers.relations = relations;
     state.servers.relations.set_service(name, extension.with_service.as_ref());
     wake_prerequisites(state, name);
+
+    // The review compares the new spec with the stored one, so it comes first.
     rearrange::review_exemption(state, name, spec);
     state.servers.extensions.set(name, extension);
     state.servers.all.insert(name.clone(), Arc::new(server));
@@ -110,6 +120,7 @@ pub(crate) fn put_server(
         state.machines.orders_changed(&machine, state.revision());
     }
     events.push(Event::ServerDefined { server: name.clone(), version });
+
     if is_held {
         // It is refused if the server is due to stop anyway.
         drop(restart_server(state, name, events));
@@ -143,11 +154,14 @@ pub(crate) fn remove_server(
 ) -> Outcome {
     let server = known_server(state, name)?;
     check_version("server", name.as_str(), Some(server.version), if_version)?;
+
     if state.instance(name).is_some() {
         instances::check_ordinary(state, name)?;
     }
     check_unreferenced(state, name)?;
     check_not_a_candidate(state, name)?;
+
+    // The record holds the token of an instance that may be alive, so it stays until that instance is fenced.
     if let Placement::Assigned(_) | Placement::Expired(_) = server.placement {
         return Err(Refusal::InUse {
             kind: "server".into(),
@@ -155,12 +169,15 @@ pub(crate) fn remove_server(
             why: "the server is running or not yet fenced: stop it first".into(),
         });
     }
+
     instances::remove_all(state, name, events)?;
     delete_server(state, name, events);
     Ok(Reply::Done)
 }
 
 fn delete_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) {
+    debug_assert!(!state.server(name).is_some_and(instances::may_be_alive), "a deleted server has no live instance");
+
     if let Some(instance) = state.servers.instances.remove(name) {
         state.machines.orders_changed(&instance.machine, state.revision());
     }
@@ -196,17 +213,21 @@ fn edit_marks(state: &mut State, name: &ServerName, edit: impl FnOnce(&mut Serve
 fn change_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
     let server = known_server(state, name)?;
     let failed = matches!(server.placement, Placement::Failed { .. });
+
     // An operator's request is an operation, so it appears in the event history even if it changes nothing.
     events.push(Event::ServerWanted { server: name.clone(), wanted });
     if server.wanted == wanted && !failed {
         return Ok(Reply::Version(server.version));
     }
+
     let started_again = wanted == Wanted::Running && state.feature_level() >= STARTED_AFRESH;
     let mut server = server.clone();
     server.wanted = wanted;
     if server.assignment().is_none() {
         edit_marks(state, name, |marks| marks.is_interrupted = false);
     }
+
+    // Either request ends the failed state. Earlier failures then no longer count against the restart policy.
     if failed {
         server.placement = Placement::Unplaced { next: None };
     }
@@ -214,11 +235,14 @@ fn change_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &
         server.failures.clear();
         state.servers.tried.remove(name);
     }
+
+    // A stop cancels a move in progress.
     if let Placement::Assigned(assignment) = &mut server.placement
         && wanted == Wanted::Stopped
     {
         assignment.moving = None;
     }
+
     let version = server.version;
     let machine = server.assignment().map(|assignment| assignment.machine.clone());
     wake_failover_target(state, &server);
@@ -239,6 +263,8 @@ pub(crate) fn move_server(
     let server = known_server(state, name)?;
     instances::check_ordinary(state, name)?;
     check_movable(state, name)?;
+
+    // The whole group moves, so the target must be a candidate of every member that should run.
     let in_use = |why: &str| in_use(name, why);
     let target = state.machine(to).ok_or_else(|| not_found("machine", to))?;
     if target.session.is_none() {
@@ -253,12 +279,16 @@ pub(crate) fn move_server(
             return Err(in_use(&format!("the target machine is not a candidate of {member}, which moves with it")));
         }
     }
+
+    // The named server may be unplaced, so the group's way back comes from any member that is assigned.
     let origin = group.iter().find_map(|(_, member)| Some(member.assignment()?.machine.clone()));
     let back_to = origin.filter(|origin| rollback && origin != to);
+
     let mut server = server.clone();
     let mut next = Destination { machine: to.clone(), cause: Cause::Moved, back_to: None };
     match &mut server.placement {
         Placement::Assigned(assignment) if assignment.machine == *to && assignment.moving.is_none() => {}
+        // This only orders the stop. The server keeps its lease until the instance is proven dead.
         Placement::Assigned(assignment) => {
             let from = assignment.machine.clone();
             next.back_to = (rollback && from != *to).then(|| from.clone());
@@ -277,6 +307,8 @@ pub(crate) fn move_server(
         Placement::Expired(_) => return Err(in_use("the previous instance is not fenced yet")),
         Placement::Failed { .. } => return Err(in_use("the server failed too often: start it again first")),
     }
+
+    // Other members may have to move even if this server is on the target already.
     events.push(Event::ServerMoving { server: name.clone(), to: to.clone(), cause: Cause::Moved });
     move_group(state, name, &Destination { machine: to.clone(), cause: Cause::Grouped, back_to }, events);
     Ok(Reply::Done)
@@ -312,6 +344,8 @@ pub(crate) fn relocate(
 ) -> Outcome {
     let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
     let mut server = known_server(state, name)?.clone();
+
+    // An operator may have stopped or paused a server since the leader planned this.
     if server.wanted != Wanted::Running || state.pause_of(&server).is_some() {
         return Err(outdated("the server is stopped or paused"));
     }
@@ -322,15 +356,19 @@ pub(crate) fn relocate(
     if server.assignment().is_some_and(|at| at.machine != to.machine) {
         check_movable(state, name)?;
     }
-    let is_there = state.machine(&to.machine).is_some_and(|machine| machine.session.is_some());
+
+    // The plan applies only to the instance that the leader saw, and never replaces a move in progress.
+    let is_connected = state.machine(&to.machine).is_some_and(|machine| machine.session.is_some());
     match &mut server.placement {
-        Placement::Assigned(assignment) if assignment.token == token && assignment.moving.is_none() && is_there => {
+        Placement::Assigned(assignment) if assignment.token == token && assignment.moving.is_none() && is_connected => {
             let from = assignment.machine.clone();
             assignment.moving = Some(to.clone());
             store_server(state, name, server);
             state.machines.orders_changed(&from, state.revision());
             let (machine, cause) = (to.machine.clone(), to.cause);
             events.push(Event::ServerMoving { server: name.clone(), to: machine, cause });
+
+            // A restart on the same machine does not separate the group.
             if from != to.machine {
                 move_group(state, name, to, events);
             }
@@ -342,48 +380,9 @@ pub(crate) fn relocate(
 
 /// Assigns a server to a machine. Checks only that the leader's view is current: the leader decides placement.
 pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec<Event>) -> Outcome {
-    let outdated = |why: &str| Refusal::Outdated(format!("server/{}: {why}", assign.server));
     let server = known_server(state, &assign.server)?;
-    if server.wanted != Wanted::Running {
-        return Err(outdated("the server has been stopped"));
-    }
-    if server.last_token != assign.after {
-        return Err(outdated("the server's assignment has changed"));
-    }
-    let machine = state.machine(&assign.machine).ok_or_else(|| not_found("machine", &assign.machine))?;
-    if machine.session != Some(assign.session) {
-        return Err(outdated("the machine's session has changed"));
-    }
-    if state.is_per_machine(&assign.server)
-        || state.instance(&assign.server).is_some_and(|it| it.machine != assign.machine)
-    {
-        return Err(outdated("the server is per-machine"));
-    }
-    if let Some(other) = state
-        .start_blocker(&assign.server)
-        .or_else(|| state.local_blocker(&assign.server, &assign.machine))
-        .or_else(|| state.group_blocker(&assign.server, &assign.machine))
-    {
-        return Err(outdated(&format!("the server must wait for {other}")));
-    }
-    if let Some(service) = state.companion_of(&assign.server)
-        && state.active_machine(service) != Some(&assign.machine)
-    {
-        return Err(outdated(&format!("service/{service} is not active on {}", assign.machine)));
-    }
-    let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
-    let fence = match &server.placement {
-        Placement::Unplaced { .. } => None,
-        Placement::Expired(expired) => Some(
-            expired
-                .fence
-                .clone()
-                .or_else(|| assign.fence.clone())
-                .ok_or_else(|| outdated("the previous instance is not fenced yet"))?,
-        ),
-        Placement::Assigned(_) => return Err(outdated("the server is already assigned")),
-        Placement::Failed { .. } => return Err(outdated("the server failed too often")),
-    };
+    let (earned, fence) = check_assignment(state, server, assign)?;
+
     let lease = assign.server.lease();
     let to = Waiter {
         session: assign.session,
@@ -393,13 +392,20 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
         meta: std::collections::BTreeMap::new(),
         lock_delay_ms: 0,
     };
+
+    // A rollback belongs to the requested move, so it is dropped if the leader chose another machine.
     let back_to = match &server.placement {
         Placement::Unplaced { next: Some(next) } if next.machine == assign.machine => next.back_to.clone(),
         _ => None,
     };
     let mut server = server.clone();
+
+    // The old instance is gone or fenced, so the lease can be granted. Agents order instances by this token, so it must
+    // exceed the previous one.
     let reply = grant_lease(state, &lease, to, Vec::new(), events);
     let token = FencingToken::new(state.generation(), state.revision());
+    debug_assert!(server.last_token < Some(token), "a server's fencing tokens increase");
+
     server.placement = Placement::Assigned(Assignment {
         machine: assign.machine.clone(),
         session: assign.session,
@@ -413,12 +419,15 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
         moving: None,
         back_to,
     });
+
+    // The failover target was preparing to replace the previous instance, and can stop now.
     wake_failover_target(state, &server);
     server.heir = None;
     server.last_token = Some(token);
     if let Some(from) = server.last_machine.replace(assign.machine.clone()).filter(|from| *from != assign.machine) {
         notify_move(state, &assign.server, &from, &assign.machine, assign.cause);
     }
+
     store_server(state, &assign.server, server);
     marks::forget_stop(state, &assign.server);
     state.machines.orders_changed(&assign.machine, state.revision());
@@ -431,6 +440,67 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
     });
     restart_dependents(state, &assign.server, events);
     Ok(reply)
+}
+
+/// Refuses an assignment that is outdated or premature. Returns the machine's fencing capability, and the proof of
+/// death if the previous instance expired.
+fn check_assignment(
+    state: &State,
+    server: &Server,
+    assign: &Assign,
+) -> Result<(FenceEarned, Option<FenceProof>), Refusal> {
+    let outdated = |why: &str| Refusal::Outdated(format!("server/{}: {why}", assign.server));
+
+    // Other entries may have been applied since the leader planned this. The token also ties the leader's proof of
+    // death to the instance for which it was obtained.
+    if server.wanted != Wanted::Running {
+        return Err(outdated("the server has been stopped"));
+    }
+    if server.last_token != assign.after {
+        return Err(outdated("the server's assignment has changed"));
+    }
+    let machine = state.machine(&assign.machine).ok_or_else(|| not_found("machine", &assign.machine))?;
+    if machine.session != Some(assign.session) {
+        return Err(outdated("the machine's session has changed"));
+    }
+
+    // A per-machine server is only a spec, and each of its instances is pinned to one machine.
+    if state.is_per_machine(&assign.server)
+        || state.instance(&assign.server).is_some_and(|it| it.machine != assign.machine)
+    {
+        return Err(outdated("the server is per-machine"));
+    }
+
+    // A server starts after its prerequisites, and only beside its group and its service.
+    if let Some(other) = state
+        .start_blocker(&assign.server)
+        .or_else(|| state.local_blocker(&assign.server, &assign.machine))
+        .or_else(|| state.group_blocker(&assign.server, &assign.machine))
+    {
+        return Err(outdated(&format!("the server must wait for {other}")));
+    }
+    if let Some(service) = state.companion_of(&assign.server)
+        && state.active_machine(service) != Some(&assign.machine)
+    {
+        return Err(outdated(&format!("service/{service} is not active on {}", assign.machine)));
+    }
+
+    // An expired instance may still run, so it needs a proof of death: a recorded one, or else the leader's, such as an
+    // elapsed grace period. An unplaced server is already proven not to run.
+    let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
+    let fence = match &server.placement {
+        Placement::Unplaced { .. } => None,
+        Placement::Expired(expired) => Some(
+            expired
+                .fence
+                .clone()
+                .or_else(|| assign.fence.clone())
+                .ok_or_else(|| outdated("the previous instance is not fenced yet"))?,
+        ),
+        Placement::Assigned(_) => return Err(outdated("the server is already assigned")),
+        Placement::Failed { .. } => return Err(outdated("the server failed too often")),
+    };
+    Ok((earned, fence))
 }
 
 pub(crate) fn give_up(state: &mut State, name: &ServerName, why: &str, events: &mut Vec<Event>) -> Outcome {
@@ -488,6 +558,7 @@ pub(crate) fn pause_server(
     if state.is_per_machine(name) {
         return instances::pause_all(state, name, pause, events);
     }
+
     let server = known_server(state, name)?;
     if server.paused.as_ref() != pause {
         let mut server = server.clone();
@@ -521,6 +592,7 @@ fn index_relations(state: &mut State) {
 
 fn check_servers(state: &State) -> Result<(), String> {
     instances::check_instances(state)?;
+
     for (name, server) in state.servers() {
         let lease = state.lease(&name.lease()).map(|lease| &lease.state);
         let ok = match (&server.placement, lease) {
@@ -539,6 +611,7 @@ fn check_servers(state: &State) -> Result<(), String> {
             return Err(format!("server/{name} and its lease contradict each other: {:?}", server.placement));
         }
     }
+
     for (name, _) in state.leases() {
         if let Some(server) = name.server()
             && state.server(&server).is_none()

@@ -73,6 +73,8 @@ pub(crate) fn apply_service(
             if let Some((other, _)) = state.companions(name).first() {
                 return Err(in_use(name, format!("server/{other} names it in `with`: change or remove {other} first")));
             }
+
+            // `store_service` deletes the service once its activation has ended.
             edit.service.removing = true;
             edit.emit(ServiceChange::Removing);
             edit.deactivate("the service is being removed");
@@ -81,12 +83,16 @@ pub(crate) fn apply_service(
         ServiceAction::Move { to } => {
             let edit = move_service(state, name, to)?;
             check_following(state, name, to)?;
+
+            // A move to another server withdraws a forced promotion.
             if let Some(record) = state.services.replication.get_mut(name) {
                 Arc::make_mut(record).forced.take_if(|run| run.server != *to);
             }
             edit
         }
         ServiceAction::Grant { to, seen, .. } => grant_service(state, edit_unchanged(state, name, *seen)?, to, events)?,
+        // The agent has not been ordered to deactivate yet, so the host is not at fault. Safety does not depend on the
+        // wait for companions, so only that wait ends.
         ServiceAction::TimeOut { seen, .. } if state.deactivation_blocker(name).is_some() => {
             let mut edit = edit_unchanged(state, name, *seen)?;
             edit.emit(ServiceChange::Deactivating("its companions did not stop in time".into()));
@@ -98,33 +104,44 @@ pub(crate) fn apply_service(
             edit.time_out(state.activation(name).is_some_and(|at| state.ready_host(&at.server).is_some()))?;
             edit
         }
-        ServiceAction::Report { token, attempt, report } => {
-            let mut edit = edit_service(state, name)?;
-            check_token(state, &name.lease(), *token)?;
-            let is_paused = state.activation(name).is_some_and(|at| state.is_paused(&at.server));
-            let is_active = state.activation(name).is_some_and(|at| at.active_since.is_some());
-            let is_of_check = matches!(report, ServiceReport::Unhealthy(_))
-                || is_active
-                    && state.feature_level() >= SAFEGUARDS
-                    && matches!(report, ServiceReport::ActivateFailed(_));
-            let is_first_claim =
-                *report == ServiceReport::Claim && state.activation(name).is_some_and(|at| at.claim.is_none());
-            if is_paused && is_of_check || is_first_claim && !rounds::may_claim(state, name, *attempt) {
-                return Err(edit.outdated());
-            }
-            edit.report(*attempt, report)?;
-            // The next instance may have lost its data, so it must win a round.
-            let is_unclaimed = edit.service.activation.as_ref().is_some_and(|at| at.claim.is_none());
-            if is_unclaimed && state.has_position(name) && !SafetyRule::RestartVoids.is_disabled() {
-                edit.service.recovering = true;
-                edit.finish("its host exited");
-            }
-            edit
-        }
+        ServiceAction::Report { token, attempt, report } => report_service(state, name, *token, *attempt, report)?,
     };
+
     let version = edit.service.version;
     store_service(state, edit, events);
     Ok(Reply::Version(version))
+}
+
+/// Applies an agent's report on the activation with this token.
+fn report_service(
+    state: &State,
+    name: &ServiceName,
+    token: FencingToken,
+    attempt: u32,
+    report: &ServiceReport,
+) -> Result<Edit, Refusal> {
+    let mut edit = edit_service(state, name)?;
+    check_token(state, &name.lease(), token)?;
+
+    // A pause suspends the health check, so its failures are refused. With `position`, only the start attempt that won
+    // the round may claim the grant.
+    let is_paused = state.activation(name).is_some_and(|at| state.is_paused(&at.server));
+    let is_active = state.activation(name).is_some_and(|at| at.active_since.is_some());
+    let is_check_failure = matches!(report, ServiceReport::Unhealthy(_))
+        || is_active && state.feature_level() >= SAFEGUARDS && matches!(report, ServiceReport::ActivateFailed(_));
+    let is_first_claim = *report == ServiceReport::Claim && state.activation(name).is_some_and(|at| at.claim.is_none());
+    if is_paused && is_check_failure || is_first_claim && !rounds::may_claim(state, name, attempt) {
+        return Err(edit.outdated());
+    }
+    edit.report(attempt, report)?;
+
+    // The next instance may have lost its data, so it must win a round.
+    let is_unclaimed = edit.service.activation.as_ref().is_some_and(|at| at.claim.is_none());
+    if is_unclaimed && state.has_position(name) && !SafetyRule::RestartVoids.is_disabled() {
+        edit.service.recovering = true;
+        edit.finish("its host exited");
+    }
+    Ok(edit)
 }
 
 fn edit_service(state: &State, name: &ServiceName) -> Result<Edit, Refusal> {
@@ -158,6 +175,8 @@ fn put_service(
     let (extension, is_same) = resolve_extension("service", name.as_str(), state.service_extension(name), extension)?;
     spec.candidates.iter().try_for_each(|server| known_server(state, server).map(drop))?;
     spec.candidates.iter().try_for_each(|server| check_nameable(state, "candidates", server))?;
+
+    // `with` can name only an existing service, so only a redefinition can form a cycle.
     if state.service(name).is_some() {
         check_hosts(state, name, &spec.candidates)?;
         let mut edit = edit_staying(state, name)?;
@@ -166,6 +185,7 @@ fn put_service(
         state.services.extensions.set(name, extension);
         return Ok(edit);
     }
+
     // Decoding does not validate a name, and the protection of the lease depends on a valid one.
     ServiceName::new(name.as_str()).map_err(|error| Refusal::Invalid(error.to_string()))?;
     if state.services.all.len() >= SERVICES_MAX {
@@ -174,6 +194,7 @@ fn put_service(
     if state.lease(&name.lease()).is_some() {
         return Err(in_use(name, format!("the lease service/{name} is in use: release it, or choose another name")));
     }
+
     let service = Service {
         spec: Arc::new(spec.clone()),
         version: 1,
@@ -199,6 +220,8 @@ fn move_service(state: &State, name: &ServiceName, to: &ServerName) -> Result<Ed
     if state.ready_host(to).is_none() {
         return Err(in_use(name, format!("server/{to} is not running and healthy: start it first")));
     }
+
+    // A move is also a retry: it unblocks the target, and ends a halt.
     (edit.service.home, edit.service.recovering) = (to.clone(), false);
     edit.service.failures.remove(to);
     edit.guard.resume();
@@ -221,8 +244,11 @@ fn check_following(state: &State, name: &ServiceName, to: &ServerName) -> Result
 }
 
 fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mut Vec<Event>) -> Result<Edit, Refusal> {
+    // After a restore, the service may be active in a lost host although no activation is recorded.
     let is_inactive = edit.service.activation.is_none() && state.unfenced_hosts(&edit.service).next().is_none();
     let is_halted = edit.guard.halts(state.feature_level());
+
+    // After an abandoned move, the old primary may take the service back although it is due to stop.
     let returning = state.replication(&edit.name).and_then(|it| it.returning().filter(|run| run.server == *to));
     let host = state
         .ready_host(to)
@@ -230,11 +256,16 @@ fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mu
         .filter(|_| is_inactive && !is_halted && state.service_candidates(&edit.service.spec).contains(to));
     let host = host.ok_or_else(|| edit.outdated())?.clone();
     rounds::promote(state, &mut edit, to)?;
-    let left = state.server(&edit.service.home).and_then(|server| server.last_machine.as_ref());
-    if edit.service.home != *to && (edit.service.recovering || left.is_some_and(|it| is_shut_down(state, it))) {
+
+    // A planned move has made its target the home already, so it is not announced as a failover.
+    let home_machine = state.server(&edit.service.home).and_then(|server| server.last_machine.as_ref());
+    if edit.service.home != *to && (edit.service.recovering || home_machine.is_some_and(|it| is_shut_down(state, it))) {
         let failover = Notification::new(EventKind::Failover, "service", edit.name.as_str());
         notify_failover(state, failover.moved(edit.service.home.as_str(), to.as_str()));
     }
+
+    // The host's session holds the lease, so the service and its host expire together. Nothing runs until the agent has
+    // claimed the grant.
     let holder = Waiter {
         session: host.session,
         holder: to.to_string(),
@@ -263,22 +294,28 @@ fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mu
 
 /// Stores an edit, and brings the lease, the host and its machine's orders in line with it.
 fn store_service(state: &mut State, mut edit: Edit, events: &mut Vec<Event>) {
+    // Every change emits an event. Storing no change would still advance `modified`, and void the leader's plans.
     if edit.events.is_empty() {
         return;
     }
+
     edit.guard.restrict_to(state.feature_level());
     if edit.guard.is_halted {
+        // The state still has the previous guard, so a halt is announced once.
         if state.service_halt(&edit.name).is_none() {
             raise(state, Notification::new(EventKind::ServiceHalted, "service", edit.name.as_str()));
         }
         edit.service.recovering = true;
         edit.deactivate("it is halted, because its hosts crash");
     }
+
     let is_removed = edit.service.removing && edit.service.activation.is_none();
     if is_removed {
         edit.emit(ServiceChange::Removed);
     }
     events.append(&mut edit.events);
+
+    // If the activation has just ended, only the stored service still names the machine to wake.
     let Edit { name, service, guard, .. } = edit;
     if let Some(machine) = service.activation.as_ref().or(state.activation(&name)).map(|at| at.machine.clone()) {
         state.machines.orders_changed(&machine, state.revision());
@@ -292,6 +329,7 @@ fn store_service(state: &mut State, mut edit: Edit, events: &mut Vec<Event>) {
             state.leases.free(&name.lease());
         }
     }
+
     if is_removed {
         state.services.all.remove(&name);
         state.services.extensions.remove(&name);
@@ -333,16 +371,20 @@ fn follow_host(state: &State, name: &ServiceName, at: &Activation) -> Option<Edi
             if at.ending.is_some() || host.wanted == Wanted::Running && cause.is_none() {
                 return None;
             }
+
             // The leader begins the move once a replica can take over.
             let is_primary = at.claim.is_some() || state.replication(name).is_some_and(|it| it.returning().is_some());
             if is_primary && state.stop_awaits_replica(name, &at.server) && state.successor(name, |_| true).is_err() {
                 return None;
             }
+
+            // These two causes are failures. Any other stop is deliberate.
             let mut edit = edit_service(state, name).ok()?;
             edit.service.recovering = matches!(cause, Some(Cause::NetworkLost | Cause::Dependency));
             edit.deactivate("its host is stopping");
             Some(edit)
         }
+        // The service may still run in the lost host, so the activation stays and blocks another grant.
         Placement::Expired(lost)
             if lost.token == at.server_token && lost.fence.is_none() && !SafetyRule::ServiceFence.is_disabled() =>
         {
@@ -395,6 +437,7 @@ fn check_services(state: &State) -> Result<(), String> {
             return Err(format!("service/{name}, its host and its lease contradict each other"));
         }
     }
+
     let orphan = state
         .services
         .guards

@@ -67,6 +67,8 @@ pub(crate) fn apply_timer(
         }
         TimerCommand::Trigger(name) => {
             let mut timer = find_timer(state, name)?;
+
+            // Requests that arrive before the run starts share that run, and get the same ID.
             let request = *timer.requested.get_or_insert(state.revision());
             store_timer(state, name, timer);
             events.push(Event::Timer(name.clone(), TimerEvent::Triggered));
@@ -77,6 +79,7 @@ pub(crate) fn apply_timer(
         TimerCommand::Withdraw(session) => withdraw_worker(state, *session),
         TimerCommand::Finish(session, reports) => finish_attempts(state, *session, reports, events)?,
         TimerCommand::Advance { steps, now, .. } => {
+            // An outdated step is skipped, and does not hold up the other timers.
             for step in steps {
                 advance_timer(state, step, *now);
             }
@@ -104,6 +107,7 @@ fn put_timer(
     spec.check().map_err(Refusal::Invalid)?;
     let (extension, is_same) = resolve_extension("timer", name.as_str(), state.timer_extension(name), extension)?;
     extension.check().map_err(Refusal::Invalid)?;
+
     let spec = Arc::new(spec.clone());
     let timer = match state.timer(name).cloned() {
         Some(old) if is_same && old.spec == spec => return Ok(Reply::Version(old.version)),
@@ -130,6 +134,7 @@ fn put_timer(
             entries: 0,
         },
     };
+
     let version = timer.version;
     state.timers.extensions.set(name, extension);
     store_timer(state, name, timer);
@@ -161,9 +166,12 @@ fn remove_timer(
 ) -> Result<(), Refusal> {
     let timer = find_timer(state, name)?;
     check_version("timer", name.as_str(), Some(timer.version), version)?;
+
+    // The revoked lease stays closed until the worker is fenced, so a new timer of this name cannot overlap the run.
     if timer.running().is_some() {
         revoke(state, &name.lease(), None, events)?;
     }
+
     // The revocation has added an entry.
     for number in timer.entries.saturating_sub(TIMER_HISTORY_MAX)..=timer.entries + 1 {
         state.timers.history.remove(&(name.clone(), number));
@@ -205,6 +213,8 @@ fn offer_timers(
     }
     timers.iter().try_for_each(check_name)?;
     check_max_ttl(state, state.session(session).map_or(0, |session| session.ttl_ms), 0)?;
+
+    // A delayed offer must neither replace a later one nor undo a withdrawal.
     let is_newest = state.timers.workers.get(&session).is_none_or(|worker| {
         !worker.withdrawn && matches!(worker.kind, WorkerKind::Program { sequence: last, .. } if last < sequence)
     });

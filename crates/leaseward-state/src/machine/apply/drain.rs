@@ -30,6 +30,7 @@ pub(crate) fn apply_drain(state: &mut State, command: &DrainCommand, events: &mu
     let (revision, compacted) = (state.revision(), state.compacted());
     match command {
         DrainCommand::Begin { machine, cordon, within_ms } => {
+            // A repeated drain gets a new ID and deadline, but still tracks the moves that have begun.
             let moving = state.drain(machine).map(|drain| drain.moving.clone()).unwrap_or_default();
             set_cordon(state, machine, Some(&Cordon { drains: true, ..cordon.clone() }), events)?;
             let deadline = ClusterMillis(state.elapsed().0.saturating_add(*within_ms));
@@ -41,12 +42,16 @@ pub(crate) fn apply_drain(state: &mut State, command: &DrainCommand, events: &mu
             let Some((drain, cordon)) = drain.zip(state.machine(machine).and_then(|it| it.cordoned.clone())) else {
                 return Err(Refusal::Outdated(format!("machine/{machine}: the drain has ended or was repeated")));
             };
+
+            // A failed drain moves no more servers, but the machine stays cordoned.
             if obstacles.is_some() {
                 set_cordon(state, machine, Some(&Cordon { drains: false, ..cordon }), events)?;
                 state.machines.drains.insert(machine.clone(), Arc::new(DrainProgress { has_failed: true, ..drain }));
             } else {
                 state.machines.drains.remove(machine);
             }
+
+            // An outcome is kept as long as the events of the entry that ended its drain.
             let outcomes = &mut state.machines.drain_outcomes;
             outcomes.remove_where(|(_, ended), _| *ended <= compacted);
             outcomes.insert((machine.clone(), revision), Arc::new(DrainOutcome { obstacles: obstacles.clone() }));

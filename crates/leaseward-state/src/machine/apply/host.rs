@@ -66,6 +66,8 @@ pub(super) fn check_host(state: &State, known: &Machine, open: &OpenMachine) -> 
     if state.feature_level() < ENDURANCE || SafetyRule::OtherHost.is_disabled() {
         return Ok(());
     }
+
+    // A new boot ID alone may be a reboot. Together with another address, it counts as another host.
     let record = record_of(state, &open.machine);
     let claim = record.claims.iter().find(|claim| claim.incarnation == open.incarnation);
     let is_new_boot = known.incarnation.boot_id != open.incarnation.boot_id

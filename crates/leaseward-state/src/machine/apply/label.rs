@@ -22,12 +22,15 @@ pub(crate) fn label_machine(
     check(change).map_err(Refusal::Invalid)?;
     let before = state.label_sources(name).ok_or_else(|| not_found("machine", name))?;
     let after = before.clone().changed(change);
+
+    // Overrides accumulate, so the limit on one change does not bound them.
     let sizes = after.overrides.iter().map(|(key, value)| key.len() + value.as_ref().map_or(0, String::len));
     if sizes.sum::<usize>() > META_BYTES_MAX {
         return Err(Refusal::Invalid(format!(
             "the label overrides of machine/{name} must total at most {META_BYTES_MAX} bytes: reset some first"
         )));
     }
+
     if after != before {
         edit_machine(state, name).profile.labels = after.effective();
         store_labels(state, name, after);
@@ -61,6 +64,7 @@ fn check(change: &LabelChange) -> Result<(), String> {
     if keys.clone().chain(change.set.values()).map(String::len).sum::<usize>() > META_BYTES_MAX {
         return Err(format!("the labels in one change must total at most {META_BYTES_MAX} bytes"));
     }
+
     let mut seen = BTreeSet::new();
     for key in keys {
         if key == MANAGER_LABEL.0 {
@@ -70,6 +74,7 @@ fn check(change: &LabelChange) -> Result<(), String> {
             return Err(format!("the label {key:?} is named twice: set, remove or reset it"));
         }
     }
+
     for (key, value) in &change.set {
         if key.is_empty() || key.contains(|c: char| c == '=' || c == ' ' || c.is_control()) {
             return Err(format!("invalid label key {key:?}: use a word without spaces, control characters or `=`"));

@@ -27,6 +27,8 @@ pub(crate) fn report_network(
     if sequence < latest {
         return Err(Refusal::Outdated(format!("machine/{machine} has made a later network report")));
     }
+
+    // Each report is complete, so only its differences from the previous one become events.
     let mut emit = |text, outage| events.push(Event::NetworkChanged { machine: machine.clone(), text, outage });
     let (old, new) = (state.service_faults(machine, &before), state.service_faults(machine, report));
     for link in new.values().filter(|link| old.get(link.interface) != Some(link)) {
@@ -38,6 +40,7 @@ pub(crate) fn report_network(
     for alert in report.alerts.iter().filter(|alert| !before.alerts.contains(alert)) {
         emit(alert.clone(), false);
     }
+
     state.machines.networks.insert(machine.clone(), (sequence, Arc::new(report.clone())));
     Ok(Reply::Done)
 }

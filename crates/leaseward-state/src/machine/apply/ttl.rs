@@ -32,6 +32,7 @@ pub(super) fn set_ttl(
     }
     state.machines.ttl_changes.set(name, TtlChange { sequence });
 
+    // A longer TTL is safe at once. A shorter one waits out the current TTL, on which a server's deadline may rest.
     if ttl_ms == current || ttl_ms < current && waited_ms < current && !SafetyRule::TtlWait.is_disabled() {
         return Ok(Reply::Version(current));
     }

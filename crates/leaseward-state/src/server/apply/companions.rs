@@ -73,6 +73,7 @@ pub(super) fn check_companion(
 ) -> Result<(), Refusal> {
     let invalid = |why| Err(Refusal::Invalid(why));
     match &added.with_service {
+        // Without any companion in the cluster, no server can wait for a service or move with one.
         None if state.accompanied_services().next().is_none() => return Ok(()),
         Some(service) if state.service(service).is_none_or(|found| found.removing) => {
             return invalid(format!("`with` names service/{service}, which does not exist: apply it first"));
@@ -85,8 +86,12 @@ pub(super) fn check_companion(
         }
         _ => {}
     }
+
+    // A new cycle passes through this server, so only the services that it needs can be part of one.
     let specs = Specs { state, server: Some((name, spec, added)), service: None };
     specs.needed_by(name).into_iter().try_for_each(|service| specs.check_acyclic(service))?;
+
+    // If the group's root is a companion, every member moves with the service.
     let is_pinned = |member: &&ServerName| specs.server(member).is_some_and(|(spec, _)| !spec.migrates);
     if let Some((_, Some(service))) = specs.server(group.first().copied().unwrap_or(name))
         && let Some(member) = group.iter().copied().chain([name]).find(is_pinned)
@@ -122,6 +127,7 @@ pub(crate) fn stop_companions(state: &mut State, events: &mut Vec<Event>) -> boo
             }
         }
     }
+
     let is_any = !left.is_empty();
     for (name, server, to) in left {
         send(state, &name, server, &to, events);

@@ -20,6 +20,8 @@ pub(crate) fn prepare(
 ) -> Outcome {
     let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
     let server = known_server(state, name)?;
+
+    // The server may have moved, or its machine recovered, since the leader planned this.
     let Placement::Assigned(assignment) = &server.placement else {
         return Err(outdated("the server is not assigned to a machine"));
     };
@@ -33,12 +35,15 @@ pub(crate) fn prepare(
     if state.machine(to).ok_or_else(|| not_found("machine", to))?.session.is_none() {
         return Err(outdated("the failover target is not connected"));
     }
+
     let before = server.heir.clone();
     let mut server = server.clone();
     let readiness = Readiness::Preparing;
     server.heir = Some(FailoverTarget { machine: to.clone(), token, readiness: readiness.clone() });
     store_server(state, name, server);
-    for machine in before.iter().map(|heir| &heir.machine).chain([to]) {
+
+    // A replaced target must learn that it can stop preparing.
+    for machine in before.iter().map(|target| &target.machine).chain([to]) {
         state.machines.orders_changed(machine, state.revision());
     }
     events.push(Event::ServerPrepared { server: name.clone(), machine: to.clone(), readiness });
@@ -55,13 +60,16 @@ pub(crate) fn report_prepared(
 ) -> Outcome {
     let server = known_server(state, name)?;
     let outdated = || Refusal::Outdated(format!("server/{name}: machine/{machine} is not its failover target"));
-    let heir = server.heir().filter(|heir| heir.machine == *machine && heir.token == token).ok_or_else(outdated)?;
+    let target =
+        server.heir().filter(|target| target.machine == *machine && target.token == token).ok_or_else(outdated)?;
+
     let readiness = lacking.map_or(Readiness::Ready, |what| Readiness::Lacking(cut(what)));
-    if heir.readiness == readiness {
+    if target.readiness == readiness {
         return Ok(Reply::Done);
     }
-    let heir = FailoverTarget { readiness: readiness.clone(), ..heir.clone() };
-    let server = Server { heir: Some(heir), ..server.clone() };
+
+    let target = FailoverTarget { readiness: readiness.clone(), ..target.clone() };
+    let server = Server { heir: Some(target), ..server.clone() };
     store_server(state, name, server);
     events.push(Event::ServerPrepared { server: name.clone(), machine: machine.clone(), readiness });
     Ok(Reply::Done)
@@ -70,9 +78,9 @@ pub(crate) fn report_prepared(
 /// Notifies the server's failover target that it is no longer needed.
 pub(super) fn wake_failover_target(state: &mut State, server: &Server) {
     if state.feature_level() >= TARGETS_ARE_NOTIFIED
-        && let Some(heir) = &server.heir
+        && let Some(target) = &server.heir
     {
-        state.machines.orders_changed(&heir.machine, state.revision());
+        state.machines.orders_changed(&target.machine, state.revision());
     }
 }
 
@@ -85,10 +93,10 @@ pub(crate) fn clear_failover_targets(state: &mut State, machine: &MachineName) {
         state.servers().filter(|(_, server)| runs_there(server)).map(|(name, _)| name.clone()).collect();
     for name in names {
         let Some(mut server) = state.server(&name).cloned() else { continue };
-        let heir = server.heir.take();
+        let target = server.heir.take();
         store_server(state, &name, server);
-        if let Some(heir) = heir {
-            state.machines.orders_changed(&heir.machine, state.revision());
+        if let Some(target) = target {
+            state.machines.orders_changed(&target.machine, state.revision());
         }
     }
 }

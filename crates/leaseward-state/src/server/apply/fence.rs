@@ -26,6 +26,7 @@ impl State {
                 let earned = FenceEarned { level, watchdog_ms: machine.profile.watchdog_ms };
                 (level >= server.spec.requires_fence).then(|| server.spec.effective_grace_ms(earned).is_none())
             };
+
             // Without a known machine that fits, assume the weakest one that does.
             let weakest = FenceEarned { level: server.spec.requires_fence, watchdog_ms: None };
             let known = self.machines().filter_map(|(_, machine)| lacks_grace(machine)).max();
@@ -65,20 +66,25 @@ pub(super) fn expire_server(
         cause: if why == GrantEnd::Superseded { Cause::MachineRestarted } else { Cause::MachineLost },
         fence: None,
     };
+
+    // A server may be what brings its machine down, so a loss soon after the placement counts as its failure.
     let mut server = Server::clone(server);
-    let stood_ms = state.age_ms(assignment.at, assignment.token.revision());
-    if why == GrantEnd::Expired && stood_ms < state.policy().poison_within_ms {
-        let why = format!("the machine was lost {stood_ms} ms after the server was placed on it");
+    let age_ms = state.age_ms(assignment.at, assignment.token.revision());
+    if why == GrantEnd::Expired && age_ms < state.policy().poison_within_ms {
+        let why = format!("the machine was lost {age_ms} ms after the server was placed on it");
         count_failure(state, name, &mut server, &assignment, assignment.restarts, &why, true);
     }
     server.placement = Placement::Expired(expired);
     store_server(state, name, server);
+
+    // No timer reopens a server's lease, whatever the delay. It stays closed until the instance is fenced.
     let lease = name.lease();
     if let Some(mut found) = state.lease(&lease).cloned() {
         found.state = LeaseState::Delayed { token: assignment.token, delay_ms: 0 };
         put_lease(state, &lease, found);
     }
     state.sessions.remove_lease(&lease, assignment.session, state.revision());
+
     events.push(Event::LeaseEnded { lease, token: assignment.token, why });
     events.push(Event::ServerExpired {
         server: name.clone(),
@@ -103,6 +109,8 @@ pub(crate) fn settle(
     if expired.token != token {
         return Err(outdated("the server's assignment has changed"));
     }
+
+    // A recorded proof takes precedence over the leader's, and is in the event history already.
     let Some(proof) = expired.fence.as_ref().or(fence) else {
         return Err(outdated("the previous instance is not fenced yet"));
     };
@@ -115,6 +123,11 @@ pub(crate) fn settle(
 
 /// Ends the lease of an instance that is proven dead.
 pub(super) fn free_fenced(state: &mut State, name: &ServerName, expired: &Expired, next: Option<Destination>) {
+    debug_assert!(
+        state.server(name).is_some_and(|server| server.last_token == Some(expired.token)),
+        "the fenced instance is the server's latest"
+    );
+
     set_placement(state, name, Placement::Unplaced { next });
     state.leases.free(&name.lease());
     state.machines.orders_changed(&expired.machine, state.revision());
@@ -159,6 +172,7 @@ pub(crate) fn prove_dead_on(
             _ => None,
         })
         .collect();
+
     for (name, mut expired) in expired {
         let token = expired.token;
         expired.fence = Some(proof.clone());

@@ -24,6 +24,8 @@ pub(super) fn relations_with(state: &State, name: &ServerName, spec: &ServerSpec
     let invalid = |why| Err(Refusal::Invalid(why));
     let mut relations = state.servers.relations.clone();
     relations.set(name, &indexed_options(state, spec));
+
+    // The stored relations have no cycle, so a new one must pass through this server.
     for (key, edges) in [("after", &relations.after.names), ("with", &relations.with.names)] {
         for other in edges.of(name) {
             if other == name || edges.reachable(other).contains(&name) {
@@ -34,6 +36,8 @@ pub(super) fn relations_with(state: &State, name: &ServerName, spec: &ServerSpec
             }
         }
     }
+
+    // The spec may join two groups, so every member's `anti_affinity` is checked again.
     let group = relations.group(name);
     if group.len() > GROUP_MEMBERS_MAX {
         return Err(Refusal::TooMany { what: "servers in one group".into(), max: GROUP_MEMBERS_MAX as u64 });
@@ -68,8 +72,9 @@ pub(super) fn move_group(state: &mut State, name: &ServerName, to: &Destination,
             Placement::Assigned(at) if at.machine == to.machine && at.moving.is_none() => {}
             Placement::Assigned(_) if server.wanted == Wanted::Running => send(state, &member, server, to, events),
             Placement::Unplaced { next } => {
-                let is_reason = to.cause == Cause::Grouped && next.is_none() && has_crashed;
-                *next = Some(Destination { cause: if is_reason { Cause::Crashed } else { to.cause }, ..to.clone() });
+                // The member whose crash moves the group keeps the crash as its cause.
+                let caused_move = to.cause == Cause::Grouped && next.is_none() && has_crashed;
+                *next = Some(Destination { cause: if caused_move { Cause::Crashed } else { to.cause }, ..to.clone() });
                 store_server(state, &member, server);
             }
             _ => {}
@@ -95,6 +100,8 @@ pub(super) fn send(
     to: &Destination,
     events: &mut Vec<Event>,
 ) {
+    debug_assert_eq!(server.wanted, Wanted::Running, "a stopped server is not ordered to move");
+
     let Placement::Assigned(at) = &mut server.placement else { return };
     at.moving = Some(to.clone());
     state.machines.orders_changed(&at.machine, state.revision());

@@ -22,7 +22,7 @@ use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name, is_below};
 use crate::server::spec::ServerExtension;
-use crate::server::{Failback, HookStep, Placement, Server, ServerSpec, ServerStatus, Wanted};
+use crate::server::{Failback, HookStep, Placement, Server, ServerOptions, ServerSpec, ServerStatus, Wanted};
 use crate::state::State;
 use crate::token::FencingToken;
 
@@ -45,12 +45,20 @@ pub(super) fn check_definition(
     if state.server(name).is_some() && state.is_per_machine(name) != added.per_machine {
         return Err(in_use(name, "`per_machine` cannot change: stop and remove the server, then apply the spec"));
     }
+
     let options = spec.options();
     options.after.iter().try_for_each(|other| check_nameable(state, "after", other))?;
     options.with.iter().try_for_each(|other| check_nameable(state, "with", other))?;
-    if !added.per_machine {
-        return Ok(());
-    }
+    if added.per_machine { check_per_machine(state, name, spec, &options) } else { Ok(()) }
+}
+
+/// Checks that a spec can run on every matching machine, and that its instances can be named.
+fn check_per_machine(
+    state: &State,
+    name: &ServerName,
+    spec: &ServerSpec,
+    options: &ServerOptions,
+) -> Result<(), Refusal> {
     let invalid = |why: &str| Err(Refusal::Invalid(format!("`per_machine` {why}")));
     if !spec.addresses.is_empty() {
         return invalid(&format!(
@@ -60,9 +68,11 @@ pub(super) fn check_definition(
     if spec.failback != Failback::Manual {
         return invalid("instances never move: remove `failback`");
     }
-    if options.with.is_some_and(|other| !state.is_per_machine(&other)) {
+    if options.with.as_ref().is_some_and(|other| !state.is_per_machine(other)) {
         return invalid("instances never move, so `with` must name another per-machine server: use `after` instead");
     }
+
+    // Instances are named `NAME.MACHINE`. Those names must be free, and short enough.
     if let Some((other, _)) =
         state.servers.all.iter().find(|(it, _)| is_below(it, name) && state.instance(it).is_none())
     {
@@ -128,6 +138,8 @@ fn adopt(state: &mut State, name: &ServerName, events: &mut Vec<Event>) {
 
 /// Updates an instance that is not running. Failures under the previous spec no longer count.
 fn renew(state: &mut State, name: &ServerName, events: &mut Vec<Event>) {
+    debug_assert!(state.server(name).and_then(Server::assignment).is_none(), "an instance stops before its update");
+
     adopt(state, name, events);
     let Some(mut server) = state.server(name).cloned() else { return };
     server.failures.clear();
@@ -150,7 +162,7 @@ fn finish(state: &mut State, of: &ServerName, events: &mut Vec<Event>) {
     }
 }
 
-fn may_be_alive(server: &Server) -> bool {
+pub(super) fn may_be_alive(server: &Server) -> bool {
     matches!(server.placement, Placement::Assigned(_) | Placement::Expired(_))
 }
 
@@ -166,11 +178,13 @@ pub(super) fn redefine(state: &mut State, of: &ServerName, events: &mut Vec<Even
     for name in names(state, of) {
         let Some((server, instance)) = state.server(&name).zip(state.instance(&name)) else { continue };
         let (Some((spec, _)), status) = (derive(state, instance), &instance.status) else { continue };
+
         // A wrong check kills every instance that gets it, so it goes on trial like a new command.
         let is_alike = server.spec.runs_alike(&spec) && server.spec.check == spec.check;
         let is_failing = status.has_failed || matches!(server.placement, Placement::Failed { .. });
         let is_queued = status.is_outdated && (status.restart.is_some() || is_failing);
         let is_outdated = !is_alike || is_queued || is_failing && server.spec != spec;
+
         // A stuck teardown needs the corrected hook now.
         let is_stuck = server.assignment().is_some_and(
             |at| matches!(&at.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name()),
@@ -179,6 +193,9 @@ pub(super) fn redefine(state: &mut State, of: &ServerName, events: &mut Vec<Even
         if !is_outdated || is_stuck {
             adopt(state, &name, events);
         }
+
+        // A trial ends if its spec is superseded or its machine no longer matches. Its failure then no longer halts the
+        // update.
         edit(state, &name, |it| {
             it.is_outdated = is_outdated;
             it.is_on_trial &= is_selected && !is_outdated;
@@ -201,6 +218,8 @@ pub(super) fn follow_report(
         report,
         ServerReport::Crashed { .. } | ServerReport::NotStarted { .. } | ServerReport::Dead { failure: Some(_), .. }
     );
+
+    // The run that was stopped for the update has ended, so the spec can change without a restart in place.
     if status.replaces == Some(token) && state.server(name).is_some_and(|it| it.assignment().is_none()) {
         renew(state, name, events);
     } else if status.is_on_trial && is_failure {
@@ -296,23 +315,31 @@ pub(crate) fn step_instances(state: &mut State, command: &InstanceCommand, event
     let outdated = || Refusal::Outdated(format!("server/{of}: the spec, an instance or its service has changed"));
     let require = |holds: bool| if holds { Ok(()) } else { Err(outdated()) };
     require(state.is_per_machine(of) && known_server(state, of)?.modified <= *seen)?;
+
     let all = state.instances(of);
     let find = |name: &ServerName| {
         all.iter().find(|it| it.0 == name).map(|(_, server, it)| (*server, &it.status)).ok_or_else(outdated)
     };
+
+    // An update waits after a failed trial, and while another instance is still stopping for it.
     let is_held = all.iter().any(|(_, server, Instance { status, .. })| {
         status.has_failed
             || !server.is_staying() && server.assignment().is_some_and(|at| Some(at.token) == status.replaces)
     });
-    let services_stay = state.services().all(|(_, it)| it.modified <= *seen || !it.spec.candidates.contains(of));
+
+    // A service may have moved to the instance that the leader chose to stop.
+    let are_services_unchanged =
+        state.services().all(|(_, it)| it.modified <= *seen || !it.spec.candidates.contains(of));
+
     match action {
         InstanceAction::Create(machines) => {
             require(machines.iter().filter_map(|machine| create(state, of, machine, events)).count() > 0)?;
         }
         InstanceAction::Update(name) => {
             let (server, status) = find(name)?;
-            require(status.is_outdated && !is_held && services_stay && !state.is_paused(name))?;
+            require(status.is_outdated && !is_held && are_services_unchanged && !state.is_paused(name))?;
             match server.assignment().map(|at| (at.token, at.moving.is_some())) {
+                // `follow_report` passes on the spec once the run with this token has ended.
                 Some((token, is_restarting)) => {
                     if !is_restarting {
                         restart_server(state, name, events)?;
@@ -327,7 +354,7 @@ pub(crate) fn step_instances(state: &mut State, command: &InstanceCommand, event
             finish(state, of, events);
         }
         InstanceAction::Park(name) => {
-            require(find(name)?.0.wanted == Wanted::Running && services_stay && !state.is_paused(name))?;
+            require(find(name)?.0.wanted == Wanted::Running && are_services_unchanged && !state.is_paused(name))?;
             edit(state, name, |it| it.is_parked = true);
             change_wanted(state, name, Wanted::Stopped, events)?;
         }

@@ -35,15 +35,20 @@ impl DocRow for TriedMachines {
 
 pub(crate) fn rearrange(state: &mut State, command: &Rearrange, events: &mut Vec<Event>) -> Outcome {
     let Rearrange { room_for, departures, .. } = command;
+
+    // All departures are checked before any begins, so that no server is displaced for only part of the capacity.
     if let Some((name, machine)) = room_for {
         check_wanted(state, name, Some(machine))?;
     }
     departures.iter().try_for_each(|departure| check_departure(state, departure))?;
+
+    // A record is needed while the history has its events, and until its server has started again.
     for key @ (name, revision) in state.servers.planned_moves.clone().keys() {
         if *revision <= state.compacted() && !state.has_not_started_since(name, *revision) {
             state.servers.planned_moves.remove(key);
         }
     }
+
     for Departure { server: name, to, .. } in departures {
         let Some(server) = state.server(name).cloned() else { continue };
         let next = to.clone().map(|machine| Destination { machine, cause: Cause::Moved, back_to: None });
@@ -51,6 +56,8 @@ pub(crate) fn rearrange(state: &mut State, command: &Rearrange, events: &mut Vec
             let key = (name.clone(), state.revision());
             let planned = PlannedMove { room_for: room_for.clone(), stops: to.is_none() };
             state.servers.planned_moves.insert(key, Arc::new(planned));
+
+            // A preempted server is ordered to stop as for a restart. `record_stop` then drops this destination.
             let next = next.unwrap_or(Destination { machine, cause: Cause::Dependency, back_to: None });
             send(state, name, server, &next, events);
         } else if matches!(server.placement, Placement::Unplaced { .. }) {
@@ -116,6 +123,8 @@ pub(super) fn record_try(state: &mut State, name: &ServerName, server: &Server, 
     } else {
         server.failures.len() >= FAILURES_KEPT_MAX
     };
+
+    // The least recently tried machine comes first. A short series clears the list.
     let mut machines = Vec::new();
     if is_long && state.feature_level() >= REPLICAS {
         machines.extend(state.tried_machines(name).iter().filter(|known| state.machine(known).is_some()).cloned());

@@ -31,6 +31,7 @@ pub(crate) fn report_server(
     events: &mut Vec<Event>,
 ) -> Outcome {
     let server = known_server(state, name)?;
+
     // A certificate proves the death of the instance that it names, of no other.
     let given = match report {
         ServerReport::Dead { certificate, .. } if certificate.token != token => certificate.token,
@@ -40,6 +41,7 @@ pub(crate) fn report_server(
     if given != token {
         return Err(stale());
     }
+
     match &server.placement {
         Placement::Assigned(assignment) if assignment.token == token => {
             let (server, assignment) = (server.clone(), assignment.clone());
@@ -47,6 +49,7 @@ pub(crate) fn report_server(
             follow_report(state, name, token, report, events);
             Ok(Reply::Done)
         }
+        // The lease has ended, so only a proof of death still matters.
         Placement::Expired(expired) if expired.token == token => {
             let proof = match report {
                 ServerReport::Dead { certificate, .. } if certificate.token == token => {
@@ -55,6 +58,8 @@ pub(crate) fn report_server(
                 ServerReport::Absent => FenceProof::Swept,
                 _ => return Err(stale()),
             };
+
+            // The first proof stands. A further one succeeds, so that the agent can safely repeat its report.
             if expired.fence.is_none() {
                 let mut expired = expired.clone();
                 expired.fence = Some(proof.clone());
@@ -77,6 +82,8 @@ fn report_assigned(
     report: &ServerReport,
     events: &mut Vec<Event>,
 ) {
+    debug_assert_eq!(server.last_token, Some(assignment.token), "only the latest instance is assigned");
+
     let machine = assignment.machine.clone();
     let reported = |status: &ServerStatus| Event::ServerReported {
         server: name.clone(),
@@ -84,19 +91,23 @@ fn report_assigned(
         token: assignment.token,
         status: status.clone(),
     };
+
     match report {
         ServerReport::Status { status, restarts } => {
             if assignment.status == *status && assignment.restarts == *restarts {
                 return;
             }
+
             // A further stop request does not unblock a teardown.
             let is_stuck =
                 matches!(&assignment.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name());
             if is_stuck && *status == ServerStatus::Stopping && state.feature_level() >= crate::feature::QUERIES {
                 return;
             }
+
             events.push(reported(status));
             mark_idle(state, name, status);
+
             // A new run has a higher count. If its agent restarted meanwhile, the first report says that it is running.
             let may_be_first = match status {
                 ServerStatus::Running { .. } => state.feature_level() >= crate::feature::PROBLEMS,
@@ -105,6 +116,8 @@ fn report_assigned(
             if may_be_first && *restarts > assignment.restarts {
                 restart_dependents(state, name, events);
             }
+
+            // The first passed check completes a move, so a later failure no longer rolls it back.
             assignment.status = status.clone();
             assignment.restarts = *restarts;
             if matches!(status, ServerStatus::Running { .. }) {
@@ -113,13 +126,17 @@ fn report_assigned(
             }
             server.placement = Placement::Assigned(assignment);
         }
+        // The agent restarts the server in place, so the assignment and its token remain.
         ServerReport::Crashed { restarts, why } => {
             let status = ServerStatus::Restarting { why: cut(why) };
             if assignment.status == status && assignment.restarts == *restarts {
                 return;
             }
+
             events.push(reported(&status));
             restart_dependents(state, name, events);
+
+            // `restarts` numbers the attempt that follows, so the one before it has failed.
             count_failure(state, name, &mut server, &assignment, restarts.saturating_sub(1), why, false);
             assignment.status = status;
             assignment.restarts = *restarts;
@@ -132,6 +149,7 @@ fn report_assigned(
             record_stop(state, name, server, assignment, failure.as_deref(), Some(certificate), events);
             return;
         }
+        // The next owner of the floating addresses wakes these clients.
         ServerReport::Clients(clients) => {
             let mut clients = clients.clone();
             clients.truncate(CLIENTS_KEPT_MAX);
@@ -140,6 +158,8 @@ fn report_assigned(
             }
             server.clients = clients;
         }
+        // These two free the lease without a certificate. The agent has retired the token before it reports, so no
+        // instance can start under it later.
         ServerReport::Absent => {
             record_stop(state, name, server, assignment, None, None, events);
             return;
@@ -150,6 +170,7 @@ fn report_assigned(
             return;
         }
     }
+
     store_server(state, name, server);
 }
 
@@ -175,10 +196,13 @@ fn record_stop(
     let next = assignment.moving.clone().or(back).filter(|_| state.preempted_by(name).is_none());
     server.placement = Placement::Unplaced { next };
     store_server(state, name, server);
+
+    // The instance is proven dead, so the lease needs no grace period.
     state.sessions.remove_lease(&name.lease(), assignment.session, state.revision());
     state.leases.free(&name.lease());
     state.machines.orders_changed(&assignment.machine, state.revision());
     events.push(Event::LeaseEnded { lease: name.lease(), token: assignment.token, why: GrantEnd::Released });
+
     let exit = certificate.map_or_else(
         || "no instance was running on the machine".to_owned(),
         |certificate| certificate.exit.to_string(),
@@ -205,6 +229,8 @@ pub(super) fn count_failure(
     if server.failures.iter().any(counted) {
         return;
     }
+
+    // `record_try` needs the history without this failure.
     if !machine_lost {
         record_try(state, name, server, &assignment.machine);
     }
@@ -216,6 +242,7 @@ pub(super) fn count_failure(
         why: cut(why),
         machine_lost,
     });
+
     let was_stable = assignment.ready && state.age_ms(assignment.at, assignment.token.revision()) >= STABLE_AFTER_MS;
     let policy = &server.spec.restart;
     if was_stable && policy.cluster == 0 && policy.in_place == 0 && server.spec.has_options() {
@@ -225,6 +252,7 @@ pub(super) fn count_failure(
         server.failures.retain(|failure| failure.machine_lost || seen.insert(failure.machine.clone()));
         server.failures.reverse();
     }
+
     let surplus = server.failures.len().saturating_sub(FAILURES_KEPT_MAX);
     server.failures.drain(..surplus);
 }

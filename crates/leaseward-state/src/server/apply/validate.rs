@@ -21,12 +21,15 @@ pub(super) fn check_addresses(
             )));
         }
     }
+
     for (ip, prefix) in &added.prefixes {
         let is_own = spec.addresses.iter().any(|address| address.ip.parse() == Ok(*ip));
         if !is_own || !(1..if ip.is_ipv4() { 32 } else { 128 }).contains(prefix) {
             return Err(Refusal::Invalid(format!("{ip}/{prefix} is not the subnet of an address of server/{name}")));
         }
     }
+
+    // Only the server's lease keeps an address on one machine, so two servers cannot share one.
     for (i, address) in spec.addresses.iter().enumerate() {
         let has = |spec: &ServerSpec| spec.addresses.iter().any(|other| other.ip == address.ip);
         if spec.addresses[..i].iter().any(|other| other.ip == address.ip) {

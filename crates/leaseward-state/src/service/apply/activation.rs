@@ -47,7 +47,7 @@ impl Edit {
     }
 
     /// Adds the outcome of a round to the history. The service has no activation then.
-    pub(super) fn note(&mut self, outcome: &str) {
+    pub(super) fn emit_round_outcome(&mut self, outcome: &str) {
         self.emit(ServiceChange::Inactive(cut(outcome)));
     }
 
@@ -56,9 +56,13 @@ impl Edit {
     }
 
     pub(super) fn redefine(&mut self, spec: &ServiceSpec, candidates: &[ServerName], is_same_extension: bool) {
+        debug_assert!(!spec.candidates.is_empty(), "a validated spec has a candidate");
+
         if is_same_extension && *self.service.spec == *spec {
             return;
         }
+
+        // The failures of the old spec say nothing about the new one.
         self.service.spec = Arc::new(spec.clone());
         self.service.version += 1;
         self.service.failures.clear();
@@ -67,6 +71,7 @@ impl Edit {
             self.service.home = candidates.first().unwrap_or(&spec.candidates[0]).clone();
         }
         self.emit(ServiceChange::Defined(self.service.version));
+
         match &mut self.service.activation {
             Some(at) if !candidates.contains(&at.server) => self.deactivate("its host is no longer a candidate"),
             Some(at) if at.spec.activates_alike(spec) => at.spec = Arc::clone(&self.service.spec),
@@ -75,9 +80,11 @@ impl Edit {
     }
 
     pub(super) fn report(&mut self, attempt: u32, report: &ServiceReport) -> Result<(), Refusal> {
+        // Once the host is being killed, only its proof of death ends the activation.
         let outdated = self.outdated();
         let Some(at) = self.service.activation.as_mut().filter(|at| !at.fencing) else { return Err(outdated) };
         let (is_activating, is_ending) = (at.active_since.is_none(), at.ending.is_some());
+
         match report {
             ServiceReport::Claim if at.claim.is_none() => {
                 at.claim = Some(attempt);
@@ -90,6 +97,7 @@ impl Edit {
                 at.active_since = Some(self.now);
                 self.emit(ServiceChange::Activated);
             }
+            // `activate` was never executed, so there is nothing to deactivate.
             ServiceReport::NotStarted(why) if is_activating => {
                 self.service.recovering |= !is_ending;
                 self.count_failure(why);
@@ -102,8 +110,10 @@ impl Edit {
             }
             ServiceReport::Unhealthy(why) if !is_ending => self.fail(why),
             ServiceReport::Deactivated if is_ending => self.finish("deactivate succeeded"),
+            // The service may still be active, and only killing the host is sure to end it.
             ServiceReport::DeactivateFailed(why) if is_ending => self.fence(why),
             ServiceReport::HostExited if is_ending => self.finish("its host exited"),
+            // The service died with its host. The grant remains, for the host's next start attempt to claim.
             ServiceReport::HostExited => {
                 (at.claim, at.active_since) = (None, None);
                 self.emit(ServiceChange::HostExited);
@@ -149,6 +159,8 @@ impl Edit {
 
     /// Ends the activation. The caller knows that nothing of it runs.
     pub(super) fn finish(&mut self, why: &str) {
+        debug_assert!(self.service.activation.is_some(), "an activation ends only once");
+
         self.emit(ServiceChange::Inactive(cut(why)));
         self.service.activation = None;
     }
@@ -161,6 +173,8 @@ impl Edit {
 
     fn fence(&mut self, why: &str) {
         if let Some(at) = &mut self.service.activation {
+            debug_assert!(at.ending.is_some(), "a host is killed only after a request to deactivate");
+
             at.fencing = true;
             // A move that kills its host is the operator's doing, and does not repeat itself.
             if self.service.recovering && at.spec == self.service.spec {

@@ -24,10 +24,13 @@ pub(crate) fn apply_replica(state: &mut State, command: &ReplicaCommand, events:
     let name = &command.service;
     let mut record = state.replication(name).cloned().unwrap_or_default();
     let outdated = || Refusal::Outdated(format!("service/{name} or its candidates have changed"));
+
     let edit = match &command.action {
         ReplicaAction::Force { to } => {
             let edit = move_service(state, name, to)?;
             let stays = state.activation(name).is_some_and(|at| at.server == *to && at.ending.is_none());
+
+            // The operator accepts the data of the current instance, so a restart voids the choice.
             if state.has_position(name) && !stays {
                 record.forced = record.replicas.get(to).and_then(|it| it.run.clone());
                 record.winner = None;
@@ -53,6 +56,8 @@ pub(crate) fn apply_replica(state: &mut State, command: &ReplicaCommand, events:
             edit_service(state, name)?
         }
     };
+
+    // The record is completed from the stored service, so the service is stored first.
     store_service(state, edit, events);
     store(state, name, record);
     Ok(Reply::Done)
@@ -71,15 +76,18 @@ fn roll_back(state: &State, record: &mut Replication, edit: &mut Edit, why: &str
         let failure = edit.service.failures.entry(target).or_default();
         (failure.count, failure.token, failure.why) = (failure.count.saturating_add(1), token, cut(why));
     }
-    edit.note(&format!("stopped waiting for a new primary: {why}"));
+    edit.emit_round_outcome(&format!("stopped waiting for a new primary: {why}"));
     Some(())
 }
 
 fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResult, is_paused: bool) -> Option<()> {
     let is_first = record.is_first();
+
+    // A result counts only for the instance and the request that it answers.
     let replica = record.replicas.get_mut(&run.server);
     let replica = replica.filter(|it| it.run.as_ref() == Some(run) && it.duty == Some(duty))?;
     replica.error = None;
+
     match (duty, result) {
         (Duty::Check(_), DutyResult::Failed(why)) => {
             (replica.fault, replica.lag) = (Some(cut(why)), None);
@@ -97,6 +105,8 @@ fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResu
             if !record.is_recorded {
                 (record.floor, record.is_recorded) = (position, true);
             }
+
+            // This position was read after these replicas had stopped, and none is ahead of its primary.
             for stopped in record.replicas.values_mut().filter(|it| it.is_stopped) {
                 (stopped.bound, stopped.is_stale) = (Some(lowest(position, stopped.bound)), true);
             }
@@ -106,6 +116,7 @@ fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResu
             let is_excused = is_first || replica.won_with.is_some() || SafetyRule::Descendant.is_disabled();
             replica.is_diverged = matches!(result, DutyResult::Diverged(_)) && !is_excused;
 
+            // A failed `activate` may have raised the history without adding a write.
             let position = lowest(position, replica.won_with);
             (replica.position, replica.bound) = (Some(position), Some(position));
             // The old primary of a planned move has every write, so the other candidates need not report.
@@ -125,13 +136,17 @@ fn lowest(position: Position, limit: Option<Position>) -> Position {
 
 /// Records the winner of the round, if the service has one.
 pub(super) fn promote(state: &mut State, edit: &mut Edit, to: &ServerName) -> Result<(), Refusal> {
+    debug_assert!(edit.service.activation.is_none(), "a round is won only while the service is inactive");
+
     let Some(added) = state.service_extension(&edit.name).filter(|it| it.position.is_some()) else { return Ok(()) };
     let record = state.replication(&edit.name).filter(|it| it.may_promote(to, added.may_miss));
     let mut record = record.ok_or_else(|| edit.outdated())?.clone();
+
     record.forced.take_if(|run| run.server != *to);
     let how = if record.forced.is_some() { "is promoted by force" } else { "wins the round" };
     let missing = record.missing().flat_map(|(name, _)| [", without ", name.as_str()]).collect::<String>();
-    edit.note(&format!("{to} {how}: {}{missing}", record.describe_positions()));
+    edit.emit_round_outcome(&format!("{to} {how}: {}{missing}", record.describe_positions()));
+
     if let Some(winner) = record.replicas.get_mut(to) {
         (record.winner, winner.won_with) = (winner.run.clone(), winner.position);
     }
@@ -153,6 +168,8 @@ pub(super) fn redefine(state: &mut State, name: &ServiceName, new: &ServiceExten
     let (Some(mut record), Some(old)) = (state.replication(name).cloned(), state.service_extension(name)) else {
         return;
     };
+
+    // Positions from different commands may not be comparable. The new epoch voids the reports in flight.
     if old.position.as_ref().map(|it| &it.command) != new.position.as_ref().map(|it| &it.command) {
         (record.is_recorded, record.reached, record.epoch) = (false, None, state.revision());
         for replica in record.replicas.values_mut() {
@@ -160,10 +177,12 @@ pub(super) fn redefine(state: &mut State, name: &ServiceName, new: &ServiceExten
             (replica.bound, replica.won_with) = (None, None);
         }
     }
+
     if old.follow.as_ref().map(|it| &it.command) != new.follow.as_ref().map(|it| &it.command) {
         record.primary.iter_mut().for_each(|it| it.since = state.revision());
         record.replicas.values_mut().for_each(ReplicaRecord::reset_following);
     }
+
     for run in record.replicas.values().filter_map(|it| it.run.as_ref()) {
         state.machines.orders_changed(&run.machine, state.revision());
     }
@@ -207,6 +226,8 @@ fn store(state: &mut State, name: &ServiceName, record: Replication) {
     if *old == new {
         return;
     }
+
+    // Comparing in both directions finds the replicas that were added, and those that were removed.
     for (one, other) in [(&*old, &new), (&new, &*old)] {
         let changed = one.replicas.iter().filter(|(server, it)| {
             other.replicas.get(*server).is_none_or(|was| (was.duty, &was.run) != (it.duty, &it.run))

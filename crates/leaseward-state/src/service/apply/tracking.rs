@@ -17,12 +17,15 @@ use crate::state::State;
 pub(super) fn track(state: &State, name: &ServiceName, mut record: Replication) -> Option<Replication> {
     let service = state.service(name)?;
     let added = state.service_extension(name).filter(|it| it.position.is_some() || it.follow.is_some())?;
+
     // After a restore, the service may have moved since the activation that the backup knows.
     let at = service.activation.as_ref().filter(|at| at.token.generation() == state.generation());
     let claimed = at.and_then(|at| {
         let (server, machine) = (at.server.clone(), at.machine.clone());
         Some((at, HostRun { server, machine, token: at.server_token, attempt: at.claim? }))
     });
+
+    // The order matters: later steps read the instances, and the duties name the epoch that earlier steps advance.
     let tracker = Tracker { state, service, added, candidates: state.service_candidates(&service.spec), claimed };
     tracker.instances(&mut record);
     tracker.primary(&mut record);
@@ -31,6 +34,8 @@ pub(super) fn track(state: &State, name: &ServiceName, mut record: Replication) 
     tracker.round(&mut record);
     tracker.limits(&mut record);
     tracker.duties(&mut record);
+
+    // A return postpones the old primary's stop, so it lasts only while that server can still get the service.
     let returns = record.returning().is_some_and(|HostRun { server, .. }| {
         let can_win = tracker.candidates.contains(server) && (!record.is_open || record.may_promote(server, 0));
         can_win && !service.recovering && state.stop_awaits_replica(name, server)
@@ -59,9 +64,11 @@ impl Tracker<'_> {
 
     /// Adds the new candidates, and voids what was reported for an instance that has ended.
     fn instances(&self, record: &mut Replication) {
+        // Without a known primary, any candidate may have data. One that is added later starts with none.
         for name in &self.candidates {
             record.replicas.entry(name.clone()).or_default().may_have_data |= record.primary.is_none();
         }
+
         for (name, replica) in &mut record.replicas {
             let run = self.state.server(name).and_then(Server::assignment).and_then(|at| {
                 let run = HostRun {
@@ -77,6 +84,8 @@ impl Tracker<'_> {
                     _ => None,
                 }
             });
+
+            // A server may lose its data in a restart.
             if replica.run != run {
                 (replica.run, replica.error) = (run, None);
                 replica.reset_following();
@@ -94,10 +103,13 @@ impl Tracker<'_> {
         if record.primary.as_ref().is_some_and(|it| it.token == at.token && it.run == *run) {
             return;
         }
+
+        // The winning position is the floor until the primary reports its own. A forced promotion may lower it.
         let won_with = record.replicas.get(&run.server).and_then(|it| it.won_with);
         if record.forced.take_if(|forced| forced == run).is_some() || won_with.is_some() {
             record.floor = won_with.unwrap_or_default();
         }
+
         // A former candidate is not told of another primary, so it receives nothing more.
         let has_moved = record.primary.as_ref().is_none_or(|it| it.run.server != run.server);
         record.replicas.retain(|name, _| !has_moved || *name == run.server || self.candidates.contains(name));
@@ -105,6 +117,7 @@ impl Tracker<'_> {
             replica.reset_following();
             replica.won_with = None;
         }
+
         record.reached = None;
         record.primary = Some(Primary { run: run.clone(), token: at.token, since: self.state.revision() });
         (record.is_recorded, record.is_restored, record.epoch) = (false, false, self.state.revision());
@@ -122,12 +135,15 @@ impl Tracker<'_> {
                 // Like a last primary, a winner that dies during `activate` is not awaited for its own writes.
                 replica.bound.take_if(|_| is_active || *name != at.server);
             } else if is_active && !replica.is_stopped {
+                // Its bound must be read after the stop, so the new epoch voids earlier reads.
                 (replica.is_stopped, record.epoch) = (true, self.state.revision());
             }
         }
+
         record.replicas.retain(|name, replica| match replica.bound {
             _ if self.candidates.contains(name) => true,
             _ if !replica.may_have_data || self.added.position.is_none() => false,
+            // It can receive no more writes, so the floor can stand in for it.
             Some(bound) if !self.may_run(name) => {
                 record.floor = record.floor.max(bound);
                 false
@@ -148,10 +164,13 @@ impl Tracker<'_> {
             record.switchover =
                 is_planned.then(|| Switchover { from: run.clone(), is_abandoned: false, returns: false });
         }
+
         record.switchover = record.switchover.take().filter(|Switchover { from, is_abandoned, .. }| {
             let lasts = assigned(&from.server, from.token).is_some() && (!is_abandoned || record.is_running(from));
             lasts && self.added.position.is_some() && !SafetyRule::MoveCatchUp.is_disabled()
         });
+
+        // The old spec is needed only while that instance waits for its restart.
         record.held_spec.take_if(|(server, token, _)| {
             assigned(server, *token).is_none() || self.state.server(server).is_some_and(Server::is_staying)
         });
@@ -167,6 +186,8 @@ impl Tracker<'_> {
         if record.is_open == is_open {
             return;
         }
+
+        // A position counts only in the round in which it was read.
         (record.is_open, record.epoch) = (is_open, self.state.revision());
         record.replicas.values_mut().for_each(ReplicaRecord::reset_position);
         // An operator accepts a loss for one attempt.
@@ -195,6 +216,7 @@ impl Tracker<'_> {
         let is_feeding = record.is_open && record.leaving().is_some_and(|from| record.is_running(from));
         // A deactivation breaks every follower's link, which needs no repair.
         let must_check = self.added.follow_check.is_some() && activated.is_some_and(|(at, _)| at.ending.is_none());
+
         for (name, replica) in &mut record.replicas {
             let is_follower = self.added.follow.is_some() && self.candidates.contains(name);
             let primary = record.primary.as_ref().filter(|it| is_follower && it.run.server != *name);

@@ -24,6 +24,9 @@ use crate::token::{SessionId, UnixMillis};
 pub(super) fn advance_timer(state: &mut State, step: &Step, now: UnixMillis) -> Option<()> {
     let name = &step.timer;
     let mut timer = state.timer(name).filter(|timer| timer.modified == step.seen)?.clone();
+
+    // An unfinished run allows only its own retry. A new run must consume its due time or its request in this same
+    // step, so that it cannot start twice.
     if let Some(start) = step.start {
         let is_pending = match (&timer.run, start.occurrence) {
             (Some(run), occurrence) => run.attempt.occurrence == occurrence,
@@ -33,6 +36,8 @@ pub(super) fn advance_timer(state: &mut State, step: &Step, now: UnixMillis) -> 
         is_pending.then_some(())?;
         timer.run = Some(start_attempt(state, name, &timer, start, now)?);
     }
+
+    // Nothing below can fail, so a step is never applied in part.
     if let Some(skipped) = step.skipped {
         record_timer_entry(state, name, &mut timer, HistoryEntry::Skipped(skipped));
     }
@@ -46,6 +51,8 @@ pub(super) fn advance_timer(state: &mut State, step: &Step, now: UnixMillis) -> 
 
 fn start_attempt(state: &mut State, name: &TimerName, timer: &Timer, start: Start, now: UnixMillis) -> Option<Run> {
     let (Start { occurrence, worker: session }, lease) = (start, name.lease());
+
+    // A lease that is held or delayed means that an earlier attempt may still run.
     let lock_delay_ms = state.worker_grace_ms(session, name, &timer.spec).filter(|_| state.lease(&lease).is_none())?;
     let worker = state.worker_name(session)?.to_owned();
     let holder = worker.clone();
@@ -67,13 +74,18 @@ pub(super) fn finish_attempts(
     if reports.iter().any(|report| report.result.output.len() > TIMER_OUTPUT_BYTES_MAX) {
         return Err(Refusal::Invalid(format!("a run's output must be at most {TIMER_OUTPUT_BYTES_MAX} bytes")));
     }
+
     for AttemptReport { timer, token, result } in reports {
+        // A repeated or late report must not end a later attempt.
         let lease = timer.lease();
         let grant = state.lease(&lease).and_then(Lease::grant);
         let is_own = grant.is_some_and(|grant| (grant.session, grant.token) == (session, *token));
         if !is_own || state.timer(timer).and_then(Timer::running).is_none() {
             continue;
         }
+
+        // A lost attempt may still run, so its lease is delayed, and the `grant_ended` hook records the loss. Any other
+        // attempt ends before its grant, so that the hook finds none and the lease is free at once.
         if result.outcome == Outcome::Lost {
             end_grant(state, &lease, GrantEnd::Revoked, ttl_ms, events);
         } else {
@@ -94,7 +106,11 @@ pub(super) fn end_attempt(
     let Some((name, timer)) = state.timer_of(lease) else { return false };
     let Some(run) = timer.running().cloned() else { return false };
     let (name, mut timer, outcome) = (name.clone(), timer.clone(), result.outcome);
+
+    // Only failures use up `retries`. Lost and interrupted attempts have their own limit, because the run may be what
+    // kills its workers.
     let failures = run.failures.saturating_add(outcome.is_failure().into());
+    debug_assert!(failures <= run.attempt.number, "each attempt fails at most once");
     let is_bad = outcome != Outcome::Succeeded;
     let is_stopped = state.is_attempt_stopped(&name, run.attempt.token);
     let retried = is_bad
@@ -105,6 +121,8 @@ pub(super) fn end_attempt(
     let entry = HistoryEntry::Attempt { attempt: run.attempt.clone(), result, retried };
     record_timer_entry(state, &name, &mut timer, entry);
     timer.run = retried.then_some(Run { ended: Some(outcome), failures, ..run });
+
+    // Only the last attempt decides whether the timer is failing, and not if an operator cut it short.
     let is_cut_short = is_stopped && matches!(outcome, Outcome::Interrupted | Outcome::Lost);
     if is_bad && !retried && !is_cut_short {
         raise(state, Notification::new(EventKind::TimerFailed, "timer", name.as_str()).because(outcome.as_str()));

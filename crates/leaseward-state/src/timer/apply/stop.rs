@@ -22,18 +22,23 @@ impl DocRow for StoppedRuns {
 
 pub(crate) fn stop_run(state: &mut State, name: &TimerName, only: Option<Occurrence>) -> Outcome {
     let timer = find_timer(state, name)?;
-    let is_meant = |run: Occurrence| only.is_none_or(|only| only == run);
-    let Some(token) = timer.run.as_ref().filter(|run| is_meant(run.attempt.occurrence)).map(|run| run.attempt.token)
+    let is_selected = |run: Occurrence| only.is_none_or(|only| only == run);
+    let Some(token) = timer.run.as_ref().filter(|run| is_selected(run.attempt.occurrence)).map(|run| run.attempt.token)
     else {
-        let Some(request) = timer.requested.filter(|request| is_meant(Occurrence::Manual(*request))) else {
+        // No such run has started, but its request may be waiting.
+        let Some(request) = timer.requested.filter(|request| is_selected(Occurrence::Manual(*request))) else {
             return Ok(Reply::Done);
         };
         store_timer(state, name, Timer { requested: None, ..timer });
         return Ok(Reply::Version(request.0));
     };
+
+    // Dropping the attempts that have left the history keeps the record bounded.
     let kept = state.timer_history(name).filter_map(token_of).filter(|it| state.is_attempt_stopped(name, *it));
     let attempts: BTreeSet<_> = kept.chain([token]).collect();
     state.timers.stops.set(name, StoppedRuns { attempts });
+
+    // A run that waits for a retry has no worker to report its end, so it ends here.
     if timer.running().is_none() {
         record_no_retry(state, name, token);
         store_timer(state, name, Timer { run: None, ..timer });
