@@ -10,7 +10,7 @@ declare -A voter_pid
 leave_out() { echo "left out: $1"; exit 0; }
 passed() { printf 'ok  %3d s  %s\n' $SECONDS "$*"; }
 fail() { echo "FAILED  $*" >failure; exit 1; }
-leaseward() { "$LEASEWARD_BINARY" "$@"; }
+leaseward() { "$LEASEWARD_BIN" "$@"; }
 
 report_failure() {
     tail -n "${LEASEWARD_LOG_LINES:-20}" ./*.log | cut -c-400 || true
@@ -33,7 +33,7 @@ isolate() {
 
     local target binary package
     target=$(realpath -m "${CARGO_TARGET_DIR:-$(dirname "$0")/../../target}")
-    binary=$(realpath -m "${LEASEWARD_BINARY:-$target/debug/leaseward}")
+    binary=$(realpath -m "${LEASEWARD_BIN:-$target/debug/leaseward}")
     package=$target/clients/$1-$2
     unshare --net --pid --fork --mount-proc true 2>/dev/null || leave_out "the namespaces need root"
     hash curl ip jq openssl 2>/dev/null || leave_out "all of it needs curl, iproute2, jq and openssl"
@@ -52,7 +52,7 @@ isolate() {
     # The first process of a namespace ignores SIGTERM, but SIGKILL for unshare ends the whole namespace.
     trap 'jobs -p | xargs -r kill -KILL 2>/dev/null; wait 2>/dev/null; rm -rf "$work"' EXIT
     # The empty environment keeps out the caller's proxies, contexts and kubeconfig.
-    env -i PATH="$package/bin:$PATH" HOME="$work" LC_ALL=C.UTF-8 LEASEWARD_WORK="$work" LEASEWARD_BINARY="$binary" \
+    env -i PATH="$package/bin:$PATH" HOME="$work" LC_ALL=C.UTF-8 LEASEWARD_WORK="$work" LEASEWARD_BIN="$binary" \
         LEASEWARD_LOG_LINES="${LEASEWARD_LOG_LINES:-}" \
         unshare --net --pid --fork --mount-proc --kill-child bash "$(realpath "$0")" &
     # Unlike a foreground command, `wait` lets a signal end this script at once.
@@ -77,7 +77,7 @@ prints() {
 }
 
 start_voter() {
-    "$LEASEWARD_BINARY" agent --config "$1.toml" >>"$1.log" 2>&1 &
+    "$LEASEWARD_BIN" agent --config "$1.toml" >>"$1.log" 2>&1 &
     voter_pid[$1]=$!
     disown
 }
