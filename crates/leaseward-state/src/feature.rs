@@ -41,7 +41,7 @@ pub(crate) const STARTED_AFRESH: u32 = 5;
 pub(crate) const PROVEN_DEAD_MOVES: u32 = 5;
 
 /// From this level on, a machine that no longer exists can be unpinned.
-pub(crate) const PINS_OF_THE_GONE: u32 = 5;
+pub(crate) const UNPIN_REMOVED_MACHINES: u32 = 5;
 
 /// From this level on, a refusal is stored only for as long as a request may be in flight, even under a caller's own
 /// key. Earlier releases stored it for a day, so a caller that retried later with the same key was refused all day.

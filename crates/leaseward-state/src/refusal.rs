@@ -26,7 +26,7 @@ pub enum Refusal {
     /// A bound of the state is reached.
     #[error("the limit of {max} {what} has been reached")]
     TooMany {
-        /// Of what.
+        /// The kind of object that is limited.
         what: String,
         /// The bound.
         max: u64,

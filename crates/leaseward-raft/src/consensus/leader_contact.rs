@@ -274,16 +274,16 @@ mod tests {
     fn process() -> (HandClock, LastLeaderAck) {
         let clock = HandClock::default();
         clock.set(100);
-        let word = LastLeaderAck::on(Arc::new(clock.clone()));
-        (clock, word)
+        let last_ack = LastLeaderAck::on(Arc::new(clock.clone()));
+        (clock, last_ack)
     }
 
     /// A candidate that last acknowledged all sessions at `own`.
     fn candidate(own: u64) -> (HandClock, Ballots) {
-        let (clock, word) = process();
+        let (clock, last_ack) = process();
         clock.set(own);
-        word.give_to_all();
-        (clock, Ballots::of(word))
+        last_ack.give_to_all();
+        (clock, Ballots::of(last_ack))
     }
 
     #[test]
@@ -320,35 +320,35 @@ mod tests {
 
     #[test]
     fn restarted_process_uses_its_start_time() {
-        let (clock, word) = process();
+        let (clock, last_ack) = process();
         clock.set(1_000);
-        assert_eq!(word.ago(), ago(900, &[]));
-        let ballots = Ballots::of(word);
+        assert_eq!(last_ack.ago(), ago(900, &[]));
+        let ballots = Ballots::of(last_ack);
         ballots.count(Term(2), &ago(950, &[(ONE, 920)]));
         assert_eq!(ballots.take(Term(2)).expect("counted").of(ONE), at(100), "the candidate itself was started at 100");
     }
 
     #[test]
     fn ack_is_recorded_only_for_its_sessions() {
-        let (clock, word) = process();
+        let (clock, last_ack) = process();
         clock.set(300);
-        word.give(Some(&[ONE, TWO]));
+        last_ack.give(Some(&[ONE, TWO]));
         clock.set(400);
-        word.give(Some(&[TWO]));
+        last_ack.give(Some(&[TWO]));
         clock.set(500);
-        word.give(Some(&[]));
+        last_ack.give(Some(&[]));
         clock.set(1_000);
-        assert_eq!(word.ago(), ago(900, &[(ONE, 700), (TWO, 600)]), "a round for reads renews no session");
+        assert_eq!(last_ack.ago(), ago(900, &[(ONE, 700), (TWO, 600)]), "a round for reads renews no session");
 
         clock.set(1_100);
-        word.give_to_new();
+        last_ack.give_to_new();
         clock.set(1_200);
-        assert_eq!(word.ago(), ago(100, &[(ONE, 900), (TWO, 800)]), "a new session is not tracked yet");
+        assert_eq!(last_ack.ago(), ago(100, &[(ONE, 900), (TWO, 800)]), "a new session is not tracked yet");
 
-        for give_to_all in [LastLeaderAck::give_to_all, |word: &LastLeaderAck| word.give(None)] {
-            give_to_all(&word);
-            assert_eq!(word.ago(), ago(0, &[]));
-            word.give(Some(&[ONE]));
+        for give_to_all in [LastLeaderAck::give_to_all, |last_ack: &LastLeaderAck| last_ack.give(None)] {
+            give_to_all(&last_ack);
+            assert_eq!(last_ack.ago(), ago(0, &[]));
+            last_ack.give(Some(&[ONE]));
         }
     }
 
@@ -371,41 +371,41 @@ mod tests {
             (vec![commands(vec![open()]), members], ago(0, &[]), "others may confirm from now on"),
         ];
         for (entries, reported, why) in cases {
-            let (clock, word) = process();
+            let (clock, last_ack) = process();
             clock.set(500);
-            word.give(Some(&[ONE]));
+            last_ack.give(Some(&[ONE]));
             clock.set(1_000);
-            word.give_for(&entries);
-            assert_eq!(word.ago(), reported, "{why}");
+            last_ack.give_for(&entries);
+            assert_eq!(last_ack.ago(), reported, "{why}");
         }
     }
 
     #[test]
     fn ack_age_is_never_overstated() {
-        let (clock, word) = process();
+        let (clock, last_ack) = process();
         clock.set(800);
-        word.give(Some(&[ONE]));
-        word.give_to_new();
+        last_ack.give(Some(&[ONE]));
+        last_ack.give_to_new();
         clock.set(700);
-        word.give(Some(&[ONE]));
-        word.give_to_new();
+        last_ack.give(Some(&[ONE]));
+        last_ack.give_to_new();
         clock.set(1_000);
-        assert_eq!(word.ago(), ago(200, &[(ONE, 200)]));
+        assert_eq!(last_ack.ago(), ago(200, &[(ONE, 200)]));
         clock.set(700);
-        word.give_to_all();
+        last_ack.give_to_all();
         clock.set(1_000);
-        assert_eq!(word.ago(), ago(200, &[]));
+        assert_eq!(last_ack.ago(), ago(200, &[]));
     }
 
     #[test]
     fn tracked_sessions_are_bounded_and_no_ack_time_decreases() {
-        let (clock, word) = process();
+        let (clock, last_ack) = process();
         let all: Vec<SessionId> = (1..=WORDS_NAMED_MAX as u64 + 1).map(SessionId).collect();
         for session in &all {
             clock.set(1_000 + session.0);
-            word.give(Some(&[*session]));
+            last_ack.give(Some(&[*session]));
         }
-        let acks = word.lock().clone();
+        let acks = last_ack.lock().clone();
         assert!(acks.named.len() <= WORDS_NAMED_MAX / 2 + 1, "{}", acks.named.len());
         for session in &all {
             assert!(acks.of(*session).raw >= at(1_000 + session.0).raw, "{session}");

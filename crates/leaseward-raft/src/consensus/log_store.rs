@@ -57,11 +57,11 @@ impl Promise {
     /// Like [`Promise::allows`]. If the vote is allowed, also records the acknowledgement for the renewed sessions
     /// ([`LastLeaderAck::give`]) before a newer vote can be promised.
     #[must_use]
-    pub fn confirms(&self, vote: &Vote, word: &LastLeaderAck, renewed: Option<&[SessionId]>) -> bool {
+    pub fn confirms(&self, vote: &Vote, last_ack: &LastLeaderAck, renewed: Option<&[SessionId]>) -> bool {
         let promised = self.0.lock().expect("lock is not poisoned");
         let allowed = is_allowed(*promised, vote);
         if allowed {
-            word.give(renewed);
+            last_ack.give(renewed);
         }
         allowed
     }
@@ -115,7 +115,7 @@ pub struct LogStore {
     writer: Arc<Writer>,
     index: Arc<Mutex<Index>>,
     promise: Promise,
-    word: LastLeaderAck,
+    last_ack: LastLeaderAck,
     sync: LogSync,
 }
 
@@ -144,20 +144,20 @@ impl LogStore {
             next_stamp: 1,
             voting_since: None,
         };
-        let (word, sync) = Default::default();
-        Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promise, word, sync }
+        let (last_ack, sync) = Default::default();
+        Self { writer: Arc::new(writer), index: Arc::new(Mutex::new(index)), promise, last_ack, sync }
     }
 
     /// Returns the log, recording its acknowledgement times in the caller's tracker.
     #[must_use]
-    pub fn with_word(self, word: LastLeaderAck) -> Self {
-        Self { word, ..self }
+    pub fn with_word(self, last_ack: LastLeaderAck) -> Self {
+        Self { last_ack, ..self }
     }
 
     /// Returns when this process last acknowledged a leader.
     #[must_use]
     pub fn word(&self) -> &LastLeaderAck {
-        &self.word
+        &self.last_ack
     }
 
     /// Returns the newest vote that this node has given or is about to give.
@@ -463,7 +463,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             may_overlap && entries.iter().all(|entry| Some((entry.position.term, entry.position.node)) == leader);
 
         // Rule R4: record the acknowledgement before it can count. The core promises a newer vote only after this call.
-        self.word.give_for(&entries);
+        self.last_ack.give_for(&entries);
 
         // Index the entries before any report, because openraft may read them as soon as it has one.
         let mut records = Vec::new();

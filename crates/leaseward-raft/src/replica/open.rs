@@ -46,7 +46,7 @@ pub(crate) async fn stores(
     data: &DataDir,
     identity: &Identity,
     snapshots: &Snapshots,
-    word: LastLeaderAck,
+    last_ack: LastLeaderAck,
 ) -> Result<(Opened, watch::Receiver<Published>, Option<JoinHandle<()>>), StartError> {
     let (wal_dir, state_dir) = (data.join("wal"), data.join("state"));
     // Other users could otherwise hold sled's lock, and read tokens' hashes and servers' environments.
@@ -69,7 +69,7 @@ pub(crate) async fn stores(
         let purged = recovered.purged.map_or(0, |purged| purged.index);
         let in_log = recovered.memberships.last_key_value().map(|(index, membership)| (*index, membership.clone()));
         let writer = Writer::start(wal, disk, segment_bytes, fatal).map_err(io("cannot start the log writer"))?;
-        let log = LogStore::new(writer, recovered).with_word(word);
+        let log = LogStore::new(writer, recovered).with_word(last_ack);
 
         let mut store = state_store(&state_dir).map_err(io("cannot open the state store"))?;
         let (stored, current, newest) =

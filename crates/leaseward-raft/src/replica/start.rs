@@ -105,8 +105,8 @@ impl Replica {
             let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster)
                 .map_err(|error| StartError::Io { what: "cannot open the snapshots".into(), error })?;
             let clock: Arc<dyn GrantClock> = Arc::from(clock);
-            let word = LastLeaderAck::on(Arc::clone(&clock));
-            let (opened, published, writer) = open::stores(&settings, &data, &identity, &snapshots, word).await?;
+            let last_ack = LastLeaderAck::on(Arc::clone(&clock));
+            let (opened, published, writer) = open::stores(&settings, &data, &identity, &snapshots, last_ack).await?;
 
             let peer_acks = Arc::new(PeerTracker::open(data.path(), identity.cluster));
             let (digests, diverged) = (opened.machine.digests(), Divergence::recorded(data.path()));

@@ -15,7 +15,7 @@ fn ask(state: &mut State, key: u64, named: bool) -> (Revision, bool) {
 }
 
 #[test]
-fn the_oldest_go_first_however_long_they_were_to_be_kept() {
+fn full_reply_cache_evicts_the_oldest() {
     let mut state = State::default();
     let raise = Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) }.into();
     let entry =

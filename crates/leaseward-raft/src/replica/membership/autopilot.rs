@@ -58,7 +58,7 @@ impl RecentContent {
 #[derive(Debug)]
 struct PeerHealth {
     /// When the node last responded, or was first probed in this term.
-    heard: Instant,
+    last_response: Instant,
     /// Since when the node has responded to every probe.
     steady: Option<Instant>,
     /// Whether the node responded and then became unreachable in this term.
@@ -145,7 +145,7 @@ impl Members {
             let Ok((id, result)) = answered else { continue };
             let now = Instant::now();
             let node = known.entry(id).or_insert(PeerHealth {
-                heard: now,
+                last_response: now,
                 steady: None,
                 faltered: false,
                 refused: None,
@@ -155,9 +155,9 @@ impl Members {
             match result {
                 ProbeResult::Status(status) => {
                     if std::mem::take(&mut node.missed) {
-                        info!(node = id, name = name(&id), after = ?node.heard.elapsed(), "node is reachable again");
+                        info!(node = id, name = name(&id), after = ?node.last_response.elapsed(), "node is reachable again");
                     }
-                    node.heard = now;
+                    node.last_response = now;
                     node.steady.get_or_insert(now);
                     node.refused = None;
                     let needed = recent.needed(&state());
@@ -168,7 +168,7 @@ impl Members {
                     node.faltered |= node.steady.take().is_some();
                     node.content = None;
                     node.refused = matches!(silent, ProbeResult::Refused).then(|| node.refused.unwrap_or(now));
-                    if !node.missed && node.heard.elapsed() >= MISSED_AFTER {
+                    if !node.missed && node.last_response.elapsed() >= MISSED_AFTER {
                         node.missed = true;
                         let gone = node.refused.is_some();
                         warn!(node = id, name = name(&id), gone, "node is unreachable");
@@ -195,15 +195,15 @@ impl Members {
             let known = known.get(id);
             let dead = MachineName::new(info.name.clone())
                 .is_ok_and(|name| state.machine(&name).is_some_and(|machine| machine.confirmed_dead));
-            let heard = match known {
-                _ if mine => Reachability::Well,
-                None => Reachability::NotNow,
-                Some(known) if known.steady.is_some() => Reachability::Well,
-                Some(known) if dead || known.heard.elapsed() >= silence => Reachability::Lost,
+            let reachability = match known {
+                _ if mine => Reachability::Up,
+                None => Reachability::Unreachable,
+                Some(known) if known.steady.is_some() => Reachability::Up,
+                Some(known) if dead || known.last_response.elapsed() >= silence => Reachability::Lost,
                 Some(known) if known.refused.is_some_and(|since| since.elapsed() >= silence / GONE_SHARE) => {
-                    Reachability::Gone
+                    Reachability::Refusing
                 }
-                Some(_) => Reachability::NotNow,
+                Some(_) => Reachability::Unreachable,
             };
             // Content that is newer than the node's report must be in the log.
             let is_complete = |content: Revision| {
@@ -222,7 +222,7 @@ impl Members {
                 name: info.name.clone(),
                 standing: info.standing,
                 votes,
-                heard,
+                reachability,
                 ready: ready && !votes,
                 replaces: info.replaces,
             }

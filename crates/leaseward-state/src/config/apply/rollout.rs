@@ -17,7 +17,7 @@ use crate::config::spec::SetSpec;
 use crate::event::{Event, RolloutChange};
 use crate::extension::resolve_extension;
 use crate::feature::{
-    DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_OF_THE_GONE, PINS_PROVE_NOTHING, REFUSED_IS_NO_WAY_BACK,
+    DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_PROVE_NOTHING, REFUSED_IS_NO_WAY_BACK, UNPIN_REMOVED_MACHINES,
 };
 use crate::limits::{NAMES_MAX, SETS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, SetName};
@@ -66,7 +66,7 @@ pub(crate) fn pin_set(
     events: &mut Vec<Event>,
 ) -> Outcome {
     let mut set = state.set(name).cloned().ok_or_else(|| not_found("config", name))?;
-    let lifts = pin.is_none() && state.feature_level() >= PINS_OF_THE_GONE;
+    let lifts = pin.is_none() && state.feature_level() >= UNPIN_REMOVED_MACHINES;
     if let Some(machine) = machine
         && state.machine(machine).is_none()
         && !(lifts && set.pins.contains_key(&Some(machine.clone())))

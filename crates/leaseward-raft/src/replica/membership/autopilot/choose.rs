@@ -13,11 +13,11 @@ use crate::types::{NodeId, VotingEligibility};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reachability {
     /// The node responds.
-    Well,
+    Up,
     /// The node is briefly unreachable.
-    NotNow,
+    Unreachable,
     /// The node refuses connections, and may be restarting. It is replaced only if another node is ready.
-    Gone,
+    Refusing,
     /// The node has been unreachable for too long, or is proven dead. It loses its vote even without a replacement.
     Lost,
 }
@@ -29,7 +29,7 @@ pub(super) struct VoterCandidate {
     pub(super) name: String,
     pub(super) standing: VotingEligibility,
     pub(super) votes: bool,
-    pub(super) heard: Reachability,
+    pub(super) reachability: Reachability,
     /// The node responds steadily, and has caught up on the log and the content.
     pub(super) ready: bool,
     /// The node that this one replaces, after a lost disk or at an operator's request.
@@ -56,15 +56,15 @@ pub(super) struct VoterChoice {
 /// unreachable.
 pub(super) fn choose(seats: &[VoterCandidate], leader: NodeId, bounds: Bounds, calm: bool) -> Option<VoterChoice> {
     let voters: BTreeSet<NodeId> = seats.iter().filter(|seat| seat.votes).map(|seat| seat.id).collect();
-    let heard = |id: &&NodeId| seats.iter().any(|seat| seat.id == **id && seat.heard == Reachability::Well);
-    let has_quorum = |voters: &BTreeSet<NodeId>| voters.iter().filter(heard).count() * 2 > voters.len();
+    let is_up = |id: &&NodeId| seats.iter().any(|seat| seat.id == **id && seat.reachability == Reachability::Up);
+    let has_quorum = |voters: &BTreeSet<NodeId>| voters.iter().filter(is_up).count() * 2 > voters.len();
     let mut takeovers = seats.iter().filter_map(|heir| take_over(seats, &voters, heir));
     if let Some(choice) = takeovers.find(|choice| has_quorum(&choice.voters)) {
         return Some(choice);
     }
-    let absent = |seat: &VoterCandidate, gone: bool| match seat.heard {
-        Reachability::Well | Reachability::NotNow => false,
-        Reachability::Gone => gone && !calm,
+    let absent = |seat: &VoterCandidate, gone: bool| match seat.reachability {
+        Reachability::Up | Reachability::Unreachable => false,
+        Reachability::Refusing => gone && !calm,
         Reachability::Lost => !calm,
     };
     // A voter that refuses connections keeps its vote unless a ready node can take it.
@@ -122,7 +122,7 @@ fn pick(
         (
             seat.id != leader,
             !seat.votes,
-            seat.heard != Reachability::Well,
+            seat.reachability != Reachability::Up,
             seat.standing == VotingEligibility::Witness,
             seat.id,
         )
@@ -138,7 +138,7 @@ fn reason(seats: &[VoterCandidate], before: &BTreeSet<NodeId>, after: &BTreeSet<
         names.join(" and ")
     };
     let left = |seat: &VoterCandidate| before.contains(&seat.id) && !after.contains(&seat.id);
-    let away = |seat: &VoterCandidate| matches!(seat.heard, Reachability::Gone | Reachability::Lost);
+    let away = |seat: &VoterCandidate| matches!(seat.reachability, Reachability::Refusing | Reachability::Lost);
     let may_not = names(&|seat| left(seat) && seat.standing == VotingEligibility::Learner);
     let lost = names(&|seat| left(seat) && away(seat));
     let came = names(&|seat| after.contains(&seat.id) && !before.contains(&seat.id));
@@ -174,11 +174,11 @@ mod tests {
                         _ => VotingEligibility::Voter,
                     },
                     votes: !has('s') && !has('b'),
-                    heard: match (has('?'), has('g'), has('x')) {
-                        (true, ..) => Reachability::NotNow,
-                        (_, true, _) => Reachability::Gone,
+                    reachability: match (has('?'), has('g'), has('x')) {
+                        (true, ..) => Reachability::Unreachable,
+                        (_, true, _) => Reachability::Refusing,
                         (.., true) => Reachability::Lost,
-                        _ => Reachability::Well,
+                        _ => Reachability::Up,
                     },
                     ready: has('s'),
                     replaces: None,
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn change_needs_a_reachable_majority_and_stays_within_its_bounds() {
-        assert_eq!(says("1 2? 3? 4x 5x", USUAL), "as it is", "one of three is heard");
+        assert_eq!(says("1 2? 3? 4x 5x", USUAL), "as it is", "one of three is up");
         assert_eq!(says("1 2 3x", Bounds { min: 3, max: 5 }), "as it is");
         assert_eq!(says("1 2 3x 4s", Bounds { min: 3, max: 5 }), "1 2 4: lost contact with n3, replaced by n4");
         assert_eq!(says("1 2 3 4s 5s", Bounds { min: 1, max: 3 }), "as it is");
@@ -285,30 +285,30 @@ mod tests {
     fn five_nodes_that_are_lost_one_by_one_shrink_to_one() {
         let mut seen = seats("1 2 3 4 5");
         for (lost, expected) in [(5, 3), (3, 3), (4, 1), (2, 1)] {
-            seen[lost - 1].heard = Reachability::Lost;
+            seen[lost - 1].reachability = Reachability::Lost;
             seen[lost - 1].ready = false;
             for _ in 0..3 {
                 if let Some(choice) = choose(&seen, 1, USUAL, false) {
                     for seat in &mut seen {
                         seat.votes = choice.voters.contains(&seat.id);
-                        seat.ready = !seat.votes && seat.heard == Reachability::Well;
+                        seat.ready = !seat.votes && seat.reachability == Reachability::Up;
                     }
                 }
             }
             let voters = seen.iter().filter(|seat| seat.votes).count();
             assert_eq!(voters, expected, "after the loss of n{lost}");
             assert!(
-                seen.iter().all(|seat| !seat.votes || seat.heard == Reachability::Well),
+                seen.iter().all(|seat| !seat.votes || seat.reachability == Reachability::Up),
                 "nobody who is lost votes"
             );
         }
     }
 
     fn any_seat(id: NodeId) -> impl Strategy<Value = VoterCandidate> {
-        let heard = prop_oneof![
-            Just(Reachability::Well),
-            Just(Reachability::NotNow),
-            Just(Reachability::Gone),
+        let reachability = prop_oneof![
+            Just(Reachability::Up),
+            Just(Reachability::Unreachable),
+            Just(Reachability::Refusing),
             Just(Reachability::Lost)
         ];
         let standing = prop_oneof![
@@ -316,17 +316,17 @@ mod tests {
             Just(VotingEligibility::Witness),
             Just(VotingEligibility::Learner)
         ];
-        (heard, standing, any::<bool>(), any::<bool>()).prop_map(move |(heard, standing, votes, ready)| {
-            VoterCandidate {
+        (reachability, standing, any::<bool>(), any::<bool>()).prop_map(
+            move |(reachability, standing, votes, ready)| VoterCandidate {
                 id,
                 name: format!("n{id}"),
                 standing,
                 votes,
-                heard,
-                ready: ready && !votes && heard == Reachability::Well,
+                reachability,
+                ready: ready && !votes && reachability == Reachability::Up,
                 replaces: None,
-            }
-        })
+            },
+        )
     }
 
     proptest! {
@@ -337,7 +337,7 @@ mod tests {
         ) {
             seats.push(VoterCandidate {
                 id: 1, name: "n1".into(), standing: VotingEligibility::Voter, votes: true,
-                heard: Reachability::Well, ready: false,
+                reachability: Reachability::Up, ready: false,
                 replaces: None,
             });
             let bounds = Bounds { min: 1, max: max * 2 + 1 };
@@ -347,10 +347,10 @@ mod tests {
                 prop_assert!(choice.voters.contains(&1));
                 prop_assert!(choice.voters.iter().all(|id| of(id).votes || of(id).ready));
                 prop_assert!(choice.voters.iter().all(|id| of(id).standing != VotingEligibility::Learner));
-                let heard = choice.voters.iter().filter(|id| of(id).heard == Reachability::Well).count();
-                prop_assert!(heard * 2 > choice.voters.len());
+                let up = choice.voters.iter().filter(|id| of(id).reachability == Reachability::Up).count();
+                prop_assert!(up * 2 > choice.voters.len());
                 for seat in &mut seats {
-                    seat.ready = !seat.votes && seat.ready || seat.votes && seat.heard == Reachability::Well;
+                    seat.ready = !seat.votes && seat.ready || seat.votes && seat.reachability == Reachability::Up;
                     seat.votes = choice.voters.contains(&seat.id);
                     seat.ready &= !seat.votes;
                 }
