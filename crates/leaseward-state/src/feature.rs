@@ -211,5 +211,5 @@ pub(crate) const QUORUM_LOSSES: u32 = 29;
 /// From this level on, a node tells programs the earlier versions of a config set.
 pub(crate) const EARLIER_VERSIONS: u32 = 29;
 
-/// From this level on, a floating address may have a prefix.
+/// From this level on, a floating address may have a prefix, and two spellings of one address conflict.
 pub(crate) const ADDRESS_PREFIXES: u32 = 29;

@@ -1,5 +1,8 @@
 //! Validates a server definition: refuses invalid specs, version conflicts and addresses that are in use.
 
+use std::net::IpAddr;
+
+use crate::feature::ADDRESS_PREFIXES;
 use crate::limits::SPEC_BYTES_MAX;
 use crate::name::ServerName;
 use crate::refusal::Refusal;
@@ -30,9 +33,12 @@ pub(super) fn check_addresses(
     }
 
     // Only the server's lease keeps an address on one machine, so two servers cannot share one.
+    // A program's command may spell an IPv6 address in any way. Earlier releases compare only the text.
+    let parse = |ip: &str| ip.parse::<IpAddr>().ok().filter(|_| state.feature_level() >= ADDRESS_PREFIXES);
+    let is_same = |a: &str, b: &str| a == b || parse(a).is_some_and(|a| Some(a) == parse(b));
     for (i, address) in spec.addresses.iter().enumerate() {
-        let has = |spec: &ServerSpec| spec.addresses.iter().any(|other| other.ip == address.ip);
-        if spec.addresses[..i].iter().any(|other| other.ip == address.ip) {
+        let has = |spec: &ServerSpec| spec.addresses.iter().any(|other| is_same(&other.ip, &address.ip));
+        if spec.addresses[..i].iter().any(|other| is_same(&other.ip, &address.ip)) {
             return Err(Refusal::Invalid(format!("address {} is listed twice", address.ip)));
         }
         let mut others = state.servers().filter(|(other, _)| *other != name);
@@ -84,4 +90,34 @@ pub(super) fn check_spec(spec: &ServerSpec) -> Result<(), Refusal> {
         return Err(Refusal::Invalid(format!("a server spec may contain at most {SPEC_BYTES_MAX} bytes of text")));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::server::{Announce, FloatingAddress};
+    use crate::{ClusterMillis, Command, Entry, Reply, Term, UnixMillis};
+
+    #[test]
+    fn two_spellings_of_one_address_conflict_once_every_node_compares_them() {
+        for level in [ADDRESS_PREFIXES - 1, ADDRESS_PREFIXES] {
+            let mut state = State::default();
+            state.raise_level(level);
+            let refused = [("a", "fd00::a"), ("b", "fd00::b"), ("c", "FD00:0::A")].map(|(name, ip)| {
+                let (mut spec, announce) = (ServerSpec::new(vec!["/bin/true".to_owned()]), Announce::BeforeStart);
+                spec.addresses.push(FloatingAddress {
+                    ip: ip.into(),
+                    interface: None,
+                    announce,
+                    tickle: false,
+                    network_fence: false,
+                });
+                let put = Command::PutServer { server: name.parse().unwrap(), spec: spec.into(), if_version: None };
+                let (revision, request) = (state.revision().next(), put.into());
+                let entry = Entry { revision, term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request };
+                matches!(state.apply(&entry).reply, Reply::Refused(_))
+            });
+            assert_eq!(refused, [false, false, level == ADDRESS_PREFIXES]);
+        }
+    }
 }
