@@ -49,7 +49,7 @@ impl Reconciler<'_> {
             }
             Step::Started { order, outcome } => self.start_done(here, order, outcome).await,
             Step::Stopped { server, token, outcome, report } => {
-                self.stop_done(here, server, token, outcome, report).await
+                self.stop_done(here, server, token, outcome, report).await;
             }
         }
     }
