@@ -68,6 +68,11 @@ async fn object(log: &DatabaseLog, tables: &mut Tables, objection: Objection) {
             // After a failure, the next poll finds the same.
             tables.halt_as_seen(&head, &why).await.ok();
         }
+        Objection::Behind(head, why) => match tables.halt_as_seen(&head, &why).await {
+            // After a timeout, the next connection prefers another host.
+            Err(error @ DatabaseError::Unavailable(_)) => log.health.failed(&error),
+            _ => stop(&why),
+        },
         Objection::Recovered => (log.node.settings.fatal)("the cluster was recovered; restart this node to rejoin it"),
         Objection::Newer(version) => log.health.stop(
             Code::NewerFormat,

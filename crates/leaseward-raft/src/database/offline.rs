@@ -54,7 +54,7 @@ pub(crate) async fn check(
     match verify(poll, cluster, known, lossless_failover) {
         Ok(_) => Ok(Verdict::Intact),
         Err(Objection::Evident(why)) => Ok(Verdict::Evident(why)),
-        Err(Objection::Witnessed(_, why)) => Ok(Verdict::Witnessed(why)),
+        Err(Objection::Witnessed(_, why) | Objection::Behind(_, why)) => Ok(Verdict::Witnessed(why)),
         Err(_) => Err(DatabaseError::Unavailable("the tables were replaced while they were read".into())),
     }
 }

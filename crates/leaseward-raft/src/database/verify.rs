@@ -12,6 +12,8 @@ pub(crate) enum Objection {
     Evident(String),
     /// Commits are lost, and only this node may know. It must halt the cluster of this row.
     Witnessed(Box<Head>, String),
+    /// As `Witnessed`, unless this host is the old primary of a lossless failover. That one can no longer commit.
+    Behind(Box<Head>, String),
     /// The tables hold a later generation of the cluster.
     Recovered,
     /// The tables have this later schema version.
@@ -63,7 +65,12 @@ pub(crate) fn verify(
         } else {
             "the database has lost"
         };
-        return witnessed(format!("{how} the committed log entry {index}"));
+        let why = format!("{how} the committed log entry {index}");
+        // A leader on the promoted standby pushes its entries to followers that may still poll the old primary.
+        if lossless_failover && !head.is_promoted && term > head.reign.term {
+            return Err(Objection::Behind(Box::new(head.clone()), why));
+        }
+        return witnessed(why);
     }
     if head.is_promoted && !lossless_failover {
         return evident(
@@ -105,6 +112,15 @@ mod tests {
             let objection = objection(true, |poll| (poll.verified, poll.head.is_promoted) = (found, true));
             assert!(matches!(objection, Some(Objection::Witnessed(..))), "{found:?}");
         }
+    }
+
+    #[test]
+    fn only_a_host_that_lacks_a_whole_term_may_be_the_old_primary() {
+        let lacking =
+            |is_lossless, term| objection(is_lossless, |poll| (poll.verified, poll.head.reign.term) = (None, term));
+        assert!(matches!(lacking(true, 2), Some(Objection::Behind(..))));
+        assert!(matches!(lacking(true, 3), Some(Objection::Witnessed(..))));
+        assert!(matches!(lacking(false, 2), Some(Objection::Witnessed(..))));
     }
 
     #[test]

@@ -95,7 +95,9 @@ async fn inspect(database: &Database, settings: &Settings, health: &Health) -> R
     }
     match cluster.and_then(|cluster| verify(poll, cluster, known, database.lossless_failover).err()) {
         None | Some(Objection::Recovered) => Ok(()),
-        Some(Objection::Evident(why) | Objection::Witnessed(_, why)) => Err((Code::DatabaseLostCommits, why)),
+        Some(Objection::Evident(why) | Objection::Witnessed(_, why) | Objection::Behind(_, why)) => {
+            Err((Code::DatabaseLostCommits, why))
+        }
         Some(Objection::Newer(version)) => {
             Err((Code::NewerFormat, format!("the database has the newer schema version {version}")))
         }
