@@ -16,10 +16,10 @@ use tokio::time::Instant;
 
 use crate::figures::micros;
 
-/// What is written at a time.
+/// The unit of each write.
 const BLOCK: usize = 4 << 10;
 
-/// So many blocks a log has.
+/// The number of blocks in a log.
 const BLOCKS: u64 = 1_024;
 
 /// Measures `fdatasync`.
@@ -95,7 +95,7 @@ pub(crate) fn change(source: &Path, written: &BTreeSet<PathBuf>, disks: &[PathBu
         io::Result::Ok(rustix::fs::syncfs(File::open(dir)?)?)
     };
     let began = Instant::now();
-    check_each(source)?;
+    stat_all(source)?;
     std::thread::scope(|scope| {
         let copying: Vec<_> = dirs.iter().map(|dir| scope.spawn(|| copy(dir))).collect();
         copying.into_iter().try_for_each(|member| member.join().expect("it does not panic"))
@@ -103,17 +103,17 @@ pub(crate) fn change(source: &Path, written: &BTreeSet<PathBuf>, disks: &[PathBu
     Ok(began.elapsed())
 }
 
-fn check_each(dir: &Path) -> io::Result<()> {
+fn stat_all(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         if entry.metadata()?.is_dir() {
-            check_each(&entry.path())?;
+            stat_all(&entry.path())?;
         }
     }
     Ok(())
 }
 
-/// Makes a log that is written in its place.
+/// Creates a log that is overwritten in place.
 fn log(path: &Path) -> io::Result<File> {
     let mut file = File::options().create(true).truncate(true).read(true).write(true).open(path)?;
     file.write_all(&vec![0; BLOCKS as usize * BLOCK])?;
@@ -128,7 +128,7 @@ fn append(log: &File, i: u64) -> io::Result<Duration> {
     Ok(began.elapsed())
 }
 
-/// Writes a small file into a directory of its own, durably, and gives it the name that readers look at.
+/// Writes a small file durably into its own directory, and renames it into place.
 fn apply(disk: &Path, trial: u64) -> io::Result<()> {
     let dir = disk.join(format!("floor-{trial}"));
     fs::create_dir(&dir)?;

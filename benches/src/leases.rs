@@ -17,11 +17,11 @@ use tokio::time::Instant;
 use crate::figures::micros;
 use crate::floor;
 
-pub(crate) fn quiet() -> Plan {
+pub(crate) fn quiet_plan() -> Plan {
     Plan { ttl: Duration::from_secs(3), log: "warn", ..Plan::default() }
 }
 
-/// Clients that ask at the same time.
+/// The number of concurrent clients.
 const CLIENTS: usize = 64;
 
 /// How long a rate is measured.
@@ -47,15 +47,15 @@ fn acquire(session: SessionId, lease: String) -> Command {
 }
 
 /// Returns a client that talks with the leader, so that no hop is measured.
-pub(crate) async fn at_leader(lab: &Lab) -> Client {
+pub(crate) async fn leader_client(lab: &Lab) -> Client {
     let leader = lab.leader().await;
     Client::new(vec![lab.peer(leader).to_string()], Transport::PlainLoopback)
 }
 
 /// One client, one commit after the other.
 pub(crate) async fn commit_latency() -> Value {
-    let lab = Lab::start(quiet()).await;
-    let client = at_leader(&lab).await;
+    let lab = Lab::start(quiet_plan()).await;
+    let client = leader_client(&lab).await;
     let session = open(&client, 3_600_000).await;
     let mut took = Vec::new();
     for i in 0..1_000 {
@@ -72,12 +72,12 @@ pub(crate) async fn commit_latency() -> Value {
 
 /// Many clients, each acquires one lease after the other: one commit each.
 pub(crate) async fn acquire_rate() -> Value {
-    let lab = Lab::start(quiet()).await;
+    let lab = Lab::start(quiet_plan()).await;
     let done = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();
     let until = Instant::now() + SPAN;
     for c in 0..CLIENTS {
-        let (client, done) = (at_leader(&lab).await, Arc::clone(&done));
+        let (client, done) = (leader_client(&lab).await, Arc::clone(&done));
         clients.spawn(async move {
             let session = open(&client, 3_600_000).await;
             let mut took = Vec::new();
@@ -93,8 +93,8 @@ pub(crate) async fn acquire_rate() -> Value {
         });
     }
     let mut took = Vec::new();
-    while let Some(one) = clients.join_next().await {
-        took.extend(one.expect("no panic"));
+    while let Some(result) = clients.join_next().await {
+        took.extend(result.expect("no panic"));
     }
     let rate = done.load(Ordering::Relaxed) as f64 / SPAN.as_secs_f64();
     json!({ "clients": CLIENTS, "acquires_per_second": rate.round(), "acquire": micros(took) })
@@ -102,21 +102,21 @@ pub(crate) async fn acquire_rate() -> Value {
 
 /// Many connections renew many sessions, several in each request.
 pub(crate) async fn renewal_rate() -> Value {
-    let lab = Lab::start(quiet()).await;
-    let (sessions_each, batch) = (16, 16);
+    let lab = Lab::start(quiet_plan()).await;
+    let (sessions_per_client, batch) = (16, 16);
     let done = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();
-    let mut all = Vec::new();
+    let mut connections = Vec::new();
     for _ in 0..CLIENTS {
-        let client = at_leader(&lab).await;
+        let client = leader_client(&lab).await;
         let mut sessions = Vec::new();
-        for _ in 0..sessions_each {
+        for _ in 0..sessions_per_client {
             sessions.push(open(&client, 3_600_000).await);
         }
-        all.push((client, sessions));
+        connections.push((client, sessions));
     }
     let until = Instant::now() + SPAN;
-    for (client, sessions) in all {
+    for (client, sessions) in connections {
         let done = Arc::clone(&done);
         clients.spawn(async move {
             let mut took = Vec::new();
@@ -128,22 +128,22 @@ pub(crate) async fn renewal_rate() -> Value {
                 .collect();
             while Instant::now() < until {
                 let began = Instant::now();
-                let answered = client.renew(renewals.clone(), Duration::from_secs(5)).await;
-                let answered = answered.expect("answered").expect("it leads").len();
+                let renewed = client.renew(renewals.clone(), Duration::from_secs(5)).await;
+                let renewed = renewed.expect("a response").expect("the node is the leader").len();
                 took.push(began.elapsed());
-                done.fetch_add(answered as u64, Ordering::Relaxed);
+                done.fetch_add(renewed as u64, Ordering::Relaxed);
             }
             took
         });
     }
     let mut took = Vec::new();
-    while let Some(one) = clients.join_next().await {
-        took.extend(one.expect("no panic"));
+    while let Some(result) = clients.join_next().await {
+        took.extend(result.expect("no panic"));
     }
     let rate = done.load(Ordering::Relaxed) as f64 / SPAN.as_secs_f64();
     json!({
         "connections": CLIENTS,
-        "sessions": CLIENTS * sessions_each,
+        "sessions": CLIENTS * sessions_per_client,
         "renewals_per_question": batch,
         "renewals_per_second": rate.round(),
         "question": micros(took),
@@ -152,33 +152,37 @@ pub(crate) async fn renewal_rate() -> Value {
 
 /// From the moment at which a session may be ended to the moment at which a waiter has its lease.
 pub(crate) async fn expiry_overshoot() -> Value {
-    let lab = Lab::start(quiet()).await;
-    let client = at_leader(&lab).await;
+    let lab = Lab::start(quiet_plan()).await;
+    let client = leader_client(&lab).await;
     let waiter = open(&client, 3_600_000).await;
     let ttl = Duration::from_millis(500);
-    let mut over = Vec::new();
+    let mut overshoots = Vec::new();
     for i in 0..40 {
         let name = format!("over/{i}");
         let holder = open(&client, ttl.as_millis() as u64).await;
         client.write(acquire(holder, name.clone())).await.expect("granted");
-        let Command::Acquire(mut ask) = acquire(waiter, name.clone()) else { unreachable!("made above") };
-        ask.wait = true;
-        ask.holder = format!("waiter {i}");
-        client.write(Command::Acquire(ask)).await.expect("queued");
+        let Command::Acquire(mut request) = acquire(waiter, name.clone()) else { unreachable!("made above") };
+        request.wait = true;
+        request.holder = format!("waiter {i}");
+        client.write(Command::Acquire(request)).await.expect("queued");
         let sent = Instant::now();
         let renewal = Renewal { session: holder, known: Revision(0) };
-        client.renew(vec![renewal], Duration::from_secs(1)).await.expect("answered").expect("it leads");
+        client.renew(vec![renewal], Duration::from_secs(1)).await.expect("a response").expect("the node is the leader");
         let lease = LeaseName::new(name).expect("a name");
         loop {
-            let ask = Renewal { session: waiter, known: Revision(0) };
-            let answers = client.renew(vec![ask], Duration::from_secs(1)).await.expect("answered").expect("it leads");
-            if let leaseward_raft::net::wire::Renewed::Alive { leases: Some(held), .. } = &answers[0]
+            let request = Renewal { session: waiter, known: Revision(0) };
+            let responses = client
+                .renew(vec![request], Duration::from_secs(1))
+                .await
+                .expect("a response")
+                .expect("the node is the leader");
+            if let leaseward_raft::net::wire::Renewed::Alive { leases: Some(held), .. } = &responses[0]
                 && held.leases.iter().any(|(held, _)| *held == lease)
             {
                 break;
             }
         }
-        over.push(sent.elapsed().saturating_sub(ttl));
+        overshoots.push(sent.elapsed().saturating_sub(ttl));
     }
-    json!({ "ttl_ms": ttl.as_millis() as u64, "overshoot": micros(over) })
+    json!({ "ttl_ms": ttl.as_millis() as u64, "overshoot": micros(overshoots) })
 }

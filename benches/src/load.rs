@@ -25,13 +25,13 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::figures::micros;
-use crate::members::{enough_files, rss_mb};
-use overload::press;
+use crate::members::{raise_file_limit, rss_mb};
+use overload::measure_goodput;
 use program::Program;
 
 /// The default number of sessions. A tenth of it is more than most clusters have.
 const SESSIONS: usize = 10_000;
-const LEASES_EACH: usize = 10;
+const LEASES_PER_SESSION: usize = 10;
 
 /// Programs that hold them, each on a connection of its own.
 const PROGRAMS: usize = 100;
@@ -43,13 +43,13 @@ const WATCHERS: usize = 2_000;
 /// Clients that request long responses and never read one.
 const NON_READERS: usize = 50;
 
-/// How long everything goes on before the leader is killed.
+/// How long the load runs before the leader is killed.
 const SPAN: Duration = Duration::from_secs(15);
 
 /// Concurrent writes: the number with the highest throughput, four times that, and so many that most time out.
-const BUSY: usize = 1_024;
-const BEYOND: usize = 4 * BUSY;
-const FAR_BEYOND: usize = 16 * BUSY;
+const WRITERS_AT_CAPACITY: usize = 1_024;
+const WRITERS_OVERLOAD: usize = 4 * WRITERS_AT_CAPACITY;
+const WRITERS_EXTREME: usize = 16 * WRITERS_AT_CAPACITY;
 
 /// The lowest acceptable writes per second without overload.
 const CAPACITY_MIN: f64 = 200.0;
@@ -57,43 +57,43 @@ const CAPACITY_MIN: f64 = 200.0;
 /// The share of the capacity that must remain under overload. Clients share the processors, and more of them take more.
 const GOODPUT_MIN: f64 = 0.25;
 /// The same under extreme overload, where most of the work is refusing requests.
-const GOODPUT_FAR_MIN: f64 = 0.05;
+const GOODPUT_EXTREME_MIN: f64 = 0.05;
 
-/// What a voter may ever have in memory, in mebibytes. 250 is usual, 930 was seen far beyond capacity.
+/// A voter's memory limit, in MiB. 250 is typical, and 930 was seen under extreme overload.
 const MEMORY_MAX: u64 = 1_536;
 const WAIT_MAX: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
-struct Tally {
+struct Counters {
     stop: AtomicBool,
     granted: AtomicU64,
     renewed: AtomicU64,
-    over: AtomicU64,
+    expired: AtomicU64,
     /// How often voters were killed.
     outages: AtomicU64,
     /// Programs that have renewed all of their sessions since then, all outages together.
-    back: AtomicU64,
+    recovered: AtomicU64,
     /// Events that watchers received.
     seen: AtomicU64,
 }
 
 pub(crate) async fn load() -> Value {
-    enough_files();
+    raise_file_limit();
     let sessions = std::env::var("LEASEWARD_SESSIONS").ok().map_or(SESSIONS, |text| text.parse().expect("a number"));
     let plan = Plan { ttl: Duration::from_secs(3), log: "warn", ..Plan::default() };
     let mut lab = Lab::start(plan).await;
-    let tally = Arc::<Tally>::default();
+    let counters = Arc::<Counters>::default();
     let rss = |lab: &Lab| (0..3).map(|voter| rss_mb(lab, voter)).collect::<Vec<_>>();
     let at_rest = rss(&lab);
 
     let began = Instant::now();
     let mut programs = JoinSet::new();
     for number in 0..PROGRAMS {
-        let program = Program { client: lab.client(), number, tally: Arc::clone(&tally) };
+        let program = Program { client: lab.client(), number, counters: Arc::clone(&counters) };
         programs.spawn(program.run(sessions / PROGRAMS));
     }
-    let wanted = (sessions / PROGRAMS * PROGRAMS * LEASES_EACH) as u64;
-    until("every lease is granted", || tally.granted.load(Ordering::Relaxed) >= wanted).await;
+    let expected = (sessions / PROGRAMS * PROGRAMS * LEASES_PER_SESSION) as u64;
+    until("every lease is granted", || counters.granted.load(Ordering::Relaxed) >= expected).await;
     let filled = began.elapsed();
     let full = rss(&lab);
 
@@ -101,28 +101,28 @@ pub(crate) async fn load() -> Value {
     let http = reqwest::Client::builder().no_proxy().build().expect("a client");
     for number in 0..WATCHERS {
         let url = format!("http://{}/v1/events?kinds=lease&prefix=watched", lab.api(number % 3));
-        watchers.spawn(watch(http.clone(), url, Arc::clone(&tally)));
+        watchers.spawn(watch(http.clone(), url, Arc::clone(&counters)));
     }
-    let mut deaf = Vec::new();
+    let mut non_readers = Vec::new();
     for number in 0..NON_READERS {
-        deaf.push(request_without_reading(&lab, number % 3).await);
+        non_readers.push(request_without_reading(&lab, number % 3).await);
     }
-    let seen = notify(&lab, &tally).await;
-    let renewed_before = tally.renewed.load(Ordering::Relaxed);
+    let seen = notify(&lab, &counters).await;
+    let renewed_before = counters.renewed.load(Ordering::Relaxed);
     let span = Instant::now();
     sleep(SPAN).await;
-    let renewed = (tally.renewed.load(Ordering::Relaxed) - renewed_before) as f64 / span.elapsed().as_secs_f64();
+    let renewed = (counters.renewed.load(Ordering::Relaxed) - renewed_before) as f64 / span.elapsed().as_secs_f64();
     let busy = rss(&lab);
 
-    let at_capacity = press(&lab, BUSY).await;
-    let beyond = press(&lab, BEYOND).await;
-    let far_beyond = press(&lab, FAR_BEYOND).await;
-    let pressed = rss(&lab);
+    let at_capacity = measure_goodput(&lab, WRITERS_AT_CAPACITY).await;
+    let overloaded = measure_goodput(&lab, WRITERS_OVERLOAD).await;
+    let extreme = measure_goodput(&lab, WRITERS_EXTREME).await;
+    let overload_rss = rss(&lab);
 
     // All clients reconnect at once.
     let leader = lab.leader().await;
     lab.kill_voter(leader);
-    let after_leader = everybody_is_back(&tally).await;
+    let after_leader = until_all_renewed(&counters).await;
     lab.start_voter(leader);
     let all_up = async |lab: &Lab| {
         let voters = lab.status().await?["voters"].as_array()?.clone();
@@ -131,122 +131,126 @@ pub(crate) async fn load() -> Value {
     lab.until("all voters are up", all_up, 3).await;
     (0..3).for_each(|voter| lab.kill_voter(voter));
     (0..3).for_each(|voter| lab.start_voter(voter));
-    let after_restart = everybody_is_back(&tally).await;
+    let after_restart = until_all_renewed(&counters).await;
     // Any session that was not renewed has expired by then.
     sleep(2 * TTL).await;
     let after = rss(&lab);
-    tally.stop.store(true, Ordering::Relaxed);
+    counters.stop.store(true, Ordering::Relaxed);
     let mut took = Vec::new();
-    while let Some(one) = programs.join_next().await {
-        took.extend(one.expect("no panic"));
+    while let Some(result) = programs.join_next().await {
+        took.extend(result.expect("no panic"));
     }
     watchers.abort_all();
 
-    let over = tally.over.load(Ordering::Relaxed);
-    let most = [&at_rest, &full, &busy, &pressed, &after].into_iter().flatten().copied().max().unwrap_or(0);
-    let mut wrong = Vec::new();
-    let mut must = |holds: bool, what: String| {
-        if !holds {
-            wrong.push(what);
+    let expired = counters.expired.load(Ordering::Relaxed);
+    let peak_rss = [&at_rest, &full, &busy, &overload_rss, &after].into_iter().flatten().copied().max().unwrap_or(0);
+    let mut failures = Vec::new();
+    let mut require = |condition: bool, description: String| {
+        if !condition {
+            failures.push(description);
         }
     };
-    must(over == 0, format!("{over} sessions ended that were renewed"));
-    must(most <= MEMORY_MAX, format!("a voter takes {most} MiB, and may take {MEMORY_MAX}"));
-    must(
+    require(expired == 0, format!("{expired} sessions ended that were renewed"));
+    require(peak_rss <= MEMORY_MAX, format!("a voter takes {peak_rss} MiB, and may take {MEMORY_MAX}"));
+    require(
         at_capacity.per_second >= CAPACITY_MIN,
         format!("{:.0} writes a second are all there is", at_capacity.per_second),
     );
-    for (at, share, done) in [("beyond", GOODPUT_MIN, &beyond), ("far beyond", GOODPUT_FAR_MIN, &far_beyond)] {
-        let (least, done) = (at_capacity.per_second * share, done.per_second);
-        must(done >= least, format!("{at} capacity {done:.0} writes a second are done, and should be {least:.0}"));
+    for (level, share, done) in [("beyond", GOODPUT_MIN, &overloaded), ("far beyond", GOODPUT_EXTREME_MIN, &extreme)] {
+        let (minimum, done) = (at_capacity.per_second * share, done.per_second);
+        require(
+            done >= minimum,
+            format!("{level} capacity {done:.0} writes a second are done, and should be {minimum:.0}"),
+        );
     }
     for voter in 0..3 {
         let cluster = lab.get_at(voter, "/v1/cluster").await;
         let held = cluster.and_then(|cluster| cluster["leases"]["held"].as_u64());
-        must(held >= Some(wanted), format!("voter {voter} knows of {held:?} leases afterwards, of {wanted}"));
+        require(held >= Some(expected), format!("voter {voter} knows of {held:?} leases afterwards, of {expected}"));
     }
     json!({
-        "sessions": sessions, "leases": wanted, "watchers": WATCHERS, "deaf_clients": NON_READERS,
-        "granted_per_second": (wanted as f64 / filled.as_secs_f64()).round(),
+        "sessions": sessions, "leases": expected, "watchers": WATCHERS, "deaf_clients": NON_READERS,
+        "granted_per_second": (expected as f64 / filled.as_secs_f64()).round(),
         "renewals_per_second": renewed.round(), "renewal_question": micros(took),
         "watchers_told_within_ms": seen.as_millis() as u64,
-        "at_capacity": at_capacity.line(), "beyond_capacity": beyond.line(),
-        "far_beyond_capacity": far_beyond.line(),
+        "at_capacity": at_capacity.line(), "beyond_capacity": overloaded.line(),
+        "far_beyond_capacity": extreme.line(),
         "everybody_back_after_leader_kill_ms": after_leader.as_millis() as u64,
         "everybody_back_after_restart_of_all_ms": after_restart.as_millis() as u64,
-        "false_expiries": over,
-        "voters_rss_mb": { "at_rest": at_rest, "full": full, "busy": busy, "pressed": pressed, "after": after },
-        "failed": !wrong.is_empty(), "wrong": wrong,
+        "false_expiries": expired,
+        "voters_rss_mb": { "at_rest": at_rest, "full": full, "busy": busy, "pressed": overload_rss, "after": after },
+        "failed": !failures.is_empty(), "wrong": failures,
     })
 }
 
 /// Records that voters were killed, and waits until every program has renewed all of its sessions since. Returns how
 /// long that took.
-async fn everybody_is_back(tally: &Tally) -> Duration {
-    let outages = tally.outages.fetch_add(1, Ordering::SeqCst) + 1;
+async fn until_all_renewed(counters: &Counters) -> Duration {
+    let outages = counters.outages.fetch_add(1, Ordering::SeqCst) + 1;
     let killed = Instant::now();
-    until("everybody renewed again", || tally.back.load(Ordering::Relaxed) >= outages * PROGRAMS as u64).await;
+    until("every program has renewed", || counters.recovered.load(Ordering::Relaxed) >= outages * PROGRAMS as u64)
+        .await;
     killed.elapsed()
 }
 
 /// Reads the event stream, and counts the events.
-async fn watch(http: reqwest::Client, url: String, tally: Arc<Tally>) {
+async fn watch(http: reqwest::Client, url: String, counters: Arc<Counters>) {
     loop {
-        let asked = http.get(&url).header("Accept", "text/event-stream").send().await;
-        let Ok(answer) = asked else {
+        let result = http.get(&url).header("Accept", "text/event-stream").send().await;
+        let Ok(response) = result else {
             sleep(Duration::from_millis(200)).await;
             continue;
         };
-        let mut stream = answer.bytes_stream();
-        while let Some(Ok(piece)) = stream.next().await {
-            let events = String::from_utf8_lossy(&piece).matches("data:").count();
-            tally.seen.fetch_add(events as u64, Ordering::Relaxed);
+        let mut stream = response.bytes_stream();
+        while let Some(Ok(chunk)) = stream.next().await {
+            let events = String::from_utf8_lossy(&chunk).matches("data:").count();
+            counters.seen.fetch_add(events as u64, Ordering::Relaxed);
         }
     }
 }
 
 /// Grants a lease that every watcher watches, until all receive the event. Returns the latency of the last attempt.
-async fn notify(lab: &Lab, tally: &Tally) -> Duration {
+async fn notify(lab: &Lab, counters: &Counters) -> Duration {
     let client = lab.client();
     let session = match client.write(Command::OpenSession { name: "notify".into(), ttl_ms: 3_600_000 }).await {
         Ok(Reply::Session(session)) => session,
         other => panic!("{other:?}"),
     };
-    let give_up = Instant::now() + WAIT_MAX;
+    let deadline = Instant::now() + WAIT_MAX;
     let mut number = 0;
     loop {
-        assert!(Instant::now() < give_up, "not every watcher was told");
+        assert!(Instant::now() < deadline, "not every watcher received the event");
         number += 1;
-        let before = tally.seen.load(Ordering::Relaxed);
+        let before = counters.seen.load(Ordering::Relaxed);
         let lease = LeaseName::new(format!("watched/{number}")).expect("a name");
         let (holder, meta) = ("notify".to_owned(), std::collections::BTreeMap::new());
         let acquire = Acquire { lease, session, holder, wait: false, priority: 0, lock_delay_ms: 0, meta };
         let began = Instant::now();
         client.write(Command::Acquire(acquire)).await.expect("granted");
-        let all = async {
-            while tally.seen.load(Ordering::Relaxed) < before + WATCHERS as u64 {
+        let all_notified = async {
+            while counters.seen.load(Ordering::Relaxed) < before + WATCHERS as u64 {
                 sleep(Duration::from_millis(5)).await;
             }
         };
-        // Until all have connected some are missing.
-        if timeout(Duration::from_secs(5), all).await.is_ok() {
+        // Watchers that have not connected yet miss the event.
+        if timeout(Duration::from_secs(5), all_notified).await.is_ok() {
             return began.elapsed();
         }
     }
 }
 
-/// Asks for all leases again and again on one connection, and reads nothing.
+/// Requests all leases repeatedly on one connection, and reads nothing.
 async fn request_without_reading(lab: &Lab, voter: usize) -> Option<TcpStream> {
     let mut stream = TcpStream::connect(lab.api(voter)).await.ok()?;
-    let question = "GET /v1/leases?limit=1000&consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(200);
-    timeout(Duration::from_secs(1), stream.write_all(question.as_bytes())).await.ok();
+    let requests = "GET /v1/leases?limit=1000&consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(200);
+    timeout(Duration::from_secs(1), stream.write_all(requests.as_bytes())).await.ok();
     Some(stream)
 }
 
-async fn until(what: &str, holds: impl Fn() -> bool) {
-    let give_up = Instant::now() + WAIT_MAX;
-    while !holds() {
-        assert!(Instant::now() < give_up, "{what}: not within {WAIT_MAX:?}");
+async fn until(description: &str, condition: impl Fn() -> bool) {
+    let deadline = Instant::now() + WAIT_MAX;
+    while !condition() {
+        assert!(Instant::now() < deadline, "{description}: not within {WAIT_MAX:?}");
         sleep(Duration::from_millis(5)).await;
     }
 }

@@ -56,8 +56,8 @@ const FAILOVER: &[(&str, Bench)] = &[
 /// Config sync against rsync, on hosts: a minute or two, and as root.
 const SYNC: &[(&str, Bench)] = &[("sync", |runtime| failover::on_hosts(runtime, sync::sync()))];
 
-/// Thousands of members, ten thousand sessions, on loopback: a minute each. And a soak, which takes as long as it is
-/// told.
+/// Thousands of members, ten thousand sessions, on loopback: a minute each. Also the soak, whose duration is
+/// configurable.
 const LONG: &[(&str, Bench)] = &[
     ("members", |runtime| runtime.block_on(members::members())),
     ("load", |runtime| runtime.block_on(load::load())),
@@ -71,20 +71,22 @@ const LONG: &[(&str, Bench)] = &[
 ];
 
 fn main() -> ExitCode {
-    let wanted = std::env::args().nth(1).unwrap_or_else(|| "all".into());
-    let chosen: Vec<_> = match wanted.as_str() {
+    let selector = std::env::args().nth(1).unwrap_or_else(|| "all".into());
+    let selected: Vec<_> = match selector.as_str() {
         "all" => ALL.iter().collect(),
         "failover" => FAILOVER.iter().collect(),
-        name => ALL.iter().chain(FAILOVER).chain(SYNC).chain(LONG).filter(|(known, _)| *known == name).collect(),
+        name => {
+            ALL.iter().chain(FAILOVER).chain(SYNC).chain(LONG).filter(|(candidate, _)| *candidate == name).collect()
+        }
     };
-    if chosen.is_empty() {
+    if selected.is_empty() {
         let names: Vec<_> = ALL.iter().chain(FAILOVER).chain(SYNC).chain(LONG).map(|(name, _)| *name).collect();
         eprintln!("no such bench; there are: all failover {}", names.join(" "));
         return ExitCode::from(2);
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
     let mut is_bad = false;
-    for (name, bench) in chosen {
+    for (name, bench) in selected {
         let mut line = bench(&runtime);
         is_bad |= line["overlaps"].as_u64().unwrap_or(0) > 0 || line["failed"] == true;
         line["bench"] = json!(name);

@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::figures::millis;
 use generator::Generator;
-pub(crate) use member::{Member, Tally};
+pub(crate) use member::{Counters, Member};
 
 pub(crate) const SET: &str = "app";
 const TTL: Duration = Duration::from_secs(3);
@@ -36,13 +36,13 @@ const REST: Duration = Duration::from_secs(10);
 const JOINING_MAX: u64 = 200;
 
 /// Members return to a restarted voter within this time. The open file limit is sized for evenly loaded voters.
-const REBALANCED_WITHIN: Duration = Duration::from_secs(40);
+const REBALANCE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// A publish may be slow, as long as no session is lost.
-const PUBLISHED_WITHIN: Duration = Duration::from_secs(300);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Lets this process, and the voters that it starts, have as many connections as the machine allows.
-pub(crate) fn enough_files() {
+pub(crate) fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile).maximum;
     setrlimit(Resource::Nofile, Rlimit { current: limit, maximum: limit }).expect("files may be open");
 }
@@ -55,12 +55,12 @@ fn variable(name: &str) -> Option<u64> {
 pub(crate) async fn members() -> Value {
     let count = variable("LEASEWARD_MEMBERS").unwrap_or(2_000);
     let ttl = variable("LEASEWARD_TTL_MS").map_or(TTL, Duration::from_millis);
-    enough_files();
+    raise_file_limit();
     let generator = Generator::start(count);
     let mut lab = Lab::start(Plan { ttl: Duration::from_secs(3), log: "warn", ..Plan::default() }).await;
-    let (tally, mut running, began) = (Arc::<Tally>::default(), JoinSet::new(), Instant::now());
+    let (counters, mut running, began) = (Arc::<Counters>::default(), JoinSet::new(), Instant::now());
     let until_opened = async |members| {
-        while tally.opened.load(Ordering::Relaxed) < members {
+        while counters.opened.load(Ordering::Relaxed) < members {
             sleep(Duration::from_millis(1)).await;
         }
     };
@@ -72,7 +72,7 @@ pub(crate) async fn members() -> Value {
             let name = MachineName::new(format!("s{i:05}")).expect("a name");
             let mut addresses: Vec<_> = (0..3).map(|voter| lab.peer(voter).to_string()).collect();
             balance::rank(&name, &mut addresses);
-            let member = Member::new(name, Client::new(addresses, Transport::PlainLoopback), Arc::clone(&tally));
+            let member = Member::new(name, Client::new(addresses, Transport::PlainLoopback), Arc::clone(&counters));
             let generator = Some(Arc::clone(&generator));
             running.spawn(Member { ttl, has_load_balancer: i % 10 == 0, generator, ..member }.run());
         }
@@ -85,26 +85,29 @@ pub(crate) async fn members() -> Value {
     let spent = cpu_ms(&lab);
     sleep(REST).await;
     let rest = (cpu_ms(&lab) - spent) as f64 / REST.as_millis() as f64;
-    let mut phases = Phases { tally: &tally, generator: &generator, ttl, lost: [0; 2], generator_kept_up: true };
+    let mut phases = Phases { counters: &counters, generator: &generator, ttl, lost: [0; 2], generator_kept_up: true };
     let at_rest = phases.end(&lab, None);
 
     let follower = (lab.leader().await + 1) % 3;
     let without_follower = lose(&mut lab, &mut phases, follower).await;
-    sleep(REBALANCED_WITHIN).await;
+    sleep(REBALANCE_TIMEOUT).await;
     let leader = lab.leader().await;
     let without_leader = lose(&mut lab, &mut phases, leader).await;
 
-    let (source, mut heard) = (tempfile::tempdir().expect("a directory"), tally.applied.subscribe());
+    let (source, mut applied_updates) = (tempfile::tempdir().expect("a directory"), counters.applied.subscribe());
     let (mut took, mut busy, mut late) = (Vec::new(), Vec::new(), 0);
     for round in 1..=ROUNDS {
         fs::write(source.path().join("limits.toml"), format!("limit = {round}\n")).expect("written");
         let (spent, began) = (cpu_ms(&lab), Instant::now());
         lab.works(&["config", "publish", SET, "--no-wait", "--from", &source.path().display().to_string()]);
-        let alive = || count - tally.over.load(Ordering::Relaxed);
-        timeout(PUBLISHED_WITHIN, heard.wait_for(|applied| applied.get(&round).copied().unwrap_or(0) >= alive()))
-            .await
-            .ok();
-        late = count - heard.borrow().get(&round).copied().unwrap_or(0);
+        let alive = || count - counters.expired.load(Ordering::Relaxed);
+        timeout(
+            PUBLISH_TIMEOUT,
+            applied_updates.wait_for(|applied| applied.get(&round).copied().unwrap_or(0) >= alive()),
+        )
+        .await
+        .ok();
+        late = count - applied_updates.borrow().get(&round).copied().unwrap_or(0);
         if late > 0 {
             break;
         }
@@ -117,7 +120,7 @@ pub(crate) async fn members() -> Value {
     // A renewal that the last publish delayed shows only when the session runs out.
     sleep(ttl).await;
     let end = phases.end(&lab, None);
-    let [over, lapsed] = phases.lost;
+    let [expired, lapsed] = phases.lost;
     json!({
         "members": count,
         "ttl_ms": ttl.as_millis() as u64,
@@ -135,10 +138,10 @@ pub(crate) async fn members() -> Value {
         "generator_kept_up": phases.generator_kept_up,
         "connections": end["connections"],
         "voters_rss_mb": end["voters_rss_mb"],
-        "sessions_over": over,
+        "sessions_over": expired,
         "sessions_lapsed": lapsed,
         "never_reported": late,
-        "failed": !opened || late > 0 || over != 0 || lapsed != 0,
+        "failed": !opened || late > 0 || expired != 0 || lapsed != 0,
     })
 }
 
@@ -157,7 +160,7 @@ async fn lose(lab: &mut Lab, phases: &mut Phases<'_>, voter: usize) -> Value {
 
 /// Attributes lost sessions and the generator's lag to the phases of a run.
 struct Phases<'a> {
-    tally: &'a Tally,
+    counters: &'a Counters,
     generator: &'a Generator,
     ttl: Duration,
     /// The sessions that have ended, and that have lapsed, so far.
@@ -169,7 +172,7 @@ struct Phases<'a> {
 impl Phases<'_> {
     /// Returns each voter's member connections and memory, and what happened since the last call.
     fn end(&mut self, lab: &Lab, dead: Option<usize>) -> Value {
-        let lost = [&self.tally.over, &self.tally.lapsed].map(|count| count.load(Ordering::Relaxed));
+        let lost = [&self.counters.expired, &self.counters.lapsed].map(|count| count.load(Ordering::Relaxed));
         let (before, probes) = (std::mem::replace(&mut self.lost, lost), self.generator.take_probes());
         let lag_max = (self.ttl / 8).as_secs_f64() * 1_000.0;
         self.generator_kept_up &= !probes.lacked_files && probes.lag_ms.iter().all(|lag| *lag < lag_max);
@@ -187,11 +190,11 @@ impl Phases<'_> {
 
 /// Returns the processor time of all voters together, in milliseconds.
 fn cpu_ms(lab: &Lab) -> u64 {
-    (0..3).map(|voter| cpu_ms_of(lab, voter)).sum()
+    (0..3).map(|voter| voter_cpu_ms(lab, voter)).sum()
 }
 
 /// Returns the processor time of a voter's process, in milliseconds.
-pub(crate) fn cpu_ms_of(lab: &Lab, voter: usize) -> u64 {
+pub(crate) fn voter_cpu_ms(lab: &Lab, voter: usize) -> u64 {
     process_cpu_ms(lab.voter_pid(voter))
 }
 

@@ -20,7 +20,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 
 use self::rows::{KEY_ROWS, LEASE_ROWS, SCALE_ROWS, SLOW_ROWS, Workload, measure};
-use crate::figures::{at_share, ratio};
+use crate::figures::{percentile, ratio};
 use crate::floor;
 use crate::holder::{Http, Library, Result};
 
@@ -67,7 +67,7 @@ async fn compare(systems: &[&'static str], rows: &[&'static str], trials: u32) -
         Err(error) => return json!({ "failed": true, "error": error.to_string() }),
     };
     let floor = floor::fdatasync();
-    let (mut all, mut failed) = (Vec::new(), false);
+    let (mut results, mut failed) = (Vec::new(), false);
     for _ in 0..rounds {
         let mut systems = json!({});
         for name in &names {
@@ -75,20 +75,20 @@ async fn compare(systems: &[&'static str], rows: &[&'static str], trials: u32) -
             failed |= figures.is_err();
             systems[*name] = figures.unwrap_or_else(|error| json!({ "error": error.to_string() }));
         }
-        all.push(systems);
+        results.push(systems);
         names.reverse();
     }
 
-    let ratios: Vec<_> = all.iter().map(ratios).collect();
-    let median = |values: &[f64]| json!(at_share(values, 0.5));
+    let ratios: Vec<_> = results.iter().map(ratios).collect();
+    let median = |values: &[f64]| json!(percentile(values, 0.5));
     json!({
         "failed": failed,
         "floor": floor,
         "warm_up_seconds": workload.warm_up.as_secs_f64(),
         "rounds": rounds,
         "ratio_to_faster_peer": combine(&ratios, &median),
-        "ratio_range": combine(&ratios, &|values| json!([at_share(values, 0.0), at_share(values, 1.0)])),
-        "systems": combine(&all, &median),
+        "ratio_range": combine(&ratios, &|values| json!([percentile(values, 0.0), percentile(values, 1.0)])),
+        "systems": combine(&results, &median),
     })
 }
 
@@ -157,13 +157,13 @@ fn duration(variable: &str, default: Duration) -> Result<Duration> {
     Ok(parsed.map_err(|error| format!("{variable}: {error}"))?.into())
 }
 
-/// Reads a comma-separated subset of `known`. The default is all of them.
-fn selection(variable: &str, known: &[&'static str]) -> Result<Vec<&'static str>> {
-    let Ok(text) = std::env::var(variable) else { return Ok(known.to_vec()) };
-    if let Some(unknown) = text.split(',').find(|name| !known.contains(name)) {
-        return Err(format!("{variable}: unknown name `{unknown}`; choose from {}", known.join(",")).into());
+/// Reads a comma-separated subset of `choices`. The default is all of them.
+fn selection(variable: &str, choices: &[&'static str]) -> Result<Vec<&'static str>> {
+    let Ok(text) = std::env::var(variable) else { return Ok(choices.to_vec()) };
+    if let Some(unknown) = text.split(',').find(|name| !choices.contains(name)) {
+        return Err(format!("{variable}: unknown name `{unknown}`; choose from {}", choices.join(",")).into());
     }
-    Ok(known.iter().copied().filter(|known| text.split(',').any(|name| name == *known)).collect())
+    Ok(choices.iter().copied().filter(|choices| text.split(',').any(|name| name == *choices)).collect())
 }
 
 #[cfg(test)]
@@ -173,8 +173,8 @@ mod tests {
     #[test]
     fn drift_between_rounds_does_not_change_a_ratio() {
         let round = |ours: u32, etcd: u32| json!({ "grpc": { "put-rate": { "per_second": ours } }, "etcd": { "put-rate": { "per_second": etcd } } });
-        let all = [round(200, 100), round(660, 300), round(90, 50)].each_ref().map(ratios);
-        let range = combine(&all, &|values| json!([0.0, 0.5, 1.0].map(|share| at_share(values, share))));
+        let results = [round(200, 100), round(660, 300), round(90, 50)].each_ref().map(ratios);
+        let range = combine(&results, &|values| json!([0.0, 0.5, 1.0].map(|share| percentile(values, share))));
         assert_eq!(range, json!({ "grpc": { "put-rate": { "per_second": [1.8, 2.0, 2.2] } } }));
     }
 }

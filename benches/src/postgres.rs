@@ -48,7 +48,7 @@ async fn latency(lab: &Lab, postgres: &Postgres) -> Value {
         }
     }
     let (commit, [acquire, forwarded]) = (micros(commits), programs.map(|(_, times)| micros(times)));
-    let ratio = |of: &Value| of["p50_us"].as_f64().unwrap_or(0.0) / commit["p50_us"].as_f64().unwrap_or(1.0);
+    let ratio = |latency: &Value| latency["p50_us"].as_f64().unwrap_or(0.0) / commit["p50_us"].as_f64().unwrap_or(1.0);
     json!({
         "commit": commit, "acquire": acquire, "forwarded": forwarded,
         "acquire_p50_to_commit_p50": ratio(&acquire), "forwarded_p50_to_commit_p50": ratio(&forwarded),

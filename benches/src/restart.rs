@@ -10,8 +10,8 @@ use leaseward_tests::{Lab, Plan, WAIT_MAX};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::figures::{at_share, ratio};
-use crate::leases::quiet;
+use crate::figures::{percentile, ratio};
+use crate::leases::quiet_plan;
 use crate::members::{process_cpu_ms, resident_mb};
 
 const TRIALS: usize = 3;
@@ -68,13 +68,13 @@ impl Trials {
     }
 
     fn medians(&self, before_mb: u64) -> Value {
-        let [serves_ms, cpu_ms, rss_mb] = [&self.serves_ms, &self.cpu_ms, &self.rss_mb].map(|all| at_share(all, 0.5));
+        let [serves_ms, cpu_ms, rss_mb] = [&self.serves_ms, &self.cpu_ms, &self.rss_mb].map(|all| percentile(all, 0.5));
         json!({ "serves_ms": serves_ms, "cpu_ms": cpu_ms, "rss_mb": rss_mb, "rss_before_restart_mb": before_mb })
     }
 }
 
 async fn leaseward(keys: usize) -> Value {
-    let mut lab = Lab::start(Plan { etcd: true, ..quiet() }).await;
+    let mut lab = Lab::start(Plan { etcd: true, ..quiet_plan() }).await;
     let settings = fs::read_to_string(lab.voter_settings(NODE)).expect("the settings");
     // With a machine part, whose log tells when it has renewed.
     let settings = settings.replace("enabled = false", "[timing]\nlease_ttl = \"30s\"").replace("\"warn\"", "\"info\"");
@@ -99,7 +99,7 @@ async fn leaseward(keys: usize) -> Value {
         trials.measure(began, lab.voter_pid(NODE), lab.etcd(NODE)).await;
     }
     let mut figures = trials.medians(before_mb);
-    figures["first_renewal_ms"] = json!(at_share(&renews_ms, 0.5));
+    figures["first_renewal_ms"] = json!(percentile(&renews_ms, 0.5));
     figures
 }
 
@@ -120,7 +120,7 @@ async fn etcd(keys: usize) -> Value {
 
 /// Rewrites three keys as fast as possible. Returns the largest voter's resident memory after each round.
 async fn soak(rounds: usize) -> Vec<u64> {
-    let (lab, mut sizes) = (Lab::start(Plan { etcd: true, ..quiet() }).await, Vec::new());
+    let (lab, mut sizes) = (Lab::start(Plan { etcd: true, ..quiet_plan() }).await, Vec::new());
     for _ in 0..rounds {
         tokio::join!(rewrite_keys(lab.etcd(0), ROUND_REVISIONS), sleep(ROUND_MIN));
         sizes.extend((0..3).map(|voter| resident_mb(lab.voter_pid(voter))).max());

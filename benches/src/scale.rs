@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::figures::{micros, ratio};
 use crate::floor;
 use crate::holder::{Holder, Http, Library, TTL, new_name, timed_acquire};
-use crate::leases::{at_leader, open, quiet};
+use crate::leases::{leader_client, open, quiet_plan};
 
 /// The numbers of held leases at which an acquire is measured.
 const SIZES: [usize; 3] = [1_000, 10_000, 100_000];
@@ -46,8 +46,8 @@ pub(crate) async fn scale() -> Value {
 }
 
 async fn acquire_by_size() -> Vec<Value> {
-    let lab = Lab::start(quiet()).await;
-    let client = at_leader(&lab).await;
+    let lab = Lab::start(quiet_plan()).await;
+    let client = leader_client(&lab).await;
     let (mut held, mut rows) = (0, Vec::<Value>::new());
     for size in SIZES {
         held += fill(&client, size.min(SESSIONS) - held, TTL, Duration::ZERO).await.len();
@@ -92,8 +92,8 @@ async fn latency<H: Holder>(address: SocketAddr) -> Value {
 
 /// Measures from the earliest moment at which the leases may be free until the leader lists none.
 async fn mass_expiry(lock_delay: Duration) -> Value {
-    let lab = Lab::start(quiet()).await;
-    let (client, leader) = (at_leader(&lab).await, lab.leader().await);
+    let lab = Lab::start(quiet_plan()).await;
+    let (client, leader) = (leader_client(&lab).await, lab.leader().await);
     let (mut renewals, mut renewed) = (Vec::new(), Instant::now());
     while renewals.len() < EXPIRING {
         let sessions = fill(&client, IN_FLIGHT, EXPIRING_TTL, lock_delay).await;
@@ -122,7 +122,7 @@ async fn mass_expiry(lock_delay: Duration) -> Value {
 
 /// Acquires `count` leases, each in a new session.
 async fn fill(client: &Client, count: usize, ttl: Duration, lock_delay: Duration) -> Vec<SessionId> {
-    let one = |_| async move {
+    let acquire_one = |_| async move {
         let (ttl_ms, acquire) = (ttl.as_millis() as u64, request(SessionId(0), lock_delay));
         let reply = client.write(Command::AcquireOpening { name: "bench".into(), ttl_ms, acquire }).await;
         if let Ok(Reply::Atomic(replies)) = &reply
@@ -132,7 +132,7 @@ async fn fill(client: &Client, count: usize, ttl: Duration, lock_delay: Duration
         }
         panic!("cannot acquire a free lease: {reply:?}")
     };
-    stream::iter(0..count).map(one).buffer_unordered(IN_FLIGHT).collect().await
+    stream::iter(0..count).map(acquire_one).buffer_unordered(IN_FLIGHT).collect().await
 }
 
 fn request(session: SessionId, lock_delay: Duration) -> Acquire {

@@ -27,32 +27,32 @@ use sample::Sample;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, timeout};
-use work::{Change, FALSE_EXPIRIES, NAMED, STEADY, Tally, World};
+use work::{Change, Context, Counters, FALSE_EXPIRIES, NAMED, STEADY};
 
-use crate::members::{cpu_ms_of, enough_files};
+use crate::members::{raise_file_limit, voter_cpu_ms};
 
 const HOUR: Duration = Duration::from_secs(3_600);
-const SAMPLE_EACH: Duration = Duration::from_secs(5);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Sessions with a lease that are kept throughout.
-const STAYING: usize = 40;
+const LONG_LIVED_SESSIONS: usize = 40;
 
 /// Programs that contend for leases.
 const HOLDERS: usize = 16;
 const WATCHERS: usize = 12;
 const JOINING: usize = 3;
 
-/// The voter that is killed now and then.
+/// The voter that is killed periodically.
 const KILLED: usize = 2;
 
 /// Small, so that snapshots are made, the log is purged and content is collected many times.
 const STORAGE: &str = "[storage]\nsnapshot_after_bytes = 2097152\nlog_bytes_kept = 2097152\ncontent_kept = \"30s\"\n";
 
-/// Clients that are told to stop must come to an end within this.
-const STOPPED_WITHIN: Duration = Duration::from_secs(60);
+/// How long clients may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(crate) async fn soak() -> Value {
-    enough_files();
+    raise_file_limit();
     let span = std::env::var("LEASEWARD_FOR").map_or(HOUR, |text| {
         text.parse::<leaseward_http::model::Duration>().expect("LEASEWARD_FOR is a duration such as 1h").into()
     });
@@ -60,50 +60,50 @@ pub(crate) async fn soak() -> Value {
     eprintln!("soak for {span:?}, seed {seed}");
     let plan = Plan { ttl: Duration::from_secs(3), log: "warn", voter_settings: STORAGE, ..Plan::default() };
     let mut lab = Lab::start(plan).await;
-    let tally = Arc::<Tally>::default();
+    let counters = Arc::<Counters>::default();
     let http = reqwest::Client::builder().no_proxy().connect_timeout(Duration::from_secs(1)).build().expect("a client");
-    let world = World {
+    let context = Context {
         peers: (0..3).map(|voter| lab.peer(voter).to_string()).collect(),
         apis: (0..3).map(|voter| lab.api(voter)).collect(),
         http: http.clone(),
-        tally: Arc::clone(&tally),
+        counters: Arc::clone(&counters),
     };
-    let mut clients = start(&lab, &world, seed);
-    let mut record = Record { began: Instant::now(), life_began: 0.0, samples: Vec::new() };
-    let mut disturb = Disturb::over(span);
-    let mut ticks = interval(SAMPLE_EACH);
+    let mut clients = start(&lab, &context, seed);
+    let mut record = Record { began: Instant::now(), restarted_at: 0.0, samples: Vec::new() };
+    let mut faults = FaultSchedule::new(span);
+    let mut ticks = interval(SAMPLE_INTERVAL);
     let mut before_last_quarter = None;
     while record.began.elapsed() < span {
         ticks.tick().await;
-        for voter in (0..3).filter(|voter| !lab.voter_lives(*voter)).collect::<Vec<_>>() {
-            tally.unexpected(format!("n{} ended by itself", voter + 1));
+        for voter in (0..3).filter(|voter| !lab.is_voter_alive(*voter)).collect::<Vec<_>>() {
+            counters.unexpected(format!("n{} ended by itself", voter + 1));
             lab.start_voter(voter);
         }
         if before_last_quarter.is_none() && record.began.elapsed() > span * 3 / 4 {
-            before_last_quarter = Some(tally.counts());
+            before_last_quarter = Some(counters.counts());
         }
-        record.sample(&lab, &http, &tally).await;
-        disturb.now_and_then(&mut lab, &mut record, &tally).await;
+        record.sample(&lab, &http, &counters).await;
+        faults.inject_due(&mut lab, &mut record, &counters).await;
     }
-    for what in STEADY {
-        let before = before_last_quarter.as_ref().and_then(|counts| counts.get(what)).copied().unwrap_or(0);
-        if tally.count(what) <= before {
-            tally.unexpected(format!("{what}: none in the last quarter"));
+    for operation in STEADY {
+        let before = before_last_quarter.as_ref().and_then(|counts| counts.get(operation)).copied().unwrap_or(0);
+        if counters.count(operation) <= before {
+            counters.unexpected(format!("{operation}: none in the last quarter"));
         }
     }
-    tally.stop.store(true, Ordering::Relaxed);
+    counters.stop.store(true, Ordering::Relaxed);
     let ended = async { while clients.join_next().await.is_some_and(|ended| ended.is_ok()) {} };
-    if timeout(STOPPED_WITHIN, ended).await.is_err() || !clients.is_empty() {
-        tally.unexpected("a client did not come to its end".into());
+    if timeout(STOP_TIMEOUT, ended).await.is_err() || !clients.is_empty() {
+        counters.unexpected("a client did not come to its end".into());
     }
-    let mut line = record.report(seed, span, disturb.snapshots(&lab), &tally);
-    let cores = |voter| cpu_ms_of(&lab, voter) as f64 / record.began.elapsed().as_millis() as f64;
+    let mut line = record.report(seed, span, faults.snapshots(&lab), &counters);
+    let cores = |voter| voter_cpu_ms(&lab, voter) as f64 / record.began.elapsed().as_millis() as f64;
     line["voters_cpu_cores"] = (0..KILLED).map(cores).map(|cores| (cores * 1_000.0).round() / 1_000.0).collect();
     line
 }
 
 /// Starts all clients.
-fn start(lab: &Lab, world: &World, seed: u64) -> JoinSet<()> {
+fn start(lab: &Lab, context: &Context, seed: u64) -> JoinSet<()> {
     let mut clients = JoinSet::new();
     let mut number = seed.wrapping_mul(1_000);
     let mut random = || {
@@ -111,52 +111,52 @@ fn start(lab: &Lab, world: &World, seed: u64) -> JoinSet<()> {
         SmallRng::seed_from_u64(number)
     };
     let mut spawn = |client: Box<dyn Future<Output = ()> + Send>| drop(clients.spawn(Box::into_pin(client)));
-    (0..STAYING).for_each(|n| spawn(Box::new(work::stay(world.clone(), n))));
-    (0..HOLDERS).for_each(|_| spawn(Box::new(work::hold(world.clone(), random()))));
-    (0..WATCHERS).for_each(|_| spawn(Box::new(work::watch(world.clone(), random()))));
-    (0..JOINING).for_each(|n| spawn(Box::new(work::join(world.clone(), random(), n))));
-    spawn(Box::new(work::abandon(world.clone(), random())));
-    spawn(Box::new(work::transact(world.clone(), random())));
+    (0..LONG_LIVED_SESSIONS).for_each(|n| spawn(Box::new(work::keep_session(context.clone(), n))));
+    (0..HOLDERS).for_each(|_| spawn(Box::new(work::hold(context.clone(), random()))));
+    (0..WATCHERS).for_each(|_| spawn(Box::new(work::watch(context.clone(), random()))));
+    (0..JOINING).for_each(|n| spawn(Box::new(work::join(context.clone(), random(), n))));
+    spawn(Box::new(work::abandon(context.clone(), random())));
+    spawn(Box::new(work::transact(context.clone(), random())));
     for change in [Change::Line, Change::Inline, Change::Large] {
-        spawn(Box::new(work::publish(world.clone(), random(), change, lab.shell())));
+        spawn(Box::new(work::publish(context.clone(), random(), change, lab.shell())));
     }
     clients
 }
 
-/// Hands leadership over, and kills a voter, now and then.
-struct Disturb {
-    hand_over_each: Duration,
-    kill_each: Duration,
+/// Periodically transfers leadership and kills a voter.
+struct FaultSchedule {
+    hand_over_interval: Duration,
+    kill_interval: Duration,
     hand_over_at: Instant,
     kill_at: Instant,
 }
 
-impl Disturb {
-    fn over(span: Duration) -> Self {
-        let hand_over_each = (span / 30).clamp(Duration::from_secs(15), Duration::from_secs(60));
-        let kill_each = (span / 12).clamp(Duration::from_secs(45), Duration::from_secs(300));
+impl FaultSchedule {
+    fn new(span: Duration) -> Self {
+        let hand_over_interval = (span / 30).clamp(Duration::from_secs(15), Duration::from_secs(60));
+        let kill_interval = (span / 12).clamp(Duration::from_secs(45), Duration::from_secs(300));
         let now = Instant::now();
-        Self { hand_over_each, kill_each, hand_over_at: now + hand_over_each, kill_at: now + kill_each }
+        Self { hand_over_interval, kill_interval, hand_over_at: now + hand_over_interval, kill_at: now + kill_interval }
     }
 
-    async fn now_and_then(&mut self, lab: &mut Lab, record: &mut Record, tally: &Tally) {
+    async fn inject_due(&mut self, lab: &mut Lab, record: &mut Record, counters: &Counters) {
         if Instant::now() >= self.kill_at {
-            self.kill_at += self.kill_each;
+            self.kill_at += self.kill_interval;
             lab.kill_voter(KILLED);
             lab.start_voter(KILLED);
-            record.life_began = record.began.elapsed().as_secs_f64();
-            tally.did("voter_killed");
+            record.restarted_at = record.began.elapsed().as_secs_f64();
+            counters.increment("voter_killed");
         } else if Instant::now() >= self.hand_over_at {
-            self.hand_over_at += self.hand_over_each;
+            self.hand_over_at += self.hand_over_interval;
             // No voter may be able to take over just now.
             match lab.call(Method::POST, "/v1/cluster/transfer-leader", None).await {
-                Some((204, _)) => tally.did("leader_handed_over"),
-                _ => tally.did("leader_not_handed_over"),
+                Some((204, _)) => counters.increment("leader_handed_over"),
+                _ => counters.increment("leader_not_handed_over"),
             }
         }
     }
 
-    /// Returns how far the snapshots of the voters are: they must have been made.
+    /// Returns the index of each voter's newest snapshot, to check that snapshots were taken.
     fn snapshots(&self, lab: &Lab) -> Vec<u64> {
         let newest = |voter: usize| -> Option<u64> {
             let names = std::fs::read_dir(lab.voter_data(voter).join("snapshots")).ok()?;
@@ -171,31 +171,31 @@ impl Disturb {
 struct Record {
     began: Instant,
     /// When the killed voter was started last, in seconds.
-    life_began: f64,
-    /// Seconds since the beginning, the voter, how long its process is sure to live already, and what it used.
+    restarted_at: f64,
+    /// Seconds since the start, the voter, the minimum age of its process, and its resource usage.
     samples: Vec<(f64, usize, f64, Sample)>,
 }
 
 impl Record {
-    async fn sample(&mut self, lab: &Lab, http: &reqwest::Client, tally: &Tally) {
+    async fn sample(&mut self, lab: &Lab, http: &reqwest::Client, counters: &Counters) {
         for voter in 0..3 {
             let mut sample = sample::take(lab, http, voter).await;
             // They are kept for a day, so they grow by design.
-            if let Some(kept) = sample.get_mut("answers_kept") {
-                *kept -= NAMED.iter().map(|what| tally.count(what)).sum::<u64>() as f64;
+            if let Some(stored_replies) = sample.get_mut("answers_kept") {
+                *stored_replies -= NAMED.iter().map(|operation| counters.count(operation)).sum::<u64>() as f64;
             }
             let at = self.began.elapsed().as_secs_f64();
-            let age = if voter == KILLED { at - self.life_began } else { f64::INFINITY };
+            let age = if voter == KILLED { at - self.restarted_at } else { f64::INFINITY };
             self.samples.push((at, voter, age, sample));
         }
     }
 
-    /// Returns what is judged, by voter and name. Of the voter that is killed, memory counts once it has lived a while.
+    /// Returns the series to check, by voter and name. The killed voter's memory counts only after a warm-up.
     fn series(&self, settled: f64) -> Vec<Series> {
-        let mut all: BTreeMap<(usize, &str), Vec<(f64, f64)>> = BTreeMap::new();
+        let mut by_series: BTreeMap<(usize, &str), Vec<(f64, f64)>> = BTreeMap::new();
         for (at, voter, age, sample) in &self.samples {
-            for (name, value) in sample.iter().filter(|(name, _)| *age >= settled || !sample::is_of_process(name)) {
-                all.entry((*voter, name)).or_default().push((*at, *value));
+            for (name, value) in sample.iter().filter(|(name, _)| *age >= settled || !sample::is_per_process(name)) {
+                by_series.entry((*voter, name)).or_default().push((*at, *value));
             }
         }
         let series = |((voter, name), samples): ((usize, &str), _)| Series {
@@ -203,30 +203,30 @@ impl Record {
             allowed: sample::allowed(name),
             samples,
         };
-        all.into_iter().map(series).collect()
+        by_series.into_iter().map(series).collect()
     }
 
-    fn report(&self, seed: u64, span: Duration, snapshots: Vec<u64>, tally: &Tally) -> Value {
+    fn report(&self, seed: u64, span: Duration, snapshots: Vec<u64>, counters: &Counters) -> Value {
         let seconds = span.as_secs_f64();
-        let settled = Disturb::over(span).kill_each.as_secs_f64() / 3.0;
+        let settled = FaultSchedule::new(span).kill_interval.as_secs_f64() / 3.0;
         let series = self.series(settled);
-        let judged: Vec<_> =
+        let verdicts: Vec<_> =
             series.iter().filter_map(|series| Some((&series.name, judge::judge(series, seconds)?))).collect();
-        let grew: Vec<_> = judged.iter().filter(|(_, verdict)| verdict.grew()).map(|(name, _)| *name).collect();
-        let not_judged: Vec<_> =
-            series.iter().map(|series| &series.name).filter(|name| judged.iter().all(|(of, _)| of != name)).collect();
-        let false_expiries = tally.count(FALSE_EXPIRIES) + tally.members.over.load(Ordering::Relaxed);
-        let unexpected = tally.all_unexpected();
+        let grew: Vec<_> = verdicts.iter().filter(|(_, verdict)| verdict.grew()).map(|(name, _)| *name).collect();
+        let inconclusive: Vec<_> =
+            series.iter().map(|series| &series.name).filter(|name| verdicts.iter().all(|(of, _)| of != name)).collect();
+        let false_expiries = counters.count(FALSE_EXPIRIES) + counters.members.expired.load(Ordering::Relaxed);
+        let unexpected = counters.all_unexpected();
         let failed = !grew.is_empty()
-            || !not_judged.is_empty()
+            || !inconclusive.is_empty()
             || false_expiries > 0
             || !unexpected.is_empty()
             || snapshots.contains(&0);
         let lines: serde_json::Map<_, _> =
-            judged.iter().map(|(name, verdict)| ((*name).clone(), verdict.line())).collect();
+            verdicts.iter().map(|(name, verdict)| ((*name).clone(), verdict.line())).collect();
         json!({
-            "seed": seed, "seconds": seconds, "samples": self.samples.len(), "did": tally.counts(), "series": lines,
-            "grew": grew, "not_judged": not_judged, "newest_snapshots": snapshots, "false_expiries": false_expiries,
+            "seed": seed, "seconds": seconds, "samples": self.samples.len(), "did": counters.counts(), "series": lines,
+            "grew": grew, "not_judged": inconclusive, "newest_snapshots": snapshots, "false_expiries": false_expiries,
             "unexpected": unexpected.len(), "unexpected_first": unexpected.iter().take(20).collect::<Vec<_>>(),
             "failed": failed,
         })

@@ -35,57 +35,57 @@ use tokio::time::Instant;
 
 use self::etcd::{Etcd, Writer};
 use self::workload::{EDITS, Site};
-use crate::figures::at_share;
+use crate::figures::percentile;
 use crate::floor;
 
 /// Where rsync's daemons listen.
 const PORT: u16 = 8730;
 
-/// Where members answer people.
+/// The members' API port.
 const API: u16 = 7420;
 
 /// Where rsync's copies are, on the disk of each member.
-const THEIRS: &str = "rsync";
+const RSYNC_DIR: &str = "rsync";
 
 /// The reports and the cleanup after a version is live have finished by then.
-const AFTERWARDS: Duration = Duration::from_millis(700);
+const SETTLE_TIME: Duration = Duration::from_millis(700);
 
 /// The interval between checks whether a version is live everywhere. The checks compete with the sync for processors.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// How long the cards are watched while nothing is done.
+/// How long idle network traffic is measured.
 const IDLE: Duration = Duration::from_secs(5);
 
 /// Edits that etcd takes part in: those of small files.
 const ETCD_EDITS: [&str; 2] = ["one", "edit1"];
 
-/// One way from the source to the members: how long it took, in milliseconds, and the bytes of the hosts' cards.
+/// The cost of one transfer to the members: milliseconds, and bytes on the hosts' interfaces.
 #[derive(Debug, Clone, Copy, Default)]
 struct Cost {
     ms: f64,
     bytes: f64,
 }
 
-/// One change that took both ways.
+/// One change, transferred by both tools.
 #[derive(Debug, Clone, Copy)]
 struct Trial {
     ours: Cost,
     theirs: Cost,
     /// What the file systems alone take for it, in milliseconds.
     floor_ms: f64,
-    /// What the cards would count if nothing travelled but the entropy of its new text.
+    /// The bytes on the interfaces if only the entropy of the new text were sent.
     floor_bytes: f64,
 }
 
-/// The hosts, with rsync's daemons beside the agents.
-struct Race {
+/// The hosts, each with an agent and an rsync daemon.
+struct Comparison {
     hosts: Hosts,
     daemons: Vec<Child>,
-    /// Bytes of the hosts' cards in a second in which nothing is done.
+    /// Bytes per second on the hosts' interfaces while idle.
     idle: f64,
 }
 
-impl Drop for Race {
+impl Drop for Comparison {
     fn drop(&mut self) {
         for daemon in &mut self.daemons {
             daemon.kill().ok();
@@ -94,8 +94,8 @@ impl Drop for Race {
     }
 }
 
-fn number(name: &str, usually: usize) -> usize {
-    std::env::var(name).map_or(usually, |text| text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
+fn number(name: &str, default: usize) -> usize {
+    std::env::var(name).map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
 /// Returns the size of a member's sparse disk: enough for all that both tools keep of a tree of this many megabytes.
@@ -116,7 +116,7 @@ fn rsync_options() -> String {
     std::env::var("LEASEWARD_RSYNC").unwrap_or_else(|_| "-az".to_owned())
 }
 
-/// Publishes to three members in both ways, edit after edit.
+/// Publishes a series of edits to three members with both tools.
 pub(crate) async fn sync() -> Value {
     let (trials, files, mb) =
         (number("LEASEWARD_TRIALS", 5), number("LEASEWARD_FILES", 2_000), number("LEASEWARD_MB", 50));
@@ -127,59 +127,59 @@ pub(crate) async fn sync() -> Value {
     if !is_installed("rsync") {
         return json!({ "left_out": "needs rsync" });
     }
-    let mut race = Race { hosts, daemons: Vec::new(), idle: 0.0 };
-    race.hosts.lead(0).await;
-    race.start_daemons();
+    let mut comparison = Comparison { hosts, daemons: Vec::new(), idle: 0.0 };
+    comparison.hosts.lead(0).await;
+    comparison.start_daemons();
     let mbit = Some(number("LEASEWARD_MBIT", 0) as u32).filter(|mbit| *mbit > 0);
     for host in HOSTS.iter().chain([&CLIENT]) {
-        race.hosts.network().set_rate(host, mbit.map(|mbit| mbit * 1_000));
+        comparison.hosts.network().set_rate(host, mbit.map(|mbit| mbit * 1_000));
     }
-    race.idle = race.bytes_at_rest();
+    comparison.idle = comparison.idle_bytes();
     let mut line = Map::new();
     line.insert("members".into(), json!(HOSTS.len()));
     line.insert("files".into(), json!(files));
     line.insert("mb".into(), json!(mb));
     line.insert("mbit".into(), json!(mbit));
     line.insert("rsync".into(), json!(rsync_options()));
-    line.insert("idle_bytes_per_member_and_s".into(), json!((race.idle / HOSTS.len() as f64) as u64));
+    line.insert("idle_bytes_per_member_and_s".into(), json!((comparison.idle / HOSTS.len() as f64) as u64));
 
     // First a complete publish, with new content each time.
     let mut costs = Vec::new();
     let mut site = None;
     for trial in 0..trials.min(3) {
-        let source = race.hosts.dir().join(format!("source-{trial}"));
-        let made = Site::make(&source, 1 + trial as u64, files, mb << 20);
-        costs.push(race.both(&format!("first{trial}"), &source, &made, trial));
+        let source = comparison.hosts.dir().join(format!("source-{trial}"));
+        let generated = Site::make(&source, 1 + trial as u64, files, mb << 20);
+        costs.push(comparison.both(&format!("first{trial}"), &source, &generated, trial));
         yield_now().await;
-        site = Some((format!("first{trial}"), source, made));
+        site = Some((format!("first{trial}"), source, generated));
     }
-    line.insert("first".into(), beside_floor(&costs));
+    line.insert("first".into(), compared_with_floor(&costs));
     if let Some((set, source, mut site)) = site {
         let only = std::env::var("LEASEWARD_EDITS").ok();
-        let is_asked = |edit: &str| only.as_ref().is_none_or(|only| only.split(',').any(|one| one == edit));
-        for edit in EDITS.into_iter().filter(|edit| is_asked(edit)) {
+        let is_selected = |edit: &str| only.as_ref().is_none_or(|only| only.split(',').any(|name| name == edit));
+        for edit in EDITS.into_iter().filter(|edit| is_selected(edit)) {
             let mut costs = Vec::new();
             for trial in 0..trials {
                 site.edit(edit);
-                costs.push(race.both(&set, &source, &site, trial));
+                costs.push(comparison.both(&set, &source, &site, trial));
                 yield_now().await;
             }
-            let figures = beside_floor(&costs);
+            let figures = compared_with_floor(&costs);
             eprintln!("{edit}: {figures}");
             line.insert(edit.into(), figures);
         }
     }
-    line.insert("key".into(), race.key(trials.max(10)));
+    line.insert("key".into(), comparison.key(trials.max(10)));
     for writer in [Writer::Watcher, Writer::Confd] {
-        line.insert(writer.name().into(), race.beside_etcd(writer, trials, files, mb).await);
+        line.insert(writer.name().into(), comparison.compare_with_etcd(writer, trials, files, mb).await);
     }
     Value::Object(line)
 }
 
-impl Race {
+impl Comparison {
     fn start_daemons(&mut self) {
         for (i, host) in HOSTS.iter().enumerate() {
-            let dir = self.hosts.dir().join(host).join(THEIRS);
+            let dir = self.hosts.dir().join(host).join(RSYNC_DIR);
             fs::create_dir_all(&dir).expect("a directory");
             let config = self.hosts.dir().join(format!("rsync-{host}.conf"));
             let text = format!(
@@ -196,7 +196,7 @@ impl Race {
         std::thread::sleep(Duration::from_millis(300));
     }
 
-    /// Takes both ways, ours first every other time, and compares what came.
+    /// Transfers a change with both tools, alternating which goes first, and compares the results.
     fn both(&self, set: &str, source: &Path, site: &Site, trial: usize) -> Trial {
         let mark = format!("{set} {:?}\n", Instant::now());
         site.mark(&mark);
@@ -208,17 +208,22 @@ impl Race {
             (self.ours(set, source, &mark), theirs)
         };
         for host in HOSTS {
-            for copy in [self.tree(host, set), self.hosts.dir().join(host).join(THEIRS).join(set)] {
+            for copy in [self.tree(host, set), self.hosts.dir().join(host).join(RSYNC_DIR).join(set)] {
                 let same = Command::new("diff").arg("-r").args([source, &copy]).stdout(Stdio::null()).status();
                 assert!(same.is_ok_and(|status| status.success()), "{} differs", copy.display());
                 assert!(site.has_modes_of(&copy), "modes differ in {}", copy.display());
             }
         }
-        // What is written back late shall not be in the other one's time.
+        // Delayed writeback must not count against the other tool.
         rustix::fs::sync();
         let floor = floor::change(source, site.written(), &self.disks()).expect("the disks work");
-        let cards = 2 * HOSTS.iter().filter(|host| **host != publisher()).count();
-        Trial { ours, theirs, floor_ms: floor.as_secs_f64() * 1e3, floor_bytes: cards as f64 * site.entropy_bytes() }
+        let interfaces = 2 * HOSTS.iter().filter(|host| **host != publisher()).count();
+        Trial {
+            ours,
+            theirs,
+            floor_ms: floor.as_secs_f64() * 1e3,
+            floor_bytes: interfaces as f64 * site.entropy_bytes(),
+        }
     }
 
     fn disks(&self) -> [PathBuf; 3] {
@@ -257,16 +262,16 @@ impl Race {
         self.cost(began, before)
     }
 
-    /// Ends a measurement that began then with so many bytes.
+    /// Ends a measurement, given the time and the byte count at its start.
     fn cost(&self, began: Instant, before: f64) -> Cost {
         let ms = began.elapsed().as_secs_f64() * 1e3;
-        std::thread::sleep(AFTERWARDS);
+        std::thread::sleep(SETTLE_TIME);
         rustix::fs::sync();
         let bytes = self.bytes() - before - self.idle * began.elapsed().as_secs_f64();
         Cost { ms, bytes: bytes.max(0.0) }
     }
 
-    fn bytes_at_rest(&self) -> f64 {
+    fn idle_bytes(&self) -> f64 {
         let (before, began) = (self.bytes(), Instant::now());
         std::thread::sleep(IDLE);
         (self.bytes() - before) / began.elapsed().as_secs_f64()
@@ -290,9 +295,9 @@ impl Race {
         self.cost(began, before)
     }
 
-    /// Publishes small edits both with us and with etcd, in turn; etcd's nodes run only now.
-    async fn beside_etcd(&mut self, writer: Writer, trials: usize, files: usize, mb: usize) -> Value {
-        if let Some(program) = writer.lacks() {
+    /// Publishes small edits alternately with Leaseward and etcd. The etcd nodes run only during this call.
+    async fn compare_with_etcd(&mut self, writer: Writer, trials: usize, files: usize, mb: usize) -> Value {
+        if let Some(program) = writer.missing_program() {
             return json!({ "left_out": format!("needs {program}") });
         }
         let set = writer.name();
@@ -301,7 +306,7 @@ impl Race {
         let mut site = Site::make(&source, 77 + writer as u64, files, mb << 20);
         site.mark("");
         let mut etcd = Etcd::start(&self.hosts, writer, &source);
-        self.idle = self.bytes_at_rest();
+        self.idle = self.idle_bytes();
         let mut figures = Map::new();
         for edit in ["first"].into_iter().chain(ETCD_EDITS) {
             let (mut costs, mut refused) = (Vec::new(), 0);
@@ -336,11 +341,11 @@ impl Race {
 
     /// Returns the bytes that all interfaces have sent and received so far. Each byte counts twice.
     fn bytes(&self) -> f64 {
-        let of = |host: &&str| {
-            let (received, sent) = self.hosts.network().carried(host);
+        let host_bytes = |host: &&str| {
+            let (received, sent) = self.hosts.network().traffic(host);
             (received + sent) as f64
         };
-        HOSTS.iter().chain([&CLIENT]).map(of).sum()
+        HOSTS.iter().chain([&CLIENT]).map(host_bytes).sum()
     }
 
     /// Repeatedly publishes a set of one small file, from a running client and from the CLI, alternating with the
@@ -351,7 +356,7 @@ impl Race {
         let disks = self.disks();
         let link = floor::echo(network, publisher(), (HOSTS[1], network.v4(2))).expect("the hosts are connected");
         let put = self.client("key");
-        let [mut took, mut bytes, mut commands, mut floor, mut rested] = [const { Vec::new() }; 5];
+        let [mut took, mut bytes, mut commands, mut floor, mut floor_after_idle] = [const { Vec::new() }; 5];
         for trial in 0..trials {
             let mark = format!("{trial:0200}");
             let cost = self.until_live("key", &mark, || put.send(mark.clone()).expect("the client runs"));
@@ -363,19 +368,19 @@ impl Race {
                 bytes.push(cost.bytes / HOSTS.len() as f64);
                 commands.push(command.ms);
             }
-            // Processors and disks that have rested, as they have before each key, are slower.
+            // Processors and disks are slower after idling, as they do before each key.
             for (number, figures, rest) in
-                [(2 * trial, &mut floor, Duration::ZERO), (2 * trial + 1, &mut rested, AFTERWARDS)]
+                [(2 * trial, &mut floor, Duration::ZERO), (2 * trial + 1, &mut floor_after_idle, SETTLE_TIME)]
             {
-                let least = floor::version(&disks, &link, number as u64, rest).expect("the disks work");
-                figures.push(least.as_secs_f64() * 1e3);
+                let minimum = floor::version(&disks, &link, number as u64, rest).expect("the disks work");
+                figures.push(minimum.as_secs_f64() * 1e3);
             }
         }
-        let (p50, floor) = (at_share(&took, 0.5), at_share(&floor, 0.5));
-        json!({ "p50_ms": round(p50), "p99_ms": round(at_share(&took, 0.99)), "floor_p50_ms": round(floor),
-            "floor_ratio": ratio(p50, floor), "rested_floor_ratio": round(p50 / at_share(&rested, 0.5).max(1e-9)),
-            "command_p50_ms": round(at_share(&commands, 0.5)),
-            "bytes_per_member": at_share(&bytes, 0.5) as u64 })
+        let (p50, floor) = (percentile(&took, 0.5), percentile(&floor, 0.5));
+        json!({ "p50_ms": round(p50), "p99_ms": round(percentile(&took, 0.99)), "floor_p50_ms": round(floor),
+            "floor_ratio": ratio(p50, floor), "rested_floor_ratio": round(p50 / percentile(&floor_after_idle, 0.5).max(1e-9)),
+            "command_p50_ms": round(percentile(&commands, 0.5)),
+            "bytes_per_member": percentile(&bytes, 0.5) as u64 })
     }
 
     /// Returns a channel for new contents of a set's one file. A client on the publisher's host publishes them over a
@@ -388,8 +393,8 @@ impl Race {
             let http = reqwest::Client::builder().no_proxy().build().expect("a plain client");
             for text in texts {
                 let body = json!({ "changes": [{ "path": "VERSION", "content": text }] });
-                let answer = runtime.block_on(http.post(&url).json(&body).send()).expect("it answers");
-                assert!(answer.status().is_success(), "{}", answer.status());
+                let response = runtime.block_on(http.post(&url).json(&body).send()).expect("a response");
+                assert!(response.status().is_success(), "{}", response.status());
             }
         });
         send
@@ -406,8 +411,8 @@ fn ratio(ours: f64, theirs: f64) -> f64 {
 }
 
 /// As [`compared`], with the floors as shares of their time and their bytes.
-fn beside_floor(trials: &[Trial]) -> Value {
-    let median = |of: fn(&Trial) -> f64| at_share(&trials.iter().map(of).collect::<Vec<_>>(), 0.5);
+fn compared_with_floor(trials: &[Trial]) -> Value {
+    let median = |metric: fn(&Trial) -> f64| percentile(&trials.iter().map(metric).collect::<Vec<_>>(), 0.5);
     let (floor, theirs) = (median(|trial| trial.floor_ms), median(|trial| trial.theirs.ms));
     let mut line = compared(&trials.iter().map(|trial| (trial.ours, trial.theirs)).collect::<Vec<_>>());
     line["floor_ms"] = json!(round(floor));
@@ -416,9 +421,9 @@ fn beside_floor(trials: &[Trial]) -> Value {
     line
 }
 
-/// Returns the medians of both ways, and ours as a share of theirs.
+/// Returns the medians of both tools, and their ratio.
 fn compared(costs: &[(Cost, Cost)]) -> Value {
-    let median = |of: &dyn Fn(&(Cost, Cost)) -> f64| at_share(&costs.iter().map(of).collect::<Vec<_>>(), 0.5);
+    let median = |metric: &dyn Fn(&(Cost, Cost)) -> f64| percentile(&costs.iter().map(metric).collect::<Vec<_>>(), 0.5);
     let (ours, theirs) = (median(&|(ours, _)| ours.ms), median(&|(_, theirs)| theirs.ms));
     let members = HOSTS.len() as f64;
     let (sent, their_sent) = (median(&|(ours, _)| ours.bytes) / members, median(&|(_, theirs)| theirs.bytes) / members);

@@ -15,12 +15,12 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::figures::at_share;
+use crate::figures::percentile;
 
 const CLIENTS: usize = 64;
 const ROUNDS: usize = 7;
-const RENEWALS_EACH: usize = 2_000;
-const ACQUIRES_EACH: usize = 250;
+const RENEWALS_PER_CLIENT: usize = 2_000;
+const ACQUIRES_PER_CLIENT: usize = 250;
 
 pub(crate) async fn cost() -> Value {
     let mut rounds = Vec::new();
@@ -28,13 +28,13 @@ pub(crate) async fn cost() -> Value {
         rounds.push([rates(false).await, rates(true).await]);
     }
     let figures = |kind: usize| {
-        let at = |share, of: &dyn Fn(f64, f64) -> f64| {
-            let all: Vec<_> = rounds.iter().map(|[plain, tls]| of(plain[kind], tls[kind])).collect();
-            (at_share(&all, share) * 100.0).round() / 100.0
+        let value_at = |share, metric: &dyn Fn(f64, f64) -> f64| {
+            let values: Vec<_> = rounds.iter().map(|[plain, tls]| metric(plain[kind], tls[kind])).collect();
+            (percentile(&values, share) * 100.0).round() / 100.0
         };
-        let [min, median, max] = [0.0, 0.5, 1.0].map(|share| at(share, &|plain, tls| tls / plain));
+        let [min, median, max] = [0.0, 0.5, 1.0].map(|share| value_at(share, &|plain, tls| tls / plain));
         json!({
-            "plain_per_s": at(0.5, &|plain, _| plain.round()), "tls_per_s": at(0.5, &|_, tls| tls.round()),
+            "plain_per_s": value_at(0.5, &|plain, _| plain.round()), "tls_per_s": value_at(0.5, &|_, tls| tls.round()),
             "ratio": median, "ratio_min": min, "ratio_max": max,
         })
     };
@@ -74,14 +74,14 @@ async fn rates(tls: bool) -> [f64; 2] {
         clients.push((client, session));
     }
     let renewing = timed(clients.iter().cloned().map(|(client, session)| async move {
-        for _ in 0..RENEWALS_EACH {
+        for _ in 0..RENEWALS_PER_CLIENT {
             let renewed = client.renew(vec![Renewal { session, known: Revision(session.0) }], WAIT_MAX).await;
             assert!(matches!(renewed.expect("a response").as_deref(), Some([Renewed::Alive { .. }])));
         }
     }))
     .await;
     let acquiring = timed(clients.into_iter().map(|(client, session)| async move {
-        for n in 0..ACQUIRES_EACH {
+        for n in 0..ACQUIRES_PER_CLIENT {
             let lease = format!("bench/{session}/{n}").parse().expect("a name");
             let acquire = Acquire {
                 lease,
@@ -96,8 +96,8 @@ async fn rates(tls: bool) -> [f64; 2] {
         }
     }))
     .await;
-    [(RENEWALS_EACH, renewing), (ACQUIRES_EACH, acquiring)]
-        .map(|(each, took)| (CLIENTS * each) as f64 / took.as_secs_f64())
+    [(RENEWALS_PER_CLIENT, renewing), (ACQUIRES_PER_CLIENT, acquiring)]
+        .map(|(per_client, took)| (CLIENTS * per_client) as f64 / took.as_secs_f64())
 }
 
 async fn timed(work: impl Iterator<Item = impl Future<Output = ()> + Send + 'static>) -> Duration {

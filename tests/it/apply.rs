@@ -43,8 +43,8 @@ impl Folder {
     /// Runs a command on the folder, and checks its exit code and parts of its output.
     #[track_caller]
     fn check(&self, command: &str, code: i32, parts: &[&str]) {
-        let words: Vec<_> = command.split(' ').chain(["-f", &self.path]).collect();
-        let (actual, out, error) = self.lab.run(&words);
+        let args: Vec<_> = command.split(' ').chain(["-f", &self.path]).collect();
+        let (actual, out, error) = self.lab.run(&args);
         let all = out + &error;
         assert!(actual == Some(code) && parts.iter().all(|part| all.contains(part)), "{command}: {actual:?}\n{all}");
     }

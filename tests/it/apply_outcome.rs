@@ -20,7 +20,7 @@ fn run(site: &Site, script: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_release_that_crashes_fails_every_command_with_its_log_and_stops_a_rolling_apply() {
+async fn crashing_release_fails_with_its_log_and_stops_a_rolling_apply() {
     run(
         &site().await,
         r#"

@@ -16,38 +16,38 @@ fn text(path: &Path) -> &str {
     path.to_str().expect("text")
 }
 
-fn ran(lab: &Lab, words: &[&str]) -> Output {
-    lab.cli(&[words, &["-o", "json", "--yes", "--timeout", "60s"]].concat())
+fn run(lab: &Lab, args: &[&str]) -> Output {
+    lab.cli(&[args, &["-o", "json", "--yes", "--timeout", "60s"]].concat())
 }
 
-fn works(lab: &Lab, words: &[&str]) -> Value {
-    let output = ran(lab, words);
-    assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+fn works(lab: &Lab, args: &[&str]) -> Value {
+    let output = run(lab, args);
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap_or_default()
 }
 
-fn fails(lab: &Lab, words: &[&str], exit: i32, code: &str) {
-    let output = ran(lab, words);
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(exit), "{words:?}: {said}");
-    assert!(said.contains(code), "{words:?}: {said}");
+fn fails(lab: &Lab, args: &[&str], exit: i32, code: &str) {
+    let output = run(lab, args);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(exit), "{args:?}: {stderr}");
+    assert!(stderr.contains(code), "{args:?}: {stderr}");
 }
 
-/// Publishes a set with a file that holds `what`, and one that is too large for a log entry.
-fn publish(lab: &Lab, set: &str, what: &str) -> u64 {
+/// Publishes a set with a file that holds `content`, and one that is too large for a log entry.
+fn publish(lab: &Lab, set: &str, content: &str) -> u64 {
     let dir = lab.dir().join("source").join(set);
     fs::create_dir_all(&dir).expect("made");
-    fs::write(dir.join("app.toml"), what).expect("written");
+    fs::write(dir.join("app.toml"), content).expect("written");
     let noise: Vec<u8> = (0..12_000_u64)
-        .flat_map(|i| leaseward_sync::digest_of(&[what.as_bytes(), &i.to_le_bytes()].concat()).0)
+        .flat_map(|i| leaseward_sync::digest_of(&[content.as_bytes(), &i.to_le_bytes()].concat()).0)
         .collect();
     fs::write(dir.join("noise"), noise).expect("written");
     works(lab, &["config", "publish", set, "--from", text(&dir)])["version"].as_u64().expect("a number")
 }
 
-async fn on_disk(lab: &Lab, machine: usize, what: &str) {
+async fn on_disk(lab: &Lab, machine: usize, content: &str) {
     let read = async |lab: &Lab| fs::read_to_string(lab.set_dir(machine, "app").join("app.toml")).ok();
-    lab.until(&format!("m{} has `{what}`", machine + 1), read, what.to_owned()).await;
+    lab.until(&format!("m{} has `{content}`", machine + 1), read, content.to_owned()).await;
 }
 
 async fn held(lab: &Lab, owner: &str) -> Lease {
@@ -88,30 +88,34 @@ async fn three_vote(lab: &Lab) {
 
 fn backup(lab: &Lab, name: &str) -> (PathBuf, Value) {
     let file = lab.dir().join(name);
-    let made = works(lab, &["backup", "create", text(&file)]);
-    (file, made)
+    let created = works(lab, &["backup", "create", text(&file)]);
+    (file, created)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
+async fn cluster_that_lost_every_disk_is_restored_from_its_backup() {
     let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }).await;
     assert_eq!(publish(&lab, "app", "one"), 1);
     assert_eq!(publish(&lab, "app", "two"), 2);
     publish(&lab, "gone", "gone");
     works(&lab, &["config", "rm", "gone"]);
     let spec = json!({ "command": ["sleep", "100000"] });
-    let put = lab.call(reqwest::Method::PUT, "/v1/servers/web", Some(&spec)).await.expect("an answer");
+    let put = lab.call(reqwest::Method::PUT, "/v1/servers/web", Some(&spec)).await.expect("a response");
     assert!(put.0 < 300, "{put:?}");
     let web = running(&lab).await;
     let first = held(&lab, "first").await;
     let early = first.token();
 
-    let (file, made) = backup(&lab, "monday.lwb");
-    println!("backup: {made}");
+    let (file, created) = backup(&lab, "monday.lwb");
+    println!("backup: {created}");
     assert_eq!(fs::metadata(&file).expect("there").permissions().mode() & 0o777, 0o600);
-    assert_eq!((&made["sets"], &made["versions"], &made["servers"]), (&json!(1), &json!(2), &json!(1)), "{made}");
+    assert_eq!(
+        (&created["sets"], &created["versions"], &created["servers"]),
+        (&json!(1), &json!(2), &json!(1)),
+        "{created}"
+    );
     fails(&lab, &["backup", "create", text(&file)], 1, "LW0616");
-    assert_eq!(works(&lab, &["backup", "verify", text(&file)])["blobs"], made["blobs"]);
+    assert_eq!(works(&lab, &["backup", "verify", text(&file)])["blobs"], created["blobs"]);
 
     // What is committed after the backup is lost, and must not come back.
     assert_eq!(publish(&lab, "app", "three"), 3);
@@ -153,29 +157,29 @@ async fn a_cluster_that_lost_every_disk_goes_on_from_its_backup() {
     );
 
     // No holder from the old generation considers its lease valid, and its tokens are refused.
-    let lost = timeout(WAIT_MAX, second.lost()).await.expect("it is told");
+    let lost = timeout(WAIT_MAX, second.lost()).await.expect("the holder is notified");
     println!("the old holder: {lost}");
     let third = held(&lab, "third").await;
     assert!(third.token() > second.token(), "{} after {}", third.token(), second.token());
     for token in [early, second.token()] {
-        let release = ran(&lab, &["lease", "release", "job", "--token", &token.to_string()]);
+        let release = run(&lab, &["lease", "release", "job", "--token", &token.to_string()]);
         assert!(!release.status.success(), "{}", String::from_utf8_lossy(&release.stdout));
     }
     third.check().expect("it is still held");
 
     // The server runs again, once, under a token above the old ones.
     let web_now = async |lab: &Lab| Some(running(lab).await > web);
-    lab.until("the server runs in the new life", web_now, true).await;
+    lab.until("the server runs in the new generation", web_now, true).await;
     assert_eq!(lab.shims(0).len() + lab.shims(1).len(), 1, "there is one copy");
 
     // A backup of the restored cluster is one like any other.
-    let (again, made) = backup(&lab, "tuesday.lwb");
-    assert_eq!(made["generation"], 1);
-    assert_eq!(works(&lab, &["backup", "verify", text(&again)])["sets"], 1);
+    let (second_file, created) = backup(&lab, "tuesday.lwb");
+    assert_eq!(created["generation"], 1);
+    assert_eq!(works(&lab, &["backup", "verify", text(&second_file)])["sets"], 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
+async fn second_restore_from_an_older_backup_gets_a_higher_generation() {
     let mut lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     publish(&lab, "app", "monday");
     let (monday, _) = backup(&lab, "monday.lwb");
@@ -193,7 +197,7 @@ async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
     let copy = lab.dir().join("source").join("copy.lwb");
     fs::copy(&monday, &copy).expect("copied");
     let named = ["--generation", "3"];
-    for (file, options, taken, what) in
+    for (file, options, taken, content) in
         [(&tuesday, &[][..], "0", "tuesday"), (&monday, &[], "1", "monday"), (&copy, &named, "0", "monday")]
     {
         lab.kill_voter(0);
@@ -203,7 +207,7 @@ async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
         works(&lab, &[&restore[..], options].concat());
         lab.start_voter(0);
         works(&lab, &["wait", "config/app=synced"]);
-        on_disk(&lab, 0, what).await;
+        on_disk(&lab, 0, content).await;
         let next = publish(&lab, "app", "later");
         assert!(next > newest + 1, "v{next} after v{newest}");
         newest = next;
@@ -212,7 +216,7 @@ async fn a_second_restore_from_an_older_backup_goes_on_above_the_first() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_does_not_go_back_to_the_old_cluster_when_that_answers_again() {
+async fn member_refuses_the_old_cluster_after_a_restore() {
     let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
     publish(&lab, "app", "one");
     let (file, _) = backup(&lab, "monday.lwb");
@@ -229,48 +233,49 @@ async fn a_member_does_not_go_back_to_the_old_cluster_when_that_answers_again() 
     works(&lab, &["backup", "restore", text(&file), "--to", text(&lab.voter_data(new))]);
     lab.start_voter(old);
     lab.start_voter(other);
-    let leads = async |lab: &Lab| {
+    let has_leader = async |lab: &Lab| {
         let status = lab.get_at(old, "/v1/cluster?consistency=stale").await?;
         status["leader"].as_str().map(|_| true)
     };
-    lab.until("the old life has a leader", leads, true).await;
+    lab.until("the old generation has a leader", has_leader, true).await;
     lab.start_voter(new);
-    let leads = async |lab: &Lab| {
+    let has_leader = async |lab: &Lab| {
         let status = lab.get_at(new, "/v1/cluster?consistency=stale").await?;
         status["leader"].as_str().map(|_| true)
     };
-    lab.until("the new life has a leader", &leads, true).await;
+    lab.until("the new generation has a leader", &has_leader, true).await;
 
     // The agent knows all three addresses. It moves to the new generation, and stays with it even while only the old
     // one responds.
-    let said = |lab: &Lab, what: &str| {
-        fs::read_to_string(lab.dir().join("log/m1.log")).unwrap_or_default().matches(what).count()
+    let count_in_log = |lab: &Lab, pattern: &str| {
+        fs::read_to_string(lab.dir().join("log/m1.log")).unwrap_or_default().matches(pattern).count()
     };
     lab.start_machine(0);
     on_disk(&lab, 0, "one").await;
     lab.kill_voter(new);
-    lab.until("it is told who answers", async |lab| Some(said(lab, "LW0614") > 0), true).await;
+    lab.until("the member reports the old cluster", async |lab| Some(count_in_log(lab, "LW0614") > 0), true).await;
     lab.kill_agent(0);
-    let before = said(&lab, "LW0614");
+    let before = count_in_log(&lab, "LW0614");
     lab.start_machine(0);
-    lab.until("it remembers who it was", async |lab| Some(said(lab, "LW0614") > before), true).await;
+    lab.until("the member still refuses the old cluster", async |lab| Some(count_in_log(lab, "LW0614") > before), true)
+        .await;
     lab.start_voter(new);
-    lab.until("the new life has a leader again", &leads, true).await;
+    lab.until("the new generation has a leader again", &has_leader, true).await;
     publish_at(&lab, new, "three").await;
     on_disk(&lab, 0, "three").await;
-    assert_eq!(said(&lab, "the cluster was restored from a backup"), 1, "it came and went");
+    assert_eq!(count_in_log(&lab, "the cluster was restored from a backup"), 1, "it came and went");
 }
 
 /// Publishes through this voter only.
-async fn publish_at(lab: &Lab, voter: usize, what: &str) {
+async fn publish_at(lab: &Lab, voter: usize, content: &str) {
     let dir = lab.dir().join("source").join("app");
-    fs::write(dir.join("app.toml"), what).expect("written");
+    fs::write(dir.join("app.toml"), content).expect("written");
     let address = lab.api(voter).to_string();
     works(lab, &["config", "publish", "app", "--from", text(&dir), "--addr", &address]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_programs_wrote_under_a_policy_that_is_newer_than_the_backup_stays() {
+async fn restore_preserves_files_ignored_by_a_newer_policy() {
     let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }).await;
     publish(&lab, "app", "one");
     let (file, _) = backup(&lab, "monday.lwb");
@@ -286,9 +291,9 @@ async fn what_programs_wrote_under_a_policy_that_is_newer_than_the_backup_stays(
     lab.start_machine(1);
     let refusals = async |lab: &Lab| {
         let members: Value = lab.get("/v1/configs/app/members").await?;
-        let names_it =
-            |member: &&Value| member["why"].as_str().is_some_and(|why| why.contains("site.pem would be lost"));
-        Some(members["items"].as_array()?.iter().filter(names_it).count())
+        let names_file =
+            |member: &&Value| member["why"].as_str().is_some_and(|reason| reason.contains("site.pem would be lost"));
+        Some(members["items"].as_array()?.iter().filter(names_file).count())
     };
     lab.until("both refuse the version of the backup", refusals, 2).await;
 
@@ -306,10 +311,10 @@ async fn backup_is_complete_after_the_leader_is_lost(base: Plan) {
     lab.kill_voter(lab.leader().await);
     held(&lab, "first").await.release().await.expect("released");
     publish(&lab, "app", "two");
-    let (file, made) = backup(&lab, "monday.lwb");
-    assert_eq!(works(&lab, &["backup", "verify", text(&file)])["blobs"], made["blobs"]);
-    let kept = tempfile::tempdir().expect("a directory");
-    let copy = kept.path().join("monday.lwb");
+    let (file, created) = backup(&lab, "monday.lwb");
+    assert_eq!(works(&lab, &["backup", "verify", text(&file)])["blobs"], created["blobs"]);
+    let backup_dir = tempfile::tempdir().expect("a directory");
+    let copy = backup_dir.path().join("monday.lwb");
     fs::copy(file, &copy).expect("copied");
     drop(lab);
 

@@ -41,18 +41,18 @@ async fn connect(lab: &Lab) -> TcpStream {
 
 /// Returns the bytes that the other side sends until it closes the connection.
 async fn until_closed(stream: &mut TcpStream) -> Vec<u8> {
-    let mut said = Vec::new();
-    let closed = timeout(WAIT_MAX, stream.read_to_end(&mut said)).await;
+    let mut received = Vec::new();
+    let closed = timeout(WAIT_MAX, stream.read_to_end(&mut received)).await;
     // A reset is a way to close it, too.
     let _either_way = closed.expect("the voter keeps a connection that makes no sense");
-    said
+    received
 }
 
 /// Completes the handshake.
-async fn welcomed(lab: &Lab, purpose: Purpose) -> TcpStream {
+async fn handshake(lab: &Lab, purpose: Purpose) -> TcpStream {
     let mut stream = connect(lab).await;
     stream.write_all(&hello_bytes(&Hello { purpose, ..hello() })).await.expect("sent");
-    let welcome: Welcome = frame::read(&mut stream, HELLO).await.expect("an answer");
+    let welcome: Welcome = frame::read(&mut stream, HELLO).await.expect("a response");
     assert!(matches!(welcome, Welcome::Welcome { .. }), "{welcome:?}");
     stream
 }
@@ -60,21 +60,24 @@ async fn welcomed(lab: &Lab, purpose: Purpose) -> TcpStream {
 async fn refused(lab: &Lab, hello: Hello, code: &str) {
     let mut stream = connect(lab).await;
     stream.write_all(&hello_bytes(&hello)).await.expect("sent");
-    let welcome: Welcome = frame::read(&mut stream, HELLO).await.expect("an answer");
-    assert!(matches!(&welcome, Welcome::Refused { code: said, .. } if said == code), "{code}: {welcome:?}");
-    assert!(until_closed(&mut stream).await.is_empty(), "it goes on talking");
+    let welcome: Welcome = frame::read(&mut stream, HELLO).await.expect("a response");
+    assert!(
+        matches!(&welcome, Welcome::Refused { code: output_text, .. } if output_text == code),
+        "{code}: {welcome:?}"
+    );
+    assert!(until_closed(&mut stream).await.is_empty(), "the voter keeps sending");
 }
 
 /// Checks that the voter still runs as the same process, and serves reads that need a quorum.
 async fn serves(lab: &mut Lab, pid: u32) {
-    assert!(lab.voter_lives(0));
+    assert!(lab.is_voter_alive(0));
     assert_eq!(lab.voter_pid(0), pid);
     let read = async |lab: &Lab| lab.get_at(0, "/v1/leases?consistency=linearizable").await;
     lab.until_some("the voter serves", read).await;
 }
 
 #[tokio::test]
-async fn a_voter_hangs_up_on_nonsense_and_lives() {
+async fn voter_closes_malformed_connections_and_survives() {
     let mut lab = Lab::start(Plan::default()).await;
     let pid = lab.voter_pid(0);
     let good = hello_bytes(&hello());
@@ -88,10 +91,10 @@ async fn a_voter_hangs_up_on_nonsense_and_lives() {
         ("half a hello, and silence", good[..last / 2].to_vec()),
         ("silence", Vec::new()),
     ];
-    for (what, bytes) in broken {
+    for (description, bytes) in broken {
         let mut stream = connect(&lab).await;
         stream.write_all(&bytes).await.expect("sent");
-        assert_eq!(until_closed(&mut stream).await, b"", "{what} is no hello");
+        assert_eq!(until_closed(&mut stream).await, b"", "{description} is no hello");
     }
     serves(&mut lab, pid).await;
 
@@ -102,35 +105,35 @@ async fn a_voter_hangs_up_on_nonsense_and_lives() {
 
     // A caller that passed the handshake is not trusted either.
     let kind = frame::message(Purpose::Client);
-    let ask = frame::bytes(kind, &(1_u64, RpcRequest::Status)).expect("a question is short");
+    let request = frame::bytes(kind, &(1_u64, RpcRequest::Status)).expect("a request is short");
     for bytes in [
-        changed(ask.clone(), 0, &[ask[0] ^ 0xff]),
-        changed(ask.clone(), LENGTH_AT, &u32::MAX.to_be_bytes()),
-        changed(ask.clone(), ask.len() - 1, &[0xff]),
-        frame::bytes(kind, &"no question at all").expect("a text is short"),
+        changed(request.clone(), 0, &[request[0] ^ 0xff]),
+        changed(request.clone(), LENGTH_AT, &u32::MAX.to_be_bytes()),
+        changed(request.clone(), request.len() - 1, &[0xff]),
+        frame::bytes(kind, &"not a request").expect("a text is short"),
     ] {
-        let mut stream = welcomed(&lab, Purpose::Client).await;
+        let mut stream = handshake(&lab, Purpose::Client).await;
         stream.write_all(&bytes).await.expect("sent");
         until_closed(&mut stream).await;
     }
     // A client may not send a voter's requests.
-    let mut stream = welcomed(&lab, Purpose::Client).await;
-    let ask = frame::bytes(kind, &(9_u64, RpcRequest::TakeOver { term: 1 })).expect("a question is short");
-    stream.write_all(&ask).await.expect("sent");
-    let (id, answer): (u64, RpcResponse) = frame::read(&mut stream, kind).await.expect("an answer");
-    assert!(id == 9 && matches!(answer, RpcResponse::Failed { .. }), "{answer:?}");
+    let mut stream = handshake(&lab, Purpose::Client).await;
+    let request = frame::bytes(kind, &(9_u64, RpcRequest::TakeOver { term: 1 })).expect("a request is short");
+    stream.write_all(&request).await.expect("sent");
+    let (id, response): (u64, RpcResponse) = frame::read(&mut stream, kind).await.expect("a response");
+    assert!(id == 9 && matches!(response, RpcResponse::Failed { .. }), "{response:?}");
     serves(&mut lab, pid).await;
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned() + &String::from_utf8_lossy(&output.stdout)
 }
 
 fn fails(output: &Output, exit: i32, code: &str) -> String {
-    let said = said(output);
-    assert_eq!(output.status.code(), Some(exit), "{said}");
-    assert!(said.contains(code), "{said}");
-    said
+    let printed = output_text(output);
+    assert_eq!(output.status.code(), Some(exit), "{printed}");
+    assert!(printed.contains(code), "{printed}");
+    printed
 }
 
 #[test]
@@ -143,14 +146,14 @@ fn an_unknown_key_is_an_error_with_a_suggestion() {
     fs::write(&file, text).expect("written");
     for flags in [&["--check"][..], &[]] {
         let output = Command::new(binary()).args(["agent", "--config"]).arg(&file).args(flags).output();
-        let said = fails(&output.expect("it starts"), 2, "LW0103");
-        assert!(said.contains("lease_tll") && said.contains("lease_ttl"), "{said}");
+        let printed = fails(&output.expect("it starts"), 2, "LW0103");
+        assert!(printed.contains("lease_tll") && printed.contains("lease_ttl"), "{printed}");
     }
-    assert!(!data.exists(), "nothing is begun with settings that nobody meant");
+    assert!(!data.exists(), "nothing starts with invalid settings");
 }
 
 #[tokio::test]
-async fn a_data_directory_of_the_future_is_left_alone() {
+async fn data_directory_of_a_newer_format_is_not_modified() {
     let mut lab = Lab::start(Plan::default()).await;
     lab.kill_voter(2);
     let version = lab.voter_data(2).join("VERSION");
@@ -158,17 +161,20 @@ async fn a_data_directory_of_the_future_is_left_alone() {
     fs::write(&version, "99\n").expect("written");
     let output = lab.command(&["agent", "--config"]).arg(lab.voter_settings(2)).output().expect("it starts");
     assert!(!output.status.success());
-    let said = said(&output);
-    assert!(said.contains("LW0601") && said.contains("99"), "{said}");
+    let printed = output_text(&output);
+    assert!(printed.contains("LW0601") && printed.contains("99"), "{printed}");
     assert_eq!(fs::read(&version).expect("readable"), b"99\n", "it was written to");
 
     fs::write(&version, before).expect("written");
     lab.start_voter(2);
-    lab.until_some("it takes part again", async |lab| lab.get_at(2, "/v1/leases?consistency=linearizable").await).await;
+    lab.until_some("the voter is back in service", async |lab| {
+        lab.get_at(2, "/v1/leases?consistency=linearizable").await
+    })
+    .await;
 }
 
 fn parsed(output: &Output) -> Value {
-    assert!(output.status.success(), "{}", said(output));
+    assert!(output.status.success(), "{}", output_text(output));
     serde_json::from_slice(&output.stdout).expect("it prints JSON")
 }
 
@@ -194,11 +200,11 @@ async fn leases_refuse_short_times_stale_tokens_and_bad_names() {
 }
 
 /// A file system of its own, small.
-struct Small {
+struct SmallDisk {
     dir: TempDir,
 }
 
-impl Small {
+impl SmallDisk {
     /// Mounts one, or reports a skip if that is not permitted.
     fn mount(megabytes: u32) -> Option<Self> {
         let dir = tempfile::Builder::new().prefix("lwfull").tempdir().expect("a directory");
@@ -233,13 +239,13 @@ impl Small {
     }
 }
 
-impl Drop for Small {
+impl Drop for SmallDisk {
     fn drop(&mut self) {
         Command::new("umount").arg("-l").arg(self.dir.path()).status().ok();
     }
 }
 
-/// Asks for another leader. Returns whether the request was carried out.
+/// Requests a leadership transfer. Returns whether it was carried out.
 fn transfer(lab: &Lab, to: &str) -> bool {
     lab.cli(&["node", "transfer-leader", "--to", to, "--yes", "--timeout", "5s"]).status.success()
 }
@@ -260,17 +266,17 @@ async fn sighup_reloads_the_settings_and_stops_nothing() {
     let mut lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
     lab.signal_voter(0, Signal::HUP);
     let logs = lab.dir().join("log");
-    let said = || {
+    let printed = || {
         let texts = fs::read_dir(&logs).expect("a directory").map(|log| fs::read_to_string(log.expect("a log").path()));
         texts.filter(|text| text.as_ref().is_ok_and(|text| text.contains("settings reloaded"))).count()
     };
-    eventually("it says so", async || said() == 1).await;
-    assert!(lab.voter_lives(0));
+    eventually("the message is logged", async || printed() == 1).await;
+    assert!(lab.is_voter_alive(0));
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_what_it_cannot_keep_and_loses_nothing() {
-    let Some(small) = Small::mount(192) else { return };
+async fn full_disk_refuses_writes_and_loses_nothing() {
+    let Some(small) = SmallDisk::mount(192) else { return };
     let data = small.path().join("n3");
     let mut lab = Lab::start(Plan { last_voter_data: Some(data.clone()), ..Plan::default() }).await;
     let pids = [lab.voter_pid(0), lab.voter_pid(1)];
@@ -291,7 +297,7 @@ async fn a_full_disk_refuses_what_it_cannot_keep_and_loses_nothing() {
     let mut refusal = None;
     eventually("proposals are refused, or another voter leads", async || {
         let output = acquire(&lab, &mut held);
-        refusal = (!output.status.success()).then(|| said(&output));
+        refusal = (!output.status.success()).then(|| output_text(&output));
         refusal.is_some() || lab.leader().await != 2
     })
     .await;
@@ -299,7 +305,7 @@ async fn a_full_disk_refuses_what_it_cannot_keep_and_loses_nothing() {
         println!("disk full: {}", refusal.trim());
         assert!(refusal.contains("LW0605"), "{refusal}");
     }
-    assert!(lab.voter_lives(0) && lab.voter_lives(1));
+    assert!(lab.is_voter_alive(0) && lab.is_voter_alive(1));
 
     // Another one leads by itself: everything works, with the full one as a follower.
     eventually("another voter leads", async || lab.leader().await != 2).await;
@@ -314,35 +320,35 @@ async fn a_full_disk_refuses_what_it_cannot_keep_and_loses_nothing() {
         fs::write(large.join(i.to_string()), vec![i; 1 << 20]).expect("written");
     }
     let publish = lab.cli(&["config", "publish", "large", "--from", large.to_str().expect("text"), "--timeout", "20s"]);
-    assert!(publish.status.success(), "two of three can keep it: {}", said(&publish));
+    assert!(publish.status.success(), "two of three can keep it: {}", output_text(&publish));
     grow_log(&lab).await;
     for (voter, pid) in pids.into_iter().enumerate() {
-        assert!(lab.voter_lives(voter) && lab.voter_pid(voter) == pid, "a voter with room died");
+        assert!(lab.is_voter_alive(voter) && lab.voter_pid(voter) == pid, "a voter with free space died");
     }
 
     // It cannot write its log. It reports that, and exits rather than acknowledge entries that it does not have.
-    eventually("the full voter ends", async || !lab.voter_lives(2)).await;
+    eventually("the full voter ends", async || !lab.is_voter_alive(2)).await;
     let log = fs::read_to_string(lab.dir().join("log/n3.log")).expect("readable");
-    println!("the full voter's last words: {}", log.lines().next_back().unwrap_or_default());
-    assert!(log.contains("LW0605: the log cannot be written"), "it never said why");
-    let again = lab.command(&["agent", "--config"]).arg(lab.voter_settings(2)).output().expect("it starts");
-    let said = said(&again);
-    println!("started on the full disk: {} {said}", again.status);
-    assert!(!again.status.success() && said.contains("LW0605"), "{said}");
+    println!("the full voter's last output: {}", log.lines().next_back().unwrap_or_default());
+    assert!(log.contains("LW0605: the log cannot be written"), "the voter never logged the cause");
+    let restarted = lab.command(&["agent", "--config"]).arg(lab.voter_settings(2)).output().expect("it starts");
+    let printed = output_text(&restarted);
+    println!("started on the full disk: {} {printed}", restarted.status);
+    assert!(!restarted.status.success() && printed.contains("LW0605"), "{printed}");
     assert!(!data.join("state.bad-0").exists(), "a full disk is no damage: what is moved aside fills it further");
     small.free();
     lab.kill_voter(2);
     lab.start_voter(2);
     eventually("writes are taken", async || acquire(&lab, &mut held).status.success()).await;
-    let wanted = held.len();
-    println!("disk full: {wanted} leases were granted");
+    let expected = held.len();
+    println!("disk full: {expected} leases were granted");
     for voter in 0..3 {
         let all = async |lab: &Lab| {
             let leases = lab.list_at(voter, "/v1/leases?consistency=stale").await?;
-            let has = |(name, token): &(String, String)| {
+            let is_held = |(name, token): &(String, String)| {
                 leases.iter().any(|lease| lease["name"] == name.as_str() && lease["token"] == token.as_str())
             };
-            Some(held.iter().all(has))
+            Some(held.iter().all(is_held))
         };
         lab.until("every voter has every lease that was granted", all, true).await;
     }
@@ -360,8 +366,8 @@ fn relocate(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn a_machine_with_a_full_disk_keeps_what_runs_and_what_it_cannot_start_goes_elsewhere() {
-    let Some(small) = Small::mount(16) else { return };
+async fn full_disk_keeps_running_servers_and_new_ones_start_elsewhere() {
+    let Some(small) = SmallDisk::mount(16) else { return };
     let Some(mut scenario) = Scenario::planned(Plan { voters: 1, ..Plan::default() }).await else { return };
     scenario.lab.kill_machine(0);
     for part in ["m1", "run/m1"] {

@@ -18,9 +18,9 @@ pub(crate) struct Browser {
     to: ChildStdin,
     from: BufReader<ChildStdout>,
     session: Value,
-    asked: u64,
+    request_id: u64,
     /// The errors that pages reported.
-    pub(crate) complaints: Vec<String>,
+    pub(crate) page_errors: Vec<String>,
     /// The URLs that pages requested.
     pub(crate) requests: Vec<String>,
     _profile: tempfile::TempDir,
@@ -48,42 +48,42 @@ impl Browser {
             .expect("a shell");
         let to = child.stdin.take().expect("it is piped");
         let from = BufReader::new(child.stdout.take().expect("it is piped"));
-        let (session, complaints, requests) = (Value::Null, Vec::new(), Vec::new());
-        let mut browser = Self { child, to, from, session, asked: 0, complaints, requests, _profile: profile };
-        let target = browser.ask("Target.createTarget", &json!({ "url": "about:blank" }));
+        let (session, page_errors, requests) = (Value::Null, Vec::new(), Vec::new());
+        let mut browser = Self { child, to, from, session, request_id: 0, page_errors, requests, _profile: profile };
+        let target = browser.call("Target.createTarget", &json!({ "url": "about:blank" }));
         let attach = json!({ "targetId": target["targetId"], "flatten": true });
-        browser.session = browser.ask("Target.attachToTarget", &attach)["sessionId"].clone();
+        browser.session = browser.call("Target.attachToTarget", &attach)["sessionId"].clone();
         for domain in ["Runtime.enable", "Log.enable", "Page.enable", "Network.enable"] {
-            browser.ask(domain, &json!({}));
+            browser.call(domain, &json!({}));
         }
-        browser.ask("Page.navigate", &json!({ "url": url }));
+        browser.call("Page.navigate", &json!({ "url": url }));
         Some(browser)
     }
 
     /// Sends a command to the browser, and records the page errors that arrive meanwhile.
-    pub(crate) fn ask(&mut self, method: &str, params: &Value) -> Value {
-        self.asked += 1;
-        let mut question = json!({ "id": self.asked, "method": method, "params": params });
+    pub(crate) fn call(&mut self, method: &str, params: &Value) -> Value {
+        self.request_id += 1;
+        let mut request = json!({ "id": self.request_id, "method": method, "params": params });
         if !self.session.is_null() {
-            question["sessionId"] = self.session.clone();
+            request["sessionId"] = self.session.clone();
         }
-        self.to.write_all(format!("{question}\0").as_bytes()).expect("the browser listens");
+        self.to.write_all(format!("{request}\0").as_bytes()).expect("the browser listens");
         loop {
             let mut message = Vec::new();
             self.from.read_until(0, &mut message).expect("the browser speaks");
             assert_eq!(message.pop(), Some(0), "the browser ended");
             let message: Value = serde_json::from_slice(&message).expect("it speaks JSON");
             match message["method"].as_str() {
-                Some("Runtime.exceptionThrown") => self.complaints.push(message["params"].to_string()),
+                Some("Runtime.exceptionThrown") => self.page_errors.push(message["params"].to_string()),
                 Some("Log.entryAdded") if message["params"]["entry"]["level"] == "error" => {
-                    self.complaints.push(message["params"]["entry"].to_string());
+                    self.page_errors.push(message["params"]["entry"].to_string());
                 }
                 Some("Network.requestWillBeSent") => {
                     self.requests.extend(message["params"]["request"]["url"].as_str().map(ToOwned::to_owned));
                 }
                 _ => {}
             }
-            if message["id"] == self.asked {
+            if message["id"] == self.request_id {
                 assert!(message["error"].is_null(), "{method}: {message}");
                 return message["result"].clone();
             }
@@ -91,10 +91,10 @@ impl Browser {
     }
 
     pub(crate) fn evaluate(&mut self, script: &str) -> Value {
-        let ask = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
-        let answer = self.ask("Runtime.evaluate", &ask);
-        assert!(answer["exceptionDetails"].is_null(), "{answer}");
-        answer["result"]["value"].clone()
+        let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
+        let response = self.call("Runtime.evaluate", &params);
+        assert!(response["exceptionDetails"].is_null(), "{response}");
+        response["result"]["value"].clone()
     }
 
     /// Opens another page of the console, as a link does.
@@ -109,30 +109,30 @@ impl Browser {
     }
 
     /// Waits until the page has all of this, and returns its text.
-    pub(crate) async fn until(&mut self, lab: &Lab, words: &[&str]) -> String {
+    pub(crate) async fn until(&mut self, lab: &Lab, expected: &[&str]) -> String {
         let browser = std::sync::Mutex::new(self);
-        let look = async |_: &Lab| {
+        let poll = async |_: &Lab| {
             let text = browser.lock().expect("no thread panics").text();
-            words.iter().all(|word| text.contains(word)).then_some(text)
+            expected.iter().all(|word| text.contains(word)).then_some(text)
         };
-        let seen = tokio::time::timeout(leaseward_tests::WAIT_MAX / 2, lab.until_some("the page", look)).await;
-        seen.unwrap_or_else(|_| {
-            panic!("never {words:?} in:\n{}", browser.into_inner().expect("no thread panics").text())
+        let result = tokio::time::timeout(leaseward_tests::WAIT_MAX / 2, lab.until_some("the page", poll)).await;
+        result.unwrap_or_else(|_| {
+            panic!("never {expected:?} in:\n{}", browser.into_inner().expect("no thread panics").text())
         })
     }
 
     /// Waits until an expression of the page is true.
     pub(crate) async fn until_true(&mut self, lab: &Lab, expression: &str) {
         let browser = std::sync::Mutex::new(self);
-        let look =
+        let poll =
             async |_: &Lab| (browser.lock().expect("no thread panics").evaluate(expression) == true).then_some(());
-        let seen = tokio::time::timeout(leaseward_tests::WAIT_MAX / 2, lab.until_some(expression, look)).await;
-        assert!(seen.is_ok(), "never {expression} in:\n{}", browser.into_inner().expect("no look panicked").text());
+        let result = tokio::time::timeout(leaseward_tests::WAIT_MAX / 2, lab.until_some(expression, poll)).await;
+        assert!(result.is_ok(), "never {expression} in:\n{}", browser.into_inner().expect("no poll panicked").text());
     }
 
     /// Types where the cursor is.
-    pub(crate) fn types(&mut self, text: &str) {
-        self.ask("Input.insertText", &json!({ "text": text }));
+    pub(crate) fn type_text(&mut self, text: &str) {
+        self.call("Input.insertText", &json!({ "text": text }));
     }
 
     /// Presses a key.
@@ -141,26 +141,26 @@ impl Browser {
         if key.chars().count() == 1 {
             event["text"] = json!(key);
         }
-        self.ask("Input.dispatchKeyEvent", &event);
-        self.ask("Input.dispatchKeyEvent", &json!({ "type": "keyUp", "key": key }));
+        self.call("Input.dispatchKeyEvent", &event);
+        self.call("Input.dispatchKeyEvent", &json!({ "type": "keyUp", "key": key }));
     }
 
     /// Sets the viewport's size.
     pub(crate) fn resize(&mut self, width: u32, height: u32) {
         let size = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-        self.ask("Emulation.setDeviceMetricsOverride", &size);
+        self.call("Emulation.setDeviceMetricsOverride", &size);
     }
 
     /// Waits until the page reloads no data for longer than it takes to be drawn again.
     pub(crate) async fn until_idle(&mut self, lab: &Lab) {
         let browser = std::sync::Mutex::new(self);
-        let look = async |_: &Lab| {
+        let poll = async |_: &Lab| {
             let mut browser = browser.lock().expect("the lock is not poisoned");
             let before = browser.requests.len();
             browser.evaluate("new Promise((done) => setTimeout(done, 1500))");
             browser.requests[before..].iter().all(|url| url.ends_with("/v1/whoami")).then_some(())
         };
-        lab.until_some("a page that sends no request", look).await;
+        lab.until_some("a page that sends no request", poll).await;
     }
 
     /// Clicks the element with this `data-key`, once it is enabled and nothing covers it.
@@ -182,25 +182,25 @@ impl Browser {
 
     /// Fails if a page reported an error that contains none of `expected`.
     pub(crate) fn assert_no_errors(&mut self, expected: &[&str]) {
-        self.complaints.retain(|complaint| !expected.iter().any(|known| complaint.contains(known)));
-        assert_eq!(self.complaints, Vec::<String>::new());
+        self.page_errors.retain(|page_error| !expected.iter().any(|pattern| page_error.contains(pattern)));
+        assert_eq!(self.page_errors, Vec::<String>::new());
     }
 
     /// Checks that the page fits a phone and a laptop, and saves screenshots of it in both colour schemes.
-    pub(crate) fn pictures(&mut self, name: &str) {
-        for (look, width, scheme) in [("phone", 390, "light"), ("dark", 1280, "dark"), ("light", 1280, "light")] {
+    pub(crate) fn screenshots(&mut self, name: &str) {
+        for (variant, width, scheme) in [("phone", 390, "light"), ("dark", 1280, "dark"), ("light", 1280, "light")] {
             self.resize(width, 720);
             let media = json!({ "features": [{ "name": "prefers-color-scheme", "value": scheme }] });
-            self.ask("Emulation.setEmulatedMedia", &media);
-            self.picture(&format!("{name}-{look}"));
-            assert_eq!(self.evaluate("document.documentElement.scrollWidth <= innerWidth"), true, "{name}: {look}");
+            self.call("Emulation.setEmulatedMedia", &media);
+            self.screenshot(&format!("{name}-{variant}"));
+            assert_eq!(self.evaluate("document.documentElement.scrollWidth <= innerWidth"), true, "{name}: {variant}");
         }
     }
 
     /// Saves a screenshot in the directory that `LEASEWARD_SCREENSHOTS` names.
-    pub(crate) fn picture(&mut self, name: &str) {
+    pub(crate) fn screenshot(&mut self, name: &str) {
         if let Some(dir) = std::env::var_os("LEASEWARD_SCREENSHOTS") {
-            let shot = self.ask("Page.captureScreenshot", &json!({ "captureBeyondViewport": true }));
+            let shot = self.call("Page.captureScreenshot", &json!({ "captureBeyondViewport": true }));
             let bytes = BASE64_STANDARD.decode(shot["data"].as_str().expect("a picture")).expect("it is base64");
             fs::write(Path::new(&dir).join(format!("{name}.png")), bytes).expect("written");
         }

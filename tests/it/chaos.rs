@@ -24,10 +24,10 @@ use tempfile::TempDir;
 use tokio::time::Instant;
 
 /// The budget of a gate.
-const LASTING: Duration = Duration::from_secs(34);
+const RUN_TIME: Duration = Duration::from_secs(34);
 
 /// The faults of every run: those that the fault matrix names, and similar ones.
-const ALWAYS: [Nemesis; 12] = [
+const CORE_FAULTS: [Nemesis; 12] = [
     Nemesis::Partition,
     Nemesis::Narrow,
     Nemesis::Latency,
@@ -42,9 +42,9 @@ const ALWAYS: [Nemesis; 12] = [
     Nemesis::Pause,
 ];
 
-/// The faults that take turns, a few in each run, because all of them take too long for the gate. `upgrade` needs
+/// The faults that rotate, a few in each run, because all of them take too long for the gate. `upgrade` needs
 /// another release, which `.ci/slow` has.
-const IN_TURN: [Nemesis; 7] = [
+const ROTATING_FAULTS: [Nemesis; 7] = [
     Nemesis::Flap,
     Nemesis::Loss,
     Nemesis::Slow,
@@ -53,16 +53,16 @@ const IN_TURN: [Nemesis; 7] = [
     Nemesis::Restart,
     Nemesis::Churn,
 ];
-const AT_A_TIME: usize = 3;
+const ROTATING_PER_RUN: usize = 3;
 
 /// The output directory of a run. It is deleted on drop, unless the test fails. Then the end of each log is printed,
 /// and the report last, so that truncated output still shows the cause.
-struct Out {
+struct OutputDir {
     dir: Option<TempDir>,
     report: String,
 }
 
-impl Out {
+impl OutputDir {
     fn new() -> Self {
         let dir = tempfile::Builder::new().prefix("leaseward-chaos-").tempdir().expect("a directory");
         Self { dir: Some(dir), report: String::new() }
@@ -73,22 +73,22 @@ impl Out {
     }
 }
 
-impl Drop for Out {
+impl Drop for OutputDir {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             return;
         }
-        let Some(kept) = self.dir.take().map(TempDir::keep) else { return };
-        let inside = fs::read_dir(&kept).into_iter().flatten().flatten().map(|entry| entry.path());
+        let Some(saved_dir) = self.dir.take().map(TempDir::keep) else { return };
+        let inside = fs::read_dir(&saved_dir).into_iter().flatten().flatten().map(|entry| entry.path());
         inside.filter(|path| path.is_dir()).for_each(|logs| print_logs_of(&logs));
-        println!("{}\nhistory and logs are kept in {}", self.report, kept.display());
+        println!("{}\nhistory and logs are kept in {}", self.report, saved_dir.display());
     }
 }
 
 #[test]
-fn what_a_run_wrote_stays_if_its_test_fails_and_only_then() {
+fn run_output_is_kept_only_on_failure() {
     let ended = |fails: bool| {
-        let out = Out::new();
+        let out = OutputDir::new();
         let path = out.path().to_owned();
         fs::write(path.join("history"), "all of it").expect("written");
         let test = std::thread::spawn(move || {
@@ -99,9 +99,9 @@ fn what_a_run_wrote_stays_if_its_test_fails_and_only_then() {
         path
     };
     assert!(!ended(false).exists());
-    let kept = ended(true);
-    assert!(kept.join("history").exists());
-    fs::remove_dir_all(kept).expect("our own");
+    let saved_dir = ended(true);
+    assert!(saved_dir.join("history").exists());
+    fs::remove_dir_all(saved_dir).expect("our own");
 }
 
 fn first_seed() -> u64 {
@@ -109,37 +109,38 @@ fn first_seed() -> u64 {
     std::env::var("LEASEWARD_SEED").map_or_else(|_| drawn(), |text| text.parse().expect("a number"))
 }
 
-/// Checks that a run found nothing, and that every checker had work to judge.
-fn assert_well(report: &Report, out: &mut Out) {
+/// Asserts that a run found nothing, and that every checker had operations to check.
+fn assert_passed(report: &Report, out: &mut OutputDir) {
     out.report = report.to_string();
-    assert!(report.is_well(), "it was not well: see below");
+    assert!(report.passed(), "the run failed: see below");
     println!("{report}");
     for kind in ["write", "read", "once", "event", "disk", "hold", "add", "effect", "life"] {
         let ok = report.operations.get(kind).map_or(0, |counts| counts[0]);
-        assert!(ok > 0, "no {kind} went well, so nothing was looked at");
+        assert!(ok > 0, "no {kind} succeeded, so nothing was checked");
     }
 }
 
 /// Returns the plan of a short run: the first seed from this one on in which every fault occurs at least once.
 fn short(from: u64, out: &Path) -> Plan {
     let workloads = WORKLOADS.map(|(_, workload)| workload).to_vec();
-    let in_turn = IN_TURN.into_iter().cycle().skip((from % IN_TURN.len() as u64) as usize).take(AT_A_TIME);
-    let mut nemeses: Vec<Nemesis> = ALWAYS.into_iter().chain(in_turn).collect();
+    let rotating =
+        ROTATING_FAULTS.into_iter().cycle().skip((from % ROTATING_FAULTS.len() as u64) as usize).take(ROTATING_PER_RUN);
+    let mut nemeses: Vec<Nemesis> = CORE_FAULTS.into_iter().chain(rotating).collect();
     nemeses.retain(|nemesis| left_out(*nemesis, &workloads).is_none());
     let has_all = |seed: &u64| {
-        let planned = schedule(*seed, &nemeses, HOSTS.len(), LASTING, 2);
-        let comes = |nemesis: &Nemesis| {
+        let planned = schedule(*seed, &nemeses, HOSTS.len(), RUN_TIME, 2);
+        let is_scheduled = |nemesis: &Nemesis| {
             // A disk stall must hit the leader, because the others must not wait for its disk.
             let is_hard = |fault: &Fault| *nemesis != Nemesis::DiskStall || fault.target == Target::Leader;
             planned.iter().any(|fault| fault.nemesis == *nemesis && is_hard(fault))
         };
-        nemeses.iter().all(comes)
+        nemeses.iter().all(is_scheduled)
     };
     Plan {
         hosts: HOSTS.len(),
         with_database: false,
         seed: (from..from + 10_000).find(has_all).expect("some order has all of them"),
-        lasting: LASTING,
+        duration: RUN_TIME,
         nemeses,
         overlap: 2,
         workloads,
@@ -149,8 +150,9 @@ fn short(from: u64, out: &Path) -> Plan {
 }
 
 #[test]
-fn each_nemesis_has_its_turn_in_a_short_run() {
-    let planned: Vec<Nemesis> = (0..IN_TURN.len() as u64).flat_map(|from| short(from, Path::new("")).nemeses).collect();
+fn short_runs_rotate_through_every_nemesis() {
+    let planned: Vec<Nemesis> =
+        (0..ROTATING_FAULTS.len() as u64).flat_map(|from| short(from, Path::new("")).nemeses).collect();
     let never = NEMESES
         .iter()
         .filter(|(_, nemesis)| !planned.contains(nemesis) && left_out(*nemesis, &[Workload::Servers]).is_none());
@@ -162,11 +164,11 @@ mod heavy {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn routine_events_log_no_error_and_repeat_no_warning() {
-        let mut out = Out::new();
+        let mut out = OutputDir::new();
         let plan = tolerated::Plan {
             with_database: false,
             seed: first_seed(),
-            lasting: Duration::ZERO,
+            duration: Duration::ZERO,
             ttl: TTL_LONG,
             age: None,
             only: Some(vec![Kind::PlannedRestart, Kind::LeaderTransfer, Kind::LeaderPort]),
@@ -182,11 +184,11 @@ mod heavy {
     /// The faults that test the agent's independence of its voter. `.ci/slow aged` has every kind, and far more data.
     async fn aged_cluster_keeps_its_servers(with_database: bool) {
         let kinds = vec![Kind::DiskFull, Kind::PlannedRestart, Kind::LogStall, Kind::DnsOutage];
-        let mut out = Out::new();
+        let mut out = OutputDir::new();
         let plan = tolerated::Plan {
             with_database,
             seed: first_seed(),
-            lasting: Duration::ZERO,
+            duration: Duration::ZERO,
             ttl: TTL_LONG,
             age: Some(Age::SHORT),
             only: Some(kinds.clone()),
@@ -242,14 +244,14 @@ mod timed {
         let others = hosts.all_apis().into_iter().enumerate().filter(|(host, _)| *host != old);
         let others: Vec<String> = others.map(|(_, api)| api.to_string()).collect();
         hosts.disk(old).freeze();
-        let stands_still = Instant::now();
+        let stalled_at = Instant::now();
         // Send the request to the other nodes: one sent to the old leader waits for its disk.
-        let words = ["policy", "set", "poison_after=0", "--yes", "--timeout", "2s", "--addr", &others.join(",")];
-        let written = async |hosts: &Hosts| hosts.cli(&words).status.success();
+        let args = ["policy", "set", "poison_after=0", "--yes", "--timeout", "2s", "--addr", &others.join(",")];
+        let written = async |hosts: &Hosts| hosts.cli(&args).status.success();
         hosts.until("a write goes through", written).await;
-        let after = stands_still.elapsed();
-        println!("disk of the leader stands still: a write went through after {after:?}");
-        let new = hosts.until_some("somebody else leads", async |hosts| leader(hosts).filter(|new| *new != old)).await;
+        let after = stalled_at.elapsed();
+        println!("the leader's disk is stalled: a write succeeded after {after:?}");
+        let new = hosts.until_some("another node leads", async |hosts| leader(hosts).filter(|new| *new != old)).await;
         assert!(after < REPLACED_WITHIN, "{after:?}");
         hosts.disk(old).thaw();
         hosts.until_connected(HOSTS.len() as u64).await;
@@ -284,32 +286,36 @@ mod alone {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_short_run_finds_nothing() {
-        let mut out = Out::new();
+        let mut out = OutputDir::new();
         let plan = short(first_seed(), out.path());
-        let in_turn: Vec<_> =
-            plan.nemeses.iter().filter(|nemesis| IN_TURN.contains(nemesis)).map(|nemesis| nemesis.name()).collect();
+        let rotating: Vec<_> = plan
+            .nemeses
+            .iter()
+            .filter(|nemesis| ROTATING_FAULTS.contains(nemesis))
+            .map(|nemesis| nemesis.name())
+            .collect();
         // Bypass the test's output capture, so that a successful run shows this too.
-        writeln!(std::io::stderr(), "chaos: seed {}, this time with {}", plan.seed, in_turn.join(", ")).ok();
+        writeln!(std::io::stderr(), "chaos: seed {}, this time with {}", plan.seed, rotating.join(", ")).ok();
         let Some(report) = run(&plan).await else { return };
-        assert_well(&report, &mut out);
-        assert!(report.clocks_seen > 0, "no wall clock was stepped: {:?}", report.faults);
+        assert_passed(&report, &mut out);
+        assert!(report.clocks_verified > 0, "no wall clock was stepped: {:?}", report.faults);
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_short_run_on_postgres_finds_nothing() {
         leaseward_test_support::only_in_slow_suite!();
-        let (mut out, hosts, lasting, overlap) = (Out::new(), 2, Duration::from_secs(22), 1);
+        let (mut out, hosts, duration, overlap) = (OutputDir::new(), 2, Duration::from_secs(22), 1);
         let mut nemeses = DATABASE_NEMESES.map(|(_, nemesis)| nemesis).to_vec();
         nemeses.extend([Nemesis::Partition, Nemesis::Power]);
         // Every kind is planned once before any repeats.
-        let has_all = |seed: &u64| schedule(*seed, &nemeses, hosts, lasting, overlap).len() >= nemeses.len();
+        let has_all = |seed: &u64| schedule(*seed, &nemeses, hosts, duration, overlap).len() >= nemeses.len();
         let seed = (first_seed()..).take(10_000).find(has_all).expect("some seed has all of them");
         writeln!(std::io::stderr(), "chaos on postgres: seed {seed}").ok();
         let plan = Plan {
             hosts,
             with_database: true,
             seed,
-            lasting,
+            duration,
             nemeses,
             overlap,
             workloads: WORKLOADS.map(|(_, workload)| workload).to_vec(),
@@ -317,7 +323,7 @@ mod alone {
             previous: None,
         };
         let Some(report) = run(&plan).await else { return };
-        assert_well(&report, &mut out);
+        assert_passed(&report, &mut out);
         for nemesis in plan.nemeses {
             assert!(report.faults.contains_key(nemesis.name()), "{nemesis:?} never happened");
         }
@@ -327,10 +333,11 @@ mod alone {
     #[test]
     fn an_ordinary_user_breaks_what_needs_no_devices() {
         leaseward_test_support::only_in_slow_suite!();
-        let (dir, out) = (tempfile::tempdir().expect("a directory"), Out::new());
-        let may = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o777)).expect("our own");
-        may(dir.path());
-        may(out.path());
+        let (dir, out) = (tempfile::tempdir().expect("a directory"), OutputDir::new());
+        let make_writable =
+            |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o777)).expect("our own");
+        make_writable(dir.path());
+        make_writable(out.path());
         // Other users may be unable to read the build directory.
         let chaos = dir.path().join("leaseward-chaos");
         let built = PathBuf::from(env!("CARGO_BIN_EXE_leaseward-chaos"));
@@ -341,7 +348,7 @@ mod alone {
             (clock::library(), dir.path().join(clock::LIBRARY)),
         ] {
             fs::copy(from, &to).expect("copied");
-            may(&to);
+            make_writable(&to);
         }
         let mut program = Command::new(if is_root() { "setpriv" } else { "env" });
         if is_root() {
@@ -356,20 +363,20 @@ mod alone {
         ]);
         program.args(["--hosts", "3", "--for", "8s", "--seed", "3355", "--out"]).arg(out.path());
         let output = program.output().expect("it starts");
-        let said = String::from_utf8_lossy(&output.stdout).into_owned();
-        println!("{said}{}", String::from_utf8_lossy(&output.stderr));
-        assert!(output.status.success(), "it was not well");
-        if let Some(missing) = said.lines().find_map(|line| line.strip_prefix("left out: needs ")) {
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        println!("{stdout}{}", String::from_utf8_lossy(&output.stderr));
+        assert!(output.status.success(), "the run failed");
+        if let Some(missing) = stdout.lines().find_map(|line| line.strip_prefix("left out: needs ")) {
             return left_out!("needs {missing}");
         }
         for nemesis in ["latency", "lost-fsync"] {
             assert!(
-                said.contains(&format!("left out: {nemesis} needs root of the machine")),
+                stdout.contains(&format!("left out: {nemesis} needs root of the machine")),
                 "{nemesis} should be left out"
             );
         }
         for done in ["well again", "partition 1", "power 1", "disk-full 1", "wall-clock 1", "clocks seen"] {
-            assert!(said.contains(done), "no word of {done}");
+            assert!(stdout.contains(done), "the output lacks {done}");
         }
     }
 }

@@ -23,14 +23,16 @@ fn recorded_json(name: &str) -> Value {
     serde_json::from_slice(&fs::read(recorded(name)).expect(name)).expect("JSON")
 }
 
-/// Returns whether `now` has every key and value of `then`.
-fn includes(now: &Value, then: &Value) -> bool {
-    match (now, then) {
-        (Value::Object(now), Value::Object(then)) => {
-            then.iter().all(|(key, then)| now.get(key).is_some_and(|now| includes(now, then)))
+/// Returns whether `now` has every key and value of `recorded_value`.
+fn includes(now: &Value, recorded_value: &Value) -> bool {
+    match (now, recorded_value) {
+        (Value::Object(now), Value::Object(recorded_value)) => recorded_value
+            .iter()
+            .all(|(key, recorded_value)| now.get(key).is_some_and(|now| includes(now, recorded_value))),
+        (Value::Array(now), Value::Array(recorded_value)) => {
+            recorded_value.iter().all(|recorded_value| now.iter().any(|now| includes(now, recorded_value)))
         }
-        (Value::Array(now), Value::Array(then)) => then.iter().all(|then| now.iter().any(|now| includes(now, then))),
-        _ => now == then,
+        _ => now == recorded_value,
     }
 }
 
@@ -125,8 +127,9 @@ fn released_routes_parameters_and_keys_exist() {
 fn released_settings_are_accepted() {
     for (command, file) in [("agent", "settings.toml"), ("remote run", "remote.toml")] {
         for file in RELEASES.map(|release| recorded(release).join(file)) {
-            let said = output(Command::new(binary()).args(command.split(' ')).args(["--check", "--config"]).arg(file));
-            assert!(said.contains("valid"), "{said}");
+            let printed =
+                output(Command::new(binary()).args(command.split(' ')).args(["--check", "--config"]).arg(file));
+            assert!(printed.contains("valid"), "{printed}");
         }
     }
 }

@@ -5,7 +5,7 @@ use std::fs;
 use leaseward_tests::site::Site;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backend_stays_through_an_agent_restart_and_tolerated_misses_and_leaves_at_the_last() {
+async fn backend_is_removed_only_after_its_tolerated_check_failures() {
     let mut site = Site::new();
     site.lease_ttl = "30s";
     site.init("").await;

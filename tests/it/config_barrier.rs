@@ -13,14 +13,14 @@ use crate::config::{lab, members, published};
 const SYNCED: [&str; 4] = ["wait", "config/app=synced", "--timeout", "60s"];
 
 /// Makes a change while the only member cannot receive it, and waits for it once it can.
-fn changed_unheard(lab: &Lab, words: &[&str], why: &str) {
+fn change_while_unreachable(lab: &Lab, args: &[&str], reason: &str) {
     lab.signal_agent(0, Signal::STOP);
-    lab.works(words);
+    lab.works(args);
     let (code, ..) = lab.run(&["wait", "config/app=synced", "--timeout", "300ms"]);
     let explained = lab.run(&["explain", "config/app"]).1;
     lab.signal_agent(0, Signal::CONT);
-    assert_eq!(code, Some(7), "{words:?}");
-    assert!(explained.contains(why), "{explained}");
+    assert_eq!(code, Some(7), "{args:?}");
+    assert!(explained.contains(reason), "{explained}");
     lab.works(&SYNCED);
 }
 
@@ -45,23 +45,32 @@ async fn a_barrier_waits_for_other_files_of_the_same_version() {
     lab.works(&SYNCED);
     assert_eq!(fs::read_to_string(&file).expect("it is live"), "plain");
 
-    changed_unheard(&lab, &["config", "policy", "app", "overlays=true"], "the policy or the machine's labels");
+    change_while_unreachable(&lab, &["config", "policy", "app", "overlays=true"], "the policy or the machine's labels");
     assert_eq!(fs::read_to_string(&file).expect("it is live"), "zone a");
     // These change no file, but need a new report from the member.
-    changed_unheard(&lab, &["config", "policy", "app", "templates=true"], "the policy or the machine's labels");
-    changed_unheard(&lab, &["config", "sync", "app", "--no-wait"], "a resync was requested");
+    change_while_unreachable(
+        &lab,
+        &["config", "policy", "app", "templates=true"],
+        "the policy or the machine's labels",
+    );
+    change_while_unreachable(&lab, &["config", "sync", "app", "--no-wait"], "a resync was requested");
 }
 
 #[tokio::test]
-async fn files_of_a_policy_that_was_withdrawn_are_neither_loaded_nor_held_against_the_version() {
+async fn files_of_a_withdrawn_policy_neither_load_nor_fail_the_version() {
     let lab = lab(&["labels = { zone = \"a\" }".into()]).await;
     let ((gate, checked), loaded) = (gated_check(&lab), lab.dir().join("loaded"));
     hook(&lab, "reload", &format!("cat {{tree}}/mode >> {}; grep -q plain {{tree}}/mode", loaded.display()));
     published(&lab, "app", &[("mode", "plain"), ("@zone=a/mode", "zone a")]);
     lab.works(&SYNCED);
     let policy = |overlays: bool| lab.works(&["config", "policy", "app", &format!("overlays={overlays}")]);
-    let is_in = async |phase: &str| {
-        lab.until("it says so", async |lab| Some(members(lab, "app").await?["m1"].0.clone()), phase.to_owned()).await;
+    let until_phase = async |phase: &str| {
+        lab.until(
+            "the member reports it",
+            async |lab| Some(members(lab, "app").await?["m1"].0.clone()),
+            phase.to_owned(),
+        )
+        .await;
     };
 
     fs::write(&gate, "").and_then(|()| fs::remove_file(&checked)).expect("it was checked");
@@ -78,9 +87,9 @@ async fn files_of_a_policy_that_was_withdrawn_are_neither_loaded_nor_held_agains
     assert_eq!(fs::read_to_string(&loaded).expect("it was loaded"), "plain");
 
     policy(true);
-    is_in("rejected").await;
+    until_phase("rejected").await;
     policy(false);
-    is_in("applied").await;
+    until_phase("applied").await;
 }
 
 #[tokio::test]
@@ -95,7 +104,7 @@ async fn resync_request_survives_a_policy_change() {
     lab.until("the repair is checked", async |_| Some(checked.exists()), true).await;
     lab.works(&["config", "policy", "app", "check.command=[\"true\", \"{tree}\"]"]);
     let mode = async |lab: &Lab| fs::read_to_string(lab.set_dir(0, "app").join("mode")).ok();
-    lab.until("it is put right", mode, "plain".to_owned()).await;
+    lab.until("the drift is repaired", mode, "plain".to_owned()).await;
 }
 
 #[tokio::test]
@@ -110,7 +119,7 @@ async fn lost_content_is_reported_until_it_is_published_again() {
     fs::remove_dir_all(lab.voter_data(0).join("blobs")).expect("it was there");
     lab.start_voter(0);
     let sentence = async |lab: &Lab| Some(lab.status().await?["sentence"].as_str()?.contains("config app v1 is lost"));
-    lab.until("it says so", sentence, true).await;
+    lab.until("the member reports it", sentence, true).await;
     assert_eq!(lab.run(&["wait", "cluster=healthy", "--timeout", "300ms"]).0, Some(7));
     let published = lab.get::<serde_json::Value>("/v1/configs/app").await.expect("a set");
     let revision: u64 = published["modified"].as_str().and_then(|it| it.parse().ok()).expect("a revision");
@@ -126,9 +135,9 @@ async fn recreated_set_does_not_pass_for_the_removed_one() {
     assert_eq!(published(&lab, "app", &[("a", "old")]), 1);
     lab.works(&["config", "rm", "app"]);
     assert_eq!(published(&lab, "app", &[("a", "new")]), 2);
-    let (_, _, why) = lab.run(&["wait", "config/app=synced@1"]);
-    assert!(why.contains("LW0816") && why.contains("recreated"), "{why}");
-    let (_, _, why) = lab.run(&["config", "put", "app", "a", "--text", "upon the old one", "--if-version", "1"]);
-    assert!(why.contains("LW0412"), "{why}");
+    let (_, _, stderr) = lab.run(&["wait", "config/app=synced@1"]);
+    assert!(stderr.contains("LW0816") && stderr.contains("recreated"), "{stderr}");
+    let (_, _, stderr) = lab.run(&["config", "put", "app", "a", "--text", "upon the old one", "--if-version", "1"]);
+    assert!(stderr.contains("LW0412"), "{stderr}");
     lab.works(&["wait", "config/app=synced@2"]);
 }

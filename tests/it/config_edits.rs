@@ -18,7 +18,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 /// The time that a member needs to notice and repair drift, with a wide margin.
-const PUT_RIGHT_WITHIN: Duration = Duration::from_secs(3);
+const REPAIR_WITHIN: Duration = Duration::from_secs(3);
 
 async fn lab(machines: usize) -> Lab {
     Lab::start(Plan { voters: 1, machines, ..Plan::default() }).await
@@ -47,7 +47,7 @@ fn all_at(version: u64, machines: usize) -> BTreeMap<String, (String, u64)> {
     (1..=machines).map(|machine| (format!("m{machine}"), ("applied".to_owned(), version))).collect()
 }
 
-fn here(lab: &Lab, machine: usize, path: &str) -> String {
+fn live_file(lab: &Lab, machine: usize, path: &str) -> String {
     fs::read_to_string(lab.set_dir(machine, "app").join(path)).unwrap_or_default()
 }
 
@@ -71,15 +71,15 @@ impl Editor {
     }
 
     /// Edits the file as this person.
-    fn command(&self, lab: &Lab, person: &str) -> Command {
+    fn command(&self, lab: &Lab, user: &str) -> Command {
         let mut command = lab.command(&["config", "edit", "app", "app.conf", "-m", "by hand", "--yes"]);
-        command.env_remove("VISUAL").env("EDITOR", self.dir.join("editor")).env("USER", person);
+        command.env_remove("VISUAL").env("EDITOR", self.dir.join("editor")).env("USER", user);
         command.stdout(Stdio::piped()).stderr(Stdio::piped());
         command
     }
 
-    async fn opened(&self, lab: &Lab, person: &str) -> Child {
-        let child = self.command(lab, person).spawn().expect("it starts");
+    async fn opened(&self, lab: &Lab, user: &str) -> Child {
+        let child = self.command(lab, user).spawn().expect("it starts");
         lab.until("the editor is open", async |_| Some(self.dir.join("open").exists()), true).await;
         child
     }
@@ -100,10 +100,10 @@ async fn edit_is_exclusive_until_the_editor_exits_or_dies() {
     let second = Editor::new(&lab, "second");
     second.close();
     let refused = second.command(&lab, "bob").output().expect("it runs");
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && why.contains("LW0202"), "{why}");
-    assert!(why.contains("lease/config-edit/app is held by ann@"), "it names who edits: {why}");
-    assert!(why.contains("leaseward lease get config-edit/app"), "{why}");
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(!refused.status.success() && stderr.contains("LW0202"), "{stderr}");
+    assert!(stderr.contains("lease/config-edit/app is held by ann@"), "it names who edits: {stderr}");
+    assert!(stderr.contains("leaseward lease get config-edit/app"), "{stderr}");
     assert!(!second.dir.join("open").exists(), "no editor was opened for nothing");
 
     first.close();
@@ -125,8 +125,8 @@ async fn edit_is_exclusive_until_the_editor_exits_or_dies() {
     killed.kill().expect("it was alive");
     killed.wait().expect("it is dead");
     let refused = second.command(&lab, "bob").output().expect("it runs");
-    let why = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(why.contains("is held by cid@"), "not before its time is over: {why}");
+    let stderr = String::from_utf8_lossy(&refused.stderr).into_owned();
+    assert!(stderr.contains("is held by cid@"), "not before the session expires: {stderr}");
     // Ended explicitly, because every leader change or stall would extend a wait for the expiry.
     let session = lab.works(&["lease", "get", "config-edit/app", "-o", "field=.session"]);
     let route = format!("/v1/sessions/{}", session.trim());
@@ -147,29 +147,29 @@ async fn a_blob_is_not_taken_for_a_file_of_another_size() {
     let digest = leaseward_sync::digest_of(b"1").to_string();
     for (size, is_taken) in [(5, false), (0, false), (1, true)] {
         let changes = serde_json::json!({ "changes": [{ "path": "b", "blob": { "digest": digest, "size": size } }] });
-        let (code, _, why) = lab.run(&["api", "POST", "/v1/configs/app/changes", &changes.to_string()]);
-        assert_eq!(code == Some(0), is_taken, "{size} bytes: {why}");
+        let (code, _, stderr) = lab.run(&["api", "POST", "/v1/configs/app/changes", &changes.to_string()]);
+        assert_eq!(code == Some(0), is_taken, "{size} bytes: {stderr}");
     }
 }
 
 #[tokio::test]
 async fn surprising_policy_causes_a_warning() {
     let lab = lab(2).await;
-    let told = |words: &[&str]| lab.run(&[&["config"], words].concat()).2;
+    let stderr_of = |args: &[&str]| lab.run(&[&["config"], args].concat()).2;
     lab.works(&["config", "put", "app", "app.conf", "--text", "1"]);
-    let why = told(&["policy", "app", "rollout.canary_labels.env=test"]);
-    assert!(why.contains("also set `rollout.canaries`"), "{why}");
+    let stderr = stderr_of(&["policy", "app", "rollout.canary_labels.env=test"]);
+    assert!(stderr.contains("also set `rollout.canaries`"), "{stderr}");
     lab.works(&["config", "policy", "app", "rollout.canaries=1", "rollout.bake=1h", "ignore=[\"*.db\"]"]);
-    let put = |path| told(&["put", "app", path, "--text", "2", "--no-wait"]);
+    let put = |path| stderr_of(&["put", "app", path, "--text", "2", "--no-wait"]);
     assert!(!put("app.conf").contains("is halted"));
     lab.works(&["config", "rollout", "app", "halt"]);
-    let why = put("other");
-    assert!(why.contains("v2 is halted"), "{why}");
-    assert!(!told(&["policy", "app", "drift=repair"]).contains("have no rollout"));
-    let why = told(&["policy", "app", "overlays=true"]);
-    assert!(why.contains("Policy changes have no rollout"), "{why}");
-    let why = told(&["rm", "app"]);
-    assert!(why.contains("`ignore` patterns (*.db)"), "{why}");
+    let stderr = put("other");
+    assert!(stderr.contains("v2 is halted"), "{stderr}");
+    assert!(!stderr_of(&["policy", "app", "drift=repair"]).contains("have no rollout"));
+    let stderr = stderr_of(&["policy", "app", "overlays=true"]);
+    assert!(stderr.contains("Policy changes have no rollout"), "{stderr}");
+    let stderr = stderr_of(&["rm", "app"]);
+    assert!(stderr.contains("`ignore` patterns (*.db)"), "{stderr}");
 }
 
 #[tokio::test]
@@ -181,11 +181,11 @@ async fn edit_of_a_removed_set_does_not_overwrite_its_successor() {
     lab.works(&["config", "rm", "app"]);
     lab.works(&["config", "put", "app", "app.conf", "--text", "new"]);
     editor.close();
-    let why = String::from_utf8_lossy(&child.wait_with_output().expect("it ends").stderr).into_owned();
+    let stderr = String::from_utf8_lossy(&child.wait_with_output().expect("it ends").stderr).into_owned();
     assert_eq!(lab.works(&["config", "get", "app", "app.conf"]), "new");
-    let (_, draft) = why.split_once("your edits are saved in ").expect("it says where");
+    let (_, draft) = stderr.split_once("your edits are saved in ").expect("the path is reported");
     fs::remove_dir_all(Path::new(draft.trim()).parent().expect("a directory of its own")).expect("it was kept");
-    assert!(why.contains("recreated"), "{why}");
+    assert!(stderr.contains("recreated"), "{stderr}");
 }
 
 #[tokio::test]
@@ -194,20 +194,20 @@ async fn drift_is_adopted_once_although_the_leader_dies() {
     lab.works(&["config", "policy", "app", "drift=adopt", "scan_each=200ms"]);
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
     let mut version = 1;
-    lab.until("everybody has the first", async |lab| members(lab, "app").await, all_at(1, 2)).await;
+    lab.until("every member has the first version", async |lab| members(lab, "app").await, all_at(1, 2)).await;
     for round in 0..4 {
         let text = format!("by hand {round}");
         let leader = lab.leader().await;
         fs::write(lab.set_dir(round % 2, "app").join("app.conf"), &text).expect("written");
         if round >= 2 {
             // Wait until all nodes know of the drift, and the leader is adopting it or has just done so.
-            let known = async |lab: &Lab| {
+            let is_replicated = async |lab: &Lab| {
                 let set = lab.get_at((leader + 1) % 3, "/v1/configs/app?consistency=stale").await?;
                 let list = lab.list_at((leader + 1) % 3, "/v1/configs/app/members?consistency=stale").await?;
                 let drifted = list.iter().any(|member| member["phase"] == "drifted");
                 (drifted || set["version"].as_u64()? > version).then_some(())
             };
-            lab.until_some("it is known", known).await;
+            lab.until_some("it is known", is_replicated).await;
         }
         lab.kill_voter(leader);
         version += 1;
@@ -215,17 +215,17 @@ async fn drift_is_adopted_once_although_the_leader_dies() {
             let other = (leader + 1) % 3;
             let list = lab.list_at(other, "/v1/configs/app/members?consistency=linearizable").await?;
             let at = |member: &Value| member["phase"] == "applied" && member["applied"] == version;
-            let same = (0..2).all(|machine| here(lab, machine, "app.conf") == text);
+            let same = (0..2).all(|machine| live_file(lab, machine, "app.conf") == text);
             (same && list.iter().all(at)).then_some(())
         };
-        lab.until_some("it is everybody's", all).await;
+        lab.until_some("the drift is adopted", all).await;
         lab.start_voter(leader);
         lab.until("all voters are back", async |lab| members(lab, "app").await, all_at(version, 2)).await;
     }
     // The next number shows that nothing came in between.
     lab.works(&["config", "put", "app", "app.conf", "--text", "last"]);
     version += 1;
-    lab.until("everybody has the last", async |lab| members(lab, "app").await, all_at(version, 2)).await;
+    lab.until("every member has the last version", async |lab| members(lab, "app").await, all_at(version, 2)).await;
     let versions = lab.list_at(0, "/v1/configs/app/versions?consistency=linearizable").await.expect("they are listed");
     let mut versions: Vec<(u64, &str)> = versions
         .iter()
@@ -250,12 +250,12 @@ async fn adoption_removes_only_files_that_were_removed() {
     lab.until("it is seen", phase, "drifted".into()).await;
     lab.works(&["config", "policy", "app", "overlays=false"]);
     for machine in 0..2 {
-        let has = async |lab: &Lab| Some(here(lab, machine, "@machine=m2/app.conf"));
-        lab.until("it has what was published", has, "@machine=m2/app.conf".into()).await;
+        let content = async |lab: &Lab| Some(live_file(lab, machine, "@machine=m2/app.conf"));
+        lab.until("it has what was published", content, "@machine=m2/app.conf".into()).await;
     }
     fs::write(lab.set_dir(0, "app").join("app.conf"), "by hand").expect("written");
-    lab.until("it is everybody's", async |lab| members(lab, "app").await, all_at(4, 2)).await;
-    assert_eq!(here(&lab, 1, "app.conf"), "by hand");
+    lab.until("the drift is adopted", async |lab| members(lab, "app").await, all_at(4, 2)).await;
+    assert_eq!(live_file(&lab, 1, "app.conf"), "by hand");
     assert_eq!(lab.works(&["config", "get", "app", "state.db"]).trim_end(), "state.db");
 }
 
@@ -266,24 +266,24 @@ async fn emptied_directory_is_adopted_only_on_request() {
     for path in ["app.pid", "app.conf"] {
         lab.works(&["config", "put", "app", path, "--text", path]);
     }
-    let says = async |why: &str| {
-        eventually(why, async || lab.run(&["config", "monitor", "app", "-o", "json"]).1.contains(why)).await;
+    let until_reported = async |stderr: &str| {
+        eventually(stderr, async || lab.run(&["config", "monitor", "app", "-o", "json"]).1.contains(stderr)).await;
     };
     fs::write(lab.set_dir(0, "app").join("app.conf"), [b'x'; 500]).expect("written");
-    says("not adopted: the set would have 507 bytes, and its quota is 100").await;
+    until_reported("not adopted: the set would have 507 bytes, and its quota is 100").await;
     fs::remove_file(lab.set_dir(0, "app").join("app.conf")).expect("removed");
-    says("not adopted: no files are left").await;
+    until_reported("not adopted: no files are left").await;
     let publish = ["config", "publish", "app", "--from-member", "m1", "--if-version", "2"];
-    let why = String::from_utf8_lossy(&lab.cli(&publish).stderr).into_owned();
-    assert!(why.contains("--yes"), "{why}");
+    let stderr = String::from_utf8_lossy(&lab.cli(&publish).stderr).into_owned();
+    assert!(stderr.contains("--yes"), "{stderr}");
     let left = lab.set_dir(0, "app");
-    let as_it_is = ["config", "publish", "app", "--from", text(&left)];
-    let why = String::from_utf8_lossy(&lab.cli(&as_it_is).stderr).into_owned();
-    assert!(why.contains("--yes"), "{why}");
-    assert_eq!(here(&lab, 1, "app.conf"), "app.conf");
+    let publish_dir = ["config", "publish", "app", "--from", text(&left)];
+    let stderr = String::from_utf8_lossy(&lab.cli(&publish_dir).stderr).into_owned();
+    assert!(stderr.contains("--yes"), "{stderr}");
+    assert_eq!(live_file(&lab, 1, "app.conf"), "app.conf");
     lab.works(&publish);
     assert!(!lab.set_dir(1, "app").join("app.conf").exists());
-    assert!(lab.cli(&as_it_is).status.success(), "nothing is lost any more");
+    assert!(lab.cli(&publish_dir).status.success(), "nothing is lost any more");
 }
 
 #[tokio::test]
@@ -304,7 +304,7 @@ async fn unadoptable_drift_does_not_block_that_of_other_members() {
     let lab = lab(2).await;
     lab.works(&["config", "policy", "app", "drift=adopt", "scan_each=200ms"]);
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
-    lab.until("everybody has the first", async |lab| members(lab, "app").await, all_at(1, 2)).await;
+    lab.until("every member has the first version", async |lab| members(lab, "app").await, all_at(1, 2)).await;
     // No version can have such a name, and m1 comes first.
     let odd = <std::ffi::OsStr as std::os::unix::ffi::OsStrExt>::from_bytes(b"\xff");
     fs::write(lab.set_dir(0, "app").join(odd), "odd").expect("written");
@@ -312,41 +312,41 @@ async fn unadoptable_drift_does_not_block_that_of_other_members() {
     lab.until("it is seen", phase, "drifted".into()).await;
     for (round, text) in [(2, "second"), (3, "third")] {
         fs::write(lab.set_dir(1, "app").join("app.conf"), text).expect("written");
-        lab.until("it is everybody's", async |lab| members(lab, "app").await, all_at(round, 2)).await;
-        assert_eq!((here(&lab, 0, "app.conf"), here(&lab, 1, "app.conf")), (text.into(), text.into()));
+        lab.until("the drift is adopted", async |lab| members(lab, "app").await, all_at(round, 2)).await;
+        assert_eq!((live_file(&lab, 0, "app.conf"), live_file(&lab, 1, "app.conf")), (text.into(), text.into()));
         fs::write(lab.set_dir(0, "app").join(odd), "odd").expect("written");
         lab.until("it is seen again", phase, "drifted".into()).await;
     }
 }
 
 #[tokio::test]
-async fn a_member_that_cannot_give_its_files_says_why_whichever_node_is_asked() {
+async fn failed_adoption_reports_its_cause_through_any_node() {
     let lab = replicated_lab(1).await;
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
     lab.until("it has the first", async |lab| members(lab, "app").await, all_at(1, 1)).await;
     std::os::unix::fs::symlink("/etc", lab.set_dir(0, "app").join("out")).expect("linked");
     let begun = Instant::now();
-    let (_, _, why) = lab.run(&["config", "publish", "app", "--from-member", "m1"]);
-    assert!(why.contains("LW0804") && why.contains("app/out"), "{why}");
-    assert!(begun.elapsed() < PRINTED_WITHIN, "it was heard at once, and not when everybody's time was over");
+    let (_, _, stderr) = lab.run(&["config", "publish", "app", "--from-member", "m1"]);
+    assert!(stderr.contains("LW0804") && stderr.contains("app/out"), "{stderr}");
+    assert!(begun.elapsed() < PRINTED_WITHIN, "the error came at once, not after the timeout");
 }
 
 #[tokio::test]
 async fn recreated_set_or_machine_is_reported_again() {
     let lab = lab(2).await;
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
-    lab.until("everybody has it", async |lab| members(lab, "app").await, all_at(1, 2)).await;
+    lab.until("every member has it", async |lab| members(lab, "app").await, all_at(1, 2)).await;
     lab.works(&["config", "rm", "app"]);
     lab.works(&["config", "put", "app", "app.conf", "--text", "another first"]);
-    lab.until("everybody has the other one", async |lab| members(lab, "app").await, all_at(2, 2)).await;
-    assert_eq!(here(&lab, 0, "app.conf"), "another first");
+    lab.until("every member has the other version", async |lab| members(lab, "app").await, all_at(2, 2)).await;
+    assert_eq!(live_file(&lab, 0, "app.conf"), "another first");
     lab.works(&["wait", "config/app=synced", "--timeout", "30s"]);
 
     // A machine is stopped until it is lost and removed, and then continues: as a new machine, with its old files.
     lab.signal_agent(1, rustix::process::Signal::STOP);
-    let gone = async |lab: &Lab| Some(lab.run(&["machine", "rm", "m2"]).0 == Some(0));
-    lab.until("it is forgotten", gone, true).await;
-    lab.until("nobody knows it", async |lab| members(lab, "app").await, all_at(2, 1)).await;
+    let removed = async |lab: &Lab| Some(lab.run(&["machine", "rm", "m2"]).0 == Some(0));
+    lab.until("it is removed", removed, true).await;
+    lab.until("it is no longer listed", async |lab| members(lab, "app").await, all_at(2, 1)).await;
     lab.signal_agent(1, rustix::process::Signal::CONT);
     lab.until("it is there again", async |lab| members(lab, "app").await, all_at(2, 2)).await;
 }
@@ -359,32 +359,32 @@ async fn files_of_a_removed_set_are_not_repaired() {
     lab.until("it has it", async |lab| members(lab, "app").await, all_at(1, 1)).await;
     let file = lab.set_dir(0, "app").join("app.conf");
     fs::write(&file, "by hand").expect("written");
-    lab.until("it is put right", async |lab| Some(here(lab, 0, "app.conf")), "published".to_owned()).await;
+    lab.until("the drift is repaired", async |lab| Some(live_file(lab, 0, "app.conf")), "published".to_owned()).await;
     lab.works(&["config", "rm", "app"]);
     // No other change could make it notice.
     let mut round = 0;
-    let is_left_alone = async || {
+    let assert_not_repaired = async || {
         round += 1;
-        let mine = format!("by hand {round}");
-        fs::write(&file, &mine).expect("written");
-        let put_right = Instant::now() + PUT_RIGHT_WITHIN;
-        while Instant::now() < put_right && here(&lab, 0, "app.conf") == mine {
+        let local_edit = format!("by hand {round}");
+        fs::write(&file, &local_edit).expect("written");
+        let repair_deadline = Instant::now() + REPAIR_WITHIN;
+        while Instant::now() < repair_deadline && live_file(&lab, 0, "app.conf") == local_edit {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        here(&lab, 0, "app.conf") == mine
+        live_file(&lab, 0, "app.conf") == local_edit
     };
-    eventually("its files are nobody's", is_left_alone).await;
+    eventually("its files are unmanaged", assert_not_repaired).await;
 }
 
 #[tokio::test]
-async fn a_link_that_leads_out_by_way_of_another_is_refused_when_it_is_published() {
+async fn link_that_escapes_through_another_link_is_refused() {
     let lab = lab(0).await;
     let from = lab.dir().join("from");
     fs::create_dir_all(from.join("sub")).expect("directories");
     std::os::unix::fs::symlink(".", from.join("sub/d")).expect("a link");
     std::os::unix::fs::symlink("d/../../outside", from.join("sub/l")).expect("a link");
-    let (code, _, why) = lab.run(&["config", "publish", "app", "--from", text(&from)]);
-    assert!(code != Some(0) && why.contains("LW0804") && why.contains("sub/l"), "{why}");
+    let (code, _, stderr) = lab.run(&["config", "publish", "app", "--from", text(&from)]);
+    assert!(code != Some(0) && stderr.contains("LW0804") && stderr.contains("sub/l"), "{stderr}");
     assert!(!lab.works(&["config", "ls", "-o", "json"]).contains("\"newest\""), "it was published");
 }
 
@@ -395,7 +395,7 @@ fn xattr(path: &Path) -> Option<Vec<u8>> {
 }
 
 #[tokio::test]
-async fn extended_attributes_go_to_every_member_and_are_drift_when_changed() {
+async fn extended_attributes_are_synced_and_checked_for_drift() {
     let lab = lab(2).await;
     let from = lab.dir().join("from");
     fs::create_dir(&from).expect("a directory");
@@ -407,23 +407,23 @@ async fn extended_attributes_go_to_every_member_and_are_drift_when_changed() {
     }
     lab.works(&["config", "policy", "app", "xattrs=true", "drift=repair", "scan_each=200ms"]);
     lab.works(&["config", "publish", "app", "--from", text(&from)]);
-    lab.until("everybody has the first", async |lab| members(lab, "app").await, all_at(1, 2)).await;
+    lab.until("every member has the first version", async |lab| members(lab, "app").await, all_at(1, 2)).await;
     let on = |machine: usize| lab.set_dir(machine, "app").join("app.conf");
     assert_eq!((xattr(&on(0)), xattr(&on(1))), (Some(b"one".to_vec()), Some(b"one".to_vec())));
 
     // A changed attribute alone is a version.
     set(&from.join("app.conf"), b"two").expect("set");
     lab.works(&["config", "publish", "app", "--from", text(&from)]);
-    lab.until("everybody has the second", async |lab| members(lab, "app").await, all_at(2, 2)).await;
+    lab.until("every member has the second version", async |lab| members(lab, "app").await, all_at(2, 2)).await;
     assert_eq!((xattr(&on(0)), xattr(&on(1))), (Some(b"two".to_vec()), Some(b"two".to_vec())));
     let (code, diff, _) = lab.run(&["config", "diff", "app", "1", "2"]);
     assert!(code == Some(1) && diff.contains("app.conf"), "{code:?} {diff}");
 
     set(&on(0), b"by hand").expect("set");
-    lab.until("it is put right", async |_| Some(xattr(&on(0))), Some(b"two".to_vec())).await;
+    lab.until("the drift is repaired", async |_| Some(xattr(&on(0))), Some(b"two".to_vec())).await;
     lab.works(&["config", "policy", "app", "drift=report"]);
     set(&on(0), b"by hand").expect("set");
-    let shown = async |lab: &Lab| {
+    let reported = async |lab: &Lab| {
         let list = lab.list_at(0, "/v1/configs/app/members?consistency=linearizable").await?;
         let drifted = list.iter().find(|member| member["phase"] == "drifted")?.to_string();
         // The machine may not have the policy yet, and may have repaired this change. The report also has the file's
@@ -431,13 +431,13 @@ async fn extended_attributes_go_to_every_member_and_are_drift_when_changed() {
         let by = if is_root() { " with it-" } else { "" };
         ["app.conf (xattr", by, ", owned by user ", ") at 20"].iter().all(|part| drifted.contains(part)).then_some(())
     };
-    let again = async |lab: &Lab| {
+    let repaired = async |lab: &Lab| {
         if xattr(&on(0)).as_deref() == Some(b"two") {
             set(&on(0), b"by hand").expect("set");
         }
-        shown(lab).await
+        reported(lab).await
     };
-    lab.until_some("it is shown as drift", again).await;
+    lab.until_some("it is shown as drift", repaired).await;
 }
 
 #[tokio::test]
@@ -450,8 +450,11 @@ async fn publish_beyond_the_storage_quota_is_refused() {
     fs::create_dir(&from).expect("a directory");
     fs::write(from.join("a"), "9876543210").expect("written");
     for dry in [&["--dry-run"][..], &[]] {
-        let (code, _, why) = lab.run(&[&["config", "publish", "app", "--from", text(&from)], dry].concat());
-        assert!(code != Some(0) && why.contains("LW0112") && why.contains("from 20 to 30 bytes"), "{dry:?}: {why}");
+        let (code, _, stderr) = lab.run(&[&["config", "publish", "app", "--from", text(&from)], dry].concat());
+        assert!(
+            code != Some(0) && stderr.contains("LW0112") && stderr.contains("from 20 to 30 bytes"),
+            "{dry:?}: {stderr}"
+        );
     }
     lab.works(&["config", "rm", "other"]);
     lab.works(&["config", "publish", "app", "--from", text(&from), "--dry-run"]);
@@ -478,8 +481,8 @@ async fn several_sets_are_published_together_or_not_at_all() {
     lab.works(&["config", "put", "db", "other", "--text", "somebody was faster"]);
     put(2);
     let both = |version: u64| format!("db@{version}={}", text(&db));
-    let (code, _, why) = lab.run(&["config", "publish", "web", "--from", text(&web), "--also", &both(1)]);
-    assert!(code == Some(5) && why.contains("LW0412"), "{code:?} {why}");
+    let (code, _, stderr) = lab.run(&["config", "publish", "web", "--from", text(&web), "--also", &both(1)]);
+    assert!(code == Some(5) && stderr.contains("LW0412"), "{code:?} {stderr}");
     assert_eq!(version("web").await, Some(1), "half of it was published");
     lab.works(&["config", "publish", "web", "--from", text(&web), "--also", &both(2), "--if-version", "1"]);
     let [web, db] = ["web", "db"].map(|set| format!("/v1/configs/{set}/versions?consistency=linearizable"));
@@ -496,7 +499,7 @@ async fn several_sets_are_published_together_or_not_at_all() {
 #[tokio::test]
 async fn extended_attributes_survive_copies_and_tar_files_and_are_verified_there() {
     let lab = lab(1).await;
-    let [from, pulled, again] = ["from", "pulled", "again"].map(|name| lab.dir().join(name));
+    let [from, pulled, second_copy] = ["from", "pulled", "again"].map(|name| lab.dir().join(name));
     fs::create_dir(&from).expect("a directory");
     let value = b"two\nlines \xff and a \0";
     for (path, mode) in [("app.conf", 0o644), ("locked.conf", 0o444)] {
@@ -519,27 +522,28 @@ async fn extended_attributes_survive_copies_and_tar_files_and_are_verified_there
     }
     // A tar file makes the same version again.
     lab.works(&["config", "publish", "app", "--tar", text(&tar)]);
-    assert_eq!(lab.run(&["config", "diff", "app", "1", "2"]).0, Some(0), "nothing is lost on the way");
-    lab.works(&["config", "pull", "app", "--to", text(&again)]);
-    assert_eq!(xattr(&again.join("locked.conf")).as_deref(), Some(value.as_slice()));
+    assert_eq!(lab.run(&["config", "diff", "app", "1", "2"]).0, Some(0), "nothing is lost in transit");
+    lab.works(&["config", "pull", "app", "--to", text(&second_copy)]);
+    assert_eq!(xattr(&second_copy.join("locked.conf")).as_deref(), Some(value.as_slice()));
 
     // And so does GNU tar, of what it is given and for what it gives.
     let unpacked = lab.dir().join("unpacked");
     fs::create_dir(&unpacked).expect("a directory");
-    let gnu = |words: &[&str], dir: &Path| {
+    let gnu = |args: &[&str], dir: &Path| {
         std::process::Command::new("tar")
             .args(["--xattrs", "--xattrs-include=user.*", "-C", text(dir)])
-            .args(words)
+            .args(args)
             .status()
     };
     match gnu(&["-xf", text(&tar)], &unpacked) {
         Ok(status) if status.success() => {
             assert_eq!(xattr(&unpacked.join("app.conf")).as_deref(), Some(value.as_slice()));
-            let theirs = lab.dir().join("theirs.tar");
+            let gnu_archive = lab.dir().join("theirs.tar");
             assert!(
-                gnu(&["--format=posix", "-cf", text(&theirs), "."], &unpacked).is_ok_and(|status| status.success())
+                gnu(&["--format=posix", "-cf", text(&gnu_archive), "."], &unpacked)
+                    .is_ok_and(|status| status.success())
             );
-            lab.works(&["config", "publish", "app", "--tar", text(&theirs)]);
+            lab.works(&["config", "publish", "app", "--tar", text(&gnu_archive)]);
             assert_eq!(lab.run(&["config", "diff", "app", "1", "3"]).0, Some(0), "GNU tar keeps them too");
         }
         other => left_out!("GNU tar does not set them here, or for this user: {other:?}"),
@@ -548,10 +552,10 @@ async fn extended_attributes_survive_copies_and_tar_files_and_are_verified_there
     let verified = |dir: &Path| lab.run(&["config", "verify", "app", "--dir", text(dir), "--version", "1"]);
     assert_eq!(verified(&pulled).0, Some(0));
     rustix::fs::setxattr(pulled.join("app.conf"), "user.origin", b"by hand", XattrFlags::empty()).expect("set");
-    let (code, said, _) = verified(&pulled);
+    let (code, stdout, _) = verified(&pulled);
     assert!(
-        code == Some(1) && said.contains("xattr") && said.contains("app.conf") && !said.contains("locked"),
-        "{said}"
+        code == Some(1) && stdout.contains("xattr") && stdout.contains("app.conf") && !stdout.contains("locked"),
+        "{stdout}"
     );
 
     // A set that keeps no attributes has none, whatever the tar file holds.
@@ -571,7 +575,7 @@ async fn each_set_of_one_commit_that_members_refuse_is_named() {
     for set in ["one", "two"] {
         lab.works(&["config", "policy", set, "templates=true"]);
     }
-    let (code, _, why) = lab.run(&["config", "publish", "one", "--from", from, "--also", &format!("two={from}")]);
-    let is_named = |set: &str| why.lines().any(|line| line.contains("LW0") && line.contains(&format!(" {set} v1")));
-    assert!(code == Some(1) && is_named("one") && is_named("two"), "{why}");
+    let (code, _, stderr) = lab.run(&["config", "publish", "one", "--from", from, "--also", &format!("two={from}")]);
+    let is_named = |set: &str| stderr.lines().any(|line| line.contains("LW0") && line.contains(&format!(" {set} v1")));
+    assert!(code == Some(1) && is_named("one") && is_named("two"), "{stderr}");
 }

@@ -22,13 +22,13 @@ async fn modes_survive_put_and_gzip_and_a_refusal_lists_every_path() {
     lab.works(&["config", "pull", "app", "--tar", &at("out.tar.gz")]);
     sh("tar xzpf out.tar.gz; cmp k key; head -c -4 in.tgz >cut.tgz; mkfifo s/pipe; ln -s /nowhere s/absolute");
     assert_eq!(["a", "key", "d"].map(|path| fs::metadata(at(path)).unwrap().mode() & 0o7777), [0o640, 0o600, 0o775]);
-    let (_, _, why) = lab.run(&["config", "publish", "app", "--tar", &at("cut.tgz")]);
-    assert!(why.contains("LW0804"), "{why}");
-    let (_, _, why) = lab.run(&["config", "publish", "app", "--from", &at("s")]);
-    assert!(why.contains("s/pipe") && why.contains("s/absolute"), "{why}");
+    let (_, _, stderr) = lab.run(&["config", "publish", "app", "--tar", &at("cut.tgz")]);
+    assert!(stderr.contains("LW0804"), "{stderr}");
+    let (_, _, stderr) = lab.run(&["config", "publish", "app", "--from", &at("s")]);
+    assert!(stderr.contains("s/pipe") && stderr.contains("s/absolute"), "{stderr}");
     sh("chmod u+s s/a; tar cf bad.tar s; tar cf owned.tar --owner=app:71 --group=keys:72 k");
-    let (_, _, why) = lab.run(&["config", "publish", "app", "--tar", &at("bad.tar")]);
-    assert!(why.contains("s/pipe") && why.contains("setuid"), "{why}");
+    let (_, _, stderr) = lab.run(&["config", "publish", "app", "--tar", &at("bad.tar")]);
+    assert!(stderr.contains("s/pipe") && stderr.contains("setuid"), "{stderr}");
     let (_, _, warning) = lab.run(&["config", "publish", "app", "--tar", &at("owned.tar")]);
     assert!(warning.contains("app:keys"), "{warning}");
 }

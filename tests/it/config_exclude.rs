@@ -24,7 +24,7 @@ fn paths(site: &Site, set: &str) -> String {
 
 #[tokio::test]
 async fn every_source_excludes_the_same_paths() {
-    const KEPT: &str = ".leasewardignore a d d/keep.bak d/tmp d/top";
+    const INCLUDED: &str = ".leasewardignore a d d/keep.bak d/tmp d/top";
     let site = site().await;
     site.works(&format!(
         r"leaseward config publish app --from src
@@ -46,7 +46,7 @@ async fn every_source_excludes_the_same_paths() {
     let request = cluster.publish("library").expect("a name").exclude(".git");
     request.directory(site.path("src")).await.expect("published");
     for set in ["app", "dir", "tar", "secret", "one", "two", "library"] {
-        assert_eq!(paths(&site, set), KEPT, "{set}");
+        assert_eq!(paths(&site, set), INCLUDED, "{set}");
     }
 
     site.works("leaseward config verify dir --dir src --exclude .git");

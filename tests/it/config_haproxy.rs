@@ -38,10 +38,10 @@ fn follow_guide(lab: &Lab, front: u16, back: u16) {
         fs::write(lab.dir().join(name), text).expect("written");
     }
     for line in guide.lines().filter_map(|line| line.strip_prefix("$ leaseward ")) {
-        let words: Vec<_> = line.split(' ').take_while(|word| *word != "|").collect();
-        let output = lab.command(&words).current_dir(lab.dir()).output().expect("it runs");
+        let args: Vec<_> = line.split(' ').take_while(|word| *word != "|").collect();
+        let output = lab.command(&args).current_dir(lab.dir()).output().expect("it runs");
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-        if words[1] == "render" {
+        if args[1] == "render" {
             assert!(output.stdout.ends_with(format!("server web 127.0.0.11:{back} check\n").as_bytes()), "{output:?}");
         }
     }
@@ -60,8 +60,9 @@ async fn guide_keeps_backends_current_through_a_move_and_a_failover() {
         let settings = fs::read_to_string(&file).expect("read");
         fs::write(file, settings.replace("[node]", &format!("[node]\nadvertise = '{address}'"))).expect("written");
         lab.start_machine(machine);
-        let known = async |lab: &Lab| Some(lab.get_at(0, &format!("/v1/machines/{name}")).await?["address"].clone());
-        lab.until("the machine has its own address", known, json!(address)).await;
+        let has_address =
+            async |lab: &Lab| Some(lab.get_at(0, &format!("/v1/machines/{name}")).await?["address"].clone());
+        lab.until("the machine has its own address", has_address, json!(address)).await;
     }
     // The backend listens only on its machine's address, and answers with the machine's name.
     let (front, back) = (free_port(), free_port());
@@ -96,9 +97,9 @@ async fn every_move_is_reloaded_on_three_members() {
         let has_loaded =
             |member| fs::read_to_string(lab.set_dir(member, "lb.loaded")).is_ok_and(|it| it.starts_with(to));
         let began = Instant::now();
-        let answer = lab.call(Method::POST, &format!("/v1/servers/web/move?to={to}"), None).await;
+        let response = lab.call(Method::POST, &format!("/v1/servers/web/move?to={to}"), None).await;
         while !(0..3).all(has_loaded) {
-            assert!(began.elapsed() < WAIT_MAX, "the move to {to} was not reloaded: {answer:?}");
+            assert!(began.elapsed() < WAIT_MAX, "the move to {to} was not reloaded: {response:?}");
             sleep(Duration::from_millis(1)).await;
         }
         times.push(began.elapsed().as_millis());

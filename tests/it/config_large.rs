@@ -16,51 +16,51 @@ use rand::RngCore as _;
 const LARGE: usize = 64 << 20;
 
 /// The memory limit of a command that streams files, in MiB. 5 is usual, and 50 for an upload, whose batches queue up.
-const PASSING_MAX: u64 = 32;
-const SENDING_MAX: u64 = 60;
+const STREAMING_MAX: u64 = 32;
+const UPLOAD_MAX: u64 = 60;
 
 /// The limit of a command that encrypts or decrypts the large file, and so holds it once.
-const WHOLE_MAX: u64 = (LARGE as u64 >> 20) + PASSING_MAX;
+const BUFFERED_MAX: u64 = (LARGE as u64 >> 20) + STREAMING_MAX;
 
 /// The size of a set that voters store and members build, in MiB, and the limit on the growth of their memory. A member
 /// may hold 64 MiB until its tree is built.
-const PASSED_ON: usize = 320;
-const PASSING_ON_MAX: u64 = 160;
+const SET_MIB: usize = 320;
+const GROWTH_MAX: u64 = 160;
 
 fn text(path: &Path) -> &str {
     path.to_str().expect("text")
 }
 
 /// Returns a process's anonymous memory in MiB, or 0 if it has exited.
-fn anonymous(pid: u32) -> u64 {
+fn anonymous_mib(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap_or_default();
     line.split_whitespace().next().and_then(|kb| kb.parse::<u64>().ok()).unwrap_or(0) >> 10
 }
 
 /// Runs a command that must succeed, its output into a file. Returns the most memory that it had, in mebibytes.
-async fn peak(lab: &Lab, words: &[&str], output: &Path) -> u64 {
+async fn peak(lab: &Lab, args: &[&str], output: &Path) -> u64 {
     let out = File::create(output).expect("a file");
-    let mut child = lab.command(words).stdout(out).stderr(Stdio::inherit()).spawn().expect("the binary starts");
+    let mut child = lab.command(args).stdout(out).stderr(Stdio::inherit()).spawn().expect("the binary starts");
     let mut peak = 0;
     let status = loop {
-        peak = peak.max(anonymous(child.id()));
+        peak = peak.max(anonymous_mib(child.id()));
         if let Some(status) = child.try_wait().expect("a child") {
             break status;
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
     };
-    assert!(status.success(), "{words:?}: {status}");
-    println!("{}: {peak} MiB", words[..2].join(" "));
-    assert!(peak > 0, "nobody looked while it ran");
+    assert!(status.success(), "{args:?}: {status}");
+    println!("{}: {peak} MiB", args[..2].join(" "));
+    assert!(peak > 0, "no sample was taken while it ran");
     peak
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_file_needs_no_memory_of_its_size_where_it_is_published_and_pulled() {
+async fn large_file_is_published_and_pulled_in_bounded_memory() {
     leaseward_test_support::only_in_slow_suite!();
     let lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
-    let [from, sealed_from, pulled, tar, shown, said] =
+    let [from, sealed_from, pulled, tar, shown, output_file] =
         ["from", "sealed", "pulled", "set.tar", "shown", "said"].map(|name| lab.dir().join(name));
     let mut large = vec![0; LARGE];
     rand::thread_rng().fill_bytes(&mut large);
@@ -70,10 +70,10 @@ async fn a_large_file_needs_no_memory_of_its_size_where_it_is_published_and_pull
         fs::write(dir.join("small"), "small").expect("written");
     }
 
-    assert!(peak(&lab, &["config", "publish", "app", "--from", text(&from)], &said).await <= SENDING_MAX);
-    assert!(peak(&lab, &["config", "pull", "app", "--to", text(&pulled)], &said).await <= PASSING_MAX);
-    assert!(peak(&lab, &["config", "pull", "app", "--tar", text(&tar)], &said).await <= PASSING_MAX);
-    assert!(peak(&lab, &["config", "get", "app", "large"], &shown).await <= PASSING_MAX);
+    assert!(peak(&lab, &["config", "publish", "app", "--from", text(&from)], &output_file).await <= UPLOAD_MAX);
+    assert!(peak(&lab, &["config", "pull", "app", "--to", text(&pulled)], &output_file).await <= STREAMING_MAX);
+    assert!(peak(&lab, &["config", "pull", "app", "--tar", text(&tar)], &output_file).await <= STREAMING_MAX);
+    assert!(peak(&lab, &["config", "get", "app", "large"], &shown).await <= STREAMING_MAX);
     assert!(fs::read(pulled.join("large")).expect("pulled") == large, "other bytes were pulled");
     assert!(fs::read(&shown).expect("shown") == large, "other bytes were shown");
     lab.works(&["config", "publish", "again", "--tar", text(&tar)]);
@@ -87,10 +87,10 @@ async fn a_large_file_needs_no_memory_of_its_size_where_it_is_published_and_pull
     let fingerprint = lab.works(&["config", "key", text(&key)]);
     lab.works(&["config", "policy", "vault", &format!("key=\"{}\"", fingerprint.trim())]);
     let publish = ["config", "publish", "vault", "--from", text(&sealed_from), "--key", text(&key)];
-    assert!(peak(&lab, &publish, &said).await <= WHOLE_MAX);
+    assert!(peak(&lab, &publish, &output_file).await <= BUFFERED_MAX);
     let opened = lab.dir().join("opened");
     let pull = ["config", "pull", "vault", "--to", text(&opened), "--key", text(&key)];
-    assert!(peak(&lab, &pull, &said).await <= WHOLE_MAX);
+    assert!(peak(&lab, &pull, &output_file).await <= BUFFERED_MAX);
     assert!(fs::read(opened.join("large")).expect("opened") == large, "other bytes were opened");
     // Decrypting the file once more takes long in a debug build.
     if !leaseward_tests::is_slow_run() {
@@ -98,14 +98,14 @@ async fn a_large_file_needs_no_memory_of_its_size_where_it_is_published_and_pull
     }
     let opened = lab.dir().join("opened.tar");
     let pull = ["config", "pull", "vault", "--tar", text(&opened), "--key", text(&key)];
-    assert!(peak(&lab, &pull, &said).await <= WHOLE_MAX);
+    assert!(peak(&lab, &pull, &output_file).await <= BUFFERED_MAX);
     lab.works(&["config", "publish", "third", "--tar", text(&opened)]);
     let modes = |listed: String| listed.replace("600", "644");
     assert_eq!(modes(listed("third")), modes(listed("app")), "what was opened is something else");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_export_costs_its_voter_the_files_and_not_a_manifest_for_each() {
+async fn export_does_not_reread_the_manifest_for_each_file() {
     const FILES: usize = 500;
     let lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
     let [from, pulled] = ["from", "pulled"].map(|name| lab.dir().join(name));
@@ -120,68 +120,68 @@ async fn an_export_costs_its_voter_the_files_and_not_a_manifest_for_each() {
     };
     let before = read();
     lab.works(&["config", "pull", "app", "--to", text(&pulled)]);
-    let each = (read() - before) / FILES;
+    let bytes_per_file = (read() - before) / FILES;
     // However a manifest is compressed, it has 32 bytes for each file.
-    assert!(each < 32 * FILES / 4, "{each} bytes were read for each file");
+    assert!(bytes_per_file < 32 * FILES / 4, "{bytes_per_file} bytes were read for each file");
     lab.works(&["config", "verify", "app", "--dir", text(&pulled)]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voters_and_members_need_no_memory_of_the_size_of_a_set() {
+async fn voters_and_members_sync_a_large_set_in_bounded_memory() {
     let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     let from = lab.dir().join("from");
     fs::create_dir(&from).expect("a directory");
-    let mut part = vec![0; PASSED_ON << 18];
+    let mut part = vec![0; SET_MIB << 18];
     for name in ["a", "b", "c", "d"] {
         rand::thread_rng().fill_bytes(&mut part);
         fs::write(from.join(name), &part).expect("written");
     }
     let pids = [lab.voter_pid(0), lab.agent_pid(0)];
-    let before = pids.map(anonymous);
+    let before = pids.map(anonymous_mib);
     let mut publish = lab.command(&["config", "publish", "app", "--from", text(&from)]);
     let mut child = publish.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("the binary starts");
-    let (mut peaks, mut looks) = (before, 0);
+    let (mut peaks, mut samples) = (before, 0);
     // It ends when the version is live.
     let status = loop {
         for (peak, pid) in peaks.iter_mut().zip(pids) {
-            *peak = anonymous(pid).max(*peak);
+            *peak = anonymous_mib(pid).max(*peak);
         }
-        looks += 1;
+        samples += 1;
         if let Some(status) = child.try_wait().expect("a child") {
             break status;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     };
-    println!("{PASSED_ON} MiB: voter and agent had {before:?} MiB, and {peaks:?} at most, in {looks} looks");
-    assert!(status.success() && looks > 20);
+    println!("{SET_MIB} MiB: voter and agent had {before:?} MiB, and {peaks:?} at most, in {samples} samples");
+    assert!(status.success() && samples > 20);
     assert!(fs::read(lab.set_dir(0, "app").join("d")).expect("it is live") == part, "other bytes are live");
-    assert!(peaks.iter().zip(before).all(|(peak, before)| *peak <= before + PASSING_ON_MAX), "{peaks:?}");
+    assert!(peaks.iter().zip(before).all(|(peak, before)| *peak <= before + GROWTH_MAX), "{peaks:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_gives_back_the_memory_that_large_edits_took() {
+async fn member_releases_memory_after_large_edits() {
     let lab = Lab::start(Plan { voters: 1, machines: 1, ..Plan::default() }).await;
     let (from, same) = (lab.dir().join("from"), "x".repeat(50_000));
     fs::create_dir(&from).expect("a directory");
-    let before = anonymous(lab.agent_pid(0));
+    let before = anonymous_mib(lab.agent_pid(0));
     for version in 1..=4 {
         for i in 0..LARGE / same.len() {
             fs::write(from.join(i.to_string()), format!("{version} {i} {same}")).expect("written");
         }
         lab.works(&["config", "publish", "app", "--from", text(&from)]);
     }
-    let given_back = async {
-        while anonymous(lab.agent_pid(0)) > before + PASSING_MAX {
+    let memory_released = async {
+        while anonymous_mib(lab.agent_pid(0)) > before + STREAMING_MAX {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    let given_back = tokio::time::timeout(WAIT_MAX, given_back).await;
-    println!("the agent had {before} MiB, and has {}", anonymous(lab.agent_pid(0)));
-    given_back.expect("it is given back");
+    let memory_released = tokio::time::timeout(WAIT_MAX, memory_released).await;
+    println!("the agent had {before} MiB, and has {}", anonymous_mib(lab.agent_pid(0)));
+    memory_released.expect("it is given back");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_secrets_than_a_member_opens_are_refused_before_they_are_read() {
+async fn oversized_encrypted_set_is_refused_before_it_is_read() {
     let lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
     let (key, from) = (lab.dir().join("key"), lab.dir().join("from"));
     lab.works(&["config", "key", text(&key), "--create"]);
@@ -194,8 +194,11 @@ async fn more_secrets_than_a_member_opens_are_refused_before_they_are_read() {
         let file = File::options().write(true).create_new(true).mode(0o600).open(from.join(name)).expect("a file");
         file.set_len(RENDERED_BYTES_MAX / names.len() as u64 + 1).expect("it has a length");
     }
-    let (code, _, why) = lab.run(&["config", "publish", "vault", "--from", text(&from), "--key", text(&key)]);
-    assert!(code != Some(0) && why.contains("LW0808") && why.contains(&RENDERED_BYTES_MAX.to_string()), "{why}");
+    let (code, _, stderr) = lab.run(&["config", "publish", "vault", "--from", text(&from), "--key", text(&key)]);
+    assert!(
+        code != Some(0) && stderr.contains("LW0808") && stderr.contains(&RENDERED_BYTES_MAX.to_string()),
+        "{stderr}"
+    );
     let sets = lab.works(&["config", "ls", "-o", "json"]);
     assert!(!sets.contains("\"newest\""), "something was published: {sets}");
 }

@@ -28,17 +28,17 @@ impl Backend {
             while let Ok((mut stream, _)) = listener.accept().await {
                 let target = target.clone();
                 tokio::spawn(async move {
-                    let mut asked = [0; 2048];
+                    let mut request = [0; 2048];
                     // Every request gets the same response, after a delay.
-                    let Ok(1..) = stream.read(&mut asked).await else { return };
+                    let Ok(1..) = stream.read(&mut request).await else { return };
                     sleep(Duration::from_millis(5)).await;
                     let body = fs::read_to_string(target.join("page")).unwrap_or_else(|_| "no config".into());
                     let status = if body == "no config" { "500 Internal Server Error" } else { "200 OK" };
-                    let answer = format!(
+                    let response = format!(
                         "HTTP/1.1 {status}\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{body}",
                         body.len()
                     );
-                    stream.write_all(answer.as_bytes()).await.ok();
+                    stream.write_all(response.as_bytes()).await.ok();
                     stream.shutdown().await.ok();
                 });
             }
@@ -74,44 +74,44 @@ impl Drop for Program {
 }
 
 fn haproxy() -> Option<PathBuf> {
-    let known = ["/usr/sbin/haproxy", "/usr/local/sbin/haproxy"].map(PathBuf::from);
-    known.into_iter().find(|path| path.is_file())
+    let standard_paths = ["/usr/sbin/haproxy", "/usr/local/sbin/haproxy"].map(PathBuf::from);
+    standard_paths.into_iter().find(|path| path.is_file())
 }
 
 pub(crate) async fn page(port: u16) -> Option<String> {
-    asked(port).await.ok()
+    get_body(port).await.ok()
 }
 
 /// Returns the response's body, or the reason for a failure.
-async fn asked(port: u16) -> Result<String, String> {
-    answered(port).await.map(|(_, body)| body)
+async fn get_body(port: u16) -> Result<String, String> {
+    get_with_headers(port).await.map(|(_, body)| body)
 }
 
-/// As [`asked`], with the headers.
-async fn answered(port: u16) -> Result<(String, String), String> {
+/// As [`get_body`], with the headers.
+async fn get_with_headers(port: u16) -> Result<(String, String), String> {
     let failed = |error: std::io::Error| error.to_string();
     let mut stream = TcpStream::connect(("127.0.0.1", port)).await.map_err(failed)?;
     stream.write_all(b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").await.map_err(failed)?;
-    let mut answer = String::new();
-    let read = timeout(WAIT_MAX, stream.read_to_string(&mut answer)).await;
+    let mut response = String::new();
+    let read = timeout(WAIT_MAX, stream.read_to_string(&mut response)).await;
     read.map_err(|_| "no answer".to_owned())?.map_err(failed)?;
-    match answer.split_once("\r\n\r\n") {
+    match response.split_once("\r\n\r\n") {
         Some((head, body)) if head.starts_with("HTTP/1.1 200") => Ok((head.to_owned(), body.to_owned())),
-        _ => Err(format!("{answer:?}")),
+        _ => Err(format!("{response:?}")),
     }
 }
 
-/// Returns what a machine answers HAProxy's agent check. The later `up` is returned as `ready up`.
+/// Returns a machine's response to HAProxy's agent check. The later `up` is returned as `ready up`.
 pub(crate) async fn checked(port: u16) -> String {
-    let mut answer = String::new();
+    let mut response = String::new();
     if let Ok(mut stream) = TcpStream::connect(("127.0.0.1", port)).await {
-        timeout(WAIT_MAX, stream.read_to_string(&mut answer)).await.ok();
+        timeout(WAIT_MAX, stream.read_to_string(&mut response)).await.ok();
     }
-    if answer == "up\n" { "ready up\n".to_owned() } else { answer }
+    if response == "up\n" { "ready up\n".to_owned() } else { response }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer() {
+async fn no_request_fails_during_a_rollout_behind_haproxy() {
     let Some(haproxy) = haproxy() else {
         left_out!("haproxy is not installed");
         return;
@@ -135,7 +135,8 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
         &format!("reload.command=[\"sh\", \"-c\", \"{reload}\"]"),
     ]);
     published(&lab, "web", &[("page", "v1")]);
-    lab.until("everybody serves the first", async |lab| members(lab, "web").await, all_at("applied", 1, 3)).await;
+    lab.until("every member serves the first version", async |lab| members(lab, "web").await, all_at("applied", 1, 3))
+        .await;
     let mut backends = Vec::new();
     for (machine, (service, _)) in ports.iter().enumerate() {
         backends.push(Backend::start(*service, lab.set_dir(machine, "web")).await);
@@ -169,9 +170,9 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
         let (stop, failed, served) = (Arc::clone(&stop), Arc::clone(&failed), Arc::clone(&served));
         clients.push(tokio::spawn(async move {
             while !stop.load(Ordering::Relaxed) {
-                match asked(front).await {
+                match get_body(front).await {
                     Ok(_) => drop(served.fetch_add(1, Ordering::Relaxed)),
-                    Err(why) => failed.lock().expect("no panic").push((began.elapsed(), why)),
+                    Err(error) => failed.lock().expect("no panic").push((began.elapsed(), error)),
                 }
                 // Each connection occupies a port for a minute. Without a pause, slow rollouts would exhaust the ports.
                 sleep(Duration::from_millis(10)).await;
@@ -183,9 +184,14 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
         lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", version, 3)).await;
     }
     // A pin of all members, and its removal, take effect without a rollout.
-    for (words, version) in [(&["pin", "web", "--version", "2", "-m", "back"][..], 2), (&["unpin", "web"], 3)] {
-        lab.works(&[&["config"], words].concat());
-        lab.until("they took turns", async |lab| members(lab, "web").await, all_at("applied", version, 3)).await;
+    for (args, version) in [(&["pin", "web", "--version", "2", "-m", "back"][..], 2), (&["unpin", "web"], 3)] {
+        lab.works(&[&["config"], args].concat());
+        lab.until(
+            "the members drained one at a time",
+            async |lab| members(lab, "web").await,
+            all_at("applied", version, 3),
+        )
+        .await;
     }
     // Machines that serve are given other sets, whose first versions break the service, too.
     for (set, drain) in [("more", "drain=always"), ("once", "drain=first")] {
@@ -201,7 +207,7 @@ async fn no_request_fails_while_a_version_goes_round_behind_a_real_load_balancer
     lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", 4, 3)).await;
     lab.works(&["config", "rollout", "web", "abort"]);
     lab.until("it is taken back", async |lab| members(lab, "web").await, all_at("applied", 5, 3)).await;
-    eventually("everybody says what was there before", async || page(front).await.as_deref() == Some("v3")).await;
+    eventually("every member serves the previous version", async || page(front).await.as_deref() == Some("v3")).await;
     stop.store(true, Ordering::Relaxed);
     for client in clients {
         client.await.expect("it ends");
@@ -316,20 +322,20 @@ impl Web {
         ]
     }
 
-    /// Returns what a set's policy says of both programs.
+    /// Returns a set's policy settings for both programs.
     fn policy(&self) -> [String; 2] {
         let Self { nginx, haproxy, live, run_dir, front, .. } = self;
         let (nginx, haproxy, live, run) = (nginx.display(), haproxy.display(), live.display(), run_dir.display());
         // A signal has no response, and HAProxy may still be busy with the previous one. So repeat it until HAProxy
         // serves the version.
-        let tell = format!(
+        let reload_script = format!(
             r#"serves() (exec 3<>/dev/tcp/127.0.0.1/{front}; printf 'HEAD / HTTP/1.0\r\n\r\n' >&3; grep -qiw "x-haproxy: v$LEASEWARD_VERSION" <&3)
             while kill -USR2 "$(cat {run}/haproxy.pid)"; do
                 for _ in $(seq 40); do serves && exit 0; sleep 0.05; done
             done
             exit 1"#
         );
-        fs::write(run_dir.join("tell"), tell).expect("written");
+        fs::write(run_dir.join("tell"), reload_script).expect("written");
         let check = format!("{nginx} -t -c {live}/nginx.conf && {haproxy} -c -f {live}/haproxy.cfg");
         let reload = format!("{nginx} -c {live}/nginx.conf -s reload && bash {run}/tell");
         [("check", check), ("reload", reload)]
@@ -338,7 +344,7 @@ impl Web {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nginx_and_haproxy_read_their_config_under_load_while_it_changes_and_no_request_fails() {
+async fn nginx_and_haproxy_reload_under_load_without_failed_requests() {
     let (Some(nginx), Some(haproxy)) = (nginx().filter(|_| is_root()), haproxy()) else {
         left_out!("nginx or haproxy is not installed, or this is not root");
         return;
@@ -359,7 +365,7 @@ async fn nginx_and_haproxy_read_their_config_under_load_while_it_changes_and_no_
     balancer.args(["-W", "-db", "-f"]).arg(web.live.join("haproxy.cfg"));
     let balancer = Program::start(&mut balancer);
     fs::write(web.run_dir.join("haproxy.pid"), balancer.0.id().to_string()).expect("written");
-    eventually("they serve the first", async || answered(web.front).await.is_ok()).await;
+    eventually("they serve the first", async || get_with_headers(web.front).await.is_ok()).await;
     let policy = web.policy();
     lab.works(&["config", "policy", "web", &policy[0], &policy[1]]);
 
@@ -369,7 +375,7 @@ async fn nginx_and_haproxy_read_their_config_under_load_while_it_changes_and_no_
         let (stop, served, front) = (Arc::clone(&stop), Arc::clone(&served), web.front);
         clients.push(tokio::spawn(async move {
             while !stop.load(Ordering::Relaxed) {
-                let body = asked(front).await?;
+                let body = get_body(front).await?;
                 let first = body.lines().next().unwrap_or_default();
                 if body.lines().count() != 20_000 || body.lines().any(|line| line != first) {
                     return Err(format!(
@@ -389,7 +395,7 @@ async fn nginx_and_haproxy_read_their_config_under_load_while_it_changes_and_no_
     }
     let newest = format!("v{VERSIONS_UNDER_LOAD}");
     let has_newest = async || {
-        let Ok((head, body)) = answered(web.front).await else { return false };
+        let Ok((head, body)) = get_with_headers(web.front).await else { return false };
         let head = head.to_lowercase();
         [format!("x-nginx: {newest}"), format!("x-haproxy: {newest}")].iter().all(|line| head.contains(line))
             && body.starts_with(&newest)

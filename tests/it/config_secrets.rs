@@ -27,8 +27,8 @@ impl Vault {
         let dir = tempfile::tempdir().expect("a directory");
         let keys = ["old", "new"].map(|name| {
             let file = text(&dir.path().join(name)).to_owned();
-            let made = Command::new(binary()).args(["config", "key", &file, "--create"]).output().expect("it runs");
-            (file, format!("key=\"{}\"", String::from_utf8_lossy(&made.stdout).trim()))
+            let keygen = Command::new(binary()).args(["config", "key", &file, "--create"]).output().expect("it runs");
+            (file, format!("key=\"{}\"", String::from_utf8_lossy(&keygen.stdout).trim()))
         });
         let lab = lab(&[format!("keys = [\"{}\", \"{}\"]", keys[0].0, keys[1].0)]).await;
         let source = dir.path().join("source");
@@ -54,14 +54,14 @@ async fn key_rotation_keeps_old_versions_verifiable_and_needs_a_full_publish() {
     let vault = Vault::new().await;
     vault.lab.works(&["config", "policy", "vault", &vault.keys[1].1]);
     a_version_is_verified_with_its_own_key_whichever_one_the_set_has_by_now(&vault);
-    a_new_key_comes_with_every_file_and_what_is_pulled_is_for_its_owner_alone(&vault);
+    new_key_needs_every_file_and_pulled_files_are_private(&vault);
 }
 
-fn a_new_key_comes_with_every_file_and_what_is_pulled_is_for_its_owner_alone(vault: &Vault) {
+fn new_key_needs_every_file_and_pulled_files_are_private(vault: &Vault) {
     let (lab, (new, _)) = (&vault.lab, &vault.keys[1]);
     let put = ["config", "put", "vault", "more", "--text", "x", "--key", new];
-    let (code, _, why) = lab.run(&put);
-    assert!(code != Some(0) && why.contains("is encrypted with another key"), "{why}");
+    let (code, _, stderr) = lab.run(&put);
+    assert!(code != Some(0) && stderr.contains("is encrypted with another key"), "{stderr}");
     vault.publish(1);
     lab.works(&put);
     let copy = vault.dir.path().join("copy");
@@ -77,8 +77,8 @@ fn a_version_is_verified_with_its_own_key_whichever_one_the_set_has_by_now(vault
     let live = lab.set_dir(0, "vault");
     let verify = |key| lab.run(&["config", "verify", "vault", "--dir", text(&live), "--key", key]);
     assert_eq!(verify(old).0, Some(0));
-    let (_, said, why) = verify(new);
-    assert!(said.is_empty() && why.contains("v1 is encrypted with another key"), "{said}{why}");
+    let (_, stdout, stderr) = verify(new);
+    assert!(stdout.is_empty() && stderr.contains("v1 is encrypted with another key"), "{stdout}{stderr}");
 }
 
 #[tokio::test]
@@ -96,8 +96,8 @@ async fn an_edit_shows_nothing_that_only_its_owner_may_read() {
     for path in ["open", "own", "keys/below"] {
         let edit =
             lab.command(&["config", "edit", "app", path]).env("VISUAL", "sed -i s/2/3/").output().expect("it runs");
-        let said = String::from_utf8_lossy(&[edit.stdout, edit.stderr].concat()).into_owned();
-        assert!(edit.status.success() && said.contains("hunter") == (path == "open"), "{path}: {said}");
+        let output = String::from_utf8_lossy(&[edit.stdout, edit.stderr].concat()).into_owned();
+        assert!(edit.status.success() && output.contains("hunter") == (path == "open"), "{path}: {output}");
     }
 }
 
@@ -110,9 +110,9 @@ async fn member_never_reveals_decrypted_files_even_of_a_removed_set() {
     lab.stop_agent(0).await;
     lab.start_machine(0);
     let adopt = ["config", "publish", "vault", "--from-member", "m1"];
-    let answer = async |lab: &Lab| Some(lab.run(&adopt).2).filter(|why| !why.contains("LW0346"));
-    let why = lab.until_some("it answers", answer).await;
-    assert!(why.contains("are decrypted and would be readable"), "{why}");
+    let final_error = async |lab: &Lab| Some(lab.run(&adopt).2).filter(|stderr| !stderr.contains("LW0346"));
+    let stderr = lab.until_some("it responds", final_error).await;
+    assert!(stderr.contains("are decrypted and would be readable"), "{stderr}");
 
     // What is ignored stays there.
     let put = |text| lab.works(&["config", "put", "vault", "open", "--text", text, "--timeout", "60s"]);
@@ -121,7 +121,7 @@ async fn member_never_reveals_decrypted_files_even_of_a_removed_set() {
     put("2");
     lab.works(&["config", "policy", "vault", "ignore=[]"]);
     let phase = async |lab: &Lab| Some(members(lab, "vault").await?["m1"].0.clone());
-    lab.until("it is a change by hand now", phase, "drifted".to_owned()).await;
+    lab.until("it counts as drift now", phase, "drifted".to_owned()).await;
     assert!(lab.run(&adopt).2.contains("are decrypted and would be readable"));
 
     put("3");
@@ -130,7 +130,7 @@ async fn member_never_reveals_decrypted_files_even_of_a_removed_set() {
 }
 
 #[tokio::test]
-async fn no_member_gives_away_what_it_opened_as_a_set_of_another_name() {
+async fn member_never_reveals_decrypted_files_under_another_set_name() {
     let Vault { mut lab, dir: _keys, .. } = Vault::new().await;
     lab.works(&["config", "rm", "vault"]);
     lab.works(&["config", "policy", "renamed", "drift=report"]);
@@ -141,18 +141,18 @@ async fn no_member_gives_away_what_it_opened_as_a_set_of_another_name() {
         .expect("written");
     lab.start_machine(0);
     let adopt = ["config", "publish", "renamed", "--from-member", "m1"];
-    let answer = async |lab: &Lab| Some(lab.run(&adopt).2).filter(|why| !why.contains("LW0346"));
-    let why = lab.until_some("it answers", answer).await;
-    assert!(why.contains("are decrypted and would be readable"), "{why}");
+    let final_error = async |lab: &Lab| Some(lab.run(&adopt).2).filter(|stderr| !stderr.contains("LW0346"));
+    let stderr = lab.until_some("it responds", final_error).await;
+    assert!(stderr.contains("are decrypted and would be readable"), "{stderr}");
 }
 
 #[tokio::test]
-async fn a_first_publish_says_that_a_private_directory_will_not_be_one() {
+async fn first_publish_warns_that_a_private_directory_becomes_readable() {
     let lab = lab(&[]).await;
     let from = tempfile::tempdir().expect("a directory");
     let file = from.path().join("db.conf");
     fs::write(&file, "password").expect("written");
-    for (set, modes, is_said) in [
+    for (set, modes, expects_warning) in [
         ("a", [0o700, 0o644], true),
         ("a", [0o700, 0o644], false),
         ("b", [0o700, 0o600], false),
@@ -161,7 +161,11 @@ async fn a_first_publish_says_that_a_private_directory_will_not_be_one() {
         for (path, mode) in [from.path(), &file].into_iter().zip(modes) {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("it is ours");
         }
-        let (code, _, said) = lab.run(&["config", "publish", set, "--from", from.path().to_str().expect("text")]);
-        assert_eq!((code, said.contains("files such as db.conf may be world-readable")), (Some(0), is_said), "{said}");
+        let (code, _, stderr) = lab.run(&["config", "publish", set, "--from", from.path().to_str().expect("text")]);
+        assert_eq!(
+            (code, stderr.contains("files such as db.conf may be world-readable")),
+            (Some(0), expects_warning),
+            "{stderr}"
+        );
     }
 }

@@ -7,12 +7,12 @@ use leaseward_tests::eventually;
 use crate::config::{all_at, lab, members, published};
 
 /// Returns a template that rebuilds a value from itself this many times.
-fn again(times: u32, step: &str) -> String {
+fn repeating_template(times: u32, step: &str) -> String {
     format!("{{% set n = namespace(x='x') %}}{{% for _ in range({times}) %}}{{% set n.x = {step} %}}{{% endfor %}}")
 }
 
 #[tokio::test]
-async fn a_template_without_bounds_is_refused_and_the_agent_goes_on() {
+async fn unbounded_template_is_refused_and_the_agent_survives() {
     let lab = lab(&["labels = { zone = \"a\" }".to_owned()]).await;
     lab.works(&["config", "policy", "app", "templates=true"]);
     let good = async |more: &str| {
@@ -20,20 +20,20 @@ async fn a_template_without_bounds_is_refused_and_the_agent_goes_on() {
         let files = [("a.tmpl", "{{ machine }} in {{ labels.zone }}"), ("b.tmpl", &large), ("c.tmpl", more)];
         let version = published(&lab, "app", &files);
         lab.until("it is filled in", async |lab| members(lab, "app").await, all_at("applied", version, 1)).await;
-        let here = |name| fs::read_to_string(lab.set_dir(0, "app").join(name)).expect("it is there");
-        assert!([here("a"), here("b"), here("c")] == ["m1 in a", &large, more]);
+        let live_content = |name| fs::read_to_string(lab.set_dir(0, "app").join(name)).expect("it is there");
+        assert!([live_content("a"), live_content("b"), live_content("c")] == ["m1 in a", &large, more]);
     };
     good("before").await;
     for (template, expected) in [
-        (again(30, "n.x ~ n.x"), "more than 256 MiB"),
+        (repeating_template(30, "n.x ~ n.x"), "more than 256 MiB"),
         ("{% set n = namespace() %}{% set n.x = n %}{{ n ~ '' }}".to_owned(), "nested too deeply"),
-        (again(50_000, "range(100000) | sum"), "10 s of CPU time"),
+        (repeating_template(50_000, "range(100000) | sum"), "10 s of CPU time"),
         ("{{ labels.rack }}".to_owned(), "labels.rack has no value on m1"),
     ] {
-        let (code, _, why) = lab.run(&["config", "put", "app", "c.tmpl", "--text", &template, "--timeout", "5m"]);
+        let (code, _, stderr) = lab.run(&["config", "put", "app", "c.tmpl", "--text", &template, "--timeout", "5m"]);
         assert!(
-            code != Some(0) && why.contains("c.tmpl: cannot render the template") && why.contains(expected),
-            "{why}"
+            code != Some(0) && stderr.contains("c.tmpl: cannot render the template") && stderr.contains(expected),
+            "{stderr}"
         );
     }
     good("after").await;
@@ -43,8 +43,8 @@ async fn a_template_without_bounds_is_refused_and_the_agent_goes_on() {
 fn filler(pid: u32) -> Option<(u32, u64)> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields: Vec<&str> = stat.rsplit_once(") ")?.1.split(' ').collect();
-    let is_one = fs::read(format!("/proc/{pid}/cmdline")).ok()?.ends_with(b"\0fill-in\0");
-    is_one.then_some((fields[1].parse().ok()?, fields[11].parse().ok()?))
+    let is_renderer = fs::read(format!("/proc/{pid}/cmdline")).ok()?.ends_with(b"\0fill-in\0");
+    is_renderer.then_some((fields[1].parse().ok()?, fields[11].parse().ok()?))
 }
 
 #[tokio::test]
@@ -53,7 +53,7 @@ async fn abandoned_render_is_cancelled() {
     lab.works(&["config", "policy", "app", "templates=true"]);
     let agent = lab.agent_pid(0);
     for is_superseded in [true, false] {
-        published(&lab, "app", &[("a.tmpl", &again(50_000, "range(100000) | sum"))]);
+        published(&lab, "app", &[("a.tmpl", &repeating_template(50_000, "range(100000) | sum"))]);
         let mut found = None;
         eventually("it computes", async || {
             let all = fs::read_dir("/proc").expect("it is there").flatten();
@@ -87,8 +87,9 @@ async fn changed_input_restarts_servers_once_and_one_at_a_time() {
     let template =
         "{{ keys['app/x'] | default('old') }}{% for it in servers.web.instances %} {{ it.state }}{% endfor %}";
     let rendered = async |text: &str| {
-        let has = |machine| fs::read_to_string(lab.set_dir(machine, "app").join("a")).is_ok_and(|found| found == text);
-        eventually(text, async || (0..2).all(has)).await;
+        let is_rendered =
+            |machine| fs::read_to_string(lab.set_dir(machine, "app").join("a")).is_ok_and(|found| found == text);
+        eventually(text, async || (0..2).all(is_rendered)).await;
     };
     fs::write(&spec, format!("name = \"web\"\nper_machine = true\ncommand = [\"sh\", \"-c\", {script:?}]\n"))
         .expect("written");

@@ -62,9 +62,13 @@ async fn invalid_templates_are_not_committed() {
         site.works(&format!("leaseward config policy {set} templates=true"));
         for (verb, more) in [("publish", "--from src"), ("put", "b.tmpl --from src/b.tmpl"), ("edit", "b.tmpl")] {
             let line = format!("TMPDIR=$PWD EDITOR='cp src/b.tmpl' leaseward config {verb} {set} {more} {key}");
-            let why = site.run(&line).expect_err("refused");
-            assert!(why.contains("b.tmpl: line 2: syntax error"), "{why}");
-            assert_eq!((why.contains("hunter2"), why.contains("c.tmpl")), (key.is_empty(), verb == "publish"), "{why}");
+            let error = site.run(&line).expect_err("refused");
+            assert!(error.contains("b.tmpl: line 2: syntax error"), "{error}");
+            assert_eq!(
+                (error.contains("hunter2"), error.contains("c.tmpl")),
+                (key.is_empty(), verb == "publish"),
+                "{error}"
+            );
         }
         assert_eq!(site.works(&format!("leaseward config history {set} -o field=.version")), "");
     }

@@ -3,7 +3,7 @@
 use leaseward::client::balance;
 use leaseward_state::MachineName;
 use leaseward_test_support::left_out;
-use leaseward_tests::relay::Who;
+use leaseward_tests::relay::Source;
 use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, Plan, RELAYS, eventually, is_slow_run, sockets};
 use rustix::process::Signal;
@@ -54,7 +54,7 @@ async fn members_move_to_their_voter_through_the_configured_address() {
     let lab = Lab::start(plan).await;
     let advertised = [0, 1, 2].map(|voter| format!("{RELAYS}:{}", lab.peer(voter).port()));
     until_spread_over(&lab, &advertised, None).await;
-    let relayed = async |lab: &Lab| Some(lab.relays().iter().map(|relay| relay.open(Who::Client)).sum::<usize>());
+    let relayed = async |lab: &Lab| Some(lab.relays().iter().map(|relay| relay.open(Source::Client)).sum::<usize>());
     lab.until("only m1 uses a relay", relayed, 1).await;
 }
 

@@ -19,14 +19,14 @@ use crate::backends::on_both_backends;
 use crate::browser::Browser;
 use crate::scenario::Scenario;
 
-/// What the file of each secret says.
+/// The content of each secret file.
 const SECRET: &str = "hunter2-and-more";
 
 /// A check that rejects files containing `bad`, with several lines of output.
 const CHECK: &str = "check.command=[\"sh\", \"-c\", \"! grep -q bad {tree}/app.conf || { echo first line; echo the second says why; exit 3; }\"]";
 
 /// Tests the console's wording for cases that a small lab cannot show. Evaluates to true, or to the mismatches.
-const WORDS: &str = r#"Promise.all([import("/console/words.js"), import("/console/lines.js"), import("/console/quorum.js")]).then(([{ howFar, counts, hidden, quoted, balancer, since }, { lines, pairs }, { loss }]) => {
+const WORDING_TEST: &str = r#"Promise.all([import("/console/words.js"), import("/console/lines.js"), import("/console/quorum.js")]).then(([{ howFar, counts, hidden, quoted, balancer, since }, { lines, pairs }, { loss }]) => {
   const is = (found, wanted) => JSON.stringify(found) === JSON.stringify(wanted) ? [] : [{ found, wanted }];
   const brief = (rows) => rows.map((row) => row && ({ same: " ", minus: "-", plus: "+" }[row.kind] + row.text));
   const far = (member) => howFar({ connected: true, applied: 2, ...member });
@@ -83,7 +83,7 @@ async fn define(lab: &Lab, path: &str, body: Value) {
 async fn sign_in(browser: &mut Browser, token: &str) {
     eventually("the sign-in form", async || browser.text().contains("Sign in")).await;
     browser.evaluate("document.getElementById('token').focus()");
-    browser.types(token.trim());
+    browser.type_text(token.trim());
     browser.key("Enter");
 }
 
@@ -100,13 +100,8 @@ fn publish(lab: &Lab, set: &str, files: &[(&str, u32, &str)], more: &[&str]) {
     lab.works(&[&["config", "publish", set, "--from", from, "--no-wait"], more].concat());
 }
 
-on_both_backends!(
-    a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_and_nothing_of_a_forgotten_set,
-    slow_on_postgres
-);
-async fn a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_and_nothing_of_a_forgotten_set(
-    base: Plan,
-) {
+on_both_backends!(diff_shows_links_and_final_newlines_but_no_private_or_removed_content, slow_on_postgres);
+async fn diff_shows_links_and_final_newlines_but_no_private_or_removed_content(base: Plan) {
     let lab = Lab::start(Plan { machines: 0, ..base }).await;
     let dir = lab.dir().join("tree");
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir.join("private")).expect("made");
@@ -123,8 +118,8 @@ async fn a_difference_shows_links_and_last_lines_nothing_of_a_private_directory_
 
     let Some(mut browser) = Browser::start(&format!("http://{}/", lab.api(0))) else { return };
     browser.open("#/config/app/diff/1/2");
-    let shown = ["file → link to last", "only the final newline", "the directory is readable only by its owner"];
-    assert!(!browser.until(&lab, &shown).await.contains(SECRET));
+    let expected = ["file → link to last", "only the final newline", "the directory is readable only by its owner"];
+    assert!(!browser.until(&lab, &expected).await.contains(SECRET));
     browser.open("#/config");
     browser.until(&lab, &["Config sets"]).await;
     lab.works(&["config", "rm", "app"]);
@@ -147,7 +142,7 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     let first = ("limits.toml", 0o644, "a = 1\nb = 1\nmax_sessions = 500\n");
     publish(&lab, "app", &[first, ("own.key", 0o600, SECRET)], &["-m", markup]);
     browser.until(&lab, &["app", "v1", markup, "3/3"]).await;
-    browser.picture("sets");
+    browser.screenshot("sets");
 
     // An open page receives all later changes by itself.
     browser.open("#/config/app");
@@ -156,24 +151,25 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     lab.signal_agent(2, Signal::STOP);
     let second = ("limits.toml", 0o644, "a = 1\nb = 1\nmax_sessions = 800\n");
     publish(&lab, "app", &[second, ("own.key", 0o600, "hunter2-changed")], &["-m", "raise the limit"]);
-    let seen = browser.until(&lab, &["config/app v2", "● applied 2", "○ behind 1", "raise the limit", "from v1"]).await;
-    assert!(!seen.contains("drifted"), "{seen}");
+    let page_text =
+        browser.until(&lab, &["config/app v2", "● applied 2", "○ behind 1", "raise the limit", "from v1"]).await;
+    assert!(!page_text.contains("drifted"), "{page_text}");
     fs::write(lab.set_dir(1, "app").join("limits.toml"), "max_sessions = 9\n").expect("written");
     browser.until(&lab, &["≠ drifted 1", "limits.toml (content", "leaseward config sync app"]).await;
     browser.until(&lab, &["its agent is not connected"]).await;
-    browser.picture("members");
+    browser.screenshot("members");
     lab.signal_agent(2, Signal::CONT);
     lab.works(&["config", "sync", "app", "--machine", "m2"]);
     browser.until(&lab, &["● applied 3"]).await;
     // The user follows a link by keyboard.
     browser.evaluate("document.querySelector('[data-key=\"parent-2\"]').click()");
 
-    let seen = browser.until(&lab, &["v1 → v2", "2 paths differ", "Roll back… to v1"]).await;
-    for shown in ["- max_sessions = 500", "+ max_sessions = 800", "not shown: readable only by its owner"] {
-        assert!(seen.contains(shown), "{shown} in:\n{seen}");
+    let page_text = browser.until(&lab, &["v1 → v2", "2 paths differ", "Roll back… to v1"]).await;
+    for expected in ["- max_sessions = 500", "+ max_sessions = 800", "not shown: readable only by its owner"] {
+        assert!(page_text.contains(expected), "{expected} in:\n{page_text}");
     }
-    assert!(!seen.contains("hunter2"), "{seen}");
-    browser.picture("difference");
+    assert!(!page_text.contains("hunter2"), "{page_text}");
+    browser.screenshot("difference");
 
     let key = lab.dir().join("vault.key");
     let fingerprint = lab.works(&["config", "key", key.to_str().expect("text"), "--create"]);
@@ -184,12 +180,12 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     // A world-readable mode does not reveal it either.
     lab.works(&["config", "put", "vault", "db.conf", "--mode", "644", "--no-wait"]);
     browser.open("#/config/vault/diff/0/2");
-    let seen = browser.until(&lab, &["db.conf", "not shown: encrypted"]).await;
-    assert!(!seen.contains("LWSEC") && !seen.contains("hunter2"), "{seen}");
+    let page_text = browser.until(&lab, &["db.conf", "not shown: encrypted"]).await;
+    assert!(!page_text.contains("LWSEC") && !page_text.contains("hunter2"), "{page_text}");
     assert_eq!(browser.evaluate("document.querySelectorAll('img, iframe').length"), 0, "names are never markup");
     let html = browser.evaluate("document.documentElement.outerHTML").to_string();
     assert!(!html.contains("hunter2"), "{html}");
-    assert_eq!(browser.evaluate(WORDS), json!(true), "words");
+    assert_eq!(browser.evaluate(WORDING_TEST), json!(true), "words");
 
     // The page follows changes, and shows when its voter is lost and returns. It sends an idle cluster no requests.
     browser.open("#/config/app");
@@ -211,43 +207,43 @@ async fn the_console_shows_sets_members_and_differences_as_they_come_and_no_secr
     browser.open("#/config/app");
     browser.until(&lab, &["Recent events", "app on m2: ", "leaseward events --for config/app"]).await;
     let token = |name: &str| lab.dir().join(format!("{name}.token"));
-    let (root, eye) = (token("root"), token("eye"));
+    let (root, viewer) = (token("root"), token("eye"));
     let path = |file: &Path| file.to_str().expect("text").to_owned();
     lab.works(&["token", "create", "root", "--role", "admin", "--to", &path(&root)]);
-    lab.works(&["--token-file", &path(&root), "token", "create", "eye", "--role", "viewer", "--to", &path(&eye)]);
+    lab.works(&["--token-file", &path(&root), "token", "create", "eye", "--role", "viewer", "--to", &path(&viewer)]);
     browser.open("#/config");
     browser.until(&lab, &["Sign in", "leaseward token create NAME --role viewer"]).await;
-    let secret = fs::read_to_string(&eye).expect("it is there");
+    let secret = fs::read_to_string(&viewer).expect("it is there");
     browser.evaluate(&format!("document.getElementById('token').value = {}", json!(secret.trim())));
     browser
         .evaluate("[...document.querySelectorAll('main button')].find((it) => it.textContent === 'sign in').click()");
     browser.until(&lab, &["Config sets", "vault"]).await;
     // A browser logs each refusal, including those of the restarted voter while it opened its data.
-    browser.complaints.retain(|complaint| {
-        !["status of 401", "status of 503", "net::ERR_"].iter().any(|known| complaint.contains(known))
+    browser.page_errors.retain(|page_error| {
+        !["status of 401", "status of 503", "net::ERR_"].iter().any(|pattern| page_error.contains(pattern))
     });
-    assert_eq!(browser.complaints, Vec::<String>::new());
+    assert_eq!(browser.page_errors, Vec::<String>::new());
 }
 
 /// How wide a phone is, in the pixels of pages.
 const PHONE: u32 = 390;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() {
+async fn console_shows_health_and_events_also_on_a_phone() {
     let mut lab = Lab::start(Plan { machines: 2, ..Plan::default() }).await;
     let Some(mut browser) = Browser::start(&format!("http://{}/", lab.api(0))) else { return };
-    let well = ["Overview", "● ok", "all 3 voters up", "● safe 2 of 3 would be up, quorum needs 2", "● 2 connected"];
-    browser.until(&lab, &well).await;
-    let said = lab.status().await.expect("it answers");
-    browser.until(&lab, &[said["sentence"].as_str().expect("text"), said["leader"].as_str().expect("text")]).await;
+    let healthy = ["Overview", "● ok", "all 3 voters up", "● safe 2 of 3 would be up, quorum needs 2", "● 2 connected"];
+    browser.until(&lab, &healthy).await;
+    let status = lab.status().await.expect("it responds");
+    browser.until(&lab, &[status["sentence"].as_str().expect("text"), status["leader"].as_str().expect("text")]).await;
     publish(&lab, "app", &[("a", 0o644, "1")], &["-m", "first"]);
     browser.until(&lab, &["Config members", "● 2 in sync", "app v1 published"]).await;
 
     // A phone shows all of it, one below the other.
     browser.resize(PHONE, 844);
-    browser.picture("overview-phone");
+    browser.screenshot("overview-phone");
     let wider = "[document.documentElement, ...document.querySelectorAll('.scroll')].map((part) => part.scrollWidth).filter((width) => width > 390)";
-    assert_eq!(browser.evaluate(wider), json!([]), "nothing is beside the screen");
+    assert_eq!(browser.evaluate(wider), json!([]), "nothing overflows the screen");
     assert_eq!(browser.evaluate("innerWidth"), PHONE);
     browser.resize(1280, 720);
 
@@ -264,9 +260,9 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
             ],
         )
         .await;
-    browser.picture("overview");
+    browser.screenshot("overview");
     lab.start_voter(2);
-    browser.until(&lab, &well).await;
+    browser.until(&lab, &healthy).await;
 
     // Everything that happened, as it comes.
     browser.open("#/events");
@@ -280,11 +276,11 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
     browser.until(&lab, &["app v2 published"]).await;
     // The user types while the page updates.
     browser.evaluate("document.querySelector('[data-key=prefix]').focus()");
-    browser.types("ap");
+    browser.type_text("ap");
     browser.until_true(&lab, "location.hash.endsWith('&prefix=ap')").await;
     publish(&lab, "app", &[("a", 0o644, "3")], &["-m", "third"]);
     browser.until(&lab, &["app v3 published"]).await;
-    browser.types("x");
+    browser.type_text("x");
     browser.until(&lab, &["No matching events."]).await;
     browser.until_true(&lab, "document.activeElement.value === 'apx'").await;
 
@@ -292,17 +288,17 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
     for i in 0..60 {
         let opened =
             lab.call(Method::POST, "/v1/sessions", Some(&json!({ "name": format!("job-{i}"), "ttl": "60s" }))).await;
-        let (_, session) = opened.expect("it answers");
+        let (_, session) = opened.expect("it responds");
         let ended =
             lab.call(Method::DELETE, &format!("/v1/sessions/{}", session["id"].as_str().expect("an id")), None).await;
-        assert_eq!(ended.expect("it answers").0, 204);
+        assert_eq!(ended.expect("it responds").0, 204);
     }
     browser.open("#/events?kinds=session&since=2020-01-01T00:00:00Z");
     browser.until(&lab, &["Events (live)", "job-59", "← older"]).await;
     browser.evaluate("document.querySelector('[data-key=older]').click()");
     browser.until(&lab, &["Events (history)", "job-0", "newest →"]).await;
     assert!(!browser.text().contains("job-59"));
-    browser.ask("Page.reload", &json!({}));
+    browser.call("Page.reload", &json!({}));
     browser.until(&lab, &["Events (history)", "job-0"]).await;
     browser.evaluate("document.querySelector('[data-key=newest]').click()");
     browser.until(&lab, &["Events (live)", "job-59"]).await;
@@ -310,12 +306,12 @@ async fn the_console_says_how_the_cluster_is_and_what_happened_on_a_phone_too() 
     browser.until(&lab, &["Events (history)", "No matching events."]).await;
     browser.open("#/events?since=yesterday");
     browser.until(&lab, &["Cannot load this page: LW0101"]).await;
-    browser.complaints.retain(|complaint| !complaint.contains("status of 422"));
-    assert_eq!(browser.complaints, Vec::<String>::new());
+    browser.page_errors.retain(|page_error| !page_error.contains("status of 422"));
+    assert_eq!(browser.page_errors, Vec::<String>::new());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by_keyboard() {
+async fn console_shows_member_details_and_progress_and_supports_the_keyboard() {
     let lab = Lab::start(Plan { machines: 3, ..Plan::default() }).await;
     let Some(mut browser) = Browser::start(&format!("http://{}/console/#/config", lab.api(0))) else { return };
     lab.works(&["config", "policy", "app", CHECK, "rollout.canaries=1", "rollout.bake=1s", "drain=first"]);
@@ -332,10 +328,10 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     browser.evaluate("document.querySelector('[data-key=rollout-app]').click()");
     browser.until(&lab, &["config/app v2", "✖ rejected 1"]).await;
     let refused = browser.evaluate("document.querySelector('td [data-key^=member-]').textContent");
-    let refused = refused.as_str().expect("those that need somebody come first").to_owned();
+    let refused = refused.as_str().expect("those that need attention come first").to_owned();
     browser.evaluate("document.querySelector('td [data-key^=member-]').click()");
     let sync = format!("leaseward config sync app --machine {refused}");
-    let shown = [
+    let expected = [
         "✖ rejected",
         "first line",
         "the second says why",
@@ -345,10 +341,10 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
         &sync,
         "check: sh -c",
     ];
-    browser.until(&lab, &[&[format!("config/app on {refused}").as_str()], &shown[..]].concat()).await;
-    browser.picture("member");
-    let why = browser.evaluate("document.querySelector('[data-why]').textContent").to_string();
-    assert!(why.contains("exited with 3; output: first line | the second says why"), "{why}");
+    browser.until(&lab, &[&[format!("config/app on {refused}").as_str()], &expected[..]].concat()).await;
+    browser.screenshot("member");
+    let reason = browser.evaluate("document.querySelector('[data-why]').textContent").to_string();
+    assert!(reason.contains("exited with 3; output: first line | the second says why"), "{reason}");
     lab.works(&["config", "pin", "app", "--machine", &refused, "--as-is", "-m", "spare parts"]);
     browser
         .until(&lab, &["– disabled", "current files, this member", "spare parts", "leaseward config unpin app"])
@@ -364,7 +360,7 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     browser.until(&lab, &["In progress", "◐ drain machine/m1"]).await;
     browser.evaluate("document.querySelector('[data-key^=operation-]').click()");
     browser.until(&lab, &["drain machine/m1", "◐ running waiting until m1 runs no server", "firmware"]).await;
-    browser.picture("operation");
+    browser.screenshot("operation");
     lab.works(&["machine", "resume", "m1"]);
     browser.until(&lab, &["– superseded"]).await;
     browser.until_true(&lab, "!document.querySelector('[data-key^=operation-]')").await;
@@ -373,12 +369,12 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     browser.open("#/config/app/diff/1/2");
     browser.until(&lab, &["- two = 2", "+ two = bad"]).await;
     browser.evaluate("document.querySelector('[data-key=view-split]').click()");
-    let beside = "[...document.querySelectorAll('tr')].some((row) => row.innerText.includes('- two = 2') && row.innerText.includes('+ two = bad'))";
-    browser.until_true(&lab, beside).await;
+    let in_same_row = "[...document.querySelectorAll('tr')].some((row) => row.innerText.includes('- two = 2') && row.innerText.includes('+ two = bad'))";
+    browser.until_true(&lab, in_same_row).await;
     assert_eq!(browser.evaluate("location.hash"), "#/config/app/diff/1/2?view=split");
-    browser.ask("Page.reload", &json!({}));
-    browser.until_true(&lab, beside).await;
-    browser.picture("side-by-side");
+    browser.call("Page.reload", &json!({}));
+    browser.until_true(&lab, in_same_row).await;
+    browser.screenshot("side-by-side");
 
     // Without a mouse.
     for (letter, page) in [("e", "#/events"), ("o", "#/overview"), ("s", "#/config")] {
@@ -389,7 +385,7 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     browser.until(&lab, &["Config sets", "app"]).await;
     browser.key("/");
     browser.until_true(&lab, "document.activeElement.matches('[data-filter]')").await;
-    browser.types("go");
+    browser.type_text("go");
     browser
         .until_true(&lab, "location.hash === '#/config?q=go' && !document.querySelector('[data-key=set-app]')")
         .await;
@@ -400,6 +396,6 @@ async fn the_console_tells_all_of_a_member_and_of_what_goes_on_and_is_steered_by
     browser.key("?");
     browser.until(&lab, &["Keyboard shortcuts", "config sets", "leave the field"]).await;
     assert_eq!(browser.evaluate("document.getElementById('help').open"), true);
-    assert_eq!(browser.evaluate(WORDS), json!(true), "words");
-    assert_eq!(browser.complaints, Vec::<String>::new());
+    assert_eq!(browser.evaluate(WORDING_TEST), json!(true), "words");
+    assert_eq!(browser.page_errors, Vec::<String>::new());
 }

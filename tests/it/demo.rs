@@ -9,21 +9,21 @@ use leaseward_tests::{binary, signal};
 use rustix::process::Signal;
 
 #[test]
-fn dev_ignores_what_a_process_with_the_same_id_left_behind() {
+fn dev_ignores_stale_files_of_a_reused_pid() {
     let site = leaseward_tests::site::Site::new();
     site.works("TMPDIR=$PWD sh -c 'touch leaseward-dev-$$; exec leaseward dev --exit-after-demo --no-demo --nodes 1'");
 }
 
 #[test]
-fn dev_says_at_once_that_a_port_is_taken() {
+fn dev_reports_a_port_in_use_at_once() {
     let home = tempfile::tempdir().expect("a directory");
     let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = taken.local_addr().expect("its address").port();
     let began = tokio::time::Instant::now();
     let mut dev = Command::new(binary());
     let output = dev.args(["dev", "--port", &port.to_string()]).env("HOME", home.path()).output().expect("it starts");
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && said.contains(&format!("cannot listen on 127.0.0.1:{port}")), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && stderr.contains(&format!("cannot listen on 127.0.0.1:{port}")), "{stderr}");
     assert!(began.elapsed() < Duration::from_secs(10), "it waited for a cluster that could not come up");
 }
 
@@ -76,12 +76,12 @@ fn an_interrupt_leaves_no_process_behind() {
         .spawn()
         .expect("it starts");
     let stdout = child.stdout.take().expect("piped");
-    let said: Vec<String> = BufReader::new(stdout)
+    let lines: Vec<String> = BufReader::new(stdout)
         .lines()
         .map_while(Result::ok)
         .take_while(|line| !line.contains("Ctrl-C stops"))
         .collect();
-    assert!(said.iter().any(|line| line.contains("3 machines")), "{said:?}");
+    assert!(lines.iter().any(|line| line.contains("3 machines")), "{lines:?}");
     let dir = keep.canonicalize().expect("it exists").display().to_string();
     assert_eq!(processes_of(&dir), 7, "three voters, three machines, and the one that started them");
     signal(child.id(), Signal::INT);

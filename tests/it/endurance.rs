@@ -43,8 +43,9 @@ async fn damaged_voter_is_reported_keeps_its_servers_and_recovers() {
 
     site.until("leaseward status | grep 'voter n3 is out of service: .*identity.*LW0604'").await;
     for name in ["n1", "n2"] {
-        let says_why = format!("leaseward status --addr {} | grep 'n3 is out of service: .*LW0604'", site.api(name));
-        site.until(&[says_why.as_str(); 5].join(";")).await;
+        let shows_reason =
+            format!("leaseward status --addr {} | grep 'n3 is out of service: .*LW0604'", site.api(name));
+        site.until(&[shows_reason.as_str(); 5].join(";")).await;
     }
     site.until("grep -q 'session resumed' log/n3").await;
     let probe = |path| site.works(&format!("curl -sk -w ' %{{http_code}}' https://{}/{path}", site.api("n3")));

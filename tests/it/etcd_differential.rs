@@ -44,8 +44,8 @@ async fn responses_and_events_match(base: Plan) {
     println!("LEASEWARD_SEED={seed}");
     let lab = Lab::start(Plan { etcd: true, ..base }).await;
     let etcd = Etcd::start(1).await;
-    let connect = async |protocol, turn: usize| {
-        let ours = Endpoint::connect(lab.etcd(turn % lab.voter_count()), protocol).await;
+    let connect = async |protocol, protocol_index: usize| {
+        let ours = Endpoint::connect(lab.etcd(protocol_index % lab.voter_count()), protocol).await;
         Pair::new(Endpoint::connect(etcd.address(0), protocol).await, ours)
     };
 
@@ -55,8 +55,8 @@ async fn responses_and_events_match(base: Plan) {
         round(&mut pair, &mut generator).await;
         pair.finish(&format!("round {index}"));
     }
-    for (turn, protocol) in PROTOCOLS.into_iter().enumerate() {
-        let mut pair = connect(protocol, turn).await;
+    for (protocol_index, protocol) in PROTOCOLS.into_iter().enumerate() {
+        let mut pair = connect(protocol, protocol_index).await;
         fixed::edge_cases(&mut pair).await;
         queues::locks_and_elections(&mut pair).await;
         fixed::cluster_calls(&mut pair).await;

@@ -86,8 +86,8 @@ async fn node_that_cannot_serve_closes_its_connections() {
     assert_eq!(timeout(WAIT_MAX, watch.next()).await.expect("the stream ends").unwrap_err().code, Status::BROKEN);
     let http = reqwest::Client::builder().no_proxy().build().unwrap();
     let post = || http.post(format!("http://{}/v3/kv/put", lab.etcd(node))).body(r#"{"key":"eA=="}"#);
-    let (patient, strict) = tokio::join!(post().send(), post().header("Grpc-Metadata-hasleader", "true").send());
-    assert!(patient.is_err(), "{patient:?}");
+    let (lenient, strict) = tokio::join!(post().send(), post().header("Grpc-Metadata-hasleader", "true").send());
+    assert!(lenient.is_err(), "{lenient:?}");
     assert_eq!(strict.unwrap().status(), 503);
     eventually("it serves its own state", async || reads(&lab).await.is_ok_and(|found| found.count == 1)).await;
 

@@ -6,7 +6,7 @@
 use std::fs;
 use std::time::Duration;
 
-use leaseward_tests::relay::{Link, Who};
+use leaseward_tests::relay::{Link, Source};
 use leaseward_tests::stamps::boot_ns;
 use leaseward_tests::{Lab, Plan, signal};
 use reqwest::Method;
@@ -17,13 +17,13 @@ use crate::backends::on_both_backends;
 use crate::scenario::{GRACE_AND_START, NAME, Scenario, TTL, after, machine_of, token_of, victim};
 
 #[tokio::test]
-async fn an_agent_that_comes_back_at_once_adopts_its_server() {
+async fn quickly_restarted_agent_adopts_its_server() {
     let Some(mut scenario) = Scenario::start_on(Plan::default(), &[], "").await else { return };
     let before = scenario.phase("running").await;
-    let here = machine_of(&before);
+    let origin = machine_of(&before);
     let old = scenario.newest().await;
-    scenario.lab.kill_agent(here);
-    scenario.lab.start_machine(here);
+    scenario.lab.kill_agent(origin);
+    scenario.lab.start_machine(origin);
     scenario.outlives_ttl(&old).await;
     let now = scenario.phase("running").await;
     assert_eq!((&now["pid"], &now["token"], &now["machine"]), (&before["pid"], &before["token"], &before["machine"]));
@@ -39,19 +39,19 @@ async fn a_server_that_always_crashes_is_restarted_then_moved_then_failed() {
     let settings = "candidates = [\"m1\", \"m2\"]\n[restart]\nin_place = 1\ncluster = 4\nbackoff = [\"0s\"]";
     scenario.define(&crash_if, settings, &["--no-wait"]);
     let failed = scenario.phase("failed").await;
-    let lives = scenario.stamps.exclusive();
-    assert_eq!(lives.len(), 4, "once, once more, and both again elsewhere: {lives:?}");
-    assert_eq!(lives[0].token, lives[1].token);
-    assert!(lives[1].token < lives[2].token);
-    assert_eq!(lives[2].token, lives[3].token);
+    let instances = scenario.stamps.exclusive();
+    assert_eq!(instances.len(), 4, "once, once more, and both again elsewhere: {instances:?}");
+    assert_eq!(instances[0].token, instances[1].token);
+    assert!(instances[1].token < instances[2].token);
+    assert_eq!(instances[2].token, instances[3].token);
     let failures = failed["failures"].as_array().expect("a list");
     let machines: Vec<_> = failures.iter().map(|failure| failure["machine"].as_str().expect("a name")).collect();
     assert_eq!(machines, ["m1", "m1", "m2", "m2"], "{failed}");
 
     fs::remove_file(&crash).expect("removed");
     assert_eq!(scenario.operate(&["server", "start", NAME]), 0);
-    let new = scenario.next_instance(lives[3].token).await;
-    scenario.lives_beyond(&new, new.first + TTL.as_nanos() as u64).await;
+    let new = scenario.next_instance(instances[3].token).await;
+    scenario.until_runs_past(&new, new.first + TTL.as_nanos() as u64).await;
     assert_eq!(scenario.stamps.exclusive().len(), 5);
 }
 
@@ -80,12 +80,12 @@ async fn an_operator_stops_starts_and_moves(base: Plan) {
     scenario.lab.kill_machine(0);
     scenario.next_instance(moved.token).await;
     assert_eq!(scenario.machine().await, 2, "not the cordoned one");
-    let lives = scenario.stamps.exclusive();
-    assert_eq!(lives.len(), 4, "{lives:?}");
+    let instances = scenario.stamps.exclusive();
+    assert_eq!(instances.len(), 4, "{instances:?}");
 }
 
 #[tokio::test]
-async fn a_hung_server_is_started_again() {
+async fn hung_server_is_restarted() {
     let Some(scenario) = Scenario::planned(Plan::default()).await else { return };
     let hang = scenario.path("hang");
     let check = format!(
@@ -102,59 +102,59 @@ async fn a_hung_server_is_started_again() {
     fs::remove_file(&hang).expect("removed");
     let now = scenario.phase("running").await;
     assert_eq!((new.token, token_of(&now)), (token, token), "it was not restarted in place");
-    scenario.lives_beyond(&new, new.first + TTL.as_nanos() as u64).await;
+    scenario.until_runs_past(&new, new.first + TTL.as_nanos() as u64).await;
     assert_eq!(scenario.stamps.exclusive().len(), 2);
-    let (status, _) = scenario.lab.call(Method::GET, &format!("/v1/servers/{NAME}"), None).await.expect("an answer");
+    let (status, _) = scenario.lab.call(Method::GET, &format!("/v1/servers/{NAME}"), None).await.expect("a response");
     assert_eq!(status, 200);
 }
 
 mod timed {
     use super::*;
 
-    on_both_backends!(a_machine_dies_and_its_server_goes_elsewhere);
-    async fn a_machine_dies_and_its_server_goes_elsewhere(base: Plan) {
+    on_both_backends!(server_of_a_dead_machine_fails_over);
+    async fn server_of_a_dead_machine_fails_over(base: Plan) {
         let Some(mut scenario) = Scenario::start_on(base.short_ttl(), &[], "").await else { return };
-        let here = scenario.machine().await;
+        let origin = scenario.machine().await;
         let old = scenario.newest().await;
         let killed = boot_ns();
-        scenario.lab.kill_machine(here);
+        scenario.lab.kill_machine(origin);
         let new = scenario.next_instance(old.token).await;
         after("machine killed", killed, &new, scenario.lab.ttl() + GRACE_AND_START);
-        assert_ne!(scenario.machine().await, here);
+        assert_ne!(scenario.machine().await, origin);
         scenario.stamps.exclusive();
     }
 
     #[tokio::test]
-    async fn an_agent_dies_for_good_and_the_kernel_ends_its_server_in_time() {
+    async fn kernel_kills_the_server_of_a_dead_agent_in_time() {
         let Some(mut scenario) = Scenario::start(&["--ignore-term", "--daemon"], "").await else { return };
-        let here = scenario.machine().await;
+        let origin = scenario.machine().await;
         let old = scenario.newest().await;
         let killed = boot_ns();
-        scenario.lab.kill_agent(here);
+        scenario.lab.kill_agent(origin);
         let new = scenario.next_instance(old.token).await;
         after("agent killed", killed, &new, TTL + GRACE_AND_START);
-        assert_ne!(scenario.machine().await, here);
-        let lives = scenario.stamps.exclusive();
-        assert!(lives[0].last > killed, "it should have outlived its agent");
-        assert!(lives[0].last < killed + TTL.as_nanos() as u64, "it outlived its deadline");
-        assert_eq!(lives[0].processes, 2, "its daemon never stamped: {lives:?}");
+        assert_ne!(scenario.machine().await, origin);
+        let instances = scenario.stamps.exclusive();
+        assert!(instances[0].last > killed, "it should have outlived its agent");
+        assert!(instances[0].last < killed + TTL.as_nanos() as u64, "it outlived its deadline");
+        assert_eq!(instances[0].processes, 2, "its daemon never stamped: {instances:?}");
     }
 
-    /// A reload may take longer than the session lives: until it is over, servers are renewed.
+    /// A reload may take longer than the session's TTL, so renewals must continue during it.
     #[tokio::test]
-    async fn an_agent_that_is_started_again_in_the_middle_of_a_reload_adopts_its_server() {
+    async fn agent_restarted_during_a_reload_adopts_its_server() {
         let Some(mut scenario) = Scenario::start(&[], "").await else { return };
         let before = scenario.phase("running").await;
-        let here = machine_of(&before);
+        let origin = machine_of(&before);
         let old = scenario.newest().await;
         let reload = r#"reload.command=["sh", "-c", "touch $LEASEWARD_TARGET.loads; sleep 5"]"#;
         scenario.lab.works(&["config", "policy", "app", reload]);
         scenario.lab.works(&["config", "put", "app", "a", "--text", "1", "--no-wait"]);
-        let loads = scenario.lab.set_dir(here, "app.loads");
+        let loads = scenario.lab.set_dir(origin, "app.loads");
         scenario.lab.until("it loads", async |_| Some(loads.exists()), true).await;
-        scenario.lab.stop_agent(here).await;
-        scenario.lab.start_machine(here);
-        scenario.lives_beyond(&old, boot_ns() + 2 * TTL.as_nanos() as u64).await;
+        scenario.lab.stop_agent(origin).await;
+        scenario.lab.start_machine(origin);
+        scenario.until_runs_past(&old, boot_ns() + 2 * TTL.as_nanos() as u64).await;
         let now = scenario.phase("running").await;
         assert_eq!(
             (&now["pid"], &now["token"], &now["machine"]),
@@ -166,36 +166,36 @@ mod timed {
     /// The run directory held every trace of the running servers. An agent that finds it empty must not report them
     /// dead.
     #[tokio::test]
-    async fn an_agent_whose_run_directory_was_wiped_vouches_for_nothing() {
+    async fn agent_with_a_wiped_run_directory_confirms_no_stop() {
         let Some(mut scenario) = Scenario::start(&["--ignore-term"], "").await else { return };
-        let here = scenario.machine().await;
+        let origin = scenario.machine().await;
         let old = scenario.newest().await;
         let killed = boot_ns();
-        scenario.lab.kill_agent(here);
-        fs::remove_dir_all(scenario.path(&format!("run/m{}", here + 1))).expect("removed");
-        scenario.lab.start_machine(here);
+        scenario.lab.kill_agent(origin);
+        fs::remove_dir_all(scenario.path(&format!("run/m{}", origin + 1))).expect("removed");
+        scenario.lab.start_machine(origin);
         let new = scenario.other_instance(&old).await;
-        scenario.lives_beyond(&new, new.first + TTL.as_nanos() as u64).await;
-        let lives = scenario.stamps.exclusive();
-        assert!(lives[0].last > killed, "it should have outlived its agent");
+        scenario.until_runs_past(&new, new.first + TTL.as_nanos() as u64).await;
+        let instances = scenario.stamps.exclusive();
+        assert!(instances[0].last > killed, "it should have outlived its agent");
         assert!(new.token > old.token, "it was started twice under one token");
     }
 
     #[tokio::test]
     async fn stalled_agent_loses_its_server_first() {
         let Some(scenario) = Scenario::start(&["--ignore-term"], "").await else { return };
-        let here = scenario.machine().await;
+        let origin = scenario.machine().await;
         let old = scenario.newest().await;
         let stopped = boot_ns();
-        scenario.lab.signal_agent(here, Signal::STOP);
+        scenario.lab.signal_agent(origin, Signal::STOP);
         let new = scenario.next_instance(old.token).await;
         after("agent stopped", stopped, &new, TTL + GRACE_AND_START);
-        scenario.lives_beyond(&new, stopped + 2 * TTL.as_nanos() as u64).await;
-        scenario.lab.signal_agent(here, Signal::CONT);
+        scenario.until_runs_past(&new, stopped + 2 * TTL.as_nanos() as u64).await;
+        scenario.lab.signal_agent(origin, Signal::CONT);
         let woke = boot_ns();
         let connected = async |lab: &Lab| lab.status().await?["machines"]["connected"].as_u64();
         scenario.lab.until("all machines are connected", connected, 3).await;
-        scenario.lives_beyond(&new, woke + TTL.as_nanos() as u64).await;
+        scenario.until_runs_past(&new, woke + TTL.as_nanos() as u64).await;
         assert_eq!(scenario.stamps.exclusive().len(), 2, "the sleeper moved something");
     }
 
@@ -208,38 +208,38 @@ mod timed {
             scenario.apply(&["--ignore-term", "--daemon"], "candidates = [\"m1\", \"m2\", \"m3\"]");
             let old = scenario.next_instance(0).await;
             assert_eq!(scenario.machine().await, 0, "the one behind the relays");
-            let every = |link| scenario.lab.relays().iter().for_each(|relay| relay.set(Who::Client, link));
+            let every = |link| scenario.lab.relays().iter().for_each(|relay| relay.set(Source::Client, link));
             let cut = boot_ns();
             every(link);
             let new = scenario.next_instance(old.token).await;
             after(&format!("machine cut off ({link:?})"), cut, &new, TTL + GRACE_AND_START);
             assert_ne!(scenario.machine().await, 0);
-            let lives = scenario.stamps.exclusive();
-            assert!(lives[0].last > cut, "it should have run on for a while");
-            assert!(lives[0].last < cut + TTL.as_nanos() as u64, "it outlived its deadline");
-            assert_eq!(lives[0].processes, 2, "its daemon never stamped: {lives:?}");
+            let instances = scenario.stamps.exclusive();
+            assert!(instances[0].last > cut, "it should have run on for a while");
+            assert!(instances[0].last < cut + TTL.as_nanos() as u64, "it outlived its deadline");
+            assert_eq!(instances[0].processes, 2, "its daemon never stamped: {instances:?}");
 
             // Back on the network, it starts nothing by itself.
             every(Link::Open);
             let healed = boot_ns();
             let connected = async |lab: &Lab| lab.status().await?["machines"]["connected"].as_u64();
             scenario.lab.until("all machines are connected", connected, 3).await;
-            scenario.lives_beyond(&new, healed + TTL.as_nanos() as u64).await;
+            scenario.until_runs_past(&new, healed + TTL.as_nanos() as u64).await;
             assert_eq!(scenario.stamps.exclusive().len(), 2, "the one that came back moved something");
         }
     }
 
     #[tokio::test]
-    async fn a_shim_or_a_server_dies_and_is_started_again_in_place() {
+    async fn dead_shim_or_server_is_restarted_in_place() {
         let Some(scenario) = Scenario::start(&["--daemon"], "[restart]\nin_place = 5\nbackoff = [\"0s\"]").await else {
             return;
         };
         let before = scenario.phase("running").await;
-        let here = machine_of(&before);
+        let origin = machine_of(&before);
         let old = scenario.newest().await;
 
         let killed = boot_ns();
-        for shim in scenario.lab.shims(here) {
+        for shim in scenario.lab.shims(origin) {
             signal(shim, Signal::KILL);
         }
         let second = scenario.other_instance(&old).await;
@@ -262,13 +262,13 @@ mod timed {
     #[tokio::test]
     async fn shim_stalls_and_its_agent_dies() {
         let Some(mut scenario) = Scenario::start(&["--ignore-term", "--daemon"], "").await else { return };
-        let here = scenario.machine().await;
+        let origin = scenario.machine().await;
         let old = scenario.newest().await;
-        for shim in scenario.lab.shims(here) {
+        for shim in scenario.lab.shims(origin) {
             signal(shim, Signal::STOP);
         }
         let killed = boot_ns();
-        scenario.lab.kill_agent(here);
+        scenario.lab.kill_agent(origin);
         let new = scenario.next_instance(old.token).await;
         after("shim stopped, agent killed", killed, &new, TTL + GRACE_AND_START);
         scenario.stamps.exclusive();
@@ -277,15 +277,15 @@ mod timed {
     on_both_backends!(the_leader_dies_with_the_machine);
     async fn the_leader_dies_with_the_machine(base: Plan) {
         let Some(mut scenario) = Scenario::start_on(base.short_ttl(), &[], "").await else { return };
-        let here = scenario.machine().await;
+        let origin = scenario.machine().await;
         let old = scenario.newest().await;
         let leader = scenario.lab.leader().await;
         let killed = boot_ns();
         scenario.lab.kill_voter(leader);
-        scenario.lab.kill_machine(here);
+        scenario.lab.kill_machine(origin);
         let new = scenario.next_instance(old.token).await;
         after("leader and machine killed", killed, &new, scenario.lab.ttl() + Duration::from_secs(4));
-        assert_ne!(scenario.machine().await, here);
+        assert_ne!(scenario.machine().await, origin);
         scenario.stamps.exclusive();
     }
 }

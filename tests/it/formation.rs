@@ -19,7 +19,7 @@ fn start(site: &mut Site, name: &str) {
     site.start(name);
 }
 
-async fn is_whole(site: &Site) {
+async fn until_formed(site: &Site) {
     for name in ALL {
         site.until_three_vote(name).await;
         let cli = format!("leaseward --addr {}", site.api(name));
@@ -30,7 +30,7 @@ async fn is_whole(site: &Site) {
 #[tokio::test]
 async fn a_founder_with_an_empty_disk_rejoins_and_never_founds_a_second_cluster() {
     let mut site = from_template().await;
-    is_whole(&site).await;
+    until_formed(&site).await;
     let founder = ALL.into_iter().min_by_key(|name| site.peer(name)).unwrap();
     ALL.iter().for_each(|name| site.kill(name));
     site.works(&format!("rm -r {founder} log/{founder}"));
@@ -38,7 +38,7 @@ async fn a_founder_with_an_empty_disk_rejoins_and_never_founds_a_second_cluster(
     site.until(&format!("grep 'cannot form the cluster' log/{founder}")).await;
     assert!(!site.path(founder).join("identity").exists());
     ALL.iter().filter(|name| **name != founder).for_each(|name| site.start(name));
-    is_whole(&site).await;
+    until_formed(&site).await;
 }
 
 #[tokio::test]
@@ -50,7 +50,7 @@ async fn one_voter_and_then_all_voters_return_at_new_addresses() {
             site.renumber(name);
         }
         moved.iter().for_each(|name| start(&mut site, name));
-        is_whole(&site).await;
+        until_formed(&site).await;
     }
 }
 

@@ -213,7 +213,7 @@ mod timed {
         save_programs(lab.dir());
         let marker = lab.dir().join("marker");
         let tokens = PROGRAMS.map(|(language, ..)| acquire(&lab, &format!("revoked/{language}"), "10m"));
-        let mut kept = Holder::start_both(&lab, "kept");
+        let mut survivors = Holder::start_both(&lab, "kept");
         for (holder, token) in Holder::start_both(&lab, "revoked").iter_mut().zip(tokens) {
             let path = format!("/v1/leases/{}", holder.lease);
             lab.until("it queues", async |lab| Some(lab.get::<model::Lease>(&path).await?.waiting.len()), 1).await;
@@ -228,14 +228,14 @@ mod timed {
         lab.signal_voter(0, Signal::STOP);
         let frozen = Instant::now();
         while frozen.elapsed() < TTL {
-            for holder in &kept {
+            for holder in &survivors {
                 holder.works().await;
             }
         }
 
         (0..3).for_each(|voter| lab.kill_voter(voter));
         fs::write(&marker, "unreachable").expect("written");
-        for holder in &mut kept {
+        for holder in &mut survivors {
             holder.stops_within(TTL, &marker).await;
         }
     }

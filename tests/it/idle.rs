@@ -22,7 +22,7 @@ async fn voter_with_few_files() -> (Lab, tokio::process::Child) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_leave_room_for_renewals_on_both_ports() {
+async fn watches_leave_capacity_for_renewals_on_both_ports() {
     let (lab, _agent) = voter_with_few_files().await;
     let http = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).build().expect("a client");
     let url = |path: &str| format!("http://{}/v1/{path}", lab.api(0));
@@ -84,10 +84,10 @@ async fn idle_connections_are_capped_and_time_out_on_both_ports() {
     };
     timeout(WAIT_MAX, all_closed).await.expect("every idle connection is closed");
     lab.works(&["lease", "acquire", "after-timeout"]);
-    let mut seen = Vec::new();
-    while !String::from_utf8_lossy(&seen).contains("after-timeout") {
+    let mut received = Vec::new();
+    while !String::from_utf8_lossy(&received).contains("after-timeout") {
         assert_ne!(
-            timeout(WAIT_MAX, events.read_buf(&mut seen)).await.expect("in time").expect("read"),
+            timeout(WAIT_MAX, events.read_buf(&mut received)).await.expect("in time").expect("read"),
             0,
             "the stream was closed"
         );

@@ -141,6 +141,6 @@ async fn the_cli_keeps_bytes_exact_in_pipes_and_escapes_them_for_people() {
     if site.run("script -qc true /dev/null").is_err() {
         return left_out!("a terminal needs `script`");
     }
-    let shown = site.works("leaseward kv put a -f value; script -qc 'leaseward kv get a' /dev/null");
-    assert!(shown.contains(r"\u{1b}[2J") && !shown.contains('\x1b'), "{shown:?}");
+    let output = site.works("leaseward kv put a -f value; script -qc 'leaseward kv get a' /dev/null");
+    assert!(output.contains(r"\u{1b}[2J") && !output.contains('\x1b'), "{output:?}");
 }

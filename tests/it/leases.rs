@@ -24,12 +24,12 @@ async fn acquired(lab: &Lab, owner: &str) -> Lease {
     within("the lease is granted", request(lab, owner).acquire()).await.expect("it is granted")
 }
 
-async fn waited_for(lab: &Lab, by: usize) {
+async fn until_waiters(lab: &Lab, count: usize) {
     let waiting = async |lab: &Lab| {
         let lease: Value = lab.get(&format!("/v1/leases/{NAME}")).await?;
         lease["waiting"].as_array().map(Vec::len)
     };
-    lab.until(&format!("{by} wait for the lease"), waiting, by).await;
+    lab.until(&format!("{count} wait for the lease"), waiting, count).await;
 }
 
 on_both_backends!(lease_has_one_holder_and_passes_on_in_order);
@@ -44,21 +44,22 @@ async fn lease_is_exclusive_until_released_or_revoked(lab: &Lab) {
     first.check().expect("it is held");
     assert!(first.remaining() <= lab.ttl());
     assert!(!first.cancelled().is_cancelled());
-    assert!(request(lab, "second").try_acquire().await.expect("an answer").is_none(), "two hold it");
-    let soon = request(lab, "second").acquire_timeout(Duration::from_millis(300)).await;
-    assert!(matches!(soon, Err(leaseward::Error::NotGranted)), "{soon:?}");
+    assert!(request(lab, "second").try_acquire().await.expect("a response").is_none(), "two hold it");
+    let timed_out = request(lab, "second").acquire_timeout(Duration::from_millis(300)).await;
+    assert!(matches!(timed_out, Err(leaseward::Error::NotGranted)), "{timed_out:?}");
 
     assert_eq!(first.hold(async { 5 }).await.expect("it is held meanwhile"), 5);
     let (token, cancelled) = (first.token(), first.cancelled());
     first.release().await.expect("it is given back");
     assert!(cancelled.is_cancelled());
-    let second = request(lab, "second").try_acquire().await.expect("an answer").expect("it is free at once");
+    let second = request(lab, "second").try_acquire().await.expect("a response").expect("it is free at once");
     assert!(second.token() > token, "a token is never given twice");
 
     // An operator revokes the lease, and its holder notices.
     let revoked = lab.cli(&["lease", "revoke", NAME, "--yes"]);
     assert!(revoked.status.success(), "{}", String::from_utf8_lossy(&revoked.stderr));
-    let lost = within("it is told", second.hold(std::future::pending::<()>())).await.expect_err("it is lost");
+    let lost =
+        within("the holder is notified", second.hold(std::future::pending::<()>())).await.expect_err("it is lost");
     assert_eq!((lost.reason, lost.token), (LostReason::Revoked, second.token()));
     assert!(second.check().is_err());
 }
@@ -73,13 +74,13 @@ async fn waiter_that_lost_its_session_keeps_waiting() {
         let lease: Value = lab.get(&format!("/v1/leases/{NAME}")).await?;
         lease["waiting"][0]["session"].as_str().map(str::to_owned)
     };
-    waited_for(&lab, 1).await;
+    until_waiters(&lab, 1).await;
     let before = session(&lab).await.expect("it waits");
     lab.call(Method::DELETE, &format!("/v1/sessions/{before}"), None).await.expect("it is ended");
-    let waits_again = async |lab: &Lab| session(lab).await.map(|now| now != before);
-    lab.until("it stands in line again", waits_again, true).await;
+    let has_new_session = async |lab: &Lab| session(lab).await.map(|now| now != before);
+    lab.until("the waiter is queued again", has_new_session, true).await;
     first.release().await.expect("it is given back");
-    drop(within("its turn comes", second).await.expect("no panic").expect("it is granted"));
+    drop(within("the waiter gets the lease", second).await.expect("no panic").expect("it is granted"));
 }
 
 on_both_backends!(a_lease_outlives_its_leader);
@@ -91,22 +92,22 @@ async fn a_lease_outlives_its_leader(base: Plan) {
         let leader = lab.leader().await;
         lab.kill_voter(leader);
         let killed = Instant::now();
-        let standing = lease.standing();
-        let before = standing.borrow().renewals;
+        let session_status = lease.standing();
+        let before = session_status.borrow().renewals;
         // Renewals that were acknowledged after the old leader's death: at least the first was sent to a new one.
-        let look = async |_: &Lab| {
+        let poll = async |_: &Lab| {
             lease.check().expect("a change of leaders loses no lease");
-            let renewed = standing.borrow().renewals >= before + 3;
+            let renewed = session_status.borrow().renewals >= before + 3;
             (renewed && killed.elapsed() > lab.ttl()).then_some(())
         };
-        lab.until_some("it is renewed under a new leader", look).await;
+        lab.until_some("it is renewed under a new leader", poll).await;
         lab.start_voter(leader);
         let read = async |lab: &Lab| lab.get_at(leader, "/v1/leases?consistency=linearizable").await;
-        lab.until_some("it takes part again", read).await;
+        lab.until_some("the voter is back in service", read).await;
     }
     assert!(!cancelled.is_cancelled());
-    let shown: Value = lab.get(&format!("/v1/leases/{NAME}")).await.expect("it is held");
-    assert_eq!(shown["token"], lease.token().to_string(), "under the token it was granted with");
+    let status: Value = lab.get(&format!("/v1/leases/{NAME}")).await.expect("it is held");
+    assert_eq!(status["token"], lease.token().to_string(), "under the token it was granted with");
     lease.release().await.expect("it is given back");
 }
 
@@ -116,7 +117,7 @@ async fn longest_waiter_is_next(lab: &Lab) {
     for i in 1..=4 {
         let request = request(lab, &format!("w{i}"));
         waiters.push(tokio::spawn(request.acquire()));
-        waited_for(lab, i).await;
+        until_waiters(lab, i).await;
     }
     for (i, waiter) in waiters.into_iter().enumerate() {
         let before = holder.token();
@@ -125,7 +126,7 @@ async fn longest_waiter_is_next(lab: &Lab) {
         holder = within("the next one gets it", waiter).await.expect("no panic").expect("it is granted");
         println!("handed over in {:?}", released.elapsed());
         assert!(holder.token() > before);
-        waited_for(lab, 3 - i).await;
+        until_waiters(lab, 3 - i).await;
     }
     holder.release().await.expect("it is given back");
 }
@@ -133,13 +134,13 @@ async fn longest_waiter_is_next(lab: &Lab) {
 mod timed {
     use super::*;
 
-    on_both_backends!(a_lease_is_lost_here_before_anybody_else_can_have_it);
-    async fn a_lease_is_lost_here_before_anybody_else_can_have_it(base: Plan) {
+    on_both_backends!(holder_loses_its_lease_before_the_next_grant);
+    async fn holder_loses_its_lease_before_the_next_grant(base: Plan) {
         let lab = Lab::start(base.short_ttl()).await;
         let first = acquired(&lab, "first").await;
         let waiting = request(&lab, "second");
         let second = tokio::spawn(async move { (waiting.acquire().await, boot_ns()) });
-        waited_for(&lab, 1).await;
+        until_waiters(&lab, 1).await;
         for voter in 0..lab.voter_count() {
             lab.signal_voter(voter, Signal::STOP);
         }
@@ -149,10 +150,10 @@ mod timed {
         println!("voters stopped: lost() after {after:?}");
         assert_eq!(lost.reason, LostReason::Expired);
         assert!(after < lab.ttl(), "lost() came after {after:?}, when another could have had it");
-        within("those who only have the token hear of it", first.cancelled().cancelled()).await;
+        within("the cancellation token fires", first.cancelled().cancelled()).await;
         // check() is exact: the stop budget is still the holder's.
         while first.check().is_ok() {
-            assert!(stopped.elapsed() < lab.ttl(), "it believes in a lease that could be another's");
+            assert!(stopped.elapsed() < lab.ttl(), "the client considers a lease valid that could be another's");
             tokio::time::sleep(first.remaining()).await;
         }
         assert!(!second.is_finished());

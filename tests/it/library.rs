@@ -25,7 +25,7 @@ async fn embedded() -> (TempDir, Cluster) {
     (dir, cluster)
 }
 
-async fn soon<T>(work: impl Future<Output = T>) -> T {
+async fn with_timeout<T>(work: impl Future<Output = T>) -> T {
     tokio::time::timeout(WAIT_MAX, work).await.expect("it finishes in time")
 }
 

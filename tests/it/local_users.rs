@@ -83,8 +83,8 @@ async fn other_user_may_only_read_and_hold_leases() {
             assert_eq!(client.write(command).await.expect_err("refused").code(), "LW0403");
         }
         let join = RpcRequest::Join { info: Default::default(), replace: false, feature_level: u32::MAX };
-        for ask in [join, RpcRequest::Questions { machine: MachineName::new("m1").expect("a name") }] {
-            assert_eq!(client.ask(&ask, WAIT_MAX).await.expect_err("refused").code(), "LW0403");
+        for rpc in [join, RpcRequest::Questions { machine: MachineName::new("m1").expect("a name") }] {
+            assert_eq!(client.ask(&rpc, WAIT_MAX).await.expect_err("refused").code(), "LW0403");
         }
         let hello = Hello { protocol: PROTOCOL, cluster: None, node: Some(9), instance: 1, purpose: Purpose::Control };
         let as_node = Connection::open(Transport::PlainLoopback, &lab.peer(0).to_string(), &hello).await;

@@ -47,11 +47,11 @@ fn written(hosts: &Hosts) -> Option<u64> {
 
 /// A voter that lost acknowledged writes could elect a node that never had them. Two of three still have them, so none
 /// may be lost.
-async fn loses_what_it_acknowledged(leads: bool) {
+async fn check_disk_rollback(is_leader: bool) {
     let Some(mut hosts) = hosts(Setup { disk_bytes: Some(DISK_BYTES), ..Setup::default() }).await else { return };
     let was_leader = hosts.until_some("there is a leader", async |hosts| leader(hosts)).await;
-    let host = if leads { was_leader } else { (was_leader + 1) % HOSTS.len() };
-    hosts.disk(host).begin_to_lie();
+    let host = if is_leader { was_leader } else { (was_leader + 1) % HOSTS.len() };
+    hosts.disk(host).ignore_syncs();
     for i in 1..=LOST {
         hosts.must(&["policy", "set", &format!("poison_after={i}")]);
     }
@@ -63,24 +63,24 @@ async fn loses_what_it_acknowledged(leads: bool) {
     hosts.until("all have it", async |hosts| lag(hosts) == Some(0)).await;
     // A confirmation round distributes the acknowledged indexes to all voters.
     assert_eq!(written(&hosts), Some(LOST));
-    hosts.power_off_and_forget(host);
-    hosts.until("the others go on", async |hosts| up(hosts) == Some(2)).await;
+    hosts.power_off_and_roll_back(host);
+    hosts.until("the other members continue", async |hosts| up(hosts) == Some(2)).await;
     hosts.power_on(host);
-    let why = hosts.until_some("it is recognised", async |hosts| hosts.quarantined(host)).await;
-    println!("{why}");
-    assert!(why.contains("acknowledged entry"), "{why}");
+    let reason = hosts.until_some("it is recognised", async |hosts| hosts.quarantined(host)).await;
+    println!("{reason}");
+    assert!(reason.contains("acknowledged entry"), "{reason}");
     assert_eq!(written(&hosts), Some(LOST), "what was acknowledged is there");
     assert_ne!(leader(&hosts), Some(host), "it takes no part");
     hosts.power_off(host);
     hosts.replace(host);
-    if !leads {
+    if !is_leader {
         // The data that was moved aside stays there, and the interrupted join leaves a usable directory.
         hosts.power_cut(host, 1);
         hosts.power_on(host);
     }
     // It rejoins before the others have removed its former ID. That had the same address, so it must not mistake its
     // own response for another process.
-    let follows = |hosts: &Hosts| Some(hosts.ask(host, "/v1/cluster")?.body["leader"].is_string());
+    let follows = |hosts: &Hosts| Some(hosts.get_from(host, "/v1/cluster")?.body["leader"].is_string());
     hosts.until("it has joined", async |hosts| follows(hosts) == Some(true)).await;
     hosts.kill_agent(host);
     hosts.start_agent(host);
@@ -90,19 +90,19 @@ async fn loses_what_it_acknowledged(leads: bool) {
 }
 
 #[tokio::test]
-async fn a_follower_whose_disk_lost_what_it_acknowledged_is_recognised_and_replaced() {
-    loses_what_it_acknowledged(false).await;
+async fn follower_with_a_rolled_back_disk_is_detected_and_replaced() {
+    check_disk_rollback(false).await;
 }
 
 #[tokio::test]
-async fn a_leader_whose_disk_lost_what_it_acknowledged_is_recognised_and_replaced() {
-    loses_what_it_acknowledged(true).await;
+async fn leader_with_a_rolled_back_disk_is_detected_and_replaced() {
+    check_disk_rollback(true).await;
 }
 
 /// Machines have different uptimes, and each boot restarts the clock. One machine's readings mean nothing to another,
 /// or to itself after a reboot.
 #[tokio::test]
-async fn machines_of_different_ages_agree_on_whose_time_is_over() {
+async fn machines_with_different_uptimes_agree_on_expiry() {
     let Some(mut hosts) = hosts(Setup { boot_clocks: vec![20, 9_000_000, 4_000], ..Setup::default() }).await else {
         return;
     };
@@ -128,25 +128,25 @@ async fn machines_of_different_ages_agree_on_whose_time_is_over() {
     // From the young machine to the old one and back: once time seems to leap, and once it runs backwards.
     for (host, seconds) in [(0, 9_500_000), (1, 20), (0, 7)] {
         let before = hosts.until_some("it executes", async |_| stamps.newest()).await;
-        let known = boot(&hosts, host);
+        let old_boot = boot(&hosts, host);
         hosts.power_off(host);
         let moved = hosts.until_some("it executes elsewhere, or still", async |hosts| {
             let server = hosts.get("/v1/servers/pay")?;
-            let away = server["machine"] != HOSTS[host] && server["phase"] == "running";
-            away.then(|| stamps.newest()).flatten()
+            let has_moved = server["machine"] != HOSTS[host] && server["phase"] == "running";
+            has_moved.then(|| stamps.newest()).flatten()
         });
         let after = moved.await;
         assert!(after.token >= before.token, "{after:?}");
         hosts.network_mut().set_boot_clock(HOSTS[host], seconds);
         hosts.power_on(host);
-        assert_ne!(boot(&hosts, host), known, "it knows that it booted");
+        assert_ne!(boot(&hosts, host), old_boot, "it knows that it booted");
         hosts.until_connected(HOSTS.len() as u64).await;
         hosts.until("all vote", async |hosts| up(hosts) == Some(HOSTS.len())).await;
     }
-    let lives = stamps.exclusive();
-    let tokens: BTreeSet<u64> = lives.iter().map(|life| life.token).collect();
-    assert_eq!(tokens.len(), lives.len(), "each under a token of its own: {lives:?}");
-    assert!(lives.len() >= 2, "it moved: {lives:?}");
+    let instances = stamps.exclusive();
+    let tokens: BTreeSet<u64> = instances.iter().map(|instance| instance.token).collect();
+    assert_eq!(tokens.len(), instances.len(), "each under a token of its own: {instances:?}");
+    assert!(instances.len() >= 2, "it moved: {instances:?}");
 }
 
 /// The agent and its server see each step, no other clock moves, and the server keeps running.
@@ -160,11 +160,11 @@ async fn a_step_of_the_wall_clock_stops_no_server() {
     let setup = Setup { boot_clocks: vec![90, 9_000_000, 4_000], wall_clocks: true, timing, ..Setup::default() };
     let Some(mut hosts) = Hosts::set_up(setup).await else { return };
     let stamps = Stamps::at(&hosts.dir().join("stamps"));
-    let (victim, told) = (victim(), hosts.dir().join("told"));
+    let (victim, clock_file) = (victim(), hosts.dir().join("told"));
     // A server that writes timestamps, and records the wall clock.
     let script = "while :; do date +%s > $1.new; mv $1.new $1; sleep 0.05; done & exec $2 stamp $3 --ignore-term";
-    let words = [told.as_path(), &victim, stamps.path()].map(|path| path.to_str().expect("text"));
-    let command = [&["sh", "-c", script, "sh"][..], &words].concat();
+    let args = [clock_file.as_path(), &victim, stamps.path()].map(|path| path.to_str().expect("text"));
+    let command = [&["sh", "-c", script, "sh"][..], &args].concat();
     let file = hosts.dir().join("pay.toml");
     let text = format!("command = {command:?}\nstop_grace = \"500ms\"\ncandidates = {HOSTS:?}\n");
     std::fs::write(&file, text).expect("written");
@@ -187,7 +187,7 @@ async fn a_step_of_the_wall_clock_stops_no_server() {
         }
         let is_near = |clock: f64, other: f64| (clock - other).abs() < 60.0;
         for host in 0..HOSTS.len() {
-            let [wall, others @ ..] = &clocks(&hosts, host)[..] else { panic!("it says nothing") };
+            let [wall, others @ ..] = &clocks(&hosts, host)[..] else { panic!("no output") };
             let ahead = if host == on { seconds } else { 0 };
             assert!(is_near(*wall, clock::machine_seconds() + ahead as f64), "{}: {wall}", HOSTS[host]);
             let same = others.iter().zip(&before[host][1..]).all(|(clock, before)| is_near(*clock, *before));
@@ -197,9 +197,9 @@ async fn a_step_of_the_wall_clock_stops_no_server() {
         hosts
             .until("its agent knows", async |hosts| {
                 let page = hosts.fetch(&format!("http://{api}/metrics")).unwrap_or_default();
-                let said = page.lines().find_map(|line| line.strip_prefix("leaseward_wall_clock_seconds "));
-                said.is_some_and(|said| {
-                    is_near(said.parse().expect("a number"), clock::machine_seconds() + seconds as f64)
+                let reported = page.lines().find_map(|line| line.strip_prefix("leaseward_wall_clock_seconds "));
+                reported.is_some_and(|reported| {
+                    is_near(reported.parse().expect("a number"), clock::machine_seconds() + seconds as f64)
                 })
             })
             .await;
@@ -219,21 +219,21 @@ async fn a_step_of_the_wall_clock_stops_no_server() {
             .await;
         hosts
             .until("the server knows what time it is where it runs", async |hosts| {
-                let is_there = hosts.get("/v1/servers/pay").is_some_and(|server| server["machine"] == HOSTS[on]);
-                let ahead = if is_there { seconds } else { 0 };
-                let said = std::fs::read_to_string(&told).unwrap_or_default();
-                said.trim().parse().is_ok_and(|said| is_near(said, clock::machine_seconds() + ahead as f64))
+                let is_on_host = hosts.get("/v1/servers/pay").is_some_and(|server| server["machine"] == HOSTS[on]);
+                let ahead = if is_on_host { seconds } else { 0 };
+                let reported = std::fs::read_to_string(&clock_file).unwrap_or_default();
+                reported.trim().parse().is_ok_and(|reported| is_near(reported, clock::machine_seconds() + ahead as f64))
             })
             .await;
         hosts.until_connected(HOSTS.len() as u64).await;
     }
-    let lives = stamps.exclusive();
-    assert_eq!(lives.len(), 1, "the server was interrupted: {lives:?}");
+    let instances = stamps.exclusive();
+    assert_eq!(instances.len(), 1, "the server was interrupted: {instances:?}");
 }
 
 /// Distant voters agree, only later. This also checks the latency that the harness injects.
 #[tokio::test]
-async fn voters_far_from_each_other_agree_and_nothing_is_lost_on_the_way() {
+async fn voters_agree_and_lose_nothing_over_high_latency_links() {
     let timing = Timing { profile: "wan", ..Timing::default() };
     let Some(hosts) = hosts(Setup { timing, ..Setup::default() }).await else { return };
     let connect = |hosts: &Hosts, host: usize| {
@@ -269,8 +269,8 @@ async fn voters_far_from_each_other_agree_and_nothing_is_lost_on_the_way() {
     hosts.must(&["config", "publish", "far", "--from", dir.to_str().expect("text")]);
     let to = hosts.dir().join("pulled");
     hosts.must(&["config", "pull", "far", "--to", to.to_str().expect("text")]);
-    assert!(std::fs::read_to_string(to.join("file")).expect("pulled") == text, "bytes were changed on the way");
-    let frames: u64 = far.iter().map(leaseward_tests::hosts::delay::Delay::carried).sum();
+    assert!(std::fs::read_to_string(to.join("file")).expect("pulled") == text, "bytes were changed in transit");
+    let frames: u64 = far.iter().map(leaseward_tests::hosts::delay::Delay::forwarded).sum();
     println!("connected in {took:?}, wrote in {write:?}, {frames} frames; {} led", HOSTS[led]);
     drop(far);
     hosts.until("the lines are short again", async |hosts| connect(hosts, 0) < least).await;

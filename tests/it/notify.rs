@@ -96,8 +96,8 @@ async fn notifications_arrive_in_order_after_an_outage_and_the_loss_of_the_leade
     assert!(requests.iter().zip(1_u64..).all(|(it, number)| it["body"]["sequence"] == number), "{requests:?}");
     let failover = &requests.iter().find(|it| it["body"]["event"] == "failover").unwrap()["body"];
     assert_eq!(["subject", "from", "to"].map(|key| &failover[key]), ["web", "n2", "n3"]);
-    let shown = site.works("leaseward status 2>&1 || true; leaseward events -o json; cat log/n?");
-    assert!(!shown.contains("hunter2") && !shown.contains("receiver ops is failing"), "{shown}");
+    let output = site.works("leaseward status 2>&1 || true; leaseward events -o json; cat log/n?");
+    assert!(!output.contains("hunter2") && !output.contains("receiver ops is failing"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -135,11 +135,11 @@ async fn https_is_verified_and_only_an_admin_sees_or_changes_a_spec() {
     for command in ["apply -f ops.toml", "test ops", "rm ops", "get ops -o toml"] {
         site.fails(&format!("leaseward --token-file op notify {command}"), "LW0403");
     }
-    let shown = site.works(
+    let output = site.works(
         "for path in receivers receivers/ops; do leaseward --token-file op api GET /v1/$path; done
         for command in ls 'get ops' 'apply -f ops.toml --dry-run'; do leaseward notify $command -o json 2>&1; done",
     );
-    assert!(!shown.contains("hunter2"), "{shown}");
+    assert!(!output.contains("hunter2"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

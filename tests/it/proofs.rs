@@ -27,7 +27,7 @@ async fn fence_hook_without_success_codes_gets_a_warning() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn file_as_a_watchdog_earns_nothing() {
+async fn regular_file_does_not_count_as_a_watchdog() {
     let dir = tempfile::tempdir().expect("a directory");
     let address = ([127, 0, 0, 1], free_port()).into();
     let cluster = Cluster::builder().data_dir(dir.path().join("n1")).listen(address).start().await.expect("it starts");

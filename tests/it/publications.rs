@@ -73,9 +73,9 @@ async fn backup_omits_and_names_versions_without_content() {
     lab.commit_unvalidated(publish("ghost", Digest([7; 32]), None)).await;
     let [file, data] = [lab.dir().join("all.lwb"), lab.voter_data(0)].map(|path| path.display().to_string());
     for verb in ["create", "verify"] {
-        let (exit, shown, error) = lab.run(&["backup", verb, &file, "-o", "json"]);
+        let (exit, output, error) = lab.run(&["backup", verb, &file, "-o", "json"]);
         assert!(exit == Some(1) && error.contains("LW0801"), "{exit:?}: {error}");
-        let backup: Value = serde_json::from_str(&shown).expect("JSON");
+        let backup: Value = serde_json::from_str(&output).expect("JSON");
         assert_eq!(backup["omitted"], json!(["app v2", "ghost v1"]));
     }
     (0..3).for_each(|voter| lab.kill_voter(voter));

@@ -45,14 +45,14 @@ async fn survivor_of_a_lost_majority_gives_a_backup_and_a_new_generation() {
     lab.kill_voter(0);
     lab.kill_voter(2);
     let back_up = |lab: &Lab| {
-        let said =
+        let stdout =
             lab.works(&["backup", "create", &path("left.lwb"), "--force", "--consistency", "stale", "-o", "json"]);
-        let backup: Value = serde_json::from_str(&said).expect("JSON");
+        let backup: Value = serde_json::from_str(&stdout).expect("JSON");
         assert!(backup["leases_held"] == 1 && backup["versions"] == 2, "{backup}");
     };
     back_up(&lab);
-    let (_, _, why) = lab.run(&["backup", "create", &path("none.lwb")]);
-    assert!(why.contains("LW0501") && why.contains("node recover"), "{why}");
+    let (_, _, stderr) = lab.run(&["backup", "create", &path("none.lwb")]);
+    assert!(stderr.contains("LW0501") && stderr.contains("node recover"), "{stderr}");
 
     // After a restart without peers it applies nothing, and its stored state may be old or gone.
     lab.kill_voter(1);

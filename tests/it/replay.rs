@@ -27,7 +27,7 @@ async fn all_are_connected(lab: &Lab) {
 /// After its server has moved away, a machine receives only its old orders. That continues after its agent restarts
 /// without its records, including the proof that the old instance is dead.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn old_orders_start_nothing_again() {
+async fn replayed_orders_start_nothing() {
     let Some(mut scenario) = Scenario::planned(Plan { relayed: true, ..Plan::default() }).await else {
         return;
     };
@@ -39,13 +39,13 @@ async fn old_orders_start_nothing_again() {
 
     // Each relay replays every recorded order to run the server, and omits the later order to stop it.
     let m1 = MachineName::new("m1").expect("a name");
-    let mut heard: Vec<_> = scenario.lab.relays().iter().flat_map(|relay| relay.heard(&m1)).collect();
-    heard.retain(|view| view.orders.iter().any(|order| matches!(order.action, Action::Run { .. })));
+    let mut orders: Vec<_> = scenario.lab.relays().iter().flat_map(|relay| relay.orders(&m1)).collect();
+    orders.retain(|view| view.orders.iter().any(|order| matches!(order.action, Action::Run { .. })));
     let is_old = |order: &Order| order.token.0 == old.token;
-    assert!(heard.iter().all(|view| view.orders.iter().all(is_old)), "{heard:?}");
-    assert!(!heard.is_empty(), "the old order did not pass here");
+    assert!(orders.iter().all(|view| view.orders.iter().all(is_old)), "{orders:?}");
+    assert!(!orders.is_empty(), "the old order did not pass here");
     for relay in scenario.lab.relays() {
-        relay.hear(&m1, heard.clone());
+        relay.add_orders(&m1, orders.clone());
         relay.pass_frames(Frames::OldOrders);
     }
     let replayed = |lab: &Lab| lab.relays().iter().map(|relay| relay.replayed(&m1)).sum::<usize>();
@@ -53,11 +53,11 @@ async fn old_orders_start_nothing_again() {
     // As after a reboot. Otherwise its own proof that this instance is dead would be enough.
     fs::remove_dir_all(scenario.path("run/m1")).expect("removed");
     scenario.lab.start_machine(0);
-    let told = boot_ns();
-    let often = async |lab: &Lab| (replayed(lab) >= 3 * heard.len()).then_some(());
-    scenario.lab.until_some("the old orders are told again and again", often).await;
-    scenario.lives_beyond(&new, told + LONG).await;
-    println!("{} old answers, of {} views", replayed(&scenario.lab), heard.len());
+    let replay_start = boot_ns();
+    let replayed_enough = async |lab: &Lab| (replayed(lab) >= 3 * orders.len()).then_some(());
+    scenario.lab.until_some("the old orders are replayed repeatedly", replayed_enough).await;
+    scenario.until_runs_past(&new, replay_start + LONG).await;
+    println!("{} old responses, of {} views", replayed(&scenario.lab), orders.len());
     assert_eq!(scenario.stamps.exclusive().len(), 2, "an old order started something");
     assert_eq!(scenario.machine().await, 1);
 
@@ -67,7 +67,7 @@ async fn old_orders_start_nothing_again() {
     assert_eq!(scenario.operate(&["server", "move", NAME, "--to", "m1"]), 0);
     let third = scenario.next_instance(new.token).await;
     assert_eq!(scenario.machine().await, 0);
-    scenario.lives_beyond(&third, third.first + TTL.as_nanos() as u64).await;
+    scenario.until_runs_past(&third, third.first + TTL.as_nanos() as u64).await;
     assert_eq!(scenario.stamps.exclusive().len(), 3);
 }
 
@@ -105,9 +105,9 @@ async fn duplicated_messages_take_effect_once() {
     let sixth = scenario.next_instance(fifth.token).await;
     scenario.lab.start_machine(0);
     all_are_connected(&scenario.lab).await;
-    scenario.lives_beyond(&sixth, sixth.first + TTL.as_nanos() as u64).await;
-    let lives = scenario.stamps.exclusive();
-    assert_eq!(lives.len(), 6, "{lives:?}");
+    scenario.until_runs_past(&sixth, sixth.first + TTL.as_nanos() as u64).await;
+    let instances = scenario.stamps.exclusive();
+    assert_eq!(instances.len(), 6, "{instances:?}");
     let server = scenario.phase("running").await;
     assert_eq!(server["token"].as_str().and_then(|token| token.parse().ok()), Some(sixth.token));
 }
@@ -131,18 +131,18 @@ mod timed {
             scenario.apply(&["--ignore-term"], CANDIDATES);
             let moves = |to: &str| scenario.lab.cli(&["server", "move", NAME, "--to", to, "--yes", "--no-wait"]);
             assert!(moves("m1").status.success());
-            let given = async |lab: &Lab| {
+            let granted = async |lab: &Lab| {
                 let server: Value = lab.get(&format!("/v1/servers/{NAME}")).await?;
                 (server["machine"] == "m1").then(|| server["token"].as_str()?.parse::<u64>().ok())?
             };
-            let token = scenario.lab.until_some("it is given to the machine behind the relays", given).await;
-            let back = format!("m{}", before + 1);
-            assert!(moves(&back).status.success());
+            let token = scenario.lab.until_some("it is given to the machine behind the relays", granted).await;
+            let origin = format!("m{}", before + 1);
+            assert!(moves(&origin).status.success());
             last = scenario.next_instance(last.token.max(token)).await;
             // All messages in flight arrive.
-            scenario.lives_beyond(&last, last.first + TTL.as_nanos() as u64).await;
-            let lives = scenario.stamps.exclusive();
-            let started = lives.iter().any(|life| life.token == token);
+            scenario.until_runs_past(&last, last.first + TTL.as_nanos() as u64).await;
+            let instances = scenario.stamps.exclusive();
+            let started = instances.iter().any(|instance| instance.token == token);
             println!("round {round}: token {token} {}", if started { "was executed" } else { "was overtaken" });
             overtaken += u32::from(!started);
             if overtaken > 0 && !is_slow_run() {

@@ -32,13 +32,13 @@ impl Run {
     }
 
     fn with_ttl(lab: &Lab, ttl: &str, flags: &[&str], command: &[&str]) -> Self {
-        let words = [&["run", "--lease", "batch/nightly", "--ttl", ttl], flags, &["--"], command].concat();
-        let mut run = lab.command(&words);
+        let args = [&["run", "--lease", "batch/nightly", "--ttl", ttl], flags, &["--"], command].concat();
+        let mut run = lab.command(&args);
         Self(run.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts"))
     }
 
-    fn signal(&self, what: Signal) {
-        signal(self.0.id(), what);
+    fn signal(&self, sig: Signal) {
+        signal(self.0.id(), sig);
     }
 
     async fn ended(&mut self) -> ExitStatus {
@@ -63,28 +63,28 @@ async fn lab(plan: Plan) -> (Lab, Stamps) {
 }
 
 /// Waits until this many processes write timestamps under a token greater than this one. Returns the token.
-async fn stamped(stamps: &Stamps, beyond: u64, processes: usize) -> u64 {
+async fn stamped(stamps: &Stamps, after_token: u64, processes: usize) -> u64 {
     let mut token = 0;
     eventually("the command stamps", || {
-        let life = stamps.after(beyond).filter(|life| life.processes >= processes);
-        token = life.as_ref().map_or(0, |life| life.token);
-        std::future::ready(life.is_some())
+        let instance = stamps.after(after_token).filter(|instance| instance.processes >= processes);
+        token = instance.as_ref().map_or(0, |instance| instance.token);
+        std::future::ready(instance.is_some())
     })
     .await;
     token
 }
 
 /// Waits until the lease has a waiter.
-async fn waited_for(lab: &Lab) {
+async fn until_has_waiter(lab: &Lab) {
     let waiting = async |lab: &Lab| {
         let lease: serde_json::Value = lab.get("/v1/leases/batch%2Fnightly").await?;
         lease["waiting"].as_array().map(Vec::len)
     };
-    lab.until("somebody waits for the lease", waiting, 1).await;
+    lab.until("the lease has a waiter", waiting, 1).await;
 }
 
 #[tokio::test]
-async fn its_exit_code_is_the_commands_or_says_why_there_was_none() {
+async fn run_exits_with_the_code_of_its_command_or_of_its_own_failure() {
     let (lab, stamps) = lab(Plan { voters: 1, ..Plan::default() }).await;
     // Repeated, because the end of a short command may be reported together with its start.
     for code in (0..12).chain([120]) {
@@ -106,7 +106,7 @@ async fn its_exit_code_is_the_commands_or_says_why_there_was_none() {
     assert!(String::from_utf8_lossy(&refused.stderr).contains("LW0202"), "{refused:?}");
 
     let mut second = Run::start(&lab, &["--wait", "1h"], &[victim(), "stamp", &file, "--for", "50"]);
-    waited_for(&lab).await;
+    until_has_waiter(&lab).await;
     std::fs::write(format!("{file}.go"), "").expect("written");
     assert_eq!(first.code().await, 0);
     assert_eq!(second.code().await, 0);
@@ -115,17 +115,17 @@ async fn its_exit_code_is_the_commands_or_says_why_there_was_none() {
 
 /// A waiter that gave up may be gone before its turn, and must not keep others waiting for its TTL.
 #[tokio::test]
-async fn who_gives_up_waiting_leaves_the_queue() {
+async fn cancelled_waiter_leaves_the_queue() {
     let (lab, stamps) = lab(Plan { voters: 1, ..Plan::default() }).await;
     let file = stamps.path().to_str().expect("text").to_owned();
     let mut holder = Run::start(&lab, &[], &[victim(), "stamp", &file, "--for", "60000"]);
     let token = stamped(&stamps, 0, 1).await;
     let mut late = Run::with_ttl(&lab, "1h", &["--wait", "200ms"], &[victim(), "exit", "0"]);
     assert_eq!(late.code().await, 76);
-    let mut told = Run::with_ttl(&lab, "1h", &["--wait", "1h"], &[victim(), "exit", "0"]);
-    waited_for(&lab).await;
-    told.signal(Signal::TERM);
-    assert_eq!(told.code().await, 143);
+    let mut signalled = Run::with_ttl(&lab, "1h", &["--wait", "1h"], &[victim(), "exit", "0"]);
+    until_has_waiter(&lab).await;
+    signalled.signal(Signal::TERM);
+    assert_eq!(signalled.code().await, 143);
     holder.signal(Signal::TERM);
     holder.ended().await;
     let mut next = Run::with_ttl(&lab, "1h", &["--wait", "1h"], &[victim(), "stamp", &file, "--for", "60000"]);
@@ -159,7 +159,7 @@ mod timed {
     const TTL: Duration = Duration::from_secs(3);
 
     /// Returns whether every process of a command can be killed. Reports a skip if not.
-    fn ends_trees() -> bool {
+    fn can_kill_trees() -> bool {
         let ends = fence::level(true) > FenceLevel::F0;
         if !ends {
             left_out!("this system has no PID namespaces for us, so a daemon can escape");
@@ -169,7 +169,7 @@ mod timed {
 
     #[tokio::test]
     async fn whole_tree_is_dead_before_a_regrant_if_no_voter_responds() {
-        if !ends_trees() {
+        if !can_kill_trees() {
             return;
         }
         let (lab, stamps) = lab(Plan { ttl: TTL, ..Plan::default() }).await;
@@ -182,15 +182,15 @@ mod timed {
         // Every acknowledged renewal was sent before now.
         let stopped = boot_ns();
         assert_eq!(run.code().await, 75, "the lease is lost");
-        let life = stamps.newest().expect("it lived");
-        let outlived = Duration::from_nanos(life.last.saturating_sub(stopped));
+        let instance = stamps.newest().expect("an instance ran");
+        let outlived = Duration::from_nanos(instance.last.saturating_sub(stopped));
         println!("voters stopped: the last process executed until {outlived:?} after; {TTL:?} are allowed");
         assert!(outlived < TTL);
     }
 
     /// Sends this signal to a `leaseward run`, and checks the outcome.
-    async fn after_the_guard_is(what: Signal) {
-        if !ends_trees() {
+    async fn check_signalled_guard(sig: Signal) {
+        if !can_kill_trees() {
             return;
         }
         let (lab, stamps) = lab(Plan { ttl: TTL, ..Plan::default() }).await;
@@ -198,17 +198,17 @@ mod timed {
         let mut first = Run::start(&lab, &[], &[victim(), "stamp", &file, "--ignore-term", "--daemon"]);
         let token = stamped(&stamps, 0, 2).await;
         let mut second = Run::start(&lab, &["--wait", "30s"], &[victim(), "stamp", &file, "--for", "300"]);
-        waited_for(&lab).await;
+        until_has_waiter(&lab).await;
         let hit = boot_ns();
-        first.signal(what);
+        first.signal(sig);
         stamped(&stamps, token, 1).await;
         assert_eq!(second.code().await, 0);
-        let lives = stamps.exclusive();
-        assert_eq!(lives.len(), 2, "{lives:?}");
-        let waited = Duration::from_nanos(lives[1].first - hit);
-        println!("run got {what:?}: the next one runs after {waited:?}");
+        let instances = stamps.exclusive();
+        assert_eq!(instances.len(), 2, "{instances:?}");
+        let waited = Duration::from_nanos(instances[1].first - hit);
+        println!("run got {sig:?}: the next one runs after {waited:?}");
         assert!(waited < TTL + Duration::from_secs(2), "{waited:?}");
-        if what == Signal::STOP {
+        if sig == Signal::STOP {
             first.signal(Signal::CONT);
             assert_eq!(first.code().await, 75, "it wakes up and knows that its lease is lost");
         }
@@ -216,11 +216,11 @@ mod timed {
 
     #[tokio::test]
     async fn a_killed_run_leaves_nothing_that_executes_under_the_next_token() {
-        after_the_guard_is(Signal::KILL).await;
+        check_signalled_guard(Signal::KILL).await;
     }
 
     #[tokio::test]
     async fn a_stopped_run_leaves_nothing_that_executes_under_the_next_token() {
-        after_the_guard_is(Signal::STOP).await;
+        check_signalled_guard(Signal::STOP).await;
     }
 }

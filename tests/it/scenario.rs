@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use leaseward_test_support::left_out;
 use leaseward_test_support::tolerated::TTL_MIN;
-use leaseward_tests::stamps::{Life, Stamps, boot_ns};
+use leaseward_tests::stamps::{Instance, Stamps, boot_ns};
 use leaseward_tests::{Lab, Plan};
 use serde_json::Value;
 
@@ -85,11 +85,11 @@ impl Scenario {
 
     /// Returns the server once it has this phase.
     pub(crate) async fn phase(&self, phase: &str) -> Value {
-        let look = async |lab: &Lab| {
+        let poll = async |lab: &Lab| {
             let server: Value = lab.get(&format!("/v1/servers/{NAME}")).await?;
             (server["phase"] == phase).then_some(server)
         };
-        self.lab.until_some(&format!("the server is {phase}"), look).await
+        self.lab.until_some(&format!("the server is {phase}"), poll).await
     }
 
     /// Returns the machine on which the server runs.
@@ -98,42 +98,42 @@ impl Scenario {
     }
 
     /// Waits for the first instance under a token greater than this one.
-    pub(crate) async fn next_instance(&self, token: u64) -> Life {
-        self.lab.until_some("it lives under a new token", async |_| self.stamps.after(token)).await
+    pub(crate) async fn next_instance(&self, token: u64) -> Instance {
+        self.lab.until_some("an instance runs under a new token", async |_| self.stamps.after(token)).await
     }
 
     /// Waits until the newest instance differs from this one, and returns it.
-    pub(crate) async fn other_instance(&self, than: &Life) -> Life {
-        let newer = async |_: &Lab| self.stamps.newest().filter(|life| life.first > than.first);
-        self.lab.until_some("it lives again", newer).await
+    pub(crate) async fn other_instance(&self, than: &Instance) -> Instance {
+        let newer = async |_: &Lab| self.stamps.newest().filter(|instance| instance.first > than.first);
+        self.lab.until_some("another instance runs", newer).await
     }
 
     /// Waits until this instance's last timestamp is later than `at`.
-    pub(crate) async fn lives_beyond(&self, life: &Life, at: u64) {
-        let beyond = async |_: &Lab| {
+    pub(crate) async fn until_runs_past(&self, instance: &Instance, at: u64) {
+        let has_later_stamp = async |_: &Lab| {
             // Reading the stamps is expensive.
             (boot_ns() > at).then_some(())?;
-            let now = self.stamps.lives().into_iter().find(|known| known.first == life.first)?;
+            let now = self.stamps.instances().into_iter().find(|candidate| candidate.first == instance.first)?;
             (now.last > at).then_some(())
         };
-        self.lab.until_some("it lives on", beyond).await;
+        self.lab.until_some("the instance keeps running", has_later_stamp).await;
     }
 
     /// Waits until this instance has executed for another TTL, which needs a renewal after now.
-    pub(crate) async fn outlives_ttl(&self, life: &Life) {
-        self.lives_beyond(life, boot_ns() + self.lab.ttl().as_nanos() as u64).await;
+    pub(crate) async fn outlives_ttl(&self, instance: &Instance) {
+        self.until_runs_past(instance, boot_ns() + self.lab.ttl().as_nanos() as u64).await;
     }
 
     /// Returns the newest instance. A server may be running for a moment before its first timestamp is written.
-    pub(crate) async fn newest(&self) -> Life {
-        self.lab.until_some("it lives", async |_| self.stamps.newest()).await
+    pub(crate) async fn newest(&self) -> Instance {
+        self.lab.until_some("an instance runs", async |_| self.stamps.newest()).await
     }
 
     /// Runs a command of an operator. Returns its exit code.
-    pub(crate) fn operate(&self, words: &[&str]) -> i32 {
-        let output = self.lab.cli(&[words, &["--yes", "--timeout", "30s"]].concat());
+    pub(crate) fn operate(&self, args: &[&str]) -> i32 {
+        let output = self.lab.cli(&[args, &["--yes", "--timeout", "30s"]].concat());
         let code = output.status.code().expect("it is not killed");
-        println!("{words:?}: {code} {}", String::from_utf8_lossy(&output.stderr).trim());
+        println!("{args:?}: {code} {}", String::from_utf8_lossy(&output.stderr).trim());
         code
     }
 }
@@ -147,8 +147,8 @@ pub(crate) fn token_of(server: &Value) -> u64 {
     server["token"].as_str().expect("it has a token").parse().expect("a number")
 }
 
-pub(crate) fn after(what: &str, since: u64, life: &Life, at_most: Duration) {
-    let took = Duration::from_nanos(life.first.saturating_sub(since));
-    println!("{what}: back after {took:?}");
-    assert!(took <= at_most, "{what}: back only after {took:?}; {at_most:?} are allowed");
+pub(crate) fn after(description: &str, since: u64, instance: &Instance, at_most: Duration) {
+    let took = Duration::from_nanos(instance.first.saturating_sub(since));
+    println!("{description}: back after {took:?}");
+    assert!(took <= at_most, "{description}: back only after {took:?}; {at_most:?} are allowed");
 }

@@ -39,7 +39,7 @@ async fn exec_and_reload_run_once_in_the_server_for_operators_only() {
     site.fails(&format!("{exec} --timeout 300ms -- sleep 60"), "was killed");
     site.fails(&format!("{exec} -- /missing"), "/missing");
     site.works(&format!("{exec} -- seq 100000 2>err >out; grep truncated err; grep -x 100000 out"));
-    // The first command spans several polls, and ends only if another one can run beside it.
+    // The first command spans several polls, and ends only if another one can run concurrently.
     site.works(&format!(
         "{exec} -- sh -c 'echo x >>runs; until test -e go; do sleep 0.1; done' &
          {exec} -- sh -c 'sleep 2.5; touch go'; wait $!"
@@ -147,8 +147,9 @@ async fn config_reaches_nginx_and_its_standby() {
     site.join("m2", "member").await;
     let port = free_port();
     let put = |text: &str| {
-        let paths =
-            ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"].map(|of| format!("{of}_temp_path tmp;")).concat();
+        let paths = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
+            .map(|module| format!("{module}_temp_path tmp;"))
+            .concat();
         format!(
             "leaseward config put app nginx.conf --text 'pid nginx.pid; error_log stderr; daemon off; events {{}}
              http {{ {paths} access_log off; server {{ listen 127.0.0.1:{port}; return 200 {text}; }} }}'"
@@ -162,10 +163,10 @@ async fn config_reaches_nginx_and_its_standby() {
     site.works(&format!("leaseward config policy app reload.server=web; {APPLY} --no-wait; {}", put("first")));
     site.until(&serves("first")).await;
     let command = r#"'reload.command=["nginx","-e","stderr","-p",".","-c","{tree}/nginx.conf","-s","reload"]'"#;
-    for (text, how) in
+    for (text, reload_setting) in
         [("own", ""), ("signal", "reload.signal=HUP"), ("command", command), ("restart", "reload.restart=true")]
     {
-        site.works(&format!("leaseward config policy app reload= reload.server=web {how}; {}", put(text)));
+        site.works(&format!("leaseward config policy app reload= reload.server=web {reload_setting}; {}", put(text)));
         site.until(&serves(text)).await;
         if matches!(text, "command" | "restart") {
             site.fails(&put("too many words"), "LW0817");
@@ -216,8 +217,8 @@ async fn risky_specs_and_policies_are_pointed_out() {
         site.fails(&format!("{policy} {keys}"), text);
     }
     let warns = |line: &str, text: &str| {
-        let said = site.works(&format!("{line} 2>&1 || true"));
-        assert!(said.contains(text), "{line}: {said}");
+        let output = site.works(&format!("{line} 2>&1 || true"));
+        assert!(output.contains(text), "{line}: {output}");
     };
     define(&site, "sudo systemctl start web", "");
     warns(&format!("{APPLY} --dry-run"), "uses systemctl");

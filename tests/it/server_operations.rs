@@ -16,18 +16,18 @@ fn text(output: &Output) -> String {
 }
 
 impl Scenario {
-    fn says(&self, words: &[&str]) -> Value {
-        let output = self.lab.cli(&[words, &["-o", "json"]].concat());
-        assert!(output.status.success(), "{words:?}: {}", text(&output));
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{words:?}: {error}: {}", text(&output)))
+    fn cli_json(&self, args: &[&str]) -> Value {
+        let output = self.lab.cli(&[args, &["-o", "json"]].concat());
+        assert!(output.status.success(), "{args:?}: {}", text(&output));
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|error| panic!("{args:?}: {error}: {}", text(&output)))
     }
 
     async fn on(&self, machine: usize) {
-        let there = async |_: &_| {
+        let runs_on_machine = async |_: &_| {
             let server = self.server().await;
             (server["phase"] == "running" && machine_of(&server) == machine).then_some(())
         };
-        self.lab.until_some(&format!("the server runs on m{}", machine + 1), there).await;
+        self.lab.until_some(&format!("the server runs on m{}", machine + 1), runs_on_machine).await;
     }
 }
 
@@ -52,13 +52,13 @@ async fn a_drained_machine_is_empty_and_serves_again_when_it_is_back(scenario: &
     assert_eq!(scenario.operate(&["server", "apply", "-f", other.to_str().expect("text")]), 0);
     scenario.on(0).await;
 
-    let ahead = scenario.says(&["machine", "drain", "m1", "-m", "firmware", "--dry-run"]);
+    let ahead = scenario.cli_json(&["machine", "drain", "m1", "-m", "firmware", "--dry-run"]);
     let names: Vec<_> = ahead["servers"].as_array().expect("a list").iter().map(|one| one["server"].clone()).collect();
     assert_eq!(names, ["other", NAME], "{ahead}");
     assert_eq!(scenario.server().await["machine"], "m1", "nothing was done yet");
 
     assert_eq!(scenario.operate(&["machine", "drain", "m1", "-m", "firmware"]), 0);
-    let machine: Value = scenario.says(&["machine", "get", "m1"]);
+    let machine: Value = scenario.cli_json(&["machine", "get", "m1"]);
     assert_eq!(machine["servers"], Value::Array(Vec::new()), "the command ends when the machine is empty");
     assert_ne!(machine_of(&scenario.server().await), 0);
     assert_eq!(scenario.operate(&["server", "failback", NAME]), 0, "the next best candidate is where it is");
@@ -80,7 +80,7 @@ async fn restart_starts_a_new_instance_under_a_new_token_on_the_same_machine(sce
 }
 
 #[tokio::test]
-async fn what_cannot_run_where_it_is_moved_goes_back() {
+async fn failed_move_returns_the_server_to_its_origin() {
     let Some(scenario) = Scenario::planned(one_voter()).await else { return };
     let settings = format!(
         "{EVERYWHERE}\nhooks.pre_start.command = [\"/bin/sh\", \"-c\", \"test $LEASEWARD_MACHINE != m2 || exit 1\"]\n\
@@ -96,7 +96,7 @@ async fn what_cannot_run_where_it_is_moved_goes_back() {
 }
 
 #[tokio::test]
-async fn what_an_earlier_run_left_on_a_machine_sends_a_server_back() {
+async fn leftovers_of_an_earlier_run_revert_a_move() {
     let Some(scenario) = Scenario::planned(one_voter()).await else { return };
     let settings = format!(
         "{EVERYWHERE}\nstart_timeout = \"5s\"\n\
@@ -106,21 +106,21 @@ async fn what_an_earlier_run_left_on_a_machine_sends_a_server_back() {
     scenario.on(0).await;
     // Long enough for its session to end: the failover does not wait for the hook.
     scenario.lab.signal_agent(0, rustix::process::Signal::STOP);
-    let elsewhere = async |_: &_| (machine_of(&scenario.server().await) != 0).then_some(());
-    scenario.lab.until_some("the server is elsewhere", elsewhere).await;
-    let refuge = machine_of(&scenario.phase("running").await);
+    let has_moved = async |_: &_| (machine_of(&scenario.server().await) != 0).then_some(());
+    scenario.lab.until_some("the server is elsewhere", has_moved).await;
+    let fallback = machine_of(&scenario.phase("running").await);
     scenario.lab.signal_agent(0, rustix::process::Signal::CONT);
-    let back = async |_: &_| (scenario.says(&["machine", "get", "m1"])["connected"] == true).then_some(());
-    scenario.lab.until_some("m1 is back", back).await;
+    let reconnected = async |_: &_| (scenario.cli_json(&["machine", "get", "m1"])["connected"] == true).then_some(());
+    scenario.lab.until_some("m1 is back", reconnected).await;
 
     assert_ne!(scenario.operate(&["server", "move", NAME, "--to", "m1"]), 0, "the operation fails");
-    scenario.on(refuge).await;
+    scenario.on(fallback).await;
     scenario.stamps.exclusive();
 }
 
 /// A hook that requests a later retry is not run again at once, because each attempt is a visible event.
 #[tokio::test]
-async fn a_start_that_is_to_be_tried_later_is_tried_later() {
+async fn deferred_start_is_retried() {
     const TRIES: usize = 4;
     let Some(scenario) = Scenario::planned(one_voter()).await else { return };
     let tries = scenario.path("tries");
@@ -134,7 +134,7 @@ async fn a_start_that_is_to_be_tried_later_is_tried_later() {
 }
 
 #[tokio::test]
-async fn in_maintenance_a_lost_machine_waits_and_the_end_comes_by_itself() {
+async fn maintenance_defers_failover_until_it_expires() {
     let Some(mut scenario) = Scenario::start_on(one_voter(), &[], EVERYWHERE).await else { return };
     scenario.on(0).await;
     let old = scenario.newest().await;
@@ -145,18 +145,18 @@ async fn in_maintenance_a_lost_machine_waits_and_the_end_comes_by_itself() {
         let explained: Value = scenario.lab.get(&format!("/v1/explain/server/{NAME}")).await?;
         explained["because"].to_string().contains("the server is paused until").then_some(())
     };
-    scenario.lab.until_some("it says why it waits", waiting).await;
+    scenario.lab.until_some("the reason for the wait is shown", waiting).await;
 
-    let (lasting, begun) = (Duration::from_secs(2), Instant::now());
+    let (duration, begun) = (Duration::from_secs(2), Instant::now());
     assert_eq!(scenario.operate(&["maintenance", "on", "-m", "nearly done", "--for", "2s"]), 0);
     let new = scenario.next_instance(old.token).await;
-    assert!(begun.elapsed() >= lasting, "it was placed {:?} after maintenance was shortened", begun.elapsed());
+    assert!(begun.elapsed() >= duration, "it was placed {:?} after maintenance was shortened", begun.elapsed());
     assert!(new.token > old.token);
     assert_eq!(scenario.stamps.exclusive().len(), 2);
 }
 
 #[tokio::test]
-async fn a_vouched_death_ends_the_wait_for_a_proof() {
+async fn confirm_dead_ends_the_wait_for_a_proof() {
     // A grace period of an hour, which the test must not have to wait for.
     let Some(mut scenario) = Scenario::start_on(one_voter(), &[], &format!("{EVERYWHERE}\ngrace = \"1h\"")).await
     else {
@@ -164,7 +164,7 @@ async fn a_vouched_death_ends_the_wait_for_a_proof() {
     };
     scenario.on(0).await;
     let old = scenario.newest().await;
-    let ahead = scenario.says(&["whatif", "machine", "m1", "down"]);
+    let ahead = scenario.cli_json(&["whatif", "machine", "m1", "down"]);
     assert_eq!(ahead["servers"][0]["to"], "m2", "{ahead}");
     assert_ne!(scenario.operate(&["machine", "confirm-dead", "m1", "--confirm", "m1"]), 0, "it is connected");
     scenario.lab.kill_machine(0);
@@ -178,18 +178,18 @@ async fn a_vouched_death_ends_the_wait_for_a_proof() {
 }
 
 #[tokio::test]
-async fn a_paused_server_is_left_as_it_is() {
+async fn paused_server_is_not_touched() {
     let Some(scenario) = Scenario::start_on(one_voter(), &[], EVERYWHERE).await else { return };
     scenario.on(0).await;
     let old = scenario.newest().await;
     assert_eq!(scenario.operate(&["server", "pause", NAME, "-m", "surgery"]), 0);
     let pid = scenario.server().await["pid"].as_u64().expect("it runs");
-    let knows = async |_: &_| {
+    let is_logged = async |_: &_| {
         let log = std::fs::read_to_string(scenario.path("log/m1.log")).ok()?;
         (log.contains("leaving paused servers unchanged") && scenario.server().await["paused"]["reason"] == "surgery")
             .then_some(())
     };
-    scenario.lab.until_some("it is paused", knows).await;
+    scenario.lab.until_some("it is paused", is_logged).await;
     assert_eq!(scenario.operate(&["machine", "drain", "m1", "-m", "x", "--no-wait"]), 0);
     leaseward_tests::signal(u32::try_from(pid).expect("a pid"), rustix::process::Signal::KILL);
     scenario.phase("unplaced").await;
@@ -209,10 +209,10 @@ async fn a_paused_server_is_left_as_it_is() {
 #[tokio::test]
 async fn fence_hook_proves_a_death_that_nothing_else_can() {
     let Some(mut scenario) = Scenario::planned(one_voter()).await else { return };
-    let (switch, told, hook) = (scenario.path("off"), scenario.path("told"), scenario.path("fence.sh"));
+    let (switch, hook_log, hook) = (scenario.path("off"), scenario.path("told"), scenario.path("fence.sh"));
     let script = format!(
-        "#!/bin/sh\nenv | grep ^LEASEWARD_ | sort > {told}.new\nmv {told}.new {told}\ntest -e {switch}\n",
-        told = told.display(),
+        "#!/bin/sh\nenv | grep ^LEASEWARD_ | sort > {hook_log}.new\nmv {hook_log}.new {hook_log}\ntest -e {switch}\n",
+        hook_log = hook_log.display(),
         switch = switch.display()
     );
     std::fs::write(&hook, script).expect("written");
@@ -223,14 +223,15 @@ async fn fence_hook_proves_a_death_that_nothing_else_can() {
     scenario.on(0).await;
     let old = scenario.newest().await;
     scenario.lab.kill_machine(0);
-    let said = scenario.lab.until_some("the hook is run", async |_: &_| std::fs::read_to_string(&told).ok()).await;
+    let hook_output =
+        scenario.lab.until_some("the hook is run", async |_: &_| std::fs::read_to_string(&hook_log).ok()).await;
     for line in [
         format!("LEASEWARD_SERVER={NAME}"),
         "LEASEWARD_MACHINE=m1".into(),
         "LEASEWARD_STEP=fence".into(),
         format!("LEASEWARD_TOKEN={}", old.token),
     ] {
-        assert!(said.lines().any(|said| *said == line), "{line} is not in {said}");
+        assert!(hook_output.lines().any(|hook_output| *hook_output == line), "{line} is not in {hook_output}");
     }
     assert_eq!(scenario.server().await["phase"], "fencing", "a hook that fails proves nothing");
     std::fs::write(&switch, b"").expect("written");
@@ -246,7 +247,7 @@ mod timed {
     use super::*;
 
     #[tokio::test]
-    async fn it_returns_by_itself_and_its_history_tells_all_of_it() {
+    async fn server_fails_back_and_its_history_shows_every_phase() {
         let Some(mut scenario) =
             Scenario::start_on(one_voter().short_ttl(), &[], &format!("{EVERYWHERE}\nfailback = \"auto-after 2s\""))
                 .await
@@ -260,7 +261,7 @@ mod timed {
         let begun = Instant::now();
         scenario.on(0).await;
         assert!(begun.elapsed() >= Duration::from_secs(2), "back after {:?}", begun.elapsed());
-        let history = scenario.says(&["server", "history", NAME]);
+        let history = scenario.cli_json(&["server", "history", NAME]);
         let items = history["items"].as_array().expect("a list");
         let causes: Vec<_> = items.iter().map(|item| item["cause"].as_str().unwrap_or_default()).collect();
         assert_eq!(causes, ["machine_lost", "failed_back"], "{history}");
@@ -270,8 +271,8 @@ mod timed {
             .iter()
             .map(|phase| phase["name"].as_str().unwrap())
             .collect();
-        let told = ["last_renewal", "suspect", "expired", "fenced", "decided", "exec", "ready"];
-        assert!(told.iter().all(|name| phases.contains(name)), "{phases:?}");
+        let expected_phases = ["last_renewal", "suspect", "expired", "fenced", "decided", "exec", "ready"];
+        assert!(expected_phases.iter().all(|name| phases.contains(name)), "{phases:?}");
         // It was placed within the computed bound, plus the time of a commit.
         let ms = |key: &str| {
             let text = items[0][key].as_str().unwrap_or_else(|| panic!("{key}: {}", items[0]));
@@ -281,7 +282,7 @@ mod timed {
             )
         };
         let (took, bound) = (ms("took"), ms("bound"));
-        println!("placed {took} ms after the last sign of life, {bound} ms by the rules");
+        println!("placed {took} ms after the last renewal, {bound} ms by the rules");
         assert!(took <= bound + 1_000, "{took} ms; {bound} ms by the rules");
         assert_eq!(scenario.stamps.exclusive().len(), 3);
     }

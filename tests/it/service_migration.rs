@@ -12,27 +12,28 @@ use crate::backends::on_both_backends;
 const EXAMPLE: &str = include_str!("../../config/examples/queue.toml");
 
 /// The servers `a` on m1 and `b` on m2, and the service `queue`. Its commands also run the file `STEP-SERVER`.
-struct Scene {
+struct Fixture {
     lab: Lab,
     stamps: Stamps,
 }
 
-impl Scene {
+impl Fixture {
     async fn start(ttl_seconds: u64, policy: &str) -> Self {
         Self::start_on(Plan { voters: 1, ..Plan::default() }, ttl_seconds, policy).await
     }
 
     async fn start_on(base: Plan, ttl_seconds: u64, policy: &str) -> Self {
         let lab = Lab::start(Plan { machines: 2, ttl: Duration::from_secs(ttl_seconds), ..base }).await;
-        let scene = Self { stamps: Stamps::at(&lab.dir().join("stamps")), lab };
+        let fixture = Self { stamps: Stamps::at(&lab.dir().join("stamps")), lab };
         for (name, machine) in [("a", "m1"), ("b", "m2")] {
-            let place = format!("candidates = ['{machine}']\ncwd = {:?}", scene.lab.dir());
-            scene.write(&format!("{name}.toml"), &format!("command = ['sleep', '600']\ngrace = '500ms'\n{place}"));
-            scene.works(&format!("server apply -f {name}.toml"));
+            let placement = format!("candidates = ['{machine}']\ncwd = {:?}", fixture.lab.dir());
+            fixture
+                .write(&format!("{name}.toml"), &format!("command = ['sleep', '600']\ngrace = '500ms'\n{placement}"));
+            fixture.works(&format!("server apply -f {name}.toml"));
         }
-        scene.apply(&format!("candidates = ['a', 'b']\npolicy = '{policy}'"));
-        scene.active_on("a", 0).await;
-        scene
+        fixture.apply(&format!("candidates = ['a', 'b']\npolicy = '{policy}'"));
+        fixture.active_on("a", 0).await;
+        fixture
     }
 
     fn write(&self, file: &str, text: &str) {
@@ -52,8 +53,8 @@ impl Scene {
     }
 
     fn output(&self, line: &str) -> std::process::Output {
-        let words: Vec<_> = ["--yes"].into_iter().chain(line.split(' ')).collect();
-        self.lab.command(&words).current_dir(self.lab.dir()).output().expect("it starts")
+        let args: Vec<_> = ["--yes"].into_iter().chain(line.split(' ')).collect();
+        self.lab.command(&args).current_dir(self.lab.dir()).output().expect("it starts")
     }
 
     /// Returns the standard error of a command.
@@ -73,7 +74,7 @@ impl Scene {
     }
 
     async fn until(&self, line: &str, text: &str) {
-        self.lab.until_some(text, async |_| self.run(line).ok().filter(|shown| shown.contains(text))).await;
+        self.lab.until_some(text, async |_| self.run(line).ok().filter(|service| service.contains(text))).await;
     }
 
     /// `status` fails while the cluster is degraded.
@@ -86,9 +87,9 @@ impl Scene {
     async fn active_on(&self, server: &str, after: u64) -> u64 {
         let status = format!("active on {server}");
         let token = async |_: &Lab| {
-            let shown: serde_json::Value = serde_json::from_str(&self.run("service get queue -o json").ok()?).ok()?;
-            let token = shown["token"].as_str()?.parse().ok()?;
-            (shown["status"] == status && token > after && self.stamps.tail()?.0 == token).then_some(token)
+            let service: serde_json::Value = serde_json::from_str(&self.run("service get queue -o json").ok()?).ok()?;
+            let token = service["token"].as_str()?.parse().ok()?;
+            (service["status"] == status && token > after && self.stamps.tail()?.0 == token).then_some(token)
         };
         let token = self.lab.until_some(&status, token).await;
         self.stamps.exclusive();
@@ -102,123 +103,126 @@ impl Scene {
 
 on_both_backends!(service_moves_changes_and_is_removed_without_disturbing_its_hosts, slow_on_postgres);
 async fn service_moves_changes_and_is_removed_without_disturbing_its_hosts(base: Plan) {
-    let scene = Scene::start_on(base, 10, "exactly-once").await;
-    let hosts = scene.host_tokens();
+    let fixture = Fixture::start_on(base, 10, "exactly-once").await;
+    let hosts = fixture.host_tokens();
     for line in ["service move queue --to b --dry-run", "server stop a --dry-run", "whatif machine m1 down"] {
-        assert!(scene.works(line).contains("service queue would move from a to b"), "{line}");
+        assert!(fixture.works(line).contains("service queue would move from a to b"), "{line}");
     }
-    scene.write("deactivate-a", "sleep 0.3");
-    scene.works("service move queue --to b");
-    let token = scene.active_on("b", 0).await;
-    assert!(scene.run("service move queue --to c").expect_err("refused").contains("not a candidate"));
-    assert!(scene.run("lease revoke service/queue").expect_err("refused").contains("belongs to the service"));
+    fixture.write("deactivate-a", "sleep 0.3");
+    fixture.works("service move queue --to b");
+    let token = fixture.active_on("b", 0).await;
+    assert!(fixture.run("service move queue --to c").expect_err("refused").contains("not a candidate"));
+    assert!(fixture.run("lease revoke service/queue").expect_err("refused").contains("belongs to the service"));
 
-    scene.apply("candidates = ['a', 'b']\ndeactivate_timeout = '1m'");
-    assert_eq!(scene.active_on("b", 0).await, token);
-    scene.write("deactivate-b", "echo \"[$MODE]\" >>modes");
-    scene.apply("candidates = ['a', 'b']\nenv.MODE = 'new'");
-    scene.active_on("b", token).await;
-    assert!(scene.run("server rm b").expect_err("refused").contains("service/queue names it"));
-    scene.apply("candidates = ['a']");
-    scene.active_on("a", token).await;
-    assert_eq!(fs::read_to_string(scene.lab.dir().join("modes")).expect("readable"), "[]\n[new]\n");
-    assert_eq!(scene.host_tokens(), hosts);
-    scene.works("server stop b");
-    scene.works("server rm b");
+    fixture.apply("candidates = ['a', 'b']\ndeactivate_timeout = '1m'");
+    assert_eq!(fixture.active_on("b", 0).await, token);
+    fixture.write("deactivate-b", "echo \"[$MODE]\" >>modes");
+    fixture.apply("candidates = ['a', 'b']\nenv.MODE = 'new'");
+    fixture.active_on("b", token).await;
+    assert!(fixture.run("server rm b").expect_err("refused").contains("service/queue names it"));
+    fixture.apply("candidates = ['a']");
+    fixture.active_on("a", token).await;
+    assert_eq!(fs::read_to_string(fixture.lab.dir().join("modes")).expect("readable"), "[]\n[new]\n");
+    assert_eq!(fixture.host_tokens(), hosts);
+    fixture.works("server stop b");
+    fixture.works("server rm b");
 
-    scene.works("service rm queue");
-    scene.works("server exec a -- flock -n a true");
-    assert!(scene.works("service history queue").ends_with("queue: removed"));
-    scene.works("lease acquire service/queue");
+    fixture.works("service rm queue");
+    fixture.works("server exec a -- flock -n a true");
+    assert!(fixture.works("service history queue").ends_with("queue: removed"));
+    fixture.works("lease acquire service/queue");
 }
 
 #[tokio::test]
 async fn policy_decides_whether_a_stop_or_a_dead_machine_moves_the_service() {
-    let mut scene = Scene::start(10, "exactly-once").await;
-    scene.works("server stop a");
-    let mut token = scene.active_on("b", 0).await;
-    scene.works("server start a");
+    let mut fixture = Fixture::start(10, "exactly-once").await;
+    fixture.works("server stop a");
+    let mut token = fixture.active_on("b", 0).await;
+    fixture.works("server start a");
     for policy in ["manual", "failure-recovery"] {
-        scene.apply(&format!("candidates = ['a', 'b']\npolicy = '{policy}'"));
-        scene.works("server stop b");
-        scene.until("service ls", "b is not running, and the policy").await;
-        scene.works("server start b");
-        token = scene.active_on("b", token).await;
+        fixture.apply(&format!("candidates = ['a', 'b']\npolicy = '{policy}'"));
+        fixture.works("server stop b");
+        fixture.until("service ls", "b is not running, and the policy").await;
+        fixture.works("server start b");
+        token = fixture.active_on("b", token).await;
     }
-    scene.lab.kill_machine(1);
-    scene.active_on("a", token).await;
+    fixture.lab.kill_machine(1);
+    fixture.active_on("a", token).await;
 }
 
 #[tokio::test]
 async fn failed_check_or_activate_is_deactivated_and_moves_the_service() {
-    let scene = Scene::start(10, "failure-recovery").await;
-    let hosts = scene.host_tokens();
-    scene.write("check-a", "echo stalled; exit 1");
-    let token = scene.active_on("b", 0).await;
-    scene.until("service history queue", "health check failed: sh: exit 1; output: stalled").await;
-    scene.write("activate-a", "sleep 0.1; exit 3");
-    let error = scene.run("service move queue --to a").unwrap_err();
+    let fixture = Fixture::start(10, "failure-recovery").await;
+    let hosts = fixture.host_tokens();
+    fixture.write("check-a", "echo stalled; exit 1");
+    let token = fixture.active_on("b", 0).await;
+    fixture.until("service history queue", "health check failed: sh: exit 1; output: stalled").await;
+    fixture.write("activate-a", "sleep 0.1; exit 3");
+    let error = fixture.run("service move queue --to a").unwrap_err();
     assert!(error.contains("LW0380") && error.contains("activate failed: sh: exit 3"), "{error}");
-    scene.active_on("b", token).await;
+    fixture.active_on("b", token).await;
 
-    scene.write("typo.toml", "candidates = ['a']\nactivate = ['/missing']\ndeactivate = ['/missing']");
-    assert!(scene.run("service apply -f typo.toml").unwrap_err().contains("cannot run activate"));
-    assert_eq!(scene.host_tokens(), hosts);
+    fixture.write("typo.toml", "candidates = ['a']\nactivate = ['/missing']\ndeactivate = ['/missing']");
+    assert!(fixture.run("service apply -f typo.toml").unwrap_err().contains("cannot run activate"));
+    assert_eq!(fixture.host_tokens(), hosts);
 }
 
 #[tokio::test]
 async fn failed_or_hanging_deactivate_kills_the_host_first() {
-    let scene = Scene::start(10, "manual").await;
-    for (from, to, script, limit, why) in
+    let fixture = Fixture::start(10, "manual").await;
+    for (from, to, script, limit, reason) in
         [("a", "b", "exit 1", "1m", "exit 1"), ("b", "a", "sleep 600", "300ms", "timed out")]
     {
-        scene.apply(&format!("candidates = ['a', 'b']\npolicy = 'manual'\ndeactivate_timeout = '{limit}'"));
-        let hosts = scene.host_tokens();
-        scene.write(&format!("deactivate-{from}"), script);
-        scene.works(&format!("service move queue --to {to}"));
-        scene.active_on(to, 0).await;
-        scene.until("service history queue", &format!("killing {from}: deactivate failed: sh: {why}")).await;
-        scene.until(&format!("server get {from}"), "running").await;
-        assert_ne!(scene.host_tokens(), hosts);
+        fixture.apply(&format!("candidates = ['a', 'b']\npolicy = 'manual'\ndeactivate_timeout = '{limit}'"));
+        let hosts = fixture.host_tokens();
+        fixture.write(&format!("deactivate-{from}"), script);
+        fixture.works(&format!("service move queue --to {to}"));
+        fixture.active_on(to, 0).await;
+        fixture.until("service history queue", &format!("killing {from}: deactivate failed: sh: {reason}")).await;
+        fixture.until(&format!("server get {from}"), "running").await;
+        assert_ne!(fixture.host_tokens(), hosts);
     }
 }
 
 #[tokio::test]
 async fn service_survives_restarts_of_its_host_and_of_the_agent() {
-    let mut scene = Scene::start(20, "exactly-once").await;
-    let (hosts, token) = (scene.host_tokens(), scene.active_on("a", 0).await);
-    leaseward_tests::signal(scene.works("server get a -o field=.pid").parse().unwrap(), rustix::process::Signal::KILL);
-    scene.lab.until("it is activated again", async |_| Some(scene.stamps.lives().len()), 2).await;
-    assert_eq!(scene.active_on("a", 0).await, token);
+    let mut fixture = Fixture::start(20, "exactly-once").await;
+    let (hosts, token) = (fixture.host_tokens(), fixture.active_on("a", 0).await);
+    leaseward_tests::signal(
+        fixture.works("server get a -o field=.pid").parse().unwrap(),
+        rustix::process::Signal::KILL,
+    );
+    fixture.lab.until("it is activated again", async |_| Some(fixture.stamps.instances().len()), 2).await;
+    assert_eq!(fixture.active_on("a", 0).await, token);
 
-    scene.lab.kill_agent(0);
-    scene.write("check-a", "touch checked");
-    scene.lab.start_machine(0);
-    scene.lab.until("the new agent checks it", async |lab| Some(lab.dir().join("checked").exists()), true).await;
-    assert_eq!((scene.active_on("a", 0).await, scene.stamps.lives().len()), (token, 2));
+    fixture.lab.kill_agent(0);
+    fixture.write("check-a", "touch checked");
+    fixture.lab.start_machine(0);
+    fixture.lab.until("the new agent checks it", async |lab| Some(lab.dir().join("checked").exists()), true).await;
+    assert_eq!((fixture.active_on("a", 0).await, fixture.stamps.instances().len()), (token, 2));
 
-    scene.write("activate-b", "sleep 600");
-    scene.works("service move queue --to b --no-wait");
-    scene.lab.until_some("activate runs on b", async |_| scene.stamps.after(token)).await;
-    scene.lab.kill_agent(1);
-    scene.lab.start_machine(1);
-    scene.active_on("a", token).await;
-    scene.until("service history queue", "deactivating on b: the agent restarted during activate").await;
-    assert_eq!(scene.host_tokens(), hosts);
+    fixture.write("activate-b", "sleep 600");
+    fixture.works("service move queue --to b --no-wait");
+    fixture.lab.until_some("activate runs on b", async |_| fixture.stamps.after(token)).await;
+    fixture.lab.kill_agent(1);
+    fixture.lab.start_machine(1);
+    fixture.active_on("a", token).await;
+    fixture.until("service history queue", "deactivating on b: the agent restarted during activate").await;
+    assert_eq!(fixture.host_tokens(), hosts);
 }
 
 #[tokio::test]
 async fn service_that_moved_after_the_backup_is_restored_without_overlap() {
-    let mut scene = Scene::start(10, "manual").await;
-    scene.works("backup create old.lwb");
-    scene.works("service move queue --to b");
-    let token = scene.active_on("b", 0).await;
-    scene.lab.kill_agent(1);
-    scene.lab.kill_voter(0);
-    fs::remove_dir_all(scene.lab.voter_data(0)).unwrap();
-    scene.works("backup restore old.lwb --to n1");
-    scene.lab.start_voter(0);
-    scene.active_on("a", token).await;
+    let mut fixture = Fixture::start(10, "manual").await;
+    fixture.works("backup create old.lwb");
+    fixture.works("service move queue --to b");
+    let token = fixture.active_on("b", 0).await;
+    fixture.lab.kill_agent(1);
+    fixture.lab.kill_voter(0);
+    fs::remove_dir_all(fixture.lab.voter_data(0)).unwrap();
+    fixture.works("backup restore old.lwb --to n1");
+    fixture.lab.start_voter(0);
+    fixture.active_on("a", token).await;
 }
 
 #[tokio::test]
@@ -266,62 +270,62 @@ async fn example_runs_in_a_secure_cluster_that_audits_writes_and_hides_secrets()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn replicas_follow_and_the_highest_position_is_promoted() {
-    let scene = Scene::start(10, "exactly-once").await;
-    let token = scene.active_on("a", 0).await;
-    scene.write("at-a", "1 5");
-    scene.write("at-b", "1 5");
-    scene.write("follow", "echo $LEASEWARD_PRIMARY $LEASEWARD_PRIMARY_ADDRESS $LEASEWARD_TOKEN.; exit 1");
-    scene.apply(
+    let fixture = Fixture::start(10, "exactly-once").await;
+    let token = fixture.active_on("a", 0).await;
+    fixture.write("at-a", "1 5");
+    fixture.write("at-b", "1 5");
+    fixture.write("follow", "echo $LEASEWARD_PRIMARY $LEASEWARD_PRIMARY_ADDRESS $LEASEWARD_TOKEN.; exit 1");
+    fixture.apply(
         "candidates = ['a', 'b']\nfollow = ['sh', 'follow']\nposition = ['sh', '-c', 'cat at-$LEASEWARD_SERVER']",
     );
-    scene.until("explain service/queue", &format!("a 127.0.0.1 {token}.")).await;
-    assert!(scene.run("service move queue --to b").expect_err("refused").contains("does not follow"));
-    scene.write("follow", "test $LEASEWARD_SERVER = b || sleep 600");
-    scene.until("explain service/queue", "follows the primary").await;
-    scene.works("service move queue --to b");
-    let token = scene.active_on("b", token).await;
+    fixture.until("explain service/queue", &format!("a 127.0.0.1 {token}.")).await;
+    assert!(fixture.run("service move queue --to b").expect_err("refused").contains("does not follow"));
+    fixture.write("follow", "test $LEASEWARD_SERVER = b || sleep 600");
+    fixture.until("explain service/queue", "follows the primary").await;
+    fixture.works("service move queue --to b");
+    let token = fixture.active_on("b", token).await;
 
     // The round has to cancel `follow` in a.
-    scene.write("at-a", "0");
-    scene.works("server kill b");
-    scene.until("explain service/queue", "at position 0").await;
-    let advises_force = || scene.run("explain service/queue").expect("explained").contains("--force");
+    fixture.write("at-a", "0");
+    fixture.works("server kill b");
+    fixture.until("explain service/queue", "at position 0").await;
+    let advises_force = || fixture.run("explain service/queue").expect("explained").contains("--force");
     assert!(!advises_force(), "a is empty");
     assert!(
-        scene.warning("service move queue --to a --force --dry-run").contains("loses all data, because a is empty")
+        fixture.warning("service move queue --to a --force --dry-run").contains("loses all data, because a is empty")
     );
-    scene.write("at-a", "1 4");
-    scene.until("explain service/queue", "--to a --force").await;
+    fixture.write("at-a", "1 4");
+    fixture.until("explain service/queue", "--to a --force").await;
 
-    scene.write("at-b", "still loading");
-    scene.works("server start b");
+    fixture.write("at-b", "still loading");
+    fixture.works("server start b");
     assert!(!advises_force(), "b may have more data");
-    scene.works("server kill b");
-    scene.until("explain service/queue", "--to a --force").await;
-    let warning = scene.warning("service move queue --to a --force");
+    fixture.works("server kill b");
+    fixture.until("explain service/queue", "--to a --force").await;
+    let warning = fixture.warning("service move queue --to a --force");
     assert!(warning.contains("loses the writes from position 1:4 to 1:5, and any writes after 1:5 on b"), "{warning}");
-    scene.active_on("a", token).await;
+    fixture.active_on("a", token).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_is_checked_shown_and_repaired() {
-    let scene = Scene::start(10, "exactly-once").await;
-    scene.write("follow", "echo >>follows");
-    scene.write("follow-check", "echo 4321");
-    scene.apply(
+    let fixture = Fixture::start(10, "exactly-once").await;
+    fixture.write("follow", "echo >>follows");
+    fixture.write("follow-check", "echo 4321");
+    fixture.apply(
         "candidates = ['a', 'b']\nfollow = ['sh', 'follow']\nposition = ['echo', '1']\nmax_lag = 1000\n\
          follow_check = { command = ['sh', 'follow-check'], interval = '100ms' }",
     );
-    scene.until("service get queue", "4321").await;
-    scene.until_problem("its lag of 4321 exceeds `max_lag`").await;
+    fixture.until("service get queue", "4321").await;
+    fixture.until_problem("its lag of 4321 exceeds `max_lag`").await;
 
-    scene.write("follow-check", "echo no link to $LEASEWARD_PRIMARY >&2; exit 1");
-    scene.until_problem("no link to a").await;
-    scene.until_problem("queue has no healthy replica").await;
-    let follows = || fs::read_to_string(scene.lab.dir().join("follows")).expect("follow has run").lines().count();
-    scene.lab.until_some("follow runs again", async |_| (follows() > 1).then_some(())).await;
+    fixture.write("follow-check", "echo no link to $LEASEWARD_PRIMARY >&2; exit 1");
+    fixture.until_problem("no link to a").await;
+    fixture.until_problem("queue has no healthy replica").await;
+    let follows = || fs::read_to_string(fixture.lab.dir().join("follows")).expect("follow has run").lines().count();
+    fixture.lab.until_some("follow runs again", async |_| (follows() > 1).then_some(())).await;
 
-    scene.write("follow-check", "echo 987");
-    scene.until("explain service/queue", "follows the primary, with a lag of 987").await;
-    assert!(!scene.works("status").contains("service queue"));
+    fixture.write("follow-check", "echo 987");
+    fixture.until("explain service/queue", "follows the primary, with a lag of 987").await;
+    assert!(!fixture.works("status").contains("service queue"));
 }

@@ -24,23 +24,23 @@ fn apply(hosts: &Hosts, ips: &[&str], more: &str) {
     hosts.must(&["server", "apply", "-f", &file.to_string_lossy()]);
 }
 
-async fn answers_from(hosts: &Hosts, ip: &str, host: &str) {
+async fn until_served_by(hosts: &Hosts, ip: &str, host: &str) {
     let probe = hosts.probe(SocketAddr::new(ip.parse().expect("an address"), 7000));
-    hosts.until(&format!("{host} answers"), async |_| probe.newest(0).is_some_and(|it| it.machine == host)).await;
+    hosts.until(&format!("{host} responds"), async |_| probe.newest(0).is_some_and(|it| it.machine == host)).await;
 }
 
 async fn shows(hosts: &Hosts, command: &str, text: &str) {
-    let words: Vec<_> = command.split(' ').collect();
-    hosts.until(text, async |hosts| String::from_utf8_lossy(&hosts.cli(&words).stdout).contains(text)).await;
+    let args: Vec<_> = command.split(' ').collect();
+    hosts.until(text, async |hosts| String::from_utf8_lossy(&hosts.cli(&args).stdout).contains(text)).await;
 }
 
 #[tokio::test]
 async fn address_leaves_a_failed_link_until_no_machine_is_better() {
     let Some(hosts) = hosts(&[]).await else { return };
     apply(&hosts, &[FLOATING_V6], "");
-    answers_from(&hosts, FLOATING_V6, "h1").await;
+    until_served_by(&hosts, FLOATING_V6, "h1").await;
     hosts.network().ip("h1", "link set eth1 down");
-    answers_from(&hosts, FLOATING_V6, "h2").await;
+    until_served_by(&hosts, FLOATING_V6, "h2").await;
     assert_eq!(hosts.cli(&["status"]).status.code(), Some(1));
     shows(&hosts, "server history web", "from h1 to h2: network lost").await;
     shows(&hosts, "server history web", "h1: eth1 is down").await;
@@ -50,14 +50,14 @@ async fn address_leaves_a_failed_link_until_no_machine_is_better() {
     shows(&hosts, "status", "machine h1: eth1 lost its own address").await;
 
     hosts.network().ip("h2", "link del eth1");
-    answers_from(&hosts, FLOATING_V6, "h3").await;
+    until_served_by(&hosts, FLOATING_V6, "h3").await;
     let before = hosts.phase("web", "running").await;
     hosts.network().set_service_port("h3", "down");
     shows(&hosts, "status", "server web may be unreachable on h3: eth1 has no carrier").await;
     shows(&hosts, "explain server/web", "no machine is better").await;
     shows(&hosts, "explain server/web", "not eligible: eth1 does not exist").await;
     hosts.network().set_service_port("h3", "up");
-    answers_from(&hosts, FLOATING_V6, "h3").await;
+    until_served_by(&hosts, FLOATING_V6, "h3").await;
     assert_eq!(hosts.phase("web", "running").await["token"], before["token"]);
 }
 
@@ -73,19 +73,19 @@ async fn address_follows_its_service_and_takes_it_off_a_failed_link() {
         let command = format!("[{:?}, 'stamp', {:?}, '--greet', '7000']", victim(), hosts.dir().join(name));
         define("server", name, format!("command = {command}\ncandidates = ['{host}']"));
     }
-    let seen = hosts.dir().join("seen");
-    let hook = format!("['sh', '-c', 'grep -cF {FLOATING} /proc/net/fib_trie >>{seen:?}; true']");
+    let output_file = hosts.dir().join("seen");
+    let hook = format!("['sh', '-c', 'grep -cF {FLOATING} /proc/net/fib_trie >>{output_file:?}; true']");
     define("service", "db", format!("candidates = ['a', 'b']\nactivate = {hook}\ndeactivate = {hook}"));
     define("server", "ip", format!("with = 'service/db'\nvips = [{{ ip = '{FLOATING}' }}]"));
-    answers_from(&hosts, FLOATING, "h1").await;
+    until_served_by(&hosts, FLOATING, "h1").await;
     hosts.must(&["service", "move", "db", "--to", "b"]);
-    answers_from(&hosts, FLOATING, "h2").await;
+    until_served_by(&hosts, FLOATING, "h2").await;
     hosts.network().set_service_port("h2", "down");
-    answers_from(&hosts, FLOATING, "h1").await;
+    until_served_by(&hosts, FLOATING, "h1").await;
     shows(&hosts, "server history ip", "from h2 to h1: network lost").await;
     let refusal = hosts.cli(&["service", "move", "db", "--to", "b", "--yes"]).stderr;
     assert!(String::from_utf8_lossy(&refusal).contains("ip cannot run on h2: eth1 has no carrier"));
-    assert_eq!(fs::read_to_string(seen).unwrap(), "0\n".repeat(5), "no command ran beside the address");
+    assert_eq!(fs::read_to_string(output_file).unwrap(), "0\n".repeat(5), "no command ran beside the address");
 }
 
 #[tokio::test]
@@ -104,7 +104,7 @@ async fn gateway_probe_notices_a_dead_path_behind_a_live_carrier() {
     }
     hosts.until("the new agent withdraws the old report", async |hosts| hosts.cli(&["status"]).status.success()).await;
     hosts.network().set_service_port("h1", "nomaster");
-    answers_from(&hosts, FLOATING, "h2").await;
+    until_served_by(&hosts, FLOATING, "h2").await;
     hosts.network().set_service_port("h1", "master br1");
     hosts.network().set_service_port("h2", "nomaster");
     shows(&hosts, "status", "machine h1: eth1 has just recovered").await;

@@ -99,9 +99,9 @@ fn published(lab: &Lab, from: &Path) -> u64 {
 }
 
 /// Runs a command that must succeed. Returns what it prints.
-fn works(lab: &Lab, words: &[&str]) -> Value {
-    let output = lab.cli(&[words, &["-o", "json", "--yes"]].concat());
-    assert!(output.status.success(), "{words:?}: {}", String::from_utf8_lossy(&output.stderr));
+fn works(lab: &Lab, args: &[&str]) -> Value {
+    let output = lab.cli(&[args, &["-o", "json", "--yes"]].concat());
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap_or_default()
 }
 
@@ -110,9 +110,9 @@ fn synced(lab: &Lab) {
 }
 
 fn refused(output: &Output, exit: i32, code: &str) {
-    let said = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(exit), "{said}");
-    assert!(said.contains(code), "{said}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(exit), "{stderr}");
+    assert!(stderr.contains(code), "{stderr}");
 }
 
 /// Returns the versions of the set with their manifests, as one voter knows them.
@@ -127,33 +127,33 @@ async fn history(lab: &Lab, voter: usize, consistency: &str) -> Option<Vec<(u64,
 }
 
 /// Waits until all voters agree on the history. Returns it.
-async fn agreed(lab: &Lab) -> Vec<(u64, String)> {
+async fn agreed_history(lab: &Lab) -> Vec<(u64, String)> {
     let all = async |lab: &Lab| {
-        let truth = history(lab, 0, "linearizable").await?;
+        let reference = history(lab, 0, "linearizable").await?;
         for voter in 1..lab.voter_count() {
-            (history(lab, voter, "stale").await? == truth).then_some(())?;
+            (history(lab, voter, "stale").await? == reference).then_some(())?;
         }
-        Some(truth)
+        Some(reference)
     };
     lab.until_some("all voters have the same versions", all).await
 }
 
-async fn everywhere(lab: &Lab, machines: usize, source: &Path) {
-    let wanted = tree(source);
+async fn until_synced_everywhere(lab: &Lab, machines: usize, source: &Path) {
+    let expected = tree(source);
     for machine in 0..machines {
-        let here = async |lab: &Lab| Some(tree(&lab.set_dir(machine, SET)) == wanted);
-        lab.until(&format!("m{} has exactly the tree", machine + 1), here, true).await;
+        let is_synced = async |lab: &Lab| Some(tree(&lab.set_dir(machine, SET)) == expected);
+        lab.until(&format!("m{} has exactly the tree", machine + 1), is_synced, true).await;
     }
 }
 
-on_both_backends!(what_is_published_is_everywhere_and_can_be_taken_back);
-async fn what_is_published_is_everywhere_and_can_be_taken_back(base: Plan) {
+on_both_backends!(published_version_reaches_every_member_and_can_be_rolled_back);
+async fn published_version_reaches_every_member_and_can_be_rolled_back(base: Plan) {
     let lab = Lab::start(Plan { machines: 2, ..base }).await;
     let first = example(&lab, "one", "limit = 1\n");
     assert_eq!(published(&lab, &first), 1);
     synced(&lab);
     for machine in 0..2 {
-        assert_eq!(tree(&lab.set_dir(machine, SET)), tree(&first), "exactly this, once `wait` says so");
+        assert_eq!(tree(&lab.set_dir(machine, SET)), tree(&first), "exactly these files, once `wait` returns");
     }
 
     let second = example(&lab, "two", "limit = 2\n");
@@ -176,29 +176,29 @@ async fn what_is_published_is_everywhere_and_can_be_taken_back(base: Plan) {
     for machine in 0..2 {
         assert_eq!(tree(&lab.set_dir(machine, SET)), tree(&first), "back to what it was");
     }
-    let versions = agreed(&lab).await;
+    let versions = agreed_history(&lab).await;
     assert_eq!(
         versions.iter().map(|(number, _)| *number).collect::<Vec<_>>(),
         [1, 2, 3],
-        "nobody goes back in numbers"
+        "version numbers never decrease"
     );
     assert_eq!(versions[0].1, versions[2].1);
     assert_eq!(works(&lab, &["config", "history", SET])["items"].as_array().map(Vec::len), Some(3));
 }
 
 #[tokio::test]
-async fn what_cannot_be_published_is_refused_whole() {
+async fn invalid_publish_is_refused_atomically() {
     let mut lab = lab(1).await;
     let good = example(&lab, "good", "limit = 1\n");
     assert_eq!(published(&lab, &good), 1);
-    let before = agreed(&lab).await;
+    let before = agreed_history(&lab).await;
 
     let bad = example(&lab, "bad", "limit = 2\n");
     mknodat(CWD, bad.join("pipe"), FileType::Fifo, Mode::from_raw_mode(0o644), 0).expect("a pipe");
     let output = publish(&lab, &bad, &[]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success() && said.contains("pipe") && said.contains("LW08"), "{said}");
-    assert_eq!(agreed(&lab).await, before);
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(!output.status.success() && stderr.contains("pipe") && stderr.contains("LW08"), "{stderr}");
+    assert_eq!(agreed_history(&lab).await, before);
 
     let leader = lab.leader().await;
     for voter in (0..3).filter(|voter| *voter != leader) {
@@ -209,18 +209,18 @@ async fn what_cannot_be_published_is_refused_whole() {
     for voter in (0..3).filter(|voter| *voter != leader) {
         lab.start_voter(voter);
     }
-    assert_eq!(agreed(&lab).await, before, "a refused version came to be");
+    assert_eq!(agreed_history(&lab).await, before, "a refused version came to be");
     assert_eq!(published(&lab, &next), 2, "and now it works");
-    everywhere(&lab, 1, &next).await;
+    until_synced_everywhere(&lab, 1, &next).await;
 }
 
 /// Returns a publish command that has just printed how much it is about to send.
 fn publishing(lab: &Lab, from: &Path) -> Child {
     let mut command = lab.command(&["config", "publish", SET, "--from", text(from)]);
     let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
-    let mut said = String::new();
-    BufReader::new(child.stderr.as_mut().expect("piped")).read_line(&mut said).expect("readable");
-    assert!(said.contains("chunks are new"), "{said}");
+    let mut stderr = String::new();
+    BufReader::new(child.stderr.as_mut().expect("piped")).read_line(&mut stderr).expect("readable");
+    assert!(stderr.contains("chunks are new"), "{stderr}");
     child
 }
 
@@ -235,7 +235,7 @@ async fn a_member_that_was_down_catches_up(base: Plan) {
     let second = large(&lab, "large", 2);
     assert_eq!(published(&lab, &second), 2);
     lab.start_machine(0);
-    everywhere(&lab, 2, &second).await;
+    until_synced_everywhere(&lab, 2, &second).await;
     synced(&lab);
 }
 
@@ -248,26 +248,26 @@ async fn leader_that_dies_during_a_publish_leaves_all_or_nothing() {
     lab.kill_voter(leader);
     assert_eq!(publishing.try_wait().expect("it can be waited for"), None, "that was not in the middle");
     let output = publishing.wait_with_output().expect("it ends");
-    let said = String::from_utf8_lossy(&output.stderr);
-    println!("leader killed while publishing: {} {}", output.status, said.trim());
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    println!("leader killed while publishing: {} {}", output.status, stderr.trim());
     lab.start_voter(leader);
 
     let version = published(&lab, &source);
-    let versions = agreed(&lab).await;
+    let versions = agreed_history(&lab).await;
     if output.status.success() {
         assert_eq!(version, 2, "what was acknowledged is there");
     }
     assert_eq!(versions.len() as u64, version, "{versions:?}");
-    assert!(version <= 2, "once for each time that it was asked for: {versions:?}");
+    assert!(version <= 2, "once for each request: {versions:?}");
     assert!(versions.iter().all(|(_, manifest)| *manifest == versions[0].1), "{versions:?}");
-    everywhere(&lab, 1, &source).await;
+    until_synced_everywhere(&lab, 1, &source).await;
     // Every voter's copy is complete: each serves every file.
     for voter in 0..3 {
-        let whole = async |lab: &Lab| {
+        let complete = async |lab: &Lab| {
             let output = lab.cli(&["config", "get", SET, "part/149", "--addr", &lab.api(voter).to_string()]);
             Some(output.stdout == fs::read(source.join("part/149")).ok()?)
         };
-        lab.until("every voter can serve it", whole, true).await;
+        lab.until("every voter can serve it", complete, true).await;
     }
 }
 
@@ -280,8 +280,8 @@ impl Blocked {
     pub(crate) fn voter(lab: &Lab, voter: usize) -> Self {
         let blobs = lab.voter_data(voter).join("blobs");
         let name = |path: PathBuf| path.file_stem()?.to_str()?.parse::<u32>().ok();
-        let there = fs::read_dir(&blobs).expect("a store").filter_map(|entry| name(entry.ok()?.path()));
-        let last = there.max().unwrap_or(0);
+        let blob_names = fs::read_dir(&blobs).expect("a store").filter_map(|entry| name(entry.ok()?.path()));
+        let last = blob_names.max().unwrap_or(0);
         // Some that are being written now, and one for each time that it is tried.
         let packs: Vec<_> = (last + 1..last + 4_000).map(|pack| blobs.join(format!("{pack:010}.loose"))).collect();
         let packs: Vec<_> = packs.into_iter().filter(|path| fs::File::create_new(path).is_ok()).collect();
@@ -315,17 +315,17 @@ fn holders(lab: &Lab, source: &Path) -> usize {
 }
 
 #[tokio::test]
-async fn a_version_is_published_once_a_quorum_can_keep_it() {
+async fn version_is_published_once_a_quorum_stores_it() {
     let mut lab = lab(1).await;
-    // n1 is asked. One of the others is down, the other one's store takes nothing.
+    // The request goes to n1. One of the others is down, and the other one's store rejects writes.
     lab.kill_voter(2);
     let blocked = Blocked::voter(&lab, 1);
     let source = example(&lab, "one", "limit = 1\n");
     heavy(&source, 1);
-    let asked = lab.api(0).to_string();
-    let output = publish(&lab, &source, &["--timeout", "5s", "--addr", &asked]);
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
-    println!("no quorum keeps it: {} {}", output.status, said.trim());
+    let address = lab.api(0).to_string();
+    let output = publish(&lab, &source, &["--timeout", "5s", "--addr", &address]);
+    let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+    println!("no quorum keeps it: {} {}", output.status, stderr.trim());
     refused(&output, 6, "LW0501");
     assert!(holders(&lab, &source) <= 1, "n1 alone may have it");
 
@@ -341,25 +341,25 @@ async fn a_version_is_published_once_a_quorum_can_keep_it() {
     blocked.free();
     assert_eq!(published(&lab, &source), 1);
     assert_eq!(holders(&lab, &source), 2, "exactly the two that live");
-    everywhere(&lab, 1, &source).await;
+    until_synced_everywhere(&lab, 1, &source).await;
 
     // And it fails on one voter only: two of three are enough, and the third one fetches it later.
     let blocked = Blocked::voter(&lab, 1);
     lab.start_voter(2);
-    lab.until_some("n3 takes part", async |lab| lab.get_at(2, "/v1/configs?consistency=linearizable").await).await;
+    lab.until_some("n3 is in service", async |lab| lab.get_at(2, "/v1/configs?consistency=linearizable").await).await;
     let second = example(&lab, "two", "limit = 2\n");
     heavy(&second, 2);
-    let third_keeps = async |lab: &Lab| Some(publish(lab, &second, &["--timeout", "10s"]).status.success());
-    lab.until("two of three keep it", third_keeps, true).await;
+    let third_stores = async |lab: &Lab| Some(publish(lab, &second, &["--timeout", "10s"]).status.success());
+    lab.until("two of three keep it", third_stores, true).await;
     assert_eq!(holders(&lab, &second), 2);
     blocked.free();
     lab.until("every voter has everything", async |lab| Some((holders(lab, &source), holders(lab, &second))), (3, 3))
         .await;
-    everywhere(&lab, 1, &second).await;
+    until_synced_everywhere(&lab, 1, &second).await;
 }
 
 #[tokio::test]
-async fn a_small_change_goes_with_its_entry_and_a_voter_that_lost_what_it_builds_on_fetches() {
+async fn small_change_is_inlined_and_a_voter_without_its_base_fetches() {
     let mut lab = lab(2).await;
     let source = example(&lab, "one", "limit = 1\n");
     heavy(&source, 3);
@@ -372,14 +372,14 @@ async fn a_small_change_goes_with_its_entry_and_a_voter_that_lost_what_it_builds
     fs::remove_file(&stored[&leaseward_sync::digest_of(b"limit = 1\n")]).expect("it was there");
     fs::remove_dir_all(lab.voter_data(1).join("blobs")).expect("it was there");
     lab.start_voter(2);
-    lab.until_some("n3 takes part", async |lab| lab.get_at(2, "/v1/configs?consistency=linearizable").await).await;
+    lab.until_some("n3 is in service", async |lab| lab.get_at(2, "/v1/configs?consistency=linearizable").await).await;
     let second = example(&lab, "two", "limit = 2\n");
     heavy(&second, 3);
     assert_eq!(published(&lab, &second), 2);
     lab.start_voter(1);
-    let everybody = async |lab: &Lab| Some((holders(lab, &source), holders(lab, &second)));
-    lab.until("every voter has everything", everybody, (3, 3)).await;
-    everywhere(&lab, 2, &second).await;
+    let holder_counts = async |lab: &Lab| Some((holders(lab, &source), holders(lab, &second)));
+    lab.until("every voter has everything", holder_counts, (3, 3)).await;
+    until_synced_everywhere(&lab, 2, &second).await;
 }
 
 /// Adds what does not fit an entry of the log, however it is compressed.
@@ -394,15 +394,15 @@ fn heavy(root: &Path, seed: u64) {
 async fn put_blob(lab: &Lab, voter: usize, digest: &str, bytes: Vec<u8>) -> u16 {
     let url = format!("http://{}/v1/blobs/{digest}", lab.api(voter));
     let client = reqwest::Client::builder().no_proxy().build().expect("a plain client");
-    let sent = client.put(url).body(bytes).timeout(WAIT_MAX).send().await.expect("an answer");
+    let sent = client.put(url).body(bytes).timeout(WAIT_MAX).send().await.expect("a response");
     sent.status().as_u16()
 }
 
 async fn post_at(lab: &Lab, voter: usize, path: &str, body: &Value) -> (u16, Value) {
     let url = format!("http://{}{path}", lab.api(voter));
     let client = reqwest::Client::builder().no_proxy().build().expect("a plain client");
-    let answer = client.post(url).json(body).timeout(WAIT_MAX).send().await.expect("an answer");
-    (answer.status().as_u16(), answer.json().await.expect("JSON"))
+    let response = client.post(url).json(body).timeout(WAIT_MAX).send().await.expect("a response");
+    (response.status().as_u16(), response.json().await.expect("JSON"))
 }
 
 /// A tree with one file of a hostile name, as no honest publisher would write it.
@@ -421,7 +421,7 @@ async fn hostile_names_are_refused_and_nothing_is_written_outside() {
     let digest = leaseward_sync::digest_of(&content);
     let good = example(&lab, "good", "limit = 1\n");
     assert_eq!(published(&lab, &good), 1);
-    everywhere(&lab, 1, &good).await;
+    until_synced_everywhere(&lab, 1, &good).await;
     assert_eq!(put_blob(&lab, 0, &digest.to_string(), content).await, 204);
 
     let file = || {
@@ -446,7 +446,7 @@ async fn hostile_names_are_refused_and_nothing_is_written_outside() {
         ("a link out", hostile("escaped", link("../../outside"), None)),
         ("a link to the root", hostile("escaped", link("/etc/passwd"), None)),
     ];
-    // Through a link: `d` is one, and a file stands below it.
+    // Through a link: `d` is a symlink, with a file below it.
     let entries = vec![
         ManifestEntry { path: "d".into(), node: link(text(lab.dir())) },
         ManifestEntry { path: "d/escaped".into(), node: file() },
@@ -457,28 +457,28 @@ async fn hostile_names_are_refused_and_nothing_is_written_outside() {
     ));
 
     let client = lab.client();
-    for (i, (what, encoded)) in trees.into_iter().enumerate() {
+    for (i, (description, encoded)) in trees.into_iter().enumerate() {
         let manifest = leaseward_sync::digest_of(&encoded);
-        assert_eq!(put_blob(&lab, 0, &manifest.to_string(), encoded).await, 204, "{what}: a blob is only bytes");
+        assert_eq!(put_blob(&lab, 0, &manifest.to_string(), encoded).await, 204, "{description}: a blob is only bytes");
         let body = json!({ "manifest": manifest.to_string() });
         let (status, problem) = post_at(&lab, 0, &format!("/v1/configs/{SET}/publish"), &body).await;
         let code = problem["code"].as_str().unwrap_or_default();
-        println!("{what}: {status} {code}");
-        assert_eq!((status, code), (422, "LW0804"), "{what}: {problem}");
+        println!("{description}: {status} {code}");
+        assert_eq!((status, code), (422, "LW0804"), "{description}: {problem}");
 
         // A version that is committed without the API's checks is rejected by every member.
         let set = format!("behind-{i}");
         let behind = PublishSet { set: name(&set), parent: None, manifest, files: 1, bytes: 7, delta: None };
-        let command = Command::Publish { sets: vec![behind], author: "x".into(), message: what.into() };
-        assert_eq!(client.write(command.clone()).await.expect_err(what).code(), "LW0804");
+        let command = Command::Publish { sets: vec![behind], author: "x".into(), message: description.into() };
+        assert_eq!(client.write(command.clone()).await.expect_err(description).code(), "LW0804");
         lab.commit_unvalidated(command).await;
         let members = async |lab: &Lab| {
             let list = lab.list_at(0, &format!("/v1/configs/{set}/members?consistency=linearizable")).await?;
             Some(list.first()?["phase"] == "rejected")
         };
-        lab.until(&format!("{what}: the member rejects it"), members, true).await;
+        lab.until(&format!("{description}: the member rejects it"), members, true).await;
     }
-    // Names of sets and blobs are no way out either.
+    // Names of sets and blobs cannot escape either.
     let body = json!({ "manifest": manifest_of(&good).0 });
     for set in ["..%2Fescaped", "%2Fescaped", "escaped%00", "%2E%2E%2Fescaped", "escaped%2F..%2F..%2Fx"] {
         let (status, problem) = post_at(&lab, 0, &format!("/v1/configs/{set}/publish"), &body).await;
@@ -486,9 +486,9 @@ async fn hostile_names_are_refused_and_nothing_is_written_outside() {
     }
     assert_eq!(put_blob(&lab, 0, "..%2F..%2Fescaped", b"escaped".to_vec()).await, 422);
 
-    let versions = agreed(&lab).await;
+    let versions = agreed_history(&lab).await;
     assert_eq!(versions.len(), 1, "nothing of it was published");
-    everywhere(&lab, 1, &good).await;
+    until_synced_everywhere(&lab, 1, &good).await;
     let escaped: Vec<_> = tree(lab.dir())
         .into_keys()
         .filter(|path| text(path).contains("escaped") || path.ends_with("outside"))
@@ -503,23 +503,23 @@ fn name(set: &str) -> SetName {
 /// A publisher reads only what changed. What it read, it published before; but perhaps to another cluster.
 #[tokio::test]
 async fn cached_files_are_sent_to_a_cluster_that_lacks_them() {
-    let (one, other) = (Lab::start(Plan::default()).await, Lab::start(Plan { machines: 1, ..Plan::default() }).await);
-    let dir = example(&one, "remembered", "1");
-    let cache = one.dir().join("cache");
+    let (first, other) = (Lab::start(Plan::default()).await, Lab::start(Plan { machines: 1, ..Plan::default() }).await);
+    let dir = example(&first, "remembered", "1");
+    let cache = first.dir().join("cache");
     let publish = |lab: &Lab| {
         let mut command = lab.command(&["config", "publish", SET, "--from", dir.to_str().expect("text")]);
         let output = command.env("XDG_CACHE_HOME", &cache).output().expect("it starts");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
-    let remembers = async |lab: &Lab| {
+    let is_cached = async |lab: &Lab| {
         publish(lab);
         Some(fs::read_dir(cache.join("leaseward/published")).is_ok_and(|files| files.count() == 1))
     };
     // Files that were written a moment ago are not cached yet.
-    one.until("it remembers", remembers, true).await;
-    let said = publish(&other);
-    assert!(said.contains(" 0 of ") || said.contains(" 1 of "), "nothing is asked for by name: {said}");
-    let there = async |lab: &Lab| Some(tree(&lab.set_dir(0, SET)));
-    other.until("it is there", there, tree(&dir)).await;
+    first.until("the digests are cached", is_cached, true).await;
+    let summary = publish(&other);
+    assert!(summary.contains(" 0 of ") || summary.contains(" 1 of "), "nothing is requested by digest: {summary}");
+    let live_tree = async |lab: &Lab| Some(tree(&lab.set_dir(0, SET)));
+    other.until("it is there", live_tree, tree(&dir)).await;
 }

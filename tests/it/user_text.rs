@@ -99,21 +99,21 @@ fn on_terminal(site: &Site, command: &str) -> String {
 }
 
 #[track_caller]
-fn assert_safe(what: &str, output: &str) {
+fn assert_safe(description: &str, output: &str) {
     let is_raw =
         |c: char| (c.is_control() && c != '\n') || "\u{2028}\u{2029}\u{61c}\u{200f}\u{202e}\u{2067}".contains(c);
-    assert!(!output.contains(is_raw), "{what}: {output:?}");
+    assert!(!output.contains(is_raw), "{description}: {output:?}");
     // The wide history of a timer indents the lines of its output.
     let is_forged = |line: &str| {
-        line.starts_with("FORGED") || (!what.contains("timer history") && line.trim().starts_with("FORGED"))
+        line.starts_with("FORGED") || (!description.contains("timer history") && line.trim().starts_with("FORGED"))
     };
-    assert!(!output.lines().any(is_forged), "{what}: {output}");
+    assert!(!output.lines().any(is_forged), "{description}: {output}");
 }
 
 #[track_caller]
-fn assert_escaped(what: &str, output: &str) {
-    assert_safe(what, output);
-    assert!(output.contains(r"日本語 عربي 🙂\nFORGED"), "{what}: {output}");
+fn assert_escaped(description: &str, output: &str) {
+    assert_safe(description, output);
+    assert!(output.contains(r"日本語 عربي 🙂\nFORGED"), "{description}: {output}");
 }
 
 fn parse(json: &str) -> Value {
@@ -124,8 +124,8 @@ fn parse(json: &str) -> Value {
 async fn user_text_is_escaped_in_every_format() {
     let mut site = start("text").await;
     let mut meta = json!({ TEXT: TEXT, "\u{1}".repeat(200): "long key" });
-    for word in ["no", "On", "1e3", "0x1f", "null", "~", "", "<<", "a: b", "- a", "#", "2026-01-01", "\u{ffff}"] {
-        meta[word] = word.into();
+    for scalar in ["no", "On", "1e3", "0x1f", "null", "~", "", "<<", "a: b", "- a", "#", "2026-01-01", "\u{ffff}"] {
+        meta[scalar] = scalar.into();
     }
     let lease = json!({ "holder": TEXT, "ttl": "5m", "meta": meta });
     fs::write(site.path("lease.json"), lease.to_string()).expect("written");
@@ -219,9 +219,9 @@ fn check_messages_and_data(site: &Site) {
         return left_out!("terminal output needs script(1)");
     }
     for command in data.into_iter().chain(["config diff app 0 1"]) {
-        let shown = on_terminal(site, &format!("leaseward {command}"));
-        assert!(shown.contains(r"\u{1b}[2J"), "{command}: {shown}");
-        assert_safe(command, &shown.replace(['\n', '\t'], " "));
+        let output = on_terminal(site, &format!("leaseward {command}"));
+        assert!(output.contains(r"\u{1b}[2J"), "{command}: {output}");
+        assert_safe(command, &output.replace(['\n', '\t'], " "));
     }
     let prompt = on_terminal(site, "leaseward config publish new --from tree");
     assert_escaped("prompt", &prompt);

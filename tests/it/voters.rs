@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use leaseward_tests::relay::{Link, Who};
+use leaseward_tests::relay::{Link, Source};
 use leaseward_tests::stamps::boot_ns;
 use leaseward_tests::{Lab, Plan, binary, eventually, free_port};
 use reqwest::Method;
@@ -19,14 +19,14 @@ use crate::sync::Blocked;
 const SILENCE: &str = "voter_silence=1s";
 
 /// Returns the names of a list of nodes in the cluster's status.
-fn names(status: &Value, what: &str) -> BTreeSet<String> {
-    let nodes = status[what].as_array().into_iter().flatten();
+fn names(status: &Value, key: &str) -> BTreeSet<String> {
+    let nodes = status[key].as_array().into_iter().flatten();
     nodes.filter_map(|node| node["name"].as_str().map(str::to_owned)).collect()
 }
 
 /// Waits until this many nodes vote, all of them are up, and none of them is in `lost`. Returns their indices.
 async fn voters(lab: &Lab, count: usize, lost: &BTreeSet<usize>) -> BTreeSet<usize> {
-    let look = async |lab: &Lab| {
+    let poll = async |lab: &Lab| {
         let status = lab.status().await?;
         let all_up = status["voters"].as_array()?.iter().all(|node| node["up"] == true);
         let voters: BTreeSet<usize> = names(&status, "voters")
@@ -35,27 +35,31 @@ async fn voters(lab: &Lab, count: usize, lost: &BTreeSet<usize>) -> BTreeSet<usi
             .collect();
         (all_up && voters.len() == count && voters.is_disjoint(lost)).then_some(voters)
     };
-    lab.until_some(&format!("{count} vote, without {lost:?}"), look).await
+    lab.until_some(&format!("{count} vote, without {lost:?}"), poll).await
 }
 
 #[tokio::test]
-async fn a_node_that_joined_takes_the_place_of_a_dead_one_with_one_command() {
+async fn one_command_replaces_a_dead_voter_with_a_joined_node() {
     let mut lab = Lab::start(Plan { voters: 4, ..Plan::default() }).await;
     let before = voters(&lab, 3, &BTreeSet::new()).await;
-    let comes = (0..4).find(|node| !before.contains(node)).expect("one stands by");
+    let incoming = (0..4).find(|node| !before.contains(node)).expect("there is a standby");
     let leader = lab.leader().await;
-    let goes = before.iter().copied().find(|node| *node != leader).expect("one follows");
-    let [comes_name, goes_name] = [comes, goes].map(|node| format!("n{}", node + 1));
+    let outgoing = before.iter().copied().find(|node| *node != leader).expect("one follows");
+    let [incoming_name, outgoing_name] = [incoming, outgoing].map(|node| format!("n{}", node + 1));
     // Without a standby, a voter is replaced only on request.
-    lab.works(&["node", "demote", &comes_name]);
+    lab.works(&["node", "demote", &incoming_name]);
     let granted = commit(&lab, "before").await;
-    let (code, _, why) = lab.run(&["node", "replace", &goes_name, "--with", &format!("n{}", leader + 1)]);
-    assert!(code == Some(2) && why.contains("is already a voter"), "{code:?} {why}");
-    lab.kill_voter(goes);
-    lab.works(&["node", "replace", &goes_name, "--with", &comes_name, "--timeout", "1m"]);
-    assert_eq!(lab.works(&["node", "get", &comes_name, "-o", "field=.role"]).trim(), "voter");
-    assert!(voters(&lab, 3, &BTreeSet::from([goes])).await.contains(&comes));
-    assert_eq!(lab.cli(&["node", "get", &goes_name]).status.code(), Some(3), "it is no part of the cluster any more");
+    let (code, _, stderr) = lab.run(&["node", "replace", &outgoing_name, "--with", &format!("n{}", leader + 1)]);
+    assert!(code == Some(2) && stderr.contains("is already a voter"), "{code:?} {stderr}");
+    lab.kill_voter(outgoing);
+    lab.works(&["node", "replace", &outgoing_name, "--with", &incoming_name, "--timeout", "1m"]);
+    assert_eq!(lab.works(&["node", "get", &incoming_name, "-o", "field=.role"]).trim(), "voter");
+    assert!(voters(&lab, 3, &BTreeSet::from([outgoing])).await.contains(&incoming));
+    assert_eq!(
+        lab.cli(&["node", "get", &outgoing_name]).status.code(),
+        Some(3),
+        "it is no part of the cluster any more"
+    );
     assert_eq!(token(&lab, "before").await, Some(granted), "acknowledged, and lost");
 }
 
@@ -82,7 +86,7 @@ fn set_policy(lab: &Lab, pairs: &[&str]) {
 }
 
 #[tokio::test]
-async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again() {
+async fn five_voters_shrink_to_one_and_grow_again() {
     let Some(mut scenario) = Scenario::planned(Plan { voters: 5, ..Plan::default() }).await else { return };
     set_policy(&scenario.lab, &[SILENCE, "voters_min=1"]);
     scenario.apply(&[], "");
@@ -96,7 +100,7 @@ async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again
         // other one then.
         let leader = scenario.lab.leader().await;
         let victim = match left.len() {
-            1 => (0..5).find(|node| !lost.contains(node) && !left.contains(node)).expect("one stands by"),
+            1 => (0..5).find(|node| !lost.contains(node) && !left.contains(node)).expect("there is a standby"),
             _ => leader,
         };
         scenario.lab.kill_voter(victim);
@@ -118,16 +122,16 @@ async fn five_nodes_that_are_lost_one_after_another_shrink_to_one_and_grow_again
         assert_eq!(token(&scenario.lab, &format!("lease-{i}")).await, Some(*granted), "acknowledged, and lost");
     }
     // No running server was affected.
-    scenario.lives_beyond(&server, boot_ns()).await;
+    scenario.until_runs_past(&server, boot_ns()).await;
     assert_eq!(scenario.stamps.exclusive().len(), 1, "the server was moved");
     let events = scenario.lab.cli(&["events", "--for", "cluster"]);
     let events = String::from_utf8_lossy(&events.stdout).into_owned();
-    assert!(events.contains("lost contact with"), "the ledger says why: {events}");
+    assert!(events.contains("lost contact with"), "the event history gives the reason: {events}");
     assert!(events.contains("no replacement is available"), "{events}");
 }
 
 #[tokio::test]
-async fn a_standby_takes_the_place_of_a_lost_voter_once_it_has_all_the_content() {
+async fn standby_replaces_a_lost_voter_once_it_has_all_content() {
     let mut lab = Lab::start(Plan { voters: 4, ..Plan::default() }).await;
     let from = lab.dir().join("app");
     std::fs::create_dir(&from).expect("a directory");
@@ -140,7 +144,7 @@ async fn a_standby_takes_the_place_of_a_lost_voter_once_it_has_all_the_content()
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     };
     let before = voters(&lab, 3, &BTreeSet::new()).await;
-    let standby = (0..4).find(|node| !before.contains(node)).expect("one stands by");
+    let standby = (0..4).find(|node| !before.contains(node)).expect("there is a standby");
     let leader = lab.leader().await;
     let victim = before.iter().copied().find(|node| *node != leader).expect("one follows");
 
@@ -159,12 +163,12 @@ async fn a_standby_takes_the_place_of_a_lost_voter_once_it_has_all_the_content()
 
     // A restart is not a loss unless a standby exists. Here the refused connections trigger the replacement.
     lab.start_voter(victim);
-    let stands_by = async |lab: &Lab| {
+    let is_standby = async |lab: &Lab| {
         let status = lab.status().await?;
         let up = status["learners"].as_array()?.iter().all(|node| node["up"] == true);
         (up && names(&status, "learners").len() == 1).then_some(())
     };
-    lab.until_some("it is back", stands_by).await;
+    lab.until_some("it is back", is_standby).await;
     set_policy(&lab, &["voter_silence=15s"]);
     lab.kill_voter(leader);
     lost = BTreeSet::from([leader]);
@@ -187,7 +191,7 @@ impl Drop for Copy {
 
 /// As when a virtual machine is cloned, or a disk image is started twice.
 #[tokio::test]
-async fn cloned_voter_beside_its_original_is_quarantined() {
+async fn clone_of_a_running_voter_is_quarantined() {
     let mut lab = Lab::start(Plan { voters: 3, ..Plan::default() }).await;
     let leader = lab.leader().await;
     let original = (leader + 1) % 3;
@@ -212,18 +216,18 @@ async fn cloned_voter_beside_its_original_is_quarantined() {
     let mut agent = Command::new(binary());
     agent.args(["agent", "--config"]).arg(&file).stdin(Stdio::null()).stdout(Stdio::null()).stderr(out);
     let _copy = Copy(agent.spawn().expect("it starts"));
-    let says = async || {
+    let is_logged = async || {
         let log = std::fs::read_to_string(&log).unwrap_or_default();
         log.contains("LW0603") && log.contains("another process is already running as node")
     };
-    eventually("the copy says why it takes no part", says).await;
+    eventually("the clone logs why it is quarantined", is_logged).await;
 
     // The original is still reachable, and its vote is needed now.
     commit(&lab, "before").await;
     lab.kill_voter(leader);
     commit(&lab, "after").await;
-    let said = std::fs::read_to_string(&log).expect("it says something");
-    assert!(!said.contains("consensus started") && !said.contains("is a cluster member again"), "{said}");
+    let log_text = std::fs::read_to_string(&log).expect("the log exists");
+    assert!(!log_text.contains("consensus started") && !log_text.contains("is a cluster member again"), "{log_text}");
 }
 
 #[tokio::test]
@@ -238,7 +242,7 @@ async fn two_machines_and_a_witness_are_three_voters() {
 
 /// openraft logs eighty lines a second about a dead peer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_dead_peer_is_one_line_of_the_leaders_log_when_it_goes_and_one_when_it_is_back() {
+async fn leader_logs_the_loss_and_return_of_a_peer_once_each() {
     let mut lab = Lab::start(Plan::default()).await;
     // The lines about the initial change of voters do not count.
     let settled = async |lab: &Lab| Some(lab.get::<Value>("/v1/events").await?.to_string().contains("voters_changed"));
@@ -246,26 +250,26 @@ async fn a_dead_peer_is_one_line_of_the_leaders_log_when_it_goes_and_one_when_it
     let leader = lab.leader().await;
     let dead = (leader + 1) % 3;
     let log = lab.dir().join("log").join(format!("n{}.log", leader + 1));
-    let said = move |what: &str| {
+    let count_in_log = move |pattern: &str| {
         let text = std::fs::read_to_string(&log).expect("it is there");
-        text.lines().filter(|line| line.contains(what)).count()
+        text.lines().filter(|line| line.contains(pattern)).count()
     };
-    let before = said("");
+    let before = count_in_log("");
     lab.kill_voter(dead);
-    lab.until("it is missed", async |_| Some(said("node is unreachable")), 1).await;
-    // The log goes on meanwhile, and each entry is one more to be sent there.
+    lab.until("it is missed", async |_| Some(count_in_log("node is unreachable")), 1).await;
+    // The log grows meanwhile, and each entry is one more to send to the dead peer.
     for round in 0..50 {
         commit(&lab, &format!("meanwhile/{round}")).await;
     }
     lab.start_voter(dead);
-    lab.until("it is heard", async |_| Some(said("node is reachable again")), 1).await;
-    assert_eq!(said("node is unreachable"), 1);
-    let lines = said("") - before;
+    lab.until("the node is reachable", async |_| Some(count_in_log("node is reachable again")), 1).await;
+    assert_eq!(count_in_log("node is unreachable"), 1);
+    let lines = count_in_log("") - before;
     assert!(lines <= 6, "{lines} lines");
 }
 
 #[tokio::test]
-async fn a_leader_that_loses_its_vote_gives_up_the_lead_and_votes_again_when_it_may() {
+async fn demoted_leader_steps_down_and_can_vote_again() {
     let lab = Lab::start(Plan::default()).await;
     voters(&lab, 3, &BTreeSet::new()).await;
     let leader = lab.leader().await;
@@ -280,7 +284,7 @@ mod timed {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn of_an_even_split_one_side_goes_on_and_the_others_servers_are_dead_before() {
+    async fn one_side_of_an_even_split_takes_over_after_the_other_stops_its_servers() {
         let plan = Plan { voters: 4, relayed: true, ..Plan::default() }.short_ttl();
         let Some(scenario) = Scenario::planned(plan).await else { return };
         let lab = &scenario.lab;
@@ -291,12 +295,13 @@ mod timed {
         // The leader and the standby on one side, with the server's machine; two voters on the other.
         let voting = voters(lab, 3, &BTreeSet::new()).await;
         let leader = lab.leader().await;
-        let minority = BTreeSet::from([leader, (0..4).find(|node| !voting.contains(node)).expect("one stands by")]);
-        let status = lab.status().await.expect("it answers");
+        let minority =
+            BTreeSet::from([leader, (0..4).find(|node| !voting.contains(node)).expect("there is a standby")]);
+        let status = lab.status().await.expect("it responds");
         let id = |i: usize| {
             let mut nodes = status["voters"].as_array().into_iter().chain(status["learners"].as_array()).flatten();
             let node = nodes.find(|node| node["name"] == format!("n{}", i + 1)).expect("it is a node");
-            Who::Node(node["id"].as_u64().expect("a number"))
+            Source::Node(node["id"].as_u64().expect("a number"))
         };
         let split = |link: Link| {
             for (to, relay) in lab.relays().iter().enumerate() {
@@ -304,7 +309,7 @@ mod timed {
                     relay.set(id(from), link);
                 }
                 if !minority.contains(&to) {
-                    relay.set(Who::Client, link);
+                    relay.set(Source::Client, link);
                 }
             }
         };
@@ -312,22 +317,25 @@ mod timed {
         split(Link::Silent);
         let new = scenario.next_instance(old.token).await;
         after("an even split", cut, &new, 2 * TTL + GRACE_AND_START);
-        let lives = scenario.stamps.exclusive();
-        assert!(lives[0].last > cut && lives[0].processes == 2, "it ran on for a while, daemon included: {lives:?}");
+        let instances = scenario.stamps.exclusive();
+        assert!(
+            instances[0].last > cut && instances[0].processes == 2,
+            "it ran on for a while, daemon included: {instances:?}"
+        );
 
         // The other side commits nothing.
         let body = json!({ "holder": "somebody", "ttl": "10s" });
         let url = format!("http://{}/v1/leases/nobodys", lab.api(leader));
         let client = reqwest::Client::builder().no_proxy().build().expect("a plain client");
         let refused = client.put(url).json(&body).timeout(Duration::from_secs(12)).send().await;
-        let status = refused.map(|answer| answer.status().as_u16());
+        let status = refused.map(|response| response.status().as_u16());
         assert!(status.as_ref().is_err() || status.as_ref().is_ok_and(|status| *status >= 500), "granted: {status:?}");
         assert_eq!(token(lab, "nobodys").await, None);
 
         split(Link::Open);
         voters(lab, 3, &BTreeSet::new()).await;
         let healed = boot_ns();
-        scenario.lives_beyond(&new, healed + TTL.as_nanos() as u64).await;
+        scenario.until_runs_past(&new, healed + TTL.as_nanos() as u64).await;
         assert_eq!(scenario.stamps.exclusive().len(), 2, "the ones that came back moved {NAME}");
         assert!(Duration::from_nanos(healed - cut) > TTL);
     }

@@ -49,7 +49,7 @@ impl Age {
         let http = reqwest::Client::builder().no_proxy().build().expect("a client");
         let put = async |path: &str, body: Value| {
             let request = || http.put(format!("http://{api}{path}")).json(&body).send();
-            insist(async || request().await?.error_for_status()).await;
+            retry(async || request().await?.error_for_status()).await;
         };
         put("/v1/policy/keys", json!({ "key_history_revisions": self.revisions })).await;
         create_keys(etcd, self.keys).await;
@@ -64,7 +64,7 @@ impl Age {
         for version in 0..self.versions {
             let publish =
                 async || cluster.publish(&format!("old-{}", version % 5))?.file("a", version.to_string()).await;
-            insist(publish).await;
+            retry(publish).await;
         }
 
         let status = async |path: &str| http.get(format!("http://{api}{path}")).send().await.expect("a response");
@@ -82,7 +82,7 @@ pub async fn create_keys(etcd: SocketAddr, count: usize) {
         let puts = (first..count.min(first + BATCH))
             .map(|n| pb::RequestOp { request_put: Some(put(n)), ..Default::default() });
         let txn = pb::TxnRequest { success: puts.collect(), ..Default::default() };
-        insist(async || client.txn(&txn).await).await;
+        retry(async || client.txn(&txn).await).await;
     }
 }
 
@@ -90,7 +90,7 @@ pub async fn create_keys(etcd: SocketAddr, count: usize) {
 pub async fn rewrite_keys(etcd: SocketAddr, revisions: usize) {
     let client = Client::connect(etcd).await.expect("it connects");
     in_parallel(revisions, async |n| {
-        insist(async || client.put(format!("/busy/{}", n % 3), &VALUE[..100]).await).await;
+        retry(async || client.put(format!("/busy/{}", n % 3), &VALUE[..100]).await).await;
     })
     .await;
 }
@@ -105,7 +105,7 @@ async fn in_parallel(count: usize, work: impl AsyncFn(usize)) {
 }
 
 /// Repeats a request that a busy node refuses.
-async fn insist<T, E: std::fmt::Debug>(request: impl AsyncFn() -> Result<T, E>) {
+async fn retry<T, E: std::fmt::Debug>(request: impl AsyncFn() -> Result<T, E>) {
     let mut wait = Wait::start();
     while let Err(error) = request().await {
         assert!(wait.again().await, "timed out repeating a write: {error:?}");

@@ -3,7 +3,7 @@
 //! `nemesis` derives the schedule from a seed. `faults` injects and heals the faults, using `net` for links, `wall` for
 //! wall clocks, `database` for PostgreSQL and `upgrade` for restarts.
 //! The workloads are `keys`, `registers`, `publishes`, `lockset`, `servers`,
-//! `services`, `timers` and `watchers`. `well` checks recovery, `ends` checks agent exits, [`crate::history`] checks
+//! `services`, `timers` and `watchers`. `health` checks recovery, `exits` checks agent exits, [`crate::history`] checks
 //! the history, and `report` prints the result. `peer` runs the lock-set workload against etcd. `tolerated` is a mode
 //! of its own, in which no server may stop. So is `replicas`, which runs PostgreSQL or Redis under Leaseward.
 //!
@@ -13,8 +13,9 @@
 
 mod clients;
 mod database;
-mod ends;
+mod exits;
 mod faults;
+mod health;
 mod keys;
 mod lockset;
 pub mod nemesis;
@@ -32,7 +33,6 @@ pub mod tolerated;
 mod upgrade;
 mod wall;
 mod watchers;
-mod well;
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -69,19 +69,19 @@ const DISK_BYTES: u64 = 640 << 20;
 pub const HEALED_WITHIN: Duration = Duration::from_secs(60);
 
 /// Clients continue for this long after the last fault, so that delayed messages arrive.
-const CALM: Duration = Duration::from_secs(3);
+const SETTLE_TIME: Duration = Duration::from_secs(3);
 
 /// Time to live of leases here.
 const TTL: Duration = Duration::from_secs(1);
 
-/// What clients do.
+/// A client workload.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Workload {
     /// Reads, compare-and-set and transactions on two config sets, and watchers of them.
     Registers,
     /// Versions of a tree under idempotency keys, and readers of each member's disk.
     Publishes,
-    /// Jepsen's lock-set: the resource does not look at tokens.
+    /// Jepsen's lock-set: the resource does not check tokens.
     Unguarded,
     /// The same with careless clients and a resource that refuses smaller tokens.
     Guarded,
@@ -101,7 +101,7 @@ pub const WORKLOADS: [(&str, Workload); 6] = [
     ("keys", Workload::Keys),
 ];
 
-/// What is to be done.
+/// The parameters of a run.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// Hosts with an agent each: up to five.
@@ -110,13 +110,13 @@ pub struct Plan {
     pub with_database: bool,
     /// Decides the schedule.
     pub seed: u64,
-    /// So long something is broken again and again.
-    pub lasting: Duration,
-    /// What breaks.
+    /// How long faults are injected.
+    pub duration: Duration,
+    /// The kinds of fault to inject.
     pub nemeses: Vec<Nemesis>,
-    /// So many things are broken at a time.
+    /// The maximum number of concurrent faults.
     pub overlap: usize,
-    /// What clients do.
+    /// The workloads that clients run.
     pub workloads: Vec<Workload>,
     /// Where the history and, of a run with anomalies, the logs are kept.
     pub out: PathBuf,
@@ -130,11 +130,12 @@ impl Plan {
         self.previous.is_none()
     }
 
-    /// Returns the command that repeats the run: the same faults at the same times, with a binary that is built alike.
+    /// Returns the command that reproduces the run: the same faults at the same times, given the same build.
     #[must_use]
-    pub fn again(&self) -> String {
+    pub fn repro_command(&self) -> String {
         let nemeses: Vec<&str> = self.nemeses.iter().map(|nemesis| nemesis.name()).collect();
-        let name = |workload| WORKLOADS.iter().find(|(_, known)| known == workload).map_or("?", |(name, _)| name);
+        let name =
+            |workload| WORKLOADS.iter().find(|(_, candidate)| candidate == workload).map_or("?", |(name, _)| name);
         let workloads: Vec<&str> = self.workloads.iter().map(name).collect();
         let previous = self.previous.as_ref().map(|path| format!(" --previous {}", path.display()));
         format!(
@@ -142,7 +143,7 @@ impl Plan {
             if self.with_database { " --backend postgres" } else { "" },
             nemeses.join(","),
             workloads.join(","),
-            self.lasting.as_secs(),
+            self.duration.as_secs(),
             self.seed,
             self.hosts,
             self.overlap,
@@ -152,9 +153,9 @@ impl Plan {
     }
 }
 
-/// What clients share.
+/// The context that all clients share.
 #[derive(Debug, Clone)]
-struct Scene {
+struct ClientContext {
     history: History,
     apis: Vec<std::net::SocketAddr>,
     peers: Vec<String>,
@@ -162,22 +163,22 @@ struct Scene {
     clients: Arc<AtomicU32>,
     /// Clients that still write what watchers must see.
     writing: Arc<AtomicU32>,
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
 }
 
-impl Scene {
+impl ClientContext {
     /// Returns a number that no other client has.
     fn next_client(&self) -> u32 {
         self.clients.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn is_over(&self) -> bool {
-        self.is_over.load(Ordering::Relaxed)
+    fn should_stop(&self) -> bool {
+        self.should_stop.load(Ordering::Relaxed)
     }
 
     /// Returns whether all writers have finished, so that a read now sees the final state.
-    fn is_written(&self) -> bool {
-        self.is_over() && self.writing.load(Ordering::Acquire) == 0
+    fn writers_finished(&self) -> bool {
+        self.should_stop() && self.writing.load(Ordering::Acquire) == 0
     }
 
     /// Lets a client write until it has ended.
@@ -228,18 +229,18 @@ pub async fn run(plan: &Plan) -> Option<Report> {
     setup.more_settings = if fills_log { SHORT_LOG } else { "" };
     let mut hosts = Hosts::set_up(setup).await?;
     let history = History::create(&plan.out.join(format!("history-{}.jsonl", plan.seed))).expect("a history");
-    let is_over = Arc::<AtomicBool>::default();
-    let scene = Scene {
+    let should_stop = Arc::<AtomicBool>::default();
+    let context = ClientContext {
         history: history.clone(),
         apis: hosts.all_apis(),
         peers: hosts.all_peers(),
         seed: plan.seed,
         clients: Arc::new(AtomicU32::new(1)),
         writing: Arc::default(),
-        is_over: Arc::clone(&is_over),
+        should_stop: Arc::clone(&should_stop),
     };
     // Whatever happens to this future, clients must not outlive the hosts.
-    let _over = Over(Arc::clone(&is_over));
+    let _stop_on_drop = StopOnDrop(Arc::clone(&should_stop));
     prepare(&hosts, plan);
     let initial_snapshots = snapshots_installed(&hosts.dir().join("log"));
     let servers = plan.workloads.contains(&Workload::Servers).then(|| {
@@ -248,31 +249,33 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         stampers
     });
     let ticker = (servers.is_some() && plan.has_current_features()).then(|| timers::Ticker::define(&hosts));
-    let readers = plan.workloads.contains(&Workload::Publishes).then(|| publishes::readers(&scene, &hosts));
+    let readers = plan.workloads.contains(&Workload::Publishes).then(|| publishes::readers(&context, &hosts));
     let resources = lockset::resources();
     let keys = keys::Shared::new(hosts.all_etcd(), fills_log);
     let threads =
-        [CLIENT, OTHER_CLIENT].map(|host| clients_of(&scene, plan, &hosts, host, &resources, Arc::clone(&keys)));
+        [CLIENT, OTHER_CLIENT].map(|host| clients_of(&context, plan, &hosts, host, &resources, Arc::clone(&keys)));
 
     let faults = Faults::new(&mut hosts, history.clone());
-    let planned = schedule(plan.seed, &plan.nemeses, plan.hosts, plan.lasting, plan.overlap);
-    faults.play(&planned, plan.lasting, plan.overlap).await;
-    let mut ends = faults.ends.take();
-    let (clocks_seen, blind) = (faults.clocks_seen.get(), faults.blind.take());
+    let planned = schedule(plan.seed, &plan.nemeses, plan.hosts, plan.duration, plan.overlap);
+    faults.run_schedule(&planned, plan.duration, plan.overlap).await;
+    let mut exits = faults.exits.take();
+    let (clocks_verified, clock_mismatches) = (faults.clocks_verified.get(), faults.clock_mismatches.take());
     let (shims_hit, upgraded) = (faults.shims_hit.get(), faults.upgraded.get());
     let (ended, healing) = (boot_ns(), Instant::now());
-    sleep(CALM).await;
+    sleep(SETTLE_TIME).await;
     // Earlier successes do not show that the cluster recovered from the last fault.
-    let stuck = until_all_work(plan, &history, (&mut hosts, &mut ends), ended, healing + HEALED_WITHIN).await;
+    let stuck =
+        until_workloads_progress(plan, &history, (&mut hosts, &mut exits), ended, healing + HEALED_WITHIN).await;
     let head = plan.workloads.contains(&Workload::Publishes).then_some(publishes::SET);
     // Nothing new is published, so that every member can reach the newest version.
-    is_over.store(true, Ordering::Relaxed);
+    should_stop.store(true, Ordering::Relaxed);
     for thread in threads {
         // Not on this thread, which must stay free to handle a request to stop.
         let ended = tokio::task::spawn_blocking(move || thread.join());
         ended.await.expect("it does not panic").expect("clients do not panic");
     }
-    let mut sick = well::until_well(&mut hosts, servers.as_deref(), head, &mut ends, healing + HEALED_WITHIN).await;
+    let mut problems =
+        health::until_healthy(&mut hosts, servers.as_deref(), head, &mut exits, healing + HEALED_WITHIN).await;
     let healed_after = healing.elapsed();
     let (upgraded, unfinished) = match plan.nemeses.contains(&Nemesis::Upgrade) {
         true => upgrade::finish(&hosts, upgraded),
@@ -282,7 +285,7 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         readers.stop();
     }
     for server in servers.iter().flatten() {
-        servers::write_down(&server.name, &server.stamps, &history);
+        servers::record_instances(&server.name, &server.stamps, &history);
     }
     if let Some(ticker) = ticker {
         // The schedule follows the majority's wall clock, so several wrong clocks may skip runs by design.
@@ -290,31 +293,31 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         let is_step = |record: &&Record| record.op == op::FAULT && record.object == Nemesis::WallClock.name();
         if history.records().iter().filter(is_step).count() <= usize::from(!plan.with_database) {
             (0..plan.hosts).for_each(|host| hosts.wall_clock(host).set(0, 0));
-            sick.extend(ticker.lost_runs().await);
+            problems.extend(ticker.lost_runs().await);
         }
-        servers::write_down(timers::NAME, &ticker.stamps, &history);
+        servers::record_instances(timers::NAME, &ticker.stamps, &history);
     }
-    lockset::write_down(&resources, &history);
+    lockset::record_final(&resources, &history);
 
     let records = history.records();
     let expected = Expected {
         members: if head.is_some() { hosts.names().iter().map(ToString::to_string).collect() } else { Vec::new() },
         healed: head.map(str::to_owned),
     };
-    let mut report = Report::of(plan, &records, judge(&records, &expected));
+    let mut report = Report::new(plan, &records, judge(&records, &expected));
     report.history = history.path().to_owned();
-    let (expected, wrong) = ends.all();
+    let (expected, unexpected) = exits.all();
     let idle = [report::missed(&planned, &records), report::idle(&plan.workloads, &records, 0)].concat();
-    report.sick = [sick, stuck, blind, wrong, unfinished, idle].concat();
+    report.problems = [problems, stuck, clock_mismatches, unexpected, unfinished, idle].concat();
     report.not_planned =
         plan.nemeses.iter().filter(|kind| planned.iter().all(|fault| fault.nemesis != **kind)).copied().collect();
-    report.clocks_seen = clocks_seen;
+    report.clocks_verified = clocks_verified;
     report.shims_hit = shims_hit;
     report.snapshots = snapshots_installed(&hosts.dir().join("log")) - initial_snapshots;
     report.upgraded = upgraded;
     report.healed_after = healed_after;
-    report.ended_by_themselves = expected;
-    if !report.is_well() {
+    report.spontaneous_exits = expected;
+    if !report.passed() {
         if let Some(database) = hosts.database() {
             std::fs::copy(database.server.lock().await.path("log"), hosts.dir().join("log/database.log")).ok();
         }
@@ -325,15 +328,15 @@ pub async fn run(plan: &Plan) -> Option<Report> {
 
 /// Waits until each workload has completed an operation that began after the last fault, at `since`. Returns the
 /// workloads that did not.
-async fn until_all_work(
+async fn until_workloads_progress(
     plan: &Plan,
     history: &History,
-    (hosts, ends): (&mut Hosts, &mut ends::Ends),
+    (hosts, exits): (&mut Hosts, &mut exits::AgentExits),
     since: u64,
     deadline: Instant,
 ) -> Vec<String> {
     loop {
-        (0..hosts.names().len()).for_each(|host| ends.start_again(hosts, host));
+        (0..hosts.names().len()).for_each(|host| exits.restart_exited(hosts, host));
         let stuck = report::idle(&plan.workloads, &history.records(), since);
         if stuck.is_empty() || Instant::now() > deadline {
             return stuck.into_iter().map(|stuck| format!("after the last fault {stuck}")).collect();
@@ -375,9 +378,9 @@ fn boot_clock(seed: u64, host: usize) -> i64 {
 }
 
 /// Stops the clients of a cancelled run.
-struct Over(Arc<AtomicBool>);
+struct StopOnDrop(Arc<AtomicBool>);
 
-impl Drop for Over {
+impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -387,27 +390,27 @@ impl Drop for Over {
 fn prepare(hosts: &Hosts, plan: &Plan) {
     hosts.must(&["policy", "set", "quarantine_losses=0", "poison_after=0", "brake=0s", "voter_silence=20s"]);
     for set in registers::SETS.iter().chain([&publishes::SET]) {
-        let kept = "keep_versions=1000";
+        let retention = "keep_versions=1000";
         match *set == publishes::SET {
-            true => hosts.must(&["config", "policy", set, kept]),
+            true => hosts.must(&["config", "policy", set, retention]),
             // These sets have no members: they serve as registers.
-            false => hosts.must(&["config", "policy", set, "members={ nobody = \"x\" }", kept]),
+            false => hosts.must(&["config", "policy", set, "members={ nobody = \"x\" }", retention]),
         };
     }
-    let start = Record::begun("start", 0, "harness", &plan.again(), boot_ns());
+    let start = Record::begin("start", 0, "harness", &plan.repro_command(), boot_ns());
     println!("cluster of {} is up; {}", hosts.names().len(), json!({ "seed": plan.seed, "at": start.invoke }));
 }
 
-/// Starts the clients of one host, each a task of one thread: they go on until the run is over.
+/// Starts the clients of one host as tasks of one thread. They continue until the run ends.
 fn clients_of(
-    scene: &Scene,
+    context: &ClientContext,
     plan: &Plan,
     hosts: &Hosts,
     host: &'static str,
     resources: &lockset::Resources,
     keys: Arc<keys::Shared>,
 ) -> JoinHandle<()> {
-    let (scene, workloads, resources) = (scene.clone(), plan.workloads.clone(), resources.clone());
+    let (context, workloads, resources) = (context.clone(), plan.workloads.clone(), resources.clone());
     let first = if host == CLIENT { 0 } else { 1 };
     let moves_service = host == CLIENT && plan.has_current_features();
     hosts.network().spawn(host, move || {
@@ -416,30 +419,30 @@ fn clients_of(
         for workload in workloads {
             match workload {
                 Workload::Registers => {
-                    local.spawn_local(watchers::watch(scene.clone(), host, first));
+                    local.spawn_local(watchers::watch(context.clone(), host, first));
                     for i in 0..3 {
-                        local.spawn_local(scene.writes(registers::work(scene.clone(), host, first + i)));
+                        local.spawn_local(context.writes(registers::work(context.clone(), host, first + i)));
                     }
                 }
                 Workload::Publishes => {
-                    local.spawn_local(scene.writes(publishes::publish(scene.clone(), host, first)));
+                    local.spawn_local(context.writes(publishes::publish(context.clone(), host, first)));
                     if first == 0 {
-                        local.spawn_local(watchers::watch(scene.clone(), "publishes", 2));
+                        local.spawn_local(watchers::watch(context.clone(), "publishes", 2));
                     }
                 }
                 Workload::Unguarded | Workload::Guarded => {
                     let guarded = workload == Workload::Guarded;
                     for i in 0..2 {
-                        let service = lockset::Ours::new(scene.client(first + 2 * i), TTL);
-                        let worker = lockset::Worker::new(&scene, &resources, guarded, host, TTL);
+                        let service = lockset::Ours::new(context.client(first + 2 * i), TTL);
+                        let worker = lockset::Worker::new(&context, &resources, guarded, host, TTL);
                         local.spawn_local(worker.work(service));
                     }
                 }
                 Workload::Servers if moves_service => {
-                    local.spawn_local(services::keep_moving(scene.clone()));
+                    local.spawn_local(services::keep_moving(context.clone()));
                 }
                 Workload::Servers => {}
-                Workload::Keys => keys::start(&local, &scene, &keys, host, first),
+                Workload::Keys => keys::start(&local, &context, &keys, host, first),
             }
         }
         runtime.block_on(local);

@@ -16,12 +16,12 @@ use crate::stamps::boot_ns;
 
 /// A program that is watched.
 #[derive(Debug)]
-pub struct Watched {
+pub struct WatchedProgram {
     program: PathBuf,
     opened: Arc<Mutex<Vec<u64>>>,
 }
 
-impl Watched {
+impl WatchedProgram {
     /// Copies a program to `to` and watches the copy.
     ///
     /// # Errors
@@ -31,14 +31,14 @@ impl Watched {
         let watch = inotify::init(CreateFlags::CLOEXEC)?;
         inotify::add_watch(&watch, to, WatchFlags::OPEN)?;
         let opened = Arc::<Mutex<Vec<u64>>>::default();
-        let seen = Arc::downgrade(&opened);
+        let weak_opened = Arc::downgrade(&opened);
         std::thread::Builder::new().name("execs".into()).spawn(move || {
             let mut buffer = [MaybeUninit::uninit(); 4096];
             let mut events = Reader::new(watch, &mut buffer);
             while events.next().is_ok() {
                 let now = boot_ns();
-                let Some(seen) = seen.upgrade() else { return };
-                seen.lock().expect("no holder of this lock panics").push(now);
+                let Some(weak_opened) = weak_opened.upgrade() else { return };
+                weak_opened.lock().expect("no holder of this lock panics").push(now);
             }
         })?;
         Ok(Self { program: to.to_owned(), opened })
@@ -52,9 +52,9 @@ impl Watched {
 
     /// Returns when it was first executed after a moment, both in nanoseconds of the boot clock.
     #[must_use]
-    pub fn first_after(&self, moment: u64) -> Option<u64> {
+    pub fn first_after(&self, time: u64) -> Option<u64> {
         let opened = self.opened.lock().expect("no holder of this lock panics");
-        opened.iter().copied().find(|at| *at > moment)
+        opened.iter().copied().find(|at| *at > time)
     }
 }
 
@@ -70,7 +70,7 @@ mod tests {
     #[test]
     fn an_execution_is_seen_between_its_order_and_its_end() {
         let dir = tempfile::tempdir().expect("a directory");
-        let watched = Watched::copy(Path::new("/bin/true"), &dir.path().join("program")).expect("watched");
+        let watched = WatchedProgram::copy(Path::new("/bin/true"), &dir.path().join("program")).expect("watched");
         let before = boot_ns();
         assert!(Command::new(watched.program()).status().expect("it executes").success());
         let after = boot_ns();

@@ -42,7 +42,7 @@ pub enum Outcome {
 pub struct Record {
     /// The kind of operation: one of [`op`].
     pub op: String,
-    /// Which client; each does one thing after the other.
+    /// The client's number. Each client runs one operation at a time.
     pub client: u32,
     /// On which host, or in which role.
     pub process: String,
@@ -84,10 +84,10 @@ pub mod op {
     pub const EFFECT: &str = "effect";
     /// An element was added to a set that a lease guards.
     pub const ADD: &str = "add";
-    /// What such a set had in the end.
+    /// The final elements of such a set.
     pub const FINAL: &str = "final";
     /// A server executed, from its first instruction to its last.
-    pub const LIFE: &str = "life";
+    pub const INSTANCE: &str = "life";
     /// A reader read a set on a member's disk.
     pub const DISK: &str = "disk";
     /// Reads keys.
@@ -111,7 +111,7 @@ pub mod op {
 impl Record {
     /// Returns the record of an operation that has begun, with an unknown outcome.
     #[must_use]
-    pub fn begun(op: &str, client: u32, process: &str, object: &str, invoke: u64) -> Self {
+    pub fn begin(op: &str, client: u32, process: &str, object: &str, invoke: u64) -> Self {
         Self {
             op: op.to_owned(),
             client,
@@ -126,9 +126,9 @@ impl Record {
         }
     }
 
-    /// Adds what is asked.
+    /// Sets the operation's input.
     #[must_use]
-    pub fn asking(mut self, input: Value) -> Self {
+    pub fn with_input(mut self, input: Value) -> Self {
         self.input = input;
         self
     }
@@ -235,11 +235,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_again() {
+    fn records_round_trip() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("history.jsonl");
         let history = History::create(&path).expect("it can be written");
-        let open = Record::begun(op::WRITE, 3, "c1", "r0", 10).asking(json!({ "value": "x" }));
+        let open = Record::begin(op::WRITE, 3, "c1", "r0", 10).with_input(json!({ "value": "x" }));
         history.add(open.clone());
         history.add(open.done(12, json!({ "version": "7" })).at(Some(44)));
         let read = read(&path);

@@ -7,12 +7,12 @@
 //! Hosts share one kernel. They also share the boot clock, wall clock and disk unless given their own.
 
 pub mod clock;
+pub mod connect_probe;
 pub mod database;
 pub mod delay;
 pub mod disk;
 pub(crate) mod dns;
 pub mod filter;
-pub mod knock;
 mod log_pipe;
 pub mod monitor;
 pub mod network;
@@ -63,7 +63,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// How hosts are set up.
 #[derive(Debug, Clone)]
 pub struct Setup {
-    /// Hosts with an agent: the first so many of [`HOSTS_MAX`].
+    /// The number of hosts with an agent, taken from the start of [`HOSTS_MAX`].
     pub count: usize,
     /// Hosts without one, besides [`CLIENT`].
     pub more_clients: Vec<&'static str>,
@@ -73,7 +73,7 @@ pub struct Setup {
     pub fenced: &'static [usize],
     /// Gives each host its own disk of this many bytes, which can fill up or stall.
     pub disk_bytes: Option<u64>,
-    /// What the boot clock of each host says when it is started, in seconds; the machine's own if not given.
+    /// The initial boot clock of each host, in seconds. The default is the machine's own.
     pub boot_clocks: Vec<i64>,
     /// Each host with an agent has a wall clock of its own.
     pub wall_clocks: bool,
@@ -115,7 +115,7 @@ impl Default for Setup {
     }
 }
 
-/// Hosts with an agent each, three if nothing else is asked for, and one for clients.
+/// Hosts with an agent each, three by default, and one host for clients.
 #[derive(Debug)]
 pub struct Hosts {
     // Before the network, which would kill the server.
@@ -130,10 +130,10 @@ pub struct Hosts {
     clients: Vec<&'static str>,
     agents: Vec<Option<Child>>,
     is_reachable: Vec<bool>,
-    /// What the agent of each is.
+    /// The agent binary of each host.
     binaries: Vec<PathBuf>,
-    /// How often one that is not the newest was started where some are.
-    old_among_new: usize,
+    /// How often an older agent was started while others ran the newest binary.
+    mixed_version_starts: usize,
     timing: Timing,
     fenced: &'static [usize],
     with_etcd: bool,
@@ -192,7 +192,7 @@ impl Hosts {
             agents: names.iter().map(|_| None).collect(),
             is_reachable: vec![true; names.len()],
             binaries: vec![setup.binary.unwrap_or_else(binary); names.len()],
-            old_among_new: 0,
+            mixed_version_starts: 0,
             names,
             timing: setup.timing,
             fenced: setup.fenced,
@@ -345,18 +345,18 @@ impl Hosts {
 
     /// Returns how often an agent was started that is not [`crate::binary`], while that of another host was.
     #[must_use]
-    pub fn old_among_new(&self) -> usize {
-        self.old_among_new
+    pub fn mixed_version_starts(&self) -> usize {
+        self.mixed_version_starts
     }
 
-    /// Returns whether the agent of a host lives.
-    pub fn agent_lives(&mut self, host: usize) -> bool {
+    /// Returns whether a host's agent is alive.
+    pub fn is_agent_alive(&mut self, host: usize) -> bool {
         self.agents[host].as_mut().is_some_and(|agent| matches!(agent.try_wait(), Ok(None)))
     }
 
     /// Returns whether the test has neither killed nor stopped a host's agent.
     #[must_use]
-    pub fn should_live(&self, host: usize) -> bool {
+    pub fn is_agent_expected(&self, host: usize) -> bool {
         self.agents[host].is_some()
     }
 
@@ -370,7 +370,7 @@ impl Hosts {
         for name in ["data", "run"] {
             fs::remove_dir_all(own.join(name)).ok();
         }
-        outage::put_aside(&own, "sets");
+        outage::move_aside(&own, "sets");
     }
 
     /// Returns where everything is, for all hosts.
@@ -379,7 +379,7 @@ impl Hosts {
         self.dir.path()
     }
 
-    /// Returns the directory that each host has for itself.
+    /// Returns the directory that is private to each host.
     #[must_use]
     pub fn own_dir(&self) -> PathBuf {
         self.dir.path().join("host")
@@ -410,7 +410,7 @@ impl Hosts {
 
     /// Returns the hosts that have an address, of those that a client can reach.
     #[must_use]
-    pub fn who_has(&self, address: IpAddr) -> Vec<usize> {
+    pub fn owners_of(&self, address: IpAddr) -> Vec<usize> {
         let reachable = (0..self.names.len()).filter(|host| self.is_reachable[*host]);
         reachable.filter(|host| self.network.has(self.names[*host], address)).collect()
     }
@@ -418,7 +418,7 @@ impl Hosts {
     /// Starts the agent of a host.
     pub fn start_agent(&mut self, host: usize) {
         let newest = binary();
-        self.old_among_new += usize::from(self.binaries[host] != newest && self.binaries.contains(&newest));
+        self.mixed_version_starts += usize::from(self.binaries[host] != newest && self.binaries.contains(&newest));
         let log = self.log_pipes.get(host).map_or_else(|| self.open_log(host).into(), log_pipe::LogPipe::stdio);
         let mut command = self.network.command(self.names[host], &self.binaries[host]);
         command.args(["agent", "--config"]).arg(self.settings(host)).stdout(Stdio::null()).stderr(log);
@@ -436,10 +436,10 @@ impl Hosts {
     ///
     /// # Panics
     /// If it has no agent.
-    pub fn signal_all(&self, host: usize, what: Signal) {
-        signal(self.agents[host].as_ref().expect("it has an agent").id(), what);
+    pub fn signal_all(&self, host: usize, sig: Signal) {
+        signal(self.agents[host].as_ref().expect("it has an agent").id(), sig);
         for shim in self.shims(host) {
-            signal(shim, what);
+            signal(shim, sig);
         }
     }
 
@@ -448,15 +448,15 @@ impl Hosts {
     pub fn waiting_shims(&self, host: usize) -> usize {
         let Some(agent) = &self.agents[host] else { return 0 };
         let parent = format!("PPid:\t{}\n", agent.id());
-        let is_one = |entry: &fs::DirEntry| {
+        let is_shim = |entry: &fs::DirEntry| {
             let line = fs::read(entry.path().join("cmdline")).unwrap_or_default();
             String::from_utf8_lossy(&line).contains("(waits for an order)")
                 && fs::read_to_string(entry.path().join("status")).is_ok_and(|status| status.contains(&parent))
         };
-        fs::read_dir("/proc").into_iter().flatten().flatten().filter(is_one).count()
+        fs::read_dir("/proc").into_iter().flatten().flatten().filter(is_shim).count()
     }
 
-    /// Pulls the cable of a host. Everything on it goes on.
+    /// Disconnects a host from the network. Its processes keep running.
     pub fn cut_off(&mut self, host: usize) {
         self.is_reachable[host] = false;
         self.network.set_cable(self.names[host], false);
@@ -508,8 +508,8 @@ impl Hosts {
     /// If it fails.
     pub fn must(&self, arguments: &[&str]) -> String {
         let output = self.cli(&[arguments, &["--yes", "--timeout", "30s"]].concat());
-        let said = String::from_utf8_lossy(&output.stderr);
-        assert!(output.status.success(), "{arguments:?}: {said}");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{arguments:?}: {stderr}");
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
@@ -540,63 +540,67 @@ impl Hosts {
         let mut any = None;
         for api in self.apis() {
             let text = self.fetch(&format!("http://{api}/v1/cluster"));
-            let shown = text.and_then(|text| serde_json::from_str::<Value>(&text).ok());
-            if shown.as_ref().is_some_and(|cluster| cluster["leader"].is_string()) {
-                return shown;
+            let parsed = text.and_then(|text| serde_json::from_str::<Value>(&text).ok());
+            if parsed.as_ref().is_some_and(|cluster| cluster["leader"].is_string()) {
+                return parsed;
             }
-            any = any.or(shown);
+            any = any.or(parsed);
         }
         any
     }
 
     /// Returns a server once it has this phase.
     pub async fn phase(&self, server: &str, phase: &str) -> Value {
-        let look =
+        let poll =
             async |hosts: &Self| hosts.get(&format!("/v1/servers/{server}")).filter(|server| server["phase"] == phase);
-        self.until_some(&format!("{server} is {phase}"), look).await
+        self.until_some(&format!("{server} is {phase}"), poll).await
     }
 
     /// Makes a host the leader.
     pub async fn lead(&self, host: usize) {
-        let leads = |hosts: &Self| hosts.cluster().is_some_and(|cluster| cluster["leader"] == hosts.names[host]);
+        let is_leader = |hosts: &Self| hosts.cluster().is_some_and(|cluster| cluster["leader"] == hosts.names[host]);
         self.until(&format!("{} leads", self.names[host]), async |hosts| {
-            leads(hosts) || {
+            is_leader(hosts) || {
                 hosts.cli(&["node", "transfer-leader", "--to", self.names[host], "--yes"]);
-                leads(hosts)
+                is_leader(hosts)
             }
         })
         .await;
     }
 
-    /// Waits until so many machines are connected.
-    pub async fn until_connected(&self, wanted: u64) {
+    /// Waits until `expected` machines are connected.
+    pub async fn until_connected(&self, expected: u64) {
         // A machine that lost several sessions is quarantined, and then counts as cordoned.
         let connected = |hosts: &Self| {
             let machines = &hosts.cluster()?["machines"];
             Some(["connected", "cordoned"].iter().filter_map(|state| machines[state].as_u64()).sum())
         };
-        self.until(&format!("{wanted} are connected"), async |hosts| connected(hosts) == Some(wanted)).await;
+        self.until(&format!("{expected} are connected"), async |hosts| connected(hosts) == Some(expected)).await;
     }
 
     /// Waits until a condition holds.
     ///
     /// # Panics
     /// If it is not within [`crate::WAIT_MAX`].
-    pub async fn until(&self, what: &str, holds: impl AsyncFn(&Self) -> bool) {
-        self.until_some(what, async |hosts| holds(hosts).await.then_some(())).await;
+    pub async fn until(&self, description: &str, holds: impl AsyncFn(&Self) -> bool) {
+        self.until_some(description, async |hosts| holds(hosts).await.then_some(())).await;
     }
 
-    /// Waits until `look` returns something.
+    /// Waits until `poll` returns something.
     ///
     /// # Panics
-    /// If it does not within [`crate::WAIT_MAX`], with what the cluster says of itself then.
-    pub async fn until_some<T>(&self, what: &str, look: impl AsyncFn(&Self) -> Option<T>) -> T {
+    /// If [`crate::WAIT_MAX`] passes first. The message includes the cluster's status.
+    pub async fn until_some<T>(&self, description: &str, poll: impl AsyncFn(&Self) -> Option<T>) -> T {
         let mut wait = Wait::start();
         loop {
-            if let Some(found) = look(self).await {
+            if let Some(found) = poll(self).await {
                 return found;
             }
-            assert!(wait.again().await, "timed out waiting until {what}: {}", self.cluster().unwrap_or_default());
+            assert!(
+                wait.again().await,
+                "timed out waiting until {description}: {}",
+                self.cluster().unwrap_or_default()
+            );
         }
     }
 

@@ -68,11 +68,11 @@ async fn run(node: SocketAddr, id: usize, served: &AtomicUsize) -> Result<(), St
     let put = pb::PutRequest { key: "load/wide".into(), ..Default::default() };
     let success = vec![pb::RequestOp { request_put: Some(put), ..Default::default() }];
     let wide = pb::TxnRequest { compare: vec![compare; 32], success, failure: Vec::new() };
-    let mut turn = id * KEYS / KEY_CLIENTS;
+    let mut key_index = id * KEYS / KEY_CLIENTS;
     loop {
-        turn += 1;
-        let key = format!("load/{}", turn % KEYS);
-        let result = match turn % 101 {
+        key_index += 1;
+        let key = format!("load/{}", key_index % KEYS);
+        let result = match key_index % 101 {
             0 => client.put(key, vec![b'x'; 2 << 20]).await.map(drop),
             1 => client.put("load/large", vec![b'x'; 256 << 10]).await.map(drop),
             2 => client.txn(&wide).await.map(drop),

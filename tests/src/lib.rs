@@ -52,7 +52,7 @@ pub const RELAYS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 9));
 pub struct Plan {
     /// Nodes that may vote. An odd number of them does.
     pub voters: usize,
-    /// So many of them, the last ones, are witnesses.
+    /// The number of voters that are witnesses. They are the last ones.
     pub witnesses: usize,
     /// Machines that run servers.
     pub machines: usize,
@@ -60,7 +60,7 @@ pub struct Plan {
     pub ttl: Duration,
     /// Log filter of all processes.
     pub log: &'static str,
-    /// Where the last voter keeps its data, if not beside the others'.
+    /// The data directory of the last voter, if it is not the default.
     pub last_voter_data: Option<PathBuf>,
     /// Whether all processes reach the voters through relays ([`Lab::relays`]). The first machine knows only those, and
     /// the others also know the voters' own addresses.
@@ -147,8 +147,8 @@ pub fn binary() -> PathBuf {
     if let Some(path) = std::env::var_os("LEASEWARD_BIN") {
         return PathBuf::from(path);
     }
-    let me = std::env::current_exe().expect("a program knows where it is");
-    let found = me.ancestors().skip(1).take(2).map(|dir| dir.join("leaseward")).find(|path| path.is_file());
+    let exe = std::env::current_exe().expect("a program knows where it is");
+    let found = exe.ancestors().skip(1).take(2).map(|dir| dir.join("leaseward")).find(|path| path.is_file());
     found.expect("the leaseward binary is not built: run `cargo build -p leaseward-cli` with the same profile first")
 }
 
@@ -158,8 +158,8 @@ pub fn binary() -> PathBuf {
 /// If it is not built yet.
 #[must_use]
 pub fn victim() -> PathBuf {
-    let me = std::env::current_exe().expect("a program knows where it is");
-    let found = me.ancestors().skip(1).take(2).map(|dir| dir.join("leaseward-victim")).find(|path| path.is_file());
+    let exe = std::env::current_exe().expect("a program knows where it is");
+    let found = exe.ancestors().skip(1).take(2).map(|dir| dir.join("leaseward-victim")).find(|path| path.is_file());
     found.expect("leaseward-victim is not built: run `cargo build -p leaseward-tests` with the same profile first")
 }
 
@@ -169,7 +169,7 @@ pub fn is_slow_run() -> bool {
     std::env::var_os("LEASEWARD_SLOW").is_some()
 }
 
-/// Returns whether this process is root. What needs privileges says clearly that it is left out.
+/// Returns whether this process is root. A test that needs privileges reports a skip otherwise.
 #[must_use]
 pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
@@ -235,7 +235,7 @@ impl Lab {
         }
         let nodes = async |lab: &Self| {
             let status = lab.status().await?;
-            let count = |what: &str| status[what].as_array().map(Vec::len);
+            let count = |key: &str| status[key].as_array().map(Vec::len);
             Some((count("voters")?, count("learners")?))
         };
         let voters =
@@ -378,7 +378,7 @@ impl Lab {
         end(&mut self.machines[i]);
     }
 
-    /// Tells a machine's agent to stop, and waits until it has.
+    /// Stops a machine's agent gracefully, and waits for its exit.
     ///
     /// # Panics
     /// If it does not.
@@ -409,13 +409,13 @@ impl Lab {
     }
 
     /// Sends a signal to a voter.
-    pub fn signal_voter(&self, i: usize, what: Signal) {
-        signal(self.voter_pid(i), what);
+    pub fn signal_voter(&self, i: usize, sig: Signal) {
+        signal(self.voter_pid(i), sig);
     }
 
     /// Sends a signal to a machine's agent.
-    pub fn signal_agent(&self, i: usize, what: Signal) {
-        signal(self.agent_pid(i), what);
+    pub fn signal_agent(&self, i: usize, sig: Signal) {
+        signal(self.agent_pid(i), sig);
     }
 
     /// Returns the process id of a voter.
@@ -430,8 +430,8 @@ impl Lab {
         self.machines[i].child.as_ref().expect("it runs").id()
     }
 
-    /// Returns whether a voter's process lives.
-    pub fn voter_lives(&mut self, i: usize) -> bool {
+    /// Returns whether a voter's process is alive.
+    pub fn is_voter_alive(&mut self, i: usize) -> bool {
         self.voters[i].child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
     }
 
@@ -517,8 +517,8 @@ fn end_child(child: &mut Child) {
 }
 
 /// Sends a signal to a process.
-pub fn signal(pid: u32, what: Signal) {
+pub fn signal(pid: u32, sig: Signal) {
     if let Some(pid) = i32::try_from(pid).ok().and_then(Pid::from_raw) {
-        kill_process(pid, what).ok();
+        kill_process(pid, sig).ok();
     }
 }

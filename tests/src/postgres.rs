@@ -37,7 +37,7 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// Creates and starts a server. Says that the test is left out if PostgreSQL cannot run here.
+    /// Creates and starts a server. Reports a skip if PostgreSQL cannot run here.
     pub async fn new() -> Option<Self> {
         let Some(mut postgres) = programs().and_then(Self::empty) else {
             left_out!("PostgreSQL is not installed, or has no ordinary user to run as");
@@ -149,20 +149,20 @@ impl Postgres {
         self.end(Signal::KILL);
     }
 
-    fn end(&mut self, how: Signal) {
+    fn end(&mut self, stop_signal: Signal) {
         self.signal(Signal::CONT);
         if let Some(mut server) = self.server.take() {
-            signal(server.id(), how);
+            signal(server.id(), stop_signal);
             server.wait().ok();
         }
     }
 
     /// Sends `STOP`, `CONT` or `KILL` to all of the server's processes.
-    pub fn signal(&self, what: Signal) {
+    pub fn signal(&self, sig: Signal) {
         let Some(pid) = self.server.as_ref().map(Child::id) else { return };
         signal(pid, Signal::STOP);
         let children = fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
-        children.split_whitespace().flat_map(str::parse).chain([pid]).for_each(|pid| signal(pid, what));
+        children.split_whitespace().flat_map(str::parse).chain([pid]).for_each(|pid| signal(pid, sig));
     }
 
     /// Connects as the superuser.

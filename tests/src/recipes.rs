@@ -1,7 +1,7 @@
 //! Runs the shipped hooks and example specs with the real programs, for the recipe tests and the chaos harness.
 //!
 //! `machines` is the cluster that the guides assume, and `disk` adds block devices to it. `replicas` installs
-//! PostgreSQL or Redis there, `writer` has their clients, and `check` judges what those clients recorded.
+//! PostgreSQL or Redis there, `writer` has their clients, and `check` verifies what those clients recorded.
 
 pub mod check;
 pub mod disk;

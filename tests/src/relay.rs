@@ -23,7 +23,7 @@ use tokio::task::{AbortHandle, JoinSet};
 
 /// The opener of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Who {
+pub enum Source {
     /// A node of the cluster.
     Node(NodeId),
     /// An agent, a client, or a node that has no id yet.
@@ -39,20 +39,20 @@ pub enum Link {
     /// Connections break, and new ones are closed at once.
     Broken,
     /// Requests are held, and responses pass.
-    Deaf,
+    HoldRequests,
     /// Responses are held, and requests pass.
-    Mute,
+    HoldResponses,
     /// Nothing passes, and no connection is closed.
     Silent,
 }
 
 impl Link {
-    fn holds_questions(self) -> bool {
-        matches!(self, Self::Deaf | Self::Silent)
+    fn holds_requests(self) -> bool {
+        matches!(self, Self::HoldRequests | Self::Silent)
     }
 
-    fn holds_answers(self) -> bool {
-        matches!(self, Self::Mute | Self::Silent)
+    fn holds_responses(self) -> bool {
+        matches!(self, Self::HoldResponses | Self::Silent)
     }
 }
 
@@ -79,20 +79,20 @@ const OLD_ORDERS_AFTER: Duration = Duration::from_millis(20);
 #[derive(Debug, Default)]
 struct Rules {
     frames: Frames,
-    links: BTreeMap<Who, Link>,
+    links: BTreeMap<Source, Link>,
     /// Bulk connections break after this many request bytes in total.
     bulk_until: Option<u64>,
     /// How often each peer's power was cut. Older connections stay open and silent forever.
-    cuts: BTreeMap<Who, u64>,
+    cuts: BTreeMap<Source, u64>,
 }
 
 #[derive(Debug)]
 struct Shared {
     to: SocketAddr,
     rules: watch::Sender<Rules>,
-    asked: Mutex<BTreeMap<(Who, Purpose), u64>>,
-    open: Mutex<BTreeMap<Who, usize>>,
-    heard: Mutex<BTreeMap<MachineName, RecordedOrders>>,
+    request_bytes: Mutex<BTreeMap<(Source, Purpose), u64>>,
+    open: Mutex<BTreeMap<Source, usize>>,
+    orders: Mutex<BTreeMap<MachineName, RecordedOrders>>,
 }
 
 /// The distinct orders relayed to a machine, and the number of replays.
@@ -123,23 +123,23 @@ impl Relay {
     pub async fn start(listen: SocketAddr, to: SocketAddr) -> Self {
         assert_eq!(Handle::current().runtime_flavor(), RuntimeFlavor::MultiThread, "relays need their own threads");
         let listener = TcpListener::bind(listen).await.expect("the address is free");
-        let (rules, asked, open) = (watch::channel(Rules::default()).0, Mutex::default(), Mutex::default());
-        let shared = Arc::new(Shared { to, rules, asked, open, heard: Mutex::default() });
+        let (rules, request_bytes, open) = (watch::channel(Rules::default()).0, Mutex::default(), Mutex::default());
+        let shared = Arc::new(Shared { to, rules, request_bytes, open, orders: Mutex::default() });
         let task = tokio::spawn(accept(listener, Arc::clone(&shared))).abort_handle();
         Self { shared, task }
     }
 
-    /// Sets the state of the connections that `who` opens, including those that are already open.
-    pub fn set(&self, who: Who, link: Link) {
+    /// Sets the state of the connections that `source` opens, including those that are already open.
+    pub fn set(&self, source: Source, link: Link) {
         self.shared.rules.send_modify(|rules| {
-            rules.links.insert(who, link);
+            rules.links.insert(source, link);
         });
     }
 
-    /// Simulates a power loss of `who` or its peer: its connections stay open, and nothing passes on them, not even
+    /// Simulates a power loss of `source` or its peer: its connections stay open, and nothing passes on them, not even
     /// their end. Later connections are unaffected.
-    pub fn cut_power(&self, who: Who) {
-        self.shared.rules.send_modify(|rules| *rules.cuts.entry(who).or_default() += 1);
+    pub fn cut_power(&self, source: Source) {
+        self.shared.rules.send_modify(|rules| *rules.cuts.entry(source).or_default() += 1);
     }
 
     /// Breaks bulk connections once this many request bytes have passed on them since the relay started. With `None`,
@@ -156,82 +156,82 @@ impl Relay {
     /// Returns how often old orders were replayed to a machine.
     #[must_use]
     pub fn replayed(&self, machine: &MachineName) -> usize {
-        self.shared.heard().get(machine).map_or(0, |heard| heard.replayed)
+        self.shared.orders().get(machine).map_or(0, |orders| orders.replayed)
     }
 
     /// Returns the orders of a machine that passed, oldest first.
     #[must_use]
-    pub fn heard(&self, machine: &MachineName) -> Vec<MachineView> {
-        self.shared.heard().get(machine).map(|heard| heard.views.clone()).unwrap_or_default()
+    pub fn orders(&self, machine: &MachineName) -> Vec<MachineView> {
+        self.shared.orders().get(machine).map(|orders| orders.views.clone()).unwrap_or_default()
     }
 
     /// Adds orders that other relays have recorded, because a machine may poll through any of them.
-    pub fn hear(&self, machine: &MachineName, views: Vec<MachineView>) {
-        self.shared.heard().entry(machine.clone()).or_default().views = views;
+    pub fn add_orders(&self, machine: &MachineName, views: Vec<MachineView>) {
+        self.shared.orders().entry(machine.clone()).or_default().views = views;
     }
 
-    /// Returns how many connections of `who` are open.
+    /// Returns how many connections of `source` are open.
     #[must_use]
-    pub fn open(&self, who: Who) -> usize {
-        self.shared.opened().get(&who).copied().unwrap_or_default()
+    pub fn open(&self, source: Source) -> usize {
+        self.shared.opened().get(&source).copied().unwrap_or_default()
     }
 
-    /// Returns how many request bytes have passed from `who`.
+    /// Returns how many request bytes have passed from `source`.
     #[must_use]
-    pub fn asked(&self, who: Who, purpose: Purpose) -> u64 {
-        self.shared.asked().get(&(who, purpose)).copied().unwrap_or_default()
+    pub fn request_bytes(&self, source: Source, purpose: Purpose) -> u64 {
+        self.shared.request_bytes().get(&(source, purpose)).copied().unwrap_or_default()
     }
 
     /// Returns how many request bytes have passed on all bulk connections.
     #[must_use]
     pub fn bulk_request_bytes(&self) -> u64 {
-        self.shared.in_bulk()
+        self.shared.bulk_bytes()
     }
 }
 
 impl Shared {
-    fn asked(&self) -> std::sync::MutexGuard<'_, BTreeMap<(Who, Purpose), u64>> {
-        self.asked.lock().expect("no holder of this lock panics")
+    fn request_bytes(&self) -> std::sync::MutexGuard<'_, BTreeMap<(Source, Purpose), u64>> {
+        self.request_bytes.lock().expect("no holder of this lock panics")
     }
 
-    fn opened(&self) -> std::sync::MutexGuard<'_, BTreeMap<Who, usize>> {
+    fn opened(&self) -> std::sync::MutexGuard<'_, BTreeMap<Source, usize>> {
         self.open.lock().expect("no holder of this lock panics")
     }
 
-    fn heard(&self) -> std::sync::MutexGuard<'_, BTreeMap<MachineName, RecordedOrders>> {
-        self.heard.lock().expect("no holder of this lock panics")
+    fn orders(&self) -> std::sync::MutexGuard<'_, BTreeMap<MachineName, RecordedOrders>> {
+        self.orders.lock().expect("no holder of this lock panics")
     }
 
-    fn in_bulk(&self) -> u64 {
-        self.asked().iter().filter(|((_, purpose), _)| *purpose == Purpose::Bulk).map(|(_, bytes)| bytes).sum()
+    fn bulk_bytes(&self) -> u64 {
+        self.request_bytes().iter().filter(|((_, purpose), _)| *purpose == Purpose::Bulk).map(|(_, bytes)| bytes).sum()
     }
 
     /// Returns whether a connection must end.
-    fn is_over(&self, rules: &Rules, who: Who, purpose: Purpose) -> bool {
-        rules.link(who) == Link::Broken
-            || (purpose == Purpose::Bulk && rules.bulk_until.is_some_and(|most| self.in_bulk() >= most))
+    fn must_close(&self, rules: &Rules, source: Source, purpose: Purpose) -> bool {
+        rules.link(source) == Link::Broken
+            || (purpose == Purpose::Bulk && rules.bulk_until.is_some_and(|limit| self.bulk_bytes() >= limit))
     }
 }
 
 impl Rules {
-    fn link(&self, who: Who) -> Link {
-        self.links.get(&who).copied().unwrap_or_default()
+    fn link(&self, source: Source) -> Link {
+        self.links.get(&source).copied().unwrap_or_default()
     }
 
-    fn cuts(&self, who: Who) -> u64 {
-        self.cuts.get(&who).copied().unwrap_or_default()
+    fn cuts(&self, source: Source) -> u64 {
+        self.cuts.get(&source).copied().unwrap_or_default()
     }
 }
 
 /// An open connection.
 struct Open<'a> {
     shared: &'a Shared,
-    who: Who,
+    source: Source,
 }
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        *self.shared.opened().entry(self.who).or_default() -= 1;
+        *self.shared.opened().entry(self.source).or_default() -= 1;
     }
 }
 
@@ -249,47 +249,47 @@ async fn accept(listener: TcpListener, shared: Arc<Shared>) {
 
 async fn connection(mut from: TcpStream, shared: &Shared) -> io::Result<()> {
     let hello: Hello = frame::read(&mut from, HELLO).await.map_err(io::Error::other)?;
-    let (who, purpose) = (hello.node.map_or(Who::Client, Who::Node), hello.purpose);
+    let (source, purpose) = (hello.node.map_or(Source::Client, Source::Node), hello.purpose);
     let mut rules = shared.rules.subscribe();
-    let cuts = rules.borrow().cuts(who);
-    if shared.is_over(&rules.borrow(), who, purpose) {
+    let cuts = rules.borrow().cuts(source);
+    if shared.must_close(&rules.borrow(), source, purpose) {
         return Ok(());
     }
-    *shared.opened().entry(who).or_default() += 1;
-    let _open = Open { shared, who };
-    let passes = rules.wait_for(|rules| !rules.link(who).holds_questions()).await;
+    *shared.opened().entry(source).or_default() += 1;
+    let _open = Open { shared, source };
+    let passes = rules.wait_for(|rules| !rules.link(source).holds_requests()).await;
     drop(passes.map_err(io::Error::other)?);
     let mut to = TcpStream::connect(shared.to).await?;
     from.set_nodelay(true)?;
     to.set_nodelay(true)?;
     to.write_all(&frame::bytes(HELLO, &hello).map_err(io::Error::other)?).await?;
-    let ((asks, answered), (answers, asked)) = (from.split(), to.split());
+    let ((client_read, client_write), (node_read, node_write)) = (from.split(), to.split());
     let count = |bytes: usize| {
-        *shared.asked().entry((who, purpose)).or_default() += bytes as u64;
-        !shared.is_over(&shared.rules.borrow(), who, purpose)
+        *shared.request_bytes().entry((source, purpose)).or_default() += bytes as u64;
+        !shared.must_close(&shared.rules.borrow(), source, purpose)
     };
-    let questions = |rules: &Rules| rules.cuts(who) > cuts || rules.link(who).holds_questions();
-    let back = |rules: &Rules| rules.cuts(who) > cuts || rules.link(who).holds_answers();
-    let who_asked = Mutex::default();
-    let to_node = Way { shared, who_asked: &who_asked, purpose };
-    let to_asker = Way { shared, who_asked: &who_asked, purpose };
+    let requests_held = |rules: &Rules| rules.cuts(source) > cuts || rules.link(source).holds_requests();
+    let responses_held = |rules: &Rules| rules.cuts(source) > cuts || rules.link(source).holds_responses();
+    let polled_machines = Mutex::default();
+    let to_node = Direction { shared, polled_machines: &polled_machines, purpose };
+    let to_client = Direction { shared, polled_machines: &polled_machines, purpose };
     let (count, all) = (&count, &|_| true);
     let carried = async {
         if purpose == Purpose::Client {
             tokio::select! {
-                done = to_node.pass(asks, asked, questions, count, Way::question) => done,
-                done = to_asker.pass(answers, answered, back, all, Way::answer) => done,
+                done = to_node.pass(client_read, node_write, requests_held, count, Direction::inspect_request) => done,
+                done = to_client.pass(node_read, client_write, responses_held, all, Direction::inspect_response) => done,
             }
         } else {
             tokio::select! {
-                done = pass(asks, asked, shared.rules.subscribe(), questions, count) => done,
-                done = pass(answers, answered, shared.rules.subscribe(), back, all) => done,
+                done = pass(client_read, node_write, shared.rules.subscribe(), requests_held, count) => done,
+                done = pass(node_read, client_write, shared.rules.subscribe(), responses_held, all) => done,
             }
         }
     };
     tokio::select! {
         done = carried => done,
-        _ = rules.wait_for(|rules| shared.is_over(rules, who, purpose)) => Ok(()),
+        _ = rules.wait_for(|rules| shared.must_close(rules, source, purpose)) => Ok(()),
     }
 }
 
@@ -298,7 +298,7 @@ async fn pass(
     mut to: impl AsyncWrite + Unpin,
     mut rules: watch::Receiver<Rules>,
     held: impl Fn(&Rules) -> bool,
-    goes_on: impl Fn(usize) -> bool,
+    may_continue: impl Fn(usize) -> bool,
 ) -> io::Result<()> {
     let mut bytes = vec![0; 64 << 10];
     loop {
@@ -310,28 +310,28 @@ async fn pass(
             return Ok(());
         }
         to.write_all(&bytes[..length]).await?;
-        if !goes_on(length) {
+        if !may_continue(length) {
             return Ok(());
         }
     }
 }
 
-/// One way of a connection of an agent or a client, frame by frame.
-struct Way<'a> {
+/// One direction of a connection of an agent or a client, relayed frame by frame.
+struct Direction<'a> {
     shared: &'a Shared,
     /// The machine whose orders each request of this connection polls, by request ID.
-    who_asked: &'a Mutex<BTreeMap<u64, MachineName>>,
+    polled_machines: &'a Mutex<BTreeMap<u64, MachineName>>,
     purpose: Purpose,
 }
 
-impl Way<'_> {
+impl Direction<'_> {
     async fn pass(
         &self,
         mut from: impl AsyncRead + Unpin,
         mut to: impl AsyncWrite + Unpin,
         held: impl Fn(&Rules) -> bool,
-        goes_on: &impl Fn(usize) -> bool,
-        seen: impl Fn(&Self, &[u8]) -> Option<Vec<u8>>,
+        may_continue: &impl Fn(usize) -> bool,
+        inspect: impl Fn(&Self, &[u8]) -> Option<Vec<u8>>,
     ) -> io::Result<()> {
         let mut rules = self.shared.rules.subscribe();
         // Delayed renewal responses, which later frames overtake.
@@ -346,7 +346,7 @@ impl Way<'_> {
             };
             drop(rules.wait_for(|rules| !held(rules)).await.map_err(io::Error::other)?);
             let Some(frame) = frame? else { return Ok(()) };
-            let replaced = seen(self, &frame);
+            let replaced = inspect(self, &frame);
             if replaced.is_some() {
                 tokio::time::sleep(OLD_ORDERS_AFTER).await;
             }
@@ -364,7 +364,7 @@ impl Way<'_> {
             for _ in 0..times {
                 to.write_all(&frame).await?;
             }
-            if !goes_on(frame.len()) {
+            if !may_continue(frame.len()) {
                 return Ok(());
             }
         }
@@ -383,8 +383,8 @@ impl Way<'_> {
     }
 
     fn is_renewed(&self, frame: &[u8]) -> bool {
-        let answer = codec::decode::<(u64, RpcResponse)>("message", &frame[ENVELOPE_BYTES..]);
-        matches!(answer, Ok((_, RpcResponse::Renewed(_))))
+        let response = codec::decode::<(u64, RpcResponse)>("message", &frame[ENVELOPE_BYTES..]);
+        matches!(response, Ok((_, RpcResponse::Renewed(_))))
     }
 
     fn kind(&self) -> Kind {
@@ -392,35 +392,35 @@ impl Way<'_> {
     }
 
     /// Records which machine's orders a request polls.
-    fn question(&self, frame: &[u8]) -> Option<Vec<u8>> {
+    fn inspect_request(&self, frame: &[u8]) -> Option<Vec<u8>> {
         if let Ok((id, RpcRequest::View { machine, .. })) =
             codec::decode::<(u64, RpcRequest)>("message", &frame[ENVELOPE_BYTES..])
         {
-            self.who_asked().insert(id, machine);
+            self.polled_machines().insert(id, machine);
         }
         None
     }
 
     /// Records a machine's orders, or returns old ones in their place.
-    fn answer(&self, frame: &[u8]) -> Option<Vec<u8>> {
-        let (id, answer) = codec::decode::<(u64, RpcResponse)>("message", &frame[ENVELOPE_BYTES..]).ok()?;
-        let RpcResponse::View(view) = answer else { return None };
-        let machine = self.who_asked().remove(&id)?;
-        let mut heard = self.shared.heard();
-        let heard = heard.entry(machine).or_default();
+    fn inspect_response(&self, frame: &[u8]) -> Option<Vec<u8>> {
+        let (id, response) = codec::decode::<(u64, RpcResponse)>("message", &frame[ENVELOPE_BYTES..]).ok()?;
+        let RpcResponse::View(view) = response else { return None };
+        let machine = self.polled_machines().remove(&id)?;
+        let mut orders = self.shared.orders();
+        let orders = orders.entry(machine).or_default();
         if self.shared.rules.borrow().frames != Frames::OldOrders {
-            if heard.views.last() != Some(&*view) {
-                heard.views.push(*view);
+            if orders.views.last() != Some(&*view) {
+                orders.views.push(*view);
             }
             return None;
         }
-        let old = heard.views.get(heard.replayed % heard.views.len().max(1))?.clone();
-        heard.replayed += 1;
+        let old = orders.views.get(orders.replayed % orders.views.len().max(1))?.clone();
+        orders.replayed += 1;
         Some(frame::bytes(self.kind(), &(id, RpcResponse::View(Box::new(old)))).expect("it fitted before"))
     }
 
-    fn who_asked(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, MachineName>> {
-        self.who_asked.lock().expect("no holder of this lock panics")
+    fn polled_machines(&self) -> std::sync::MutexGuard<'_, BTreeMap<u64, MachineName>> {
+        self.polled_machines.lock().expect("no holder of this lock panics")
     }
 }
 

@@ -31,12 +31,12 @@ impl Lab {
         let hello =
             Hello { protocol: PROTOCOL, cluster: None, node: Some(999), instance: 1, purpose: Purpose::Control };
         let key = RequestKey { client: leaseward_raft::runtime::random::unique(), sequence: 1 };
-        let ask = RpcRequest::Propose(Request { key: Some(key), named: false, command });
+        let request = RpcRequest::Propose(Request { key: Some(key), named: false, command });
         self.until_some("the leader commits it", async |lab| {
             let leader = lab.peer(lab.leader().await).to_string();
-            let answer =
-                Connection::open(Transport::PlainLoopback, &leader, &hello).await.ok()?.call(&ask, WAIT_MAX).await;
-            matches!(answer, Ok(RpcResponse::Proposed(Outcome::Committed { .. }))).then_some(())
+            let response =
+                Connection::open(Transport::PlainLoopback, &leader, &hello).await.ok()?.call(&request, WAIT_MAX).await;
+            matches!(response, Ok(RpcResponse::Proposed(Outcome::Committed { .. }))).then_some(())
         })
         .await;
     }
@@ -47,7 +47,7 @@ impl Lab {
         Client::new(self.peers.iter().map(ToString::to_string).collect(), Transport::PlainLoopback)
     }
 
-    /// Asks the API of the first voter that answers. Returns the HTTP status and the body.
+    /// Calls the API of the first voter that responds. Returns the HTTP status and the body.
     pub async fn call(&self, method: Method, path: &str, body: Option<&Value>) -> Option<(u16, Value)> {
         for address in &self.apis {
             let mut request =
@@ -71,7 +71,7 @@ impl Lab {
         if status == 200 { serde_json::from_value(body).ok() } else { None }
     }
 
-    /// Returns an object as one voter shows it; the others are not asked.
+    /// Returns an object as one voter shows it, without trying the others.
     pub async fn get_at(&self, voter: usize, path: &str) -> Option<Value> {
         let url = format!("http://{}{path}", self.apis[voter]);
         let response = self.http.get(url).timeout(Duration::from_secs(12)).send().await.ok()?;
@@ -119,8 +119,8 @@ impl Lab {
     /// # Panics
     /// If the binary does not start.
     #[must_use]
-    pub fn run(&self, words: &[&str]) -> (Option<i32>, String, String) {
-        let output = self.cli(&[words, &["--yes"]].concat());
+    pub fn run(&self, args: &[&str]) -> (Option<i32>, String, String) {
+        let output = self.cli(&[args, &["--yes"]].concat());
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         (output.status.code(), text(&output.stdout), text(&output.stderr))
     }
@@ -129,10 +129,10 @@ impl Lab {
     ///
     /// # Panics
     /// If it does not.
-    pub fn works(&self, words: &[&str]) -> String {
-        let (code, said, why) = self.run(words);
-        assert_eq!(code, Some(0), "{words:?}: {why}");
-        said
+    pub fn works(&self, args: &[&str]) -> String {
+        let (code, stdout, stderr) = self.run(args);
+        assert_eq!(code, Some(0), "{args:?}: {stderr}");
+        stdout
     }
 
     /// Returns a command of the command line against this lab, not started yet.
@@ -154,32 +154,32 @@ impl Lab {
         }
     }
 
-    /// Waits until `look` returns `wanted`.
+    /// Waits until `poll` returns `expected`.
     ///
     /// # Panics
     /// If it does not within [`WAIT_MAX`].
     pub async fn until<T: PartialEq + std::fmt::Debug>(
         &self,
-        what: &str,
-        look: impl AsyncFn(&Self) -> Option<T>,
-        wanted: T,
+        description: &str,
+        poll: impl AsyncFn(&Self) -> Option<T>,
+        expected: T,
     ) {
-        self.until_some(what, async |lab| look(lab).await.filter(|found| *found == wanted)).await;
+        self.until_some(description, async |lab| poll(lab).await.filter(|found| *found == expected)).await;
     }
 
-    /// Waits until `look` returns something.
+    /// Waits until `poll` returns something.
     ///
     /// # Panics
     /// If it does not within [`WAIT_MAX`].
-    pub async fn until_some<T>(&self, what: &str, look: impl AsyncFn(&Self) -> Option<T>) -> T {
+    pub async fn until_some<T>(&self, description: &str, poll: impl AsyncFn(&Self) -> Option<T>) -> T {
         let mut wait = Wait::start();
         loop {
-            if let Some(found) = look(self).await {
+            if let Some(found) = poll(self).await {
                 return found;
             }
             if !wait.again().await {
                 self.print_logs();
-                panic!("timed out waiting until {what}");
+                panic!("timed out waiting until {description}");
             }
         }
     }

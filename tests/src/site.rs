@@ -121,7 +121,7 @@ impl Site {
         end_child(&mut self.agents.remove(name).expect("it runs"));
     }
 
-    /// Asks a machine's agent to stop, and waits until it has.
+    /// Stops a machine's agent gracefully, and waits for its exit.
     pub fn stop(&mut self, name: &str) {
         let mut agent = self.agents.remove(name).expect("it runs");
         signal(agent.id(), Signal::TERM);
@@ -166,22 +166,22 @@ impl Site {
     pub fn works(&self, line: &str) -> String {
         match self.run(line) {
             Ok(out) => out,
-            Err(why) => panic!("{why}"),
+            Err(error) => panic!("{error}"),
         }
     }
 
     /// Runs a script that must fail with this text.
     #[track_caller]
     pub fn fails(&self, line: &str, text: &str) {
-        let why = self.run(line).expect_err(line);
-        assert!(why[line.len()..].contains(text), "expected {text}: {why}");
+        let error = self.run(line).expect_err(line);
+        assert!(error[line.len()..].contains(text), "expected {text}: {error}");
     }
 
     /// Repeats a script until it succeeds.
     pub async fn until(&self, line: &str) {
         let mut wait = Wait::start();
-        while let Err(why) = self.run(line) {
-            assert!(wait.again().await, "timed out: {why}");
+        while let Err(error) = self.run(line) {
+            assert!(wait.again().await, "timed out: {error}");
         }
     }
 

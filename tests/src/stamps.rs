@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// The last of so many bytes is a whole stamp.
+/// A tail of this size contains a complete stamp.
 const TAIL_BYTES: u64 = 256;
 
 /// A file of stamps.
@@ -23,7 +23,7 @@ pub struct Stamps {
 
 /// One run of a server: from its main process's start until its last process's last timestamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Life {
+pub struct Instance {
     /// The token it ran under.
     pub token: u64,
     /// Its first stamp, in nanoseconds of the boot clock.
@@ -32,7 +32,7 @@ pub struct Life {
     pub last: u64,
     /// Its processes that stamped.
     pub processes: usize,
-    /// Where it ran, as [`machine_number`] says.
+    /// The [`machine_number`] of the machine on which it ran.
     pub machine: u64,
 }
 
@@ -42,7 +42,7 @@ pub fn machine_number(name: &str) -> u64 {
     name.bytes().fold(0, |sum: u64, byte| sum.wrapping_mul(257).wrapping_add(u64::from(byte) + 1))
 }
 
-/// Returns the boot clock of the machine, in nanoseconds: one for all hosts on it, whatever their own say.
+/// Returns the machine's boot clock in nanoseconds. It is the same for all hosts, whatever their own offsets.
 #[must_use]
 pub fn boot_ns() -> u64 {
     // A process never changes its time namespace.
@@ -73,37 +73,37 @@ impl Stamps {
         &self.path
     }
 
-    /// Returns the lives so far, by their first stamps.
+    /// Returns the instances so far, ordered by their first stamps.
     #[must_use]
-    pub fn lives(&self) -> Vec<Life> {
+    pub fn instances(&self) -> Vec<Instance> {
         let text = fs::read_to_string(&self.path).unwrap_or_default();
-        let mut lives: BTreeMap<(u64, u64), (Life, Vec<u64>)> = BTreeMap::new();
+        let mut instances: BTreeMap<(u64, u64), (Instance, Vec<u64>)> = BTreeMap::new();
         for line in text.split_inclusive('\n').filter_map(|line| line.strip_suffix('\n')) {
             let fields: Vec<u64> = line.split(' ').map(|field| field.parse().expect("a whole stamp")).collect();
-            let [at, token, pid, life, machine] = fields[..] else { panic!("not a stamp: {line}") };
-            let new = || (Life { token, first: at, last: at, processes: 0, machine }, Vec::new());
-            let (life, pids) = lives.entry((life, token)).or_insert_with(new);
-            (life.first, life.last) = (life.first.min(at), life.last.max(at));
+            let [at, token, pid, instance, machine] = fields[..] else { panic!("not a stamp: {line}") };
+            let new = || (Instance { token, first: at, last: at, processes: 0, machine }, Vec::new());
+            let (instance, pids) = instances.entry((instance, token)).or_insert_with(new);
+            (instance.first, instance.last) = (instance.first.min(at), instance.last.max(at));
             if !pids.contains(&pid) {
                 pids.push(pid);
-                life.processes += 1;
+                instance.processes += 1;
             }
         }
-        let mut lives: Vec<Life> = lives.into_values().map(|(life, _)| life).collect();
-        lives.sort_by_key(|life| life.first);
-        lives
+        let mut instances: Vec<Instance> = instances.into_values().map(|(instance, _)| instance).collect();
+        instances.sort_by_key(|instance| instance.first);
+        instances
     }
 
-    /// Returns the newest life.
+    /// Returns the newest instance.
     #[must_use]
-    pub fn newest(&self) -> Option<Life> {
-        self.lives().pop()
+    pub fn newest(&self) -> Option<Instance> {
+        self.instances().pop()
     }
 
-    /// Returns the token and the life of the newest stamp, without reading the others.
+    /// Returns the token and the instance of the newest stamp, without reading the others.
     #[must_use]
     pub fn tail(&self) -> Option<(u64, u64)> {
-        self.last().map(|[_, token, _, life]| (token, life))
+        self.last().map(|[_, token, _, instance_start]| (token, instance_start))
     }
 
     /// Returns how old the newest stamp is.
@@ -112,7 +112,7 @@ impl Stamps {
         self.last().map(|[at, ..]| Duration::from_nanos(boot_ns().saturating_sub(at)))
     }
 
-    /// Returns when the newest stamp was made, its token, its process and its life.
+    /// Returns the time, token, process and instance of the newest stamp.
     fn last(&self) -> Option<[u64; 4]> {
         let mut file = File::open(&self.path).ok()?;
         let length = file.metadata().ok()?.len();
@@ -129,25 +129,25 @@ impl Stamps {
         File::options().write(true).truncate(true).open(&self.path).ok();
     }
 
-    /// Returns how often a life began before the one before it had ended.
+    /// Returns how often an instance started before the previous one had ended.
     #[must_use]
     pub fn overlaps(&self) -> usize {
-        self.lives().windows(2).filter(|pair| pair[0].last >= pair[1].first).count()
+        self.instances().windows(2).filter(|pair| pair[0].last >= pair[1].first).count()
     }
 
-    /// Returns the first life under a greater token.
+    /// Returns the first instance under a greater token.
     #[must_use]
-    pub fn after(&self, token: u64) -> Option<Life> {
-        self.lives().into_iter().find(|life| life.token > token)
+    pub fn after(&self, token: u64) -> Option<Instance> {
+        self.instances().into_iter().find(|instance| instance.token > token)
     }
 
-    /// Returns the lives after it is certain that no two of them overlap, and that tokens never get smaller.
+    /// Returns the instances, after asserting that no two overlap and that tokens never decrease.
     ///
     /// # Panics
-    /// If two lives overlap.
-    pub fn exclusive(&self) -> Vec<Life> {
-        let lives = self.lives();
-        for pair in lives.windows(2) {
+    /// If two instances overlap.
+    pub fn exclusive(&self) -> Vec<Instance> {
+        let instances = self.instances();
+        for pair in instances.windows(2) {
             let [before, after] = pair else { continue };
             assert!(
                 before.last < after.first,
@@ -156,7 +156,7 @@ impl Stamps {
             );
             assert!(before.token <= after.token, "a token got smaller: {before:?}, then {after:?}");
         }
-        lives
+        instances
     }
 }
 
@@ -172,27 +172,30 @@ mod tests {
     }
 
     #[test]
-    fn lives_one_after_the_other_are_told_apart_by_token_and_start() {
+    fn consecutive_instances_are_distinguished_by_token_and_start() {
         // The last line is still being written.
         let (_dir, stamps) = stamps("10 7 2 10 1\n11 7 3 10 1\n12 7 2 10 1\n20 7 2 20 1\n30 9 2 30 1\n31 9");
-        let lives = stamps.exclusive();
-        assert_eq!(lives[0], Life { token: 7, first: 10, last: 12, processes: 2, machine: 1 });
-        assert_eq!(lives.iter().map(|life| (life.token, life.first)).collect::<Vec<_>>(), [(7, 10), (7, 20), (9, 30)]);
+        let instances = stamps.exclusive();
+        assert_eq!(instances[0], Instance { token: 7, first: 10, last: 12, processes: 2, machine: 1 });
+        assert_eq!(
+            instances.iter().map(|life| (life.token, life.first)).collect::<Vec<_>>(),
+            [(7, 10), (7, 20), (9, 30)]
+        );
         assert_eq!(stamps.after(7), stamps.newest());
         assert_eq!(stamps.overlaps(), 0);
     }
 
     #[test]
-    fn the_tail_is_the_newest_whole_stamp_and_what_is_cleared_is_gone() {
+    fn tail_is_the_newest_complete_stamp_until_cleared() {
         let (_dir, stamps) = stamps("10 7 2 10 1\n11 9 3 11 1\n12 9 3 11 1\n");
         assert_eq!(stamps.tail(), Some((9, 11)));
         assert!(stamps.age() > Some(Duration::from_millis(1)), "it was made when the machine was");
         stamps.clear();
-        assert_eq!((stamps.tail(), stamps.lives()), (None, Vec::new()));
+        assert_eq!((stamps.tail(), stamps.instances()), (None, Vec::new()));
     }
 
     #[test]
-    fn a_namespace_says_how_far_its_boot_clock_is_ahead() {
+    fn boot_clock_offset_is_read_from_the_namespace() {
         assert_eq!(
             boot_ahead("monotonic           0         0\nboottime        -7000         5\n"),
             -7_000_000_000_000 + 5
@@ -207,13 +210,13 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "two at a time")]
-    fn a_single_stamp_that_comes_too_late_is_noticed() {
+    fn single_late_stamp_is_detected() {
         stamps("10 7 2 10 1\n20 9 2 20 1\n21 7 3 10 1\n").1.exclusive();
     }
 
     #[test]
     #[should_panic(expected = "a token got smaller")]
-    fn an_old_token_that_comes_back_is_noticed() {
+    fn token_regression_is_detected() {
         stamps("10 9 2 10 1\n20 7 2 20 1\n").1.exclusive();
     }
 }

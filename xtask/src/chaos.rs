@@ -6,21 +6,21 @@ use crate::{build_binaries, previous, root};
 
 /// Builds the harness and runs it with these arguments. `--debug` skips optimisation. `--from-commit COMMIT` also
 /// builds that commit, as the agents' initial version. Returns whether the run passed.
-pub(crate) fn chaos(words: &[String]) -> bool {
+pub(crate) fn chaos(arguments: &[String]) -> bool {
     let mut passed = Vec::new();
     let (mut profile, mut from) = ("release", None);
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
-        match word.as_str() {
+    let mut arguments = arguments.iter();
+    while let Some(argument) = arguments.next() {
+        match argument.as_str() {
             "--debug" => profile = "debug",
             "--from-commit" => {
-                let Some(commit) = words.next() else {
+                let Some(commit) = arguments.next() else {
                     eprintln!("--from-commit needs a commit, such as HEAD~1");
                     return false;
                 };
                 from = Some(commit);
             }
-            _ => passed.push(word),
+            _ => passed.push(argument),
         }
     }
     if !build_binaries(profile, None) {
@@ -32,8 +32,8 @@ pub(crate) fn chaos(words: &[String]) -> bool {
     if let Some(commit) = from {
         match previous::binary(&root(), &target, commit) {
             Ok(binary) => chaos.arg("--previous").arg(binary),
-            Err(why) => {
-                eprintln!("{why}");
+            Err(reason) => {
+                eprintln!("{reason}");
                 return false;
             }
         };

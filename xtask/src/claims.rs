@@ -9,7 +9,7 @@ const TABLES: [&str; 2] = ["tests/faults.md", "docs/explanation/guarantees.md"];
 
 /// Tests with several scenarios, and the files that define them. A row may list scenarios in parentheses after the
 /// test.
-const PLAYS: [(&str, &str); 4] = [
+const SCENARIO_FILES: [(&str, &str); 4] = [
     ("these_seeds_hold_and_a_few_new_ones", "tests/sim/src/scenario/aimed.rs"),
     ("each_broken_rule_is_noticed", "tests/sim/src/mutant.rs"),
     ("a_short_run_finds_nothing", "tests/src/chaos/nemesis.rs"),
@@ -21,14 +21,16 @@ pub(crate) fn problems(root: &Path) -> Vec<String> {
     let mut problems = Vec::new();
     for name in TABLES {
         match fs::read_to_string(root.join(name)) {
-            Ok(text) => problems.extend(of_document(name, &text, &|path| fs::read_to_string(root.join(path)).ok())),
+            Ok(text) => {
+                problems.extend(document_problems(name, &text, &|path| fs::read_to_string(root.join(path)).ok()));
+            }
             Err(error) => problems.push(format!("{name} cannot be read: {error}")),
         }
     }
     problems
 }
 
-fn of_document(name: &str, text: &str, read: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
+fn document_problems(name: &str, text: &str, read: &dyn Fn(&str) -> Option<String>) -> Vec<String> {
     let mut problems = Vec::new();
     let folder = name.trim_end_matches(|c| c != '/');
     for (number, line) in (1..).zip(text.lines()) {
@@ -37,7 +39,7 @@ fn of_document(name: &str, text: &str, read: &dyn Fn(&str) -> Option<String>) ->
         if is_row && tests.is_empty() {
             problems.push(format!("{name}:{number}: a row without a test"));
         }
-        for Claim { test, path, plays } in tests {
+        for Claim { test, path, scenario_names } in tests {
             match read(&format!("{folder}{path}")) {
                 None => problems.push(format!("{name}:{number}: {path} is not there")),
                 Some(source) if !has_test(&source, test) => {
@@ -45,10 +47,10 @@ fn of_document(name: &str, text: &str, read: &dyn Fn(&str) -> Option<String>) ->
                 }
                 Some(_) => {}
             }
-            let Some((_, known)) = PLAYS.iter().find(|(of, _)| *of == test) else { continue };
-            let source = read(known).unwrap_or_default();
-            let unknown = plays.into_iter().filter(|play| !source.contains(&format!("\"{play}\"")));
-            problems.extend(unknown.map(|play| format!("{name}:{number}: {known} has no {play}")));
+            let Some((_, scenario_file)) = SCENARIO_FILES.iter().find(|(owner, _)| *owner == test) else { continue };
+            let source = read(scenario_file).unwrap_or_default();
+            let unknown = scenario_names.into_iter().filter(|scenario| !source.contains(&format!("\"{scenario}\"")));
+            problems.extend(unknown.map(|scenario| format!("{name}:{number}: {scenario_file} has no {scenario}")));
         }
     }
     problems
@@ -77,7 +79,7 @@ struct Claim<'a> {
     /// Relative to the document's folder.
     path: &'a str,
     /// The scenarios that the document lists for the test, if any.
-    plays: Vec<&'a str>,
+    scenario_names: Vec<&'a str>,
 }
 
 /// Returns the tests that a line links to.
@@ -88,13 +90,13 @@ fn tests_in(line: &str) -> Vec<Claim<'_>> {
         rest = link;
         let Some((test, target)) = link.split_once("`](") else { continue };
         let Some((path, behind)) = target.split_once(')') else { continue };
-        let plays = behind.strip_prefix(" (`").and_then(|names| names.split_once("`)"));
-        let plays = plays.map_or_else(Vec::new, |(names, _)| names.split("`, `").collect());
+        let scenario_names = behind.strip_prefix(" (`").and_then(|names| names.split_once("`)"));
+        let scenario_names = scenario_names.map_or_else(Vec::new, |(names, _)| names.split("`, `").collect());
         // The split may have matched the next link.
         if !test.contains('`') && path.ends_with(".rs") {
-            found.push(Claim { test, path, plays });
+            found.push(Claim { test, path, scenario_names });
         } else if let Some(scenarios) = test.strip_prefix("tests/units/run ") {
-            found.extend(scenarios.split(' ').map(|test| Claim { test, path, plays: Vec::new() }));
+            found.extend(scenarios.split(' ').map(|test| Claim { test, path, scenario_names: Vec::new() }));
         }
     }
     found
@@ -108,17 +110,17 @@ mod tests {
     fn each_scenario_of_a_script_is_looked_up() {
         let read = |_: &str| Some("scenario_there() {\n}".to_owned());
         let row = "| a | [`tests/units/run there gone`](a.sh) |";
-        assert_eq!(of_document("d", row, &read), ["d:1: a.sh has no test gone"]);
+        assert_eq!(document_problems("d", row, &read), ["d:1: a.sh has no test gone"]);
     }
 
     #[test]
-    fn a_row_without_a_test_and_a_test_that_is_not_there_are_found() {
+    fn untested_rows_and_missing_tests_are_reported() {
         let read = |path: &str| (path == "tests/a.rs").then(|| "#[test]\nfn there() {}\n\nfn helps() {}".to_owned());
         let table = "| what | test |\n|---|---|\n| a | [`there`](tests/a.rs) |\n| b | by reading |\n\
                      | c | [`gone`](tests/a.rs), [`there`](tests/b.rs) |\n\
                      | d | [`helps`](tests/a.rs) |\nIn [`x`](y.md) nothing is claimed.\n";
         assert_eq!(
-            of_document("d", table, &read),
+            document_problems("d", table, &read),
             [
                 "d:4: a row without a test",
                 "d:5: tests/a.rs has no test gone",
@@ -132,7 +134,7 @@ mod tests {
     fn links_are_relative_to_the_document() {
         let read = |path: &str| (path == "tests/a.rs").then(|| "#[test]\nfn there() {}".to_owned());
         let row = "| a | [`there`](a.rs), [`there`](tests/a.rs) |\n";
-        assert_eq!(of_document("tests/d", row, &read), ["tests/d:1: tests/a.rs is not there"]);
+        assert_eq!(document_problems("tests/d", row, &read), ["tests/d:1: tests/a.rs is not there"]);
     }
 
     #[test]
@@ -150,8 +152,9 @@ mod tests {
             "tests/sim/src/mutant.rs" => Some("(\"R1\", One), (\"R2\", Two)".to_owned()),
             _ => None,
         };
-        let row = |plays: &str| format!("| a | [`each_broken_rule_is_noticed`](tests/sim.rs){plays} |\n");
-        let found = |plays: &str| of_document("d", &row(plays), &read);
+        let row =
+            |scenario_names: &str| format!("| a | [`each_broken_rule_is_noticed`](tests/sim.rs){scenario_names} |\n");
+        let found = |scenario_names: &str| document_problems("d", &row(scenario_names), &read);
         assert_eq!((found(""), found(" (`R1`, `R2`), by chance")), (vec![], vec![]));
         assert_eq!(found(" (`R2`, `R9`)"), ["d:1: tests/sim/src/mutant.rs has no R9"]);
     }

@@ -10,7 +10,7 @@ use std::process::Command;
 use serde_json::Value;
 
 /// Each of our crates with the ones that it may import.
-const FLOORS: &[(&str, &[&str])] = &[
+const LAYERS: &[(&str, &[&str])] = &[
     ("leaseward-state", &[]),
     ("leaseward-os", &[]),
     ("leaseward-raft-proto", &["leaseward-state", "leaseward-os"]),
@@ -110,35 +110,35 @@ pub(crate) fn problems(root: &Path) -> Vec<String> {
     match metadata {
         Some(metadata) => {
             // Informational only: duplicates cost build time and size, but are not errors.
-            println!("packages that stand twice: {}", twice(&metadata).join(", "));
-            judge(&metadata)
+            println!("packages that stand twice: {}", duplicates(&metadata).join(", "));
+            violations(&metadata)
         }
         None => vec!["cargo metadata --locked fails: is Cargo.lock up to date?".into()],
     }
 }
 
-fn judge(metadata: &Value) -> Vec<String> {
+fn violations(metadata: &Value) -> Vec<String> {
     let none = Vec::new();
     let mut problems = Vec::new();
-    let floors: BTreeMap<_, _> = FLOORS.iter().copied().collect();
+    let layers: BTreeMap<_, _> = LAYERS.iter().copied().collect();
     for package in metadata["packages"].as_array().unwrap_or(&none) {
         let name = package["name"].as_str().unwrap_or_default();
-        if let Some((_, why)) = BANNED.iter().find(|(banned, _)| *banned == name) {
-            problems.push(format!("{name} is in the build: {why}"));
+        if let Some((_, reason)) = BANNED.iter().find(|(banned, _)| *banned == name) {
+            problems.push(format!("{name} is in the build: {reason}"));
         }
-        let ours = package["source"].is_null();
-        if !ours && !package["source"].as_str().is_some_and(|source| source.starts_with(CRATES_IO)) {
+        let is_workspace = package["source"].is_null();
+        if !is_workspace && !package["source"].as_str().is_some_and(|source| source.starts_with(CRATES_IO)) {
             problems.push(format!("{name} comes from {}, not from crates.io", package["source"]));
         }
-        if !ours && !is_allowed(package["license"].as_str().unwrap_or_default()) {
+        if !is_workspace && !is_allowed(package["license"].as_str().unwrap_or_default()) {
             problems.push(format!("{name} has the licence {}", package["license"]));
         }
-        let Some(allowed) = floors.get(name).filter(|_| ours) else { continue };
+        let Some(allowed) = layers.get(name).filter(|_| is_workspace) else { continue };
         for dependency in package["dependencies"].as_array().unwrap_or(&none) {
             let kind = dependency["kind"].as_str().unwrap_or("normal");
             let imported = dependency["name"].as_str().unwrap_or_default();
-            let ours = imported.starts_with("leaseward");
-            if kind == "normal" && ours && !allowed.contains(&imported) {
+            let is_workspace = imported.starts_with("leaseward");
+            if kind == "normal" && is_workspace && !allowed.contains(&imported) {
                 problems.push(format!("{name} imports {imported}: a crate may import only lower layers"));
             }
             if kind == "normal" && name == "leaseward-state" && !PURE.contains(&imported) {
@@ -150,7 +150,7 @@ fn judge(metadata: &Value) -> Vec<String> {
 }
 
 /// Returns the packages of which there is more than one version, by name.
-fn twice(metadata: &Value) -> Vec<String> {
+fn duplicates(metadata: &Value) -> Vec<String> {
     let mut versions: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
         let (name, version) = (package["name"].as_str(), package["version"].as_str());
@@ -164,9 +164,11 @@ fn twice(metadata: &Value) -> Vec<String> {
 fn is_allowed(expression: &str) -> bool {
     let allowed: BTreeSet<&str> = LICENCES.iter().copied().collect();
     let any_of = |part: &str| {
-        part.split(" OR ").any(|one| {
-            one.trim_matches(|c: char| "() ".contains(c)).split(" AND ").all(|one| {
-                allowed.contains(one.trim_matches(|c: char| "() ".contains(c)).trim_end_matches(" WITH LLVM-exception"))
+        part.split(" OR ").any(|licence| {
+            licence.trim_matches(|c: char| "() ".contains(c)).split(" AND ").all(|licence| {
+                allowed.contains(
+                    licence.trim_matches(|c: char| "() ".contains(c)).trim_end_matches(" WITH LLVM-exception"),
+                )
             })
         })
     };
@@ -187,24 +189,24 @@ mod tests {
 
     #[test]
     fn dependency_on_a_sibling_or_higher_layer_is_reported() {
-        assert_eq!(judge(&package("leaseward-raft", &["leaseward-state", "tokio"])), Vec::<String>::new());
-        assert_eq!(judge(&package("leaseward-raft", &["leaseward-sync"])).len(), 1);
-        assert_eq!(judge(&package("leaseward-state", &["leaseward"])).len(), 2);
-        assert_eq!(judge(&package("leaseward-state", &["tokio"])).len(), 1);
+        assert_eq!(violations(&package("leaseward-raft", &["leaseward-state", "tokio"])), Vec::<String>::new());
+        assert_eq!(violations(&package("leaseward-raft", &["leaseward-sync"])).len(), 1);
+        assert_eq!(violations(&package("leaseward-state", &["leaseward"])).len(), 2);
+        assert_eq!(violations(&package("leaseward-state", &["tokio"])).len(), 1);
     }
 
     #[test]
     fn banned_package_and_unlisted_licence_are_reported() {
         let metadata = |name: &str, licence: &str| json!({ "packages": [{ "name": name, "source": CRATES_IO, "license": licence, "dependencies": [] }] });
-        assert_eq!(judge(&metadata("openssl-sys", "MIT")).len(), 1);
-        assert_eq!(judge(&metadata("x", "GPL-3.0")).len(), 1);
+        assert_eq!(violations(&metadata("openssl-sys", "MIT")).len(), 1);
+        assert_eq!(violations(&metadata("x", "GPL-3.0")).len(), 1);
         for good in [
             "MIT OR Apache-2.0",
             "MIT/Apache-2.0",
             "(MIT OR Apache-2.0) AND Unicode-3.0",
             "Apache-2.0 WITH LLVM-exception",
         ] {
-            assert_eq!(judge(&metadata("x", good)), Vec::<String>::new(), "{good}");
+            assert_eq!(violations(&metadata("x", good)), Vec::<String>::new(), "{good}");
         }
     }
 
@@ -212,13 +214,13 @@ mod tests {
     fn package_from_another_source_is_reported() {
         let source = "git+https://example.org/x";
         let package = json!({ "name": "x", "source": source, "license": "MIT", "dependencies": [] });
-        assert_eq!(judge(&json!({ "packages": [package] })).len(), 1);
+        assert_eq!(violations(&json!({ "packages": [package] })).len(), 1);
     }
 
     #[test]
     fn duplicate_packages_are_listed() {
-        let of = |name: &str, version: &str| json!({ "name": name, "version": version });
-        let metadata = json!({ "packages": [of("a", "1.0.0"), of("b", "1.0.0"), of("a", "2.0.0")] });
-        assert_eq!(twice(&metadata), ["a 1.0.0 and 2.0.0"]);
+        let entry = |name: &str, version: &str| json!({ "name": name, "version": version });
+        let metadata = json!({ "packages": [entry("a", "1.0.0"), entry("b", "1.0.0"), entry("a", "2.0.0")] });
+        assert_eq!(duplicates(&metadata), ["a 1.0.0 and 2.0.0"]);
     }
 }

@@ -49,10 +49,10 @@ const USAGE: &str = "cargo xtask TASK
 const PEERS: &str = "--features=leaseward-benches/peers";
 
 fn main() -> ExitCode {
-    let wanted = std::env::args().nth(1).unwrap_or_default();
+    let task = std::env::args().nth(1).unwrap_or_default();
     let arguments: Vec<_> = std::env::args().skip(2).collect();
-    let done = match wanted.as_str() {
-        "check" if arguments.iter().all(|word| word == "--rest") => check(&arguments),
+    let done = match task.as_str() {
+        "check" if arguments.iter().all(|argument| argument == "--rest") => check(&arguments),
         "test" => test::run(&arguments),
         "lint" => lint(),
         "fix" => fix(),
@@ -78,8 +78,8 @@ fn main() -> ExitCode {
 
 fn root() -> PathBuf {
     // Prefer the run-time value: another checkout that shares the target directory may have built this binary.
-    let mine = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-    Path::new(&mine).parent().expect("xtask lies in the workspace").to_owned()
+    let manifest_dir = std::env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    Path::new(&manifest_dir).parent().expect("xtask lies in the workspace").to_owned()
 }
 
 fn target() -> PathBuf {
@@ -115,13 +115,13 @@ fn lint_during(work: impl FnOnce() -> bool) -> bool {
         lint.args(["-n", "19", &own, "lint"]).stdout(log.try_clone()?).stderr(log).spawn()
     };
     let Ok(mut lint) = start().inspect_err(|error| eprintln!("cannot start the lint: {error}")) else { return false };
-    let worked = work();
+    let work_passed = work();
 
     let is_clean = lint.wait().is_ok_and(|status| status.success());
     // CI may keep only the end of the output, which must show what failed.
     let log = fs::read_to_string(&path).unwrap_or_default();
     log.lines().filter(|line| !is_clean || line.starts_with("== ")).for_each(|line| println!("{line}"));
-    worked && is_clean
+    work_passed && is_clean
 }
 
 fn lint() -> bool {
@@ -198,11 +198,11 @@ fn cargo_command(arguments: &[&str], environment: &[(&str, &str)]) -> Command {
     command.args(arguments).current_dir(root()).envs(environment.iter().copied());
     // Tests that rewrite their expected output could not fail.
     command.env_remove("UPDATE_GOLDENFILES").env_remove("UPDATE_EXPECT");
-    forget_own_package(&mut command);
+    clear_package_env(&mut command);
     command
 }
 
-fn forget_own_package(command: &mut Command) {
+fn clear_package_env(command: &mut Command) {
     // `cargo run` sets these for xtask. ring's build script watches them, so a plain `cargo build` and a task would each
     // rebuild what the other has built.
     for (name, _) in std::env::vars_os() {

@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::forget_own_package;
+use crate::clear_package_env;
 
 /// Makes a debug build of a commit unless it is cached. Returns the binary's path, or an error message.
 pub(crate) fn binary(root: &Path, target: &Path, commit: &str) -> Result<PathBuf, String> {
@@ -26,15 +26,15 @@ pub(crate) fn binary(root: &Path, target: &Path, commit: &str) -> Result<PathBuf
     // Cargo keeps the crates of a workspace apart by the name of their wrapper. Without one, the old crates would replace
     // the current ones in the shared directory.
     cargo.env("CARGO_BUILD_BUILD_DIR", target).env("RUSTC_WORKSPACE_WRAPPER", "/usr/bin/env");
-    forget_own_package(&mut cargo);
+    clear_package_env(&mut cargo);
     cargo.args(["build", "--locked", "-p", "leaseward-cli", "--bin", "leaseward"]);
     if !cargo.status().is_ok_and(|status| status.success()) {
         return Err(format!("{hash} could not be built"));
     }
     // Use a temporary name first, so that a binary under the final name is always complete.
-    let half = home.join("leaseward-half");
-    fs::copy(out.join("debug").join("leaseward"), &half)
-        .and_then(|_| fs::rename(&half, &built))
+    let partial = home.join("leaseward-half");
+    fs::copy(out.join("debug").join("leaseward"), &partial)
+        .and_then(|_| fs::rename(&partial, &built))
         .map_err(|error| format!("keep {}: {error}", built.display()))?;
     Ok(built)
 }
@@ -62,11 +62,12 @@ fn check_out(root: &Path, tree: &Path, hash: &str) -> Result<(), String> {
     git(root, &["worktree", "add", "--quiet", "--force", "--detach", &tree, hash]).map(drop)
 }
 
-fn git(dir: &Path, words: &[&str]) -> Result<String, String> {
-    let output = Command::new("git").args(words).current_dir(dir).output().map_err(|error| format!("git: {error}"))?;
+fn git(dir: &Path, arguments: &[&str]) -> Result<String, String> {
+    let output =
+        Command::new("git").args(arguments).current_dir(dir).output().map_err(|error| format!("git: {error}"))?;
     match output.status.success() {
         true => Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned()),
-        false => Err(format!("git {}: {}", words.join(" "), String::from_utf8_lossy(&output.stderr).trim())),
+        false => Err(format!("git {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim())),
     }
 }
 
@@ -77,8 +78,8 @@ mod tests {
     fn commit(dir: &Path, text: &str) -> String {
         fs::write(dir.join("file"), text).expect("written");
         git(dir, &["add", "file"]).expect("added");
-        let me = ["-c", "user.name=a", "-c", "user.email=a@a.example"];
-        git(dir, &[&me[..], &["commit", "--quiet", "-m", text]].concat()).expect("a commit");
+        let identity = ["-c", "user.name=a", "-c", "user.email=a@a.example"];
+        git(dir, &[&identity[..], &["commit", "--quiet", "-m", text]].concat()).expect("a commit");
         git(dir, &["rev-parse", "HEAD"]).expect("a commit hash")
     }
 
@@ -90,9 +91,9 @@ mod tests {
         let (first, second) = (commit(&dir, "first"), commit(&dir, "second"));
         let tree = dir.join("target/previous/tree");
         let text = |tree: &Path| fs::read_to_string(tree.join("file")).unwrap_or_default();
-        for (hash, wanted) in [(&first, "first"), (&second, "second"), (&first, "first")] {
+        for (hash, expected) in [(&first, "first"), (&second, "second"), (&first, "first")] {
             check_out(&dir, &tree, hash).expect("checked out");
-            assert_eq!(text(&tree), wanted);
+            assert_eq!(text(&tree), expected);
             assert_eq!(text(&dir), "second");
         }
         // As after `cargo clean`.

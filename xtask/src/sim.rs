@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_feature_for_tests_is_found_and_none_ships() {
+    fn test_features_are_detected_and_not_shipped() {
         assert_eq!(named_in("leaseward-raft feature \"mutants\"\nserde feature \"rc\"").len(), 1);
         assert_eq!(shipped(), Vec::<String>::new());
     }

@@ -103,7 +103,7 @@ pub(crate) fn problems(root: &Path) -> Vec<String> {
         Ok(targets) => problems.extend(targets.iter().filter(|target| target.suite.is_none()).map(|target| {
             format!("{} is in no suite: remove `test = false` or `required-features` from it", target.id)
         })),
-        Err(why) => problems.push(why),
+        Err(reason) => problems.push(reason),
     }
 
     let command = readme_command();
@@ -114,14 +114,14 @@ pub(crate) fn problems(root: &Path) -> Vec<String> {
     }
 
     let tree = |edges: &str, packages: &[&str]| {
-        let mut words = vec!["tree", "--locked", "--prefix=none", "--format={p}|{f}|", edges];
-        words.extend(packages.iter().flat_map(|package| ["--package", package]));
-        cargo_output(&words)
+        let mut arguments = vec!["tree", "--locked", "--prefix=none", "--format={p}|{f}|", edges];
+        arguments.extend(packages.iter().flat_map(|package| ["--package", package]));
+        cargo_output(&arguments)
     };
     // Without the build dependencies and macros, whose features are separate.
     match (tree("--edges=normal,no-proc-macro", &[]), tree("--edges=normal,dev,no-proc-macro", &QUICK)) {
         (Ok(demo), Ok(quick)) => problems.extend(rebuilt(&demo, &quick)),
-        (Err(why), _) | (_, Err(why)) => problems.push(why),
+        (Err(reason), _) | (_, Err(reason)) => problems.push(reason),
     }
     problems
 }

@@ -29,16 +29,16 @@ pub(crate) struct Build {
 pub(crate) fn run(arguments: &[String]) -> bool {
     Build::new(arguments).is_some_and(|build| {
         let passed = build.run();
-        (!build.is_whole() || build.run_doctests()) && passed
+        (!build.is_unfiltered() || build.run_doctests()) && passed
     })
 }
 
 impl Build {
     /// Builds the tests, and the programs that they start. `--rest` in `arguments` leaves out the README's suite.
     pub(crate) fn new(arguments: &[String]) -> Option<Self> {
-        let (rest, arguments): (Vec<_>, _) = arguments.iter().cloned().partition(|word| word == "--rest");
+        let (rest, arguments): (Vec<_>, _) = arguments.iter().cloned().partition(|argument| argument == "--rest");
         let is_rest = !rest.is_empty();
-        let mut targets = suites::targets().inspect_err(|why| eprintln!("{why}")).ok()?;
+        let mut targets = suites::targets().inspect_err(|reason| eprintln!("{reason}")).ok()?;
         targets.retain(|target| !is_rest || target.suite == Some(Suite::Rest));
         let build = Self { is_rest, arguments, targets, dir: target().join("tests") };
 
@@ -56,11 +56,11 @@ impl Build {
         let is_built = nextest.status().is_ok_and(|status| status.success())
             && build.cargo(&["build", "--locked", "--examples"])
             // That release takes minutes to build, so the gate and a selection of tests use it only if it is there.
-            && (is_rest || !build.is_whole() || upgrade::build_newest());
+            && (is_rest || !build.is_unfiltered() || upgrade::build_newest());
         is_built.then_some(build)
     }
 
-    fn is_whole(&self) -> bool {
+    fn is_unfiltered(&self) -> bool {
         self.arguments.is_empty()
     }
 
@@ -84,7 +84,7 @@ impl Build {
 
     /// Runs the tests, and prints the report. Returns whether they passed.
     pub(crate) fn run(&self) -> bool {
-        self.try_run().unwrap_or_else(|why| report("test", &[why]))
+        self.try_run().unwrap_or_else(|reason| report("test", &[reason]))
     }
 
     fn try_run(&self) -> Result<bool, String> {
@@ -96,7 +96,7 @@ impl Build {
         let mut nextest = cargo_command(&["nextest", "run"], &[]);
         nextest.arg("--binaries-metadata").arg(self.binaries()).env("LEASEWARD_TEST_REPORT", &path);
         nextest.arg(format!("--config=target.'cfg(unix)'.runner = [{:?}]", root().join("tests/timed")));
-        if self.is_whole() {
+        if self.is_unfiltered() {
             // `--lib` also builds the libraries that have no tests, or that the README's command has tested.
             nextest.args(self.targets.iter().map(|target| format!("--filterset=binary_id(={})", target.id)));
         }
@@ -104,14 +104,14 @@ impl Build {
 
         let text = fs::read_to_string(&path).map_err(|error| format!("cannot read {}: {error}", path.display()))?;
         print!("{}", summary(&text));
-        let idle = self.targets.iter().filter(|target| self.is_whole() && !has_run(&text, &target.id));
+        let idle = self.targets.iter().filter(|target| self.is_unfiltered() && !has_run(&text, &target.id));
         let idle: Vec<_> = idle.map(|target| format!("no test of {} has run", target.id)).collect();
         Ok(report("test", &idle) && passed)
     }
 }
 
 /// One line of `tests/timed`. Times are in seconds.
-struct Ran<'a> {
+struct TestRun<'a> {
     wall: f64,
     /// Includes the child processes that the test waited for.
     cpu: f64,
@@ -119,10 +119,10 @@ struct Ran<'a> {
     test: &'a str,
 }
 
-fn ran(report: &str) -> impl Iterator<Item = Ran<'_>> {
+fn test_runs(report: &str) -> impl Iterator<Item = TestRun<'_>> {
     report.lines().filter_map(|line| {
         let ["ran:", wall, user, system, binary, test] = line.split(' ').collect::<Vec<_>>()[..] else { return None };
-        Some(Ran {
+        Some(TestRun {
             wall: wall.parse().ok()?,
             cpu: user.parse::<f64>().ok()? + system.parse::<f64>().ok()?,
             binary,
@@ -132,15 +132,15 @@ fn ran(report: &str) -> impl Iterator<Item = Ran<'_>> {
 }
 
 fn has_run(report: &str, binary: &str) -> bool {
-    ran(report).any(|test| test.binary == binary)
+    test_runs(report).any(|test| test.binary == binary)
 }
 
 /// Returns the slowest tests, the totals and the skips.
 fn summary(report: &str) -> String {
-    let mut tests: Vec<_> = ran(report).collect();
+    let mut tests: Vec<_> = test_runs(report).collect();
     tests.sort_by(|a, b| b.wall.total_cmp(&a.wall));
     let mut text = format!("{:>8} {:>8}  slowest tests\n", "wall s", "CPU s");
-    for Ran { wall, cpu, binary, test } in tests.iter().take(SLOWEST) {
+    for TestRun { wall, cpu, binary, test } in tests.iter().take(SLOWEST) {
         writeln!(text, "{wall:8.1} {cpu:8.1}  {binary} {test}").ok();
     }
     let (wall, cpu) = tests.iter().fold((0.0, 0.0), |(wall, cpu), test| (wall + test.wall, cpu + test.cpu));

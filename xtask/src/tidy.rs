@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// Library names, each with the folder or file that may use it.
-const PLACES: &[(&str, &str)] = &[
+const RESTRICTED_NAMES: &[(&str, &str)] = &[
     ("sled", "crates/leaseward-raft/src/storage/sled_store.rs"),
     ("bincode", "crates/leaseward-raft-proto/src/codec.rs"),
     ("ciborium", "crates/leaseward-state/src/doc.rs"),
@@ -37,7 +37,7 @@ pub(crate) fn problems(root: &Path) -> Vec<String> {
         for path in files(&root.join(dir), "rs") {
             let text = fs::read_to_string(&path).unwrap_or_default();
             let name = path.strip_prefix(root).unwrap_or(&path).display().to_string();
-            problems.extend(of_file(&name, &text));
+            problems.extend(file_problems(&name, &text));
             if let Some((package, file)) = name.split_once("/src/") {
                 crates.entry(package.into()).or_default().insert(file.into(), product_code(&name, &text));
             }
@@ -54,14 +54,14 @@ pub(crate) fn problems(root: &Path) -> Vec<String> {
     problems
 }
 
-/// Returns the files below `dir` whose extension is `wanted`.
-pub(crate) fn files(dir: &Path, wanted: &str) -> Vec<PathBuf> {
+/// Returns the files below `dir` whose extension is `suffix`.
+pub(crate) fn files(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let Ok(entries) = fs::read_dir(dir) else { return found };
     for path in entries.filter_map(|entry| Some(entry.ok()?.path())) {
         if path.is_dir() && path.file_name().is_some_and(|name| name != "target") {
-            found.extend(files(&path, wanted));
-        } else if path.extension().is_some_and(|extension| extension == wanted) {
+            found.extend(files(&path, suffix));
+        } else if path.extension().is_some_and(|extension| extension == suffix) {
             found.push(path);
         }
     }
@@ -70,7 +70,7 @@ pub(crate) fn files(dir: &Path, wanted: &str) -> Vec<PathBuf> {
     found
 }
 
-fn of_file(name: &str, text: &str) -> Vec<String> {
+fn file_problems(name: &str, text: &str) -> Vec<String> {
     let mut problems = Vec::new();
     // This file is full of the words that it looks for.
     if name.ends_with("xtask/src/tidy.rs") {
@@ -79,19 +79,19 @@ fn of_file(name: &str, text: &str) -> Vec<String> {
     if !text.starts_with("//!") {
         problems.push(format!("{name} does not open with `//!`: what is it for?"));
     }
-    for (word, place) in PLACES {
-        let named = text.lines().any(|line| names(line, word));
-        if named && !name.starts_with(place) {
-            problems.push(format!("{name} names `{word}`, which belongs to {place}"));
+    for (symbol, allowed_path) in RESTRICTED_NAMES {
+        let is_mentioned = text.lines().any(|line| names(line, symbol));
+        if is_mentioned && !name.starts_with(allowed_path) {
+            problems.push(format!("{name} names `{symbol}`, which belongs to {allowed_path}"));
         }
     }
-    for (word, why) in [
+    for (symbol, reason) in [
         ("#[ignore", "a test that does not run is no test"),
         ("todo!(", "make the real thing"),
         ("unimplemented!(", "make the real thing"),
     ] {
-        if text.contains(word) {
-            problems.push(format!("{name} holds `{word}`: {why}"));
+        if text.contains(symbol) {
+            problems.push(format!("{name} holds `{symbol}`: {reason}"));
         }
     }
     let code = product_code(name, text);
@@ -119,14 +119,14 @@ pub(crate) fn product_code(name: &str, text: &str) -> String {
 }
 
 /// Returns whether a line of code names a crate: in a path, or in a `use` of its own.
-fn names(line: &str, word: &str) -> bool {
+fn names(line: &str, symbol: &str) -> bool {
     let line = line.trim_start();
     if line.starts_with("//") {
         return false;
     }
     let is_part = |c: char| c.is_alphanumeric() || c == '_';
-    line.match_indices(word).any(|(at, _)| {
-        let (before, after) = (&line[..at], &line[at + word.len()..]);
+    line.match_indices(symbol).any(|(at, _)| {
+        let (before, after) = (&line[..at], &line[at + symbol.len()..]);
         let is_used = after.starts_with("::") || (before.trim_end().ends_with("use") && !after.starts_with(is_part));
         is_used && !before.ends_with(is_part)
     })
@@ -159,11 +159,11 @@ mod tests {
     use super::*;
 
     fn count(name: &str, text: &str) -> usize {
-        of_file(name, text).len()
+        file_problems(name, text).len()
     }
 
     #[test]
-    fn each_rule_finds_its_breach() {
+    fn each_rule_detects_a_violation() {
         let good = "//! What it is for.\n";
         assert_eq!(count("crates/x/src/a.rs", good), 0);
         let hidden = format!("{good}const C: &str = \"/dev/null/group\";\n");

@@ -15,5 +15,5 @@ pub(crate) fn build_newest() -> bool {
 }
 
 fn build(commit: &str) -> bool {
-    previous::binary(&root(), &target(), commit).inspect_err(|why| eprintln!("{why}")).is_ok()
+    previous::binary(&root(), &target(), commit).inspect_err(|reason| eprintln!("{reason}")).is_ok()
 }

@@ -15,8 +15,8 @@ use leaseward_tests::stamps::boot_ns;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::clients::{changed, knocks, scene};
-use super::{Effort, Scene, between, left_out, progress};
+use super::clients::{start_prober, start_testbed, until_new_instance};
+use super::{Testbed, TrialConfig, millis_between, progress, skipped};
 use crate::figures::millis;
 
 /// After the takeover, the hosts that have the address are counted for this long. Then the stopped processes resume.
@@ -33,29 +33,29 @@ enum Stopped {
 }
 
 pub(crate) async fn keepalived() -> Value {
-    let mut effort = Effort::wanted(5);
-    effort.trials = effort.trials.min(TRIALS_MAX);
+    let mut config = TrialConfig::from_env(5);
+    config.trials = config.trials.min(TRIALS_MAX);
     if !leaseward_tests::is_root() {
-        return left_out("needs root");
+        return skipped("needs root");
     }
-    let quick = Effort { timing: Timing { profile: "fast", ttl: "600ms".to_owned() }, ..effort.clone() };
+    let quick = TrialConfig { timing: Timing { profile: "fast", ttl: "600ms".to_owned() }, ..config.clone() };
     let (mut pairs, mut overlaps, mut both) = (Vec::new(), 0, 0.0);
-    for (advert_int, effort) in [("1", &effort), ("0.2", &quick)] {
-        let theirs = vrrp::measure(advert_int, effort.trials, WINDOW).await;
-        let ours = Ours::measure(effort).await;
+    for (advert_int, config) in [("1", &config), ("0.2", &quick)] {
+        let theirs = vrrp::measure(advert_int, config.trials, WINDOW).await;
+        let ours = Samples::measure(config).await;
         overlaps += ours.overlaps;
         both += ours.double_owned_ms();
-        pairs.push(json!({ "keepalived": theirs, "ours": ours.line(effort) }));
+        pairs.push(json!({ "keepalived": theirs, "ours": ours.line(config) }));
     }
     json!({
-        "trials": effort.trials, "window_ms": WINDOW.as_millis() as u64, "pairs": pairs,
+        "trials": config.trials, "window_ms": WINDOW.as_millis() as u64, "pairs": pairs,
         "goal": { "ours_double_owned_ms": 0.0 }, "met": { "ours_double_owned": both == 0.0 }, "overlaps": overlaps,
     })
 }
 
-/// What happened to us, in milliseconds.
+/// Leaseward's samples, in milliseconds.
 #[derive(Default)]
-struct Ours {
+struct Samples {
     gap: Vec<f64>,
     stopped_agent_gap: Vec<f64>,
     stopped_agent_both: Vec<f64>,
@@ -64,25 +64,25 @@ struct Ours {
     overlaps: usize,
 }
 
-impl Ours {
-    async fn measure(effort: &Effort) -> Self {
-        let mut scene = scene(effort).await.expect("we are root");
+impl Samples {
+    async fn measure(config: &TrialConfig) -> Self {
+        let mut testbed = start_testbed(config).await.expect("we are root");
         let mut ours = Self::default();
-        for trial in 0..effort.trials {
-            ours.gap.push(lose_power(&mut scene).await);
-            for what in [Stopped::Agent, Stopped::AgentAndShim] {
-                let (gap, both) = stop(&scene, what).await;
-                let (gaps, boths) = match what {
+        for trial in 0..config.trials {
+            ours.gap.push(lose_power(&mut testbed).await);
+            for stopped in [Stopped::Agent, Stopped::AgentAndShim] {
+                let (gap, both) = stop(&testbed, stopped).await;
+                let (gaps, double_owned) = match stopped {
                     Stopped::Agent => (&mut ours.stopped_agent_gap, &mut ours.stopped_agent_both),
                     Stopped::AgentAndShim => (&mut ours.stopped_shim_gap, &mut ours.stopped_shim_both),
                 };
                 gaps.push(gap);
-                boths.push(both);
-                ours.overlaps += scene.count_overlaps();
+                double_owned.push(both);
+                ours.overlaps += testbed.count_overlaps();
             }
-            let words =
+            let summary =
                 format!("{:.0} ms without an answer; two owners for {} ms", ours.gap[trial], ours.double_owned_ms());
-            progress(&format!("ours, {}", effort.timing.ttl), trial, effort.trials, &words);
+            progress(&format!("ours, {}", config.timing.ttl), trial, config.trials, &summary);
         }
         ours
     }
@@ -91,9 +91,9 @@ impl Ours {
         self.stopped_agent_both.iter().chain(&self.stopped_shim_both).sum()
     }
 
-    fn line(&self, effort: &Effort) -> Value {
+    fn line(&self, config: &TrialConfig) -> Value {
         json!({
-            "ttl_ms": effort.ttl_ms(), "profile": effort.timing.profile,
+            "ttl_ms": config.ttl_ms(), "profile": config.timing.profile,
             "power_loss_gap": millis(&self.gap),
             "stopped_agent": {
                 "gap": millis(&self.stopped_agent_gap), "double_owned": millis(&self.stopped_agent_both),
@@ -106,41 +106,41 @@ impl Ours {
 }
 
 /// Cuts the power of the server's host. Returns the length of the outage.
-async fn lose_power(scene: &mut Scene) -> f64 {
-    let host = scene.together().await;
-    scene.hosts.lead((host + 1) % HOSTS.len()).await;
+async fn lose_power(testbed: &mut Testbed) -> f64 {
+    let host = testbed.colocate().await;
+    testbed.hosts.lead((host + 1) % HOSTS.len()).await;
     let gap = {
-        let knocks = knocks(scene).await;
-        let old = knocks.newest().expect("it answers");
-        scene.hosts.power_off(host);
-        let (old, new) = changed(scene, &knocks, &old).await;
-        between(old.at, new.at)
+        let prober = start_prober(testbed).await;
+        let old = prober.newest().expect("a response");
+        testbed.hosts.power_off(host);
+        let (old, new) = until_new_instance(testbed, &prober, &old).await;
+        millis_between(old.at, new.at)
     };
-    scene.restore(host).await;
+    testbed.restore(host).await;
     gap
 }
 
 /// Stops the processes that manage the address, resumes them after the window, and waits for the recovery. Returns the
 /// length of the outage, and for how long two hosts had the address.
-async fn stop(scene: &Scene, what: Stopped) -> (f64, f64) {
-    let host = scene.together().await;
-    scene.hosts.lead((host + 1) % HOSTS.len()).await;
-    let knocks = knocks(scene).await;
-    let old = knocks.newest().expect("it answers");
+async fn stop(testbed: &Testbed, stopped: Stopped) -> (f64, f64) {
+    let host = testbed.colocate().await;
+    testbed.hosts.lead((host + 1) % HOSTS.len()).await;
+    let prober = start_prober(testbed).await;
+    let old = prober.newest().expect("a response");
     let mut newest_first: Vec<_> = HOSTS.to_vec();
     newest_first.retain(|other| *other != HOSTS[host]);
     newest_first.push(HOSTS[host]);
-    let watch = scene.hosts.network().watch(&newest_first, scene.address(0));
-    scene.hosts.signal_agent(host, Signal::STOP);
-    if what == Stopped::AgentAndShim {
-        scene.hosts.shims(host).into_iter().for_each(|shim| signal(shim, Signal::STOP));
+    let watch = testbed.hosts.network().watch(&newest_first, testbed.address(0));
+    testbed.hosts.signal_agent(host, Signal::STOP);
+    if stopped == Stopped::AgentAndShim {
+        testbed.hosts.shims(host).into_iter().for_each(|shim| signal(shim, Signal::STOP));
     }
-    let (old, new) = changed(scene, &knocks, &old).await;
-    let gap = between(old.at, new.at);
+    let (old, new) = until_new_instance(testbed, &prober, &old).await;
+    let gap = millis_between(old.at, new.at);
     let until = new.at + WINDOW.as_nanos() as u64;
-    scene.hosts.until("the window is over", async |_: &Hosts| boot_ns() > until).await;
-    scene.hosts.shims(host).into_iter().for_each(|shim| signal(shim, Signal::CONT));
-    scene.hosts.signal_agent(host, Signal::CONT);
-    scene.until_whole().await;
+    testbed.hosts.until("the window is over", async |_: &Hosts| boot_ns() > until).await;
+    testbed.hosts.shims(host).into_iter().for_each(|shim| signal(shim, Signal::CONT));
+    testbed.hosts.signal_agent(host, Signal::CONT);
+    testbed.until_healthy().await;
     (gap, watch.stop().two_owners_for.as_secs_f64() * 1e3)
 }

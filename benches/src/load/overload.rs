@@ -22,38 +22,38 @@ const CONNECTIONS: usize = 64;
 /// How long a client waits after a refusal.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// How long it goes on; the first part does not count, in which queues fill up.
+/// The length of a run. The warm-up, in which queues fill, is not measured.
 const SPAN: Duration = Duration::from_secs(20);
-const WARM: Duration = Duration::from_secs(8);
+const WARM_UP: Duration = Duration::from_secs(8);
 
-/// What was done.
+/// The result of one run.
 pub(super) struct Goodput {
-    at_a_time: usize,
-    /// Writes that were answered in time.
+    concurrency: usize,
+    /// Writes that completed in time.
     pub(super) per_second: f64,
-    given_up_per_second: f64,
+    failed_per_second: f64,
     /// The errors of the other writes, with their counts.
-    told: BTreeMap<String, u64>,
+    errors: BTreeMap<String, u64>,
 }
 
 impl Goodput {
     pub(super) fn line(&self) -> Value {
         json!({
-            "writes_at_a_time": self.at_a_time, "done_per_second": self.per_second.round(),
-            "refused_or_given_up_per_second": self.given_up_per_second.round(), "told": self.told,
+            "writes_at_a_time": self.concurrency, "done_per_second": self.per_second.round(),
+            "refused_or_given_up_per_second": self.failed_per_second.round(), "told": self.errors,
         })
     }
 }
 
 #[derive(Default)]
-struct Counted {
+struct WriteCounters {
     done: AtomicU64,
-    given_up: AtomicU64,
-    told: Mutex<BTreeMap<String, u64>>,
+    failed: AtomicU64,
+    errors: Mutex<BTreeMap<String, u64>>,
 }
 
-/// Writes with so many clients at a time, each as soon as its last one was answered.
-pub(super) async fn press(lab: &Lab, at_a_time: usize) -> Goodput {
+/// Runs `concurrency` writers. Each sends its next write as soon as the last one completes.
+pub(super) async fn measure_goodput(lab: &Lab, concurrency: usize) -> Goodput {
     let mut connections = Vec::new();
     for _ in 0..CONNECTIONS {
         let client = Arc::new(lab.client());
@@ -63,54 +63,54 @@ pub(super) async fn press(lab: &Lab, at_a_time: usize) -> Goodput {
             other => panic!("{other:?}"),
         }
     }
-    let counted = Arc::<Counted>::default();
+    let counters = Arc::<WriteCounters>::default();
     let began = Instant::now();
     let mut writers = JoinSet::new();
     for (connection, (client, session)) in connections.iter().enumerate() {
-        for writer in 0..at_a_time / CONNECTIONS {
+        for writer in 0..concurrency / CONNECTIONS {
             let lease = LeaseName::new(format!("overload/{connection}/{writer}")).expect("a name");
-            let work = Work { client: Arc::clone(client), session: *session, lease };
-            writers.spawn(work.until(began + SPAN, Arc::clone(&counted)));
+            let work = Writer { client: Arc::clone(client), session: *session, lease };
+            writers.spawn(work.until(began + SPAN, Arc::clone(&counters)));
         }
     }
-    sleep(WARM).await;
-    let (from, since) = (counted.now(), Instant::now());
+    sleep(WARM_UP).await;
+    let (from, since) = (counters.now(), Instant::now());
     sleep((began + SPAN).saturating_duration_since(since)).await;
-    let (to, counted_for) = (counted.now(), since.elapsed().as_secs_f64());
+    let (to, seconds) = (counters.now(), since.elapsed().as_secs_f64());
     while let Some(writer) = writers.join_next().await {
         writer.expect("no panic");
     }
-    // Its leases go with it.
+    // Ending a session releases its leases.
     for (client, session) in connections {
         client.write(Command::EndSession { session }).await.expect("it can be ended");
     }
-    let told = std::mem::take(&mut *counted.told.lock().expect("no holder of this lock panics"));
-    let rate = |from: u64, to: u64| (to - from) as f64 / counted_for;
-    Goodput { at_a_time, per_second: rate(from.0, to.0), given_up_per_second: rate(from.1, to.1), told }
+    let errors = std::mem::take(&mut *counters.errors.lock().expect("no holder of this lock panics"));
+    let rate = |from: u64, to: u64| (to - from) as f64 / seconds;
+    Goodput { concurrency, per_second: rate(from.0, to.0), failed_per_second: rate(from.1, to.1), errors }
 }
 
-impl Counted {
+impl WriteCounters {
     fn now(&self) -> (u64, u64) {
-        (self.done.load(Ordering::Relaxed), self.given_up.load(Ordering::Relaxed))
+        (self.done.load(Ordering::Relaxed), self.failed.load(Ordering::Relaxed))
     }
 
-    fn gave_up(&self, why: &str) {
-        self.given_up.fetch_add(1, Ordering::Relaxed);
-        let why = why.chars().take(80).collect();
-        *self.told.lock().expect("no holder of this lock panics").entry(why).or_default() += 1;
+    fn record_failure(&self, reason: &str) {
+        self.failed.fetch_add(1, Ordering::Relaxed);
+        let reason = reason.chars().take(80).collect();
+        *self.errors.lock().expect("no holder of this lock panics").entry(reason).or_default() += 1;
     }
 }
 
 /// One writer.
-struct Work {
+struct Writer {
     client: Arc<Client>,
     session: SessionId,
     lease: LeaseName,
 }
 
-impl Work {
-    /// Takes a lease and gives it back, again and again.
-    async fn until(self, until: Instant, counted: Arc<Counted>) {
+impl Writer {
+    /// Acquires and releases a lease in a loop.
+    async fn until(self, until: Instant, counters: Arc<WriteCounters>) {
         let acquire = Command::Acquire(Acquire {
             lease: self.lease.clone(),
             session: self.session,
@@ -125,16 +125,16 @@ impl Work {
             match self.client.write(next.clone()).await {
                 Ok(Reply::Granted { grant, .. }) => {
                     next = Command::Release { lease: self.lease.clone(), token: grant.token };
-                    counted.done.fetch_add(1, Ordering::Relaxed);
+                    counters.done.fetch_add(1, Ordering::Relaxed);
                 }
                 Ok(_) => {
                     next = acquire.clone();
-                    counted.done.fetch_add(1, Ordering::Relaxed);
+                    counters.done.fetch_add(1, Ordering::Relaxed);
                 }
                 // A retried acquire is granted again, and a retried release is refused.
                 Err(error) => {
                     next = acquire.clone();
-                    counted.gave_up(&error.to_string());
+                    counters.record_failure(&error.to_string());
                     sleep(PAUSE).await;
                 }
             }

@@ -11,13 +11,13 @@ use leaseward_state::command::Acquire;
 use leaseward_state::{Command, LeaseName, Reply, Revision, SessionId};
 use tokio::time::{Instant, sleep};
 
-use super::{LEASES_EACH, TTL, Tally};
+use super::{Counters, LEASES_PER_SESSION, TTL};
 
-/// One of many.
+/// A simulated client program.
 pub(super) struct Program {
     pub(super) client: Client,
     pub(super) number: usize,
-    pub(super) tally: Arc<Tally>,
+    pub(super) counters: Arc<Counters>,
 }
 
 impl Program {
@@ -28,7 +28,7 @@ impl Program {
         let mut took = Vec::new();
         for number in 0..sessions {
             let session = self.open().await;
-            for lease in 0..LEASES_EACH {
+            for lease in 0..LEASES_PER_SESSION {
                 self.acquire(session, format!("load/{}/{number}/{lease}", self.number)).await;
             }
             held.push(Renewal { session, known: Revision(u64::MAX) });
@@ -37,15 +37,15 @@ impl Program {
                 self.renew(&mut held, &mut took).await;
             }
         }
-        let mut back_from = 0;
-        while !self.tally.stop.load(Ordering::Relaxed) {
+        let mut recovered_outages = 0;
+        while !self.counters.stop.load(Ordering::Relaxed) {
             tokio::time::sleep_until(due).await;
             due = Instant::now() + TTL / 4;
             // Read before the request: a response from before an outage proves nothing about the time after it.
-            let outages = self.tally.outages.load(Ordering::SeqCst);
-            if self.renew(&mut held, &mut took).await && outages > back_from {
-                back_from = outages;
-                self.tally.back.fetch_add(1, Ordering::Relaxed);
+            let outages = self.counters.outages.load(Ordering::SeqCst);
+            if self.renew(&mut held, &mut took).await && outages > recovered_outages {
+                recovered_outages = outages;
+                self.counters.recovered.fetch_add(1, Ordering::Relaxed);
             }
         }
         took
@@ -69,27 +69,27 @@ impl Program {
         while self.client.write(Command::Acquire(acquire.clone())).await.is_err() {
             sleep(Duration::from_millis(50)).await;
         }
-        self.tally.granted.fetch_add(1, Ordering::Relaxed);
+        self.counters.granted.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Renews all sessions, and retries while there is no leader and time remains. Returns whether it got a response.
     async fn renew(&self, held: &mut Vec<Renewal>, took: &mut Vec<Duration>) -> bool {
-        let give_up = Instant::now() + TTL / 2;
-        while Instant::now() < give_up {
+        let deadline = Instant::now() + TTL / 2;
+        while Instant::now() < deadline {
             let began = Instant::now();
-            if let Ok(Some(answers)) = self.client.renew(held.clone(), Duration::from_secs(2)).await {
+            if let Ok(Some(responses)) = self.client.renew(held.clone(), Duration::from_secs(2)).await {
                 took.push(began.elapsed());
-                let over: BTreeSet<SessionId> = held
+                let expired: BTreeSet<SessionId> = held
                     .iter()
-                    .zip(&answers)
-                    .filter(|(_, answer)| matches!(answer, Renewed::Over))
+                    .zip(&responses)
+                    .filter(|(_, response)| matches!(response, Renewed::Over))
                     .map(|(renewal, _)| renewal.session)
                     .collect();
-                self.tally.over.fetch_add(over.len() as u64, Ordering::Relaxed);
-                self.tally.renewed.fetch_add(answers.len() as u64, Ordering::Relaxed);
-                held.retain(|renewal| !over.contains(&renewal.session));
-                for (renewal, answer) in held.iter_mut().zip(&answers) {
-                    if let Renewed::Alive { leases: Some(leases), .. } = answer {
+                self.counters.expired.fetch_add(expired.len() as u64, Ordering::Relaxed);
+                self.counters.renewed.fetch_add(responses.len() as u64, Ordering::Relaxed);
+                held.retain(|renewal| !expired.contains(&renewal.session));
+                for (renewal, response) in held.iter_mut().zip(&responses) {
+                    if let Renewed::Alive { leases: Some(leases), .. } = response {
                         renewal.known = leases.revision;
                     }
                 }

@@ -12,7 +12,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until};
 
-const PROBE_EACH: Duration = Duration::from_millis(20);
+const PROBE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What all members share.
 pub(super) struct Generator {
@@ -56,7 +56,7 @@ impl Generator {
 
     async fn probe(self: Arc<Self>) {
         loop {
-            let due = Instant::now() + PROBE_EACH;
+            let due = Instant::now() + PROBE_INTERVAL;
             sleep_until(due).await;
             let mut probes = self.probes.lock().expect("the lock is not poisoned");
             probes.lag_ms.push(due.elapsed().as_secs_f64() * 1_000.0);

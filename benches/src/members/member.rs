@@ -32,12 +32,12 @@ async fn back_off() {
     sleep(random::between(Duration::from_secs(1), Duration::from_secs(2))).await;
 }
 
-/// What the members have done.
+/// Counters that all members share.
 #[derive(Default)]
-pub(crate) struct Tally {
+pub(crate) struct Counters {
     pub(super) opened: AtomicU64,
     /// Sessions that the cluster ended.
-    pub(crate) over: AtomicU64,
+    pub(crate) expired: AtomicU64,
     /// Sessions that ran out on their member's clock, which would have killed its servers.
     pub(super) lapsed: AtomicU64,
     /// Members by the version that they have reported as applied.
@@ -47,7 +47,7 @@ pub(crate) struct Tally {
 pub(crate) struct Member {
     pub(super) name: MachineName,
     pub(super) client: Client,
-    pub(super) tally: Arc<Tally>,
+    pub(super) counters: Arc<Counters>,
     pub(super) ttl: Duration,
     pub(super) has_load_balancer: bool,
     /// Set if the member is one of thousands.
@@ -55,8 +55,8 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    pub(crate) fn new(name: MachineName, client: Client, tally: Arc<Tally>) -> Self {
-        Self { name, client, tally, ttl: TTL, has_load_balancer: false, generator: None }
+    pub(crate) fn new(name: MachineName, client: Client, counters: Arc<Counters>) -> Self {
+        Self { name, client, counters, ttl: TTL, has_load_balancer: false, generator: None }
     }
 
     pub(crate) async fn run(self) {
@@ -74,33 +74,33 @@ impl Member {
                 _ => sleep(RETRY_AFTER).await,
             }
         };
-        self.tally.opened.fetch_add(1, Ordering::Relaxed);
-        let keeper = simulated::keeper(self.client.clone(), session, self.ttl, sent);
+        self.counters.opened.fetch_add(1, Ordering::Relaxed);
+        let keepalive = simulated::keeper(self.client.clone(), session, self.ttl, sent);
         let follow = async {
-            let follow = pin!(self.follow(Polls::start(&self.client, &self.name, &keeper, self.has_load_balancer)));
+            let follow = pin!(self.follow(Polls::start(&self.client, &self.name, &keepalive, self.has_load_balancer)));
             match &self.generator {
                 Some(generator) => generator.throttle.run(follow).await,
                 None => follow.await,
             }
         };
         tokio::select! {
-            () = self.count_expiry(&keeper) => {}
+            () = self.count_expiry(&keepalive) => {}
             () = follow => {}
         }
     }
 
     /// Returns when the session has ended.
-    async fn count_expiry(&self, keeper: &Keeper) {
-        let mut status = keeper.standing();
+    async fn count_expiry(&self, keepalive: &Keeper) {
+        let mut status = keepalive.standing();
         status.wait_for(|status| status.over || status.renewals > 0).await.ok();
         while !status.borrow().over {
             let left = status.borrow_and_update().remaining();
             if timeout(left, status.changed()).await.is_err() {
-                self.tally.lapsed.fetch_add(1, Ordering::Relaxed);
+                self.counters.lapsed.fetch_add(1, Ordering::Relaxed);
                 status.wait_for(|status| status.over).await.ok();
             }
         }
-        self.tally.over.fetch_add(1, Ordering::Relaxed);
+        self.counters.expired.fetch_add(1, Ordering::Relaxed);
     }
 
     async fn follow(&self, mut polls: Polls) {
@@ -109,8 +109,8 @@ impl Member {
         while polls.views.changed().await.is_ok() {
             let Some(order) = polls.views.borrow_and_update().sets.get(&set).cloned() else { continue };
             let before = live.map_or(0, |live| live.number);
-            let Some(wanted) = order.live.filter(|wanted| wanted.number != before) else { continue };
-            let (version, client) = (wanted.number, &polls.reports);
+            let Some(desired) = order.live.filter(|desired| desired.number != before) else { continue };
+            let (version, client) = (desired.number, &polls.reports);
             let report = |applied, state| {
                 let terms = Box::new(RenderInputs::of(order.attempt, &order.spec, &BTreeMap::new()));
                 let command =
@@ -125,8 +125,8 @@ impl Member {
             let base = live.map_or_else(leaseward_sync::empty_tree, |live| live.manifest);
             let name = set.clone();
             let fetch = async move {
-                while source.delta(&name, base, wanted.manifest).await.is_none()
-                    && source.fetch(wanted.manifest).await.is_err()
+                while source.delta(&name, base, desired.manifest).await.is_none()
+                    && source.fetch(desired.manifest).await.is_err()
                 {
                     back_off().await;
                 }
@@ -142,8 +142,8 @@ impl Member {
             };
             report(before, SyncState::OnDisk { version }).await;
             report(version, SyncState::Applied).await;
-            live = Some(wanted);
-            self.tally.applied.send_modify(|applied| *applied.entry(version).or_default() += 1);
+            live = Some(desired);
+            self.counters.applied.send_modify(|applied| *applied.entry(version).or_default() += 1);
         }
     }
 }

@@ -11,7 +11,7 @@ use leaseward_tests::{Lab, Plan, WAIT_MAX};
 use super::etcd::Session;
 use super::system::{Client, OUTSTANDING, System};
 use crate::holder::{Holder, Http, Library, Result, TTL};
-use crate::leases::quiet;
+use crate::leases::quiet_plan;
 
 /// One of Leaseward's client interfaces.
 pub(super) trait Api: Client {
@@ -39,7 +39,7 @@ impl<A: Api> System for Voters<A> {
     type Client = A;
 
     async fn start() -> Result<Self> {
-        Ok(Self { lab: Lab::start(Plan { etcd: A::IS_GRPC, ..quiet() }).await, api: PhantomData })
+        Ok(Self { lab: Lab::start(Plan { etcd: A::IS_GRPC, ..quiet_plan() }).await, api: PhantomData })
     }
 
     fn address(&self, node: usize) -> SocketAddr {

@@ -49,9 +49,9 @@ pub(super) struct Workload {
 /// Returns a system's figures by row. Each group of rows gets a new cluster.
 pub(super) async fn measure<S: System>(name: &str, workload: &Workload) -> Result<Value> {
     if let Some(package) = S::missing() {
-        let why = format!("{name} needs the Debian package {package}");
-        eprintln!("left out: {why}");
-        return Ok(json!({ "left_out": why }));
+        let reason = format!("{name} needs the Debian package {package}");
+        eprintln!("left out: {reason}");
+        return Ok(json!({ "left_out": reason }));
     }
     let groups: &[&[&str]] =
         if S::Client::IS_GRPC { &[LEASE_ROWS, SLOW_ROWS, KEY_ROWS, SCALE_ROWS] } else { &[LEASE_ROWS, SLOW_ROWS] };

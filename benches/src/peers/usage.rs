@@ -113,12 +113,17 @@ impl Meter {
 
     /// Returns the usage divided by `count`. The followers are summed, and so are the delayed syncs of all nodes.
     pub(super) fn per_operation(&self, count: usize) -> Value {
-        let each = |total: u64| ratio(Some(total as f64), Some(count as f64));
+        let average = |total: u64| ratio(Some(total as f64), Some(count as f64));
         let mut figures = json!({});
-        let all = self.processes.as_slice();
-        let roles = [("leader", &all[..1]), ("followers", &all[1..NODES]), ("client", &all[NODES..]), ("total", all)];
+        let all_processes = self.processes.as_slice();
+        let roles = [
+            ("leader", &all_processes[..1]),
+            ("followers", &all_processes[1..NODES]),
+            ("client", &all_processes[NODES..]),
+            ("total", all_processes),
+        ];
         for (role, processes) in roles {
-            let sum = |part: fn(Usage) -> u64| each(processes.iter().map(|process| part(process.usage)).sum());
+            let sum = |part: fn(Usage) -> u64| average(processes.iter().map(|process| part(process.usage)).sum());
             figures[role] = json!({
                 "switches": sum(|usage| usage.voluntary + usage.involuntary),
                 "voluntary": sum(|usage| usage.voluntary),
@@ -127,7 +132,7 @@ impl Meter {
             });
         }
         if self.syncs > 0 {
-            figures["delayed_syncs"] = json!(each(self.syncs));
+            figures["delayed_syncs"] = json!(average(self.syncs));
         }
         figures
     }

@@ -9,66 +9,66 @@
 
 use serde_json::{Value, json};
 
-use crate::figures::at_share;
+use crate::figures::percentile;
 
-/// Fewer samples in a quarter say nothing.
+/// The minimum number of samples in a quarter for a verdict.
 const SAMPLES_MIN: usize = 6;
 
-/// What was sampled.
+/// The samples of one metric.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Series {
     pub(crate) name: String,
-    pub(crate) allowed: Allowed,
+    pub(crate) allowed: Allowance,
     /// Seconds since the beginning, and the value.
     pub(crate) samples: Vec<(f64, f64)>,
 }
 
-/// By how much something may be larger in the last quarter than in the second one.
+/// How much a metric may grow from the second quarter to the last.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub(crate) struct Allowed {
-    /// A part of what was there.
+pub(crate) struct Allowance {
+    /// A fraction of the second quarter's median.
     pub(crate) share: f64,
     /// In its own unit: caches that are still being filled, one segment of a log.
     pub(crate) floor: f64,
 }
 
-/// What became of it.
+/// The result of checking one series.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Verdict {
-    /// The middle in the second quarter and in the last one.
-    pub(crate) middles: (f64, f64),
-    /// What it surely rose by.
-    pub(crate) rose: f64,
+    /// The medians of the second quarter and the last.
+    pub(crate) medians: (f64, f64),
+    /// The smallest rise among the compared percentiles.
+    pub(crate) growth: f64,
     pub(crate) allowed: f64,
     pub(crate) per_hour: f64,
 }
 
 impl Verdict {
     pub(crate) fn grew(&self) -> bool {
-        self.rose > self.allowed
+        self.growth > self.allowed
     }
 
     pub(crate) fn line(&self) -> Value {
         let short = |value: f64| (value * 10.0).round() / 10.0;
         json!({
-            "second_quarter": short(self.middles.0), "last_quarter": short(self.middles.1), "rose": short(self.rose),
+            "second_quarter": short(self.medians.0), "last_quarter": short(self.medians.1), "rose": short(self.growth),
             "allowed": short(self.allowed), "per_hour": short(self.per_hour),
         })
     }
 }
 
-/// Returns whether it grew; nothing if there are too few samples to say so.
+/// Checks a series for growth. Returns `None` if there are too few samples.
 pub(crate) fn judge(series: &Series, seconds: f64) -> Option<Verdict> {
     let quarter = |n: f64| -> Option<[f64; 3]> {
         let (from, to) = (seconds * (n - 1.0) / 4.0, seconds * n / 4.0);
         let values: Vec<f64> =
             series.samples.iter().filter(|(at, _)| *at >= from && *at <= to).map(|(_, value)| *value).collect();
-        (values.len() >= SAMPLES_MIN).then(|| [0.1, 0.5, 0.9].map(|share| at_share(&values, share)))
+        (values.len() >= SAMPLES_MIN).then(|| [0.1, 0.5, 0.9].map(|share| percentile(&values, share)))
     };
     let (second, last) = (quarter(2.0)?, quarter(4.0)?);
-    let rose = second.iter().zip(last).map(|(before, after)| after - before).fold(f64::INFINITY, f64::min);
+    let growth = second.iter().zip(last).map(|(before, after)| after - before).fold(f64::INFINITY, f64::min);
     let allowed = (second[1] * series.allowed.share).max(series.allowed.floor);
-    Some(Verdict { middles: (second[1], last[1]), rose, allowed, per_hour: rose / (seconds / 2.0) * 3_600.0 })
+    Some(Verdict { medians: (second[1], last[1]), growth, allowed, per_hour: growth / (seconds / 2.0) * 3_600.0 })
 }
 
 #[cfg(test)]
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     const HOUR: f64 = 3_600.0;
-    const MEMORY: Allowed = Allowed { share: 0.05, floor: 8.0 };
+    const MEMORY: Allowance = Allowance { share: 0.05, floor: 8.0 };
 
     /// An hour with a sample every five seconds.
     fn hour(value: impl Fn(f64, &mut SmallRng) -> f64) -> Series {
@@ -93,17 +93,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_flat_passes_however_noisy_it_is() {
+    fn flat_noisy_series_passes() {
         assert!(!grew(&hour(|_, random| 150.0 + random.gen_range(-40.0..40.0))));
         // Filled within the first quarter.
         assert!(!grew(&hour(|at, random| 50.0 + 100.0 * (at / 600.0).min(1.0) + random.gen_range(-5.0..5.0))));
-        // Large now and then.
+        // Occasional spikes.
         assert!(!grew(&hour(|_, random| if random.gen_bool(0.05) { 900.0 } else { 150.0 })));
         assert!(!grew(&hour(|at, _| 150.0 - at / 60.0)));
     }
 
     #[test]
-    fn what_rises_in_its_peaks_alone_or_between_them_alone_passes() {
+    fn rise_in_only_peaks_or_troughs_passes() {
         assert!(!grew(&hour(|at, random| if random.gen_bool(0.02 + at / HOUR * 0.3) { 900.0 } else { 150.0 })));
         assert!(!grew(&hour(|at, _| if at % 60.0 < 30.0 { 100.0 + at / HOUR * 60.0 } else { 200.0 })));
     }
@@ -117,16 +117,16 @@ mod tests {
     }
 
     #[test]
-    fn a_saw_passes_and_one_that_rises_with_every_tooth_fails() {
-        let tooth = |at: f64, long: f64| at % long / long * 64.0;
-        for long in [60.0, 250.0, 420.0, 700.0] {
-            assert!(!grew(&hour(|at, _| tooth(at, long))), "teeth of {long} s");
-            assert!(grew(&hour(|at, _| tooth(at, long) + at / HOUR * 60.0)), "teeth of {long} s that rise");
+    fn sawtooth_fails_only_if_it_rises() {
+        let sawtooth = |at: f64, period: f64| at % period / period * 64.0;
+        for period in [60.0, 250.0, 420.0, 700.0] {
+            assert!(!grew(&hour(|at, _| sawtooth(at, period))), "teeth of {period} s");
+            assert!(grew(&hour(|at, _| sawtooth(at, period) + at / HOUR * 60.0)), "teeth of {period} s that rise");
         }
     }
 
     #[test]
-    fn a_leak_within_the_floor_of_a_short_run_is_not_told_from_a_cache() {
+    fn leak_within_the_allowance_passes() {
         let series = hour(|at, _| 150.0 + at / HOUR * 40.0);
         let verdict = judge(&series, 600.0).expect("there are enough samples");
         assert!(!verdict.grew());
@@ -134,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn few_samples_say_nothing() {
+    fn too_few_samples_give_no_verdict() {
         let mut series = hour(|_, _| 1.0);
         series.samples.retain(|(at, _)| *at < HOUR * 0.75);
         assert_eq!(judge(&series, HOUR), None);

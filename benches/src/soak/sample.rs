@@ -8,15 +8,15 @@ use leaseward_state::limits::LEDGER_MAX;
 use leaseward_tests::Lab;
 use walk::bytes_below;
 
-use super::judge::Allowed;
+use super::judge::Allowance;
 
-/// What is sampled, by name. Bytes are in megabytes.
+/// Sampled values by name. Sizes are in megabytes.
 pub(super) type Sample = BTreeMap<String, f64>;
 
 /// A mebibyte.
 const MB: f64 = 1_048_576.0;
 
-/// What is counted in the metrics; everything else there (terms, indices, revisions) grows by its nature.
+/// The sampled metrics. The others, such as terms, indexes and revisions, grow by design.
 const METRICS: &[&str] = &[
     "leaseward_answers_kept",
     "leaseward_events_kept",
@@ -25,8 +25,8 @@ const METRICS: &[&str] = &[
     "leaseward_sessions",
 ];
 
-/// Returns by how much something may rise.
-pub(super) fn allowed(name: &str) -> Allowed {
+/// Returns how much a metric may grow.
+pub(super) fn allowed(name: &str) -> Allowance {
     let (share, floor) = match name {
         // What the allocator retains after a peak, caches that fill slowly, and stored replies, which are kept for a
         // day: a few kilobytes each with their store pages, and 2,000 in half an hour.
@@ -39,30 +39,30 @@ pub(super) fn allowed(name: &str) -> Allowed {
         // One collection late.
         "blobs_mb" => (0.25, 12.0),
         "snapshots_mb" => (0.25, 2.0),
-        // As many as are ever kept; shown beside memory, which they are a part of.
+        // Bounded by the retention limit. Reported because it is part of the memory usage.
         "events_kept" => (0.0, LEDGER_MAX as f64),
-        // What the process says on stderr.
+        // The process's stderr log.
         "said_kb" => (0.0, 64.0),
         _ => (0.2, 64.0),
     };
-    Allowed { share, floor }
+    Allowance { share, floor }
 }
 
 /// Returns whether a figure restarts with each process. Those of the disk continue.
-pub(super) fn is_of_process(name: &str) -> bool {
+pub(super) fn is_per_process(name: &str) -> bool {
     matches!(name, "rss_mb" | "rss_anon_mb" | "open_files" | "threads")
 }
 
 /// Samples one voter.
 pub(super) async fn take(lab: &Lab, http: &reqwest::Client, voter: usize) -> Sample {
-    let mut sample = of_process(lab.voter_pid(voter));
+    let mut sample = process_sample(lab.voter_pid(voter));
     let data = lab.voter_data(voter);
     for (name, dir) in [("log_mb", "wal"), ("store_mb", "state"), ("blobs_mb", "blobs"), ("snapshots_mb", "snapshots")]
     {
         sample.insert(name.into(), bytes_below(&data.join(dir)) as f64 / MB);
     }
-    let said = lab.dir().join("log").join(format!("n{}.log", voter + 1));
-    sample.insert("said_kb".into(), fs::metadata(said).map_or(0, |found| found.len()) as f64 / 1_024.0);
+    let log_path = lab.dir().join("log").join(format!("n{}.log", voter + 1));
+    sample.insert("said_kb".into(), fs::metadata(log_path).map_or(0, |found| found.len()) as f64 / 1_024.0);
     let page = http.get(format!("http://{}/metrics", lab.api(voter))).send().await;
     if let Ok(page) = page
         && let Ok(text) = page.text().await
@@ -72,21 +72,21 @@ pub(super) async fn take(lab: &Lab, http: &reqwest::Client, voter: usize) -> Sam
     sample
 }
 
-fn of_process(pid: u32) -> Sample {
+fn process_sample(pid: u32) -> Sample {
     let proc = Path::new("/proc").join(pid.to_string());
     let status = fs::read_to_string(proc.join("status")).unwrap_or_default();
     let mut sample = Sample::new();
     for line in status.lines() {
         let Some((name, value)) = line.split_once(':') else { continue };
         let value: Option<f64> = value.split_whitespace().next().and_then(|value| value.parse().ok());
-        let known = match name {
+        let metric = match name {
             "VmRSS" => ("rss_mb", 1_024.0),
             "RssAnon" => ("rss_anon_mb", 1_024.0),
             "Threads" => ("threads", 1.0),
             _ => continue,
         };
         if let Some(value) = value {
-            sample.insert(known.0.into(), value / known.1);
+            sample.insert(metric.0.into(), value / metric.1);
         }
     }
     if let Ok(files) = fs::read_dir(proc.join("fd")) {
@@ -117,15 +117,15 @@ mod walk {
     use std::os::unix::fs::MetadataExt;
     use std::path::Path;
 
-    /// Returns the bytes that the files below a directory take up. What goes away meanwhile counts as nothing.
+    /// Returns the disk usage of a directory. Files that are deleted during the scan count as zero.
     pub(super) fn bytes_below(dir: &Path) -> u64 {
         let Ok(entries) = fs::read_dir(dir) else { return 0 };
-        let of = |entry: fs::DirEntry| match entry.metadata() {
+        let entry_bytes = |entry: fs::DirEntry| match entry.metadata() {
             Ok(found) if found.is_dir() => bytes_below(&entry.path()),
             Ok(found) => found.blocks() * 512,
             Err(_) => 0,
         };
-        entries.flatten().map(of).sum()
+        entries.flatten().map(entry_bytes).sum()
     }
 }
 
@@ -135,7 +135,7 @@ mod tests {
 
     #[test]
     fn this_process_has_memory_files_and_threads() {
-        let sample = of_process(std::process::id());
+        let sample = process_sample(std::process::id());
         for name in ["rss_mb", "rss_anon_mb", "threads", "open_files"] {
             assert!(sample[name] > 0.0, "{sample:?}");
         }

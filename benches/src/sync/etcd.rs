@@ -30,12 +30,12 @@ const BYTES_AT_ONCE: usize = 1 << 20;
 const FILES_AT_ONCE: usize = 100;
 
 /// How long etcd may take: for 500 MB it needs minutes.
-const BROUGHT_WITHIN: Duration = Duration::from_mins(15);
+const DELIVERY_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// The file that says which version this is. Put last.
+/// The file that identifies the version. It is put last.
 pub(crate) const MARK: &str = "VERSION";
 
-/// Who makes files of keys.
+/// The program that writes keys to files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Writer {
     /// One watch of all keys, which writes exactly what it receives.
@@ -44,7 +44,7 @@ pub(crate) enum Writer {
 }
 
 impl Writer {
-    /// Returns what its figures are called.
+    /// Returns the writer's name in the results.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Watcher => "etcd",
@@ -52,18 +52,18 @@ impl Writer {
         }
     }
 
-    /// Returns a program that it needs and this machine lacks.
-    pub(crate) fn lacks(self) -> Option<&'static str> {
+    /// Returns a required program that is not installed.
+    pub(crate) fn missing_program(self) -> Option<&'static str> {
         ["etcd", self.name()].into_iter().find(|program| !is_installed(program))
     }
 }
 
-/// Three etcd nodes beside the agents.
+/// Three etcd nodes on the agents' hosts.
 pub(crate) struct Etcd {
     servers: Vec<Child>,
     dir: PathBuf,
-    /// What was put, by path.
-    known: HashMap<String, Digest>,
+    /// The digest of each file that was put, by path.
+    digests: HashMap<String, Digest>,
 }
 
 impl Drop for Etcd {
@@ -87,27 +87,36 @@ impl Etcd {
     /// Starts the nodes, and on each host a writer for the files of `source`.
     pub(crate) fn start(hosts: &Hosts, writer: Writer, source: &Path) -> Self {
         let dir = hosts.dir().join(writer.name());
-        let all: Vec<String> =
+        let initial_cluster: Vec<String> =
             HOSTS.iter().enumerate().map(|(i, host)| format!("{host}={}", url(hosts, i, PEERS))).collect();
-        let mut etcd = Self { servers: Vec::new(), dir, known: HashMap::new() };
+        let mut etcd = Self { servers: Vec::new(), dir, digests: HashMap::new() };
         for (i, host) in HOSTS.iter().enumerate() {
             fs::create_dir_all(etcd.dir.join(host)).expect("a directory");
             let (clients, peers) = (url(hosts, i, CLIENTS), url(hosts, i, PEERS));
             let mut command = hosts.network().command(host, Path::new("etcd"));
-            command.args(["--name", host, "--initial-cluster", &all.join(","), "--initial-cluster-state", "new"]);
+            command.args([
+                "--name",
+                host,
+                "--initial-cluster",
+                &initial_cluster.join(","),
+                "--initial-cluster-state",
+                "new",
+            ]);
             command.args(["--listen-client-urls", &clients, "--advertise-client-urls", &clients]);
             command.args(["--listen-peer-urls", &peers, "--initial-advertise-peer-urls", &peers]);
             command.arg("--data-dir").arg(etcd.dir.join(format!("{host}.etcd")));
             etcd.servers.push(command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("etcd starts"));
         }
         for (i, host) in HOSTS.iter().enumerate() {
-            let (own, to) = (url(hosts, i, CLIENTS), etcd.dir.join(host));
-            hosts.network().within(host, || runtime().block_on(until_healthy(&own)));
+            let (client_url, to) = (url(hosts, i, CLIENTS), etcd.dir.join(host));
+            hosts.network().within(host, || runtime().block_on(until_healthy(&client_url)));
             match writer {
-                Writer::Watcher => drop(hosts.network().spawn(host, move || runtime().block_on(watch(&own, &to)))),
+                Writer::Watcher => {
+                    drop(hosts.network().spawn(host, move || runtime().block_on(watch(&client_url, &to))));
+                }
                 Writer::Confd => {
                     let paths = files_below(source);
-                    etcd.servers.push(confd::start(hosts, host, &own, &to, &paths));
+                    etcd.servers.push(confd::start(hosts, host, &client_url, &to, &paths));
                     until_written(&to, paths.iter().map(|path| (path.as_str(), &[][..])));
                 }
             }
@@ -115,7 +124,7 @@ impl Etcd {
         etcd
     }
 
-    /// Puts the files that are not as they were put last, and waits until every member has written them. Returns how
+    /// Puts the files that changed since the last call, and waits until every member has written them. Returns how
     /// long it took, and how many files etcd does not take.
     pub(crate) fn publish(&mut self, hosts: &Hosts, from: &str, source: &Path, mark: &str) -> (Instant, usize) {
         let mut changed = Vec::new();
@@ -125,7 +134,7 @@ impl Etcd {
             let digest = digest_of(&bytes);
             if bytes.len() > BYTES_AT_ONCE {
                 refused += 1;
-            } else if path != MARK && self.known.insert(path.clone(), digest) != Some(digest) {
+            } else if path != MARK && self.digests.insert(path.clone(), digest) != Some(digest) {
                 changed.push((path, bytes));
             }
         }
@@ -147,7 +156,7 @@ fn until_written<'a>(dir: &Path, files: impl Iterator<Item = (&'a str, &'a [u8])
     let began = Instant::now();
     for (path, bytes) in files {
         while !fs::read(dir.join(path)).is_ok_and(|found| found == bytes) {
-            assert!(began.elapsed() < BROUGHT_WITHIN, "etcd does not bring {path}");
+            assert!(began.elapsed() < DELIVERY_TIMEOUT, "etcd does not deliver {path}");
             std::thread::sleep(POLL_INTERVAL);
         }
     }
@@ -183,14 +192,14 @@ fn client() -> reqwest::Client {
 }
 
 async fn until_healthy(url: &str) {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        if let Ok(answer) = client().get(format!("{url}/health")).send().await
-            && answer.text().await.is_ok_and(|text| text.contains("\"true\""))
+        if let Ok(response) = client().get(format!("{url}/health")).send().await
+            && response.text().await.is_ok_and(|text| text.contains("\"true\""))
         {
             return;
         }
-        assert!(begun.elapsed() < WAIT_MAX, "etcd does not come up");
+        assert!(started.elapsed() < WAIT_MAX, "etcd does not come up");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -198,26 +207,26 @@ async fn until_healthy(url: &str) {
 async fn put(url: &str, requests: &[String]) {
     let client = client();
     for body in requests {
-        let answer = client.post(format!("{url}/v3/kv/txn")).body(body.clone()).send().await.expect("etcd answers");
-        let status = answer.status();
-        let said = answer.text().await.unwrap_or_default();
-        assert!(status.is_success() && said.contains("\"succeeded\":true"), "etcd refuses: {said}");
+        let response = client.post(format!("{url}/v3/kv/txn")).body(body.clone()).send().await.expect("etcd responds");
+        let status = response.status();
+        let reply = response.text().await.unwrap_or_default();
+        assert!(status.is_success() && reply.contains("\"succeeded\":true"), "etcd refuses: {reply}");
     }
 }
 
-/// Writes what is put, until etcd is gone.
+/// Writes each put to a file, until etcd exits.
 async fn watch(url: &str, to: &Path) {
     // Every key: from the least one, without an end.
-    let ask = json!({ "create_request": { "key": STANDARD.encode([0]), "range_end": STANDARD.encode([0]) } });
-    let answer = client().post(format!("{url}/v3/watch")).body(ask.to_string()).send().await;
-    let Ok(mut answer) = answer else { return };
+    let request = json!({ "create_request": { "key": STANDARD.encode([0]), "range_end": STANDARD.encode([0]) } });
+    let response = client().post(format!("{url}/v3/watch")).body(request.to_string()).send().await;
+    let Ok(mut response) = response else { return };
     let mut pending = Vec::new();
-    while let Ok(Some(piece)) = answer.chunk().await {
-        pending.extend_from_slice(&piece);
+    while let Ok(Some(chunk)) = response.chunk().await {
+        pending.extend_from_slice(&chunk);
         while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = pending.drain(..=end).collect();
-            let said: Value = serde_json::from_slice(&line).expect("etcd speaks JSON");
-            for event in said["result"]["events"].as_array().into_iter().flatten() {
+            let reply: Value = serde_json::from_slice(&line).expect("etcd speaks JSON");
+            for event in reply["result"]["events"].as_array().into_iter().flatten() {
                 write(to, &event["kv"]);
             }
         }

@@ -65,8 +65,9 @@ fn run_rows(is_traced: bool) -> Result<Value> {
     let mut line = json!({ "bench": "state-machine" });
     for (name, entries) in rows {
         let (took, allocations) = measure(&runtime, &mut machine, &entries);
-        let each = |total: f64| (total / COMMANDS as f64 * 10.0).round() / 10.0;
-        line[name] = json!({ "us": each(took.as_secs_f64() * 1e6), "allocations": each(allocations as f64) });
+        let per_command = |total: f64| (total / COMMANDS as f64 * 10.0).round() / 10.0;
+        line[name] =
+            json!({ "us": per_command(took.as_secs_f64() * 1e6), "allocations": per_command(allocations as f64) });
     }
     Ok(line)
 }

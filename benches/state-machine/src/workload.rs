@@ -42,12 +42,13 @@ impl Workload {
     pub(crate) fn new() -> (Self, Vec<Vec<u8>>) {
         let mut random = SmallRng::seed_from_u64(1);
         let clients = std::array::from_fn(|_| random.r#gen());
-        let mut own = Self { random, clients, sessions: VecDeque::new(), revision: 1, index: 0 };
+        let mut workload = Self { random, clients, sessions: VecDeque::new(), revision: 1, index: 0 };
 
-        let mut entries = vec![own.entry(vec![Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) }.into()])];
-        entries.extend(own.entries(Operation::Put, ANSWERS_KEPT_MAX, 256));
-        entries.extend(own.entries(Operation::Acquire, LEASES_HELD, 256));
-        (own, entries)
+        let mut entries =
+            vec![workload.entry(vec![Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) }.into()])];
+        entries.extend(workload.entries(Operation::Put, ANSWERS_KEPT_MAX, 256));
+        entries.extend(workload.entries(Operation::Acquire, LEASES_HELD, 256));
+        (workload, entries)
     }
 
     pub(crate) fn entries(&mut self, operation: Operation, commands: usize, batch: usize) -> Vec<Vec<u8>> {

@@ -8,9 +8,9 @@ mod exchange;
 mod leaderless;
 mod link;
 mod message;
-mod one_cluster;
 mod overload;
 pub(crate) mod route;
+mod same_cluster;
 pub(crate) mod target;
 mod token;
 
@@ -33,7 +33,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::sync::OnceCell;
 
-use crate::api::exchange::{is_of_one_node, share, silent};
+use crate::api::exchange::{is_node_specific, silence_timeout, until_silent};
 use crate::api::link::{Failure, Link};
 use crate::api::message::{Request, Response, json};
 use crate::api::route::Route;
@@ -56,7 +56,7 @@ impl Key {
 #[derive(Debug, Clone)]
 pub(crate) struct Api {
     http: Link,
-    is_one_cluster: Arc<OnceCell<Result<(), Diagnostic>>>,
+    same_cluster_check: Arc<OnceCell<Result<(), Diagnostic>>>,
     /// The addresses whose last response came from a Leaseward node that accepts plaintext. Clones share them.
     plaintext_nodes: Arc<Mutex<BTreeSet<String>>>,
     target: Target,
@@ -90,7 +90,7 @@ impl Api {
         let http = Link::tcp(target.ca.clone().map(|(_, trusted)| trusted));
         Self {
             http,
-            is_one_cluster: Arc::default(),
+            same_cluster_check: Arc::default(),
             plaintext_nodes: Arc::default(),
             target: target.clone(),
             first: Arc::default(),
@@ -112,8 +112,8 @@ impl Api {
     }
 
     /// Extends the timeout, for requests that ask the node to wait.
-    pub(crate) fn and_waits(mut self, so_long: Duration) -> Self {
-        self.target.timeout = self.target.timeout.saturating_add(so_long);
+    pub(crate) fn extend_timeout(mut self, extra: Duration) -> Self {
+        self.target.timeout = self.target.timeout.saturating_add(extra);
         self
     }
 
@@ -135,24 +135,24 @@ impl Api {
     }
 
     async fn all_pages(&self, route: Route) -> Result<Vec<u8>, Diagnostic> {
-        let strange = |why: &str| {
-            Diagnostic::new(Code::MalformedMessage, format!("unexpected response from {}: {why}", route.as_str()))
+        let malformed = |reason: &str| {
+            Diagnostic::new(Code::MalformedMessage, format!("unexpected response from {}: {reason}", route.as_str()))
         };
-        let mut whole: Value = self.get(&route).await?;
-        let mut next = next_page(&mut whole);
+        let mut merged: Value = self.get(&route).await?;
+        let mut next = next_page(&mut merged);
         while let Some(page) = next {
-            let mut more: Value = self.get(route.clone().with("page", &page)).await?;
-            next = next_page(&mut more);
+            let mut next_response: Value = self.get(route.clone().with("page", &page)).await?;
+            next = next_page(&mut next_response);
             // A repeated page token would make this loop forever.
             if next.as_ref() == Some(&page) {
-                return Err(strange("a page refers to itself as the next page"));
+                return Err(malformed("a page refers to itself as the next page"));
             }
-            let (Some(items), Some(others)) = (items(&mut whole), items(&mut more)) else {
-                return Err(strange("a page has no `items`"));
+            let (Some(items), Some(others)) = (items(&mut merged), items(&mut next_response)) else {
+                return Err(malformed("a page has no `items`"));
             };
             items.append(others);
         }
-        Ok(json(&whole))
+        Ok(json(&merged))
     }
 
     /// Requests a change.
@@ -166,7 +166,7 @@ impl Api {
     }
 
     /// As [`Api::call`], for a change that may be a retry. It is applied once per key.
-    pub(crate) fn call_again<T: DeserializeOwned>(
+    pub(crate) fn call_with_key<T: DeserializeOwned>(
         &self,
         key: &Key,
         method: Method,
@@ -206,7 +206,7 @@ impl Api {
     }
 
     /// Returns the predicted effect of a change, without making it.
-    pub(crate) fn foresee(
+    pub(crate) fn call_dry_run(
         &self,
         method: Method,
         route: impl Into<Route>,
@@ -228,7 +228,7 @@ impl Api {
     }
 
     /// Returns whether the node that is tried first is on this machine.
-    pub(crate) fn is_near(&self) -> bool {
+    pub(crate) fn is_local_node(&self) -> bool {
         let first = self.target.api.get(self.first.load(Ordering::Relaxed));
         first.is_some_and(|address| address.starts_with("unix:") || leaseward_raft::net::is_here(address))
     }
@@ -265,12 +265,12 @@ impl Api {
     pub(crate) async fn download(
         &self,
         route: impl Into<Route>,
-        take: &mut dyn FnMut(&[u8]) -> Result<(), Diagnostic>,
+        on_chunk: &mut dyn FnMut(&[u8]) -> Result<(), Diagnostic>,
     ) -> Result<(), Diagnostic> {
         let route = route.into().with("consistency", &self.consistency);
         let began = tokio::time::Instant::now();
         loop {
-            match self.download_once(route.as_str(), take).await {
+            match self.download_once(route.as_str(), on_chunk).await {
                 Err(error) if self.waits_to_retry(&error, began).await => {}
                 result => return result,
             }
@@ -280,29 +280,32 @@ impl Api {
     async fn download_once(
         &self,
         path: &str,
-        take: &mut dyn FnMut(&[u8]) -> Result<(), Diagnostic>,
+        on_chunk: &mut dyn FnMut(&[u8]) -> Result<(), Diagnostic>,
     ) -> Result<(), Diagnostic> {
         let mut last = Diagnostic::new(Code::Unavailable, "no API address is configured");
         // One node's refusal is more informative than the next one's timeout.
         let mut has_response = false;
-        self.check_one_cluster().await?;
-        let all = self.target.api.len();
+        self.check_same_cluster().await?;
+
+        let node_count = self.target.api.len();
         let first = self.first.load(Ordering::Relaxed);
-        let mut turns: VecDeque<_> = (0..all).map(|turn| (turn, self.seeks_leader() && turn + 1 < all)).collect();
-        while let Some((turn, seeks_leader)) = turns.pop_front() {
-            let address = &self.target.api[(first + turn) % all];
+        let mut attempts: VecDeque<_> =
+            (0..node_count).map(|offset| (offset, self.seeks_leader() && offset + 1 < node_count)).collect();
+        while let Some((offset, seeks_leader)) = attempts.pop_front() {
+            let address = &self.target.api[(first + offset) % node_count];
             let timeout = self.target.timeout;
-            let (http, host) = self.way_to(address);
+            let (http, host) = self.link_to(address);
             let request = self.send_to(address, http.request(Method::GET, host, path));
-            let begun = tokio::select! {
-                begun = tokio::time::timeout(timeout, request) => begun.ok(),
-                () = silent(&http, host, share(timeout, all - 1), seeks_leader), if all > 1 => {
+            let sent = tokio::select! {
+                sent = tokio::time::timeout(timeout, request) => sent.ok(),
+                () = until_silent(&http, host, silence_timeout(timeout, node_count - 1), seeks_leader), if node_count > 1 => {
                     // A node without a leader may be the only one left, and its refusal names the fix.
-                    turns.extend(seeks_leader.then_some((turn, false)));
+                    attempts.extend(seeks_leader.then_some((offset, false)));
                     None
                 }
             };
-            let mut response = match begun {
+
+            let mut response = match sent {
                 Some(Ok(response)) => response,
                 _ if has_response => continue,
                 Some(Err(Failure::Unverified(error))) => {
@@ -310,7 +313,7 @@ impl Api {
                     continue;
                 }
                 Some(Err(Failure::Foreign)) => {
-                    last = foreign(address);
+                    last = not_leaseward_error(address);
                     continue;
                 }
                 _ => {
@@ -318,6 +321,7 @@ impl Api {
                     continue;
                 }
             };
+
             let had_response = std::mem::replace(&mut has_response, true);
             let status = response.status();
             if !status.is_success() {
@@ -327,11 +331,12 @@ impl Api {
                     continue;
                 }
                 last = refusal;
-                if is_of_one_node(&last.code) || self.socket_may_serve(&last) {
+                if is_node_specific(&last.code) || self.socket_may_serve(&last) {
                     continue;
                 }
                 return Err(last);
             }
+
             // Chunks have been passed on already, so another node cannot take over: it would start from the beginning.
             let broken = |error: String| {
                 let hint = "check that node's log, or try another node with --addr";
@@ -340,7 +345,7 @@ impl Api {
             };
             loop {
                 match tokio::time::timeout(timeout, response.chunk()).await {
-                    Ok(Ok(Some(piece))) => take(&piece)?,
+                    Ok(Ok(Some(chunk))) => on_chunk(&chunk)?,
                     Ok(Ok(None)) => return Ok(()),
                     Ok(Err(error)) => return Err(broken(error.to_string())),
                     Err(_) => return Err(broken("timed out".to_owned())),
@@ -351,7 +356,7 @@ impl Api {
     }
 
     /// Returns the link for an address, and the host to put in requests.
-    fn way_to<'a>(&self, address: &'a str) -> (Link, &'a str) {
+    fn link_to<'a>(&self, address: &'a str) -> (Link, &'a str) {
         match address.strip_prefix("unix:") {
             Some(socket) => (Link::unix(Path::new(socket)), "localhost"),
             None => (self.http.clone(), address),
@@ -368,7 +373,7 @@ impl Api {
         self.events(Route::from("/v1/events"), after, wait).await
     }
 
-    /// As [`Api::events_after`], of those that the route chooses.
+    /// As [`Api::events_after`], for the events that `route` selects.
     pub(crate) async fn events(&self, route: Route, after: u64, wait: Duration) -> Result<EventList, Diagnostic> {
         let wait = wait.min(self.target.timeout / 2).as_millis();
         let route = route.with("after", after).with("wait", format!("{wait}ms")).with("limit", PAGE_MAX);
@@ -389,7 +394,7 @@ fn items(page: &mut Value) -> Option<&mut Vec<Value>> {
     page.get_mut("items")?.as_array_mut()
 }
 
-fn foreign(address: &str) -> Diagnostic {
+fn not_leaseward_error(address: &str) -> Diagnostic {
     Diagnostic::new(
         Code::Unavailable,
         format!("the server at {address} is not a Leaseward node, so the token was not sent"),
@@ -406,7 +411,7 @@ fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {
             diagnostic.retry_after_ms = hint.and_then(|millis| millis.try_into().ok());
             // A leader that has lost its quorum is not worth suggesting.
             if let Some(leader) = problem.leader.filter(|_| problem.retryable && problem.code != Code::Unavailable) {
-                diagnostic = diagnostic.why(format!("the leader is {leader}"));
+                diagnostic = diagnostic.cause(format!("the leader is {leader}"));
             }
             if !problem.hint.is_empty() {
                 diagnostic = diagnostic.hint(problem.hint);
@@ -418,7 +423,7 @@ fn problem(status: StatusCode, bytes: &[u8]) -> Diagnostic {
 }
 
 /// Turns a "not found" error into `None`.
-pub(crate) fn absent<T>(response: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
+pub(crate) fn not_found_as_none<T>(response: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
     match response {
         Ok(found) => Ok(Some(found)),
         Err(error) if error.code == Code::NotFound => Ok(None),

@@ -55,13 +55,13 @@ async fn page(State(files): State<PathBuf>) -> Html<String> {
 }
 
 fn render(files: &Path) -> String {
-    let say = |name: &str| std::env::var(name).unwrap_or_else(|_| "?".into());
+    let env_var = |name: &str| std::env::var(name).unwrap_or_else(|_| "?".into());
     // The tree is switched atomically, so this reads one version.
     let greeting = std::fs::read_to_string(files.join("greeting.txt")).unwrap_or_else(|_| "no config yet".into());
     format!(
         "<!doctype html><title>hello</title>\n<h1>hello from {}, token {}</h1>\n<p>config set <b>demo</b>: {}</p>\n",
-        say("LEASEWARD_MACHINE"),
-        say("LEASEWARD_TOKEN"),
+        env_var("LEASEWARD_MACHINE"),
+        env_var("LEASEWARD_TOKEN"),
         greeting.trim()
     )
 }

@@ -9,19 +9,19 @@ use crate::args::{
     BackupCommand, CertCommand, Command, ConfigCommand, ContextCommand, LeasingCommand, MachineCommand, NodeCommand,
     RemoteAgent, RemoteCommand, RemoteRun, TokenCommand,
 };
-use crate::commands::run::OWN_ERROR;
+use crate::commands::run::INTERNAL_ERROR;
 use crate::output::diagnostic::Diagnostic;
 
 /// Refuses a command that would have effects despite `--dry-run`.
 pub(crate) fn check(command: &Command) -> Result<(), Diagnostic> {
-    let Some(what) = acts(command) else { return Ok(()) };
-    let refused = Diagnostic::new(Code::BadValue, format!("{what} does not support --dry-run"))
-        .hint(format!("leaseward {what} …      without --dry-run"));
-    Err(if matches!(command, Command::Run(_)) { refused.exit(OWN_ERROR) } else { refused })
+    let Some(name) = command_with_effects(command) else { return Ok(()) };
+    let refused = Diagnostic::new(Code::BadValue, format!("{name} does not support --dry-run"))
+        .hint(format!("leaseward {name} …      without --dry-run"));
+    Err(if matches!(command, Command::Run(_)) { refused.exit(INTERNAL_ERROR) } else { refused })
 }
 
 /// Returns the command's name, if it would have effects in a dry run.
-fn acts(command: &Command) -> Option<&'static str> {
+fn command_with_effects(command: &Command) -> Option<&'static str> {
     Some(match command {
         Command::Dev(_) => "dev",
         Command::Init(_) => "init",

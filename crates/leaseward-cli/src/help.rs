@@ -47,7 +47,7 @@ mod tests {
     fn every_command_is_in_exactly_one_group() {
         let command = crate::args::Arguments::command();
         let mut visible: Vec<_> =
-            command.get_subcommands().filter(|it| !it.is_hide_set()).map(Command::get_name).collect();
+            command.get_subcommands().filter(|subcommand| !subcommand.is_hide_set()).map(Command::get_name).collect();
         let mut grouped: Vec<_> = GROUPS.iter().flat_map(|(_, names)| names.split(' ')).collect();
         visible.sort_unstable();
         grouped.sort_unstable();

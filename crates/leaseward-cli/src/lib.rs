@@ -6,7 +6,7 @@
 //! Keys, timers, services, servers and config each have a folder with `args.rs`, `commands.rs` and `output.rs`. A new
 //! one adds a variant to `args::Command`; the compiler then requires its arms in this file and in `dry_run.rs`.
 
-// A reader that has gone away would make a panic of them, and a terminal obeys whatever they print.
+// The print macros panic on a closed pipe, and pass control characters through to the terminal.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod allocator;
@@ -70,7 +70,7 @@ pub mod internal {
 }
 
 fn start() -> ExitCode {
-    // The shim first: it must stay a process of one thread, with nothing of ours in it.
+    // Dispatch the shim first: it must stay single-threaded, without the CLI's runtime.
     let mut raw = std::env::args_os().skip(1);
     match raw.next() {
         Some(first) if first == "shim" => return leaseward_node::shim::main(raw.collect::<Vec<OsString>>()),
@@ -83,9 +83,11 @@ fn start() -> ExitCode {
         Some(first) if first == "demo-server" => return demo_server::main(raw.collect()),
         _ => {}
     }
+
     allocator::configure();
     let arguments = arguments();
     output::init(arguments.global.output_flags);
+
     let mut runtime = match arguments.command {
         // Children die with the thread that started them, so that thread must be the main one.
         Command::Dev(_) => tokio::runtime::Builder::new_current_thread(),
@@ -98,16 +100,18 @@ fn start() -> ExitCode {
             return ExitCode::from(1);
         }
     };
-    // In a box, so that it is compiled once and not for each way to wait for it.
+
+    // Boxed, so that the future is not compiled again for each branch of `block_on`.
     let work: Pin<Box<dyn Future<Output = Result<ExitCode, Diagnostic>>>> = Box::pin(run(arguments));
     let outcome = runtime.block_on(work);
-    // Work on other threads, such as a name that is being looked up, must not hold us back.
+    // Work on other threads, such as a DNS lookup, must not delay the exit.
     runtime.shutdown_background();
+
     let has_failed = outcome.is_err();
     let code = outcome.unwrap_or_else(|diagnostic| {
         if diagnostic.code.is_empty() {
-            if !diagnostic.what().is_empty() {
-                note!("{}", diagnostic.what());
+            if !diagnostic.message().is_empty() {
+                note!("{}", diagnostic.message());
             }
         } else {
             output::printer::error(&diagnostic);
@@ -118,8 +122,8 @@ fn start() -> ExitCode {
     code
 }
 
-/// Returns what the command line says, and the environment where it says nothing: a context that is named here is not overruled by
-/// an address that is set there.
+/// Parses the command line, with the environment as the fallback. A `--context` flag is not overridden by
+/// an address in the environment.
 fn arguments() -> Arguments {
     let matches =
         output::style::for_help(help::arrange(Arguments::command())).try_get_matches().unwrap_or_else(|error| {
@@ -157,20 +161,23 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
     {
         return desired::get::run(global, kind, name).await.map(ok);
     }
+
     match command {
         Command::Agent(agent) => commands::agent::main(agent).await.map(ok),
         Command::Init(init) => commands::setup::init::run(&global, init).await.map(ok),
         Command::Join(join) => commands::setup::join::run(&global, join).await.map(ok),
         Command::Dev(dev) => commands::dev::run(dev).await.map(ok),
         Command::Doctor(doctor) => commands::doctor::run(global, doctor).await.map(ExitCode::from),
-        Command::Explain { what } if !what.contains('/') => commands::explain::page(&what).map(ok),
+        Command::Explain { what: subject } if !subject.contains('/') => commands::explain::page(&subject).map(ok),
         Command::Completion { shell } => {
             commands::manual::completion(shell);
             Ok(ExitCode::SUCCESS)
         }
         Command::Man { command, dir } => commands::manual::man(&command, dir.as_deref()).map(ok),
         Command::Validate { file, schema } => commands::validate::run(&file, schema.as_deref()).map(ok),
-        Command::Import(import) => commands::import::run(&global, import).map(ExitCode::from).map_err(|it| it.exit(2)),
+        Command::Import(import) => {
+            commands::import::run(&global, import).map(ExitCode::from).map_err(|error| error.exit(2))
+        }
         Command::Version { check_cluster: false } => {
             output::printer::line(&format!("leaseward {}", env!("CARGO_PKG_VERSION")));
             Ok(ExitCode::SUCCESS)
@@ -192,7 +199,7 @@ async fn run(arguments: Arguments) -> Result<ExitCode, Diagnostic> {
         }
         Command::Remote(remote) => commands::remote::run(remote).await.map(ok),
         Command::Run(run) => {
-            let target = Target::resolve(&global).map_err(|error| error.exit(125))?;
+            let target = Target::resolve(&global).map_err(|error| error.exit(commands::run::INTERNAL_ERROR))?;
             commands::run::run(&target, run).await
         }
         Command::Context(context) => {
@@ -231,7 +238,7 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
         Command::Node(node) => commands::node::run(session, node).await.map(ok),
         Command::Config(config) => config::commands::run(session, config).await.map(ExitCode::from),
         Command::Api { method, path, body } => call(session, &method, &path, body.as_deref()).await.map(ok),
-        Command::Explain { what } => commands::explain::object(session, &what).await.map(ok),
+        Command::Explain { what: subject } => commands::explain::object(session, &subject).await.map(ok),
         Command::Version { .. } => commands::version::run(session).await.map(ExitCode::from),
         Command::Agent(_)
         | Command::Backup(_)
@@ -253,13 +260,13 @@ async fn client(session: &Session, command: Command) -> Result<ExitCode, Diagnos
 
 /// A raw call of the API.
 async fn call(session: &Session, method: &str, path: &str, body: Option<&str>) -> Result<(), Diagnostic> {
-    let bad = |what: String| Diagnostic::new(Code::BadValue, what);
+    let bad = |message: String| Diagnostic::new(Code::BadValue, message);
     let method = Method::from_bytes(method.to_uppercase().as_bytes()).map_err(|error| bad(error.to_string()))?;
     let body: Option<Value> = body
         .map(serde_json::from_str)
         .transpose()
         .map_err(|error| bad(format!("request body is not valid JSON: {error}")))?;
-    let answer: Value = session.api.call(method, Route::typed(path)?, body.as_ref()).await?;
-    output::printer::document_line(&serde_json::to_string_pretty(&answer).map_err(|error| bad(error.to_string()))?);
+    let response: Value = session.api.call(method, Route::typed(path)?, body.as_ref()).await?;
+    output::printer::document_line(&serde_json::to_string_pretty(&response).map_err(|error| bad(error.to_string()))?);
     Ok(())
 }

@@ -102,13 +102,13 @@ fn spec(file: &str, text: &str) -> Spec {
 
 /// Returns the value that parsing gives to an omitted key. The other specs leave it unset until they are stored.
 fn parsed_default(file: &str, key: &Key) -> Option<String> {
-    let all: Value = match file {
+    let document: Value = match file {
         // A test of `Settings` keeps this file equal to the defaults.
         "agent" => toml::from_str(&read("config/leaseward.toml")).expect("TOML"),
         "policy" | "set" => serde_json::to_value(spec(file, "")).expect("JSON"),
         _ => return None,
     };
-    let value = all.pointer(&format!("/{}", key.path().replace('.', "/")))?;
+    let value = document.pointer(&format!("/{}", key.path().replace('.', "/")))?;
     Some(value.as_str().map_or_else(|| value.to_string(), str::to_owned))
 }
 

@@ -32,7 +32,7 @@ pub(crate) enum CaLock {
 
 impl CaLock {
     /// Returns `None` if the backup is to have no CA.
-    pub(crate) fn of(public_keys: &[String], passphrase_file: Option<&Path>) -> Option<Self> {
+    pub(crate) fn from_options(public_keys: &[String], passphrase_file: Option<&Path>) -> Option<Self> {
         match passphrase_file {
             Some(file) => Some(Self::PassphraseFile(file.to_owned())),
             None => (!public_keys.is_empty()).then(|| Self::PublicKeys(public_keys.to_vec())),
@@ -49,12 +49,13 @@ impl CaLock {
         };
         let text = read(file)?;
         if first_line(&text).chars().count() < PASSPHRASE_CHARS_MIN {
-            let what = format!("the passphrase in {} has fewer than {PASSPHRASE_CHARS_MIN} characters", file.display());
-            return Err(Diagnostic::new(Code::BadValue, what).hint("put a long passphrase on the file's first line"));
+            let message =
+                format!("the passphrase in {} has fewer than {PASSPHRASE_CHARS_MIN} characters", file.display());
+            return Err(Diagnostic::new(Code::BadValue, message).hint("put a long passphrase on the file's first line"));
         }
         if text.contains("AGE-SECRET-KEY-") {
-            let what = format!("{} holds an age identity, and not a passphrase", file.display());
-            return Err(Diagnostic::new(Code::BadValue, what).hint("give its public key as a recipient instead"));
+            let message = format!("{} holds an age identity, and not a passphrase", file.display());
+            return Err(Diagnostic::new(Code::BadValue, message).hint("give its public key as a recipient instead"));
         }
         let mut recipient = scrypt::Recipient::new(SecretString::from(first_line(&text)));
         recipient.set_work_factor(WORK_FACTOR);
@@ -119,12 +120,14 @@ fn public_key(text: &str) -> Result<Box<dyn Recipient + Send>, Diagnostic> {
 
 /// Decrypts a backup's CA. `secret` holds the passphrase or the age identity, whichever the CA was encrypted for.
 pub(crate) fn unseal(sealed: &[u8], secret: &Path) -> Result<Signer, Diagnostic> {
-    let damaged = |why: String| Diagnostic::new(Code::CorruptBackup, format!("cannot read the backup's CA: {why}"));
-    let (text, decryptor) = (read(secret)?, Decryptor::new_buffered(sealed).map_err(|it| damaged(it.to_string()))?);
-    let needed = if decryptor.is_scrypt() { "passphrase" } else { "age identity" };
-    let wrong = || {
+    let damaged =
+        |reason: String| Diagnostic::new(Code::CorruptBackup, format!("cannot read the backup's CA: {reason}"));
+    let text = read(secret)?;
+    let decryptor = Decryptor::new_buffered(sealed).map_err(|error| damaged(error.to_string()))?;
+    let secret_kind = if decryptor.is_scrypt() { "passphrase" } else { "age identity" };
+    let wrong_secret = || {
         Diagnostic::new(Code::BadCertificate, format!("{} does not unlock the backup's CA", secret.display()))
-            .hint(format!("--ca-unlock FILE      pass a file with the {needed} that the CA was encrypted for"))
+            .hint(format!("--ca-unlock FILE      pass a file with the {secret_kind} that the CA was encrypted for"))
     };
 
     let identities: Vec<Box<dyn Identity + Send + Sync>> = if decryptor.is_scrypt() {
@@ -135,11 +138,11 @@ pub(crate) fn unseal(sealed: &[u8], secret: &Path) -> Result<Signer, Diagnostic>
         IdentityFile::from_buffer(text.as_bytes())
             .ok()
             .and_then(|file| file.into_identities().ok())
-            .ok_or_else(wrong)?
+            .ok_or_else(wrong_secret)?
     };
     let identities = identities.iter().map(|identity| identity.as_ref() as &dyn Identity);
     let mut pem = Vec::new();
-    let mut reader = decryptor.decrypt(identities).map_err(|_| wrong())?;
+    let mut reader = decryptor.decrypt(identities).map_err(|_| wrong_secret())?;
     reader.read_to_end(&mut pem).map_err(|error| damaged(error.to_string()))?;
     Ok(Signer::import(&pem, &pem)?)
 }
@@ -184,11 +187,11 @@ mod tests {
         let (written, typed) = (file("written", "correct horse battery\r\n"), file("typed", "correct horse battery"));
 
         let locks = [CaLock::PublicKeys(vec![identity.to_public().to_string()]), CaLock::PassphraseFile(written)];
-        for (lock, (right, wrong)) in locks.iter().zip([(&key, &typed), (&typed, &key)]) {
+        for (lock, (right, wrong_secret)) in locks.iter().zip([(&key, &typed), (&typed, &key)]) {
             let sealed = lock.load().unwrap().seal(&files, ca.authority()).unwrap();
             assert!(!String::from_utf8_lossy(&sealed).contains("PRIVATE KEY"));
             assert_eq!(unseal(&sealed, right).unwrap().export(), ca.export());
-            assert_eq!(unseal(&sealed, wrong).err().unwrap().code, Code::BadCertificate.as_str());
+            assert_eq!(unseal(&sealed, wrong_secret).err().unwrap().code, Code::BadCertificate.as_str());
         }
 
         let private = identity.to_string().expose_secret().to_owned();
@@ -199,7 +202,7 @@ mod tests {
         ];
         for lock in mistakes {
             let error = lock.load().err().unwrap();
-            assert!(error.code == Code::BadValue.as_str() && !error.what().contains("AGE-SECRET"), "{error}");
+            assert!(error.code == Code::BadValue.as_str() && !error.message().contains("AGE-SECRET"), "{error}");
         }
     }
 }

@@ -15,24 +15,24 @@ use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, note};
 
 /// The duration of one long poll for events.
-const EVENTS_WITHIN: Duration = Duration::from_secs(30);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The refresh interval for output that changes without events.
-const REFRESH_EACH: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The retry interval while the cluster is unavailable.
-const RETRY_AFTER: Duration = Duration::from_millis(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A command's part in a watch or a wait. It is boxed, so that those loops are compiled once.
 type Step<'a, T> = LocalBoxFuture<'a, Result<T, Diagnostic>>;
 
 /// What a command waits for.
 trait Condition {
-    fn holds(&mut self) -> Step<'_, bool>;
+    fn is_met(&mut self) -> Step<'_, bool>;
 }
 
 impl<F: AsyncFnMut() -> Result<bool, Diagnostic>> Condition for F {
-    fn holds(&mut self) -> Step<'_, bool> {
+    fn is_met(&mut self) -> Step<'_, bool> {
         Box::pin(self())
     }
 }
@@ -40,8 +40,8 @@ impl<F: AsyncFnMut() -> Result<bool, Diagnostic>> Condition for F {
 /// Whether watched output changes only with events, or also between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RefreshMode {
-    WithEvents,
-    ByItself,
+    OnEvents,
+    Periodic,
 }
 
 /// The API client and global options of one command invocation.
@@ -52,14 +52,14 @@ pub(crate) struct Session {
 }
 
 /// Returns the name of the user who runs the command.
-pub(crate) fn person() -> String {
+pub(crate) fn current_user() -> String {
     let user = std::env::var("USER").or_else(|_| std::env::var("LOGNAME")).unwrap_or_else(|_| "root".into());
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     format!("{user}@{host}")
 }
 
 /// Returns whether an error is transient, so that a retry may succeed soon.
-fn passes(error: &Diagnostic) -> bool {
+fn is_transient(error: &Diagnostic) -> bool {
     matches!(
         Code::parse(&error.code),
         Some(Code::Unavailable | Code::OutcomeUnknown | Code::Overloaded | Code::TooStale)
@@ -72,19 +72,19 @@ pub(crate) struct RetryState(Option<String>);
 
 impl RetryState {
     /// Handles a result. After a transient error, waits for the retry interval and returns `None`.
-    pub(crate) async fn pass<T>(&mut self, answer: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
-        match answer {
-            Ok(answer) => {
+    pub(crate) async fn handle<T>(&mut self, result: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
+        match result {
+            Ok(result) => {
                 self.0 = None;
-                Ok(Some(answer))
+                Ok(Some(result))
             }
-            Err(error) if passes(&error) => {
+            Err(error) if is_transient(&error) => {
                 if self.0.as_ref() != Some(&error.code) {
                     printer::error(&error);
                     note!("Retrying until the cluster responds.");
                     self.0 = Some(error.code);
                 }
-                tokio::time::sleep(RETRY_AFTER).await;
+                tokio::time::sleep(RETRY_INTERVAL).await;
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -112,46 +112,46 @@ impl Session {
     }
 
     /// Shows something once, or again after every change with `--watch`.
-    pub(crate) async fn show<F>(&self, mut once: impl FnMut() -> F) -> Result<(), Diagnostic>
+    pub(crate) async fn show<F>(&self, mut render: impl FnMut() -> F) -> Result<(), Diagnostic>
     where
         F: Future<Output = Result<(), Diagnostic>>,
     {
         self.watch(&mut || {
-            let shown = once();
-            Box::pin(async { shown.await.map(|()| RefreshMode::WithEvents) })
+            let rendering = render();
+            Box::pin(async { rendering.await.map(|()| RefreshMode::OnEvents) })
         })
         .await
     }
 
-    /// As [`Self::show`], for output that may change without an event. `once` returns whether it can at present.
-    pub(crate) async fn show_moving<F>(&self, mut once: impl FnMut() -> F) -> Result<(), Diagnostic>
+    /// As [`Self::show`], for output that may change without an event. `render` returns whether it can at present.
+    pub(crate) async fn show_with_refresh<F>(&self, mut render: impl FnMut() -> F) -> Result<(), Diagnostic>
     where
         F: Future<Output = Result<RefreshMode, Diagnostic>>,
     {
-        self.watch(&mut || Box::pin(once())).await
+        self.watch(&mut || Box::pin(render())).await
     }
 
-    async fn watch<'a>(&self, once: &mut dyn FnMut() -> Step<'a, RefreshMode>) -> Result<(), Diagnostic> {
+    async fn watch<'a>(&self, render: &mut dyn FnMut() -> Step<'a, RefreshMode>) -> Result<(), Diagnostic> {
         if !self.global.watch {
-            return once().await.map(drop);
+            return render().await.map(drop);
         }
         // A watch is needed most while the cluster is unavailable, so it survives transient errors.
-        let mut trouble = RetryState::default();
+        let mut retry = RetryState::default();
         loop {
-            let shown = async {
+            let rendering = async {
                 let after = self.revision().await?;
                 if self.repaints() {
                     printer::bytes(b"\x1b[H\x1b[2J");
                 }
-                Ok((after, once().await?))
+                Ok((after, render().await?))
             };
-            let Some((after, moves)) = trouble.pass(shown.await).await? else { continue };
-            let again = match moves {
-                RefreshMode::WithEvents => EVENTS_WITHIN,
-                RefreshMode::ByItself => REFRESH_EACH,
+            let Some((after, mode)) = retry.handle(rendering.await).await? else { continue };
+            let interval = match mode {
+                RefreshMode::OnEvents => LONG_POLL_TIMEOUT,
+                RefreshMode::Periodic => REFRESH_INTERVAL,
             };
-            let changed = self.changed_within(after, again).await;
-            trouble.pass(changed).await?;
+            let changed = self.wait_for_event(after, interval).await;
+            retry.handle(changed).await?;
         }
     }
 
@@ -166,90 +166,104 @@ impl Session {
         Ok(status["revision"].as_str().and_then(|text| text.parse().ok()).unwrap_or(0))
     }
 
-    /// Waits for an event after a revision, for at most `within`.
-    async fn changed_within(&self, after: u64, within: Duration) -> Result<(), Diagnostic> {
-        match self.api.events_after(after, within).await {
+    /// Waits for an event after a revision, for at most `time_limit`.
+    async fn wait_for_event(&self, after: u64, time_limit: Duration) -> Result<(), Diagnostic> {
+        match self.api.events_after(after, time_limit).await {
             // So many events have happened that some were compacted.
             Err(error) if error.code == Code::Compacted => Ok(()),
-            answer => answer.map(drop),
+            result => result.map(drop),
         }
     }
 
-    /// Waits up to `--timeout` until `holds` returns true. `what` completes the error "timed out after … waiting for".
+    /// Waits up to `--timeout` until `is_met` returns true. `description` names the condition in the timeout error.
     ///
     /// Checks again after every event, while the cluster is unavailable, and once a second: some changes, such as a
     /// voter regaining free space or receiving all content, produce no event.
     pub(crate) async fn until(
         &self,
-        what: &str,
-        holds: impl AsyncFnMut() -> Result<bool, Diagnostic>,
+        description: &str,
+        is_met: impl AsyncFnMut() -> Result<bool, Diagnostic>,
     ) -> Result<(), Diagnostic> {
-        self.until_within(self.global.timeout, what, holds).await
+        self.until_with_timeout(self.global.timeout, description, is_met).await
     }
 
     /// As [`Session::until`], with part of the timeout already used.
-    pub(crate) async fn until_within(
+    pub(crate) async fn until_with_timeout(
         &self,
         left: Duration,
-        what: &str,
-        mut holds: impl AsyncFnMut() -> Result<bool, Diagnostic>,
+        description: &str,
+        mut is_met: impl AsyncFnMut() -> Result<bool, Diagnostic>,
     ) -> Result<(), Diagnostic> {
-        self.wait_for(left, what, &mut holds).await
+        self.wait_for(left, description, &mut is_met).await
     }
 
-    async fn wait_for(&self, left: Duration, what: &str, condition: &mut dyn Condition) -> Result<(), Diagnostic> {
+    async fn wait_for(
+        &self,
+        left: Duration,
+        description: &str,
+        condition: &mut dyn Condition,
+    ) -> Result<(), Diagnostic> {
         // In the remainder of a wait, a missing response does not show that the cluster is down.
-        let mut unanswered = (left >= self.global.timeout).then(|| "the cluster did not respond".to_owned());
-        let comes_true = async {
+        let mut unavailable = (left >= self.global.timeout).then(|| "the cluster did not respond".to_owned());
+        let poll_loop = async {
             loop {
-                let looked = async {
+                let check = async {
                     let after = self.revision().await?;
-                    Ok((after, condition.holds().await?))
+                    Ok((after, condition.is_met().await?))
                 };
-                let is_calm = match looked.await {
+                let is_available = match check.await {
                     Ok((_, true)) => return Ok(()),
                     Ok((after, false)) => {
-                        unanswered = None;
-                        self.changed_within(after, REFRESH_EACH).await.is_ok()
+                        unavailable = None;
+                        self.wait_for_event(after, REFRESH_INTERVAL).await.is_ok()
                     }
-                    Err(error) if passes(&error) => {
-                        unanswered = Some(format!("the cluster is unavailable: {}: {}", error.code, error.what()));
+                    Err(error) if is_transient(&error) => {
+                        unavailable = Some(format!("the cluster is unavailable: {}: {}", error.code, error.message()));
                         false
                     }
                     Err(error) => return Err(error),
                 };
-                if !is_calm {
-                    tokio::time::sleep(RETRY_AFTER).await;
+                if !is_available {
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                 }
             }
         };
-        if let Ok(outcome) = tokio::time::timeout(left, comes_true).await {
+
+        if let Ok(outcome) = tokio::time::timeout(left, poll_loop).await {
             return outcome;
         }
-        let late =
-            Diagnostic::new(Code::TimedOut, format!("timed out after {:?} waiting for {what}", self.global.timeout))
-                .hint(format!("--timeout {}m      wait longer", self.global.timeout.as_secs().div_ceil(30).max(1)));
-        Err(match unanswered {
-            Some(why) => late.why(why),
-            None => late,
+
+        let timeout = Diagnostic::new(
+            Code::TimedOut,
+            format!("timed out after {:?} waiting for {description}", self.global.timeout),
+        )
+        .hint(format!("--timeout {}m      wait longer", self.global.timeout.as_secs().div_ceil(30).max(1)));
+        Err(match unavailable {
+            Some(reason) => timeout.cause(reason),
+            None => timeout,
         })
     }
 
     /// Asks the user to type a name before an irreversible action. Without a terminal, the name must have been given.
-    pub(crate) fn typed(&self, what: &str, name: &str, given: Option<String>) -> Result<String, Diagnostic> {
-        let typed = match given {
-            Some(given) => given,
+    pub(crate) fn confirm_by_name(
+        &self,
+        prompt: &str,
+        name: &str,
+        confirmation: Option<String>,
+    ) -> Result<String, Diagnostic> {
+        let typed = match confirmation {
+            Some(confirmation) => confirmation,
             None if stdin().is_terminal() => {
-                note!("{what}");
-                printer::ask("Type the name to confirm: ");
-                let mut answer = String::new();
-                stdin().read_line(&mut answer).ok();
-                answer.trim().to_owned()
+                note!("{prompt}");
+                printer::prompt("Type the name to confirm: ");
+                let mut input = String::new();
+                stdin().read_line(&mut input).ok();
+                input.trim().to_owned()
             }
             None => {
                 return Err(Diagnostic::new(
                     Code::BadValue,
-                    format!("confirmation required, but stdin is not a terminal. {what}"),
+                    format!("confirmation required, but stdin is not a terminal. {prompt}"),
                 )
                 .hint(format!("--confirm {name}      confirm without a prompt")));
             }
@@ -260,29 +274,29 @@ impl Session {
         Err(Diagnostic::new(Code::BadValue, format!("cancelled: `{typed}` does not match {name}")))
     }
 
-    /// Asks on a terminal, refuses elsewhere without `--yes`.
-    pub(crate) fn confirm(&self, what: &str) -> Result<(), Diagnostic> {
+    /// Prompts on a terminal. Elsewhere, it fails without `--yes`.
+    pub(crate) fn confirm(&self, prompt: &str) -> Result<(), Diagnostic> {
         if self.global.yes || self.api.is_dry_run() {
             return Ok(());
         }
         if !stdin().is_terminal() {
             return Err(Diagnostic::new(
                 Code::BadValue,
-                format!("confirmation required, but stdin is not a terminal. {what}"),
+                format!("confirmation required, but stdin is not a terminal. {prompt}"),
             )
             .hint("--yes      confirm without a prompt"));
         }
-        ask_to_continue(what)
+        prompt_to_continue(prompt)
     }
 }
 
-/// Asks on the terminal whether to go on.
-pub(crate) fn ask_to_continue(what: &str) -> Result<(), Diagnostic> {
-    note!("{what}");
-    printer::ask("Continue? [y/N] ");
-    let mut answer = String::new();
-    stdin().read_line(&mut answer).ok();
-    if answer.trim().eq_ignore_ascii_case("y") {
+/// Prompts on the terminal whether to continue.
+pub(crate) fn prompt_to_continue(prompt: &str) -> Result<(), Diagnostic> {
+    note!("{prompt}");
+    printer::prompt("Continue? [y/N] ");
+    let mut input = String::new();
+    stdin().read_line(&mut input).ok();
+    if input.trim().eq_ignore_ascii_case("y") {
         return Ok(());
     }
     Err(Diagnostic::new(Code::BadValue, "cancelled; nothing was changed"))

@@ -49,7 +49,7 @@ pub(crate) struct Settings {
 const STORAGE_BYTES_MIN: u64 = 1 << 20;
 
 /// Minimum retention of unreferenced content: enough for a small publish on a slow disk.
-const CONTENT_KEPT_MIN: Duration = Duration::from_secs(30);
+const CONTENT_RETENTION_MIN: Duration = Duration::from_secs(30);
 
 /// Default data directory. Only one agent per machine can use it.
 const DATA: &str = "/var/lib/leaseward";
@@ -289,8 +289,8 @@ impl<'de> Deserialize<'de> for DurationSetting {
 
 impl Settings {
     /// Returns the names of the sections that differ.
-    pub(crate) fn sections_unlike(&self, other: &Self) -> Vec<&'static str> {
-        let unlike = [
+    pub(crate) fn differing_sections(&self, other: &Self) -> Vec<&'static str> {
+        let sections = [
             ("node", self.node != other.node),
             ("cluster", self.cluster != other.cluster),
             ("timing", self.timing != other.timing),
@@ -303,7 +303,7 @@ impl Settings {
             ("storage", self.storage != other.storage),
             ("backup", self.backup != other.backup),
         ];
-        unlike.into_iter().filter(|(_, is)| *is).map(|(name, _)| name).collect()
+        sections.into_iter().filter(|(_, is)| *is).map(|(name, _)| name).collect()
     }
 
     /// Reads a settings file.
@@ -311,7 +311,7 @@ impl Settings {
         Self::read_strictly(path).or_else(|error| {
             let text = std::fs::read_to_string(path).unwrap_or_default();
             let Some(settings) = file::tolerate(&text) else { return Err(error) };
-            crate::output::printer::note!("warning: {}", error.what());
+            crate::output::printer::note!("warning: {}", error.message());
             Ok(settings)
         })
     }
@@ -325,7 +325,7 @@ impl Settings {
         Self::parse(&text, &path.display().to_string())
     }
 
-    /// Returns the settings that `text` says; everything else at its default.
+    /// Parses settings from `text`. Omitted keys get their defaults.
     pub(crate) fn parse(text: &str, origin: &str) -> Result<Self, Diagnostic> {
         let settings = Self::decode(text, origin)?;
         settings.validate().map(|()| settings).map_err(|error| file::locate(text, origin, error))
@@ -334,12 +334,12 @@ impl Settings {
     /// As [`Settings::parse`], without checking that the values fit together.
     pub(crate) fn decode(text: &str, origin: &str) -> Result<Self, Diagnostic> {
         let mut settings: Self = file::parse(text, origin, "docs/reference/settings.md lists every key")?;
-        let all: toml::Table = toml::from_str(text).unwrap_or_default();
-        let has = |section: &str, key: &str| all.get(section).is_some_and(|keys| keys.get(key).is_some());
+        let table: toml::Table = toml::from_str(text).unwrap_or_default();
+        let has = |section: &str, key: &str| table.get(section).is_some_and(|keys| keys.get(key).is_some());
         if settings.leasing.backend == Backend::Postgres && !has("timing", "lease_ttl") {
             settings.timing.lease_ttl.0 = leasing::LEASE_TTL;
         }
-        if all.get("backup").and_then(toml::Value::as_table).is_some_and(|keys| !keys.is_empty()) {
+        if table.get("backup").and_then(toml::Value::as_table).is_some_and(|keys| !keys.is_empty()) {
             settings.backup.enabled.get_or_insert(true);
         }
         // Specs and certificates name the machine, so a new host name must not rename it.
@@ -352,12 +352,13 @@ impl Settings {
     }
 
     fn validate(&self) -> Result<(), Diagnostic> {
-        let bad = |key: &str, why: String, fix: &str| {
-            Err(Diagnostic::new(Code::BadValue, format!("{key}: {why}")).hint(fix.to_owned()))
+        let bad = |key: &str, reason: String, fix: &str| {
+            Err(Diagnostic::new(Code::BadValue, format!("{key}: {reason}")).hint(fix.to_owned()))
         };
         if let Err(error) = leaseward::MachineName::new(self.node.name.clone()) {
             return bad("node.name", error.to_string(), "set node.name to a plain name such as \"n1\"");
         }
+
         let ttl = self.timing.lease_ttl.0;
         if ttl < Duration::from_millis(leaseward_state::limits::TTL_MS_MIN) {
             return Err(Diagnostic::new(
@@ -368,9 +369,10 @@ impl Settings {
         }
         let longest = Duration::from_millis(leaseward_state::limits::TTL_MS_MAX);
         if ttl > longest && self.is_machine() {
-            let why = format!("timing.lease_ttl: {ttl:?} is above the maximum of {longest:?}");
-            return Err(Diagnostic::new(Code::TtlOutOfRange, why).hint("lower it"));
+            let reason = format!("timing.lease_ttl: {ttl:?} is above the maximum of {longest:?}");
+            return Err(Diagnostic::new(Code::TtlOutOfRange, reason).hint("lower it"));
         }
+
         if self.node.role == Role::Witness && self.cluster.join.is_empty() {
             return bad(
                 "cluster.join",
@@ -381,6 +383,7 @@ impl Settings {
         if self.node.role == Role::Member && self.cluster.join.is_empty() {
             return bad("cluster.join", "a member needs nodes to join".into(), "list at least one voter, as host:port");
         }
+
         if self.node.role != Role::Member {
             if let Some(Err(error)) = self.node.advertise.as_deref().map(value::host) {
                 return bad(
@@ -397,12 +400,13 @@ impl Settings {
                 );
             }
         }
-        let anywhere = [self.node.listen.ip(), self.peer_listen().ip()].into_iter().find(IpAddr::is_unspecified);
-        if let Some(ip) = anywhere.filter(|_| self.node.role != Role::Member && self.node.advertise.is_none()) {
-            let why = format!("required because other nodes cannot connect to {ip}");
-            return bad("node.advertise", why, "set it to an address of this machine that other nodes can reach");
+        let wildcard_ip = [self.node.listen.ip(), self.peer_listen().ip()].into_iter().find(IpAddr::is_unspecified);
+        if let Some(ip) = wildcard_ip.filter(|_| self.node.role != Role::Member && self.node.advertise.is_none()) {
+            let reason = format!("required because other nodes cannot connect to {ip}");
+            return bad("node.advertise", reason, "set it to an address of this machine that other nodes can reach");
         }
-        let is_elsewhere = |address: &&String| {
+
+        let is_remote = |address: &&String| {
             let host = address.rsplit_once(':').map_or(address.as_str(), |(host, _)| host);
             host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok_and(|ip| !ip.is_loopback())
         };
@@ -413,31 +417,39 @@ impl Settings {
         if self.tls.cert.is_some() && !self.tls.names.is_empty() {
             return bad("tls.names", "Leaseward does not issue tls.cert".into(), "put the names in that certificate");
         }
+
         if let Some(expected) = self.cluster.bootstrap_expect {
             let listed = BTreeSet::from_iter(&self.cluster.join).len();
             if expected < 2 || expected != listed {
-                let why =
+                let reason =
                     format!("is {expected}, but must be at least 2 and equal the {listed} addresses in cluster.join");
                 return bad(
                     "cluster.bootstrap_expect",
-                    why,
+                    reason,
                     "list every founding node in cluster.join, this one included",
                 );
             }
         }
-        let may_leave = self.tls.plain || self.expects_certificate() || self.tls_files().cert.exists();
-        if let Some(address) = self.cluster.join.iter().find(is_elsewhere).filter(|_| !may_leave) {
-            let why = format!("{address} is another machine, and connections are not encrypted");
-            return bad("tls.plain", why, "enrol with `leaseward join`, or set it to true on a network that you trust");
+
+        let allows_remote = self.tls.plain || self.expects_certificate() || self.tls_files().cert.exists();
+        if let Some(address) = self.cluster.join.iter().find(is_remote).filter(|_| !allows_remote) {
+            let reason = format!("{address} is another machine, and connections are not encrypted");
+            return bad(
+                "tls.plain",
+                reason,
+                "enrol with `leaseward join`, or set it to true on a network that you trust",
+            );
         }
         if self.tls.plain && self.access.trust_local_users == Some(false) {
-            let why = "tls.plain trusts every client on the network, local users included".to_owned();
-            return bad("access.trust_local_users", why, "remove one of the two settings");
+            let reason = "tls.plain trusts every client on the network, local users included".to_owned();
+            return bad("access.trust_local_users", reason, "remove one of the two settings");
         }
+
         if self.cluster.replace && self.cluster.join.is_empty() {
-            let why = "requires cluster.join, or this node would bootstrap a new cluster".to_owned();
-            return bad("cluster.replace", why, "list another voter in cluster.join, as host:port");
+            let reason = "requires cluster.join, or this node would bootstrap a new cluster".to_owned();
+            return bad("cluster.replace", reason, "list another voter in cluster.join, as host:port");
         }
+
         let storage = &self.storage;
         for (key, bytes) in
             [("snapshot_after_bytes", storage.snapshot_after_bytes), ("log_bytes_kept", storage.log_bytes_kept)]
@@ -451,17 +463,19 @@ impl Settings {
                 );
             }
         }
-        if storage.content_kept.0 < CONTENT_KEPT_MIN {
-            let why = format!("{:?} is too short for a publish to finish", storage.content_kept.0);
-            return bad("storage.content_kept", why, "set it to \"30s\" or more; \"1h\" is usual");
+        if storage.content_kept.0 < CONTENT_RETENTION_MIN {
+            let reason = format!("{:?} is too short for a publish to finish", storage.content_kept.0);
+            return bad("storage.content_kept", reason, "set it to \"30s\" or more; \"1h\" is usual");
         }
+
         for set in self.machine.targets.keys() {
             if let Err(error) = leaseward::SetName::new(set.clone()) {
                 return bad("machine.targets", error.to_string(), "use the config set's name as the key");
             }
         }
+
         self.backup.validate()?;
-        self.validate_etcd(may_leave)?;
+        self.validate_etcd(allows_remote)?;
         self.validate_leasing()
     }
 
@@ -474,14 +488,14 @@ impl Settings {
         })
     }
 
-    /// Where the local socket is, if there should be one.
+    /// Returns the path of the local API socket, if it is enabled.
     pub(crate) fn socket(&self) -> Option<PathBuf> {
         match &self.node.socket {
             Some(path) => Some(path.clone()).filter(|path| !path.as_os_str().is_empty()),
             // Other agents of this machine, such as those of a test, leave the well-known place alone.
             None => {
-                let is_the_one = rustix::process::geteuid().is_root() && self.node.data == Path::new(DATA);
-                is_the_one.then(|| PathBuf::from(SOCKET))
+                let is_system_node = rustix::process::geteuid().is_root() && self.node.data == Path::new(DATA);
+                is_system_node.then(|| PathBuf::from(SOCKET))
             }
         }
     }
@@ -564,7 +578,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_example_file_says_the_defaults() {
+    fn example_file_matches_the_defaults() {
         let text = include_str!("../../../config/leaseward.toml");
         let mut shown = Settings::parse(text, "config/leaseward.toml").expect("it parses");
         shown.node.name = Settings::default().node.name;
@@ -572,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_key_is_refused_with_the_key_that_was_meant() {
+    fn unknown_key_is_refused_with_a_suggestion() {
         let refused = Settings::parse("[node]\nlsten = \"127.0.0.1:1\"\n", "x.toml").expect_err("refused");
         assert_eq!(refused.code, "LW0103");
         assert!(refused.to_string().contains("did you mean `listen`"), "{refused}");
@@ -580,9 +594,9 @@ mod tests {
     }
 
     #[test]
-    fn storage_settings_are_taken_on_and_have_a_floor() {
-        let some = "[storage]\nsnapshot_after_bytes = 2097152\nlog_bytes_kept = 1048576\ncontent_kept = \"30s\"\n";
-        let (replica, _) = Settings::parse(some, "x.toml").expect("it parses").replica();
+    fn storage_settings_apply_and_have_minimums() {
+        let valid = "[storage]\nsnapshot_after_bytes = 2097152\nlog_bytes_kept = 1048576\ncontent_kept = \"30s\"\n";
+        let (replica, _) = Settings::parse(valid, "x.toml").expect("it parses").replica();
         assert_eq!((replica.snapshot_after_bytes, replica.log_bytes_kept), (2 << 20, 1 << 20));
         for (low, key) in [
             ("snapshot_after_bytes = 1048575", "storage.snapshot_after_bytes"),
@@ -596,7 +610,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_below_the_floor_is_refused() {
+    fn ttl_below_the_minimum_is_refused() {
         let refused = Settings::parse("[timing]\nlease_ttl = \"100ms\"\n", "x.toml").expect_err("refused");
         assert_eq!(refused.code, "LW0102");
     }

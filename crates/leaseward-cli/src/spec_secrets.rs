@@ -34,7 +34,7 @@ pub(crate) async fn changed_keys<'a>(
     let SpecComparison { changed } = compared.map_err(|error| {
         let is_too_old = error.code == Code::NoSuchRoute || error.code == Code::PermissionDenied;
         if is_too_old {
-            error.hint_alone("upgrade the voters, or use a token that may read the whole specs")
+            error.replace_hints("upgrade the voters, or use a token that may read the whole specs")
         } else {
             error
         }

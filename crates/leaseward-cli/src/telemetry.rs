@@ -87,10 +87,10 @@ pub(crate) fn flush(has_failed: bool) {
     queue::flush(if has_failed { Duration::from_secs(5) } else { Duration::from_millis(200) });
 }
 
-/// What this process lets through.
+/// The handle for replacing this process's log filter.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
-/// Changes how much is said from now on.
+/// Changes the log level.
 pub(crate) fn set_level(level: &str) {
     match EnvFilter::try_new(directives(level)) {
         Ok(filter) => drop(FILTER.get().map(|known| known.reload(filter))),

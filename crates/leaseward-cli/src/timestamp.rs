@@ -7,7 +7,7 @@ use crate::value;
 /// Parses a point in time. An age counts from this machine's clock.
 ///
 /// # Errors
-/// A sentence that says what is expected.
+/// A description of the expected format.
 pub(crate) fn parse(text: &str) -> Result<Time, String> {
     before(leaseward_raft::runtime::clock::wall_millis(), text.trim())
 }
@@ -26,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_long_ago_or_a_time() {
+    fn parses_relative_and_absolute_times() {
         let day = 86_400_000;
         assert_eq!(before(day, "1h").unwrap().to_string(), "1970-01-01T23:00:00.000Z");
         assert_eq!(before(day, "9d").unwrap().to_string(), "1970-01-01T00:00:00.000Z");

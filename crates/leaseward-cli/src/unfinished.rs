@@ -36,11 +36,11 @@ pub(crate) struct TempPath {
 
 impl TempPath {
     /// Returns a temporary path for output that will be renamed to this one.
-    pub(crate) fn beside(place: &Path) -> Result<Self, Diagnostic> {
-        let name = place.file_name().ok_or_else(|| {
-            Diagnostic::new(Code::BadValue, format!("{} is not a valid file or directory name", place.display()))
+    pub(crate) fn sibling_of(destination: &Path) -> Result<Self, Diagnostic> {
+        let name = destination.file_name().ok_or_else(|| {
+            Diagnostic::new(Code::BadValue, format!("{} is not a valid file or directory name", destination.display()))
         })?;
-        Ok(Self::at(place.with_file_name(format!(".{}.{}.tmp", name.to_string_lossy(), random_suffix()))))
+        Ok(Self::at(destination.with_file_name(format!(".{}.{}.tmp", name.to_string_lossy(), random_suffix()))))
     }
 
     /// Returns a temporary path for output that will go into this directory.
@@ -54,10 +54,10 @@ impl TempPath {
     }
 
     fn at(path: PathBuf) -> Self {
-        let sweep = |whole: PathBuf| {
+        let sweep = |absolute: PathBuf| {
             let mut command = Command::new("sh");
             // Out of reach of the terminal's signals.
-            command.args(["-c", SWEEP]).arg(whole).process_group(0);
+            command.args(["-c", SWEEP]).arg(absolute).process_group(0);
             command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
         };
         Self { sweeper: std::path::absolute(&path).and_then(sweep).ok(), path }

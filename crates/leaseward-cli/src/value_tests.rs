@@ -28,8 +28,10 @@ fn durations_agree() {
     {
         let spec = format!("command = ['a']\nstop_grace = '{text}'");
         let found = [
-            Arguments::try_parse_from(["leaseward", "--timeout", text, "status"]).ok().map(|all| all.global.timeout),
-            setting("timing.lease_ttl", text).map(|all| all.timing.lease_ttl.0),
+            Arguments::try_parse_from(["leaseward", "--timeout", text, "status"])
+                .ok()
+                .map(|matches| matches.global.timeout),
+            setting("timing.lease_ttl", text).map(|matches| matches.timing.lease_ttl.0),
             ServerFile::from_toml(&spec).ok().and_then(|file| file.stop_grace).map(Into::into),
             TimerFile::from_toml(&format!("{spec}\nevery = '1d'"))
                 .ok()
@@ -46,22 +48,27 @@ fn durations_agree() {
 fn sizes_agree() {
     let good = [("100MB", 100_000_000_u64), ("1GiB", 1 << 30), ("1.5 gib", 3 << 29)];
     for (text, bytes) in cases(&good, &["", "100M", "1.5", "1,000", "-1", "99999999999TB"]) {
-        assert_eq!(setting("storage.log_bytes_kept", text).map(|all| all.storage.log_bytes_kept), bytes, "{text}");
+        assert_eq!(
+            setting("storage.log_bytes_kept", text).map(|matches| matches.storage.log_bytes_kept),
+            bytes,
+            "{text}"
+        );
         assert_eq!(
             SetPolicy::from_toml(&format!("quota = '{text}'")).ok().and_then(|file| file.quota),
             bytes,
             "{text}"
         );
         let limits = from_value::<LimitsFile>(json!({ "memory_mib": text })).ok();
-        assert_eq!(limits.and_then(|all| all.memory_mib), bytes.map(|bytes| bytes.div_ceil(1 << 20)), "{text}");
+        assert_eq!(limits.and_then(|matches| matches.memory_mib), bytes.map(|bytes| bytes.div_ceil(1 << 20)), "{text}");
     }
 }
 
 #[test]
 fn versions_agree() {
     for (text, number) in cases(&[("3", 3), ("v3", 3), ("V3", 3)], &["v", "3.0", "vv3"]) {
-        let all = Arguments::command().try_get_matches_from(["leaseward", "config", "rollback", "a", "--to", text]);
-        let flag = all.ok().and_then(|all| all.subcommand()?.1.subcommand()?.1.get_one::<u64>("to").copied());
+        let matches = Arguments::command().try_get_matches_from(["leaseward", "config", "rollback", "a", "--to", text]);
+        let flag =
+            matches.ok().and_then(|matches| matches.subcommand()?.1.subcommand()?.1.get_one::<u64>("to").copied());
         let body = from_value::<Rollback>(json!({ "to": text })).ok().map(|body| body.to);
         assert_eq!([flag, body], [number; 2], "{text}");
     }
@@ -78,10 +85,10 @@ fn addresses_agree() {
         ("[::1]:9", "[::1]:9"),
     ];
     for (text, address) in cases(&good, &["", "7421", "n1:", "n1:99999", "n 1", "ftp://n1"]) {
-        let at = |port| address.map(|address| address.replace("PORT", port));
+        let with_port = |port| address.map(|address| address.replace("PORT", port));
         let settings = Settings::decode(&format!("cluster.join = ['{text}']"), "x.toml").ok();
-        assert_eq!(settings.map(|all| all.cluster.join.concat()), at("7421"), "{text}");
-        assert_eq!(endpoints(&[text.into()]).ok().map(|all| all[0].clone()), at("7420"), "{text}");
+        assert_eq!(settings.map(|matches| matches.cluster.join.concat()), with_port("7421"), "{text}");
+        assert_eq!(endpoints(&[text.into()]).ok().map(|matches| matches[0].clone()), with_port("7420"), "{text}");
     }
     assert!(["https://a", " https://a", "HTTPS://a"].into_iter().all(crate::api::target::is_https));
     let proxies = ["a", "https://b", "http://c/api/", "unix:/d"].map(String::from);
@@ -96,8 +103,8 @@ fn paths_agree() {
         let found = [
             Arguments::try_parse_from(["leaseward", "--ca-file", text, "status"])
                 .ok()
-                .and_then(|all| all.global.ca_file),
-            setting("node.data", text).map(|all| all.node.data),
+                .and_then(|matches| matches.global.ca_file),
+            setting("node.data", text).map(|matches| matches.node.data),
             toml::from_str::<Context>(&format!("ca_file = '{text}'")).ok().and_then(|context| context.ca_file),
         ];
         assert_eq!(
@@ -112,7 +119,7 @@ fn a_misspelled_log_level_is_refused() {
     let good =
         [("WARNING", "warn"), ("info, sled=err", "info,sled=error"), ("leaseward_raft", "leaseward_raft"), ("", "")];
     for (text, level) in cases(&good, &["inof", "info,sled=loud"]) {
-        assert_eq!(setting("log.level", text).map(|all| all.log.level).as_deref(), level, "{text}");
+        assert_eq!(setting("log.level", text).map(|matches| matches.log.level).as_deref(), level, "{text}");
     }
 }
 
@@ -127,15 +134,15 @@ fn errors_name_the_line_and_the_key() {
         ("\nnode = { advertise = 'a:1' }", "line 2: node.advertise"),
         ("[node]\nname = 'a'\nname = 'b'", "line 3: `name`"),
     ] {
-        let why = Settings::parse(text, "x.toml").unwrap_err().to_string();
-        assert!(why.contains(expected) && !why.contains("hunter2"), "{why}");
+        let error = Settings::parse(text, "x.toml").unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains("hunter2"), "{error}");
     }
 }
 
 #[test]
 fn only_the_kind_of_an_object_is_an_alias() {
     let names = [("set/app=synced", "config/app=synced"), ("set", "config"), ("notify/set", "receiver/set")];
-    for (typed, meant) in names.into_iter().chain([("lease/set/x", "lease/set/x"), ("settle", "settle")]) {
-        assert_eq!(crate::value::object(typed).as_deref(), Ok(meant));
+    for (input, expected) in names.into_iter().chain([("lease/set/x", "lease/set/x"), ("settle", "settle")]) {
+        assert_eq!(crate::value::object(input).as_deref(), Ok(expected));
     }
 }

@@ -3,17 +3,17 @@
 //! These tests are part of the README's suite, so they need no root and no program beyond a minimal Debian system.
 //! The machines of `dev` have a short TTL, so the tests that run a server are in `timed`.
 
-#[path = "support/stage.rs"]
-mod stage;
+#[path = "support/cluster.rs"]
+mod cluster;
 
 use std::fs::{self, File};
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use cluster::TestCluster;
 use leaseward_test_support::wait::Wait;
 use rustix::fs::{CWD, Mode, mkfifoat};
-use stage::Stage;
 
 /// Returns the number of processes whose command line contains `text`.
 fn processes_with(text: &str) -> usize {
@@ -57,56 +57,56 @@ fn dev_keeps_its_ports_from_other_programs_and_needs_no_home() {
 
 #[test]
 fn lease_survives_a_killed_leader_and_tokens_keep_growing() {
-    let stage = Stage::start();
+    let cluster = TestCluster::start();
     let acquire = |lease: &str| {
-        let token = stage.works(&format!("leaseward lease acquire {lease} --holder ann --ttl 1h -o field=.token"));
+        let token = cluster.run_ok(&format!("leaseward lease acquire {lease} --holder ann --ttl 1h -o field=.token"));
         token.parse::<u64>().expect("a token")
     };
     let before = acquire("before");
-    let leader = stage.works("leaseward wait cluster=healthy >&2 && leaseward status -o field=.leader");
+    let leader = cluster.run_ok("leaseward wait cluster=healthy >&2 && leaseward status -o field=.leader");
 
-    stage.kill(&leader);
+    cluster.kill(&leader);
 
     assert!(acquire("after") > before);
-    assert_ne!(stage.works("leaseward api GET /v1/cluster -o field=.leader"), leader);
-    assert_eq!(stage.works("leaseward lease get before -o field=.token"), before.to_string());
-    let refused = stage.run("leaseward lease acquire before --holder bob");
+    assert_ne!(cluster.run_ok("leaseward api GET /v1/cluster -o field=.leader"), leader);
+    assert_eq!(cluster.run_ok("leaseward lease get before -o field=.token"), before.to_string());
+    let refused = cluster.run("leaseward lease acquire before --holder bob");
     assert!(String::from_utf8_lossy(&refused.stderr).contains("LW0202"), "{refused:?}");
 }
 
 #[test]
 fn config_sets_and_keys_are_stored() {
-    let stage = Stage::start();
-    published_version_and_its_rollback_reach_every_disk(&stage);
-    key_is_stored_replaced_and_removed(&stage);
+    let cluster = TestCluster::start();
+    published_version_and_its_rollback_reach_every_disk(&cluster);
+    key_is_stored_replaced_and_removed(&cluster);
 }
 
-fn published_version_and_its_rollback_reach_every_disk(stage: &Stage) {
+fn published_version_and_its_rollback_reach_every_disk(cluster: &TestCluster) {
     let assert_everywhere = |expected: &str| {
         for machine in ["m1", "m2", "m3"] {
-            let file = stage.data(machine).join("agent/config/app/limits.toml");
+            let file = cluster.data(machine).join("agent/config/app/limits.toml");
             assert_eq!(fs::read_to_string(file).expect("the file"), expected, "on {machine}");
         }
     };
 
-    stage.works("leaseward config publish app --from etc/app");
+    cluster.run_ok("leaseward config publish app --from etc/app");
     assert_everywhere("max_sessions = 500\n");
 
-    stage.works("echo 'max_sessions = 9' >etc/app/limits.toml && leaseward config publish app --from etc/app");
+    cluster.run_ok("echo 'max_sessions = 9' >etc/app/limits.toml && leaseward config publish app --from etc/app");
     assert_everywhere("max_sessions = 9\n");
 
-    stage.works("leaseward config rollback app --to 1");
+    cluster.run_ok("leaseward config rollback app --to 1");
     assert_everywhere("max_sessions = 500\n");
 }
 
-fn key_is_stored_replaced_and_removed(stage: &Stage) {
+fn key_is_stored_replaced_and_removed(cluster: &TestCluster) {
     for value in ["blue", "green"] {
-        stage.works(&format!("leaseward kv put /app/mode {value}"));
-        assert_eq!(stage.works("leaseward kv get /app/mode"), value);
+        cluster.run_ok(&format!("leaseward kv put /app/mode {value}"));
+        assert_eq!(cluster.run_ok("leaseward kv get /app/mode"), value);
     }
 
-    stage.works("leaseward kv rm /app/mode");
-    assert_eq!(stage.run("leaseward kv get /app/mode").status.code(), Some(3));
+    cluster.run_ok("leaseward kv rm /app/mode");
+    assert_eq!(cluster.run("leaseward kv get /app/mode").status.code(), Some(3));
 }
 
 mod timed {
@@ -146,26 +146,26 @@ mod timed {
 
     #[test]
     fn server_ends_on_a_lost_machine_before_it_starts_on_the_next() {
-        let stage = Stage::start();
+        let cluster = TestCluster::start();
         // Without namespaces, a server needs the same settings as that of the demo.
         let is_unfenced = leaseward_node::fence::namespaces_forbidden().is_some();
         let fence = if is_unfenced { "requires_fence = 'F0'\ngrace = '2s'" } else { "" };
         // An instance holds a file lock for as long as it lives, so the next one can tell whether they overlap.
-        let dir = stage.data("");
+        let dir = cluster.data("");
         let spec = format!(
             "candidates = ['m1', 'm2']\ncwd = {dir:?}\n{fence}\ncommand = ['sh', '-c', \
          'exec 9>lock; flock -n 9 || echo overlap >>starts; echo $LEASEWARD_MACHINE >>starts; exec sleep 600']"
         );
         fs::write(dir.join("web.toml"), spec).expect("the spec is written");
         let started_on = |machine: &str| {
-            stage.works(&format!("until grep -qs {machine} {}/starts; do sleep 0.1; done", dir.display()));
-            stage.works("leaseward server get web -o field=.token").parse::<u64>().expect("a token")
+            cluster.run_ok(&format!("until grep -qs {machine} {}/starts; do sleep 0.1; done", dir.display()));
+            cluster.run_ok("leaseward server get web -o field=.token").parse::<u64>().expect("a token")
         };
-        stage.works(&format!("leaseward server apply -f {}/web.toml", dir.display()));
+        cluster.run_ok(&format!("leaseward server apply -f {}/web.toml", dir.display()));
         let first = started_on("m1");
 
         // The server outlives its agent, until the fence ends it.
-        stage.kill("m1");
+        cluster.kill("m1");
 
         assert!(started_on("m2") > first);
         assert_eq!(fs::read_to_string(dir.join("starts")).expect("the record of starts"), "m1\nm2\n");

@@ -62,13 +62,13 @@ pub use crate::machine::{AgentConfig, readiness};
 pub use crate::server::outage;
 
 /// How long an agent waits for the proof that its servers are dead before it opens a new session without it.
-const SWEEP_WITHIN: Duration = Duration::from_secs(10);
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often the agent checks for overdue servers before it opens the watchdog.
 const OVERDUE_POLL: Duration = Duration::from_millis(100);
 
 /// How long a hand-over waits for a session before it stops the servers without one.
-const RESUME_WITHIN: Duration = Duration::from_millis(500);
+const RESUME_TIMEOUT: Duration = Duration::from_millis(500);
 
 fn failed(code: impl Into<String>, why: String) -> Error {
     Error::Start { code: code.into(), why }
@@ -150,8 +150,8 @@ impl Agent {
         Box::pin(async move {
             let config = on_own_thread(move || directories::prepare(&config).map(|()| config)).await?;
             client
-                .known()
-                .remember_in(config.data.join("cluster"))
+                .cluster_pin()
+                .persist_in(config.data.join("cluster"))
                 .map_err(|error| failed(Code::Io, error.to_string()))?;
             let boot_id = boot_id().map_err(|error| failed(Code::Io, error.to_string()))?;
 
@@ -256,10 +256,10 @@ impl Agent {
             let drained = spawn(readiness.follow(self.client.sharing(), machine.clone()));
             let actions = Actions::new(self.supervisor.clone(), self.kills.clone());
             let sets = config::agent::locations(&self.config);
-            let answering = spawn(queries::answer(self.client.sharing(), machine, dirs, sets, actions));
+            let query_server = spawn(queries::serve(self.client.sharing(), machine, dirs, sets, actions));
 
-            let (given, own_node) = (self.config.blobs.clone(), self.own_node.clone());
-            let own_blobs = move || given.clone().or_else(|| own_node.blobs());
+            let (configured_blobs, own_node) = (self.config.blobs.clone(), self.own_node.clone());
+            let own_blobs = move || configured_blobs.clone().or_else(|| own_node.blobs());
             let (member, wanted, mut synced) =
                 config::agent::start(&self.config, &self.client, &self.supervisor, own_blobs, &stop);
 
@@ -280,7 +280,7 @@ impl Agent {
             });
 
             let requests = Arc::clone(&self.requests);
-            let probes = requests.answer_probes(self.supervisor.clone(), &reports);
+            let probes = requests.serve_probes(self.supervisor.clone(), &reports);
             tokio::select! {
                 () = self.serve(adopted, &reports, &wanted, &mut synced, &stop_requested, &stop) => {}
                 never = probes => match never {},
@@ -289,7 +289,7 @@ impl Agent {
             // The events end once the supervisor has stopped, and has disarmed a watchdog that is no longer needed.
             let Self { supervisor, mut events, tasks, .. } = self;
             drop(supervisor);
-            answering.abort();
+            query_server.abort();
             while events.recv().await.is_some() {}
             member_stopped.await.ok();
             tasks.wait().await;
@@ -333,7 +333,7 @@ impl Agent {
                 session = self.session(saved, &mut adopted, reports) => session,
                 () = stop.cancelled() => return,
                 // A restarted agent needs a moment to resume the session that keeps its servers alive.
-                () = async { self.requests.hand_over_requested().await; sleep(RESUME_WITHIN).await } => {
+                () = async { self.requests.hand_over_requested().await; sleep(RESUME_TIMEOUT).await } => {
                     break (adopted.into_iter().map(|server| (server.server, server.spec)).collect(), None);
                 }
             };
@@ -401,11 +401,11 @@ impl Agent {
     /// Returns the session of this machine: the saved one, or a new one.
     async fn session(
         &self,
-        memory: Option<SavedSession>,
+        previous: Option<SavedSession>,
         adopted: &mut Vec<Adopted>,
         reports: &mpsc::Sender<Command>,
     ) -> Session {
-        if let Some(saved) = &memory
+        if let Some(saved) = &previous
             && let Some(incarnation) = saved.incarnation()
             && saved.ttl_ms > 0
             && let resuming = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl))
@@ -416,18 +416,18 @@ impl Agent {
                 "session resumed"
             );
             let open = OpenMachine { ttl_ms: saved.opened_ttl_ms(), ..self.opening(incarnation, false) };
-            return Session { keeper, open, resumed: memory };
+            return Session { keeper, open, resumed: previous };
         }
 
         // Without a saved session of this boot, there may be servers whose records are lost.
-        let (certificates, all) = self.sweep(adopted).await;
+        let (certificates, is_complete) = self.sweep(adopted).await;
         let has_rebooted = self.file.read().is_some_and(|saved| saved.boot_id != self.boot_id);
-        let knows_all =
-            has_rebooted || memory.as_ref().is_some_and(|memory| memory.had_session() && !memory.lost_records);
-        let swept = all && knows_all && self.supervisor.leftovers().borrow().is_empty();
+        let has_all_records =
+            has_rebooted || previous.as_ref().is_some_and(|previous| previous.had_session() && !previous.lost_records);
+        let swept = is_complete && has_all_records && self.supervisor.leftovers().borrow().is_empty();
 
         // The new session comes after the sweep, because `swept` tells the cluster that no earlier server is alive.
-        let open = self.opening(self.incarnation(memory.as_ref()).await, swept);
+        let open = self.opening(self.incarnation(previous.as_ref()).await, swept);
         let identification = identity::identification(&open.machine, &open.incarnation, &self.host);
         let refused = |is_refused| self.config.readiness.set_refused(is_refused);
         let (session, sent) = session::open(&self.client, open.clone(), Some(&identification), refused).await;
@@ -458,11 +458,12 @@ impl Agent {
 
     /// Returns this run's incarnation. It is persisted first, so that the next run succeeds this one even if this one
     /// dies before it learns its session.
-    async fn incarnation(&self, memory: Option<&SavedSession>) -> Incarnation {
+    async fn incarnation(&self, previous: Option<&SavedSession>) -> Incarnation {
         let mut incarnation =
-            Incarnation { boot_id: self.boot_id.clone(), instance: SavedSession::next_instance(memory) };
+            Incarnation { boot_id: self.boot_id.clone(), instance: SavedSession::next_instance(previous) };
         // Without a TTL, no agent resumes the previous session.
-        let saved = SavedSession { session: memory.map_or(0, |memory| memory.session), ..self.record(&incarnation) };
+        let saved =
+            SavedSession { session: previous.map_or(0, |previous| previous.session), ..self.record(&incarnation) };
         if let Err(error) = self.file.save(saved).await {
             warn!(%error, "failed to persist the agent's incarnation; waiting for the previous session to end");
             // The next run would derive the same instance from the old record, so this run takes a random one.
@@ -475,7 +476,8 @@ impl Agent {
     fn record(&self, incarnation: &Incarnation) -> SavedSession {
         let before = self.file.load(&self.boot_id);
         SavedSession {
-            lost_records: before.is_some_and(|it| it.lost_records || !it.is_of(&self.config.run_dir, &self.run_mark)),
+            lost_records: before
+                .is_some_and(|saved| saved.lost_records || !saved.is_of(&self.config.run_dir, &self.run_mark)),
             boot_id: incarnation.boot_id.clone(),
             instance: format!("{:032x}", incarnation.instance),
             machine: Some(self.config.machine.clone()),
@@ -490,32 +492,33 @@ impl Agent {
     /// server has one.
     async fn sweep(&self, adopted: &mut Vec<Adopted>) -> (Vec<(ServerName, Certificate)>, bool) {
         adopted.clear();
-        let mut ends = TaskSet::new();
-        let Ok(living) = self.supervisor.status().await else { return (Vec::new(), false) };
-        for server in living {
+        let mut kills = TaskSet::new();
+        let Ok(instances) = self.supervisor.status().await else { return (Vec::new(), false) };
+        for server in instances {
             let supervisor = self.supervisor.clone();
-            ends.spawn(async move {
-                let end = timeout(SWEEP_WITHIN, supervisor.end(&server.server, server.token)).await;
+            kills.spawn(async move {
+                let end = timeout(SWEEP_TIMEOUT, supervisor.end(&server.server, server.token)).await;
                 (server.server, end)
             });
         }
-        let (mut proofs, mut all) = (Vec::new(), true);
-        while let Some(ended) = ends.join_next().await {
+
+        let (mut proofs, mut is_complete) = (Vec::new(), true);
+        while let Some(ended) = kills.join_next().await {
             match ended {
                 Ok((server, Ok(Ok(certificate)))) => proofs.push((server, certificate)),
                 Ok((_, Ok(Err(leaseward_node::Error::NotHere { .. })))) => {}
                 Ok((server, Ok(Err(error)))) => {
                     warn!(%server, %error, "failed to confirm that the server stopped");
-                    all = false;
+                    is_complete = false;
                 }
                 Ok((server, Err(_))) => {
                     warn!(%server, "timed out confirming that the server stopped");
-                    all = false;
+                    is_complete = false;
                 }
-                Err(_) => all = false,
+                Err(_) => is_complete = false,
             }
         }
-        (proofs, all)
+        (proofs, is_complete)
     }
 }
 
@@ -547,7 +550,7 @@ impl Session {
 
         let change_ttl = async {
             if let Some(saved) = &self.resumed {
-                TtlChange { client, machine, keeper, file, wanted: config.ttl }.run(saved).await;
+                TtlChange { client, machine, keeper, file, target: config.ttl }.run(saved).await;
             }
         };
         let (sharing, command) = (client.sharing(), identity::identification(machine, &self.open.incarnation, host));

@@ -18,18 +18,18 @@ pub struct Authorities<'a> {
     state: &'a State,
     /// The chains of the cluster's own CAs. Empty if the operator issues the certificates.
     managed: BTreeMap<Digest, Vec<CaValidity>>,
-    own: Option<Arc<Credentials>>,
+    credentials: Option<Arc<Credentials>>,
 }
 
 impl<'a> Authorities<'a> {
     /// Returns those that a node knows.
     pub fn of(replica: &Replica, state: &'a State) -> Self {
         let managed = state.tls().trust.authorities().map(|ca| (ca.id, authority_chain(ca))).collect();
-        Self { state, managed, own: replica.tls().and_then(Tls::credentials) }
+        Self { state, managed, credentials: replica.tls().and_then(Tls::credentials) }
     }
 
     fn presented(&self, enrolment: &Enrolment) -> Option<Vec<CaValidity>> {
-        presented_chain(self.own.as_ref()?, &enrolment.subject.name, enrolment.status?.fingerprint)
+        presented_chain(self.credentials.as_ref()?, &enrolment.subject.name, enrolment.status?.fingerprint)
     }
 
     /// Returns the first expiry among the CAs above a machine's certificate, if this node knows them.
@@ -44,10 +44,11 @@ impl<'a> Authorities<'a> {
     pub fn all(&self) -> BTreeSet<CaValidity> {
         // A replaced key stays enrolled, so only each machine's newest certificate counts.
         let mut enrolments: Vec<_> =
-            self.state.enrolments().filter(|it| self.managed.is_empty() && !it.revoked).collect();
-        enrolments.sort_by_key(|it| it.status.map(|status| status.expires));
-        let newest: BTreeMap<_, _> = enrolments.into_iter().map(|it| (&it.subject.name, it)).collect();
-        let presented = newest.into_values().filter_map(|it| self.presented(it));
+            self.state.enrolments().filter(|enrolment| self.managed.is_empty() && !enrolment.revoked).collect();
+        enrolments.sort_by_key(|enrolment| enrolment.status.map(|status| status.expires));
+        let newest: BTreeMap<_, _> =
+            enrolments.into_iter().map(|enrolment| (&enrolment.subject.name, enrolment)).collect();
+        let presented = newest.into_values().filter_map(|enrolment| self.presented(enrolment));
         self.managed.values().cloned().chain(presented).flatten().collect()
     }
 
@@ -59,14 +60,14 @@ impl<'a> Authorities<'a> {
 
 /// Returns when each machine's newest certificate expires, in Unix milliseconds.
 pub fn certificate_expiries(state: &State) -> BTreeMap<&str, u64> {
-    let mut all = BTreeMap::new();
+    let mut expiries = BTreeMap::new();
     for enrolment in state.enrolments() {
         if let Enrolment { subject, status: Some(status), revoked: false, .. } = enrolment {
-            let newest = all.entry(subject.name.as_str()).or_default();
+            let newest = expiries.entry(subject.name.as_str()).or_default();
             *newest = status.expires.0.max(*newest);
         }
     }
-    all
+    expiries
 }
 
 /// Returns those of [`certificate_expiries`] that have passed or are near.

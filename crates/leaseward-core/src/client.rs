@@ -71,11 +71,11 @@ struct Shared {
     sequence: AtomicU64,
     /// Bounds the long polls of waiters on this connection.
     grant_polls: tokio::sync::Semaphore,
-    known: ClusterPin,
+    cluster_pin: ClusterPin,
     lifecycle: Arc<Lifecycle>,
     renewers: lease::renewer::Renewers,
     /// The embedded voter that this client uses, if any. It runs for as long as a client holds it.
-    keeps: OnceLock<Arc<dyn Any + Send + Sync>>,
+    embedded_voter: OnceLock<Arc<dyn Any + Send + Sync>>,
 }
 
 impl Client {
@@ -88,13 +88,13 @@ impl Client {
     /// As [`Client::new`], with TLS credentials.
     #[must_use]
     pub fn with_connector(addresses: Vec<String>, connector: Connector) -> Self {
-        Self::knowing(Arc::new(Mutex::new(addresses)), connector, ClusterPin::default(), Arc::default())
+        Self::from_parts(Arc::new(Mutex::new(addresses)), connector, ClusterPin::default(), Arc::default())
     }
 
-    fn knowing(
+    fn from_parts(
         addresses: Arc<Mutex<Vec<String>>>,
         connector: Connector,
-        known: ClusterPin,
+        cluster_pin: ClusterPin,
         lifecycle: Arc<Lifecycle>,
     ) -> Self {
         let shared = Shared {
@@ -106,10 +106,10 @@ impl Client {
             instance: random::unique(),
             sequence: AtomicU64::new(1),
             grant_polls: tokio::sync::Semaphore::new(crate::limits::GRANT_POLLS_MAX),
-            known,
+            cluster_pin,
             lifecycle,
             renewers: Default::default(),
-            keeps: OnceLock::new(),
+            embedded_voter: OnceLock::new(),
         };
         Self { shared: Arc::new(shared) }
     }
@@ -118,36 +118,36 @@ impl Client {
     #[must_use]
     pub fn another(&self) -> Self {
         let another = self.another_without_node();
-        another.keep(self.shared.keeps.get().cloned());
+        another.keep(self.shared.embedded_voter.get().cloned());
         another
     }
 
     /// As [`Client::another`], but the new client does not keep an embedded node running.
     fn another_without_node(&self) -> Self {
-        let Shared { addresses, connector, known, lifecycle, .. } = &*self.shared;
-        Self::knowing(Arc::clone(addresses), connector.clone(), known.clone(), Arc::clone(lifecycle))
+        let Shared { addresses, connector, cluster_pin, lifecycle, .. } = &*self.shared;
+        Self::from_parts(Arc::clone(addresses), connector.clone(), cluster_pin.clone(), Arc::clone(lifecycle))
     }
 
-    /// Keeps `what` alive for as long as this client, its clones, or the clients made from it exist.
-    pub(crate) fn keep(&self, what: Option<Arc<dyn Any + Send + Sync>>) {
-        if let Some(what) = what {
-            self.shared.keeps.set(what).ok();
+    /// Keeps `voter` alive for as long as this client, its clones, or the clients made from it exist.
+    pub(crate) fn keep(&self, voter: Option<Arc<dyn Any + Send + Sync>>) {
+        if let Some(voter) = voter {
+            self.shared.embedded_voter.set(voter).ok();
         }
     }
 
     /// Returns a client of one node of the same cluster, with a connection of its own.
-    pub(crate) fn of_one(&self, address: &str) -> Self {
-        Self::knowing(
+    pub(crate) fn for_address(&self, address: &str) -> Self {
+        Self::from_parts(
             Arc::new(Mutex::new(vec![address.to_owned()])),
             self.shared.connector.clone(),
-            self.shared.known.clone(),
+            self.shared.cluster_pin.clone(),
             Arc::clone(&self.shared.lifecycle),
         )
     }
 
     /// Returns the client's pin of the cluster ID and generation. Clients made from one another share it.
-    pub(crate) fn known(&self) -> &ClusterPin {
-        &self.shared.known
+    pub(crate) fn cluster_pin(&self) -> &ClusterPin {
+        &self.shared.cluster_pin
     }
 
     /// Returns a token that is cancelled when a shutdown begins. Requests still work then.
@@ -207,7 +207,7 @@ impl Client {
 
     fn usable(&self, connection: Option<&Connection>) -> Option<Connection> {
         // Another client of the same program may have met a later recovery generation meanwhile.
-        connection.filter(|it| !it.is_closed() && self.shared.known.is_of(it.cluster())).cloned()
+        connection.filter(|open| !open.is_closed() && self.shared.cluster_pin.is_of(open.cluster())).cloned()
     }
 
     async fn connect(&self) -> Result<Connection, CallError> {
@@ -223,10 +223,11 @@ impl Client {
         if let Some(connection) = self.usable(slot.as_ref()) {
             return Ok(connection);
         }
+
         retire(&mut slot);
-        let Shared { connector, known, instance, next, .. } = &*self.shared;
+        let Shared { connector, cluster_pin, instance, next, .. } = &*self.shared;
         let (turn, connection) =
-            connect::open(connector, known, *instance, &self.addresses(), next.load(Ordering::Relaxed)).await?;
+            connect::open(connector, cluster_pin, *instance, &self.addresses(), next.load(Ordering::Relaxed)).await?;
         self.shared.lifecycle.connections.add(&connection);
         next.store(turn, Ordering::Relaxed);
         *slot = Some(connection.clone());
@@ -259,89 +260,95 @@ impl Client {
         }
     }
 
-    /// Sends a request to one node, without retries. `within` limits the wait for the response, excluding the time to
+    /// Sends a request to one node, without retries. `timeout` limits the wait for the response, excluding the time to
     /// connect. Cancel safe.
     ///
     /// # Errors
     /// [`CallError`] if connecting or the call fails. After a failed call, the client switches to the next node.
-    pub async fn ask_once(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
-        self.request_in_turn(ask, within).await.map(|(answer, _)| answer)
+    pub async fn ask_once(&self, request: &RpcRequest, timeout: Duration) -> Result<RpcResponse, CallError> {
+        self.request_in_turn(request, timeout).await.map(|(response, _)| response)
     }
 
     /// As [`Client::ask_once`], and also returns the turn in which the request was sent.
-    async fn request_in_turn(&self, ask: &RpcRequest, within: Duration) -> Result<(RpcResponse, usize), CallError> {
+    async fn request_in_turn(
+        &self,
+        request: &RpcRequest,
+        timeout: Duration,
+    ) -> Result<(RpcResponse, usize), CallError> {
         let connection = self.connection().await?;
-        self.request_on(&connection, ask, within).await
+        self.request_on(&connection, request, timeout).await
     }
 
     /// As [`Client::request_in_turn`], on the connection that [`Client::connection`] has just returned.
     pub(crate) async fn request_on(
         &self,
         connection: &Connection,
-        ask: &RpcRequest,
-        within: Duration,
+        request: &RpcRequest,
+        timeout: Duration,
     ) -> Result<(RpcResponse, usize), CallError> {
         let turn = self.turn();
-        let answer = tokio::select! {
+        let response = tokio::select! {
             biased;
-            answer = connection.call(ask, within) => answer,
+            response = connection.call(request, timeout) => response,
             () = connection.retired(), if self.shared.sharing.get().is_some() => {
                 return Err(CallError::Broken("the client switched to another node".into()));
             }
         };
-        if answer.as_ref().is_err_and(|error| !self.is_overload(ask, error)) {
+        if response.as_ref().is_err_and(|error| !self.is_overload(request, error)) {
             self.rotate(turn).await;
         }
-        answer.map(|answer| (answer, turn))
+        response.map(|response| (response, turn))
     }
 
-    /// As [`Client::request_in_turn`], but gives up on an unresponsive node after about a second, however long the timeout
-    /// for a slow response is. Not for long polls. Cancel safe.
+    /// As [`Client::request_in_turn`], but gives up on an unresponsive node after about a second, however long the
+    /// timeout for a slow response is. Not for long polls. Cancel safe.
     pub(crate) async fn request_if_responsive(
         &self,
-        ask: &RpcRequest,
-        within: Duration,
+        request: &RpcRequest,
+        time_limit: Duration,
     ) -> Result<(RpcResponse, usize), CallError> {
         // On a shared connection, renewals detect a silent node. Pings from thousands of agents would swamp a slow one.
         if self.owner().is_some() {
-            let connection = timeout(within, self.connection()).await.map_err(|_| CallError::Silent)??;
-            return self.request_on(&connection, ask, within).await;
+            let connection = timeout(time_limit, self.connection()).await.map_err(|_| CallError::Silent)??;
+            return self.request_on(&connection, request, time_limit).await;
         }
-        self.request_while_responsive(ask, within, within, |_| true).await
+        self.request_while_responsive(request, time_limit, time_limit, |_| true).await
     }
 
-    /// As [`Client::request_if_responsive`], but gives up when `goes_on` returns false. It is called at intervals of `each`, with
-    /// the number of bytes received since the last call.
+    /// As [`Client::request_if_responsive`], but gives up when `should_continue` returns false. It is called at
+    /// intervals of `check_interval`, with the number of bytes received since the last call.
     pub(crate) async fn request_while_responsive(
         &self,
-        ask: &RpcRequest,
-        within: Duration,
-        each: Duration,
-        mut goes_on: impl FnMut(u64) -> bool,
+        request: &RpcRequest,
+        time_limit: Duration,
+        check_interval: Duration,
+        mut should_continue: impl FnMut(u64) -> bool,
     ) -> Result<(RpcResponse, usize), CallError> {
-        let connection = match timeout(ATTEMPT.min(within), self.connection()).await {
+        let connection = match timeout(ATTEMPT.min(time_limit), self.connection()).await {
             Ok(connection) => connection?,
             Err(_) => return Err(CallError::Silent),
         };
+
         let turn = self.turn();
-        let is_given_up = async {
+        let abandoned = async {
             loop {
                 let before = connection.bytes_heard();
-                sleep(each).await;
-                if !goes_on(connection.bytes_heard() - before) {
+                sleep(check_interval).await;
+                if !should_continue(connection.bytes_heard() - before) {
                     break;
                 }
             }
         };
-        let answer = tokio::select! {
+
+        let response = tokio::select! {
             biased;
-            answer = connection.call_heard(ask, within) => answer,
-            () = is_given_up, if each < within => Err(CallError::Timeout),
+            response = connection.call_heard(request, time_limit) => response,
+            () = abandoned, if check_interval < time_limit => Err(CallError::Timeout),
         };
-        if answer.is_err() {
+        if response.is_err() {
             self.rotate(turn).await;
         }
-        answer.map(|answer| (answer, turn))
+        response.map(|response| (response, turn))
     }
 
     /// Returns a counter that changes when the client switches nodes. See [`Client::rotate`].
@@ -350,30 +357,33 @@ impl Client {
         self.owner().unwrap_or(self).shared.next.load(Ordering::Relaxed)
     }
 
-    /// Sends a request, and retries on other nodes for up to `within`. Skips nodes that have no leader, or are
+    /// Sends a request, and retries on other nodes for up to `time_limit`. Skips nodes that have no leader, or are
     /// quarantined or removed.
     ///
     /// # Errors
     /// [`Error::Unavailable`] or [`Error::Unknown`] on timeout; [`Error::Failed`] if a node rejects the request.
-    pub async fn ask(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse> {
-        let deadline = Instant::now() + within.min(crate::limits::TIMEOUT_MAX);
+    pub async fn ask(&self, request: &RpcRequest, time_limit: Duration) -> Result<RpcResponse> {
+        let deadline = Instant::now() + time_limit.min(crate::limits::TIMEOUT_MAX);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            let answer = match timeout(left, self.request_in_turn(ask, left.min(ATTEMPT.max(within / 4)))).await {
-                Ok(answer) => answer,
-                Err(_) => Err(CallError::Timeout),
-            };
-            let error = match answer {
-                Ok((RpcResponse::Failed { code, why }, turn)) if is_of_one_node(&code) => {
+            let response =
+                match timeout(left, self.request_in_turn(request, left.min(ATTEMPT.max(time_limit / 4)))).await {
+                    Ok(response) => response,
+                    Err(_) => Err(CallError::Timeout),
+                };
+
+            let error = match response {
+                Ok((RpcResponse::Failed { code, why }, turn)) if is_node_specific(&code) => {
                     // This node may be partitioned, quarantined or removed, so try another one.
                     self.rotate(turn).await;
-                    no_use(code, why)
+                    node_error(code, why)
                 }
                 Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
-                Ok((answer, _)) => return Ok(answer),
+                Ok((response, _)) => return Ok(response),
                 Err(error @ CallError::Refused { .. }) => return Err(error.into()),
                 Err(error) => error.into(),
             };
+
             if Instant::now() + RETRY_PAUSE >= deadline {
                 return Err(error);
             }
@@ -400,22 +410,24 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::write`].
-    pub async fn write_within(&self, command: Command, within: Duration) -> Result<Committed> {
-        self.write_keyed(self.next_key(), command, within).await
+    pub async fn write_within(&self, command: Command, timeout: Duration) -> Result<Committed> {
+        self.write_keyed(self.next_key(), command, timeout).await
     }
 
     fn next_key(&self) -> RequestKey {
         RequestKey { client: self.shared.instance, sequence: self.shared.sequence.fetch_add(1, Ordering::Relaxed) }
     }
 
-    async fn write_keyed(&self, key: RequestKey, command: Command, within: Duration) -> Result<Committed> {
-        let ask = RpcRequest::Propose(Request { key: Some(key), named: false, command });
-        let deadline = Instant::now() + within.min(crate::limits::TIMEOUT_MAX);
+    async fn write_keyed(&self, key: RequestKey, command: Command, timeout: Duration) -> Result<Committed> {
+        let request = RpcRequest::Propose(Request { key: Some(key), named: false, command });
+        let deadline = Instant::now() + timeout.min(crate::limits::TIMEOUT_MAX);
+        // Once an attempt may have been applied, a timeout must be reported as an unknown outcome.
         let mut maybe_applied = false;
-        let mut nothing_done = Error::Unavailable("no leader".into());
+        let mut not_applied = Error::Unavailable("no leader".into());
+
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
-            match self.request_if_responsive(&ask, left).await {
+            match self.request_if_responsive(&request, left).await {
                 Ok((RpcResponse::Proposed(outcome), turn)) => match Outcome::into(outcome) {
                     Ok(committed) => return refused_or(committed),
                     Err(NotCommitted::Unknown) => {
@@ -429,9 +441,9 @@ impl Client {
                     Err(error @ NotCommitted::Overloaded(_)) if !maybe_applied => return Err(error.into()),
                     Err(NotCommitted::Overloaded(_)) => {}
                 },
-                Ok((RpcResponse::Failed { code, why }, turn)) if is_of_one_node(&code) => {
+                Ok((RpcResponse::Failed { code, why }, turn)) if is_node_specific(&code) => {
                     self.rotate(turn).await;
-                    nothing_done = no_use(code, why);
+                    not_applied = node_error(code, why);
                 }
                 Ok((RpcResponse::Failed { code, why }, _)) => return Err(Error::Failed { code, why }),
                 Ok((other, _)) => return Err(negotiate::unexpected(&other)),
@@ -441,8 +453,9 @@ impl Client {
                 Err(CallError::Refused { .. }) => {}
                 Err(CallError::Broken(_) | CallError::Timeout | CallError::Silent) => maybe_applied = true,
             }
+
             if Instant::now() + RETRY_PAUSE + LAST_ATTEMPT_MIN >= deadline {
-                return Err(if maybe_applied { Error::Unknown } else { nothing_done });
+                return Err(if maybe_applied { Error::Unknown } else { not_applied });
             }
             sleep(RETRY_PAUSE).await;
         }
@@ -452,9 +465,9 @@ impl Client {
     /// leader could confirm its leadership.
     ///
     /// # Errors
-    /// [`CallError`] if the connection fails, `within` elapses, or the node does not serve renewals.
-    pub async fn renew(&self, renewals: Vec<Renewal>, within: Duration) -> Result<Option<Vec<Renewed>>, CallError> {
-        match self.request_in_turn(&RpcRequest::Renew(renewals), within).await? {
+    /// [`CallError`] if the connection fails, `timeout` elapses, or the node does not serve renewals.
+    pub async fn renew(&self, renewals: Vec<Renewal>, timeout: Duration) -> Result<Option<Vec<Renewed>>, CallError> {
+        match self.request_in_turn(&RpcRequest::Renew(renewals), timeout).await? {
             (RpcResponse::Renewed(renewed), turn) => {
                 if renewed.is_none() {
                     self.rotate(turn).await;
@@ -508,12 +521,12 @@ fn retire(slot: &mut Option<Connection>) {
 
 /// Returns whether an error code concerns only the node that returned it: the node knows no leader, or its data
 /// directory was rolled back and it is quarantined until an operator replaces it.
-fn is_of_one_node(code: &str) -> bool {
+fn is_node_specific(code: &str) -> bool {
     matches!(Code::parse(code), Some(Code::Unavailable | Code::Quarantined))
 }
 
 /// Returns the error to report if no other node does better.
-fn no_use(code: String, why: String) -> Error {
+fn node_error(code: String, why: String) -> Error {
     if code == Code::Unavailable { Error::Unavailable("no leader".into()) } else { Error::Failed { code, why } }
 }
 
@@ -540,7 +553,7 @@ mod tests {
     /// A node that either serves requests or is quarantined.
     #[derive(Default)]
     struct Node {
-        is_kept_out: bool,
+        is_quarantined: bool,
         /// The proposed commands. When overloaded, the node refuses the first one, and any that is not about a server.
         proposed: Mutex<Vec<Command>>,
         is_busy: bool,
@@ -551,11 +564,11 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-            if self.is_kept_out {
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, rpc: RpcRequest) -> RpcResponse {
+            if self.is_quarantined {
                 return RpcResponse::Failed { code: "LW0603".into(), why: "its log ends too early".into() };
             }
-            match ask {
+            match rpc {
                 RpcRequest::Renew(_) => RpcResponse::Renewed(Some(Vec::new())),
                 RpcRequest::Propose(request) => {
                     let mut proposed = self.proposed.lock().expect("no panic");
@@ -580,8 +593,8 @@ mod tests {
         fn gone(&self, _: &Hello) {}
     }
 
-    async fn node(is_kept_out: bool) -> String {
-        serve(Arc::new(Node { is_kept_out, ..Node::default() })).await
+    async fn node(is_quarantined: bool) -> String {
+        serve(Arc::new(Node { is_quarantined, ..Node::default() })).await
     }
 
     async fn serve(node: Arc<Node>) -> String {
@@ -593,7 +606,7 @@ mod tests {
 
     /// If the report were dropped, the cluster would wait for that server's exit indefinitely.
     #[tokio::test]
-    async fn a_report_that_a_busy_leader_refuses_is_sent_again() {
+    async fn report_refused_by_a_busy_leader_is_retried() {
         let busy = Arc::new(Node { is_busy: true, ..Node::default() });
         let client = Client::new(vec![serve(Arc::clone(&busy)).await], Transport::PlainLoopback);
         let (reports, queue) = mpsc::channel(2);
@@ -620,31 +633,34 @@ mod tests {
         reports.send(sync).await.unwrap();
         reports.send(ended.clone()).await.unwrap();
         let reporter = tokio::spawn(crate::agent::reports::send(client, queue));
-        let told = async {
+        let reported = async {
             while !busy.proposed.lock().unwrap().contains(&ended) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        timeout(Duration::from_secs(20), told).await.expect("it is told while the other one is refused");
+        timeout(Duration::from_secs(20), reported)
+            .await
+            .expect("the server report is delivered while the other is refused");
         reporter.abort();
     }
 
     /// A quarantined node accepts connections and responds quickly, but serves nothing until an operator acts.
     #[tokio::test]
     async fn client_skips_a_quarantined_node() {
-        let (kept_out, well) = (node(true).await, node(false).await);
-        let client = || Client::new(vec![kept_out.clone(), well.clone()], Transport::PlainLoopback);
+        let (quarantined, healthy) = (node(true).await, node(false).await);
+        let client = || Client::new(vec![quarantined.clone(), healthy.clone()], Transport::PlainLoopback);
         let lease = LeaseName::new("l").unwrap();
         let command = || Command::Revoke { lease: lease.clone(), token: None };
-        client().write(command()).await.expect("the other one takes it");
-        let asked = client().ask(&RpcRequest::ReadPoint, Duration::from_secs(5)).await;
-        assert_eq!(asked.expect("the other one answers"), RpcResponse::Done);
+        client().write(command()).await.expect("the healthy node accepts the write");
+        let response = client().ask(&RpcRequest::ReadPoint, Duration::from_secs(5)).await;
+        assert_eq!(response.expect("the healthy node responds"), RpcResponse::Done);
         let renews = client();
         renews.renew(Vec::new(), Duration::from_secs(5)).await.expect_err("of the first one");
         assert_eq!(renews.renew(Vec::new(), Duration::from_secs(5)).await.expect("of the next one"), Some(Vec::new()));
         // Without another node, the error gives the cause.
-        let alone = Client::new(vec![kept_out.clone()], Transport::PlainLoopback);
-        let error = alone.write_within(command(), Duration::from_millis(300)).await.expect_err("nobody takes it");
+        let alone = Client::new(vec![quarantined.clone()], Transport::PlainLoopback);
+        let error =
+            alone.write_within(command(), Duration::from_millis(300)).await.expect_err("no node accepts the request");
         assert_eq!(error.code(), "LW0603");
     }
 }

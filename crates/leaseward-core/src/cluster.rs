@@ -81,7 +81,8 @@ impl Cluster {
     /// # Errors
     /// As [`Cluster::connect`], with `LW0420` for a wrong CA and `LW0401` for an invalid token.
     pub async fn connect_tls(addresses: &str, ca_file: impl AsRef<Path>, token: &str) -> Result<Self> {
-        let (tls, token) = (ClientTls::from_ca_file(ca_file.as_ref())?, Secret(token.trim().to_owned()));
+        let tls = ClientTls::from_ca_file(ca_file.as_ref())?;
+        let token = Secret(token.trim().to_owned());
         Self::connect_by(addresses, Connector::Program(tls, Some(token))).await
     }
 

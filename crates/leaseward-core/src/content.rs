@@ -3,15 +3,15 @@
 //! Invariant: for every blob of a committed manifest, a quorum of voters durably holds either the blob or the means to
 //! rebuild it: the log entry with the version's delta, and the base version's blobs. Published content therefore
 //! travels in its log entry or reaches a quorum first. This is checked again before the commit, for every entry point.
-//! With a leasing database, a table takes the place of the quorum: see `home`.
+//! With a leasing database, a table takes the place of the quorum: see `durable_store`.
 
 mod catch_up;
 mod delta_commit;
 mod deltas;
 mod disk_full;
+mod durable_store;
 mod forward;
 mod gc_pins;
-mod home;
 mod in_flight;
 mod lost;
 mod publication;
@@ -44,9 +44,9 @@ use tracing::warn;
 use self::delta_commit::DurableRevision;
 use self::deltas::Deltas;
 use self::disk_full::DiskFullBackoff;
+use self::durable_store::DurableStore;
 use self::forward::Backlogs;
 use self::gc_pins::GcPins;
-use self::home::Home;
 use self::publication::Prepared;
 use self::quorum::OutgoingTransfers;
 use self::recent::ManifestCache;
@@ -57,10 +57,10 @@ use crate::limits::{MADE_LOOK_EACH, MADE_WITHIN, PROMISED_FOR, SENDINGS_AT_ONCE}
 
 pub use self::in_flight::Arrivals;
 pub use self::ready::PreparedVersion;
-pub(crate) use self::ready::make as apply_delta;
+pub(crate) use self::ready::apply_delta;
 
 /// The timeout of a blob request to a peer. A slow disk may have to sync many blobs.
-const PEER_WITHIN: Duration = Duration::from_secs(30);
+const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves the blob requests of peers and clients from this node's store.
 pub(crate) struct LocalBlobs {
@@ -69,22 +69,22 @@ pub(crate) struct LocalBlobs {
     deltas: Arc<Deltas>,
     arrivals: Arrivals,
     published: watch::Receiver<Published>,
-    asked: Arc<Notify>,
+    demand: Arc<Notify>,
 }
 
 impl Blobs for LocalBlobs {
     fn missing<'a>(&'a self, from: Option<BlobSender>, digests: &'a [Digest]) -> BoxedFuture<'a, Vec<Digest>> {
         let (store, digests) = (Arc::clone(&self.store), digests.to_vec());
         // Pin before the lookup, so that a blob that is reported present cannot be collected.
-        self.pins.keep(&digests);
+        self.pins.pin(&digests);
         Box::pin(async move {
-            let (all, giving) = (digests.clone(), self.arrivals.giving(from));
+            let (requested, push) = (digests.clone(), self.arrivals.begin_push(from));
             // Register the push before the lookup too, so that this voter no longer fetches these blobs itself.
-            giving.expect(&all).await;
-            let look = move || store.settle().map(|()| store.missing(&digests));
-            let Ok(Ok(missing)) = spawn_blocking(look).await else { return all };
-            let to_come: DigestSet = missing.iter().copied().collect();
-            giving.expect_no_more(all.iter().filter(|digest| !to_come.contains(digest)));
+            push.expect(&requested).await;
+            let find_missing = move || store.settle().map(|()| store.missing(&digests));
+            let Ok(Ok(missing)) = spawn_blocking(find_missing).await else { return requested };
+            let incoming: DigestSet = missing.iter().copied().collect();
+            push.cancel_expected(requested.iter().filter(|digest| !incoming.contains(digest)));
             missing
         })
     }
@@ -98,7 +98,7 @@ impl Blobs for LocalBlobs {
                     if error.code() != Code::ContentMissing {
                         warn!(%digest, %error, "failed to read a blob");
                     }
-                    self.asked.notify_one();
+                    self.demand.notify_one();
                     None
                 }
                 Err(_) => None,
@@ -108,62 +108,64 @@ impl Blobs for LocalBlobs {
 
     fn put(&self, blobs: Vec<(Digest, Vec<u8>)>) -> BoxedFuture<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
-        self.pins.keep(blobs.iter().map(|(digest, _)| digest));
-        Box::pin(async move { answered(spawn_blocking(move || store.put_many(&blobs)).await) })
+        self.pins.pin(blobs.iter().map(|(digest, _)| digest));
+        Box::pin(async move { blob_result(spawn_blocking(move || store.put_many(&blobs)).await) })
     }
 
     fn frames<'a>(&'a self, digests: &'a [Digest]) -> BoxedFuture<'a, (Frames, Vec<Digest>)> {
         let (store, digests) = (Arc::clone(&self.store), digests.to_vec());
         Box::pin(async move {
-            let all = digests.clone();
-            let read = spawn_blocking(move || read_frames(&store, &digests)).await.unwrap_or((Vec::new(), all));
-            if !read.1.is_empty() {
-                self.asked.notify_one();
+            let requested = digests.clone();
+            let (frames, missing) =
+                spawn_blocking(move || read_frames(&store, &digests)).await.unwrap_or((Vec::new(), requested));
+            if !missing.is_empty() {
+                self.demand.notify_one();
             }
-            read
+            (frames, missing)
         })
     }
 
     fn put_frames(&self, from: Option<BlobSender>, frames: Frames) -> BoxedFuture<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
-        self.pins.keep(frames.iter().map(|(digest, _)| digest));
+        self.pins.pin(frames.iter().map(|(digest, _)| digest));
         Box::pin(async move {
-            let giving = self.arrivals.giving(from);
-            answered(spawn_blocking(move || store.put_checked(&frames)).await).inspect_err(|_| giving.ends())
+            let push = self.arrivals.begin_push(from);
+            blob_result(spawn_blocking(move || store.put_checked(&frames)).await).inspect_err(|_| push.fail())
         })
     }
 
     fn put_delta(&self, from: Option<BlobSender>, delta: SharedBytes) -> BoxedFuture<'_, Result<(), (String, String)>> {
         let store = Arc::clone(&self.store);
         Box::pin(async move {
-            let _giving = self.arrivals.giving(from);
-            let (turn, deltas) = (self.deltas.turn().await, Arc::clone(&self.deltas));
-            let make = move || {
+            let _push = self.arrivals.begin_push(from);
+            let permit = self.deltas.permit().await;
+            let deltas = Arc::clone(&self.deltas);
+            let apply = move || {
                 // The permit moves into the task, which continues even if the request is cancelled.
-                let _turn = turn;
+                let _permit = permit;
                 let opened = Delta::open(delta.as_slice())?;
-                ready::make(&store, delta.as_slice(), opened.next())?;
-                deltas.remember((opened.base(), opened.next()), Some(delta.clone()));
+                apply_delta(&store, delta.as_slice(), opened.next())?;
+                deltas.insert((opened.base(), opened.next()), Some(delta.clone()));
                 Ok(())
             };
-            answered(spawn_blocking(make).await)
+            blob_result(spawn_blocking(apply).await)
         })
     }
 
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> BoxedFuture<'a, Option<SharedBytes>> {
         Box::pin(async move {
-            let found = self.deltas.find(&self.store, self.published.clone(), set, base, next).await;
-            if found.is_none() {
-                self.asked.notify_one();
+            let delta = self.deltas.find(&self.store, self.published.clone(), set, base, next).await;
+            if delta.is_none() {
+                self.demand.notify_one();
             }
-            found
+            delta
         })
     }
 }
 
-/// Returns the first blobs that fit in one response, and the digests of those that are missing.
+/// Returns the first blobs that fit in one response, and the digests of the missing blobs.
 fn read_frames(store: &BlobStore, digests: &[Digest]) -> (Frames, Vec<Digest>) {
-    let (mut frames, mut lacking, mut bytes) = (Vec::new(), Vec::new(), 0);
+    let (mut frames, mut missing, mut bytes) = (Vec::new(), Vec::new(), 0);
     for digest in digests {
         match store.get_frame(*digest) {
             Ok(frame) => {
@@ -177,17 +179,17 @@ fn read_frames(store: &BlobStore, digests: &[Digest]) -> (Frames, Vec<Digest>) {
                 if error.code() != Code::ContentMissing {
                     warn!(%digest, %error, "failed to read a blob");
                 }
-                lacking.push(*digest);
+                missing.push(*digest);
             }
         }
     }
-    (frames, lacking)
+    (frames, missing)
 }
 
-fn answered(
-    done: Result<leaseward_sync::Result<()>, tokio::task::JoinError>,
+fn blob_result(
+    result: Result<leaseward_sync::Result<()>, tokio::task::JoinError>,
 ) -> std::result::Result<(), (String, String)> {
-    match done {
+    match result {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => Err((error.code().to_owned(), error.to_string())),
         Err(error) => Err((Code::CorruptData.into(), error.to_string())),
@@ -208,24 +210,24 @@ enum FetchScope {
 #[derive(Clone)]
 pub struct QuorumContent {
     replica: Replica,
-    home: Home,
+    durable_store: DurableStore,
     store: Arc<BlobStore>,
     pins: Arc<GcPins>,
     /// How long content that no version references is kept.
-    kept_for: Duration,
+    retention: Duration,
     deltas: Arc<Deltas>,
     /// Notified when a request needs content that is not here yet.
-    asked: Arc<Notify>,
+    demand: Arc<Notify>,
     recent: Arc<ManifestCache>,
-    held: Arc<DurableRevision>,
+    durable: Arc<DurableRevision>,
     prepared: Arc<Prepared>,
-    room: Arc<DiskFullBackoff>,
+    disk_full: Arc<DiskFullBackoff>,
     time_limit: Arc<FetchTimeout>,
     backlogs: Arc<Backlogs>,
     outgoing: Arc<OutgoingTransfers>,
     arrivals: Arrivals,
     /// The revision up to which all deltas were applied here, as far as possible, or awaited until a timeout.
-    made_up_to: Arc<AtomicU64>,
+    built_up_to: Arc<AtomicU64>,
     /// The states that are being backed up.
     backups: Arc<Mutex<Vec<Weak<State>>>>,
     /// The manifests that were logged as incomplete on this node, each with the error code.
@@ -238,22 +240,22 @@ impl QuorumContent {
     #[must_use]
     pub fn new(replica: Replica, store: Arc<BlobStore>) -> Self {
         Self {
-            arrivals: Arrivals::new(Arc::clone(&store)).and_log(replica.published()),
-            home: Home::of(&replica),
+            arrivals: Arrivals::new(Arc::clone(&store)).with_state(replica.published()),
+            durable_store: DurableStore::for_replica(&replica),
             replica,
             store,
             pins: Arc::default(),
-            kept_for: PROMISED_FOR,
+            retention: PROMISED_FOR,
             deltas: Arc::default(),
-            asked: Arc::default(),
+            demand: Arc::default(),
             recent: Arc::default(),
-            held: Arc::default(),
+            durable: Arc::default(),
             prepared: Arc::default(),
-            room: Arc::default(),
+            disk_full: Arc::default(),
             time_limit: Arc::default(),
             backlogs: Arc::default(),
             outgoing: Arc::default(),
-            made_up_to: Arc::default(),
+            built_up_to: Arc::default(),
             backups: Arc::default(),
             logged_missing: Arc::default(),
             lost: Arc::default(),
@@ -262,8 +264,8 @@ impl QuorumContent {
 
     /// Sets how long unreferenced content is protected from garbage collection. Default: [`PROMISED_FOR`].
     #[must_use]
-    pub fn keeping(self, kept_for: Duration) -> Self {
-        Self { kept_for, ..self }
+    pub fn keeping(self, retention: Duration) -> Self {
+        Self { retention, ..self }
     }
 
     /// Returns the handler for the blob requests of peers and clients.
@@ -274,7 +276,7 @@ impl QuorumContent {
             deltas: Arc::clone(&self.deltas),
             arrivals: self.arrivals.clone(),
             published: self.replica.published(),
-            asked: Arc::clone(&self.asked),
+            demand: Arc::clone(&self.demand),
         }
     }
 
@@ -296,7 +298,7 @@ impl QuorumContent {
     }
 
     /// Runs `work` on the store, on a blocking thread.
-    async fn with<T: Send + 'static>(
+    async fn with_store<T: Send + 'static>(
         &self,
         work: impl FnOnce(&BlobStore) -> leaseward_sync::Result<T> + Send + 'static,
     ) -> Result<T> {
@@ -308,12 +310,12 @@ impl QuorumContent {
     ///
     /// Runs on a blocking thread, because a writer may hold the store's index while the disk stalls.
     pub async fn lacking(&self, digests: &[Digest]) -> Vec<Digest> {
-        let (pins, wanted) = (Arc::clone(&self.pins), digests.to_vec());
-        let look = move |store: &BlobStore| {
-            pins.keep(&wanted);
-            Ok(store.lacking(&wanted))
+        let (pins, requested) = (Arc::clone(&self.pins), digests.to_vec());
+        let find_missing = move |store: &BlobStore| {
+            pins.pin(&requested);
+            Ok(store.lacking(&requested))
         };
-        self.with(look).await.unwrap_or_else(|_| digests.to_vec())
+        self.with_store(find_missing).await.unwrap_or_else(|_| digests.to_vec())
     }
 
     /// Verifies and stores blobs given in their stored form. They are not yet durable: a crash of this voter loses
@@ -322,8 +324,8 @@ impl QuorumContent {
     /// # Errors
     /// [`Error::Failed`] with the store's code.
     pub async fn keep<B: AsRef<[u8]> + Send + 'static>(&self, frames: Vec<(Digest, B)>) -> Result<()> {
-        self.pins.keep(frames.iter().map(|(digest, _)| digest));
-        self.with(move |store| store.put_loose(&frames)).await
+        self.pins.pin(frames.iter().map(|(digest, _)| digest));
+        self.with_store(move |store| store.put_loose(&frames)).await
     }
 
     /// Returns a verified blob. A missing one is fetched from another node and stored. Waits up to [`MADE_WITHIN`] if
@@ -334,27 +336,27 @@ impl QuorumContent {
     pub async fn get(&self, digest: Digest) -> Result<Vec<u8>> {
         match self.get_now(digest).await {
             Err(error) if error.code() == Code::ContentMissing => {
-                self.made(&[digest]).await;
-                self.with(move |store| store.get(digest)).await
+                self.wait_until_built(&[digest]).await;
+                self.with_store(move |store| store.get(digest)).await
             }
-            done => done,
+            result => result,
         }
     }
 
     /// As [`QuorumContent::get`], but does not wait for a delta to be applied.
     async fn get_now(&self, digest: Digest) -> Result<Vec<u8>> {
-        if let Ok(here) = self.with(move |store| store.get(digest)).await {
-            return Ok(here);
+        if let Ok(bytes) = self.with_store(move |store| store.get(digest)).await {
+            return Ok(bytes);
         }
         // Check after any read error, because the store drops a blob that it finds corrupt.
-        let lacking = self.lacking(&[digest]).await;
-        self.fetch(lacking).await?;
-        self.with(move |store| store.get(digest)).await
+        let missing = self.lacking(&[digest]).await;
+        self.fetch(missing).await?;
+        self.with_store(move |store| store.get(digest)).await
     }
 
     /// Waits until this voter has these blobs, or has applied every delta that is committed so far. Gives up after
     /// [`MADE_WITHIN`].
-    async fn made(&self, wanted: &[Digest]) {
+    async fn wait_until_built(&self, requested: &[Digest]) {
         let until = tokio::time::Instant::now() + MADE_WITHIN;
         let state = Arc::clone(&self.replica.published().borrow().state);
         let versions =
@@ -362,19 +364,20 @@ impl QuorumContent {
         let (manifests, revisions): (Vec<_>, Vec<_>) =
             versions.map(|version| (version.manifest, version.revision.0)).unzip();
         let newest = revisions.into_iter().max().unwrap_or(0);
+
         loop {
             // A manifest alone proves nothing, because it may have been fetched without its chunks.
-            let is_all_made =
-                newest <= self.made_up_to.load(Ordering::Acquire) && self.lacking(&manifests).await.is_empty();
-            if is_all_made || self.lacking(wanted).await.is_empty() {
+            let is_all_built =
+                newest <= self.built_up_to.load(Ordering::Acquire) && self.lacking(&manifests).await.is_empty();
+            if is_all_built || self.lacking(requested).await.is_empty() {
                 return;
             }
             if until <= tokio::time::Instant::now() {
                 // The voter may be busy with a large fetch. Later requests for missing blobs must not all wait for it.
-                self.made_up_to.fetch_max(newest, Ordering::Release);
+                self.built_up_to.fetch_max(newest, Ordering::Release);
                 return;
             }
-            self.asked.notify_one();
+            self.demand.notify_one();
             tokio::time::sleep(MADE_LOOK_EACH).await;
         }
     }
@@ -384,67 +387,73 @@ impl QuorumContent {
     /// # Errors
     /// As [`QuorumContent::get`], and [`Error::Failed`] if the blob is not a valid manifest.
     pub async fn manifest(&self, digest: Digest) -> Result<Arc<EncodedManifest>> {
-        self.manifest_beside(digest, None).await
+        self.manifest_with_base(digest, None).await
     }
 
     /// As [`QuorumContent::manifest`], but faster if most entries equal those of `other`.
-    async fn manifest_beside(
+    async fn manifest_with_base(
         &self,
         digest: Digest,
         other: Option<&Arc<EncodedManifest>>,
     ) -> Result<Arc<EncodedManifest>> {
         match self.manifest_now(digest, other).await {
             Err(error) if error.code() == Code::ContentMissing => {
-                self.made(&[digest]).await;
+                self.wait_until_built(&[digest]).await;
                 self.manifest_now(digest, other).await
             }
-            done => done,
+            result => result,
         }
     }
 
-    /// As [`QuorumContent::manifest_beside`], but does not wait for a delta to be applied.
+    /// As [`QuorumContent::manifest_with_base`], but does not wait for a delta to be applied.
     async fn manifest_now(&self, digest: Digest, other: Option<&Arc<EncodedManifest>>) -> Result<Arc<EncodedManifest>> {
         if let Some(tree) = self.recent.get(digest) {
             return Ok(tree);
         }
-        let (text, recent, other) = (self.get_now(digest).await?, Arc::clone(&self.recent), other.cloned());
+        let text = self.get_now(digest).await?;
+        let recent = Arc::clone(&self.recent);
+        let other = other.cloned();
         // Parsing a large manifest is slow, and would delay the renewals on this thread.
-        self.with(move |_| recent.read(text, digest, other.as_deref())).await
+        self.with_store(move |_| recent.read(text, digest, other.as_deref())).await
     }
 
     /// Fetches blobs in concurrent batches, spread over the other voters. The blobs are stored, but not durable yet.
     /// Returns those that no node supplied.
     async fn fetch(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
-        self.fetch_those(digests, FetchScope::All).await
+        self.fetch_in_scope(digests, FetchScope::All).await
     }
 
-    async fn fetch_those(&self, digests: Vec<Digest>, asked: FetchScope) -> Result<Vec<Digest>> {
+    async fn fetch_in_scope(&self, digests: Vec<Digest>, scope: FetchScope) -> Result<Vec<Digest>> {
         if digests.is_empty() {
             return Ok(digests);
         }
-        self.pins.keep(&digests);
+
+        self.pins.pin(&digests);
         let digests = self.fetch_shared(digests).await?;
-        let (others, rest) = (self.others(), self.other_non_voters());
+        let (others, non_voters) = (self.other_voters(), self.other_non_voters());
+
         let mut running = TaskSet::new();
         let mut waiting: Vec<Vec<Digest>> = digests.chunks(FRAMES_ASKED_MAX / 8).map(<[_]>::to_vec).collect();
         waiting.reverse();
-        let (mut turn, mut lacking) = (0, Vec::new());
+        let (mut rotation, mut missing) = (0, Vec::new());
         loop {
             while running.len() < SENDINGS_AT_ONCE
-                && let Some(some) = waiting.pop()
+                && let Some(batch) = waiting.pop()
             {
+                // Each batch starts at the next voter, to spread the load. Non-voters are tried last.
                 let (content, mut order) = (self.clone(), others.clone());
                 if !order.is_empty() {
-                    order.rotate_left(turn % others.len());
+                    order.rotate_left(rotation % others.len());
                 }
-                turn += 1;
-                order.extend(&rest);
-                running.spawn(async move { content.fetch_some(&order, some, asked).await });
+                rotation += 1;
+                order.extend(&non_voters);
+                running.spawn(async move { content.fetch_batch(&order, batch, scope).await });
             }
+
             match running.join_next().await {
                 // A local read that failed earlier may succeed now.
-                None => return self.with(move |store| Ok(unreadable(store, lacking))).await,
-                Some(Ok(left)) => lacking.extend(left?),
+                None => return self.with_store(move |store| Ok(unreadable(store, missing))).await,
+                Some(Ok(left)) => missing.extend(left?),
                 Some(Err(error)) => {
                     return Err(Error::Failed { code: Code::CorruptData.into(), why: error.to_string() });
                 }
@@ -457,7 +466,7 @@ impl QuorumContent {
         let (mut left, mut fetched) = (digests.as_slice(), DigestSet::default());
         while let Some(frames) = self.shared_frames(&mut left).await {
             fetched.extend(frames.iter().map(|(digest, _)| *digest));
-            self.with(move |store| store.put_checked(&frames)).await?;
+            self.with_store(move |store| store.put_checked(&frames)).await?;
         }
         digests.retain(|digest| !fetched.contains(digest));
         Ok(digests)
@@ -465,54 +474,59 @@ impl QuorumContent {
 
     /// As [`QuorumContent::fetch`], but waits for the blobs that another voter is already pushing.
     async fn fetch_unless_pushed(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
-        let _wanted = self.arrivals.want(&digests);
-        let left = self.fetch_those(digests, FetchScope::NotPushed).await?;
+        let _claim = self.arrivals.claim_planned(&digests);
+        let left = self.fetch_in_scope(digests, FetchScope::NotPushed).await?;
         self.fetch(self.arrivals.wait_for_pushes(left).await).await
     }
 
     /// As [`QuorumContent::fetch`], and waits for deltas to supply the blobs that no other node has.
-    async fn fetch_or_make(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
+    async fn fetch_or_build(&self, digests: Vec<Digest>) -> Result<Vec<Digest>> {
         let missing = self.fetch(digests).await?;
         if missing.is_empty() {
             return Ok(missing);
         }
-        self.made(&missing).await;
+        self.wait_until_built(&missing).await;
         Ok(self.lacking(&missing).await)
     }
 
-    async fn fetch_some(&self, order: &[NodeId], mut left: Vec<Digest>, asked: FetchScope) -> Result<Vec<Digest>> {
+    /// Requests blobs from each node of `order` in turn, and returns the digests that no node supplied.
+    async fn fetch_batch(&self, order: &[NodeId], mut left: Vec<Digest>, scope: FetchScope) -> Result<Vec<Digest>> {
         for id in order {
-            let mut here = left.clone();
-            while !here.is_empty() {
-                let _asked = match asked {
-                    FetchScope::All => self.arrivals.ask(&here),
-                    FetchScope::NotPushed => self.arrivals.request_unless_pushed(&mut here).await,
+            let mut pending = left.clone();
+            while !pending.is_empty() {
+                let _request = match scope {
+                    FetchScope::All => self.arrivals.claim_requested(&pending),
+                    FetchScope::NotPushed => self.arrivals.request_unless_pushed(&mut pending).await,
                 };
-                if here.is_empty() {
+                if pending.is_empty() {
                     break;
                 }
-                let Ok(RpcResponse::Frames { frames, lacking }) = self.request_frames(*id, &here).await else {
+                let Ok(RpcResponse::Frames { frames, lacking }) = self.request_frames(*id, &pending).await else {
                     break;
                 };
-                let wanted: BTreeSet<Digest> = here.iter().copied().collect();
-                let all = frames.len();
-                let frames: Frames = frames.into_iter().filter(|(digest, _)| wanted.contains(digest)).collect();
-                if frames.len() < all {
+
+                let requested: BTreeSet<Digest> = pending.iter().copied().collect();
+                let total = frames.len();
+                let frames: Frames = frames.into_iter().filter(|(digest, _)| requested.contains(digest)).collect();
+                if frames.len() < total {
                     warn!(node = id, "discarded unrequested blobs from a voter");
                 }
                 if frames.is_empty() {
                     break;
                 }
-                let got: BTreeSet<Digest> = frames.iter().map(|(digest, _)| *digest).collect();
-                if let Err(error) = self.with(move |store| store.put_loose(&frames)).await {
+
+                let received: BTreeSet<Digest> = frames.iter().map(|(digest, _)| *digest).collect();
+                if let Err(error) = self.with_store(move |store| store.put_loose(&frames)).await {
                     if error.code() != Code::DigestMismatch {
                         return Err(error);
                     }
                     warn!(node = id, %error, "rejected a corrupt blob from a voter");
                     break;
                 }
-                here.retain(|digest| !got.contains(digest) && !lacking.contains(digest));
-                left.retain(|digest| !got.contains(digest));
+
+                // A blob that this node lacks stays in `left`, for the next node.
+                pending.retain(|digest| !received.contains(digest) && !lacking.contains(digest));
+                left.retain(|digest| !received.contains(digest));
             }
             if left.is_empty() {
                 break;
@@ -528,10 +542,10 @@ impl QuorumContent {
         membership.nodes.keys().copied().filter(|id| *id != self.replica.node() && !voters.contains(id)).collect()
     }
 
-    fn others(&self) -> Vec<NodeId> {
+    fn other_voters(&self) -> Vec<NodeId> {
         let membership = self.replica.status().membership;
-        let me = self.replica.node();
-        let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().filter(|id| *id != me).collect();
+        let own_id = self.replica.node();
+        let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().filter(|id| *id != own_id).collect();
         voters.into_iter().collect()
     }
 }
@@ -546,7 +560,7 @@ async fn with_store<T: Send + 'static>(
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> leaseward_sync::Result<T> + Send + 'static) -> Result<T> {
     match spawn_blocking(work).await {
-        Ok(done) => done.map_err(failed),
+        Ok(result) => result.map_err(failed),
         Err(error) => Err(Error::Failed { code: Code::CorruptData.into(), why: error.to_string() }),
     }
 }
@@ -557,8 +571,8 @@ fn unreadable(store: &BlobStore, mut digests: Vec<Digest>) -> Vec<Digest> {
     digests
 }
 
-fn missing_everywhere(missing: &[Digest], all: usize, first: Digest) -> Error {
-    let why = format!("{} of {all} blobs were not found on any reachable voter, first: {first}", missing.len());
+fn missing_everywhere(missing: &[Digest], total: usize, first: Digest) -> Error {
+    let why = format!("{} of {total} blobs were not found on any reachable voter, first: {first}", missing.len());
     Error::Failed { code: Code::ContentMissing.into(), why }
 }
 

@@ -32,10 +32,10 @@ use crate::limits::{
 };
 
 /// The timeout of a blob request, after which another voter is tried.
-const BLOBS_WITHIN: Duration = Duration::from_secs(20);
+const BLOBS_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// If a voter's process is dead, its machine refuses a connection within this time.
-const DEAD_WITHIN: Duration = Duration::from_millis(250);
+const REFUSAL_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The content of a voter in this process, which needs no transfer.
 pub(crate) trait LocalVoter: Send + Sync + 'static {
@@ -45,21 +45,21 @@ pub(crate) trait LocalVoter: Send + Sync + 'static {
     fn committed(&self, set: &SetName, base: Digest, next: Digest) -> Option<SharedBytes>;
 
     /// Returns whether one of these blobs is in transit to the voter.
-    fn brings(&self, digests: &[Digest]) -> bool;
+    fn is_receiving(&self, digests: &[Digest]) -> bool;
 
-    /// Waits while the voter receives these blobs, or may be about to request them. Calls `came` with those that
+    /// Waits while the voter receives these blobs, or may be about to request them. Calls `on_arrival` with those that
     /// arrive. Cancel safe.
-    fn watch<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a>;
+    fn watch<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a>;
 }
 
 /// The voters that an agent knows.
-pub(crate) struct FromVoters {
+pub(crate) struct VoterSource {
     client: Client,
     /// Returns the voter of this process, while one runs.
-    here: Box<dyn Fn() -> Option<Box<dyn LocalVoter>> + Send + Sync>,
+    local: Box<dyn Fn() -> Option<Box<dyn LocalVoter>> + Send + Sync>,
     voters: Mutex<BTreeMap<String, Arc<Voter>>>,
-    /// [`BLOBS_WITHIN`], except in tests.
-    blobs_within: Duration,
+    /// [`BLOBS_TIMEOUT`], except in tests.
+    blobs_timeout: Duration,
     /// Shifts the start of the round-robin.
     offset: usize,
 }
@@ -69,60 +69,70 @@ struct Voter {
     address: String,
     client: Client,
     /// Whether the voter is on this machine.
-    is_here: bool,
+    is_local: bool,
     /// Set while the voter is unresponsive: when to probe it next.
-    silent: Mutex<Option<Instant>>,
+    next_probe: Mutex<Option<Instant>>,
     /// The voter returned wrong content, and is tried last until this time.
-    refused: Mutex<Option<Instant>>,
+    refused_until: Mutex<Option<Instant>>,
     /// The voter counts as slow until this time.
-    slow: Mutex<Option<Instant>>,
+    slow_until: Mutex<Option<Instant>>,
     /// Whether the connection broke during the last request.
-    is_gone: AtomicBool,
+    is_disconnected: AtomicBool,
 }
 
 impl Voter {
-    /// Sends a request, and records whether the voter is unresponsive or slow. Gives up after `within`, unless bytes
+    /// Sends a request, and records whether the voter is unresponsive or slow. Gives up after `timeout`, unless bytes
     /// are arriving and none of the voters in `next` may be faster.
-    async fn ask(&self, ask: &RpcRequest, within: Duration, next: &[Arc<Self>]) -> Result<RpcResponse, CallError> {
+    async fn request(
+        &self,
+        request: &RpcRequest,
+        timeout: Duration,
+        next: &[Arc<Self>],
+    ) -> Result<RpcResponse, CallError> {
         // Progress is checked twice, so that all voters behind a slow link are marked slow before the first is
         // abandoned.
-        let (began, each, mut is_first) = (Instant::now(), within / 2, true);
-        let goes_on = |bytes: u64| {
-            let flows = bytes as f64 >= FLOWING_BYTES_MIN as f64 * each.as_secs_f64();
-            if flows {
-                *self.slowness() = Some(Instant::now() + SLOW_FOR);
+        let (began, check_interval, mut is_first) = (Instant::now(), timeout / 2, true);
+        let should_continue = |bytes: u64| {
+            let is_progressing = bytes as f64 >= FLOWING_BYTES_MIN as f64 * check_interval.as_secs_f64();
+            if is_progressing {
+                *self.slow_until() = Some(Instant::now() + SLOW_FOR);
             }
-            std::mem::take(&mut is_first) || flows && !next.iter().any(|other| other.may_be_quick())
+            std::mem::take(&mut is_first) || is_progressing && !next.iter().any(|other| other.may_be_fast())
         };
-        let answer =
-            self.client.request_while_responsive(ask, FLOWING_WITHIN, each, goes_on).await.map(|(answer, _)| answer);
-        self.is_gone.store(matches!(answer, Err(CallError::Broken(_))), Ordering::Relaxed);
-        match &answer {
-            Ok(_) => *self.silence() = None,
-            Err(CallError::Silent) => self.fell_silent(),
+
+        let response = self
+            .client
+            .request_while_responsive(request, FLOWING_WITHIN, check_interval, should_continue)
+            .await
+            .map(|(response, _)| response);
+
+        self.is_disconnected.store(matches!(response, Err(CallError::Broken(_))), Ordering::Relaxed);
+        match &response {
+            Ok(_) => *self.next_probe() = None,
+            Err(CallError::Silent) => self.mark_unresponsive(),
             // A connection that takes this long to fail means that packets are being lost.
-            Err(CallError::Broken(_)) if began.elapsed() > DEAD_WITHIN => self.fell_silent(),
+            Err(CallError::Broken(_)) if began.elapsed() > REFUSAL_DELAY_MAX => self.mark_unresponsive(),
             // A dead voter fails at once, and a slow one does respond, so neither counts as unresponsive.
             Err(_) => {}
         }
-        answer
+        response
     }
 
-    fn fell_silent(&self) {
-        if self.silence().replace(Instant::now() + SILENT_LOOK_EACH).is_none() {
+    fn mark_unresponsive(&self) {
+        if self.next_probe().replace(Instant::now() + SILENT_LOOK_EACH).is_none() {
             info!(voter = self.address, "voter is not responding; preferring other voters");
         }
     }
 
     /// Returns whether the voter failed to respond to its last request. Such a voter is probed in the background.
-    fn is_silent(self: &Arc<Self>) -> bool {
-        let mut silent = self.silence();
-        let Some(look_at) = silent.as_mut() else { return false };
-        if *look_at <= Instant::now() {
-            *look_at = Instant::now() + SILENT_LOOK_EACH;
+    fn is_unresponsive(self: &Arc<Self>) -> bool {
+        let mut unresponsive = self.next_probe();
+        let Some(probe_at) = unresponsive.as_mut() else { return false };
+        if *probe_at <= Instant::now() {
+            *probe_at = Instant::now() + SILENT_LOOK_EACH;
             let voter = Arc::clone(self);
             spawn(async move {
-                match voter.ask(&RpcRequest::Ping, ATTEMPT, &[]).await {
+                match voter.request(&RpcRequest::Ping, ATTEMPT, &[]).await {
                     Ok(_) => info!(voter = voter.address, "voter is responding again"),
                     Err(error) => debug!(voter = voter.address, %error, "voter is still not responding"),
                 }
@@ -132,46 +142,49 @@ impl Voter {
     }
 
     fn refuse(&self, why: &str) {
-        if self.refusal().replace(Instant::now() + REFUSED_FOR).is_none() {
+        if self.refused_until().replace(Instant::now() + REFUSED_FOR).is_none() {
             warn!(voter = self.address, why, "voter returned wrong content; preferring other voters");
         }
     }
 
     /// Returns whether the voter has recently returned wrong content.
     fn is_refused(&self) -> bool {
-        self.refusal().take_if(|until| *until <= Instant::now());
-        self.refusal().is_some()
+        self.refused_until().take_if(|until| *until <= Instant::now());
+        self.refused_until().is_some()
     }
 
-    fn may_be_quick(&self) -> bool {
-        !(self.is_slow() || self.is_refused() || self.silence().is_some() || self.is_gone.load(Ordering::Relaxed))
+    fn may_be_fast(&self) -> bool {
+        !(self.is_slow()
+            || self.is_refused()
+            || self.next_probe().is_some()
+            || self.is_disconnected.load(Ordering::Relaxed))
     }
 
     fn is_slow(&self) -> bool {
-        self.slowness().is_some_and(|until| until > Instant::now())
+        self.slow_until().is_some_and(|until| until > Instant::now())
     }
 
-    fn slowness(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
-        self.slow.lock().unwrap_or_else(PoisonError::into_inner)
+    fn slow_until(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
+        self.slow_until.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn refusal(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
+    fn refused_until(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
+        self.refused_until.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn silence(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
-        self.silent.lock().unwrap_or_else(PoisonError::into_inner)
+    fn next_probe(&self) -> std::sync::MutexGuard<'_, Option<Instant>> {
+        self.next_probe.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl FromVoters {
+impl VoterSource {
     /// Returns the voters that `client` knows, now and later.
-    pub(crate) fn of(client: &Client) -> Self {
+    pub(crate) fn new(client: &Client) -> Self {
         Self {
             client: client.clone(),
-            here: Box::new(|| None),
+            local: Box::new(|| None),
             voters: Mutex::default(),
-            blobs_within: BLOBS_WITHIN,
+            blobs_timeout: BLOBS_TIMEOUT,
             offset: 0,
         }
     }
@@ -182,40 +195,41 @@ impl FromVoters {
     }
 
     /// Adds a voter in this process as a source.
-    pub(crate) fn beside<V: LocalVoter>(self, here: impl Fn() -> Option<V> + Send + Sync + 'static) -> Self {
-        Self { here: Box::new(move || here().map(|here| Box::new(here) as _)), ..self }
+    pub(crate) fn with_local_voter<V: LocalVoter>(self, local: impl Fn() -> Option<V> + Send + Sync + 'static) -> Self {
+        Self { local: Box::new(move || local().map(|local| Box::new(local) as _)), ..self }
     }
 
     /// Returns the voters in order of preference: those on this machine, the other healthy ones, slow ones,
-    /// unresponsive ones, and those that returned wrong content. `turn` rotates each group.
-    fn voters(&self, turn: usize) -> Vec<Arc<Voter>> {
+    /// unresponsive ones, and those that returned wrong content. `rotation` rotates each group.
+    fn voters(&self, rotation: usize) -> Vec<Arc<Voter>> {
         let mut voters = self.voters.lock().unwrap_or_else(PoisonError::into_inner);
         for address in self.client.addresses() {
             voters.entry(address).or_insert_with_key(|address| {
-                let (address, client) = (address.clone(), self.client.of_one(address));
+                let (address, client) = (address.clone(), self.client.for_address(address));
                 Arc::new(Voter {
-                    is_here: last_known(&address).is_some_and(|known| is_here(&known.to_string())),
+                    is_local: last_known(&address).is_some_and(|resolved| is_here(&resolved.to_string())),
                     address,
                     client,
-                    silent: Mutex::default(),
-                    refused: Mutex::default(),
-                    slow: Mutex::default(),
-                    is_gone: AtomicBool::default(),
+                    next_probe: Mutex::default(),
+                    refused_until: Mutex::default(),
+                    slow_until: Mutex::default(),
+                    is_disconnected: AtomicBool::default(),
                 })
             });
         }
+
         let (refused, good): (Vec<_>, Vec<_>) = voters.values().cloned().partition(|voter| voter.is_refused());
-        let (silent, heard): (Vec<_>, Vec<_>) = good.into_iter().partition(Voter::is_silent);
-        let (slow, quick): (Vec<_>, Vec<_>) = heard.into_iter().partition(|voter| voter.is_slow());
-        let (here, there): (Vec<_>, Vec<_>) = quick.into_iter().partition(|voter| voter.is_here);
-        let in_turn = |mut some: Vec<Arc<Voter>>| {
-            if !some.is_empty() {
-                let first = turn.wrapping_add(self.offset) % some.len();
-                some.rotate_left(first);
+        let (unresponsive, responsive): (Vec<_>, Vec<_>) = good.into_iter().partition(Voter::is_unresponsive);
+        let (slow, fast): (Vec<_>, Vec<_>) = responsive.into_iter().partition(|voter| voter.is_slow());
+        let (local, remote): (Vec<_>, Vec<_>) = fast.into_iter().partition(|voter| voter.is_local);
+        let rotate = |mut group: Vec<Arc<Voter>>| {
+            if !group.is_empty() {
+                let first = rotation.wrapping_add(self.offset) % group.len();
+                group.rotate_left(first);
             }
-            some
+            group
         };
-        [here, there, slow, silent, refused].map(in_turn).concat()
+        [local, remote, slow, unresponsive, refused].map(rotate).concat()
     }
 }
 
@@ -223,31 +237,31 @@ impl FromVoters {
 enum FetchOutcome {
     Blobs(Vec<(Digest, Blob)>),
     /// The voter lacks the blobs, which is legitimate.
-    Lacks(String),
+    Missing(String),
     /// The voter returned something other than what was requested.
     Wrong(&'static str),
 }
 
-fn wanted(digests: &[Digest], answer: RpcResponse) -> FetchOutcome {
-    let wanted: BTreeSet<Digest> = digests.iter().copied().collect();
-    match answer {
+fn classify_response(digests: &[Digest], response: RpcResponse) -> FetchOutcome {
+    let requested: BTreeSet<Digest> = digests.iter().copied().collect();
+    match response {
         RpcResponse::Frames { frames, lacking } => {
-            let given = frames.into_iter().filter(|(digest, _)| wanted.contains(digest));
-            let given: Vec<_> = given.map(|(digest, frame)| (digest, Blob::Frame(frame))).collect();
-            match given.is_empty() {
-                false => FetchOutcome::Blobs(given),
-                true if lacking.iter().any(|digest| wanted.contains(digest)) => {
-                    FetchOutcome::Lacks("blob not found".to_owned())
+            let blobs = frames.into_iter().filter(|(digest, _)| requested.contains(digest));
+            let blobs: Vec<_> = blobs.map(|(digest, frame)| (digest, Blob::Frame(frame))).collect();
+            match blobs.is_empty() {
+                false => FetchOutcome::Blobs(blobs),
+                true if lacking.iter().any(|digest| requested.contains(digest)) => {
+                    FetchOutcome::Missing("blob not found".to_owned())
                 }
                 true => FetchOutcome::Wrong("returned none of the requested blobs"),
             }
         }
-        RpcResponse::Failed { code, why } => FetchOutcome::Lacks(format!("{code}: {why}")),
+        RpcResponse::Failed { code, why } => FetchOutcome::Missing(format!("{code}: {why}")),
         _ => FetchOutcome::Wrong("unexpected response"),
     }
 }
 
-impl Source for FromVoters {
+impl Source for VoterSource {
     fn fetch(&self, digest: Digest) -> Fetching<'_> {
         Box::pin(async move {
             let digests = [digest];
@@ -259,17 +273,17 @@ impl Source for FromVoters {
         })
     }
 
-    fn fetch_many<'a>(&'a self, digests: &'a [Digest], turn: usize) -> FetchingMany<'a> {
+    fn fetch_many<'a>(&'a self, digests: &'a [Digest], rotation: usize) -> FetchingMany<'a> {
         Box::pin(async move {
-            let (mut failures, mut answers) = (BTreeMap::new(), 0);
-            let (voters, ask) = (self.voters(turn), RpcRequest::GetFrames(digests.to_vec()));
+            let (mut failures, mut responses) = (BTreeMap::new(), 0);
+            let (voters, request) = (self.voters(rotation), RpcRequest::GetFrames(digests.to_vec()));
             for (at, voter) in voters.iter().enumerate() {
-                let why = match voter.ask(&ask, self.blobs_within, &voters[at + 1..]).await {
-                    Ok(answer) => {
-                        answers += 1;
-                        match wanted(digests, answer) {
+                let why = match voter.request(&request, self.blobs_timeout, &voters[at + 1..]).await {
+                    Ok(response) => {
+                        responses += 1;
+                        match classify_response(digests, response) {
                             FetchOutcome::Blobs(given) => return Ok(GivenBy { who: voter.address.clone(), given }),
-                            FetchOutcome::Lacks(why) => why,
+                            FetchOutcome::Missing(why) => why,
                             FetchOutcome::Wrong(why) => {
                                 voter.refuse(why);
                                 why.to_owned()
@@ -280,8 +294,9 @@ impl Source for FromVoters {
                 };
                 failures.insert(voter.address.clone(), why);
             }
+
             let digest = digests.first().copied().unwrap_or(Digest([0; 32]));
-            let is_answered = answers * 2 > failures.len();
+            let is_answered = responses * 2 > failures.len();
             let failures: Vec<String> = failures.iter().map(|(voter, why)| format!("{voter}: {why}")).collect();
             let why = if failures.is_empty() { "no voter is known".to_owned() } else { failures.join("; ") };
             Err(FetchError { digest, why, is_answered })
@@ -289,46 +304,46 @@ impl Source for FromVoters {
     }
 
     fn is_here(&self, digest: Digest) -> bool {
-        (self.here)().is_some_and(|here| here.store().lacking(&[digest]).is_empty())
+        (self.local)().is_some_and(|local| local.store().lacking(&[digest]).is_empty())
     }
 
-    fn wait_here<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
+    fn wait_here<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
         Box::pin(async move {
-            if let Some(here) = (self.here)() {
-                here.watch(digests, came).await;
+            if let Some(local) = (self.local)() {
+                local.watch(digests, on_arrival).await;
             }
         })
     }
 
     fn read_here(&self, digest: Digest) -> Option<Blob> {
-        let read = (self.here)()?.store().get_stored(digest);
+        let read = (self.local)()?.store().get_stored(digest);
         // The blob may have been collected since, or be corrupt. Other voters are tried then.
         let frame =
             read.inspect_err(|error| debug!(%digest, %error, "failed to read a blob from the local voter")).ok()?;
         Some(Blob::Frame(frame.into()))
     }
 
-    fn refuse(&self, who: &str, why: &str) {
-        let voter = self.voters.lock().unwrap_or_else(PoisonError::into_inner).get(who).cloned();
+    fn refuse(&self, address: &str, reason: &str) {
+        let voter = self.voters.lock().unwrap_or_else(PoisonError::into_inner).get(address).cloned();
         if let Some(voter) = voter {
-            voter.refuse(why);
+            voter.refuse(reason);
         }
     }
 
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> FetchingDelta<'a> {
         Box::pin(async move {
-            if let Some(given) = (self.here)().and_then(|here| here.committed(set, base, next)) {
+            if let Some(given) = (self.local)().and_then(|local| local.committed(set, base, next)) {
                 return Some(GivenBy { who: "this machine's voter".to_owned(), given });
             }
-            if let Some(here) = (self.here)().filter(|here| here.brings(&[next])) {
-                here.watch(vec![next], &|_| ()).await;
+            if let Some(local) = (self.local)().filter(|local| local.is_receiving(&[next])) {
+                local.watch(vec![next], &|_| ()).await;
             }
             let mut may_lag = base != leaseward_sync::empty_tree();
-            let (voters, ask) = (self.voters(0), RpcRequest::Delta { set: set.clone(), base, next });
+            let (voters, request) = (self.voters(0), RpcRequest::Delta { set: set.clone(), base, next });
             for (at, voter) in voters.iter().enumerate() {
-                match voter.ask(&ask, DELTA_WITHIN, &voters[at + 1..]).await {
+                match voter.request(&request, DELTA_WITHIN, &voters[at + 1..]).await {
                     // The local voter was offline together with this member, so it may lack the version too.
-                    Ok(RpcResponse::Delta(None)) if voter.is_here && may_lag => may_lag = false,
+                    Ok(RpcResponse::Delta(None)) if voter.is_local && may_lag => may_lag = false,
                     Ok(RpcResponse::Delta(delta)) => {
                         return delta.map(|given| GivenBy { who: voter.address.clone(), given });
                     }
@@ -355,15 +370,15 @@ mod tests {
     use super::*;
 
     /// A voter that has every blob.
-    struct Rich;
+    struct CompleteVoter;
 
-    impl Serve for Rich {
+    impl Serve for CompleteVoter {
         fn welcome(&self, _: &Hello) -> Welcome {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-            let RpcRequest::GetFrames(digests) = ask else { return RpcResponse::Done };
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+            let RpcRequest::GetFrames(digests) = request else { return RpcResponse::Done };
             let frames = digests.into_iter().map(|digest| (digest, vec![1].into())).collect();
             RpcResponse::Frames { frames, lacking: Vec::new() }
         }
@@ -378,31 +393,31 @@ mod tests {
     #[tokio::test]
     async fn dead_voter_costs_one_request_and_not_its_timeout() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let living = listener.local_addr().unwrap().to_string();
-        let serving = tokio::spawn(listener::run(listener, Arc::new(Rich)));
-        let gone = leaseward_test_support::ports::free_address().to_string();
-        let source = FromVoters::of(&Client::new(vec![gone, living], Transport::PlainLoopback));
+        let alive = listener.local_addr().unwrap().to_string();
+        let serving = tokio::spawn(listener::run(listener, Arc::new(CompleteVoter)));
+        let dead = leaseward_test_support::ports::free_address().to_string();
+        let source = VoterSource::new(&Client::new(vec![dead, alive], Transport::PlainLoopback));
         let began = Instant::now();
         // Each of the voters is tried first once.
-        for turn in [0, 1] {
-            assert_eq!(source.fetch_many(&[Digest([7; 32])], turn).await.unwrap().given.len(), 1);
+        for rotation in [0, 1] {
+            assert_eq!(source.fetch_many(&[Digest([7; 32])], rotation).await.unwrap().given.len(), 1);
         }
         let after = began.elapsed();
         serving.abort();
-        assert!(after < BLOBS_WITHIN / 4, "it took {after:?}");
+        assert!(after < BLOBS_TIMEOUT / 4, "it took {after:?}");
     }
 
     /// A voter that accepts requests, but responds only once the test allows it.
-    struct Mute(tokio::sync::watch::Receiver<bool>);
+    struct UnresponsiveVoter(tokio::sync::watch::Receiver<bool>);
 
-    impl Serve for Mute {
+    impl Serve for UnresponsiveVoter {
         fn welcome(&self, _: &Hello) -> Welcome {
             Welcome::Welcome { cluster: 1, node: 2, instance: 2 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-            self.0.clone().wait_for(|speaks| *speaks).await.expect("the test lives");
-            Arc::new(Rich).answer(Arc::new(hello()), ask).await
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+            self.0.clone().wait_for(|resumed| *resumed).await.expect("the test holds the sender");
+            Arc::new(CompleteVoter).answer(Arc::new(hello()), request).await
         }
 
         fn hears(&self, _: &Hello) -> bool {
@@ -420,52 +435,52 @@ mod tests {
 
     #[tokio::test]
     async fn unresponsive_voter_costs_a_second_once_and_is_used_again_when_it_responds() {
-        let (speak, speaks) = tokio::sync::watch::channel(false);
-        let mute = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let rich = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addresses = [&mute, &rich].map(|listener| listener.local_addr().unwrap().to_string());
+        let (resume, resumed) = tokio::sync::watch::channel(false);
+        let stalled = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let healthy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addresses = [&stalled, &healthy].map(|listener| listener.local_addr().unwrap().to_string());
         let serving = [
-            tokio::spawn(listener::run(mute, Arc::new(Mute(speaks)))),
-            tokio::spawn(listener::run(rich, Arc::new(Rich))),
+            tokio::spawn(listener::run(stalled, Arc::new(UnresponsiveVoter(resumed)))),
+            tokio::spawn(listener::run(healthy, Arc::new(CompleteVoter))),
         ];
-        let source = FromVoters::of(&Client::new(addresses.to_vec(), Transport::PlainLoopback));
-        let silent = |source: &FromVoters| source.voters(0).last().map(|voter| voter.silence().is_some());
+        let source = VoterSource::new(&Client::new(addresses.to_vec(), Transport::PlainLoopback));
+        let unresponsive = |source: &VoterSource| source.voters(0).last().map(|voter| voter.next_probe().is_some());
         let mut took = Vec::new();
         // Each voter is tried first several times.
-        for turn in 0..6 {
+        for rotation in 0..6 {
             let began = Instant::now();
-            assert_eq!(source.fetch_many(&[Digest([7; 32])], turn).await.unwrap().given.len(), 1);
+            assert_eq!(source.fetch_many(&[Digest([7; 32])], rotation).await.unwrap().given.len(), 1);
             took.push(began.elapsed());
         }
         let slow = took.iter().filter(|took| **took > Duration::from_millis(500)).count();
-        assert!(slow == 1 && took.iter().all(|took| *took < BLOBS_WITHIN / 4), "{took:?}");
-        assert_eq!(silent(&source), Some(true));
-        speak.send_replace(true);
-        let heard = async {
+        assert!(slow == 1 && took.iter().all(|took| *took < BLOBS_TIMEOUT / 4), "{took:?}");
+        assert_eq!(unresponsive(&source), Some(true));
+        resume.send_replace(true);
+        let responsive = async {
             // Only a member's fetches trigger the probes of an unresponsive voter.
-            while silent(&source) == Some(true) {
+            while unresponsive(&source) == Some(true) {
                 source.fetch_many(&[Digest([7; 32])], 0).await.unwrap();
                 tokio::task::yield_now().await;
             }
         };
-        tokio::time::timeout(SILENT_LOOK_EACH * 5, heard).await.expect("it is listened for");
+        tokio::time::timeout(SILENT_LOOK_EACH * 5, responsive).await.expect("the voter is probed again");
         serving.iter().for_each(tokio::task::JoinHandle::abort);
     }
 
-    /// Bytes of each blob of a [`Large`] voter.
+    /// Bytes of each blob of a [`LargeBlobVoter`] voter.
     const LARGE_BYTES: usize = 64 << 10;
 
     /// A voter that has every blob, and counts those that it has served.
     #[derive(Default)]
-    struct Large(AtomicUsize);
+    struct LargeBlobVoter(AtomicUsize);
 
-    impl Serve for Large {
+    impl Serve for LargeBlobVoter {
         fn welcome(&self, hello: &Hello) -> Welcome {
-            Rich.welcome(hello)
+            CompleteVoter.welcome(hello)
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-            let RpcRequest::GetFrames(digests) = ask else { return RpcResponse::Done };
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+            let RpcRequest::GetFrames(digests) = request else { return RpcResponse::Done };
             self.0.fetch_add(1, Ordering::Relaxed);
             RpcResponse::Frames { frames: vec![(digests[0], vec![1; LARGE_BYTES].into())], lacking: Vec::new() }
         }
@@ -478,41 +493,41 @@ mod tests {
     }
 
     /// Returns a source whose voters are behind links with these delays per blob. Each request has a 1 s timeout.
-    async fn behind_links(voter: &Arc<Large>, links: &[Duration]) -> FromVoters {
+    async fn behind_links(voter: &Arc<LargeBlobVoter>, links: &[Duration]) -> VoterSource {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, mut addresses) = (listener.local_addr().unwrap(), Vec::new());
         tokio::spawn(listener::run(listener, Arc::clone(voter)));
-        for &takes in links {
+        for &delay in links {
             let link = TcpListener::bind("127.0.0.1:0").await.unwrap();
             addresses.push(link.local_addr().unwrap().to_string());
             tokio::spawn(async move {
-                while let Ok((near, _)) = link.accept().await {
-                    let (mut asked, mut writer) = near.into_split();
-                    let (mut says, mut hears) = TcpStream::connect(address).await.unwrap().into_split();
-                    tokio::spawn(async move { tokio::io::copy(&mut asked, &mut hears).await });
+                while let Ok((client, _)) = link.accept().await {
+                    let (mut from_client, mut writer) = client.into_split();
+                    let (mut from_voter, mut to_voter) = TcpStream::connect(address).await.unwrap().into_split();
+                    tokio::spawn(async move { tokio::io::copy(&mut from_client, &mut to_voter).await });
                     tokio::spawn(async move {
-                        let mut some = [0; LARGE_BYTES / 64];
-                        while let Ok(count @ 1..) = says.read(&mut some).await
-                            && writer.write_all(&some[..count]).await.is_ok()
+                        let mut buffer = [0; LARGE_BYTES / 64];
+                        while let Ok(count @ 1..) = from_voter.read(&mut buffer).await
+                            && writer.write_all(&buffer[..count]).await.is_ok()
                         {
                             // Even a zero sleep would take a timer tick.
-                            if !takes.is_zero() {
-                                tokio::time::sleep(takes / 64).await;
+                            if !delay.is_zero() {
+                                tokio::time::sleep(delay / 64).await;
                             }
                         }
                     });
                 }
             });
         }
-        let source = FromVoters::of(&Client::new(addresses, Transport::PlainLoopback));
-        FromVoters { blobs_within: Duration::from_secs(1), ..source }
+        let source = VoterSource::new(&Client::new(addresses, Transport::PlainLoopback));
+        VoterSource { blobs_timeout: Duration::from_secs(1), ..source }
     }
 
     #[tokio::test]
-    async fn on_a_link_that_is_slow_to_every_voter_no_answer_is_thrown_away() {
+    async fn slow_local_link_discards_no_response() {
         let voter = Arc::default();
         let source = behind_links(&voter, &[Duration::from_secs(2); 3]).await;
-        let fetch = |turn| source.fetch_many(&[Digest([7; 32])], turn);
+        let fetch = |rotation| source.fetch_many(&[Digest([7; 32])], rotation);
         let (one, two, three) = tokio::join!(fetch(0), fetch(1), fetch(2));
         assert_eq!([one, two, three, fetch(0).await].map(Result::err), [None, None, None, None]);
         assert_eq!(voter.0.load(Ordering::Relaxed), 4);
@@ -522,18 +537,18 @@ mod tests {
     async fn slow_voter_is_abandoned_for_a_fast_one_and_then_tried_later() {
         let voter = Arc::default();
         let source = behind_links(&voter, &[Duration::from_secs(8), Duration::ZERO]).await;
-        let quick = source.client.addresses()[1].clone();
-        let slow_first = usize::from(source.voters(0)[0].address == quick);
-        for turn in slow_first..slow_first + 3 {
-            assert_eq!(source.fetch_many(&[Digest([7; 32])], turn).await.unwrap().who, quick);
+        let fast = source.client.addresses()[1].clone();
+        let slow_first = usize::from(source.voters(0)[0].address == fast);
+        for rotation in slow_first..slow_first + 3 {
+            assert_eq!(source.fetch_many(&[Digest([7; 32])], rotation).await.unwrap().who, fast);
         }
-        assert_eq!(voter.0.load(Ordering::Relaxed), 4, "one in vain");
+        assert_eq!(voter.0.load(Ordering::Relaxed), 4, "one request was abandoned");
     }
 
     /// A voter that returns unrequested blobs.
-    struct Liar;
+    struct FaultyVoter;
 
-    impl Serve for Liar {
+    impl Serve for FaultyVoter {
         fn welcome(&self, _: &Hello) -> Welcome {
             Welcome::Welcome { cluster: 1, node: 3, instance: 3 }
         }
@@ -551,33 +566,36 @@ mod tests {
 
     #[tokio::test]
     async fn voter_that_returns_unrequested_blobs_is_skipped_and_tried_last_for_a_while() {
-        let liar = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let rich = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let [lying, honest] = [&liar, &rich].map(|listener| listener.local_addr().unwrap().to_string());
-        let serving =
-            [tokio::spawn(listener::run(liar, Arc::new(Liar))), tokio::spawn(listener::run(rich, Arc::new(Rich)))];
-        let wanted = [Digest([7; 32])];
+        let faulty = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let healthy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let [faulty_address, healthy_address] =
+            [&faulty, &healthy].map(|listener| listener.local_addr().unwrap().to_string());
+        let serving = [
+            tokio::spawn(listener::run(faulty, Arc::new(FaultyVoter))),
+            tokio::spawn(listener::run(healthy, Arc::new(CompleteVoter))),
+        ];
+        let requested = [Digest([7; 32])];
         let source = |all: &[&String]| {
             let addresses = all.iter().map(|address| (*address).clone()).collect();
-            FromVoters::of(&Client::new(addresses, Transport::PlainLoopback))
+            VoterSource::new(&Client::new(addresses, Transport::PlainLoopback))
         };
-        let both = source(&[&lying, &honest]);
-        for turn in [0, 1] {
-            let came = both.fetch_many(&wanted, turn).await.unwrap();
-            assert_eq!((came.who, came.given[0].0), (honest.clone(), wanted[0]));
+        let both = source(&[&faulty_address, &healthy_address]);
+        for rotation in [0, 1] {
+            let fetched = both.fetch_many(&requested, rotation).await.unwrap();
+            assert_eq!((fetched.who, fetched.given[0].0), (healthy_address.clone(), requested[0]));
         }
-        let order = |source: &FromVoters, turn| -> Vec<String> {
-            source.voters(turn).iter().map(|voter| voter.address.clone()).collect()
+        let order = |source: &VoterSource, rotation| -> Vec<String> {
+            source.voters(rotation).iter().map(|voter| voter.address.clone()).collect()
         };
-        for turn in 0..3 {
-            assert_eq!(order(&both, turn), [honest.clone(), lying.clone()]);
+        for rotation in 0..3 {
+            assert_eq!(order(&both, rotation), [healthy_address.clone(), faulty_address.clone()]);
         }
-        let alone = source(&[&lying]);
-        let error = alone.fetch_many(&wanted, 0).await.unwrap_err();
-        assert!(error.why.contains(&lying) && error.why.contains("none of the requested blobs"), "{error}");
+        let alone = source(&[&faulty_address]);
+        let error = alone.fetch_many(&requested, 0).await.unwrap_err();
+        assert!(error.why.contains(&faulty_address) && error.why.contains("none of the requested blobs"), "{error}");
         serving.iter().for_each(tokio::task::JoinHandle::abort);
         // The caller detects wrong bytes when it verifies them. No voter stays at the end of the list for ever.
-        both.refuse(&honest, "its content has another name");
+        both.refuse(&healthy_address, "its content has another name");
         assert!(both.voters(0).iter().all(|voter| voter.is_refused()));
         tokio::time::pause();
         tokio::time::advance(REFUSED_FOR).await;

@@ -54,7 +54,7 @@ const SHIM: &str = "--leaseward-shim";
 const RENDERER: &str = "--leaseward-render";
 
 /// How often an agent reads its node's certificate and port.
-const FOLLOW_NODE_EACH: Duration = Duration::from_millis(500);
+const FOLLOW_NODE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Whether this executable acts as a helper. Otherwise, starting one would run the host program again.
 static RUNS_HELPERS: AtomicBool = AtomicBool::new(false);
@@ -85,15 +85,15 @@ pub(crate) fn filler() -> Option<Filler> {
 /// # Errors
 /// [`Error::Name`] for an invalid machine name. `LW0104` unless [`run_helper`] was called outside a Tokio runtime.
 pub fn agent_config(machine: &str, data: impl Into<PathBuf>) -> Result<AgentConfig> {
-    let why = "call `leaseward::host::run_helper` at the start of `main`, before the Tokio runtime is built";
-    let filler = filler().ok_or_else(|| refused(Code::BadValue, why))?;
+    let reason = "call `leaseward::host::run_helper` at the start of `main`, before the Tokio runtime is built";
+    let filler = filler().ok_or_else(|| refused(Code::BadValue, reason))?;
     let exe = std::env::current_exe().unwrap_or_else(|_| filler.exe.clone());
     let config = AgentConfig::new(MachineName::new(machine)?, data, exe);
     Ok(AgentConfig { shim_arguments: vec![SHIM.into()], filler: Some(filler), ..config })
 }
 
-fn refused(code: Code, why: &str) -> Error {
-    Error::Start { code: code.into(), why: format!("cannot run the agent: {why}") }
+fn refused(code: Code, reason: &str) -> Error {
+    Error::Start { code: code.into(), why: format!("cannot run the agent: {reason}") }
 }
 
 impl Cluster {
@@ -122,15 +122,15 @@ impl Cluster {
     /// [`AgentConfig::shim_exe`] does not exist.
     pub async fn agent(&self, mut config: AgentConfig) -> Result<RunningAgent> {
         let client = self.client().another();
-        let (has_node, mut upkeep) = (self.local_addr().is_some(), Upkeep::new());
+        let (has_node, mut maintenance) = (self.local_addr().is_some(), Maintenance::new());
         if !has_node {
             if let Some(tls) = member_credentials(&client, &config.machine)? {
-                upkeep.push(Box::pin(enrolment::keep_current(client.clone(), tls)));
+                maintenance.push(Box::pin(enrolment::keep_current(client.clone(), tls)));
             }
-            upkeep.push(Box::pin(Balancer::new(&client, config.machine.clone(), None).run()));
+            maintenance.push(Box::pin(Balancer::new(&client, config.machine.clone(), None).run()));
         }
         config.blobs = config.blobs.or_else(|| self.voter().map(|voter| voter.content().arrivals().clone()));
-        start(config, client, upkeep).await
+        start(config, client, maintenance).await
     }
 }
 
@@ -155,10 +155,10 @@ impl Builder {
         let saved_addresses = keep_addresses_in(config.data.join(ADDRESSES_FILE));
         let book = AddressBook::open(&config.data, &peers);
         let mut addresses = book.addresses(&config.machine);
-        // The own node comes last, because it may listen long before it responds.
-        let own = self.own_address();
-        addresses.retain(|address| Some(address) != own.as_ref());
-        addresses.extend(own);
+        // This machine's node comes last, because it may listen long before it responds.
+        let own_address = self.own_address();
+        addresses.retain(|address| Some(address) != own_address.as_ref());
+        addresses.extend(own_address);
         let client = Client::with_connector(addresses, Connector::Migrating(transport, tls.clone()));
 
         let balancer = Balancer::new(&client, config.machine.clone(), None);
@@ -168,7 +168,7 @@ impl Builder {
             loop {
                 tls.reload().await.ok();
                 learner.add_addresses(node.own_address().iter());
-                sleep(FOLLOW_NODE_EACH).await;
+                sleep(FOLLOW_NODE_INTERVAL).await;
             }
         };
         let keep_book = book.keep(client.clone(), balancer, OwnNode::default());
@@ -177,12 +177,12 @@ impl Builder {
 }
 
 /// The tasks that run for as long as an agent does.
-type Upkeep = Vec<BoxedFuture<'static, ()>>;
+type Maintenance = Vec<BoxedFuture<'static, ()>>;
 
-async fn start(mut config: AgentConfig, client: Client, upkeep: Upkeep) -> Result<RunningAgent> {
+async fn start(mut config: AgentConfig, client: Client, maintenance: Maintenance) -> Result<RunningAgent> {
     if config.shim_exe.is_absolute() && !config.shim_exe.is_file() {
-        let why = format!("{} does not exist: install it, or use `host::agent_config`", config.shim_exe.display());
-        return Err(refused(Code::BadValue, &why));
+        let reason = format!("{} does not exist: install it, or use `host::agent_config`", config.shim_exe.display());
+        return Err(refused(Code::BadValue, &reason));
     }
     if config.filler.is_none() && config.shim_arguments == ["shim"] {
         // The `leaseward` binary. In this process, a template could exhaust the host's memory.
@@ -195,14 +195,15 @@ async fn start(mut config: AgentConfig, client: Client, upkeep: Upkeep) -> Resul
     let task = Background::spawn(&client, |stop| {
         let (handle, exit) = (handle.clone(), exit.clone());
         let run = async move {
-            let _upkeep = TaskSet::from_iter(upkeep);
+            let _maintenance = TaskSet::from_iter(maintenance);
             let hand_over = async {
                 stop.cancelled().await;
                 let outcome = if exit.is_cancelled() { Ok(()) } else { handle.hand_over().await };
                 exit.cancel();
                 outcome
             };
-            tokio::join!(agent.run(adopted, exit.clone()), hand_over).1
+            let ((), outcome) = tokio::join!(agent.run(adopted, exit.clone()), hand_over);
+            outcome
         };
         // The host may block its own runtime from now on, so the agent must not wait to be polled there.
         let outcome = runtime.run(run);
@@ -216,17 +217,17 @@ async fn start(mut config: AgentConfig, client: Client, upkeep: Upkeep) -> Resul
 
 /// Refuses credentials with which the agent would only retry for ever.
 fn member_credentials(client: &Client, machine: &MachineName) -> Result<Option<Tls>> {
-    let why = match client.connector() {
+    let reason = match client.connector() {
         Connector::Program(..) => "an access token cannot act as a machine: use `Cluster::connect_member`".to_owned(),
         Connector::Machine(tls) | Connector::Migrating(_, tls) => match tls.credentials() {
-            Some(own) if own.certificate.subject.name != *machine => {
-                format!("the certificate is for {}, not {machine}: use that name", own.certificate.subject.name)
+            Some(current) if current.certificate.subject.name != *machine => {
+                format!("the certificate is for {}, not {machine}: use that name", current.certificate.subject.name)
             }
             _ => return Ok(Some(tls.clone())),
         },
         _ => return Ok(None),
     };
-    Err(refused(Code::PermissionDenied, &why))
+    Err(refused(Code::PermissionDenied, &reason))
 }
 
 /// An agent from [`Cluster::agent`]. Dropping it, or shutting the cluster handle down, acts as [`RunningAgent::stop`].

@@ -41,7 +41,7 @@ pub struct KeyValue {
 }
 
 impl KeyValue {
-    fn of(stored: &kv::KeyValue) -> Self {
+    fn from_stored(stored: &kv::KeyValue) -> Self {
         Self {
             key: stored.key.to_vec(),
             value: stored.value.to_vec(),
@@ -88,12 +88,14 @@ impl Kv {
 
     /// Returns a key, or `None` if it does not exist. The read is linearizable.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
-        Ok(self.reader.list(KeyRange::one(key.as_ref())).await?.1.pop())
+        let (_, mut keys) = self.reader.list(KeyRange::one(key.as_ref())).await?;
+        Ok(keys.pop())
     }
 
     /// Returns all keys with a prefix, in byte order and as of one revision. The read is linearizable.
     pub async fn list(&self, prefix: impl AsRef<[u8]>) -> Result<Vec<KeyValue>> {
-        Ok(self.reader.list(KeyRange::prefix(prefix.as_ref())).await?.1)
+        let (_, keys) = self.reader.list(KeyRange::prefix(prefix.as_ref())).await?;
+        Ok(keys)
     }
 
     /// Sets a key, and returns its new `mod_revision`. As in etcd, this detaches the key from its lease.
@@ -126,8 +128,8 @@ impl Kv {
 
     /// Reads a key, and watches it for every change after that read.
     pub async fn watch(&self, key: impl AsRef<[u8]>) -> Result<(Option<KeyValue>, KeyWatch)> {
-        let (mut found, watch) = KeyWatch::start(self.reader.client(), KeyRange::one(key.as_ref())).await?;
-        Ok((found.pop(), watch))
+        let (mut keys, watch) = KeyWatch::start(self.reader.client(), KeyRange::one(key.as_ref())).await?;
+        Ok((keys.pop(), watch))
     }
 
     /// Reads all keys with a prefix, and watches the prefix for every change after that read.
@@ -144,6 +146,7 @@ impl Kv {
             let why = format!("cannot write a key: the request has {bytes} bytes, and the limit is 1.5 MiB");
             return Err(Error::Failed { code: Code::LimitReached.into(), why });
         }
+
         self.reader.check_support().await?;
         match self.reader.client().write(command).await {
             Err(Error::Refused(refusal)) => Err(failed(refusal.into())),

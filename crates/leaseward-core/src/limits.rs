@@ -33,7 +33,7 @@ pub(crate) const ALERT_ACTIVE_MS: u64 = 3_600_000;
 
 /// How long a webhook tries one of its host's addresses before the next. It covers one lost SYN.
 #[cfg(feature = "server")]
-pub(crate) const WEBHOOK_ADDRESS_WITHIN: Duration = Duration::from_millis(1_500);
+pub(crate) const WEBHOOK_ADDRESS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The size of a file that a receiver's spec names. A system's CA bundle fits.
 #[cfg(feature = "server")]
@@ -69,7 +69,7 @@ pub(crate) const TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 360
 pub(crate) const RENEWAL_HEADROOM: Duration = Duration::from_millis(100);
 
 /// How long a cancelled acquisition, or a shutdown, waits for the cluster to confirm the withdrawal.
-pub(crate) const WITHDRAWN_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a withdrawal is retried at most. It keeps an embedded node running after the last handle is dropped.
 pub(crate) const WITHDRAWAL_RETRIED_MAX: Duration = Duration::from_secs(60);
@@ -84,7 +84,7 @@ pub(crate) const GRANT_POLLS_MAX: usize = leaseward_raft_proto::limits::REQUESTS
 pub const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(10));
 
 /// Timeout of each step of a publish. The commit includes copying the content to a quorum.
-pub(crate) const PUBLISH_STEP_WITHIN: Duration = Duration::from_secs(120);
+pub(crate) const PUBLISH_STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Attempts to upload a version, in case the node that received it fails before the commit.
 pub(crate) const UPLOAD_TRIES: usize = 3;
@@ -122,7 +122,7 @@ pub(crate) const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) const RELOAD_START_WAIT_MAX: Duration = Duration::from_secs(3600);
 
 /// How long an announced kill holds back a graceful stop: enough for a commit during an election.
-pub(crate) const KILL_CONFIRMED_WITHIN: Duration = Duration::from_secs(15);
+pub(crate) const KILL_CONFIRM_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Operators' commands that run on one machine at a time. Their polls must fit in a node's queue of agent queries.
 pub(crate) const COMMANDS_RUNNING_MAX: usize = 16;
@@ -318,16 +318,16 @@ pub const FULL_FOR: Duration = Duration::from_secs(30);
 pub const ROOM_MORE_BYTES: u64 = 256 << 10;
 
 /// Retry delay for an undelivered report, since some failures are immediate.
-pub(crate) const REPORTED_AGAIN_AFTER: Duration = Duration::from_millis(250);
+pub(crate) const REPORT_RESEND_AFTER: Duration = Duration::from_millis(250);
 
 /// How long a prepared config version may be proposed without being validated again. Content is kept for longer.
 pub(crate) const PREPARED_FOR: Duration = Duration::from_secs(10);
 
-/// Prepared versions that are remembered, each with its delta. Older ones are validated again.
+/// Prepared versions that are cached, each with its delta. Older ones are validated again.
 pub(crate) const PREPARED_MAX: usize = 64;
 
 /// How long a stale backup waits for a leader before it uses this node's log.
-pub(crate) const BACKUP_LEADER_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const BACKUP_LEADER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause after a first failed attempt to deliver a notification. It doubles with each further one.
 pub(crate) const DELIVERY_RETRY_MIN: Duration = Duration::from_secs(1);
@@ -336,7 +336,7 @@ pub(crate) const DELIVERY_RETRY_MIN: Duration = Duration::from_secs(1);
 pub(crate) const DELIVERY_RETRY_MAX: Duration = Duration::from_secs(15);
 
 /// How often a failing receiver's error is updated at most, since that takes a log entry.
-pub(crate) const DELIVERY_ERROR_EACH: Duration = Duration::from_secs(60);
+pub(crate) const DELIVERY_ERROR_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The longest `Retry-After` that is obeyed. A mistaken one must not silence a receiver for days.
 #[cfg(feature = "server")]
@@ -348,7 +348,7 @@ pub(crate) const REFUSALS_BEFORE_OVERTAKING: u32 = 3;
 
 /// How often the alerts of lasting problems are sent again. Alertmanager forgets them when it restarts.
 #[cfg(feature = "server")]
-pub(crate) const ALERT_RESEND_EACH: Duration = Duration::from_secs(30);
+pub(crate) const ALERT_RESEND_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Certificates in a receiver's `ca` up to which their expiry is watched. More are a general bundle.
 #[cfg(feature = "server")]
@@ -372,11 +372,11 @@ pub(crate) const PROBLEM_GONE_AFTER_MAX: Duration = Duration::from_secs(900);
 
 /// How often the reminder of a critical problem is sent. Alertmanager has the same default.
 #[cfg(feature = "server")]
-pub(crate) const REMIND_CRITICAL_EACH: Duration = Duration::from_secs(4 * 3_600);
+pub(crate) const REMIND_CRITICAL_INTERVAL: Duration = Duration::from_secs(4 * 3_600);
 
 /// How often the reminder of any other problem is sent.
 #[cfg(feature = "server")]
-pub(crate) const REMIND_EACH: Duration = Duration::from_secs(86_400);
+pub(crate) const REMIND_INTERVAL: Duration = Duration::from_secs(86_400);
 
 /// Observations in one log entry. Each has up to three texts of 512 characters.
 #[cfg(feature = "server")]
@@ -384,11 +384,11 @@ pub(crate) const OBSERVATIONS_MAX: usize = 64;
 
 /// The timeout of each request in a survey of the nodes.
 #[cfg(feature = "server")]
-pub(crate) const SURVEY_WITHIN: Duration = Duration::from_millis(500);
+pub(crate) const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How often a node checks the receivers' files and commands, and how long one check may take.
 #[cfg(feature = "server")]
-pub(crate) const LOCAL_CHECK_EACH: Duration = Duration::from_secs(5);
+pub(crate) const LOCAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The shortest time between two such checks, and between two checks for a changed receiver.
 #[cfg(feature = "server")]
@@ -424,4 +424,4 @@ pub(crate) const TAKEOVER_REPORTED_FOR: Duration = Duration::from_secs(86_400);
 
 /// How long an adopted server without a health check keeps its status before it is reported as starting.
 #[cfg(feature = "server")]
-pub(crate) const ADOPTED_READY_WITHIN: Duration = Duration::from_secs(5);
+pub(crate) const ADOPTED_READY_TIMEOUT: Duration = Duration::from_secs(5);

@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 pub use self::settings::AgentConfig;
 use crate::client::Client;
 use crate::client::keepalive::{Keeper, SessionStatus};
-use crate::limits::REPORTED_AGAIN_AFTER;
+use crate::limits::REPORT_RESEND_AFTER;
 
 /// One session of this machine.
 pub(crate) struct AgentContext<'a> {
@@ -35,11 +35,11 @@ pub(crate) struct AgentContext<'a> {
 pub(crate) async fn update_profile(
     client: Client,
     open: Command,
-    standing: watch::Receiver<SessionStatus>,
+    status: watch::Receiver<SessionStatus>,
     ttl: Duration,
 ) -> Option<SessionId> {
-    while !standing.borrow().over && standing.has_changed().is_ok() {
-        if standing.borrow().validity.confirmed() > ttl / 2 {
+    while !status.borrow().over && status.has_changed().is_ok() {
+        if status.borrow().validity.confirmed() > ttl / 2 {
             match client.write_within(open.clone(), ttl / 4).await {
                 Ok(Committed { reply: Reply::Session(session), .. }) => return Some(session),
                 Ok(_) => break,
@@ -52,7 +52,7 @@ pub(crate) async fn update_profile(
                 }
             }
         }
-        sleep(REPORTED_AGAIN_AFTER).await;
+        sleep(REPORT_RESEND_AFTER).await;
     }
     None
 }

@@ -37,7 +37,7 @@ use self::survey::Survey;
 pub struct Sources<'a> {
     /// The node that checks.
     pub replica: &'a Replica,
-    /// The state.
+    /// The cluster state, as that node has applied it.
     pub state: &'a State,
     /// The latest responses of the nodes.
     pub survey: &'a Survey,
@@ -49,29 +49,30 @@ pub struct Sources<'a> {
 
 /// Returns every problem once, the most urgent first, including the expected ones.
 pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
-    let (Sources { replica, state, survey, .. }, now_ms) = (sources, wall_millis());
-    let mut all = Vec::from_iter((!sources.has_leader).then(|| nodes::no_leader(replica, now_ms)));
-    all.extend(servers::find(state, now_ms));
-    all.extend(nodes::find(survey, state, replica.leasing().database.is_some()));
-    all.extend(backups::find(survey, now_ms));
-    all.extend(objects::machines(replica, state));
-    all.extend(objects::config(state, sources.lost_versions));
-    all.extend(services::find(state));
-    all.extend(objects::others(state, now_ms));
-    all.extend(advice::find(replica, state, survey.nodes.len(), now_ms));
+    let Sources { replica, state, survey, .. } = sources;
+    let now_ms = wall_millis();
+    let mut problems = Vec::from_iter((!sources.has_leader).then(|| nodes::no_leader(replica, now_ms)));
+    problems.extend(servers::find(state, now_ms));
+    problems.extend(nodes::find(survey, state, replica.leasing().database.is_some()));
+    problems.extend(backups::find(survey, now_ms));
+    problems.extend(objects::machines(replica, state));
+    problems.extend(objects::config(state, sources.lost_versions));
+    problems.extend(services::find(state));
+    problems.extend(objects::others(state, now_ms));
+    problems.extend(advice::find(replica, state, survey.nodes.len(), now_ms));
 
     // Several nodes can report the same problem.
     let mut ids = BTreeSet::new();
-    all.retain(|problem| ids.insert(problem.id()));
-    all.sort_by_key(|problem| (problem.severity, !problem.degrades));
-    all
+    problems.retain(|problem| ids.insert(problem.id()));
+    problems.sort_by_key(|problem| (problem.severity, !problem.degrades));
+    problems
 }
 
-/// Returns the current problems, each with its start. One that the leader has not recorded yet starts now.
+/// Returns the current problems, each with its start. A problem that the leader has not recorded yet starts now.
 #[must_use]
 pub fn list(sources: Sources<'_>) -> Vec<Problem> {
     let recorded: BTreeMap<_, _> =
-        recorded_problems(sources.state).map(|it| (it.notification.problem_id(), it.since())).collect();
+        recorded_problems(sources.state).map(|record| (record.notification.problem_id(), record.since())).collect();
     let now = UnixMillis(wall_millis());
     let with_start = |problem: Problem| {
         let since = match recorded.get(&problem.id()) {

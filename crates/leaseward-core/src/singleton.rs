@@ -112,24 +112,24 @@ pub struct RestartBackoff(Duration);
 impl RestartBackoff {
     /// Returns the delay after a term of this length.
     pub fn after(&mut self, term: Duration) -> Duration {
-        let (least, most) = RESTART_BACKOFF;
-        self.0 = if term >= most { least } else { (self.0 * 2).clamp(least, most) };
+        let (min, max) = RESTART_BACKOFF;
+        self.0 = if term >= max { min } else { (self.0 * 2).clamp(min, max) };
         self.0
     }
 }
 
 async fn supervise(request: LeaseRequest, singleton: Arc<impl Singleton>, stop: CancellationToken) -> Result<()> {
-    let given_up = request.given_up.child_token();
-    let mut terms = pin!(run_terms(request.until_cancelled(given_up.clone()), singleton));
+    let cancel = request.cancel.child_token();
+    let mut terms = pin!(run_terms(request.until_cancelled(cancel.clone()), singleton));
     tokio::select! {
         outcome = &mut terms => return outcome,
-        () = stop.cancelled() => given_up.cancel(),
+        () = stop.cancelled() => cancel.cancel(),
     }
     terms.await
 }
 
 async fn run_terms(request: LeaseRequest, singleton: Arc<impl Singleton>) -> Result<()> {
-    let (stop, mut backoff) = (&request.given_up, RestartBackoff::default());
+    let (stop, mut backoff) = (&request.cancel, RestartBackoff::default());
     while !stop.is_cancelled() {
         let pause = match request.clone().acquire().await {
             Ok(lease) => {
@@ -160,6 +160,7 @@ async fn run_term(singleton: Arc<impl Singleton>, lease: &Lease, stop: &Cancella
     let (name, token) = (lease.name(), lease.token());
     info!(lease = %name, %token, "singleton term began");
     let mut task = spawn(run_until_deadline(singleton, lease.lend()));
+
     let overdue = async {
         stop.run_until_cancelled(lease.lost()).await;
         lease.resign();
@@ -176,9 +177,11 @@ async fn run_term(singleton: Arc<impl Singleton>, lease: &Lease, stop: &Cancella
         ended = &mut task => ended,
         () = overdue => {
             task.abort();
+            // The lease must not be released before the aborted task has ended.
             task.await
         }
     };
+
     let reason = lease.resign().reason;
     match ended {
         Ok(Ok(())) if reason == LostReason::Released => info!(lease = %name, %token, "singleton term ended"),
@@ -191,11 +194,11 @@ async fn run_term(singleton: Arc<impl Singleton>, lease: &Lease, stop: &Cancella
 
 /// Holds `lease` until `run` is dropped, even if a runtime that shuts down drops the supervising task first.
 async fn run_until_deadline(singleton: Arc<impl Singleton>, lease: Lease) -> Result<(), BoxError> {
-    let standing = lease.standing();
+    let status = lease.standing();
     let mut work = pin!(singleton.run(lease.lend()));
-    // After a pause of the process, this task can wake before the one that aborts it.
+    // After a pause of the process, this task can wake before the task that aborts it.
     poll_fn(|context| {
-        let is_over = standing.borrow().remaining().is_zero();
+        let is_over = status.borrow().remaining().is_zero();
         if is_over { Poll::Ready(lease.check().map_err(Into::into)) } else { work.as_mut().poll(context) }
     })
     .await

@@ -37,9 +37,9 @@ use crate::error::{Error, Result};
 use crate::voter::embedded::EmbeddedNode;
 
 /// How long a test cluster may take to form or to elect a leader, on a busy machine.
-const SETTLE_WITHIN: Duration = Duration::from_secs(60);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-const POLL_EACH: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The most voters that a cluster chooses by default.
 const NODES_MAX: usize = 5;
@@ -71,7 +71,7 @@ impl TestCluster {
         }
         let dir = tempfile::Builder::new().prefix("leaseward-test-").tempdir().map_err(setup_error)?;
         let mut cluster = Self { nodes: Vec::new(), listeners: Vec::new(), network: Network::default(), dir };
-        let formed = timeout(SETTLE_WITHIN, cluster.form(size)).await;
+        let formed = timeout(SETTLE_TIMEOUT, cluster.form(size)).await;
         formed.map_err(|_| Error::Unavailable("timed out forming the test cluster".into()))??;
         Ok(cluster)
     }
@@ -91,7 +91,7 @@ impl TestCluster {
                 if matches!(&published.borrow().applied.membership.membership.voters[..], [all] if all.len() == size) {
                     break;
                 }
-                sleep(POLL_EACH).await;
+                sleep(POLL_INTERVAL).await;
             }
         }
         Ok(())
@@ -143,15 +143,15 @@ impl TestCluster {
                 }
                 for node in majority {
                     let Ok(voter) = self.nodes[node].1.running() else { continue };
-                    let leads = || voter.replica().reign().is_some_and(|reign| reign.borrow().is_some());
+                    let leads = || voter.replica().reign().is_some_and(|leadership| leadership.borrow().is_some());
                     if leads() && voter.replica().read().await.is_ok() && leads() {
                         return Ok(node);
                     }
                 }
-                sleep(POLL_EACH).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(SETTLE_WITHIN, find).await.map_err(|_| Error::Unavailable("the test cluster has no leader".into()))?
+        timeout(SETTLE_TIMEOUT, find).await.map_err(|_| Error::Unavailable("the test cluster has no leader".into()))?
     }
 
     /// Returns the running nodes that reach a majority.

@@ -136,7 +136,7 @@ impl TimerRequest {
         self
     }
 
-    /// Sets the wait before each of those attempts. Default: 1 s.
+    /// Sets the wait before each retry. Default: 1 s.
     pub fn retry_delay(mut self, delay: Duration) -> Self {
         self.options.retry_delay = Some(delay);
         self
@@ -294,7 +294,9 @@ impl TimerRequest {
     async fn write<C: Into<Command>>(&self, command: impl FnOnce(TimerName) -> C) -> Result<Reply> {
         let command: Command = command(self.name.parse()?).into();
         // Selects a node that can read the command.
-        Negotiator::of_level(command.feature_level()).ask(&self.client, &RpcRequest::Ping, WRITE_WITHIN).await?;
+        Negotiator::requiring_level(command.feature_level())
+            .request(&self.client, &RpcRequest::Ping, WRITE_WITHIN)
+            .await?;
         self.client.write(command).await
     }
 }
@@ -307,7 +309,7 @@ pub(crate) async fn names(client: &Client) -> Result<Vec<TimerName>> {
 }
 
 async fn query(client: &Client, query: TimerQuery) -> Result<TimerResponse> {
-    match Negotiator::default().ask(client, &RpcRequest::Timers(query), WRITE_WITHIN).await? {
+    match Negotiator::default().request(client, &RpcRequest::Timers(query), WRITE_WITHIN).await? {
         RpcResponse::Timers(response) => Ok(response),
         other => Err(unexpected(&other)),
     }

@@ -78,13 +78,15 @@ impl Voter {
                 code: Code::Io.into(),
                 why: format!("cannot create {}: {error}", fences.display()),
             })?;
+
             let content = QuorumContent::new(replica.clone(), store).keeping(content_kept);
             let shared = Arc::new(content.clone());
             replica.check_publications(Arc::<QuorumContent>::downgrade(&shared));
             replica.serve_blobs(Arc::new(content.local()));
+
             let mut tasks = TaskSet::new();
             tasks.spawn(content.clone().catch_up());
-            tasks.spawn(content.clone().maintain_home());
+            tasks.spawn(content.clone().maintain_durable_store());
             tasks.spawn(audit_log::run(replica.published(), settings_data.clone()));
             tasks.spawn(crate::problems::local::run(replica.clone(), Hosting::of(&settings_data)));
             tasks.spawn(crate::problems::quorum::watch_quorum(replica.clone(), settings_data.clone()));
@@ -128,10 +130,10 @@ fn open_store(dir: &Path) -> Result<Arc<BlobStore>> {
 
 async fn lead(replica: Replica, content: QuorumContent, data: PathBuf) {
     replica.ready().await;
-    let Some(reign) = replica.reign() else { return };
+    let Some(leadership) = replica.reign() else { return };
     let mut objects = replica.objects();
     let (publish, states) = watch::channel(objects.state());
-    let node = LeaderContext { replica, content, states, reign, data };
+    let node = LeaderContext { replica, content, states, leadership, data };
     let follow = async move {
         while objects.changed().await {
             publish.send_replace(objects.state());

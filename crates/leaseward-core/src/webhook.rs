@@ -30,7 +30,7 @@ use tokio_rustls::TlsConnector;
 
 pub(crate) use self::tls::first_expiry;
 use self::url::Url;
-use crate::limits::{RETRY_AFTER_MAX, WEBHOOK_ADDRESS_WITHIN, WEBHOOK_FILE_BYTES_MAX, WEBHOOK_THREADS_MAX};
+use crate::limits::{RETRY_AFTER_MAX, WEBHOOK_ADDRESS_TIMEOUT, WEBHOOK_FILE_BYTES_MAX, WEBHOOK_THREADS_MAX};
 
 /// Why an attempt at a delivery failed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -39,7 +39,7 @@ pub struct Undelivered {
     pub why: String,
     /// Whether the receiver looked at the message, so that it might accept another.
     pub is_refusal: bool,
-    /// How long the receiver asked to be left alone.
+    /// How long the receiver asked to wait before the next request.
     pub retry_after: Duration,
 }
 
@@ -68,7 +68,11 @@ pub fn check_webhook(spec: &ReceiverSpec) -> Result<(), String> {
             return Err("`url` must start with https:// if the spec names a CA".into());
         }
     }
-    if spec.bearer_token.as_ref().is_some_and(|it| it.is_empty() || !it.bytes().all(|byte| byte.is_ascii_graphic())) {
+    if spec
+        .bearer_token
+        .as_ref()
+        .is_some_and(|token| token.is_empty() || !token.bytes().all(|byte| byte.is_ascii_graphic()))
+    {
         return Err("`bearer_token` must be the token alone: printable ASCII without spaces".into());
     }
     if spec.secret.as_deref() == Some("") {
@@ -89,15 +93,16 @@ pub(crate) fn read_files(spec: &ReceiverSpec) -> Result<ReceiverSpec, String> {
         (&mut filled.proxy, &spec.proxy_file),
     ] {
         let Some(path) = path else { continue };
-        let text = std::fs::metadata(path).and_then(|found| {
-            if !found.is_file() || found.len() > WEBHOOK_FILE_BYTES_MAX {
+        let text = std::fs::metadata(path).and_then(|metadata| {
+            if !metadata.is_file() || metadata.len() > WEBHOOK_FILE_BYTES_MAX {
                 return Err(io::Error::other("expected a regular file of at most 1 MiB"));
             }
             io::read_to_string(File::open(path)?.take(WEBHOOK_FILE_BYTES_MAX))
         });
         *value = Some(text.map_err(|error| format!("cannot read {path}: {error}"))?.trim().to_owned());
     }
-    check_webhook(&filled).map_err(|why| format!("a file of the spec has an invalid value: {why}"))?;
+
+    check_webhook(&filled).map_err(|reason| format!("a file of the spec has an invalid value: {reason}"))?;
     Ok(filled)
 }
 
@@ -117,7 +122,7 @@ pub(crate) async fn on_own_thread<T: Send + 'static>(work: impl FnOnce() -> T + 
 
 struct Prepared {
     request: Request<String>,
-    /// Of the proxy, if there is one.
+    /// The addresses to connect to: the proxy's if there is one, or else the receiver's.
     addresses: Vec<SocketAddr>,
     /// Names the proxy in errors.
     hop: &'static str,
@@ -131,11 +136,12 @@ fn prepare(spec: &ReceiverSpec, id: &str, body: String) -> Result<Prepared, Stri
     let spec = read_files(spec)?;
     let url = Url::parse(spec.url.as_deref().unwrap_or_default())?;
     let proxy = spec.proxy.as_deref().map(Url::parse_proxy).transpose()?;
-    let for_proxy = |request: hyper::http::request::Builder| match proxy.as_ref().and_then(|it| it.login.as_ref()) {
+    let for_proxy = |request: hyper::http::request::Builder| match proxy.as_ref().and_then(|proxy| proxy.login.as_ref())
+    {
         Some(login) => request.header(PROXY_AUTHORIZATION, login),
         None => request,
     };
-    let unbuilt = |error| format!("cannot build the request: {error}");
+    let build_error = |error| format!("cannot build the request: {error}");
 
     // A proxy forwards plain HTTP itself, and relays HTTPS through a tunnel.
     let path = if spec.format == Format::Alertmanager && url.path == "/" { "/api/v2/alerts" } else { &url.path };
@@ -144,7 +150,7 @@ fn prepare(spec: &ReceiverSpec, id: &str, body: String) -> Result<Prepared, Stri
         (Some(_), false) => (for_proxy(Request::post(format!("http://{}{path}", url.authority))), None),
         (Some(_), true) => {
             let tunnel = for_proxy(Request::connect(url.host_and_port()).header(HOST, url.host_and_port()));
-            (Request::post(path), Some(tunnel.body(String::new()).map_err(unbuilt)?))
+            (Request::post(path), Some(tunnel.body(String::new()).map_err(build_error)?))
         }
     };
 
@@ -170,7 +176,7 @@ fn prepare(spec: &ReceiverSpec, id: &str, body: String) -> Result<Prepared, Stri
     let (next, hop) = proxy.as_ref().map_or((&url, ""), |proxy| (proxy, " (proxy)"));
     let addresses = (&*next.host.to_str(), next.port).to_socket_addrs();
     Ok(Prepared {
-        request: request.body(body).map_err(unbuilt)?,
+        request: request.body(body).map_err(build_error)?,
         addresses: addresses.map_err(|error| format!("cannot resolve the host name{hop}: {error}"))?.collect(),
         hop,
         tunnel,
@@ -194,14 +200,16 @@ pub(crate) async fn post(spec: &Arc<ReceiverSpec>, id: &str, body: String) -> Re
             send(TokioIo::new(stream), tls, request).await?
         }
     };
+
     let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-    judge(response.status(), retry_after, wall_millis())
+    classify_status(response.status(), retry_after, wall_millis())
 }
 
-fn judge(status: StatusCode, retry_after: Option<&str>, now_ms: u64) -> Result<(), Undelivered> {
+fn classify_status(status: StatusCode, retry_after: Option<&str>, now_ms: u64) -> Result<(), Undelivered> {
     if status.is_success() {
         return Ok(());
     }
+
     // The header holds a number of seconds or a date.
     let retry_after = retry_after.map(str::trim).and_then(|text| {
         let until_date = || {
@@ -210,6 +218,7 @@ fn judge(status: StatusCode, retry_after: Option<&str>, now_ms: u64) -> Result<(
         };
         text.parse().map(Duration::from_secs).ok().or_else(until_date)
     });
+
     let advice = if status.is_redirection() { "; set `url` to the new location" } else { "" };
     let concerns_every_message =
         status.is_redirection() || matches!(status.as_u16(), 401 | 407 | 408 | 429 | 502..=504);
@@ -223,7 +232,7 @@ fn judge(status: StatusCode, retry_after: Option<&str>, now_ms: u64) -> Result<(
 async fn connect(addresses: &[SocketAddr]) -> io::Result<TcpStream> {
     let (last, others) = addresses.split_last().ok_or(io::ErrorKind::AddrNotAvailable)?;
     for address in others {
-        if let Ok(Ok(stream)) = timeout(WEBHOOK_ADDRESS_WITHIN, TcpStream::connect(*address)).await {
+        if let Ok(Ok(stream)) = timeout(WEBHOOK_ADDRESS_TIMEOUT, TcpStream::connect(*address)).await {
             return Ok(stream);
         }
     }
@@ -249,6 +258,7 @@ async fn exchange<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let failed = |error| format!("the request failed: {error}");
     let builder = hyper::client::conn::http1::Builder::new().title_case_headers(true).clone();
     let (mut sender, connection) = builder.handshake(TokioIo::new(stream)).await.map_err(failed)?;
+
     let is_tunnel = request.method() == hyper::Method::CONNECT;
     let (mut response, mut connection) =
         (std::pin::pin!(sender.send_request(request)), Box::pin(connection.with_upgrades()));
@@ -278,14 +288,14 @@ mod tests {
             ("99999999", RETRY_AFTER_MAX.as_secs()),
             ("soon", 0),
         ] {
-            let failure = judge(StatusCode::TOO_MANY_REQUESTS, Some(header), now_ms).unwrap_err();
+            let failure = classify_status(StatusCode::TOO_MANY_REQUESTS, Some(header), now_ms).unwrap_err();
             assert_eq!((failure.retry_after.as_secs(), failure.is_refusal), (seconds, false), "{header}");
         }
     }
 
     #[test]
     fn only_a_status_that_may_concern_the_message_is_a_refusal() {
-        let is_refusal = |code| judge(StatusCode::from_u16(code).unwrap(), None, 0).unwrap_err().is_refusal;
+        let is_refusal = |code| classify_status(StatusCode::from_u16(code).unwrap(), None, 0).unwrap_err().is_refusal;
         assert_eq!([400, 403, 413, 422, 500].map(is_refusal), [true; 5]);
         assert_eq!([301, 401, 429, 502, 503].map(is_refusal), [false; 5]);
     }

@@ -38,8 +38,8 @@ pub(crate) struct Peer {
     /// Cancelling it closes the connection of a client that has stalled.
     pub(crate) close: CancellationToken,
     /// Cancelling it closes the connection, so that the client moves to another node.
-    pub(crate) leave: CancellationToken,
-    /// Counts the connection for the token of its first lasting call. Others can be closed to make room.
+    pub(crate) disconnect: CancellationToken,
+    /// Counts the connection for the token of its first long-lived call. Others can be evicted.
     pub(crate) share: OnceLock<Share>,
 }
 
@@ -48,8 +48,8 @@ impl Peer {
         if self.is_tls || accepts_plaintext(&node.replica, self.origin.is_loopback()) {
             return Ok(());
         }
-        let why = "this address accepts only TLS: use an https:// endpoint and the cluster's CA certificate";
-        Err(Status::own(FAILED_PRECONDITION, Code::TlsRequired, why))
+        let reason = "this address accepts only TLS: use an https:// endpoint and the cluster's CA certificate";
+        Err(Status::custom(FAILED_PRECONDITION, Code::TlsRequired, reason))
     }
 }
 
@@ -63,9 +63,10 @@ pub(crate) struct Caller {
 impl Caller {
     pub(crate) fn new(peer: Arc<Peer>, headers: &HeaderMap) -> Self {
         // A client that has authenticated again may send its old token first.
-        let given = headers.get_all("token").iter().next_back().or_else(|| headers.get(AUTHORIZATION));
+        let header_value = headers.get_all("token").iter().next_back().or_else(|| headers.get(AUTHORIZATION));
         let parse = |value: &HeaderValue| Bearer::parse(value.to_str().ok()?.rsplit(' ').next()?);
-        let token = match given.or_else(|| headers.get("grpc-metadata-token")).filter(|value| !value.is_empty()) {
+        let token = match header_value.or_else(|| headers.get("grpc-metadata-token")).filter(|value| !value.is_empty())
+        {
             Some(value) => parse(value).ok_or(Status::BAD_TOKEN),
             None => peer.certified.clone().ok_or(Status::NO_USER),
         };
@@ -87,10 +88,15 @@ impl Caller {
         self.token.as_ref().ok().filter(|token| verify(token, &node.state()).is_ok()).map(|token| token.name.clone())
     }
 
-    /// Refuses a caller that reaches no keys, or whose token's access is not `enough`.
-    pub(crate) fn check(&self, node: &Node, state: &State, enough: impl FnOnce(&KeyAccess<'_>) -> bool) -> Result<()> {
+    /// Refuses a caller that reaches no keys, or whose token's access fails `is_sufficient`.
+    pub(crate) fn check(
+        &self,
+        node: &Node,
+        state: &State,
+        is_sufficient: impl FnOnce(&KeyAccess<'_>) -> bool,
+    ) -> Result<()> {
         let access = self.access(node, state)?;
-        if access.is_none_or(|access| enough(&access)) { Ok(()) } else { Err(Status::DENIED) }
+        if access.is_none_or(|access| is_sufficient(&access)) { Ok(()) } else { Err(Status::DENIED) }
     }
 
     /// Returns what the caller's token reaches, or `None` for a trusted user of a cluster without tokens.
@@ -104,7 +110,7 @@ impl Caller {
         if node.replica.trusts_local_users() && !node.replica.requires_tls() || self.peer.origin.is_privileged() {
             return Ok(None);
         }
-        // The client's error must be etcd's, which has no room for the fix.
+        // The client's error must be etcd's, which cannot include the fix.
         if !node.has_warned.swap(true, Ordering::Relaxed) {
             warn!("refused a client of the etcd API: {}", self.peer.origin.refusal());
         }
@@ -138,7 +144,8 @@ pub(crate) async fn authenticate(node: &Node, request: AuthenticateRequest) -> R
     if !state.access().is_on() {
         return Err(Status::AUTH_IS_OFF);
     }
-    let (name, password) = (TokenName::new(request.name).map_err(|_| Status::BAD_PASSWORD)?, request.password.trim());
+    let name = TokenName::new(request.name).map_err(|_| Status::BAD_PASSWORD)?;
+    let password = request.password.trim();
     let is_valid = |text: &String| Bearer::parse(text).is_some_and(|it| it.name == name && verify(&it, &state).is_ok());
     let token = [password.to_owned(), spell(&name, password)].into_iter().find(is_valid).ok_or(Status::BAD_PASSWORD)?;
     Ok(AuthenticateResponse { header: node.current_header(), token })
@@ -147,13 +154,13 @@ pub(crate) async fn authenticate(node: &Node, request: AuthenticateRequest) -> R
 /// Keeps web pages away, including one whose host name resolves to 127.0.0.1.
 /// gRPC clients name any authority, but send no `Host` header.
 pub(crate) fn check_not_browser(node: &Node, peer: &Peer, request: &Parts) -> Result<()> {
-    let refuse = |why: &str| Err(Status::own(PERMISSION_DENIED, Code::PermissionDenied, why));
+    let refuse = |reason: &str| Err(Status::custom(PERMISSION_DENIED, Code::PermissionDenied, reason));
     if request.headers.contains_key(ORIGIN) {
         return refuse("the etcd API refuses requests from web pages: remove the Origin header");
     }
     let is_exposed = |_: &_| peer.origin.is_loopback() && !node.state().access().is_on();
     let Some(host) = request.headers.get(HOST).filter(is_exposed) else { return Ok(()) };
-    if Authority::try_from(host.as_bytes()).is_ok_and(|given| is_own_host(node, given.host())) {
+    if Authority::try_from(host.as_bytes()).is_ok_and(|parsed| is_own_host(node, parsed.host())) {
         return Ok(());
     }
     refuse("the Host header does not name this node: use localhost or an IP address, or create an access token")

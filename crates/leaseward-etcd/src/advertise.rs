@@ -11,7 +11,7 @@ use leaseward_state::{Command, feature};
 use tokio::time::sleep;
 
 /// How often a node retries, and checks whether its cluster has moved to TLS.
-const REVIEW_EACH: Duration = Duration::from_secs(1);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Where and how clients reach this node.
 #[derive(Debug, Clone)]
@@ -25,7 +25,7 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
-    /// Returns the hosts that the node's certificate must cover for this port, beside the node's own.
+    /// Returns the hosts that the node's certificate must cover for this port, in addition to the node's own.
     #[must_use]
     pub fn hosts(&self) -> Vec<String> {
         let url = self.advertise.as_deref().and_then(|url| url.parse::<hyper::Uri>().ok());
@@ -56,7 +56,7 @@ impl Endpoint {
             if url != recorded && record(replica, url.clone()).await {
                 recorded = url;
             }
-            sleep(REVIEW_EACH).await;
+            sleep(RECHECK_INTERVAL).await;
         }
     }
 }
@@ -68,7 +68,7 @@ pub(crate) fn accepts_plaintext(replica: &Replica, is_loopback: bool) -> bool {
 /// Removes the client URL that an earlier run of this node has left, if any.
 pub async fn withdraw_client_url(replica: Replica) {
     while !record(&replica, None).await {
-        sleep(REVIEW_EACH).await;
+        sleep(RECHECK_INTERVAL).await;
     }
 }
 

@@ -234,9 +234,9 @@ mod tests {
 
     #[test]
     fn only_the_authority_changes_wherever_the_stream_is_cut() {
-        for piece in 1..40 {
+        for chunk_bytes in 1..40 {
             let (mut bytes, mut filter) = (connection(b"://", b"abc"), AnyAuthority::new(()));
-            bytes.chunks_mut(piece).for_each(|piece| filter.frames.rewrite(piece));
+            bytes.chunks_mut(chunk_bytes).for_each(|chunk| filter.frames.rewrite(chunk));
             assert_eq!(bytes, connection(b"xxx", b"\xff\xcf\xe7"));
         }
     }

@@ -12,9 +12,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 
-use crate::internal::limits::{CHECK_EACH, SLOW_BYTES_PER_SECOND, SMALL_BYTES, STALLED_AFTER};
+use crate::internal::limits::{CHECK_INTERVAL, SLOW_BYTES_PER_SECOND, SMALL_BYTES, STALLED_AFTER};
 
-/// Bytes or places that all connections share.
+/// Bytes or slots that all connections share.
 pub(crate) struct Pool {
     capacity: usize,
     free: Arc<Semaphore>,
@@ -51,7 +51,7 @@ impl Pool {
         }
         let mut permit = pin!(Arc::clone(&self.free).acquire_many_owned(amount.min(self.capacity) as u32));
         loop {
-            if let Ok(permit) = timeout(CHECK_EACH, &mut permit).await {
+            if let Ok(permit) = timeout(CHECK_INTERVAL, &mut permit).await {
                 let permit = permit.expect("the semaphore is never closed");
                 return Charge { pool: Arc::clone(self), amount, wait: None, _permit: permit };
             }
@@ -78,18 +78,18 @@ pub(crate) struct Lanes {
 }
 
 impl Lanes {
-    pub(crate) fn of(&self, bytes: usize) -> &Arc<Pool> {
+    pub(crate) fn pool_for(&self, bytes: usize) -> &Arc<Pool> {
         if bytes <= SMALL_BYTES { &self.small } else { &self.large }
     }
 
     /// Returns the reserved charge if it is enough, or a new one if that needs no wait.
     pub(crate) fn claim(&self, reserved: Option<Charge>, bytes: usize) -> Option<Charge> {
-        reserved.filter(|charge| charge.amount >= bytes).or_else(|| self.of(bytes).try_take(bytes))
+        reserved.filter(|charge| charge.amount >= bytes).or_else(|| self.pool_for(bytes).try_take(bytes))
     }
 
-    /// Waits for room for a response that is then computed again, and may have grown.
+    /// Waits for memory for a response that is then computed again, and may have grown.
     pub(crate) async fn reserve(&self, bytes: usize) -> Charge {
-        self.of(bytes).take(bytes + bytes / 8).await
+        self.pool_for(bytes).take(bytes + bytes / 8).await
     }
 }
 

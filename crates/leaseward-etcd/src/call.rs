@@ -1,6 +1,6 @@
 //! One call, and the encoding of its responses within the port's memory.
 //!
-//! Invariant: a response of unbounded size is measured before any value is copied. If there is no room, it is dropped
+//! Invariant: a response of unbounded size is measured before any value is copied. If memory is short, it is dropped
 //! and computed again later, so waiting calls hold almost nothing.
 
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::access::Caller;
 use crate::budget::Charge;
 use crate::format::Format;
-use crate::internal::limits::{INLINE_BYTES_MAX, TRANSFER_WITHIN};
+use crate::internal::limits::{INLINE_BYTES_MAX, TRANSFER_TIMEOUT};
 use crate::node::Node;
 use crate::status::{Result, Status, UNAVAILABLE};
 
@@ -28,8 +28,8 @@ pub(crate) struct Call {
     pub(crate) format: Format,
     pub(crate) is_stream: bool,
     /// Whether it stays open until something happens: a stream, or the wait for a lock.
-    pub(crate) is_lasting: bool,
-    /// Whether the client has asked for an error if there is no leader.
+    pub(crate) is_long_lived: bool,
+    /// Whether the client has requested an error if there is no leader.
     pub(crate) needs_leader: bool,
     /// Whether that error would not move the client: JSON clients stay with a server that replies, and Go clients end a
     /// watch for good.
@@ -46,24 +46,27 @@ impl Call {
     /// Refuses a call that this node must not serve to any client.
     pub(crate) fn check_node(&self) -> Result<()> {
         self.caller.peer.check_transport(&self.node)?;
-        self.node.replica.out_of_service().map_or(Ok(()), |why| Err(Status::own(UNAVAILABLE, Code::Quarantined, why)))
+        self.node
+            .replica
+            .out_of_service()
+            .map_or(Ok(()), |reason| Err(Status::custom(UNAVAILABLE, Code::Quarantined, reason)))
     }
 
     /// Returns the outcome, unless it says that this node cannot reach the cluster and the client needs a disconnect. Then
     /// it closes the connection and never returns.
-    pub(crate) async fn unless_cut_off<T>(&self, outcome: Result<T>) -> Result<T> {
+    pub(crate) async fn unless_isolated<T>(&self, outcome: Result<T>) -> Result<T> {
         let status = match outcome {
             Ok(done) => return Ok(done),
             Err(status) => status,
         };
         if self.needs_disconnect && [Status::NO_LEADER, Status::TIMED_OUT].contains(&status) {
-            self.caller.peer.leave.cancel();
+            self.caller.peer.disconnect.cancel();
             std::future::pending::<()>().await;
         }
         Err(status)
     }
 
-    /// Completes when a lasting call must end.
+    /// Completes when a long-lived call must end.
     pub(crate) async fn interrupted(&self) -> Result<()> {
         let mut conditions = self.node.conditions.subscribe();
         loop {
@@ -133,6 +136,6 @@ impl Call {
                 reserved = Some(responses.reserve(bytes).await);
             }
         };
-        timeout(TRANSFER_WITHIN, attempts).await.unwrap_or(Err(Status::TIMED_OUT))
+        timeout(TRANSFER_TIMEOUT, attempts).await.unwrap_or(Err(Status::TIMED_OUT))
     }
 }

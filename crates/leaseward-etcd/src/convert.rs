@@ -133,11 +133,11 @@ pub(crate) fn event_bytes(event: &kv::KeyEvent) -> usize {
 }
 
 pub(crate) fn response_bytes(result: &TxnResult) -> usize {
-    let of = |result: &OpResult| match result {
+    let result_bytes = |result: &OpResult| match result {
         OpResult::Range(range) => records_bytes(&range.kvs),
         OpResult::Put { previous, .. } => records_bytes(previous),
         OpResult::Delete { previous, .. } => records_bytes(previous),
         OpResult::Txn(nested) => response_bytes(nested),
     };
-    result.results.iter().map(|result| RECORD_BYTES + of(result)).sum()
+    result.results.iter().map(|result| RECORD_BYTES + result_bytes(result)).sum()
 }

@@ -45,12 +45,12 @@ impl Format {
                 body.reserve(PREFIX_BYTES + length);
                 body.push(0);
                 body.extend((length as u32).to_be_bytes());
-                message.encode(body).expect("a vector has room");
+                message.encode(body).expect("writing to a vector cannot fail");
             }
             Self::Json => {
                 let (before, after) = if is_stream { ("{\"result\":", "}\n") } else { ("", "") };
                 body.extend(before.as_bytes());
-                serde_json::to_writer(&mut *body, message).expect("a vector has room");
+                serde_json::to_writer(&mut *body, message).expect("writing to a vector cannot fail");
                 body.extend(after.as_bytes());
             }
         }
@@ -96,7 +96,7 @@ fn fields(mut rest: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     })
 }
 
-/// Finds the messages in a request body, however it is cut into pieces.
+/// Finds the messages in a request body, however it is split into chunks.
 #[derive(Debug)]
 pub struct Splitter {
     format: Format,
@@ -113,10 +113,10 @@ impl Splitter {
         Self { format, buffer: Vec::new(), start: 0, object: ObjectScan::default() }
     }
 
-    /// Adds the next piece of the body.
-    pub fn push(&mut self, piece: &[u8]) {
+    /// Adds the next chunk of the body.
+    pub fn push(&mut self, chunk: &[u8]) {
         self.buffer.drain(..std::mem::take(&mut self.start));
-        self.buffer.extend_from_slice(piece);
+        self.buffer.extend_from_slice(chunk);
     }
 
     /// Returns the next message, if it is complete.
@@ -191,10 +191,10 @@ mod tests {
     use super::*;
     use crate::internal::messages::*;
 
-    fn split(format: Format, body: &[u8], piece: usize) -> Result<Vec<Vec<u8>>> {
+    fn split(format: Format, body: &[u8], chunk_bytes: usize) -> Result<Vec<Vec<u8>>> {
         let (mut splitter, mut messages) = (Splitter::new(format), Vec::new());
-        for piece in body.chunks(piece) {
-            splitter.push(piece);
+        for chunk in body.chunks(chunk_bytes) {
+            splitter.push(chunk);
             while let Some(message) = splitter.pop()? {
                 messages.push(message);
             }
@@ -206,21 +206,21 @@ mod tests {
     #[test]
     fn messages_are_found_wherever_the_body_is_cut() {
         let object = r#"{"a":{"b":"}\"\\"}}"#;
-        for piece in 1..30 {
-            let found = split(Format::Json, format!(" {object}\n{{}}\r\n").as_bytes(), piece);
+        for chunk_bytes in 1..30 {
+            let found = split(Format::Json, format!(" {object}\n{{}}\r\n").as_bytes(), chunk_bytes);
             assert_eq!(found.unwrap(), [object.as_bytes(), b"{}"]);
-            assert_eq!(split(Format::Grpc, b"\0\0\0\0\x02ab\0\0\0\0\0", piece).unwrap(), [&b"ab"[..], b""]);
+            assert_eq!(split(Format::Grpc, b"\0\0\0\0\x02ab\0\0\0\0\0", chunk_bytes).unwrap(), [&b"ab"[..], b""]);
         }
         assert_eq!(split(Format::Grpc, b"\0\0\x18\0\x01", 5), Err(Status::TOO_LARGE));
     }
 
     #[test]
     fn nested_operations_are_counted_before_decoding() {
-        let of = |op, count| TxnRequest { failure: vec![op; count], ..Default::default() };
-        let nested = RequestOp { request_txn: Some(of(RequestOp::default(), 1_000)), ..Default::default() };
-        assert_eq!(Format::Grpc.count_items(&of(nested.clone(), 2).encode_to_vec()), Ok(2_002));
-        Format::Grpc.count_items(&of(nested.clone(), 5).encode_to_vec()).unwrap_err();
-        Format::Json.decode::<TxnRequest>(&serde_json::to_vec(&of(nested, 20)).unwrap()).unwrap_err();
+        let txn_with = |op, count| TxnRequest { failure: vec![op; count], ..Default::default() };
+        let nested = RequestOp { request_txn: Some(txn_with(RequestOp::default(), 1_000)), ..Default::default() };
+        assert_eq!(Format::Grpc.count_items(&txn_with(nested.clone(), 2).encode_to_vec()), Ok(2_002));
+        Format::Grpc.count_items(&txn_with(nested.clone(), 5).encode_to_vec()).unwrap_err();
+        Format::Json.decode::<TxnRequest>(&serde_json::to_vec(&txn_with(nested, 20)).unwrap()).unwrap_err();
     }
 
     #[test]

@@ -92,6 +92,7 @@ impl Index {
                 }
             }
         };
+
         let (mut unscanned, mut seen) = (Some(from), BTreeSet::new());
         if let Ok(mut records) = state.kv().live_history(from) {
             for record in records.by_ref().take(SCANNED_MAX) {
@@ -103,6 +104,8 @@ impl Index {
             }
             unscanned = records.next().map(|record| record.mod_revision);
         }
+
+        // Any watcher may match the part of the history that was not scanned.
         if let Some(revision) = unscanned {
             by_stem.values().for_each(|watchers| mark(watchers, revision));
         }
@@ -166,13 +169,16 @@ impl Drop for Subscriber<'_> {
     }
 }
 
+/// Returns a prefix that every key in the range has.
 fn stem(range: &KeyRange) -> &[u8] {
     let (key, end) = (&range.key[..], &range.end[..]);
     let length = match end {
+        // In etcd, an empty end selects the single key, and `[0]` every key from it onward.
         [] => key.len(),
         [0] => 0,
         _ => {
             let shared = key.iter().zip(end).take_while(|(a, b)| a == b).count();
+            // The end is exclusive, so all keys from `ab` to `ac` also share the `b`.
             let successor = key.get(shared).and_then(|byte| byte.checked_add(1));
             shared + usize::from(successor.is_some_and(|byte| end[shared..] == [byte]))
         }

@@ -11,7 +11,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::budget::{Charge, Pool};
 use crate::format::{Format, Splitter};
-use crate::internal::limits::{DISCARD_WITHIN, ITEM_BYTES, SMALL_REQUEST_BYTES, TRANSFER_WITHIN};
+use crate::internal::limits::{DISCARD_TIMEOUT, ITEM_BYTES, SMALL_REQUEST_BYTES, TRANSFER_TIMEOUT};
 use crate::internal::messages::TxnRequest;
 use crate::status::{Result, Status};
 
@@ -20,36 +20,30 @@ pub(crate) struct Inbox {
     body: Option<Incoming>,
     format: Format,
     splitter: Splitter,
-    /// The call's place among those in progress.
-    place: Charge,
+    /// The call's slot among those in progress.
+    slot: Charge,
     pool: Arc<Pool>,
     charges: Vec<Charge>,
     /// The bytes that the charges pay for.
-    covered: usize,
+    reserved: usize,
     close: CancellationToken,
 }
 
 impl Inbox {
-    pub(crate) fn new(
-        body: Incoming,
-        format: Format,
-        place: Charge,
-        pool: Arc<Pool>,
-        close: CancellationToken,
-    ) -> Self {
+    pub(crate) fn new(body: Incoming, format: Format, slot: Charge, pool: Arc<Pool>, close: CancellationToken) -> Self {
         let splitter = Splitter::new(format);
-        Self { body: Some(body), format, splitter, place, pool, charges: Vec::new(), covered: 0, close }
+        Self { body: Some(body), format, splitter, slot, pool, charges: Vec::new(), reserved: 0, close }
     }
 
     /// Returns the message of a unary call. Its memory counts until the inbox is dropped.
-    pub(crate) async fn only<M: Message + Default + DeserializeOwned>(&mut self) -> Result<M> {
-        let bytes = self.whole().await?;
+    pub(crate) async fn unary_message<M: Message + Default + DeserializeOwned>(&mut self) -> Result<M> {
+        let bytes = self.read_unary().await?;
         self.format.decode(&bytes)
     }
 
     pub(crate) async fn transaction(&mut self) -> Result<TxnRequest> {
-        let bytes = self.whole().await?;
-        self.cover(bytes.len() + self.format.count_items(&bytes)? * ITEM_BYTES)?;
+        let bytes = self.read_unary().await?;
+        self.reserve(bytes.len() + self.format.count_items(&bytes)? * ITEM_BYTES)?;
         self.format.decode(&bytes)
     }
 
@@ -61,7 +55,7 @@ impl Inbox {
 
     /// Discards the body of a refused call. The wait is short, because a stream's body has no end.
     pub(crate) async fn discard(&mut self) {
-        timeout(DISCARD_WITHIN, self.drain()).await.ok();
+        timeout(DISCARD_TIMEOUT, self.drain()).await.ok();
     }
 
     /// A client that is still sending would see a reset in place of the response.
@@ -71,15 +65,15 @@ impl Inbox {
         {}
     }
 
-    async fn whole(&mut self) -> Result<Vec<u8>> {
-        self.place.await_client(&self.close);
-        let received = timeout(TRANSFER_WITHIN, async {
+    async fn read_unary(&mut self) -> Result<Vec<u8>> {
+        self.slot.await_client(&self.close);
+        let received = timeout(TRANSFER_TIMEOUT, async {
             let message = self.receive().await;
             self.drain().await;
             message
         });
         let message = received.await.map_err(|_| Status::TIMED_OUT)??;
-        self.place.end_wait();
+        self.slot.end_wait();
         self.charges.iter_mut().for_each(Charge::end_wait);
         let empty = || (self.format == Format::Json).then(|| b"{}".to_vec());
         message.or_else(empty).ok_or_else(|| Status::malformed("it has no message"))
@@ -90,10 +84,13 @@ impl Inbox {
             if let Some(message) = self.splitter.pop()? {
                 return Ok(Some(message));
             }
+
             let is_between_messages = self.splitter.memory() == 0;
             if is_between_messages {
-                (self.charges, self.covered) = (Vec::new(), 0);
+                // Nothing is buffered, so return the memory to the pool.
+                (self.charges, self.reserved) = (Vec::new(), 0);
             }
+
             let Some(body) = &mut self.body else {
                 return if is_between_messages { Ok(None) } else { Err(Status::malformed("it ends within a message")) };
             };
@@ -101,23 +98,23 @@ impl Inbox {
                 self.body = None;
                 continue;
             };
-            if let Some(piece) = frame.map_err(Status::malformed)?.data_ref() {
-                self.splitter.push(piece);
-                self.cover(self.splitter.memory())?;
+            if let Some(chunk) = frame.map_err(Status::malformed)?.data_ref() {
+                self.splitter.push(chunk);
+                self.reserve(self.splitter.memory())?;
                 self.charges.iter_mut().for_each(|charge| charge.await_client(&self.close));
             }
         }
     }
 
-    fn cover(&mut self, bytes: usize) -> Result<()> {
-        if bytes > self.covered.max(SMALL_REQUEST_BYTES) {
-            let Some(charge) = self.pool.try_take(bytes - self.covered) else {
+    fn reserve(&mut self, bytes: usize) -> Result<()> {
+        if bytes > self.reserved.max(SMALL_REQUEST_BYTES) {
+            let Some(charge) = self.pool.try_take(bytes - self.reserved) else {
                 // The other requests can use this memory while the rest of the body is discarded.
-                (self.splitter, self.charges, self.covered) = (Splitter::new(self.format), Vec::new(), 0);
+                (self.splitter, self.charges, self.reserved) = (Splitter::new(self.format), Vec::new(), 0);
                 return Err(Status::BUSY);
             };
             self.charges.push(charge);
-            self.covered = bytes;
+            self.reserved = bytes;
         }
         Ok(())
     }

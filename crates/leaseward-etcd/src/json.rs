@@ -78,8 +78,8 @@ impl Field for i32 {
     }
 
     fn read(value: &Value, names: Names) -> Result<Self, String> {
-        let named = names.iter().position(|name| value == name).map(|number| number as Self);
-        named.or_else(|| integer(value)).ok_or_else(|| format!("expected one of {}", names.join(", ")))
+        let by_name = names.iter().position(|name| value == name).map(|number| number as Self);
+        by_name.or_else(|| integer(value)).ok_or_else(|| format!("expected one of {}", names.join(", ")))
     }
 }
 

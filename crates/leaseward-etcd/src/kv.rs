@@ -13,18 +13,18 @@ use crate::internal::messages::*;
 use crate::status::Result;
 
 pub(crate) async fn range(call: &Arc<Call>, request: RangeRequest) -> Result<Bytes> {
-    let request = alone(RequestOp { request_range: Some(request), ..Default::default() });
+    let request = single_op_txn(RequestOp { request_range: Some(request), ..Default::default() });
     run(call, request, |mut txn| Some(RangeResponse { header: txn.header, ..txn.responses.pop()?.response_range? }))
         .await
 }
 
 pub(crate) async fn put(call: &Arc<Call>, request: PutRequest) -> Result<Bytes> {
-    let request = alone(RequestOp { request_put: Some(request), ..Default::default() });
+    let request = single_op_txn(RequestOp { request_put: Some(request), ..Default::default() });
     run(call, request, |mut txn| Some(PutResponse { header: txn.header, ..txn.responses.pop()?.response_put? })).await
 }
 
 pub(crate) async fn delete_range(call: &Arc<Call>, request: DeleteRangeRequest) -> Result<Bytes> {
-    let request = alone(RequestOp { request_delete_range: Some(request), ..Default::default() });
+    let request = single_op_txn(RequestOp { request_delete_range: Some(request), ..Default::default() });
     let unwrap = |mut txn: TxnResponse| {
         Some(DeleteRangeResponse { header: txn.header, ..txn.responses.pop()?.response_delete_range? })
     };
@@ -40,7 +40,7 @@ pub(crate) async fn compact(call: &Call, request: CompactionRequest) -> Result<B
     call.reply(CompactionResponse { header: call.node.header(number_of(&reply)?) }).await
 }
 
-fn alone(op: RequestOp) -> TxnRequest {
+fn single_op_txn(op: RequestOp) -> TxnRequest {
     TxnRequest { success: vec![op], ..Default::default() }
 }
 
@@ -52,12 +52,14 @@ async fn run<M: Message + Serialize + 'static>(
 ) -> Result<Bytes> {
     let (bytes, is_serializable) = (request.encoded_len(), is_serializable(&request));
     let txn = transaction(request)?;
+
     let mut outcome = None;
     if !txn.is_read_only() {
         outcome = Some(TxnOutcome::of(&call.commit(KvCommand::Txn(txn.clone()), bytes).await?)?);
     } else if !is_serializable {
         call.node.catch_up().await?;
     }
+
     // Only the current keys can be counted cheaply. A write's result and a past revision come from the history.
     let mut counted = 0;
     let is_long = !is_short(&txn, &mut |keys, revision| {
@@ -65,7 +67,8 @@ async fn run<M: Message + Serialize + 'static>(
         counted += state.kv().scan(keys, 0).map_or(0, |found| found.take(INLINE_KEYS_MAX).count());
         outcome.is_none() && revision <= 0 && counted < INLINE_KEYS_MAX
     });
-    let answered = call.query(is_long, move |call, state| {
+
+    let response = call.query(is_long, move |call, state| {
         let result = match outcome {
             Some(outcome) => state.kv().result_of(&txn, outcome)?,
             None => {
@@ -76,7 +79,7 @@ async fn run<M: Message + Serialize + 'static>(
         let header = call.node.header(result.revision);
         Ok(call.draft(response_bytes(&result), move || unwrap(TxnResponse { header, ..response(result) })))
     });
-    answered.await.map_err(|error| if outcome.is_some_and(|it| it.wrote) { error.after_write() } else { error })
+    response.await.map_err(|error| if outcome.is_some_and(|it| it.wrote) { error.after_write() } else { error })
 }
 
 /// A transaction of comparisons alone is linearizable, because clients use one to check that they still hold a lock.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 use crate::body::Outbox;
 use crate::call::Call;
 use crate::inbox::Inbox;
-use crate::internal::limits::{CALL_WITHIN, RENEWALS_MAX, RETRY_EACH};
+use crate::internal::limits::{CALL_TIMEOUT, RENEWALS_MAX, RETRY_INTERVAL};
 use crate::internal::messages::*;
 use crate::status::{Result, Status};
 
@@ -52,13 +52,15 @@ pub(crate) async fn time_to_live(call: &Arc<Call>, request: LeaseTimeToLiveReque
         call.node.catch_up().await?;
         call.caller.access(&call.node, &call.node.state())?;
         let lease = call.node.state().kv().lease(id).map(|lease| (lease.session, lease.ttl));
+        // etcd reports a TTL of -1 for a lease that does not exist.
         let Some((session, granted)) = lease else { break (-1, 0) };
         if let Some(left) = call.node.remaining(session).await {
             break (left.as_secs() as i64, granted);
         }
         pause(began).await?;
     };
-    let answered = call.query(wants_keys, move |call, state| {
+
+    let response = call.query(wants_keys, move |call, state| {
         call.caller.check(&call.node, state, |access| !wants_keys || access.may_read_lease(id))?;
         state.kv().check_ready()?;
         let keys: Vec<_> = state.kv().lease_keys(id).take_while(|_| wants_keys).cloned().collect();
@@ -68,10 +70,10 @@ pub(crate) async fn time_to_live(call: &Arc<Call>, request: LeaseTimeToLiveReque
             [LeaseTimeToLiveResponse { header, id, ttl, granted_ttl, keys }]
         }))
     });
-    answered.await
+    response.await
 }
 
-/// Answers keepalives in order, until the client closes its side. Those that arrive together share a renewal.
+/// Responds to keepalives in order, until the client closes its side. Those that arrive together share a renewal.
 pub(crate) async fn keep_alive(call: &Call, mut inbox: Inbox, outbox: Outbox) -> Result<()> {
     while let Some(LeaseKeepAliveRequest { id }) = inbox.next().await? {
         let mut ids = vec![id];
@@ -91,7 +93,7 @@ pub(crate) async fn keep_alive(call: &Call, mut inbox: Inbox, outbox: Outbox) ->
     Ok(())
 }
 
-/// Returns the TTL of each lease, or 0 for one that is gone.
+/// Returns the TTL of each lease, or 0 if the lease no longer exists.
 async fn renew(call: &Call, ids: &[i64]) -> Result<Vec<i64>> {
     let (began, mut is_current) = (Instant::now(), false);
     loop {
@@ -102,6 +104,7 @@ async fn renew(call: &Call, ids: &[i64]) -> Result<Vec<i64>> {
             pause(began).await?;
             continue;
         };
+
         let (mut renewed, mut ttls) = (renewed.into_iter(), Vec::new());
         for lease in leases {
             let alive = lease.filter(|_| matches!(renewed.next(), Some(Renewed::Alive { .. })));
@@ -110,6 +113,8 @@ async fn renew(call: &Call, ids: &[i64]) -> Result<Vec<i64>> {
         if is_current || !ttls.contains(&0) {
             return Ok(ttls);
         }
+
+        // This node may not have applied the grant yet, so catch up before reporting a lease as gone.
         call.node.catch_up().await?;
         is_current = true;
     }
@@ -126,6 +131,6 @@ fn look_up(call: &Call, ids: &[i64]) -> Result<Vec<Option<(Renewal, i64)>>> {
 
 /// Waits before another attempt to reach the leader, or gives up.
 async fn pause(began: Instant) -> Result<()> {
-    sleep(RETRY_EACH).await;
-    if began.elapsed() < CALL_WITHIN { Ok(()) } else { Err(Status::NO_LEADER) }
+    sleep(RETRY_INTERVAL).await;
+    if began.elapsed() < CALL_TIMEOUT { Ok(()) } else { Err(Status::NO_LEADER) }
 }

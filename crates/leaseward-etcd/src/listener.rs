@@ -40,7 +40,7 @@ use crate::advertise::Endpoint;
 use crate::authority::AnyAuthority;
 use crate::body::Body;
 use crate::internal::limits::{
-    ACCEPT_BACKLOG, BATCH_BYTES, CALLS_MAX, CHECK_EACH, CONNECTIONS_MAX, DRAIN_WITHIN, PROBE_EACH, STREAMS_MAX,
+    ACCEPT_BACKLOG, BATCH_BYTES, CALLS_MAX, CHECK_INTERVAL, CONNECTIONS_MAX, DRAIN_TIMEOUT, PROBE_INTERVAL, STREAMS_MAX,
 };
 use crate::multiplex::Calls;
 use crate::node::Node;
@@ -55,11 +55,14 @@ pub fn serve(
 ) -> BoxedFuture<'static, ()> {
     Box::pin(async move {
         endpoint.hosts().into_iter().for_each(|host| replica.certify_host(host));
-        let ((slots, capacity), throttle) = (borrowing_slots(CONNECTIONS_MAX), Arc::new(Throttle::default()));
+        let (slots, capacity) = borrowing_slots(CONNECTIONS_MAX);
+        let throttle = Arc::new(Throttle::default());
         let (node, mut tasks) = Node::start(replica, endpoint, capacity, stop.clone());
         let (mut connections, open) = (TaskSet::new(), node.metrics.in_use.with_label_values(&["connections"]));
+        // Listening again only changes the backlog.
         rustix::net::listen(&listener, ACCEPT_BACKLOG).ok();
         info!(address = %node.endpoint.listen, "etcd API listening");
+
         loop {
             open.set(connections.len() as i64);
             let accepted = tokio::select! {
@@ -68,10 +71,12 @@ pub fn serve(
                 accepted = listener.accept() => accepted,
             };
             let Ok((stream, _)) = accepted else {
-                sleep(CHECK_EACH).await;
+                // An error such as a lack of file descriptors would recur at once.
+                sleep(CHECK_INTERVAL).await;
                 continue;
             };
-            if *node.is_out.borrow() {
+
+            if *node.is_out_of_service.borrow() {
                 continue;
             }
             let Some(slot) = slots.admit().await else { continue };
@@ -82,8 +87,10 @@ pub fn serve(
                 }
             });
         }
+
+        // Refuse new connections, and give the open ones a limited time to finish.
         drop(listener);
-        timeout(DRAIN_WITHIN, async { while connections.join_next().await.is_some() {} }).await.ok();
+        timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await.ok();
         connections.shutdown().await;
         tasks.shutdown().await;
         node.replica.set_etcd_limits(Vec::new());
@@ -94,8 +101,8 @@ pub fn serve(
 async fn accept(node: &Node, stream: TcpStream) -> io::Result<(Box<dyn Duplex>, Arc<Peer>)> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(&stream, true)?;
-    sockopt::set_tcp_keepidle(&stream, PROBE_EACH)?;
-    sockopt::set_tcp_keepintvl(&stream, PROBE_EACH)?;
+    sockopt::set_tcp_keepidle(&stream, PROBE_INTERVAL)?;
+    sockopt::set_tcp_keepintvl(&stream, PROBE_INTERVAL)?;
     let wants_tls = starts_handshake(&stream).await?;
     let own = node.replica.tls().filter(|_| wants_tls).and_then(Tls::credentials);
     let (origin, is_tls) = (Origin::of(&stream), own.is_some());
@@ -106,8 +113,8 @@ async fn accept(node: &Node, stream: TcpStream) -> io::Result<(Box<dyn Duplex>, 
         }
         None => (Box::new(stream), None),
     };
-    let (close, leave, share) = Default::default();
-    Ok((stream, Arc::new(Peer { origin, is_tls, certified, close, leave, share })))
+    let (close, disconnect, share) = Default::default();
+    Ok((stream, Arc::new(Peer { origin, is_tls, certified, close, disconnect, share })))
 }
 
 async fn connection(node: &Arc<Node>, stream: TcpStream, slot: &Slot) -> io::Result<()> {
@@ -116,15 +123,18 @@ async fn connection(node: &Arc<Node>, stream: TcpStream, slot: &Slot) -> io::Res
     let mut stream = BufReader::with_capacity(4, stream);
     let is_http2 = match stream.fill_buf().await? {
         [] => return Ok(()),
+        // An HTTP/2 connection starts with the preface `PRI * HTTP/2.0`.
         first => b"PRI ".starts_with(first),
     };
+
     let is_client = AtomicBool::new(is_http2);
     let served = exchange(node, stream, is_http2, |request| {
         is_client.store(true, Ordering::Relaxed);
         let (in_progress, node, peer) = (slot.request(), Arc::clone(node), Arc::clone(&peer));
         Box::pin(async move { Ok(handle(node, peer, request).await.map(|body| body.holding(in_progress))) })
     });
-    // etcd's clients keep idle connections, so one is closed only to make room for another.
+
+    // etcd's clients keep idle connections, so one is closed only to free a slot for another.
     let keep = async {
         loop {
             if !peer.is_tls {
@@ -136,13 +146,14 @@ async fn connection(node: &Arc<Node>, stream: TcpStream, slot: &Slot) -> io::Res
             }
         }
     };
-    let mut is_out = node.is_out.subscribe();
+
+    let mut is_out_of_service = node.is_out_of_service.subscribe();
     let interrupted = async {
         tokio::select! {
             biased;
-            () = peer.leave.cancelled() => Ok(()),
+            () = peer.disconnect.cancelled() => Ok(()),
             () = node.disconnect.notified() => Ok(()),
-            _ = async { is_out.wait_for(|is_out| *is_out).await.is_ok() } => Ok(()),
+            _ = async { is_out_of_service.wait_for(|is_out_of_service| *is_out_of_service).await.is_ok() } => Ok(()),
             () = peer.close.cancelled() => {
                 node.metrics.stalled.inc();
                 Err(io::Error::other("the client has stalled, and others need the memory that it holds"))
@@ -150,6 +161,7 @@ async fn connection(node: &Arc<Node>, stream: TcpStream, slot: &Slot) -> io::Res
             ended = keep => ended,
         }
     };
+
     // The set polls these rare conditions only when one of them has woken the task, and not for every request.
     let mut interrupted = FuturesUnordered::from_iter([interrupted]);
     tokio::select! {

@@ -82,6 +82,7 @@ struct Flag {
 }
 
 impl Flag {
+    /// Clears the flag, and returns whether it was set.
     fn take(&self) -> bool {
         self.is_set.swap(false, SeqCst)
     }

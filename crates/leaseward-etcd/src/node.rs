@@ -42,7 +42,7 @@ pub(crate) struct Node {
     /// Signals that a stream may have to end: the tokens or the TLS mode changed, or this node is out of service.
     pub(crate) conditions: watch::Sender<()>,
     /// Whether this node is removed, quarantined or otherwise out of service. It then keeps no connection.
-    pub(crate) is_out: watch::Sender<bool>,
+    pub(crate) is_out_of_service: watch::Sender<bool>,
     /// Notified at each check that finds no leader.
     pub(crate) leaderless: Notify,
     /// Notified after each [`DISCONNECT_AFTER`] without a leader. Every open connection is then closed.
@@ -72,7 +72,7 @@ pub(crate) struct TokenShares {
     pub(crate) watch_streams: Arc<Shares>,
     pub(crate) keepalive_streams: Arc<Shares>,
     pub(crate) watchers: Arc<Shares>,
-    /// Those with a lasting call.
+    /// Those with a long-lived call.
     pub(crate) connections: Arc<Shares>,
 }
 
@@ -84,7 +84,8 @@ impl Node {
         connections: usize,
         stop: CancellationToken,
     ) -> (Arc<Self>, TaskSet<()>) {
-        let ((readers, reads), (renewers, renewals)) = (mpsc::channel(CALLS_MAX), mpsc::channel(STREAMS_MAX));
+        let (readers, reads) = mpsc::channel(CALLS_MAX);
+        let (renewers, renewals) = mpsc::channel(STREAMS_MAX);
         let hash = blake3::hash(&replica.cluster().to_le_bytes());
         let lanes = |small, large| Lanes { small: Pool::new(small), large: Pool::new(large) };
         let node = Arc::new(Self {
@@ -104,7 +105,7 @@ impl Node {
                 // With the reserve, that leaves some for health checks and short calls.
                 connections: Shares::new(connections / 8 * 7),
             },
-            is_out: watch::Sender::new(false),
+            is_out_of_service: watch::Sender::new(false),
             hub: Hub::new(replica.published()),
             metrics: Metrics::new(),
             conditions: watch::Sender::new(()),
@@ -121,6 +122,7 @@ impl Node {
             renewers,
         });
         node.metrics.register(node.replica.registry());
+
         let (mut tasks, hub, rest) = (TaskSet::new(), Arc::clone(&node), Arc::clone(&node));
         tasks.spawn(batch_reads(Arc::clone(&node), reads));
         tasks.spawn(batch_renewals(node.replica.clone(), renewals));
@@ -129,7 +131,7 @@ impl Node {
             let advertise = async {
                 // A node that has just joined then knows its own address.
                 while rest.catch_up().await.is_err() {
-                    sleep(CHECK_EACH).await;
+                    sleep(CHECK_INTERVAL).await;
                 }
                 rest.endpoint.keep_recorded(&rest.replica).await;
             };
@@ -167,9 +169,9 @@ impl Node {
     }
 
     /// Returns whether this node has lost its leader, or has fallen far behind it.
-    pub(crate) fn is_cut_off(&self) -> bool {
+    pub(crate) fn is_isolated(&self) -> bool {
         let last_read = *self.last_read.lock().expect("lock is not poisoned");
-        last_read.is_none_or(|at| at.elapsed() > READ_COUNTS_FOR) && self.replica.is_leaderless()
+        last_read.is_none_or(|at| at.elapsed() > READ_CONFIRMATION_TTL) && self.replica.is_leaderless()
     }
 
     /// Makes one attempt. Returns `None` if no leader confirmed it.
@@ -179,10 +181,10 @@ impl Node {
         renewed.await.ok()
     }
 
-    /// Asks the leader for a session's remaining time. The request takes the turn of a write, which bounds their number.
+    /// Queries the leader for a session's remaining time. The request takes a write permit, which bounds their number.
     pub(crate) async fn remaining(&self, session: SessionId) -> Option<Duration> {
-        let _turn = timeout(CALL_WITHIN, self.pools.writes.small.take(WRITE_BYTES_MIN)).await.ok()?;
-        Box::pin(self.replica.remaining(vec![session], CALL_WITHIN)).await.remove(&session)
+        let _permit = timeout(CALL_TIMEOUT, self.pools.writes.small.take(WRITE_BYTES_MIN)).await.ok()?;
+        Box::pin(self.replica.remaining(vec![session], CALL_TIMEOUT)).await.remove(&session)
     }
 
     /// Commits a command of about this size.
@@ -191,7 +193,9 @@ impl Node {
         if bytes > REQUEST_BYTES_MAX {
             return Err(Status::TOO_LARGE);
         }
-        let Ok(_turn) = timeout(CALL_WITHIN, self.pools.writes.of(bytes).take(bytes.max(WRITE_BYTES_MIN))).await else {
+        let Ok(_permit) =
+            timeout(CALL_TIMEOUT, self.pools.writes.pool_for(bytes).take(bytes.max(WRITE_BYTES_MIN))).await
+        else {
             return Err(if self.replica.is_leaderless() { Status::NO_LEADER } else { Status::BUSY });
         };
         // Boxed, so that reads and waiting writes do not carry its size.
@@ -217,34 +221,37 @@ impl Node {
     }
 
     /// Counts from the first check that finds no leader, so that a node that wakes from a pause has time to catch up.
-    fn check_leader(&self, cut_off_since: &mut Option<Instant>) {
-        if !self.is_cut_off() {
-            *cut_off_since = None;
+    fn check_leader(&self, isolated_since: &mut Option<Instant>) {
+        if !self.is_isolated() {
+            *isolated_since = None;
             return;
         }
         self.leaderless.notify_waiters();
-        if cut_off_since.get_or_insert_with(Instant::now).elapsed() >= DISCONNECT_AFTER {
+        if isolated_since.get_or_insert_with(Instant::now).elapsed() >= DISCONNECT_AFTER {
             self.disconnect.notify_waiters();
-            *cut_off_since = None;
+            *isolated_since = None;
         }
     }
 
     /// Checks once for all streams what may end them, and updates the gauges.
     async fn monitor(&self) {
-        let (Self { replica, pools, shares, .. }, mut known) = (self, None);
-        let mut cut_off_since = None;
+        let (Self { replica, pools, shares, .. }, mut previous) = (self, None);
+        let mut isolated_since = None;
         loop {
             let (state, now) = (self.state(), UnixMillis(wall_millis()));
             let tokens: Vec<_> = state.access().tokens.values().map(|token| (token.hash, token.is_over(now))).collect();
             drop(state);
-            let is_out = replica.out_of_service().is_some();
-            self.is_out.send_if_modified(|was_out| std::mem::replace(was_out, is_out) != is_out);
-            let found = Some((replica.requires_tls(), is_out, tokens));
-            self.check_leader(&mut cut_off_since);
-            if found != known {
-                known = found;
+            let is_out_of_service = replica.out_of_service().is_some();
+            self.is_out_of_service
+                .send_if_modified(|flag| std::mem::replace(flag, is_out_of_service) != is_out_of_service);
+
+            let current = Some((replica.requires_tls(), is_out_of_service, tokens));
+            self.check_leader(&mut isolated_since);
+            if current != previous {
+                previous = current;
                 self.conditions.send_replace(());
             }
+
             for (resource, used) in [
                 ("calls", pools.calls.used()),
                 ("watch_streams", pools.watch_streams.used()),
@@ -256,7 +263,7 @@ impl Node {
                 self.metrics.in_use.with_label_values(&[resource]).set(used as i64);
             }
             replica.set_etcd_limits(shares.warnings());
-            sleep(CHECK_EACH).await;
+            sleep(CHECK_INTERVAL).await;
         }
     }
 }
@@ -270,7 +277,7 @@ impl TokenShares {
             (&self.watchers, "watchers"),
             (&self.connections, "connections, which follow from the limit on open files"),
         ];
-        all.into_iter().filter_map(|(shares, what)| shares.warning(what)).collect()
+        all.into_iter().filter_map(|(shares, resource_name)| shares.warning(resource_name)).collect()
     }
 }
 

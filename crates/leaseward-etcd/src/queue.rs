@@ -39,7 +39,7 @@ const KEY_AHEAD: i64 = 1;
 
 /// A caller's key in a queue.
 #[derive(Clone)]
-struct Place {
+struct QueueEntry {
     queue: KeyRange,
     key: kv::Bytes,
     lease: i64,
@@ -49,9 +49,9 @@ struct Place {
 }
 
 pub(crate) async fn lock(call: &Arc<Call>, request: LockRequest) -> Result<Bytes> {
-    let place = enter(call, &request.name, request.lease, None).await?;
-    let revision = wait(call, &place).await?;
-    call.reply(LockResponse { header: call.node.header(revision), key: place.key.to_vec() }).await
+    let entry = enter(call, &request.name, request.lease, None).await?;
+    let revision = wait(call, &entry).await?;
+    call.reply(LockResponse { header: call.node.header(revision), key: entry.key.to_vec() }).await
 }
 
 pub(crate) async fn unlock(call: &Call, request: UnlockRequest) -> Result<Bytes> {
@@ -60,10 +60,10 @@ pub(crate) async fn unlock(call: &Call, request: UnlockRequest) -> Result<Bytes>
 }
 
 pub(crate) async fn campaign(call: &Arc<Call>, request: CampaignRequest) -> Result<Bytes> {
-    let place = enter(call, &request.name, request.lease, Some(request.value.into())).await?;
-    wait(call, &place).await?;
-    let leader = LeaderKey { name: request.name, key: place.key.to_vec(), rev: place.created, lease: place.lease };
-    call.reply(CampaignResponse { header: call.node.header(place.entered), leader: Some(leader) }).await
+    let entry = enter(call, &request.name, request.lease, Some(request.value.into())).await?;
+    wait(call, &entry).await?;
+    let leader = LeaderKey { name: request.name, key: entry.key.to_vec(), rev: entry.created, lease: entry.lease };
+    call.reply(CampaignResponse { header: call.node.header(entry.entered), leader: Some(leader) }).await
 }
 
 pub(crate) async fn proclaim(call: &Call, request: ProclaimRequest) -> Result<Bytes> {
@@ -96,8 +96,12 @@ pub(crate) async fn leader(call: &Arc<Call>, request: LeaderRequest) -> Result<B
 pub(crate) async fn observe(call: &Call, request: LeaderRequest, outbox: Outbox) -> Result<()> {
     let (node, queue) = (&call.node, queue_of(&request.name));
     node.catch_up().await?;
-    let (mut subscriber, mut conditions, mut sent) = (node.hub.subscribe(), node.conditions.subscribe(), None);
+
+    let mut subscriber = node.hub.subscribe();
+    let mut conditions = node.conditions.subscribe();
+    let mut sent = None;
     subscriber.add(OWN_KEY, &queue);
+
     loop {
         let (state, _) = subscriber.poll();
         call.caller.check(node, &state, |access| access.may_read(&queue))?;
@@ -143,8 +147,8 @@ fn is_long(call: &Call, queue: &KeyRange) -> bool {
     call.node.state().kv().scan(queue, 0).is_ok_and(|mut keys| keys.nth(INLINE_KEYS_MAX).is_some())
 }
 
-/// Puts the lease's key at the end of the queue, unless it has a place already. A candidate's key gets its `value`.
-async fn enter(call: &Call, name: &[u8], lease: i64, value: Option<kv::Bytes>) -> Result<Place> {
+/// Puts the lease's key at the end of the queue, unless it is already queued. A candidate's key gets its `value`.
+async fn enter(call: &Call, name: &[u8], lease: i64, value: Option<kv::Bytes>) -> Result<QueueEntry> {
     let queue = queue_of(name);
     call.caller.check(&call.node, &call.node.state(), |access| access.may_read(&queue))?;
     let lease = lease_or_default(call, lease).await?;
@@ -154,48 +158,49 @@ async fn enter(call: &Call, name: &[u8], lease: i64, value: Option<kv::Bytes>) -
     let mut txn = if_created(&key, 0, put(&key, value.clone().unwrap_or_default(), lease));
     txn.failure.push(Op::Range(Range { keys: KeyRange::one(key.clone()), ..Range::default() }));
     let outcome = commit(call, txn.clone()).await?;
-    let mut place = Place { queue, key, lease, created: outcome.revision, entered: outcome.revision };
+    let mut entry = QueueEntry { queue, key, lease, created: outcome.revision, entered: outcome.revision };
     if call.node.state().kv().revision() < outcome.revision {
         call.node.catch_up().await?;
     }
     if outcome.succeeded {
-        return Ok(place);
+        return Ok(entry);
     }
 
     let result = call.node.state().kv().result_of(&txn, outcome)?.results.pop();
     let Some(OpResult::Range(mut found)) = result else { return Err(KEY_GONE) };
     let existing = found.kvs.pop().ok_or(KEY_GONE)?;
-    place.created = existing.create_revision;
+    entry.created = existing.create_revision;
     if let Some(value) = value.filter(|value| *value != existing.value) {
-        replace_value(call, &place.key, place.created, value, lease).await?;
+        replace_value(call, &entry.key, entry.created, value, lease).await?;
     }
-    Ok(place)
+    Ok(entry)
 }
 
 /// Waits until the key is the first of its queue, and returns a revision at which it was.
-async fn wait(call: &Arc<Call>, place: &Place) -> Result<i64> {
-    if key_ahead(call, place).await?.is_none() {
-        return Ok(place.entered);
+async fn wait(call: &Arc<Call>, entry: &QueueEntry) -> Result<i64> {
+    if key_ahead(call, entry).await?.is_none() {
+        return Ok(entry.entered);
     }
-    let mut waiter = Waiter { call: Arc::clone(call), place: Some(place.clone()) };
+    let mut waiter = Waiter { call: Arc::clone(call), entry: Some(entry.clone()) };
     tokio::select! {
         biased;
         end = call.interrupted() => end?,
-        first = wait_for_older_keys(call, place) => first?,
+        first = wait_for_older_keys(call, entry) => first?,
     }
 
     // This node may not have seen yet that the caller's own lease has ended.
-    waiter.place = None;
+    waiter.entry = None;
     call.node.catch_up().await?;
     let revision = call.node.state().kv().revision();
-    key_ahead(call, place).await.map(|_| revision)
+    key_ahead(call, entry).await.map(|_| revision)
 }
 
 /// Watches only the key just ahead, so that an unlock wakes one waiter.
-async fn wait_for_older_keys(call: &Call, place: &Place) -> Result<()> {
-    let (mut subscriber, mut conditions) = (call.node.hub.subscribe(), call.node.conditions.subscribe());
-    subscriber.add(OWN_KEY, &KeyRange::one(place.key.clone()));
-    while let Some(ahead) = key_ahead(call, place).await? {
+async fn wait_for_older_keys(call: &Call, entry: &QueueEntry) -> Result<()> {
+    let mut subscriber = call.node.hub.subscribe();
+    let mut conditions = call.node.conditions.subscribe();
+    subscriber.add(OWN_KEY, &KeyRange::one(entry.key.clone()));
+    while let Some(ahead) = key_ahead(call, entry).await? {
         subscriber.remove(KEY_AHEAD);
         subscriber.add(KEY_AHEAD, &KeyRange::one(ahead.key.clone()));
         let is_unchanged = subscriber.poll().0.kv().get(&ahead.key) == Some(&ahead);
@@ -210,8 +215,8 @@ async fn wait_for_older_keys(call: &Call, place: &Place) -> Result<()> {
 }
 
 /// Returns the key just ahead of the caller's. Fails if the caller's key is gone, or its token no longer reaches it.
-async fn key_ahead(call: &Call, place: &Place) -> Result<Option<Arc<kv::KeyValue>>> {
-    let (state, Place { queue, key, created, .. }) = (call.node.state(), place.clone());
+async fn key_ahead(call: &Call, entry: &QueueEntry) -> Result<Option<Arc<kv::KeyValue>>> {
+    let (state, QueueEntry { queue, key, created, .. }) = (call.node.state(), entry.clone());
     call.caller.check(&call.node, &state, |access| access.may_read(&queue))?;
     let found = call.node.run(is_long(call, &queue), move || {
         let older = state.kv().scan(&queue, 0)?.filter(|kv| kv.create_revision < created);
@@ -224,16 +229,16 @@ async fn key_ahead(call: &Call, place: &Place) -> Result<Option<Arc<kv::KeyValue
 /// Leaves the queue when a call ends while it waits.
 struct Waiter {
     call: Arc<Call>,
-    place: Option<Place>,
+    entry: Option<QueueEntry>,
 }
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        let Some(Place { queue, key, created, .. }) = self.place.take() else { return };
+        let Some(QueueEntry { queue, key, created, .. }) = self.entry.take() else { return };
         let is_first = Compare { keys: queue, relation: Relation::Greater, target: Target::Create(created - 1) };
-        let leave = vec![Op::Txn(if_created(&key, created, delete(&key)))];
+        let remove_key = vec![Op::Txn(if_created(&key, created, delete(&key)))];
         let (call, txn) =
-            (Arc::clone(&self.call), Txn { compare: vec![is_first], success: Vec::new(), failure: leave });
+            (Arc::clone(&self.call), Txn { compare: vec![is_first], success: Vec::new(), failure: remove_key });
         // After a failure the key stays until its lease ends.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             spawn_on(&runtime, async move { commit(&call, txn).await.ok() });
@@ -249,7 +254,7 @@ async fn replace_value(call: &Call, key: &kv::Bytes, created: i64, value: kv::By
 async fn lease_or_default(call: &Call, lease: i64) -> Result<i64> {
     match lease {
         0 => Ok(number_of(&call.commit(KvCommand::Grant { id: 0, ttl: DEFAULT_TTL }, 0).await?)?),
-        given => Ok(given),
+        requested => Ok(requested),
     }
 }
 

@@ -33,7 +33,7 @@ macro_rules! methods {
                 }
             }
 
-            fn of(format: Format, path: &str) -> Option<Self> {
+            fn from_path(format: Format, path: &str) -> Option<Self> {
                 let (first, rest) = path.strip_prefix('/')?.split_once('/')?;
                 match (format, first, rest) {
                     $((Format::Grpc, $service, stringify!($method)) => Some(Self::$method),)*
@@ -80,23 +80,25 @@ pub(crate) async fn handle(node: Arc<Node>, peer: Arc<Peer>, request: Request<In
     if head.method != hyper::Method::POST {
         return page(&node, &peer, &head).await;
     }
+
     let is_grpc = head.headers.get(CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));
     let format = if is_grpc && head.version == Version::HTTP_2 { Format::Grpc } else { Format::Json };
-    let method = Method::of(format, head.uri.path());
+    let method = Method::from_path(format, head.uri.path());
     let is_stream = matches!(method, Some(Method::Watch | Method::LeaseKeepAlive | Method::Observe));
-    let is_lasting = is_stream || matches!(method, Some(Method::Lock | Method::Campaign));
+    let is_long_lived = is_stream || matches!(method, Some(Method::Lock | Method::Campaign));
     let has_leader = head.headers.get(if format == Format::Grpc { "hasleader" } else { "grpc-metadata-hasleader" });
     let needs_leader = has_leader.is_some_and(|value| value == "true");
     let needs_disconnect = !needs_leader && (format == Format::Json || method == Some(Method::Watch));
     let caller = Caller::new(peer, &head.headers);
-    let call = Arc::new(Call { node, caller, format, is_stream, is_lasting, needs_leader, needs_disconnect });
+    let call = Arc::new(Call { node, caller, format, is_stream, is_long_lived, needs_leader, needs_disconnect });
+
     let outcome = serve(&call, method, head, body).await;
     let (metrics, name) = (&call.node.metrics, method.map_or("unsupported", Method::name));
     metrics.requests.with_label_values(&[name, outcome.as_ref().err().map_or("OK", |status| status.kind().0)]).inc();
-    if !is_lasting {
+    if !is_long_lived {
         metrics.durations.with_label_values(&[name]).observe(began.elapsed().as_secs_f64());
     }
-    call.unless_cut_off(outcome).await.unwrap_or_else(|status| body::failure(format, &status, is_stream))
+    call.unless_isolated(outcome).await.unwrap_or_else(|status| body::failure(format, &status, is_stream))
 }
 
 async fn page(node: &Node, peer: &Peer, head: &Parts) -> Response<Body> {
@@ -109,7 +111,8 @@ async fn page(node: &Node, peer: &Peer, head: &Parts) -> Response<Body> {
         "/health" | "/readyz" => cluster::health(node, !is_serializable).await,
         "/livez" => cluster::health(node, false).await,
         path => {
-            let code = Method::of(Format::Json, path).map_or(StatusCode::NOT_FOUND, |_| StatusCode::METHOD_NOT_ALLOWED);
+            let code =
+                Method::from_path(Format::Json, path).map_or(StatusCode::NOT_FOUND, |_| StatusCode::METHOD_NOT_ALLOWED);
             body::json(code, Status::unsupported(format_args!("{} {path:.200}", head.method)).json(false))
         }
     }
@@ -117,13 +120,14 @@ async fn page(node: &Node, peer: &Peer, head: &Parts) -> Response<Body> {
 
 async fn serve(call: &Arc<Call>, method: Option<Method>, head: Parts, body: Incoming) -> Result<Response<Body>> {
     let (Call { node, caller, format, .. }, pools) = (&**call, &call.node.pools);
-    let places = match method {
+    let slots = match method {
         Some(Method::LeaseKeepAlive) => &pools.keepalive_streams,
-        _ if call.is_lasting => &pools.watch_streams,
+        _ if call.is_long_lived => &pools.watch_streams,
         _ => &pools.calls,
     };
-    let place = places.try_take(1).ok_or(Status::BUSY)?;
-    let mut inbox = Inbox::new(body, *format, place, Arc::clone(&pools.requests), caller.peer.close.clone());
+    let slot = slots.try_take(1).ok_or(Status::BUSY)?;
+    let mut inbox = Inbox::new(body, *format, slot, Arc::clone(&pools.requests), caller.peer.close.clone());
+
     let (method, share) = match admit(call, method, head).await {
         Ok(admitted) => admitted,
         Err(refusal) => {
@@ -131,38 +135,39 @@ async fn serve(call: &Arc<Call>, method: Option<Method>, head: Parts, body: Inco
             return Err(refusal);
         }
     };
+
     let data: Bytes = match method {
         Method::Watch | Method::LeaseKeepAlive | Method::Observe => {
             return stream(Arc::clone(call), method, inbox, share).await;
         }
-        Method::Range => kv::range(call, inbox.only().await?).await?,
-        Method::Put => kv::put(call, inbox.only().await?).await?,
-        Method::DeleteRange => kv::delete_range(call, inbox.only().await?).await?,
+        Method::Range => kv::range(call, inbox.unary_message().await?).await?,
+        Method::Put => kv::put(call, inbox.unary_message().await?).await?,
+        Method::DeleteRange => kv::delete_range(call, inbox.unary_message().await?).await?,
         Method::Txn => kv::txn(call, inbox.transaction().await?).await?,
-        Method::Compact => kv::compact(call, inbox.only().await?).await?,
-        Method::LeaseGrant => lease::grant(call, inbox.only().await?).await?,
-        Method::LeaseRevoke => lease::revoke(call, inbox.only().await?).await?,
-        Method::LeaseTimeToLive => lease::time_to_live(call, inbox.only().await?).await?,
-        Method::LeaseLeases => lease::list(call, inbox.only().await?).await?,
+        Method::Compact => kv::compact(call, inbox.unary_message().await?).await?,
+        Method::LeaseGrant => lease::grant(call, inbox.unary_message().await?).await?,
+        Method::LeaseRevoke => lease::revoke(call, inbox.unary_message().await?).await?,
+        Method::LeaseTimeToLive => lease::time_to_live(call, inbox.unary_message().await?).await?,
+        Method::LeaseLeases => lease::list(call, inbox.unary_message().await?).await?,
         // Boxed, so that the other calls do not carry their size.
-        Method::Lock => Box::pin(queue::lock(call, inbox.only().await?)).await?,
-        Method::Campaign => Box::pin(queue::campaign(call, inbox.only().await?)).await?,
-        Method::Unlock => Box::pin(queue::unlock(call, inbox.only().await?)).await?,
-        Method::Proclaim => Box::pin(queue::proclaim(call, inbox.only().await?)).await?,
-        Method::Resign => Box::pin(queue::resign(call, inbox.only().await?)).await?,
-        Method::Leader => Box::pin(queue::leader(call, inbox.only().await?)).await?,
-        Method::MemberList => call.reply(cluster::members(node, inbox.only().await?).await?).await?,
-        Method::Status => call.reply(cluster::status(node, inbox.only().await?)).await?,
-        Method::Alarm => call.reply(cluster::alarm(node, inbox.only().await?)?).await?,
-        Method::Defragment => call.reply(cluster::defragment(node, inbox.only().await?)).await?,
-        Method::Authenticate => call.reply(authenticate(node, inbox.only().await?).await?).await?,
-        Method::AuthStatus => call.reply(cluster::auth_status(node, inbox.only().await?).await?).await?,
-        Method::Check => call.reply(cluster::grpc_health(node, inbox.only().await?).await).await?,
+        Method::Lock => Box::pin(queue::lock(call, inbox.unary_message().await?)).await?,
+        Method::Campaign => Box::pin(queue::campaign(call, inbox.unary_message().await?)).await?,
+        Method::Unlock => Box::pin(queue::unlock(call, inbox.unary_message().await?)).await?,
+        Method::Proclaim => Box::pin(queue::proclaim(call, inbox.unary_message().await?)).await?,
+        Method::Resign => Box::pin(queue::resign(call, inbox.unary_message().await?)).await?,
+        Method::Leader => Box::pin(queue::leader(call, inbox.unary_message().await?)).await?,
+        Method::MemberList => call.reply(cluster::members(node, inbox.unary_message().await?).await?).await?,
+        Method::Status => call.reply(cluster::status(node, inbox.unary_message().await?)).await?,
+        Method::Alarm => call.reply(cluster::alarm(node, inbox.unary_message().await?)?).await?,
+        Method::Defragment => call.reply(cluster::defragment(node, inbox.unary_message().await?)).await?,
+        Method::Authenticate => call.reply(authenticate(node, inbox.unary_message().await?).await?).await?,
+        Method::AuthStatus => call.reply(cluster::auth_status(node, inbox.unary_message().await?).await?).await?,
+        Method::Check => call.reply(cluster::grpc_health(node, inbox.unary_message().await?).await).await?,
     };
     Ok(body::unary(*format, data))
 }
 
-/// Returns the method, and the call's place among those of its token.
+/// Returns the method, and the call's slot among those of its token.
 async fn admit(call: &Call, method: Option<Method>, head: Parts) -> Result<(Method, Option<Share>)> {
     let Call { node, caller, .. } = call;
     call.check_node()?;
@@ -176,8 +181,8 @@ async fn admit(call: &Call, method: Option<Method>, head: Parts) -> Result<(Meth
         return Ok((method, None));
     }
 
-    // Even a serializable read must not go back in time, and a lasting call must not settle on a node that hears nothing.
-    if !node.has_caught_up() || call.is_lasting && node.is_cut_off() {
+    // Even a serializable read must not go back in time, and a long-lived call must not stay on an isolated node.
+    if !node.has_caught_up() || call.is_long_lived && node.is_isolated() {
         node.catch_up().await?;
     }
     let holder = caller.identify(node).await?;
@@ -186,12 +191,12 @@ async fn admit(call: &Call, method: Option<Method>, head: Parts) -> Result<(Meth
         caller.access(node, &node.state())?;
     }
 
-    if call.is_lasting && caller.peer.share.get().is_none() {
+    if call.is_long_lived && caller.peer.share.get().is_none() {
         caller.peer.share.set(node.shares.connections.take(holder.clone(), 1)?).ok();
     }
     let shares = match method {
         Method::LeaseKeepAlive => &node.shares.keepalive_streams,
-        _ if call.is_lasting => &node.shares.watch_streams,
+        _ if call.is_long_lived => &node.shares.watch_streams,
         // Without tokens, the pool of calls is the only limit, because it can close the connections that have stalled.
         _ if holder.is_none() => return Ok((method, None)),
         _ => &node.shares.calls,
@@ -207,7 +212,7 @@ async fn stream(call: Arc<Call>, method: Method, mut inbox: Inbox, share: Option
         let served = async {
             match method {
                 Method::Watch => watch::serve(&call, inbox, sent).await,
-                Method::Observe => queue::observe(&call, inbox.only().await?, sent).await,
+                Method::Observe => queue::observe(&call, inbox.unary_message().await?, sent).await,
                 _ => lease::keep_alive(&call, inbox, sent).await,
             }
         };
@@ -216,7 +221,7 @@ async fn stream(call: Arc<Call>, method: Method, mut inbox: Inbox, share: Option
             end = call.interrupted() => end,
             end = served => end,
         };
-        call.unless_cut_off(end).await
+        call.unless_isolated(end).await
     });
     body::stream(format, outbox, handler).await
 }

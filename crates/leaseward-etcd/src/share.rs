@@ -33,7 +33,7 @@ struct Held {
 
 /// A part of the resource, until it is dropped.
 pub(crate) struct Share {
-    of: Arc<Shares>,
+    shares: Arc<Shares>,
     holder: Holder,
     amount: usize,
 }
@@ -46,28 +46,28 @@ impl Shares {
     pub(crate) fn take(self: &Arc<Self>, holder: Holder, amount: usize) -> Result<Share> {
         let mut held = self.lock();
         let (own, total) = (held.by_holder.get(&holder).unwrap_or(&0) + amount, held.total + amount);
-        let holds_little = own <= self.limit.div_ceil(100);
-        if total > if holds_little { with_reserve(self.limit) } else { self.limit } {
+        let is_small_holder = own <= self.limit.div_ceil(100);
+        if total > if is_small_holder { with_reserve(self.limit) } else { self.limit } {
             return Err(Status::BUSY);
         }
         held.total = total;
         held.by_holder.insert(holder.clone(), own);
-        Ok(Share { of: Arc::clone(self), holder, amount })
+        Ok(Share { shares: Arc::clone(self), holder, amount })
     }
 
     pub(crate) fn used(&self) -> usize {
         self.lock().total
     }
 
-    /// Describes the use of `what`, if it is near the limit.
-    pub(crate) fn warning(&self, what: &str) -> Option<String> {
+    /// Describes the use of `resource`, if it is near the limit.
+    pub(crate) fn warning(&self, resource: &str) -> Option<String> {
         let held = self.lock();
         let percent = Some(held.total * 100 / self.limit.max(1)).filter(|percent| *percent >= WARN_PERCENT)?;
-        let most = match held.by_holder.iter().max_by_key(|(_, amount)| **amount)? {
+        let largest = match held.by_holder.iter().max_by_key(|(_, amount)| **amount)? {
             (Some(token), amount) => format!("; token {token} has {amount}"),
             (None, _) => String::new(),
         };
-        Some(format!("{percent}% of its {} {what}{most}", self.limit))
+        Some(format!("{percent}% of its {} {resource}{largest}", self.limit))
     }
 
     fn lock(&self) -> MutexGuard<'_, Held> {
@@ -77,7 +77,7 @@ impl Shares {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        let mut held = self.of.lock();
+        let mut held = self.shares.lock();
         held.total -= self.amount;
         match held.by_holder.get_mut(&self.holder) {
             Some(own) if *own > self.amount => *own -= self.amount,
@@ -93,7 +93,7 @@ mod tests {
     #[test]
     fn token_at_the_limit_leaves_a_reserve_for_small_holders() {
         let (shares, token) = (Shares::new(200), |name: &str| TokenName::new(name).ok());
-        let most = shares.take(token("cache"), 159).unwrap();
+        let largest = shares.take(token("cache"), 159).unwrap();
         assert_eq!(shares.warning("watchers"), None);
         let _rest = shares.take(token("cache"), 41).unwrap();
         assert_eq!(shares.warning("watchers").unwrap(), "100% of its 200 watchers; token cache has 200");
@@ -102,7 +102,7 @@ mod tests {
         let _small = shares.take(token("db"), 2).unwrap();
         assert!(shares.take(token("db"), 1).is_err());
 
-        drop(most);
+        drop(largest);
         assert_eq!(shares.used(), 43);
         assert!(shares.take(token("db"), 100).is_ok());
     }

@@ -65,16 +65,16 @@ impl Status {
     }
 
     /// An error that etcd does not have.
-    pub(crate) fn own(code: u8, leaseward: impl Display, why: impl Display) -> Self {
-        Self { code, message: format!("{leaseward}: {why}").into() }
+    pub(crate) fn custom(code: u8, leaseward: impl Display, reason: impl Display) -> Self {
+        Self { code, message: format!("{leaseward}: {reason}").into() }
     }
 
-    pub(crate) fn malformed(why: impl Display) -> Self {
-        Self::own(INVALID_ARGUMENT, Code::BadValue, format_args!("cannot read the request: {why}"))
+    pub(crate) fn malformed(reason: impl Display) -> Self {
+        Self::custom(INVALID_ARGUMENT, Code::BadValue, format_args!("cannot read the request: {reason}"))
     }
 
-    pub(crate) fn unsupported(what: impl Display) -> Self {
-        let message = format!("Leaseward does not support {what}; docs/reference/etcd.md lists the supported calls");
+    pub(crate) fn unsupported(feature: impl Display) -> Self {
+        let message = format!("Leaseward does not support {feature}; docs/reference/etcd.md lists the supported calls");
         Self { code: UNIMPLEMENTED, message: message.into() }
     }
 
@@ -150,9 +150,9 @@ impl From<KvError> for Status {
             KvError::QuotaExceeded(_) => Self::NO_SPACE,
             KvError::ResultUnavailable => Self::TIMED_OUT,
             KvError::Refused(Refusal::Denied(_)) => Self::DENIED,
-            KvError::ResponseTooLarge => Self::own(RESOURCE_EXHAUSTED, error.code(), &error),
-            KvError::Importing => Self::own(UNAVAILABLE, error.code(), &error),
-            _ => Self::own(FAILED_PRECONDITION, error.code(), &error),
+            KvError::ResponseTooLarge => Self::custom(RESOURCE_EXHAUSTED, error.code(), &error),
+            KvError::Importing => Self::custom(UNAVAILABLE, error.code(), &error),
+            _ => Self::custom(FAILED_PRECONDITION, error.code(), &error),
         }
     }
 }
@@ -168,8 +168,8 @@ impl From<NotCommitted> for Status {
             Some(Code::DiskFull) => Self::NO_SPACE,
             // From a leader of an earlier release.
             Some(Code::ExceedsRecoveryWait) => KvError::TtlTooLarge.into(),
-            Some(Code::FeatureLevelTooLow) => Self::own(FAILED_PRECONDITION, code, why),
-            _ => Self::own(UNAVAILABLE, code, why),
+            Some(Code::FeatureLevelTooLow) => Self::custom(FAILED_PRECONDITION, code, why),
+            _ => Self::custom(UNAVAILABLE, code, why),
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::call::{Call, Draft};
 use crate::convert::{event, event_bytes, key_range};
 use crate::hub::{Marks, Subscriber};
 use crate::inbox::Inbox;
-use crate::internal::limits::{BATCH_BYTES, BATCH_WITHIN, FRAGMENT_BYTES, PROGRESS_EACH, WATCHER_BYTES};
+use crate::internal::limits::{BATCH_BYTES, BATCH_TIME_MAX, FRAGMENT_BYTES, PROGRESS_INTERVAL, WATCHER_BYTES};
 use crate::internal::messages::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::share::Share;
 use crate::status::{Result, Status};
@@ -37,7 +37,7 @@ struct Watcher {
     deletes: bool,
     fragments: bool,
     reports_progress: bool,
-    _place: Share,
+    _share: Share,
 }
 
 /// What one pass over the history found.
@@ -63,7 +63,7 @@ struct Stream<'a> {
     behind: Marks,
     revision: i64,
     /// The watcher with which the next batch starts, so that a busy one starves no other.
-    turn: i64,
+    next_watcher: i64,
     next_id: i64,
     /// The progress requests that wait for all watchers to catch up.
     progress_requests: usize,
@@ -71,12 +71,25 @@ struct Stream<'a> {
 
 /// Serves a stream. It continues after the client has closed its side.
 pub(crate) async fn serve(call: &Call, mut inbox: Inbox, outbox: Outbox) -> Result<()> {
-    let (subscriber, watchers, behind) = (call.node.hub.subscribe(), BTreeMap::new(), Marks::new());
-    let mut stream =
-        Stream { call, outbox, subscriber, watchers, behind, revision: 0, turn: 0, next_id: 0, progress_requests: 0 };
-    let (mut conditions, mut is_open) = (call.node.conditions.subscribe(), true);
-    let mut progress = interval_at(Instant::now() + PROGRESS_EACH, PROGRESS_EACH);
+    let subscriber = call.node.hub.subscribe();
+    let watchers = BTreeMap::new();
+    let behind = Marks::new();
+    let mut stream = Stream {
+        call,
+        outbox,
+        subscriber,
+        watchers,
+        behind,
+        revision: 0,
+        next_watcher: 0,
+        next_id: 0,
+        progress_requests: 0,
+    };
+    let mut conditions = call.node.conditions.subscribe();
+    let mut is_open = true;
+    let mut progress = interval_at(Instant::now() + PROGRESS_INTERVAL, PROGRESS_INTERVAL);
     progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     while is_open || !stream.watchers.is_empty() {
         let (mut request, mut is_progress_due) = (None, false);
         tokio::select! {
@@ -90,14 +103,17 @@ pub(crate) async fn serve(call: &Call, mut inbox: Inbox, outbox: Outbox) -> Resu
             () = async {}, if !stream.behind.is_empty() => {}
             _ = conditions.changed() => {}
         }
+
         stream.deliver().await?;
         if let Some(request) = request {
             stream.handle(request).await?;
         }
         stream.report_progress(is_progress_due).await?;
+
         if stream.behind.is_empty() {
             tokio::task::consume_budget().await;
         } else {
+            // A stream that is behind is always ready, so it must let other tasks run.
             yield_now().await;
         }
     }
@@ -145,6 +161,7 @@ impl Stream<'_> {
             .caller
             .check(node, &node.state(), |access| access.may_read(&range))
             .map_err(|it| it.cancel_reason())?;
+
         if !matches!(&range.end[..], [] | [0]) && range.end[..] <= range.key[..] {
             return Err("mvcc: watcher range is empty".into());
         }
@@ -155,8 +172,10 @@ impl Stream<'_> {
         if id != 0 && self.watchers.contains_key(&id) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".into());
         }
+
         let amount = 1 + (range.key.len() + range.end.len()) / WATCHER_BYTES;
-        let place = node.shares.watchers.take(self.call.caller.holder(node), amount).map_err(|busy| busy.message)?;
+        let share = node.shares.watchers.take(self.call.caller.holder(node), amount).map_err(|busy| busy.message)?;
+        // An ID of 0 leaves the choice to the server.
         if id == 0 {
             id = self.next_id;
             while self.watchers.contains_key(&id) {
@@ -164,12 +183,14 @@ impl Stream<'_> {
             }
             self.next_id = id + 1;
         }
+
         let revision = self.subscriber.add(id, &range);
         let start = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
         // Progress also waits for a new watcher, which may start after `self.revision`.
         if start <= revision || revision > self.revision {
             self.behind.insert(id, start);
         }
+
         let watcher = Watcher {
             range,
             start,
@@ -179,7 +200,7 @@ impl Stream<'_> {
             deletes: !request.filters.contains(&WatchCreateRequest::NODELETE),
             fragments: request.fragment,
             reports_progress: request.progress_notify,
-            _place: place,
+            _share: share,
         };
         self.watchers.insert(id, watcher);
         Ok(self.response(id, revision))
@@ -223,11 +244,13 @@ impl Stream<'_> {
                 self.outbox.send(call.encode(draft, charge).await?).await;
                 break cursors;
             }
+            // Free the batch while waiting for memory. The next pass collects it again.
             drop(draft);
             reserved = Some(call.node.pools.responses.reserve(bytes).await);
         };
+
         for (id, cursor) in cursors {
-            self.turn = id.wrapping_add(1);
+            self.next_watcher = id.wrapping_add(1);
             match cursor {
                 Cursor::At(next) => _ = self.behind.insert(id, next),
                 Cursor::CaughtUp => _ = self.behind.remove(&id),
@@ -244,17 +267,21 @@ impl Stream<'_> {
         if self.watchers.is_empty() {
             return Ok(batch);
         }
-        let (access, began) = (self.call.caller.access(&self.call.node, &state)?, Instant::now());
+
+        let access = self.call.caller.access(&self.call.node, &state)?;
+        let began = Instant::now();
         for (id, revision) in marks {
             self.behind.entry(id).or_insert(revision.max(self.watchers[&id].start));
         }
-        for (id, from) in self.behind.range(self.turn..).chain(self.behind.range(..self.turn)) {
+
+        // Resume after the watcher that was served last, so that a busy watcher cannot starve the others.
+        for (id, from) in self.behind.range(self.next_watcher..).chain(self.behind.range(..self.next_watcher)) {
             if access.as_ref().is_some_and(|access| !access.may_read(&self.watchers[id].range)) {
                 return Err(Status::DENIED);
             }
             let cursor = self.read(state.kv(), *id, *from, &mut batch)?;
             batch.cursors.push((*id, cursor));
-            if batch.bytes >= BATCH_BYTES || began.elapsed() >= BATCH_WITHIN {
+            if batch.bytes >= BATCH_BYTES || began.elapsed() >= BATCH_TIME_MAX {
                 break;
             }
         }
@@ -272,6 +299,7 @@ impl Stream<'_> {
             }
             changes => changes?,
         };
+
         // Some clients resume after the header's revision, so it does not run ahead of the events.
         let response = self.response(id, self.revision.min(changes.next - 1));
         let (mut events, mut bytes) = (Vec::new(), 0);

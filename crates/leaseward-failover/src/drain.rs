@@ -19,11 +19,11 @@ use crate::predict::foresee;
 /// Adds the ends of drains to a plan. `idle` is the time since the last entry.
 pub fn end_drains(plan: &mut Plan, state: &State, idle: Duration, term: Term) {
     let elapsed = state.elapsed();
-    let (known, mut tick) = (Obstacles::new(state), None);
+    let (server_obstacles, mut tick) = (Obstacles::new(state), None);
     for (machine, drain) in state.drains().filter(|(_, drain)| !drain.has_failed) {
         let is_finished = awaited_servers(state, machine).next().is_none() && !state.runs_timers(machine);
         if is_finished || drain.deadline <= elapsed {
-            let obstacles = (!is_finished).then(|| summary(drain_obstacles(state, &known, machine)));
+            let obstacles = (!is_finished).then(|| summary(drain_obstacles(state, &server_obstacles, machine)));
             plan.commands.push(DrainCommand::End { machine: machine.clone(), id: drain.id, obstacles, term }.into());
         } else {
             tick = Some(Duration::from_millis(drain.deadline.0 - elapsed.0).min(tick.unwrap_or(DRAIN_TICK)));
@@ -51,10 +51,11 @@ pub fn awaited_servers<'a>(
     machine: &'a MachineName,
 ) -> impl Iterator<Item = (&'a ServerName, &'a Server)> {
     let moving = state.drain(machine).map_or(&[][..], |drain| &drain.moving[..]);
-    let is_off = |it: &Server| it.wanted == Wanted::Stopped || matches!(it.placement, Placement::Failed { .. });
+    let is_off =
+        |server: &Server| server.wanted == Wanted::Stopped || matches!(server.placement, Placement::Failed { .. });
     state.servers().filter(move |(name, server)| {
         let has_left = match &server.placement {
-            Placement::Assigned(at) if at.machine == *machine => return true,
+            Placement::Assigned(assignment) if assignment.machine == *machine => return true,
             Placement::Expired(lost) if lost.machine == *machine => return true,
             Placement::Unplaced { next: Some(next) } => {
                 next.cause == Cause::Drained && server.last_machine.as_ref() == Some(machine)
@@ -77,24 +78,27 @@ pub fn running_timers<'a>(
     workers.flat_map(|worker| &worker.leases).filter_map(move |lease| state.timer_of(lease))
 }
 
-/// Describes everything that a machine's drain waits for. Servers that only wait for their turn come last.
+/// Describes everything that a machine's drain waits for. Queued servers come last.
 #[must_use]
-pub fn drain_obstacles(state: &State, known: &Obstacles<'_>, machine: &MachineName) -> Vec<String> {
-    let (mut all, mut queued) = (Vec::new(), Vec::new());
+pub fn drain_obstacles(state: &State, server_obstacles: &Obstacles<'_>, machine: &MachineName) -> Vec<String> {
+    let (mut obstacles, mut queued) = (Vec::new(), Vec::new());
     for (name, server) in awaited_servers(state, machine) {
-        let why = known.of(name).or_else(|| match server.assignment() {
+        let reason = server_obstacles.of(name).or_else(|| match server.assignment() {
             None => Some("waiting for placement".to_owned()),
-            Some(at) if !server.is_staying() => Some(format!("still stopping on {}", at.machine)),
-            Some(at) => (at.machine != *machine).then(|| format!("not ready on {} yet", at.machine)),
+            Some(assignment) if !server.is_staying() => Some(format!("still stopping on {}", assignment.machine)),
+            Some(assignment) => {
+                (assignment.machine != *machine).then(|| format!("not ready on {} yet", assignment.machine))
+            }
         });
-        match why {
-            Some(why) => all.push(format!("server {name} ({why})")),
+        match reason {
+            Some(reason) => obstacles.push(format!("server {name} ({reason})")),
             None => queued.push(format!("server {name} (not moved yet)")),
         }
     }
-    all.extend(running_timers(state, machine).map(|(name, _)| format!("timer {name} (still running)")));
-    all.append(&mut queued);
-    all
+
+    obstacles.extend(running_timers(state, machine).map(|(name, _)| format!("timer {name} (still running)")));
+    obstacles.append(&mut queued);
+    obstacles
 }
 
 /// Returns how long a drain may take if every step uses its full timeout.
@@ -109,7 +113,8 @@ pub fn default_deadline(state: &State, machine: &MachineName) -> Duration {
     let timer = running_timers(state, machine).map(|(_, timer)| timer.spec.timeout_ms + timer.spec.stop_grace_ms).max();
     let cordon = Some(Cordon { why: String::new(), drains: true, quarantine: false, until: None });
     let predicted = foresee(state, &Command::Cordon { machine: machine.clone(), cordon }).unwrap_or_default();
-    let any_leaves = predicted.iter().any(|it| servers.contains_key(&it.server) && it.to != it.from);
+    let any_leaves =
+        predicted.iter().any(|prediction| servers.contains_key(&prediction.server) && prediction.to != prediction.from);
     let others = services.chain(timer).map(Duration::from_millis).chain(any_leaves.then_some(DRAIN_MARGIN));
     let cycles = servers.iter().map(|(name, server)| cycle_time(&timed_spec(state, name, server)));
     cycles.chain(others).fold(DRAIN_BASE, Duration::saturating_add)

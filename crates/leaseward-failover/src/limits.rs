@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// Proposals of one plan that are under way at the same time.
+/// Proposals of one plan that are in flight at the same time.
 pub const PROPOSALS_AT_ONCE: usize = 64;
 
 /// Delay before the leader plans again after a failed proposal.
@@ -54,10 +54,10 @@ pub const SERVICE_CLAIM_WITHIN: Duration = Duration::from_secs(10);
 pub const SERVICE_REPORT_MARGIN: Duration = Duration::from_secs(30);
 
 /// How long a round waits for the positions that it may do without. It covers a quick restart of an instance or agent.
-pub(crate) const POSITIONS_WITHIN: Duration = Duration::from_secs(10);
+pub(crate) const POSITIONS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long a planned move waits for its target, unless `position_timeout` is longer. No write is accepted meanwhile.
-pub(crate) const CATCH_UP_WITHIN: Duration = Duration::from_secs(10);
+pub(crate) const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long `deactivate` waits for companions beyond their specs' timeouts. It covers an election.
 pub(crate) const COMPANION_STOP_MARGIN: Duration = Duration::from_secs(10);

@@ -30,7 +30,7 @@ impl<'a> Obstacles<'a> {
     pub fn misplaced(&self) -> BTreeMap<&'a ServerName, String> {
         let state = self.state;
         let described = state.misplacements().into_iter().map(|(name, violations)| {
-            let obstacle = match violations.iter().all(|it| state.tolerates(name, it)) {
+            let obstacle = match violations.iter().all(|violation| state.tolerates(name, violation)) {
                 true => Some("this predates feature level 24, so only `leaseward server move` moves it".to_owned()),
                 false => self.of(name),
             };
@@ -52,23 +52,25 @@ impl<'a> Obstacles<'a> {
                     None => format!("waiting for proof that its instance on {} is dead", lost.machine),
                 });
             }
-            Placement::Assigned(at) if state.machine(&at.machine).is_some_and(|it| it.suspected.is_some()) => {
-                return Some(format!("{} is unreachable, and its session has not expired yet", at.machine));
+            Placement::Assigned(assignment)
+                if state.machine(&assignment.machine).is_some_and(|machine| machine.suspected.is_some()) =>
+            {
+                return Some(format!("{} is unreachable, and its session has not expired yet", assignment.machine));
             }
-            Placement::Assigned(at) => {
-                if let ServerStatus::Stuck { step, .. } = &at.status
+            Placement::Assigned(assignment) => {
+                if let ServerStatus::Stuck { step, .. } = &assignment.status
                     && step != HookStep::PreStop.name()
                 {
-                    return Some(format!("its cleanup on {} is stuck at {step}", at.machine));
+                    return Some(format!("its cleanup on {} is stuck at {step}", assignment.machine));
                 }
 
-                if let Some((service, on)) =
-                    state.activations().find(|(_, on)| on.server == *name && !server.is_staying())
+                if let Some((service, activation)) =
+                    state.activations().find(|(_, activation)| activation.server == *name && !server.is_staying())
                 {
-                    if let (None, true, Err(why)) =
-                        (&on.ending, state.has_position(service), state.successor(service, |_| true))
+                    if let (None, true, Err(reason)) =
+                        (&activation.ending, state.has_position(service), state.successor(service, |_| true))
                     {
-                        return Some(format!("waiting until a replica can take over service {service}: {why}"));
+                        return Some(format!("waiting until a replica can take over service {service}: {reason}"));
                     }
                     return Some(format!("waiting for service {service} to be deactivated"));
                 }
@@ -83,11 +85,12 @@ impl<'a> Obstacles<'a> {
         }
 
         // The planner's text may give a reason for each of thousands of machines, so it is truncated.
-        let why = self.planned.get_or_init(|| waits(state)).get(name)?;
+        let reason = self.planned.get_or_init(|| waits(state)).get(name)?;
         Some(
-            why.char_indices()
+            reason
+                .char_indices()
                 .nth(OBSTACLE_CHARS_MAX)
-                .map_or_else(|| why.clone(), |(end, _)| format!("{}…", &why[..end])),
+                .map_or_else(|| reason.clone(), |(end, _)| format!("{}…", &reason[..end])),
         )
     }
 }

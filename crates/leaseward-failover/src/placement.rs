@@ -4,10 +4,10 @@
 //! the same on every node.
 
 pub(crate) mod companions;
+pub(crate) mod displacement;
 mod fitness;
 mod priority;
 mod ranking;
-pub(crate) mod room;
 pub(crate) mod standby;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,7 +23,7 @@ use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
 
 pub(crate) use fitness::check_joining;
 pub use ranking::{Ranking, move_objection, rank};
-pub(crate) use ranking::{is_nowhere, rank_among, waiting_dependents};
+pub(crate) use ranking::{has_no_fit, rank_among, waiting_dependents};
 
 /// Why a machine cannot run a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -91,7 +91,7 @@ impl fmt::Display for Unfit {
             Self::Unknown => f.write_str("unknown machine"),
             Self::NotConnected => f.write_str("its agent is not connected"),
             Self::Suspected => f.write_str("its agent missed two renewals"),
-            Self::Cordoned(why) => write!(f, "cordoned: {why}"),
+            Self::Cordoned(reason) => write!(f, "cordoned: {reason}"),
             Self::Fence { has, required } => write!(f, "its fence level is {has}; {required} is required"),
             Self::Label { key, required, has: None } => write!(f, "label {key}={required} is required, but missing"),
             Self::Label { key, required, has: Some(has) } => {
@@ -133,7 +133,7 @@ pub struct Load {
     /// together when the set arrives.
     awaiting: BTreeSet<ServerName>,
     /// The time until the first starting server exceeds its start timeout.
-    next_late: Option<Duration>,
+    next_timeout: Option<Duration>,
     /// The number of servers that are stopping in order to start elsewhere.
     moving: usize,
     /// Whether starts take no time, so that none waits for another. Only dry runs assume that.
@@ -146,7 +146,7 @@ struct MachineLoad {
     weight: u32,
     starting: BTreeSet<ServerName>,
     /// Servers that are moving here, and are still stopping elsewhere or waiting to start.
-    coming: BTreeSet<ServerName>,
+    incoming: BTreeSet<ServerName>,
     /// Servers whose lost instances may still be alive here.
     unfenced: BTreeSet<ServerName>,
     /// Whether one of `servers` or `unfenced` may have an `apart_from`.
@@ -194,22 +194,26 @@ impl Load {
             }
 
             let next = match &server.placement {
-                Placement::Assigned(at) => {
+                Placement::Assigned(assignment) => {
                     // Correct for clock steps since the assignment, so that they do not change the timeout.
-                    let began = at.at.0.saturating_add_signed(state.stepped_ms(at.token.revision(), state.revision()));
+                    let began = assignment
+                        .at
+                        .0
+                        .saturating_add_signed(state.stepped_ms(assignment.token.revision(), state.revision()));
                     let left = began.saturating_add(server.spec.start_timeout_ms).saturating_sub(now.0);
-                    let is_starting = !at.ready && left > 0;
+                    let is_starting = !assignment.ready && left > 0;
                     if is_starting {
                         let left = Duration::from_millis(left);
-                        load.next_late = Some(load.next_late.map_or(left, |next| next.min(left)));
+                        load.next_timeout = Some(load.next_timeout.map_or(left, |next| next.min(left)));
                     }
                     match is_starting {
-                        true => load.give(state, &at.machine, name, server),
-                        false => load.add(&at.machine, name, server, false),
+                        true => load.give(state, &assignment.machine, name, server),
+                        false => load.add(&assignment.machine, name, server, false),
                     }
 
-                    let next = at.moving.as_ref().filter(|moving| moving.machine != at.machine);
-                    load.moving += usize::from(next.is_some() && !matches!(at.status, ServerStatus::Stuck { .. }));
+                    let next = assignment.moving.as_ref().filter(|moving| moving.machine != assignment.machine);
+                    load.moving +=
+                        usize::from(next.is_some() && !matches!(assignment.status, ServerStatus::Stuck { .. }));
                     next
                 }
                 Placement::Unplaced { next } => next.as_ref(),
@@ -217,20 +221,20 @@ impl Load {
             };
 
             // A moving server reserves capacity but no start slot. Otherwise servers could wait for each other and
-            // deadlock. A companion reserves nothing, because its service's host may need the room first.
+            // deadlock. A companion reserves nothing, because its service's host may need the capacity first.
             if let Some(next) = next.filter(|_| server.wanted == Wanted::Running && state.companion_of(name).is_none())
             {
                 load.add(&next.machine, name, server, false);
                 // Its prerequisite may need the start slot, or never start.
                 if state.start_blocker(name).is_none() {
-                    load.machines.entry(next.machine.clone()).or_default().coming.insert(name.clone());
+                    load.machines.entry(next.machine.clone()).or_default().incoming.insert(name.clone());
                 }
             }
         }
 
         // Members start one after another, and the later ones must still find capacity.
         for (name, server, home) in joining {
-            if check_joining(state, &load, (name, server), home).err().is_none_or(|why| !why.is_lasting()) {
+            if check_joining(state, &load, (name, server), home).err().is_none_or(|reason| !reason.is_lasting()) {
                 load.add(home, name, server, false);
             }
         }
@@ -247,16 +251,16 @@ impl Load {
     }
 
     /// Returns the time until the next starting server exceeds its start timeout and stops counting as starting.
-    pub(crate) fn until_next_is_late(&self) -> Option<Duration> {
-        self.next_late
+    pub(crate) fn until_start_timeout(&self) -> Option<Duration> {
+        self.next_timeout
     }
 
     /// Returns how many other starting servers compete with this one. `awaits`: this one would wait for a config set.
-    pub(crate) fn starting_besides(&self, name: &ServerName, awaits: bool) -> u32 {
-        self.in_the_way(&self.starting, name, awaits)
+    pub(crate) fn other_starts(&self, name: &ServerName, awaits: bool) -> u32 {
+        self.competing_starts(&self.starting, name, awaits)
     }
 
-    fn in_the_way(&self, starting: &BTreeSet<ServerName>, name: &ServerName, awaits: bool) -> u32 {
+    fn competing_starts(&self, starting: &BTreeSet<ServerName>, name: &ServerName, awaits: bool) -> u32 {
         if self.starts_are_instant {
             return 0;
         }
@@ -306,7 +310,7 @@ impl Load {
         self.machines.get(machine).into_iter().flat_map(|machine_load| &machine_load.unfenced)
     }
 
-    fn carries(&self, machine: &MachineName, name: &ServerName) -> bool {
+    fn has_server(&self, machine: &MachineName, name: &ServerName) -> bool {
         self.machines.get(machine).is_some_and(|machine_load| machine_load.servers.contains(name))
     }
 
@@ -315,11 +319,11 @@ impl Load {
         self.moving + self.starting.len()
     }
 
-    /// Returns the weight that a machine carries besides these servers.
-    fn weight_besides(&self, machine: &MachineName, members: &[Member<'_>]) -> u32 {
+    /// Returns the total weight on a machine, excluding these servers.
+    fn weight_excluding(&self, machine: &MachineName, members: &[Member<'_>]) -> u32 {
         let Some(machine_load) = self.machines.get(machine) else { return 0 };
-        let there = members.iter().filter(|(name, _)| machine_load.servers.contains(*name));
-        there.fold(machine_load.weight, |weight, (_, server)| weight.saturating_sub(server.spec.weight))
+        let present = members.iter().filter(|(name, _)| machine_load.servers.contains(*name));
+        present.fold(machine_load.weight, |weight, (_, server)| weight.saturating_sub(server.spec.weight))
     }
 }
 
@@ -335,7 +339,7 @@ pub(crate) fn members<'a>(state: &'a State, name: &'a ServerName, server: &'a Se
     let mut group = state.group(name);
     group.retain(|(other, server)| *other == name || should_run(server));
     match group.iter_mut().find(|(other, _)| *other == name) {
-        Some(own) => own.1 = server,
+        Some(entry) => entry.1 = server,
         None => group.push((name, server)),
     }
     group
@@ -354,15 +358,15 @@ pub(crate) fn preferred<'a>(state: &'a State, members: &[Member<'a>]) -> Option<
 }
 
 /// Returns whether the links that these servers would use on a machine have no fault at all.
-pub(crate) fn has_sound_links(state: &State, members: &[Member<'_>], machine: &MachineName) -> bool {
+pub(crate) fn has_healthy_links(state: &State, members: &[Member<'_>], machine: &MachineName) -> bool {
     members.iter().all(|(_, server)| state.link_fault(machine, &server.spec).is_none())
 }
 
 /// Returns how often a server failed on a machine within `restart.per`.
 pub(crate) fn failures_on(state: &State, server: &Server, machine: &MachineName) -> usize {
     let window = state.now().0.saturating_sub(server.spec.restart.per_ms);
-    let own = server.failures.iter().filter(|failure| failure.at.0 >= window && !failure.machine_lost);
-    own.filter(|failure| failure.machine == *machine).count()
+    let recent = server.failures.iter().filter(|failure| failure.at.0 >= window && !failure.machine_lost);
+    recent.filter(|failure| failure.machine == *machine).count()
 }
 
 /// Returns the failure of a server's latest instance, unless its machine was lost.
@@ -380,22 +384,22 @@ pub fn choose(state: &State, load: &Load, name: &ServerName, server: &Server) ->
 
 /// Returns whether a server would have to wait for a config set on a machine.
 pub(crate) fn awaits_set(state: &State, spec: &ServerSpec, machine: &MachineName) -> bool {
-    lacked_sets(state, spec, machine).next().is_some()
+    missing_sets(state, spec, machine).next().is_some()
 }
 
 /// Returns the config sets that a server would wait for on a machine: no version is installed, and no operator has
 /// disabled the member. As in the agent, files do not count if the machine is no longer a member of their set.
-fn lacked_sets<'a>(
+fn missing_sets<'a>(
     state: &'a State,
     spec: &'a ServerSpec,
     machine: &'a MachineName,
 ) -> impl Iterator<Item = SetName> + 'a {
     let sets = spec.needs_sets.iter().filter_map(|set| SetName::new(set.clone()).ok());
     sets.filter(|set| {
-        let of_both = state.set(set).zip(state.machine(machine));
+        let set_and_machine = state.set(set).zip(state.machine(machine));
         let has_none =
             |sync: &MemberSync| sync.applied == 0 && sync.state != SyncState::Disabled || sync.state.is_gone();
-        of_both.is_some_and(|(set, machine)| !set.spec.is_for(&machine.profile.labels))
+        set_and_machine.is_some_and(|(set, machine)| !set.spec.is_for(&machine.profile.labels))
             || state.sync(set, machine).is_none_or(has_none)
     })
 }

@@ -81,7 +81,7 @@ impl Plan {
 
     /// Schedules another round for the next start timeout, which no state change announces.
     fn schedule_start_timeout(&mut self, load: &Load) {
-        if let Some(left) = load.until_next_is_late() {
+        if let Some(left) = load.until_start_timeout() {
             self.schedule_round(left);
         }
     }
@@ -109,11 +109,11 @@ pub(crate) fn plan_assuming(
     round.load.starts_are_instant = starts_are_instant;
     let mut servers: Vec<_> = state.servers().collect();
 
-    // Higher priority first, and among equals those for which room was made. Then prerequisites, so that a drain
-    // interrupts their dependents only once. The sort is stable and names ascend, so every node plans alike.
+    // Higher priority first, and among equals those with reserved capacity. Then prerequisites, so that a drain
+    // interrupts their dependents only once. The sort is stable and names ascend, so the plan is deterministic.
     servers.sort_by_cached_key(|member| (Reverse(round.precedence(*member)), state.prerequisites(member.0).len()));
 
-    // A companion follows its service. A group is planned once, as a whole, in the turn of its earliest member.
+    // A companion follows its service. A group is planned once, at the position of its earliest member.
     let mut planned_groups = BTreeSet::new();
     for (name, server) in servers {
         if let Some(service) = state.companion_of(name) {
@@ -146,8 +146,8 @@ pub fn waits(state: &State) -> BTreeMap<ServerName, String> {
 }
 
 /// Explains why none of these machines can run a server.
-fn nowhere<'a>(unfit: impl Iterator<Item = (&'a MachineName, String)>) -> String {
-    let reasons: Vec<_> = unfit.map(|(machine, why)| format!("{machine}: {why}")).collect();
+fn describe_unfit<'a>(unfit: impl Iterator<Item = (&'a MachineName, String)>) -> String {
+    let reasons: Vec<_> = unfit.map(|(machine, reason)| format!("{machine}: {reason}")).collect();
     if reasons.is_empty() { "no machine is available".to_owned() } else { reasons.join("; ") }
 }
 
@@ -195,15 +195,15 @@ pub fn brake(state: &State, observed: &LeaderObservations, now: Duration) -> Opt
         .filter(|(_, observed_at)| newest.saturating_sub(**observed_at) <= BRAKE_WINDOW)
         .map(|(name, _)| *name)
         .collect();
-    let all = state.machines().count();
-    if together.len() <= 2.max(all * policy.brake_percent as usize / 100) {
+    let total = state.machines().count();
+    if together.len() <= 2.max(total * policy.brake_percent as usize / 100) {
         return None;
     }
 
     let left = (newest + Duration::from_millis(policy.brake_ms)).checked_sub(now).filter(|left| !left.is_zero())?;
     let count = together.len();
     Some((
-        format!("{count} of {all} machines were lost at once: waiting {} ms for them to return", left.as_millis()),
+        format!("{count} of {total} machines were lost at once: waiting {} ms for them to return", left.as_millis()),
         left,
     ))
 }
@@ -213,12 +213,12 @@ pub fn brake(state: &State, observed: &LeaderObservations, now: Duration) -> Opt
 #[must_use]
 pub fn was_lost_with_most(state: &State, at: UnixMillis) -> bool {
     let lost =
-        state.machines().filter(|(_, machine)| machine.losses.iter().any(|loss| are_together(*loss, at))).count();
+        state.machines().filter(|(_, machine)| machine.losses.iter().any(|loss| are_simultaneous(*loss, at))).count();
     lost >= 2 && lost * 2 > state.machines().count()
 }
 
-fn are_together(one: UnixMillis, other: UnixMillis) -> bool {
-    one.0.abs_diff(other.0) <= LOST_TOGETHER_MS
+fn are_simultaneous(first: UnixMillis, second: UnixMillis) -> bool {
+    first.0.abs_diff(second.0) <= LOST_TOGETHER_MS
 }
 
 /// Returns why a server has used up its budget of failures in the whole cluster, if it has.
@@ -241,23 +241,23 @@ fn exhausted(state: &State, server: &Server) -> Option<String> {
 
 /// Returns why a server counts as poison: machine after machine was lost soon after it was placed there.
 fn poison(state: &State, server: &Server) -> Option<String> {
-    let most = state.policy().poison_after as usize;
+    let threshold = state.policy().poison_after as usize;
     let window = state.now().0.saturating_sub(server.spec.restart.cluster_per_ms);
     let recent = server.failures.iter().rev().take_while(|failure| failure.at.0 >= window);
 
     // Two losses of one server have nearly equal timestamps only while the state's time is frozen after a fast clock.
     let is_repeated = |failure: &Failure| {
-        let is_near = |other: &&Failure| other.token != failure.token && are_together(other.at, failure.at);
+        let is_near = |other: &&Failure| other.token != failure.token && are_simultaneous(other.at, failure.at);
         server.failures.iter().filter(is_near).any(|other| other.machine_lost)
     };
-    let is_own =
+    let is_attributable =
         |failure: &&Failure| !failure.machine_lost || is_repeated(failure) || !was_lost_with_most(state, failure.at);
-    let own = recent.filter(is_own);
+    let attributable = recent.filter(is_attributable);
 
     // A failure that the machine survived ends the series. Repeated losses of one machine count once.
-    let in_a_row: Vec<_> = own.take_while(|failure| failure.machine_lost).collect();
+    let in_a_row: Vec<_> = attributable.take_while(|failure| failure.machine_lost).collect();
     let machines: BTreeSet<_> = in_a_row.iter().map(|failure| failure.machine.as_str()).collect();
-    if most == 0 || machines.len() < most {
+    if threshold == 0 || machines.len() < threshold {
         return None;
     }
 

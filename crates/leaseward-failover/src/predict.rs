@@ -60,7 +60,7 @@ impl Prediction {
 /// # Errors
 /// The refusal, in its reply.
 pub fn foresee(state: &State, command: &Command) -> Result<Vec<Prediction>, Reply> {
-    let mut dry_run = DryRun::of(state);
+    let mut dry_run = DryRun::new(state);
     match dry_run.apply(command.clone()) {
         refused @ Reply::Refused(_) => Err(refused),
         _ => Ok(dry_run.settle(state)),
@@ -70,7 +70,7 @@ pub fn foresee(state: &State, command: &Command) -> Result<Vec<Prediction>, Repl
 /// Predicts the effect on each affected server if these machines failed now without warning.
 #[must_use]
 pub fn foresee_deaths(state: &State, machines: &[MachineName]) -> Vec<Prediction> {
-    let mut dry_run = DryRun::of(state);
+    let mut dry_run = DryRun::new(state);
     dry_run.apply(loss_of(state, machines));
     dry_run.settle(state)
 }
@@ -86,7 +86,7 @@ pub fn loss_of(state: &State, machines: &[MachineName]) -> Command {
 /// there are no services.
 #[must_use]
 pub fn settled_state(state: &State, command: &Command) -> Option<State> {
-    let mut dry_run = DryRun::of(state);
+    let mut dry_run = DryRun::new(state);
     dry_run.apply(command.clone());
     state.services().chain(dry_run.state.services()).next()?;
     dry_run.settle(state);
@@ -95,7 +95,7 @@ pub fn settled_state(state: &State, command: &Command) -> Option<State> {
 
 /// Returns the state as it would be directly after a command, unless that is refused.
 pub(crate) fn state_after(state: &State, command: Command) -> Option<State> {
-    let mut dry_run = DryRun::of(state);
+    let mut dry_run = DryRun::new(state);
     (!matches!(dry_run.apply(command), Reply::Refused(_))).then_some(dry_run.state)
 }
 
@@ -109,7 +109,7 @@ struct DryRun {
 }
 
 impl DryRun {
-    fn of(state: &State) -> Self {
+    fn new(state: &State) -> Self {
         Self { state: state.clone(), waits: BTreeMap::new(), why_not: BTreeMap::new() }
     }
 
@@ -162,16 +162,17 @@ impl DryRun {
     fn newly_misplaced(&self, before: &State) -> BTreeMap<&ServerName, String> {
         let (old, new) = (before.misplacements(), self.state.misplacements());
         let version = |state: &State, name: &ServerName| state.server(name).map(|server| server.version);
-        let mut found = Obstacles::new(&self.state).misplaced();
-        found.retain(|name, _| old.get(*name) != new.get(*name) || version(before, name) != version(&self.state, name));
-        found
+        let mut misplaced = Obstacles::new(&self.state).misplaced();
+        misplaced
+            .retain(|name, _| old.get(*name) != new.get(*name) || version(before, name) != version(&self.state, name));
+        misplaced
     }
 
     /// Assumes that the checks of standbys, units and disks whose first results are not due yet will pass.
     fn pass_new_checks(&mut self) {
         let start = self.state.clone();
         for (machine, session) in start.machines().filter_map(|(name, machine)| Some((name, machine.session?))) {
-            let is_new = |name| unit_obstacle(&start, name, machine).is_some_and(|why| why.is_pending());
+            let is_new = |name| unit_obstacle(&start, name, machine).is_some_and(|reason| reason.is_pending());
             if unit_servers(&start).any(|(name, _)| is_new(name)) || disk_servers(&start).any(is_new) {
                 let (_, UnitOrders { units, mut recorded, devices, mut recorded_mounts, .. }) =
                     UnitsPoll(machine.clone()).respond(&start);
@@ -192,19 +193,20 @@ impl DryRun {
         }
     }
 
-    /// Lengthens the wait of a server that is down by the slowest stop among those that make room for it.
+    /// Lengthens the wait of a server that is down by the slowest stop among those that it displaces.
     fn add_displacement_waits(&mut self, before: &State) {
-        let (state, own) = (&self.state, self.waits.clone());
-        for recorded in state.ledger().rev().take_while(|it| it.revision > before.revision()) {
+        let (state, base_waits) = (&self.state, self.waits.clone());
+        for recorded in state.ledger().rev().take_while(|event| event.revision > before.revision()) {
             let Event::ServerMoving { server: victim, .. } = &recorded.event else { continue };
-            let Some((name, _)) = state.planned_move(victim, recorded.revision).and_then(|it| it.room_for.as_ref())
+            let Some((name, _)) =
+                state.planned_move(victim, recorded.revision).and_then(|planned| planned.room_for.as_ref())
             else {
                 continue;
             };
             let machine = before.server(name).and_then(|server| state.machine(&server.assignment()?.machine));
             if machine.is_none_or(|machine| machine.session.is_none()) {
-                let stop = own.get(victim).copied().flatten().unwrap_or(0);
-                let total = own.get(name).copied().unwrap_or(Some(0)).map(|wait| wait.saturating_add(stop));
+                let stop = base_waits.get(victim).copied().flatten().unwrap_or(0);
+                let total = base_waits.get(name).copied().unwrap_or(Some(0)).map(|wait| wait.saturating_add(stop));
                 let wait = self.waits.entry(name.clone()).or_insert(total);
                 *wait = total.max(*wait);
             }
@@ -213,34 +215,37 @@ impl DryRun {
 
     /// Lengthens each wait by those for the server's group, its prerequisites and its service's lost host.
     fn add_related_waits(&mut self, before: &State) {
-        let own = self.waits.clone();
+        let base_waits = self.waits.clone();
 
         // Prerequisites come first, so that their waits are final when their dependents read them.
-        let mut names: Vec<_> = own.keys().collect();
+        let mut names: Vec<_> = base_waits.keys().collect();
         names.sort_by_cached_key(|name| self.state.prerequisites(name).len());
         for name in names {
-            let group = self.state.group(name).into_iter().filter_map(|(member, _)| own.get(member).copied());
+            let group = self.state.group(name).into_iter().filter_map(|(member, _)| base_waits.get(member).copied());
 
             // An orderly stop precedes those of the prerequisites. Lost servers are fenced at the same time.
             let machine = before.server(name).and_then(|server| self.state.machine(&server.assignment()?.machine));
-            let stop = own[name].filter(|_| machine.is_some_and(|machine| machine.session.is_some())).unwrap_or(0);
+            let stop =
+                base_waits[name].filter(|_| machine.is_some_and(|machine| machine.session.is_some())).unwrap_or(0);
             let prerequisites = self.state.prerequisites(name).into_iter().filter_map(|(other, server)| {
                 // A server moves only to an instance that is already running.
                 let origin = before.server(name).and_then(|server| server.last_machine.as_ref());
-                let is_awaited = self.state.instance(other).is_none_or(|it| Some(&it.machine) == origin);
+                let is_awaited = self.state.instance(other).is_none_or(|instance| Some(&instance.machine) == origin);
                 let wait = self.waits.get(other).filter(|_| is_awaited)?;
                 let start = last_start_ms(before, other).unwrap_or(server.spec.start_timeout_ms);
                 Some(wait.map(|wait| wait.saturating_add(start).saturating_add(stop)))
             });
 
             let service = self.state.companion_of(name).and_then(|service| before.service(service));
-            let is_lost = |machine| self.state.machine(machine).is_some_and(|it| it.session.is_none());
-            let host = service.and_then(|it| it.activation.as_ref()).filter(|at| is_lost(&at.machine));
-            let group = group.chain(host.and_then(|at| own.get(&at.server).copied()));
+            let is_lost = |machine| self.state.machine(machine).is_some_and(|machine| machine.session.is_none());
+            let host = service.and_then(|service| service.activation.as_ref()).filter(|at| is_lost(&at.machine));
+            let group = group.chain(host.and_then(|at| base_waits.get(&at.server).copied()));
 
             // `None` means that only an operator can end a wait, so it outweighs every duration.
-            let longest =
-                group.chain(prerequisites).chain([own[name]]).try_fold(0, |longest, wait| Some(wait?.max(longest)));
+            let longest = group
+                .chain(prerequisites)
+                .chain([base_waits[name]])
+                .try_fold(0, |longest, wait| Some(wait?.max(longest)));
             self.waits.insert(name.clone(), longest);
         }
     }
@@ -252,14 +257,14 @@ impl DryRun {
             while let Some(service) = self.state.service(name) {
                 let action = match &service.activation {
                     None => next_step(&self.state, name, service, TERM).map(|(_, grant)| grant),
-                    Some(at) => {
-                        let report = match at.claim {
+                    Some(activation) => {
+                        let report = match activation.claim {
                             None => Some(ServiceReport::Claim),
-                            Some(_) if at.ending.is_some() => Some(ServiceReport::Deactivated),
-                            Some(_) => at.active_since.is_none().then_some(ServiceReport::Activated),
+                            Some(_) if activation.ending.is_some() => Some(ServiceReport::Deactivated),
+                            Some(_) => activation.active_since.is_none().then_some(ServiceReport::Activated),
                         };
-                        let restarts = self.state.ready_host(&at.server).map_or(0, |host| host.restarts);
-                        let (token, attempt) = (at.token, at.claim.unwrap_or(restarts));
+                        let restarts = self.state.ready_host(&activation.server).map_or(0, |host| host.restarts);
+                        let (token, attempt) = (activation.token, activation.claim.unwrap_or(restarts));
                         report.map(|report| ServiceAction::Report { token, attempt, report }.on(name))
                     }
                 };
@@ -275,7 +280,7 @@ impl DryRun {
         changed
     }
 
-    /// Every machine does what it is ordered to: starts succeed, stops prove the death.
+    /// Simulates that every connected machine carries out its orders. Returns whether any report was accepted.
     fn simulate_machines(&mut self, before: &State) -> bool {
         let machines: Vec<_> = self
             .state
@@ -300,11 +305,11 @@ impl DryRun {
                         let limit = self.state.server(&order.server).map_or(grace_ms, timed);
                         let took = last_stop_ms(before, &order.server).unwrap_or(limit);
                         self.waits.insert(order.server.clone(), Some(took));
-                        self.dead(&order)
+                        self.death_report(&order)
                     }
                     Action::Kill => {
                         self.waits.insert(order.server.clone(), Some(0));
-                        self.dead(&order)
+                        self.death_report(&order)
                     }
                 };
                 let command = Command::ReportServer { server: order.server, token: order.token, report };
@@ -338,7 +343,7 @@ impl DryRun {
         }
     }
 
-    fn dead(&self, order: &leaseward_state::order::Order) -> ServerReport {
+    fn death_report(&self, order: &leaseward_state::order::Order) -> ServerReport {
         let certificate =
             Certificate { token: order.token, boot_id: String::new(), proven_at_boottime_ns: 0, exit: Exit::Code(0) };
         ServerReport::Dead { certificate, failure: None }
@@ -354,7 +359,7 @@ impl DryRun {
     }
 
     /// Whether a server should leave its machine from now on, and stays.
-    fn is_kept(&self, before: &State, name: &ServerName) -> bool {
+    fn fails_to_leave(&self, before: &State, name: &ServerName) -> bool {
         let drains = |state: &State, machine| {
             state.machine(machine).and_then(|found| found.cordoned.as_ref()).is_some_and(|cordon| cordon.drains)
         };
@@ -366,12 +371,12 @@ impl DryRun {
 
     fn difference(&self, before: &State, name: &ServerName, misplaced: Option<&String>) -> Option<Prediction> {
         let (old, new) = (before.server(name), self.state.server(name));
-        let place = |server: Option<&Server>| Some(server?.assignment()?.machine.clone());
+        let machine_of = |server: Option<&Server>| Some(server?.assignment()?.machine.clone());
         let token = |server: Option<&Server>| Some(server?.assignment()?.token);
 
         // The server should leave its machine, but cannot.
-        if let Some(why) = self.why_not.get(name).filter(|_| self.is_kept(before, name)).or(misplaced) {
-            let (from, to) = (place(old), place(new));
+        if let Some(why) = self.why_not.get(name).filter(|_| self.fails_to_leave(before, name)).or(misplaced) {
+            let (from, to) = (machine_of(old), machine_of(new));
             let why_not = Some(why.clone());
             return Some(Prediction { server: name.clone(), from, to, wait_ms: Some(0), start_ms: None, why_not });
         }
@@ -384,14 +389,14 @@ impl DryRun {
         }
 
         let stop_ms = || restarts_in_place.then(|| last_stop_ms(before, name).or(Some(new?.spec.stop_grace_ms)));
-        let wanted = new.is_some_and(|new| new.wanted == Wanted::Running);
-        let to = place(new);
+        let should_run = new.is_some_and(|new| new.wanted == Wanted::Running);
+        let to = machine_of(new);
         Some(Prediction {
             server: name.clone(),
-            from: place(old),
+            from: machine_of(old),
             wait_ms: self.waits.get(name).copied().or_else(stop_ms).unwrap_or(Some(0)),
             start_ms: old.and_then(|_| last_start_ms(before, name)),
-            why_not: match (&to, wanted) {
+            why_not: match (&to, should_run) {
                 (None, true) => {
                     let failed = new.and_then(|new| match &new.placement {
                         Placement::Failed { why } => Some(why.clone()),
@@ -411,9 +416,10 @@ impl DryRun {
 /// Returns the next report of a service's candidates. Each has every write, unless it is known not to follow.
 fn replica_report(state: &State, name: &ServiceName) -> Option<Command> {
     let record = state.replication(name)?;
-    let newest = record.replicas.values().filter_map(|it| it.bound).fold(record.needed(), Position::max);
+    let newest = record.replicas.values().filter_map(|replica| replica.bound).fold(record.needed(), Position::max);
     record.replicas.iter().filter(|(_, it)| it.error.is_none() && it.position.is_none()).find_map(|(server, it)| {
-        let is_current = state.is_following(name, server) || record.primary.iter().all(|it| it.run.server == *server);
+        let is_current =
+            state.is_following(name, server) || record.primary.iter().all(|primary| primary.run.server == *server);
         let result = match it.duty? {
             Duty::Follow(_) => DutyResult::Followed,
             // These repeat without end.

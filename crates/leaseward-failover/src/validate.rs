@@ -37,7 +37,7 @@ impl fmt::Display for UnsatisfiableSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Nowhere(machines) => {
-                let reasons: Vec<_> = machines.iter().map(|(machine, why)| format!("{machine}: {why}")).collect();
+                let reasons: Vec<_> = machines.iter().map(|(machine, reason)| format!("{machine}: {reason}")).collect();
                 write!(f, "no machine meets the server's requirements: {}", reasons.join("; "))
             }
             Self::NoSpare { lost, needed, left } => write!(
@@ -52,13 +52,13 @@ impl fmt::Display for UnsatisfiableSpec {
 /// Returns why the cluster could not run this, if it could not.
 #[must_use]
 pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<UnsatisfiableSpec> {
-    let unfit: BTreeMap<_, _> = known(state, spec)
+    let unfit: BTreeMap<_, _> = referenced_machines(state, spec)
         .filter_map(|machine| {
-            let why = match state.machine(&machine) {
+            let reason = match state.machine(&machine) {
                 None => Unfit::Unknown,
-                Some(known) => able(spec, &known.profile).err()?,
+                Some(record) => able(spec, &record.profile).err()?,
             };
-            Some((machine, why))
+            Some((machine, reason))
         })
         .collect();
 
@@ -72,12 +72,13 @@ pub fn misfit(state: &State, name: &ServerName, spec: &ServerSpec) -> Option<Uns
 
     let others = |server: &ServerName| *server != *name;
     let before = state.server(name).map(|server| &server.spec);
-    let known_before = before.is_some_and(|before| without_one(state, &fit, others, Some(before)).is_some());
+    let had_shortage =
+        before.is_some_and(|before| shortage_without_largest(state, &fit, others, Some(before)).is_some());
     // Refuse the spec only if it causes the shortage, and not if spare capacity was already lacking.
-    if known_before || without_one(state, &fit, others, None).is_some() {
+    if had_shortage || shortage_without_largest(state, &fit, others, None).is_some() {
         return None;
     }
-    without_one(state, &fit, others, Some(spec))
+    shortage_without_largest(state, &fit, others, Some(spec))
 }
 
 /// Returns why no machine of `pool` could ever run the server's whole group, if none could.
@@ -101,46 +102,46 @@ fn group_misfit(
     // One machine without an obstacle makes the whole result `None`.
     let obstacle = |machine: &MachineName| {
         let profile = &state.machine(machine)?.profile;
-        let of_member = members.iter().find_map(|(_, server)| match candidates(state, server) {
+        let member_obstacle = members.iter().find_map(|(_, server)| match candidates(state, server) {
             Some(listed) if !listed.contains(machine) => Some(Unfit::NotCandidate),
             _ => able(&server.spec, profile).err(),
         });
-        of_member.or(profile.capacity.filter(|free| *free < weight).map(|free| Unfit::Full { free, weight }))
+        member_obstacle.or(profile.capacity.filter(|free| *free < weight).map(|free| Unfit::Full { free, weight }))
     };
     pool.iter().map(|machine| Some((machine.clone(), obstacle(machine)?))).collect()
 }
 
 /// Returns the machines that the spec refers to.
-fn known(state: &State, spec: &ServerSpec) -> impl Iterator<Item = MachineName> {
+fn referenced_machines(state: &State, spec: &ServerSpec) -> impl Iterator<Item = MachineName> {
     let listed = [&spec.candidates, &state.policy().candidates].into_iter().find(|list| !list.is_empty());
-    let all: Vec<MachineName> = match listed {
+    let machines: Vec<MachineName> = match listed {
         Some(listed) => listed.clone(),
         None => state.machines().map(|(name, _)| name.clone()).collect(),
     };
-    all.into_iter()
+    machines.into_iter()
 }
 
 /// Returns the machines that could run it, connected or not.
 fn pool(state: &State, spec: &ServerSpec) -> BTreeSet<MachineName> {
-    let fits = |machine: &MachineName| state.machine(machine).is_some_and(|known| able(spec, &known.profile).is_ok());
-    known(state, spec).filter(fits).collect()
+    let fits = |machine: &MachineName| state.machine(machine).is_some_and(|record| able(spec, &record.profile).is_ok());
+    referenced_machines(state, spec).filter(fits).collect()
 }
 
 /// Returns the shortage if the largest machine of a pool were lost, counting the servers that can run nowhere else. A
 /// pool is not checked if it has only one machine, or one with unlimited capacity.
-fn without_one(
+fn shortage_without_largest(
     state: &State,
     pool: &BTreeSet<MachineName>,
-    counts: impl Fn(&ServerName) -> bool,
-    and: Option<&ServerSpec>,
+    is_counted: impl Fn(&ServerName) -> bool,
+    extra_spec: Option<&ServerSpec>,
 ) -> Option<UnsatisfiableSpec> {
-    let capacity = |machine: &MachineName| state.machine(machine).and_then(|known| known.profile.capacity);
+    let capacity = |machine: &MachineName| state.machine(machine).and_then(|record| record.profile.capacity);
     let capacities: Option<Vec<(u64, &MachineName)>> =
         pool.iter().map(|machine| Some((u64::from(capacity(machine)?), machine))).collect();
     let capacities = capacities.filter(|all| all.len() > 1)?;
     let (largest, lost) = capacities.iter().max()?;
     let left = capacities.iter().map(|(capacity, _)| capacity).sum::<u64>() - largest;
-    let added = and.filter(|spec| spec.migrates).map_or(0, |spec| u64::from(spec.weight));
+    let added = extra_spec.filter(|spec| spec.migrates).map_or(0, |spec| u64::from(spec.weight));
 
     // Usually every server fits, and no server's pool has to be worked out.
     if state.servers().map(|(_, server)| u64::from(server.spec.weight)).sum::<u64>() + added <= left {
@@ -151,7 +152,7 @@ fn without_one(
         let theirs = self::pool(state, &server.spec);
         server.spec.migrates && !theirs.is_empty() && theirs.is_subset(pool)
     };
-    let others = state.servers().filter(|(name, server)| counts(name) && bound_here(server));
+    let others = state.servers().filter(|(name, server)| is_counted(name) && bound_here(server));
     let weights = others.map(|(_, server)| u64::from(server.spec.weight)).sum::<u64>();
     let needed = weights + added;
     (needed > left).then(|| UnsatisfiableSpec::NoSpare { lost: (*lost).clone(), needed, left })

@@ -54,7 +54,7 @@ pub fn hash(secret: &str) -> Digest {
 
 /// Authenticates the caller, and serves the request if the caller may make it.
 pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Next) -> Response {
-    let (source, path) = (Source::of(request.extensions()), request.uri().path());
+    let (source, path) = (Source::from_extensions(request.extensions()), request.uri().path());
     let is_metrics = path == "/metrics";
     match source {
         Source::Socket(_) => return next.run(request).await,
@@ -70,43 +70,53 @@ pub(crate) async fn check(State(api): State<Api>, mut request: Request, next: Ne
         }
         _ => {}
     }
+
     if !request.method().is_safe()
         && let Err(fault) = check_same_origin(request.headers())
     {
         return fault.into_response();
     }
-    let Some(need) = need(request.method(), request.uri().path()) else { return next.run(request).await };
-    // A stale backup is for when no leader is left to ask.
+
+    let Some(permission) = required_permission(request.method(), request.uri().path()) else {
+        return next.run(request).await;
+    };
+    // A stale backup must work without a leader.
     let is_stale_backup = request.uri().path() == "/v1/backup"
         && request.uri().query().is_some_and(|query| query.split('&').any(|pair| pair == "consistency=stale"));
-    let needs_leader = !request.method().is_safe() || need == Permission::Administer && !is_stale_backup;
-    let state = match known(&api, needs_leader, is_stale_backup).await {
+    let needs_leader = !request.method().is_safe() || permission == Permission::Administer && !is_stale_backup;
+    let state = match authorization_state(&api, needs_leader, is_stale_backup).await {
         Ok(state) => state,
         Err(fault) => return fault.into_response(),
     };
+
     let since = state.revision();
     if !state.access().is_on() {
-        if let Err(fault) = check_tokenless(&api, &mut request, &need) {
+        if let Err(fault) = check_tokenless(&api, &mut request, &permission) {
             return fault.into_response();
         }
         return while_allowed(&api, None, since, request, next).await;
     }
+
     let now = UnixMillis(leaseward_raft::runtime::clock::wall_millis());
     // Every role may read metrics.
-    let authorize = |caller: Caller| if is_metrics { Ok(caller) } else { caller.may(&need).map(|()| caller) };
+    let authorize =
+        |caller: Caller| if is_metrics { Ok(caller) } else { caller.authorize(&permission).map(|()| caller) };
     match bearer(&state, request.headers(), now).and_then(authorize) {
         Ok(caller) => {
             request.extensions_mut().insert(caller.clone());
+
             // A publisher needs to see why the check of its own set failed.
             let set = request.uri().path().strip_prefix("/v1/configs/").and_then(|rest| rest.split('/').next());
-            let to_see = set.and_then(|set| set.parse().ok()).map_or(Permission::Operate, Permission::Publish);
-            let hides = state.tls().trust.restricts_reads && request.method().is_safe() && !caller.token.may(&to_see);
+            let read_permission = set.and_then(|set| set.parse().ok()).map_or(Permission::Operate, Permission::Publish);
+            let hides_hook_output =
+                state.tls().trust.restricts_reads && request.method().is_safe() && !caller.token.may(&read_permission);
             // A value must arrive unchanged, whatever text it contains.
             let path = request.uri().path();
             let is_inputs = set.is_some() && path.split('/').nth(4) == Some("inputs");
-            let hides = hides && !path.starts_with("/v1/kv/") && !is_inputs;
+            let hides_hook_output = hides_hook_output && !path.starts_with("/v1/kv/") && !is_inputs;
+
             let response = while_allowed(&api, Some(&caller), since, request, next).await;
-            if hides { hook_output::hide(response) } else { response }
+            if hides_hook_output { hook_output::hide(response) } else { response }
         }
         Err(fault) => challenge(fault),
     }
@@ -119,27 +129,32 @@ pub(crate) fn is_trusted(api: &Api, origin: &Origin) -> bool {
 
 /// Returns whether the caller of a read is an administrator. Call it after the read, which may bring the first token.
 pub(crate) fn is_admin(api: &Api, request: &Extensions) -> bool {
-    match (request.get::<Caller>(), Source::of(request)) {
-        (Some(caller), _) => caller.may(&Permission::Administer).is_ok(),
+    match (request.get::<Caller>(), Source::from_extensions(request)) {
+        (Some(caller), _) => caller.authorize(&Permission::Administer).is_ok(),
         (None, Source::Socket(_)) => true,
-        (None, source) => !api.here().access().is_on() && source.origin().is_none_or(|origin| is_trusted(api, origin)),
+        (None, source) => {
+            !api.local_state().access().is_on() && source.origin().is_none_or(|origin| is_trusted(api, origin))
+        }
     }
 }
 
 /// Without tokens, a user other than root and the agent's own may only read and hold leases.
-fn check_tokenless(api: &Api, request: &mut Request, need: &Permission) -> Result<(), Fault> {
-    let origin = Source::of(request.extensions()).origin().cloned();
+fn check_tokenless(api: &Api, request: &mut Request, permission: &Permission) -> Result<(), Fault> {
+    let origin = Source::from_extensions(request.extensions()).origin().cloned();
     if api.replica.requires_tls() && !origin.as_ref().is_some_and(|origin| origin.is_privileged()) {
-        let why = "this node knows no access token: create one as root on a node, with `leaseward token create`";
-        return Err(problem::of(Code::Unauthenticated, why).into());
+        let reason = "this node knows no access token: create one as root on a node, with `leaseward token create`";
+        return Err(problem::of(Code::Unauthenticated, reason).into());
     }
+
     let Some(origin) = origin else { return Ok(()) };
     if origin.is_loopback() {
         host::check(api, request.headers())?;
     }
-    if *need == Permission::Look || is_trusted(api, &origin) {
+    if *permission == Permission::Look || is_trusted(api, &origin) {
         return Ok(());
     }
+
+    // A stand-in token with the holder role lets the usual authorization enforce that limit.
     let token = AccessToken {
         hash: Digest([0; 32]),
         roles: vec![Role::Holder(String::new())],
@@ -148,7 +163,7 @@ fn check_tokenless(api: &Api, request: &mut Request, need: &Permission) -> Resul
         made: UnixMillis(0),
     };
     let caller = Caller { name: String::new(), token: Arc::new(token), origin: Some(origin), sign_in: None };
-    caller.may(need)?;
+    caller.authorize(permission)?;
     request.extensions_mut().insert(caller);
     Ok(())
 }
@@ -171,18 +186,20 @@ pub(crate) fn check_same_origin(headers: &HeaderMap) -> Result<(), Fault> {
             format!("cross-origin request from {page} refused: only the console served at this address is allowed");
         Err(problem::of(Code::PermissionDenied, detail).into())
     };
+
     match header_text("sec-fetch-site") {
         Some("same-origin" | "none") => return Ok(()),
         Some(_) => return refused(header_text("origin").unwrap_or("another page")),
         // Browsers omit this header on unencrypted connections.
         None => {}
     }
+
     let Some(origin) = headers.get(header::ORIGIN) else { return Ok(()) };
     let origin = origin.to_str().unwrap_or("an invalid origin");
     let site = origin.split_once("://").map(|(_, site)| site);
     // A page cannot set `X-Forwarded-Host` without a CORS preflight, which this API never grants.
-    let here = [header_text("host"), header_text("x-forwarded-host")];
-    if site.is_some_and(|site| here.into_iter().flatten().any(|host| host.eq_ignore_ascii_case(site))) {
+    let own_hosts = [header_text("host"), header_text("x-forwarded-host")];
+    if site.is_some_and(|site| own_hosts.into_iter().flatten().any(|host| host.eq_ignore_ascii_case(site))) {
         return Ok(());
     }
     refused(origin)
@@ -191,30 +208,30 @@ pub(crate) fn check_same_origin(headers: &HeaderMap) -> Result<(), Fault> {
 /// Returns the state by which a request is authorized. A node that has just started may not know of any token yet, so
 /// it needs one linearizable read before it serves a write or an administrator's read. For other reads it only attempts
 /// that: without a quorum, they are authorized by the local state.
-async fn known(api: &Api, needs_leader: bool, reads_log: bool) -> Result<Arc<ClusterState>, Fault> {
-    let here = api.here();
-    if here.access().is_on() || api.shared.has_caught_up() {
-        return Ok(here);
+async fn authorization_state(api: &Api, needs_leader: bool, reads_log: bool) -> Result<Arc<ClusterState>, Fault> {
+    let local = api.local_state();
+    if local.access().is_on() || api.shared.has_caught_up() {
+        return Ok(local);
     }
     let now = if !needs_leader {
-        match timeout(HEAR_WITHIN, api.read_now()).await {
+        match timeout(HEAR_WITHIN, api.read_linearizable()).await {
             Ok(Ok(now)) => now,
             // Its response would include entries that are not applied yet, so the tokens in those count.
             _ if reads_log => {
                 let state = api.replica.state_at_end_of_log().await;
                 return state.map(Arc::new).map_err(|error| problem::with_code(error.code(), error.to_string()).into());
             }
-            Ok(Err(_)) | Err(_) => return Ok(here),
+            Ok(Err(_)) | Err(_) => return Ok(local),
         }
     } else {
-        api.read_now().await?
+        api.read_linearizable().await?
     };
-    api.shared.note_caught_up();
+    api.shared.mark_caught_up();
     Ok(now)
 }
 
 /// Returns the permission that a request needs, as far as its path shows, or `None` if it needs none.
-pub(crate) fn need(method: &Method, path: &str) -> Option<Permission> {
+pub(crate) fn required_permission(method: &Method, path: &str) -> Option<Permission> {
     let mut parts = path.strip_prefix("/v1/").unwrap_or_default().split('/');
     let (noun, name, verb) = (parts.next().unwrap_or_default(), parts.next().unwrap_or_default(), parts.next());
     Some(match (method.is_safe(), noun) {
@@ -247,9 +264,10 @@ pub(crate) fn need(method: &Method, path: &str) -> Option<Permission> {
 }
 
 pub(crate) fn bearer(state: &ClusterState, headers: &HeaderMap, now: UnixMillis) -> Result<Caller, Fault> {
-    let unknown = |why: &str| Fault::from(problem::of(Code::Unauthenticated, why));
-    let given = headers.get(header::AUTHORIZATION).ok_or_else(|| unknown("this cluster requires an access token"))?;
-    let token = given.to_str().ok().and_then(|text| {
+    let unknown = |reason: &str| Fault::from(problem::of(Code::Unauthenticated, reason));
+    let authorization =
+        headers.get(header::AUTHORIZATION).ok_or_else(|| unknown("this cluster requires an access token"))?;
+    let token = authorization.to_str().ok().and_then(|text| {
         let (kind, token) = text.split_once(' ')?;
         kind.eq_ignore_ascii_case("bearer").then_some(token.trim())
     });
@@ -294,7 +312,7 @@ mod tests {
             ("POST", "/v1/something/new", Some(Permission::Operate)),
             ("POST", "/", Some(Permission::Operate)),
         ] {
-            assert_eq!(need(&method.parse().unwrap(), path), expected, "{method} {path}");
+            assert_eq!(required_permission(&method.parse().unwrap(), path), expected, "{method} {path}");
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 use crate::content::Content;
-use crate::extract::{AsOf, Consistency, Freshness, Write, is_here};
+use crate::extract::{AsOf, Consistency, Freshness, Write, check_applied};
 use crate::limits::LEADER_SILENT_MAX;
 use crate::metrics::Metrics;
 use crate::page::cache::PageCache;
@@ -55,7 +55,7 @@ impl Shared {
         self.caught_up.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn note_caught_up(&self) {
+    pub(crate) fn mark_caught_up(&self) {
         self.caught_up.store(true, Ordering::Relaxed);
     }
 }
@@ -92,13 +92,13 @@ impl Api {
     }
 
     /// Returns a request ID: this node, this process and a counter.
-    pub(crate) fn new_request(&self) -> String {
+    pub(crate) fn next_request_id(&self) -> String {
         let count = self.shared.requests.fetch_add(1, Ordering::Relaxed);
         format!("{}-{:x}-{count}", self.replica.node(), self.shared.started)
     }
 
     /// Returns this node's local state, without contacting the leader.
-    pub(crate) fn here(&self) -> Arc<State> {
+    pub(crate) fn local_state(&self) -> Arc<State> {
         Arc::clone(&self.replica.published().borrow().state)
     }
 
@@ -107,28 +107,28 @@ impl Api {
         match fresh.consistency() {
             // A leader lease would save one round, but would depend on the leader's clock.
             Consistency::Linearizable | Consistency::Leader => {
-                let state = self.read_now().await?;
-                fresh.note(AsOf::Request);
+                let state = self.read_linearizable().await?;
+                fresh.record(AsOf::Request);
                 Ok(state)
             }
-            Consistency::Stale => self.read_here(fresh),
+            Consistency::Stale => self.read_local(fresh),
         }
     }
 
     /// Returns this node's local state, unless it is older than the request allows.
-    pub(crate) fn read_here(&self, fresh: &Freshness) -> Result<Arc<State>, Fault> {
-        if let Some(why) = self.replica.divergence() {
-            return Err(problem::of(Code::Quarantined, why).into());
+    pub(crate) fn read_local(&self, fresh: &Freshness) -> Result<Arc<State>, Fault> {
+        if let Some(reason) = self.replica.divergence() {
+            return Err(problem::of(Code::Quarantined, reason).into());
         }
         // Read the time before the state, so that the state is at least as new as reported.
         let as_of = self.state_as_of();
-        fresh.allows(as_of)?;
-        fresh.note(AsOf::Moment(as_of));
-        Ok(self.here())
+        fresh.check_staleness(as_of)?;
+        fresh.record(AsOf::Moment(as_of));
+        Ok(self.local_state())
     }
 
     /// Returns a state with everything that was acknowledged before the call.
-    pub(crate) async fn read_now(&self) -> Result<Arc<State>, Fault> {
+    pub(crate) async fn read_linearizable(&self) -> Result<Arc<State>, Fault> {
         let read = self.replica.read().await;
         read.map(|published| published.state).map_err(|error| problem::of_not_committed(&error).into())
     }
@@ -136,6 +136,11 @@ impl Api {
     /// Returns the time as of which this node's state is known to be current.
     pub(crate) fn state_as_of(&self) -> Option<Instant> {
         Instant::now().checked_sub(self.replica.state_age()?)
+    }
+
+    /// Commits the first or only command of a request, with no condition but the request's fence.
+    pub(crate) async fn commit_single(&self, write: &Write, command: Command) -> Result<(Revision, Reply), Fault> {
+        self.commit(write, 0, Vec::new(), command).await
     }
 
     /// Commits one command under the request's fence and the conditions, and returns its revision and reply.
@@ -150,42 +155,48 @@ impl Api {
         command: Command,
     ) -> Result<(Revision, Reply), Fault> {
         conditions.extend(write.fence.clone());
+        // Conditions need an atomic command. The caller sent a single one, so its reply is unwrapped below.
         let wrapped = !conditions.is_empty() && !matches!(command, Command::Atomic { .. });
         let command = match command {
-            Command::Atomic { conditions: mut own, commands } => {
-                own.append(&mut conditions);
-                Command::Atomic { conditions: own, commands }
+            Command::Atomic { conditions: mut all_conditions, commands } => {
+                all_conditions.append(&mut conditions);
+                Command::Atomic { conditions: all_conditions, commands }
             }
             command if wrapped => Command::Atomic { conditions, commands: vec![command] },
             command => command,
         };
+
         let mut command = command;
         if let Some(caller) = &write.caller {
-            caller.may_all(&self.here(), &command)?;
-            caller.signs(&mut command);
+            caller.authorize_command(&self.local_state(), &command)?;
+            caller.attribute_command(&mut command);
         }
         if write.dry_run {
-            return Err(self.foresee(command, wrapped).await);
+            return Err(self.dry_run(command, wrapped).await);
         }
+
         // A node that lags across an upgrade would send the command without its token, and so without the check that
         // the token is still valid when the command is applied.
-        if write.caller.is_some() && self.here().feature_level() < SAFEGUARDS {
-            self.read_now().await?;
+        if write.caller.is_some() && self.local_state().feature_level() < SAFEGUARDS {
+            self.read_linearizable().await?;
         }
+
         let opens_session = command.opens_session();
         let command = self.replica.authorized(command, write.credential(), || self.principal(write));
-        let request = Request { key: write.key(step, self.here().feature_level()), named: write.is_named(), command };
+        let request =
+            Request { key: write.key(step, self.local_state().feature_level()), named: write.is_named(), command };
         let committed =
             self.replica.propose(request).await.map_err(|error| Fault::from(problem::of_not_committed(&error)))?;
         if opens_session {
-            write.source.note_use(&self.replica, SessionId(committed.revision.0));
+            write.source.record_session_transport(&self.replica, SessionId(committed.revision.0));
         }
+
         let reply = match committed.reply {
             Reply::Atomic(mut replies) if wrapped => replies.pop().unwrap_or(Reply::Done),
             reply => reply,
         };
         match reply {
-            Reply::Refused(refusal) => Err(self.refused(unwrapped(&refusal, wrapped))),
+            Reply::Refused(refusal) => Err(self.refusal_fault(unwrap_atomic(&refusal, wrapped))),
             reply => Ok((committed.revision, reply)),
         }
     }
@@ -195,49 +206,49 @@ impl Api {
     }
 
     /// Returns the stored reply to a step of this request, if it has an idempotency key and the reply is still kept.
-    pub(crate) fn kept<'a>(&self, write: &Write, step: u64, state: &'a State) -> Option<&'a StoredReply> {
+    pub(crate) fn stored_reply<'a>(&self, write: &Write, step: u64, state: &'a State) -> Option<&'a StoredReply> {
         state.answer(write.key(step, state.feature_level())?)
     }
 
     /// Returns the predicted effect of a command, or why it would be refused.
-    async fn foresee(&self, command: Command, wrapped: bool) -> Fault {
-        let state = match self.read_now().await {
+    async fn dry_run(&self, command: Command, wrapped: bool) -> Fault {
+        let state = match self.read_linearizable().await {
             Ok(state) => before_next_write(state),
             Err(fault) => return fault,
         };
         match foresee(&state, &command) {
-            Err(Reply::Refused(refusal)) => self.refused(unwrapped(&refusal, wrapped)),
-            Err(_) => Fault::Foreseen(Box::new(prediction(&state, command.name().to_owned(), &[]))),
-            Ok(foreseen) => {
+            Err(Reply::Refused(refusal)) => self.refusal_fault(unwrap_atomic(&refusal, wrapped)),
+            Err(_) => Fault::DryRun(Box::new(prediction(&state, command.name().to_owned(), &[]))),
+            Ok(predictions) => {
                 let name = match &command {
                     Command::Atomic { commands, .. } => commands.first().map_or("nothing", Command::name),
                     command => command.name(),
                 };
-                let servers = prediction(&state, name.to_owned(), &foreseen);
-                Fault::Foreseen(Box::new(service::view::predict(servers, &state, &command)))
+                let servers = prediction(&state, name.to_owned(), &predictions);
+                Fault::DryRun(Box::new(service::view::predict(servers, &state, &command)))
             }
         }
     }
 
     /// Returns the fault for a refusal, with what this node knows.
-    pub(crate) fn refused(&self, refusal: &Refusal) -> Fault {
-        problem::of_refusal(refusal, &self.here()).into()
+    pub(crate) fn refusal_fault(&self, refusal: &Refusal) -> Fault {
+        problem::of_refusal(refusal, &self.local_state()).into()
     }
 
     /// Returns a state that includes the commit at this revision, from which to build the response.
     ///
     /// # Errors
     /// If this node has not applied that revision yet. The error says that the command is committed.
-    pub(crate) fn after(&self, committed: Revision, what: &str) -> Result<Arc<State>, Fault> {
-        let state = self.here();
-        is_here(&state, committed, what)?;
+    pub(crate) fn state_after(&self, committed: Revision, subject: &str) -> Result<Arc<State>, Fault> {
+        let state = self.local_state();
+        check_applied(&state, committed, subject)?;
         Ok(state)
     }
 
     /// Returns the leader's name, unless it has been silent for too long. Without a quorum no successor is elected, so
     /// the last known leader would otherwise be reported forever.
     pub(crate) fn reachable_leader(&self) -> Option<String> {
-        self.leader_name().filter(|_| self.replica.heard_leader_ago().is_none_or(|ago| ago < LEADER_SILENT_MAX))
+        self.leader_name().filter(|_| self.replica.heard_leader_ago().is_none_or(|silence| silence < LEADER_SILENT_MAX))
     }
 
     /// Returns the name of the leader that this node knows of.
@@ -246,7 +257,7 @@ impl Api {
     }
 }
 
-fn unwrapped(refusal: &Refusal, wrapped: bool) -> &Refusal {
+fn unwrap_atomic(refusal: &Refusal, wrapped: bool) -> &Refusal {
     match refusal {
         Refusal::Part { refusal, .. } if wrapped => refusal,
         refusal => refusal,

@@ -20,7 +20,7 @@ use crate::problem;
 use crate::response::Fault;
 
 /// The console's path.
-const AT: &str = "/console/";
+const BASE_PATH: &str = "/console/";
 
 /// The content security policy: a page may run, load and request only what its own origin serves.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -54,11 +54,11 @@ const FILES: &[File] = files! {
 
 /// Returns the console's routes, with redirects from the root.
 pub(crate) fn routes() -> Router<Api> {
-    let top = || async { Redirect::to(AT) };
+    let top = || async { Redirect::to(BASE_PATH) };
     Router::new()
         .route("/", get(top))
         .route("/console", get(top))
-        .route(AT, get(|headers: HeaderMap| async move { file(&headers, "") }))
+        .route(BASE_PATH, get(|headers: HeaderMap| async move { file(&headers, "") }))
         .route(
             "/console/{*name}",
             get(|Path(name): Path<String>, headers: HeaderMap| async move { file(&headers, &name) }),
@@ -67,10 +67,12 @@ pub(crate) fn routes() -> Router<Api> {
 
 fn file(headers: &HeaderMap, name: &str) -> Response {
     let Some((_, kind, text)) = FILES.iter().find(|(found, ..)| *found == name) else {
-        return Fault::from(problem::of(Code::NoSuchRoute, format!("there is no route {AT}{name}"))).into_response();
+        return Fault::from(problem::of(Code::NoSuchRoute, format!("there is no route {BASE_PATH}{name}")))
+            .into_response();
     };
+
     let tag = format!("\"{}\"", &blake3::hash(text.as_bytes()).to_hex()[..16]);
-    let known = headers.get(header::IF_NONE_MATCH).and_then(|tag| tag.to_str().ok());
+    let cached_tag = headers.get(header::IF_NONE_MATCH).and_then(|tag| tag.to_str().ok());
     let always: [(HeaderName, &str); 5] = [
         (header::CONTENT_SECURITY_POLICY, POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
@@ -80,7 +82,8 @@ fn file(headers: &HeaderMap, name: &str) -> Response {
         (header::CONTENT_TYPE, kind),
     ];
     let tagged = [(header::ETAG, tag.clone())];
-    if known == Some(tag.as_str()) {
+
+    if cached_tag == Some(tag.as_str()) {
         return (StatusCode::NOT_MODIFIED, always, tagged).into_response();
     }
     (always, tagged, Bytes::from_static(text.as_bytes())).into_response()
@@ -93,21 +96,21 @@ mod tests {
     use super::*;
 
     /// Returns each text between `from` and the next quotation mark.
-    fn named<'a>(text: &'a str, from: &str) -> BTreeSet<&'a str> {
+    fn references<'a>(text: &'a str, from: &str) -> BTreeSet<&'a str> {
         text.split(from).skip(1).filter_map(|rest| rest.split('"').next()).collect()
     }
 
     #[test]
-    fn the_pages_name_files_that_there_are_and_nothing_elsewhere() {
+    fn pages_refer_only_to_embedded_files() {
         let all: BTreeSet<&str> = FILES.iter().map(|(name, ..)| *name).filter(|name| !name.is_empty()).collect();
-        let mut used: BTreeSet<&str> = named(FILES[0].2, "src=\"");
-        used.extend(named(FILES[0].2, "href=\"").into_iter().filter(|target| !target.starts_with("#/")));
+        let mut used: BTreeSet<&str> = references(FILES[0].2, "src=\"");
+        used.extend(references(FILES[0].2, "href=\"").into_iter().filter(|target| !target.starts_with("#/")));
         for (name, _, text) in FILES {
             let folder = &name[..name.find('/').map_or(0, |slash| slash + 1)];
-            for sibling in named(text, "from \"./") {
+            for sibling in references(text, "from \"./") {
                 used.insert(all.get(format!("{folder}{sibling}").as_str()).expect(sibling));
             }
-            used.extend(named(text, "from \"../"));
+            used.extend(references(text, "from \"../"));
             let elsewhere = text.replace("http://www.w3.org/2000/svg", "");
             for foreign in ["http://", "https://", "\"//", "@import", "url(", "innerHTML = ", "eval(", "style="] {
                 assert!(!elsewhere.contains(foreign), "{name} has {foreign}");

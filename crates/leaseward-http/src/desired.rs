@@ -226,21 +226,21 @@ impl Spec {
             ),
             Self::Receiver(file) => Self::Receiver(ReceiverFile::from_stored(&file.to_stored().ok()?)),
             Self::Set(file) => {
-                let (mut spec, added) = file.to_stored();
+                let (mut spec, extension) = file.to_stored();
                 spec.ignore = Patterns::for_policy(&spec.ignore, &spec.ignore).ok()?;
-                Self::Set(SetPolicy::from_stored(&spec, Some(&added)))
+                Self::Set(SetPolicy::from_stored(&spec, Some(&extension)))
             }
             Self::Server(file) => {
-                let (spec, added) = file.to_stored().ok()?;
-                Self::Server(ServerFile::from_stored("", &spec, Some(&added)))
+                let (spec, extension) = file.to_stored().ok()?;
+                Self::Server(ServerFile::from_stored("", &spec, Some(&extension)))
             }
             Self::Service(file) => {
-                let (spec, added) = file.to_stored().ok()?;
-                Self::Service(ServiceFile::from_stored("", &spec, Some(&added)))
+                let (spec, extension) = file.to_stored().ok()?;
+                Self::Service(ServiceFile::from_stored("", &spec, Some(&extension)))
             }
             Self::Timer(file) => {
-                let (spec, added) = file.to_stored().ok()?;
-                Self::Timer(TimerFile::from_stored(&spec, Some(&added)))
+                let (spec, extension) = file.to_stored().ok()?;
+                Self::Timer(TimerFile::from_stored(&spec, Some(&extension)))
             }
         })
     }

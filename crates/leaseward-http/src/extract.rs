@@ -52,12 +52,12 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Body<T> {
 
 /// Reads a body that is declared as JSON, and records its hash.
 async fn json_bytes(request: Request) -> Result<Bytes, Fault> {
-    let given = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let kind = given.map(|value| value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
+    let content_type = request.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let kind = content_type.map(|value| value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase());
     // Requiring the content type forces a CORS preflight, which keeps other sites' pages from posting here.
     if kind.as_deref() != Some("application/json") {
-        let given = given.unwrap_or("an unspecified type");
-        let detail = format!("the body must be application/json, not {given}");
+        let content_type = content_type.unwrap_or("an unspecified type");
+        let detail = format!("the body must be application/json, not {content_type}");
         return Err(problem::of(Code::MediaType, detail).into());
     }
     let body_hash = request.extensions().get::<BodyHash>().cloned();
@@ -107,9 +107,9 @@ pub(crate) struct Params<T>(pub(crate) T);
 ///
 /// # Errors
 /// [`Code::Invalid`] if it has no value or more than one, because the intent must not be guessed.
-fn word<'a>(query: &'a str, name: &str) -> Result<Option<&'a str>, Fault> {
+fn query_value<'a>(query: &'a str, name: &str) -> Result<Option<&'a str>, Fault> {
     let mut values = query.split('&').filter_map(|pair| match pair.split_once('=') {
-        Some((word, value)) => (word == name).then_some(Some(value)),
+        Some((parameter, value)) => (parameter == name).then_some(Some(value)),
         None => (pair == name).then_some(None),
     });
     match (values.next(), values.next()) {
@@ -135,10 +135,10 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequestParts<S> for Params<T> {
 /// Returns a URI with only the route's own parameters.
 fn own_query(parts: &Parts) -> Result<Uri, Fault> {
     let can_be_tried = !parts.method.is_safe() && accepts_dry_run(parts.uri.path());
-    let is_common = |word: &str| COMMON.contains(&word) || (word == DRY_RUN && can_be_tried);
+    let is_common = |parameter: &str| COMMON.contains(&parameter) || (parameter == DRY_RUN && can_be_tried);
     let query = parts.uri.query().unwrap_or_default();
     for name in COMMON.into_iter().chain([DRY_RUN]) {
-        word(query, name)?;
+        query_value(query, name)?;
     }
     let own: Vec<&str> =
         query.split('&').filter(|pair| !is_common(pair.split('=').next().unwrap_or_default())).collect();
@@ -159,13 +159,13 @@ const DRY_RUN: &str = "dry_run";
 
 /// Writes whose whole effect is one command, which [`Api::commit`](crate::api::Api::commit) can try on a copy of the
 /// state. Other routes refuse `dry_run` as an unknown parameter.
-const CAN_BE_TRIED: [&str; 5] = ["/v1/servers/", "/v1/services/", "/v1/machines/", "/v1/policy", "/v1/maintenance"];
+const DRY_RUN_PREFIXES: [&str; 5] = ["/v1/servers/", "/v1/services/", "/v1/machines/", "/v1/policy", "/v1/maintenance"];
 
 /// Returns whether a write to this path supports `dry_run` in every release that has the route.
 #[must_use]
 pub fn can_be_tried(path: &str) -> bool {
     let publishes = path.starts_with("/v1/configs/") && path.ends_with("/publish");
-    publishes || CAN_BE_TRIED.iter().any(|prefix| path.starts_with(prefix))
+    publishes || DRY_RUN_PREFIXES.iter().any(|prefix| path.starts_with(prefix))
 }
 
 /// Returns whether this node supports `dry_run` for a write to this path.
@@ -221,7 +221,7 @@ impl AsOfSlot {
 pub(crate) struct Freshness {
     consistency: Option<Consistency>,
     max_staleness: Option<Duration>,
-    noted: AsOfSlot,
+    as_of_slot: AsOfSlot,
 }
 
 impl Freshness {
@@ -234,37 +234,37 @@ impl Freshness {
     }
 
     /// Sets the consistency, unless the caller chose one.
-    pub(crate) fn or(mut self, usual: Consistency) -> Self {
-        self.consistency = self.consistency.or(Some(usual));
+    pub(crate) fn or(mut self, default: Consistency) -> Self {
+        self.consistency = self.consistency.or(Some(default));
         self
     }
 
     /// Selects a local read, for data that only the responding node has.
-    pub(crate) fn here(mut self) -> Self {
+    pub(crate) fn local(mut self) -> Self {
         self.consistency = Some(Consistency::Stale);
         self
     }
 
     /// Refuses a state that is older than `max_staleness`.
-    pub(crate) fn allows(&self, as_of: Option<Instant>) -> Result<(), Fault> {
-        let Some(most) = self.max_staleness.filter(|_| self.consistency() == Consistency::Stale) else {
+    pub(crate) fn check_staleness(&self, as_of: Option<Instant>) -> Result<(), Fault> {
+        let Some(max_age) = self.max_staleness.filter(|_| self.consistency() == Consistency::Stale) else {
             return Ok(());
         };
-        let stated = match as_of.map(|as_of| as_of.elapsed()) {
-            Some(age) if age <= std::time::Duration::from(most) => return Ok(()),
+        let age_text = match as_of.map(|as_of| as_of.elapsed()) {
+            Some(age) if age <= std::time::Duration::from(max_age) => return Ok(()),
             Some(age) => format!("this node's state was last known to be current {} ago", Duration::from(age)),
             None => "this node has had no contact with a leader yet".to_owned(),
         };
-        Err(problem::of(Code::TooStale, format!("{stated}; `max_staleness` is {most}")).into())
+        Err(problem::of(Code::TooStale, format!("{age_text}; `max_staleness` is {max_age}")).into())
     }
 
-    pub(crate) fn note(&self, as_of: AsOf) {
-        *self.noted.0.lock().expect("the lock is not poisoned") = Some(as_of);
+    pub(crate) fn record(&self, as_of: AsOf) {
+        *self.as_of_slot.0.lock().expect("the lock is not poisoned") = Some(as_of);
     }
 
     /// Returns when the state that was read was last known to be current.
     pub(crate) fn as_of(&self) -> Option<Instant> {
-        match self.noted.last() {
+        match self.as_of_slot.last() {
             Some(AsOf::Request) => Some(Instant::now()),
             Some(AsOf::Moment(as_of)) => as_of,
             None => None,
@@ -277,7 +277,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Freshness {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Fault> {
         let query = parts.uri.query().unwrap_or_default();
-        let consistency = match word(query, "consistency")? {
+        let consistency = match query_value(query, "consistency")? {
             None => None,
             Some("linearizable") => Some(Consistency::Linearizable),
             Some("leader") => Some(Consistency::Leader),
@@ -286,10 +286,10 @@ impl<S: Send + Sync> FromRequestParts<S> for Freshness {
                 return Err(suggest::unknown_word("consistency", other, &["linearizable", "leader", "stale"]).into());
             }
         };
-        let max_staleness = word(query, "max_staleness")?.map(str::parse::<Duration>).transpose();
+        let max_staleness = query_value(query, "max_staleness")?.map(str::parse::<Duration>).transpose();
         let max_staleness = max_staleness.map_err(|error| invalid(format!("`max_staleness`: {error}")))?;
-        let noted = parts.extensions.get::<AsOfSlot>().cloned().unwrap_or_default();
-        Ok(Self { consistency, max_staleness, noted })
+        let as_of_slot = parts.extensions.get::<AsOfSlot>().cloned().unwrap_or_default();
+        Ok(Self { consistency, max_staleness, as_of_slot })
     }
 }
 
@@ -325,17 +325,20 @@ impl<S: Send + Sync> FromRequestParts<S> for Write {
             }
             Ok(client(&[key, parts.method.as_str(), parts.uri.path()]))
         });
+
         let query = parts.uri.query().unwrap_or_default();
-        let dry_run = match word(query, DRY_RUN)? {
+        let dry_run = match query_value(query, DRY_RUN)? {
             None | Some("false") => false,
             Some("true") => true,
             Some(other) => return Err(suggest::unknown_word(DRY_RUN, other, &["true", "false"]).into()),
         };
+
         let if_version = if_version(headers)?;
         let caller = parts.extensions.get::<Caller>().cloned();
         let body_hash = BodyHash::default();
         parts.extensions.insert(body_hash.clone());
-        let (client, query) = (client.transpose()?, query.to_owned());
+        let client = client.transpose()?;
+        let query = query.to_owned();
         Ok(Self {
             fence: fence.transpose()?,
             if_version,
@@ -344,7 +347,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Write {
             body_hash,
             dry_run,
             caller,
-            source: Source::of(&parts.extensions),
+            source: Source::from_extensions(&parts.extensions),
         })
     }
 }
@@ -356,14 +359,14 @@ impl Write {
     }
 
     /// Returns the version that a new one must follow, from the body or the headers.
-    pub(crate) fn parent(&self, stated: Option<u64>) -> Result<Option<u64>, Fault> {
-        match (stated, self.if_version) {
-            (Some(stated), Some(tag)) if stated != tag => Err(problem::of(
+    pub(crate) fn parent(&self, body_parent: Option<u64>) -> Result<Option<u64>, Fault> {
+        match (body_parent, self.if_version) {
+            (Some(body_parent), Some(tag)) if body_parent != tag => Err(problem::of(
                 Code::Invalid,
-                format!("`parent` is {stated}, but the precondition header requires version {tag}"),
+                format!("`parent` is {body_parent}, but the precondition header requires version {tag}"),
             )
             .into()),
-            (stated, tag) => Ok(stated.or(tag)),
+            (body_parent, tag) => Ok(body_parent.or(tag)),
         }
     }
 
@@ -394,16 +397,16 @@ impl Write {
     /// Returns the idempotency key for one command of this request, at this feature level. Requests that share an
     /// `Idempotency-Key`, but differ in their content or their caller, do not get each other's replies.
     pub(crate) fn key(&self, step: u64, level: u32) -> Option<RequestKey> {
-        let named = self.client?;
+        let client_id = self.client?;
         let client = if level == BODIES_NOT_COUNTED {
-            named
+            client_id
         } else {
             let body_hash = self.body_hash.0.get().map(blake3::Hash::to_hex);
             let caller = self.caller.as_ref().map(Caller::name);
             // A request without a query has the same key at these levels too, so a retry matches across an upgrade.
             let is_plain = self.query.is_empty() || OLD_KEYS.contains(&level);
-            let named = if is_plain { named } else { client(&[&named.to_string(), &self.query]) };
-            client(&[&named.to_string(), body_hash.as_deref().unwrap_or_default(), caller.unwrap_or_default()])
+            let client_id = if is_plain { client_id } else { client(&[&client_id.to_string(), &self.query]) };
+            client(&[&client_id.to_string(), body_hash.as_deref().unwrap_or_default(), caller.unwrap_or_default()])
         };
         Some(RequestKey { client, sequence: step })
     }
@@ -418,8 +421,8 @@ impl Write {
     }
 }
 
-fn invalid(why: impl Into<String>) -> Fault {
-    problem::of(Code::Invalid, why).into()
+fn invalid(reason: impl Into<String>) -> Fault {
+    problem::of(Code::Invalid, reason).into()
 }
 
 fn text<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<&'a str>, Fault> {
@@ -433,15 +436,16 @@ fn fence(text: &str) -> Option<Condition> {
     Some(Condition::Fence { lease, token: FencingToken(token.trim().parse().ok()?) })
 }
 
-fn client(words: &[&str]) -> u128 {
-    let hash = blake3::hash(words.join("\0").as_bytes());
+fn client(parts: &[&str]) -> u128 {
+    let hash = blake3::hash(parts.join("\0").as_bytes());
     let mut first = [0; 16];
     first.copy_from_slice(&hash.as_bytes()[..16]);
     u128::from_be_bytes(first)
 }
 
 fn if_version(headers: &HeaderMap) -> Result<Option<u64>, Fault> {
-    let (same, none) = (text(headers, "if-match")?, text(headers, "if-none-match")?);
+    let same = text(headers, "if-match")?;
+    let none = text(headers, "if-none-match")?;
     match (same, none) {
         (None, None) => Ok(None),
         (None, Some("*")) => Ok(Some(0)),
@@ -459,12 +463,12 @@ fn version(tag: &str) -> Option<u64> {
 }
 
 /// Returns how long a long poll may wait.
-pub(crate) fn wait(asked: Duration) -> Result<std::time::Duration, Fault> {
-    let asked = std::time::Duration::from(asked);
-    if asked > WAIT_MAX {
+pub(crate) fn wait(requested: Duration) -> Result<std::time::Duration, Fault> {
+    let requested = std::time::Duration::from(requested);
+    if requested > WAIT_MAX {
         return Err(invalid(format!("`wait` must be at most {}", Duration::from(WAIT_MAX))));
     }
-    Ok(asked)
+    Ok(requested)
 }
 
 /// Parses a name, or returns the fault for an invalid one.
@@ -477,11 +481,11 @@ pub(crate) fn name<T: std::str::FromStr<Err = leaseward_state::BadName>>(text: &
 ///
 /// # Errors
 /// [`Code::OutcomeUnknown`], with the revision.
-pub(crate) fn is_here(state: &ClusterState, committed: Revision, what: &str) -> Result<(), Fault> {
+pub(crate) fn check_applied(state: &ClusterState, committed: Revision, subject: &str) -> Result<(), Fault> {
     if state.revision() >= committed {
         return Ok(());
     }
-    let detail = format!("{what} was committed at revision {committed}, but this node has not applied it yet");
+    let detail = format!("{subject} was committed at revision {committed}, but this node has not applied it yet");
     Err(problem::of(Code::OutcomeUnknown, detail).into())
 }
 

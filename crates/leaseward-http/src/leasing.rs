@@ -42,9 +42,9 @@ pub(crate) fn add_cause(replica: &Replica, problem: &mut Problem) {
     if own.database.is_some() && code == Code::Unavailable {
         "try again, or see leaseward status".clone_into(&mut problem.hint);
     }
-    let Some((cause, why)) = own.problem else { return };
+    let Some((cause, reason)) = own.problem else { return };
     if !problem.detail.contains(cause.as_str()) {
-        problem.detail = format!("{}; this node cannot use the leasing database: {why} ({cause})", problem.detail);
+        problem.detail = format!("{}; this node cannot use the leasing database: {reason} ({cause})", problem.detail);
     }
     if code != Code::OutcomeUnknown {
         problem.hint = format!("check the leasing database; see leaseward explain {cause}");

@@ -28,14 +28,18 @@ pub(crate) fn stored_ignore(patterns: &[String], links: Links) -> Vec<String> {
 
 /// Converts a spec to its released type, unless that would lose a key.
 fn without_loss<C: Serialize, R: From<C> + Serialize, E: de::Error>(current: C) -> Result<R, E> {
-    fn lost<'a>(all: &'a Value, kept: &Value) -> Option<&'a String> {
-        if let (Value::Array(all), Value::Array(kept)) = (all, kept) {
-            return all.iter().zip(kept).find_map(|(all, kept)| lost(all, kept));
+    fn lost_key<'a>(original: &'a Value, converted: &Value) -> Option<&'a String> {
+        if let (Value::Array(original), Value::Array(converted)) = (original, converted) {
+            return original.iter().zip(converted).find_map(|(original, converted)| lost_key(original, converted));
         }
-        all.as_object()?.iter().find_map(|(key, value)| kept.get(key).map_or(Some(key), |kept| lost(value, kept)))
+        original
+            .as_object()?
+            .iter()
+            .find_map(|(key, value)| converted.get(key).map_or(Some(key), |converted| lost_key(value, converted)))
     }
-    let (all, released) = (serde_json::to_value(&current).map_err(E::custom)?, R::from(current));
-    match lost(&all, &serde_json::to_value(&released).map_err(E::custom)?) {
+    let original = serde_json::to_value(&current).map_err(E::custom)?;
+    let released = R::from(current);
+    match lost_key(&original, &serde_json::to_value(&released).map_err(E::custom)?) {
         Some(key) => Err(E::custom(format!("unknown field `{key}`"))),
         None => Ok(released),
     }

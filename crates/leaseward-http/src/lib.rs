@@ -83,7 +83,7 @@ pub mod internal {
         KvStatus, KvWritten,
     };
     pub use crate::kv::view::key_text;
-    pub use crate::listener::embedded::serve_beside;
+    pub use crate::listener::embedded::serve_with_embedded_node;
     pub use crate::listener::unopened::{serve_unopened, serve_unopened_local};
     pub use crate::model::backup::{BackupSurvey, NodeBackups, ScheduledBackup};
     pub use crate::model::machine::DrainMachine;

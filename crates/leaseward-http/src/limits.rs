@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// How long a node waits for a reading of the leader's clock. The leader has just confirmed a read.
-pub(crate) const LEADER_CLOCK_WITHIN: Duration = Duration::from_secs(3);
+pub(crate) const LEADER_CLOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum size of a JSON body, in bytes: four times the largest server spec.
 pub const BODY_BYTES_MAX: usize = 256 << 10;
@@ -51,10 +51,10 @@ pub const WAIT_MAX: Duration = Duration::from_secs(600);
 pub const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long a read waits for the leader to report remaining times. The response omits them after that.
-pub(crate) const REMAINING_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const REMAINING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The same for a stale read, which must stay prompt without a leader. It covers a round trip between continents.
-pub(crate) const STALE_REMAINING_WITHIN: Duration = Duration::from_millis(300);
+pub(crate) const STALE_REMAINING_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Added to [`WAIT_MAX`] to give the timeout of a request that sets none.
 pub const REQUEST_WITHIN: Duration = Duration::from_secs(30);
@@ -78,7 +78,7 @@ pub const REVISIONS_EACH_MIN: Duration = Duration::from_millis(100);
 pub const CONTENT_LATE_AFTER: Duration = Duration::from_secs(10);
 
 /// Pause between two updates of the event counters. The event history lasts this long at 100,000 events a second.
-pub(crate) const COUNT_EVENTS_EACH: Duration = Duration::from_millis(100);
+pub(crate) const COUNT_EVENTS_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Timeout of a status request to a peer.
 pub const STATUS_WITHIN: Duration = Duration::from_millis(500);
@@ -115,10 +115,10 @@ pub const CONNECTIONS_MAX: usize = 16_384;
 pub const JOIN_TOKEN_TTL: Duration = leaseward_core::voter::security::JOIN_TOKEN_TTL;
 
 /// How long a stopping server waits for requests in progress. Event streams never finish by themselves.
-pub(crate) const DRAIN_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// For how long a successful readiness check serves further probes.
-pub(crate) const READY_FOR: Duration = Duration::from_secs(1);
+pub(crate) const READINESS_TTL: Duration = Duration::from_secs(1);
 
 /// Instances whose logs one response may contain, at up to 256 KiB each.
 pub(crate) const LOGGED_INSTANCES_MAX: usize = 16;

@@ -42,7 +42,7 @@ use tracing::debug;
 
 use crate::access::source::Source;
 use crate::api::Api;
-use crate::limits::{CONNECTIONS_MAX, DRAIN_WITHIN};
+use crate::limits::{CONNECTIONS_MAX, DRAIN_TIMEOUT};
 
 /// Serves the API until the future is dropped.
 ///
@@ -83,7 +83,7 @@ async fn serve_until(mut listener: TcpListener, server: Arc<Server>, stop: Cance
         }
     }
     drop(listener);
-    timeout(DRAIN_WITHIN, async { while connections.join_next().await.is_some() {} }).await.ok();
+    timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} }).await.ok();
     connections.shutdown().await;
 }
 
@@ -131,11 +131,13 @@ async fn exchange(stream: Box<dyn Duplex>, source: Source, slot: Slot, server: A
         if traffic.is_some_and(|traffic| !traffic.claim(&slot)) {
             request.extensions_mut().insert(middleware::OverCapacity);
         }
+
         let is_deferrable = traffic == Some(Traffic::Deferrable);
         is_throttled.store(is_deferrable, Ordering::Relaxed);
         let guards = (in_progress, Throttled(Arc::clone(&is_throttled)));
         request.extensions_mut().insert(source.clone());
         let response = router.call(request.map(with_timeout));
+
         // The request lasts as long as the body of its response, which may be a stream.
         let keep = move |error| {
             let _ = &guards;
@@ -149,11 +151,13 @@ async fn exchange(stream: Box<dyn Duplex>, source: Source, slot: Slot, server: A
             Ok::<_, Infallible>(response.await?.map(|body| Body::new(body.map_err(keep))))
         }
     });
+
     let mut http = pin!(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
     let served = pin!(async {
         if let Some(ended) = stop.run_until_cancelled(http.as_mut()).await {
             return ended;
         }
+        // On a stop, let the request in progress finish.
         http.as_mut().graceful_shutdown();
         http.await
     });
@@ -168,12 +172,12 @@ fn with_timeout(body: Incoming) -> Body {
         return Body::empty();
     }
     Body::from_stream(
-        unfold(body.into_data_stream(), async |mut pieces| {
-            let piece = match timeout(IDLE_TIMEOUT, pieces.next()).await {
-                Ok(piece) => piece?.map_err(io::Error::other),
+        unfold(body.into_data_stream(), async |mut chunks| {
+            let chunk = match timeout(IDLE_TIMEOUT, chunks.next()).await {
+                Ok(chunk) => chunk?.map_err(io::Error::other),
                 Err(elapsed) => Err(elapsed.into()),
             };
-            Some((piece, pieces))
+            Some((chunk, chunks))
         })
         .fuse(),
     )

@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use self::counters::Counters;
 use self::page::{Page, counter};
-use crate::limits::COUNT_EVENTS_EACH;
+use crate::limits::COUNT_EVENTS_INTERVAL;
 use crate::model::Node;
 
 /// What a scrape learned from the other nodes.
@@ -84,20 +84,22 @@ impl Metrics {
     ) -> Result<String, JoinError> {
         self.start_counting(&replica);
         let (requests, counters) = (self.requests.clone(), Arc::clone(&self.counters));
-        let turn = Arc::clone(&self.rendering).lock_owned().await;
+        let guard = Arc::clone(&self.rendering).lock_owned().await;
         spawn_blocking(move || {
-            let (_turn, mut page) = (turn, Page::default());
+            let (_guard, mut page) = (guard, Page::default());
             let mut counters = counters.blocking_lock();
             let as_of = replica.state_age().and_then(|age| Instant::now().checked_sub(age));
             let state = update(&mut counters, &replica);
             let collectors = counters.collectors(as_of);
             drop(counters);
+
             gauges::node(&mut page, &replica, &state, &peers);
             gauges::cluster(&mut page, &state);
             let (survey, has_leader) = (&peers.survey, peers.has_leader);
             let sources =
                 Sources { replica: &replica, state: &state, survey, lost_versions: &lost_versions, has_leader };
             gauges::problems(&mut page, &list(sources));
+
             replica.histograms().iter().for_each(|histogram| page.collect(histogram));
             collectors.iter().for_each(|collector| page.collect(collector.as_ref()));
             page.collect(&requests);
@@ -113,7 +115,7 @@ fn update(counters: &mut Counters, replica: &Replica) -> Arc<leaseward_state::St
     counters.advance(&state);
     let status = replica.status();
     if status.leader.is_some() {
-        counters.note_leader(status.term);
+        counters.observe_leader(status.term);
     }
     state
 }
@@ -124,7 +126,7 @@ async fn count_events(replica: Replica, counters: Arc<Mutex<Counters>>) {
     let current = loop {
         match replica.read().await {
             Ok(published) => break published.state,
-            Err(_) => sleep(COUNT_EVENTS_EACH).await,
+            Err(_) => sleep(COUNT_EVENTS_INTERVAL).await,
         }
     };
     counters.lock().await.start_at(&current);
@@ -133,6 +135,6 @@ async fn count_events(replica: Replica, counters: Arc<Mutex<Counters>>) {
     published.mark_changed();
     while published.changed().await.is_ok() {
         update(&mut *counters.lock().await, &replica);
-        sleep(COUNT_EVENTS_EACH).await;
+        sleep(COUNT_EVENTS_INTERVAL).await;
     }
 }

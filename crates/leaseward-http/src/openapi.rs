@@ -13,7 +13,7 @@ use serde_json::{Map, Value, json};
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::access::need;
+use crate::access::required_permission;
 use crate::api::Api;
 use crate::extract::accepts_dry_run;
 use crate::model::Problem;
@@ -66,6 +66,7 @@ pub fn document() -> Value {
 pub(crate) fn finish(document: utoipa::openapi::OpenApi) -> Value {
     let mut document = serde_json::to_value(document).expect("the OpenAPI document always serializes to JSON");
     let Some(paths) = document.get_mut("paths").and_then(Value::as_object_mut) else { return document };
+
     let mut tags = BTreeSet::new();
     for (path, mut item) in std::mem::take(paths) {
         tags.insert(names::tag(&path).to_owned());
@@ -78,6 +79,7 @@ pub(crate) fn finish(document: utoipa::openapi::OpenApi) -> Value {
         paths.insert(path.replace("{*", "{"), item);
     }
     document["tags"] = tags.iter().map(|name| json!({ "name": name })).collect();
+
     let components = &mut document["components"];
     components["securitySchemes"]["bearer"] = json!({
         "type": "http", "scheme": "bearer",
@@ -100,7 +102,7 @@ fn complete(method: &str, path: &str, operation: &mut Map<String, Value>) {
     let id = names::operation_id(method, path, handler);
     operation.insert("operationId".into(), id.into());
     operation.insert("tags".into(), json!([names::tag(path)]));
-    let is_public = need(&if method == "get" { Method::GET } else { Method::POST }, path).is_none();
+    let is_public = required_permission(&if method == "get" { Method::GET } else { Method::POST }, path).is_none();
     operation.insert("security".into(), if is_public { json!([]) } else { json!([{ "bearer": [] }]) });
     if let Some(body) = operation.get_mut("requestBody") {
         bodies::complete_request(body);
@@ -113,6 +115,7 @@ fn add_parameters(method: &str, path: &str, operation: &mut Map<String, Value>) 
     if !path.starts_with("/v1/") {
         return;
     }
+
     let header = |name: &str, text: &str| json!({ "name": name, "in": "header", "required": false, "description": text, "schema": { "type": "string" } });
     let mut shared = vec![header("Leaseward-Timeout-Ms", "Request timeout, in milliseconds")];
     if method == "get" {
@@ -147,7 +150,9 @@ fn add_parameters(method: &str, path: &str, operation: &mut Map<String, Value>) 
         shared.push(header("If-Match", "The ETag that the object must have. Refused where unsupported"));
         shared.push(header("If-None-Match", "`*`: the object must not exist. Refused where unsupported"));
     }
+
     if let Some(parameters) = operation.entry("parameters").or_insert_with(|| json!([])).as_array_mut() {
+        // The router spells a wildcard parameter `*name`, which OpenAPI does not know.
         for parameter in parameters.iter_mut() {
             if let Some(name) = parameter.get("name").and_then(Value::as_str).map(|name| name.replace('*', "")) {
                 parameter["name"] = Value::String(name);

@@ -44,14 +44,15 @@ impl Page {
             let state = api.read(fresh).await?;
             return Ok(Self { revision: state.revision(), state, as_of: fresh.as_of(), after: None, limit });
         };
+
         let (revision, after) = unseal(page).ok_or_else(|| {
             Fault::from(problem::of(Code::Invalid, "`page` must be the `next_page` value of an earlier response"))
         })?;
-        let kept = api.shared.lists.lock().expect("the lock is not poisoned").find(revision);
-        let state = match kept {
+        let cached = api.shared.lists.lock().expect("the lock is not poisoned").find(revision);
+        let state = match cached {
             Some((state, as_of)) => {
-                fresh.allows(as_of)?;
-                fresh.note(AsOf::Moment(as_of));
+                fresh.check_staleness(as_of)?;
+                fresh.record(AsOf::Moment(as_of));
                 state
             }
             None => api.read(fresh).await?,
@@ -75,7 +76,7 @@ impl Page {
             return (items, None);
         }
         items.truncate(self.limit);
-        api.shared.lists.lock().expect("the lock is not poisoned").keep(&self.state, self.as_of);
+        api.shared.lists.lock().expect("the lock is not poisoned").insert(&self.state, self.as_of);
         let next = items.last().map(|last| seal(self.revision, &key(last)));
         (items, next)
     }
@@ -116,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_token_comes_back_and_nonsense_does_not() {
+    fn page_token_round_trips_and_rejects_garbage() {
         assert_eq!(unseal(&seal(Revision(7), "batch/a:b")), Some((Revision(7), "batch/a:b".into())));
         for bad in ["", "7", "zz", "ää", "3a"] {
             assert_eq!(unseal(bad), None, "{bad:?}");

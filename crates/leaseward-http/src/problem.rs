@@ -68,6 +68,7 @@ pub fn of_refusal(refusal: &Refusal, state: &State) -> Problem {
                      v{current}"
                 );
             }
+
             if let Some(newest) =
                 (kind == "config").then(|| state.set(&SetName::new(name.as_str()).ok()?)?.newest()).flatten()
             {
@@ -112,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_problem_reads_as_rfc_9457_has_it() {
+    fn problem_follows_rfc_9457() {
         let problem = of(leaseward_state::Code::Unavailable, "the cluster has no leader that answers");
         expect_test::expect![[r#"
             {
@@ -129,8 +130,8 @@ mod tests {
     }
 
     #[test]
-    fn every_refusal_of_the_proposer_has_its_status() {
-        let overloaded = |why: &str| of_not_committed(&NotCommitted::Overloaded(why.into()));
+    fn proposal_errors_map_to_statuses() {
+        let overloaded = |reason: &str| of_not_committed(&NotCommitted::Overloaded(reason.into()));
         assert_eq!(overloaded("the queue is full").status, 503);
         assert_eq!(overloaded("LW0605: the leader's disk is nearly full").code, "LW0605");
         assert_eq!(overloaded("LW0105: a command has at most 1 bytes").status, 413);

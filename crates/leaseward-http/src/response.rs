@@ -19,7 +19,7 @@ pub(crate) enum Fault {
     /// A problem that clients must distinguish from others with its code.
     Specific(Box<Problem>, Reason),
     /// The result of a dry run.
-    Foreseen(Box<Prediction>),
+    DryRun(Box<Prediction>),
 }
 
 impl From<Problem> for Fault {
@@ -50,7 +50,7 @@ impl IntoResponse for Fault {
                 response
             }
             Self::Specific(problem, reason) => (Extension(reason), Self::Problem(problem)).into_response(),
-            Self::Foreseen(prediction) => At(prediction.revision.into(), Json(prediction)).into_response(),
+            Self::DryRun(prediction) => At(prediction.revision.into(), Json(prediction)).into_response(),
         }
     }
 }

@@ -87,7 +87,7 @@ pub(crate) fn held(leases: &[(LeaseName, leaseward_state::FencingToken)]) -> Vec
 /// Returns a machine as the API shows it.
 #[must_use]
 pub fn machine(state: &State, name: &MachineName, machine: &Machine) -> model::Machine {
-    let here = |server: &Server| matches!(&server.placement, Placement::Assigned(at) if at.machine == *name);
+    let is_assigned = |server: &Server| matches!(&server.placement, Placement::Assigned(at) if at.machine == *name);
     model::Machine {
         name: name.to_string(),
         connected: machine.session.is_some(),
@@ -108,7 +108,7 @@ pub fn machine(state: &State, name: &MachineName, machine: &Machine) -> model::M
         fence: machine.profile.fence.into(),
         address: machine.profile.address.clone(),
         agent_version: machine.profile.version.clone(),
-        servers: state.servers().filter(|(_, server)| here(server)).map(|(name, _)| name.to_string()).collect(),
+        servers: state.servers().filter(|(_, server)| is_assigned(server)).map(|(name, _)| name.to_string()).collect(),
         version: machine.modified.0,
         created: machine.created.into(),
         modified: machine.modified.into(),

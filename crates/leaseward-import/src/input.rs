@@ -33,9 +33,9 @@ impl ImportError {
     }
 }
 
-pub(crate) const CORRECT: &str = "correct that line, then import again";
-pub(crate) const RENDER: &str = "import the file that the machine uses, not the template from which it is made";
-pub(crate) const SPLIT: &str = "check that this is the right file, or import the configuration in parts";
+pub(crate) const FIX_CORRECT: &str = "correct that line, then import again";
+pub(crate) const FIX_RENDER: &str = "import the file that the machine uses, not the template from which it is made";
+pub(crate) const FIX_SPLIT: &str = "check that this is the right file, or import the configuration in parts";
 
 impl Source {
     /// Returns the text without a byte order mark. Bytes that are not UTF-8 become U+FFFD, which callers allow only in
@@ -43,17 +43,17 @@ impl Source {
     pub(crate) fn text(&self) -> Result<Cow<'_, str>, ImportError> {
         if self.bytes.len() > INPUT_BYTES_MAX {
             let cause = format!("the file is larger than {} MiB", INPUT_BYTES_MAX >> 20);
-            return Err(ImportError::new(&self.path, None, cause, SPLIT));
+            return Err(ImportError::new(&self.path, None, cause, FIX_SPLIT));
         }
 
         // PowerShell writes UTF-16 when it redirects the output of ssh.
-        let wide = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let decode_utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
             let units: Vec<_> = bytes.as_chunks().0.iter().copied().map(unit).collect();
             Cow::Owned(String::from_utf16_lossy(&units))
         };
         let text = match &self.bytes[..] {
-            [0xff, 0xfe, rest @ ..] => wide(rest, u16::from_le_bytes),
-            [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
+            [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+            [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
             [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8_lossy(rest),
         };
 

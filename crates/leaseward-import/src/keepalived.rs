@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 
-use crate::input::{ImportError, SPLIT, Source};
+use crate::input::{FIX_SPLIT, ImportError, Source};
 use crate::limits::{MACHINE_NAME_BYTES_MAX, MACHINES_MAX, OBJECTS_MAX};
 use crate::report::{Directives, Import};
 use crate::spec::valid_name;
@@ -64,12 +64,12 @@ pub fn machine_name(path: &Path) -> Option<String> {
 pub fn import_keepalived(machines: &[Machine], includes: &mut dyn Includes) -> Result<Import, ImportError> {
     let names = check_names(machines)?;
 
-    let mut ledger = Directives::default();
+    let mut directives = Directives::default();
     let mut configs = Vec::new();
     for machine in machines {
-        let lines = lines::read(machine, &names, includes, &mut ledger)?;
-        let directives = tree::parse(lines, &mut ledger)?;
-        let mut config = config::read(machine.name.clone().unwrap_or_default(), &directives, &mut ledger)?;
+        let lines = lines::read(machine, &names, includes, &mut directives)?;
+        let parsed = tree::parse(lines, &mut directives)?;
+        let mut config = config::read(machine.name.clone().unwrap_or_default(), &parsed, &mut directives)?;
         search_scripts(&mut config, &machine.source.path, includes);
         configs.push(config);
     }
@@ -82,23 +82,32 @@ pub fn import_keepalived(machines: &[Machine], includes: &mut dyn Includes) -> R
             return Err(ImportError::new(&paths, None, "there is no vrrp_instance", fix));
         }
         count if count > OBJECTS_MAX => {
-            return Err(ImportError::new(&paths, None, format!("there are more than {OBJECTS_MAX} instances"), SPLIT));
+            return Err(ImportError::new(
+                &paths,
+                None,
+                format!("there are more than {OBJECTS_MAX} instances"),
+                FIX_SPLIT,
+            ));
         }
         _ => {}
     }
 
     if let [_] = machines {
-        ledger.note(
+        directives.note(
             "with the file of only one machine, the specs have no `candidates`: any machine of the cluster may take an \
              address, even one without your service, and none preempts. Import the files of all machines together",
         );
     } else {
-        let pairs = machines.iter().zip(&configs).map(|(it, config)| format!("{}={}", config.machine, it.source.path));
+        let pairs = machines
+            .iter()
+            .zip(&configs)
+            .map(|(machine, config)| format!("{}={}", config.machine, machine.source.path));
         let pairs = pairs.collect::<Vec<_>>().join(" ");
-        ledger.note(format!("the machines are {pairs}; if the cluster has other names, pass each file as NAME=FILE"));
+        directives
+            .note(format!("the machines are {pairs}; if the cluster has other names, pass each file as NAME=FILE"));
     }
-    let servers = merge::servers(&configs, &mut ledger);
-    Ok(ledger.finish(&servers, gaps::UNKNOWN))
+    let servers = merge::servers(&configs, &mut directives);
+    Ok(directives.finish(&servers, gaps::UNKNOWN))
 }
 
 /// Marks the trackers that stop keepalived, as far as their scripts are beside the file `main`.

@@ -4,7 +4,7 @@
 //! writes the files.
 //!
 //! Invariants:
-//! - Every directive appears in the report. One that no code has judged is listed as needing work.
+//! - Every directive appears in the report. One that no code has classified is listed as needing work.
 //! - The specs are valid together. One that would be unsafe has a `todo`, so it cannot be applied.
 //! - Reports and errors name directives and objects, but quote no value, because any value may be a password.
 //! - Imported text stays text: the `toml` crate writes it, and a shell gets it only as quoted words.

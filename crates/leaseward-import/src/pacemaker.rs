@@ -34,7 +34,7 @@ pub fn import_pacemaker(source: &Source) -> Result<Import, ImportError> {
     let mut plan = resources::read(&mut cib, &cluster)?;
     relations::read(&mut cib, &mut plan);
     location::read(&mut cib, &cluster, &mut plan);
-    dependents::give_way(&mut cib, &mut plan);
+    dependents::add_displacement(&mut cib, &mut plan);
     dependents::limit_retries(&mut cib, &mut plan);
     placement::choose(&mut cib, &cluster, &mut plan);
 

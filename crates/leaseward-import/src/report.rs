@@ -1,7 +1,7 @@
 //! Records what became of each directive.
 //!
-//! An importer registers every directive when it parses the file, and judges it later. A directive that is never judged
-//! is reported as needing work, so a gap in an importer cannot drop it silently.
+//! An importer registers every directive when it parses the file, and classifies it later. A directive that is never
+//! classified is reported as needing work, so a gap in an importer cannot drop it silently.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -44,7 +44,7 @@ impl fmt::Display for Outcome {
 pub struct Finding {
     /// The file that has the directive.
     pub file: String,
-    /// Its line, counted from 1.
+    /// The directive's line, counted from 1.
     pub line: usize,
     /// Its keyword or element, with the name of the object but without values.
     pub directive: String,
@@ -115,7 +115,7 @@ impl Import {
 /// A reason why a directive needs work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Gap {
-    pub(crate) why: &'static str,
+    pub(crate) reason: &'static str,
     pub(crate) fix: &'static str,
     /// A page of the manual.
     pub(crate) page: &'static str,
@@ -123,8 +123,8 @@ pub(crate) struct Gap {
 
 /// Defines constants of type [`Gap`], each from its reason, fix and page.
 macro_rules! gaps {
-    ($($name:ident: $why:literal, $fix:literal, $page:literal;)*) => {
-        $(pub(super) const $name: $crate::report::Gap = $crate::report::Gap { why: $why, fix: $fix, page: $page };)*
+    ($($name:ident: $reason:literal, $fix:literal, $page:literal;)*) => {
+        $(pub(super) const $name: $crate::report::Gap = $crate::report::Gap { reason: $reason, fix: $fix, page: $page };)*
     };
 }
 pub(crate) use gaps;
@@ -135,25 +135,25 @@ pub(crate) struct Id(usize);
 
 /// A line of a file.
 #[derive(Debug, Clone)]
-pub(crate) struct Place {
+pub(crate) struct Position {
     pub(crate) file: Rc<str>,
     pub(crate) line: usize,
 }
 
 struct Entry {
-    place: Place,
+    position: Position,
     directive: String,
     parent: Option<Id>,
-    /// The last judgement that leaves nothing for the user.
+    /// The last classification that leaves nothing for the user.
     settled: Option<(Outcome, Cow<'static, str>)>,
     gaps: Vec<(Outcome, Gap)>,
     /// It only holds other directives, and has no meaning of its own.
     is_container: bool,
-    /// Its judgement applies to everything inside it.
+    /// Its classification applies to everything inside it.
     covers: bool,
 }
 
-/// The directives of an import, and their judgements.
+/// The directives of an import, and their classifications.
 #[derive(Default)]
 pub(crate) struct Directives {
     entries: Vec<Entry>,
@@ -161,9 +161,9 @@ pub(crate) struct Directives {
 }
 
 impl Directives {
-    pub(crate) fn add(&mut self, place: &Place, directive: &str, parent: Option<Id>) -> Id {
+    pub(crate) fn add(&mut self, position: &Position, directive: &str, parent: Option<Id>) -> Id {
         self.entries.push(Entry {
-            place: place.clone(),
+            position: position.clone(),
             directive: printable(directive, 120),
             parent,
             settled: None,
@@ -174,8 +174,8 @@ impl Directives {
         Id(self.entries.len() - 1)
     }
 
-    pub(crate) fn place(&self, id: Id) -> &Place {
-        &self.entries[id.0].place
+    pub(crate) fn position(&self, id: Id) -> &Position {
+        &self.entries[id.0].position
     }
 
     pub(crate) fn translated(&mut self, id: Id, detail: impl Into<Cow<'static, str>>) {
@@ -183,10 +183,10 @@ impl Directives {
     }
 
     /// Has no effect on a directive that another use has translated.
-    pub(crate) fn not_needed(&mut self, id: Id, why: &'static str) {
+    pub(crate) fn not_needed(&mut self, id: Id, reason: &'static str) {
         let settled = &mut self.entries[id.0].settled;
         if !matches!(settled, Some((Outcome::Translated, _))) {
-            *settled = Some((Outcome::NotNeeded, why.into()));
+            *settled = Some((Outcome::NotNeeded, reason.into()));
         }
     }
 
@@ -195,10 +195,10 @@ impl Directives {
     }
 
     /// Records a gap that makes `server` unsafe, and gives the server a `todo` for it.
-    pub(crate) fn hold(&mut self, id: Id, gap: Gap, server: &mut Server) {
+    pub(crate) fn mark_unsafe(&mut self, id: Id, gap: Gap, server: &mut Server) {
         self.add_gap(id, Outcome::Unsafe, gap);
-        let Entry { place, directive, .. } = &self.entries[id.0];
-        let todo = format!("{directive} (line {}): {}; {}", place.line, gap.why, gap.fix);
+        let Entry { position, directive, .. } = &self.entries[id.0];
+        let todo = format!("{directive} (line {}): {}; {}", position.line, gap.reason, gap.fix);
         if server.todo.len() < TODO_MAX && !server.todo.contains(&todo) {
             server.todo.push(todo);
         }
@@ -216,7 +216,7 @@ impl Directives {
         self.entries[id.0].is_container = true;
     }
 
-    /// Lets the judgement of a block stand for its content, which is then not listed.
+    /// Lets the classification of a block stand for its content, which is then not listed.
     pub(crate) fn cover(&mut self, id: Id) {
         self.entries[id.0].covers = true;
     }
@@ -228,7 +228,7 @@ impl Directives {
         }
     }
 
-    /// Returns the import. A directive without a judgement gets the gap `unknown`.
+    /// Returns the import. A directive without a classification gets the gap `unknown`.
     pub(crate) fn finish(self, servers: &[Server], unknown: Gap) -> Import {
         let mut findings = Vec::new();
         // For each entry, whether its content is covered. A parent comes before its children.
@@ -245,15 +245,15 @@ impl Directives {
             }
 
             let finding = |outcome, detail: &str, advice| Finding {
-                file: printable(&entry.place.file, usize::MAX),
-                line: entry.place.line,
+                file: printable(&entry.position.file, usize::MAX),
+                line: entry.position.line,
                 directive: entry.directive.clone(),
                 outcome,
                 detail: printable(detail, usize::MAX),
                 advice,
             };
-            for (outcome, Gap { why, fix, page }) in &entry.gaps {
-                findings.push(finding(*outcome, why, Some(format!("{fix} (see {page} in the manual)"))));
+            for (outcome, Gap { reason, fix, page }) in &entry.gaps {
+                findings.push(finding(*outcome, reason, Some(format!("{fix} (see {page} in the manual)"))));
             }
             if let Some((outcome, detail)) = entry.settled.as_ref().filter(|_| entry.gaps.is_empty() && !is_covered) {
                 findings.push(finding(*outcome, detail, None));
@@ -270,6 +270,6 @@ impl Directives {
 
 /// Returns the first characters of a text, with escapes for those that a terminal would obey.
 fn printable(text: &str, max: usize) -> String {
-    let shown = |c: char| if needs_escape(c) { c.escape_default().to_string() } else { c.to_string() };
-    text.chars().take(max).map(shown).collect()
+    let escape = |c: char| if needs_escape(c) { c.escape_default().to_string() } else { c.to_string() };
+    text.chars().take(max).map(escape).collect()
 }

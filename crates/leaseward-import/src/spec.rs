@@ -111,7 +111,7 @@ pub(crate) struct Hook {
     pub(crate) success_codes: [u8; 1],
 }
 
-/// A duration.
+/// A duration in milliseconds, written as `5s` or `1500ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Millis(pub(crate) u64);
 
@@ -152,7 +152,8 @@ pub(crate) fn floating_ip(text: &str) -> Option<IpAddr> {
 
 /// Returns whether Linux allows this name for a network interface.
 pub(crate) fn is_interface(name: &str) -> bool {
-    (1..=15).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/')
+    const NAME_BYTES_MAX: usize = 15;
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/')
 }
 
 /// Returns a valid name of at most `max` bytes. It is also a safe file name, and no command mistakes it for an option.
@@ -167,12 +168,12 @@ pub(crate) fn valid_name(text: &str, max: usize) -> String {
 pub(crate) struct Names(BTreeSet<String>);
 
 impl Names {
-    /// Returns an unused name that is as close to `wanted` as possible.
-    pub(crate) fn claim(&mut self, wanted: &str) -> String {
-        let wanted = valid_name(wanted, SERVER_NAME_BYTES_MAX);
-        let plain = wanted.replace('.', "-");
+    /// Returns an unused name that is as close to `preferred` as possible.
+    pub(crate) fn claim(&mut self, preferred: &str) -> String {
+        let preferred = valid_name(preferred, SERVER_NAME_BYTES_MAX);
+        let plain = preferred.replace('.', "-");
         let numbered = (2..).map(|number| format!("{plain}-{number}"));
-        let mut choices = [wanted, plain.clone()].into_iter().chain(numbered);
+        let mut choices = [preferred, plain.clone()].into_iter().chain(numbered);
         let name = choices.find(|name| self.is_free(name)).expect("the numbers do not end");
         self.0.insert(name.to_ascii_lowercase());
         name

@@ -15,8 +15,8 @@ use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, bind, listen, setsockopt, socket, sockopt,
 };
 
-/// Answers each line of standard input with one line, until it ends.
-pub(crate) fn converse(record_dir: &str, interfaces: &[&str]) {
+/// Responds to each line of standard input with one line, until it ends.
+pub(crate) fn serve_commands(record_dir: &str, interfaces: &[&str]) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
     let pair = |text: &&str| {
@@ -29,7 +29,7 @@ pub(crate) fn converse(record_dir: &str, interfaces: &[&str]) {
         let line = line.expect("standard input");
         let words: Vec<&str> = line.split_ascii_whitespace().collect();
         match runtime.block_on(perform(&addresses, &words)) {
-            Ok(said) => println!("ok {said}"),
+            Ok(output) => println!("ok {output}"),
             Err(error) => println!("{} {error}", error.code()),
         }
     }
@@ -37,9 +37,9 @@ pub(crate) fn converse(record_dir: &str, interfaces: &[&str]) {
 
 async fn perform(addresses: &Addresses, words: &[&str]) -> Result<String, AddressError> {
     match words {
-        ["claim", server, ip, flags, valid_ms, patience_ms] => {
+        ["claim", server, ip, flags, valid_ms, timeout_ms] => {
             let (address, token) = (address(ip, flags), FencingToken(7));
-            addresses.claim(&name(server), token, &address, until(valid_ms), milliseconds(patience_ms)).await?;
+            addresses.claim(&name(server), token, &address, until(valid_ms), milliseconds(timeout_ms)).await?;
         }
         ["probe", ip] => addresses.probe(&address(ip, "")).await?,
         ["watch", ip, for_ms] => {
@@ -54,12 +54,15 @@ async fn perform(addresses: &Addresses, words: &[&str]) -> Result<String, Addres
             return Ok(removed.join(" "));
         }
         ["connections", ip] => {
-            let found = connections(ip.parse().expect("an address")).expect("/proc");
-            return Ok(found.iter().map(|(local, peer)| format!("{local} {peer}")).collect::<Vec<_>>().join(" "));
+            let established = connections(ip.parse().expect("an address")).expect("/proc");
+            return Ok(established.iter().map(|(local, peer)| format!("{local} {peer}")).collect::<Vec<_>>().join(" "));
         }
-        ["connected", server, ends @ ..] => {
-            let end = |text: &str| text.parse::<SocketAddr>().expect("a socket address");
-            addresses.set_connections(&name(server), ends.chunks(2).map(|pair| (end(pair[0]), end(pair[1]))).collect());
+        ["connected", server, endpoints @ ..] => {
+            let endpoint = |text: &str| text.parse::<SocketAddr>().expect("a socket address");
+            addresses.set_connections(
+                &name(server),
+                endpoints.chunks(2).map(|pair| (endpoint(pair[0]), endpoint(pair[1]))).collect(),
+            );
         }
         other => panic!("unknown lab command {other:?}"),
     }
@@ -91,9 +94,9 @@ fn address(ip: &str, flags: &str) -> FloatingAddress {
 
 /// Runs a UDP and TCP echo server at an address that need not be assigned yet. Prints `ready`.
 pub(crate) fn echo(ip: &str, port: &str) {
-    let at = SocketAddr::new(ip.parse().expect("an address"), port.parse().expect("a port"));
-    let udp = UdpSocket::from(open(at, SockType::Datagram));
-    let tcp = open(at, SockType::Stream);
+    let local = SocketAddr::new(ip.parse().expect("an address"), port.parse().expect("a port"));
+    let udp = UdpSocket::from(open(local, SockType::Datagram));
+    let tcp = open(local, SockType::Stream);
     listen(&tcp, Backlog::new(16).expect("a backlog")).expect("listen");
     let tcp = TcpListener::from(tcp);
     std::thread::spawn(move || {
@@ -117,11 +120,11 @@ pub(crate) fn echo(ip: &str, port: &str) {
     }
 }
 
-fn open(at: SocketAddr, kind: SockType) -> OwnedFd {
-    let family = if matches!(at.ip(), IpAddr::V4(_)) { AddressFamily::Inet } else { AddressFamily::Inet6 };
+fn open(local: SocketAddr, kind: SockType) -> OwnedFd {
+    let family = if matches!(local.ip(), IpAddr::V4(_)) { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let opened = socket(family, kind, SockFlag::SOCK_CLOEXEC, None).expect("a socket");
     setsockopt(&opened, sockopt::IpFreebind, &true).expect("IP_FREEBIND");
-    bind(opened.as_raw_fd(), &SockaddrStorage::from(at)).expect("bind");
+    bind(opened.as_raw_fd(), &SockaddrStorage::from(local)).expect("bind");
     opened
 }
 

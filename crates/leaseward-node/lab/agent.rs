@@ -20,7 +20,7 @@ pub(crate) fn lifecycle(dir: &str) {
         let (supervisor, _, mut events) = Supervisor::open(config(Path::new(dir))).await.expect("open");
         let stamps = format!("{dir}/stamps-0");
         let deadline = BootInstant::now() + WAIT_MAX;
-        let spec = spec([me().to_str().expect("UTF-8"), "attack", "victim", &stamps]);
+        let spec = spec([lab_exe().to_str().expect("UTF-8"), "attack", "victim", &stamps]);
         let order = StartOrder { server: server(0), spec, token: FencingToken(7), deadline, clients: Vec::new() };
         supervisor.start(order).await.expect("start");
         let event = timeout(WAIT_MAX, events.recv()).await.expect("in time").expect("an event");
@@ -80,15 +80,15 @@ pub(crate) fn guard(dir: &str, ttl_ms: &str) {
     let ttl = Duration::from_millis(ttl_ms.parse().expect("a number"));
     run(async {
         let stamps = format!("{dir}/stamps-0");
-        let command = [me().to_str().expect("UTF-8"), "attack", "victim", &stamps].map(str::to_owned);
+        let command = [lab_exe().to_str().expect("UTF-8"), "attack", "victim", &stamps].map(str::to_owned);
         let command: Vec<&str> = command.iter().map(String::as_str).collect();
-        let note = |deadline: BootInstant| {
+        let record_deadline = |deadline: BootInstant| {
             std::fs::write(format!("{dir}/deadline.new"), deadline.0.to_string()).expect("write");
             std::fs::rename(format!("{dir}/deadline.new"), format!("{dir}/deadline")).expect("rename");
         };
         let deadline = BootInstant::now() + ttl;
         // The test may kill this process after `ready`, before the first extension.
-        note(deadline);
+        record_deadline(deadline);
         let guarded = Guarded::spawn(guard_order(&command, deadline)).await.expect("spawn");
         println!("ready");
         let mut ticks = interval(ttl / 5);
@@ -96,7 +96,7 @@ pub(crate) fn guard(dir: &str, ttl_ms: &str) {
             ticks.tick().await;
             let deadline = BootInstant::now() + ttl;
             // Record the deadline before sending it, because it may be in force from then on.
-            note(deadline);
+            record_deadline(deadline);
             let _ = guarded.extend(deadline).await;
         }
     });
@@ -104,7 +104,7 @@ pub(crate) fn guard(dir: &str, ttl_ms: &str) {
 
 fn guard_order(command: &[&str], deadline: BootInstant) -> GuardOrder {
     GuardOrder {
-        shim_exe: me(),
+        shim_exe: lab_exe(),
         shim_arguments: vec!["shim".into()],
         command: command.iter().map(Into::into).collect(),
         environment: Vec::new(),
@@ -121,7 +121,7 @@ fn run(scenario: impl Future<Output = ()>) {
     runtime.expect("a runtime").block_on(scenario);
 }
 
-fn me() -> PathBuf {
+fn lab_exe() -> PathBuf {
     std::env::current_exe().expect("the lab has a path")
 }
 
@@ -133,7 +133,7 @@ fn config(dir: &Path) -> NodeConfig {
     NodeConfig {
         run_dir: dir.join("run"),
         log_dir: dir.join("log"),
-        shim_exe: me(),
+        shim_exe: lab_exe(),
         shim_arguments: vec!["shim".into()],
         machine: MachineName::new("m1").expect("a name"),
         real_time: true,

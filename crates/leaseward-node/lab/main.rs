@@ -26,7 +26,7 @@ fn main() -> ExitCode {
         ("serve", [dir, ttl_ms]) => agent::serve(dir, ttl_ms),
         ("guard", [dir, ttl_ms]) => agent::guard(dir, ttl_ms),
         ("run", command) => return agent::run_guarded(command),
-        ("address", [dir, interfaces @ ..]) => address::converse(dir, interfaces),
+        ("address", [dir, interfaces @ ..]) => address::serve_commands(dir, interfaces),
         ("echo", [ip, port]) => address::echo(ip, port),
         ("level", []) => println!("{}", leaseward_node::fence::level(true)),
         other => panic!("unknown lab command {other:?}"),

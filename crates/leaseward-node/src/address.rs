@@ -76,9 +76,9 @@ struct Inner {
 
 #[derive(Debug, Default)]
 struct State {
-    holdings: BTreeMap<IpAddr, HeldAddress>,
+    held: BTreeMap<IpAddr, HeldAddress>,
     /// A lock for each address, which serialises the operations on it.
-    turns: BTreeMap<IpAddr, Arc<tokio::sync::Mutex<()>>>,
+    locks: BTreeMap<IpAddr, Arc<tokio::sync::Mutex<()>>>,
     /// How often each server's addresses were released. A claim that began before a release is aborted.
     releases: BTreeMap<ServerName, u64>,
     connections: BTreeMap<ServerName, Vec<Connection>>,
@@ -89,7 +89,7 @@ struct State {
     /// The prefix lengths of the addresses that bring a route.
     prefixes: BTreeMap<IpAddr, u8>,
     alerts: BTreeMap<alerts::Subject, alerts::Alert>,
-    /// The interfaces whose gateways do not answer.
+    /// The interfaces whose gateways do not respond.
     silent_gateways: BTreeSet<String>,
 }
 
@@ -139,7 +139,7 @@ impl Addresses {
     /// [`AddressError::Conflict`] with the holder, which may be this machine. Any other error means that the probe
     /// failed.
     pub async fn probe(&self, address: &FloatingAddress) -> Result<(), AddressError> {
-        self.look(address, parse(address)?).await.map(drop)
+        self.probe_conflict(address, parse(address)?).await.map(drop)
     }
 
     pub(crate) fn set_unprobed(&self, addresses: BTreeSet<IpAddr>) {
@@ -168,7 +168,7 @@ impl Addresses {
     pub async fn keep_an_eye_on(&self, address: &FloatingAddress) {
         let Ok(ip) = parse(address) else { return };
         loop {
-            let free = self.look(address, ip).await.is_ok();
+            let free = self.probe_conflict(address, ip).await.is_ok();
             {
                 let mut state = self.state();
                 match free {
@@ -182,8 +182,8 @@ impl Addresses {
 
     /// Returns whether a recent probe found the address free. Each result is used only once.
     fn was_free(&self, ip: IpAddr) -> bool {
-        let asked = self.state().free.remove(&ip);
-        asked.is_some_and(|at| BootInstant::now().saturating_since(at) <= ADDRESS_FREE_FOR)
+        let probed_at = self.state().free.remove(&ip);
+        probed_at.is_some_and(|at| BootInstant::now().saturating_since(at) <= ADDRESS_FREE_FOR)
     }
 
     /// Starts to announce a server's addresses: at 0, 100, 300, 700 and 1500 ms, and then every minute while they are
@@ -191,8 +191,8 @@ impl Addresses {
     ///
     /// Returns at once, and logs failures to send. Must be called within a runtime.
     pub fn announce(&self, server: &ServerName) {
-        for holding in self.holdings_of(server) {
-            self.announce_one(holding.record.ip);
+        for held_address in self.held_addresses(server) {
+            self.announce_one(held_address.record.ip);
         }
     }
 
@@ -216,7 +216,7 @@ impl Addresses {
         // fail.
         *self.state().releases.entry(server.clone()).or_default() += 1;
         let mut result = Ok(());
-        for record in self.inner.records.all()? {
+        for record in self.inner.records.list()? {
             if record.server == *server {
                 result = result.and(self.remove_address(record.ip, server).await.map(drop));
             }
@@ -245,7 +245,7 @@ impl Addresses {
     /// The first failure to remove an address, after all were tried.
     pub async fn sweep(&self, keep: &BTreeSet<ServerName>) -> Result<Vec<String>, AddressError> {
         let (mut removed, mut result) = (Vec::new(), Ok(()));
-        for record in self.inner.records.all()? {
+        for record in self.inner.records.list()? {
             if keep.contains(&record.server) {
                 self.hold(record);
                 continue;
@@ -260,17 +260,17 @@ impl Addresses {
     }
 
     /// Chooses the interface for an address. Fails with a conflict if this machine already has the address.
-    async fn place(&self, address: &FloatingAddress, ip: IpAddr) -> Result<Link, AddressError> {
+    async fn choose_link(&self, address: &FloatingAddress, ip: IpAddr) -> Result<Link, AddressError> {
         let links = read_links().await?;
-        if let Some(link) = links.with(ip).first() {
+        if let Some(link) = links.with_address(ip).first() {
             return Err(AddressError::Conflict { ip, mac: link.mac_or_zero(), interface: link.name.clone() });
         }
         links.choose(ip, address.interface.as_deref(), &self.inner.subnets).cloned()
     }
 
     /// Probes for a conflict. Returns the address's interface if there is none.
-    async fn look(&self, address: &FloatingAddress, ip: IpAddr) -> Result<Link, AddressError> {
-        let link = self.place(address, ip).await?;
+    async fn probe_conflict(&self, address: &FloatingAddress, ip: IpAddr) -> Result<Link, AddressError> {
+        let link = self.choose_link(address, ip).await?;
         if self.state().unprobed.contains(&ip) {
             return Ok(link);
         }
@@ -282,9 +282,9 @@ impl Addresses {
 
     /// Removes an address that is recorded for `server`. Returns whether it was assigned.
     async fn remove_address(&self, ip: IpAddr, server: &ServerName) -> Result<bool, AddressError> {
-        let turn = self.turn(ip);
-        let _turn = turn.lock().await;
-        let Some(record) = self.inner.records.of(ip).filter(|record| record.server == *server) else {
+        let address_lock = self.address_lock(ip);
+        let _guard = address_lock.lock().await;
+        let Some(record) = self.inner.records.get(ip).filter(|record| record.server == *server) else {
             return Ok(false);
         };
 
@@ -292,30 +292,30 @@ impl Addresses {
         self.stop_holding(ip);
         if record.network_fence {
             match nft::close(ip).await {
-                Ok(was_missing) => self.note_fence(was_missing),
+                Ok(was_missing) => self.alert_if_fence_missing(was_missing),
                 Err(error) => tracing::warn!(%ip, %error, "failed to block the address in the network fence"),
             }
         }
 
-        let was_here = remove_and_prove(ip).await?;
+        let was_assigned = remove_and_prove(ip).await?;
 
         // The guard and the record go only after the removal is confirmed. Until then, a retry must find them.
         if record.network_fence
-            && let Err(error) = nft::forget(ip).await
+            && let Err(error) = nft::unguard(ip).await
         {
             tracing::warn!(%ip, %error, "failed to remove the address from the network fence");
         }
         self.inner.records.remove(ip)?;
         tracing::info!(%ip, %server, token = %record.token, "address released");
-        Ok(was_here)
+        Ok(was_assigned)
     }
 
     fn announce_one(&self, ip: IpAddr) {
         let mut state = self.state();
-        if let Some(holding) = state.holdings.get_mut(&ip) {
-            let announcer_task = announcer::start(&self.inner, ip, Arc::clone(&holding.gate));
-            if let Some(former) = holding.announcer_task.replace(announcer_task) {
-                former.abort();
+        if let Some(held_address) = state.held.get_mut(&ip) {
+            let announcer_task = announcer::start(&self.inner, ip, Arc::clone(&held_address.gate));
+            if let Some(previous) = held_address.announcer_task.replace(announcer_task) {
+                previous.abort();
             }
         }
     }
@@ -324,31 +324,31 @@ impl Addresses {
     fn hold(&self, record: Record) -> Arc<AnnounceGate> {
         let mut state = self.state();
         let new = HeldAddress { record: record.clone(), gate: Arc::new(AnnounceGate::closed()), announcer_task: None };
-        let holding = state.holdings.entry(record.ip).or_insert(new);
-        holding.record = record;
+        let held_address = state.held.entry(record.ip).or_insert(new);
+        held_address.record = record;
         self.inner.changed.notify_one();
-        Arc::clone(&holding.gate)
+        Arc::clone(&held_address.gate)
     }
 
     fn stop_holding(&self, ip: IpAddr) {
-        let holding = self.state().holdings.remove(&ip);
+        let held_address = self.state().held.remove(&ip);
         self.inner.changed.notify_one();
-        if let Some(holding) = holding {
-            holding.gate.close();
-            if let Some(announcer_task) = holding.announcer_task {
+        if let Some(held_address) = held_address {
+            held_address.gate.close();
+            if let Some(announcer_task) = held_address.announcer_task {
                 announcer_task.abort();
             }
         }
     }
 
     /// Returns the addresses that a server holds, in ascending order.
-    fn holdings_of(&self, server: &ServerName) -> Vec<HeldAddress> {
+    fn held_addresses(&self, server: &ServerName) -> Vec<HeldAddress> {
         let state = self.state();
-        state.holdings.values().filter(|holding| holding.record.server == *server).cloned().collect()
+        state.held.values().filter(|held_address| held_address.record.server == *server).cloned().collect()
     }
 
-    fn turn(&self, ip: IpAddr) -> Arc<tokio::sync::Mutex<()>> {
-        Arc::clone(self.state().turns.entry(ip).or_default())
+    fn address_lock(&self, ip: IpAddr) -> Arc<tokio::sync::Mutex<()>> {
+        Arc::clone(self.state().locks.entry(ip).or_default())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -364,11 +364,11 @@ impl Inner {
     /// Returns the connections that get a tickle ACK when `ip` has moved here.
     fn connections_to_tickle(&self, ip: IpAddr) -> Vec<Connection> {
         let state = self.state();
-        let Some(holding) = state.holdings.get(&ip).filter(|holding| holding.record.tickle) else {
+        let Some(held_address) = state.held.get(&ip).filter(|held_address| held_address.record.tickle) else {
             return Vec::new();
         };
-        let known = state.connections.get(&holding.record.server).into_iter().flatten();
-        known.filter(|(local, _)| local.ip() == ip).copied().collect()
+        let connections = state.connections.get(&held_address.record.server).into_iter().flatten();
+        connections.filter(|(local, _)| local.ip() == ip).copied().collect()
     }
 }
 

@@ -18,7 +18,7 @@ pub enum Error {
     /// The token is lower than one that this machine has seen. Not retryable.
     #[error("token {token} of `{server}` is stale: this machine has seen {seen}")]
     StaleToken {
-        /// The server.
+        /// The server's name.
         server: String,
         /// The token of the order.
         token: FencingToken,
@@ -28,7 +28,7 @@ pub enum Error {
     /// The instance under this token has ended on this machine, and the token cannot be reused. Not retryable.
     #[error("cannot start `{server}`: token {token} is retired on this machine because its instance has ended")]
     Retired {
-        /// The server.
+        /// The server's name.
         server: String,
         /// The token of the order.
         token: FencingToken,
@@ -36,7 +36,7 @@ pub enum Error {
     /// An instance under another token is not proven dead. Stop it first.
     #[error("`{server}` is still running on this machine under token {token}")]
     OtherTokenLives {
-        /// The server.
+        /// The server's name.
         server: String,
         /// The token of the running instance.
         token: FencingToken,
@@ -44,7 +44,7 @@ pub enum Error {
     /// An instance under another token is dead, but its resources cannot be released. Teardown keeps retrying.
     #[error("cannot start `{server}`: the previous instance (token {token}) exited but cannot be cleaned up: {why}")]
     Remains {
-        /// The server.
+        /// The server's name.
         server: String,
         /// The token of the run.
         token: FencingToken,
@@ -54,27 +54,27 @@ pub enum Error {
     /// This machine has no instance under this token.
     #[error("`{server}` is not running on this machine under this token")]
     NotHere {
-        /// The server.
+        /// The server's name.
         server: String,
     },
     /// The server is stopping. Retry when the stop has finished.
     #[error("`{server}` is being stopped")]
     Stopping {
-        /// The server.
+        /// The server's name.
         server: String,
     },
     /// The deadline has passed, so nothing was started.
     #[error("the deadline of `{server}`, {deadline}, has passed")]
     DeadlinePassed {
-        /// The server.
+        /// The server's name.
         server: String,
-        /// The deadline.
+        /// The deadline that has passed, on the boot clock.
         deadline: BootInstant,
     },
     /// The server could not be started. None of its processes is alive.
     #[error("`{server}` could not be started: {why}")]
     Launch {
-        /// The server.
+        /// The server's name.
         server: String,
         /// What failed.
         why: String,
@@ -82,7 +82,7 @@ pub enum Error {
     /// A setup step failed and was rolled back. None of the server's processes is alive.
     #[error("`{server}` could not be started: {}: {why}", step.name())]
     Hook {
-        /// The server.
+        /// The server's name.
         server: String,
         /// The step, whether a hook or built in.
         step: HookStep,
@@ -94,21 +94,21 @@ pub enum Error {
     /// The shim did not acknowledge in time. The request may or may not have taken effect; assume the worse case.
     #[error("request to the shim of `{server}` timed out or could not be delivered")]
     Unacked {
-        /// The server.
+        /// The server's name.
         server: String,
     },
     /// The shim refused the request.
     #[error("the shim of `{server}` refused the request: {why}")]
     Refused {
-        /// The server.
+        /// The server's name.
         server: String,
-        /// The reason given.
+        /// The shim's reason.
         why: String,
     },
     /// The request is invalid. Not retryable.
     #[error("invalid start request for `{server}`: {why}")]
     BadOrder {
-        /// The server.
+        /// The server's name.
         server: String,
         /// What is wrong.
         why: String,
@@ -122,7 +122,7 @@ pub enum Error {
     /// An action on a running server failed.
     #[error("cannot {action} `{server}`: {why}")]
     Action {
-        /// The server.
+        /// The server's name.
         server: String,
         /// The action, as a verb.
         action: &'static str,
@@ -132,7 +132,7 @@ pub enum Error {
     /// Another agent supervises this directory.
     #[error("{} is in use by another agent", path.display())]
     Busy {
-        /// The directory.
+        /// The run directory that is locked.
         path: PathBuf,
     },
     /// An I/O operation failed.
@@ -140,7 +140,7 @@ pub enum Error {
     Io {
         /// The failed operation, as a verb.
         doing: &'static str,
-        /// The file.
+        /// The file or directory on which the operation failed.
         path: PathBuf,
         /// The underlying error.
         source: io::Error,

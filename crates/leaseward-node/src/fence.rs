@@ -68,7 +68,7 @@ static FORBIDDEN: OnceLock<NamespacesForbidden> = OnceLock::new();
 #[must_use]
 pub fn namespaces_forbidden() -> Option<NamespacesForbidden> {
     if FORBIDDEN.get().is_none() {
-        let maps = Maps::of_this_process();
+        let maps = Maps::current();
         let child = kernel::fork(|| isolate::enter(&maps).map_or_else(|errno| errno as i32, |_| 0));
         let errno = Errno::from_raw(child.ok().and_then(code)?);
         let _ = FORBIDDEN.set(explain(errno, |path| std::fs::read_to_string(path).unwrap_or_default())?);
@@ -115,16 +115,17 @@ const BY_PRIVILEGE: i32 = 2;
 const SCHEDULED: i32 = 4;
 /// Set by every child that completed the test.
 const DONE: i32 = 8;
+const ALL_FLAGS: i32 = ISOLATED | BY_PRIVILEGE | SCHEDULED | DONE;
 
 /// Tests this process's privileges in a child.
 pub(crate) fn privileges(real_time: bool) -> Privileges {
-    let maps = Maps::of_this_process();
+    let maps = Maps::current();
     // The child only makes system calls: this process may have many threads.
     let child = kernel::fork(|| {
         let scheduled = real_time && kernel::schedule_real_time().is_ok();
         let isolated = match isolate::enter(&maps) {
             // The namespace works if a child starts in it and sees itself as process 1.
-            Ok(isolation) => match kernel::fork(|| i32::from(nix::unistd::getpid() != Pid::from_raw(1))) {
+            Ok(isolation) => match kernel::fork(|| i32::from(!rustix::process::getpid().is_init())) {
                 Ok(first) if code(first) == Some(0) => match isolation {
                     Isolation::Privileged => ISOLATED | BY_PRIVILEGE,
                     Isolation::User => ISOLATED,
@@ -135,12 +136,14 @@ pub(crate) fn privileges(real_time: bool) -> Privileges {
         };
         DONE | isolated | if scheduled { SCHEDULED } else { 0 }
     });
-    let seen = child.ok().and_then(code).filter(|seen| seen & !0xf == 0 && seen & DONE != 0).unwrap_or(0);
-    let seen = if FORBIDDEN.get().is_some() { seen & SCHEDULED } else { seen };
+
+    // Any other exit code, such as that of a panic, proves no privilege.
+    let flags = child.ok().and_then(code).filter(|flags| flags & !ALL_FLAGS == 0 && flags & DONE != 0).unwrap_or(0);
+    let flags = if FORBIDDEN.get().is_some() { flags & SCHEDULED } else { flags };
     Privileges {
-        isolated: seen & ISOLATED != 0,
-        by_privilege: seen & BY_PRIVILEGE != 0,
-        scheduled: seen & SCHEDULED != 0,
+        isolated: flags & ISOLATED != 0,
+        by_privilege: flags & BY_PRIVILEGE != 0,
+        scheduled: flags & SCHEDULED != 0,
         may_lock: may_lock_memory(),
     }
 }
@@ -167,7 +170,8 @@ mod tests {
     use super::*;
 
     fn cause(errno: Errno, file: &str, text: &str) -> Option<&'static str> {
-        explain(errno, |path| if path.ends_with(file) { text.to_owned() } else { String::new() }).map(|why| why.cause)
+        explain(errno, |path| if path.ends_with(file) { text.to_owned() } else { String::new() })
+            .map(|reason| reason.cause)
     }
 
     #[test]

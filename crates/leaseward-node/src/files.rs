@@ -21,7 +21,7 @@ use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{DISK_WRITE_WITHIN, HOOK_TAIL_BYTES, SOCKET_PATH_BYTES_MAX};
+use crate::limits::{DISK_WRITE_TIMEOUT, HOOK_TAIL_BYTES, SOCKET_PATH_BYTES_MAX};
 use crate::os::clock::BootInstant;
 pub(crate) use crate::os::lock::{lock, open_lock};
 pub(crate) use crate::os::output::with_output;
@@ -73,7 +73,7 @@ pub(crate) struct TokenRecord {
 /// The least room that a directory must leave in a socket address to be named there directly.
 const STEM_BYTES_MIN: usize = 24;
 
-/// The room in any other directory, beside `/proc/self/fd/N/` and the suffix.
+/// The stem length in any other directory, allowing for `/proc/self/fd/N/` and the suffix.
 const DEEP_STEM_BYTES_MAX: usize = 64;
 
 /// Where a server's files are.
@@ -85,15 +85,16 @@ pub(crate) struct Files {
 
 impl Files {
     /// Returns the files of a server. A name too long for a socket's path is cut and made unique by its hash.
-    pub(crate) fn of(dir: &Path, server: &str) -> Self {
+    pub(crate) fn new(dir: &Path, server: &str) -> Self {
         // An agent must find the sockets of an earlier release's shims, so this rule cannot change for a directory that
         // leaves room. In a deeper one, `SocketPath` shortens the directory instead.
-        let room = SOCKET_PATH_BYTES_MAX.saturating_sub(dir.as_os_str().len() + "/.sock".len());
-        let room = if room < STEM_BYTES_MIN { DEEP_STEM_BYTES_MAX } else { room };
-        let stem = if server.len() <= room {
+        let stem_bytes_max = SOCKET_PATH_BYTES_MAX.saturating_sub(dir.as_os_str().len() + "/.sock".len());
+        let stem_bytes_max = if stem_bytes_max < STEM_BYTES_MIN { DEEP_STEM_BYTES_MAX } else { stem_bytes_max };
+        let stem = if server.len() <= stem_bytes_max {
             server.to_owned()
         } else {
-            let head: String = server.chars().take(room.saturating_sub(17)).collect();
+            // The dash and the hash's 16 digits take 17 bytes.
+            let head: String = server.chars().take(stem_bytes_max.saturating_sub(17)).collect();
             format!("{head}-{:016x}", fnv1a(server))
         };
         Self { dir: dir.to_owned(), stem }
@@ -160,7 +161,7 @@ impl Files {
     }
 
     /// The record of the server's resources, from before the first mount until after the last unmount.
-    pub(crate) fn around(&self) -> PathBuf {
+    pub(crate) fn resources_record(&self) -> PathBuf {
         self.path("around")
     }
 
@@ -180,7 +181,7 @@ impl Files {
     }
 
     /// Removes the files that mark the server as running. The caller must have proof of its death.
-    pub(crate) fn forget_live(&self) {
+    pub(crate) fn remove_live(&self) {
         let _ = stall::remove_file(self.socket());
         let _ = stall::remove_file(self.context());
         let _ = stall::remove_file(self.live());
@@ -201,7 +202,7 @@ fn fnv1a(text: &str) -> u64 {
 pub(crate) fn write<T: Serialize>(path: &Path, value: &T) -> io::Result<()> {
     let mut text = serde_json::to_vec(value)?;
     text.push(b'\n');
-    let new = Replacement::new(path, Durability::Volatile).through(path.with_added_extension("new")).mode(0o600);
+    let new = Replacement::new(path, Durability::Volatile).temporary_path(path.with_added_extension("new")).mode(0o600);
     stall::may_block(|| new.write(&text))
 }
 
@@ -219,7 +220,7 @@ pub(crate) fn read<T: DeserializeOwned>(path: &Path) -> io::Result<T> {
 /// Opens a log for appending. A log that is too large is rotated first.
 pub(crate) fn open_log(path: &Path, bytes_max: u64) -> io::Result<fs::File> {
     if is_too_large(path, bytes_max) {
-        fs::rename(path, set_aside(path))?;
+        fs::rename(path, rotated_log_path(path))?;
     }
     fs::OpenOptions::new().append(true).create(true).mode(0o640).open(path)
 }
@@ -238,7 +239,7 @@ fn is_too_large(log: &Path, bytes_max: u64) -> bool {
 pub(crate) async fn open_log_or_discard(path: &Path, bytes_max: u64) -> io::Result<fs::File> {
     let owned = path.to_owned();
     let opening = spawn_blocking(move || open_log(&owned, bytes_max));
-    let why = match tokio::time::timeout(DISK_WRITE_WITHIN, opening).await {
+    let why = match tokio::time::timeout(DISK_WRITE_TIMEOUT, opening).await {
         Ok(Ok(Ok(log))) => return Ok(log),
         Ok(Ok(Err(error))) => error.to_string(),
         Ok(Err(_)) | Err(_) => "its disk does not respond".to_owned(),
@@ -248,7 +249,7 @@ pub(crate) async fn open_log_or_discard(path: &Path, bytes_max: u64) -> io::Resu
 }
 
 /// Appends to a reason the last lines that were added to a log since it was `from` bytes long.
-pub(crate) fn with_log_tail(why: String, path: &Path, from: u64) -> String {
+pub(crate) fn with_log_tail(reason: String, path: &Path, from: u64) -> String {
     let read = || {
         let log = fs::File::open(path)?;
         // A log that is shorter than before was trimmed meanwhile.
@@ -259,11 +260,11 @@ pub(crate) fn with_log_tail(why: String, path: &Path, from: u64) -> String {
         output.truncate(length);
         Ok::<_, io::Error>(output)
     };
-    with_output(why, &read().unwrap_or_default())
+    with_output(reason, &read().unwrap_or_default())
 }
 
 /// Returns the path to which a log is rotated.
-pub(crate) fn set_aside(log: &Path) -> PathBuf {
+pub(crate) fn rotated_log_path(log: &Path) -> PathBuf {
     log.with_added_extension("1")
 }
 
@@ -285,7 +286,7 @@ pub(crate) fn live_records(run_dir: &Path) -> Vec<LiveRecord> {
         .filter_map(|entry| Some(entry.ok()?.path()))
         .filter(|path| path.extension().is_some_and(|extension| extension == "live"))
         .filter_map(|path| read::<LiveRecord>(&path).ok())
-        .filter(|live| live.shim.open().is_ok_and(|found| found.is_some()))
+        .filter(|live| live.shim.open().is_ok_and(|pidfd| pidfd.is_some()))
         .collect()
 }
 
@@ -302,24 +303,24 @@ mod tests {
         let path = log_path(dir.path(), &server);
         fs::write(&path, "started\ncrashed\n").unwrap();
         open_log(&path, 1 << 20).unwrap().write_all(b"started\n").unwrap();
-        assert!(!set_aside(&path).exists(), "it is short");
+        assert!(!rotated_log_path(&path).exists(), "a short log is not rotated");
         open_log(&path, 1).unwrap().write_all(b"started again\n").unwrap();
         assert_eq!(crate::supervisor::logs(dir.path(), &server, 3).unwrap(), ["crashed", "started", "started again"]);
         assert_eq!(crate::supervisor::logs(dir.path(), &server, 1).unwrap(), ["started again"]);
     }
 
     #[test]
-    fn long_names_fit_a_socket_path_and_stay_apart() {
+    fn long_names_fit_a_socket_path_and_stay_unique() {
         let dir = Path::new("/run/leaseward/shims");
         let (a, b) = (format!("{}a", "x".repeat(127)), format!("{}b", "x".repeat(127)));
-        let (a, b) = (Files::of(dir, &a).socket(), Files::of(dir, &b).socket());
+        let (a, b) = (Files::new(dir, &a).socket(), Files::new(dir, &b).socket());
         assert!(a.as_os_str().len() <= SOCKET_PATH_BYTES_MAX && a != b);
-        assert_eq!(Files::of(dir, "pay-1").socket(), dir.join("pay-1.sock"));
+        assert_eq!(Files::new(dir, "pay-1").socket(), dir.join("pay-1.sock"));
     }
 
     #[test]
     fn stem_fills_a_socket_address_unless_the_directory_is_deep() {
-        let stem = |dir_bytes: usize| Files::of(Path::new(&"d".repeat(dir_bytes)), &"x".repeat(128)).stem().len();
+        let stem = |dir_bytes: usize| Files::new(Path::new(&"d".repeat(dir_bytes)), &"x".repeat(128)).stem().len();
         assert_eq!([20, 77, 78, 500].map(stem), [81, 24, 64, 64]);
     }
 }

@@ -37,11 +37,11 @@ use crate::spawn_error::SpawnError;
 pub struct GuardOrder {
     /// The executable that runs a shim when it is given `shim_arguments`.
     pub shim_exe: PathBuf,
-    /// Its arguments, such as `["shim"]`.
+    /// The arguments for `shim_exe`, such as `["shim"]`.
     pub shim_arguments: Vec<OsString>,
     /// The program and its arguments.
     pub command: Vec<OsString>,
-    /// Added to the caller's environment, beside `LEASEWARD_TOKEN`, `LEASEWARD_LEASE` and `LEASEWARD_MACHINE`.
+    /// Added to the caller's environment, along with `LEASEWARD_TOKEN`, `LEASEWARD_LEASE` and `LEASEWARD_MACHINE`.
     pub environment: Vec<(OsString, OsString)>,
     /// The machine's name, which the command gets as `LEASEWARD_MACHINE`.
     pub machine: Option<MachineName>,
@@ -119,6 +119,7 @@ impl Guarded {
         if order.deadline <= BootInstant::now() {
             return Err(Error::DeadlinePassed { server, deadline: order.deadline }.into());
         }
+
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
         let (command, environment) = (order.command, order.environment);
         let program = Program { exe: order.shim_exe, arguments: order.shim_arguments, unfenced };
@@ -133,6 +134,7 @@ impl Guarded {
             real_time: order.real_time,
             work: Work::Command,
         };
+
         let running = if let Some((Capture { user, directory, output, .. }, stop_grace_ms)) = capture {
             let text = |text: &OsString| text.to_string_lossy().into_owned();
             let environment = environment.iter().map(|(name, value)| (text(name), text(value))).collect();
@@ -144,17 +146,24 @@ impl Guarded {
             let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(io_error("duplicate", "/dev/stdin"))?;
             launch::command(&program, &order, &CommandInputs { command, environment, stdin }).await
         };
-        let Running { status, link, over, init, shim } = running.map_err(|failure| SpawnError {
+        let Running { status, link, exit_rx, init, shim } = running.map_err(|failure| SpawnError {
             exec: failure.exec_errno.map(|errno| io::Error::from_raw_os_error(errno).kind()),
             error: Error::Launch { server, why: failure.why },
         })?;
-        let (tell, ended) = watch::channel(None);
-        let (seen, watched) = (status.clone(), init.clone());
+
+        // A background task waits for the proof of death, so that `wait` can be cancelled and repeated.
+        let (ended_tx, ended) = watch::channel(None);
+        let (shim_status, watched) = (status.clone(), init.clone());
         spawn(async move {
-            let (at, exit) = launch::wait_for_exit(None, &seen, watched.as_deref(), shim.as_deref(), over).await;
+            let (at, exit) =
+                launch::wait_for_exit(None, &shim_status, watched.as_deref(), shim.as_deref(), exit_rx).await;
             let proven_at_boottime_ns = at.0;
-            let _ =
-                tell.send(Some(Certificate { token: seen.token, boot_id: seen.boot_id, proven_at_boottime_ns, exit }));
+            let _ = ended_tx.send(Some(Certificate {
+                token: shim_status.token,
+                boot_id: shim_status.boot_id,
+                proven_at_boottime_ns,
+                exit,
+            }));
         });
         Ok(Self { status, link, init, unfenced, ended })
     }
@@ -172,7 +181,7 @@ impl Guarded {
     /// waiting for the command's death, and the old one when relying on the command to run.
     pub async fn extend(&self, deadline: BootInstant) -> Result<()> {
         let (token, boot_id) = (self.status.token, self.status.boot_id.clone());
-        self.link.ask(Request::Extend { token, deadline, boot_id }).await.map(drop)
+        self.link.request(Request::Extend { token, deadline, boot_id }).await.map(drop)
     }
 
     /// Sends SIGTERM to the command, and has it killed after the grace period. Does not wait for its exit. Cancel safe.
@@ -181,11 +190,11 @@ impl Guarded {
     /// [`Error::Unacked`]: use [`Self::kill`].
     pub async fn stop(&self, grace: Duration) -> Result<()> {
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
-        self.link.ask(Request::Stop { token: self.status.token, grace_ms }).await.map(drop)
+        self.link.request(Request::Stop { token: self.status.token, grace_ms }).await.map(drop)
     }
 
     pub(crate) async fn has_exited(&self) -> bool {
-        matches!(self.link.ask(Request::Status).await, Ok(Reply::Status(status)) if status.has_exited)
+        matches!(self.link.request(Request::Status).await, Ok(Reply::Status(status)) if status.has_exited)
     }
 
     /// Kills the command with all its descendants, without the shim's help. Does not wait for it.

@@ -47,22 +47,22 @@ use time::HookDeadline;
 
 pub use outcome::HookOutcome;
 
-pub(crate) use guard::{GUARDS_A_HOOK, serve as guard};
-pub(crate) use tree::{Tree, end_left_over};
+pub(crate) use guard::{HOOK_GUARD_ROLE, serve as guard};
+pub(crate) use tree::{Tree, kill_leftovers};
 
 /// The variable that marks everything that a hook starts.
 const MARK: &str = "LEASEWARD_HOOK_RUN";
 
 /// The number of spawns in progress, by record path. On hung storage each blocks indefinitely, so they are limited.
-static BEGINNING: Mutex<BTreeMap<PathBuf, usize>> = Mutex::new(BTreeMap::new());
+static SPAWNING: Mutex<BTreeMap<PathBuf, usize>> = Mutex::new(BTreeMap::new());
 
 /// Held while a hook is being spawned, to limit the number of blocked spawns.
 struct SpawnPermit(PathBuf);
 
 impl SpawnPermit {
-    fn of(record: &Path) -> Option<Self> {
-        let mut beginning = BEGINNING.lock().expect("lock is not poisoned");
-        let count = beginning.entry(record.to_owned()).or_default();
+    fn try_acquire(record: &Path) -> Option<Self> {
+        let mut spawning = SPAWNING.lock().expect("lock is not poisoned");
+        let count = spawning.entry(record.to_owned()).or_default();
         (*count < BEGINNING_MAX).then(|| {
             *count += 1;
             Self(record.to_owned())
@@ -72,11 +72,11 @@ impl SpawnPermit {
 
 impl Drop for SpawnPermit {
     fn drop(&mut self) {
-        let mut beginning = BEGINNING.lock().expect("lock is not poisoned");
-        if let Some(count) = beginning.get_mut(&self.0) {
+        let mut spawning = SPAWNING.lock().expect("lock is not poisoned");
+        if let Some(count) = spawning.get_mut(&self.0) {
             *count -= 1;
             if *count == 0 {
-                beginning.remove(&self.0);
+                spawning.remove(&self.0);
             }
         }
     }
@@ -170,21 +170,22 @@ impl Program {
     /// Runs the program until it exits, times out, or `until` passes. `until` may move meanwhile. If the call is
     /// cancelled, the program keeps running and stays recorded.
     pub(crate) async fn run(mut self, until: Option<watch::Receiver<BootInstant>>) -> Result<(), HookFailure> {
-        let fail = |outcome, why: String| Err(HookFailure { outcome, why: format!("{}: {why}", self.label) });
-        if let Err(why) = end_left_over(self.record.clone()).await {
-            return fail(HookOutcome::cut_short(self.step), why);
+        let fail = |outcome, reason: String| Err(HookFailure { outcome, why: format!("{}: {reason}", self.label) });
+        if let Err(reason) = kill_leftovers(self.record.clone()).await {
+            return fail(HookOutcome::cut_short(self.step), reason);
         }
-        let mut time = HookDeadline::of(self.timeout, until);
-        if time.is_over() {
+        let mut time = HookDeadline::new(self.timeout, until);
+        if time.has_expired() {
             return fail(HookOutcome::cut_short(self.step), "timed out before starting".to_owned());
         }
-        let Some(beginning) = SpawnPermit::of(&self.record) else {
-            let why = format!("not started: earlier hooks are blocked on their executable or on {}", self.directory);
-            return fail(HookOutcome::cut_short(self.step), why);
+        let Some(permit) = SpawnPermit::try_acquire(&self.record) else {
+            let reason = format!("not started: earlier hooks are blocked on their executable or on {}", self.directory);
+            return fail(HookOutcome::cut_short(self.step), reason);
         };
+
         // A full disk must not block a teardown. The record matters only if this agent dies while the hook runs.
-        let goes_on = self.step.is_stop_side();
-        let (log, from) = match open_log(&self.log).await {
+        let is_stop_side = self.step.is_stop_side();
+        let (log, log_start) = match open_log(&self.log).await {
             Ok(opened) => opened,
             Err(error) => return fail(HookOutcome::Transient, format!("open /dev/null: {error}")),
         };
@@ -192,22 +193,27 @@ impl Program {
             Ok(output) => output,
             Err(error) => return fail(HookOutcome::Transient, format!("create a pipe for the output: {error}")),
         };
+
         // The mark is unique to this run, so that a late kill cannot hit the next one.
         let mark = format!("{}:{}:{}", self.record.display(), self.step.name(), BootInstant::now().0);
         let mut tree = Tree::create(&format!("{MARK}={mark}"));
         self.environment.insert(MARK.to_owned(), mark);
         // Record the hook before it starts, so that a successor of this agent can find it by its mark and cgroup.
         if let Err(error) = files::write(&self.record, &tree) {
-            if !goes_on {
+            if !is_stop_side {
                 tree.remove_cgroup();
                 return fail(HookOutcome::Transient, format!("write {}: {error}", self.record.display()));
             }
             warn!(record = %self.record.display(), %error, "cannot record the hook; a restarted agent may miss it");
         }
+
+        // Start the guard before the hook, so that the timeout holds even if this agent dies.
         if let Some(program) = &self.guard {
             match log.try_clone().and_then(|log| Guard::spawn_for(program, &tree, time.end(), log.into())) {
                 Ok(guard) => time.guard = Some(guard),
-                Err(error) if goes_on => warn!(step = self.step.name(), %error, "hook runs without a timeout guard"),
+                Err(error) if is_stop_side => {
+                    warn!(step = self.step.name(), %error, "hook runs without a timeout guard");
+                }
                 Err(error) => {
                     tree.remove_cgroup();
                     let _ = stall::remove_file(&self.record);
@@ -215,34 +221,40 @@ impl Program {
                 }
             }
         }
-        let mut beginning = Some(beginning);
-        let begun = loop {
-            let (held, log) = (beginning.take().or_else(|| SpawnPermit::of(&self.record)), output.try_clone());
+
+        // A spawn can block on hung storage, so the deadline also applies to it.
+        let mut permit = Some(permit);
+        let spawned = loop {
+            let held = permit.take().or_else(|| SpawnPermit::try_acquire(&self.record));
+            let log = output.try_clone();
             let end = time.end();
-            let begun = tokio::select! {
-                begun = async { self.spawn(held, log?, &tree, end).await } => Some(begun),
-                () = time.over() => None,
+            let spawned = tokio::select! {
+                spawned = async { self.spawn(held, log?, &tree, end).await } => Some(spawned),
+                () = time.expired() => None,
             };
-            match begun {
+            match spawned {
                 // The spawn blocked past the old deadline, which has since been extended, so retry.
-                Some(Err(error)) if error.raw_os_error() == Some(libc::ETIME) && !time.is_over() => {}
-                begun => break begun,
+                Some(Err(error)) if error.raw_os_error() == Some(libc::ETIME) && !time.has_expired() => {}
+                spawned => break spawned,
             }
         };
-        let mut child = match begun.transpose() {
+        let mut child = match spawned.transpose() {
             Ok(child) => child,
             Err(error) => {
-                time.dismiss_guard();
+                time.kill_guard();
                 tree.remove_cgroup();
                 let _ = stall::remove_file(&self.record);
-                let wrong = matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::PermissionDenied);
-                let outcome = if wrong { HookOutcome::WrongHere } else { HookOutcome::Transient };
+                let is_misconfigured =
+                    matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::PermissionDenied);
+                let outcome = if is_misconfigured { HookOutcome::WrongHere } else { HookOutcome::Transient };
                 return fail(outcome, format!("run {}: {error}", self.argv.first().map_or("", String::as_str)));
             }
         };
+
+        // Add the hook's process to the record and the guard, then wait. `ended` stays `None` after a timeout.
         let mut ended = None;
         if let Some(child) = &mut child {
-            tree.leader = child.id().and_then(|pid| ProcessId::of(pid).ok());
+            tree.leader = child.id().and_then(|pid| ProcessId::from_pid(pid).ok());
             if let Err(error) = files::write(&self.record, &tree) {
                 warn!(record = %self.record.display(), %error, "cannot record the hook; a restarted agent may miss it");
             }
@@ -251,16 +263,18 @@ impl Program {
             }
             ended = tokio::select! {
                 ended = child.wait() => Some(ended),
-                () = time.over() => None,
+                () = time.expired() => None,
             };
         }
+
+        // Report a timeout only once the hook's whole process tree is dead.
         let ended = match ended {
             Some(Ok(status)) if status.signal() == Some(libc::SIGKILL) => {
                 // The guard may have killed the hook. Make sure that the rest of its tree is dead too.
-                if let Err(why) = tree.kill(&self.record).await {
-                    return fail(HookOutcome::cut_short(self.step), why);
+                if let Err(reason) = tree.kill(&self.record).await {
+                    return fail(HookOutcome::cut_short(self.step), reason);
                 }
-                Some(Ok(status)).filter(|_| !time.is_over())
+                Some(Ok(status)).filter(|_| !time.has_expired())
             }
             ended => ended,
         };
@@ -268,29 +282,32 @@ impl Program {
             Some(Ok(status)) => Ok(status),
             Some(Err(error)) => Err(error.to_string()),
             None => {
-                if let Err(why) = tree.kill(&self.record).await {
+                if let Err(reason) = tree.kill(&self.record).await {
                     // The record stays, so that no caller reports the hook as ended.
-                    return fail(HookOutcome::cut_short(self.step), why);
+                    return fail(HookOutcome::cut_short(self.step), reason);
                 }
                 match &mut child {
                     Some(child) => {
                         let _ = child.wait().await;
-                        Err(time.verdict().to_owned())
+                        Err(time.kill_reason().to_owned())
                     }
                     None => Err(format!("timed out while starting; check that {} is accessible", self.directory)),
                 }
             }
         };
-        time.dismiss_guard();
+
+        time.kill_guard();
         tree.remove_cgroup();
         let _ = stall::remove_file(&self.record);
         let _ = spawn_blocking(move || log_pipe::flush(&output)).await;
         if ended.is_ok() && self.reports_leftovers {
             leaseward_os::internal::spawn(report_leftovers(tree, self.step, self.label.clone(), log));
         }
-        let (outcome, how) = match ended {
-            Err(how) => (HookOutcome::cut_short(self.step), how),
+
+        let (outcome, description) = match ended {
+            Err(description) => (HookOutcome::cut_short(self.step), description),
             Ok(status) => {
+                // Shells report death by a signal in the same way.
                 let code = status.signal().map(|signal| 128 + signal);
                 let code = code.or(status.code()).unwrap_or(1);
                 match HookOutcome::from_exit_with(self.step, code, self.success_codes.as_deref()) {
@@ -301,33 +318,33 @@ impl Program {
                 }
             }
         };
-        fail(outcome, files::with_log_tail(how, &self.log, from))
+        fail(outcome, files::with_log_tail(description, &self.log, log_start))
     }
 
     /// Starts the program, unless `until` passes while the spawn is blocked. Its guard may have exited by then.
     async fn spawn(
         &self,
-        beginning: Option<SpawnPermit>,
+        permit: Option<SpawnPermit>,
         log: File,
         tree: &Tree,
         until: BootInstant,
     ) -> std::io::Result<Child> {
         let (argv, environment) = (self.argv.clone(), self.environment.clone());
-        let (directory, entrance) = (self.directory.clone(), tree.entrance());
+        let (directory, cgroup_procs) = (self.directory.clone(), tree.cgroup_procs());
         let (user, env_file) = (self.user.clone(), self.env_file.clone());
         let make = move || {
-            let account =
-                Account::of(user.as_deref()).map_err(|why| std::io::Error::new(std::io::ErrorKind::NotFound, why))?;
+            let account = Account::lookup(user.as_deref())
+                .map_err(|reason| std::io::Error::new(std::io::ErrorKind::NotFound, reason))?;
             // `pre_start` may be what creates the file. The server's own start reports an unreadable one.
             let mut from_file = env_file::read(env_file.as_deref()).unwrap_or_default();
             from_file.retain(|name, _| !(name.starts_with("LEASEWARD_") && environment.contains_key(name)));
             let mut command = Command::from(clean_command(&argv, &account)?);
             command.envs(environment).envs(from_file).stdout(log.try_clone()?).stderr(log);
-            kernel::lead_a_session(&mut command, entrance, account.credentials, &directory)?;
-            kernel::begin_before(&mut command, until);
+            kernel::set_session_leader(&mut command, cgroup_procs, account.credentials, &directory)?;
+            kernel::set_start_deadline(&mut command, until);
             Ok(command)
         };
-        spawn(beginning, make).await
+        spawn(permit, make).await
     }
 }
 
@@ -350,8 +367,8 @@ async fn report_leftovers(tree: Tree, step: HookStep, label: String, mut log: Fi
 
 async fn open_log(path: &Path) -> std::io::Result<(File, u64)> {
     let log = files::open_log_or_discard(path, LOG_BYTES_MAX).await?;
-    let from = log.metadata()?.len();
-    Ok((log, from))
+    let log_start = log.metadata()?.len();
+    Ok((log, log_start))
 }
 
 #[cfg(test)]
@@ -359,7 +376,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_row_of_the_contract() {
+    fn exit_codes_map_to_documented_outcomes() {
         use HookOutcome::{Done, NeedsFence, Transient, TryLater, Unknown, WrongEverywhere, WrongHere};
         // The exit code, its outcome for a start step, and its outcome for a stop step.
         let rows = [
@@ -386,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_lines_are_kept_and_no_earlier_ones() {
+    fn log_tail_excludes_earlier_output() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("log");
         std::fs::write(&path, "old\nnew\n\n  newer\n").unwrap();

@@ -23,7 +23,7 @@ pub use crate::unit::setup::{UnitSetup, inspect_setup};
 /// As [`Supervisor::start`]. With `unit`, the server is that systemd unit, and its spec has no command.
 ///
 /// # Errors
-/// The same errors.
+/// As [`Supervisor::start`].
 pub async fn start_server(supervisor: &Supervisor, order: StartOrder, unit: Option<String>) -> crate::Result<Started> {
     supervisor.start_as(order, unit).await
 }
@@ -31,19 +31,21 @@ pub async fn start_server(supervisor: &Supervisor, order: StartOrder, unit: Opti
 /// Returns the guards of a supervisor's units.
 #[must_use]
 pub fn unit_guards(supervisor: &Supervisor) -> UnitGuards {
-    UnitGuards::of(&supervisor.config.run_dir)
+    UnitGuards::new(&supervisor.config.run_dir)
 }
 
 /// Tells a supervisor which timeouts the servers in these orders leave to their units.
 pub fn inherit_timeouts(supervisor: &Supervisor, orders: &leaseward_state::internal::UnitOrders) {
-    supervisor.inherited.send_replace(orders.servers.iter().map(|(unit, it)| (unit.clone(), it.inherited)).collect());
+    supervisor
+        .inherited
+        .send_replace(orders.servers.iter().map(|(unit, server)| (unit.clone(), server.inherited)).collect());
 }
 
 /// Returns whether a server's last run, which had this exit, was ended by its lease's deadline.
 #[must_use]
 pub fn ran_out_of_lease(supervisor: &Supervisor, server: &ServerName, exit: Exit) -> bool {
-    let cause = Files::of(&supervisor.config.run_dir, server.as_str()).cause();
-    exit == Exit::Unseen || files::read(&cause).is_ok_and(|it: CauseRecord| it.why == files::UNRENEWED)
+    let cause = Files::new(&supervisor.config.run_dir, server.as_str()).cause();
+    exit == Exit::Unseen || files::read(&cause).is_ok_and(|record: CauseRecord| record.why == files::UNRENEWED)
 }
 
 /// As [`Guarded::spawn`] or [`Guarded::spawn_unfenced`].

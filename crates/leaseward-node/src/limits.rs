@@ -77,19 +77,19 @@ pub(crate) const LOG_BUFFER_BYTES: usize = 1 << 20;
 pub(crate) const LOG_WRITER_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long a start or a report waits for a file that it can do without.
-pub(crate) const DISK_WRITE_WITHIN: Duration = Duration::from_millis(500);
+pub(crate) const DISK_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long the logs and records of a server stay after its last run on this machine.
-pub(crate) const FORMER_SERVER_KEPT_FOR: Duration = Duration::from_secs(7 * 86_400);
+pub(crate) const FORMER_SERVER_RETENTION: Duration = Duration::from_secs(7 * 86_400);
 
-/// The number of such servers whose files stay. The newest are kept.
+/// The number of former servers whose files stay. The newest are kept.
 pub(crate) const FORMER_SERVERS_MAX: usize = 100;
 
-/// The bytes of their logs that stay.
+/// The total size of the files that are kept for former servers, in bytes.
 pub(crate) const FORMER_LOG_BYTES_MAX: u64 = 512 << 20;
 
-/// Their files stay at least this long: an order to start may still be in flight, and an operator may want the log.
-pub(crate) const FORMER_SERVER_KEPT_MIN: Duration = Duration::from_secs(60);
+/// A former server's files stay at least this long: a start may be in flight, and an operator may want the log.
+pub(crate) const FORMER_SERVER_RETENTION_MIN: Duration = Duration::from_secs(60);
 
 /// Interval between checks of a log writer's progress.
 pub(crate) const LOG_FLUSH_POLL: Duration = Duration::from_micros(500);
@@ -158,7 +158,7 @@ pub const ATTACK_MISSES_MAX: usize = 10;
 /// Number of timed `fdatasync` calls in the disk check: enough to show the tail latency.
 pub const CHECK_SYNCS: usize = 100;
 
-/// Time budget for those calls.
+/// Time budget for the `fdatasync` calls of the disk check.
 pub const CHECK_SYNC_TIME: Duration = Duration::from_secs(3);
 
 /// The p99 `fdatasync` latency above which `doctor` warns of slow commits.
@@ -170,7 +170,7 @@ pub const CHECK_SPACE_MIN: u64 = 64 << 20;
 /// Free bytes below which an agent's disk counts as full: enough for the records of a few starts.
 pub(crate) const DISK_FREE_BYTES_MIN: u64 = 1 << 20;
 
-/// Free inodes below which it counts as full. A start creates about ten files.
+/// Free inodes below which an agent's disk counts as full. A start creates about ten files.
 pub(crate) const DISK_FREE_INODES_MIN: u64 = 32;
 
 /// Free bytes below which `doctor` warns.
@@ -204,7 +204,7 @@ pub const ADDRESS_BURST: [Duration; 5] = [
     Duration::from_millis(1_500),
 ];
 
-/// Between later announcements: a switch forgets an idle address after five minutes.
+/// Interval between later announcements: a switch forgets an idle address after five minutes.
 pub const ADDRESS_REFRESH: Duration = Duration::from_secs(60);
 
 /// How long an unanswered probe lets a claim skip probing. It spans two probe rounds of 90 ms.
@@ -266,7 +266,7 @@ pub const TRY_LATER_PAUSE: Duration = Duration::from_secs(1);
 pub const HOLDERS_NAMED_MAX: usize = 8;
 
 /// Interval between checks of a running server's mounts. Until the next one, it may write below a lost mount.
-pub(crate) const MOUNT_CHECK_EACH: Duration = Duration::from_secs(1);
+pub(crate) const MOUNT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Mounts of one server stacked on the same directory: more is a loop.
 pub const MOUNTS_STACKED_MAX: usize = 16;
@@ -302,7 +302,7 @@ pub const STUCK_PATIENCE: Duration = Duration::from_secs(2);
 pub(crate) const LINKS_FOLLOWED_MAX: usize = 40;
 
 /// How long a disk may stay busy after its unmount before that is reported: the kernel frees mount namespaces late.
-pub(crate) const DISK_RELEASED_WITHIN: Duration = Duration::from_millis(250);
+pub(crate) const DISK_RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// Longest pause between checks for the remaining processes of a server at fence level F0, which no event reports.
 pub const UNFENCED_POLL: Duration = Duration::from_millis(50);
@@ -315,7 +315,7 @@ pub const CHECK_OFFSET_MAX: Duration = Duration::from_secs(300);
 
 /// How long a timer's background processes may outlive its command before SIGTERM: enough for `tee` or `logger` to
 /// finish.
-pub(crate) const BACKGROUND_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Background processes that a run's output names, so that the report fits in one line.
 pub(crate) const BACKGROUND_NAMED_MAX: usize = 5;

@@ -33,10 +33,10 @@ pub async fn run_piped(
     let (reader, writer) = io::pipe()?;
     let mut reader = Receiver::from_owned_fd(reader.into())?;
     let make = move || {
-        let account = Account::of(None).map_err(io::Error::other)?;
+        let account = Account::lookup(None).map_err(io::Error::other)?;
         let mut command = Command::from(clean_command(&argv, &account)?);
         command.envs(variables).stdin(stdin).stdout(writer.try_clone()?).stderr(writer);
-        kernel::lead_a_session(&mut command, None, None, "/")?;
+        kernel::set_session_leader(&mut command, None, None, "/")?;
         Ok(command)
     };
     let mut guard = UnclaimedChild(None);

@@ -30,14 +30,14 @@ use tracing::warn;
 use crate::address::Addresses;
 use crate::files::{self, Files};
 use crate::hook::outcome::HookOutcome;
-use crate::hook::{Program, end_left_over};
+use crate::hook::{Program, kill_leftovers};
 use crate::limits::OCF_CLEANUP_MIN;
 use crate::os::cgroup;
 use crate::os::clock::BootInstant;
 use crate::os::stall;
 use crate::shim::ocf::Cleanup;
 use crate::shim::protocol::{Order, Work};
-use crate::shim::{DEFAULT_PATH, launch, marks, ocf};
+use crate::shim::{DEFAULT_PATH, launch, lease_variables, ocf};
 use crate::unit::run::UnitRun;
 use mounts::MountRecord;
 
@@ -88,16 +88,16 @@ pub(crate) struct Failure {
 }
 
 impl Failure {
-    pub(crate) fn of(step: HookStep, outcome: HookOutcome, why: impl Into<String>) -> Self {
-        Self { step: Some(step), outcome, why: why.into() }
+    pub(crate) fn new(step: HookStep, outcome: HookOutcome, reason: impl Into<String>) -> Self {
+        Self { step: Some(step), outcome, why: reason.into() }
     }
 
-    pub(crate) fn launch(why: impl Into<String>) -> Self {
-        Self { step: None, outcome: HookOutcome::Transient, why: why.into() }
+    pub(crate) fn launch(reason: impl Into<String>) -> Self {
+        Self { step: None, outcome: HookOutcome::Transient, why: reason.into() }
     }
 
     /// Returns what failed, with the name of the step.
-    pub(crate) fn told(&self) -> String {
+    pub(crate) fn describe(&self) -> String {
         self.step.map_or_else(|| self.why.clone(), |step| format!("{}: {}", step.name(), self.why))
     }
 }
@@ -110,17 +110,22 @@ pub(crate) struct ServerResources {
     files: Files,
     log: PathBuf,
     /// Makes the server's hooks run one at a time.
-    turn: Arc<Mutex<()>>,
+    hook_lock: Arc<Mutex<()>>,
     addresses: Addresses,
     shim: launch::Program,
 }
 
 impl ServerResources {
     /// Returns the resources of an order, or `None` if it is not for a server.
-    pub(crate) fn of(order: Order, turn: Arc<Mutex<()>>, addresses: Addresses, shim: launch::Program) -> Option<Self> {
+    pub(crate) fn new(
+        order: Order,
+        hook_lock: Arc<Mutex<()>>,
+        addresses: Addresses,
+        shim: launch::Program,
+    ) -> Option<Self> {
         let Work::Server { run_dir, log, spec, .. } = &order.work else { return None };
-        let (files, log, spec) = (Files::of(run_dir, &order.server), log.clone(), (**spec).clone());
-        Some(Self { order, spec, files, log, turn, addresses, shim })
+        let (files, log, spec) = (Files::new(run_dir, &order.server), log.clone(), (**spec).clone());
+        Some(Self { order, spec, files, log, hook_lock, addresses, shim })
     }
 
     /// Sets up a server's resources, up to and including `pre_start`. If the call is cancelled, everything that may
@@ -137,15 +142,20 @@ impl ServerResources {
         if !has_resources(&self.spec, self.order.unit()) {
             return Ok(SetUp::default());
         }
+
         let before = self.record()?;
         end_unit(before.as_ref()).await?;
         let unit_run = self.prepare_unit().await?;
-        let stands = before
+
+        // A restart in place keeps its mounts and addresses, provided that the mounts are intact.
+        let is_set_up = before
             .as_ref()
             .is_some_and(|record| record.order.token == self.order.token && record.reached == SetupStage::PreStart);
-        if stands && let Some(why) = self.mount_fault() {
-            return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) });
+        if is_set_up && let Some(reason) = self.mount_fault() {
+            return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(reason) });
         }
+
+        // Record each stage before it starts, so that a teardown finds whatever a crash leaves.
         let mounts = before.map_or(Some(Vec::new()), |record| record.mounts);
         let mut record = Record {
             order: self.order.clone(),
@@ -155,24 +165,28 @@ impl ServerResources {
             failed_setup: None,
             unit_run: None,
         };
-        if !stands {
-            self.note(&mut record, SetupStage::Mounts)?;
+        if !is_set_up {
+            self.record_setup(&mut record, SetupStage::Mounts)?;
         }
+
         let limited = cgroup::limit(&self.order.server, &self.spec.limits);
-        let cgroup = limited.map_err(|why| Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) })?;
-        if !stands {
+        let cgroup =
+            limited.map_err(|reason| Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(reason) })?;
+        if !is_set_up {
             // A hook may mount through systemd, which the unit's guard allows only meanwhile.
             let by_hook = unit_run.as_ref().filter(|_| self.hook(HookStep::Mount).is_some());
             let permit = by_hook.map(|run| run.lease().permit_mounts()).transpose().map_err(Failure::launch)?;
             self.mount_all(&mut record, until).await?;
             drop(permit);
-            self.note(&mut record, SetupStage::Addresses)?;
+            self.record_setup(&mut record, SetupStage::Addresses)?;
             self.claim_addresses(until).await?;
         }
-        self.note(&mut record, SetupStage::PreStart)?;
+
+        self.record_setup(&mut record, SetupStage::PreStart)?;
         self.stop_ocf_resource(Cleanup::AfterKill).await?;
         self.hook_if_any(HookStep::PreStart, Some(until)).await?;
         self.expect_mounts(&mut record)?;
+
         if unit_run.is_some() {
             // Only now, so that a failed setup does not stop an instance that it was going to adopt.
             record.unit_run.clone_from(&unit_run);
@@ -187,7 +201,7 @@ impl ServerResources {
         let may_adopt = self.spec.mounts.is_empty();
         let prepared = spawn_blocking(move || UnitRun::prepare(&unit, &run_dir, may_adopt)).await;
         let run = prepared.unwrap_or_else(|error| Err(error.to_string()));
-        let run = run.map_err(|why| Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) })?;
+        let run = run.map_err(|reason| Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(reason) })?;
         let shim_arguments = self.shim.arguments.iter().map(|argument| argument.display().to_string()).collect();
         Ok(Some(UnitRun { shim_arguments, ..run }))
     }
@@ -196,32 +210,38 @@ impl ServerResources {
     /// failure, the next call continues at the failed step.
     pub(crate) async fn down(&self) -> Result<(), Failure> {
         let Some(mut record) = self.record()? else { return Ok(()) };
+
         // Before the lock, which a command in the unit's context holds until it is killed.
         end_unit(Some(&record)).await?;
         if record.unit_run.take().is_some() {
-            self.lower(&mut record, SetupStage::PreStart);
+            self.record_teardown(&mut record, SetupStage::PreStart);
         }
+
         let lock = files::lock(&self.files.lock()).map_err(|error| {
-            let why = format!("the server's shim still holds {}: {error}", self.files.lock().display());
-            Failure::of(HookStep::PostStop, HookOutcome::Transient, why)
+            let reason = format!("the server's shim still holds {}: {error}", self.files.lock().display());
+            Failure::new(HookStep::PostStop, HookOutcome::Transient, reason)
         })?;
         // Kill any hook that an earlier agent left running.
-        let ended = end_left_over(self.files.hook()).await;
-        ended.map_err(|why| transient(HookStep::PostStop, format!("an earlier hook {why}")))?;
+        let ended = kill_leftovers(self.files.hook()).await;
+        ended.map_err(|reason| transient(HookStep::PostStop, format!("an earlier hook {reason}")))?;
+
+        // Record each completed stage, so that a retry resumes at the failed one.
         if record.reached == SetupStage::PreStart {
             self.stop_ocf_resource(Cleanup::AfterKill).await?;
             self.hook_if_any(HookStep::PostStop, None).await?;
-            self.lower(&mut record, SetupStage::Addresses);
+            self.record_teardown(&mut record, SetupStage::Addresses);
         }
         if record.reached == SetupStage::Addresses {
             self.release_addresses().await?;
-            self.lower(&mut record, SetupStage::Mounts);
+            self.record_teardown(&mut record, SetupStage::Mounts);
         }
         self.unmount_all(&record).await?;
         cgroup::remove(&self.order.server).await;
-        let path = self.files.around();
-        let gone = stall::remove_file(&path);
-        gone.map_err(|e| transient(HookStep::Unmount, format!("remove {}: {e}", path.display())))?;
+
+        // Delete the record last, because its absence means that everything is released.
+        let path = self.files.resources_record();
+        let removed = stall::remove_file(&path);
+        removed.map_err(|e| transient(HookStep::Unmount, format!("remove {}: {e}", path.display())))?;
         drop(lock);
         Ok(())
     }
@@ -231,7 +251,7 @@ impl ServerResources {
         let Some(mut record) = self.record()?.filter(|record| !record.greeted) else { return Ok(()) };
         self.hook_if_any(HookStep::PostStart, Some(until)).await?;
         record.greeted = true;
-        let path = self.files.around();
+        let path = self.files.resources_record();
         files::write(&path, &record)
             .map_err(|e| transient(HookStep::PostStart, format!("write {}: {e}", path.display())))
     }
@@ -241,18 +261,18 @@ impl ServerResources {
         if first {
             self.hook_if_any(HookStep::PreStop, Some(until)).await?;
         }
-        drop(self.turn.lock().await);
+        drop(self.hook_lock.lock().await);
         Ok(())
     }
 
-    fn note(&self, record: &mut Record, reached: SetupStage) -> Result<(), Failure> {
+    fn record_setup(&self, record: &mut Record, reached: SetupStage) -> Result<(), Failure> {
         record.reached = reached;
         self.write(record).map_err(Failure::launch)
     }
 
     /// Records the progress of a teardown. A failed write is only logged: a stale record merely repeats a completed
     /// step, and a full disk must not block the teardown.
-    fn lower(&self, record: &mut Record, reached: SetupStage) {
+    fn record_teardown(&self, record: &mut Record, reached: SetupStage) {
         record.reached = reached;
         if let Err(why) = self.write(record) {
             warn!(server = self.order.server, why, "failed to record teardown progress; continuing");
@@ -260,12 +280,12 @@ impl ServerResources {
     }
 
     fn write(&self, record: &Record) -> Result<(), String> {
-        let path = self.files.around();
+        let path = self.files.resources_record();
         files::write(&path, record).map_err(|e| format!("write {}: {e}", path.display()))
     }
 
     fn record(&self) -> Result<Option<Record>, Failure> {
-        record(&self.files).map_err(|why| transient(HookStep::PostStop, why))
+        record(&self.files).map_err(|reason| transient(HookStep::PostStop, reason))
     }
 
     fn hook(&self, step: HookStep) -> Option<&Hook> {
@@ -278,11 +298,13 @@ impl ServerResources {
         let mut argv = hook.argv().to_vec();
         argv.push(step.name().to_owned());
         let label = argv.first().cloned().unwrap_or_default();
-        let moves = matches!(step, HookStep::Mount | HookStep::Unmount);
+
+        let changes_mounts = matches!(step, HookStep::Mount | HookStep::Unmount);
         // A hook that runs inside a mount would keep it busy, and before the mount that directory does not exist.
         let inside = |dir: &String| self.spec.mounts.iter().any(|mount| Path::new(dir).starts_with(&mount.at));
-        let directory = self.spec.directory.clone().filter(|dir| !(moves && inside(dir)));
+        let directory = self.spec.directory.clone().filter(|dir| !(changes_mounts && inside(dir)));
         let directory = directory.unwrap_or_else(|| "/".to_owned());
+
         // In the other steps the file may be on a file system that is not mounted, or that hangs.
         let reads_file =
             matches!(step, HookStep::PreStart | HookStep::PostStart | HookStep::PreStop | HookStep::PostStop);
@@ -333,7 +355,7 @@ impl ServerResources {
     }
 
     /// Runs the `stop` action of an OCF resource whose run ended without a successful one.
-    pub(crate) async fn stop_ocf_resource(&self, when: Cleanup) -> Result<(), Failure> {
+    pub(crate) async fn stop_ocf_resource(&self, cleanup: Cleanup) -> Result<(), Failure> {
         let record = self.files.ocf();
         if matches!(record.try_exists(), Ok(false)) {
             return Ok(());
@@ -342,15 +364,15 @@ impl ServerResources {
             label: format!("OCF stop (to give up, release the resource by hand and delete {})", record.display()),
             timeout: Duration::from_millis(self.spec.stop_grace_ms).max(OCF_CLEANUP_MIN),
             environment: BTreeMap::new(),
-            ..self.builtin(HookStep::PostStop, ocf::cleanup_command(&self.shim, &record, when), None)
+            ..self.builtin(HookStep::PostStop, ocf::cleanup_command(&self.shim, &record, cleanup), None)
         };
         self.run(program, None).await
     }
 
     async fn run(&self, program: Program, until: Option<&DeadlineWatch>) -> Result<(), Failure> {
-        let _turn = self.turn.lock().await;
+        let _guard = self.hook_lock.lock().await;
         let step = program.step;
-        program.run(until.cloned()).await.map_err(|failed| Failure::of(step, failed.outcome, failed.why))
+        program.run(until.cloned()).await.map_err(|failed| Failure::new(step, failed.outcome, failed.why))
     }
 
     /// Returns the operation ID of a step, which is the same for each retry.
@@ -361,32 +383,32 @@ impl ServerResources {
 
     fn environment(&self, step: HookStep, until: Option<&DeadlineWatch>) -> BTreeMap<String, String> {
         let (order, spec) = (&self.order, &self.spec);
-        let words = |all: Vec<&str>| all.join(" ");
+        let join = |items: Vec<&str>| items.join(" ");
         let deadline = until.map_or(order.deadline, |until| *until.borrow());
-        let left = deadline.saturating_since(BootInstant::now());
+        let remaining = deadline.saturating_since(BootInstant::now());
         let first = spec.addresses.first();
-        let mut all = BTreeMap::from([("PATH".to_owned(), DEFAULT_PATH.to_owned())]);
-        all.extend(spec.variables());
-        all.extend(marks(order).map(|(key, value)| (key.to_owned(), value)));
+        let mut variables = BTreeMap::from([("PATH".to_owned(), DEFAULT_PATH.to_owned())]);
+        variables.extend(spec.variables());
+        variables.extend(lease_variables(order).map(|(key, value)| (key.to_owned(), value)));
         let ours = [
             ("LEASEWARD_STEP", step.name().to_owned()),
             ("LEASEWARD_OPERATION_ID", self.operation(step)),
             ("LEASEWARD_ATTEMPT", order.attempt.to_string()),
-            ("LEASEWARD_DEADLINE_MS", left.as_millis().to_string()),
-            ("LEASEWARD_ADDRESSES", words(spec.addresses.iter().map(|each| each.ip.as_str()).collect())),
-            ("LEASEWARD_MOUNTS", words(spec.mounts.iter().map(|each| each.at.as_str()).collect())),
+            ("LEASEWARD_DEADLINE_MS", remaining.as_millis().to_string()),
+            ("LEASEWARD_ADDRESSES", join(spec.addresses.iter().map(|each| each.ip.as_str()).collect())),
+            ("LEASEWARD_MOUNTS", join(spec.mounts.iter().map(|each| each.at.as_str()).collect())),
             ("SERVER_NAME", order.server.clone()),
             ("SERVER_IP", first.map(|each| each.ip.clone()).unwrap_or_default()),
             ("INTERFACE", first.and_then(|each| each.interface.clone()).unwrap_or_default()),
             ("DOMAIN_DIR", spec.directory.clone().unwrap_or_default()),
         ];
-        all.extend(ours.map(|(key, value)| (key.to_owned(), value)));
-        all
+        variables.extend(ours.map(|(key, value)| (key.to_owned(), value)));
+        variables
     }
 }
 
-fn transient(step: HookStep, why: String) -> Failure {
-    Failure::of(step, HookOutcome::Transient, why)
+fn transient(step: HookStep, reason: String) -> Failure {
+    Failure::new(step, HookOutcome::Transient, reason)
 }
 
 /// Returns a server's record, if any of its resources may exist.
@@ -394,7 +416,7 @@ fn transient(step: HookStep, why: String) -> Failure {
 /// # Errors
 /// Why the record cannot be read. Resources may exist then.
 pub(crate) fn record(files: &Files) -> Result<Option<Record>, String> {
-    let path = files.around();
+    let path = files.resources_record();
     match files::read(&path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
         read => read.map(Some).map_err(|e| format!("read {}: {e}", path.display())),
@@ -405,15 +427,19 @@ pub(crate) fn record(files: &Files) -> Result<Option<Record>, String> {
 pub(crate) fn has_resources(spec: &ServerSpec, unit: Option<&str>) -> bool {
     let limited = spec.limits != leaseward_state::server::ResourceLimits::default();
     // A state file counts too, so that an exit that no agent saw is still written to it.
-    let around = spec.state_file.is_some() || !spec.mounts.is_empty() || !spec.addresses.is_empty();
-    limited || around || !spec.hooks.is_empty() || unit.is_some() || matches!(spec.options().kind, ServerKind::Ocf(_))
+    let has_setup = spec.state_file.is_some() || !spec.mounts.is_empty() || !spec.addresses.is_empty();
+    limited
+        || has_setup
+        || !spec.hooks.is_empty()
+        || unit.is_some()
+        || matches!(spec.options().kind, ServerKind::Ocf(_))
 }
 
 /// Proves that the recorded run of a unit has ended. The exit of its init proves nothing.
 async fn end_unit(record: Option<&Record>) -> Result<(), Failure> {
     let Some(run) = record.and_then(|record| record.unit_run.clone()) else { return Ok(()) };
     let ended = spawn_blocking(move || run.end()).await;
-    ended.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| transient(HookStep::PostStop, why))
+    ended.unwrap_or_else(|error| Err(error.to_string())).map_err(|reason| transient(HookStep::PostStop, reason))
 }
 
 /// Rejects resources that can never be set up as the spec describes them.

@@ -43,7 +43,7 @@ use crate::shim::protocol::{Order, PassedFd, Reply};
 
 pub use entry::main;
 
-pub(crate) use exec::{environment, marks};
+pub(crate) use exec::{environment, lease_variables};
 pub(crate) use leaseward_os::internal::DEFAULT_PATH;
 
 /// The connection to the process that started the shim, with the standard input that it passed, if any.
@@ -56,18 +56,18 @@ pub(super) struct Channel {
 impl Channel {
     /// Moves the socket off standard input, and replaces it with the passed descriptor or `/dev/null`.
     fn open() -> Result<Self, String> {
-        let by_hand = |e| format!("must be started by an agent: standard input is not a socket ({e})");
+        let not_a_socket = |e| format!("must be started by an agent: standard input is not a socket ({e})");
         let socket = io::stdin().as_fd().try_clone_to_owned().map_err(|e| e.to_string())?;
         let mut first = [0];
         let mut space = nix::cmsg_space!([std::os::fd::RawFd; 1]);
         let mut parts = [IoSliceMut::new(&mut first)];
         let message = recvmsg::<()>(socket.as_raw_fd(), &mut parts, Some(&mut space), MsgFlags::MSG_CMSG_CLOEXEC)
-            .map_err(by_hand)?;
+            .map_err(not_a_socket)?;
 
         let mut stdin = None;
         for part in message.cmsgs().map_err(|e| e.to_string())? {
             if let ControlMessageOwned::ScmRights(received) = part {
-                stdin = received.into_iter().map(kernel::own).next_back();
+                stdin = received.into_iter().map(kernel::adopt_fd).next_back();
             }
         }
 
@@ -76,7 +76,7 @@ impl Channel {
             nix::unistd::dup2_stderr(log).map_err(|e| e.to_string())?;
         }
         match &stdin {
-            Some(lent) => nix::unistd::dup2_stdin(lent).map_err(|e| e.to_string())?,
+            Some(passed_fd) => nix::unistd::dup2_stdin(passed_fd).map_err(|e| e.to_string())?,
             None => exec::silence_stdin().map_err(|e| e.to_string())?,
         }
         Ok(Self { stream: Some(UnixStream::from(socket)), stdin })
@@ -86,11 +86,11 @@ impl Channel {
     fn order(&mut self) -> Result<Order, String> {
         let stream = self.stream.as_mut().ok_or("not connected to an agent")?;
         let mut line = Vec::new();
-        let mut some = [0; 4096];
+        let mut buffer = [0; 4096];
         while line.last() != Some(&b'\n') {
-            match stream.read(&mut some) {
+            match stream.read(&mut buffer) {
                 Ok(0) => return Err("the start request is truncated".to_owned()),
-                Ok(n) => line.extend_from_slice(&some[..n]),
+                Ok(n) => line.extend_from_slice(&buffer[..n]),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(format!("read the start request: {error}")),
             }
@@ -104,13 +104,13 @@ impl Channel {
     /// Returns whether the process that started the shim has closed the connection.
     fn is_disconnected(&self) -> bool {
         self.stream.as_ref().is_some_and(|stream| {
-            let mut look = [PollFd::new(stream.as_fd(), PollFlags::empty())];
-            poll(&mut look, PollTimeout::ZERO) != Ok(0)
+            let mut poll_fds = [PollFd::new(stream.as_fd(), PollFlags::empty())];
+            poll(&mut poll_fds, PollTimeout::ZERO) != Ok(0)
         })
     }
 
     /// Sends one reply without blocking. A peer that is gone or does not read is ignored.
-    fn tell(&self, reply: &Reply) {
+    fn send(&self, reply: &Reply) {
         if let Some(stream) = &self.stream {
             serve::send_reply(stream, reply);
         }
@@ -120,7 +120,8 @@ impl Channel {
 /// Locks this process's pages in memory as they are used, as far as that is permitted. Locking the whole binary would
 /// cost milliseconds before the start, and again before the kernel signals the shim's death to init.
 fn lock_memory(future: bool) -> bool {
-    let all = if future { MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE } else { MlockAllFlags::MCL_CURRENT };
-    let used = all | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
-    mlockall(used).is_ok() || mlockall(all).is_ok()
+    let flags =
+        if future { MlockAllFlags::MCL_CURRENT | MlockAllFlags::MCL_FUTURE } else { MlockAllFlags::MCL_CURRENT };
+    let used = flags | MlockAllFlags::from_bits_retain(libc::MCL_ONFAULT);
+    mlockall(used).is_ok() || mlockall(flags).is_ok()
 }

@@ -50,7 +50,7 @@ use owner::{Command, ExtendTarget, Owner};
 #[derive(Debug, Clone)]
 pub struct NodeConfig {
     /// The directory for the shims' sockets and records, preferably one that a reboot empties (`/run/leaseward`). It is
-    /// created with mode 0700 if it is missing, and its path must be at most 78 bytes long.
+    /// created with mode 0700 if it is missing.
     pub run_dir: PathBuf,
     /// The directory for the logs of servers and shims. Created if it is missing.
     pub log_dir: PathBuf,
@@ -71,7 +71,7 @@ pub struct NodeConfig {
 /// An order to start a server.
 #[derive(Debug, Clone)]
 pub struct StartOrder {
-    /// The server.
+    /// The server's name.
     pub server: ServerName,
     /// The server's spec.
     pub spec: ServerSpec,
@@ -88,12 +88,12 @@ pub struct StartOrder {
 pub enum StopMode {
     /// Use the spec's stop command or signal, and kill the server after the grace period.
     Graceful {
-        /// The grace period.
+        /// How long the server may take to exit before it is killed.
         grace: Duration,
     },
     /// As [`StopMode::Graceful`], but skip the `pre_stop` hook, for which there is no time.
     InTime {
-        /// The grace period.
+        /// How long the server may take to exit before it is killed.
         grace: Duration,
     },
     /// Kill the server at once.
@@ -114,7 +114,7 @@ pub struct Started {
 /// A running server that an earlier agent started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Adopted {
-    /// The server.
+    /// The server's name.
     pub server: ServerName,
     /// The token it runs under.
     pub token: FencingToken,
@@ -131,7 +131,7 @@ pub struct Adopted {
 /// An event in a server's lifecycle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeEvent {
-    /// The server.
+    /// The server's name.
     pub server: ServerName,
     /// The token it ran under.
     pub token: FencingToken,
@@ -162,7 +162,7 @@ pub enum NodeEventKind {
     },
     /// A start step failed while no caller was waiting: in a restart in place, or in `post_start`.
     HookFailed {
-        /// The step.
+        /// The step that failed.
         step: HookStep,
         /// Whether a retry can succeed, on this machine or on another.
         outcome: HookOutcome,
@@ -171,13 +171,13 @@ pub enum NodeEventKind {
     },
     /// The run failed for a reason that neither its exit status nor another event shows. [`Self::Exited`] follows.
     Failed {
-        /// The reason.
+        /// Why the run failed.
         why: String,
     },
     /// A stop step failed. Except for `pre_stop`, the step is retried until it succeeds, and the exit is not reported
     /// meanwhile. Emitted again when the cause changes.
     Stuck {
-        /// The step.
+        /// The step that failed.
         step: HookStep,
         /// Why the step fails.
         why: String,
@@ -233,7 +233,7 @@ pub enum Phase {
 /// A server as its supervisor sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServerReport {
-    /// The server.
+    /// The server's name.
     pub server: ServerName,
     /// The token it runs or ran under.
     pub token: FencingToken,
@@ -272,12 +272,12 @@ impl Supervisor {
     /// bounded: a caller that lets it fill up loses the newest events, and must read [`Self::status`].
     ///
     /// # Errors
-    /// [`Error::Busy`] if another agent has the directory; [`Error::BadOrder`] if its path is too long;
+    /// [`Error::Busy`] if another agent has the directory; [`Error::BadOrder`] if a path is not UTF-8;
     /// [`Error::Io`].
     pub async fn open(config: NodeConfig) -> Result<(Self, Vec<Adopted>, mpsc::Receiver<NodeEvent>)> {
-        let (events, happened) = mpsc::channel(EVENTS_WAITING_MAX);
-        let (commands, ordered) = mpsc::channel(COMMANDS_WAITING_MAX);
-        let kept = Arc::new(config.clone());
+        let (events, event_rx) = mpsc::channel(EVENTS_WAITING_MAX);
+        let (commands, command_rx) = mpsc::channel(COMMANDS_WAITING_MAX);
+        let shared_config = Arc::new(config.clone());
         let (owner, adopted) = {
             // This runs in its own task, so that a wait for the disk does not block the runtime's other tasks.
             let mut opening = TaskSet::new();
@@ -286,12 +286,12 @@ impl Supervisor {
         };
         let (addresses, leftovers) = (owner.addresses.clone(), owner.leftovers.subscribe());
         let (tolerated, inherited) = (owner.tolerated.subscribe(), owner.inherited.clone());
-        let room = spawn(log_rotation::keep(kept.log_dir.clone()));
+        let rotation = spawn(log_rotation::run(shared_config.log_dir.clone()));
         spawn(async move {
-            owner.run(ordered).await;
-            room.abort();
+            owner.run(command_rx).await;
+            rotation.abort();
         });
-        Ok((Self { commands, config: kept, addresses, leftovers, tolerated, inherited }, adopted, happened))
+        Ok((Self { commands, config: shared_config, addresses, leftovers, tolerated, inherited }, adopted, event_rx))
     }
 
     /// Watches the resources that may have outlived their lease: a warning for each, by the path of its record.
@@ -324,7 +324,7 @@ impl Supervisor {
     /// # Errors
     /// [`Error::Closed`].
     pub async fn overdue(&self) -> Result<Option<ServerName>> {
-        self.ask(Command::Overdue).await
+        self.request(Command::Overdue).await
     }
 
     /// Gives the supervisor a watchdog. It sends keepalives only while no server is [overdue](Self::overdue).
@@ -356,10 +356,10 @@ impl Supervisor {
     }
 
     pub(crate) async fn start_as(&self, order: StartOrder, unit: Option<String>) -> Result<Started> {
-        let (order, writing) = self.ask(|answer| Command::Admit(Box::new(order), answer)).await??;
+        let (order, writing) = self.request(|reply| Command::Admit(Box::new(order), reply)).await??;
         writing.done().await?;
         // The order is checked again, because its token may have been retired meanwhile.
-        self.ask(|answer| Command::Start(order, unit, answer)).await?
+        self.request(|reply| Command::Start(order, unit, reply)).await?
     }
 
     /// Moves a server's deadline forward, and returns once its shim has acknowledged it. An earlier deadline changes
@@ -371,9 +371,9 @@ impl Supervisor {
     /// on the server to run.
     pub async fn extend(&self, server: &ServerName, token: FencingToken, deadline: BootInstant) -> Result<()> {
         let server = server.clone();
-        let asked =
-            self.ask(|answer| Command::Extend { which: ExtendTarget::One(server, token), deadline, answer }).await?;
-        match asked.await.map_err(|_| Error::Closed)?.pop() {
+        let results_rx =
+            self.request(|reply| Command::Extend { target: ExtendTarget::One(server, token), deadline, reply }).await?;
+        match results_rx.await.map_err(|_| Error::Closed)?.pop() {
             Some((_, result)) => result,
             None => Err(Error::Closed),
         }
@@ -389,8 +389,9 @@ impl Supervisor {
         held: BTreeMap<ServerName, FencingToken>,
         deadline: BootInstant,
     ) -> Result<Vec<(ServerName, Result<()>)>> {
-        let asked = self.ask(|answer| Command::Extend { which: ExtendTarget::All(held), deadline, answer }).await?;
-        asked.await.map_err(|_| Error::Closed)
+        let results_rx =
+            self.request(|reply| Command::Extend { target: ExtendTarget::All(held), deadline, reply }).await?;
+        results_rx.await.map_err(|_| Error::Closed)
     }
 
     /// Forbids further starts under this token or a lower one, also for later supervisors of this run directory. A
@@ -415,10 +416,11 @@ impl Supervisor {
     }
 
     /// The token is retired in memory at once. A stalled disk must not delay the stop or the report that follows.
-    async fn retire_token(&self, server: &ServerName, token: FencingToken, if_over: bool) -> Result<bool> {
-        let retired = self.ask(|answer| Command::Retire { server: server.clone(), token, if_over, answer }).await??;
+    async fn retire_token(&self, server: &ServerName, token: FencingToken, only_if_ended: bool) -> Result<bool> {
+        let retired =
+            self.request(|reply| Command::Retire { server: server.clone(), token, only_if_ended, reply }).await??;
         let Some(writing) = retired else { return Ok(false) };
-        let written = tokio::time::timeout(crate::limits::DISK_WRITE_WITHIN, writing.done()).await;
+        let written = tokio::time::timeout(crate::limits::DISK_WRITE_TIMEOUT, writing.done()).await;
         written.map_err(|late| crate::error::io_error("write to", &self.config.run_dir)(late.into()))?.map(|()| true)
     }
 
@@ -433,7 +435,7 @@ impl Supervisor {
     /// [`Error::NotHere`] if the server is not known here under this token.
     pub async fn stop(&self, server: &ServerName, token: FencingToken, mode: StopMode) -> Result<Certificate> {
         let server = server.clone();
-        let stopped = self.ask(|answer| Command::Stop { server, token, mode, answer }).await??;
+        let stopped = self.request(|reply| Command::Stop { server, token, mode, reply }).await??;
         stopped.await.map_err(|_| Error::Closed)
     }
 
@@ -450,7 +452,7 @@ impl Supervisor {
             if let Ok(done) = timeout(STUCK_LOOK, &mut stop).await {
                 return done;
             }
-            let Some(why) = self.ask(|answer| Command::Stuck(server.clone(), answer)).await? else {
+            let Some(why) = self.request(|reply| Command::Stuck(server.clone(), reply)).await? else {
                 stuck_since = None;
                 continue;
             };
@@ -474,7 +476,7 @@ impl Supervisor {
     /// Returns the instances whose teardown has failed and is being retried.
     #[doc(hidden)]
     pub async fn stuck(&self) -> Vec<(ServerName, FencingToken)> {
-        self.ask(Command::AllStuck).await.unwrap_or_default()
+        self.request(Command::AllStuck).await.unwrap_or_default()
     }
 
     /// Offers a server's current spec to a stuck teardown, which may take the failing hook from it.
@@ -489,7 +491,7 @@ impl Supervisor {
     /// # Errors
     /// [`Error::Closed`].
     pub async fn hold(&self, servers: BTreeSet<ServerName>) -> Result<()> {
-        self.ask(|answer| Command::Hold { servers, answer }).await
+        self.request(|reply| Command::Hold { servers, reply }).await
     }
 
     /// Returns every known server, sorted by name, including those that have exited.
@@ -497,10 +499,10 @@ impl Supervisor {
     /// # Errors
     /// [`Error::Closed`].
     pub async fn status(&self) -> Result<Vec<ServerReport>> {
-        self.ask(Command::Status).await
+        self.request(Command::Status).await
     }
 
-    /// Returns the last lines that a server printed, oldest first, from at most the last mebibyte of its log.
+    /// Returns the last lines of a server's log, oldest first, from at most its last mebibyte.
     /// Reads a file without waiting for the supervisor.
     ///
     /// # Errors
@@ -509,10 +511,10 @@ impl Supervisor {
         logs(&self.config.log_dir, server, last_lines)
     }
 
-    async fn ask<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T> {
-        let (answer, answered) = oneshot::channel();
-        self.commands.send(command(answer)).await.map_err(|_| Error::Closed)?;
-        answered.await.map_err(|_| Error::Closed)
+    async fn request<T>(&self, command: impl FnOnce(oneshot::Sender<T>) -> Command) -> Result<T> {
+        let (reply, reply_rx) = oneshot::channel();
+        self.commands.send(command(reply)).await.map_err(|_| Error::Closed)?;
+        reply_rx.await.map_err(|_| Error::Closed)
     }
 }
 
@@ -530,7 +532,7 @@ pub fn logs(log_dir: &Path, server: &ServerName, last_lines: usize) -> Result<Ve
     };
     if lines.len() < last_lines {
         // The log may just have been rotated. A rotated file that is missing or unreadable adds no lines.
-        let mut earlier = tail(&files::set_aside(&path), last_lines - lines.len()).unwrap_or_default();
+        let mut earlier = tail(&files::rotated_log_path(&path), last_lines - lines.len()).unwrap_or_default();
         earlier.append(&mut lines);
         lines = earlier;
     }
@@ -541,7 +543,8 @@ pub fn logs(log_dir: &Path, server: &ServerName, last_lines: usize) -> Result<Ve
 fn tail(path: &Path, last_lines: usize) -> std::io::Result<Vec<String>> {
     let mut log = File::open(path)?;
     let (from, tail) = loop {
-        let (length, mut tail) = (log.metadata()?.len(), Vec::new());
+        let length = log.metadata()?.len();
+        let mut tail = Vec::new();
         let from = length.saturating_sub(LOG_TAIL_BYTES_MAX);
         log.seek(SeekFrom::Start(from))?;
         (&log).take(LOG_TAIL_BYTES_MAX).read_to_end(&mut tail)?;

@@ -7,11 +7,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-struct Bench {
+struct Fixture {
     dir: tempfile::TempDir,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         Self { dir: tempfile::tempdir().unwrap() }
     }
@@ -51,36 +51,36 @@ impl Bench {
 }
 
 #[test]
-fn nfs_is_mounted_from_the_first_that_answers_and_never_forced_off() {
-    let bench = Bench::new();
-    let table = bench.path("table");
-    let at = bench.path("at");
+fn nfs_mounts_the_first_responding_server_and_never_forces_an_unmount() {
+    let fixture = Fixture::new();
+    let table = fixture.path("table");
+    let at = fixture.path("at");
     let variables = [("NFS_MOUNT_TABLE", table.to_str().unwrap()), ("LEASEWARD_MOUNTS", at.to_str().unwrap())];
-    let run = |step: &str| bench.run("nfs-mount", &["/export/pay", "nfs1", "nfs2", step], &variables);
-    let is_there = |source: &str| std::fs::write(&table, format!("{source} {} nfs rw 0 0\n", at.display())).unwrap();
+    let run = |step: &str| fixture.run("nfs-mount", &["/export/pay", "nfs1", "nfs2", step], &variables);
+    let set_mounted = |source: &str| std::fs::write(&table, format!("{source} {} nfs rw 0 0\n", at.display())).unwrap();
     std::fs::write(&table, "").unwrap();
-    bench.fake("bin/mount", "case $5 in nfs2:*) exit 0 ;; esac; exit 32").fake("bin/umount", "exit 16");
+    fixture.fake("bin/mount", "case $5 in nfs2:*) exit 0 ;; esac; exit 32").fake("bin/umount", "exit 16");
     let (code, calls) = run("mount");
     assert_eq!((code, calls.len()), (0, 2));
     assert!(calls[1].starts_with("mount -t nfs -o vers=4.2,hard,timeo=50,retry=0 nfs2:/export/pay "), "{calls:?}");
     assert_eq!(run("unmount").0, 0);
-    is_there("nfs2:/export/pay");
+    set_mounted("nfs2:/export/pay");
     assert_eq!((run("mount"), run("unmount").0), ((0, vec![]), 5));
-    bench.fake("bin/umount", "");
+    fixture.fake("bin/umount", "");
     let (code, calls) = run("unmount");
     assert_eq!((code, calls), (0, vec![format!("umount {}", at.display())]));
-    is_there("tmpfs");
+    set_mounted("tmpfs");
     assert_eq!(run("mount").0, 2);
     std::fs::write(&table, "").unwrap();
-    bench.fake("bin/mount", "exit 32");
+    fixture.fake("bin/mount", "exit 32");
     assert_eq!(run("mount").0, 1);
 }
 
 #[test]
 fn ocf_agent_is_started_monitored_and_stopped() {
-    let bench = Bench::new();
-    let root = bench.path("ocf");
-    bench.fake(
+    let fixture = Fixture::new();
+    let root = fixture.path("ocf");
+    fixture.fake(
         "ocf/resource.d/test/Fake",
         "[ \"$OCF_RESKEY_size\" = '1 GiB' ] && [ \"$OCF_RESOURCE_INSTANCE\" = pay-1 ] || exit 6
          case $1 in
@@ -91,54 +91,54 @@ fn ocf_agent_is_started_monitored_and_stopped() {
          esac",
     );
     let run = |agent: &str, step: &str, size: &str| {
-        let (code, calls) = bench.run("ocf", &[agent, size, step], &[("OCF_ROOT", root.to_str().unwrap())]);
+        let (code, calls) = fixture.run("ocf", &[agent, size, step], &[("OCF_ROOT", root.to_str().unwrap())]);
         (code, calls.iter().filter_map(|call| call.strip_prefix("Fake ")).collect::<Vec<_>>().join(" "))
     };
-    let (good, said) = ("size=1 GiB", |code, calls: &str| (code, calls.to_owned()));
-    assert_eq!(run("test:Fake", "post_start", good), said(1, "monitor"));
-    assert_eq!(run("test:Fake", "pre_start", good), said(0, "monitor start"));
-    assert_eq!(run("test:Fake", "pre_start", good), said(0, "monitor"), "started twice");
-    assert_eq!(run("test:Fake", "post_start", good), said(0, "monitor"));
-    assert_eq!(run("test:Fake", "post_stop", good), said(0, "stop"));
-    assert_eq!(run("test:Fake", "post_stop", good), said(0, "stop"));
-    assert_eq!(run("test:Fake", "prepare", good), said(2, "validate-all"));
-    assert_eq!(run("test:Fake", "pre_start", "size=2"), said(3, "monitor start"));
+    let (good, outcome) = ("size=1 GiB", |code, calls: &str| (code, calls.to_owned()));
+    assert_eq!(run("test:Fake", "post_start", good), outcome(1, "monitor"));
+    assert_eq!(run("test:Fake", "pre_start", good), outcome(0, "monitor start"));
+    assert_eq!(run("test:Fake", "pre_start", good), outcome(0, "monitor"), "started twice");
+    assert_eq!(run("test:Fake", "post_start", good), outcome(0, "monitor"));
+    assert_eq!(run("test:Fake", "post_stop", good), outcome(0, "stop"));
+    assert_eq!(run("test:Fake", "post_stop", good), outcome(0, "stop"));
+    assert_eq!(run("test:Fake", "prepare", good), outcome(2, "validate-all"));
+    assert_eq!(run("test:Fake", "pre_start", "size=2"), outcome(3, "monitor start"));
     assert_eq!(run("test:None", "pre_start", good).0, 2);
 }
 
 #[test]
 fn ocf_accepts_a_degraded_resource_and_a_missing_validation() {
-    let bench = Bench::new();
-    let root = bench.path("ocf");
+    let fixture = Fixture::new();
+    let root = fixture.path("ocf");
     for (code, step, expected) in
         [(190, "pre_start", 0), (190, "post_start", 0), (190, "post_stop", 1), (3, "prepare", 0), (3, "post_stop", 2)]
     {
-        bench.fake("ocf/resource.d/test/Fake", &format!("exit {code}"));
-        let (actual, calls) = bench.run("ocf", &["test:Fake", step], &[("OCF_ROOT", root.to_str().unwrap())]);
+        fixture.fake("ocf/resource.d/test/Fake", &format!("exit {code}"));
+        let (actual, calls) = fixture.run("ocf", &["test:Fake", step], &[("OCF_ROOT", root.to_str().unwrap())]);
         assert_eq!((actual, calls.len()), (expected, 1), "{code} in {step}");
     }
 }
 
 #[test]
-fn ocf_agent_is_told_its_timeout() {
-    let bench = Bench::new();
-    let root = bench.path("ocf");
-    bench.fake("ocf/resource.d/test/Fake", "echo $OCF_RESKEY_CRM_meta_timeout >$state");
+fn ocf_agent_receives_its_timeout() {
+    let fixture = Fixture::new();
+    let root = fixture.path("ocf");
+    fixture.fake("ocf/resource.d/test/Fake", "echo $OCF_RESKEY_CRM_meta_timeout >$state");
     for (parameter, step, expected) in
         [("a=b", "post_stop", "30000"), ("a=b", "address_del", "5000"), ("CRM_meta_timeout=9000", "mount", "9000")]
     {
-        bench.run("ocf", &["test:Fake", parameter, step], &[("OCF_ROOT", root.to_str().unwrap())]);
-        assert_eq!(std::fs::read_to_string(bench.path("state")).unwrap().trim(), expected);
+        fixture.run("ocf", &["test:Fake", parameter, step], &[("OCF_ROOT", root.to_str().unwrap())]);
+        assert_eq!(std::fs::read_to_string(fixture.path("state")).unwrap().trim(), expected);
     }
 }
 
 #[test]
 fn nfs_unmount_fails_unless_the_mount_table_shows_the_export_gone() {
-    let bench = Bench::new();
-    bench.fake("bin/umount", "exit 32");
-    let table = bench.path("mounts");
+    let fixture = Fixture::new();
+    fixture.fake("bin/umount", "exit 32");
+    let table = fixture.path("mounts");
     let variables = [("NFS_MOUNT_TABLE", table.to_str().unwrap()), ("LEASEWARD_MOUNTS", "/srv/pay/")];
-    let unmount = || bench.run("nfs-mount", &["/export/pay", "nfs1", "unmount"], &variables).0;
+    let unmount = || fixture.run("nfs-mount", &["/export/pay", "nfs1", "unmount"], &variables).0;
     assert_eq!(unmount(), 1, "the table is unreadable");
     std::fs::write(&table, "nfs1:/export/pay /srv/pay nfs4 rw 0 0\n").unwrap();
     assert_eq!(unmount(), 5, "the mount point has a trailing slash");
@@ -146,19 +146,19 @@ fn nfs_unmount_fails_unless_the_mount_table_shows_the_export_gone() {
 
 #[test]
 fn control_script_reports_stopped_only_after_a_successful_check() {
-    let bench = Bench::new();
-    bench.fake("bin/ps", "exit 1");
+    let fixture = Fixture::new();
+    fixture.fake("bin/ps", "exit 1");
     let control = |arguments: &[&str]| {
         let mut command = Command::new("sh");
         command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/../../config/hooks/control")).args(arguments);
-        command.env("PATH", format!("{}:/usr/bin:/bin", bench.path("bin").display()));
-        let output = command.env("CONTROL_DIR", bench.dir.path()).output().unwrap();
+        command.env("PATH", format!("{}:/usr/bin:/bin", fixture.path("bin").display()));
+        let output = command.env("CONTROL_DIR", fixture.dir.path()).output().unwrap();
         output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     };
     assert_eq!(control(&["status", "db"]).unwrap(), "STOPPED\n");
     control(&["start", "db", "sleep", "30"]).unwrap();
     assert_eq!(control(&["status", "db"]).unwrap(), "RUNNING\n");
     control(&["kill", "db"]).unwrap();
-    std::fs::write(bench.path("db.pid"), "").unwrap();
+    std::fs::write(fixture.path("db.pid"), "").unwrap();
     assert_eq!(control(&["status", "db"]), None);
 }

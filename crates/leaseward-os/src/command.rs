@@ -8,10 +8,10 @@ use std::io;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use nix::unistd::{Gid, Uid, User, geteuid, getgrouplist, setgid, setgroups, setuid};
+use nix::unistd::{Gid, Uid, User, getgrouplist, setgid, setgroups, setuid};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
-use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
+use rustix::process::{Pid, PidfdFlags, Signal, geteuid, kill_process_group, pidfd_open};
 
 /// The `PATH` of a command that is given none.
 pub const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -41,9 +41,9 @@ impl Account {
     ///
     /// # Errors
     /// If the user is unknown, or if this process may not become that user.
-    pub fn of(name: Option<&str>) -> Result<Self, String> {
+    pub fn lookup(name: Option<&str>) -> Result<Self, String> {
         let Some(name) = name else {
-            let user = User::from_uid(geteuid()).ok().flatten();
+            let user = User::from_uid(geteuid().as_raw().into()).ok().flatten();
             return Ok(Self { variables: user.as_ref().map(variables).unwrap_or_default(), credentials: None });
         };
 
@@ -52,7 +52,7 @@ impl Account {
             .map_err(failed)?
             .ok_or_else(|| format!("there is no user `{name}`: create it, or correct `user`"))?;
 
-        let credentials = if user.uid == geteuid() {
+        let credentials = if user.uid.as_raw() == geteuid().as_raw() {
             None
         } else if geteuid().is_root() {
             let groups =
@@ -68,7 +68,7 @@ impl Account {
 /// Looks up a user by name, or else by ID. Blocks if the directory service hangs.
 ///
 /// # Errors
-/// Those of the user database.
+/// If the user database cannot be read.
 pub fn find_user(name: &str) -> nix::Result<Option<User>> {
     match (User::from_name(name), name.parse()) {
         (Ok(None), Ok(id)) => User::from_uid(Uid::from_raw(id)),
@@ -78,8 +78,8 @@ pub fn find_user(name: &str) -> nix::Result<Option<User>> {
 
 fn variables(user: &User) -> BTreeMap<String, String> {
     let (home, shell) = (user.dir.display().to_string(), user.shell.display().to_string());
-    let all = [("USER", user.name.clone()), ("LOGNAME", user.name.clone()), ("HOME", home), ("SHELL", shell)];
-    all.map(|(name, value)| (name.to_owned(), value)).into()
+    let pairs = [("USER", user.name.clone()), ("LOGNAME", user.name.clone()), ("HOME", home), ("SHELL", shell)];
+    pairs.map(|(name, value)| (name.to_owned(), value)).into()
 }
 
 impl Credentials {
@@ -127,10 +127,10 @@ pub fn exits_within(child: &mut Child, timeout: Duration) -> io::Result<bool> {
     }
 
     // The process may have run out of descriptors.
-    let mut left = timeout;
-    while !left.is_zero() && child.try_wait()?.is_none() {
-        std::thread::sleep(left.min(STEP));
-        left = left.saturating_sub(STEP);
+    let mut remaining = timeout;
+    while !remaining.is_zero() && child.try_wait()?.is_none() {
+        std::thread::sleep(remaining.min(STEP));
+        remaining = remaining.saturating_sub(STEP);
     }
     Ok(child.try_wait()?.is_some())
 }

@@ -26,27 +26,27 @@ struct Lookups<A> {
     addresses: Vec<A>,
     /// Why the last lookup failed, if it did.
     error: Option<(io::ErrorKind, String)>,
-    began: Option<Instant>,
+    started_at: Option<Instant>,
     is_running: bool,
 }
 
 impl<A> Default for CachedName<A> {
     fn default() -> Self {
-        Self(watch::Sender::new(Lookups { addresses: Vec::new(), error: None, began: None, is_running: false }))
+        Self(watch::Sender::new(Lookups { addresses: Vec::new(), error: None, started_at: None, is_running: false }))
     }
 }
 
 impl<A: Clone + PartialEq + Send + Sync + 'static> CachedName<A> {
     /// Returns the last known addresses, without waiting.
     #[must_use]
-    pub fn known(&self) -> Vec<A> {
+    pub fn last_known(&self) -> Vec<A> {
         self.0.borrow().addresses.clone()
     }
 
     /// Returns when the last lookup began.
     #[must_use]
-    pub fn began(&self) -> Option<Instant> {
-        self.0.borrow().began
+    pub fn started_at(&self) -> Option<Instant> {
+        self.0.borrow().started_at
     }
 
     /// Takes the addresses that an earlier process saved, unless some are known.
@@ -63,20 +63,20 @@ impl<A: Clone + PartialEq + Send + Sync + 'static> CachedName<A> {
     pub fn refresh(
         &self,
         name: &str,
-        look_up: impl FnOnce(&str) -> io::Result<Vec<A>> + Send + 'static,
+        resolve: impl FnOnce(&str) -> io::Result<Vec<A>> + Send + 'static,
         finished: impl FnOnce(bool) + Send + 'static,
     ) {
-        let begins = self.0.send_if_modified(|lookups| {
-            let begins = !std::mem::replace(&mut lookups.is_running, true);
-            if begins {
-                lookups.began = Some(Instant::now());
+        let should_start = self.0.send_if_modified(|lookups| {
+            let should_start = !std::mem::replace(&mut lookups.is_running, true);
+            if should_start {
+                lookups.started_at = Some(Instant::now());
             }
-            begins
+            should_start
         });
-        if begins {
+        if should_start {
             let (this, owned) = (self.clone(), name.to_owned());
             let thread = std::thread::Builder::new().name("leaseward-dns".into());
-            if let Err(error) = thread.spawn(move || finished(this.finish(&owned, look_up(&owned)))) {
+            if let Err(error) = thread.spawn(move || finished(this.finish(&owned, resolve(&owned)))) {
                 self.finish(name, Err(error));
             }
         }
@@ -93,7 +93,8 @@ impl<A: Clone + PartialEq + Send + Sync + 'static> CachedName<A> {
         }
 
         // DNS servers rotate the order of their answers, which is no change.
-        let is_new = result.as_ref().is_ok_and(|found| !found.iter().all(|address| before.addresses.contains(address)));
+        let is_new =
+            result.as_ref().is_ok_and(|resolved| !resolved.iter().all(|address| before.addresses.contains(address)));
         self.0.send_modify(|lookups| {
             lookups.is_running = false;
             match result {
@@ -108,19 +109,19 @@ impl<A: Clone + PartialEq + Send + Sync + 'static> CachedName<A> {
     /// has run for `fresh_within`. Cancel safe.
     ///
     /// # Errors
-    /// That of the last lookup, if no address is known.
+    /// The error of the last lookup, if no address is known.
     pub async fn addresses(&self, fresh_within: Duration) -> io::Result<Vec<A>> {
-        let Lookups { addresses, began, .. } = self.0.borrow().clone();
+        let Lookups { addresses, started_at, .. } = self.0.borrow().clone();
         let mut lookups = self.0.subscribe();
         let finished = async { lookups.wait_for(|lookups| !lookups.is_running).await.is_ok() };
-        match began.filter(|_| !addresses.is_empty()) {
-            Some(began) => _ = timeout_at(began + fresh_within, finished).await,
+        match started_at.filter(|_| !addresses.is_empty()) {
+            Some(started_at) => _ = timeout_at(started_at + fresh_within, finished).await,
             None => _ = finished.await,
         }
 
         let Lookups { addresses, error, .. } = self.0.borrow().clone();
         match error {
-            Some((kind, why)) if addresses.is_empty() => Err(io::Error::new(kind, why)),
+            Some((kind, reason)) if addresses.is_empty() => Err(io::Error::new(kind, reason)),
             _ => Ok(addresses),
         }
     }
@@ -129,11 +130,11 @@ impl<A: Clone + PartialEq + Send + Sync + 'static> CachedName<A> {
 /// Reads a file of saved addresses. Each line has a name and one or more addresses. Anything else is ignored.
 #[must_use]
 pub fn parse_addresses<A: FromStr>(text: &str) -> BTreeMap<&str, Vec<A>> {
-    let mut known = BTreeMap::<_, Vec<_>>::new();
+    let mut by_name = BTreeMap::<_, Vec<_>>::new();
     for (name, addresses) in text.lines().filter_map(|line| line.split_once(' ')) {
-        known.entry(name).or_default().extend(addresses.split(' ').flat_map(str::parse));
+        by_name.entry(name).or_default().extend(addresses.split(' ').flat_map(str::parse));
     }
-    known
+    by_name
 }
 
 /// Returns the text that [`parse_addresses`] reads.

@@ -17,7 +17,7 @@ pub enum Durability {
     /// Anything, also an empty file. This is for caches, and for records that mean nothing after a reboot.
     Volatile,
     /// The old content or the new. The caller may sync the directory itself.
-    Whole,
+    Atomic,
     /// The new content.
     Durable,
 }
@@ -40,7 +40,7 @@ impl<'a> Replacement<'a> {
     }
 
     /// Uses another temporary path on the same file system.
-    pub fn through(self, temporary: impl Into<PathBuf>) -> Self {
+    pub fn temporary_path(self, temporary: impl Into<PathBuf>) -> Self {
         Self { temporary: temporary.into(), ..self }
     }
 
@@ -57,7 +57,7 @@ impl<'a> Replacement<'a> {
     /// Replaces the file. Blocks.
     ///
     /// # Errors
-    /// Those of the file system. The old content stays, unless only the final sync of the directory has failed.
+    /// If a file operation fails. The old content stays, unless only the final sync of the directory has failed.
     pub fn write(&self, bytes: &[u8]) -> io::Result<()> {
         let file = self.create()?;
         if let Err(error) = self.fill(file, bytes).and_then(|()| fs::rename(&self.temporary, self.path)) {
@@ -122,7 +122,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("directory");
         fs::create_dir(&path).unwrap();
-        Replacement::new(&path, Durability::Whole).write(b"new").unwrap_err();
+        Replacement::new(&path, Durability::Atomic).write(b"new").unwrap_err();
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

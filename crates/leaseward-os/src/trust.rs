@@ -19,11 +19,12 @@ use rustls::{CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruc
 /// # Errors
 /// Why there is none, or why one is damaged.
 pub fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Vec<_> = CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|why| why.to_string())?;
-    if all.is_empty() {
+    let certificates: Vec<_> =
+        CertificateDer::pem_slice_iter(pem).collect::<Result<_, _>>().map_err(|reason| reason.to_string())?;
+    if certificates.is_empty() {
         return Err("it holds no PEM certificate; `openssl x509 -inform der` converts one".to_owned());
     }
-    Ok(all)
+    Ok(certificates)
 }
 
 /// Returns the certificates in a PEM file.
@@ -31,7 +32,7 @@ pub fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, St
 /// # Errors
 /// As [`parse_certificates`], and why the file cannot be read.
 pub fn read_certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    parse_certificates(&std::fs::read(file).map_err(|why| why.to_string())?)
+    parse_certificates(&std::fs::read(file).map_err(|reason| reason.to_string())?)
 }
 
 fn provider() -> CryptoProvider {
@@ -75,8 +76,8 @@ impl Trust {
 
     /// Returns whether a server's certificate is itself trusted.
     #[must_use]
-    pub fn pins(&self, own: &CertificateDer<'_>) -> bool {
-        self.certificates.iter().any(|trusted| trusted == own)
+    pub fn pins(&self, end_entity: &CertificateDer<'_>) -> bool {
+        self.certificates.iter().any(|trusted| trusted == end_entity)
     }
 
     /// Verifies the chain from a server's certificate to a trusted CA. It does not check the server's name.
@@ -85,27 +86,28 @@ impl Trust {
     /// If a certificate is not trusted, has expired or has a wrong signature.
     pub fn verify_chain(
         &self,
-        own: &ParsedCertificate<'_>,
+        end_entity: &ParsedCertificate<'_>,
         issuers: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
-        verify_server_cert_signed_by_trust_anchor(own, &self.roots, issuers, now, self.algorithms.all)
+        verify_server_cert_signed_by_trust_anchor(end_entity, &self.roots, issuers, now, self.algorithms.all)
     }
 }
 
 impl ServerCertVerifier for Trust {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         issuers: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let parsed = ParsedCertificate::try_from(own)?;
-        if self.pins(own) {
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        if self.pins(end_entity) {
             // No chain is verified, so nothing else checks the expiry.
-            let (_, fields) = x509_parser::parse_x509_certificate(own).map_err(|_| CertificateError::BadEncoding)?;
+            let (_, fields) =
+                x509_parser::parse_x509_certificate(end_entity).map_err(|_| CertificateError::BadEncoding)?;
             if fields.validity().not_after.timestamp() < now.as_secs().cast_signed() {
                 return Err(CertificateError::Expired.into());
             }

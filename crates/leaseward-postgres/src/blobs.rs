@@ -81,17 +81,22 @@ impl Tables {
         rows.iter().map(|row| Ok((digest(row)?, Some(number(row, "mark")?).filter(|mark| *mark != 0)))).collect()
     }
 
-    /// Marks unmarked blobs as unused, if `reign` is current. Returns the mark, if any blob got it.
-    pub async fn mark_blobs(&mut self, reign: Reign, digests: &[Digest]) -> Result<Option<u64>, DatabaseError> {
+    /// Marks unmarked blobs as unused, if `leadership` is current. Returns the mark, if any blob got it.
+    pub async fn mark_blobs(&mut self, leadership: Reign, digests: &[Digest]) -> Result<Option<u64>, DatabaseError> {
         let rows = collectable("mark IS NULL");
         let sql = format!("UPDATE @.blob SET mark = pg_current_xact_id()::text::bigint WHERE {rows} RETURNING mark");
-        self.query(&sql, &reign.and([digests.into()])).await?.first().map(|row| number(row, "mark")).transpose()
+        self.query(&sql, &leadership.and([digests.into()])).await?.first().map(|row| number(row, "mark")).transpose()
     }
 
-    /// Deletes those of `digests` that still have `mark`, if `reign` is current. Returns how many.
-    pub async fn sweep_blobs(&mut self, reign: Reign, digests: &[Digest], mark: u64) -> Result<usize, DatabaseError> {
+    /// Deletes those of `digests` that still have `mark`, if `leadership` is current. Returns how many.
+    pub async fn sweep_blobs(
+        &mut self,
+        leadership: Reign,
+        digests: &[Digest],
+        mark: u64,
+    ) -> Result<usize, DatabaseError> {
         let sql = format!("DELETE FROM @.blob WHERE {} RETURNING 1", collectable("mark = $5"));
-        Ok(self.query(&sql, &reign.and([digests.into(), mark.into()])).await?.len())
+        Ok(self.query(&sql, &leadership.and([digests.into(), mark.into()])).await?.len())
     }
 }
 

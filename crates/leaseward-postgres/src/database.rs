@@ -111,7 +111,12 @@ pub fn certificate_expiry(database: &Database) -> Option<UnixMillis> {
 
 /// Returns the options that were taken from this process's environment, each with its variable or file.
 pub fn inherited_options(database: &Database) -> impl Iterator<Item = (&str, &str)> {
-    database.target.defaults.iter().filter(|found| found.applies).map(|found| (found.option, found.source.as_str()))
+    database
+        .target
+        .defaults
+        .iter()
+        .filter(|default| default.applies)
+        .map(|default| (default.option, default.source.as_str()))
 }
 
 pub(crate) fn check_schema(name: &str) -> Result<(), DatabaseError> {

@@ -31,30 +31,35 @@ impl DatabaseError {
         }
     }
 
-    /// As [`DatabaseError::of`], but a refusal by this side, such as for a certificate or a missing password, is no outage.
-    pub(crate) fn of_connect(error: &tokio_postgres::Error) -> Self {
-        if let Some(rustls::Error::General(why)) = tls_error(error) {
-            return Self::Setup(why.clone());
+    /// As [`DatabaseError::from_driver`], but a refusal by this side, such as for a certificate or a missing password,
+    /// is no outage.
+    pub(crate) fn from_connect_error(error: &tokio_postgres::Error) -> Self {
+        if let Some(rustls::Error::General(reason)) = tls_error(error) {
+            return Self::Setup(reason.clone());
         }
         let is_refused_here = error.source().is_some_and(|cause| match cause.downcast_ref::<std::io::Error>() {
             Some(cause) => cause.kind() == std::io::ErrorKind::InvalidData,
             None => error.as_db_error().is_none(),
         });
-        if is_refused_here { Self::Setup(plain_tls_error(&Self::of(error).to_string())) } else { Self::of(error) }
+        if is_refused_here {
+            Self::Setup(plain_tls_error(&Self::from_driver(error).to_string()))
+        } else {
+            Self::from_driver(error)
+        }
     }
 
-    pub(crate) fn of(error: &tokio_postgres::Error) -> Self {
+    pub(crate) fn from_driver(error: &tokio_postgres::Error) -> Self {
         let Some(refusal) = error.as_db_error() else {
             return Self::Unavailable(
-                error.source().map_or_else(|| error.to_string(), |why| format!("{error}: {why}")),
+                error.source().map_or_else(|| error.to_string(), |reason| format!("{error}: {reason}")),
             );
         };
-        let why = format!("PostgreSQL reports: {}", refusal.message());
+        let reason = format!("PostgreSQL reports: {}", refusal.message());
         match refusal.code() {
-            &SqlState::UNDEFINED_TABLE | &SqlState::INVALID_SCHEMA_NAME => Self::NoTables(why),
+            &SqlState::UNDEFINED_TABLE | &SqlState::INVALID_SCHEMA_NAME => Self::NoTables(reason),
             // Authorization, the database's name and privileges.
-            code if ["28", "3D", "42"].iter().any(|class| code.code().starts_with(class)) => Self::Setup(why),
-            _ => Self::Unavailable(why),
+            code if ["28", "3D", "42"].iter().any(|class| code.code().starts_with(class)) => Self::Setup(reason),
+            _ => Self::Unavailable(reason),
         }
     }
 }

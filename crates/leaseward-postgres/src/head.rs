@@ -34,7 +34,7 @@ fn is_current() -> String {
 pub struct Reign {
     /// The cluster ID.
     pub cluster: u128,
-    /// The term.
+    /// The term, which each takeover increases.
     pub term: u64,
     /// The leader's node ID, or 0 before the first term.
     pub leader: u64,
@@ -76,7 +76,7 @@ pub struct Head {
     pub confirmed_index: u64,
     /// The last entry that the snapshot covers.
     pub snapshot_index: u64,
-    /// The number of the snapshot's pieces.
+    /// The number of the snapshot's chunks.
     pub snapshot_pieces: u64,
     /// The size of the log after the snapshot, in bytes.
     pub log_bytes: u64,
@@ -90,7 +90,7 @@ pub struct Head {
     pub is_promoted: bool,
     /// Whether the row was restored from a dump, or edited.
     pub is_copy: bool,
-    /// Whether the start of the log or a piece of the snapshot is missing.
+    /// Whether the start of the log or a chunk of the snapshot is missing.
     pub lacks_rows: bool,
     /// Whether the server runs with `fsync = on`.
     pub has_fsync: bool,
@@ -99,7 +99,7 @@ pub struct Head {
 }
 
 impl Head {
-    /// Returns the select list for [`Head::of`].
+    /// Returns the select list for [`Head::from_row`].
     pub(crate) fn columns() -> String {
         format!(
             "head.*, {TIMELINE} AS timeline_now, NOT {ORIGINAL} AS is_copy,
@@ -111,7 +111,7 @@ impl Head {
         )
     }
 
-    pub(crate) fn of(row: &Row) -> Result<Self, DatabaseError> {
+    pub(crate) fn from_row(row: &Row) -> Result<Self, DatabaseError> {
         // An edited ID counts as another cluster's.
         let cluster = u128::from_str_radix(column(row, "cluster")?, 16).unwrap_or_default();
         let timeline: String = column(row, "timeline_now")?;
@@ -144,66 +144,74 @@ impl Tables {
     }
 
     /// Shows that the leader is alive, and records that its log is durable up to `last_index`, where it must end.
-    /// Returns whether it still leads. A read would not do: a primary without its synchronous standby answers reads.
-    pub async fn confirm(&mut self, reign: Reign, last_index: u64) -> Result<bool, DatabaseError> {
-        modelled!(self, confirm(reign, last_index));
+    /// Returns whether it still leads. A read would not do: a primary without its synchronous standby serves reads.
+    pub async fn confirm(&mut self, leadership: Reign, last_index: u64) -> Result<bool, DatabaseError> {
+        modelled!(self, confirm(leadership, last_index));
         let sql = format!(
             "UPDATE @.head SET beat = beat + 1, confirmed_index = $4, {SIGNED} WHERE {} AND last_index = $4 RETURNING 1",
             leads()
         );
-        Ok(!self.query(&sql, &reign.and([last_index.into()])).await?.is_empty())
+        Ok(!self.query(&sql, &leadership.and([last_index.into()])).await?.is_empty())
     }
 
-    /// Starts the next term with `node` as its leader, unless the row has changed since `seen`. With `is_invited`, a
-    /// changed beat does not count. It accepts the timeline on which `seen` was read.
+    /// Starts the next term with `node` as its leader, unless the row has changed since `observed`. With `is_invited`,
+    /// a changed beat does not count. It accepts the timeline on which `observed` was read.
     pub async fn take_over(
         &mut self,
-        seen: &Head,
+        observed: &Head,
         node: u64,
         is_invited: bool,
     ) -> Result<Option<Reign>, DatabaseError> {
-        modelled!(self, take_over(seen, node, is_invited));
+        modelled!(self, take_over(observed, node, is_invited));
         let sql = format!(
             "UPDATE @.head SET term = term + 1, leader = $4, beat = beat + 1, timeline = $5,
                  wait_ms = greatest(wait_ms, $8), {SIGNED}
              WHERE {} AND {TIMELINE} = $5 AND last_index = $6 AND (beat = $7 OR {is_invited}) RETURNING 1",
             is_current()
         );
+
         let wait_ms = self.database.recovery_wait().as_millis() as u64;
-        let values =
-            [node.into(), seen.timeline.as_str().into(), seen.last_index.into(), seen.beat.into(), wait_ms.into()];
-        let has_won = !self.query(&sql, &seen.reign.and(values)).await?.is_empty();
-        Ok(has_won.then_some(Reign { term: seen.reign.term + 1, leader: node, ..seen.reign }))
+        let values = [
+            node.into(),
+            observed.timeline.as_str().into(),
+            observed.last_index.into(),
+            observed.beat.into(),
+            wait_ms.into(),
+        ];
+        let has_won = !self.query(&sql, &observed.reign.and(values)).await?.is_empty();
+        Ok(has_won.then_some(Reign { term: observed.reign.term + 1, leader: node, ..observed.reign }))
     }
 
     /// Stops a cluster until [`Tables::install`] replaces it. The first reason is kept. Returns whether the tables are
     /// that cluster's.
-    pub async fn halt(&mut self, cluster: u128, why: &str) -> Result<bool, DatabaseError> {
+    pub async fn halt(&mut self, cluster: u128, reason: &str) -> Result<bool, DatabaseError> {
         let sql =
             format!("UPDATE @.head SET halted = coalesce(halted, $2) WHERE cluster = $1 AND {DURABLE} RETURNING 1");
-        Ok(!self.query(&sql, &[cluster.into(), why.into()]).await?.is_empty())
+        Ok(!self.query(&sql, &[cluster.into(), reason.into()]).await?.is_empty())
     }
 
-    /// As [`Tables::halt`], but only on the timeline on which `seen` was read. A pooler may have switched to a server that
-    /// has lost nothing.
-    pub async fn halt_as_seen(&mut self, seen: &Head, why: &str) -> Result<(), DatabaseError> {
+    /// As [`Tables::halt`], but only on the timeline on which `observed` was read. A pooler may have switched to a
+    /// server that has lost nothing.
+    pub async fn halt_as_seen(&mut self, observed: &Head, reason: &str) -> Result<(), DatabaseError> {
         let sql = format!(
             "UPDATE @.head SET halted = $2 WHERE cluster = $1 AND halted IS NULL AND {TIMELINE} = $3 AND {DURABLE}"
         );
-        self.query(&sql, &[seen.reign.cluster.into(), why.into(), seen.timeline.as_str().into()]).await.map(drop)
+        self.query(&sql, &[observed.reign.cluster.into(), reason.into(), observed.timeline.as_str().into()])
+            .await
+            .map(drop)
     }
 
     /// Makes the tables those of `cluster`, whose log starts with a snapshot at `index`, in term 0 of leader 0. The
-    /// pieces must be stored already. Returns false, and changes nothing, unless the row is missing or belongs to the
+    /// chunks must be stored already. Returns false, and changes nothing, unless the row is missing or belongs to the
     /// halted cluster `replaces`.
     pub async fn install(
         &mut self,
         cluster: u128,
         index: u64,
-        pieces: u64,
+        chunk_count: u64,
         replaces: Option<u128>,
     ) -> Result<bool, DatabaseError> {
-        modelled!(self, install(cluster, index, pieces));
+        modelled!(self, install(cluster, index, chunk_count));
         let columns = "version, cluster, timeline, written_in, written_by, halted, term, leader, beat, first_index, \
                        last_index, confirmed_index, snapshot_index, snapshot_pieces, log_bytes, wait_ms";
         let row = format!(
@@ -220,7 +228,8 @@ impl Tables {
              INSERT INTO @.log SELECT $2, 0, 0, '' FROM won
              ON CONFLICT (log_index) DO UPDATE SET term = 0, leader = 0, entry = '' RETURNING 1"
         );
-        let values = [cluster.into(), index.into(), pieces.into(), replaces.map_or("".into(), Value::from)];
+
+        let values = [cluster.into(), index.into(), chunk_count.into(), replaces.map_or("".into(), Value::from)];
         Ok(!self.query(&sql, &values).await?.is_empty())
     }
 }

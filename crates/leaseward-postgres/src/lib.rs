@@ -13,7 +13,7 @@
 macro_rules! modelled {
     ($tables:expr, $method:ident($($argument:expr),*)) => {
         #[cfg(feature = "simulation")]
-        if let Some(model) = $crate::model::Session::of(&$tables.database, $tables.within) {
+        if let Some(model) = $crate::model::Session::for_database(&$tables.database, $tables.time_limit) {
             return Box::pin(model.$method($($argument),*)).await;
         }
     };

@@ -9,8 +9,8 @@
 use crate::error::DatabaseError;
 use crate::tables::{Tables, number};
 
-/// Returns whether a transaction has locked the row, and terminates it if it is abandoned. Call it only once the beat has
-/// stood still. A takeover must not wait for the lock instead: it would hold it for a whole commit even if it lost.
+/// Returns whether a transaction has locked the row, and terminates it if it is abandoned. Call it only once the beat
+/// has stalled. A takeover must not wait for the lock instead: it would hold it for a whole commit even if it lost.
 ///
 /// # Errors
 /// Also if the row is locked and `is_overdue`. The next connection then prefers another host.
@@ -23,6 +23,8 @@ pub async fn is_head_locked(tables: &mut Tables, is_overdue: bool) -> Result<boo
         rows => rows?,
     };
     let Some(pid) = rows.first().map(|row| number(row, "pid")).transpose()? else { return Ok(false) };
+
+    // A holder in `ClientRead` waits for its client, which may be gone, so that process is terminated.
     let terminate = format!("SELECT pg_terminate_backend(pid) {holder} AND wait_event = 'ClientRead'");
     match tables.query(&terminate, &[]).await {
         Err(error @ DatabaseError::Unavailable(_)) => Err(error),

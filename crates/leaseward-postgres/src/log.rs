@@ -10,7 +10,7 @@ const POLL_ENTRIES: u64 = 1_024;
 /// A poll ends with the entry that exceeds this many bytes.
 const POLL_BYTES: u64 = 256 << 10;
 
-/// What a row and its index entry take beside the entry, in bytes.
+/// What a row and its index entry take in addition to the entry, in bytes.
 const ROW_BYTES: u64 = 80;
 
 /// The tables at one moment.
@@ -27,8 +27,8 @@ pub struct Poll {
 
 impl Tables {
     /// Appends an entry after `last_index`, which also counts as [`Tables::confirm`]. Returns whether it did.
-    pub async fn append(&mut self, reign: Reign, last_index: u64, entry: &[u8]) -> Result<bool, DatabaseError> {
-        modelled!(self, append(reign, last_index, entry));
+    pub async fn append(&mut self, leadership: Reign, last_index: u64, entry: &[u8]) -> Result<bool, DatabaseError> {
+        modelled!(self, append(leadership, last_index, entry));
         let sql = format!(
             "WITH won AS (
                  UPDATE @.head SET beat = beat + 1, confirmed_index = $4, last_index = $4 + 1,
@@ -37,7 +37,7 @@ impl Tables {
              ) INSERT INTO @.log SELECT last_index, $2, $3, $5 FROM won RETURNING 1",
             leads()
         );
-        Ok(!self.query(&sql, &reign.and([last_index.into(), entry.into()])).await?.is_empty())
+        Ok(!self.query(&sql, &leadership.and([last_index.into(), entry.into()])).await?.is_empty())
     }
 
     /// Reads the `head` row, the position of the entry `verify`, and some entries after `after` if the log reaches
@@ -54,10 +54,12 @@ impl Tables {
              FROM @.head LEFT JOIN @.log AS known ON known.log_index = $1 LIMIT 1",
             Head::columns()
         );
+
         let rows = match self.query(&sql, &[verify.into(), after.unwrap_or(0).into()]).await {
             Err(DatabaseError::NoTables(_)) => return Ok(None),
             rows => rows?,
         };
+
         let Some(row) = rows.first() else { return Ok(None) };
         let verified = match column::<Option<i64>>(row, "known_term")? {
             Some(term) => {
@@ -65,6 +67,6 @@ impl Tables {
             }
             None => None,
         };
-        Ok(Some(Poll { head: Head::of(row)?, verified, entries: column(row, "entries")? }))
+        Ok(Some(Poll { head: Head::from_row(row)?, verified, entries: column(row, "entries")? }))
     }
 }

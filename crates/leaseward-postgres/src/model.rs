@@ -1,10 +1,10 @@
 //! The tables in memory, for the simulation. Built only with the `simulation` feature.
 //!
-//! It models the log, its first snapshot, and the timing of statements. Any other statement finds no rows, so the log is
-//! never compacted, halted or recovered.
+//! It models the log, its first snapshot, and the timing of statements. Any other statement finds no rows, so the log
+//! is never compacted, halted or recovered.
 //!
-//! Invariant: an update locks the `head` row until its commit, and is invisible until then. It commits even if its caller
-//! is gone.
+//! Invariant: an update locks the `head` row until its commit, and is invisible until then. It commits even if its
+//! caller is gone.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ struct Rows {
     /// The next `head`, and when it commits.
     uncommitted: Option<(Head, Duration)>,
     log: BTreeMap<u64, (Position, Vec<u8>)>,
-    pieces: BTreeMap<u64, Vec<u8>>,
+    chunks: BTreeMap<u64, Vec<u8>>,
     commit_latency: Duration,
 }
 
@@ -48,7 +48,7 @@ impl DatabaseModel {
     #[must_use]
     pub fn through(&self, route: Arc<dyn ModelRoute>) -> Database {
         let mut database = Database::new("host=/model user=model sslmode=disable").expect("valid settings");
-        database.model = Some(Arc::new(Session { model: self.clone(), route, within: Duration::ZERO }));
+        database.model = Some(Arc::new(Session { model: self.clone(), route, time_limit: Duration::ZERO }));
         database
     }
 
@@ -63,7 +63,7 @@ impl DatabaseModel {
 pub(crate) struct Session {
     model: DatabaseModel,
     route: Arc<dyn ModelRoute>,
-    within: Duration,
+    time_limit: Duration,
 }
 
 type Outcome<T> = Result<T, DatabaseError>;
@@ -72,9 +72,9 @@ impl Model for Session {}
 
 impl Session {
     /// Returns the session of a modelled database, with a timeout for each statement.
-    pub(crate) fn of(database: &Database, within: Duration) -> Option<Self> {
+    pub(crate) fn for_database(database: &Database, time_limit: Duration) -> Option<Self> {
         let model: &dyn Model = database.model.as_deref()?;
-        Some(Self { within, ..(model as &dyn Any).downcast_ref::<Self>()?.clone() })
+        Some(Self { time_limit, ..(model as &dyn Any).downcast_ref::<Self>()?.clone() })
     }
 
     fn rows(&self) -> MutexGuard<'_, Rows> {
@@ -101,7 +101,7 @@ impl Session {
             self.travel().await;
             result
         };
-        timeout(self.within, exchange).await.map_err(|_| DatabaseError::Unavailable("a statement timed out".into()))
+        timeout(self.time_limit, exchange).await.map_err(|_| DatabaseError::Unavailable("a statement timed out".into()))
     }
 
     /// Waits for the lock, and commits the row that `change` returns, if any.
@@ -127,12 +127,12 @@ impl Session {
         self.run(async { self.rows().uncommitted.is_some() }).await
     }
 
-    pub(crate) async fn put_piece(&self, piece: u64, bytes: &[u8]) -> Outcome<()> {
-        self.run(async { drop(self.rows().pieces.insert(piece, bytes.to_vec())) }).await
+    pub(crate) async fn put_piece(&self, chunk: u64, bytes: &[u8]) -> Outcome<()> {
+        self.run(async { drop(self.rows().chunks.insert(chunk, bytes.to_vec())) }).await
     }
 
-    pub(crate) async fn piece(&self, piece: u64) -> Outcome<Option<Vec<u8>>> {
-        self.run(async { self.rows().pieces.get(&piece).cloned() }).await
+    pub(crate) async fn piece(&self, chunk: u64) -> Outcome<Option<Vec<u8>>> {
+        self.run(async { self.rows().chunks.get(&chunk).cloned() }).await
     }
 
     pub(crate) async fn poll(&self, verify: u64, after: Option<u64>) -> Outcome<Option<Poll>> {
@@ -148,7 +148,7 @@ impl Session {
         .await
     }
 
-    pub(crate) async fn install(&self, cluster: u128, index: u64, pieces: u64) -> Outcome<bool> {
+    pub(crate) async fn install(&self, cluster: u128, index: u64, chunk_count: u64) -> Outcome<bool> {
         self.update(|rows| {
             rows.log.entry(index).or_insert((Position { index, ..Position::default() }, Vec::new()));
             rows.head.is_none().then(|| Head {
@@ -158,7 +158,7 @@ impl Session {
                 last_index: index,
                 confirmed_index: index,
                 snapshot_index: index,
-                snapshot_pieces: pieces,
+                snapshot_pieces: chunk_count,
                 has_fsync: true,
                 ..Head::default()
             })
@@ -166,23 +166,27 @@ impl Session {
         .await
     }
 
-    pub(crate) async fn confirm(&self, reign: Reign, last_index: u64) -> Outcome<bool> {
-        self.update(|rows| Some(Head { confirmed_index: last_index, ..rows.head_at(reign, last_index)? })).await
+    pub(crate) async fn confirm(&self, leadership: Reign, last_index: u64) -> Outcome<bool> {
+        self.update(|rows| Some(Head { confirmed_index: last_index, ..rows.head_at(leadership, last_index)? })).await
     }
 
-    pub(crate) async fn append(&self, reign: Reign, last_index: u64, entry: &[u8]) -> Outcome<bool> {
+    pub(crate) async fn append(&self, leadership: Reign, last_index: u64, entry: &[u8]) -> Outcome<bool> {
         self.update(|rows| {
-            let (head, index) = (rows.head_at(reign, last_index)?, last_index + 1);
-            rows.log.insert(index, (Position { index, term: reign.term, leader: reign.leader }, entry.to_vec()));
+            let head = rows.head_at(leadership, last_index)?;
+            let index = last_index + 1;
+            rows.log
+                .insert(index, (Position { index, term: leadership.term, leader: leadership.leader }, entry.to_vec()));
             Some(Head { confirmed_index: last_index, last_index: index, ..head })
         })
         .await
     }
 
-    pub(crate) async fn take_over(&self, seen: &Head, node: u64, is_invited: bool) -> Outcome<Option<Reign>> {
-        let reign = Reign { term: seen.reign.term + 1, leader: node, ..seen.reign };
+    pub(crate) async fn take_over(&self, observed: &Head, node: u64, is_invited: bool) -> Outcome<Option<Reign>> {
+        let reign = Reign { term: observed.reign.term + 1, leader: node, ..observed.reign };
         let has_won = self.update(|rows| {
-            let head = rows.head_at(seen.reign, seen.last_index).filter(|head| is_invited || head.beat == seen.beat)?;
+            let head = rows
+                .head_at(observed.reign, observed.last_index)
+                .filter(|head| is_invited || head.beat == observed.beat)?;
             Some(Head { reign, ..head })
         });
         Ok(has_won.await?.then_some(reign))
@@ -190,7 +194,7 @@ impl Session {
 }
 
 impl Rows {
-    fn head_at(&self, reign: Reign, last_index: u64) -> Option<Head> {
-        self.head.clone().filter(|head| head.reign == reign && head.last_index == last_index)
+    fn head_at(&self, leadership: Reign, last_index: u64) -> Option<Head> {
+        self.head.clone().filter(|head| head.reign == leadership && head.last_index == last_index)
     }
 }

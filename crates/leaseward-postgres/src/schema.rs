@@ -38,11 +38,12 @@ impl Tables {
             let Some((_, rest)) = statement.split_once(" IF NOT EXISTS ") else { continue };
             let name = rest.split_whitespace().next().unwrap_or_default();
             let find = if name.contains('.') { "to_regclass" } else { "to_regnamespace" };
-            let found = self.query(&format!("SELECT {find}($1) IS NULL AS missing"), &[name.into()]).await?;
-            if found.first().map_or(Ok(true), |row| column(row, "missing"))? {
+            let rows = self.query(&format!("SELECT {find}($1) IS NULL AS missing"), &[name.into()]).await?;
+            if rows.first().map_or(Ok(true), |row| column(row, "missing"))? {
                 self.query(statement, &[]).await.map_err(|error| match error {
-                    DatabaseError::Setup(why) => DatabaseError::Setup(format!(
-                        "cannot create {name}: {why}. Grant CREATE, or have the output of `leaseward leasing ddl` applied"
+                    DatabaseError::Setup(reason) => DatabaseError::Setup(format!(
+                        "cannot create {name}: {reason}. Grant CREATE, or have the output of `leaseward leasing ddl` \
+                         applied"
                     )),
                     other => other,
                 })?;

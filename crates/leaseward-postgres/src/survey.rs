@@ -33,10 +33,14 @@ pub async fn survey(tables: &mut Tables) -> Result<Vec<String>, DatabaseError> {
     {
         warnings.push(SWITCHOVER.to_owned());
     }
+
     let target = &tables.database.target;
     warnings.extend(target.expiry().and_then(|expiry| expiry.warning(UnixTime::now().as_secs())));
-    warnings.extend(target.defaults.iter().filter(|found| !found.applies).map(|found| {
-        format!("unlike psql, a node ignores {}; remove it, or set {} in the database URL", found.source, found.option)
+    warnings.extend(target.defaults.iter().filter(|default| !default.applies).map(|default| {
+        format!(
+            "unlike psql, a node ignores {}; remove it, or set {} in the database URL",
+            default.source, default.option
+        )
     }));
     Ok(warnings)
 }

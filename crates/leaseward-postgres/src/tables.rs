@@ -71,7 +71,7 @@ pub(crate) fn number(row: &Row, name: &str) -> Result<u64, DatabaseError> {
 /// Every method fails with [`DatabaseError`]. A dropped call closes the connection, and may still take effect.
 pub struct Tables {
     pub(crate) database: Database,
-    pub(crate) within: Duration,
+    pub(crate) time_limit: Duration,
     /// See [`set_attempt_timeout`].
     is_retried: bool,
     idle: Option<(Connection, Instant)>,
@@ -87,15 +87,15 @@ struct Connection {
 
 /// Sets the timeout of statements, for a caller that retries. It is also the default timeout of a new connection, which
 /// then leaves a slow name lookup to the next attempt.
-pub fn set_attempt_timeout(tables: &mut Tables, within: Duration) {
-    (tables.within, tables.is_retried) = (within, true);
+pub fn set_attempt_timeout(tables: &mut Tables, time_limit: Duration) {
+    (tables.time_limit, tables.is_retried) = (time_limit, true);
 }
 
 impl Tables {
-    /// Returns the tables of a database. `within` is the timeout of each statement.
+    /// Returns the tables of a database. `time_limit` is the timeout of each statement.
     #[must_use]
-    pub fn new(database: Database, within: Duration) -> Self {
-        Self { database, within, is_retried: false, idle: None }
+    pub fn new(database: Database, time_limit: Duration) -> Self {
+        Self { database, time_limit, is_retried: false, idle: None }
     }
 
     /// Closes the connection, and makes the next one prefer another host.
@@ -107,14 +107,14 @@ impl Tables {
 
     async fn connection(&mut self) -> Result<Connection, DatabaseError> {
         if let Some((idle, since)) = self.idle.take().filter(|(idle, _)| !idle.client.is_closed()) {
-            let within = self.database.connects_within();
+            let time_limit = self.database.connects_within();
             if since.elapsed() < TEST_AFTER
-                || matches!(timeout(within, idle.client.batch_execute("")).await, Ok(Ok(())))
+                || matches!(timeout(time_limit, idle.client.batch_execute("")).await, Ok(Ok(())))
             {
                 return Ok(idle);
             }
         }
-        Box::pin(Connection::open(&self.database, self.is_retried.then_some(self.within))).await
+        Box::pin(Connection::open(&self.database, self.is_retried.then_some(self.time_limit))).await
     }
 
     /// Runs a statement in which `@` stands for the schema. The box keeps other crates from compiling the driver again.
@@ -131,19 +131,20 @@ impl Tables {
         let connection = self.connection().await?;
         let sql = sql.replace('@', &format!("\"{}\"", self.database.schema));
         let values: Vec<_> = values.iter().map(|value| (&*value.0 as &(dyn ToSql + Sync), value.1.clone())).collect();
-        match timeout(self.within, connection.client.query_typed(&sql, &values)).await {
+
+        match timeout(self.time_limit, connection.client.query_typed(&sql, &values)).await {
             Ok(Ok(rows)) => {
                 self.idle = Some((connection, Instant::now()));
                 Ok(rows)
             }
             Ok(Err(error)) if error.is_closed() => {
-                Err(connection.driver.await.ok().flatten().unwrap_or_else(|| DatabaseError::of(&error)))
+                Err(connection.driver.await.ok().flatten().unwrap_or_else(|| DatabaseError::from_driver(&error)))
             }
-            Ok(Err(error)) => Err(DatabaseError::of(&error)),
+            Ok(Err(error)) => Err(DatabaseError::from_driver(&error)),
             Err(_) => {
                 self.database.target.avoid(connection.host);
                 spawn(timeout(self.database.connects_within(), connection.cancel()));
-                Err(DatabaseError::Unavailable(format!("a statement timed out after {:?}", self.within)))
+                Err(DatabaseError::Unavailable(format!("a statement timed out after {:?}", self.time_limit)))
             }
         }
     }
@@ -160,11 +161,11 @@ impl Connection {
                     Ok(AsyncMessage::Notice(notice))
                         if notice.file().is_some_and(|file| file.ends_with("syncrep.c")) =>
                     {
-                        let why = format!("a commit may not be on the synchronous standby: {}", notice.message());
-                        return Some(DatabaseError::Unavailable(why));
+                        let reason = format!("a commit may not be on the synchronous standby: {}", notice.message());
+                        return Some(DatabaseError::Unavailable(reason));
                     }
                     Ok(_) => {}
-                    Err(error) => return Some(DatabaseError::of(&error)),
+                    Err(error) => return Some(DatabaseError::from_driver(&error)),
                 }
             }
         });

@@ -39,10 +39,13 @@ use self::url::{Host, Options};
 use crate::error::{DatabaseError, tls_error};
 
 /// The default of `connect_timeout`.
-const CONNECT_WITHIN: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A longer `connect_timeout` is reduced to this.
+const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
 /// The longest lookup with the defaults of resolv.conf: two attempts of 5 s at each of three servers.
-const RESOLVE_WITHIN: Duration = Duration::from_secs(30);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Each host has this head start over the next one.
 const HEAD_START: Duration = Duration::from_millis(50);
@@ -57,10 +60,10 @@ pub(crate) struct Target {
     pub(crate) defaults: Vec<DefaultOption>,
     hosts: Vec<Host>,
     pub(crate) resolver: Arc<Resolver>,
-    /// That of the last connection.
+    /// The first expiry among the certificates of the last connection.
     expiry: ExpirySlot,
-    /// `connect_timeout`.
-    within: Option<Duration>,
+    /// The URL's `connect_timeout` option, if it is set.
+    connect_timeout: Option<Duration>,
     /// The host that is tried first, shared by all connections.
     first: Arc<AtomicUsize>,
     pub(crate) password_file: Option<PathBuf>,
@@ -71,20 +74,22 @@ pub(crate) struct Target {
 /// # Errors
 /// If the URL is invalid, or one of those options is not supported.
 pub fn complete_url(url: &str) -> Result<(String, Vec<String>), DatabaseError> {
-    let defaults = Environment::of_process().complete(&mut Options::parse(url)?, true)?;
-    let url = defaults.iter().fold(url.to_owned(), |url, found| url::with_option(&url, found.option, &found.value));
-    Ok((url, defaults.into_iter().map(|found| found.source).collect()))
+    let defaults = Environment::from_process().complete(&mut Options::parse(url)?, true)?;
+    let url =
+        defaults.iter().fold(url.to_owned(), |url, default| url::with_option(&url, default.option, &default.value));
+    Ok((url, defaults.into_iter().map(|default| default.source).collect()))
 }
 
 impl Target {
     pub(crate) fn parse(url: &str) -> Result<Self, DatabaseError> {
-        Self::parse_in(url, &Environment::of_process())
+        Self::parse_in(url, &Environment::from_process())
     }
 
     fn parse_in(url: &str, environment: &Environment) -> Result<Self, DatabaseError> {
         let mut options = Options::parse(url)?;
         let defaults = environment.complete(&mut options, false)?;
-        let sources: Vec<_> = defaults.iter().filter(|found| found.applies).map(|found| found.source.clone()).collect();
+        let sources: Vec<_> =
+            defaults.iter().filter(|default| default.applies).map(|default| default.source.clone()).collect();
         Self::new(options, defaults).map_err(|error| match sources[..] {
             [] => error,
             _ => DatabaseError::Setup(format!("{error} (with options from {})", sources.join(", "))),
@@ -93,15 +98,16 @@ impl Target {
 
     fn new(options: Options, defaults: Vec<DefaultOption>) -> Result<Self, DatabaseError> {
         tls::mode(&options)?;
-        let (within, hosts) = (options.config()?.get_connect_timeout().copied(), options.hosts()?);
-        let named = hosts.iter().filter(|host| host.address.is_none() && !host.is_socket());
+        let time_limit = options.config()?.get_connect_timeout().copied();
+        let hosts = options.hosts()?;
+        let dns_hosts = hosts.iter().filter(|host| host.address.is_none() && !host.is_socket());
         Ok(Self {
-            resolver: Resolver::new(named.map(|host| host.name.clone()), resolver::system),
+            resolver: Resolver::new(dns_hosts.map(|host| host.name.clone()), resolver::system),
             hosts,
             options,
             defaults,
             expiry: Arc::default(),
-            within: within.map(|within| within.min(Duration::from_secs(3600))),
+            connect_timeout: time_limit.map(|time_limit| time_limit.min(CONNECT_TIMEOUT_MAX)),
             first: Arc::default(),
             password_file: None,
         })
@@ -112,7 +118,7 @@ impl Target {
     }
 
     pub(crate) fn connects_within(&self) -> Duration {
-        self.within.unwrap_or(CONNECT_WITHIN)
+        self.connect_timeout.unwrap_or(CONNECT_TIMEOUT)
     }
 
     pub(crate) fn has_several_hosts(&self) -> bool {
@@ -132,27 +138,29 @@ impl Target {
     /// includes the name lookup. For other callers, the timeout starts after the lookup.
     pub(crate) async fn connect(&self, retry_after: Option<Duration>) -> Result<(Connected, usize), DatabaseError> {
         let (began, first) = (Instant::now(), self.first.load(Ordering::Relaxed));
-        let within = self.within.unwrap_or(CONNECT_WITHIN.max(retry_after.unwrap_or_default()));
+        let time_limit = self.connect_timeout.unwrap_or(CONNECT_TIMEOUT.max(retry_after.unwrap_or_default()));
         self.resolver.refresh();
-        let attempt = |turn: usize| async move {
-            if turn > 0 {
-                sleep(HEAD_START * turn as u32).await;
+
+        let attempt = |position: usize| async move {
+            if position > 0 {
+                sleep(HEAD_START * position as u32).await;
             }
-            let host = (first + turn) % self.hosts.len();
+            let host = (first + position) % self.hosts.len();
             let connect = async {
                 let host = &self.hosts[host];
                 let addresses = match host.address {
                     None if !host.is_socket() => {
-                        self.resolver.addresses(&host.name, retry_after.map_or(RESOLVE_WITHIN, |_| within)).await?
+                        self.resolver.addresses(&host.name, retry_after.map_or(RESOLVE_TIMEOUT, |_| time_limit)).await?
                     }
                     address => Vec::from_iter(address),
                 };
-                let deadline = retry_after.map_or_else(Instant::now, |_| began) + within;
-                let timed_out = DatabaseError::Unavailable(format!("timed out after {within:?}"));
+                let deadline = retry_after.map_or_else(Instant::now, |_| began) + time_limit;
+                let timed_out = DatabaseError::Unavailable(format!("timed out after {time_limit:?}"));
                 timeout_at(deadline, self.connect_to(host, addresses)).await.unwrap_or(Err(timed_out))
             };
             (host, connect.await)
         };
+
         let mut attempts: FuturesUnordered<_> = (0..self.hosts.len()).map(attempt).collect();
         let (mut reasons, mut is_setup) = (Vec::new(), true);
         while let Some((host, outcome)) = attempts.next().await {
@@ -167,16 +175,19 @@ impl Target {
                 }
             }
         }
-        let why = format!("cannot connect to the database at {}", reasons.join("; at "));
-        Err(if is_setup { DatabaseError::Setup(why) } else { DatabaseError::Unavailable(why) })
+
+        // The setup is at fault only if every host says so. Otherwise a retry may succeed.
+        let reason = format!("cannot connect to the database at {}", reasons.join("; at "));
+        Err(if is_setup { DatabaseError::Setup(reason) } else { DatabaseError::Unavailable(reason) })
     }
 
     /// Tries all addresses of a host at once.
     async fn connect_to(&self, host: &Host, addresses: Vec<IpAddr>) -> Result<Connected, DatabaseError> {
         let expiry = ExpirySlot::default();
-        let (target, own, slot) = (self.clone(), host.clone(), Arc::clone(&expiry));
-        let prepared = spawn_blocking(move || target.prepare(&own, slot)).await;
+        let (target, owned_host, slot) = (self.clone(), host.clone(), Arc::clone(&expiry));
+        let prepared = spawn_blocking(move || target.prepare(&owned_host, slot)).await;
         let (config, tls) = prepared.map_err(|error| DatabaseError::Unavailable(error.to_string()))??;
+
         let mut configs: Vec<_> = addresses.into_iter().map(|ip| config.clone().hostaddr(ip).clone()).collect();
         if configs.is_empty() {
             configs.push(config);
@@ -188,25 +199,32 @@ impl Target {
         Ok(connected)
     }
 
-    /// Connects to one address, with the second attempt of `allow` and `prefer`. Unlike in libpq, neither a wrong password
-    /// nor a failed verification leads to plaintext.
+    /// Connects to one address, with the second attempt of `allow` and `prefer`. Unlike in libpq, neither a wrong
+    /// password nor a failed verification leads to plaintext.
     async fn negotiate(&self, mut config: Config, tls: MakeRustlsConnect) -> Result<Connected, DatabaseError> {
         let error = match config.connect(tls.clone()).await {
             Ok((client, connection)) => return Ok((client, connection, tls)),
             Err(error) => error,
         };
-        let first = DatabaseError::of_connect(&error);
+
+        let first = DatabaseError::from_connect_error(&error);
         let refuses_tls = error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
             || tls_error(&error).is_some() && self.option("sslrootcert").is_none();
-        let (mode, how) = match config.get_ssl_mode() {
+        let (mode, description) = match config.get_ssl_mode() {
             SslMode::Prefer if refuses_tls => (SslMode::Disable, "without"),
             _ if self.option("sslmode") == Some("allow") => (SslMode::Prefer, "with"),
             _ => return Err(first),
         };
-        match config.ssl_mode(mode).connect(tls.clone()).await.map_err(|error| DatabaseError::of_connect(&error)) {
+
+        match config
+            .ssl_mode(mode)
+            .connect(tls.clone())
+            .await
+            .map_err(|error| DatabaseError::from_connect_error(&error))
+        {
             Ok((client, connection)) => Ok((client, connection, tls)),
             Err(second @ DatabaseError::Setup(_)) if second != first => {
-                Err(DatabaseError::Setup(format!("{first}; {how} TLS: {second}")))
+                Err(DatabaseError::Setup(format!("{first}; {description} TLS: {second}")))
             }
             Err(second) => Err(second),
         }
@@ -253,13 +271,13 @@ mod tests {
 
     #[test]
     fn keepalives_start_within_a_minute_unless_the_url_decides() {
-        let of = |more: &str| {
+        let keepalive_config = |more: &str| {
             let config = parse(&format!("host=h user=u {more}")).unwrap().options.config().unwrap();
             (config.get_keepalives_idle().as_secs(), config.get_keepalives_retries())
         };
-        assert_eq!(of(""), (30, Some(6)));
-        assert_eq!(of("keepalives_idle=7 keepalives_count=2"), (7, Some(2)));
-        assert_eq!(of("keepalives_idle=0 keepalives_count=0"), (7_200, None));
+        assert_eq!(keepalive_config(""), (30, Some(6)));
+        assert_eq!(keepalive_config("keepalives_idle=7 keepalives_count=2"), (7, Some(2)));
+        assert_eq!(keepalive_config("keepalives_idle=0 keepalives_count=0"), (7_200, None));
     }
 
     #[test]
@@ -309,8 +327,8 @@ mod tests {
             ("service=a", "service files"),
             ("postgres://h/d?password=secret", "user"),
         ] {
-            let why = parse(url).expect_err(url).to_string();
-            assert!(why.contains(cause) && !why.contains("secret"), "{url}: {why}");
+            let reason = parse(url).expect_err(url).to_string();
+            assert!(reason.contains(cause) && !reason.contains("secret"), "{url}: {reason}");
         }
     }
 }

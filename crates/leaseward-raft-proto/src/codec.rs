@@ -26,7 +26,7 @@ pub enum CodecError {
     Newer {
         /// The kind of record.
         kind: &'static str,
-        /// Its format.
+        /// The format version of the data.
         found: u16,
         /// The newest known format.
         known: u16,
@@ -186,7 +186,7 @@ mod tests {
     const KIND: Kind = Kind { name: "test", code: 9, version: 2, max: 64 };
 
     #[test]
-    fn every_cut_and_every_flipped_bit_is_an_error() {
+    fn truncation_and_bit_flips_are_errors() {
         let bytes = seal(KIND, &encode(&("hello", 7_u64)));
         assert!(open(KIND, &bytes).is_ok());
         for cut in 0..bytes.len() {
@@ -208,21 +208,21 @@ mod tests {
     }
 
     #[test]
-    fn lists_within_lists_without_end_are_an_error_and_exhaust_no_stack() {
+    fn deep_nesting_fails_without_stack_overflow() {
         use leaseward_state::Command;
-        let within = |command: Command| Command::Atomic { conditions: Vec::new(), commands: vec![command] };
+        let nest = |command: Command| Command::Atomic { conditions: Vec::new(), commands: vec![command] };
         let end = Command::Atomic { conditions: Vec::new(), commands: Vec::new() };
-        let one = within(end.clone());
-        assert_eq!(decode("test", &encode(&one)), Ok(one.clone()));
-        let (end, one) = (encode(&end), encode(&one));
-        let level = &one[..one.len() - end.len()];
+        let nested = nest(end.clone());
+        assert_eq!(decode("test", &encode(&nested)), Ok(nested.clone()));
+        let (end, nested) = (encode(&end), encode(&nested));
+        let level = &nested[..nested.len() - end.len()];
         let deep = [level.repeat(1_000_000), end].concat();
         assert_eq!(decode::<Command>("test", &deep), Err(CodecError::Damaged("test")));
-        assert!(decode::<Command>("test", &one).is_ok(), "what was read before is forgotten");
+        assert!(decode::<Command>("test", &nested).is_ok(), "the depth count is reset");
     }
 
     #[test]
-    fn a_newer_format_is_named() {
+    fn newer_format_is_reported() {
         let newer = seal(Kind { version: 3, ..KIND }, b"x");
         assert_eq!(open(KIND, &newer), Err(CodecError::Newer { kind: "test", found: 3, known: 2 }));
     }

@@ -43,7 +43,8 @@ pub(crate) const ACCEPT_BACKLOG: i32 = 8_192;
 /// Frames that wait to be written on one connection.
 pub const FRAMES_WAITING_MAX: usize = 1_024;
 
-/// The same in bytes: the largest frame plus headroom. It bounds the memory that a slow or stalled reader can take.
+/// The bytes that may wait to be sent: the largest frame plus headroom. It bounds the memory that a slow or stalled
+/// reader can take.
 pub const FRAMES_WAITING_BYTES_MAX: usize = 32 << 20;
 
 /// Concurrent content requests per connection, each with a response of up to one frame. Enough to saturate a link;
@@ -63,10 +64,10 @@ pub(crate) const BUSY_RETRY_MS: u32 = 1_000;
 pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a new connection waits for DNS before it uses a name's last known address. An election may be waiting.
-pub(crate) const RESOLVE_WITHIN: Duration = Duration::from_millis(20);
+pub(crate) const RESOLVE_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The shortest interval between background lookups of a name that has never resolved.
-pub(crate) const PREFETCH_EACH: Duration = Duration::from_secs(5);
+pub(crate) const PREFETCH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Host names whose addresses a process keeps: far more than a cluster has nodes.
 pub(crate) const HOST_NAMES_MAX: usize = 1_024;

@@ -80,7 +80,7 @@ pub use BytesReceived as BytesHeard;
 pub fn is_here(address: &str) -> bool {
     let ip: Option<IpAddr> = match address.parse::<SocketAddr>() {
         Ok(address) => Some(address.ip()),
-        Err(_) => address.to_socket_addrs().ok().and_then(|mut found| found.next()).map(|found| found.ip()),
+        Err(_) => address.to_socket_addrs().ok().and_then(|mut resolved| resolved.next()).map(|resolved| resolved.ip()),
     };
     ip.is_some_and(|ip| UdpSocket::bind((ip, 0)).is_ok())
 }
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_can_be_listened_on_is_here() {
+    fn bindable_address_is_local() {
         assert!(is_here("127.0.0.1:7") && is_here("localhost:7"));
         assert!(!is_here("192.0.2.1:7") && !is_here("no such host:7"));
     }

@@ -5,7 +5,7 @@
 //!
 //! Invariant: a rule can be disabled only in a test build, and only on the calling thread.
 
-/// A rule.
+/// A safety rule that a test can disable. `docs/explanation/leases.md` defines R1 to R6.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rule {
     /// A holder counts its TTL from when it sent the renewal that was acknowledged.
@@ -26,7 +26,7 @@ pub enum Rule {
     R4Word,
     /// A confirmation round lists the sessions that it renews, and its voters record them.
     R4Names,
-    /// Those acknowledgement times do not apply to sessions that were opened in the leader's own term.
+    /// The acknowledgement times of [`Rule::R4Word`] do not apply to sessions opened in the leader's own term.
     R4Own,
     /// A new leader waits for half a TTL before it expires any session.
     R4Listen,

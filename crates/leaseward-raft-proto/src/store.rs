@@ -54,7 +54,7 @@ pub trait StateStore: Send + 'static {
     /// [`Unusable`]; the store's content is then unknown.
     fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable>;
 
-    /// Replaces everything.
+    /// Replaces all records and the applied position.
     ///
     /// # Errors
     /// [`Unusable`]; the store's content is then unknown.
@@ -88,10 +88,10 @@ const UNSYNCED_WRITES_MAX: usize = 1_024;
 
 /// A store in memory. Clones share it, so that it outlives a simulated restart.
 #[derive(Debug, Clone, Default)]
-pub struct MemoryStore(Arc<Mutex<Memory>>);
+pub struct MemoryStore(Arc<Mutex<Inner>>);
 
 #[derive(Debug, Default)]
-struct Memory {
+struct Inner {
     now: StoreContents,
     /// The contents that survive any power failure.
     durable: StoreContents,
@@ -119,14 +119,14 @@ impl StoreContents {
 }
 
 impl MemoryStore {
-    fn holding(now: StoreContents) -> Self {
-        Self(Arc::new(Mutex::new(Memory { durable: now.clone(), now, since: VecDeque::new() })))
+    fn with_contents(now: StoreContents) -> Self {
+        Self(Arc::new(Mutex::new(Inner { durable: now.clone(), now, since: VecDeque::new() })))
     }
 
     /// Returns a copy of the contents, to simulate a disk rollback.
     #[must_use]
     pub fn copy(&self) -> Self {
-        Self::holding(self.0.lock().expect("lock is not poisoned").now.clone())
+        Self::with_contents(self.0.lock().expect("lock is not poisoned").now.clone())
     }
 
     /// Returns the store as a reboot after a power failure would find it: as it was at some point since it was last
@@ -134,14 +134,14 @@ impl MemoryStore {
     #[must_use]
     pub fn after_power_cut(&self, seed: u64) -> Self {
         let mut random = SmallRng::seed_from_u64(seed);
-        let memory = self.0.lock().expect("lock is not poisoned");
+        let inner = self.0.lock().expect("lock is not poisoned");
         if random.gen_range(0..4) == 0 {
             return Self::default();
         }
-        let mut found = memory.durable.clone();
-        let kept = random.gen_range(0..=memory.since.len());
-        memory.since.iter().take(kept).for_each(|(changes, applied)| found.write(changes, applied));
-        Self::holding(found)
+        let mut contents = inner.durable.clone();
+        let surviving = random.gen_range(0..=inner.since.len());
+        inner.since.iter().take(surviving).for_each(|(changes, applied)| contents.write(changes, applied));
+        Self::with_contents(contents)
     }
 }
 
@@ -151,20 +151,20 @@ impl StateStore for MemoryStore {
     }
 
     fn load(&mut self) -> Result<Option<(AppliedTo, Vec<(RecordKey, Record)>)>, Unusable> {
-        let memory = self.0.lock().expect("lock is not poisoned");
-        Ok(memory.now.applied.clone().map(|applied| {
-            (applied, memory.now.records.iter().map(|(key, record)| (key.clone(), record.clone())).collect())
+        let inner = self.0.lock().expect("lock is not poisoned");
+        Ok(inner.now.applied.clone().map(|applied| {
+            (applied, inner.now.records.iter().map(|(key, record)| (key.clone(), record.clone())).collect())
         }))
     }
 
     fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable> {
-        let mut memory = self.0.lock().expect("lock is not poisoned");
-        memory.now.write(changes, applied);
-        memory.since.push_back((changes.to_vec(), applied.clone()));
-        if memory.since.len() > UNSYNCED_WRITES_MAX
-            && let Some((changes, applied)) = memory.since.pop_front()
+        let mut inner = self.0.lock().expect("lock is not poisoned");
+        inner.now.write(changes, applied);
+        inner.since.push_back((changes.to_vec(), applied.clone()));
+        if inner.since.len() > UNSYNCED_WRITES_MAX
+            && let Some((changes, applied)) = inner.since.pop_front()
         {
-            memory.durable.write(&changes, &applied);
+            inner.durable.write(&changes, &applied);
         }
         Ok(())
     }
@@ -176,9 +176,9 @@ impl StateStore for MemoryStore {
     }
 
     fn make_durable(&mut self) -> Result<(), Unusable> {
-        let mut memory = self.0.lock().expect("lock is not poisoned");
-        memory.durable = memory.now.clone();
-        memory.since.clear();
+        let mut inner = self.0.lock().expect("lock is not poisoned");
+        inner.durable = inner.now.clone();
+        inner.since.clear();
         Ok(())
     }
 }

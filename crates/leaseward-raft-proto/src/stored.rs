@@ -17,16 +17,16 @@ use crate::types::{NodeId, NodeInfo};
 pub struct LogPosition {
     /// The term of the leader that appended it.
     pub term: u64,
-    /// That leader.
+    /// The leader that wrote the entry.
     pub node: NodeId,
-    /// Its index.
+    /// The entry's index in the log.
     pub index: u64,
 }
 
-/// A vote.
+/// A node's vote for a candidate in one term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
-    /// The term.
+    /// The term of the election.
     pub term: u64,
     /// The candidate or leader.
     pub node: NodeId,
@@ -55,9 +55,9 @@ pub struct StoredMembership {
 /// An entry of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// Its position in the log.
+    /// The entry's position in the log.
     pub position: LogPosition,
-    /// Its content.
+    /// What the state machine applies.
     pub payload: Payload,
 }
 
@@ -70,7 +70,7 @@ pub enum Payload {
     Commands {
         /// The proposer's wall clock.
         at: UnixMillis,
-        /// The commands.
+        /// The commands, in the order in which they are applied.
         requests: Vec<Request>,
         /// The proposer's cluster time.
         elapsed: ClusterMillis,

@@ -50,7 +50,7 @@ pub struct Batch {
     pub at: UnixMillis,
     /// The proposer's cluster time (`cluster_time.rs`).
     pub elapsed: ClusterMillis,
-    /// The commands.
+    /// The commands, in the order in which they are applied.
     pub requests: Vec<Request>,
 }
 
@@ -64,8 +64,8 @@ pub struct BatchReplies {
 /// A complete snapshot on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotFile {
-    /// Its path.
+    /// The path of the snapshot file.
     pub path: PathBuf,
-    /// Its size in bytes.
+    /// The file's size in bytes.
     pub size: u64,
 }

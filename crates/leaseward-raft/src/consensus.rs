@@ -3,7 +3,7 @@
 pub(crate) mod benchmark;
 pub(crate) mod cluster_time;
 pub mod confirm;
-pub(crate) mod disk_pace;
+pub(crate) mod disk_speed;
 pub mod election;
 pub(crate) mod freshness;
 pub mod leader_contact;

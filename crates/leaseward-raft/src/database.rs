@@ -78,11 +78,11 @@ pub(crate) struct Node {
     pub(crate) identity: Identity,
     pub(crate) links: Links,
     pub(crate) fresh: Arc<Freshness>,
-    pub(crate) heard: Arc<LeaderContact>,
+    pub(crate) leader_contact: Arc<LeaderContact>,
     pub(crate) snapshots: Snapshots,
     pub(crate) sync_times: Arc<SyncTimes>,
     pub(crate) published: watch::Receiver<Published>,
-    pub(crate) reign: watch::Sender<Option<Term>>,
+    pub(crate) leadership: watch::Sender<Option<Term>>,
 }
 
 /// The content of an entry.
@@ -94,7 +94,7 @@ pub(crate) enum Write {
 /// Work for the leader.
 enum Job {
     Confirm(Waiter),
-    /// Points `head` at a stored snapshot, with its index and pieces. On another connection, that would conflict with
+    /// Points `head` at a stored snapshot, with its index and chunks. On another connection, that would conflict with
     /// the beat under a stricter isolation level.
     Snapshot(Head, u64, u64),
     Write(Write, oneshot::Sender<Result<(u64, BatchReplies), NotCommitted>>),
@@ -140,16 +140,17 @@ impl DatabaseLog {
                 self.submit(Job::Confirm(waiter));
             }
         };
-        let marks = mark::keep(
+        let marks = mark::persist(
             &self.node.settings.data,
             self.node.identity.cluster,
             self.applier.mark.subscribe(),
             &self.node.sync_times,
         );
+
         let probe = LeaderProbe {
             node: self.node.identity.node,
             links: self.node.links.clone(),
-            contact: Arc::clone(&self.node.heard),
+            contact: Arc::clone(&self.node.leader_contact),
             timing: self.node.settings.timing,
         };
         tokio::join!(
@@ -158,14 +159,14 @@ impl DatabaseLog {
             confirm,
             marks,
             health::watch_certificates(&self.node.database),
-            mark::keep_wait(&self.node.settings.data, self.wait.subscribe())
+            mark::persist_wait(&self.node.settings.data, self.wait.subscribe())
         );
     }
 
     /// Returns how long a commit may take.
     pub(crate) fn allowance(&self) -> Duration {
         let state = Arc::clone(&self.node.published.borrow().state);
-        allowance(&self.node.database, self.ttl.of(&state))
+        allowance(&self.node.database, self.ttl.get(&state))
     }
 
     /// Returns the timeout of a statement that waits for this many commits. It ends the leader's term.
@@ -202,7 +203,7 @@ impl DatabaseLog {
         if !self.applier.close().await {
             return;
         }
-        mark::write(&self.node.settings.data, self.node.identity.cluster, self.applier.known()).await;
+        mark::write(&self.node.settings.data, self.node.identity.cluster, self.applier.last_committed()).await;
         // The state store can lag, and a recovery may have no other copy. A failure only makes that copy older.
         let (last, snapshots) = (self.node.published.borrow().clone(), self.node.snapshots.clone());
         if last.applied.position.is_some() {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// How often a busy follower aligns its count of cluster time with the log. A change of leader loses at most this much.
-pub(crate) const CLUSTER_TIME_EACH: Duration = Duration::from_millis(100);
+pub(crate) const CLUSTER_TIME_INTERVAL: Duration = Duration::from_millis(100);
 
 pub use leaseward_raft_proto::limits::*;
 
@@ -32,7 +32,7 @@ pub const BATCH_BYTES_MAX: usize = 256 << 10;
 /// Largest single command, in bytes, as it is encoded.
 pub const COMMAND_BYTES_MAX: usize = 1 << 20;
 
-/// The same for a command of the key-value store: the largest request, and the names of its fields.
+/// The size limit for a command of the key-value store: the largest request, and the names of its fields.
 pub(crate) const KEY_COMMAND_BYTES_MAX: usize = leaseward_state::internal::kv::REQUEST_BYTES_MAX + (256 << 10);
 
 /// Commands that may be queued on a leader. Beyond it, proposals are refused as overload.
@@ -72,6 +72,9 @@ pub(crate) const SNAPSHOT_SYNC_BYTES: usize = 8 << 20;
 
 /// Bytes of a snapshot that the slowest node installs in a second. A sender that times out resends the whole snapshot.
 pub(crate) const SNAPSHOT_INSTALL_BYTES_PER_SECOND: u64 = 1 << 20;
+
+/// The shortest timeout for a chunk of a snapshot, which the receiver syncs before it responds.
+pub(crate) const SNAPSHOT_CHUNK_TIMEOUT_MIN: Duration = Duration::from_secs(5);
 
 /// Renewals that wait for one confirmation round.
 pub const RENEWALS_WAITING_MAX: usize = 262_144;
@@ -156,7 +159,7 @@ pub(crate) const STORE_BYTES_PER_RECORD: u64 = 1 << 10;
 pub(crate) const STORE_DELAY_MAX: Duration = Duration::from_secs(60);
 
 /// How often the planners see a state in which only leases, sessions and keys have changed.
-pub(crate) const LEASE_CHANGES_EACH: Duration = Duration::from_millis(100);
+pub(crate) const LEASE_CHANGES_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Records in one sled batch. sled retains every page that a batch replaces until the batch ends: one page of 10 KB for
 /// each record, so 5 MB in all.
@@ -189,7 +192,7 @@ pub const STATE_RECORD_BYTES_MAX: usize = 64 << 20;
 pub const DEAF_AFTER: Duration = Duration::from_millis(100);
 
 /// The shortest time between two warnings of a stalled leader, or of a stalled disk.
-pub(crate) const STALL_WARNED_EACH: Duration = Duration::from_secs(300);
+pub(crate) const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(300);
 
 /// A leader yields once its disk has stalled for longer than both this and the election timeout. Busy disks have
 /// shorter stalls, and on a shared disk no other node would do better.
@@ -240,7 +243,7 @@ pub const PRINTED_BYTES_MAX: usize = 256 << 10;
 pub const FREE_INODES_MIN: u64 = 16;
 
 /// How often a node compares the digest of its state with those of the voters.
-pub(crate) const COMPARE_DIGESTS_EACH: Duration = Duration::from_secs(1);
+pub(crate) const DIGEST_COMPARE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Entries whose digests are kept, 16 bytes each: several comparisons' worth at the highest rate of commits.
 pub(crate) const DIGESTS_KEPT: usize = 32_768;
@@ -256,7 +259,7 @@ pub const SLED_CLOSE_WITHIN: Duration = Duration::from_secs(10);
 pub(crate) const RECENT_SYNCS: usize = 256;
 
 /// How often a node verifies its newest snapshot, if no transfer has failed.
-pub(crate) const SNAPSHOT_VERIFY_EACH: Duration = Duration::from_secs(3_600);
+pub(crate) const SNAPSHOT_VERIFY_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// A leader whose syncs take less than this keeps leading, however fast its followers are.
 pub(crate) const OUTPACED_SYNC_MIN: Duration = Duration::from_millis(50);
@@ -268,7 +271,7 @@ pub(crate) const OUTPACED_FACTOR: u32 = 4;
 pub(crate) const OUTPACED_APPENDS: u32 = 5;
 
 /// How often a node syncs its data directory, so that an idle node notices a stalled disk too.
-pub(crate) const DISK_PROBE_EACH: Duration = Duration::from_secs(5);
+pub(crate) const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A disk is reported as stalled once a write has waited for this long.
 pub(crate) const DISK_STALLED_AFTER: Duration = Duration::from_secs(2);
@@ -280,11 +283,11 @@ pub(crate) const SLOW_SYNC: Duration = Duration::from_millis(500);
 pub(crate) const SLOW_SYNCS: u32 = 3;
 
 /// How long that report lasts without another sync.
-pub(crate) const SLOW_REPORTED_FOR: Duration = Duration::from_secs(60);
+pub(crate) const SLOW_REPORT_TTL: Duration = Duration::from_secs(60);
 
 /// The usual size of a value in sled, in bytes. A page has up to 16 values, and sled keeps a page of more than 128 KiB
 /// in a file of its own, which it may never delete.
-pub(crate) const SLED_PIECE_BYTES: usize = 4 << 10;
+pub(crate) const SLED_CHUNK_BYTES: usize = 4 << 10;
 
 /// The state store is rewritten once its files exceed this multiple of its content, plus [`STORE_SLACK_BYTES`]. A store
 /// that was just written takes up to twice its content.
@@ -294,7 +297,7 @@ pub(crate) const STORE_WASTE_FACTOR: u64 = 4;
 pub(crate) const STORE_SLACK_BYTES: u64 = 32 << 20;
 
 /// The shortest interval between two measurements of the state store's files.
-pub(crate) const STORE_MEASURE_EACH: Duration = Duration::from_secs(10);
+pub(crate) const STORE_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Damaged state stores that are kept for inspection.
 pub(crate) const DAMAGED_STORES_KEPT: usize = 2;

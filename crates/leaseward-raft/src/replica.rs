@@ -24,9 +24,9 @@ pub(crate) mod blobs;
 mod certificates;
 mod error;
 pub mod forward;
-mod give_way;
 mod health;
 pub(crate) mod housekeeping;
+mod leader_transfer;
 pub(crate) mod leasing;
 mod local;
 mod log;
@@ -190,7 +190,7 @@ impl Replica {
     /// [`Replica::state_age`].
     #[must_use]
     pub fn heard_leader_ago(&self) -> Option<Duration> {
-        self.parts.view.heard_leader_ago()
+        self.parts.view.leader_contact_age()
     }
 
     /// Returns how long ago this node had applied all that its leader had committed or, on the leader, the time since a
@@ -276,13 +276,13 @@ impl Replica {
         metrics
             .replication
             .as_ref()
-            .map(|all| all.iter().map(|(id, at)| (*id, at.as_ref().map(|at| at.index))).collect())
+            .map(|matched| matched.iter().map(|(id, at)| (*id, at.as_ref().map(|at| at.index))).collect())
             .unwrap_or_default()
     }
 
     /// Handles a request as if a client of this node had sent it.
-    pub async fn ask_self(&self, ask: RpcRequest) -> RpcResponse {
-        Arc::clone(&self.parts.server).answer(&self.parts.node.client_hello(), ask).await
+    pub async fn ask_self(&self, request: RpcRequest) -> RpcResponse {
+        Arc::clone(&self.parts.server).handle(&self.parts.node.client_hello(), request).await
     }
 
     /// Sends a request to another node of the cluster.
@@ -293,8 +293,8 @@ impl Replica {
         &self,
         node: NodeId,
         purpose: Purpose,
-        ask: &RpcRequest,
-        within: Duration,
+        request: &RpcRequest,
+        time_limit: Duration,
     ) -> Result<RpcResponse, CallError> {
         let address = self
             .status()
@@ -303,27 +303,27 @@ impl Replica {
             .get(&node)
             .map(|info| info.peer_address.clone())
             .ok_or_else(|| CallError::Broken(format!("there is no node {node}")))?;
-        self.parts.node.links().call(node, &address, purpose, ask, within).await
+        self.parts.node.links().call(node, &address, purpose, request, time_limit).await
     }
 
     /// Queries a machine's agent. Returns `None` if it does not respond in time. Logs are limited to their last
     /// [`crate::limits::PRINTED_BYTES_MAX`] bytes.
-    pub async fn told(&self, machine: MachineName, about: AgentQueryKind) -> Option<AgentQueryResult> {
-        let mut asked = TaskSet::new();
+    pub async fn told(&self, machine: MachineName, kind: AgentQueryKind) -> Option<AgentQueryResult> {
+        let mut tasks = TaskSet::new();
         for node in self.status().membership.nodes.into_keys().filter(|node| *node != self.node()) {
             let replica = self.clone();
-            let ask = RpcRequest::Told { machine: machine.clone(), about: about.clone() };
-            asked.spawn(async move {
+            let request = RpcRequest::Told { machine: machine.clone(), about: kind.clone() };
+            tasks.spawn(async move {
                 // Not on the control connection, which a node of an older release would close at this request.
-                match replica.ask(node, Purpose::Bulk, &ask, PRINTED_WITHIN).await {
-                    Ok(RpcResponse::Told(told)) => told,
+                match replica.ask(node, Purpose::Bulk, &request, PRINTED_WITHIN).await {
+                    Ok(RpcResponse::Told(result)) => result,
                     Ok(_) | Err(_) => None,
                 }
             });
         }
-        let here = self.clone();
-        asked.spawn(async move { here.parts.server.agent_queries().ask(machine, about).await });
-        first(asked).await
+        let local = self.clone();
+        tasks.spawn(async move { local.parts.server.agent_queries().submit(machine, kind).await });
+        first(tasks).await
     }
 
     /// Returns why the state of this node must not be served, not even as a stale read.

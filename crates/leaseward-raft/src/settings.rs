@@ -66,7 +66,7 @@ pub type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 pub struct Settings {
     /// The node's name.
     pub name: String,
-    /// Its data directory.
+    /// The node's data directory.
     pub data: PathBuf,
     /// Where it listens for peers and clients.
     pub listen: SocketAddr,

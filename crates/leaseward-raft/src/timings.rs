@@ -9,7 +9,7 @@ use std::time::Duration;
 use prometheus::{Histogram, HistogramOpts};
 use tokio::time::Instant;
 
-use crate::limits::{RECENT_SYNCS, SLOW_REPORTED_FOR, SLOW_SYNC, SLOW_SYNCS};
+use crate::limits::{RECENT_SYNCS, SLOW_REPORT_TTL, SLOW_SYNC, SLOW_SYNCS};
 
 const LATENCY_BUCKETS: &[f64] =
     &[0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
@@ -122,13 +122,14 @@ impl SyncTimes {
     /// Returns the duration of the last sync, if the last few were all slow.
     pub(crate) fn slow(&self) -> Option<Duration> {
         let (count, at, took) = (*self.slow.lock().expect("lock is not poisoned"))?;
-        (count >= SLOW_SYNCS && at.elapsed() < SLOW_REPORTED_FOR).then_some(took)
+        (count >= SLOW_SYNCS && at.elapsed() < SLOW_REPORT_TTL).then_some(took)
     }
 
     pub(crate) fn recent_p99_us(&self) -> Option<u64> {
-        let mut all: Vec<_> = self.recent.iter().map(|us| us.load(Ordering::Relaxed)).filter(|us| *us > 0).collect();
-        all.sort_unstable();
-        all.get(all.len() * 99 / 100).copied()
+        let mut samples: Vec<_> =
+            self.recent.iter().map(|us| us.load(Ordering::Relaxed)).filter(|us| *us > 0).collect();
+        samples.sort_unstable();
+        samples.get(samples.len() * 99 / 100).copied()
     }
 }
 
@@ -147,7 +148,7 @@ mod tests {
             [after(&[900, 900]), after(&[800]), after(&[2]), after(&[900; 3])],
             [None, Some(800), None, Some(900)]
         );
-        tokio::time::sleep(SLOW_REPORTED_FOR).await;
+        tokio::time::sleep(SLOW_REPORT_TTL).await;
         assert_eq!(after(&[]), None);
     }
 

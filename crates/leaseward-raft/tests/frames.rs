@@ -30,13 +30,13 @@ impl Node {
         let settings = Settings {
             timing: Timing::fast(),
             free_bytes_min: 0,
-            fatal: Arc::new(|why| panic!("{why}")),
+            fatal: Arc::new(|reason| panic!("{reason}")),
             ..Settings::new("n", dir.path(), address)
         };
         let replica = Replica::start(settings, Start::Bootstrap).await.expect("it starts");
         timeout(WAIT_MAX, replica.ready()).await.expect("it is ready");
         let node = Self { replica, address, _dir: dir };
-        node.is_unharmed().await;
+        node.assert_healthy().await;
         node
     }
 
@@ -50,16 +50,16 @@ impl Node {
     }
 
     /// Sends bytes as the first frame, and expects to be disconnected without a response.
-    async fn is_cut_off(&self, what: &str, bytes: &[u8]) {
+    async fn assert_disconnects(&self, case: &str, bytes: &[u8]) {
         let mut stream = self.connect().await;
         stream.write_all(bytes).await.ok();
-        ends(&mut stream, what).await;
+        assert_closed(&mut stream, case).await;
     }
 
-    async fn welcomed(&self) -> TcpStream {
+    async fn handshake(&self) -> TcpStream {
         let mut stream = self.connect().await;
         frame::write(&mut stream, frame::HELLO, &self.hello()).await.expect("sent");
-        let welcome: Welcome = frame::read(&mut stream, frame::HELLO).await.expect("answered");
+        let welcome: Welcome = frame::read(&mut stream, frame::HELLO).await.expect("a response");
         assert!(matches!(welcome, Welcome::Welcome { .. }), "{welcome:?}");
         stream
     }
@@ -67,14 +67,14 @@ impl Node {
     async fn refusal(&self, hello: &Hello) -> String {
         let mut stream = self.connect().await;
         frame::write(&mut stream, frame::HELLO, hello).await.expect("sent");
-        let welcome: Welcome = frame::read(&mut stream, frame::HELLO).await.expect("answered");
+        let welcome: Welcome = frame::read(&mut stream, frame::HELLO).await.expect("a response");
         let Welcome::Refused { code, why } = welcome else { panic!("{welcome:?}") };
         assert!(!why.is_empty());
-        ends(&mut stream, &code).await;
+        assert_closed(&mut stream, &code).await;
         code
     }
 
-    async fn is_unharmed(&self) {
+    async fn assert_healthy(&self) {
         let open = Command::OpenSession { name: "c".into(), ttl_ms: 60_000 };
         let proposed = async {
             loop {
@@ -89,37 +89,40 @@ impl Node {
     }
 }
 
-async fn ends(stream: &mut TcpStream, what: &str) {
+async fn assert_closed(stream: &mut TcpStream, case: &str) {
     let mut rest = Vec::new();
     // The connection is closed, or reset if the node had unread bytes.
-    timeout(WAIT_MAX, stream.read_to_end(&mut rest)).await.unwrap_or_else(|_| panic!("{what}: still open")).ok();
-    assert!(rest.is_empty(), "{what}: it said {rest:?}");
+    timeout(WAIT_MAX, stream.read_to_end(&mut rest)).await.unwrap_or_else(|_| panic!("{case}: still open")).ok();
+    assert!(rest.is_empty(), "{case}: received {rest:?}");
 }
 
 const MESSAGE: fn() -> Kind = || frame::message(Purpose::Client);
 
 #[tokio::test]
-async fn first_frames_that_are_none_are_cut_off() {
+async fn invalid_first_frame_closes_the_connection() {
     let node = Node::start().await;
     let hello = frame::bytes(frame::HELLO, &node.hello()).expect("it fits");
-    node.is_cut_off("an HTTP request", b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await;
-    node.is_cut_off("zeros", &[0; 64]).await;
+    node.assert_disconnects("an HTTP request", b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await;
+    node.assert_disconnects("zeros", &[0; 64]).await;
     for at in 0..hello.len() {
         let mut flipped = hello.clone();
         flipped[at] ^= 0x80;
         // A larger length makes the node wait for more bytes, until the handshake times out (tested below).
         if !(4..8).contains(&at) {
-            node.is_cut_off(&format!("byte {at} flipped"), &flipped).await;
+            node.assert_disconnects(&format!("byte {at} flipped"), &flipped).await;
         }
     }
     let oversized = Kind { max: usize::MAX, ..frame::HELLO };
-    node.is_cut_off("oversized", &codec::seal(oversized, &vec![0; HELLO_BYTES_MAX + 1])).await;
-    node.is_cut_off("newer envelope", &codec::seal(Kind { version: 2, ..frame::HELLO }, b"")).await;
-    node.is_cut_off("another kind", &codec::seal(MESSAGE(), &codec::encode(&node.hello()))).await;
-    node.is_cut_off("trailing bytes", &codec::seal(frame::HELLO, &[codec::encode(&node.hello()), vec![0]].concat()))
-        .await;
-    node.is_cut_off("half a hello and nothing more", &hello[..hello.len() - 1]).await;
-    node.is_unharmed().await;
+    node.assert_disconnects("oversized", &codec::seal(oversized, &vec![0; HELLO_BYTES_MAX + 1])).await;
+    node.assert_disconnects("newer envelope", &codec::seal(Kind { version: 2, ..frame::HELLO }, b"")).await;
+    node.assert_disconnects("another kind", &codec::seal(MESSAGE(), &codec::encode(&node.hello()))).await;
+    node.assert_disconnects(
+        "trailing bytes",
+        &codec::seal(frame::HELLO, &[codec::encode(&node.hello()), vec![0]].concat()),
+    )
+    .await;
+    node.assert_disconnects("half a hello and nothing more", &hello[..hello.len() - 1]).await;
+    node.assert_healthy().await;
 }
 
 #[tokio::test]
@@ -135,13 +138,13 @@ async fn mismatched_handshake_is_refused_with_its_reason() {
     // A node that has the address of the one that it replaced connects to itself. That is not a clone.
     let mut stream = node.connect().await;
     frame::write(&mut stream, frame::HELLO, &hello).await.expect("sent");
-    let welcome: Welcome = frame::read(&mut stream, frame::HELLO).await.expect("answered");
+    let welcome: Welcome = frame::read(&mut stream, frame::HELLO).await.expect("a response");
     let Welcome::Welcome { instance, .. } = welcome else { panic!("{welcome:?}") };
     assert_eq!(node.refusal(&Hello { instance, ..as_node(node.replica.node()) }).await, "LW0501");
     // Two processes claim the same node ID: the second one is a clone.
     let mut first = node.connect().await;
     frame::write(&mut first, frame::HELLO, &as_node(77)).await.expect("sent");
-    let welcome: Welcome = frame::read(&mut first, frame::HELLO).await.expect("answered");
+    let welcome: Welcome = frame::read(&mut first, frame::HELLO).await.expect("a response");
     assert!(matches!(welcome, Welcome::Welcome { .. }));
     // An open connection does not prove that the first process is alive. The second one retries until the first has
     // sent messages for longer than one can be in flight.
@@ -150,17 +153,17 @@ async fn mismatched_handshake_is_refused_with_its_reason() {
     while node.refusal(&second).await != "LW0603" {
         assert!(began.elapsed() < WAIT_MAX, "a clone is never refused");
         let ping = frame::bytes(frame::message(Purpose::Control), &(0_u64, RpcRequest::Ping)).expect("it fits");
-        first.write_all(&ping).await.expect("it is still listened to");
+        first.write_all(&ping).await.expect("the connection is still open");
     }
-    assert!(began.elapsed() >= ON_ITS_WAY_MAX, "what was on its way proves nothing");
-    node.is_unharmed().await;
+    assert!(began.elapsed() >= ON_ITS_WAY_MAX, "an in-flight message proves nothing");
+    node.assert_healthy().await;
 }
 
 #[tokio::test]
-async fn messages_that_are_none_end_their_connection_only() {
+async fn invalid_message_closes_only_its_connection() {
     let node = Node::start().await;
-    let mut other = node.welcomed().await;
-    let ask = frame::bytes(MESSAGE(), &(1_u64, RpcRequest::Status)).expect("it fits");
+    let mut other = node.handshake().await;
+    let request = frame::bytes(MESSAGE(), &(1_u64, RpcRequest::Status)).expect("it fits");
     let mut unknown = codec::encode(&(1_u64, RpcRequest::Status));
     unknown[8..12].copy_from_slice(&999_u32.to_le_bytes());
     let oversized = {
@@ -169,7 +172,7 @@ async fn messages_that_are_none_end_their_connection_only() {
         head
     };
     let damaged = {
-        let mut bytes = ask.clone();
+        let mut bytes = request.clone();
         let last = bytes.len() - 1;
         bytes[last] ^= 1;
         bytes
@@ -183,43 +186,43 @@ async fn messages_that_are_none_end_their_connection_only() {
         ("newer", newer),
         ("garbage", garbage),
     ];
-    for (what, bytes) in bad {
-        let mut stream = node.welcomed().await;
+    for (case, bytes) in bad {
+        let mut stream = node.handshake().await;
         stream.write_all(&bytes).await.ok();
-        ends(&mut stream, what).await;
+        assert_closed(&mut stream, case).await;
     }
     // A connection that ends in the middle of a frame.
-    let mut stream = node.welcomed().await;
-    stream.write_all(&ask[..ask.len() / 2]).await.expect("sent");
+    let mut stream = node.handshake().await;
+    stream.write_all(&request[..request.len() / 2]).await.expect("sent");
     drop(stream);
 
-    other.write_all(&ask).await.expect("sent");
-    let (id, answer): (u64, RpcResponse) = frame::read(&mut other, MESSAGE()).await.expect("answered");
-    assert!(id == 1 && matches!(answer, RpcResponse::Status(_)), "the others' connections live on");
-    node.is_unharmed().await;
+    other.write_all(&request).await.expect("sent");
+    let (id, response): (u64, RpcResponse) = frame::read(&mut other, MESSAGE()).await.expect("a response");
+    assert!(id == 1 && matches!(response, RpcResponse::Status(_)), "the others' connections live on");
+    node.assert_healthy().await;
 }
 
 #[tokio::test]
-async fn a_client_cannot_speak_for_a_peer() {
+async fn client_cannot_send_peer_requests() {
     let node = Node::start().await;
-    let mut stream = node.welcomed().await;
-    let asks = [
+    let mut stream = node.handshake().await;
+    let requests = [
         RpcRequest::TakeOver { term: 1 },
         RpcRequest::PreVote { term: 9, last: None },
         RpcRequest::PutFrames(Vec::new()),
         RpcRequest::PutDelta(Vec::new().into()),
     ];
-    for (id, ask) in (0_u64..).zip(asks) {
-        frame::write(&mut stream, MESSAGE(), &(id, ask)).await.expect("sent");
-        let (_, answer): (u64, RpcResponse) = frame::read(&mut stream, MESSAGE()).await.expect("answered");
-        assert!(matches!(answer, RpcResponse::Failed { code, .. } if code == "LW0701"));
+    for (id, request) in (0_u64..).zip(requests) {
+        frame::write(&mut stream, MESSAGE(), &(id, request)).await.expect("sent");
+        let (_, response): (u64, RpcResponse) = frame::read(&mut stream, MESSAGE()).await.expect("a response");
+        assert!(matches!(response, RpcResponse::Failed { code, .. } if code == "LW0701"));
     }
-    node.is_unharmed().await;
+    node.assert_healthy().await;
 }
 
 async fn code(kind: Kind, mut bytes: &[u8]) -> &'static str {
     match frame::read::<RpcRequest>(&mut bytes, kind).await {
-        Ok(ask) => panic!("{ask:?}"),
+        Ok(request) => panic!("{request:?}"),
         Err(error) => error.code(),
     }
 }

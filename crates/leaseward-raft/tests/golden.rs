@@ -34,15 +34,15 @@ fn hex(bytes: &[u8]) -> String {
 /// Compares named bytes with a file of `golden/`, or writes it.
 fn compare(file: &str, lines: &[(String, Vec<u8>)]) {
     let path = format!("{}/tests/golden/{file}.txt", env!("CARGO_MANIFEST_DIR"));
-    let found: String = lines.iter().map(|(name, bytes)| format!("{name} {}\n", hex(bytes))).collect();
+    let actual: String = lines.iter().map(|(name, bytes)| format!("{name} {}\n", hex(bytes))).collect();
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
-        std::fs::write(&path, &found).expect("written");
+        std::fs::write(&path, &actual).expect("written");
     }
     let golden = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
-    for (line, expected) in found.lines().zip(golden.lines()) {
+    for (line, expected) in actual.lines().zip(golden.lines()) {
         assert_eq!(line, expected, "{file}: stored bytes changed");
     }
-    assert_eq!(found.lines().count(), golden.lines().count(), "{file}: a form is new or gone");
+    assert_eq!(actual.lines().count(), golden.lines().count(), "{file}: a form is new or gone");
 }
 
 fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(file: &str, values: &[T]) {
@@ -73,17 +73,17 @@ macro_rules! check_enum {
     ($file:literal, $values:expr, $type:ty: $($variant:pat),+ $(,)?) => {{
         let values: Vec<$type> = $values;
         // Every variant is named in its stored order; with a new one this does not compile until it is named, too.
-        let places: &[fn(&$type) -> bool] = &[$(|value| matches!(value, $variant)),+];
-        let named = |value: &$type| match value { $($variant => {})+ };
+        let matchers: &[fn(&$type) -> bool] = &[$(|value| matches!(value, $variant)),+];
+        let exhaustive = |value: &$type| match value { $($variant => {})+ };
         let mut seen = std::collections::BTreeSet::new();
         for value in &values {
-            named(value);
-            let place = places.iter().position(|is| is(value)).expect("it is named");
+            exhaustive(value);
+            let variant_index = matchers.iter().position(|is| is(value)).expect("the variant is listed");
             let stored = u32::from_le_bytes(codec::encode(value)[..4].try_into().expect("four bytes"));
-            assert_eq!(stored as usize, place, "{value:?} moved: stored enums grow at the end only");
-            seen.insert(place);
+            assert_eq!(stored as usize, variant_index, "{value:?} moved: stored enums grow at the end only");
+            seen.insert(variant_index);
         }
-        assert_eq!(seen.len(), places.len(), "{}: a variant has no sample", $file);
+        assert_eq!(seen.len(), matchers.len(), "{}: a variant has no sample", $file);
         check($file, &values);
     }};
 }
@@ -223,7 +223,7 @@ fn roles() {
 }
 
 #[test]
-fn records_and_their_names() {
+fn records_and_their_keys() {
     use leaseward_state::event::Event;
     use leaseward_state::lease::{GrantEnd, LeaseState};
     use leaseward_state::record::{Record, RecordKey};
@@ -272,7 +272,7 @@ fn records_and_their_names() {
 }
 
 #[test]
-fn the_log() {
+fn log_types() {
     check_enum!("payload", samples::payloads(), Payload:
         Payload::Blank, Payload::Commands { .. }, Payload::Membership(_));
     check("entry", &samples::entries());
@@ -284,7 +284,7 @@ fn the_log() {
 }
 
 #[test]
-fn the_wire() {
+fn wire_types() {
     use leaseward_raft::net::wire::{
         AgentQueryKind, AgentQueryResult, Appended, MemberChange, Outcome, Renewed, RpcRequest, RpcResponse, Welcome,
     };
@@ -307,7 +307,7 @@ fn the_wire() {
         RpcRequest::Lease { .. }, RpcRequest::AwaitGrant(_),
         RpcRequest::SetHead(_), RpcRequest::Timers(_), RpcRequest::UsesDatabase, RpcRequest::DatabaseHealth,
         RpcRequest::Remaining(_), RpcRequest::Stats, RpcRequest::Poll(_));
-    check_enum!("answer", samples::tls::all_answers(), RpcResponse:
+    check_enum!("answer", samples::tls::all_responses(), RpcResponse:
         RpcResponse::Appended(_), RpcResponse::Voted { .. }, RpcResponse::Yes(_), RpcResponse::Recalled { .. },
         RpcResponse::SnapshotAt(_), RpcResponse::Done, RpcResponse::SnapshotInstalled { .. }, RpcResponse::Proposed(_),
         RpcResponse::Renewed(_), RpcResponse::ReadPoint(_), RpcResponse::View(_), RpcResponse::Joined { .. },
@@ -317,11 +317,11 @@ fn the_wire() {
         RpcResponse::Issued(_), RpcResponse::AuthorityKey(_), RpcResponse::PlaintextCallers(_), RpcResponse::Address(_),
         RpcResponse::ServiceOrder(_), RpcResponse::Lease(_), RpcResponse::Timers(_), RpcResponse::Remaining(_),
         RpcResponse::Stats { .. }, RpcResponse::Polled(_), RpcResponse::Busy(_));
-    check_enum!("about", samples::about(), AgentQueryKind:
+    check_enum!("about", samples::agent_query_kinds(), AgentQueryKind:
         AgentQueryKind::Printed { .. }, AgentQueryKind::Tree { .. }, AgentQueryKind::Pieces { .. },
         AgentQueryKind::Act(_), AgentQueryKind::Directory(_), AgentQueryKind::Unit(_),
         AgentQueryKind::UnitSetup { .. }, AgentQueryKind::BusyMounts(_));
-    check_enum!("told", samples::told(), AgentQueryResult:
+    check_enum!("told", samples::agent_query_results(), AgentQueryResult:
         AgentQueryResult::Lines(_), AgentQueryResult::NotHere, AgentQueryResult::Failed { .. },
         AgentQueryResult::Tree(_), AgentQueryResult::Pieces(_), AgentQueryResult::Pending, AgentQueryResult::Done,
         AgentQueryResult::Output { .. }, AgentQueryResult::Unit { .. }, AgentQueryResult::UnitSetup { .. });
@@ -345,11 +345,11 @@ fn the_wire() {
 
 /// A segment with its head and one batch of every kind of record.
 #[test]
-fn a_segment_of_the_log() {
+fn log_segment() {
     let dir = tempfile::tempdir().expect("a directory");
     let disk: Arc<dyn Disk> = Arc::new(RealDisk::open(dir.path()).expect("a directory"));
-    let whose = WalIdentity { cluster: 0x1111, node: 3 };
-    let (mut wal, _) = Wal::open(Arc::clone(&disk), whose, 8192).expect("a log");
+    let wal_identity = WalIdentity { cluster: 0x1111, node: 3 };
+    let (mut wal, _) = Wal::open(Arc::clone(&disk), wal_identity, 8192).expect("a log");
     let record = |kind, payload| LogRecord::new(kind, payload);
     wal.commit(&[
         record(RecordKind::Entry, codec::encode(&samples::entries()[0])),
@@ -370,7 +370,7 @@ fn a_segment_of_the_log() {
 }
 
 #[test]
-fn a_snapshot() {
+fn snapshot_file() {
     let dir = tempfile::tempdir().expect("a directory");
     let snapshots = Snapshots::open(dir.path(), 0x2222).expect("a directory");
     let mut state = State::default();
@@ -388,40 +388,40 @@ fn a_snapshot() {
     assert_eq!(file.path.file_name().expect("a name"), "snapshot-00000000000000000009-00000000000000000002.lws");
     let bytes = std::fs::read(&file.path).expect("readable");
     compare("snapshot", &[("snapshot".to_owned(), bytes)]);
-    let (head, read) = snapshots.read(&file.path).expect("whole");
+    let (head, read) = snapshots.read(&file.path).expect("intact");
     assert_eq!(head.applied, samples::applied_to());
     assert!(read.records().eq(state.records()));
 }
 
 #[test]
-fn the_identity_of_a_directory() {
+fn directory_identity() {
     let identity = Identity { cluster: 0xabcd, node: 7, generation: 1, anchor: (11, 22) };
     check("identity", std::slice::from_ref(&identity));
     let dir = tempfile::tempdir().expect("a directory");
     let claimed = DataDir::open(dir.path()).expect("free").claim(0xabcd, 7, 1).expect("claimed");
     let bytes = std::fs::read(dir.path().join("identity")).expect("readable");
     let kind = Kind { name: "identity", code: 0x10, version: 1, max: 4 << 10 };
-    let found: Identity = codec::decode("identity", codec::open(kind, &bytes).expect("sealed")).expect("whole");
-    assert_eq!(found, claimed);
+    let actual: Identity = codec::decode("identity", codec::open(kind, &bytes).expect("sealed")).expect("intact");
+    assert_eq!(actual, claimed);
     assert_eq!(std::fs::read_to_string(dir.path().join("VERSION")).expect("readable"), "1\n");
 }
 
 #[test]
 fn stored_peer_acknowledgements() {
-    let remembered = StoredPeerAcks { cluster: 0xabcd, acknowledged: [(1, 10), (7, 300)].into() };
-    check("remembered", std::slice::from_ref(&remembered));
+    let stored = StoredPeerAcks { cluster: 0xabcd, acknowledged: [(1, 10), (7, 300)].into() };
+    check("remembered", std::slice::from_ref(&stored));
     let dir = tempfile::tempdir().expect("a directory");
-    let memory = PeerTracker::open(dir.path(), 0xabcd);
-    memory.learn(&[(1, 10), (7, 300)]);
-    memory.close();
+    let tracker = PeerTracker::open(dir.path(), 0xabcd);
+    tracker.learn(&[(1, 10), (7, 300)]);
+    tracker.close();
     let bytes = std::fs::read(dir.path().join("recall")).expect("readable");
     let kind = Kind { name: "recall", code: 0x11, version: 1, max: 64 << 10 };
-    let found: StoredPeerAcks = codec::decode("recall", codec::open(kind, &bytes).expect("sealed")).expect("whole");
-    assert_eq!(found, remembered);
+    let actual: StoredPeerAcks = codec::decode("recall", codec::open(kind, &bytes).expect("sealed")).expect("intact");
+    assert_eq!(actual, stored);
 }
 
 #[test]
-fn an_entry_is_what_its_position_begins_with() {
+fn encoded_entry_starts_with_its_position() {
     // The log reads the position of an entry off its first 24 bytes.
     let entry = Entry { position: samples::position(), payload: Payload::Blank };
     let bytes = codec::encode(&entry);

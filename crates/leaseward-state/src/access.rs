@@ -143,7 +143,7 @@ impl Role {
 
 fn covers(sets: &str, set: &SetName) -> bool {
     match sets.strip_suffix('*') {
-        Some(beginning) => set.as_str().starts_with(beginning),
+        Some(prefix) => set.as_str().starts_with(prefix),
         None => sets == set.as_str(),
     }
 }
@@ -242,9 +242,10 @@ impl Access {
                 next.tokens.remove(name).ok_or_else(|| Refusal::NotFound { kind: kind(), name: name.to_string() })?;
             }
         }
+
         // An expiring admin token would eventually leave no caller that can create another.
-        let ruled = next.tokens.values().any(|token| token.is_admin() && token.until.is_none());
-        match (ruled || !next.is_on(), token) {
+        let has_permanent_admin = next.tokens.values().any(|token| token.is_admin() && token.until.is_none());
+        match (has_permanent_admin || !next.is_on(), token) {
             (true, _) => Ok(next),
             (false, Some(_)) => {
                 let why = "the first token must have the admin role and no expiry, because creating it enables access \
@@ -289,7 +290,7 @@ mod tests {
 
     fn needs() -> Vec<(&'static str, Permission)> {
         vec![
-            ("look", Permission::Look),
+            ("read", Permission::Look),
             ("publish app", Permission::Publish(set("app"))),
             ("publish web", Permission::Publish(set("web"))),
             ("content", Permission::PublishSome),
@@ -304,18 +305,18 @@ mod tests {
 
     #[test]
     fn each_role_grants_exactly_its_permissions() {
-        let may = |role: &str| -> Vec<&str> {
+        let permissions = |role: &str| -> Vec<&str> {
             let role: Role = role.parse().unwrap();
-            needs().into_iter().filter(|(_, need)| role.may(need)).map(|(word, _)| word).collect()
+            needs().into_iter().filter(|(_, need)| role.may(need)).map(|(label, _)| label).collect()
         };
-        assert_eq!(may("viewer"), ["look"]);
-        assert_eq!(may("publisher:app"), ["look", "publish app", "content", "edit app", "sessions"]);
-        assert_eq!(may("publisher:a*"), may("publisher:app"));
-        assert_eq!(may("publisher:ap"), ["look", "content", "sessions"], "a name is not a prefix");
-        assert_eq!(may("holder:batch/"), ["look", "hold batch/a", "sessions"]);
-        let all: Vec<&str> = needs().into_iter().map(|(word, _)| word).collect();
-        assert_eq!(may("operator"), all[..all.len() - 1]);
-        assert_eq!(may("admin"), all);
+        assert_eq!(permissions("viewer"), ["read"]);
+        assert_eq!(permissions("publisher:app"), ["read", "publish app", "content", "edit app", "sessions"]);
+        assert_eq!(permissions("publisher:a*"), permissions("publisher:app"));
+        assert_eq!(permissions("publisher:ap"), ["read", "content", "sessions"], "a name is not a prefix");
+        assert_eq!(permissions("holder:batch/"), ["read", "hold batch/a", "sessions"]);
+        let all: Vec<&str> = needs().into_iter().map(|(label, _)| label).collect();
+        assert_eq!(permissions("operator"), all[..all.len() - 1]);
+        assert_eq!(permissions("admin"), all);
     }
 
     #[test]
@@ -336,20 +337,24 @@ mod tests {
     }
 
     #[test]
-    fn while_there_is_a_token_there_is_an_administrator() {
+    fn access_control_requires_a_permanent_admin() {
         let name = |text: &str| TokenName::new(text).unwrap();
-        let none = Access::default();
-        assert!(!none.is_on());
+        let empty = Access::default();
+        assert!(!empty.is_on());
         for first in [token(&["operator"], None), token(&["admin"], Some(9))] {
-            assert!(matches!(none.with(&name("x"), Some(&first)), Err(Refusal::Invalid(_))));
+            assert!(matches!(empty.with(&name("x"), Some(&first)), Err(Refusal::Invalid(_))));
         }
-        let one = none.with(&name("root"), Some(&token(&["admin"], None))).unwrap();
-        let two = one.with(&name("ci"), Some(&token(&["publisher:app", "viewer"], Some(9)))).unwrap();
-        assert!(matches!(two.with(&name("ci"), Some(&token(&["viewer"], None))), Err(Refusal::Exists { .. })));
-        assert!(matches!(two.with(&name("root"), None), Err(Refusal::InUse { .. })));
-        assert!(matches!(two.with(&name("nobody"), None), Err(Refusal::NotFound { .. })));
-        assert_eq!(two.with(&name("ci"), None).unwrap(), one);
-        assert_eq!(one.with(&name("root"), None).unwrap(), none, "revoking the last token disables access control");
+        let with_admin = empty.with(&name("root"), Some(&token(&["admin"], None))).unwrap();
+        let with_both = with_admin.with(&name("ci"), Some(&token(&["publisher:app", "viewer"], Some(9)))).unwrap();
+        assert!(matches!(with_both.with(&name("ci"), Some(&token(&["viewer"], None))), Err(Refusal::Exists { .. })));
+        assert!(matches!(with_both.with(&name("root"), None), Err(Refusal::InUse { .. })));
+        assert!(matches!(with_both.with(&name("nobody"), None), Err(Refusal::NotFound { .. })));
+        assert_eq!(with_both.with(&name("ci"), None).unwrap(), with_admin);
+        assert_eq!(
+            with_admin.with(&name("root"), None).unwrap(),
+            empty,
+            "revoking the last token disables access control"
+        );
         assert!(
             !token(&["viewer"], Some(9)).is_over(UnixMillis(8)) && token(&["viewer"], Some(9)).is_over(UnixMillis(9))
         );

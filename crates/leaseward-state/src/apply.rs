@@ -64,6 +64,7 @@ pub(crate) fn execute(state: &mut State, entry: &Entry, events: &mut Vec<Event>)
         _ => dispatch(state, command, entry.term, events),
     };
     let reply = outcome.unwrap_or_else(Reply::Refused);
+
     for capability in CAPABILITIES {
         (capability.applied)(state, events);
     }
@@ -79,8 +80,8 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
     check_feature_level(state, command)?;
     match command.info().proposer {
         // Rule R5: a leader's decision counts only in its own term.
-        Proposer::Leader(decided) if decided != term => {
-            let why = format!("the command was decided in term {decided}, but appended in term {term}");
+        Proposer::Leader(proposer_term) if proposer_term != term => {
+            let why = format!("the command was decided in term {proposer_term}, but appended in term {term}");
             return Err(Refusal::Outdated(why));
         }
         // The session of a key lease serves only that lease.
@@ -209,7 +210,7 @@ fn atomic(
     check_parts(commands)?;
     conditions.iter().try_for_each(|condition| check_condition(state, condition))?;
 
-    state.all_or_nothing(events, |state, events| {
+    state.atomically(events, |state, events| {
         let apply = |(part, command)| {
             dispatch(state, command, term, events).map_err(|refusal| Refusal::Part { part, refusal: Box::new(refusal) })
         };
@@ -235,7 +236,7 @@ fn check_condition(state: &State, condition: &Condition) -> Result<(), Refusal> 
         Condition::LeaseFree(lease) => match state.lease(lease) {
             None if is_withheld(state, lease) => Err(withheld(lease)),
             None => Ok(()),
-            Some(found) => Err(unavailable(state, lease, found)),
+            Some(existing) => Err(unavailable(state, lease, existing)),
         },
         Condition::Server(name, expected) => {
             version("server", name.as_str(), *expected, state.server(name).map_or(0, |server| server.version))
@@ -278,6 +279,7 @@ fn apply_as(
 ) -> Outcome {
     state.authorize(principal, command)?;
     state.check_publisher(principal, command)?;
+
     let opens_session = matches!(command.info(), CommandInfo { proposer: Proposer::Client(_), ttl_ms: Some(_), .. });
     if opens_session && matches!(principal, Principal::Member(_) | Principal::Program(_)) {
         // Holders leave sessions for machines, and everyone else leaves some for holders.
@@ -286,12 +288,14 @@ fn apply_as(
             return Err(Refusal::TooMany { what: "open sessions".into(), max: max as u64 });
         }
     }
+
     let reply = match KvCommand::of(command) {
-        Some(of_keys) => {
-            check_feature_level(state, command).and_then(|()| apply_kv(state, of_keys, principal.token()))?
+        Some(key_command) => {
+            check_feature_level(state, command).and_then(|()| apply_kv(state, key_command, principal.token()))?
         }
         None => dispatch(state, command, term, events)?,
     };
+
     match command {
         _ if opens_session
             && matches!(principal, Principal::Member(_) | Principal::Program(_) | Principal::Token(_)) =>
@@ -302,6 +306,7 @@ fn apply_as(
         Command::Resync { .. } => events.extend(command.actions().into_iter().map(Event::Requested)),
         _ => {}
     }
+
     record_publisher(state, principal, command);
     record_audit(state, principal, [command.actions(), key_actions(command, &reply)].concat());
     Ok(reply)

@@ -78,7 +78,7 @@ pub struct Action {
 pub struct AuditRecord {
     /// Its number, from 1.
     pub number: u64,
-    /// Its entry.
+    /// The log entry that applied the command.
     pub revision: Revision,
     /// When, by the proposer's clock.
     pub at: UnixMillis,

@@ -31,24 +31,26 @@ impl State {
         command: &Command,
         now: UnixMillis,
     ) -> Result<(), Refusal> {
-        let denied = |why: &str| Err(Refusal::Denied(format!("{principal} may not request {}: {why}", command.name())));
+        let denied =
+            |reason: &str| Err(Refusal::Denied(format!("{principal} may not request {}: {reason}", command.name())));
         let hash = match credential {
             Credential::Absent if self.access().is_on() => return denied("the cluster now requires an access token"),
-            Credential::Key(key) if self.enrolment(key).is_some_and(|known| known.revoked) => {
+            Credential::Key(key) if self.enrolment(key).is_some_and(|enrolment| enrolment.revoked) => {
                 return denied("its certificate was revoked");
             }
             Credential::Absent | Credential::Key(_) => return Ok(()),
             Credential::Token(hash) => hash,
         };
+
         match principal.token().and_then(|name| self.access().tokens.get(name)).filter(|token| token.hash == *hash) {
             None if SafetyRule::TokenRevoked.is_disabled() => Ok(()),
             None => denied("the token was revoked"),
             Some(token) if token.is_over(now) => denied("the token has expired"),
             Some(_) if matches!(principal, Principal::Program(_)) => Ok(()),
-            Some(_) if SignInCommand::of(command).is_some_and(|it| principal.token() != Some(&it.token)) => {
+            Some(_) if SignInCommand::of(command).is_some_and(|sign_in| principal.token() != Some(&sign_in.token)) => {
                 denied("a token signs in only as itself")
             }
-            Some(_) if self.key_access_of(principal).judge(command) == Some(true) => Ok(()),
+            Some(_) if self.key_access_of(principal).permits_command(command) == Some(true) => Ok(()),
             Some(token) if self.needs(command).iter().all(|need| token.may(need)) => {
                 self.check_owner(principal, command)
             }
@@ -57,28 +59,29 @@ impl State {
         }
     }
 
-    /// Checks that a command acts on no session of another caller, unless `who` has an operator's token. A caller
+    /// Checks that a command acts on no session of another caller, unless `principal` has an operator's token. A caller
     /// without a token is kept only from the sessions of tokens: over plaintext, it may be the member that opened the
     /// others.
     ///
     /// # Errors
     /// [`Refusal::Denied`].
     #[doc(hidden)]
-    pub fn check_owner(&self, who: &Principal, command: &Command) -> Result<(), Refusal> {
+    pub fn check_owner(&self, principal: &Principal, command: &Command) -> Result<(), Refusal> {
         if let Command::Atomic { commands, .. } = command {
-            return commands.iter().try_for_each(|part| self.check_owner(who, part));
+            return commands.iter().try_for_each(|part| self.check_owner(principal, part));
         }
         if let Some(id) = self.session_of(command).filter(|id| self.kv.lease_of(*id).is_some()) {
             return Err(Refusal::Denied(format!("session {id} belongs to a key lease: use the etcd API")));
         }
+
         let Some((id, owner)) = self.session_of(command).and_then(|id| Some((id, self.opener(id)?))) else {
             return Ok(());
         };
-        let is_allowed = match who.token() {
+        let is_allowed = match principal.token() {
             None => matches!(owner, Principal::Member(_)),
             Some(name) => {
                 owner.token() == Some(name)
-                    || self.access().tokens.get(name).is_some_and(|it| it.may(&Permission::Operate))
+                    || self.access().tokens.get(name).is_some_and(|token| token.may(&Permission::Operate))
             }
         };
         if is_allowed {
@@ -171,42 +174,48 @@ impl State {
         Err(Refusal::Denied(format!("{principal} may not request {what}: {rule}")))
     }
 
-    fn allows(&self, who: &Principal, command: &Command) -> bool {
-        let is = |machine: &MachineName| matches!(who, Principal::Member(own) if own == machine);
+    fn allows(&self, principal: &Principal, command: &Command) -> bool {
+        let is_member = |machine: &MachineName| matches!(principal, Principal::Member(member) if member == machine);
         match command {
             Command::Atomic { commands, .. } => {
                 // Conditions reveal the state.
-                self.grants(who, &Permission::Look) && commands.iter().all(|part| self.allows(who, part))
+                self.grants(principal, &Permission::Look) && commands.iter().all(|part| self.allows(principal, part))
             }
 
-            Command::OpenSession { .. } => self.grants(who, &Permission::Look),
+            Command::OpenSession { .. } => self.grants(principal, &Permission::Look),
             Command::ReportProgram { session, .. } => {
-                self.grants(who, &Permission::Look) && self.may_use(who, *session)
+                self.grants(principal, &Permission::Look) && self.may_use(principal, *session)
             }
-            Command::EndSession { session } => self.may_use(who, *session),
-            Command::AcquireOpening { acquire, .. } => self.may_hold(who, &acquire.lease),
-            Command::Acquire(acquire) => self.may_hold(who, &acquire.lease) && self.may_use(who, acquire.session),
-            Command::Withdraw { lease, session, .. } => self.may_hold(who, lease) && self.may_use(who, *session),
+            Command::EndSession { session } => self.may_use(principal, *session),
+            Command::AcquireOpening { acquire, .. } => self.may_hold(principal, &acquire.lease),
+            Command::Acquire(acquire) => {
+                self.may_hold(principal, &acquire.lease) && self.may_use(principal, acquire.session)
+            }
+            Command::Withdraw { lease, session, .. } => {
+                self.may_hold(principal, lease) && self.may_use(principal, *session)
+            }
             Command::Release { lease, token } => {
                 let grant = self.lease(lease).and_then(Lease::grant).filter(|grant| grant.token == *token);
-                self.may_hold(who, lease) && grant.is_none_or(|grant| self.may_use(who, grant.session))
+                self.may_hold(principal, lease) && grant.is_none_or(|grant| self.may_use(principal, grant.session))
             }
 
-            Command::Timer(command) => command.is_allowed(self, who),
+            Command::Timer(command) => command.is_allowed(self, principal),
             Command::ReportServer { server, token, .. } => {
-                matches!(who, Principal::Member(_)) && self.machine_of(server, *token).is_none_or(is)
+                matches!(principal, Principal::Member(_)) && self.machine_of(server, *token).is_none_or(is_member)
             }
             Command::Service(report) if report.is_report() => {
-                matches!(who, Principal::Member(_)) && self.activation(&report.service).is_none_or(|at| is(&at.machine))
+                matches!(principal, Principal::Member(_))
+                    && self.activation(&report.service).is_none_or(|at| is_member(&at.machine))
             }
 
             _ => match command.info().proposer {
                 Proposer::Leader(_) | Proposer::Node => false,
-                Proposer::Agent(machine) => machine.is_some_and(is),
-                Proposer::Client(Some(session)) if !self.may_use(who, session) => false,
-                Proposer::KeyUser if self.key_access_of(who).judge(command) == Some(true) => true,
+                Proposer::Agent(machine) => machine.is_some_and(is_member),
+                Proposer::Client(Some(session)) if !self.may_use(principal, session) => false,
+                Proposer::KeyUser if self.key_access_of(principal).permits_command(command) == Some(true) => true,
                 Proposer::Client(_) | Proposer::Operator | Proposer::KeyUser => {
-                    self.grants(who, &Permission::Look) && self.needs(command).iter().all(|need| self.grants(who, need))
+                    self.grants(principal, &Permission::Look)
+                        && self.needs(command).iter().all(|need| self.grants(principal, need))
                 }
             },
         }
@@ -214,36 +223,36 @@ impl State {
 
     /// Returns whether the principal is a program whose token has this permission.
     #[must_use]
-    pub fn grants(&self, who: &Principal, need: &Permission) -> bool {
-        matches!(who, Principal::Program(name) if self.access().tokens.get(name).is_some_and(|token| token.may(need)))
+    pub fn grants(&self, principal: &Principal, need: &Permission) -> bool {
+        matches!(principal, Principal::Program(name) if self.access().tokens.get(name).is_some_and(|token| token.may(need)))
     }
 
     /// Returns whether a member or a program may renew, end or add to a session. A session that is not open needs no
     /// protection.
     #[must_use]
-    pub fn may_use(&self, who: &Principal, id: SessionId) -> bool {
+    pub fn may_use(&self, principal: &Principal, id: SessionId) -> bool {
         match (self.session(id).map(|_| self.session_machine(id)), self.opener(id)) {
-            (None, _) => matches!(who, Principal::Member(_)) || self.grants(who, &Permission::Look),
-            (Some(Some(machine)), _) => matches!(who, Principal::Member(own) if own == machine),
+            (None, _) => matches!(principal, Principal::Member(_)) || self.grants(principal, &Permission::Look),
+            (Some(Some(machine)), _) => matches!(principal, Principal::Member(own) if own == machine),
             (Some(_), Some(opener)) => match opener {
-                Principal::Token(name) if who.token() == Some(name) => true,
-                Principal::Token(_) | Principal::RevokedToken(_) => self.grants(who, &Permission::Operate),
-                opener => opener == who,
+                Principal::Token(name) if principal.token() == Some(name) => true,
+                Principal::Token(_) | Principal::RevokedToken(_) => self.grants(principal, &Permission::Operate),
+                opener => opener == principal,
             },
             // It was opened without a token, or through the HTTP API below feature level 22.
             (Some(_), None) => self.needs_to_use(id).iter().all(|need| match need {
-                Permission::Hold(lease) => self.may_hold(who, lease),
-                need => self.grants(who, need),
+                Permission::Hold(lease) => self.may_hold(principal, lease),
+                need => self.grants(principal, need),
             }),
         }
     }
 
     /// A member holds only the leases of its agent: a drain slot, and the right to manage it by ssh.
-    fn may_hold(&self, who: &Principal, lease: &LeaseName) -> bool {
-        match (who, lease.as_str().split_once('/')) {
+    fn may_hold(&self, principal: &Principal, lease: &LeaseName) -> bool {
+        match (principal, lease.as_str().split_once('/')) {
             (Principal::Member(_), Some(("config-drain", slot))) => slot.parse::<u32>().is_ok(),
-            (Principal::Member(own), Some(("remote", machine))) => own.as_str() == machine,
-            _ => self.grants(who, &Permission::Hold(lease.clone())),
+            (Principal::Member(member), Some(("remote", machine))) => member.as_str() == machine,
+            _ => self.grants(principal, &Permission::Hold(lease.clone())),
         }
     }
 
@@ -263,14 +272,16 @@ impl State {
             Command::AcquireOpening { acquire, .. } => vec![Permission::Hold(acquire.lease.clone())],
             // A session is renewed as a whole, so only a caller that could renew it may add to it.
             Command::Acquire(acquire) => {
-                let mut all = self.needs_to_use(acquire.session);
-                all.push(Permission::Hold(acquire.lease.clone()));
-                all
+                let mut needs = self.needs_to_use(acquire.session);
+                needs.push(Permission::Hold(acquire.lease.clone()));
+                needs
             }
             Command::Withdraw { lease, .. } | Command::Release { lease, .. } => vec![Permission::Hold(lease.clone())],
             Command::EndSession { session } => self.needs_to_use(*session),
             Command::Named(_) if SignInCommand::of(command).is_some() => vec![Permission::Look],
-            Command::Publish { sets, .. } => sets.iter().map(|it| Permission::Publish(it.set.clone())).collect(),
+            Command::Publish { sets, .. } => {
+                sets.iter().map(|publish| Permission::Publish(publish.set.clone())).collect()
+            }
             Command::SteerRollout { set, .. } | Command::Resync { set, .. } => vec![Permission::Publish(set.clone())],
             Command::ChangeToken { .. } | Command::Tls(_) | Command::As { .. } | Command::Authorized { .. } => {
                 vec![Permission::Administer]

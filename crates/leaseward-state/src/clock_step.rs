@@ -18,11 +18,11 @@ impl ClockStep {
 
     /// Moves the time of a failure that still counts; an older one keeps its date. Returns false if that date would
     /// make it count again, so that it must be deleted.
-    pub(crate) fn move_failure(self, at: &mut UnixMillis) -> bool {
-        if self.from.0.saturating_sub(at.0) > self.window_ms {
-            return self.to.0.saturating_sub(at.0) > self.window_ms;
+    pub(crate) fn move_failure(self, time: &mut UnixMillis) -> bool {
+        if self.from.0.saturating_sub(time.0) > self.window_ms {
+            return self.to.0.saturating_sub(time.0) > self.window_ms;
         }
-        self.move_time(at);
+        self.move_time(time);
         true
     }
 }

@@ -316,8 +316,8 @@ pub struct CodedError {
 
 impl CodedError {
     /// Creates an error.
-    pub fn new(code: impl Into<String>, why: impl fmt::Display) -> Self {
-        Self { code: code.into(), why: why.to_string() }
+    pub fn new(code: impl Into<String>, reason: impl fmt::Display) -> Self {
+        Self { code: code.into(), why: reason.to_string() }
     }
 }
 
@@ -360,8 +360,8 @@ mod tests {
         assert!(Code::ALL.is_sorted_by(|a, b| a.as_str() < b.as_str()));
         for code in Code::ALL {
             let message = code.message("disk: full");
-            let (text, why) = Code::split(&message).expect("it has a code");
-            assert_eq!((Code::parse(text), why), (Some(*code), "disk: full"));
+            let (text, reason) = Code::split(&message).expect("it has a code");
+            assert_eq!((Code::parse(text), reason), (Some(*code), "disk: full"));
         }
     }
 

@@ -333,7 +333,7 @@ pub enum Command {
     Suspect {
         /// The machine.
         machine: MachineName,
-        /// Its session.
+        /// The session of the machine's agent.
         session: SessionId,
         /// Whether the machine is suspected.
         suspected: bool,

@@ -59,13 +59,13 @@ impl Digest {
         if bytes.len() != 64 {
             return None;
         }
-        let (mut out, mut seen) = ([0; 32], 0);
+        let (mut out, mut combined) = ([0; 32], 0);
         for (byte, pair) in out.iter_mut().zip(bytes.chunks_exact(2)) {
             let (high, low) = (HEX_VALUES[usize::from(pair[0])], HEX_VALUES[usize::from(pair[1])]);
-            seen |= high | low;
+            combined |= high | low;
             *byte = high << 4 | low;
         }
-        (seen < NOT_HEX).then_some(Self(out))
+        (combined < NOT_HEX).then_some(Self(out))
     }
 
     /// Returns the canonical form: lower-case hexadecimal digits.
@@ -91,13 +91,13 @@ const NOT_HEX: u8 = 16;
 /// The value of each byte as a hexadecimal digit, in either case. The table avoids a branch per digit, because every
 /// member parses the manifest, which has a digest for each file and chunk.
 const HEX_VALUES: [u8; 256] = {
-    let (mut halves, mut half) = ([NOT_HEX; 256], 0);
-    while half < 16 {
-        halves[b"0123456789abcdef"[half] as usize] = half as u8;
-        halves[b"0123456789ABCDEF"[half] as usize] = half as u8;
-        half += 1;
+    let (mut values, mut nibble) = ([NOT_HEX; 256], 0);
+    while nibble < 16 {
+        values[b"0123456789abcdef"[nibble] as usize] = nibble as u8;
+        values[b"0123456789ABCDEF"[nibble] as usize] = nibble as u8;
+        nibble += 1;
     }
-    halves
+    values
 };
 
 /// The two hexadecimal digits of each byte.
@@ -290,8 +290,8 @@ impl Manifest {
     /// Returns the entry at a path. The paths must be sorted, as [`Manifest::check`] requires.
     #[must_use]
     pub fn entry(&self, path: &str) -> Option<&ManifestEntry> {
-        let at = self.entries.binary_search_by(|entry| entry.path.as_str().cmp(path)).ok()?;
-        Some(&self.entries[at])
+        let index = self.entries.binary_search_by(|entry| entry.path.as_str().cmp(path)).ok()?;
+        Some(&self.entries[index])
     }
 
     /// Returns whether every path is legal, in ascending order, named once and below a directory of the tree.
@@ -310,23 +310,26 @@ impl Manifest {
         let mut directories = std::collections::BTreeSet::new();
         let mut last: Option<&str> = None;
         // Adjacent entries usually share a directory.
-        let mut last_above = None;
+        let mut last_parent = None;
+
         for entry in &self.entries {
             let path = entry.path.as_str();
-            let above = path.rsplit_once('/');
-            let is_in_tree = above.is_none_or(|(above, _)| last_above == Some(above) || directories.contains(above));
-            match above {
+            let parent = path.rsplit_once('/');
+            let is_in_tree =
+                parent.is_none_or(|(parent, _)| last_parent == Some(parent) || directories.contains(parent));
+            match parent {
                 // The parent was already checked as an earlier entry.
-                Some((above, part))
+                Some((parent, part))
                     if is_in_tree
                         && path.len() <= PATH_BYTES_MAX
                         && !part.contains('\0')
                         && check_part(part).is_ok() =>
                 {
-                    last_above = Some(above);
+                    last_parent = Some(parent);
                 }
                 _ => check_path(path)?,
             }
+
             let refuse = |why| Err(BadPath { path: path.to_owned(), why });
             if last.is_some_and(|last| last >= path) {
                 return refuse("paths must be sorted and unique");
@@ -335,6 +338,7 @@ impl Manifest {
             if !is_in_tree {
                 return refuse("its parent directory is not in the tree");
             }
+
             match &entry.node {
                 ManifestNode::Directory { mode } => {
                     directories.insert(path);
@@ -529,8 +533,8 @@ impl SyncState {
     #[must_use]
     pub fn is_like(&self, other: &Self) -> bool {
         match (self, other) {
-            (Self::Fetching { version: mine, .. }, Self::Fetching { version: theirs, .. }) => mine == theirs,
-            (mine, theirs) => mine == theirs,
+            (Self::Fetching { version: ours, .. }, Self::Fetching { version: theirs, .. }) => ours == theirs,
+            (ours, theirs) => ours == theirs,
         }
     }
 }
@@ -593,10 +597,10 @@ mod tests {
         let digest = Digest(std::array::from_fn(|i| (i * 77) as u8));
         assert_eq!(digest.to_string(), digest.0.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
         assert_eq!(Digest::parse(&digest.to_string().to_uppercase()), Some(digest));
-        for at in 0..64 {
+        for index in 0..64 {
             for byte in 0..128u8 {
                 let mut text = digest.to_string().into_bytes();
-                text[at] = byte;
+                text[index] = byte;
                 let text = String::from_utf8(text).unwrap();
                 assert_eq!(Digest::parse(&text).is_some(), byte.is_ascii_hexdigit(), "{text}");
             }

@@ -98,7 +98,7 @@ pub enum Event {
     ServerDefined {
         /// The server.
         server: ServerName,
-        /// Its version.
+        /// The version of the new spec.
         version: u64,
     },
     /// A server was removed.
@@ -232,7 +232,7 @@ pub enum Event {
     },
     /// The cluster has a new policy.
     PolicyChanged {
-        /// Its version.
+        /// The version of the new policy.
         version: u64,
     },
     /// The set of voters changed.
@@ -293,7 +293,7 @@ pub enum Event {
     },
     /// A program reported its status for a watched config file.
     ProgramReported {
-        /// Its session.
+        /// The program's session.
         session: SessionId,
         /// The program's self-reported name.
         name: String,

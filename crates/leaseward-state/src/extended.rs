@@ -48,8 +48,8 @@ impl<T: Orders> Extended<T> {
             }
             OrderedSpec::Set(name, _) => state.set_extension(name).cloned().map(Extension::Set),
         };
-        let found = orders.specs().into_iter().map(find).enumerate();
-        let extensions = found.filter_map(|(at, added)| Some((at, Doc::new(&added?)))).collect();
+        let per_spec = orders.specs().into_iter().map(find).enumerate();
+        let extensions = per_spec.filter_map(|(index, added)| Some((index, Doc::new(&added?)))).collect();
         Self { orders, extensions }
     }
 
@@ -65,8 +65,8 @@ impl<T: Orders> Extended<T> {
 
     fn read_up_to(mut self, level: u32) -> (T, Extensions) {
         let mut readable = Vec::new();
-        for (at, spec) in self.orders.specs().into_iter().enumerate() {
-            let Some(added) = self.extensions.get(&at) else { continue };
+        for (index, spec) in self.orders.specs().into_iter().enumerate() {
+            let Some(added) = self.extensions.get(&index) else { continue };
             match added.get() {
                 Ok(extension) if added.level() <= level => readable.push((spec.name().to_owned(), extension.clone())),
                 _ => spec.withhold(),

@@ -73,16 +73,16 @@ pub(crate) fn resolve_extension<E: Document + Clone + Default + PartialEq>(
     kind: &str,
     name: &str,
     stored: Option<&E>,
-    given: Option<&E>,
+    requested: Option<&E>,
 ) -> Result<(E, bool), Refusal> {
-    if let (Some(stored), None) = (stored, given) {
+    if let (Some(stored), None) = (stored, requested) {
         let fix = "upgrade the client, or apply the spec with the CLI";
         let why = format!("this request would drop its settings of feature level {}: {fix}", stored.level());
         return Err(Refusal::InUse { kind: kind.into(), name: name.into(), why });
     }
-    let given = given.filter(|given| !is_default(*given));
-    if given.is_some_and(|given| to_cbor(given).len() > SPEC_BYTES_MAX) {
+    let requested = requested.filter(|requested| !is_default(*requested));
+    if requested.is_some_and(|requested| to_cbor(requested).len() > SPEC_BYTES_MAX) {
         return Err(Refusal::Invalid(format!("the settings of {kind}/{name} must be at most {SPEC_BYTES_MAX} bytes")));
     }
-    Ok((given.cloned().unwrap_or_default(), given == stored))
+    Ok((requested.cloned().unwrap_or_default(), requested == stored))
 }

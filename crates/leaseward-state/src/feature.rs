@@ -14,11 +14,11 @@ pub(crate) const INCARNATIONS_COUNTED: u32 = 2;
 
 /// From this level on, the oldest stored replies are evicted first when there are too many. Earlier releases evicted
 /// those closest to expiry, so day-long `Idempotency-Key` replies displaced those for clients' automatic retries.
-pub(crate) const OLDEST_ANSWERS_GO: u32 = 2;
+pub(crate) const EVICT_OLDEST_REPLIES: u32 = 2;
 
 /// From this level on, a version that is live everywhere is the next version's rollback target, even during its
 /// observation period ([`State::is_live_everywhere`]). Earlier releases rolled back to the version before both.
-pub(crate) const LIVE_IS_GOOD: u32 = 2;
+pub(crate) const ROLL_BACK_TO_LIVE_VERSION: u32 = 2;
 
 /// From this level on, members are notified when their set is removed. In earlier releases, they kept repairing its
 /// files until the next unrelated change.
@@ -26,7 +26,7 @@ pub(crate) const REMOVALS_ARE_NOTIFIED: u32 = 3;
 
 /// From this level on, an agent that restarts within its session updates the machine's labels, capacity and fence
 /// level. Earlier releases kept the profile from the session's first agent.
-pub(crate) const PROFILES_FOLLOW: u32 = 4;
+pub(crate) const PROFILE_UPDATES: u32 = 4;
 
 /// From this level on, a failover target is notified when it is no longer needed, even if another machine got the
 /// server. In earlier releases, it stayed prepared until the next unrelated change.
@@ -34,7 +34,7 @@ pub(crate) const TARGETS_ARE_NOTIFIED: u32 = 4;
 
 /// From this level on, starting a stopped server clears its failures, as starting a failed server always did. Earlier
 /// releases kept them, so an old crash could keep a server off its preferred machine.
-pub(crate) const STARTED_AFRESH: u32 = 5;
+pub(crate) const START_CLEARS_FAILURES: u32 = 5;
 
 /// From this level on, a server whose last instance is proven dead can be given its next destination. Earlier releases
 /// refused that while no machine could take the server.
@@ -45,15 +45,15 @@ pub(crate) const UNPIN_REMOVED_MACHINES: u32 = 5;
 
 /// From this level on, a refusal is stored only for as long as a request may be in flight, even under a caller's own
 /// key. Earlier releases stored it for a day, so a caller that retried later with the same key was refused all day.
-pub(crate) const REFUSALS_PASS: u32 = 5;
+pub(crate) const SHORT_REFUSAL_RETENTION: u32 = 5;
 
 /// From this level on, machines that drain from their load balancers for each version do so one after another, even
 /// without a rollout order and during a rollback. Earlier releases drained all of them at once.
-pub(crate) const DRAINS_IN_TURN: u32 = 6;
+pub(crate) const SEQUENTIAL_DRAINS: u32 = 6;
 
 /// From this level on, a machine that is managed by a control script is not a member of any config set, because it has
 /// no agent to sync one. Earlier releases waited for it forever.
-pub(crate) const SCRIPTS_KEEP_NO_SETS: u32 = 7;
+pub(crate) const SETS_REQUIRE_AGENT: u32 = 7;
 
 /// From this level on, voters send each other a delta for a version that is too large for its entry. Earlier releases
 /// cannot read the request.
@@ -72,32 +72,32 @@ pub const DELTAS_LEAVE_OUT: u32 = 10;
 
 /// From this level on, a set's first version is rolled out like any other. Earlier releases gave it to all members at
 /// once regardless of the policy, so all of them drained from their load balancers together.
-pub(crate) const FIRST_GOES_ROUND: u32 = 11;
+pub(crate) const FIRST_VERSION_ROLLOUT: u32 = 11;
 
 /// From this level on, a set that is created in a restored cluster is numbered above any version that a set of that
 /// name may have reached after the backup. Earlier releases began with 1.
-pub(crate) const NEW_SETS_GO_ON: u32 = 11;
+pub(crate) const RESTORE_OFFSETS_NEW_SETS: u32 = 11;
 
 /// From this level on, a version does not count as good while pins hold back its rollout, and a member that is unpinned
 /// meanwhile keeps its version until its step. Earlier releases considered a version good once all remaining members
 /// were pinned, and then gave it to all of them at once.
-pub(crate) const PINS_PROVE_NOTHING: u32 = 13;
+pub(crate) const PINS_HOLD_ROLLOUT: u32 = 13;
 
 /// From this level on, removing a machine removes its pins. In earlier releases, they withheld config from the next
 /// machine of that name.
-pub(crate) const PINS_GO_WITH_MACHINES: u32 = 13;
+pub(crate) const MACHINE_REMOVAL_UNPINS: u32 = 13;
 
 /// From this level on, members report their render inputs
 /// ([`Command::ReportSyncUnder`](crate::Command::ReportSyncUnder)). Earlier releases cannot read that command.
 pub const REPORTS_NAME_TERMS: u32 = 13;
 
-/// From this level on, a version that every member rejects is not a rollback target ([`State::had_instead_of`]).
+/// From this level on, a version that every member rejects is not a rollback target ([`State::fallback_version`]).
 /// Earlier releases rolled back to it: members rejected it again, and those with the failed version kept that one.
-pub(crate) const REFUSED_IS_NO_WAY_BACK: u32 = 14;
+pub(crate) const ROLLBACK_SKIPS_REJECTED: u32 = 14;
 
 /// From this level on, a set that reuses a removed set's name continues above its version numbers. Earlier releases
 /// began with 1, so a client that waited for a version, or built on one, could get another version of that number.
-pub(crate) const NUMBERS_OUTLIVE_SETS: u32 = 15;
+pub(crate) const NO_VERSION_REUSE: u32 = 15;
 
 /// A cluster that is created at this level or above keeps three voters and does not trust every local user
 /// ([`State::has_safe_defaults`](crate::State::has_safe_defaults)). An upgrade to this level changes neither.
@@ -121,7 +121,7 @@ pub const ADDRESS_CHANGES: u32 = 17;
 /// From this level on, servers may have options, hooks may name a user or a server, and agents report their links.
 pub const SERVER_OPTIONS: u32 = 18;
 
-/// From this level on, the state has timers and services, and every node answers requests to watch a lease.
+/// From this level on, the state has timers and services, and every node serves requests to watch a lease.
 pub const TIMERS_AND_SERVICES: u32 = 19;
 
 /// From this level on, followers ask the leader for the remaining time of sessions.
@@ -152,7 +152,7 @@ pub(crate) const DOCUMENTS: u32 = 22;
 pub const QUERIES: u32 = 23;
 
 /// From this level on, failure windows and deadlines elapse in cluster time. Earlier releases kept the greatest wall
-/// clock stamp, so time stood still after one fast clock.
+/// clock stamp, so time stalled after one fast clock.
 #[doc(hidden)]
 pub const CLOCK_STEPS: u32 = 23;
 
@@ -173,7 +173,7 @@ pub const TEMPLATE_INPUTS: u32 = 26;
 #[doc(hidden)]
 pub const NOTIFICATIONS: u32 = 27;
 
-/// From this level on, the state tells a rebooted machine from its copy, a machine's session can change its TTL, the
+/// From this level on, the state tells a rebooted machine from a clone, a machine's session can change its TTL, the
 /// limits of the key history are a policy, and nodes report slow and stalled disks.
 #[doc(hidden)]
 pub const ENDURANCE: u32 = 28;
@@ -208,7 +208,7 @@ pub const SHARED_HOSTS: u32 = 29;
 /// From this level on, the state records and announces each loss of the quorum.
 pub(crate) const QUORUM_LOSSES: u32 = 29;
 
-/// From this level on, a node tells programs the earlier versions of a config set.
+/// From this level on, a node serves programs the earlier versions of a config set.
 pub(crate) const EARLIER_VERSIONS: u32 = 29;
 
 /// From this level on, a floating address may have a prefix, and two spellings of one address conflict.

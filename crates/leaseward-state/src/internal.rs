@@ -49,7 +49,7 @@ pub use crate::standby::command::ReportStandby;
 pub use crate::standby::poll::{StandbyOrder, StandbyPoll};
 pub use crate::standby::query::Standby;
 pub use crate::standby::spec::StandbyCheck;
-pub use crate::state::records::{Touched, records_about};
+pub use crate::state::records::{Touched, estimated_records};
 pub use crate::state::replies::expires_more_replies;
 pub use crate::text::shell::{shell_quoted, shell_word};
 pub use crate::timer::change::{EndedSchedule, ScheduleChange};

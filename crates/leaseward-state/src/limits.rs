@@ -178,10 +178,10 @@ pub(crate) const CLOCK_STEPS_KEPT_MAX: usize = 256;
 /// The shortest time for which a failure counts, in milliseconds. It covers the planner's backoff window.
 pub(crate) const FAILURE_WINDOW_MS_MIN: u64 = 60_000;
 
-/// Services in a cluster. Each change of a server looks at all of them.
+/// Services in a cluster. Each change of a server scans all of them.
 pub const SERVICES_MAX: usize = 1_000;
 
-/// Candidate servers of one service. The planner looks at all of them in each round.
+/// Candidate servers of one service. The planner scans all of them in each round.
 pub const SERVICE_CANDIDATES_MAX: usize = 32;
 
 /// The shortest timeout or check interval of a service, in milliseconds. Each command starts a process.

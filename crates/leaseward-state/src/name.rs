@@ -170,7 +170,7 @@ impl TimerName {
     }
 
     /// Returns the name of the timer that would use this lease.
-    pub(crate) fn of_lease(lease: &LeaseName) -> Option<Self> {
+    pub(crate) fn from_lease(lease: &LeaseName) -> Option<Self> {
         lease.0.strip_prefix(TIMER_LEASES).map(|name| Self(name.into()))
     }
 }
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_could_escape_or_confuse_are_refused() {
+    fn unsafe_names_are_refused() {
         for bad in ["", "/", "a/", "/a", "a//b", "..", "a/../b", "a b", "ä", "a\n", &"x".repeat(129)] {
             assert!(check(bad).is_err(), "{bad:?} was accepted");
         }

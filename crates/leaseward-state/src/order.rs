@@ -56,9 +56,9 @@ pub enum Action {
 
 impl State {
     fn preparation(&self, name: &ServerName, server: &Server, machine: &MachineName) -> Option<Order> {
-        let heir = server.heir().filter(|heir| heir.machine == *machine && server.wanted == Wanted::Running)?;
+        let target = server.heir().filter(|target| target.machine == *machine && server.wanted == Wanted::Running)?;
         let action = Action::Prepare { spec: Box::new(server.spec.clone()) };
-        Some(Order { server: name.clone(), token: heir.token, action })
+        Some(Order { server: name.clone(), token: target.token, action })
     }
 
     /// Returns everything the machine's agent should do now, by ascending server names.

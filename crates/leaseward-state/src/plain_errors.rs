@@ -50,13 +50,15 @@ pub fn plain_tls_error(message: &str) -> String {
         .replace("UnknownIssuer", "its issuer is not trusted");
 
     // Quoted text is a host name.
-    let parts =
-        text.split('"').enumerate().map(|(index, part)| if index % 2 == 0 { spell_out(part) } else { part.to_owned() });
+    let parts = text
+        .split('"')
+        .enumerate()
+        .map(|(index, part)| if index % 2 == 0 { split_camel_case(part) } else { part.to_owned() });
     parts.collect::<Vec<_>>().join("\"")
 }
 
-fn spell_out(text: &str) -> String {
-    let spell = |word: &str| {
+fn split_camel_case(text: &str) -> String {
+    let split_name = |word: &str| {
         let is_name =
             word.as_bytes().windows(2).any(|pair| pair[0].is_ascii_lowercase() && pair[1].is_ascii_uppercase());
         if !is_name || !word.starts_with(|first: char| first.is_ascii_uppercase()) {
@@ -67,7 +69,7 @@ fn spell_out(text: &str) -> String {
             .flat_map(|c| c.is_ascii_uppercase().then_some(' ').into_iter().chain([c.to_ascii_lowercase()]));
         spaced.skip(1).collect()
     };
-    text.split_inclusive(|c: char| !c.is_ascii_alphanumeric()).map(spell).collect()
+    text.split_inclusive(|c: char| !c.is_ascii_alphanumeric()).map(split_name).collect()
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Polls: the reads that agents and programs send to a node. A capability defines its own, and lists them in
 //! `named_polls.rs`. The node serves them all with one handler.
 //!
-//! Invariant: [`Poll::has_news`] depends only on records in [`Poll::topics`], or a waiting caller would miss a change.
+//! Invariant: [`Poll::has_update`] depends only on records in [`Poll::topics`], or a waiting caller would miss a change.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -18,7 +18,7 @@ use crate::token::SessionId;
 /// Who may send a poll, and when the node responds.
 pub trait Poll: Send + Sync {
     /// Returns whether a member or a program may send it over TLS.
-    fn permits(&self, state: &State, who: &Principal) -> bool;
+    fn permits(&self, state: &State, principal: &Principal) -> bool;
 
     /// Returns whether any local user may send it without TLS.
     fn is_unprivileged(&self) -> bool;
@@ -36,13 +36,13 @@ pub trait Poll: Send + Sync {
         Vec::new()
     }
 
-    /// Returns fewer topics, if they suffice from this state on until there is news.
+    /// Returns fewer topics, if they suffice from this state on until the next update.
     fn topics_in(&self, _: &State) -> Vec<Topic> {
         self.topics()
     }
 
     /// Returns whether to respond now. Otherwise the node waits, for ten seconds at most.
-    fn has_news(&self, _: &State) -> bool {
+    fn has_update(&self, _: &State) -> bool {
         true
     }
 }
@@ -109,7 +109,7 @@ impl Topic {
             RecordKey::Service(_) => Some(Self::Services),
             _ => None,
         };
-        let [own, object] = match key {
+        let [topic, object] = match key {
             RecordKey::Meta | RecordKey::Answer(_) | RecordKey::Ledger(..) | RecordKey::Audit(_) => [None, None],
             RecordKey::Session(id) => [Some(Self::Session(*id)), None],
             RecordKey::Lease(name) => [Some(Self::Lease(name.clone())), None],
@@ -123,6 +123,6 @@ impl Topic {
             RecordKey::Doc(table, _) => [Some(Self::Table(table.clone())), object],
             _ => [None, object],
         };
-        [own, table, object]
+        [topic, table, object]
     }
 }

@@ -9,7 +9,7 @@ use crate::token::{Revision, Term};
 /// A committed and applied entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Committed {
-    /// Its position.
+    /// The position of the entry in the log.
     pub revision: Revision,
     /// The reply. A refusal is committed too.
     pub reply: Reply,

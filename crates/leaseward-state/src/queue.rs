@@ -38,7 +38,7 @@ impl<T: Clone> Chunk<T> {
         Arc::new(Self { slots, taken: AtomicUsize::new(filled.len() + 1) })
     }
 
-    fn take(&self, slot: usize) -> bool {
+    fn claim_slot(&self, slot: usize) -> bool {
         self.taken.compare_exchange(slot, slot + 1, Ordering::Relaxed, Ordering::Relaxed).is_ok()
     }
 }
@@ -99,7 +99,7 @@ impl<T: Clone> Queue<T> {
         let (last, slot) = self.locate(self.positions.end);
         if slot == 0 {
             Arc::make_mut(&mut self.chunks).push_back(Chunk::continuing(&[]));
-        } else if !self.chunks[last].take(slot) {
+        } else if !self.chunks[last].claim_slot(slot) {
             // Another clone, such as a dry run, has appended here first.
             let copy = Chunk::continuing(&self.chunks[last].slots[..slot]);
             Arc::make_mut(&mut self.chunks)[last] = copy;

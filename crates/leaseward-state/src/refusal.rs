@@ -36,7 +36,7 @@ pub enum Refusal {
     NotFound {
         /// The kind of object.
         kind: String,
-        /// Its name.
+        /// The object's name.
         name: String,
     },
     /// The object exists already.
@@ -44,7 +44,7 @@ pub enum Refusal {
     Exists {
         /// The kind of object.
         kind: String,
-        /// Its name.
+        /// The object's name.
         name: String,
     },
     /// Another holder has the lease.
@@ -54,7 +54,7 @@ pub enum Refusal {
         lease: String,
         /// The current holder.
         holder: String,
-        /// Under which token.
+        /// The token of the grant.
         token: FencingToken,
     },
     /// The last holder of the lease expired and its delay is not over.
@@ -86,7 +86,7 @@ pub enum Refusal {
     Version {
         /// The kind of object.
         kind: String,
-        /// Its name.
+        /// The object's name.
         name: String,
         /// The version the writer thought it has.
         expected: u64,
@@ -101,17 +101,17 @@ pub enum Refusal {
     InUse {
         /// The kind of object.
         kind: String,
-        /// Its name.
+        /// The object's name.
         name: String,
-        /// Why not.
+        /// The reason.
         why: String,
     },
     /// A command inside an atomic command was refused, so all were.
     #[error("part {part} of the transaction was refused: {refusal}")]
     Part {
-        /// Which, from 0.
+        /// The index of the refused part, from 0.
         part: u32,
-        /// Why.
+        /// The part's refusal.
         #[serde(deserialize_with = "crate::nested::bounded")]
         refusal: Box<Self>,
     },

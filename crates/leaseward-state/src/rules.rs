@@ -152,6 +152,6 @@ impl SafetyRule {
 
 /// Disables rule R7 on this thread, or enables all rules.
 #[cfg(feature = "mutants")]
-pub fn forget_tokens(forget: bool) {
-    SafetyRule::disable(forget.then_some(SafetyRule::FencedWrite));
+pub fn forget_tokens(disabled: bool) {
+    SafetyRule::disable(disabled.then_some(SafetyRule::FencedWrite));
 }

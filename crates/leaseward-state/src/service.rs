@@ -45,7 +45,7 @@ pub use self::spec::{MigrationPolicy, ServiceCheck, ServiceSpec};
 /// A service as the cluster knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// What the operator asked for.
+    /// The operator's spec.
     pub spec: Arc<ServiceSpec>,
     /// Counts the specs, from 1.
     pub version: u64,

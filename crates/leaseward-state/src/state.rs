@@ -86,20 +86,23 @@ impl State {
     }
 
     /// Makes a change, and rolls it back if it is refused halfway.
-    pub(crate) fn all_or_nothing(
+    pub(crate) fn atomically(
         &mut self,
         events: &mut Vec<Event>,
         change: impl FnOnce(&mut Self, &mut Vec<Event>) -> Outcome,
     ) -> Outcome {
         // A clone shares everything but these keys, which grow through a batch.
         let touched = records::Touched::take(self);
-        let (before, mut happened) = (self.clone(), Vec::new());
-        let outcome = change(self, &mut happened);
+        let before = self.clone();
+        let mut new_events = Vec::new();
+
+        let outcome = change(self, &mut new_events);
         if outcome.is_ok() {
-            events.append(&mut happened);
+            events.append(&mut new_events);
         } else {
             *self = before;
         }
+
         let nested = std::mem::replace(&mut self.touched, touched);
         debug_assert!(nested.queued.is_empty(), "replies and events are stored after the command");
         self.touched.objects.extend(nested.objects);

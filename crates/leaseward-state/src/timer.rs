@@ -51,7 +51,7 @@ pub struct Timer {
     pub modified: Revision,
     /// Counts its specs, from 1.
     pub version: u64,
-    /// Its spec.
+    /// The current spec: what to run, and when.
     pub spec: Arc<TimerSpec>,
     /// Whether an operator has paused it.
     pub paused: bool,
@@ -180,7 +180,7 @@ pub enum HistoryEntry {
     Attempt {
         /// The attempt.
         attempt: Attempt,
-        /// Its result.
+        /// How the attempt ended.
         result: AttemptResult,
         /// Whether another attempt follows.
         retried: bool,

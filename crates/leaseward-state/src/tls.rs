@@ -41,7 +41,7 @@ pub enum MachineRole {
     Member,
     /// A node that runs no servers. It is trusted like a voter.
     Witness,
-    /// A node.
+    /// A node that may vote and run servers.
     Voter,
 }
 
@@ -53,7 +53,7 @@ pub struct Authority {
     /// Its certificate, in DER.
     pub certificate: Vec<u8>,
     /// The certificates that a machine sends after its own. They also lead to earlier CAs, for clients that still
-    /// trust one of those.
+    /// trust an earlier CA.
     pub chain: Vec<Vec<u8>>,
 }
 
@@ -98,14 +98,14 @@ pub struct Subject {
     pub key: Digest,
     /// The machine.
     pub name: MachineName,
-    /// Its role.
+    /// The machine's role in the cluster.
     pub role: MachineRole,
 }
 
 /// An enrolled key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Enrolment {
-    /// Its owner.
+    /// The key, with the machine and role for which it is enrolled.
     pub subject: Subject,
     /// The last report. `None` until the machine's agent uses the key.
     pub status: Option<CertificateStatus>,
@@ -237,8 +237,8 @@ impl FromStr for MachineRole {
     type Err = Refusal;
 
     fn from_str(text: &str) -> Result<Self, Refusal> {
-        let found = [Self::Voter, Self::Witness, Self::Member].into_iter().find(|role| role.to_string() == text);
-        found.ok_or_else(|| Refusal::Invalid(format!("unknown role `{text}`: expected voter, witness or member")))
+        let role = [Self::Voter, Self::Witness, Self::Member].into_iter().find(|role| role.to_string() == text);
+        role.ok_or_else(|| Refusal::Invalid(format!("unknown role `{text}`: expected voter, witness or member")))
     }
 }
 

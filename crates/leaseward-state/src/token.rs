@@ -31,8 +31,8 @@ macro_rules! number {
 }
 
 number!(
-    /// The position of an applied entry. One entry, one revision; every object remembers the one that made it and
-    /// the one that changed it last.
+    /// The position of an applied entry. Each entry has its own revision. Every object records the revision that
+    /// created it and the revision that changed it last.
     Revision);
 number!(
     /// The Raft term in which an entry was proposed.
@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_of_a_later_generation_is_larger_whatever_its_revision() {
+    fn tokens_order_by_generation_first() {
         let before = FencingToken::new(Generation(0), Revision(1 << 40));
         let after = FencingToken::new(Generation(1), Revision(1));
         assert!(after > before);

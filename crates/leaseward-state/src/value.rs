@@ -28,8 +28,8 @@ impl fmt::Display for BadValue {
 impl std::error::Error for BadValue {}
 
 fn bad(text: &str, kind: &str, forms: &str) -> BadValue {
-    let shown = if may_hold_password(text) { "the value".to_owned() } else { format!("`{text:.64}`") };
-    BadValue(format!("{shown} is not {kind}: {forms}"))
+    let subject = if may_hold_password(text) { "the value".to_owned() } else { format!("`{text:.64}`") };
+    BadValue(format!("{subject} is not {kind}: {forms}"))
 }
 
 /// Returns whether the text could contain a connection string with a password.
@@ -151,10 +151,10 @@ pub fn address(text: &str, default_port: u16) -> Result<String, BadValue> {
 
 /// Parses peer addresses that are separated by commas. At least one is required.
 pub fn peers(text: &str) -> Result<Vec<String>, BadValue> {
-    let listed = text.split(',').filter(|one| !one.trim().is_empty());
-    let all = listed.map(|one| address(one, PEER_PORT)).collect::<Result<Vec<_>, _>>().ok();
+    let listed = text.split(',').filter(|peer| !peer.trim().is_empty());
+    let addresses = listed.map(|peer| address(peer, PEER_PORT)).collect::<Result<Vec<_>, _>>().ok();
     let forms = "write HOST, HOST:PORT, [IPv6]:PORT or http(s)://HOST:PORT; the default peer port is 7421";
-    all.filter(|all| !all.is_empty()).ok_or_else(|| bad(text, "an address", forms))
+    addresses.filter(|addresses| !addresses.is_empty()).ok_or_else(|| bad(text, "an address", forms))
 }
 
 /// Parses an address to listen on, whose host is an IP address or `localhost`. A default port of 0 requires a port.
@@ -184,6 +184,7 @@ pub fn log_level(text: &str) -> Result<String, BadValue> {
         "trace" | "5" => Some("trace"),
         _ => None,
     };
+
     // `tracing` reads an unknown word as a target, so a misspelled level would silence the log.
     let has_level = text.split(',').any(|part| level(part).is_some());
     let is_target = |word: &str| {
@@ -194,6 +195,7 @@ pub fn log_level(text: &str) -> Result<String, BadValue> {
         Some((target, word)) => Some(format!("{}={}", target.trim(), level(word)?)),
         None => level(part).map(str::to_owned).or_else(|| is_target(part).then(|| part.to_owned())),
     };
+
     let parts: Option<Vec<_>> = text.split(',').map(str::trim).filter(|part| !part.is_empty()).map(directive).collect();
     let forms = "write off, error, warn, info, debug, trace, or a filter such as info,leaseward_raft=debug";
     parts.map(|parts| parts.join(",")).ok_or_else(|| bad(text, "a log level", forms))

@@ -13,7 +13,7 @@ use leaseward_state::config::{BadPath, Digest};
 /// The result type of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-fn room(free: u64, floor: u64) -> String {
+fn describe_free_space(free: u64, floor: u64) -> String {
     match (free, floor) {
         (0, 0) => "the file system is full or the disk quota is exceeded".to_owned(),
         _ => format!("{free} bytes free, {floor} must stay free"),
@@ -24,7 +24,7 @@ fn room(free: u64, floor: u64) -> String {
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The disk is full, or the write would use reserved space. No partial data remains.
-    #[error("no space left for {}: {}", path.display(), room(*free, *floor))]
+    #[error("no space left for {}: {}", path.display(), describe_free_space(*free, *floor))]
     DiskFull {
         /// The path being written.
         path: PathBuf,
@@ -298,13 +298,13 @@ impl Error {
     }
 
     /// Returns an [`Error::IllegalTree`].
-    pub(crate) fn illegal(path: impl Into<PathBuf>, why: impl Into<String>) -> Self {
-        Self::IllegalTree { path: path.into(), why: why.into() }
+    pub(crate) fn illegal(path: impl Into<PathBuf>, reason: impl Into<String>) -> Self {
+        Self::IllegalTree { path: path.into(), why: reason.into() }
     }
 
     /// Returns an [`Error::Unusable`].
-    pub(crate) fn unusable(what: impl Into<String>, why: impl Into<String>) -> Self {
-        Self::Unusable { what: what.into(), why: why.into() }
+    pub(crate) fn unusable(what: impl Into<String>, reason: impl Into<String>) -> Self {
+        Self::Unusable { what: what.into(), why: reason.into() }
     }
 
     /// Converts an I/O error on `path`. A full disk and a refused symbolic link get their own variants.
@@ -320,11 +320,11 @@ impl Error {
 
 impl Error {
     /// Refuses a tree with all of these paths and reasons, if there are any.
-    pub(crate) fn unless_empty(refused: Vec<(PathBuf, String)>) -> Result<()> {
+    pub(crate) fn reject_paths(refused: Vec<(PathBuf, String)>) -> Result<()> {
         let mut refused = refused.into_iter();
-        let Some((first, why)) = refused.next() else { return Ok(()) };
-        let others: Vec<_> = refused.map(|(path, why)| format!("; {}: {why}", path.display())).collect();
-        Err(Self::illegal(first, why + &others.concat()))
+        let Some((first, reason)) = refused.next() else { return Ok(()) };
+        let others: Vec<_> = refused.map(|(path, reason)| format!("; {}: {reason}", path.display())).collect();
+        Err(Self::illegal(first, reason + &others.concat()))
     }
 }
 

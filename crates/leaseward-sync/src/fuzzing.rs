@@ -13,7 +13,7 @@ use crate::fs::binds::in_table;
 use crate::fs::space::unwritten;
 use crate::install::files::journal;
 use crate::install::tree::{Record, slot};
-use crate::member::hooks::left::pid_in;
+use crate::member::hooks::orphan::parse_pid;
 use crate::member::task::unignored;
 use crate::member::{attribution, render};
 use crate::store::{self, pack};
@@ -32,7 +32,7 @@ pub fn fuzz_member_file(bytes: &[u8]) -> bool {
         | attribution::fuzz(bytes)
         | unignored::fuzz(text)
         | Key::parse(text).is_some()
-        | pid_in(text).is_some()
+        | parse_pid(text).is_some()
         | store::parse(text).is_some()
         | unwritten(text).is_some()
 }
@@ -40,16 +40,16 @@ pub fn fuzz_member_file(bytes: &[u8]) -> bool {
 /// Returns whether an overlay applies to machine `m1` in zone `east`. `published` must list every directory.
 pub fn fuzz_overlays(published: &Manifest) -> bool {
     let facts = Facts { machine: "m1".to_owned(), labels: [("zone".to_owned(), "east".to_owned())].into() };
-    let laid = render::lay(published, &facts, true);
-    for (path, from) in &laid.from {
+    let overlaid = render::apply_overlays(published, &facts, true);
+    for (path, from) in &overlaid.from {
         let layer = from.strip_suffix(path.as_str());
         assert!(matches!(layer, Some("@machine=m1/" | "@zone=east/")), "{from} is for another machine");
     }
-    for (parent, _) in laid.manifest.entries.iter().filter_map(|entry| entry.path.rsplit_once('/')) {
-        let node = laid.manifest.entry(parent).map(|entry| &entry.node);
+    for (parent, _) in overlaid.manifest.entries.iter().filter_map(|entry| entry.path.rsplit_once('/')) {
+        let node = overlaid.manifest.entry(parent).map(|entry| &entry.node);
         assert!(matches!(node, Some(ManifestNode::Directory { .. })), "{parent} is not a directory");
     }
-    !laid.from.is_empty()
+    !overlaid.from.is_empty()
 }
 
 fn with_checksum(bytes: &[u8]) -> Vec<u8> {
@@ -64,8 +64,8 @@ fn is_record(bytes: &[u8]) -> bool {
 
 /// Takes the bytes as the rows and the row count of a pack that has 16 bytes of frames.
 fn is_pack(bytes: &[u8]) -> bool {
-    let whole = [vec![0; 16], with_checksum(bytes), pack::MAGIC.to_vec()].concat();
+    let pack_bytes = [vec![0; 16], with_checksum(bytes), pack::MAGIC.to_vec()].concat();
     let mut file = File::from(memfd_create("pack", MemfdFlags::CLOEXEC).expect("a file in memory"));
-    file.write_all(&whole).expect("the file is writable");
+    file.write_all(&pack_bytes).expect("the file is writable");
     pack::read(&file, Path::new("pack")).expect("no read goes past the end of the file").is_some()
 }

@@ -18,7 +18,7 @@
 
 mod error;
 #[cfg(test)]
-mod few_files;
+mod fd_limit;
 pub mod format;
 mod fs;
 #[cfg(feature = "fuzzing")]

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 /// How often a thread that waits for a blob checks whether the blob is still needed.
-pub(crate) const BLOB_WAIT_POLL_EACH: Duration = Duration::from_millis(200);
+pub(crate) const BLOB_WAIT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout for each chunk that is fetched during the build because there was no space to prefetch it.
-pub(crate) const FETCHED_LATE_WITHIN: Duration = Duration::from_secs(30);
+pub(crate) const LATE_FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Timeout for fetching content for a rollback. Short, because a version whose reload failed is live meanwhile.
 pub const FETCHED_FOR_WAY_BACK_WITHIN: Duration = Duration::from_secs(5);
@@ -40,7 +40,7 @@ pub(crate) const DELTA_LARGE_BYTES: usize = 256 << 10;
 pub(crate) const DELTA_TABLE_BYTES_MAX: usize = 8 << 20;
 
 /// Pooled zstd contexts per direction. They use a few megabytes at most.
-pub(crate) const CONTEXTS_KEPT: usize = 2;
+pub(crate) const POOLED_CONTEXTS_MAX: usize = 2;
 
 /// Maximum threads for scanning a directory or encoding a delta. Hashing is CPU-bound, but publishers usually share
 /// their machine.
@@ -53,10 +53,10 @@ pub const SHARED_BYTES_MIN: usize = 512 << 10;
 pub const SHARED_BYTES_MAX: usize = 4 << 20;
 
 /// Chunks of a large file that may be queued for hashing, each up to 256 KiB.
-pub(crate) const PIECES_CUT_AHEAD: usize = 8;
+pub(crate) const HASH_QUEUE_CHUNKS: usize = 8;
 
 /// Scanned bytes cached for upload; the rest is read again. Matches the amount sent uncompressed to a local node.
-pub(crate) const SCAN_KEPT_BYTES: usize = 8 << 20;
+pub(crate) const SCAN_CACHE_BYTES: usize = 8 << 20;
 
 /// Files that a scan thread takes at a time.
 pub const SCAN_FILES_AT_ONCE: usize = 32;
@@ -93,7 +93,7 @@ pub(crate) const SYNC_ALL_BYTES_MAX: u64 = 8 << 20;
 pub(crate) const UNSYNCED_MAX: usize = 2 * SYNC_EACH_MAX;
 
 /// Threads for individual syncs. File systems combine concurrent syncs.
-pub(crate) const SYNCS_AT_ONCE: usize = 12;
+pub(crate) const SYNC_THREADS: usize = 12;
 
 /// How long a verification of the staged tree stays valid. It runs during the sync so that the switch need not wait for
 /// it. A change in this window is detected as drift after the switch.
@@ -235,16 +235,16 @@ pub(crate) const VARS_BYTES_MAX: usize = 1 << 20;
 pub(crate) const VARS_DEPTH_MAX: usize = 16;
 
 /// Sustained interval between switches for changed template inputs. Each reload may leave a process behind for a while.
-pub(crate) const RERENDER_EACH: Duration = Duration::from_millis(500);
+pub(crate) const RERENDER_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Sustained interval between polls for template inputs, which also limits renders that change nothing.
-pub(crate) const INPUT_POLL_EACH: Duration = Duration::from_millis(100);
+pub(crate) const INPUT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How far those two may run ahead of their rates, so that the steps of one failover are not delayed.
 pub(crate) const THROTTLE_BURST: Duration = Duration::from_secs(1);
 
 /// Maximum delay before a failed poll for template inputs is repeated.
-pub(crate) const INPUT_RETRY_LONGEST: Duration = Duration::from_secs(1);
+pub(crate) const INPUT_RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 
 /// Requests for single names in one render, after which whole tables are cheaper.
 pub(crate) const INPUT_EXACT_ROUNDS: u32 = 3;
@@ -259,7 +259,7 @@ pub(crate) const SETTLE_WAITS_MAX: u32 = 4;
 pub(crate) const INPUT_FAILURE_GRACE: Duration = Duration::from_secs(2);
 
 /// Time for the cluster to learn that a restarted server runs again.
-pub(crate) const RESTART_SETTLES: Duration = Duration::from_secs(1);
+pub(crate) const RESTART_SETTLE_TIME: Duration = Duration::from_secs(1);
 
 /// Maximum engine instructions per template. An endless loop fails quickly, and identically on all members.
 pub const TEMPLATE_STEPS_MAX: u64 = 1_000_000;
@@ -274,7 +274,7 @@ pub(crate) const TEMPLATE_INCLUDE_BYTES_MAX: u64 = 16 << 20;
 pub(crate) const TEMPLATE_INCLUDE_PATH_BYTES_MAX: usize = 4096;
 
 /// Compiled regular expressions that one render keeps. A template may build a different one for every machine.
-pub(crate) const TEMPLATE_PATTERNS_KEPT: usize = 32;
+pub(crate) const TEMPLATE_REGEX_CACHE_MAX: usize = 32;
 
 /// Memory limit per template in bytes, in addition to four times its size.
 pub const TEMPLATE_MEMORY_BYTES: u64 = 256 << 20;
@@ -304,25 +304,25 @@ pub(crate) const ATTRIBUTED_PATHS_MAX: usize = 1024;
 pub(crate) const ATTRIBUTED_SETS_MAX: usize = 32;
 
 /// Timeout for resolving user names for a report. After it, numeric IDs are shown.
-pub(crate) const USERS_NAMED_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const USER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Pause between reads of fanotify events. After an idle period this long, a process is identified immediately.
 pub(crate) const ATTRIBUTION_PAUSE: Duration = Duration::from_millis(20);
 
 /// How long a repair or adoption must hold to reset the backoff.
-pub(crate) const LASTS_FROM: Duration = Duration::from_secs(10);
+pub(crate) const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
 /// Consecutive undone actions at which exponential backoff starts.
 pub const UNDONE_AT_ONCE: u32 = 5;
 
 /// Maximum backoff between repairs.
-pub(crate) const REPAIR_PAUSE_MAX: Duration = Duration::from_mins(5);
+pub(crate) const REPAIR_BACKOFF_MAX: Duration = Duration::from_mins(5);
 
 /// Delay after a file change, to collect related changes.
 pub const WATCH_SETTLES: Duration = Duration::from_millis(100);
 
 /// Earlier backups kept, in addition to the latest, of a file that drifts again before a switch completes.
-pub(crate) const FOUND_EARLIER_MAX: usize = 3;
+pub(crate) const EARLIER_BACKUPS_MAX: usize = 3;
 
 /// Maximum bytes of drifted files backed up when an in-place switch replaces them. Only the latest backup is kept.
 /// Files over the limit are logged but not saved.
@@ -345,7 +345,7 @@ pub const COMMAND_BYTES_SHOWN: usize = 200;
 
 /// Minimum version size in bytes for reporting full progress while the sync is pending. A smaller size would not
 /// explain the wait.
-pub(crate) const SYNC_SHOWN_BYTES_MIN: u64 = 1 << 20;
+pub(crate) const SYNC_REPORT_BYTES_MIN: u64 = 1 << 20;
 
 /// Minimum interval between progress reports. Each report is a Raft log entry.
 pub const PROGRESS_EACH: Duration = Duration::from_secs(1);

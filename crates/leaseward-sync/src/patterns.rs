@@ -77,8 +77,8 @@ impl Patterns {
     pub fn for_policy(patterns: &[String], current: &[String]) -> Result<Vec<String>> {
         for pattern in Links::patterns_in(patterns).iter().filter(|pattern| !current.contains(pattern)) {
             if pattern.starts_with('!') {
-                let why = "a policy cannot negate a pattern: use narrower patterns, or `\\!` for a literal `!`";
-                return Err(invalid(pattern, why));
+                let reason = "a policy cannot negate a pattern: use narrower patterns, or `\\!` for a literal `!`";
+                return Err(invalid(pattern, reason));
             }
             add_rule(&mut rule_builder(), pattern)?;
         }
@@ -114,8 +114,8 @@ impl Patterns {
     }
 }
 
-fn invalid(pattern: &str, why: impl Into<String>) -> Error {
-    Error::unusable(format!("invalid path pattern `{pattern}`"), why)
+fn invalid(pattern: &str, reason: impl Into<String>) -> Error {
+    Error::unusable(format!("invalid path pattern `{pattern}`"), reason)
 }
 
 fn rule_builder() -> GitignoreBuilder {

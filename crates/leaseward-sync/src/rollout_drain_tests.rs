@@ -14,9 +14,9 @@ fn only_one_set_drains_at_a_time_except_on_drained_machines() {
     cluster.set = app();
     assert_eq!(cluster.step(0), "a");
     cluster.set = web.clone();
-    assert_eq!(cluster.step(0), "a", "it is out anyway");
+    assert_eq!(cluster.step(0), "a", "the machine is already drained");
     cluster.applied(&["a"], 2);
-    assert_eq!(cluster.step(0), "wait", "b would leave while a is out for the other set");
+    assert_eq!(cluster.step(0), "wait", "b would drain while a is drained for the other set");
     let set = cluster.state.set(&web).unwrap();
     assert_eq!(waits_for(&cluster.state, &web, set, set.rollout.as_ref().unwrap()), BTreeSet::from([name("a")]));
     cluster.set = app();
@@ -36,7 +36,7 @@ fn machines_drained_by_an_operator_count_as_unavailable() {
 }
 
 #[test]
-fn machines_drain_in_turn_also_in_a_rollback() {
+fn rollback_drains_machines_one_at_a_time() {
     let machines = ["m1", "m2", "m3", "m4"];
     let rollout = RolloutRule { bake_ms: 100, ..RolloutRule::default() };
     let mut cluster = Cluster::draining(&machines, &machines, rollout);
@@ -46,7 +46,7 @@ fn machines_drain_in_turn_also_in_a_rollback() {
     }
     let steer = RolloutAction::Abort;
     cluster.done(Command::SteerRollout { set: cluster.set.clone(), version: 2, steer, by: "ann".into() });
-    assert_eq!(cluster.step(0), "m4", "it has what everybody comes back to");
+    assert_eq!(cluster.step(0), "m4", "the member already has the rollback target");
     // A member that fails, or is slow with the version that it already has, blocks no other.
     assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()));
     cluster.applied(&["m4"], 3);
@@ -62,7 +62,7 @@ fn machines_drain_in_turn_also_in_a_rollback() {
 fn failed_member_does_not_stop_an_at_once_rollout() {
     let machines = ["m1", "m2", "m3", "m4"];
     let mut cluster = Cluster::draining(&machines, &machines[..3], RolloutRule::default());
-    assert_eq!(cluster.step(0), "m4", "it has none at all");
+    assert_eq!(cluster.step(0), "m4", "the member has no version");
     cluster.applied(&["m4"], 2);
     assert_eq!(cluster.step(0), "m1");
     cluster.refuses("m1");
@@ -97,7 +97,7 @@ fn member_with_a_rolled_back_version_gets_the_next_one_first() {
     cluster.publish();
     assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()));
     cluster.applied(&["m1"], 4);
-    assert_eq!(cluster.step(0), "m2", "it does not wait until the canary has proven itself");
+    assert_eq!(cluster.step(0), "m2", "the member does not wait for the bake");
     cluster.applied(&["m2"], 4);
     assert_eq!(cluster.step(0), "wait 60000 ms");
     assert_eq!(cluster.step(60_000), "m3");
@@ -111,14 +111,18 @@ fn consecutive_versions_drain_only_one_machine() {
     for version in 3..6 {
         cluster.report("m1", 1, SyncState::Draining);
         cluster.publish();
-        assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()), "it is out for v{version}");
+        assert_eq!(
+            (cluster.step(0), cluster.step(0)),
+            ("m1".into(), "wait".into()),
+            "the machine is drained for v{version}"
+        );
     }
     cluster.applied(&["m1"], 5);
     assert_eq!((cluster.step(0), cluster.step(0)), ("m2".into(), "wait".into()));
 }
 
 #[test]
-fn a_canary_does_not_leave_while_another_machine_is_out_for_the_version_before() {
+fn canary_waits_for_a_drain_of_the_previous_version() {
     let rollout = RolloutRule { canaries: 1, bake_ms: 100, ..RolloutRule::default() };
     let mut cluster = Cluster::draining(&["a", "b"], &["a", "b"], rollout);
     assert_eq!(cluster.step(0), "a");
@@ -126,7 +130,7 @@ fn a_canary_does_not_leave_while_another_machine_is_out_for_the_version_before()
     assert_eq!(cluster.step(100), "b");
     cluster.report("b", 1, SyncState::Draining);
     cluster.publish();
-    assert_eq!(cluster.step(0), "wait", "nobody would be left");
+    assert_eq!(cluster.step(0), "wait", "no machine would be serving");
     cluster.applied(&["b"], 2);
     assert_eq!((cluster.step(0), cluster.step(0)), ("a".into(), "wait".into()));
     cluster.applied(&["a"], 3);
@@ -144,7 +148,7 @@ fn member_about_to_apply_a_rolled_back_version_counts_as_unavailable() {
     cluster.report("m2", 1, SyncState::Running { version: 2, step: SetStep::Reload, command, elapsed_ms, timeout_ms });
     let steer = RolloutAction::Abort;
     cluster.done(Command::SteerRollout { set: cluster.set.clone(), version: 2, steer, by: "ann".into() });
-    assert_eq!((cluster.step(0), cluster.step(0)), ("m2 m3".into(), "wait".into()), "m2 is out");
+    assert_eq!((cluster.step(0), cluster.step(0)), ("m2 m3".into(), "wait".into()), "m2 is drained");
     // Its reload ended after all.
     cluster.applied(&["m2"], 2);
     assert_eq!(cluster.step(0), "wait");

@@ -9,7 +9,7 @@ use super::*;
 const MACHINES: [&str; 3] = ["m1", "m2", "m3"];
 
 #[test]
-fn machines_leave_in_turn_for_a_first_version() {
+fn first_version_drains_machines_one_at_a_time() {
     for drain in [DrainRule::First, DrainRule::Always] {
         let mut cluster = Cluster::first(&MACHINES, drain, RolloutRule::default());
         for machine in MACHINES {
@@ -32,7 +32,7 @@ fn first_version_rejected_by_its_canary_halts_until_the_next() {
     assert_eq!(cluster.step(0), "halt: refused by 1 of its members: m1 (no)");
     let m2 = name("m2");
     let wanted = cluster.state.wanted_sets(&m2).map(|(_, wanted)| (wanted.live.is_some(), wanted.staged.is_some()));
-    assert_eq!(wanted.collect::<Vec<_>>(), [(false, true)], "others know of it, and do not switch");
+    assert_eq!(wanted.collect::<Vec<_>>(), [(false, true)], "other members get the set but do not switch");
     cluster.publish();
     assert_eq!((cluster.step(0), cluster.step(0)), ("m1".into(), "wait".into()));
     cluster.applied(&["m1"], 2);
@@ -59,7 +59,7 @@ fn waiting_server_skips_the_bake_unless_the_canary_is_lost() {
 }
 
 #[test]
-fn a_staged_first_version_is_live_nowhere_before_it_is_ready_everywhere() {
+fn staged_first_version_waits_until_all_members_are_ready() {
     let rule = RolloutRule { staged: true, ..RolloutRule::default() };
     let mut cluster = Cluster::first(&MACHINES, DrainRule::Never, rule);
     for machine in MACHINES {

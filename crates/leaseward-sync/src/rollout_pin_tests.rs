@@ -29,8 +29,9 @@ impl Cluster {
     /// Returns the version that each should have.
     fn wanted(&self) -> [u64; 3] {
         let (state, set) = (&self.state, self.state.set(&app()).unwrap());
-        let of = |who: MachineName| state.wanted_version(&app(), set, &who, state.machine(&who)?)?.live;
-        MACHINES.map(|machine| of(name(machine)).map_or(0, |live| live.number))
+        let version_of =
+            |member: MachineName| state.wanted_version(&app(), set, &member, state.machine(&member)?)?.live;
+        MACHINES.map(|machine| version_of(name(machine)).map_or(0, |live| live.number))
     }
 
     fn base(&self) -> u64 {
@@ -60,7 +61,7 @@ fn member_unpinned_during_a_rollout_keeps_its_version_until_released() {
         cluster.applied(&MACHINES, 1);
         cluster.publish();
         cluster.pin(None, None);
-        assert_eq!(cluster.wanted(), [1, 1, 1], "v2 is what they were kept from");
+        assert_eq!(cluster.wanted(), [1, 1, 1], "the pinned members never ran v2");
         assert_eq!((cluster.step(0), cluster.wanted()), ("m1".into(), [3, 1, 1]));
         cluster.applied(&["m1"], 3);
         assert_eq!(cluster.step(1_000), "m2 m3");
@@ -87,7 +88,7 @@ fn permanently_pinned_machine_does_not_block_the_others() {
 }
 
 #[test]
-fn a_rollout_whose_canary_is_lost_does_not_end_because_the_others_are_pinned() {
+fn lost_canary_blocks_the_rollout_even_if_the_others_are_pinned() {
     let mut cluster = Cluster::baking();
     ["m2", "m3"].into_iter().for_each(|machine| cluster.pin_as_is(Some(machine)));
     cluster.lose("m1");
@@ -109,7 +110,7 @@ fn removed_machine_leaves_no_pin_to_its_successor() {
 }
 
 #[test]
-fn a_set_that_has_no_members_for_a_moment_skips_no_bake() {
+fn briefly_empty_set_does_not_skip_the_bake() {
     let mut cluster = Cluster::baking();
     let spec = SetSpec::clone(&cluster.state.set(&app()).unwrap().spec);
     let mistyped = SetSpec { members: [("role".into(), "typo".into())].into(), ..spec.clone() };
@@ -122,7 +123,7 @@ fn a_set_that_has_no_members_for_a_moment_skips_no_bake() {
 }
 
 #[test]
-fn a_version_that_is_published_while_its_set_has_no_members_waits_for_its_canary() {
+fn version_published_without_members_waits_for_its_canary() {
     let mut cluster = Cluster::baking();
     cluster.steer(2, RolloutAction::Finish);
     let spec = SetSpec::clone(&cluster.state.set(&app()).unwrap().spec);
@@ -151,7 +152,7 @@ fn version_rejected_by_all_is_no_rollback_or_restore_target() {
     let restored = cluster.state.anew(UnixMillis(0)).unwrap();
     assert_eq!(restored.set(&app()).unwrap().newest().unwrap().parent, 1);
     cluster.publish();
-    assert_eq!((cluster.base(), cluster.wanted()), (1, [2, 2, 2]), "nobody is told of an older one");
+    assert_eq!((cluster.base(), cluster.wanted()), (1, [2, 2, 2]), "no member is assigned an older version");
     assert_eq!((cluster.step(0), cluster.wanted()), ("m1".into(), [3, 2, 2]));
     cluster.applied(&["m1"], 3);
     cluster.steer(3, RolloutAction::Abort);
@@ -170,9 +171,9 @@ fn disconnected_member_is_not_released_for_a_version_the_others_rejected() {
 
 #[test]
 fn version_stays_the_rollback_target_while_a_member_has_or_may_apply_it() {
-    for has_it in [false, true] {
+    for has_version in [false, true] {
         let mut cluster = refused_by(&["m1", "m2"]);
-        if has_it {
+        if has_version {
             cluster.applied(&["m3"], 2);
             cluster.lose("m3");
         }

@@ -41,12 +41,12 @@ impl Cluster {
     }
 
     /// Like [`Self::new`], at the newest feature level, with machines that drain for each version. Only those in
-    /// `having` have version 1.
-    fn draining(machines: &[&str], having: &[&str], rollout: RolloutRule) -> Self {
+    /// `with_version` have version 1.
+    fn draining(machines: &[&str], with_version: &[&str], rollout: RolloutRule) -> Self {
         let mut this = Self::first(machines, DrainRule::Always, rollout);
         let steer = RolloutAction::Finish;
         this.done(Command::SteerRollout { set: this.set.clone(), version: 1, steer, by: "ann".into() });
-        this.applied(having, 1);
+        this.applied(with_version, 1);
         this.publish();
         this
     }
@@ -132,12 +132,12 @@ impl Cluster {
             Next::Wait(None) => "wait".into(),
             Next::Wait(Some(time)) => format!("wait {} ms", time.as_millis()),
             Next::Step(step) => {
-                let words = match &step {
+                let description = match &step {
                     RolloutStep::Release(machines) => {
                         machines.iter().map(MachineName::as_str).collect::<Vec<_>>().join(" ")
                     }
-                    RolloutStep::Halt(why) => format!("halt: {why}"),
-                    RolloutStep::RollBack(why) => format!("back: {why}"),
+                    RolloutStep::Halt(reason) => format!("halt: {reason}"),
+                    RolloutStep::RollBack(reason) => format!("back: {reason}"),
                     RolloutStep::Finish => "finish".into(),
                 };
                 self.done(Command::StepRollout {
@@ -146,7 +146,7 @@ impl Cluster {
                     step,
                     term: Term(1),
                 });
-                words
+                description
             }
         }
     }
@@ -181,12 +181,12 @@ fn replacement_canary_is_waited_for_like_the_first() {
         let mut cluster = Cluster::new(&["m1", "m2", "m3", "m4"], rule);
         assert_eq!(cluster.step(0), "m1");
         cluster.lose("m1");
-        assert_eq!(cluster.step(500), "wait", "perhaps it is the version that took it away");
+        assert_eq!(cluster.step(500), "wait", "the version may have caused the loss");
         cluster.done(Command::RemoveMachine { machine: name("m1") });
         assert_eq!(cluster.step(500), "m2");
-        assert_eq!(cluster.step(500), "wait", "the canary is on its way, bake {bake_ms}");
+        assert_eq!(cluster.step(500), "wait", "the canary is pending, bake {bake_ms}");
         cluster.lose("m2");
-        assert_eq!(cluster.step(500), "wait", "the canary is away, bake {bake_ms}");
+        assert_eq!(cluster.step(500), "wait", "the canary is disconnected, bake {bake_ms}");
         cluster.open("m2");
         cluster.applied(&["m2"], 2);
         assert_eq!(cluster.step(500), "m3 m4");
@@ -199,12 +199,12 @@ fn canaries_go_first_and_bake_before_the_batches() {
     let rule = RolloutRule { canaries: 1, canary_labels, max_unavailable: 2, bake_ms: 100, ..RolloutRule::default() };
     let mut cluster = Cluster::new(&["a1", "a2", "a3", "c1", "c2"], rule);
     assert_eq!(cluster.step(0), "c1");
-    assert_eq!(cluster.step(0), "wait", "the canary is on its way");
+    assert_eq!(cluster.step(0), "wait", "the canary is pending");
     cluster.applied(&["c1"], 2);
     assert_eq!(cluster.step(40), "wait 60 ms");
     assert_eq!(cluster.step(100), "a1 a2");
     cluster.applied(&["a1"], 2);
-    assert_eq!(cluster.step(500), "wait", "a2 is on its way");
+    assert_eq!(cluster.step(500), "wait", "a2 is pending");
     cluster.applied(&["a2"], 2);
     assert_eq!(cluster.step(0), "wait 100 ms");
     assert_eq!(cluster.step(100), "a3 c2");
@@ -221,7 +221,7 @@ fn pending_canary_holds_back_the_rest_and_stays_the_canary() {
         let mut cluster = Cluster::new(&["a", "b", "c", "d"], rule);
         cluster.lose("a");
         assert_eq!(cluster.step(0), "b");
-        assert_eq!(cluster.step(1_000_000), "wait", "there is room, and b has shown nothing yet");
+        assert_eq!(cluster.step(1_000_000), "wait", "a slot is free, but b is still pending");
         cluster.open("a");
         assert_eq!(cluster.step(0), "wait", "a comes before b by name, and too late");
         cluster.applied(&["b"], 2);
@@ -250,10 +250,10 @@ fn one_failure_too_many_halts_or_rolls_back() {
     assert_eq!(cluster.step(0), "a");
     cluster.refuses("a");
     assert_eq!(cluster.step(0), "halt: refused by 1 of its members: a (no)");
-    assert_eq!(cluster.step(1_000_000), "wait", "nobody else got it");
+    assert_eq!(cluster.step(1_000_000), "wait", "no other member was released");
     let steer = leaseward_state::config::rollout::RolloutAction::Resume;
     cluster.done(Command::SteerRollout { set: app(), version: 2, steer, by: "ann".into() });
-    assert_eq!(cluster.step(0), "b c", "who failed was passed over");
+    assert_eq!(cluster.step(0), "b c", "the failed member was skipped");
 
     let mut cluster = Cluster::new(&["a", "b", "c"], RolloutRule { roll_back: true, max_failed: 1, ..rule });
     assert_eq!(cluster.step(0), "a");
@@ -267,7 +267,7 @@ fn one_failure_too_many_halts_or_rolls_back() {
 }
 
 #[test]
-fn staged_means_ready_everywhere_and_then_all_together() {
+fn staged_rollout_switches_once_all_members_are_ready() {
     let rule = RolloutRule { staged: true, ..RolloutRule::default() };
     let mut cluster = Cluster::new(&["a", "b", "c"], rule);
     assert_eq!(cluster.step(0), "wait");
@@ -276,12 +276,12 @@ fn staged_means_ready_everywhere_and_then_all_together() {
     }
     assert_eq!(cluster.step(0), "wait", "c is not ready");
     cluster.lose("c");
-    assert_eq!(cluster.step(0), "a b", "who is away is not waited for");
+    assert_eq!(cluster.step(0), "a b", "a disconnected member does not block");
     cluster.applied(&["a", "b"], 2);
     assert_eq!(cluster.step(0), "finish");
     let (set, c) = (cluster.state.set(&app()).unwrap(), name("c"));
     let wanted = cluster.state.wanted_version(&app(), set, &c, cluster.state.machine(&c).unwrap()).unwrap();
-    assert_eq!(wanted.live.unwrap().number, 2, "it gets it when it comes back");
+    assert_eq!(wanted.live.unwrap().number, 2, "the member gets the version on reconnecting");
 }
 
 #[test]
@@ -299,16 +299,16 @@ fn lost_canary_blocks_the_rollout() {
         for machine in ["b", "c"] {
             cluster.lose(machine);
         }
-        assert_eq!(cluster.step(1_000_000), "wait", "those who are away for a moment would get it when they come back");
+        assert_eq!(cluster.step(1_000_000), "wait", "disconnected members would get it on reconnecting");
         for machine in ["b", "c"] {
             cluster.open(machine);
         }
         let set = cluster.state.set(&app()).unwrap();
         let waits = waits_for(&cluster.state, &app(), set, set.rollout.as_ref().unwrap());
-        assert_eq!(waits, BTreeSet::from([name("a")]), "who asks why is told");
+        assert_eq!(waits, BTreeSet::from([name("a")]), "the blocking member is reported");
         cluster.open("a");
         cluster.applied(&["a"], 2);
-        assert_eq!(cluster.step(1_000_000), "b c", "it is back, and is well");
+        assert_eq!(cluster.step(1_000_000), "b c", "the member reconnected and is healthy");
     }
 }
 
@@ -321,12 +321,12 @@ fn lost_first_batch_blocks_a_rollout_without_canaries() {
         cluster.lose("a");
         assert_eq!(cluster.step(1_000_000), "wait", "the version may cut machines off, one after the other");
         cluster.pin(Some("a"), Some(1));
-        assert_eq!(cluster.step(1_000_000), "b", "it goes on without it, and b is the first");
+        assert_eq!(cluster.step(1_000_000), "b", "the rollout continues with b first");
         cluster.applied(&["b"], 2);
         assert_eq!(cluster.step(1_000_000), "c");
         cluster.lose("b");
         cluster.applied(&["c"], 2);
-        assert_eq!(cluster.step(1_000_000), "finish", "two were well");
+        assert_eq!(cluster.step(1_000_000), "finish", "two members were healthy");
     }
 }
 
@@ -335,9 +335,9 @@ fn unreleased_version_bakes_once_a_member_may_have_it() {
     let mut cluster = Cluster::new(&["a", "b", "c"], RolloutRule { canaries: 1, ..RolloutRule::default() });
     assert_eq!(cluster.step(0), "a");
     cluster.pin(None, Some(1));
-    assert_eq!(cluster.step(1_000_000), "wait", "everybody is kept where he is");
+    assert_eq!(cluster.step(1_000_000), "wait", "every member keeps its version");
     cluster.pin(None, None);
-    assert_eq!(cluster.step(1_000_000), "wait", "its canary is on its way");
+    assert_eq!(cluster.step(1_000_000), "wait", "its canary is pending");
     cluster.applied(&["a"], 2);
     assert_eq!(cluster.step(0), "b c");
 }
@@ -356,7 +356,7 @@ fn member_rejecting_its_current_version_does_not_block_a_staged_rollout() {
     cluster.refuses("b");
     assert!(cluster.step(0).starts_with("halt"));
     cluster.publish();
-    assert_eq!(cluster.step(0), "wait", "version 3 is on nobody's disk");
+    assert_eq!(cluster.step(0), "wait", "no member has version 3");
 }
 
 #[test]
@@ -378,11 +378,11 @@ fn disconnected_machines_count_as_unavailable_but_do_not_block() {
     let rule = RolloutRule { canaries: 1, max_unavailable: 2, ..RolloutRule::default() };
     let mut cluster = Cluster::new(&["a", "b", "c", "d"], rule);
     cluster.lose("a");
-    assert_eq!(cluster.step(0), "b", "a machine that is away is no canary");
+    assert_eq!(cluster.step(0), "b", "a disconnected machine is not a canary");
     cluster.applied(&["b"], 2);
-    assert_eq!(cluster.step(0), "c", "one of two is away");
+    assert_eq!(cluster.step(0), "c", "one of two is disconnected");
     cluster.lose("c");
-    assert_eq!(cluster.step(0), "d", "both are: it goes on, one at a time");
+    assert_eq!(cluster.step(0), "d", "with both disconnected, members are released one at a time");
     cluster.applied(&["d"], 2);
     assert_eq!(cluster.step(0), "finish");
 }
@@ -400,53 +400,53 @@ fn pinned_members_are_skipped() {
 #[test]
 fn every_rule_finishes_in_any_order_of_reports() {
     use std::hash::{DefaultHasher, Hash, Hasher};
-    let dice = |seed: u64, i: u64, below: u64| {
+    let random = |seed: u64, i: u64, below: u64| {
         let mut hasher = DefaultHasher::new();
         (seed, i).hash(&mut hasher);
         hasher.finish() % below
     };
     for seed in 0..300 {
-        let machines: Vec<String> = (0..1 + dice(seed, 0, 7)).map(|i| format!("m{i}")).collect();
+        let machines: Vec<String> = (0..1 + random(seed, 0, 7)).map(|i| format!("m{i}")).collect();
         let machines: Vec<&str> = machines.iter().map(String::as_str).collect();
         let rule = RolloutRule {
-            canaries: dice(seed, 1, 4) as u32,
-            max_unavailable: dice(seed, 2, 4) as u32,
-            bake_ms: dice(seed, 3, 2) * 50,
-            staged: dice(seed, 4, 2) == 1,
+            canaries: random(seed, 1, 4) as u32,
+            max_unavailable: random(seed, 2, 4) as u32,
+            bake_ms: random(seed, 3, 2) * 50,
+            staged: random(seed, 4, 2) == 1,
             max_failed: 10,
             roll_back: true,
             ..RolloutRule::default()
         };
-        let most = rule.max_unavailable as usize;
+        let limit = rule.max_unavailable as usize;
         let mut cluster = Cluster::new(&machines, rule);
-        let mut over = false;
-        for turn in 0..200 {
+        let mut is_finished = false;
+        for round in 0..200 {
             let decided = cluster.step(1_000);
             if decided == "over" {
-                over = true;
+                is_finished = true;
                 break;
             }
             let set = cluster.state.set(&app()).unwrap().clone();
             if let Some(rollout) = &set.rollout {
                 let late = waits_for(&cluster.state, &app(), &set, rollout);
                 assert!(
-                    most == 0 || late.len() <= most.max(set.spec.rollout.canaries as usize),
+                    limit == 0 || late.len() <= limit.max(set.spec.rollout.canaries as usize),
                     "seed {seed}: {late:?}"
                 );
             }
-            let at = dice(seed, 100 + turn, machines.len() as u64) as usize;
-            let who = name(machines[at]);
+            let at = random(seed, 100 + round, machines.len() as u64) as usize;
+            let machine = name(machines[at]);
             let state = &cluster.state;
-            let wanted = state.wanted_version(&app(), &set, &who, state.machine(&who).unwrap()).unwrap();
+            let wanted = state.wanted_version(&app(), &set, &machine, state.machine(&machine).unwrap()).unwrap();
             let (live, staged) = (wanted.live.unwrap().number, wanted.staged.map(|version| version.number));
-            let refuses = dice(seed, 500 + turn, 8) == 0;
+            let refuses = random(seed, 500 + round, 8) == 0;
             match (live, staged) {
                 (2, _) if refuses => cluster.refuses(machines[at]),
                 (1, Some(2)) => cluster.report(machines[at], 1, SyncState::OnDisk { version: 2 }),
                 (live, _) => cluster.applied(&[machines[at]], live),
             }
         }
-        assert!(over, "seed {seed} never ends");
+        assert!(is_finished, "seed {seed} never ends");
     }
 }
 

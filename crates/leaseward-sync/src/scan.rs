@@ -31,11 +31,11 @@ use crate::format::manifest;
 use crate::format::record::Stamp;
 use crate::format::tables::DigestMap;
 use crate::fs::acl::Acl;
-use crate::fs::dir::{Dir, Kind, Parents, kind, link_target, read_piece};
+use crate::fs::dir::{Dir, Kind, Parents, kind, link_target, read_range};
 use crate::fs::listing;
 use crate::fs::{owner, xattr};
 use crate::limits::{
-    CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, PIECES_CUT_AHEAD, SCAN_FILES_AT_ONCE, SCAN_KEPT_BYTES,
+    CHUNK_BYTES_MAX, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, HASH_QUEUE_CHUNKS, SCAN_CACHE_BYTES, SCAN_FILES_AT_ONCE,
     SEEN_OPENING_BYTES,
 };
 use crate::scan::stat_cache::StatCache;
@@ -46,13 +46,13 @@ use crate::{EncodedManifest, digest_of, parallel};
 pub struct Scanned {
     manifest: Arc<EncodedManifest>,
     root: Dir,
-    places: DigestMap<Place>,
+    locations: DigestMap<ChunkLocation>,
     /// Each entry's stamp from before it was read, or the default stamp if that would not prove its content.
-    looked: Vec<Stamp>,
+    stamps: Vec<Stamp>,
     /// The entries that were read, because the stat cache did not have them.
     read: HashSet<usize>,
     /// A limited amount of the content that was read, because a publisher uploads it next.
-    kept: ChunkCache,
+    chunk_cache: ChunkCache,
     /// The user and group IDs of its entries.
     owners: BTreeSet<(u32, u32)>,
     /// The entries that have an ACL.
@@ -81,15 +81,16 @@ pub fn resolve_source(directory: &Path) -> Result<PathBuf> {
 struct ChunkCache(Mutex<(usize, DigestMap<Vec<u8>>)>);
 
 impl ChunkCache {
-    fn with_room(bytes: usize) -> Self {
+    fn with_capacity(bytes: usize) -> Self {
         Self(Mutex::new((bytes, DigestMap::default())))
     }
 
-    fn keep(&self, digest: Digest, bytes: Vec<u8>) {
-        let mut kept = lock(&self.0);
-        if let Some(left) = kept.0.checked_sub(bytes.len()) {
-            kept.0 = left;
-            kept.1.insert(digest, bytes);
+    fn insert(&self, digest: Digest, bytes: Vec<u8>) {
+        let mut chunk_cache = lock(&self.0);
+        let (capacity, chunks) = &mut *chunk_cache;
+        if let Some(remaining) = capacity.checked_sub(bytes.len()) {
+            *capacity = remaining;
+            chunks.insert(digest, bytes);
         }
     }
 
@@ -100,7 +101,7 @@ impl ChunkCache {
 
 /// The location of a chunk in the scanned tree.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct ChunkLocation {
     entry: usize,
     offset: u64,
     size: u32,
@@ -115,13 +116,13 @@ pub fn scan(directory: &Path) -> Result<Scanned> {
     scan_all(directory, ScanRules::default(), StatCache::default, 0, &|_| true)
 }
 
-/// Like [`scan`], but reads only files that have changed since [`Scanned::remember`] wrote the stat cache `seen`. That
-/// file need not exist. `xattrs` is as in [`scan_some`].
+/// Like [`scan`], but reads only files that have changed since [`Scanned::remember`] wrote the stat cache `cache_path`.
+/// That file need not exist. `xattrs` is as in [`scan_some`].
 ///
 /// # Errors
 /// As [`scan`].
-pub fn scan_again(directory: &Path, xattrs: bool, seen: &Path) -> Result<Scanned> {
-    ScanRules::new(xattrs, &[]).scan(directory, Some(seen), &|_| true)
+pub fn scan_again(directory: &Path, xattrs: bool, cache_path: &Path) -> Result<Scanned> {
+    ScanRules::new(xattrs, &[]).scan(directory, Some(cache_path), &|_| true)
 }
 
 /// What a set's policy says about scanning.
@@ -138,56 +139,57 @@ impl ScanRules {
         Self { xattrs, links: Links::of(ignore) }
     }
 
-    /// As [`scan_some`], and with `seen` as [`scan_again`].
+    /// As [`scan_some`], and with `cache_path` as [`scan_again`].
     ///
     /// # Errors
     /// As [`scan`].
     pub fn scan(
         self,
         directory: &Path,
-        seen: Option<&Path>,
-        is_part: &(dyn Fn(&str) -> bool + Sync),
+        cache_path: Option<&Path>,
+        is_included: &(dyn Fn(&str) -> bool + Sync),
     ) -> Result<Scanned> {
-        let Some(seen) = seen else { return scan_all(directory, self, StatCache::default, 0, is_part) };
+        let Some(cache_path) = cache_path else { return scan_all(directory, self, StatCache::default, 0, is_included) };
         std::thread::scope(|scope| {
             // Load the cache while the directory is listed, because both take about as long.
-            let known = scope.spawn(|| StatCache::load(seen));
-            let known = || known.join().unwrap_or_else(|panic| resume_unwind(panic));
-            scan_all(directory, self, known, SCAN_KEPT_BYTES, is_part)
+            let cached = scope.spawn(|| StatCache::load(cache_path));
+            let cached = || cached.join().unwrap_or_else(|panic| resume_unwind(panic));
+            scan_all(directory, self, cached, SCAN_CACHE_BYTES, is_included)
         })
     }
 }
 
-/// Like [`scan`], with only the paths that `is_part` accepts. It must also accept their parent directories. With
+/// Like [`scan`], with only the paths that `is_included` accepts. It must also accept their parent directories. With
 /// `xattrs`, the version includes the files' extended attributes.
 ///
 /// # Errors
 /// As [`scan`].
-pub fn scan_some(directory: &Path, xattrs: bool, is_part: &(dyn Fn(&str) -> bool + Sync)) -> Result<Scanned> {
-    ScanRules::new(xattrs, &[]).scan(directory, None, is_part)
+pub fn scan_some(directory: &Path, xattrs: bool, is_included: &(dyn Fn(&str) -> bool + Sync)) -> Result<Scanned> {
+    ScanRules::new(xattrs, &[]).scan(directory, None, is_included)
 }
 
 fn scan_all(
     directory: &Path,
     ScanRules { xattrs, links }: ScanRules,
-    seen: impl FnOnce() -> StatCache,
-    keeps: usize,
-    is_part: &(dyn Fn(&str) -> bool + Sync),
+    load_cache: impl FnOnce() -> StatCache,
+    cache_bytes: usize,
+    is_included: &(dyn Fn(&str) -> bool + Sync),
 ) -> Result<Scanned> {
     let root = Dir::open(directory)?;
     let mut manifest = Manifest { xattrs: xattrs.then(BTreeMap::new), ..Manifest::default() };
-    let found = listing::list(&root, is_part)?;
-    let (mut unread, mut looked, mut owners) = (Vec::new(), Vec::with_capacity(found.len()), BTreeSet::new());
-    manifest.entries.reserve_exact(found.len());
+    let listed = listing::list(&root, is_included)?;
+    let (mut unread, mut stamps, mut owners) = (Vec::new(), Vec::with_capacity(listed.len()), BTreeSet::new());
+    manifest.entries.reserve_exact(listed.len());
 
-    let seen = seen();
-    let (mut parents, mut seen) = (Parents::new(&root), seen.walk(root.device_with_lasting_inodes()?));
+    let cache = load_cache();
+    let mut parents = Parents::new(&root);
+    let mut cursor = cache.walk(root.device_with_stable_inodes()?);
     let mut refused = Vec::new();
-    for (path, stat) in found {
+    for (path, stat) in listed {
         let is_file = kind(&stat) == Kind::File;
         owners.insert((stat.st_uid, stat.st_gid));
-        let node = match seen.of(&path, &stat) {
-            Some(known) => known,
+        let node = match cursor.get(&path, &stat) {
+            Some(cached) => cached,
             None => {
                 if is_file {
                     unread.push(manifest.entries.len());
@@ -201,23 +203,24 @@ fn scan_all(
                 }
             }
         };
-        let stamp = Stamp::of(&stat);
-        looked.push(if is_file && stamp.is_old_enough() { stamp } else { Stamp::default() });
-        if let Some(all) = &mut manifest.xattrs
+
+        let stamp = Stamp::from_stat(&stat);
+        stamps.push(if is_file && stamp.is_old_enough() { stamp } else { Stamp::default() });
+        if let Some(by_path) = &mut manifest.xattrs
             && is_file
         {
-            let (dir, name) = parents.of(&path)?;
-            let found = xattr::read(&dir.file(name)?, &dir.path().join(name))?;
-            if !found.is_empty() {
-                all.insert(path.clone(), found);
+            let (dir, name) = parents.resolve(&path)?;
+            let attributes = xattr::read(&dir.file(name)?, &dir.path().join(name))?;
+            if !attributes.is_empty() {
+                by_path.insert(path.clone(), attributes);
             }
         }
         manifest.entries.push(ManifestEntry { path, node });
     }
-    Error::unless_empty(refused)?;
+    Error::reject_paths(refused)?;
 
-    let kept = ChunkCache::with_room(keeps);
-    let mut with_acl = cut_files(&root, &mut manifest.entries, &unread, &kept)?;
+    let chunk_cache = ChunkCache::with_capacity(cache_bytes);
+    let mut with_acl = chunk_files(&root, &mut manifest.entries, &unread, &chunk_cache)?;
     for (index, ManifestEntry { path, node }) in manifest.entries.iter_mut().enumerate() {
         if let ManifestNode::Directory { mode } = node
             && let Some(acl) = Acl::of(root.child(&*path)?, &directory.join(&*path))?
@@ -227,34 +230,34 @@ fn scan_all(
         }
     }
     // The cache does not record ACLs.
-    with_acl.iter().for_each(|entry| looked[*entry] = Stamp::default());
+    with_acl.iter().for_each(|entry| stamps[*entry] = Stamp::default());
 
     manifest::check_with(&manifest, links)?;
-    let places = places(&manifest);
+    let locations = locations(&manifest);
     let read = unread.into_iter().collect();
     Ok(Scanned {
         manifest: Arc::new(EncodedManifest::new(manifest)),
         root,
-        places,
-        looked,
+        locations,
+        stamps,
         read,
-        kept,
+        chunk_cache,
         owners,
         with_acl,
     })
 }
 
-fn places(manifest: &Manifest) -> DigestMap<Place> {
-    let mut places = DigestMap::with_capacity_and_hasher(manifest.entries.len(), Default::default());
-    for (entry, found) in manifest.entries.iter().enumerate() {
-        let ManifestNode::File { chunks, .. } = &found.node else { continue };
+fn locations(manifest: &Manifest) -> DigestMap<ChunkLocation> {
+    let mut locations = DigestMap::with_capacity_and_hasher(manifest.entries.len(), Default::default());
+    for (entry, manifest_entry) in manifest.entries.iter().enumerate() {
+        let ManifestNode::File { chunks, .. } = &manifest_entry.node else { continue };
         let mut offset = 0;
         for chunk in chunks {
-            places.entry(chunk.digest).or_insert(Place { entry, offset, size: chunk.size });
+            locations.entry(chunk.digest).or_insert(ChunkLocation { entry, offset, size: chunk.size });
             offset += u64::from(chunk.size);
         }
     }
-    places
+    locations
 }
 
 fn ascending(digests: impl Iterator<Item = Digest>) -> std::vec::IntoIter<Digest> {
@@ -264,43 +267,46 @@ fn ascending(digests: impl Iterator<Item = Digest>) -> std::vec::IntoIter<Digest
 }
 
 fn scan_entry(path: &str, root: &Dir, parents: &mut Parents<'_>, stat: &Stat, links: Links) -> Result<ManifestNode> {
-    let here = || root.path().join(path);
+    let full_path = || root.path().join(path);
     match kind(stat) {
         Kind::Directory => Ok(ManifestNode::Directory { mode: stat.st_mode & 0o777 }),
         Kind::File => {
             // Its content is read afterwards, by several threads.
-            let mode = permissions(stat, here)?;
+            let mode = permissions(stat, full_path)?;
             Ok(ManifestNode::File { mode, size: 0, digest: Digest([0; 32]), chunks: Vec::new() })
         }
         Kind::Symlink => {
-            let (dir, name) = parents.of(path)?;
+            let (dir, name) = parents.resolve(path)?;
             let target = link_target(dir, OsStr::new(name))?;
-            links.check(path, &target).map_err(|bad| Error::illegal(here(), bad.why))?;
+            links.check(path, &target).map_err(|bad| Error::illegal(full_path(), bad.why))?;
             Ok(ManifestNode::Symlink { target })
         }
         Kind::Special => {
-            Err(Error::illegal(here(), "devices, pipes and sockets are not supported (skip it with --exclude)"))
+            Err(Error::illegal(full_path(), "devices, pipes and sockets are not supported (skip it with --exclude)"))
         }
     }
 }
 
-fn permissions(stat: &Stat, here: impl Fn() -> PathBuf) -> Result<u32> {
+fn permissions(stat: &Stat, full_path: impl Fn() -> PathBuf) -> Result<u32> {
     if stat.st_mode & 0o7000 != 0 {
-        return Err(Error::illegal(here(), "setuid, setgid and sticky bits are not allowed (skip it with --exclude)"));
+        return Err(Error::illegal(
+            full_path(),
+            "setuid, setgid and sticky bits are not allowed (skip it with --exclude)",
+        ));
     }
     Ok(stat.st_mode & 0o777)
 }
 
 /// Reads and chunks the `unread` files. Returns those that have an ACL.
-fn cut_files(
+fn chunk_files(
     root: &Dir,
     entries: &mut [ManifestEntry],
     unread: &[usize],
-    kept: &ChunkCache,
+    chunk_cache: &ChunkCache,
 ) -> Result<BTreeSet<usize>> {
     let mut unread = unread.iter().copied().peekable();
     let mut files: Vec<_> = entries.iter_mut().enumerate().filter(|(at, _)| unread.next_if_eq(at).is_some()).collect();
-    let with_acl = parallel::map(files.chunks_mut(SCAN_FILES_AT_ONCE), |run| cut_some(root, run, kept))?;
+    let with_acl = parallel::map(files.chunks_mut(SCAN_FILES_AT_ONCE), |run| chunk_batch(root, run, chunk_cache))?;
     Ok(with_acl.into_iter().flatten().collect())
 }
 
@@ -308,14 +314,15 @@ fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn cut_some(root: &Dir, files: &mut [(usize, &mut ManifestEntry)], kept: &ChunkCache) -> Result<Vec<usize>> {
+fn chunk_batch(root: &Dir, files: &mut [(usize, &mut ManifestEntry)], chunk_cache: &ChunkCache) -> Result<Vec<usize>> {
     let (mut parents, mut with_acl) = (Parents::new(root), Vec::new());
     for (index, ManifestEntry { path, node }) in files {
         let ManifestNode::File { mode, size, digest, chunks } = node else { continue };
-        let (dir, name) = parents.of(path)?;
-        let (file, path) = (dir.file(name)?, dir.path().join(name));
+        let (dir, name) = parents.resolve(path)?;
+        let file = dir.file(name)?;
+        let path = dir.path().join(name);
         let acl = Acl::of(&file, &path)?;
-        (*size, *digest, *chunks) = scan_file(file, path, *mode, kept)?;
+        (*size, *digest, *chunks) = scan_file(file, path, *mode, chunk_cache)?;
         if let Some(acl) = acl {
             *mode = acl.published_mode(*mode);
             with_acl.push(*index);
@@ -324,15 +331,17 @@ fn cut_some(root: &Dir, files: &mut [(usize, &mut ManifestEntry)], kept: &ChunkC
     Ok(with_acl)
 }
 
-fn scan_file(mut file: File, path: PathBuf, mode: u32, kept: &ChunkCache) -> Result<(u64, Digest, Vec<Chunk>)> {
-    let look = |file: &File| rustix::fs::fstat(file).map_err(at("stat", &path));
-    let before = look(&file)?;
+fn scan_file(mut file: File, path: PathBuf, mode: u32, chunk_cache: &ChunkCache) -> Result<(u64, Digest, Vec<Chunk>)> {
+    let fstat = |file: &File| rustix::fs::fstat(file).map_err(at("stat", &path));
+    let before = fstat(&file)?;
     if kind(&before) != Kind::File || before.st_mode & 0o7777 != mode {
         return Err(Error::Changed { path });
     }
-    let (digest, chunks) = cut(&mut file, before.st_size as u64, &path, kept)?;
+    let (digest, chunks) = chunk_file(&mut file, before.st_size as u64, &path, chunk_cache)?;
     let size = chunks.iter().map(|chunk| u64::from(chunk.size)).sum();
-    let after = look(&file)?;
+
+    // A second `fstat` detects a write during the read.
+    let after = fstat(&file)?;
     let stamp = |stat: &Stat| (stat.st_ino, stat.st_size, stat.st_mode, stat.st_ctime, stat.st_ctime_nsec);
     if stamp(&before) != stamp(&after) || size != after.st_size as u64 {
         return Err(Error::Changed { path });
@@ -347,60 +356,65 @@ pub fn pieces(bytes: &[u8]) -> Vec<&[u8]> {
         return if bytes.is_empty() { Vec::new() } else { vec![bytes] };
     }
     let cuts = FastCDC::new(bytes, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, CHUNK_BYTES_MAX);
-    cuts.map(|piece| &bytes[piece.offset..piece.offset + piece.length]).collect()
+    cuts.map(|cut| &bytes[cut.offset..cut.offset + cut.length]).collect()
 }
 
 /// Returns a file's digest and chunks: one chunk up to the maximum chunk size, content-defined chunks above it.
-fn cut(file: &mut File, size: u64, path: &Path, kept: &ChunkCache) -> Result<(Digest, Vec<Chunk>)> {
+fn chunk_file(file: &mut File, size: u64, path: &Path, chunk_cache: &ChunkCache) -> Result<(Digest, Vec<Chunk>)> {
     if size <= CHUNK_BYTES_MAX as u64 {
         // Read one extra byte to detect a growing file.
-        let bytes = read_piece(file, 0, size as u32 + 1, path)?;
+        let bytes = read_range(file, 0, size as u32 + 1, path)?;
         if bytes.len() as u64 != size {
             return Err(Error::Changed { path: path.to_owned() });
         }
         let digest = digest_of(&bytes);
         let chunks = if size == 0 { vec![] } else { vec![Chunk { digest, size: size as u32 }] };
-        kept.keep(digest, bytes);
+        chunk_cache.insert(digest, bytes);
         return Ok((digest, chunks));
     }
+
     // Read no more than the initial size, so that a growing log cannot prolong the scan.
     let bounded = file.take(size);
-    let pieces = StreamCDC::new(bounded, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, CHUNK_BYTES_MAX);
+    let chunker = StreamCDC::new(bounded, CHUNK_BYTES_MIN, CHUNK_BYTES_USUAL, CHUNK_BYTES_MAX);
     let failed = |error| Error::io("read", path, std::io::Error::from(error));
+
     std::thread::scope(|scope| {
         // Chunking takes as long as hashing, so each gets a thread.
-        let (give, given) = sync_channel::<Vec<u8>>(PIECES_CUT_AHEAD);
+        let (sender, receiver) = sync_channel::<Vec<u8>>(HASH_QUEUE_CHUNKS);
         let hashing = scope.spawn(move || {
-            let (mut whole, mut chunks) = (blake3::Hasher::new(), Vec::new());
-            for piece in given {
-                whole.update(&piece);
-                let digest = digest_of(&piece);
-                chunks.push(Chunk { digest, size: piece.len() as u32 });
-                kept.keep(digest, piece);
+            let (mut file_hasher, mut chunks) = (blake3::Hasher::new(), Vec::new());
+            for data in receiver {
+                file_hasher.update(&data);
+                let digest = digest_of(&data);
+                chunks.push(Chunk { digest, size: data.len() as u32 });
+                chunk_cache.insert(digest, data);
             }
-            (Digest(*whole.finalize().as_bytes()), chunks)
+            (Digest(*file_hasher.finalize().as_bytes()), chunks)
         });
-        for piece in pieces {
-            if give.send(piece.map_err(failed)?.data).is_err() {
+
+        for data in chunker {
+            if sender.send(data.map_err(failed)?.data).is_err() {
                 break;
             }
         }
-        drop(give);
+
+        // Closing the channel ends the hashing thread.
+        drop(sender);
         Ok(hashing.join().unwrap_or_else(|panic| resume_unwind(panic)))
     })
 }
 
 impl Scanned {
     /// Wraps the tree at `root`, which `manifest` describes, without scanning it.
-    pub(crate) fn of(manifest: Arc<EncodedManifest>, root: Dir) -> Self {
-        let places = places(&manifest);
+    pub(crate) fn from_manifest(manifest: Arc<EncodedManifest>, root: Dir) -> Self {
+        let locations = locations(&manifest);
         Self {
             manifest,
             root,
-            places,
-            looked: Vec::new(),
+            locations,
+            stamps: Vec::new(),
             read: HashSet::new(),
-            kept: ChunkCache::default(),
+            chunk_cache: ChunkCache::default(),
             owners: BTreeSet::new(),
             with_acl: BTreeSet::new(),
         }
@@ -419,8 +433,8 @@ impl Scanned {
         let only = self.owners.first().filter(|_| self.owners.len() == 1 && original.is_none()).copied();
         let ids = |path: &str| {
             only.or_else(|| {
-                let found = rustix::fs::lstat(original.unwrap_or(self.root.path()).join(path)).ok()?;
-                Some((found.st_uid, found.st_gid))
+                let stat = rustix::fs::lstat(original.unwrap_or(self.root.path()).join(path)).ok()?;
+                Some((stat.st_uid, stat.st_gid))
             })
         };
         let owned = self.manifest.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Symlink { .. }));
@@ -432,22 +446,22 @@ impl Scanned {
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`].
-    pub fn remember(&self, seen: &Path) -> Result<()> {
-        let cost = |entry: &usize| match self.looked.get(*entry) {
+    pub fn remember(&self, cache_path: &Path) -> Result<()> {
+        let cost = |entry: &usize| match self.stamps.get(*entry) {
             Some(stamp) if *stamp != Stamp::default() => SEEN_OPENING_BYTES + stamp.size,
             _ => 0,
         };
-        let again: u64 = self.read.iter().map(cost).sum();
-        if again == 0 || again < stat_cache::bytes(&self.manifest) {
+        let reread_cost: u64 = self.read.iter().map(cost).sum();
+        if reread_cost == 0 || reread_cost < stat_cache::bytes(&self.manifest) {
             return Ok(());
         }
-        stat_cache::remember(seen, &self.manifest, &self.looked)
+        stat_cache::save(cache_path, &self.manifest, &self.stamps)
     }
 
     /// Returns the chunk digests of the files that were read instead of found in the stat cache, in ascending order.
     pub fn read_now(&self) -> impl Iterator<Item = Digest> + '_ {
-        let read = |place: &Place| self.read.contains(&place.entry);
-        ascending(self.places.iter().filter(|(_, place)| read(place)).map(|(digest, _)| *digest))
+        let read = |location: &ChunkLocation| self.read.contains(&location.entry);
+        ascending(self.locations.iter().filter(|(_, location)| read(location)).map(|(digest, _)| *digest))
     }
 
     /// Returns the directory's manifest.
@@ -465,18 +479,18 @@ impl Scanned {
     /// Returns how many different chunks there are.
     #[must_use]
     pub fn pieces(&self) -> usize {
-        self.places.len()
+        self.locations.len()
     }
 
     /// Returns the digests of all chunks, each once, in ascending order.
     pub fn digests(&self) -> impl Iterator<Item = Digest> + '_ {
-        ascending(self.places.keys().copied())
+        ascending(self.locations.keys().copied())
     }
 
     /// Returns the size of a chunk, if it is in this tree.
     #[must_use]
     pub fn size_of(&self, digest: Digest) -> Option<u32> {
-        self.places.get(&digest).map(|place| place.size)
+        self.locations.get(&digest).map(|location| location.size)
     }
 
     /// Returns the bytes of a chunk, from memory or read again from its file and verified. Blocks on the disk.
@@ -485,13 +499,13 @@ impl Scanned {
     /// [`Error::Changed`] if the file has changed, [`Error::BlobMissing`] for a digest that is not in this tree,
     /// [`Error::Io`].
     pub fn read(&self, digest: Digest) -> Result<Vec<u8>> {
-        if let Some(bytes) = self.kept.get(digest) {
+        if let Some(bytes) = self.chunk_cache.get(digest) {
             return Ok(bytes);
         }
-        let bytes = self.read_unproven(digest)?;
+        let bytes = self.read_unverified(digest)?;
         if digest_of(&bytes) != digest {
-            let place = self.places.get(&digest).ok_or(Error::BlobMissing { digest })?;
-            return Err(Error::Changed { path: self.root.path().join(&self.manifest.entries[place.entry].path) });
+            let location = self.locations.get(&digest).ok_or(Error::BlobMissing { digest })?;
+            return Err(Error::Changed { path: self.root.path().join(&self.manifest.entries[location.entry].path) });
         }
         Ok(bytes)
     }
@@ -500,12 +514,12 @@ impl Scanned {
     ///
     /// # Errors
     /// As [`Scanned::read`].
-    pub(crate) fn read_unproven(&self, digest: Digest) -> Result<Vec<u8>> {
-        let place = self.places.get(&digest).ok_or(Error::BlobMissing { digest })?;
-        let relative = &self.manifest.entries[place.entry].path;
+    pub(crate) fn read_unverified(&self, digest: Digest) -> Result<Vec<u8>> {
+        let location = self.locations.get(&digest).ok_or(Error::BlobMissing { digest })?;
+        let relative = &self.manifest.entries[location.entry].path;
         let path = self.root.path().join(relative);
         let file = self.root.file(relative).map_err(|_| Error::Changed { path: path.clone() })?;
-        read_piece(&file, place.offset, place.size, &path)
+        read_range(&file, location.offset, location.size, &path)
     }
 }
 

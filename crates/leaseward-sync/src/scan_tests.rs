@@ -14,12 +14,12 @@ fn distinct_owners_are_counted() {
     let another = rustix::process::geteuid().as_raw() ^ 1;
     match std::os::unix::fs::chown(dir.path().join("b"), Some(another), None) {
         Ok(()) => assert_eq!(scan(dir.path()).unwrap().owners(), 2),
-        Err(error) => leaseward_test_support::left_out!("needs root to give a file away: {error}"),
+        Err(error) => leaseward_test_support::left_out!("chown needs root: {error}"),
     }
 }
 
 #[test]
-fn equal_trees_have_equal_manifests_and_large_files_are_cut() {
+fn scan_is_deterministic_and_chunks_large_files() {
     let text: String = (0..200_000).map(|i| format!("line {i}\n")).collect();
     let make = || {
         let temp = tempfile::tempdir().unwrap();
@@ -30,9 +30,9 @@ fn equal_trees_have_equal_manifests_and_large_files_are_cut() {
         }
         temp
     };
-    let (one, two) = (make(), make());
-    let scanned = scan(one.path()).unwrap();
-    assert_eq!(manifest::encode(scanned.manifest()), manifest::encode(scan(two.path()).unwrap().manifest()));
+    let (first, second) = (make(), make());
+    let scanned = scan(first.path()).unwrap();
+    assert_eq!(manifest::encode(scanned.manifest()), manifest::encode(scan(second.path()).unwrap().manifest()));
     let paths: Vec<_> = scanned.manifest().entries.iter().map(|entry| entry.path.as_str()).collect();
     assert_eq!(paths, ["a", "a-b", "a/b", "big", "edge"]);
     let ManifestNode::File { size, digest, chunks, .. } = &scanned.manifest().entries[3].node else { panic!() };
@@ -87,7 +87,7 @@ fn a_file_that_changes_between_scan_and_read_is_an_error() {
     assert_eq!(scanned.read(digest).unwrap(), b"before");
     let sent_next = scan_again(temp.path(), false, &outside.path().join("seen")).unwrap();
     fs::write(temp.path().join("d/a"), "behind").unwrap();
-    assert_eq!(sent_next.read(digest).unwrap(), b"before", "a publisher keeps a little of what it read");
+    assert_eq!(sent_next.read(digest).unwrap(), b"before", "the chunk is cached");
     assert_eq!(scanned.read(digest).unwrap_err().code(), "LW0807");
     // Also not through a link, even if the content would fit.
     fs::remove_dir_all(temp.path().join("d")).unwrap();
@@ -100,43 +100,47 @@ fn a_file_that_changes_between_scan_and_read_is_an_error() {
 #[test]
 fn stat_cache_rereads_only_changed_files_even_if_disguised() {
     let (dir, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let seen = cache.path().join("seen/one");
+    let cache_path = cache.path().join("seen/one");
     fs::create_dir(dir.path().join("d")).unwrap();
     fs::write(dir.path().join("d/a"), "good").unwrap();
     fs::write(dir.path().join("b"), "b").unwrap();
     // A recently changed file is not cached, because it could change again within the same clock tick.
-    let young = scan_again(dir.path(), false, &seen).unwrap();
-    young.remember(&seen).unwrap();
-    assert!(!seen.exists());
+    let young = scan_again(dir.path(), false, &cache_path).unwrap();
+    young.remember(&cache_path).unwrap();
+    assert!(!cache_path.exists());
     for _ in 0..600 {
-        let scanned = scan_again(dir.path(), false, &seen).unwrap();
-        scanned.remember(&seen).unwrap();
+        let scanned = scan_again(dir.path(), false, &cache_path).unwrap();
+        scanned.remember(&cache_path).unwrap();
         if scanned.read_now().count() == 0 {
             break;
         }
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
-    let whole = scan(dir.path()).unwrap();
-    let again = scan_again(dir.path(), false, &seen).unwrap();
-    assert_eq!(again.manifest(), whole.manifest());
+    let full_scan = scan(dir.path()).unwrap();
+    let again = scan_again(dir.path(), false, &cache_path).unwrap();
+    assert_eq!(again.manifest(), full_scan.manifest());
     fs::rename(dir.path().join("d"), dir.path().join("e")).unwrap();
-    let renamed = scan_again(dir.path(), false, &seen).unwrap();
+    let renamed = scan_again(dir.path(), false, &cache_path).unwrap();
     assert_eq!(renamed.manifest(), scan(dir.path()).unwrap().manifest());
-    let lasts = Dir::open(dir.path()).unwrap().device_with_lasting_inodes().unwrap().is_some();
-    assert_eq!(renamed.read_now().count(), usize::from(!lasts), "the files of a renamed directory are what they were");
+    let has_stable_inodes = Dir::open(dir.path()).unwrap().device_with_stable_inodes().unwrap().is_some();
+    assert_eq!(
+        renamed.read_now().count(),
+        usize::from(!has_stable_inodes),
+        "files of a renamed directory are unchanged"
+    );
     fs::rename(dir.path().join("e"), dir.path().join("d")).unwrap();
 
     // The file is not read: the cached entry is trusted.
-    let mut record = crate::install::tree::Record::decode(&fs::read(&seen).unwrap()).unwrap();
+    let mut record = crate::install::tree::Record::decode(&fs::read(&cache_path).unwrap()).unwrap();
     let mut manifest = record.manifest.manifest().clone();
     let ManifestNode::File { digest, chunks, .. } = &mut manifest.entries.last_mut().unwrap().node else { panic!() };
     *digest = digest_of(b"evil");
     chunks[0].digest = *digest;
     record.manifest = Arc::new(EncodedManifest::new(manifest));
-    fs::write(&seen, record.encode()).unwrap();
-    let believed = scan_again(dir.path(), false, &seen).unwrap();
-    assert!(believed.digests().any(|digest| digest == digest_of(b"evil")));
-    assert_eq!(believed.read(digest_of(b"evil")).unwrap_err().code(), "LW0807", "and never sent unread");
+    fs::write(&cache_path, record.encode()).unwrap();
+    let cached = scan_again(dir.path(), false, &cache_path).unwrap();
+    assert!(cached.digests().any(|digest| digest == digest_of(b"evil")));
+    assert_eq!(cached.read(digest_of(b"evil")).unwrap_err().code(), "LW0807", "and never sent unread");
 
     // Edits are detected even with the old times and size, and a corrupt cache is ignored.
     let times = fs::metadata(dir.path().join("d/a")).unwrap();
@@ -144,9 +148,9 @@ fn stat_cache_rereads_only_changed_files_even_if_disguised() {
     let file = File::options().write(true).open(dir.path().join("d/a")).unwrap();
     file.set_modified(times.modified().unwrap()).unwrap();
     fs::set_permissions(dir.path().join("b"), fs::Permissions::from_mode(0o600)).unwrap();
-    assert_eq!(scan_again(dir.path(), false, &seen).unwrap().manifest(), scan(dir.path()).unwrap().manifest());
-    let mut torn = fs::read(&seen).unwrap();
+    assert_eq!(scan_again(dir.path(), false, &cache_path).unwrap().manifest(), scan(dir.path()).unwrap().manifest());
+    let mut torn = fs::read(&cache_path).unwrap();
     torn[30] ^= 1;
-    fs::write(&seen, torn).unwrap();
-    assert_eq!(scan_again(dir.path(), false, &seen).unwrap().manifest(), scan(dir.path()).unwrap().manifest());
+    fs::write(&cache_path, torn).unwrap();
+    assert_eq!(scan_again(dir.path(), false, &cache_path).unwrap().manifest(), scan(dir.path()).unwrap().manifest());
 }

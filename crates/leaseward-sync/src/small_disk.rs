@@ -31,11 +31,11 @@ impl SmallDisk {
 
     /// Fills the disk to the last byte.
     pub(crate) fn fill(&self) -> PathBuf {
-        self.fill_but(0)
+        self.fill_except(0)
     }
 
     /// Fills the disk except for `pages` pages.
-    pub(crate) fn fill_but(&self, pages: u64) -> PathBuf {
+    pub(crate) fn fill_except(&self, pages: u64) -> PathBuf {
         let path = self.path().join("filler");
         let mut file = fs::File::create(&path).unwrap();
         let _ = std::io::copy(&mut std::io::repeat(1), &mut file);

@@ -8,43 +8,43 @@ use leaseward_state::config::Digest;
 use leaseward_sync::{Applier, BlobStore, Scanned, SetDirs, digest_of, scan};
 
 const ROUNDS: usize = 25;
-const WORLD: &str = "LEASEWARD_SYNC_KILL_WORLD";
+const BASE_DIR_ENV: &str = "LEASEWARD_SYNC_KILL_WORLD";
 
-fn dirs(world: &Path) -> SetDirs {
-    SetDirs { target: world.join("etc/app"), state_dir: world.join("state") }
+fn dirs(base_dir: &Path) -> SetDirs {
+    SetDirs { target: base_dir.join("etc/app"), state_dir: base_dir.join("state") }
 }
 
-fn published(world: &Path) -> [Scanned; 2] {
-    ["one", "two"].map(|name| scan(&world.join(name)).expect("the versions are legal"))
+fn published(base_dir: &Path) -> [Scanned; 2] {
+    ["one", "two"].map(|name| scan(&base_dir.join(name)).expect("the versions are legal"))
 }
 
 /// The child process, which switches versions until it is killed. In an ordinary test run it does nothing.
 #[test]
 fn child_that_flips() {
-    let Some(world) = std::env::var_os(WORLD) else { return };
-    let world = Path::new(&world);
-    let store = BlobStore::open(&world.join("blobs")).unwrap();
-    let versions = published(world);
-    let mut applier = Applier::open(&dirs(world)).unwrap();
+    let Some(base_dir) = std::env::var_os(BASE_DIR_ENV) else { return };
+    let base_dir = Path::new(&base_dir);
+    let store = BlobStore::open(&base_dir.join("blobs")).unwrap();
+    let versions = published(base_dir);
+    let mut applier = Applier::open(&dirs(base_dir)).unwrap();
     for number in 1.. {
         applier.apply_from(number, versions[number as usize % 2].manifest(), &store).unwrap();
     }
 }
 
 #[test]
-fn the_live_tree_is_whole_after_every_kill() {
+fn live_tree_is_complete_after_every_kill() {
     let temp = tempfile::tempdir().unwrap();
-    let world = temp.path();
-    std::fs::create_dir(world.join("etc")).unwrap();
-    let store = BlobStore::open(&world.join("blobs")).unwrap();
+    let base_dir = temp.path();
+    std::fs::create_dir(base_dir.join("etc")).unwrap();
+    let store = BlobStore::open(&base_dir.join("blobs")).unwrap();
     for name in ["one", "two"] {
         for i in 0..30 {
-            let dir = world.join(name).join(format!("d{}", i % 3));
+            let dir = base_dir.join(name).join(format!("d{}", i % 3));
             std::fs::create_dir_all(&dir).unwrap();
             std::fs::write(dir.join(format!("f{i}")), if i % 5 == 0 { "same" } else { name }).unwrap();
         }
     }
-    let versions = published(world);
+    let versions = published(base_dir);
     for version in &versions {
         let blobs: Vec<_> = version.digests().map(|digest| (digest, version.read(digest).unwrap())).collect();
         store.put_many(&blobs).unwrap();
@@ -52,12 +52,12 @@ fn the_live_tree_is_whole_after_every_kill() {
     for round in 0..ROUNDS {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "child_that_flips", "--nocapture"])
-            .env(WORLD, world)
+            .env(BASE_DIR_ENV, base_dir)
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
         // Let the child switch a few times, then wait for a time that differs in each round.
-        let target = world.join("etc/app");
+        let target = base_dir.join("etc/app");
         let inode = || std::fs::metadata(&target).map_or(0, |found| std::os::unix::fs::MetadataExt::ino(&found));
         let mut last = inode();
         let mut flips = 0;
@@ -72,8 +72,8 @@ fn the_live_tree_is_whole_after_every_kill() {
         child.wait().unwrap();
         let tree = scan(&target).unwrap().manifest().clone();
         let which = versions.iter().position(|version| *version.manifest() == tree).expect("a mixed tree");
-        let applier = Applier::open(&dirs(world)).unwrap();
-        let live = applier.live().expect("one of ours is live");
+        let applier = Applier::open(&dirs(base_dir)).unwrap();
+        let live = applier.live().expect("a published version is live");
         assert_eq!(live.version as usize % 2, which, "round {round}");
         assert_eq!(applier.verify().unwrap(), vec![]);
     }
@@ -119,12 +119,18 @@ fn blobs_reported_durable_survive_every_kill() {
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let mut said = || lines.by_ref().find_map(|line| line.ok()?.strip_prefix("durable ")?.parse::<u64>().ok());
+        let mut next_report =
+            || lines.by_ref().find_map(|line| line.ok()?.strip_prefix("durable ")?.parse::<u64>().ok());
         // Wait for a different number of batches in each round. Those reported until the kill count too.
-        let some = said().expect("the child stores something") + round as u64 % 7;
-        let killed = std::iter::from_fn(&mut said).find(|batch| *batch >= some);
+        let kill_after = next_report().expect("the child stores something") + round as u64 % 7;
+        let killed = std::iter::from_fn(&mut next_report).find(|batch| *batch >= kill_after);
         child.kill().unwrap();
-        durable = said().into_iter().chain(std::iter::from_fn(&mut said)).chain(killed).max().unwrap_or(durable);
+        durable = next_report()
+            .into_iter()
+            .chain(std::iter::from_fn(&mut next_report))
+            .chain(killed)
+            .max()
+            .unwrap_or(durable);
         child.wait().unwrap();
         let store = BlobStore::open(temp.path()).unwrap();
         for batch in 0..=durable {

@@ -19,7 +19,7 @@ use leaseward_test_support::{left_out, system_command};
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
-const WORLD: &str = "LEASEWARD_SYNC_POWER_WORLD";
+const BASE_DIR_ENV: &str = "LEASEWARD_SYNC_POWER_WORLD";
 const LAYOUT: &str = "LEASEWARD_SYNC_POWER_LAYOUT";
 
 /// Power cuts for each layout in an ordinary run.
@@ -33,18 +33,18 @@ const WAIT_MAX: Duration = Duration::from_secs(60);
 /// An unmanaged file, for the files layout.
 const OTHERS: &str = "others.conf";
 
-fn disk(world: &Path) -> PathBuf {
-    world.join("disk")
+fn disk(base_dir: &Path) -> PathBuf {
+    base_dir.join("disk")
 }
 
-fn dirs(world: &Path) -> SetDirs {
-    SetDirs { target: disk(world).join("etc/app"), state_dir: disk(world).join("state") }
+fn dirs(base_dir: &Path) -> SetDirs {
+    SetDirs { target: disk(base_dir).join("etc/app"), state_dir: disk(base_dir).join("state") }
 }
 
 /// Versions that differ in most files, or in one. A version's number selects one of them.
-fn published(world: &Path) -> [Scanned; 4] {
+fn published(base_dir: &Path) -> [Scanned; 4] {
     [("first", ""), ("second", ""), ("second", "a"), ("second", "b")].map(|(name, mark)| {
-        let root = world.join(format!("{name}{mark}"));
+        let root = base_dir.join(format!("{name}{mark}"));
         // Enough files for prelinking.
         for i in 0..80 {
             let path = root.join(format!("d{}/f{i}", i % 4));
@@ -62,16 +62,16 @@ fn published(world: &Path) -> [Scanned; 4] {
 /// The child process, which applies versions until it is killed, and prints each live one.
 #[test]
 fn child_that_applies() {
-    let Some(world) = std::env::var_os(WORLD) else { return };
-    let world = Path::new(&world);
-    let (dirs, versions) = (dirs(world), published(world));
-    let wanted = |number: u64| &versions[number as usize % 4];
+    let Some(base_dir) = std::env::var_os(BASE_DIR_ENV) else { return };
+    let base_dir = Path::new(&base_dir);
+    let (dirs, versions) = (dirs(base_dir), published(base_dir));
+    let version_for = |number: u64| &versions[number as usize % 4];
     if std::env::var(LAYOUT).as_deref() == Ok("files") {
-        let cache = BlobStore::open(&disk(world).join("cache")).unwrap().with_floor(0);
+        let cache = BlobStore::open(&disk(base_dir).join("cache")).unwrap().with_floor(0);
         let mut files = InPlace::open(&dirs).unwrap().with_reserve(0);
         let first = files.live().map_or(1, |live| live.version + 1);
         for number in first.. {
-            let next = wanted(number);
+            let next = version_for(number);
             files.stage(number, next.manifest(), &mut |digest| next.read(digest), &cache).unwrap();
             files.switch().unwrap();
             println!("live {number}");
@@ -81,7 +81,7 @@ fn child_that_applies() {
     let mut tree = Applier::open(&dirs).unwrap().with_reserve(0);
     let first = tree.live().map_or(1, |live| live.version + 1);
     for number in first.. {
-        let next = wanted(number);
+        let next = version_for(number);
         tree.stage(number, next.manifest(), &mut |digest| next.read(digest)).unwrap();
         tree.switch().unwrap();
         println!("live {number}");
@@ -92,14 +92,14 @@ fn child_that_applies() {
     }
 }
 
-fn must(program: &str, arguments: &[&str]) {
+fn run_checked(program: &str, arguments: &[&str]) {
     let output = system_command(program).args(arguments).output().unwrap();
     assert!(output.status.success(), "{program} {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 fn mount(image: &Path, at: &Path) {
     // A long commit interval, so that only explicit syncs write the journal.
-    must("mount", &["-o", "loop,commit=300", &image.to_string_lossy(), &at.to_string_lossy()]);
+    run_checked("mount", &["-o", "loop,commit=300", &image.to_string_lossy(), &at.to_string_lossy()]);
 }
 
 /// Unmounts on drop, however the test ends.
@@ -131,29 +131,29 @@ fn copy(image: &Path, to: &Path) {
     let [from, to] = [image, to].map(Path::to_string_lossy);
     let is_same = || Command::new("cmp").args(["-s", &from, &to]).status().unwrap().success();
     for _ in 0..10 {
-        must("cp", &["--sparse=always", &from, &to]);
+        run_checked("cp", &["--sparse=always", &from, &to]);
         if is_same() {
             return;
         }
     }
-    panic!("somebody goes on writing to {from}");
+    panic!("another process keeps writing to {from}");
 }
 
 /// Returns the live version after a reboot, once it is verified to be complete.
-fn booted(world: &Path, layout: &str, versions: &[Scanned; 4]) -> u64 {
-    let dirs = dirs(world);
+fn booted(base_dir: &Path, layout: &str, versions: &[Scanned; 4]) -> u64 {
+    let dirs = dirs(base_dir);
     if layout == "files" {
         let files = InPlace::open(&dirs).unwrap();
-        let live = files.live().expect("one of ours is live").version;
+        let live = files.live().expect("a published version is live").version;
         assert_eq!(files.verify().unwrap(), [], "version {live}");
         assert_eq!(files.live_manifest().as_ref(), Some(versions[live as usize % 4].manifest()));
-        let gone = dirs.target.join(if live.is_multiple_of(4) { "only-second" } else { "only-first" });
-        assert!(!gone.exists(), "version {live} has something of the other one");
+        let absent = dirs.target.join(if live.is_multiple_of(4) { "only-second" } else { "only-first" });
+        assert!(!absent.exists(), "version {live} has a file of another version");
         assert_eq!(fs::read_to_string(dirs.target.join(OTHERS)).unwrap(), OTHERS);
         return live;
     }
     let tree = Applier::open(&dirs).unwrap();
-    let live = tree.live().expect("one of ours is live").version;
+    let live = tree.live().expect("a published version is live").version;
     assert_eq!(tree.verify().unwrap(), [], "version {live}");
     assert_eq!(scan(&dirs.target).unwrap().manifest(), versions[live as usize % 4].manifest(), "version {live}");
     live
@@ -169,52 +169,52 @@ fn cut(layout: &str) {
     let cuts = std::env::var("LEASEWARD_POWER_CUTS").map_or(CUTS, |cuts| cuts.parse().expect("a number"));
     let shm = Path::new("/dev/shm");
     let temp = if shm.is_dir() { tempfile::tempdir_in(shm) } else { tempfile::tempdir() }.unwrap();
-    let world = temp.path();
-    let versions = published(world);
-    let mut image = world.join("0.img");
+    let base_dir = temp.path();
+    let versions = published(base_dir);
+    let mut image = base_dir.join("0.img");
     File::create(&image).and_then(|file| file.set_len(DEVICE_BYTES)).unwrap();
-    must("mkfs.ext4", &["-q", "-F", &image.to_string_lossy()]);
-    fs::create_dir(disk(world)).unwrap();
-    let _mounted = Mounted(disk(world));
-    mount(&image, &disk(world));
-    fs::create_dir_all(disk(world).join("etc")).unwrap();
+    run_checked("mkfs.ext4", &["-q", "-F", &image.to_string_lossy()]);
+    fs::create_dir(disk(base_dir)).unwrap();
+    let _mounted = Mounted(disk(base_dir));
+    mount(&image, &disk(base_dir));
+    fs::create_dir_all(disk(base_dir).join("etc")).unwrap();
     if layout == "files" {
-        fs::create_dir(disk(world).join("etc/app")).unwrap();
-        fs::write(disk(world).join("etc/app").join(OTHERS), OTHERS).unwrap();
+        fs::create_dir(disk(base_dir).join("etc/app")).unwrap();
+        fs::write(disk(base_dir).join("etc/app").join(OTHERS), OTHERS).unwrap();
     }
-    rustix::fs::syncfs(File::open(disk(world)).unwrap()).unwrap();
+    rustix::fs::syncfs(File::open(disk(base_dir)).unwrap()).unwrap();
     for round in 1..=cuts {
         let mut child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "child_that_applies", "--nocapture"])
-            .envs([(WORLD, world.as_os_str()), (LAYOUT, layout.as_ref())])
+            .envs([(BASE_DIR_ENV, base_dir.as_os_str()), (LAYOUT, layout.as_ref())])
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let mut said = || lines.by_ref().find_map(|line| line.ok()?.strip_prefix("live ")?.parse::<u64>().ok());
+        let mut next_report = || lines.by_ref().find_map(|line| line.ok()?.strip_prefix("live ")?.parse::<u64>().ok());
         let mut last = None;
         for _ in 0..1 + round % 3 {
-            last = Some(said().expect("the child goes on"));
+            last = Some(next_report().expect("the child keeps running"));
         }
         // This delay varies the moment of the power cut. It does not wait for anything.
         std::thread::sleep(Duration::from_micros(round * 7_919 % 20_000));
         stop(&child);
-        let next = world.join(format!("{round}.img"));
+        let next = base_dir.join(format!("{round}.img"));
         copy(&image, &next);
         child.kill().unwrap();
         child.wait().unwrap();
         // Include the versions that it printed in the meantime.
-        let last = std::iter::from_fn(said).last().or(last).expect("it said something");
-        must("umount", &[&disk(world).to_string_lossy()]);
+        let last = std::iter::from_fn(next_report).last().or(last).expect("the child reported a version");
+        run_checked("umount", &[&disk(base_dir).to_string_lossy()]);
         fs::remove_file(std::mem::replace(&mut image, next)).unwrap();
-        mount(&image, &disk(world));
-        let live = booted(world, layout, &versions);
+        mount(&image, &disk(base_dir));
+        let live = booted(base_dir, layout, &versions);
         assert!((last..=last + 1).contains(&live), "cut {round}: version {last} was live, and now it is {live}");
     }
 }
 
 #[test]
-fn a_power_cut_leaves_one_version_whole() {
+fn power_cut_leaves_one_complete_version() {
     cut("tree");
 }
 

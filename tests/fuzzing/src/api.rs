@@ -13,7 +13,7 @@ const SPECIFICATIONS: [&str; 4] = [
 
 pub(crate) fn bodies(bytes: &[u8]) -> bool {
     // `any` would skip the remaining types.
-    BODIES.iter().filter(|body| (body.is_read)(bytes)).count() > 0
+    BODIES.iter().filter(|body| (body.parses)(bytes)).count() > 0
 }
 
 pub(crate) fn body_seeds() -> Vec<Vec<u8>> {
@@ -25,8 +25,8 @@ pub(crate) fn specifications(bytes: &[u8]) -> bool {
     let server = ServerFile::from_toml(text);
     if let Ok(file) = &server {
         let written = file.to_toml().expect("a parsed file can be printed");
-        let again = ServerFile::from_toml(&written).expect("a printed file parses");
-        assert_eq!(again.to_spec().ok(), file.to_spec().ok(), "printing changes the spec");
+        let reparsed = ServerFile::from_toml(&written).expect("a printed file parses");
+        assert_eq!(reparsed.to_spec().ok(), file.to_spec().ok(), "printing changes the spec");
     }
     let policy = SetPolicy::from_toml(text);
     if let Ok(policy) = &policy {

@@ -20,7 +20,7 @@ pub struct Body {
     /// As the API's document calls it.
     pub name: &'static str,
     /// Returns whether these bytes are one.
-    pub is_read: fn(&[u8]) -> bool,
+    pub parses: fn(&[u8]) -> bool,
     /// Some that are.
     pub like: &'static [&'static str],
 }
@@ -29,7 +29,7 @@ macro_rules! bodies {
     ($($name:ident $(and $holds:ident)?: $($like:literal),+;)+) => {
         &[$(Body {
             name: stringify!($name),
-            is_read: |bytes| is_read::<model::$name>(bytes, |_body| { $($holds(_body);)? }),
+            parses: |bytes| parses::<model::$name>(bytes, |_body| { $($holds(_body);)? }),
             like: &[$($like),+],
         }),+]
     };
@@ -76,7 +76,7 @@ pub const BODIES: &[Body] = bodies! {
     Revoke: r#"{"name":"batch/nightly","token":"7"}"#;
     RevokeToken: r#"{"by":"me"}"#;
     Rollback: r#"{"to":3,"author":"me","message":"why"}"#;
-    ServerFile and means_the_same: r#"{"command":["/bin/true","-x"],"vips":[{"ip":"10.0.0.1","announce":"after_ready"}],"restart":{"backoff":["0s","1m"]}}"#;
+    ServerFile and check_same_meaning: r#"{"command":["/bin/true","-x"],"vips":[{"ip":"10.0.0.1","announce":"after_ready"}],"restart":{"backoff":["0s","1m"]}}"#;
     ServiceFile: r#"{"candidates":["a"],"activate":["x"],"deactivate":["y"],"check":{"command":["z"]}}"#;
     SetPolicy and is_written_as_toml: r#"{"members":{"role":"web"},"drift":"repair","scan_each":"5s","check":{"command":["true"]},"ignore":["*.log"],"rollout":{"canaries":2,"bake":"1m"}}"#;
     SteerRollout: r#"{"action":"halt","by":"me"}"#;
@@ -89,20 +89,20 @@ pub const BODIES: &[Body] = bodies! {
 };
 
 /// What is read is written, as clients do, and read as the same thing.
-fn is_read<T>(bytes: &[u8], holds: fn(&T)) -> bool
+fn parses<T>(bytes: &[u8], check: fn(&T)) -> bool
 where
     T: Serialize + DeserializeOwned + PartialEq + std::fmt::Debug,
 {
     let Ok(body) = serde_json::from_slice::<T>(bytes) else { return false };
     let written = serde_json::to_vec(&body).expect("what was read can be written");
-    let again = serde_json::from_slice::<T>(&written).expect("what was written can be read");
-    assert_eq!(again, body, "written and read again it is the same");
-    holds(&body);
+    let reparsed = serde_json::from_slice::<T>(&written).expect("what was written can be read");
+    assert_eq!(reparsed, body, "a round trip changes the value");
+    check(&body);
     true
 }
 
 /// What the API shows of a server can be put again.
-fn means_the_same(file: &model::ServerFile) {
+fn check_same_meaning(file: &model::ServerFile) {
     let Ok(spec) = file.to_spec() else { return };
     let shown = model::ServerFile::from_spec("fuzzed", &spec);
     assert_eq!(shown.to_spec().ok(), Some(spec), "what is shown means the same");

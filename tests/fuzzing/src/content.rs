@@ -61,9 +61,9 @@ pub(crate) fn manifest_seeds() -> Vec<Vec<u8>> {
 
 pub(crate) fn deltas(bytes: &[u8]) -> bool {
     let Ok(delta) = delta::Delta::open(bytes) else { return false };
-    let nothing = |_: Chunk| Err(leaseward_sync::Error::BadDelta { why: "the base has no chunks".to_owned() });
-    let Ok(made) = delta.decode(&EncodedManifest::default(), &nothing, &mut |_| Ok(())) else { return false };
-    assert_eq!(leaseward_sync::digest_of(made.text()), delta.next(), "the result differs from the header");
+    let no_chunks = |_: Chunk| Err(leaseward_sync::Error::BadDelta { why: "the base has no chunks".to_owned() });
+    let Ok(decoded) = delta.decode(&EncodedManifest::default(), &no_chunks, &mut |_| Ok(())) else { return false };
+    assert_eq!(leaseward_sync::digest_of(decoded.text()), delta.next(), "the result differs from the header");
     true
 }
 
@@ -75,24 +75,24 @@ pub(crate) fn delta_seeds() -> Vec<Vec<u8>> {
     let empty = EncodedManifest::default();
     let read = |chunk: Chunk| scanned.read(chunk.digest);
     let make = |form, next| delta::encode(form, &empty, next, &read, 1 << 20).expect("it can be read");
-    let of = |form| [&empty, scanned.spelled()].map(|next| make(form, next).expect("it is small"));
-    [delta::Form::Whole, delta::Form::Parts].map(of).concat()
+    let deltas_for = |form| [&empty, scanned.spelled()].map(|next| make(form, next).expect("it is small"));
+    [delta::Form::Whole, delta::Form::Parts].map(deltas_for).concat()
 }
 
 /// Reads the bytes as parts, as a signature and as a patch.
 pub(crate) fn patches(bytes: &[u8]) -> bool {
     let parts = Part::split(bytes).inspect(|parts| assert_eq!(Part::join(parts), bytes, "parts have two encodings"));
     let signed = Outline { old: Vec::new(), sizes: Vec::new() }.patch(bytes.to_vec(), PATCHED);
-    let made = Outline::decode(bytes).and_then(|(outline, patch)| {
+    let decoded = Outline::decode(bytes).and_then(|(outline, patch)| {
         drop(outline.signature(PATCHED));
-        let made = outline.apply(PATCHED, patch)?;
+        let decoded = outline.apply(PATCHED, patch)?;
         assert!(
-            outline.blobs(&made).map(|blob| blob.len() as u32).eq(outline.sizes.clone()),
+            outline.blobs(&decoded).map(|blob| blob.len() as u32).eq(outline.sizes.clone()),
             "the result differs from the header"
         );
         Ok(())
     });
-    parts.is_ok_and(|parts| !parts.is_empty()) || signed.is_ok() || made.is_ok()
+    parts.is_ok_and(|parts| !parts.is_empty()) || signed.is_ok() || decoded.is_ok()
 }
 
 pub(crate) fn patch_seeds() -> Vec<Vec<u8>> {

@@ -54,7 +54,7 @@ fn command(bytes: &[u8]) -> bool {
 fn poll(bytes: &[u8]) -> bool {
     let Ok((_variant, document)) = codec::decode::<(u32, Doc<NamedPoll>)>("poll", bytes) else { return false };
     let Ok(poll) = document.get() else { return false };
-    let _ = (poll.rules().has_news(&BASE), poll.rules().topics_in(&BASE), poll.respond(&BASE));
+    let _ = (poll.rules().has_update(&BASE), poll.rules().topics_in(&BASE), poll.respond(&BASE));
     true
 }
 

@@ -131,9 +131,9 @@ fn message(format: Format, bytes: &[u8]) -> bool {
 /// Decodes a message that is not empty, and checks that it survives both encodings.
 fn stable<M: Message + Default + PartialEq + Serialize + DeserializeOwned>(format: Format, bytes: &[u8]) -> Option<M> {
     let message = format.decode::<M>(bytes).ok().filter(|message| *message != M::default())?;
-    assert!(M::decode(&*message.encode_to_vec()).is_ok_and(|again| again == message), "protobuf changes it");
-    let again = serde_json::to_value(&message).and_then(serde_json::from_value::<M>);
-    assert!(again.is_ok_and(|again| again == message), "JSON changes it");
+    assert!(M::decode(&*message.encode_to_vec()).is_ok_and(|reparsed| reparsed == message), "protobuf changes it");
+    let reparsed = serde_json::to_value(&message).and_then(serde_json::from_value::<M>);
+    assert!(reparsed.is_ok_and(|reparsed| reparsed == message), "JSON changes it");
     Some(message)
 }
 

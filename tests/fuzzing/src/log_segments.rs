@@ -38,12 +38,12 @@ fn recover(bytes: &[u8]) -> bool {
 
 /// Corrects the checksum of each record, so that mutations reach the payloads.
 fn with_checksums(bytes: &[u8]) -> Vec<u8> {
-    let (mut bytes, mut at) = (bytes.to_vec(), 0_usize);
-    while let Some(length) = bytes[at..].first_chunk::<4>().copied().filter(|length| *length != [0; 4]) {
-        let Some(record) = bytes[at..].get_mut(..HEAD_BYTES + u32::from_le_bytes(length) as usize) else { break };
+    let (mut bytes, mut offset) = (bytes.to_vec(), 0_usize);
+    while let Some(length) = bytes[offset..].first_chunk::<4>().copied().filter(|length| *length != [0; 4]) {
+        let Some(record) = bytes[offset..].get_mut(..HEAD_BYTES + u32::from_le_bytes(length) as usize) else { break };
         let checksum = crc32c::crc32c_append(crc32c::crc32c(&length), &record[8..]);
         record[4..8].copy_from_slice(&checksum.to_le_bytes());
-        at += record.len();
+        offset += record.len();
     }
     bytes
 }

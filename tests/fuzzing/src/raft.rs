@@ -67,7 +67,7 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
 }
 
 pub(crate) fn snapshots(bytes: &[u8]) -> bool {
-    in_a_file(bytes, |dir, file| {
+    with_temp_file(bytes, |dir, file| {
         let snapshots = Snapshots::open(&dir.join("snapshots"), CLUSTER).expect("a directory");
         let Ok((head, state)) = snapshots.read(file) else { return false };
         assert_eq!(state.records().count() as u64, head.records, "the record count differs from the header");
@@ -83,18 +83,18 @@ pub(crate) fn backups(bytes: &[u8]) -> bool {
     // Few mutations survive decompression and the digest, so the input is also wrapped in both.
     let mut packed = zstd::encode_all(bytes, 1).expect("memory compresses");
     packed.extend(leaseward_sync::digest_of(&packed).0);
-    let is_valid = |bytes: &[u8]| in_a_file(bytes, |_, file| leaseward::voter::backup::verify(file).is_ok());
+    let is_valid = |bytes: &[u8]| with_temp_file(bytes, |_, file| leaseward::voter::backup::verify(file).is_ok());
     is_valid(bytes) | is_valid(&packed)
 }
 
 /// Made by `leaseward backup create` of a cluster with one config set. Recreate it if the format changes.
 pub(crate) fn backup_seeds() -> Vec<Vec<u8>> {
-    let whole = include_bytes!("../seeds/small.lwb");
-    let (packed, _) = whole.split_at(whole.len() - size_of::<Digest>());
-    vec![whole.to_vec(), zstd::decode_all(packed).expect("a backup is compressed")]
+    let backup = include_bytes!("../seeds/small.lwb");
+    let (packed, _) = backup.split_at(backup.len() - size_of::<Digest>());
+    vec![backup.to_vec(), zstd::decode_all(packed).expect("a backup is compressed")]
 }
 
-fn in_a_file(bytes: &[u8], read: impl FnOnce(&Path, &Path) -> bool) -> bool {
+fn with_temp_file(bytes: &[u8], read: impl FnOnce(&Path, &Path) -> bool) -> bool {
     let dir = tempfile::tempdir().expect("a directory");
     let file = dir.path().join("file");
     std::fs::write(&file, bytes).expect("written");

@@ -22,8 +22,8 @@ pub(crate) fn run(bytes: &[u8]) -> bool {
     let Some(loaded) = report.specs.first() else { return false };
 
     let exported = loaded.spec.to_file(&loaded.name).expect("a valid spec can be exported");
-    let again = Spec::parse(kind, &exported).expect("an exported spec parses");
-    assert_eq!(again.to_file(&loaded.name).ok(), Some(exported), "an export shows no difference from its source");
+    let reparsed = Spec::parse(kind, &exported).expect("an exported spec parses");
+    assert_eq!(reparsed.to_file(&loaded.name).ok(), Some(exported), "an export shows no difference from its source");
     if let Spec::Timer(file) = &loaded.spec {
         check_schedule(file.clone().into_spec().expect("a valid timer converts").schedule);
     }

@@ -19,22 +19,22 @@ const NUMBERS: [u64; 6] = [0, 1, 0x7f, 0xffff, 0xffff_ffff, u64::MAX];
 fn mutate(seeds: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
     let mut bytes = seeds[random.gen_range(0..seeds.len())].clone();
     for _ in 0..random.gen_range(1..6) {
-        let at = random.gen_range(0..=bytes.len());
+        let offset = random.gen_range(0..=bytes.len());
         match random.gen_range(0..5) {
-            0 if at < bytes.len() => bytes[at] ^= 1 << random.gen_range(0..8),
-            1 => bytes.truncate(at),
+            0 if offset < bytes.len() => bytes[offset] ^= 1 << random.gen_range(0..8),
+            1 => bytes.truncate(offset),
             2 => {
                 let other = &seeds[random.gen_range(0..seeds.len())];
-                let piece = random.gen_range(0..=other.len().min(64));
-                let from = random.gen_range(0..=other.len() - piece);
-                bytes.splice(at..at, other[from..from + piece].iter().copied());
+                let length = random.gen_range(0..=other.len().min(64));
+                let from = random.gen_range(0..=other.len() - length);
+                bytes.splice(offset..offset, other[from..from + length].iter().copied());
             }
             3 => {
                 let number = NUMBERS[random.gen_range(0..NUMBERS.len())].to_le_bytes();
-                let size = [1, 2, 4, 8][random.gen_range(0..4_usize)].min(bytes.len() - at);
-                bytes[at..at + size].copy_from_slice(&number[..size]);
+                let size = [1, 2, 4, 8][random.gen_range(0..4_usize)].min(bytes.len() - offset);
+                bytes[offset..offset + size].copy_from_slice(&number[..size]);
             }
-            _ => bytes.insert(at, random.r#gen()),
+            _ => bytes.insert(offset, random.r#gen()),
         }
     }
     bytes
@@ -55,7 +55,7 @@ fn failures(target: &Target, seed: u64) -> Vec<String> {
             Ok(true) => {}
             // Mutations of an invalid seed would not get past the first check.
             Ok(false) => failures.push(format!("seed {number} is refused: {:?}", String::from_utf8_lossy(bytes))),
-            Err(why) => failures.push(format!("seed {number} {why}")),
+            Err(reason) => failures.push(format!("seed {number} {reason}")),
         }
     }
     let mut random = SmallRng::seed_from_u64(seed);
@@ -69,7 +69,7 @@ fn seeds_are_accepted_and_no_mutation_panics() {
     let mut report = Vec::new();
     for target in TARGETS {
         let began = Instant::now();
-        report.extend(failures(target, seed).iter().map(|why| format!("{}: {why}", target.name)));
+        report.extend(failures(target, seed).iter().map(|reason| format!("{}: {reason}", target.name)));
         println!("{}: {} mutations in {:.1?}", target.name, target.mutations, began.elapsed());
     }
     assert!(report.is_empty(), "with LEASEWARD_SEED={seed}:\n{}", report.join("\n"));
@@ -79,7 +79,7 @@ fn seeds_are_accepted_and_no_mutation_panics() {
 fn every_api_body_has_valid_seeds() {
     for body in BODIES {
         for text in body.like {
-            assert!((body.is_read)(text.as_bytes()), "invalid seed for {}: {text}", body.name);
+            assert!((body.parses)(text.as_bytes()), "invalid seed for {}: {text}", body.name);
         }
     }
     let document = leaseward_http::document();
@@ -93,8 +93,8 @@ fn every_api_body_has_valid_seeds() {
         let references = choices.filter_map(|choice| choice["$ref"].as_str());
         named.extend(references.filter_map(|reference| reference.rsplit('/').next()));
     }
-    let here: BTreeSet<&str> = BODIES.iter().map(|body| body.name).collect();
-    assert_eq!(here, named, "the bodies here, and those that the API's document names");
+    let covered: BTreeSet<&str> = BODIES.iter().map(|body| body.name).collect();
+    assert_eq!(covered, named, "the bodies here, and those that the API's document names");
 }
 
 #[test]

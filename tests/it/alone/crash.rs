@@ -39,11 +39,11 @@ const TTL_MS: u64 = 6 * 60 * 60 * 1000;
 /// Versions in one set. By default, only the newest 100 are retained.
 const VERSIONS: u64 = 90;
 
-fn number(variable: &str, otherwise: u64) -> u64 {
-    std::env::var(variable).ok().map_or(otherwise, |text| text.parse().expect("a number"))
+fn number(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).ok().map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// What all writers share.
+/// The state that all writers share.
 #[derive(Clone, Default)]
 struct Shared {
     stop: Arc<AtomicBool>,
@@ -52,7 +52,7 @@ struct Shared {
 }
 
 impl Shared {
-    fn goes_on(&self) -> bool {
+    fn is_running(&self) -> bool {
         !self.stop.load(Ordering::Relaxed)
     }
 }
@@ -83,7 +83,7 @@ impl Writer {
                 self.shared.unknown.fetch_add(1, Ordering::Relaxed);
                 None
             }
-            Err(error) => panic!("nobody should say no: {error}"),
+            Err(error) => panic!("unexpected refusal: {error}"),
         }
     }
 
@@ -91,39 +91,41 @@ impl Writer {
         loop {
             match self.write(Command::OpenSession { name: "crash".into(), ttl_ms: TTL_MS }).await {
                 Some(Reply::Session(session)) => return session,
-                Some(other) => panic!("a strange answer: {other:?}"),
+                Some(other) => panic!("unexpected response: {other:?}"),
                 None => {}
             }
         }
     }
 }
 
-/// What a writer knows of one lease.
+/// The state in which a writer expects one lease to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Known {
+enum ExpectedLease {
     Free,
     Held(FencingToken),
     /// The last write of it may or may not have happened.
-    Unsure,
+    Unknown,
 }
 
 /// Acquires and releases leases. Returns the expected final state.
-async fn lease_writer(mut writer: Writer, who: u64, mut random: SmallRng) -> BTreeMap<String, Known> {
+async fn lease_writer(mut writer: Writer, writer_id: u64, mut random: SmallRng) -> BTreeMap<String, ExpectedLease> {
     let session = writer.session().await;
-    let names: Vec<LeaseName> = (0..40).map(|i| LeaseName::new(format!("crash/{who}/{i}")).expect("a name")).collect();
-    let mut known: BTreeMap<String, Known> = names.iter().map(|name| (name.to_string(), Known::Free)).collect();
+    let names: Vec<LeaseName> =
+        (0..40).map(|i| LeaseName::new(format!("crash/{writer_id}/{i}")).expect("a name")).collect();
+    let mut expected: BTreeMap<String, ExpectedLease> =
+        names.iter().map(|name| (name.to_string(), ExpectedLease::Free)).collect();
     let mut greatest: BTreeMap<String, FencingToken> = BTreeMap::new();
-    while writer.shared.goes_on() {
+    while writer.shared.is_running() {
         let name = names[random.gen_range(0..names.len())].clone();
-        let slot = known.get_mut(name.as_str()).expect("it is one of them");
-        if let Known::Held(token) = *slot {
+        let slot = expected.get_mut(name.as_str()).expect("it is one of them");
+        if let ExpectedLease::Held(token) = *slot {
             *slot = match writer.write(Command::Release { lease: name, token }).await {
-                Some(_) => Known::Free,
-                None => Known::Unsure,
+                Some(_) => ExpectedLease::Free,
+                None => ExpectedLease::Unknown,
             };
             continue;
         }
-        let was_free = *slot == Known::Free;
+        let was_free = *slot == ExpectedLease::Free;
         let acquire = Acquire {
             lease: name.clone(),
             session,
@@ -137,32 +139,32 @@ async fn lease_writer(mut writer: Writer, who: u64, mut random: SmallRng) -> BTr
             Some(Reply::Granted { grant, .. }) => {
                 let before = greatest.insert(name.to_string(), grant.token);
                 assert!(before.is_none_or(|before| grant.token > before || (!was_free && grant.token == before)));
-                Known::Held(grant.token)
+                ExpectedLease::Held(grant.token)
             }
-            Some(other) => panic!("a strange answer: {other:?}"),
-            None => Known::Unsure,
+            Some(other) => panic!("unexpected response: {other:?}"),
+            None => ExpectedLease::Unknown,
         };
     }
-    known
+    expected
 }
 
 /// What a publisher knows of one set: the manifest of each version, and the publishes with unknown outcomes.
 #[derive(Debug, Default)]
 struct Published {
     acknowledged: BTreeMap<u64, String>,
-    unsure: BTreeSet<String>,
-    /// So many whose manifest is not known here.
-    nameless: u64,
+    uncertain: BTreeSet<String>,
+    /// The number of those whose manifest digest is not known here.
+    without_digest: u64,
 }
 
 /// Publishes versions whatever the set has, so that a write that is applied twice makes two of them.
-async fn publisher(mut writer: Writer, who: u64) -> BTreeMap<String, Published> {
+async fn publisher(mut writer: Writer, writer_id: u64) -> BTreeMap<String, Published> {
     let mut sets: BTreeMap<String, Published> = BTreeMap::new();
     for i in 0.. {
-        if !writer.shared.goes_on() {
+        if !writer.shared.is_running() {
             break;
         }
-        let set = SetName::new(format!("crash-{who}-{}", i / VERSIONS)).expect("a name");
+        let set = SetName::new(format!("crash-{writer_id}-{}", i / VERSIONS)).expect("a name");
         let manifest = leaseward_sync::empty_tree();
         let publish = PublishSet { set: set.clone(), parent: None, manifest, files: 1, bytes: 1, delta: None };
         let command = Command::Publish { sets: vec![publish], author: "crash".into(), message: i.to_string() };
@@ -172,20 +174,20 @@ async fn publisher(mut writer: Writer, who: u64) -> BTreeMap<String, Published> 
                 let before = published.acknowledged.insert(versions[0].1, i.to_string());
                 assert_eq!(before, None, "two writes got the same version");
             }
-            Some(other) => panic!("a strange answer: {other:?}"),
+            Some(other) => panic!("unexpected response: {other:?}"),
             None => {
-                published.unsure.insert(i.to_string());
+                published.uncertain.insert(i.to_string());
             }
         }
     }
     sets
 }
 
-/// Publishes real directories with the command line, which asks one voter after the other.
+/// Publishes real directories with the CLI, which tries one voter after the other.
 async fn command_line_publisher(shared: Shared, dir: PathBuf, addresses: String) -> BTreeMap<String, Published> {
     let mut published = Published::default();
     for i in 0..VERSIONS {
-        if !shared.goes_on() {
+        if !shared.is_running() {
             break;
         }
         std::fs::create_dir_all(&dir).expect("a directory");
@@ -202,7 +204,7 @@ async fn command_line_publisher(shared: Shared, dir: PathBuf, addresses: String)
             assert_eq!(published.acknowledged.insert(number, manifest), None, "two writes got the same version");
             shared.acknowledged.fetch_add(1, Ordering::Relaxed);
         } else {
-            published.nameless += 1;
+            published.without_digest += 1;
             shared.unknown.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -211,13 +213,13 @@ async fn command_line_publisher(shared: Shared, dir: PathBuf, addresses: String)
 
 /// Opens sessions and ends most of them. Returns those that must live, those that must not, and how many may.
 async fn session_writer(mut writer: Writer, mut random: SmallRng) -> (BTreeSet<u64>, BTreeSet<u64>, u64) {
-    let (mut open, mut ended, mut unsure) = (BTreeSet::new(), BTreeSet::new(), 0);
-    while writer.shared.goes_on() {
+    let (mut open, mut ended, mut uncertain) = (BTreeSet::new(), BTreeSet::new(), 0);
+    while writer.shared.is_running() {
         let command = Command::OpenSession { name: "counted".into(), ttl_ms: TTL_MS };
         match writer.write(command).await {
             Some(Reply::Session(session)) => assert!(open.insert(session.0), "a session was opened twice"),
-            Some(other) => panic!("a strange answer: {other:?}"),
-            None => unsure += 1,
+            Some(other) => panic!("unexpected response: {other:?}"),
+            None => uncertain += 1,
         }
         let Some(session) = open.first().copied().filter(|_| random.gen_bool(0.9)) else { continue };
         open.remove(&session);
@@ -225,14 +227,14 @@ async fn session_writer(mut writer: Writer, mut random: SmallRng) -> (BTreeSet<u
             Some(_) => {
                 ended.insert(session);
             }
-            None => unsure += 1,
+            None => uncertain += 1,
         }
     }
-    (open, ended, unsure)
+    (open, ended, uncertain)
 }
 
 /// Kills and restarts voters, as the seed decides.
-async fn kill_again_and_again(lab: &mut Lab, shared: &Shared, random: &mut SmallRng, kills: u64) {
+async fn kill_repeatedly(lab: &mut Lab, shared: &Shared, random: &mut SmallRng, kills: u64) {
     let mut killed = 0;
     while killed < kills {
         let first = random.gen_range(0..3);
@@ -259,7 +261,7 @@ async fn kill_again_and_again(lab: &mut Lab, shared: &Shared, random: &mut Small
 }
 
 /// Returns what a voter has, without what differs by its role.
-async fn everything(lab: &Lab, voter: usize, consistency: &str) -> Option<BTreeMap<&'static str, Vec<Value>>> {
+async fn dump_state(lab: &Lab, voter: usize, consistency: &str) -> Option<BTreeMap<&'static str, Vec<Value>>> {
     let mut all = BTreeMap::new();
     for path in ["/v1/leases", "/v1/sessions", "/v1/configs", "/v1/servers"] {
         let mut items = lab.list_at(voter, &format!("{path}?consistency={consistency}")).await?;
@@ -276,19 +278,19 @@ fn name_of(item: &Value) -> &str {
     item["name"].as_str().expect("a name")
 }
 
-fn check_leases(found: &[Value], known: &BTreeMap<String, Known>) {
+fn check_leases(found: &[Value], expected: &BTreeMap<String, ExpectedLease>) {
     let held: BTreeMap<&str, &str> =
         found.iter().map(|lease| (name_of(lease), lease["token"].as_str().expect("a token"))).collect();
-    for (name, known) in known {
+    for (name, expected) in expected {
         let found = held.get(name.as_str()).copied();
-        match known {
-            Known::Free => assert_eq!(found, None, "{name} was given back"),
-            Known::Held(token) => assert_eq!(found, Some(token.to_string().as_str()), "{name} was granted"),
-            Known::Unsure => {}
+        match expected {
+            ExpectedLease::Free => assert_eq!(found, None, "{name} was given back"),
+            ExpectedLease::Held(token) => assert_eq!(found, Some(token.to_string().as_str()), "{name} was granted"),
+            ExpectedLease::Unknown => {}
         }
     }
-    let foreign: Vec<_> = held.keys().filter(|name| !known.contains_key(**name)).collect();
-    assert!(foreign.is_empty(), "nobody took {foreign:?}");
+    let foreign: Vec<_> = held.keys().filter(|name| !expected.contains_key(**name)).collect();
+    assert!(foreign.is_empty(), "no writer acquired {foreign:?}");
 }
 
 async fn check_set(lab: &Lab, set: &str, published: &Published) {
@@ -311,19 +313,19 @@ async fn check_set(lab: &Lab, set: &str, published: &Published) {
     let distinct: BTreeSet<&String> = found.values().collect();
     assert_eq!(distinct.len(), found.len(), "{set}: a write was applied twice");
     let others = found.iter().filter(|(number, _)| !published.acknowledged.contains_key(number));
-    let others: Vec<_> = others.filter(|(_, manifest)| !published.unsure.contains(*manifest)).collect();
-    assert!(others.len() as u64 <= published.nameless, "{set}: nobody published {others:?}");
+    let others: Vec<_> = others.filter(|(_, manifest)| !published.uncertain.contains(*manifest)).collect();
+    assert!(others.len() as u64 <= published.without_digest, "{set}: no client published {others:?}");
 }
 
-fn check_sessions(found: &[Value], open: &BTreeSet<u64>, ended: &BTreeSet<u64>, unsure: u64) {
+fn check_sessions(found: &[Value], open: &BTreeSet<u64>, ended: &BTreeSet<u64>, uncertain: u64) {
     let counted = found.iter().filter(|session| name_of(session) == "counted");
     let found: BTreeSet<u64> =
         counted.map(|session| session["id"].as_str().expect("an id").parse().expect("a number")).collect();
     let lost: Vec<_> = open.difference(&found).collect();
     assert!(lost.is_empty(), "sessions are lost: {lost:?}");
-    let back: Vec<_> = ended.intersection(&found).collect();
-    assert!(back.is_empty(), "sessions that ended are back: {back:?}");
-    assert!(found.len() as u64 <= open.len() as u64 + unsure, "sessions were opened twice");
+    let revived: Vec<_> = ended.intersection(&found).collect();
+    assert!(revived.is_empty(), "sessions that ended are back: {revived:?}");
+    assert!(found.len() as u64 <= open.len() as u64 + uncertain, "sessions were opened twice");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -342,50 +344,51 @@ async fn no_acknowledged_write_is_lost() {
     let mut random = SmallRng::seed_from_u64(seed);
     let shared = Shared::default();
     let leases: Vec<_> = (0..3)
-        .map(|who| {
-            let random = SmallRng::seed_from_u64(seed ^ (who + 1));
-            tokio::spawn(lease_writer(Writer::new(&lab, &shared), who, random))
+        .map(|writer_id| {
+            let random = SmallRng::seed_from_u64(seed ^ (writer_id + 1));
+            tokio::spawn(lease_writer(Writer::new(&lab, &shared), writer_id, random))
         })
         .collect();
     let addresses = (0..3).map(|voter| lab.api(voter).to_string()).collect::<Vec<_>>().join(",");
-    let mut publishers: Vec<_> = (0..2).map(|who| tokio::spawn(publisher(Writer::new(&lab, &shared), who))).collect();
+    let mut publishers: Vec<_> =
+        (0..2).map(|writer_id| tokio::spawn(publisher(Writer::new(&lab, &shared), writer_id))).collect();
     publishers.push(tokio::spawn(command_line_publisher(shared.clone(), lab.dir().join("published"), addresses)));
     let sessions = tokio::spawn(session_writer(Writer::new(&lab, &shared), SmallRng::seed_from_u64(!seed)));
 
-    kill_again_and_again(&mut lab, &shared, &mut random, kills).await;
+    kill_repeatedly(&mut lab, &shared, &mut random, kills).await;
     shared.stop.store(true, Ordering::Relaxed);
-    let mut known = BTreeMap::new();
+    let mut expected = BTreeMap::new();
     for writer in leases {
-        known.append(&mut writer.await.expect("the writer ends"));
+        expected.append(&mut writer.await.expect("the writer ends"));
     }
     let mut published = BTreeMap::new();
     for publisher in publishers {
         published.append(&mut publisher.await.expect("the publisher ends"));
     }
-    let (open, ended, unsure) = sessions.await.expect("the writer ends");
+    let (open, ended, uncertain) = sessions.await.expect("the writer ends");
 
     for voter in 0..3 {
-        assert!(lab.voter_lives(voter), "a voter ended by itself");
+        assert!(lab.is_voter_alive(voter), "a voter ended by itself");
     }
-    // A linearizable read sees everything that was acknowledged, whichever voter is asked.
-    let truth = lab.until_some("a voter reads", async |lab| everything(lab, 0, "linearizable").await).await;
-    check_leases(&truth["/v1/leases"], &known);
-    check_sessions(&truth["/v1/sessions"], &open, &ended, unsure);
+    // A linearizable read sees everything that was acknowledged, on any voter.
+    let reference = lab.until_some("a voter reads", async |lab| dump_state(lab, 0, "linearizable").await).await;
+    check_leases(&reference["/v1/leases"], &expected);
+    check_sessions(&reference["/v1/sessions"], &open, &ended, uncertain);
     for (set, published) in &published {
         check_set(&lab, set, published).await;
     }
     for voter in 0..3 {
-        let alike = async |lab: &Lab| Some(everything(lab, voter, "stale").await? == truth);
-        lab.until("all voters have the same", alike, true).await;
+        let matches_reference = async |lab: &Lab| Some(dump_state(lab, voter, "stale").await? == reference);
+        lab.until("all voters have the same", matches_reference, true).await;
     }
     let acknowledged = shared.acknowledged.load(Ordering::Relaxed);
     let versions: usize = published.values().map(|published| published.acknowledged.len()).sum();
-    let held = known.values().filter(|known| matches!(known, Known::Held(_))).count();
+    let held = expected.values().filter(|expected| matches!(expected, ExpectedLease::Held(_))).count();
     println!(
         "crash test: seed {seed}, {kills} kills, {acknowledged} acknowledged writes, 0 lost ({} of unknown outcome; \
          checked: {held} held leases of {}, {versions} versions, {} open and {} ended sessions, 3 equal voters)",
         shared.unknown.load(Ordering::Relaxed),
-        known.len(),
+        expected.len(),
         open.len(),
         ended.len(),
     );

@@ -28,9 +28,9 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Programs with sessions and leases, each on a connection of its own.
 const PROGRAMS: usize = 40;
-const SESSIONS_EACH: usize = 75;
-const LEASES_EACH: usize = 10;
-const LEASES: u64 = (PROGRAMS * SESSIONS_EACH * LEASES_EACH) as u64;
+const SESSIONS_PER_PROGRAM: usize = 75;
+const LEASES_PER_SESSION: usize = 10;
+const LEASES: u64 = (PROGRAMS * SESSIONS_PER_PROGRAM * LEASES_PER_SESSION) as u64;
 
 /// Short enough that renewals are a load, long enough that a busy machine is never late.
 const TTL: Duration = Duration::from_secs(20);
@@ -39,7 +39,7 @@ const TTL: Duration = Duration::from_secs(20);
 const GRANTED_WITHIN: Duration = Duration::from_secs(240);
 
 /// The herd has fewer and shorter sessions, so that one which is not renewed soon expires.
-const HERD_EACH: usize = 25;
+const HERD_SESSIONS_PER_PROGRAM: usize = 25;
 const HERD_TTL: Duration = Duration::from_secs(6);
 
 /// Watchers that read their event stream, and subscribe to few events.
@@ -58,13 +58,13 @@ const MEMORY_MAX: u64 = 160;
 struct Tally {
     stop: AtomicBool,
     granted: AtomicU64,
-    over: AtomicU64,
+    expired: AtomicU64,
     /// Acknowledged renewal requests, by program.
     renewals: [AtomicU64; PROGRAMS],
     /// Watchers that have received their starting revision.
     listening: AtomicU64,
     /// Watchers that have received all of their events, or a notice that they missed some.
-    told: AtomicU64,
+    caught_up: AtomicU64,
 }
 
 impl Default for Tally {
@@ -72,16 +72,16 @@ impl Default for Tally {
         Self {
             stop: AtomicBool::default(),
             granted: AtomicU64::default(),
-            over: AtomicU64::default(),
+            expired: AtomicU64::default(),
             renewals: [const { AtomicU64::new(0) }; PROGRAMS],
             listening: AtomicU64::default(),
-            told: AtomicU64::default(),
+            caught_up: AtomicU64::default(),
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
+async fn voter_memory_is_bounded_under_load_and_with_clients_that_never_read() {
     leaseward_test_support::only_in_slow_suite!();
     let lab = Lab::start(Plan { log: "warn", ..Plan::default() }).await;
     let tally = Arc::<Tally>::default();
@@ -91,12 +91,12 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
     let mut silent = Vec::new();
     for number in 0..NON_READERS {
         let lists = "GET /v1/leases?limit=1000&consistency=stale HTTP/1.1\r\nHost: localhost\r\n\r\n".repeat(200);
-        silent.push(NonReader::ask(lab.api(number % 3), &lists).await);
+        silent.push(NonReader::send(lab.api(number % 3), &lists).await);
     }
     let events = "GET /v1/events HTTP/1.1\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n";
     let mut late = Vec::new();
     for number in 0..NON_READERS {
-        late.push(NonReader::ask(lab.api(number % 3), events).await);
+        late.push(NonReader::send(lab.api(number % 3), events).await);
     }
     let http = reqwest::Client::builder().no_proxy().build().expect("a client");
     let mut watchers = JoinSet::new();
@@ -109,7 +109,8 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
 
     let mut programs = JoinSet::new();
     for number in 0..PROGRAMS {
-        programs.spawn(Program { client: lab.client(), number, tally: Arc::clone(&tally) }.run(SESSIONS_EACH, TTL));
+        programs
+            .spawn(Program { client: lab.client(), number, tally: Arc::clone(&tally) }.run(SESSIONS_PER_PROGRAM, TTL));
     }
     // This test does not check the rate.
     while tally.granted.load(Ordering::Relaxed) < LEASES {
@@ -121,12 +122,12 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
 
     // No client misses an event without notice. The event history holds only seconds of this load, so a watcher that
     // reads can fall behind too.
-    let told = async || tally.told.load(Ordering::Relaxed) == WATCHERS as u64;
-    eventually("watchers are told", told).await;
+    let all_caught_up = async || tally.caught_up.load(Ordering::Relaxed) == WATCHERS as u64;
+    eventually("the watchers have caught up", all_caught_up).await;
     for (number, non_reader) in late.into_iter().enumerate() {
         timeout(WAIT_MAX, non_reader.read_missed_events())
             .await
-            .unwrap_or_else(|_| panic!("{number} was not told that events are gone"));
+            .unwrap_or_else(|_| panic!("{number} was not notified of missed events"));
     }
     drop(silent);
     tally.stop.store(true, Ordering::Relaxed);
@@ -134,7 +135,7 @@ async fn a_voter_with_much_to_do_and_clients_who_never_listen_has_a_bound() {
         ended.expect("no panic");
     }
     memory.holds();
-    assert_eq!(tally.over.load(Ordering::Relaxed), 0, "a session that was renewed ended");
+    assert_eq!(tally.expired.load(Ordering::Relaxed), 0, "a session that was renewed ended");
     assert_eq!(watchers.try_join_next().map(|ended| ended.is_ok()), None, "a stream of events ended");
 }
 
@@ -145,9 +146,9 @@ async fn no_session_expires_when_all_clients_reconnect_after_a_full_restart() {
     let mut programs = JoinSet::new();
     for number in 0..PROGRAMS {
         let program = Program { client: lab.client(), number, tally: Arc::clone(&tally) };
-        programs.spawn(program.run(HERD_EACH, HERD_TTL));
+        programs.spawn(program.run(HERD_SESSIONS_PER_PROGRAM, HERD_TTL));
     }
-    let granted = (PROGRAMS * HERD_EACH * LEASES_EACH) as u64;
+    let granted = (PROGRAMS * HERD_SESSIONS_PER_PROGRAM * LEASES_PER_SESSION) as u64;
     eventually("every lease is granted", async || tally.granted.load(Ordering::Relaxed) == granted).await;
     let renewals = || tally.renewals.iter().map(|count| count.load(Ordering::Relaxed)).collect::<Vec<_>>();
 
@@ -155,15 +156,19 @@ async fn no_session_expires_when_all_clients_reconnect_after_a_full_restart() {
     let (before, killed) = (renewals(), Instant::now());
     (0..3).for_each(|voter| lab.start_voter(voter));
     let all = async || renewals().iter().zip(&before).all(|(now, before)| now > before);
-    eventually("everybody has renewed again", all).await;
-    println!("{} sessions renewed again {:?} after all voters were killed", PROGRAMS * HERD_EACH, killed.elapsed());
+    eventually("every session is renewed again", all).await;
+    println!(
+        "{} sessions renewed again {:?} after all voters were killed",
+        PROGRAMS * HERD_SESSIONS_PER_PROGRAM,
+        killed.elapsed()
+    );
     // Any session that the new leader did not renew has expired by then.
     sleep_until(killed + 2 * HERD_TTL).await;
     tally.stop.store(true, Ordering::Relaxed);
     while let Some(ended) = programs.join_next().await {
         ended.expect("no panic");
     }
-    assert_eq!(tally.over.load(Ordering::Relaxed), 0, "a session that was renewed ended");
+    assert_eq!(tally.expired.load(Ordering::Relaxed), 0, "a session that was renewed ended");
 }
 
 /// Samples the anonymous memory of processes, until it is dropped.
@@ -171,23 +176,23 @@ pub(crate) struct Memory {
     /// The bound, in mebibytes.
     max: u64,
     peaks: Arc<Vec<AtomicU64>>,
-    _looks: JoinSet<()>,
+    _sampler: JoinSet<()>,
 }
 
 impl Memory {
     pub(crate) fn watch(pids: Vec<u32>, max: u64) -> Self {
         let peaks: Arc<Vec<AtomicU64>> = Arc::new(pids.iter().map(|_| AtomicU64::new(0)).collect());
-        let mut looks = JoinSet::new();
-        let seen = Arc::clone(&peaks);
-        looks.spawn(async move {
+        let mut sampler = JoinSet::new();
+        let shared_peaks = Arc::clone(&peaks);
+        sampler.spawn(async move {
             loop {
-                for (peak, pid) in seen.iter().zip(&pids) {
-                    peak.fetch_max(anonymous(*pid), Ordering::Relaxed);
+                for (peak, pid) in shared_peaks.iter().zip(&pids) {
+                    peak.fetch_max(anonymous_mib(*pid), Ordering::Relaxed);
                 }
                 sleep(Duration::from_millis(50)).await;
             }
         });
-        Self { max, peaks, _looks: looks }
+        Self { max, peaks, _sampler: sampler }
     }
 
     pub(crate) fn holds(&self) {
@@ -198,7 +203,7 @@ impl Memory {
 }
 
 /// Returns a process's anonymous memory in MiB, or 0 if it has exited.
-fn anonymous(pid: u32) -> u64 {
+fn anonymous_mib(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).unwrap_or_default();
     line.split_whitespace().next().and_then(|kb| kb.parse::<u64>().ok()).unwrap_or(0) >> 10
@@ -212,7 +217,7 @@ struct Program {
 }
 
 impl Program {
-    /// Opens so many sessions, takes their leases, and renews until it is told to stop.
+    /// Opens `sessions` sessions, acquires their leases, and renews them until it is stopped.
     async fn run(self, sessions: usize, ttl: Duration) {
         let mut held: Vec<Renewal> = Vec::new();
         let mut due = Instant::now() + ttl / 4;
@@ -220,7 +225,7 @@ impl Program {
             let open = Command::OpenSession { name: "load".into(), ttl_ms: ttl.as_millis() as u64 };
             let Reply::Session(session) = self.write(open).await else { panic!("a session is opened") };
             // At once, so that an entry of the log carries many.
-            let acquired = (0..LEASES_EACH)
+            let acquired = (0..LEASES_PER_SESSION)
                 .map(|lease| self.write(acquire(session, &format!("load/{}/{number}/{lease}", self.number))));
             self.tally.granted.fetch_add(join_all(acquired).await.len() as u64, Ordering::Relaxed);
             held.push(Renewal { session, known: Revision(u64::MAX) });
@@ -252,9 +257,9 @@ impl Program {
     async fn renew(&self, held: &[Renewal], ttl: Duration) {
         let until = Instant::now() + ttl / 2;
         while Instant::now() < until {
-            if let Ok(Some(answers)) = self.client.renew(held.to_vec(), Duration::from_secs(2)).await {
-                let over = answers.iter().filter(|answer| matches!(answer, Renewed::Over)).count();
-                self.tally.over.fetch_add(over as u64, Ordering::Relaxed);
+            if let Ok(Some(responses)) = self.client.renew(held.to_vec(), Duration::from_secs(2)).await {
+                let expired = responses.iter().filter(|response| matches!(response, Renewed::Over)).count();
+                self.tally.expired.fetch_add(expired as u64, Ordering::Relaxed);
                 self.tally.renewals[self.number].fetch_add(1, Ordering::Relaxed);
                 return;
             }
@@ -271,27 +276,27 @@ fn acquire(session: SessionId, name: &str) -> Command {
 
 /// Listens. Returns only if the stream ends.
 async fn watch(http: reqwest::Client, url: String, tally: Arc<Tally>) {
-    let asked = async || http.get(&url).header("Accept", "text/event-stream").send().await?.error_for_status();
+    let subscribe = async || http.get(&url).header("Accept", "text/event-stream").send().await?.error_for_status();
     let mut stream = loop {
-        match asked().await {
-            Ok(answer) => break answer.bytes_stream(),
+        match subscribe().await {
+            Ok(response) => break response.bytes_stream(),
             Err(_) => sleep(Duration::from_millis(100)).await,
         }
     };
-    // A line at a time: a piece may end anywhere.
-    let (mut line, mut changes, mut is_told) = (Vec::new(), 0, false);
-    while let Some(Ok(piece)) = stream.next().await {
-        for byte in piece {
+    // A line at a time: a chunk may end anywhere.
+    let (mut line, mut changes, mut is_caught_up) = (Vec::new(), 0, false);
+    while let Some(Ok(chunk)) = stream.next().await {
+        for byte in chunk {
             if byte != b'\n' {
                 line.push(byte);
                 continue;
             }
             tally.listening.fetch_add(u64::from(line == b"event: snapshot"), Ordering::Relaxed);
             changes += usize::from(line == b"event: change");
-            assert!(changes <= LEASES_EACH, "an event was repeated");
-            if !is_told && (changes == LEASES_EACH || line == b"event: compacted") {
-                is_told = true;
-                tally.told.fetch_add(1, Ordering::Relaxed);
+            assert!(changes <= LEASES_PER_SESSION, "an event was repeated");
+            if !is_caught_up && (changes == LEASES_PER_SESSION || line == b"event: compacted") {
+                is_caught_up = true;
+                tally.caught_up.fetch_add(1, Ordering::Relaxed);
             }
             line.clear();
         }
@@ -302,23 +307,23 @@ async fn watch(http: reqwest::Client, url: String, tally: Arc<Tally>) {
 struct NonReader(TcpStream);
 
 impl NonReader {
-    async fn ask(api: SocketAddr, question: &str) -> Self {
+    async fn send(api: SocketAddr, request: &str) -> Self {
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.set_recv_buffer_size(UNREAD_BUFFER).expect("a small buffer");
-        let mut stream = socket.connect(api).await.expect("it is heard");
+        let mut stream = socket.connect(api).await.expect("the API accepts connections");
         // The node soon stops reading from such a client, too.
-        timeout(Duration::from_millis(200), stream.write_all(question.as_bytes())).await.ok();
+        timeout(Duration::from_millis(200), stream.write_all(request.as_bytes())).await.ok();
         Self(stream)
     }
 
     /// Resumes reading: first the buffered events, then the compaction notice, then the new starting revision.
     async fn read_missed_events(self) {
         let mut lines = BufReader::new(self.0).lines();
-        let mut gone = false;
+        let mut saw_gap = false;
         loop {
-            let line = lines.next_line().await.expect("the connection stands").expect("the stream goes on");
-            gone |= line == "event: compacted";
-            if gone && line == "event: snapshot" {
+            let line = lines.next_line().await.expect("the connection is open").expect("the stream continues");
+            saw_gap |= line == "event: compacted";
+            if saw_gap && line == "event: snapshot" {
                 return;
             }
         }

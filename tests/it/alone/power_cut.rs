@@ -41,8 +41,8 @@ const TTL_MS: u64 = 6 * 60 * 60 * 1000;
 /// Bytes of the device: the log's segments, and the space that they leave.
 const DEVICE_BYTES: u64 = 512 << 20;
 
-fn number(variable: &str, otherwise: u64) -> u64 {
-    std::env::var(variable).ok().map_or(otherwise, |text| text.parse().expect("a number"))
+fn env_number(variable: &str, default: u64) -> u64 {
+    std::env::var(variable).ok().map_or(default, |text| text.parse().expect("a number"))
 }
 
 fn must(program: &str, arguments: &[&str]) {
@@ -79,7 +79,7 @@ impl Disk {
         must("cp", &["--sparse=always", &self.image.to_string_lossy(), &to.to_string_lossy()]);
     }
 
-    /// Goes on with a copy, as after a boot.
+    /// Continues with a copy of the image, as after a boot.
     fn boot_from(&mut self, image: PathBuf) {
         self.unmount();
         fs::remove_file(&self.image).expect("the old image is removed");
@@ -95,7 +95,7 @@ impl Drop for Disk {
     }
 }
 
-/// What was acknowledged so far.
+/// The writes acknowledged so far.
 #[derive(Clone, Default)]
 struct Acknowledged {
     tokens: Arc<Mutex<BTreeMap<String, FencingToken>>>,
@@ -115,42 +115,42 @@ impl Acknowledged {
 }
 
 /// Acquires one lease after another, and records which were granted.
-async fn writer(client: Client, who: u64, noted: Acknowledged) {
+async fn writer(client: Client, writer_id: u64, acknowledged: Acknowledged) {
     let open = Command::OpenSession { name: "power".into(), ttl_ms: TTL_MS };
     let session = loop {
         match client.write_within(open.clone(), WAIT_MAX / 6).await {
             Ok(committed) => match committed.reply {
                 Reply::Session(session) => break session,
-                other => panic!("a strange answer: {other:?}"),
+                other => panic!("unexpected response: {other:?}"),
             },
             Err(Error::Unknown | Error::Unavailable(_)) => {}
-            Err(error) => panic!("nobody should say no: {error}"),
+            Err(error) => panic!("unexpected refusal: {error}"),
         }
     };
     for i in 0_u64.. {
-        drop(noted.pause.read().await);
-        if noted.stop.load(Ordering::Relaxed) {
+        drop(acknowledged.pause.read().await);
+        if acknowledged.stop.load(Ordering::Relaxed) {
             return;
         }
-        let lease = LeaseName::new(format!("power/{who}/{i}")).expect("a name");
+        let lease = LeaseName::new(format!("power/{writer_id}/{i}")).expect("a name");
         let name = lease.to_string();
-        let (holder, meta) = (who.to_string(), BTreeMap::new());
+        let (holder, meta) = (writer_id.to_string(), BTreeMap::new());
         let acquire = Acquire { lease, session, holder, wait: false, priority: 0, lock_delay_ms: 0, meta };
         match client.write_within(Command::Acquire(acquire), WAIT_MAX / 6).await {
             Ok(committed) => match committed.reply {
                 Reply::Granted { grant, .. } => {
-                    noted.tokens.lock().expect("no holder of this lock panics").insert(name, grant.token);
+                    acknowledged.tokens.lock().expect("no holder of this lock panics").insert(name, grant.token);
                 }
-                other => panic!("a strange answer: {other:?}"),
+                other => panic!("unexpected response: {other:?}"),
             },
             // The outcome is unknown: it may have been granted.
             Err(Error::Unknown | Error::Unavailable(_)) => {}
-            Err(error) => panic!("nobody should say no: {error}"),
+            Err(error) => panic!("unexpected refusal: {error}"),
         }
     }
 }
 
-/// Returns the versions that were acknowledged, each with what its file says.
+/// Returns the versions that were acknowledged, each with the content of its file.
 fn publish(lab: &Lab, versions: &mut BTreeMap<u64, String>) {
     let dir = lab.dir().join("published");
     fs::create_dir_all(&dir).expect("a directory");
@@ -185,7 +185,7 @@ async fn a_power_cut_loses_no_acknowledged_write() {
     if !is_root() {
         return left_out!("a file system of its own needs root");
     }
-    let (cuts, seed) = (number("LEASEWARD_POWER_CUTS", CUTS), number("LEASEWARD_SEED", 4_711));
+    let (cuts, seed) = (env_number("LEASEWARD_POWER_CUTS", CUTS), env_number("LEASEWARD_SEED", 4_711));
     println!("power cuts: seed {seed}, {cuts} cuts; LEASEWARD_POWER_CUTS=50 for the slow run");
     let mut random = SmallRng::seed_from_u64(seed);
     // In memory if possible, because the copy must be quick.
@@ -194,27 +194,28 @@ async fn a_power_cut_loses_no_acknowledged_write() {
     let mut disk = Disk::new(dir.path());
     let plan = Plan { voters: 1, log: "warn", last_voter_data: Some(disk.at.join("n1")), ..Plan::default() };
     let mut lab = Lab::start(plan).await;
-    let noted = Acknowledged::default();
-    let writers: Vec<_> = (0..WRITERS).map(|who| tokio::spawn(writer(lab.client(), who, noted.clone()))).collect();
+    let recorded = Acknowledged::default();
+    let writers: Vec<_> =
+        (0..WRITERS).map(|writer_id| tokio::spawn(writer(lab.client(), writer_id, recorded.clone()))).collect();
     let mut versions = BTreeMap::new();
     for cut in 1..=cuts {
         publish(&lab, &mut versions);
-        let before = noted.count();
-        eventually("enough is acknowledged", || std::future::ready(noted.count() >= before + PROGRESS)).await;
+        let before = recorded.count();
+        eventually("enough is acknowledged", || std::future::ready(recorded.count() >= before + PROGRESS)).await;
         // This waits for no condition: the time of the power failure is part of the fault.
         sleep(Duration::from_micros(random.gen_range(0..300_000))).await;
-        let acknowledged = noted.now();
+        let acknowledged = recorded.now();
         lab.signal_voter(0, Signal::STOP);
         let image = dir.path().join(format!("{cut}.img"));
         disk.copy(&image);
         lab.kill_voter(0);
         disk.boot_from(image);
-        let _paused = noted.pause.write().await;
+        let _paused = recorded.pause.write().await;
         lab.start_voter(0);
         check(&lab, &acknowledged, &versions).await;
         println!("cut {cut}: {} acknowledged writes, 0 lost", acknowledged.len());
     }
-    noted.stop.store(true, Ordering::Relaxed);
+    recorded.stop.store(true, Ordering::Relaxed);
     for writer in writers {
         writer.await.expect("the writer ends");
     }

@@ -94,9 +94,9 @@ pub(super) fn recorded_site(release: &str, backend: &str, more_settings: &str) -
 pub(super) async fn check_objects(site: &Site, release: &str) {
     site.until("leaseward machine ls | grep '^n1 .*connected'").await;
     let objects = recorded_json(&format!("{release}/objects.json"));
-    for (command, then) in objects.as_object().expect("by command") {
+    for (command, recorded_value) in objects.as_object().expect("by command") {
         let now: Value = serde_json::from_str(&site.works(&format!("leaseward {command} -o json"))).expect("JSON");
-        assert!(includes(&now, then), "`{command}` printed {then}, and now prints {now}");
+        assert!(includes(&now, recorded_value), "`{command}` printed {recorded_value}, and now prints {now}");
     }
     assert_eq!(site.works("leaseward server get filler -o field=.version"), "40");
     site.works("leaseward timer history report | grep succeeded; leaseward node upgrade --finish");

@@ -68,14 +68,14 @@ impl Node {
     /// Compares the delivered backlog with what the release itself delivered from the same data.
     async fn check_backlog(&self, is_restored: bool) {
         let comparable = |body| comparable(body, is_restored);
-        let then = self.recorded_json("notifications.json");
+        let recorded_value = self.recorded_json("notifications.json");
         for format in ["json", "slack", "alertmanager"] {
             let script = format!("cd {}; env >{format}.env; cat >>{format}.jsonl", self.site.path("").display());
             let spec = format!("command = ['/bin/sh', '-c', '{script}']\nformat = '{format}'");
             fs::write(self.site.path(&format!("{format}.toml")), spec).expect("written");
             self.site.works(&format!("leaseward notify apply -f {format}.toml"));
 
-            let expected = then[format].as_array().expect("a list");
+            let expected = recorded_value[format].as_array().expect("a list");
             let delivered = || {
                 let text = fs::read_to_string(self.site.path(&format!("{format}.jsonl"))).unwrap_or_default();
                 let mut bodies: Vec<Value> = text.lines().flat_map(serde_json::from_str).collect();
@@ -84,16 +84,16 @@ impl Node {
                 bodies
             };
             eventually("the backlog is delivered", async || delivered().len() >= expected.len()).await;
-            for (now, then) in delivered().iter().zip(expected) {
+            for (now, recorded_value) in delivered().iter().zip(expected) {
                 assert!(
-                    includes(&comparable(now.clone()), &comparable(then.clone())),
-                    "{format} was {then}, and now is {now}"
+                    includes(&comparable(now.clone()), &comparable(recorded_value.clone())),
+                    "{format} was {recorded_value}, and now is {now}"
                 );
             }
         }
 
         let environment = self.site.works("cut -d= -f1 json.env");
-        for name in then["variables"].as_array().expect("a list") {
+        for name in recorded_value["variables"].as_array().expect("a list") {
             assert!(environment.lines().any(|known| name == known), "a command no longer gets {name}");
         }
         let every_event = recorded(self.release).join("every-event.toml");
@@ -128,10 +128,14 @@ impl Node {
 
     /// A problem that lasts through an upgrade keeps its identity and its start.
     async fn check_problems(&self) {
-        let then = self.recorded_json("problems.json");
+        let recorded_value = self.recorded_json("problems.json");
         let now = self.site.works("leaseward api GET /v1/cluster");
         let now: Value = serde_json::from_str(&now).expect("JSON");
-        assert!(includes(&now["problems"], &then), "the problems were {then}, and now are {}", now["problems"]);
+        assert!(
+            includes(&now["problems"], &recorded_value),
+            "the problems were {recorded_value}, and now are {}",
+            now["problems"]
+        );
     }
 
     /// The node finds its scheduled backup, and the recorded secret opens the CA in it.

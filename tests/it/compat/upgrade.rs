@@ -73,9 +73,9 @@ async fn from_6acb461_no_server_restarts() {
     check(&lab, "m2");
 
     // The released shim outlives the deadline that its own agent set.
-    let mut standing = lease.standing();
-    let renewals = standing.borrow().renewals;
-    tokio::time::timeout(WAIT_MAX, standing.wait_for(|now| now.renewals > renewals + 4))
+    let mut session_status = lease.standing();
+    let renewals = session_status.borrow().renewals;
+    tokio::time::timeout(WAIT_MAX, session_status.wait_for(|now| now.renewals > renewals + 4))
         .await
         .expect("in time")
         .expect("renewed");

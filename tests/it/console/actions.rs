@@ -44,7 +44,7 @@ async fn servers_are_moved_stopped_started_and_drained_only_as_confirmed() {
     let token = scenario.server().await["token"].clone();
     browser.click(lab, "Move server/pay").await;
     browser.until(lab, &["⚠ Destructive", "pay moves from m1 to m2", "leaseward server move pay --to m2"]).await;
-    browser.pictures("dialog");
+    browser.screenshots("dialog");
     browser.click(lab, "close").await;
     assert_eq!(scenario.phase("running").await["token"], token, "a plan changes nothing");
 
@@ -217,7 +217,7 @@ async fn only_the_shown_run_or_rollout_is_stopped_resumed_or_aborted() {
     lab.works(&["config", "rollout", "app", "halt"]);
     lab.works(&["config", "policy", "app", "rollout.bake=0s"]);
     browser.until(lab, &["halted by"]).await;
-    browser.pictures("rollout");
+    browser.screenshots("rollout");
     act(lab, browser, "Resume rollout of config/app v5", &["Continues to release v5"], "● done").await;
     assert_eq!(live(), ["five"; 3]);
     browser.assert_no_errors(&["status of 412"]);

@@ -25,7 +25,7 @@ async fn a_failover_is_drawn_to_scale_and_its_link_outlives_the_history() {
     scenario.lab.kill_machine(0);
     let lab = &scenario.lab;
     browser.until(lab, &["Latest: pay", "● recovered", "machine lost", "m1 → m2"]).await;
-    browser.pictures("failover");
+    browser.screenshots("failover");
 
     let history: Value = lab.get("/v1/servers/pay/history").await.unwrap();
     let all: Value = lab.get("/v1/incidents").await.unwrap();
@@ -33,7 +33,7 @@ async fn a_failover_is_drawn_to_scale_and_its_link_outlives_the_history() {
     assert_eq!(all["items"][0]["incident"], *incident);
     browser.click(lab, &format!("incident-pay-{}", incident["revision"].as_str().unwrap())).await;
     browser.until(lab, &["Failover of pay"]).await;
-    browser.pictures("incident");
+    browser.screenshots("incident");
     let lanes = browser.evaluate(LANES);
     assert_eq!(lanes["m1"], json!(["last renewal", "silent, may still be running"]));
     assert_eq!(lanes["leader"][0], "waits for the lease to expire");

@@ -55,9 +55,9 @@ async fn every_page_shows_its_objects_with_failures_first() {
         browser.until(&lab, &["addresses", "192.0.2.7"]).await;
     }
     browser.open("#/receivers");
-    let seen =
+    let page_text =
         browser.until(&lab, &["✖ failing", "is unable to notify receiver ops", "leaseward notify test ops"]).await;
-    assert!(!seen.contains("hunter2"), "{seen}");
+    assert!(!page_text.contains("hunter2"), "{page_text}");
     // Only after its page is closed, which would otherwise refresh and get a 404.
     lab.works(&["server", "rm", "address"]);
 
@@ -89,12 +89,12 @@ async fn every_page_shows_its_objects_with_failures_first() {
         ("config/app/diff/1/2", &[r"+ 2\u{202e}"]),
         ("events", &["Events (live)", "forged"]),
     ];
-    for (page, words) in pages {
+    for (page, expected) in pages {
         browser.open(&format!("#/{page}"));
-        browser.until(&lab, words).await;
+        browser.until(&lab, expected).await;
         assert_eq!(browser.evaluate(FLAW), json!(null), "{page}");
         assert_eq!(browser.evaluate("document.images.length"), 0, "{page}");
-        browser.pictures(&page.replace(|letter: char| !letter.is_alphanumeric(), "-"));
+        browser.screenshots(&page.replace(|letter: char| !letter.is_alphanumeric(), "-"));
     }
 
     browser.open("#/keys?prefix=%3C");
@@ -120,7 +120,7 @@ async fn every_page_shows_its_objects_with_failures_first() {
         browser.until_true(&lab, &servers_are(order)).await;
     }
     browser.click(&lab, "filter").await;
-    browser.types("WEB");
+    browser.type_text("WEB");
     browser.until_true(&lab, &servers_are("web-10,web-2")).await;
 
     // The bar shrinks in place, without a new revision.
@@ -149,20 +149,20 @@ async fn the_admin_page_of_a_tls_cluster_lists_certificates_and_tokens() {
     site.join("m1", "member").await;
     let file = site.path("ops.token");
     site.works(&format!("leaseward token create ops --role admin --to {}", file.display()));
-    browser.ask("Security.setIgnoreCertificateErrors", &json!({ "ignore": true }));
-    browser.ask("Page.navigate", &json!({ "url": format!("https://{}/console/#/admin", site.api("n1")) }));
+    browser.call("Security.setIgnoreCertificateErrors", &json!({ "ignore": true }));
+    browser.call("Page.navigate", &json!({ "url": format!("https://{}/console/#/admin", site.api("n1")) }));
     sign_in(&mut browser, &fs::read_to_string(file).unwrap()).await;
     for row in ["n1\t● up\tleader", "TLS mode: require", "m1\t● valid\tmember", "29 d", "ops\t● valid\tadmin\tnever"]
     {
         eventually(row, async || browser.text().contains(row)).await;
     }
     assert_eq!(browser.evaluate(FLAW), json!(null));
-    browser.pictures("admin");
+    browser.screenshots("admin");
     browser.assert_no_errors(&["status of 401"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_page_says_when_its_state_may_be_out_of_date() {
+async fn page_warns_when_its_state_may_be_stale() {
     let mut lab = Lab::start(Plan::default()).await;
     let Some(mut browser) = Browser::start(&format!("http://{}/console/#/servers", lab.api(0))) else { return };
     browser.until(&lab, &["Services"]).await;

@@ -7,14 +7,14 @@ use serde_json::json;
 use crate::browser::Browser;
 
 async fn visit(browser: &mut Browser, url: &str, text: &str) {
-    browser.ask("Page.navigate", &json!({ "url": url }));
+    browser.call("Page.navigate", &json!({ "url": url }));
     eventually(text, async || browser.text().contains(text)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_signs_in_once_with_the_rights_of_its_creator() {
     let Some(mut browser) = Browser::start("about:blank") else { return };
-    browser.ask("Security.setIgnoreCertificateErrors", &json!({ "ignore": true }));
+    browser.call("Security.setIgnoreCertificateErrors", &json!({ "ignore": true }));
     let mut site = Site::new();
     site.init("").await;
     site.join("n2", "voter").await;

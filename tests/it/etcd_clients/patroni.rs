@@ -75,9 +75,9 @@ postgresql:
         self.patroni = Some(command.stdout(log.try_clone().expect("a log")).stderr(log).spawn().expect("it starts"));
     }
 
-    fn end_patroni(&mut self, how: Signal) {
+    fn end_patroni(&mut self, stop_signal: Signal) {
         if let Some(mut patroni) = self.patroni.take() {
-            signal(patroni.id(), how);
+            signal(patroni.id(), stop_signal);
             patroni.wait().ok();
         }
     }
@@ -132,8 +132,8 @@ async fn settle(databases: &[&Database]) {
 }
 
 async fn make_leader(site: &Site, voter: &str) {
-    let leads = format!("leaseward node ls | grep '^{voter} .* leader '");
-    site.until(&format!("{leads} || leaseward node transfer-leader --to {voter}; {leads}")).await;
+    let is_leader = format!("leaseward node ls | grep '^{voter} .* leader '");
+    site.until(&format!("{is_leader} || leaseward node transfer-leader --to {voter}; {is_leader}")).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

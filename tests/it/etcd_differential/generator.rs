@@ -39,7 +39,7 @@ impl Generator {
             94..99 => (Method::TimeToLive, json!({ "ID": self.pick(&LEASES), "keys": self.chance(80) })),
             _ => (Method::Leases, json!({})),
         };
-        (method, if self.chance(30) { respelled(request) } else { request })
+        (method, if self.chance(30) { alternate_encoding(request) } else { request })
     }
 
     /// Returns a transaction that puts about half of the keys, and at least one, against their order.
@@ -209,15 +209,17 @@ impl Generator {
 }
 
 /// Returns the same request with keys in camel case and integers as strings.
-fn respelled(request: Value) -> Value {
+fn alternate_encoding(request: Value) -> Value {
     let camel_case = |key: &str| {
         let words = key.split('_').map(str::to_owned);
         words.reduce(|name, word| format!("{name}{}{}", word[..1].to_uppercase(), &word[1..])).unwrap()
     };
     match request {
         Value::Number(integer) => json!(integer.to_string()),
-        Value::Array(items) => items.into_iter().map(respelled).collect(),
-        Value::Object(fields) => fields.into_iter().map(|(key, value)| (camel_case(&key), respelled(value))).collect(),
+        Value::Array(items) => items.into_iter().map(alternate_encoding).collect(),
+        Value::Object(fields) => {
+            fields.into_iter().map(|(key, value)| (camel_case(&key), alternate_encoding(value))).collect()
+        }
         other => other,
     }
 }

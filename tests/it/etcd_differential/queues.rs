@@ -25,7 +25,8 @@ pub(super) async fn locks_and_elections(pair: &mut Pair) {
     assert_eq!(pair.call(Method::Lock, &lock(first)).await["key"], held["key"]);
     pair.call(Method::Lock, &lock(99)).await;
     pair.call(Method::Unlock, &json!({})).await;
-    let next = passes_on(pair, (Method::Lock, &lock(second)), (Method::Unlock, &json!({ "key": held["key"] }))).await;
+    let next =
+        compare_handover(pair, (Method::Lock, &lock(second)), (Method::Unlock, &json!({ "key": held["key"] }))).await;
     for _ in 0..2 {
         pair.call(Method::Unlock, &json!({ "key": next["key"] })).await;
     }
@@ -35,7 +36,7 @@ pub(super) async fn locks_and_elections(pair: &mut Pair) {
     let won = json!({ "leader": pair.call(Method::Campaign, &campaign(first, b"b")).await["leader"] });
     pair.call(Method::Proclaim, &json!({ "leader": won["leader"], "value": bytes(b"c") })).await;
     assert_eq!(pair.call(Method::Leader, &json!({ "name": name })).await["kv"]["value"], bytes(b"c"));
-    passes_on(pair, (Method::Campaign, &campaign(second, b"d")), (Method::Resign, &won)).await;
+    compare_handover(pair, (Method::Campaign, &campaign(second, b"d")), (Method::Resign, &won)).await;
     for method in [Method::Proclaim, Method::Resign] {
         pair.call(method, &won).await;
         pair.call(method, &json!({})).await;
@@ -48,8 +49,8 @@ pub(super) async fn locks_and_elections(pair: &mut Pair) {
 }
 
 /// Starts a call that must wait, and then sends the request that ends its wait. Returns etcd's response to the first.
-async fn passes_on(pair: &mut Pair, waiting: (Method, &Value), ending: (Method, &Value)) -> Value {
-    let play = async |endpoint: &Endpoint| {
+async fn compare_handover(pair: &mut Pair, waiting: (Method, &Value), ending: (Method, &Value)) -> Value {
+    let run_on = async |endpoint: &Endpoint| {
         let end = async {
             let is_queued = async || number(&endpoint.call(Method::Range, &queue()).await["count"]) == 2;
             eventually("the call waits in the queue", is_queued).await;
@@ -57,7 +58,7 @@ async fn passes_on(pair: &mut Pair, waiting: (Method, &Value), ending: (Method, 
         };
         json!(tokio::join!(endpoint.call(waiting.0, waiting.1), end))
     };
-    let (etcd, ours) = tokio::join!(play(&pair.etcd), play(&pair.ours));
+    let (etcd, ours) = tokio::join!(run_on(&pair.etcd), run_on(&pair.ours));
     pair.compare(&format!("{waiting:?}, then {ending:?}"), &etcd, &ours);
     etcd[0].clone()
 }

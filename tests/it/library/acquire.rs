@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use leaseward::{CancellationToken, Cluster, Error};
-use leaseward_tests::relay::{Link, Relay, Who};
+use leaseward_tests::relay::{Link, Relay, Source};
 use leaseward_tests::{Lab, Plan, eventually, free_port};
 use rustix::process::Signal;
 use tokio::time::{sleep, timeout};
 
-use super::{HOUR, embedded, soon, until_queued};
+use super::{HOUR, embedded, until_queued, with_timeout};
 
 /// Returns a handle that reaches the node only through the relay.
 pub(super) async fn relayed(cluster: &Cluster) -> (Relay, Cluster) {
@@ -23,24 +23,24 @@ pub(super) async fn relayed(cluster: &Cluster) -> (Relay, Cluster) {
 async fn abandoned_request_is_withdrawn_at_every_stage() {
     let (_dir, cluster) = embedded().await;
     let _held = cluster.lease("job").unwrap().ttl(HOUR).acquire().await.unwrap();
-    // With `Mute`, the first write is applied, but its response never arrives.
-    for (before, after) in [(Link::Open, Link::Open), (Link::Open, Link::Broken), (Link::Mute, Link::Broken)] {
+    // With `HoldResponses`, the first write is applied, but its response never arrives.
+    for (before, after) in [(Link::Open, Link::Open), (Link::Open, Link::Broken), (Link::HoldResponses, Link::Broken)] {
         for is_dropped in [true, false] {
-            let ((relay, remote), given_up) = (relayed(&cluster).await, CancellationToken::new());
-            relay.set(Who::Client, before);
+            let ((relay, remote), cancel) = (relayed(&cluster).await, CancellationToken::new());
+            relay.set(Source::Client, before);
             let waiting =
-                tokio::spawn(remote.lease("job").unwrap().ttl(HOUR).until_cancelled(given_up.clone()).acquire());
+                tokio::spawn(remote.lease("job").unwrap().ttl(HOUR).until_cancelled(cancel.clone()).acquire());
             until_queued(&cluster, 1).await;
-            relay.set(Who::Client, after);
+            relay.set(Source::Client, after);
             if is_dropped {
                 waiting.abort();
                 waiting.await.unwrap_err();
             } else {
-                given_up.cancel();
+                cancel.cancel();
                 let ended = timeout(leaseward::limits::WRITE_WITHIN * 3 / 4, waiting).await;
                 assert!(matches!(ended, Ok(Ok(Err(Error::NotGranted)))), "{ended:?}");
             }
-            relay.set(Who::Client, Link::Open);
+            relay.set(Source::Client, Link::Open);
             until_queued(&cluster, 0).await;
         }
     }
@@ -50,12 +50,12 @@ async fn abandoned_request_is_withdrawn_at_every_stage() {
 async fn grant_to_a_dropped_request_is_released() {
     let (_dir, cluster) = embedded().await;
     let (relay, remote) = relayed(&cluster).await;
-    relay.set(Who::Client, Link::Mute);
+    relay.set(Source::Client, Link::HoldResponses);
     let waiting = tokio::spawn(remote.lease("job").unwrap().ttl(HOUR).acquire());
     eventually("it is granted", async || cluster.holder("job").await.unwrap().is_some()).await;
     waiting.abort();
     waiting.await.unwrap_err();
-    relay.set(Who::Client, Link::Open);
+    relay.set(Source::Client, Link::Open);
     eventually("it is released", async || cluster.holder("job").await.unwrap().is_none()).await;
 }
 
@@ -143,9 +143,9 @@ async fn holder_watch_leaves_a_frozen_node() {
     lab.signal_voter(0, Signal::STOP);
     let cluster = Cluster::with_client(lab.client_of(1));
     let lease = cluster.lease("job").unwrap().ttl(HOUR).owner("a#1").meta("port", "80").acquire().await.unwrap();
-    let holder = soon(watch.changed()).await.unwrap().unwrap();
+    let holder = with_timeout(watch.changed()).await.unwrap().unwrap();
     assert_eq!((&*holder.owner, holder.token, &*holder.meta["port"]), ("a#1", lease.token(), "80"));
     assert_eq!(cluster.holder("job").await.unwrap(), Some(holder));
     lease.release().await.unwrap();
-    assert_eq!(soon(watch.changed()).await.unwrap(), None);
+    assert_eq!(with_timeout(watch.changed()).await.unwrap(), None);
 }

@@ -11,17 +11,18 @@ mod timed {
     use leaseward::{Cluster, LostReason, TimerRequest};
     use leaseward_tests::{WAIT_MAX, eventually};
 
-    use crate::library::{HOUR, embedded, soon};
+    use crate::library::{HOUR, embedded, with_timeout};
 
     /// Runs another program, with a runtime and a remote handle of its own.
-    fn elsewhere<T: Send + 'static>(
+    fn spawn_program<T: Send + 'static>(
         cluster: &Cluster,
         program: impl AsyncFnOnce(Cluster) -> T + Send + 'static,
     ) -> JoinHandle<T> {
         let address = cluster.local_addr().expect("a node").to_string();
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-            runtime.block_on(async { soon(program(Cluster::connect(&address).await.expect("connected"))).await })
+            runtime
+                .block_on(async { with_timeout(program(Cluster::connect(&address).await.expect("connected"))).await })
         })
     }
 
@@ -42,7 +43,7 @@ mod timed {
         let (_dir, node) = embedded().await;
         let remote = Cluster::connect(&node.local_addr().unwrap().to_string()).await.unwrap();
         let request = |name| remote.lease(name).unwrap();
-        let kept = [
+        let leases = [
             node.lease("embedded").unwrap().acquire().await.unwrap(),
             request("remote").acquire().await.unwrap(),
             request("unlimited").stall_limit(Duration::MAX).acquire().await.unwrap(),
@@ -51,10 +52,10 @@ mod timed {
         let limited = request("limited").stall_limit(TTL / 3).acquire().await.unwrap();
         let cancelled = limited.cancelled();
 
-        let next = elsewhere(&node, async |other| other.lease("limited").unwrap().acquire().await.unwrap().token());
+        let next = spawn_program(&node, async |other| other.lease("limited").unwrap().acquire().await.unwrap().token());
         assert!(next.join().unwrap() > limited.token() && cancelled.is_cancelled());
         assert_eq!(limited.check().unwrap_err().reason, LostReason::Expired);
-        kept.iter().for_each(|lease| lease.check().unwrap());
+        leases.iter().for_each(|lease| lease.check().unwrap());
     }
 
     #[tokio::test]
@@ -93,7 +94,7 @@ mod timed {
         });
         let _handler = hangs.await.unwrap();
 
-        let other = elsewhere(&node, async move |other| {
+        let other = spawn_program(&node, async move |other| {
             job(&other).trigger().await.unwrap();
             until_outcome(&other, Outcome::TimedOut).await;
             let _handler = other.timer("job").spawn(|_| async { Ok(()) }).await.unwrap();
@@ -110,10 +111,10 @@ mod timed {
     }
 
     #[tokio::test]
-    async fn blocked_program_gives_back_a_run_that_it_cannot_start() {
+    async fn blocked_program_releases_a_run_that_it_cannot_start() {
         let (_dir, node) = embedded().await;
         let _handler = job(&node).spawn(|_| async { Err("it ran in the blocked program".into()) }).await.unwrap();
-        let other = elsewhere(&node, async |other| {
+        let other = spawn_program(&node, async |other| {
             job(&other).trigger().await.unwrap();
             // The run is assigned meanwhile.
             tokio::time::sleep(TTL / 3).await;

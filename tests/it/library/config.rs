@@ -8,7 +8,7 @@ use leaseward::types::Key;
 use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, Plan};
 
-use super::soon;
+use super::with_timeout;
 use crate::backends::on_both_backends;
 
 fn code<T: std::fmt::Debug>(result: leaseward::Result<T>) -> String {
@@ -33,8 +33,9 @@ async fn publishes_through_a_follower_survive_it_and_lose_no_concurrent_change(b
     let (cluster, target) = (Cluster::with_client(lab.client()), lab.dir().join("target"));
     // The second sync finds the version in place.
     for _ in 0..2 {
-        let sync =
-            soon(cluster.sync("app", &target, lab.dir().join("state")).expect("a name").start()).await.expect("synced");
+        let sync = with_timeout(cluster.sync("app", &target, lab.dir().join("state")).expect("a name").start())
+            .await
+            .expect("synced");
         assert_eq!(sync.version(), 4);
         sync.stop().await.expect("stopped");
     }
@@ -48,7 +49,8 @@ async fn publish_and_sync_follow_the_rules_of_the_command_line_over_tls() {
     site.init("").await;
     let (cluster, viewer) = (site.program("p", "publisher:app").await, site.program("v", "viewer").await);
     let publish = || cluster.publish("app").unwrap();
-    let sync = |who: &Cluster, dir: &str| who.sync("app", site.path(dir), site.path(&format!("{dir}.state"))).unwrap();
+    let sync =
+        |client: &Cluster, dir: &str| client.sync("app", site.path(dir), site.path(&format!("{dir}.state"))).unwrap();
     assert_eq!(code(sync(&cluster, "out").start().await), "LW0404");
     site.works("mkdir -p t/d empty; echo 1 >t/d/a; echo 2 >t/b; chmod 700 t/b; ln -s b t/link");
     site.works("leaseward config publish cli --from t; leaseward config put cli b --text new");
@@ -68,11 +70,11 @@ async fn publish_and_sync_follow_the_rules_of_the_command_line_over_tls() {
     assert_eq!(code(publish().remove("absent").await), "LW0404");
     assert_eq!(code(publish().if_version(1).file("a", "").await), leaseward::Code::VersionConflict.as_str());
     assert_eq!(code(publish().directory(site.path("empty")).await), "LW0104");
-    assert_eq!(code(soon(sync(&cluster, "t/b").start()).await), "LW0805");
+    assert_eq!(code(with_timeout(sync(&cluster, "t/b").start()).await), "LW0805");
 
     site.works(r#"leaseward config policy app "members.role='none'" "check.command=['/bin/false']""#);
-    let mut files = soon(sync(&cluster, "out").name("mirror").start()).await.unwrap();
-    assert_eq!(publish().remove("d").await.unwrap(), soon(files.changed()).await.unwrap());
+    let mut files = with_timeout(sync(&cluster, "out").name("mirror").start()).await.unwrap();
+    assert_eq!(publish().remove("d").await.unwrap(), with_timeout(files.changed()).await.unwrap());
     assert_eq!(site.works("ls out/; cat out/link"), "b\nlink\nnew");
     site.until("leaseward config monitor app | grep 'mirror.*applied *3'").await;
     assert_eq!(publish().allow_empty().directory(site.path("empty")).await.unwrap(), 4);
@@ -86,13 +88,13 @@ async fn publish_and_sync_follow_the_rules_of_the_command_line_over_tls() {
     publish().key(key.clone()).directory(site.path("t")).await.unwrap();
     publish().key(key.clone()).file("b", "secret").await.unwrap();
     assert_eq!(site.works("leaseward config get app b --key key"), "secret");
-    assert_eq!(code(soon(sync(&cluster, "keyless").start()).await), "LW0804");
-    soon(sync(&cluster, "plain").keys([key]).start()).await.unwrap().stop().await.unwrap();
+    assert_eq!(code(with_timeout(sync(&cluster, "keyless").start()).await), "LW0804");
+    with_timeout(sync(&cluster, "plain").keys([key]).start()).await.unwrap().stop().await.unwrap();
     assert_eq!(site.works("cat plain/d/a plain/b"), "1\nsecret");
     require(&next);
     assert!(publish().key(next).file("b", "").await.unwrap_err().to_string().contains("another key"));
     site.works("leaseward config policy app templates=true");
-    assert_eq!(code(soon(sync(&cluster, "rendered").start()).await), "LW0814");
+    assert_eq!(code(with_timeout(sync(&cluster, "rendered").start()).await), "LW0814");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -113,5 +115,5 @@ async fn watch_starts_from_the_newest_version_that_parses_and_that_it_may_read()
 
     publish(0o644, "5").await;
     site.works("! leaseward status 2>&1 | grep rejected");
-    assert_eq!(*soon(max.changed()).await.unwrap().value, 5);
+    assert_eq!(*with_timeout(max.changed()).await.unwrap().value, 5);
 }

@@ -6,7 +6,7 @@ use leaseward::{Cluster, Role};
 use leaseward_tests::etcd::{Client, Status, pb};
 use leaseward_tests::eventually;
 
-use super::{embedded, soon};
+use super::{embedded, with_timeout};
 
 async fn serve(cluster: &Cluster) -> (HttpServer, Client) {
     let server = leaseward::etcd::serve(cluster, ([127, 0, 0, 1], 0).into()).await.expect("it listens");
@@ -44,7 +44,7 @@ async fn token_reaches_only_its_prefix_and_streams_end_with_their_access() {
     assert!(!watch.next().await.unwrap().canceled);
 
     cluster.create_access_token("root", [Role::Admin]).await.unwrap();
-    assert_eq!(refusal(soon(watch.next()).await), "3 user name is empty");
+    assert_eq!(refusal(with_timeout(watch.next()).await), "3 user name is empty");
     assert_eq!(refusal(anonymous.get("app/a").await), "3 user name is empty");
     let viewer = cluster.create_access_token("viewer", [Role::Viewer]).await.unwrap();
     let token = cluster.create_key_token("app", ["app/"]).await.unwrap();
@@ -67,9 +67,9 @@ async fn token_reaches_only_its_prefix_and_streams_end_with_their_access() {
     let mut watch = app.watch(prefix("app")).await.unwrap();
     watch.next().await.unwrap();
     app.put("app/a", "1").await.unwrap();
-    assert_eq!(soon(watch.next()).await.unwrap().events.len(), 1);
+    assert_eq!(with_timeout(watch.next()).await.unwrap().events.len(), 1);
     cluster.revoke_access_token("app").await.unwrap();
-    assert_eq!(refusal(soon(watch.next()).await), "16 invalid auth token");
+    assert_eq!(refusal(with_timeout(watch.next()).await), "16 invalid auth token");
     assert_eq!(refusal(app.get("app/a").await), "16 invalid auth token");
     cluster.shutdown().await;
 }
@@ -80,11 +80,11 @@ async fn isolated_leader_renews_nothing_and_ends_the_watches_that_need_a_leader(
     let leader = cluster.leader().await.unwrap();
     let (_server, client) = serve(&cluster.node(leader)).await;
     let (id, strict) = (client.grant(600).await.unwrap().id, client.with("hasleader", "true"));
-    let (mut patient, mut watch) = (client.watch(prefix("a")).await.unwrap(), strict.watch(prefix("a")).await.unwrap());
-    assert!(patient.next().await.unwrap().created && watch.next().await.unwrap().created);
+    let (mut lenient, mut watch) = (client.watch(prefix("a")).await.unwrap(), strict.watch(prefix("a")).await.unwrap());
+    assert!(lenient.next().await.unwrap().created && watch.next().await.unwrap().created);
 
     cluster.isolate(leader);
-    assert_eq!(refusal(soon(watch.next()).await), "14 no leader");
+    assert_eq!(refusal(with_timeout(watch.next()).await), "14 no leader");
     let keepalive = pb::LeaseKeepAliveRequest { id };
     let (renewed, read) = tokio::join!(client.call::<_, ()>("Lease/LeaseKeepAlive", &keepalive), client.get("a/1"));
     assert_eq!([refusal(renewed), refusal(read)], ["14 no leader"; 2]);
@@ -92,7 +92,7 @@ async fn isolated_leader_renews_nothing_and_ends_the_watches_that_need_a_leader(
 
     cluster.heal();
     eventually("a write succeeds", async || client.put("a/1", "").await.is_ok()).await;
-    assert!(!soon(patient.next()).await.unwrap().events.is_empty());
+    assert!(!with_timeout(lenient.next()).await.unwrap().events.is_empty());
 }
 
 #[tokio::test]
@@ -110,11 +110,11 @@ async fn idle_watch_survives_a_compaction_and_a_large_revision_comes_in_fragment
     let delete = pb::DeleteRangeRequest { key: "a/".into(), range_end: "a0".into(), prev_kv: false };
     client.call::<_, ()>("KV/DeleteRange", &delete).await.unwrap();
     for has_more in [true, false] {
-        let response = soon(watch.next()).await.unwrap();
+        let response = with_timeout(watch.next()).await.unwrap();
         assert_eq!((response.fragment, response.events.len()), (has_more, 1));
     }
     server.stop().await;
-    assert_eq!(refusal(soon(watch.next()).await), "14 server stopped");
+    assert_eq!(refusal(with_timeout(watch.next()).await), "14 server stopped");
     cluster.shutdown().await;
 }
 
@@ -152,7 +152,7 @@ async fn waiter_leaves_the_queue_with_its_call_or_its_lease_and_an_observer_sees
     observer.send(&pb::LeaderRequest { name: "chair".into() }).unwrap();
     observer.close();
     let leader = campaign("a").await.0.next().await.unwrap().leader;
-    assert_eq!(soon(observer.next()).await.unwrap().kv.unwrap().value, b"a");
+    assert_eq!(with_timeout(observer.next()).await.unwrap().kv.unwrap().value, b"a");
 
     let (cancelled, _) = campaign("cancelled").await;
     until_queued(2).await;
@@ -162,7 +162,7 @@ async fn waiter_leaves_the_queue_with_its_call_or_its_lease_and_an_observer_sees
     until_queued(4).await;
     drop(cancelled);
     client.call::<_, ()>("Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id }).await.unwrap();
-    assert_eq!(refusal(soon(expired.next()).await), "2 mutex: session is expired");
+    assert_eq!(refusal(with_timeout(expired.next()).await), "2 mutex: session is expired");
     until_queued(2).await;
     assert!(futures_util::FutureExt::now_or_never(last.next()).is_none(), "the leader has not resigned");
 
@@ -171,9 +171,9 @@ async fn waiter_leaves_the_queue_with_its_call_or_its_lease_and_an_observer_sees
         client.call::<_, ()>("/v3electionpb.Election/Proclaim", &request).await.unwrap();
     }
     client.call::<_, ()>("/v3electionpb.Election/Resign", &pb::ResignRequest { leader }).await.unwrap();
-    soon(last.next()).await.unwrap();
+    with_timeout(last.next()).await.unwrap();
     for value in [b"b", b"c", b"d"] {
-        assert_eq!(soon(observer.next()).await.unwrap().kv.unwrap().value, value);
+        assert_eq!(with_timeout(observer.next()).await.unwrap().kv.unwrap().value, value);
     }
     cluster.shutdown().await;
 }
@@ -189,7 +189,7 @@ async fn progress_is_not_reported_below_the_start_of_a_watcher() {
         .send(&pb::WatchRequest { progress_request: Some(pb::WatchProgressRequest {}), ..Default::default() })
         .unwrap();
     watch.send(&pb::WatchRequest { create_request: negative, ..Default::default() }).unwrap();
-    let next = soon(watch.next()).await.unwrap();
+    let next = with_timeout(watch.next()).await.unwrap();
     assert_eq!(next.cancel_reason, "etcdserver: mvcc: required revision has been compacted");
     cluster.shutdown().await;
 }

@@ -2,7 +2,7 @@
 
 use tokio::process::Command;
 
-use super::soon;
+use super::with_timeout;
 
 pub(super) fn example(name: &str) -> Command {
     let profile = std::env::current_exe().expect("a path").ancestors().nth(2).expect("a target directory").to_owned();
@@ -13,7 +13,7 @@ pub(super) fn example(name: &str) -> Command {
 
 /// Returns the lines that an example prints, without the fencing tokens, which must increase.
 async fn output(name: &str) -> Vec<String> {
-    let output = soon(example(name).output()).await;
+    let output = with_timeout(example(name).output()).await;
     let output = output.expect("the example is built: run `cargo build --workspace --examples`");
     assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
     let mut last = 0;

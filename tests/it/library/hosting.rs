@@ -6,7 +6,7 @@ use leaseward_tests::site::Site;
 use leaseward_tests::{binary, eventually};
 use tokio::net::TcpStream;
 
-use super::{HOUR, embedded, soon};
+use super::{HOUR, embedded, with_timeout};
 
 #[tokio::test]
 async fn embedded_node_serves_the_api_and_console_until_shutdown() {
@@ -29,10 +29,10 @@ async fn embedded_node_serves_the_api_and_console_until_shutdown() {
     request("/v1/leases", "other.example", "403").await;
     let mut open = request("/v1/leases", "localhost", "200 OK").await;
     cluster.shutdown().await;
-    soon(tokio::io::copy(&mut open, &mut tokio::io::sink())).await.unwrap();
+    with_timeout(tokio::io::copy(&mut open, &mut tokio::io::sink())).await.unwrap();
     eventually("the port is closed", async || TcpStream::connect(server.address()).await.is_err()).await;
-    let again = Cluster::builder().node("n1").data_dir(dir.path().join("node")).listen(([127, 0, 0, 1], 0).into());
-    again.fast().start().await.expect("the data directory is free").shutdown().await;
+    let restarted = Cluster::builder().node("n1").data_dir(dir.path().join("node")).listen(([127, 0, 0, 1], 0).into());
+    restarted.fast().start().await.expect("the data directory is free").shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -46,7 +46,7 @@ async fn embedded_node_and_member_use_certificates_and_roles() {
         ));
     }
     let builder = Cluster::builder().data_dir(site.path("n2")).tls(site.path("n2/tls")).peers([site.peer("n1")]);
-    let node = soon(builder.listen(site.peer("n2").parse().unwrap()).start()).await.unwrap();
+    let node = with_timeout(builder.listen(site.peer("n2").parse().unwrap()).start()).await.unwrap();
     let server = serve(&node, site.api("n2").parse().unwrap()).await.unwrap();
     let viewer = site.program("v", "viewer").await;
     let cli = format!("leaseward --addr {} --ca-file v.pem --token-file v.token", server.address());
@@ -65,14 +65,14 @@ async fn embedded_node_and_member_use_certificates_and_roles() {
         let agent = member.agent(config("m1")).await.unwrap();
         node.publish("app").unwrap().file("a", text).await.unwrap();
         site.until(&format!("grep {text} m1/agent/config/app/a")).await;
-        if text == "first" { soon(agent.detach()).await } else { soon(agent.stop()).await.unwrap() }
+        if text == "first" { with_timeout(agent.detach()).await } else { with_timeout(agent.stop()).await.unwrap() }
     }
 
     let mut watch = viewer.watch_holder("job").await.unwrap();
     let lease = node.lease("job").unwrap().ttl(HOUR).acquire().await.unwrap();
-    assert_eq!(soon(watch.changed()).await.unwrap().unwrap().owner, "n2");
+    assert_eq!(with_timeout(watch.changed()).await.unwrap().unwrap().owner, "n2");
     site.works("leaseward token revoke v");
     lease.release().await.unwrap();
-    assert_eq!(soon(watch.changed()).await.unwrap_err().code(), "LW0401");
+    assert_eq!(with_timeout(watch.changed()).await.unwrap_err().code(), "LW0401");
     node.shutdown().await;
 }

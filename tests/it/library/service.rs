@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use tokio::process::{Child, Command};
 
 use super::examples::example;
-use super::soon;
+use super::with_timeout;
 
 struct Service {
     site: Site,
@@ -51,7 +51,7 @@ impl Service {
 
 async fn stop(instance: &mut Child) {
     signal(instance.id().expect("it runs"), Signal::TERM);
-    assert!(soon(instance.wait()).await.expect("it exits").success());
+    assert!(with_timeout(instance.wait()).await.expect("it exits").success());
 }
 
 #[tokio::test]
@@ -64,7 +64,7 @@ async fn service_survives_a_bad_config_a_deploy_with_empty_volumes_and_a_restore
     }
     let guide = include_str!("../../../docs/how-to/embed.md");
     site.works(guide.split_once("```sh\n").unwrap().1.split_once("```").unwrap().0);
-    assert!(!soon(service.command(0).env("APP_TLS", "tls/app-1").status()).await.unwrap().success());
+    assert!(!with_timeout(service.command(0).env("APP_TLS", "tls/app-1").status()).await.unwrap().success());
     site.works("grep 'its certificate is that of app-1' log/0");
     let mut instances = [0, 1, 2].map(|i| service.start(i));
     for i in 0..3 {
@@ -85,7 +85,8 @@ async fn service_survives_a_bad_config_a_deploy_with_empty_volumes_and_a_restore
     eventually("one instance dispatches", async || service.dispatchers() == 1).await;
 
     site.works(&service.cli("backup create monday.lwb"));
-    let restore = async || soon(service.command(0).args(["restore", "monday.lwb"]).status()).await.unwrap().success();
+    let restore =
+        async || with_timeout(service.command(0).args(["restore", "monday.lwb"]).status()).await.unwrap().success();
     stop(&mut instances[0]).await;
     assert!(!restore().await, "the others still run");
     for instance in &mut instances[1..] {

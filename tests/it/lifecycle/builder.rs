@@ -66,9 +66,9 @@ async fn unnamed_nodes_on_port_zero_restart_and_learn_each_other() {
 
     first.shutdown().await;
     let is_free = TcpListener::bind(&peers[0]).is_ok();
-    let again = within(node("a").start()).await.unwrap();
-    assert!(!is_free || again.local_addr() == first.local_addr());
-    shut_down(&[again, second, third]).await;
+    let restarted = within(node("a").start()).await.unwrap();
+    assert!(!is_free || restarted.local_addr() == first.local_addr());
+    shut_down(&[restarted, second, third]).await;
 }
 
 #[tokio::test]
@@ -120,7 +120,7 @@ async fn settings_that_cannot_work_are_refused() {
     }
     let dir = tempfile::tempdir().unwrap();
     let (node, peers) = (|| on_any_port(dir.path()), ["127.0.0.1:0"]);
-    for wrong in [
+    for invalid in [
         node().advertise("127.0.0.1:7421"),
         node().bootstrap(peers),
         node().node("a").replace(),
@@ -130,7 +130,7 @@ async fn settings_that_cannot_work_are_refused() {
         node().backups(Backups::default().keep(0)),
         node().node("a").join_token("x"),
     ] {
-        assert_eq!(code(within(wrong.clone().start()).await), "LW0104", "{wrong:?}");
+        assert_eq!(code(within(invalid.clone().start()).await), "LW0104", "{invalid:?}");
     }
     // A start that is cancelled frees its directory.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();

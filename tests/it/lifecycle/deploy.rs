@@ -18,7 +18,7 @@ fn new_address() -> SocketAddr {
     ([127, 0, 0, 1], free_port()).into()
 }
 
-/// Stands for a DNS name: connections to `name` go to the address that was set last.
+/// Simulates a DNS name: connections to `name` go to the address that was set last.
 async fn dns_record(name: SocketAddr) -> watch::Sender<SocketAddr> {
     let (listener, (record, target)) = (TcpListener::bind(name).await.expect("free"), watch::channel(new_address()));
     tokio::spawn(async move {

@@ -92,9 +92,9 @@ async fn failed_write_stops_the_node_but_not_its_host() {
     assert!(error.code() == "LW0631" && error.to_string().contains("the log cannot be written"), "{error}");
     write.abort();
     setrlimit(Resource::Fsize, before).unwrap();
-    let again = node.start().await.unwrap();
-    commits(&again).await;
-    again.shutdown().await;
+    let restarted = node.start().await.unwrap();
+    commits(&restarted).await;
+    restarted.shutdown().await;
 }
 
 #[tokio::test]
@@ -150,9 +150,9 @@ async fn tls_neither_sets_nor_uses_the_default_provider_of_rustls() {
     for is_installed in [false, true] {
         if is_installed {
             #[allow(deprecated, reason = "it is the only provider in this build")]
-            let mut useless = rustls::crypto::ring::default_provider();
-            useless.cipher_suites.clear();
-            useless.install_default().expect("the first round has left the choice to the host");
+            let mut empty_provider = rustls::crypto::ring::default_provider();
+            empty_provider.cipher_suites.clear();
+            empty_provider.install_default().expect("the first round has left the choice to the host");
         }
         let (dir, any_port) = (tempfile::tempdir().unwrap(), ([127, 0, 0, 1], 0).into());
         let builder = |name| Cluster::builder().node(name).data_dir(dir.path().join(name)).listen(any_port);

@@ -25,7 +25,7 @@ async fn an_outage_is_one_problem_on_every_node_and_under_two_leaders() {
     site.works("echo 200 >status");
     let hook = Listener::start(&site, WEBHOOK).await;
 
-    // Every voter says that it lacks the file.
+    // Every voter reports that it lacks the file.
     apply(&site, "notify", "ops", &format!("url_file = {:?}\ncluster_name = 'prod'", site.path("url")));
     site.until("leaseward status 2>&1 | grep -c 'node n. is unable to notify receiver ops' | grep -x 3").await;
     site.works(&format!("echo http://127.0.0.1:{} >url", hook.port));
@@ -36,10 +36,10 @@ async fn an_outage_is_one_problem_on_every_node_and_under_two_leaders() {
     fs::write(site.path("pay.toml"), format!("command = ['sleep', '600']\nstart_timeout = '10m'\n{check}")).unwrap();
     site.works("leaseward server apply -f pay.toml --no-wait");
     assert_eq!(outage_at(&site, "n1"), None, "a start is no problem at first");
-    let about_pay =
+    let pay_notifications =
         || Vec::from_iter(received(&site).into_iter().map(|it| it["body"].clone()).filter(|it| it["subject"] == "pay"));
-    eventually("the outage is announced", async || !about_pay().is_empty()).await;
-    let (listed, announced) = (outage_at(&site, "n2").unwrap(), about_pay().remove(0));
+    eventually("the outage is announced", async || !pay_notifications().is_empty()).await;
+    let (listed, announced) = (outage_at(&site, "n2").unwrap(), pay_notifications().remove(0));
     assert_eq!([&listed["severity"], &listed["next"]], ["critical", "leaseward explain server/pay"]);
     assert_eq!(
         ["event", "problem", "severity", "cluster_name"].map(|key| &announced[key]),
@@ -58,8 +58,9 @@ async fn an_outage_is_one_problem_on_every_node_and_under_two_leaders() {
     site.until("leaseward node transfer-leader --to n3").await;
     assert_eq!(outage_at(&site, "n3").unwrap()["since"], listed["since"]);
     site.works("touch healthy");
-    eventually("its end is announced", async || about_pay().iter().any(|it| it["event"] == "problem_resolved")).await;
-    let mut all = about_pay();
+    eventually("its end is announced", async || pay_notifications().iter().any(|it| it["event"] == "problem_resolved"))
+        .await;
+    let mut all = pay_notifications();
     all.dedup_by_key(|it| it["id"].clone());
     assert_eq!((all.len(), outage_at(&site, "n1")), (2, None), "{all:?}");
 }

@@ -25,8 +25,8 @@ fn pair(postgres: &Postgres) -> Plan {
 }
 
 /// Runs the CLI against one node.
-fn at(lab: &Lab, node: usize, words: &[&str]) -> String {
-    lab.works(&[words, &["--addr", &lab.api(node).to_string(), "--no-wait", "--timeout", "60s"]].concat())
+fn at(lab: &Lab, node: usize, args: &[&str]) -> String {
+    lab.works(&[args, &["--addr", &lab.api(node).to_string(), "--no-wait", "--timeout", "60s"]].concat())
 }
 
 fn restart_without_blobs(lab: &mut Lab, node: usize) {
@@ -42,7 +42,7 @@ async fn embedded(postgres: &Postgres, dir: &Path, content_kept: Duration) -> (V
     options.database = Some(Database::new(&postgres.url()).expect("a URL"));
     let voter = Voter::start_with(settings, Start::Bootstrap, options, content_kept).await.expect("it starts");
     voter.replica().ready().await;
-    (voter, Cluster::connect(&listen.to_string()).await.expect("it answers"))
+    (voter, Cluster::connect(&listen.to_string()).await.expect("it responds"))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -122,8 +122,8 @@ async fn large_version_is_stored_in_small_commits() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn table_is_repaired_and_collected() {
     let Some(postgres) = Postgres::new().await else { return };
-    let (dir, kept) = (tempfile::tempdir().unwrap(), Duration::from_secs(2));
-    let (voter, cluster) = embedded(&postgres, dir.path(), kept).await;
+    let (dir, retention) = (tempfile::tempdir().unwrap(), Duration::from_secs(2));
+    let (voter, cluster) = embedded(&postgres, dir.path(), retention).await;
     cluster.publish("app").unwrap().file("a", "kept").await.unwrap();
     let intact = postgres.sql(CHECKSUM).await;
     for fault in ["UPDATE leaseward.blob SET frame = 'damaged'", "DROP TABLE leaseward.blob"] {
@@ -143,7 +143,7 @@ async fn table_is_repaired_and_collected() {
     let claimed = Instant::now();
     store().await;
     eventually("only the version is left", async || postgres.sql(CHECKSUM).await == intact).await;
-    assert!(claimed.elapsed() >= kept);
+    assert!(claimed.elapsed() >= retention);
     voter.stop().await;
 }
 

@@ -77,7 +77,7 @@ async fn a_cluster_works_through_pgbouncer_in_transaction_mode() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tables_stay_bounded_and_a_node_that_was_away_leads_from_the_snapshot() {
+async fn tables_stay_bounded_and_a_returning_node_leads_from_the_snapshot() {
     let Some(postgres) = Postgres::new().await else { return };
     postgres.sql("ALTER ROLE app SET default_transaction_isolation = serializable").await;
     let voter_settings = "[storage]\nsnapshot_after_bytes = 1048576";
@@ -131,7 +131,7 @@ async fn renewals_add_no_writes() {
 async fn a_copy_of_a_running_node_is_quarantined() {
     let Some(postgres) = Postgres::new().await else { return };
     let lab = Lab::start(pair(postgres.leasing())).await;
-    let (copy, nowhere) = (lab.dir().join("copy"), ([127, 0, 0, 1], free_port()).into());
+    let (copy, unused_address) = (lab.dir().join("copy"), ([127, 0, 0, 1], free_port()).into());
     // The follower connects to the leader for this.
     lab.client_of(1).write(Command::OpenSession { name: "a".into(), ttl_ms: 60_000 }).await.unwrap();
     fs::create_dir(&copy).unwrap();
@@ -141,8 +141,8 @@ async fn a_copy_of_a_running_node_is_quarantined() {
     let mut options = StartOptions::default();
     options.database = Some(Database::new(&postgres.url()).unwrap());
     let start = Start::Join { addresses: vec![lab.peer(0).to_string()], replace: false };
-    let copy = Replica::start_with(Settings::new("n2", copy, nowhere), start, options).await.unwrap();
-    let why = tokio::time::timeout(WAIT_MAX, copy.ready_or_kept_out()).await.unwrap().unwrap_err();
-    assert!(why.contains("copied data directory"), "{why}");
+    let copy = Replica::start_with(Settings::new("n2", copy, unused_address), start, options).await.unwrap();
+    let reason = tokio::time::timeout(WAIT_MAX, copy.ready_or_kept_out()).await.unwrap().unwrap_err();
+    assert!(reason.contains("copied data directory"), "{reason}");
     copy.stop().await;
 }

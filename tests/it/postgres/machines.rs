@@ -7,7 +7,7 @@ use leaseward_test_support::tolerated::TTL_LONG;
 use leaseward_tests::hosts::database::DATABASE;
 use leaseward_tests::hosts::filter::Filter;
 use leaseward_tests::hosts::{HOSTS, Hosts, Setup, is_installed};
-use leaseward_tests::stamps::{Life, Stamps, boot_ns, machine_number};
+use leaseward_tests::stamps::{Instance, Stamps, boot_ns, machine_number};
 use leaseward_tests::{eventually, victim};
 use serde_json::json;
 
@@ -41,21 +41,23 @@ impl Pair {
     /// Waits until a server writes a new stamp on a host.
     async fn executes(&self, server: usize, host: usize) {
         let now = boot_ns();
-        let is_there = |life: Life| life.machine == machine_number(HOSTS[host]) && life.last > now;
-        let holds = async |_: &Hosts| self.stamps[server].newest().is_some_and(is_there);
+        let is_on_host = |instance: Instance| instance.machine == machine_number(HOSTS[host]) && instance.last > now;
+        let holds = async |_: &Hosts| self.stamps[server].newest().is_some_and(is_on_host);
         self.hosts.until(&format!("s{server} executes on {}", HOSTS[host]), holds).await;
     }
 
-    /// Waits until each server executes on its host in `places`. Checks for overlap, and returns the numbers of starts.
-    async fn starts(&self, places: [usize; 2]) -> [usize; 2] {
-        for (server, host) in places.into_iter().enumerate() {
+    /// Waits until each server runs on its host in `host_indexes`. Checks for overlap, and returns the start counts.
+    async fn starts(&self, host_indexes: [usize; 2]) -> [usize; 2] {
+        for (server, host) in host_indexes.into_iter().enumerate() {
             self.executes(server, host).await;
         }
         self.stamps.each_ref().map(|stamps| stamps.exclusive().len())
     }
 
     fn drop_packets(&self, at: &str, from: Option<IpAddr>) {
-        self.hosts.network().set_filter(at, &Filter { deaf_to: from.into_iter().collect(), ..Filter::default() });
+        self.hosts
+            .network()
+            .set_filter(at, &Filter { blocked_sources: from.into_iter().collect(), ..Filter::default() });
     }
 
     fn accepts_write(&self, host: usize) -> bool {
@@ -95,9 +97,9 @@ async fn machines_lose_each_other_and_exactly_one_continues() {
         pair.drop_packets(HOSTS[host], Some(pair.hosts.address(1 - host)));
     }
     // The leader's side continues, but on a loaded machine the leader can change at any time.
-    let place = |server: usize| pair.stamps[server].newest().map(|life| life.machine);
-    eventually("both servers are on one side", async || place(0) == place(1)).await;
-    let winner = usize::from(place(0) == Some(machine_number(HOSTS[1])));
+    let machine_of = |server: usize| pair.stamps[server].newest().map(|instance| instance.machine);
+    eventually("both servers are on one side", async || machine_of(0) == machine_of(1)).await;
+    let winner = usize::from(machine_of(0) == Some(machine_number(HOSTS[1])));
     assert_eq!(pair.starts([winner; 2]).await[1 - winner], 2);
     eventually("only one side accepts writes", async || pair.accepts_write(winner) && !pair.accepts_write(1 - winner))
         .await;
@@ -117,7 +119,7 @@ async fn leader_alone_loses_the_database_and_no_server_restarts() {
     pair.hosts.lead(0).await;
     pair.drop_packets(DATABASE, Some(pair.hosts.address(0)));
     let expired = boot_ns() + TTL_LONG.as_nanos() as u64;
-    let follows = |host| pair.hosts.ask(host, "/v1/cluster").is_some_and(|shown| shown.body["leader"] == HOSTS[1]);
+    let follows = |host| pair.hosts.get_from(host, "/v1/cluster").is_some_and(|shown| shown.body["leader"] == HOSTS[1]);
     eventually("both know the new leader", async || follows(0) && follows(1)).await;
     pair.until_both_serve().await;
     eventually("the last renewal before the cut has expired", async || boot_ns() > expired).await;

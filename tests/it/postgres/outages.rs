@@ -18,7 +18,7 @@ async fn a_long_outage_stops_servers_in_time_and_they_return() {
     let Some(mut postgres) = Postgres::new().await else { return };
     let Some(scenario) = Scenario::planned(pair(postgres.leasing())).await else { return };
     scenario.apply(&["--ignore-term"], "");
-    let life = scenario.newest().await;
+    let instance = scenario.newest().await;
     postgres.kill();
     let deadline = boot_ns() + scenario.lab.ttl().as_nanos() as u64;
     eventually("the server stops", async || {
@@ -26,7 +26,7 @@ async fn a_long_outage_stops_servers_in_time_and_they_return() {
     })
     .await;
     postgres.start().await;
-    scenario.other_instance(&life).await;
+    scenario.other_instance(&instance).await;
     assert!(scenario.stamps.exclusive()[0].last < deadline);
 }
 
@@ -38,7 +38,7 @@ async fn commits_of_a_tenth_of_the_ttl_stop_nothing() {
         return;
     };
     scenario.apply(&[], "");
-    let life = scenario.newest().await;
+    let instance = scenario.newest().await;
     let slow =
         "CREATE FUNCTION slow() RETURNS trigger AS 'BEGIN PERFORM pg_sleep(1.5); RETURN NULL; END' LANGUAGE plpgsql;
         CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON leaseward.head INITIALLY DEFERRED
@@ -46,7 +46,7 @@ async fn commits_of_a_tenth_of_the_ttl_stop_nothing() {
     postgres.sql(slow).await;
     let slowed = boot_ns();
     request(&scenario.lab, "written").acquire().await.unwrap().release().await.unwrap();
-    scenario.lives_beyond(&life, slowed + 16_000_000_000).await;
+    scenario.until_runs_past(&instance, slowed + 16_000_000_000).await;
     assert_eq!(scenario.stamps.exclusive().len(), 1);
 }
 
@@ -129,7 +129,7 @@ mod timed {
             return;
         };
         scenario.apply(&[], "");
-        let life = scenario.newest().await;
+        let instance = scenario.newest().await;
         let survived = scenario
             .lab
             .until_some("the figure", async |lab| lab.status().await?["leasing"]["survived_outage_ms"].as_u64())
@@ -139,7 +139,7 @@ mod timed {
         let stopped = boot_ns();
         sleep(Duration::from_millis(survived)).await;
         postgres.start().await;
-        scenario.lives_beyond(&life, stopped + 11_000_000_000).await;
+        scenario.until_runs_past(&instance, stopped + 11_000_000_000).await;
         assert_eq!(scenario.stamps.exclusive().len(), 1);
     }
 }

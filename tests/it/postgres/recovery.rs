@@ -41,12 +41,12 @@ async fn status(lab: &Lab, voter: usize) -> Option<NodeStatus> {
 /// Stops a node cleanly, so that its disk has all of its state.
 async fn stop(lab: &mut Lab, voter: usize) {
     lab.signal_voter(voter, Signal::TERM);
-    eventually("the node exits", async || !lab.voter_lives(voter)).await;
+    eventually("the node exits", async || !lab.is_voter_alive(voter)).await;
 }
 
 async fn halts(lab: &Lab, voter: usize) {
-    let why = lab.until_some("the node stops serving", async |lab| status(lab, voter).await?.quarantined).await;
-    assert!(why.contains("LW0642"), "{why}");
+    let reason = lab.until_some("the node stops serving", async |lab| status(lab, voter).await?.quarantined).await;
+    assert!(reason.contains("LW0642"), "{reason}");
 }
 
 async fn stays_halted(lab: &mut Lab, voters: &[usize]) {
@@ -71,8 +71,8 @@ fn recover(lab: &Lab, voter: usize, more: &[&str]) -> Result<Value, String> {
 
 #[track_caller]
 fn refuses(lab: &Lab, voter: usize, more: &[&str], text: &str) {
-    let why = recover(lab, voter, more).expect_err("it is refused");
-    assert!(why.contains(text), "{why}");
+    let error = recover(lab, voter, more).expect_err("it is refused");
+    assert!(error.contains(text), "{error}");
 }
 
 /// Recovers on the node that is further ahead, and restarts the other one as systemd would.
@@ -81,7 +81,7 @@ async fn recover_pair(lab: &mut Lab) -> Value {
     let ahead = usize::from(revision(1).await > revision(0).await);
     stop(lab, ahead).await;
     let report = recover(lab, ahead, &[]).expect("it recovers");
-    eventually("the other node exits", async || !lab.voter_lives(1 - ahead)).await;
+    eventually("the other node exits", async || !lab.is_voter_alive(1 - ahead)).await;
     // A second run, on either node, starts no further generation.
     for voter in 0..2 {
         assert_eq!(recover(lab, voter, &[]).expect("nothing to do").get("kept_from"), None);

@@ -16,39 +16,41 @@ async fn head(tables: &mut Tables) -> Head {
 }
 
 /// Creates a log that ends at index 1, led by node 1.
-async fn led(postgres: &Postgres) -> (Tables, Reign) {
+async fn log_with_leader(postgres: &Postgres) -> (Tables, Reign) {
     let mut tables = tables(postgres, WAIT_MAX);
     tables.create_schema().await.expect("created");
     assert_eq!(tables.install(7, 1, 0, None).await, Ok(true));
-    let seen = head(&mut tables).await;
-    let reign = tables.take_over(&seen, 1, false).await.expect("written").expect("won");
-    (tables, reign)
+    let log_head = head(&mut tables).await;
+    let leadership = tables.take_over(&log_head, 1, false).await.expect("written").expect("won");
+    (tables, leadership)
 }
 
 #[tokio::test]
-async fn of_an_append_and_a_takeover_exactly_one_wins() {
+async fn append_and_takeover_race_has_exactly_one_winner() {
     let Some(postgres) = Postgres::new().await else { return };
-    let ((mut leader, _), mut rival) = (led(&postgres).await, tables(&postgres, WAIT_MAX));
+    let ((mut leader, _), mut rival) = (log_with_leader(&postgres).await, tables(&postgres, WAIT_MAX));
     for node in 2..100 {
-        let seen = head(&mut rival).await;
-        let (appended, won) =
-            tokio::join!(leader.append(seen.reign, seen.last_index, b"x"), rival.take_over(&seen, node, true));
+        let log_head = head(&mut rival).await;
+        let (appended, won) = tokio::join!(
+            leader.append(log_head.reign, log_head.last_index, b"x"),
+            rival.take_over(&log_head, node, true)
+        );
         let (appended, last) = (appended.unwrap(), head(&mut rival).await.last_index);
         assert_ne!(appended, won.unwrap().is_some());
-        assert_eq!(last, seen.last_index + u64::from(appended));
-        assert_eq!(leader.confirm(seen.reign, last).await, Ok(appended));
+        assert_eq!(last, log_head.last_index + u64::from(appended));
+        assert_eq!(leader.confirm(log_head.reign, last).await, Ok(appended));
     }
-    let seen = head(&mut rival).await;
-    assert_eq!(postgres.sql("SELECT count(*) FROM leaseward.log").await, seen.last_index.to_string());
-    assert_eq!(leader.confirm(seen.reign, seen.last_index).await, Ok(true));
-    assert_eq!(rival.take_over(&seen, 100, false).await, Ok(None), "the leader is alive");
+    let log_head = head(&mut rival).await;
+    assert_eq!(postgres.sql("SELECT count(*) FROM leaseward.log").await, log_head.last_index.to_string());
+    assert_eq!(leader.confirm(log_head.reign, log_head.last_index).await, Ok(true));
+    assert_eq!(rival.take_over(&log_head, 100, false).await, Ok(None), "the leader is alive");
     assert_eq!(rival.install(8, 1, 0, Some(7)).await, Ok(false), "the cluster is not halted");
 }
 
 #[tokio::test]
 async fn maintenance_is_not_mistaken_for_a_restore() {
     let Some(postgres) = Postgres::new().await else { return };
-    let (mut leader, reign) = led(&postgres).await;
+    let (mut leader, leadership) = log_with_leader(&postgres).await;
     let ddl = Database::new(&postgres.url()).unwrap().ddl();
     for sql in [
         "VACUUM FREEZE leaseward.head",
@@ -58,21 +60,21 @@ async fn maintenance_is_not_mistaken_for_a_restore() {
         &ddl,
     ] {
         postgres.sql(sql).await;
-        assert_eq!(leader.confirm(reign, 1).await, Ok(true), "{sql}");
+        assert_eq!(leader.confirm(leadership, 1).await, Ok(true), "{sql}");
     }
     postgres
         .sql(
             "CREATE TABLE dump AS TABLE leaseward.head; TRUNCATE leaseward.head; INSERT INTO leaseward.head TABLE dump",
         )
         .await;
-    assert_eq!(leader.confirm(reign, 1).await, Ok(false));
+    assert_eq!(leader.confirm(leadership, 1).await, Ok(false));
     assert!(head(&mut leader).await.is_copy);
 }
 
 #[tokio::test]
 async fn no_write_succeeds_without_the_synchronous_standby() {
     let Some(mut postgres) = Postgres::new().await else { return };
-    let (_, reign) = led(&postgres).await;
+    let (_, leadership) = log_with_leader(&postgres).await;
     postgres.sql("ALTER ROLE app SET synchronous_commit = off; ALTER ROLE app SET client_min_messages = error").await;
     postgres.stop();
     postgres.configure("synchronous_standby_names = 'absent'");
@@ -82,14 +84,14 @@ async fn no_write_succeeds_without_the_synchronous_standby() {
     let mut leader = tables(&postgres, WAIT_MAX);
     let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND usename = 'app'";
     let cancelled = eventually("the commit waits", async || postgres.sql(cancel).await == "t");
-    let (appended, ()) = tokio::join!(leader.append(reign, 1, b"x"), cancelled);
+    let (appended, ()) = tokio::join!(leader.append(leadership, 1, b"x"), cancelled);
     assert!(appended.unwrap_err().to_string().contains("synchronous standby"));
-    let seen = head(&mut leader).await;
-    assert_eq!((seen.last_index, seen.confirmed_index), (2, 1));
+    let log_head = head(&mut leader).await;
+    assert_eq!((log_head.last_index, log_head.confirmed_index), (2, 1));
 
     drop(leader);
     for _ in 0..3 {
-        tables(&postgres, Duration::from_millis(300)).confirm(reign, 2).await.unwrap_err();
+        tables(&postgres, Duration::from_millis(300)).confirm(leadership, 2).await.unwrap_err();
     }
     let left = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'";
     eventually("the blocked statements are cancelled", async || postgres.sql(left).await == "0").await;
@@ -98,9 +100,10 @@ async fn no_write_succeeds_without_the_synchronous_standby() {
 #[tokio::test]
 async fn a_leader_with_lower_limits_does_not_shorten_the_recovery_wait() {
     let Some(postgres) = Postgres::new().await else { return };
-    let (seen, mut database) = (head(&mut led(&postgres).await.0).await, Database::new(&postgres.url()).unwrap());
+    let (log_head, mut database) =
+        (head(&mut log_with_leader(&postgres).await.0).await, Database::new(&postgres.url()).unwrap());
     database.max_ttl = Duration::from_secs(1);
     let mut tables = Tables::new(database, WAIT_MAX);
-    tables.take_over(&seen, 2, false).await.unwrap().unwrap();
+    tables.take_over(&log_head, 2, false).await.unwrap().unwrap();
     assert_eq!(head(&mut tables).await.recovery_wait, Duration::from_secs(120));
 }

@@ -17,8 +17,8 @@ use tokio::time::Instant;
 const WRITE_TIMEOUT: Duration = Duration::from_millis(300);
 
 async fn until_writable(replicas: &Replicas) {
-    let wanted = replicas.client.writes().len() + 10;
-    eventually("writes are acknowledged", async || replicas.client.writes().len() >= wanted).await;
+    let target_count = replicas.client.writes().len() + 10;
+    eventually("writes are acknowledged", async || replicas.client.writes().len() >= target_count).await;
 }
 
 /// Waits until all instances replicate and have every acknowledged write.
@@ -36,7 +36,7 @@ async fn until_replicated(replicas: &Replicas) {
 }
 
 /// Runs `fault` with the machines' roles, and checks the invariants once the cluster has recovered.
-async fn survive(replicas: &Replicas, what: &str, fault: impl AsyncFnOnce([&'static str; 3])) {
+async fn survive(replicas: &Replicas, description: &str, fault: impl AsyncFnOnce([&'static str; 3])) {
     let began = Instant::now();
     fault(replicas.roles().expect("a machine has the address")).await;
     until_replicated(replicas).await;
@@ -46,7 +46,10 @@ async fn survive(replicas: &Replicas, what: &str, fault: impl AsyncFnOnce([&'sta
     assert_eq!(two_primaries(&probes), None, "two instances accepted writes");
 
     let (gap, took) = (longest_outage(&replicas.client.writes(), began..Instant::now()), began.elapsed());
-    println!("{}, {what}: no write for {gap:.2?}; all instances were back after {took:.1?}", replicas.recipe.name);
+    println!(
+        "{}, {description}: no write for {gap:.2?}; all instances were back after {took:.1?}",
+        replicas.recipe.name
+    );
 }
 
 async fn survive_maintenance(replicas: &Replicas) {
@@ -108,9 +111,9 @@ async fn survive_failures(replicas: &Replicas) {
 }
 
 /// Prints the cluster's state at the end of a test, and the instances' logs too if it failed.
-struct Epilogue<'a>(&'a Replicas);
+struct PrintStateOnDrop<'a>(&'a Replicas);
 
-impl Drop for Epilogue<'_> {
+impl Drop for PrintStateOnDrop<'_> {
     fn drop(&mut self) {
         println!("{}", self.0.describe());
         if std::thread::panicking() {
@@ -126,8 +129,8 @@ async fn keeps_acknowledged_writes(recipe: Recipe) {
         site.on(machine, "mount --bind $(mktemp -dp .) /srv; chmod 755 /srv");
     }
     let replicas = Replicas::new(site, recipe, WRITE_TIMEOUT);
-    let _epilogue = Epilogue(&replicas);
-    replicas.install().unwrap_or_else(|why| panic!("{why}"));
+    let _epilogue = PrintStateOnDrop(&replicas);
+    replicas.install().unwrap_or_else(|error| panic!("{error}"));
     until_replicated(&replicas).await;
     survive_maintenance(&replicas).await;
     survive_failures(&replicas).await;

@@ -19,23 +19,23 @@ use tempfile::TempDir;
 pub(super) const TTL_MS: u64 = 3_000;
 
 /// The machine and where ssh runs, as hosts of a network.
-const FAR: &str = "far";
-const NEAR: &str = "near";
+const REMOTE_HOST: &str = "far";
+const MANAGER_HOST: &str = "near";
 
-/// The machine, and the near ends that manage it.
+/// The remote machine and its managers.
 pub(super) struct Host {
     dir: TempDir,
     sshd: Child,
     /// One after the other, as they were started.
-    near: Vec<Near>,
+    managers: Vec<Manager>,
     /// Where it is reached.
     address: String,
     pub(super) port: u16,
     network: Option<Network>,
 }
 
-/// A near end, by the name of its files.
-struct Near {
+/// A manager, by the name of its files.
+struct Manager {
     name: String,
     process: Child,
 }
@@ -43,9 +43,9 @@ struct Near {
 /// Returns whether the current user has a login shell. A user in no local file may be in a directory service.
 fn may_log_in() -> bool {
     let users = fs::read_to_string("/etc/passwd").unwrap_or_default();
-    let me = rustix::process::getuid().as_raw().to_string();
-    let mine = users.lines().find(|line| line.split(':').nth(2) == Some(me.as_str()));
-    mine.is_none_or(|line| !line.ends_with("/nologin") && !line.ends_with("/false"))
+    let uid = rustix::process::getuid().as_raw().to_string();
+    let passwd_entry = users.lines().find(|line| line.split(':').nth(2) == Some(uid.as_str()));
+    passwd_entry.is_none_or(|line| !line.ends_with("/nologin") && !line.ends_with("/false"))
 }
 
 impl Host {
@@ -55,7 +55,7 @@ impl Host {
     }
 
     /// Starts sshd on a host of its own, with a link that can be cut. Reports a skip without root.
-    pub(super) async fn with_a_cable() -> Option<Self> {
+    pub(super) async fn start_with_link() -> Option<Self> {
         if !is_root() {
             left_out!("needs root");
             return None;
@@ -68,8 +68,8 @@ impl Host {
     }
 
     async fn on(mut network: Option<Network>) -> Option<Self> {
-        let places = ["/usr/sbin/sshd", "/usr/local/sbin/sshd", "/usr/bin/sshd"];
-        let Some(sshd) = places.into_iter().find(|path| Path::new(path).is_file()) else {
+        let sshd_paths = ["/usr/sbin/sshd", "/usr/local/sbin/sshd", "/usr/bin/sshd"];
+        let Some(sshd) = sshd_paths.into_iter().find(|path| Path::new(path).is_file()) else {
             left_out!("needs sshd");
             return None;
         };
@@ -80,7 +80,7 @@ impl Host {
         let dir = tempfile::Builder::new().prefix("lwh").tempdir().expect("a directory");
         let mut address = "127.0.0.1".to_owned();
         if let Some(network) = &mut network {
-            for name in [NEAR, FAR] {
+            for name in [MANAGER_HOST, REMOTE_HOST] {
                 let own = dir.path().join(format!("own-{name}"));
                 fs::create_dir(&own).expect("a directory");
                 network.add(name, &own, &own, None);
@@ -89,8 +89,8 @@ impl Host {
         }
         let path = |name: &str| dir.path().join(name).display().to_string();
         for key in ["host_key", "key"] {
-            let made = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &path(key)]).status();
-            assert!(made.expect("ssh-keygen starts").success());
+            let keygen = Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f", &path(key)]).status();
+            assert!(keygen.expect("ssh-keygen starts").success());
         }
         let port = free_port();
         let public = fs::read_to_string(path("host_key.pub")).expect("a key");
@@ -112,7 +112,7 @@ impl Host {
         }
         let log = File::create(path("sshd.log")).expect("a log");
         let mut command = match &network {
-            Some(network) => network.command(FAR, Path::new(sshd)),
+            Some(network) => network.command(REMOTE_HOST, Path::new(sshd)),
             None => Command::new(sshd),
         };
         let sshd = command
@@ -121,9 +121,9 @@ impl Host {
             .stderr(log)
             .spawn()
             .expect("sshd starts");
-        let host = Self { dir, sshd, near: Vec::new(), address, port, network };
+        let host = Self { dir, sshd, managers: Vec::new(), address, port, network };
         let connects = || std::net::TcpStream::connect((host.address.as_str(), port)).is_ok();
-        let listens = || host.network.as_ref().map_or_else(connects, |network| network.within(NEAR, connects));
+        let listens = || host.network.as_ref().map_or_else(connects, |network| network.within(MANAGER_HOST, connects));
         eventually("sshd listens", async || listens()).await;
         Some(host)
     }
@@ -132,7 +132,7 @@ impl Host {
         self.dir.path().join(name)
     }
 
-    /// Sets what is run after a noisy login, whatever is asked for.
+    /// Sets the command that runs after a noisy login, whichever command was requested.
     pub(super) fn login(&self, command: &str) {
         let closed = self.path("closed");
         let script = format!(
@@ -147,7 +147,7 @@ impl Host {
     }
 
     /// Installs `leaseward remote agent` on it, with this TTL.
-    pub(super) fn with_our_program(&self, ttl_ms: u64) {
+    pub(super) fn install_remote_agent(&self, ttl_ms: u64) {
         leaseward_tests::short_ttl::check_ttl(std::time::Duration::from_millis(ttl_ms));
         let data = self.path("data");
         let text = format!(
@@ -166,12 +166,12 @@ impl Host {
         self.login(&format!("export CONTROL_DIR={}\nexec sh -c \"$SSH_ORIGINAL_COMMAND\"", dir.display()));
     }
 
-    /// Starts the near end, with more lines about the machine.
+    /// Starts the manager, with more settings for the machine.
     pub(super) fn manage(&mut self, lab: &Lab, lines: &str) {
         self.manage_as("near", lab, lines);
     }
 
-    /// Starts a near end whose data and log have this name.
+    /// Starts a manager whose data and log have this name.
     pub(super) fn manage_as(&mut self, name: &str, lab: &Lab, lines: &str) {
         let join: Vec<String> = (0..3).map(|voter| format!("\"{}\"", lab.peer(voter))).collect();
         let option = |name: &str, file: &str| format!("\"-o\", \"{name}={}\"", self.path(file).display());
@@ -200,7 +200,7 @@ impl Host {
             .stderr(log)
             .spawn()
             .expect("it starts");
-        self.near.push(Near { name: name.to_owned(), process });
+        self.managers.push(Manager { name: name.to_owned(), process });
     }
 
     /// Returns a path on which `ssh` is the system's, run where the cable begins.
@@ -208,10 +208,10 @@ impl Host {
         let dir = self.path("bin");
         fs::create_dir_all(&dir).expect("a directory");
         let path = std::env::var("PATH").expect("a path");
-        let entering = network.command(NEAR, Path::new("env"));
-        let words = entering.get_args().map(|word| word.to_str().expect("text"));
-        let words: Vec<&str> = [entering.get_program().to_str().expect("text")].into_iter().chain(words).collect();
-        let (script, ssh) = (format!("#!/bin/sh\nexec {} PATH={path} ssh \"$@\"\n", words.join(" ")), dir.join("ssh"));
+        let entering = network.command(MANAGER_HOST, Path::new("env"));
+        let args = entering.get_args().map(|word| word.to_str().expect("text"));
+        let args: Vec<&str> = [entering.get_program().to_str().expect("text")].into_iter().chain(args).collect();
+        let (script, ssh) = (format!("#!/bin/sh\nexec {} PATH={path} ssh \"$@\"\n", args.join(" ")), dir.join("ssh"));
         fs::write(&ssh, script).expect("written");
         fs::set_permissions(&ssh, fs::Permissions::from_mode(0o755)).expect("set");
         format!("{}:{path}", dir.display())
@@ -219,41 +219,41 @@ impl Host {
 
     /// Cuts or restores the link between ssh and the machine. Panics if there is none.
     pub(super) fn set_cable(&self, plugged: bool) {
-        self.network.as_ref().expect("it has a cable").set_cable(FAR, plugged);
+        self.network.as_ref().expect("it has a cable").set_cable(REMOTE_HOST, plugged);
     }
 
-    /// Returns whether the first near end lives.
-    pub(super) fn near_lives(&mut self) -> bool {
-        self.near.first_mut().is_some_and(|near| matches!(near.process.try_wait(), Ok(None)))
+    /// Returns whether the first manager is alive.
+    pub(super) fn is_manager_alive(&mut self) -> bool {
+        self.managers.first_mut().is_some_and(|manager| matches!(manager.process.try_wait(), Ok(None)))
     }
 
-    /// Kills the first near end.
-    pub(super) fn kill_near(&mut self) {
-        if !self.near.is_empty() {
-            let mut near = self.near.remove(0);
-            near.process.kill().ok();
-            near.process.wait().ok();
+    /// Kills the first manager.
+    pub(super) fn kill_manager(&mut self) {
+        if !self.managers.is_empty() {
+            let mut manager = self.managers.remove(0);
+            manager.process.kill().ok();
+            manager.process.wait().ok();
         }
     }
 
-    /// Returns the near end's log.
-    pub(super) fn said(&self) -> String {
+    /// Returns the manager's log.
+    pub(super) fn manager_log(&self) -> String {
         self.log_of("near")
     }
 
-    /// Returns the log of the near end with this name.
+    /// Returns the log of the manager with this name.
     pub(super) fn log_of(&self, name: &str) -> String {
         fs::read_to_string(self.path(&format!("{name}.log"))).unwrap_or_default()
     }
 
-    /// Sends a signal to every ssh of the first near end.
-    pub(super) fn signal_ssh(&self, what: Signal) {
-        let near = self.near.first().expect("it runs").process.id();
+    /// Sends a signal to every ssh process of the first manager.
+    pub(super) fn signal_ssh(&self, sig: Signal) {
+        let manager = self.managers.first().expect("it runs").process.id();
         let mut found = 0;
-        for task in fs::read_dir(format!("/proc/{near}/task")).expect("it lives").flatten() {
+        for task in fs::read_dir(format!("/proc/{manager}/task")).expect("the program is running").flatten() {
             let children = fs::read_to_string(task.path().join("children")).unwrap_or_default();
             for child in children.split_whitespace() {
-                signal(child.parse().expect("a number"), what);
+                signal(child.parse().expect("a number"), sig);
                 found += 1;
             }
         }
@@ -274,11 +274,11 @@ impl Host {
 impl Drop for Host {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.near.iter().for_each(|near| println!("--- {}\n{}", near.name, self.log_of(&near.name)));
+            self.managers.iter().for_each(|manager| println!("--- {}\n{}", manager.name, self.log_of(&manager.name)));
             println!("--- sshd\n{}", fs::read_to_string(self.path("sshd.log")).unwrap_or_default());
         }
-        while !self.near.is_empty() {
-            self.kill_near();
+        while !self.managers.is_empty() {
+            self.kill_manager();
         }
         for shim in leaseward_node::live_shims(&self.path("run")) {
             signal(shim, Signal::KILL);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use leaseward_tests::Lab;
 
-use super::{FOR_EVER, LONG_TTL_MS, Scenario};
+use super::{LONG_TTL_MS, NEEDS_PROOF, Scenario};
 use crate::tls::migration::{enrol, switch_clients};
 
 #[tokio::test]
@@ -12,7 +12,7 @@ async fn both_kinds_of_remote_machine_enrol_and_run_servers() {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../config/hooks/control");
     for (control, spec) in [
         (String::new(), "requires_fence = 'F0'\ngrace = '1h'"),
-        (format!("control = {script:?}\nlease_ttl = '{}ms'", 2 * LONG_TTL_MS), FOR_EVER),
+        (format!("control = {script:?}\nlease_ttl = '{}ms'", 2 * LONG_TTL_MS), NEEDS_PROOF),
     ] {
         let Some(mut scenario) = Scenario::start().await else { return };
         enrol(&scenario.lab, &["m1"]);
@@ -21,7 +21,7 @@ async fn both_kinds_of_remote_machine_enrol_and_run_servers() {
         let token = scenario.lab.dir().join("far.token");
         scenario.operate(&["token", "create", "far", "--join", "--role", "member", "--to", token.to_str().unwrap()]);
         if control.is_empty() {
-            scenario.host.with_our_program(LONG_TTL_MS);
+            scenario.host.install_remote_agent(LONG_TTL_MS);
         } else {
             scenario.host.with_control_script();
         }

@@ -12,7 +12,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use leaseward_tests::hosts::outage::Timing;
-use leaseward_tests::hosts::probe::{Answer, Probe, greeting};
+use leaseward_tests::hosts::probe::{Probe, ProbeResponse, greeting};
 use leaseward_tests::hosts::watch::Watch;
 use leaseward_tests::hosts::{CLIENT, HOSTS, Hosts};
 use leaseward_tests::stamps::{Stamps, boot_ns};
@@ -30,7 +30,7 @@ const NAME: &str = "pay";
 const PORT: u16 = 7000;
 
 /// The failover time after a host dies: the TTL, the grace period of a root fence, and the startup.
-const BACK_WITHIN: Duration = Duration::from_millis(TTL.as_millis() as u64 + 100 + 2_000);
+const FAILOVER_MAX: Duration = Duration::from_millis(TTL.as_millis() as u64 + 100 + 2_000);
 
 /// Less than a move, which takes at least a TTL, and more than a brief stall of the client itself.
 const NO_GAP: Duration = Duration::from_secs(2);
@@ -42,7 +42,7 @@ const ADDRESS_GONE_WITHIN: Duration = Duration::from_millis(1_200);
 const NOTICED_WITHIN: Duration = Duration::from_secs(3);
 
 /// An agent scans its connections every three seconds, and reports them to the cluster.
-const CLIENTS_KNOWN_AFTER: Duration = Duration::from_secs(4);
+const CLIENTS_REPORTED_AFTER: Duration = Duration::from_secs(4);
 
 /// How long a link keeps flapping.
 const FLAPS_FOR: Duration = Duration::from_secs(6);
@@ -68,7 +68,7 @@ impl Floating {
         Some(Self { hosts, stamps, probes: Vec::new() })
     }
 
-    /// Starts hosts with a server that runs on the first of them, and answers.
+    /// Starts hosts with a server that runs on the first of them, and responds.
     async fn start(options: &[&str]) -> Option<Self> {
         Self::start_timed(options, Timing::short()).await
     }
@@ -78,10 +78,10 @@ impl Floating {
         scenario.hosts.must(&["server", "apply", "-f", &scenario.file(options)]);
         let to = [scenario.hosts.floating(), scenario.hosts.floating_v6()].map(|ip| SocketAddr::new(ip, PORT));
         scenario.probes = to.into_iter().map(|to| scenario.hosts.probe(to)).collect();
-        let answer = scenario.answered_after(0).await;
-        assert_eq!(answer.machine, HOSTS[0], "its first candidate");
-        let steady = async |_: &Hosts| scenario.probes.iter().all(|probe| probe.answers().len() >= STEADY);
-        scenario.hosts.until("it answers steadily", steady).await;
+        let response = scenario.response_after_token(0).await;
+        assert_eq!(response.machine, HOSTS[0], "its first candidate");
+        let steady = async |_: &Hosts| scenario.probes.iter().all(|probe| probe.responses().len() >= STEADY);
+        scenario.hosts.until("the server responds steadily", steady).await;
         Some(scenario)
     }
 
@@ -101,27 +101,27 @@ impl Floating {
     }
 
     /// Returns a response under a token greater than this one, once each client has one.
-    async fn answered_after(&self, token: u64) -> Answer {
+    async fn response_after_token(&self, token: u64) -> ProbeResponse {
         let all = async |_: &Hosts| self.probes.iter().map(|probe| probe.after(token)).collect::<Option<Vec<_>>>();
-        let answers = self.hosts.until_some("it answers under a new token, at each address", all).await;
-        answers[0].clone()
+        let responses = self.hosts.until_some("the server responds under a new token, at each address", all).await;
+        responses[0].clone()
     }
 
     /// Waits until each client has had a response after this time.
-    async fn answered_since(&self, at: u64) {
+    async fn until_response_since(&self, at: u64) {
         let all = async |_: &Hosts| self.probes.iter().all(|probe| probe.newest(at).is_some());
-        self.hosts.until("it answers, at each address", all).await;
+        self.hosts.until("the server responds at each address", all).await;
     }
 
     fn token(&self) -> u64 {
-        self.probes[0].newest(0).expect("it answers").token
+        self.probes[0].newest(0).expect("it responds").token
     }
 
     /// Both addresses are on this host, and on no other that a client can reach.
     #[track_caller]
     fn only_on(&self, host: usize) {
         for address in [self.hosts.floating(), self.hosts.floating_v6()] {
-            assert_eq!(self.hosts.who_has(address), [host], "{address}");
+            assert_eq!(self.hosts.owners_of(address), [host], "{address}");
         }
     }
 
@@ -132,9 +132,9 @@ impl Floating {
     }
 
     #[track_caller]
-    fn check_gaps(&self, what: &str, since: u64, at_most: Duration) {
+    fn check_gaps(&self, description: &str, since: u64, at_most: Duration) {
         for probe in &self.probes {
-            probe.check_gap(what, since, at_most);
+            probe.check_gap(description, since, at_most);
         }
     }
 
@@ -152,69 +152,69 @@ impl Floating {
 #[track_caller]
 fn one_owner_at_a_time(watches: [Watch; 2]) {
     for watch in watches {
-        let seen = watch.stop();
-        assert!(seen.owners.iter().all(|times| *times > 0), "it did not move: {seen:?}");
-        assert_eq!(seen.two_owners, 0, "two hosts had the address at one moment: {seen:?}");
+        let report = watch.stop();
+        assert!(report.owners.iter().all(|times| *times > 0), "it did not move: {report:?}");
+        assert_eq!(report.two_owners, 0, "two hosts had the address at one moment: {report:?}");
     }
 }
 
 /// A host loses power, and its addresses move.
 #[tokio::test]
-async fn a_host_without_power() {
+async fn power_loss_fails_over_the_address() {
     let Some(mut scenario) = Floating::start(&[]).await else { return };
     let old = scenario.token();
-    let (mut talker, mut idler) = (scenario.idle_client(), scenario.idle_client());
+    let (mut active_stream, mut idle_stream) = (scenario.idle_client(), scenario.idle_client());
     let connected = boot_ns();
     // The harder case: the leader dies too.
     scenario.hosts.lead(0).await;
-    scenario.answered_since(connected + CLIENTS_KNOWN_AFTER.as_nanos() as u64).await;
+    scenario.until_response_since(connected + CLIENTS_REPORTED_AFTER.as_nanos() as u64).await;
     let off = boot_ns();
     scenario.hosts.power_off(0);
-    let answer = scenario.answered_after(old).await;
-    assert_eq!(answer.machine, HOSTS[1]);
-    scenario.check_gaps("power loss", off, BACK_WITHIN);
+    let response = scenario.response_after_token(old).await;
+    assert_eq!(response.machine, HOSTS[1]);
+    scenario.check_gaps("power loss", off, FAILOVER_MAX);
     scenario.only_on(1);
     assert_eq!(scenario.stamps.exclusive().len(), 2);
 
     // A client that waits for the dead host's server is woken, and reset by the new owner. So is a client that keeps
     // sending.
-    idler.set_read_timeout(Some(NOTICED_WITHIN)).expect("a timeout");
-    let woken = idler.read(&mut [0]).expect_err("nobody says anything more");
+    idle_stream.set_read_timeout(Some(NOTICED_WITHIN)).expect("a timeout");
+    let woken = idle_stream.read(&mut [0]).expect_err("no more data arrives");
     assert_eq!(woken.kind(), ErrorKind::ConnectionReset, "an idle client was not woken");
-    talker.set_read_timeout(Some(NOTICED_WITHIN)).expect("a timeout");
-    let told = talker.write_all(b"?").and_then(|()| talker.read(&mut [0]));
-    assert_eq!(told.expect_err("it is not known").kind(), ErrorKind::ConnectionReset);
+    active_stream.set_read_timeout(Some(NOTICED_WITHIN)).expect("a timeout");
+    let result = active_stream.write_all(b"?").and_then(|()| active_stream.read(&mut [0]));
+    assert_eq!(result.expect_err("it is not known").kind(), ErrorKind::ConnectionReset);
 }
 
 /// A partitioned host gives up its server and addresses in time, and does not take them back.
 ///
 /// Its agent is alive, so both the agent and the kernel end them. The test passes with either alone, and fails if the
-/// host considers its lease valid for too long. [`a_host_without_its_agent`] covers the kernel alone.
+/// host considers its lease valid for too long. [`agent_loss_fails_over_the_address`] covers the kernel alone.
 #[tokio::test]
-async fn a_host_without_its_cable() {
+async fn link_loss_fails_over_the_address() {
     let Some(mut scenario) = Floating::start(&["--ignore-term"]).await else { return };
     let old = scenario.token();
     scenario.hosts.lead(0).await;
     let cut = boot_ns();
     scenario.hosts.cut_off(0);
     let addresses = [scenario.hosts.floating(), scenario.hosts.floating_v6()];
-    let still_there = |hosts: &Hosts| addresses.iter().any(|ip| hosts.network().has(HOSTS[0], *ip));
-    assert!(still_there(&scenario.hosts), "its time was not over");
-    scenario.hosts.until("its addresses are gone", async |hosts| !still_there(hosts)).await;
-    let gone = Duration::from_nanos(boot_ns() - cut);
-    println!("cable pulled: its addresses were gone after {gone:?}");
-    assert!(gone <= TTL + ADDRESS_GONE_WITHIN, "gone only after {gone:?}");
+    let has_address = |hosts: &Hosts| addresses.iter().any(|ip| hosts.network().has(HOSTS[0], *ip));
+    assert!(has_address(&scenario.hosts), "its time was not over");
+    scenario.hosts.until("its addresses are gone", async |hosts| !has_address(hosts)).await;
+    let removed_after = Duration::from_nanos(boot_ns() - cut);
+    println!("cable pulled: its addresses were gone after {removed_after:?}");
+    assert!(removed_after <= TTL + ADDRESS_GONE_WITHIN, "gone only after {removed_after:?}");
 
-    assert_eq!(scenario.answered_after(old).await.machine, HOSTS[1]);
-    scenario.check_gaps("cable pulled", cut, BACK_WITHIN);
-    let lives = scenario.stamps.exclusive();
-    assert!(lives[0].last > cut, "it should have run on for a while");
-    assert!(lives[0].last < cut + TTL.as_nanos() as u64, "it outlived its deadline");
+    assert_eq!(scenario.response_after_token(old).await.machine, HOSTS[1]);
+    scenario.check_gaps("cable pulled", cut, FAILOVER_MAX);
+    let instances = scenario.stamps.exclusive();
+    assert!(instances[0].last > cut, "it should have run on for a while");
+    assert!(instances[0].last < cut + TTL.as_nanos() as u64, "it outlived its deadline");
 
     scenario.hosts.plug_in(0);
     scenario.hosts.until_connected(3).await;
     let healed = boot_ns();
-    scenario.answered_since(healed + TTL.as_nanos() as u64).await;
+    scenario.until_response_since(healed + TTL.as_nanos() as u64).await;
     scenario.only_on(1);
     assert_eq!(scenario.stamps.exclusive().len(), 2, "the one that came back moved something");
     scenario.check_gaps("plugged in again", healed, NO_GAP);
@@ -222,7 +222,7 @@ async fn a_host_without_its_cable() {
 
 /// A link flaps, each time for less than a TTL. The kernel takes longer to use it again, so its host is sometimes lost.
 #[tokio::test]
-async fn a_host_whose_cable_comes_and_goes() {
+async fn flapping_link_never_causes_two_instances() {
     let Some(mut scenario) = Floating::start(&["--ignore-term"]).await else { return };
     // After a third loss it would come back as cordoned, not as connected.
     scenario.hosts.must(&["policy", "set", "quarantine_losses=0"]);
@@ -239,63 +239,63 @@ async fn a_host_whose_cable_comes_and_goes() {
     }
     scenario.hosts.until_connected(3).await;
     let steady = boot_ns();
-    scenario.answered_since(steady + TTL.as_nanos() as u64).await;
-    let lives = scenario.stamps.exclusive();
-    println!("a cable that comes and goes for {FLAPS_FOR:?}: {} lives", lives.len());
+    scenario.until_response_since(steady + TTL.as_nanos() as u64).await;
+    let instances = scenario.stamps.exclusive();
+    println!("a link that flaps for {FLAPS_FOR:?}: {} instances", instances.len());
     assert_eq!(term(&scenario.hosts), before, "the leader was deposed");
     let machine = scenario.hosts.phase(NAME, "running").await["machine"].clone();
     let host = HOSTS.iter().position(|name| machine == *name).expect("one of ours");
     scenario.only_on(host);
-    assert_eq!(scenario.stamps.exclusive().len(), lives.len(), "it goes on moving");
+    assert_eq!(scenario.stamps.exclusive().len(), instances.len(), "the server keeps moving");
 }
 
 /// Nothing on a host executes while its clock keeps running, as in a suspend. It wakes up and takes nothing back.
 #[tokio::test]
-async fn a_host_that_sleeps() {
+async fn frozen_host_loses_its_address() {
     let Some(scenario) = Floating::start(&["--ignore-term"]).await else { return };
     let old = scenario.token();
     scenario.hosts.lead(2).await;
     let asleep = boot_ns();
-    let on_it = scenario.hosts.network().processes(HOSTS[0]);
-    on_it.iter().for_each(|pid| signal(*pid, Signal::STOP));
-    assert_eq!(scenario.answered_after(old).await.machine, HOSTS[1]);
-    scenario.check_gaps("asleep", asleep, BACK_WITHIN);
-    on_it.iter().for_each(|pid| signal(*pid, Signal::CONT));
+    let pids = scenario.hosts.network().processes(HOSTS[0]);
+    pids.iter().for_each(|pid| signal(*pid, Signal::STOP));
+    assert_eq!(scenario.response_after_token(old).await.machine, HOSTS[1]);
+    scenario.check_gaps("asleep", asleep, FAILOVER_MAX);
+    pids.iter().for_each(|pid| signal(*pid, Signal::CONT));
     let woke = boot_ns();
     scenario.hosts.until_connected(3).await;
-    scenario.answered_since(woke + TTL.as_nanos() as u64).await;
+    scenario.until_response_since(woke + TTL.as_nanos() as u64).await;
     scenario.only_on(1);
-    let lives = scenario.stamps.exclusive();
-    assert_eq!(lives.len(), 2, "the sleeper moved something: {lives:?}");
-    assert!(lives[0].last < woke, "it executed after it woke up");
+    let instances = scenario.stamps.exclusive();
+    assert_eq!(instances.len(), 2, "the sleeper moved something: {instances:?}");
+    assert!(instances[0].last < woke, "it executed after it woke up");
 }
 
 /// An operator moves the server, and connected clients notice.
 #[tokio::test]
-async fn a_planned_move() {
+async fn planned_move_transfers_the_address() {
     let Some(scenario) = Floating::start(&[]).await else { return };
     let old = scenario.token();
     let mut client = scenario.idle_client();
     let watches = scenario.watch();
-    let asked = boot_ns();
+    let requested_at = boot_ns();
     scenario.hosts.must(&["server", "move", NAME, "--to", HOSTS[1]]);
     let moved = boot_ns();
     client.set_read_timeout(Some(NOTICED_WITHIN)).expect("a timeout");
     match client.read(&mut [0]) {
-        Ok(length) => assert_eq!(length, 0, "nobody says anything more"),
+        Ok(length) => assert_eq!(length, 0, "no more data arrives"),
         Err(error) => assert_eq!(error.kind(), ErrorKind::ConnectionReset, "the client does not notice"),
     }
     let noticed = Duration::from_nanos(boot_ns().saturating_sub(moved));
     println!("planned move: an idle client knew {noticed:?} after it at the latest");
-    assert_eq!(scenario.answered_after(old).await.machine, HOSTS[1]);
-    scenario.check_gaps("planned move", asked, Duration::from_secs(2));
+    assert_eq!(scenario.response_after_token(old).await.machine, HOSTS[1]);
+    scenario.check_gaps("planned move", requested_at, Duration::from_secs(2));
     one_owner_at_a_time(watches);
     scenario.only_on(1);
     assert_eq!(scenario.stamps.exclusive().len(), 2);
 
     scenario.hosts.must(&["server", "stop", NAME]);
     for address in [scenario.hosts.floating(), scenario.hosts.floating_v6()] {
-        assert_eq!(scenario.hosts.who_has(address), [0; 0], "{address} outlived its server");
+        assert_eq!(scenario.hosts.owners_of(address), [0; 0], "{address} outlived its server");
     }
 }
 
@@ -308,7 +308,7 @@ async fn restarted_agent_keeps_its_server_and_addresses() {
     let killed = boot_ns();
     scenario.hosts.kill_agent(0);
     scenario.hosts.start_agent(0);
-    scenario.answered_since(killed + Duration::from_secs(11).as_nanos() as u64).await;
+    scenario.until_response_since(killed + Duration::from_secs(11).as_nanos() as u64).await;
     scenario.check_gaps("agent killed and restarted", killed, NO_GAP);
     let now = scenario.hosts.phase(NAME, "running").await;
     assert_eq!((&now["pid"], &now["token"], &now["machine"]), (&before["pid"], &before["token"], &before["machine"]));
@@ -320,26 +320,26 @@ async fn restarted_agent_keeps_its_server_and_addresses() {
 ///
 /// The shim survives, and would stop the server in time without a kernel timer. `fence.rs` also stops the shim.
 #[tokio::test]
-async fn a_host_without_its_agent() {
+async fn agent_loss_fails_over_the_address() {
     let Some(mut scenario) = Floating::start(&[]).await else { return };
     let before = scenario.hosts.phase(NAME, "running").await;
     scenario.hosts.lead(2).await;
     let watches = scenario.watch();
     let killed = boot_ns();
     scenario.hosts.kill_agent(0);
-    assert_eq!(scenario.answered_after(token_of(&before)).await.machine, HOSTS[1]);
-    scenario.check_gaps("agent killed for good", killed, BACK_WITHIN);
+    assert_eq!(scenario.response_after_token(token_of(&before)).await.machine, HOSTS[1]);
+    scenario.check_gaps("agent killed for good", killed, FAILOVER_MAX);
     one_owner_at_a_time(watches);
-    let lives = scenario.stamps.exclusive();
-    assert_eq!(lives.len(), 2, "{lives:?}");
-    assert!(lives[0].last > killed, "it should have outlived its agent");
-    assert!(lives[0].last < killed + TTL.as_nanos() as u64, "it outlived its deadline");
+    let instances = scenario.stamps.exclusive();
+    assert_eq!(instances.len(), 2, "{instances:?}");
+    assert!(instances[0].last > killed, "it should have outlived its agent");
+    assert!(instances[0].last < killed + TTL.as_nanos() as u64, "it outlived its deadline");
     scenario.only_on(1);
 }
 
 /// Another host already has the address: the server is not started, and that host is named.
 #[tokio::test]
-async fn a_stranger_with_the_address() {
+async fn address_conflict_blocks_the_start() {
     let Some(mut scenario) = Floating::hosts().await else { return };
     scenario.hosts.add_host("stranger");
     let address = scenario.hosts.floating();
@@ -354,8 +354,8 @@ async fn a_stranger_with_the_address() {
     assert!(server["failures"].to_string().contains(&mac), "the holder {mac} is not named: {}", server["failures"]);
     let explained = scenario.hosts.must(&["explain", &format!("server/{NAME}"), "-o", "json"]);
     assert!(explained.contains("LW0350") && explained.contains(&mac), "{explained}");
-    assert_eq!(scenario.hosts.who_has(address), [0; 0]);
-    assert_eq!(scenario.stamps.lives(), [], "it was executed without its address");
+    assert_eq!(scenario.hosts.owners_of(address), [0; 0]);
+    assert_eq!(scenario.stamps.instances(), [], "it was executed without its address");
 
     scenario.hosts.network().remove_address("stranger", address);
     scenario.hosts.must(&["server", "start", NAME]);
@@ -367,13 +367,13 @@ async fn a_stranger_with_the_address() {
 
 /// A former owner's kernel is slow to take the address away: the start waits for that.
 #[tokio::test]
-async fn a_former_owner_that_lags_behind() {
+async fn start_waits_for_the_former_owner_of_its_address() {
     let Some(mut scenario) = Floating::hosts().await else { return };
     scenario.hosts.add_host("former");
-    scenario.hosts.network().lend_address("former", scenario.hosts.floating(), 1);
-    let asked = boot_ns();
+    scenario.hosts.network().add_expiring_address("former", scenario.hosts.floating(), 1);
+    let requested_at = boot_ns();
     scenario.hosts.must(&["server", "apply", "-f", &scenario.file(&[])]);
-    let took = Duration::from_nanos(boot_ns() - asked);
+    let took = Duration::from_nanos(boot_ns() - requested_at);
     println!("a former owner lags behind: it runs after {took:?}");
     let server = scenario.hosts.phase(NAME, "running").await;
     assert_eq!((&server["machine"], &server["failures"]), (&HOSTS[0].into(), &Value::Array(Vec::new())), "{server}");

@@ -31,7 +31,7 @@ async fn open_session(node: &Replica, ttl_ms: u64) -> SessionId {
 }
 
 /// For tests in which no node should campaign, not even during a brief stall of the machine.
-fn unhurried() -> Timing {
+fn no_election_timing() -> Timing {
     Timing { election_min: Duration::from_millis(900), election_max: Duration::from_secs(1), ..Timing::fast() }
 }
 
@@ -63,8 +63,8 @@ fn large_server(number: usize) -> Command {
 /// Returns the size of the newest snapshot of a node, in bytes.
 fn snapshot_bytes(nodes: &Nodes, i: usize) -> u64 {
     let entries = fs::read_dir(nodes.settings(i).data.join("snapshots")).expect("readable").flatten();
-    let whole = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(".lws"));
-    let newest = whole.max_by_key(fs::DirEntry::file_name).expect("there is one");
+    let complete = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(".lws"));
+    let newest = complete.max_by_key(fs::DirEntry::file_name).expect("there is one");
     newest.metadata().expect("readable").len()
 }
 
@@ -76,7 +76,7 @@ fn log_files(nodes: &Nodes, i: usize) -> BTreeSet<OsString> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_is_interrupted_goes_on_from_where_it_was() {
+async fn interrupted_snapshot_transfer_resumes() {
     let mut nodes = Nodes::start().await;
     let leader = nodes.leader(None).await;
     let behind = (leader + 1) % 3;
@@ -114,48 +114,48 @@ async fn a_snapshot_that_is_interrupted_goes_on_from_where_it_was() {
     let sent = relay(&nodes) - before;
     println!("a snapshot of {size} bytes, cut twice: {sent} bytes were sent");
     // Each cut may lose one chunk in flight, and another in the connection's buffers.
-    let most = size + 2 * SNAPSHOT_PIECE_BYTES as u64 + (64 << 10);
-    assert!(sent >= size && sent <= most, "{sent} bytes were sent for {size}");
+    let max_bytes = size + 2 * SNAPSHOT_PIECE_BYTES as u64 + (64 << 10);
+    assert!(sent >= size && sent <= max_bytes, "{sent} bytes were sent for {size}");
     let state = nodes.node(behind).read().await.expect("readable").state;
     assert_eq!(state.servers().count(), servers);
     state.check_invariants().expect("whole");
 
-    // What came is a snapshot of its own by now: the log before it is gone, and the materialised state may be lost too.
+    // The received snapshot is now the node's own: the earlier log is gone, and the materialised state may be lost too.
     nodes.stop_node(behind).await;
-    fs::remove_dir_all(nodes.settings(behind).data.join("state")).expect("it can always be made anew");
+    fs::remove_dir_all(nodes.settings(behind).data.join("state")).expect("it can always be rebuilt");
     nodes.start_node(behind).await;
     eventually("it has everything from its own disk", async || nodes.node(behind).status().applied_index >= last).await;
     // Only pings were sent.
-    let again = relay(&nodes) - before - sent;
-    assert!(again < SNAPSHOT_PIECE_BYTES as u64 / 4, "{again} bytes were sent again");
+    let resent = relay(&nodes) - before - sent;
+    assert!(resent < SNAPSHOT_PIECE_BYTES as u64 / 4, "{resent} bytes were sent again");
 }
 
 /// Returns the size of a ping.
-fn word_bytes() -> u64 {
+fn ping_bytes() -> u64 {
     frame::bytes(frame::message(Purpose::Control), &(0_u64, RpcRequest::Ping)).expect("it fits").len() as u64
 }
 
 /// One follower and the leader cannot reach each other, in one direction or both. The third node reaches both.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_cut_link_does_not_depose_the_leader() {
-    let timing = unhurried();
+    let timing = no_election_timing();
     let nodes = Nodes::timed(timing).await;
     let leader = nodes.leader(None).await;
-    let (lonely, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (isolated, third) = ((leader + 1) % 3, (leader + 2) % 3);
     let session = open_session(nodes.node(leader), 3_600_000).await;
     let term = nodes.node(leader).status().term;
     let cases = [
         ("broken both ways", Link::Broken, Link::Broken, true),
         ("silent both ways", Link::Silent, Link::Silent, true),
-        ("the leader is not heard", Link::Silent, Link::Open, true),
-        ("the leader hears no answer", Link::Mute, Link::Open, false),
-        ("the leader does not hear", Link::Open, Link::Silent, false),
+        ("silent from the leader", Link::Silent, Link::Open, true),
+        ("no responses to the leader", Link::HoldResponses, Link::Open, false),
+        ("silent to the leader", Link::Open, Link::Silent, false),
         ("the leader refuses connections", Link::Open, Link::Broken, false),
     ];
-    for (what, from_leader, to_leader, asks) in cases {
-        let before = nodes.relays[third].asked(nodes.who(lonely), Purpose::Control);
-        nodes.link(leader, lonely, from_leader);
-        nodes.link(lonely, leader, to_leader);
+    for (description, from_leader, to_leader, sends_requests) in cases {
+        let before = nodes.relays[third].request_bytes(nodes.source(isolated), Purpose::Control);
+        nodes.link(leader, isolated, from_leader);
+        nodes.link(isolated, leader, to_leader);
         // Work continues for two election timeouts. Reads come first: the isolated follower's log is then up to date,
         // so only its peers' contact with the leader keeps it from being elected.
         let (began, mut reads) = (Instant::now(), 0);
@@ -163,33 +163,36 @@ async fn one_cut_link_does_not_depose_the_leader() {
             let read = timeout(timing.election_min, nodes.node(leader).read()).await.expect("without a pause");
             read.expect("it leads");
             reads += 1;
-            let at = [leader, third, lonely].map(|i| nodes.node(i).status().term);
-            assert_eq!(at, [term; 3], "{what}: somebody campaigned");
+            let at = [leader, third, isolated].map(|i| nodes.node(i).status().term);
+            assert_eq!(at, [term; 3], "{description}: a node campaigned");
         }
-        let write = nodes.node(leader).propose(acquire(session, &what.replace(' ', "-"), false).into());
+        let write = nodes.node(leader).propose(acquire(session, &description.replace(' ', "-"), false).into());
         let committed = timeout(timing.election_min, write).await.expect("without a pause");
         assert!(matches!(committed.expect("committed").reply, Reply::Granted { .. }));
-        let asked = nodes.relays[third].asked(nodes.who(lonely), Purpose::Control) - before;
+        let request_bytes = nodes.relays[third].request_bytes(nodes.source(isolated), Purpose::Control) - before;
         // It also sends pings.
-        let words = 1 + began.elapsed().as_millis() / SPEAK_EACH.as_millis();
-        let asked = asked.saturating_sub(word_bytes() * words as u64);
-        println!("{what}: {reads} reads, {asked} bytes of questions to the third one");
-        assert!(!asks || asked > 0, "{what}: the lonely one never even asked, so this shows nothing");
+        let pings = 1 + began.elapsed().as_millis() / SPEAK_EACH.as_millis();
+        let request_bytes = request_bytes.saturating_sub(ping_bytes() * pings as u64);
+        println!("{description}: {reads} reads, {request_bytes} bytes of requests to the third node");
+        assert!(
+            !sends_requests || request_bytes > 0,
+            "{description}: the isolated node sent no request, so the test proves nothing"
+        );
 
-        nodes.both(leader, lonely, Link::Open);
+        nodes.both(leader, isolated, Link::Open);
         let last = nodes.node(leader).status().last_index;
         eventually("it follows", async || {
-            let status = nodes.node(lonely).status();
+            let status = nodes.node(isolated).status();
             status.applied_index >= last && status.leader == Some(nodes.node(leader).node())
         })
         .await;
-        assert_eq!(nodes.node(lonely).status().term, term, "{what}: healing deposed the leader");
+        assert_eq!(nodes.node(isolated).status().term, term, "{description}: healing deposed the leader");
         assert_eq!(nodes.node(leader).leading().map(|term| term.0), Some(term));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_cut_off_grants_nothing_while_the_others_go_on() {
+async fn partitioned_leader_grants_nothing_while_the_majority_continues() {
     const TTL: Duration = Duration::from_secs(3);
     for link in [Link::Silent, Link::Broken] {
         let nodes = Nodes::start().await;
@@ -221,11 +224,11 @@ async fn a_leader_that_is_cut_off_grants_nothing_while_the_others_go_on() {
         let waiting = open_session(nodes.node(new), 3_600_000).await;
         let reply = nodes.node(new).propose(acquire(waiting, "x", true).into()).await.expect("committed").reply;
         let is_over = renewed_at.elapsed() >= TTL;
-        assert!(is_over || matches!(reply, Reply::Queued { .. }), "its holder may still believe in it: {reply:?}");
+        assert!(is_over || matches!(reply, Reply::Queued { .. }), "its holder may still consider it valid: {reply:?}");
         let mut published = nodes.node(new).published();
         let token = |state: &leaseward_state::State| state.token(&lease("x"));
         let granted = published.wait_for(|now| token(&now.state).is_some_and(|token| token != first.token));
-        let second = timeout(WAIT_MAX, granted).await.expect("in time").expect("it goes on").state.clone();
+        let second = timeout(WAIT_MAX, granted).await.expect("in time").expect("the node is running").state.clone();
         let granted_after = renewed_at.elapsed();
         println!("{link:?}: elected {elected_after:?}, granted {granted_after:?} after the last renewal");
         assert!(granted_after >= TTL, "granted {granted_after:?} after the last renewal: its holder has {TTL:?}");
@@ -252,29 +255,29 @@ async fn a_leader_that_is_cut_off_grants_nothing_while_the_others_go_on() {
 
 /// An isolated leader gets one change, and the leader of the other nodes gets another.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_two_changes_of_members_on_both_sides_of_a_cut_one_is_made() {
+async fn only_one_membership_change_commits_across_a_partition() {
     let nodes = Nodes::start().await;
     let old = nodes.leader(None).await;
-    let (one, other) = ((old + 1) % 3, (old + 2) % 3);
-    for to in [one, other] {
+    let (first, other) = ((old + 1) % 3, (old + 2) % 3);
+    for to in [first, other] {
         nodes.both(old, to, Link::Silent);
     }
     let cut_off = nodes.node(old).clone();
-    let promote = RpcRequest::Members(MemberChange::Promote(nodes.node(one).node()));
+    let promote = RpcRequest::Members(MemberChange::Promote(nodes.node(first).node()));
     let alone = tokio::spawn(async move { cut_off.ask_self(promote).await });
     let new = nodes.leader(Some(old)).await;
     let demote = || RpcRequest::Members(MemberChange::Demote(nodes.node(old).node()));
-    let is_done = |answer: &RpcResponse| matches!(answer, RpcResponse::Done);
-    eventually("the others go on without it", async || is_done(&nodes.node(new).ask_self(demote()).await)).await;
+    let is_done = |response: &RpcResponse| matches!(response, RpcResponse::Done);
+    eventually("the others continue without it", async || is_done(&nodes.node(new).ask_self(demote()).await)).await;
 
-    for to in [one, other] {
+    for to in [first, other] {
         nodes.both(old, to, Link::Open);
     }
     let members = |i: usize| nodes.node(i).status().membership;
-    let agree = || members(old) == members(new) && members(one) == members(other);
+    let agree = || members(old) == members(new) && members(first) == members(other);
     eventually("all know the same members", async || agree()).await;
-    let told = alone.await.expect("no panic");
-    assert!(!is_done(&told), "a leader without a quorum changed the members");
+    let result = alone.await.expect("no panic");
+    assert!(!is_done(&result), "a leader without a quorum changed the members");
     let votes = |i: usize| members(new).voters.iter().any(|voters| voters.contains(&nodes.node(i).node()));
     assert!(!votes(old) && nodes.node(old).leading().is_none(), "{:?}", members(new));
 
@@ -306,10 +309,10 @@ async fn session_that_dies_with_the_leader_expires_no_later_than_otherwise() {
     }
     let new = nodes.leader(Some(old)).await;
     let elected = sent.elapsed();
-    assert!(elected >= SILENCE * 9 / 10, "elected after {elected:?}: too soon to tell anything");
+    assert!(elected >= SILENCE * 9 / 10, "elected after {elected:?}: too soon to prove anything");
     let mut published = nodes.node(new).published();
-    let over = published.wait_for(|now| now.state.session(session).is_none());
-    drop(timeout(WAIT_MAX, over).await.expect("in time").expect("it goes on"));
+    let expired = published.wait_for(|now| now.state.session(session).is_none());
+    drop(timeout(WAIT_MAX, expired).await.expect("in time").expect("the node is running"));
     let ended = sent.elapsed();
     println!("elected {elected:?}, ended {ended:?} after its last renewal");
     assert!(ended >= TTL.mul_f64(0.999 / 1.001), "it ended {ended:?} after its last renewal: its holder has {TTL:?}");
@@ -325,7 +328,7 @@ async fn old_leader_reports_its_own_acknowledgements_with_its_vote() {
     let (new, dies) = ((old + 1) % 3, (old + 2) % 3);
     let session = open_session(nodes.node(old), TTL.as_millis() as u64).await;
     let last = nodes.node(old).status().last_index;
-    eventually("everybody has it", async || (0..3).all(|i| nodes.node(i).status().applied_index >= last)).await;
+    eventually("every node has it", async || (0..3).all(|i| nodes.node(i).status().applied_index >= last)).await;
     let opened = Instant::now();
     // A period without any renewal.
     tokio::time::sleep(TTL * 4 / 10).await;
@@ -343,8 +346,8 @@ async fn old_leader_reports_its_own_acknowledgements_with_its_vote() {
     .await;
     let elected = sent.elapsed();
     let mut published = nodes.node(new).published();
-    let over = published.wait_for(|now| now.state.session(session).is_none());
-    drop(timeout(WAIT_MAX, over).await.expect("in time").expect("it goes on"));
+    let expired = published.wait_for(|now| now.state.session(session).is_none());
+    drop(timeout(WAIT_MAX, expired).await.expect("in time").expect("the node is running"));
     let ended = sent.elapsed();
     println!("opened {:?} before, elected {elected:?}, ended {ended:?} after its renewal", sent - opened);
     assert!(ended >= TTL.mul_f64(0.999 / 1.001), "it ended {ended:?} after its renewal: its holder has {TTL:?}");
@@ -354,14 +357,14 @@ impl Nodes {
     /// Simulates a power loss of a node's machine: its connections are not closed.
     async fn cut_power(&mut self, i: usize) {
         for other in (0..3).filter(|other| *other != i) {
-            self.relays[other].cut_power(self.who(i));
-            self.relays[i].cut_power(self.who(other));
+            self.relays[other].cut_power(self.source(i));
+            self.relays[i].cut_power(self.source(other));
         }
         self.stop_node(i).await;
     }
 
     /// Waits until a node is in service. Returns how long that took.
-    async fn takes_part(&self, i: usize) -> Duration {
+    async fn until_in_service(&self, i: usize) -> Duration {
         let began = Instant::now();
         let node = self.node(i);
         let part = async {
@@ -370,7 +373,7 @@ impl Nodes {
                 why = quarantined(node) => panic!("n{i} is out: {why}"),
             }
         };
-        timeout(WAIT_MAX, part).await.expect("it takes part");
+        timeout(WAIT_MAX, part).await.expect("the node is in service");
         began.elapsed()
     }
 }
@@ -378,7 +381,7 @@ impl Nodes {
 async fn quarantined(node: &Replica) -> String {
     loop {
         match node.status().quarantined {
-            Some(why) => return why,
+            Some(reason) => return reason,
             None => tokio::time::sleep(Duration::from_millis(5)).await,
         }
     }
@@ -394,9 +397,9 @@ async fn voter_returns_to_service_after_each_power_loss() {
         let victim = if round == 1 { leader } else { (leader + 1) % 3 };
         nodes.cut_power(victim).await;
         nodes.start_node(victim).await;
-        let after = nodes.takes_part(victim).await;
-        println!("round {round}: n{victim} takes part after {after:?}");
-        assert!(after < SILENT_MAX + Duration::from_secs(2), "it takes part after {after:?}");
+        let after = nodes.until_in_service(victim).await;
+        println!("round {round}: n{victim} is in service after {after:?}");
+        assert!(after < SILENT_MAX + Duration::from_secs(2), "the node is in service after {after:?}");
         let new = nodes.leader(None).await;
         let write = nodes.node(new).propose(acquire(session, &format!("round-{round}"), false).into());
         assert!(matches!(write.await.expect("committed").reply, Reply::Granted { .. }));
@@ -407,7 +410,7 @@ async fn voter_returns_to_service_after_each_power_loss() {
 
 /// The original has no requests to send. Only its pings distinguish it from a node whose machine lost power.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
+async fn clone_of_a_running_node_is_detected_and_the_original_continues() {
     let mut nodes = Nodes::start().await;
     let leader = nodes.leader(None).await;
     let victim = (leader + 1) % 3;
@@ -415,31 +418,31 @@ async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
     let copied = nodes.dir.path().join("copy");
     copy_tree(&nodes.settings(victim).data, &copied);
     nodes.start_node(victim).await;
-    nodes.takes_part(victim).await;
+    nodes.until_in_service(victim).await;
     let last = nodes.node(leader).status().last_index;
     eventually("it follows", async || nodes.node(victim).status().applied_index >= last).await;
 
     // The third node has no connection from the original, so it sees the copy first.
     let third = (leader + 2) % 3;
     nodes.link(victim, third, Link::Broken);
-    eventually("it is gone there", async || nodes.relays[third].open(nodes.who(victim)) == 0).await;
+    eventually("it is gone there", async || nodes.relays[third].open(nodes.source(victim)) == 0).await;
     nodes.link(victim, third, Link::Open);
     let listen = local();
     let settings = Settings { data: copied, listen, advertise: listen.to_string(), ..nodes.settings(victim) };
     let copy = Replica::start(settings, Start::Bootstrap).await.expect("it starts");
     assert_eq!(copy.node(), nodes.node(victim).node());
-    let why = tokio::select! {
-        () = copy.ready() => panic!("a copy takes part beside its original"),
-        why = timeout(WAIT_MAX, quarantined(&copy)) => why.expect("it is refused"),
+    let reason = tokio::select! {
+        () = copy.ready() => panic!("a clone is in service together with its original"),
+        reason = timeout(WAIT_MAX, quarantined(&copy)) => reason.expect("it is refused"),
     };
-    println!("refused: {why}");
-    assert!(why.contains("another process is already running as node"), "{why}");
+    println!("refused: {reason}");
+    assert!(reason.contains("another process is already running as node"), "{reason}");
     // Requests to it fail at once.
-    let told = Instant::now();
+    let failed_at = Instant::now();
     let code = |error: NotCommitted| error.to_string().contains("LW0603");
     assert!(copy.read().await.is_err_and(code));
     assert!(copy.propose(Command::EndSession { session: SessionId(1) }.into()).await.is_err_and(code));
-    assert!(told.elapsed() < Duration::from_secs(1), "after {:?}", told.elapsed());
+    assert!(failed_at.elapsed() < Duration::from_secs(1), "after {:?}", failed_at.elapsed());
     // While the copy still runs, the original and the third one have to do without the leader.
     nodes.stop_node(leader).await;
     nodes.leader(None).await;
@@ -452,16 +455,16 @@ async fn a_copy_beside_its_original_is_recognised_and_the_original_goes_on() {
 /// The requester disconnects while the next leader is unreachable.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn abandoned_handover_does_not_silence_the_leader() {
-    let nodes = Nodes::timed(unhurried()).await;
+    let nodes = Nodes::timed(no_election_timing()).await;
     let leader = nodes.leader(None).await;
     let target = (leader + 1) % 3;
     open_session(nodes.node(leader), 60_000).await;
-    let (heir, term) = (nodes.node(target).node(), nodes.node(leader).status().term);
+    let (successor, term) = (nodes.node(target).node(), nodes.node(leader).status().term);
     eventually("it follows", async || nodes.node(target).status().last_index >= nodes.node(leader).status().last_index)
         .await;
     nodes.link(leader, target, Link::Broken);
-    let asked = nodes.node(leader).ask_self(RpcRequest::Members(MemberChange::Transfer(Some(heir))));
-    assert!(timeout(Duration::from_millis(100), asked).await.is_err(), "it was handed over");
+    let transfer = nodes.node(leader).ask_self(RpcRequest::Members(MemberChange::Transfer(Some(successor))));
+    assert!(timeout(Duration::from_millis(100), transfer).await.is_err(), "it was handed over");
     nodes.link(leader, target, Link::Open);
     let hung_up = Instant::now();
     let follower = (leader + 2) % 3;
@@ -475,7 +478,7 @@ async fn abandoned_handover_does_not_silence_the_leader() {
 
 /// Its last proposal is in no other log, and its core never responds to it, because the others' logs begin later.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_comes_back_by_a_snapshot_can_commit_when_it_leads_again() {
+async fn former_leader_restored_by_a_snapshot_commits_when_reelected() {
     let nodes = Nodes::start().await;
     let old = nodes.leader(None).await;
     let others = (0..3).filter(|i| *i != old);
@@ -497,7 +500,7 @@ async fn a_leader_that_comes_back_by_a_snapshot_can_commit_when_it_leads_again()
     let new = nodes.leader(Some(old)).await;
     let newest_file = log_files(&nodes, new).pop_last().expect("it has a log");
     let mut servers = 0;
-    eventually("the new one has forgotten what came after that", async || {
+    eventually("the new leader has compacted the entries after that", async || {
         let reply = nodes.node(new).propose(large_server(servers).into()).await.expect("committed").reply;
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
         servers += 1;
@@ -516,9 +519,9 @@ async fn a_leader_that_comes_back_by_a_snapshot_can_commit_when_it_leads_again()
         assert!(outcome.await.expect("no panic").is_err(), "a leader without a quorum committed");
     }
 
-    let heir = nodes.node(old).node();
+    let successor = nodes.node(old).node();
     eventually("it leads again", async || {
-        nodes.node(new).ask_self(RpcRequest::Members(MemberChange::Transfer(Some(heir)))).await;
+        nodes.node(new).ask_self(RpcRequest::Members(MemberChange::Transfer(Some(successor)))).await;
         nodes.node(old).leading().is_some()
     })
     .await;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use leaseward_tests::relay::{Link, Who};
+use leaseward_tests::relay::{Link, Source};
 use leaseward_tests::{Lab, Plan};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
@@ -48,26 +48,26 @@ fn publish(lab: &Lab, through: usize, set: &str, from: &Path) {
 }
 
 /// Waits until every machine has exactly these files.
-async fn everywhere(lab: &Lab, set: &str, from: &Path) {
+async fn until_synced_everywhere(lab: &Lab, set: &str, from: &Path) {
     for machine in 0..MACHINES {
-        let has = async |lab: &Lab| {
+        let has_files = async |lab: &Lab| {
             let is_same = |entry: std::io::Result<fs::DirEntry>| {
                 let entry = entry.expect("it is there");
                 fs::read(lab.set_dir(machine, set).join(entry.file_name())).ok() == fs::read(entry.path()).ok()
             };
             Some(fs::read_dir(from).expect("it is there").all(is_same))
         };
-        lab.until(&format!("m{} has {set}", machine + 1), has, true).await;
+        lab.until(&format!("m{} has {set}", machine + 1), has_files, true).await;
     }
 }
 
-/// Publishes what travels in each of the ways, before and after `silence` makes a voter silent.
-async fn reaches_everybody(lab: &Lab, silence: impl AsyncFnOnce(&Lab, usize)) {
+/// Publishes versions that use each delivery path, before and after `silence` makes a voter silent.
+async fn check_delivery(lab: &Lab, silence: impl AsyncFnOnce(&Lab, usize)) {
     for (set, from) in [("little", small(lab, "one")), ("much", large(lab, "first"))] {
         publish(lab, 0, set, &from);
-        everywhere(lab, set, &from).await;
+        until_synced_everywhere(lab, set, &from).await;
     }
-    // A third of the members ask it first for a delta.
+    // A third of the members request a delta from this voter first.
     let first = (0..3).min_by_key(|voter| lab.peer(*voter).to_string()).expect("there are some");
     silence(lab, first).await;
     let through = (first + 1) % 3;
@@ -76,7 +76,7 @@ async fn reaches_everybody(lab: &Lab, silence: impl AsyncFnOnce(&Lab, usize)) {
         let began = Instant::now();
         publish(lab, through, set, &from);
         let published = began.elapsed();
-        everywhere(lab, set, &from).await;
+        until_synced_everywhere(lab, set, &from).await;
         let took = began.elapsed();
         println!("{set}: published after {published:?}, everywhere after {took:?}");
         assert!(took < WITHIN, "{set} took {took:?}");
@@ -84,67 +84,67 @@ async fn reaches_everybody(lab: &Lab, silence: impl AsyncFnOnce(&Lab, usize)) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_voter_keeps_no_version_from_any_member() {
+async fn stopped_voter_blocks_no_version() {
     let lab = Lab::start(Plan { machines: MACHINES, ..Plan::default() }.short_ttl()).await;
     let stop = async |lab: &Lab, voter: usize| {
         lab.signal_voter(voter, Signal::STOP);
-        let leads = async |lab: &Lab| {
+        let has_leader = async |lab: &Lab| {
             let status = lab.get_at((voter + 1) % 3, "/v1/cluster").await?;
             status["leader"].as_str().map(|name| name != format!("n{}", voter + 1))
         };
-        lab.until("another one leads", leads, true).await;
+        lab.until("another one leads", has_leader, true).await;
     };
-    reaches_everybody(&lab, stop).await;
+    check_delivery(&lab, stop).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voter_whose_packets_are_lost_keeps_no_version_from_a_member_behind_relays() {
+async fn unreachable_voter_blocks_no_version_for_a_member_behind_relays() {
     // m1 reaches voters through relays alone.
     let lab = Lab::start(Plan { machines: MACHINES, relayed: true, ..Plan::default() }.short_ttl()).await;
-    let cut = async |lab: &Lab, voter: usize| lab.relays()[voter].set(Who::Client, Link::Silent);
-    reaches_everybody(&lab, cut).await;
+    let cut = async |lab: &Lab, voter: usize| lab.relays()[voter].set(Source::Client, Link::Silent);
+    check_delivery(&lab, cut).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn member_configured_with_one_voter_uses_the_others_when_it_is_stopped() {
     let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
     let settings = lab.dir().join("m1.toml");
-    let [known, other, _] = lab.preferred_voters(0);
+    let [configured, other, _] = lab.preferred_voters(0);
     let text = fs::read_to_string(&settings).expect("its settings");
     let join = text.lines().find(|line| line.starts_with("join = ")).expect("a join list");
-    let text = text.replace(join, &format!("join = [\"{}\"]", lab.peer(known)));
+    let text = text.replace(join, &format!("join = [\"{}\"]", lab.peer(configured)));
     fs::write(&settings, text).expect("written");
     lab.kill_agent(0);
     lab.start_machine(0);
     publish(&lab, 0, "little", &small(&lab, "one"));
-    lab.signal_voter(known, Signal::STOP);
+    lab.signal_voter(configured, Signal::STOP);
     // The command ends when the member has reported the version.
     publish(&lab, other, "little", &small(&lab, "two"));
 }
 
 /// Longer than a second, and shorter than any timeout of the CLI.
-const FOR_A_PERSON: Duration = Duration::from_secs(5);
+const CLI_DELAY_MAX: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stopped_node_costs_the_command_line_a_second_and_no_change_is_made_twice() {
+async fn stopped_node_delays_the_cli_briefly_and_duplicates_no_change() {
     let lab = Lab::start(Plan::default()).await;
     // While the first voter is promoting the others, the cluster cannot continue without it.
     let settled = async |lab: &Lab| Some(lab.get::<Value>("/v1/events").await?.to_string().contains("voters_changed"));
     lab.until("the others vote", settled, true).await;
-    // The one that the command line asks first.
+    // The voter that the CLI tries first.
     lab.signal_voter(0, Signal::STOP);
-    let leads = async |lab: &Lab| {
+    let has_leader = async |lab: &Lab| {
         let status = lab.get_at(1, "/v1/cluster").await?;
         status["leader"].as_str().map(|name| name != "n1")
     };
-    lab.until("another one leads", leads, true).await;
+    lab.until("another one leads", has_leader, true).await;
     let take = r#"{"holder":"person","ttl":"10m"}"#;
-    for words in [&["lease", "ls"][..], &["api", "PUT", "/v1/leases/once", take], &["config", "ls"]] {
+    for args in [&["lease", "ls"][..], &["api", "PUT", "/v1/leases/once", take], &["config", "ls"]] {
         let began = Instant::now();
-        lab.works(&[words, &["--timeout", "30s"]].concat());
+        lab.works(&[args, &["--timeout", "30s"]].concat());
         let took = began.elapsed();
-        println!("{words:?} took {took:?}");
-        assert!(took < FOR_A_PERSON, "{words:?} took {took:?}");
+        println!("{args:?} took {took:?}");
+        assert!(took < CLI_DELAY_MAX, "{args:?} took {took:?}");
     }
     // Now it sees the queued requests, unless they were abandoned.
     lab.signal_voter(0, Signal::CONT);
@@ -152,8 +152,8 @@ async fn a_stopped_node_costs_the_command_line_a_second_and_no_change_is_made_tw
         let status = lab.get_at(0, "/v1/cluster").await?;
         Some(status["health"] == "ok")
     };
-    lab.until("it takes part again", caught_up, true).await;
-    let sessions = lab.until_some("it answers", async |lab| lab.list_at(0, "/v1/sessions").await).await;
-    let by_person = sessions.iter().filter(|session| session["name"] == "person").count();
-    assert_eq!(by_person, 1, "{sessions:?}");
+    lab.until("the voter is back in service", caught_up, true).await;
+    let sessions = lab.until_some("it responds", async |lab| lab.list_at(0, "/v1/sessions").await).await;
+    let cli_sessions = sessions.iter().filter(|session| session["name"] == "person").count();
+    assert_eq!(cli_sessions, 1, "{sessions:?}");
 }

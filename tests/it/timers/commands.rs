@@ -45,14 +45,14 @@ async fn history_shows_why_a_run_failed() {
     site.fails("leaseward timer run a/b", "failed on n1 with exit code 3");
     site.works("leaseward status | grep 'timer a/b failed'");
     assert_eq!((&*field("attempt"), &*field("exit_code"), field("output")), ("1\n2", "3\n3", field("run_id")));
-    for (keys, shown) in [
+    for (keys, expected) in [
         ("command = ['/no/program']", "failed .*No such file"),
         ("timeout = '1s'\nstop_grace = '100ms'\ncommand = ['sh', '-c', 'trap \"\" TERM; sleep 600']", "timed-out"),
         (r"command = ['sh', '-c', 'seq 200000; printf \\377\\033end; exit 1']", "failed .*end"),
     ] {
         define(&site, "a/b", keys);
         site.fails("leaseward timer run a/b", "LW0390");
-        assert!(!site.works(&format!("leaseward timer history a/b | tail -1 | grep '{shown}'")).contains('\x1b'));
+        assert!(!site.works(&format!("leaseward timer history a/b | tail -1 | grep '{expected}'")).contains('\x1b'));
     }
     assert!(field("output").contains("[truncated]") && field("output").len() < 5_000);
 }
@@ -155,12 +155,12 @@ async fn specs_come_from_standard_input_and_doubtful_ones_get_warnings() {
         let apply = format!("leaseward {kind} apply --no-wait -f -");
         site.fails(&format!("tail -n +2 spec | {apply}"), "has no `name`");
         site.until(&format!("{apply} <spec 2>said")).await;
-        let said = site.works("grep 'is under .env.' said");
-        assert!(said.lines().count() == 1 && said.contains(misplaced), "{said}");
+        let output = site.works("grep 'is under .env.' said");
+        assert!(output.lines().count() == 1 && output.contains(misplaced), "{output}");
     }
-    let shown = site.works("leaseward timer get a 2>&1");
+    let details = site.works("leaseward timer get a 2>&1");
     for text in ["5/15 3", "T03:20:00", "Vixie", "`random_delay` 1h exceeds"] {
-        assert!(shown.contains(text), "{shown}");
+        assert!(details.contains(text), "{details}");
     }
     site.fails("leaseward service apply -f - -f - <spec", "only once");
     site.works("echo 'templates = true' | leaseward config policy app -f -");
@@ -185,8 +185,8 @@ async fn holder_runs_only_its_own_handlers_and_sees_no_secrets() {
     assert_eq!(holder.timer("app/command").history().await.unwrap_err().code(), "LW0403");
     for path in ["", "/app%2Fcommand", "/app%2Fcommand/history"] {
         let url = format!("https://{}/v1/timers{path}", site.api("n1"));
-        let shown = site.works(&format!("curl -sf --cacert app.pem --oauth2-bearer $(cat app.token) {url}"));
-        assert!(shown.contains("succeeded") && !shown.contains("secret"), "{shown}");
+        let output = site.works(&format!("curl -sf --cacert app.pem --oauth2-bearer $(cat app.token) {url}"));
+        assert!(output.contains("succeeded") && !output.contains("secret"), "{output}");
     }
     site.program("ops", "operator").await.timer("app/new").apply(spec).await.expect("allowed");
     site.until("leaseward timer history app/new | grep succeeded").await;

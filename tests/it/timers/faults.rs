@@ -34,11 +34,11 @@ async fn completed_after(lab: &Lab, name: &str, time: u64) -> Vec<u64> {
         },
         HistoryEntry::Skipped(_) => None,
     };
-    let look = async |lab: &Lab| {
+    let poll = async |lab: &Lab| {
         let seconds: Vec<_> = history(lab, name).await.into_iter().filter_map(second).collect();
         (*seconds.last()? > time / 1_000).then_some(seconds)
     };
-    lab.until_some("a later run succeeds", look).await
+    lab.until_some("a later run succeeds", poll).await
 }
 
 #[tokio::test]
@@ -53,12 +53,12 @@ async fn run_of_a_frozen_dead_or_stopped_worker_is_repeated_without_overlap() {
     lab.works(&["timer", "run", "job", "--no-wait"]);
     let (mut last, mut ids) = (0, BTreeSet::new());
     for fault in 0..4 {
-        let look = async |lab: &Lab| {
+        let poll = async |lab: &Lab| {
             let running = lab.get::<Value>("/v1/timers/job").await?["running"].take();
             let token = running["token"].as_str()?.parse().ok().filter(|token| *token > last)?;
             (stamps.newest()?.token == token).then_some((token, running))
         };
-        let (token, running) = lab.until_some("the next attempt executes", look).await;
+        let (token, running) = lab.until_some("the next attempt executes", poll).await;
         let machine = running["worker"].as_str().expect("a name")[1..].parse::<usize>().expect("a number") - 1;
         last = token;
         ids.insert(running["run_id"].to_string());
@@ -144,7 +144,8 @@ mod timed {
         lab.stop_agent(0).await;
         let stopped = boot_ns();
         lab.start_machine(0);
-        lab.until_some("the server executes", async |_| server.newest().filter(|life| life.last > stopped)).await;
-        assert_eq!(server.lives().len(), 1, "the server was restarted");
+        lab.until_some("the server executes", async |_| server.newest().filter(|instance| instance.last > stopped))
+            .await;
+        assert_eq!(server.instances().len(), 1, "the server was restarted");
     }
 }

@@ -38,14 +38,14 @@ async fn failures_of_backups_and_copies_are_problems_until_they_are_repaired() {
     std::fs::write(site.path("n1.toml"), settings).expect("written");
     site.works("touch disk");
     site.init("").await;
-    let has = |kind: &str| format!("leaseward status -o json | grep '\"{kind}\"'");
-    site.until(&has("backup_missing")).await;
+    let has_problem = |kind: &str| format!("leaseward status -o json | grep '\"{kind}\"'");
+    site.until(&has_problem("backup_missing")).await;
 
     site.works("rm disk");
     site.until("leaseward status | grep 'backup.dir. does not exist'").await;
     site.works("mkdir disk 'disk/a b'");
     site.until("leaseward status | grep 'cannot include the CA: cannot read'").await;
-    site.until(&has("backup_not_copied")).await;
+    site.until(&has_problem("backup_not_copied")).await;
     site.works("! leaseward status -o json | grep hunter2; grep hunter2 log/n1");
 
     site.works(&format!("{PASSPHRASE}; mkdir copies"));

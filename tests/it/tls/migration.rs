@@ -36,11 +36,11 @@ pub(crate) async fn migrate(lab: &Lab, plain: Lease) {
     let program = Cluster::connect_tls(&lab.peer(1).to_string(), ca, &token).await.expect("it connects");
     let lease = program.lease("secure").expect("a name").ttl(Duration::from_secs(10)).acquire().await.expect("granted");
 
-    let only_the_holder = async |lab: &Lab| {
-        let said = lab.run(&["cert", "require", "--no-wait"]).2;
-        Some(said.contains("session") && !said.contains(" of m"))
+    let only_holder_remains = async |lab: &Lab| {
+        let stderr = lab.run(&["cert", "require", "--no-wait"]).2;
+        Some(stderr.contains("session") && !stderr.contains(" of m"))
     };
-    lab.until("the machines have switched, and the holder is still listed", only_the_holder, true).await;
+    lab.until("the machines have switched, and the holder is still listed", only_holder_remains, true).await;
     assert_eq!(plain.check(), Ok(()));
     plain.release().await.expect("plaintext is still accepted");
     lab.works(&["cert", "require", "--timeout", "60s"]);

@@ -89,9 +89,9 @@ async fn restore_and_disk_replacement_work_in_place() {
     assert_eq!(site.works(&format!("{client} kv get answer")), "42");
 
     // A disk is replaced with a token, and then with the certificate that the node has.
-    for how in ["--token $(leaseward token create n2 --join --replace)", "--replace"] {
+    for join_flags in ["--token $(leaseward token create n2 --join --replace)", "--replace"] {
         site.stop("n2");
-        site.works(&format!("leaseward join {} --config n2.toml {how}; test ! -e n2/wal", site.peer("n1")));
+        site.works(&format!("leaseward join {} --config n2.toml {join_flags}; test ! -e n2/wal", site.peer("n1")));
         site.start("n2");
         site.until_three_vote("n1").await;
     }
@@ -124,8 +124,8 @@ async fn steps_printed_by_a_recovery_into_another_directory_work() {
     site.works("leaseward config put app a --text one");
     site.kill("n1");
 
-    let said = site.works("leaseward node recover n1 --to 'new one' 2>&1");
-    site.works(said.lines().find_map(|line| line.strip_prefix("next: ")).expect(&said));
+    let output = site.works("leaseward node recover n1 --to 'new one' 2>&1");
+    site.works(output.lines().find_map(|line| line.strip_prefix("next: ")).expect(&output));
     site.start("n1");
     site.until("leaseward config put app a --text two >&2; grep -x two n1/agent/config/app/a").await;
 }
@@ -165,12 +165,12 @@ async fn a_rehearsal_starts_no_server_and_leaves_the_live_cluster_alone() {
     site.works("leaseward kv put answer 42; leaseward backup create b.lwb");
     site.works("leaseward cert export-ca ca.pem --config n1.toml");
 
-    let (flags, elsewhere) = (site.flags("copy"), "HOME=$PWD/elsewhere");
+    let (flags, other_home) = (site.flags("copy"), "HOME=$PWD/elsewhere");
     site.works("leaseward backup restore b.lwb --to copy --rehearse; test -z \"$(find . -name '*.restored-*')\"");
-    site.works(&format!("{elsewhere} leaseward init {flags} --ca-cert ca.pem"));
+    site.works(&format!("{other_home} leaseward init {flags} --ca-cert ca.pem"));
     site.start("copy");
-    site.until(&format!("{elsewhere} leaseward kv get answer | grep -x 42")).await;
-    site.works(&format!("{elsewhere} leaseward wait server/web=stopped; {elsewhere} leaseward kv put answer 43"));
+    site.until(&format!("{other_home} leaseward kv get answer | grep -x 42")).await;
+    site.works(&format!("{other_home} leaseward wait server/web=stopped; {other_home} leaseward kv put answer 43"));
 
     assert_eq!(site.works("leaseward kv get answer"), "42");
     assert_eq!(site.works(instance), before);

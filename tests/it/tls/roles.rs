@@ -28,18 +28,22 @@ async fn low_roles_read_no_environment_log_or_private_file() {
     let routes = "servers servers/web servers/web/history events operations explain/server/web explain/config/bad \
         configs configs/app configs/app/versions configs/app/versions/1 configs/app/diff?from=0 configs/bad/members";
     for (name, role) in [("v", "viewer"), ("h", "holder:"), ("p", "publisher:public"), ("o", "operator")] {
-        let (program, may) = (site.program(name, role).await, role == "operator");
+        let (program, is_allowed) = (site.program(name, role).await, role == "operator");
         let cli = format!("leaseward --token-file {name}.token");
         let all = site.works(&format!("for route in {routes}; do {cli} api GET /v1/$route; done"));
-        assert!(secrets.iter().all(|secret| all.contains(secret) == may), "{role}: {all}");
+        assert!(secrets.iter().all(|secret| all.contains(secret) == is_allowed), "{role}: {all}");
         for read in ["server logs web", "config get app key", "config get app dir/key"] {
             let result = site.run(&format!("{cli} {read}"));
-            assert_eq!(result.as_ref().err().map(|why| why.contains("LW0403")), (!may).then_some(true), "{result:?}");
+            assert_eq!(
+                result.as_ref().err().map(|why| why.contains("LW0403")),
+                (!is_allowed).then_some(true),
+                "{result:?}"
+            );
         }
         assert_eq!(site.works(&format!("{cli} config get app open.toml")), "a=1");
         assert_eq!(program.config::<Value>("public", "open.toml").await.unwrap().current().value["a"], 1);
         let refusal = program.config::<Value>("app", "open.toml").await.err();
-        assert_eq!(refusal.as_ref().map(leaseward::Error::code), (!may).then_some("LW0403"));
+        assert_eq!(refusal.as_ref().map(leaseward::Error::code), (!is_allowed).then_some("LW0403"));
     }
 
     site.works("leaseward token create scraper --role metrics --to scraper");

@@ -29,8 +29,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use crate::checker::{Checker, Shim};
 use crate::host::{Host, Program};
-use crate::judge::{Judge, Shim};
 use crate::member;
 use crate::mutant::Mutant;
 use crate::workload::Workload;
@@ -40,21 +40,21 @@ use crate::workload::store::StoreHosts;
 use crate::workload::units::check_units;
 
 /// The kernel's longest delay in killing after a deadline: less than the grace period of its level.
-const LATE_MAX: Duration = Duration::from_millis(80);
+const KILL_DELAY_MAX: Duration = Duration::from_millis(80);
 
 /// The longest time that a start takes to reach the supervisor.
 const START_MAX: Duration = Duration::from_millis(150);
 
 /// The longest time to set up or tear down a server's resources.
-const AROUND_MAX: Duration = Duration::from_millis(15);
+const RESOURCE_SETUP_MAX: Duration = Duration::from_millis(15);
 
 /// The time-out of a machine's watchdog, and how often it is petted.
 const WATCHDOG: Duration = Duration::from_secs(1);
-const PET_EACH: Duration = Duration::from_millis(200);
+const PET_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What an agent does.
+/// An agent's configuration.
 #[derive(Clone)]
-pub struct Habits {
+pub struct Config {
     /// The addresses of the voters.
     pub voters: Vec<String>,
     /// The time to live of its session.
@@ -71,20 +71,20 @@ pub struct Habits {
 
 /// Returns the program.
 #[must_use]
-pub fn program(habits: Habits, judge: Judge) -> Program {
-    Arc::new(move |host| Box::pin(run(host, habits.clone(), judge.clone())))
+pub fn program(config: Config, checker: Checker) -> Program {
+    Arc::new(move |host| Box::pin(run(host, config.clone(), checker.clone())))
 }
 
 struct Agent {
     host: Arc<Host>,
-    habits: Habits,
-    judge: Judge,
+    config: Config,
+    checker: Checker,
     client: Client,
     machine: MachineName,
     boot_id: String,
     reports: mpsc::Sender<Command>,
     /// The versions that its config sets should have.
-    wanted: watch::Sender<BTreeMap<SetName, u64>>,
+    desired: watch::Sender<BTreeMap<SetName, u64>>,
     /// Servers whose instances ended here, with the token.
     ended: BTreeMap<ServerName, FencingToken>,
     /// What was started by this process or one before it, and not yet seen dead.
@@ -101,26 +101,26 @@ struct Start {
     deadline: Duration,
 }
 
-async fn run(host: Arc<Host>, habits: Habits, judge: Judge) {
-    let client = Client::new(habits.voters.clone(), Transport::PlainAnywhere);
+async fn run(host: Arc<Host>, config: Config, checker: Checker) {
+    let client = Client::new(config.voters.clone(), Transport::PlainAnywhere);
     let Ok(machine) = MachineName::new(host.name()) else { return };
     let (reports, queue) = mpsc::channel(256);
     tokio::spawn(report(client.another(), queue));
-    if !habits.mounts.is_empty() {
-        tokio::spawn(pet_watchdog(Arc::clone(&host), judge.clone(), habits.mutant));
+    if !config.mounts.is_empty() {
+        tokio::spawn(pet_watchdog(Arc::clone(&host), checker.clone(), config.mutant));
     }
-    if habits.mutant == Some(Mutant::Panic) {
+    if config.mutant == Some(Mutant::Panic) {
         tokio::spawn(async { panic!("as it was told to") });
     }
-    let (wanted, sets) = watch::channel(BTreeMap::new());
-    tokio::spawn(member::keep(Arc::clone(&host), judge.clone(), sets, habits.mutant));
+    let (desired, sets) = watch::channel(BTreeMap::new());
+    tokio::spawn(member::sync_sets(Arc::clone(&host), checker.clone(), sets, config.mutant));
     let boot_id = format!("{}-{}", host.name(), host.boots());
     let (ended, running, starts, starting) = Default::default();
     let mut agent =
-        Agent { host, habits, judge, client, machine, boot_id, reports, wanted, ended, running, starts, starting };
+        Agent { host, config, checker, client, machine, boot_id, reports, desired, ended, running, starts, starting };
     loop {
         let keeper = agent.session().await;
-        agent.judge.agent_renews(&agent.host, keeper.standing());
+        agent.checker.agent_renews(&agent.host, keeper.standing());
         agent.serve(&keeper).await;
     }
 }
@@ -146,11 +146,11 @@ async fn shorten_ttl(client: Client, machine: MachineName, session: SessionId, t
 }
 
 /// Pets the watchdog while nothing here is overdue. Opening the device also pets it.
-async fn pet_watchdog(host: Arc<Host>, judge: Judge, mutant: Option<Mutant>) {
+async fn pet_watchdog(host: Arc<Host>, checker: Checker, mutant: Option<Mutant>) {
     host.pet(WATCHDOG);
     loop {
-        sleep(PET_EACH).await;
-        if mutant == Some(Mutant::Watchdog) || !judge.is_overdue(host.id(), read(ClockKind::Boot)) {
+        sleep(PET_INTERVAL).await;
+        if mutant == Some(Mutant::Watchdog) || !checker.is_overdue(host.id(), read(ClockKind::Boot)) {
             host.pet(WATCHDOG);
         }
     }
@@ -158,9 +158,9 @@ async fn pet_watchdog(host: Arc<Host>, judge: Judge, mutant: Option<Mutant>) {
 
 async fn follow_views(client: Client, machine: MachineName, publish: watch::Sender<MachineView>) {
     loop {
-        let (known, turn) = (publish.borrow().revision, client.turn());
-        match timeout(Duration::from_secs(2), client.view(&machine, known)).await {
-            Ok(Ok(view)) if view.revision > known => drop(publish.send_replace(view)),
+        let (revision, turn) = (publish.borrow().revision, client.turn());
+        match timeout(Duration::from_secs(2), client.view(&machine, revision)).await {
+            Ok(Ok(view)) if view.revision > revision => drop(publish.send_replace(view)),
             Ok(Ok(_)) => {}
             Ok(Err(_)) => sleep(Duration::from_millis(50)).await,
             Err(_) => client.rotate(turn).await,
@@ -169,41 +169,42 @@ async fn follow_views(client: Client, machine: MachineName, publish: watch::Send
 }
 
 impl Agent {
-    /// Returns the session of this boot, or a new one once nothing of an earlier one lives here.
+    /// Returns the session of this boot, or a new one once the instances of an earlier one are dead.
     async fn session(&mut self) -> Keeper {
         let (id, boot) = (self.host.id(), self.host.boots());
-        let remembered = self.judge.remembered(id, boot);
-        self.running = self.found().into_iter().map(|(server, (number, token, _))| (server, (number, token))).collect();
-        if let Some(session) = remembered
+        let saved = self.checker.saved_session(id, boot);
+        self.running =
+            self.local_instances().into_iter().map(|(server, (number, token, _))| (server, (number, token))).collect();
+        if let Some(session) = saved
             && let Some(sent) = self.resume(SessionId(session)).await
         {
-            self.host.say(&format!("goes on with session {session}"));
-            if self.habits.shortens_ttl {
+            self.host.log(&format!("goes on with session {session}"));
+            if self.config.shortens_ttl {
                 tokio::spawn(shorten_ttl(
                     self.client.another(),
                     self.machine.clone(),
                     SessionId(session),
-                    self.habits.ttl,
+                    self.config.ttl,
                 ));
             }
-            return Keeper::start(self.client.clone(), SessionId(session), self.habits.ttl, sent);
+            return Keeper::start(self.client.clone(), SessionId(session), self.config.ttl, sent);
         }
-        let all_dead = self.kill_all().await || self.habits.mutant == Some(Mutant::Sweep);
-        let watchdog_ms = (!self.habits.mounts.is_empty()).then_some(WATCHDOG.as_millis() as u64);
+        let all_dead = self.kill_all().await || self.config.mutant == Some(Mutant::Sweep);
+        let watchdog_ms = (!self.config.mounts.is_empty()).then_some(WATCHDOG.as_millis() as u64);
         let fence = if watchdog_ms.is_some() { FenceLevel::F4 } else { FenceLevel::F3 };
         let open = OpenMachine {
             machine: self.machine.clone(),
-            incarnation: Incarnation { boot_id: self.boot_id.clone(), instance: self.judge.next_instance(id) },
+            incarnation: Incarnation { boot_id: self.boot_id.clone(), instance: self.checker.next_instance(id) },
             profile: MachineProfile { fence, watchdog_ms, ..MachineProfile::default() },
-            swept: all_dead && remembered.is_some(),
-            ttl_ms: self.habits.ttl.as_millis() as u64,
+            swept: all_dead && saved.is_some(),
+            ttl_ms: self.config.ttl.as_millis() as u64,
         };
         let sent = Moment::now();
         loop {
             if let Ok(Reply::Session(session)) = self.client.write(Command::OpenMachine(open.clone())).await {
-                self.judge.remember(id, boot, session.0);
-                self.host.say(&format!("opens session {session}"));
-                return Keeper::start(self.client.clone(), session, self.habits.ttl, sent);
+                self.checker.save_session(id, boot, session.0);
+                self.host.log(&format!("opens session {session}"));
+                return Keeper::start(self.client.clone(), session, self.config.ttl, sent);
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -214,15 +215,15 @@ impl Agent {
             let sent = Moment::now();
             let renewal = Renewal { session, known: Revision(0) };
             match self.client.renew(vec![renewal], Duration::from_secs(1)).await {
-                Ok(Some(answers)) => return matches!(answers.first(), Some(Renewed::Alive { .. })).then_some(sent),
+                Ok(Some(responses)) => return matches!(responses.first(), Some(Renewed::Alive { .. })).then_some(sent),
                 Ok(None) | Err(_) => sleep(Duration::from_millis(50)).await,
             }
         }
     }
 
     /// Returns the instances here: their numbers and tokens, and whether they execute.
-    fn found(&self) -> BTreeMap<ServerName, (u64, FencingToken, bool)> {
-        let found = self.judge.found_on(self.host.id(), self.host.now());
+    fn local_instances(&self) -> BTreeMap<ServerName, (u64, FencingToken, bool)> {
+        let found = self.checker.instances_on(self.host.id(), self.host.now());
         found.into_iter().map(|(number, found)| (found.server, (number, found.token, found.executes))).collect()
     }
 
@@ -236,19 +237,19 @@ impl Agent {
 
     /// Kills an instance, and tears down its resources. Its end is reported once both are done.
     async fn kill(&mut self, server: &ServerName, number: u64, token: FencingToken) {
-        let mut gone = self.judge.kill(number, self.host.now());
+        let mut gone = self.checker.kill(number, self.host.now());
         if gone {
-            sleep(between(Duration::ZERO, AROUND_MAX)).await;
-            gone = self.judge.take_down(number);
+            sleep(between(Duration::ZERO, RESOURCE_SETUP_MAX)).await;
+            gone = self.checker.tear_down(number);
         }
         if !gone {
-            self.judge.count("copies that stay");
+            self.checker.count("copies that stay");
             self.running.insert(server.clone(), (number, token));
-            if self.habits.mutant != Some(Mutant::Certificate) {
+            if self.config.mutant != Some(Mutant::Certificate) {
                 return;
             }
         }
-        self.host.say(&format!("killed {server} under {token}"));
+        self.host.log(&format!("killed {server} under {token}"));
         let certificate =
             Certificate { token, boot_id: self.boot_id.clone(), proven_at_boottime_ns: 0, exit: Exit::Signal(9) };
         self.report_end(server, token, ServerReport::Dead { certificate, failure: None });
@@ -257,7 +258,7 @@ impl Agent {
     /// Reports the end of an instance. Nothing starts under its token afterwards, even in a later process of this boot.
     fn report_end(&mut self, server: &ServerName, token: FencingToken, report: ServerReport) {
         self.ended.insert(server.clone(), token);
-        self.judge.retire(self.host.id(), self.host.boots(), server, token);
+        self.checker.retire(self.host.id(), self.host.boots(), server, token);
         self.reports.try_send(Command::ReportServer { server: server.clone(), token, report }).ok();
     }
 
@@ -265,39 +266,39 @@ impl Agent {
         let mut helpers = JoinSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         helpers.spawn(follow_views(self.client.another(), self.machine.clone(), publish));
-        let instances = Instances { host: Arc::clone(&self.host), judge: self.judge.clone() };
-        let has_store = self.habits.workloads.contains(&Workload::Store);
+        let instances = Instances { host: Arc::clone(&self.host), checker: self.checker.clone() };
+        let has_store = self.config.workloads.contains(&Workload::Store);
         if has_store {
             let hosts = StoreHosts::new(instances);
             helpers.spawn(run_services(self.client.another(), self.machine.clone(), hosts, keeper.standing()));
-        } else if self.habits.workloads.contains(&Workload::Services) {
+        } else if self.config.workloads.contains(&Workload::Services) {
             helpers.spawn(run_services(self.client.another(), self.machine.clone(), instances, keeper.standing()));
         }
-        if self.habits.workloads.contains(&Workload::Placement) {
-            let (host, judge) = (Arc::clone(&self.host), self.judge.clone());
+        if self.config.workloads.contains(&Workload::Placement) {
+            let (host, checker) = (Arc::clone(&self.host), self.checker.clone());
             helpers.spawn(check_units(
                 Arc::clone(&host),
-                judge.clone(),
+                checker.clone(),
                 self.client.another(),
                 keeper.session(),
                 views.clone(),
             ));
-            helpers.spawn(check_standby(host, judge, self.client.another(), keeper.session(), views.clone()));
+            helpers.spawn(check_standby(host, checker, self.client.another(), keeper.session(), views.clone()));
         }
         let (mut reported, mut seen) = (BTreeMap::new(), Revision(0));
-        let mut standing = keeper.standing();
+        let mut session_status = keeper.standing();
         loop {
-            let now = standing.borrow_and_update().clone();
-            if now.over {
-                self.judge.session_over(self.host.now(), self.host.name());
+            let status = session_status.borrow_and_update().clone();
+            if status.over {
+                self.checker.session_over(self.host.now(), self.host.name());
                 self.kill_all().await;
                 return;
             }
-            self.extend(&now);
+            self.extend(&status);
             // Instances that their own timers killed.
-            let found = self.found();
-            let lives = |server: &ServerName| found.get(server).is_some_and(|(.., executes)| *executes);
-            let died: Vec<_> = self.running.extract_if(.., |server, _| !lives(server)).collect();
+            let found = self.local_instances();
+            let is_executing = |server: &ServerName| found.get(server).is_some_and(|(.., executes)| *executes);
+            let died: Vec<_> = self.running.extract_if(.., |server, _| !is_executing(server)).collect();
             for (server, (number, token)) in died {
                 self.kill(&server, number, token).await;
             }
@@ -309,19 +310,21 @@ impl Agent {
                     keeper.renew_now();
                 }
             }
-            self.reconcile(&view, &now, keeper).await;
+            self.reconcile(&view, &status, keeper).await;
             let live = view.sets.iter().filter_map(|(set, order)| Some((set.clone(), order.live?.number))).collect();
-            let deaf = self.habits.mutant == Some(Mutant::Newest);
-            self.wanted.send_if_modified(|wanted: &mut BTreeMap<SetName, u64>| {
-                let changed = view.revision > Revision(0) && *wanted != live && !(deaf && wanted.len() == live.len());
+            let ignores_updates = self.config.mutant == Some(Mutant::Newest);
+            self.desired.send_if_modified(|desired: &mut BTreeMap<SetName, u64>| {
+                let changed = view.revision > Revision(0)
+                    && *desired != live
+                    && !(ignores_updates && desired.len() == live.len());
                 if changed {
-                    *wanted = live;
+                    *desired = live;
                 }
                 changed
             });
             tokio::select! {
                 biased;
-                _ = standing.changed() => {}
+                _ = session_status.changed() => {}
                 _ = views.changed() => {}
                 Some(Ok(start)) = self.starts.join_next() => self.execute(start).await,
                 () = sleep(Duration::from_millis(100)) => {}
@@ -332,7 +335,7 @@ impl Agent {
     /// Reports the instances that were adopted, have crashed or have restarted in place.
     fn report_attempts(&self, reported: &mut BTreeMap<u64, (u32, bool)>) {
         for (server, &(number, token)) in &self.running {
-            let (restarts, is_ready) = self.judge.attempt(self.host.now(), self.host.id(), number);
+            let (restarts, is_ready) = self.checker.attempt(self.host.now(), self.host.id(), number);
             let before = reported.insert(number, (restarts, is_ready)).unwrap_or_default();
             let crashed = (before.0 < restarts).then(|| ServerReport::Crashed { restarts, why: "signal 9".into() });
             let running = ServerReport::Status { status: ServerStatus::Running { pid: 1 }, restarts };
@@ -343,26 +346,27 @@ impl Agent {
     }
 
     /// Returns until when instances may execute, on the boot clock.
-    fn deadline(&self, standing: &SessionStatus) -> Option<Duration> {
+    fn deadline(&self, session_status: &SessionStatus) -> Option<Duration> {
         // Read the clock first, so that a stall between the two readings can only shorten the deadline.
         let now = read(ClockKind::Boot);
-        if self.habits.mutant == Some(Mutant::Sending) {
-            return Some(now + self.habits.ttl);
+        if self.config.mutant == Some(Mutant::Sending) {
+            return Some(now + self.config.ttl);
         }
-        let remaining = standing.remaining();
+        let remaining = session_status.remaining();
         (!remaining.is_zero()).then_some(now + remaining)
     }
 
-    fn extend(&self, standing: &SessionStatus) {
-        if let Some(deadline) = self.deadline(standing).filter(|_| standing.renewals > 0) {
+    fn extend(&self, session_status: &SessionStatus) {
+        if let Some(deadline) = self.deadline(session_status).filter(|_| session_status.renewals > 0) {
             // Only what the session holds, whatever else is here.
-            let all = self.habits.mutant == Some(Mutant::Held);
-            let may = |server: &ServerName, token| all || standing.held.get(&server.lease()) == Some(&token);
-            self.judge.extend(self.host.id(), deadline, may);
+            let extends_all = self.config.mutant == Some(Mutant::Held);
+            let is_held =
+                |server: &ServerName, token| extends_all || session_status.held.get(&server.lease()) == Some(&token);
+            self.checker.extend(self.host.id(), deadline, is_held);
         }
     }
 
-    async fn reconcile(&mut self, view: &MachineView, standing: &SessionStatus, keeper: &Keeper) {
+    async fn reconcile(&mut self, view: &MachineView, session_status: &SessionStatus, keeper: &Keeper) {
         if view.revision == Revision(0) {
             return;
         }
@@ -370,14 +374,14 @@ impl Agent {
             if self.ended.get(&order.server).is_some_and(|token| *token >= order.token) {
                 continue;
             }
-            let runs = self.running.get(&order.server).copied();
-            match (&order.action, runs) {
+            let instance = self.running.get(&order.server).copied();
+            match (&order.action, instance) {
                 (Action::Run { .. }, Some((_, token))) if token == order.token => {}
                 (Action::Run { .. }, None) if self.starting.get(&order.server) == Some(&order.token) => {}
                 (Action::Run { .. }, None) => {
-                    let named = standing.held.get(&order.server.lease()) == Some(&order.token);
-                    if named || self.habits.mutant == Some(Mutant::Grant) {
-                        self.start(&order.server, order.token, standing);
+                    let is_granted = session_status.held.get(&order.server.lease()) == Some(&order.token);
+                    if is_granted || self.config.mutant == Some(Mutant::Grant) {
+                        self.start(&order.server, order.token, session_status);
                     } else {
                         keeper.renew_now();
                     }
@@ -385,8 +389,8 @@ impl Agent {
                 (Action::Prepare { .. }, _) => {}
                 (action, Some((number, token))) => {
                     if matches!(action, Action::Stop { .. }) && token == order.token {
-                        self.judge.check_stop(self.host.now(), self.host.id(), &order.server, token);
-                        self.judge.record_stop_order(self.host.id(), &order.server);
+                        self.checker.check_stop(self.host.now(), self.host.id(), &order.server, token);
+                        self.checker.record_stop_order(self.host.id(), &order.server);
                     }
                     self.running.remove(&order.server);
                     self.kill(&order.server, number, token).await;
@@ -408,19 +412,19 @@ impl Agent {
     }
 
     /// Orders a start. The deadline is the one of the grant that allows it.
-    fn start(&mut self, server: &ServerName, token: FencingToken, standing: &SessionStatus) {
-        let deadline = match (self.deadline(standing), self.habits.mutant) {
+    fn start(&mut self, server: &ServerName, token: FencingToken, session_status: &SessionStatus) {
+        let deadline = match (self.deadline(session_status), self.config.mutant) {
             (Some(deadline), _) => deadline,
-            (None, Some(Mutant::Grant)) => read(ClockKind::Boot) + self.habits.ttl,
+            (None, Some(Mutant::Grant)) => read(ClockKind::Boot) + self.config.ttl,
             (None, _) => return,
         };
         self.starting.insert(server.clone(), token);
-        // Half of them are there at once, as on a machine that is at rest.
-        let (server, under_way) = (server.clone(), between(Duration::ZERO, START_MAX * 2).saturating_sub(START_MAX));
+        // Half of the starts have no delay, as on an idle machine.
+        let (server, delay) = (server.clone(), between(Duration::ZERO, START_MAX * 2).saturating_sub(START_MAX));
         // A dependent that does not wait for its prerequisite must overtake it.
-        let under_way = if self.judge.is_prerequisite(&server) { under_way + START_MAX * 2 } else { under_way };
+        let delay = if self.checker.is_prerequisite(&server) { delay + START_MAX * 2 } else { delay };
         self.starts.spawn(async move {
-            sleep(under_way).await;
+            sleep(delay).await;
             Start { server, token, deadline }
         });
     }
@@ -431,9 +435,9 @@ impl Agent {
             self.starting.remove(&server);
         }
         let (host, boot) = (self.host.id(), self.host.boots());
-        let forgets = self.habits.mutant == Some(Mutant::Retire);
-        if self.judge.retired(host, boot, &server).is_some_and(|retired| token <= retired) && !forgets {
-            self.judge.count("starts that came too late");
+        let ignores_retired = self.config.mutant == Some(Mutant::Retire);
+        if self.checker.retired(host, boot, &server).is_some_and(|retired| token <= retired) && !ignores_retired {
+            self.checker.count("starts that came too late");
             if is_last {
                 self.report_end(&server, token, ServerReport::Absent);
             }
@@ -442,30 +446,30 @@ impl Agent {
         if deadline <= read(ClockKind::Boot) || self.running.contains_key(&server) {
             return;
         }
-        let armed_first = self.habits.mutant != Some(Mutant::Arm);
+        let armed_first = self.config.mutant != Some(Mutant::Arm);
         let shim = Shim {
             server: server.clone(),
             token,
             host: Arc::clone(&self.host),
             boot,
             deadline: armed_first.then_some(deadline),
-            late: between(Duration::ZERO, LATE_MAX),
-            mounts: self.habits.mounts.contains(&server),
-            broken: self.habits.mutant,
+            kill_delay: between(Duration::ZERO, KILL_DELAY_MAX),
+            mounts: self.config.mounts.contains(&server),
+            broken: self.config.mutant,
             executes: false,
         };
-        let number = self.judge.put_up(shim);
+        let number = self.checker.set_up(shim);
         self.running.insert(server.clone(), (number, token));
-        sleep(between(Duration::ZERO, AROUND_MAX)).await;
+        sleep(between(Duration::ZERO, RESOURCE_SETUP_MAX)).await;
         if deadline <= read(ClockKind::Boot) {
             // Its deadline passed before it started. Its resources are torn down as after a death.
             return;
         }
-        self.judge.check_start(self.host.now(), &server, token);
-        self.judge.start(number);
+        self.checker.check_start(self.host.now(), &server, token);
+        self.checker.start(number);
         if !armed_first {
             sleep(Duration::from_millis(30)).await;
-            self.judge.arm(number, deadline);
+            self.checker.arm(number, deadline);
         }
         let report = ServerReport::Status { status: ServerStatus::Running { pid: 1 }, restarts: 0 };
         self.reports.try_send(Command::ReportServer { server, token, report }).ok();

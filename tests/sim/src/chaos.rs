@@ -4,11 +4,11 @@ use leaseward::{MachineName, ServerName};
 use leaseward_raft::net::wire::{MemberChange, RpcRequest};
 use leaseward_state::Command;
 
+use crate::checker::Checker;
 use crate::clocks::{At, MS, SECOND};
-use crate::judge::Judge;
-use crate::stage::{Errand, Stage};
+use crate::harness::{Harness, OperatorRequest};
 
-/// Wall clocks are set by so much at most: three hours.
+/// The largest step of a wall clock: three hours.
 const WALL_STEP_MAX: At = 3 * 3_600 * SECOND;
 
 /// The kinds of faults, by the names under which they are counted. The gate's seeds cover all of them.
@@ -43,9 +43,9 @@ pub const FAULTS: &[&str] = &[
 ];
 
 /// Counts a fault.
-pub fn note(judge: &Judge, kind: &'static str) {
+pub fn count_fault(checker: &Checker, kind: &'static str) {
     debug_assert!(FAULTS.contains(&kind), "{kind} is missing from FAULTS");
-    judge.count(kind);
+    checker.count(kind);
 }
 
 /// What ends a fault.
@@ -58,11 +58,11 @@ enum Undo {
     Promote(u64),
     Full(usize),
     Pause(usize),
-    Narrow(Vec<(usize, usize)>),
+    Throttle(Vec<(usize, usize)>),
     Stuck(usize),
 }
 
-/// Draws faults for as long as it is asked.
+/// Injects random faults.
 pub struct Chaos {
     /// The longest time from one fault to the next.
     pace: At,
@@ -86,320 +86,322 @@ impl Chaos {
     }
 
     /// Injects random faults into a cluster for this long.
-    pub fn run(&mut self, stage: &mut Stage, time: At) {
-        for id in 0..stage.world.machines.len() {
-            self.rates(stage, id);
+    pub fn run(&mut self, harness: &mut Harness, time: At) {
+        for id in 0..harness.world.machines.len() {
+            self.skew_clocks(harness, id);
         }
-        let until = stage.world.now + time;
-        let mut next = stage.world.now;
-        let mut led = stage.leader();
-        while stage.world.now < until && stage.goes_on() {
-            stage.step();
-            self.undo_what_is_over(stage);
-            let leads = stage.leader();
-            if led.is_some() && leads != led && stage.world.draw(0, 3) == 0 {
+        let until = harness.world.now + time;
+        let mut next = harness.world.now;
+        let mut previous_leader = harness.leader();
+        while harness.world.now < until && harness.is_passing() {
+            harness.step();
+            self.undo_expired(harness);
+            let leader = harness.leader();
+            if previous_leader.is_some() && leader != previous_leader && harness.world.draw(0, 3) == 0 {
                 // A vote is about to be written: a voter crashes or loses power around that moment.
-                let voter = self.voter(stage);
-                let (operations, power) = (stage.world.draw(0, 6), stage.world.draw(0, 2) > 0);
-                if stage.world.draw(0, 1) == 0 {
-                    stage.world.machines[voter].host.die_after_operations(operations, power);
+                let voter = self.voter(harness);
+                let (operations, loses_power) = (harness.world.draw(0, 6), harness.world.draw(0, 2) > 0);
+                if harness.world.draw(0, 1) == 0 {
+                    harness.world.machines[voter].host.die_after_operations(operations, loses_power);
                 } else {
-                    stage.world.machines[voter].host.die_after_writes(operations * 2, power);
+                    harness.world.machines[voter].host.die_after_writes(operations * 2, loses_power);
                 }
             }
-            led = leads;
-            if stage.world.now >= next {
-                next = stage.world.now + stage.world.draw(50, self.pace / MS) * MS;
-                self.fault(stage);
+            previous_leader = leader;
+            if harness.world.now >= next {
+                next = harness.world.now + harness.world.draw(50, self.pace / MS) * MS;
+                self.fault(harness);
             }
         }
     }
 
-    fn voter(&self, stage: &mut Stage) -> usize {
-        let voters = stage.cast.voters as u64;
-        match stage.leader() {
-            Some(leader) if stage.world.draw(0, 2) == 0 => leader,
-            _ => stage.world.draw(0, voters - 1) as usize,
+    fn voter(&self, harness: &mut Harness) -> usize {
+        let voters = harness.setup.voters as u64;
+        match harness.leader() {
+            Some(leader) if harness.world.draw(0, 2) == 0 => leader,
+            _ => harness.world.draw(0, voters - 1) as usize,
         }
     }
 
-    fn anybody(&self, stage: &mut Stage) -> usize {
-        let last = stage.ops() as u64 - 1;
-        if stage.world.draw(0, 1) == 0 { self.voter(stage) } else { stage.world.draw(0, last) as usize }
+    fn any_host(&self, harness: &mut Harness) -> usize {
+        let last = harness.ops() as u64 - 1;
+        if harness.world.draw(0, 1) == 0 { self.voter(harness) } else { harness.world.draw(0, last) as usize }
     }
 
-    fn rates(&self, stage: &mut Stage, id: usize) {
+    fn skew_clocks(&self, harness: &mut Harness, id: usize) {
         // Within a tenth of a percent, as is assumed; or by up to five percent.
-        let most = if self.breaks_clocks { 50_000 } else { 900 };
-        let (raw, others) = (stage.world.draw(0, 2 * most) as i64, stage.world.draw(0, 2 * most) as i64);
-        let (raw, others) = (raw - most as i64, others - most as i64);
-        stage.world.machines[id].host.change_clocks(|clocks, now| clocks.set_rates(now, raw, others));
+        let max = if self.breaks_clocks { 50_000 } else { 900 };
+        let (raw, others) = (harness.world.draw(0, 2 * max) as i64, harness.world.draw(0, 2 * max) as i64);
+        let (raw, others) = (raw - max as i64, others - max as i64);
+        harness.world.machines[id].host.change_clocks(|clocks, now| clocks.set_rates(now, raw, others));
     }
 
-    fn end(&mut self, stage: &mut Stage, low: u64, high: u64, undo: Undo) {
-        let at = stage.world.now + stage.world.draw(low, high) * MS;
+    fn end(&mut self, harness: &mut Harness, low: u64, high: u64, undo: Undo) {
+        let at = harness.world.now + harness.world.draw(low, high) * MS;
         self.undo.push((at, undo));
     }
 
-    fn fault(&mut self, stage: &mut Stage) {
-        match stage.world.draw(0, if self.breaks_clocks { 44 } else { 34 }) {
-            0..=2 => self.partition(stage),
-            3 | 4 => self.one_way(stage),
-            5 => self.flap(stage),
+    fn fault(&mut self, harness: &mut Harness) {
+        match harness.world.draw(0, if self.breaks_clocks { 44 } else { 34 }) {
+            0..=2 => self.partition(harness),
+            3 | 4 => self.one_way(harness),
+            5 => self.flap(harness),
             6 | 7 => {
                 // A leader that is cut off from the others, and not from its clients.
-                let voter = self.voter(stage);
-                if stage.leader() == Some(voter) {
-                    note(&stage.judge, "leaders cut off from voters alone");
+                let voter = self.voter(harness);
+                if harness.leader() == Some(voter) {
+                    count_fault(&harness.checker, "leaders cut off from voters alone");
                 }
-                let pairs = both_ways(voter, stage.voters());
-                self.cut(stage, pairs, 100, 5_000);
+                let pairs = both_directions(voter, harness.voters());
+                self.cut(harness, pairs, 100, 5_000);
             }
-            8 | 9 => self.slow(stage),
+            8 | 9 => self.slow(harness),
             10 => {
-                let (one, other) = (self.anybody(stage), self.voter(stage));
-                let now = stage.world.now;
-                note(&stage.judge, "streams reset");
-                stage.world.say(&format!("streams between {one} and {other} are reset"));
-                stage.world.net.reset(one, other, now);
+                let (first, other) = (self.any_host(harness), self.voter(harness));
+                let now = harness.world.now;
+                count_fault(&harness.checker, "streams reset");
+                harness.world.log(&format!("streams between {first} and {other} are reset"));
+                harness.world.net.reset(first, other, now);
             }
             11..=13 => {
-                let (id, power) = (self.voter(stage), stage.world.draw(0, 1) == 0);
-                self.crash(stage, id, power);
+                let (id, loses_power) = (self.voter(harness), harness.world.draw(0, 1) == 0);
+                self.crash(harness, id, loses_power);
             }
             14 => {
-                let voter = self.voter(stage);
-                let (operations, power) = (stage.world.draw(0, 40), stage.world.draw(0, 1) == 0);
-                stage.world.machines[voter].host.die_after_operations(operations, power);
+                let voter = self.voter(harness);
+                let (operations, loses_power) = (harness.world.draw(0, 40), harness.world.draw(0, 1) == 0);
+                harness.world.machines[voter].host.die_after_operations(operations, loses_power);
             }
             15 | 16 => {
-                let voter = self.voter(stage);
-                let until = stage.world.now + stage.world.draw(50, 4_000) * MS;
-                note(&stage.judge, "disks that stall");
-                stage.world.say(&format!("the disk of n{voter} stalls until {}", until / MS));
-                stage.world.machines[voter].host.stall_disk(until);
+                let voter = self.voter(harness);
+                let until = harness.world.now + harness.world.draw(50, 4_000) * MS;
+                count_fault(&harness.checker, "disks that stall");
+                harness.world.log(&format!("the disk of n{voter} stalls until {}", until / MS));
+                harness.world.machines[voter].host.stall_disk(until);
             }
             17 => {
-                let voter = self.voter(stage);
-                note(&stage.judge, "disks that fail to sync");
-                stage.world.say(&format!("the disk of n{voter} fails to sync"));
-                stage.world.machines[voter].host.disk().break_syncs(Some(5));
+                let voter = self.voter(harness);
+                count_fault(&harness.checker, "disks that fail to sync");
+                harness.world.log(&format!("the disk of n{voter} fails to sync"));
+                harness.world.machines[voter].host.disk().break_syncs(Some(5));
             }
             18 | 19 => {
-                let id = self.anybody(stage);
-                note(&stage.judge, "processes that stand still");
-                stage.world.say(&format!("{id} stalls"));
-                stage.world.machines[id].hold(true);
-                self.end(stage, 20, 4_000, Undo::Hold(id));
+                let id = self.any_host(harness);
+                count_fault(&harness.checker, "processes that stand still");
+                harness.world.log(&format!("{id} stalls"));
+                harness.world.machines[id].hold(true);
+                self.end(harness, 20, 4_000, Undo::Hold(id));
             }
             20 => {
-                let id = self.anybody(stage);
-                let now = stage.world.now;
-                note(&stage.judge, "machines that sleep");
-                stage.world.say(&format!("{id} sleeps"));
-                stage.world.machines[id].sleep(now, true);
-                self.end(stage, 100, 5_000, Undo::Sleep(id));
+                let id = self.any_host(harness);
+                let now = harness.world.now;
+                count_fault(&harness.checker, "machines that sleep");
+                harness.world.log(&format!("{id} sleeps"));
+                harness.world.machines[id].sleep(now, true);
+                self.end(harness, 100, 5_000, Undo::Sleep(id));
             }
             21 | 22 => {
-                let (low, high) = (stage.agents().start as u64, stage.ops() as u64 - 1);
-                let (id, power) = (stage.world.draw(low, high) as usize, stage.world.draw(0, 1) == 0);
-                self.crash(stage, id, power);
+                let (low, high) = (harness.agents().start as u64, harness.ops() as u64 - 1);
+                let (id, loses_power) = (harness.world.draw(low, high) as usize, harness.world.draw(0, 1) == 0);
+                self.crash(harness, id, loses_power);
             }
             23 => {
-                let id = self.anybody(stage);
-                self.rates(stage, id);
-                note(&stage.judge, "wall clocks that are set");
-                let by = stage.world.draw(0, 2 * WALL_STEP_MAX) as i64 - WALL_STEP_MAX as i64;
-                stage.world.machines[id].host.change_clocks(|clocks, now| clocks.step_wall(now, by));
+                let id = self.any_host(harness);
+                self.skew_clocks(harness, id);
+                count_fault(&harness.checker, "wall clocks that are set");
+                let offset = harness.world.draw(0, 2 * WALL_STEP_MAX) as i64 - WALL_STEP_MAX as i64;
+                harness.world.machines[id].host.change_clocks(|clocks, now| clocks.step_wall(now, offset));
             }
             24 => {
-                note(&stage.judge, "leadership handed over");
-                stage.errand(Errand::Ask(RpcRequest::Members(MemberChange::Transfer(None))));
+                count_fault(&harness.checker, "leadership handed over");
+                harness.submit(OperatorRequest::Rpc(RpcRequest::Members(MemberChange::Transfer(None))));
             }
-            25 => self.members(stage),
+            25 => self.members(harness),
             26 => {
-                let voter = self.voter(stage);
-                note(&stage.judge, "full disks");
-                stage.world.say(&format!("the disk of n{voter} is full"));
-                stage.world.machines[voter].host.disk().leave_room(Some(0));
-                self.end(stage, 500, 5_000, Undo::Full(voter));
+                let voter = self.voter(harness);
+                count_fault(&harness.checker, "full disks");
+                harness.world.log(&format!("the disk of n{voter} is full"));
+                harness.world.machines[voter].host.disk().leave_room(Some(0));
+                self.end(harness, 500, 5_000, Undo::Full(voter));
             }
-            27 => self.narrow(stage),
-            28..=30 => self.operate(stage),
+            27 => self.throttle(harness),
+            28..=30 => self.operate(harness),
             31 => {
-                let (low, high) = (stage.agents().start as u64, stage.agents().end as u64 - 1);
-                let id = stage.world.draw(low, high.max(low)) as usize;
-                stage.world.say(&format!("what runs on {id} is stuck"));
-                stage.judge.stick(id, true);
-                self.end(stage, 500, 6_000, Undo::Stuck(id));
+                let (low, high) = (harness.agents().start as u64, harness.agents().end as u64 - 1);
+                let id = harness.world.draw(low, high.max(low)) as usize;
+                harness.world.log(&format!("what runs on {id} is stuck"));
+                harness.checker.set_stuck(id, true);
+                self.end(harness, 500, 6_000, Undo::Stuck(id));
             }
-            32 => self.replace(stage),
+            32 => self.replace(harness),
             33 | 34 => {
-                let id = self.anybody(stage);
-                let (writes, power) = (stage.world.draw(0, 300), stage.world.draw(0, 1) == 0);
-                stage.world.machines[id].host.die_after_writes(writes, power);
+                let id = self.any_host(harness);
+                let (writes, loses_power) = (harness.world.draw(0, 300), harness.world.draw(0, 1) == 0);
+                harness.world.machines[id].host.die_after_writes(writes, loses_power);
             }
             35..=40 => {
-                let id = self.anybody(stage);
-                let now = stage.world.now;
-                note(&stage.judge, "virtual machines that are paused");
-                stage.world.say(&format!("the virtual machine of {id} is paused"));
-                stage.world.machines[id].pause(now, true);
-                self.end(stage, 100, 6_000, Undo::Pause(id));
+                let id = self.any_host(harness);
+                let now = harness.world.now;
+                count_fault(&harness.checker, "virtual machines that are paused");
+                harness.world.log(&format!("the virtual machine of {id} is paused"));
+                harness.world.machines[id].pause(now, true);
+                self.end(harness, 100, 6_000, Undo::Pause(id));
             }
             _ => {
-                let id = self.anybody(stage);
-                note(&stage.judge, "clocks that are far apart");
-                self.rates(stage, id);
+                let id = self.any_host(harness);
+                count_fault(&harness.checker, "clocks that are far apart");
+                self.skew_clocks(harness, id);
             }
         }
     }
 
-    fn crash(&mut self, stage: &mut Stage, id: usize, power: bool) {
-        note(&stage.judge, if power { "power losses" } else { "kills" });
-        stage.crash(id, power);
-        let after = stage.world.draw(0, 3_000) * MS;
-        stage.boot_after(id, after);
+    fn crash(&mut self, harness: &mut Harness, id: usize, loses_power: bool) {
+        count_fault(&harness.checker, if loses_power { "power losses" } else { "kills" });
+        harness.crash(id, loses_power);
+        let after = harness.world.draw(0, 3_000) * MS;
+        harness.boot_after(id, after);
     }
 
-    fn cut(&mut self, stage: &mut Stage, pairs: Vec<(usize, usize)>, low: u64, high: u64) {
-        stage.world.say(&format!("cut: {pairs:?}"));
+    fn cut(&mut self, harness: &mut Harness, pairs: Vec<(usize, usize)>, low: u64, high: u64) {
+        harness.world.log(&format!("cut: {pairs:?}"));
         for (from, to) in &pairs {
-            stage.cut(*from, *to, true);
+            harness.cut(*from, *to, true);
         }
-        self.end(stage, low, high, Undo::Cuts(pairs));
+        self.end(harness, low, high, Undo::Cuts(pairs));
     }
 
-    fn partition(&mut self, stage: &mut Stage) {
-        let count = stage.ops();
-        let sides: Vec<bool> = (0..count).map(|_| stage.world.draw(0, 1) == 0).collect();
+    fn partition(&mut self, harness: &mut Harness) {
+        let count = harness.ops();
+        let sides: Vec<bool> = (0..count).map(|_| harness.world.draw(0, 1) == 0).collect();
         let pairs = (0..count).flat_map(|from| (0..count).map(move |to| (from, to)));
         let pairs = pairs.filter(|(from, to)| sides[*from] != sides[*to]).collect();
-        note(&stage.judge, "partitions");
-        self.cut(stage, pairs, 100, 6_000);
+        count_fault(&harness.checker, "partitions");
+        self.cut(harness, pairs, 100, 6_000);
     }
 
-    fn one_way(&mut self, stage: &mut Stage) {
-        let id = self.anybody(stage);
-        let outwards = stage.world.draw(0, 1) == 0;
-        let others: Vec<usize> = stage.voters().filter(|other| *other != id).collect();
-        let some = others.into_iter().filter(|_| stage.world.draw(0, 3) > 0).collect::<Vec<_>>();
-        note(&stage.judge, "one-way cuts");
-        let pairs = some.into_iter().map(|other| if outwards { (id, other) } else { (other, id) }).collect();
-        self.cut(stage, pairs, 100, 5_000);
+    fn one_way(&mut self, harness: &mut Harness) {
+        let id = self.any_host(harness);
+        let outwards = harness.world.draw(0, 1) == 0;
+        let others: Vec<usize> = harness.voters().filter(|other| *other != id).collect();
+        let targets = others.into_iter().filter(|_| harness.world.draw(0, 3) > 0).collect::<Vec<_>>();
+        count_fault(&harness.checker, "one-way cuts");
+        let pairs = targets.into_iter().map(|other| if outwards { (id, other) } else { (other, id) }).collect();
+        self.cut(harness, pairs, 100, 5_000);
     }
 
-    fn flap(&mut self, stage: &mut Stage) {
-        let (one, other) = (self.voter(stage), self.anybody(stage));
-        if one != other {
-            note(&stage.judge, "links that flap");
-            stage.world.say(&format!("the link between {one} and {other} flaps"));
-            let until = stage.world.now + stage.world.draw(500, 5_000) * MS;
-            self.undo.push((stage.world.now, Undo::Flap(vec![(one, other), (other, one)], until, true)));
+    fn flap(&mut self, harness: &mut Harness) {
+        let (first, other) = (self.voter(harness), self.any_host(harness));
+        if first != other {
+            count_fault(&harness.checker, "links that flap");
+            harness.world.log(&format!("the link between {first} and {other} flaps"));
+            let until = harness.world.now + harness.world.draw(500, 5_000) * MS;
+            self.undo.push((harness.world.now, Undo::Flap(vec![(first, other), (other, first)], until, true)));
         }
     }
 
-    fn slow(&mut self, stage: &mut Stage) {
-        let id = self.anybody(stage);
-        let pairs = both_ways(id, 0..stage.ops());
-        let most = stage.world.draw(20, 500) * MS;
-        note(&stage.judge, "slow links");
-        stage.world.say(&format!("{id} is slow: up to {} ms", most / MS));
+    fn slow(&mut self, harness: &mut Harness) {
+        let id = self.any_host(harness);
+        let pairs = both_directions(id, 0..harness.ops());
+        let max = harness.world.draw(20, 500) * MS;
+        count_fault(&harness.checker, "slow links");
+        harness.world.log(&format!("{id} is slow: up to {} ms", max / MS));
         for (from, to) in &pairs {
-            stage.world.net.link(*from, *to, |link| link.delay = (MS, most));
+            harness.world.net.link(*from, *to, |link| link.delay = (MS, max));
         }
-        self.end(stage, 200, 4_000, Undo::Delay(pairs));
+        self.end(harness, 200, 4_000, Undo::Delay(pairs));
     }
 
-    fn narrow(&mut self, stage: &mut Stage) {
-        let id = self.anybody(stage);
-        let pairs = both_ways(id, 0..stage.ops());
-        let each_ms = stage.world.draw(10, 2_000);
-        note(&stage.judge, "narrow links");
-        stage.world.say(&format!("links of {id} carry {each_ms} bytes in a millisecond"));
+    fn throttle(&mut self, harness: &mut Harness) {
+        let id = self.any_host(harness);
+        let pairs = both_directions(id, 0..harness.ops());
+        let bytes_per_ms = harness.world.draw(10, 2_000);
+        count_fault(&harness.checker, "narrow links");
+        harness.world.log(&format!("links of {id} carry {bytes_per_ms} bytes in a millisecond"));
         for (from, to) in &pairs {
-            stage.world.net.link(*from, *to, |link| link.carries = Some(each_ms));
+            harness.world.net.link(*from, *to, |link| link.bytes_per_ms = Some(bytes_per_ms));
         }
-        self.end(stage, 500, 6_000, Undo::Narrow(pairs));
+        self.end(harness, 500, 6_000, Undo::Throttle(pairs));
     }
 
-    fn members(&mut self, stage: &mut Stage) {
-        let voter = self.voter(stage);
-        if let Some(node) = stage.replica(voter).map(|replica| replica.node()) {
-            note(&stage.judge, "voters that vote no more");
-            stage.world.say(&format!("n{voter} is to vote no more"));
-            stage.errand(Errand::Ask(RpcRequest::Members(MemberChange::Demote(node))));
-            self.end(stage, 1_000, 4_000, Undo::Promote(node));
+    fn members(&mut self, harness: &mut Harness) {
+        let voter = self.voter(harness);
+        if let Some(node) = harness.replica(voter).map(|replica| replica.node()) {
+            count_fault(&harness.checker, "voters that vote no more");
+            harness.world.log(&format!("n{voter} is to vote no more"));
+            harness.submit(OperatorRequest::Rpc(RpcRequest::Members(MemberChange::Demote(node))));
+            self.end(harness, 1_000, 4_000, Undo::Promote(node));
         }
     }
 
     /// A voter loses its disk permanently, and is replaced. One at a time, because a commit is on only two of three
     /// disks.
-    fn replace(&mut self, stage: &mut Stage) {
-        let (id, by) = (self.voter(stage), self.voter(stage));
-        if id != by && stage.is_whole() {
-            note(&stage.judge, "voters replaced");
-            stage.replace(id, by);
+    fn replace(&mut self, harness: &mut Harness) {
+        let (id, via) = (self.voter(harness), self.voter(harness));
+        if id != via && harness.all_voters_vote() {
+            count_fault(&harness.checker, "voters replaced");
+            harness.replace(id, via);
         }
     }
 
-    fn operate(&mut self, stage: &mut Stage) {
-        if stage.cast.servers == 0 || stage.cast.agents == 0 {
+    fn operate(&mut self, harness: &mut Harness) {
+        if harness.setup.servers == 0 || harness.setup.agents == 0 {
             return;
         }
-        let (servers, machines) = (stage.cast.servers as u64 - 1, stage.cast.agents as u64 - 1);
-        let server = ServerName::new(format!("s{}", stage.world.draw(0, servers)));
-        let to = MachineName::new(format!("m{}", stage.world.draw(0, machines)));
+        let (servers, machines) = (harness.setup.servers as u64 - 1, harness.setup.agents as u64 - 1);
+        let server = ServerName::new(format!("s{}", harness.world.draw(0, servers)));
+        let to = MachineName::new(format!("m{}", harness.world.draw(0, machines)));
         if let (Ok(server), Ok(to)) = (server, to) {
-            let restarts = stage.world.draw(0, 1) == 0;
-            note(&stage.judge, if restarts { "servers restarted" } else { "servers moved" });
+            let restarts = harness.world.draw(0, 1) == 0;
+            count_fault(&harness.checker, if restarts { "servers restarted" } else { "servers moved" });
             let command =
                 if restarts { Command::Restart { server } } else { Command::Move { server, to, rollback: false } };
-            stage.errand(Errand::Write(command));
+            harness.submit(OperatorRequest::Write(command));
         }
     }
 
-    fn undo_what_is_over(&mut self, stage: &mut Stage) {
-        let now = stage.world.now;
-        let over: Vec<_> = self.undo.extract_if(.., |(at, _)| *at <= now).collect();
-        for (_, undo) in over {
+    fn undo_expired(&mut self, harness: &mut Harness) {
+        let now = harness.world.now;
+        let expired: Vec<_> = self.undo.extract_if(.., |(at, _)| *at <= now).collect();
+        for (_, undo) in expired {
             match undo {
                 Undo::Cuts(pairs) => {
                     for (from, to) in pairs {
-                        stage.cut(from, to, false);
+                        harness.cut(from, to, false);
                     }
                 }
                 Undo::Flap(pairs, until, cut) => {
-                    let goes_on = now < until;
+                    let is_active = now < until;
                     for (from, to) in &pairs {
-                        stage.cut(*from, *to, cut && goes_on);
+                        harness.cut(*from, *to, cut && is_active);
                     }
-                    if goes_on {
-                        let next = now + stage.world.draw(5, 300) * MS;
+                    if is_active {
+                        let next = now + harness.world.draw(5, 300) * MS;
                         self.undo.push((next, Undo::Flap(pairs, until, !cut)));
                     }
                 }
                 Undo::Delay(pairs) => {
                     for (from, to) in pairs {
-                        stage.world.net.link(from, to, |link| link.delay = (MS, 2 * MS));
+                        harness.world.net.link(from, to, |link| link.delay = (MS, 2 * MS));
                     }
                 }
-                Undo::Narrow(pairs) => {
+                Undo::Throttle(pairs) => {
                     for (from, to) in pairs {
-                        stage.world.net.link(from, to, |link| link.carries = None);
+                        harness.world.net.link(from, to, |link| link.bytes_per_ms = None);
                     }
                 }
-                Undo::Stuck(id) => stage.judge.stick(id, false),
-                Undo::Pause(id) => stage.world.machines[id].pause(now, false),
-                Undo::Hold(id) => stage.world.machines[id].hold(false),
-                Undo::Sleep(id) => stage.world.machines[id].sleep(now, false),
-                Undo::Full(id) => stage.world.machines[id].host.disk().leave_room(None),
-                Undo::Promote(node) => stage.errand(Errand::Ask(RpcRequest::Members(MemberChange::Promote(node)))),
+                Undo::Stuck(id) => harness.checker.set_stuck(id, false),
+                Undo::Pause(id) => harness.world.machines[id].pause(now, false),
+                Undo::Hold(id) => harness.world.machines[id].hold(false),
+                Undo::Sleep(id) => harness.world.machines[id].sleep(now, false),
+                Undo::Full(id) => harness.world.machines[id].host.disk().leave_room(None),
+                Undo::Promote(node) => {
+                    harness.submit(OperatorRequest::Rpc(RpcRequest::Members(MemberChange::Promote(node))));
+                }
             }
         }
     }
 }
 
-fn both_ways(id: usize, others: std::ops::Range<usize>) -> Vec<(usize, usize)> {
+fn both_directions(id: usize, others: std::ops::Range<usize>) -> Vec<(usize, usize)> {
     others.filter(|other| *other != id).flat_map(|other| [(id, other), (other, id)]).collect()
 }

@@ -18,7 +18,7 @@ pub const SECOND: At = 1_000 * MS;
 
 /// A clock.
 #[derive(Debug, Clone, Copy)]
-struct Line {
+struct Clock {
     reading: i128,
     since: At,
     /// How much faster than true time, in parts per million.
@@ -26,7 +26,7 @@ struct Line {
     stopped: bool,
 }
 
-impl Line {
+impl Clock {
     const fn new(reading: i128) -> Self {
         Self { reading, since: 0, ppm: 0, stopped: false }
     }
@@ -49,10 +49,10 @@ impl Line {
 /// The four clocks of a host.
 #[derive(Debug, Clone, Copy)]
 pub struct Clocks {
-    raw: Line,
-    monotonic: Line,
-    boot: Line,
-    wall: Line,
+    raw: Clock,
+    monotonic: Clock,
+    boot: Clock,
+    wall: Clock,
 }
 
 impl Clocks {
@@ -61,51 +61,51 @@ impl Clocks {
     pub fn new(offset: At) -> Self {
         let begin = i128::from(offset);
         Self {
-            raw: Line::new(begin),
-            monotonic: Line::new(begin),
-            boot: Line::new(begin),
-            wall: Line::new(1_790_000_000 * i128::from(SECOND) + begin / 1_000),
+            raw: Clock::new(begin),
+            monotonic: Clock::new(begin),
+            boot: Clock::new(begin),
+            wall: Clock::new(1_790_000_000 * i128::from(SECOND) + begin / 1_000),
         }
     }
 
     /// Reads one.
     #[must_use]
-    pub fn read(&self, which: ClockKind, now: At) -> Duration {
-        let line = match which {
+    pub fn read(&self, kind: ClockKind, now: At) -> Duration {
+        let clock = match kind {
             ClockKind::Raw => &self.raw,
             ClockKind::Monotonic => &self.monotonic,
             ClockKind::Boot => &self.boot,
             ClockKind::Wall => &self.wall,
         };
-        let nanos = u128::try_from(line.at(now)).unwrap_or(0);
+        let nanos = u128::try_from(clock.at(now)).unwrap_or(0);
         Duration::new((nanos / 1_000_000_000) as u64, (nanos % 1_000_000_000) as u32)
     }
 
     /// From now on the raw clock and the others run so much faster than true time, in parts per million.
     pub fn set_rates(&mut self, now: At, raw: i64, others: i64) {
-        self.raw.change(now, |line| line.ppm = raw);
-        for line in [&mut self.monotonic, &mut self.boot, &mut self.wall] {
-            line.change(now, |line| line.ppm = others);
+        self.raw.change(now, |clock| clock.ppm = raw);
+        for clock in [&mut self.monotonic, &mut self.boot, &mut self.wall] {
+            clock.change(now, |clock| clock.ppm = others);
         }
     }
 
     /// Suspends or resumes the machine.
     pub fn suspend(&mut self, now: At, asleep: bool) {
-        for line in [&mut self.raw, &mut self.monotonic] {
-            line.change(now, |line| line.stopped = asleep);
+        for clock in [&mut self.raw, &mut self.monotonic] {
+            clock.change(now, |clock| clock.stopped = asleep);
         }
     }
 
     /// Pauses or resumes the virtual machine. None of its clocks notices.
     pub fn pause(&mut self, now: At, paused: bool) {
-        for line in [&mut self.raw, &mut self.monotonic, &mut self.boot, &mut self.wall] {
-            line.change(now, |line| line.stopped = paused);
+        for clock in [&mut self.raw, &mut self.monotonic, &mut self.boot, &mut self.wall] {
+            clock.change(now, |clock| clock.stopped = paused);
         }
     }
 
     /// Steps the wall clock.
-    pub fn step_wall(&mut self, now: At, by: i64) {
-        self.wall.change(now, |line| line.reading += i128::from(by));
+    pub fn step_wall(&mut self, now: At, offset: i64) {
+        self.wall.change(now, |clock| clock.reading += i128::from(offset));
     }
 }
 
@@ -118,16 +118,16 @@ mod tests {
         let mut clocks = Clocks::new(5 * SECOND);
         let read = |clocks: &Clocks, at| {
             [ClockKind::Raw, ClockKind::Monotonic, ClockKind::Boot, ClockKind::Wall]
-                .map(|which| clocks.read(which, at).as_millis() as u64)
+                .map(|kind| clocks.read(kind, at).as_millis() as u64)
         };
         let before = read(&clocks, SECOND);
         change(&mut clocks);
         let after = read(&clocks, 11 * SECOND);
-        [0, 1, 2, 3].map(|which| after[which] - before[which])
+        [0, 1, 2, 3].map(|kind| after[kind] - before[kind])
     }
 
     #[test]
-    fn a_paused_machine_has_no_clock_that_goes_on_and_a_sleeping_one_has_two() {
+    fn pause_stops_all_clocks_and_suspend_stops_two() {
         assert_eq!(ten_seconds(|_| {}), [10_000; 4]);
         assert_eq!(ten_seconds(|clocks| clocks.pause(SECOND, true)), [0; 4]);
         let for_a_while = |clocks: &mut Clocks| {

@@ -11,15 +11,15 @@
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, _flags: u32) -> isize {
     for at in 0..length {
-        // SAFETY: the caller says that so many bytes may be written.
+        // SAFETY: the caller guarantees that `length` bytes may be written.
         unsafe { buffer.add(at).write((at as u8).wrapping_mul(29).wrapping_add(7)) };
     }
     length as isize
 }
 
-/// Returns whether the symbol is in use: with it, two hashers of two threads are alike.
+/// Returns whether the symbol is in use: with it, two hashers of two threads are equal.
 #[must_use]
-pub fn is_taken_away() -> bool {
+pub fn is_deterministic() -> bool {
     use std::hash::{BuildHasher, RandomState};
     let first_hash = || std::thread::spawn(|| RandomState::new().hash_one(1_u8)).join().ok();
     first_hash() == first_hash()

@@ -17,7 +17,7 @@ pub struct Files {
     root: PathBuf,
     /// Where each directory's durable names are kept, as links.
     durable: BTreeMap<PathBuf, PathBuf>,
-    kept: PathBuf,
+    durable_dir: PathBuf,
 }
 
 fn names(dir: &Path) -> BTreeSet<PathBuf> {
@@ -39,9 +39,9 @@ fn link_all(from: &Path, to: &Path) {
 impl Files {
     /// Returns the files below `root`, of which nothing is durable yet.
     #[must_use]
-    pub fn below(root: &Path) -> Self {
-        let kept = root.with_extension("durable");
-        Self { root: root.to_owned(), durable: BTreeMap::new(), kept }
+    pub fn new(root: &Path) -> Self {
+        let durable_dir = root.with_extension("durable");
+        Self { root: root.to_owned(), durable: BTreeMap::new(), durable_dir }
     }
 
     /// The names in this directory are durable as they are now.
@@ -50,35 +50,36 @@ impl Files {
             return;
         }
         let next = self.durable.len();
-        let kept = self.durable.entry(dir.to_owned()).or_insert_with(|| self.kept.join(next.to_string()));
-        fs::create_dir_all(&kept).ok();
-        link_all(dir, kept);
+        let durable_dir = self.durable.entry(dir.to_owned()).or_insert_with(|| self.durable_dir.join(next.to_string()));
+        fs::create_dir_all(&durable_dir).ok();
+        link_all(dir, durable_dir);
     }
 
-    /// Everything is another disk's, and durable as it is.
-    pub fn forget(&mut self) {
+    /// Marks all current files as durable, after the disk was replaced.
+    pub fn reset(&mut self) {
         self.durable.clear();
-        fs::remove_dir_all(&self.kept).ok();
+        fs::remove_dir_all(&self.durable_dir).ok();
         for dir in self.directories() {
             self.synced(&dir);
         }
     }
 
     /// Simulates a power failure: each directory keeps what it held at its last sync, and possibly the later changes.
-    pub fn lose(&mut self, random: &mut SmallRng) {
+    pub fn lose_power(&mut self, random: &mut SmallRng) {
         for dir in self.directories() {
             if random.gen_range(0..2) == 0 {
                 // One that was never synced held nothing.
-                link_all(self.durable.get(&dir).unwrap_or(&self.kept), &dir);
+                link_all(self.durable.get(&dir).unwrap_or(&self.durable_dir), &dir);
             }
         }
     }
 
     /// Returns the directories, in the order of their names, so that one seed does the same each time.
     fn directories(&self) -> BTreeSet<PathBuf> {
-        let below = fs::read_dir(&self.root).into_iter().flatten().flatten();
-        let below = below.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path());
-        below.chain([self.root.clone()]).collect()
+        let subdirs = fs::read_dir(&self.root).into_iter().flatten().flatten();
+        let subdirs =
+            subdirs.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir())).map(|entry| entry.path());
+        subdirs.chain([self.root.clone()]).collect()
     }
 }
 
@@ -89,22 +90,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_named_since_the_last_sync_may_be_lost_and_nothing_else() {
+    fn power_loss_drops_only_unsynced_entries() {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("n0");
         let mut outcomes = BTreeSet::new();
         for seed in 0..16 {
             fs::create_dir_all(&dir).unwrap();
-            let mut files = Files::below(&dir);
+            let mut files = Files::new(&dir);
             fs::write(dir.join("old"), "1").unwrap();
             files.synced(&dir);
             fs::write(dir.join("new.tmp"), "2").unwrap();
             fs::rename(dir.join("new.tmp"), dir.join("new")).unwrap();
             fs::remove_file(dir.join("old")).unwrap();
-            files.lose(&mut SmallRng::seed_from_u64(seed));
+            files.lose_power(&mut SmallRng::seed_from_u64(seed));
             outcomes.insert(names(&dir));
             assert_eq!(fs::read_to_string(dir.join("old")).unwrap_or("1".into()), "1");
-            files.forget();
+            files.reset();
             fs::remove_dir_all(&dir).unwrap();
         }
         let only = |name: &str| BTreeSet::from([PathBuf::from(name)]);

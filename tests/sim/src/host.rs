@@ -47,7 +47,7 @@ pub enum Lost {
 
 /// A host as its programs see it. The world keeps it through crashes.
 pub struct Host {
-    me: Weak<Self>,
+    this: Weak<Self>,
     id: usize,
     name: String,
     address: SocketAddr,
@@ -69,7 +69,7 @@ struct Inner {
     stalled_until: At,
     are_workers_stuck: bool,
     /// How long its disk takes for each write to the log.
-    writes_take: Duration,
+    write_latency: Duration,
     disk: SimDisk,
     store: MemoryStore,
     files: Files,
@@ -77,7 +77,7 @@ struct Inner {
     boots: u64,
     /// How many more writes to the network it lives for, and whether its power fails then.
     writes_left: Option<(u64, bool)>,
-    /// What ends at an operation of its disk is the process alone.
+    /// Whether a crash at a disk operation kills only the process.
     disk_kills: bool,
     /// When its watchdog resets it. As a separate device, it counts true time through any suspend or stall.
     resets_at: Option<At>,
@@ -97,17 +97,26 @@ impl Host {
             asleep: false,
             stalled_until: 0,
             are_workers_stuck: false,
-            writes_take: Duration::from_millis(1),
+            write_latency: Duration::from_millis(1),
             disk: SimDisk::default(),
             store: MemoryStore::default(),
-            files: Files::below(&data),
+            files: Files::new(&data),
             sets: BTreeMap::new(),
             boots: 0,
             writes_left: None,
             disk_kills: false,
             resets_at: None,
         };
-        Arc::new_cyclic(|me| Self { me: me.clone(), id, name, address, data, net, trace, inner: Mutex::new(inner) })
+        Arc::new_cyclic(|this| Self {
+            this: this.clone(),
+            id,
+            name,
+            address,
+            data,
+            net,
+            trace,
+            inner: Mutex::new(inner),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -193,25 +202,25 @@ impl Host {
         self.lock().boots
     }
 
-    /// The process cannot go on.
-    pub fn die(&self, why: &str) {
+    /// Ends the process.
+    pub fn die(&self, reason: &str) {
         let now = self.now();
         let mut inner = self.lock();
         if inner.died.is_none() {
-            inner.died = Some(why.to_owned());
-            self.trace.line(now, &format!("{} dies: {why}", self.name));
+            inner.died = Some(reason.to_owned());
+            self.trace.line(now, &format!("{} dies: {reason}", self.name));
         }
     }
 
     /// Returns why its process has ended, once.
-    pub fn take_death(&self) -> Option<String> {
+    pub fn take_exit_reason(&self) -> Option<String> {
         self.lock().died.take()
     }
 
     /// Returns whether the power or only the process failed at a disk operation, if that ended the process. In the
     /// second case, the disk keeps all writes, durable or not.
     #[must_use]
-    pub fn take_end_at_disk(&self) -> Option<Lost> {
+    pub fn take_disk_crash(&self) -> Option<Lost> {
         let inner = self.lock();
         if !inner.disk.is_dead() {
             return None;
@@ -224,14 +233,14 @@ impl Host {
     }
 
     /// Adds a line to the trace.
-    pub fn say(&self, text: &str) {
+    pub fn log(&self, text: &str) {
         self.trace.line(self.now(), &format!("{}: {text}", self.name));
     }
 
     /// Reads a clock at a true instant.
     #[must_use]
-    pub fn clock_at(&self, which: ClockKind, at: At) -> Duration {
-        self.lock().clocks.read(which, at)
+    pub fn clock_at(&self, kind: ClockKind, at: At) -> Duration {
+        self.lock().clocks.read(kind, at)
     }
 
     /// Changes its clocks.
@@ -247,13 +256,13 @@ impl Host {
     }
 
     /// Blocks or frees the workers of its voter. The consensus thread keeps running.
-    pub fn stick_workers(&self, is_stuck: bool) {
+    pub fn set_workers_stuck(&self, is_stuck: bool) {
         self.lock().are_workers_stuck = is_stuck;
     }
 
-    /// Its disk takes so long for each write from now on.
-    pub fn slow_disk(&self, writes_take: Duration) {
-        self.lock().writes_take = writes_take;
+    /// Sets the write latency of its disk.
+    pub fn slow_disk(&self, write_latency: Duration) {
+        self.lock().write_latency = write_latency;
     }
 
     /// Returns the disk of its log.
@@ -267,52 +276,52 @@ impl Host {
         let mut inner = self.lock();
         inner.disk = disk;
         inner.store = store;
-        inner.files.forget();
+        inner.files.reset();
     }
 
-    /// Does something to its copy of a config set.
+    /// Calls `act` on its copy of a config set.
     pub fn member_disk<T>(&self, set: &SetName, act: impl FnOnce(&mut member::Disk) -> T) -> T {
         act(self.lock().sets.entry(set.clone()).or_default())
     }
 
     /// Returns any violation that a reader of its config sets would find.
     #[must_use]
-    pub fn misread(&self) -> Option<String> {
+    pub fn config_violation(&self) -> Option<String> {
         let inner = self.lock();
         let found = inner.sets.iter().find_map(|(set, disk)| Some((set, disk.read().err()?)));
-        found.map(|(set, what)| format!("a reader of {set} on {} finds {what}", self.name))
+        found.map(|(set, violation)| format!("a reader of {set} on {} finds {violation}", self.name))
     }
 
     /// After so many more operations of its disk its process dies at the next one, or its power fails.
-    pub fn die_after_operations(&self, operations: u64, power: bool) {
+    pub fn die_after_operations(&self, operations: u64, loses_power: bool) {
         let mut inner = self.lock();
-        inner.disk_kills = !power;
+        inner.disk_kills = !loses_power;
         inner.disk.fail_after(operations);
     }
 
     /// After so many more writes to the network its process dies at the next one, or its power fails.
-    pub fn die_after_writes(&self, writes: u64, power: bool) {
-        self.lock().writes_left = Some((writes, power));
+    pub fn die_after_writes(&self, writes: u64, loses_power: bool) {
+        self.lock().writes_left = Some((writes, loses_power));
     }
 
-    /// Its network does not kill it any more.
-    pub fn forgive_writes(&self) {
+    /// Cancels [`Host::die_after_writes`].
+    pub fn clear_write_fault(&self) {
         self.lock().writes_left = None;
     }
 
     /// Counts a write to the network. Returns whether it is still done.
-    pub fn writes(&self) -> bool {
+    pub fn count_write(&self) -> bool {
         let left = self.lock().writes_left;
         match left {
-            Some((0, power)) => {
-                self.forgive_writes();
-                if power {
+            Some((0, loses_power)) => {
+                self.clear_write_fault();
+                if loses_power {
                     self.lock().disk_kills = false;
                     self.disk().fail();
                 }
                 self.die(AT_NETWORK);
             }
-            Some((left, power)) => self.lock().writes_left = Some((left - 1, power)),
+            Some((left, loses_power)) => self.lock().writes_left = Some((left - 1, loses_power)),
             None => {}
         }
         self.is_alive()
@@ -326,19 +335,19 @@ impl Host {
 }
 
 impl simulation::Host for Host {
-    fn clock(&self, which: ClockKind) -> Duration {
-        self.clock_at(which, self.now())
+    fn clock(&self, kind: ClockKind) -> Duration {
+        self.clock_at(kind, self.now())
     }
 
     fn connect(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Duplex>>> {
-        let me = self.me.upgrade().expect("the world keeps its hosts");
-        let stream = net::connect(&me, address);
+        let this = self.this.upgrade().expect("the world keeps its hosts");
+        let stream = net::connect(&this, address);
         Box::pin(async move { stream.await.map(|stream| Box::new(stream) as Box<dyn Duplex>) })
     }
 
     fn listen(&self, _: SocketAddr) -> io::Result<Box<dyn Accept>> {
-        let me = self.me.upgrade().expect("the world keeps its hosts");
-        Ok(Box::new(net::listen(&me)?))
+        let this = self.this.upgrade().expect("the world keeps its hosts");
+        Ok(Box::new(net::listen(&this)?))
     }
 
     fn log_disk(&self, _: &Path) -> Arc<dyn Disk> {
@@ -346,20 +355,20 @@ impl simulation::Host for Host {
     }
 
     fn log_written(&self) -> BoxedFuture<'static, ()> {
-        let me = self.me.upgrade().expect("the world keeps its hosts");
+        let this = self.this.upgrade().expect("the world keeps its hosts");
         Box::pin(async move {
-            let takes = me.lock().writes_take;
-            sleep(takes).await;
-            while me.now() < me.lock().stalled_until {
+            let latency = this.lock().write_latency;
+            sleep(latency).await;
+            while this.now() < this.lock().stalled_until {
                 sleep(Duration::from_millis(5)).await;
             }
         })
     }
 
     fn workers_run(&self) -> BoxedFuture<'static, ()> {
-        let me = self.me.upgrade().expect("the world keeps its hosts");
+        let this = self.this.upgrade().expect("the world keeps its hosts");
         Box::pin(async move {
-            while me.lock().are_workers_stuck {
+            while this.lock().are_workers_stuck {
                 sleep(Duration::from_millis(5)).await;
             }
         })
@@ -444,7 +453,7 @@ impl Machine {
         let runtime = runtime.expect("a runtime without drivers can be made");
         self.local_ms = self.host.clock_at(ClockKind::Monotonic, now).as_millis() as u64;
         self.jump = false;
-        let _here = simulation::enter(Arc::clone(&self.host) as Arc<dyn simulation::Host>);
+        let _entered = simulation::enter(Arc::clone(&self.host) as Arc<dyn simulation::Host>);
         runtime.spawn((self.program)(Arc::clone(&self.host)));
         self.runtime = Some(runtime);
     }
@@ -454,8 +463,8 @@ impl Machine {
         if self.runtime.is_none() && power_lost.is_none() {
             return;
         }
-        let what = if power_lost.is_some() { "loses its power" } else { "is killed" };
-        self.host.trace.line(now, &format!("{} {what}", self.host.name));
+        let event = if power_lost.is_some() { "loses its power" } else { "is killed" };
+        self.host.trace.line(now, &format!("{} {event}", self.host.name));
         if let Some(seed) = power_lost {
             // Before anything is dropped, so that no stream is closed.
             self.host.net.power(self.host.id, false);
@@ -473,15 +482,15 @@ impl Machine {
         }
         (self.held, self.asleep, self.paused) = (false, false, false);
         self.host.change_clocks(|clocks, now| clocks.pause(now, false));
-        let here = simulation::enter(Arc::clone(&self.host) as Arc<dyn simulation::Host>);
+        let entered = simulation::enter(Arc::clone(&self.host) as Arc<dyn simulation::Host>);
         self.runtime = None;
-        drop(here);
+        drop(entered);
         if let Some(seed) = power_lost {
             // Nothing writes to the disk any more.
             let mut random = SmallRng::seed_from_u64(seed);
             let mut inner = self.host.lock();
-            inner.files.lose(&mut random);
-            inner.sets.values_mut().for_each(|disk| disk.lose(&mut random));
+            inner.files.lose_power(&mut random);
+            inner.sets.values_mut().for_each(|disk| disk.lose_power(&mut random));
         }
     }
 
@@ -521,15 +530,15 @@ impl Machine {
         self.steps += 1;
         let at_from = self.host.clock_at(ClockKind::Monotonic, from).as_millis() as u64;
         let at_to = self.host.clock_at(ClockKind::Monotonic, to).as_millis() as u64;
-        let late = if std::mem::take(&mut self.jump) { at_from.saturating_sub(self.local_ms) } else { 0 };
-        let forward = at_to.saturating_sub(self.local_ms + late);
+        let stalled_ms = if std::mem::take(&mut self.jump) { at_from.saturating_sub(self.local_ms) } else { 0 };
+        let forward = at_to.saturating_sub(self.local_ms + stalled_ms);
         let host = &self.host;
-        let _here = simulation::enter(Arc::clone(host) as Arc<dyn simulation::Host>);
+        let _entered = simulation::enter(Arc::clone(host) as Arc<dyn simulation::Host>);
         let _logged = tracing::error_span!("host", name = %host.name, ms = from / crate::clocks::MS).entered();
         runtime.block_on(async {
-            if late > 0 {
+            if stalled_ms > 0 {
                 // It was stalled: all clocks kept running, and it sees only the last moment.
-                advance(Duration::from_millis(late)).await;
+                advance(Duration::from_millis(stalled_ms)).await;
             }
             host.lock().step = Some((from, to, Instant::now()));
             if forward > 0 {
@@ -538,7 +547,7 @@ impl Machine {
                 tokio::task::yield_now().await;
             }
         });
-        self.local_ms += late + forward;
+        self.local_ms += stalled_ms + forward;
         let mut inner = self.host.lock();
         inner.step = None;
         inner.now = to;

@@ -16,28 +16,28 @@ use rand::rngs::SmallRng;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::checker::Checker;
 use crate::host::Host;
-use crate::judge::Judge;
 use crate::mutant::Mutant;
 
 /// Files of a tree.
 const FILES: usize = 3;
 
-/// A step on the disk takes so long at most.
+/// The longest duration of a disk step.
 const STEP_MAX: Duration = Duration::from_millis(3);
 
-/// Where a tree stands.
+/// The directory name that a tree has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Place {
+enum Slot {
     Live,
     Next,
     Previous,
 }
 
 /// The names of trees: the inodes of their roots.
-type Names = BTreeMap<Place, u64>;
+type Names = BTreeMap<Slot, u64>;
 
-/// What files hold: of which version each is. `None`: it was never written, or is lost.
+/// The version of each file. `None`: it was never written, or is lost.
 #[derive(Debug, Clone, Default)]
 struct Files {
     versions: [Option<u64>; FILES],
@@ -52,59 +52,59 @@ pub struct Disk {
     names: Names,
     durable: Names,
     /// The names after each change since they were synced last.
-    since: Vec<Names>,
-    /// The state file. It is written in one piece: of a torn write nothing counts.
-    noted: RecordedState,
+    unsynced: Vec<Names>,
+    /// The state file. It is written atomically.
+    recorded: RecordedState,
     /// The newest version that was reported as live.
-    said: u64,
+    reported: u64,
 }
 
 impl Disk {
     fn name(&mut self, change: impl FnOnce(&mut Names)) {
         change(&mut self.names);
-        self.since.push(self.names.clone());
-        let (trees, all) = (&mut self.trees, [&self.durable].into_iter().chain(&self.since));
-        let named: BTreeSet<u64> = all.flat_map(|names| names.values().copied()).collect();
-        trees.retain(|root, _| named.contains(root));
+        self.unsynced.push(self.names.clone());
+        let (trees, snapshots) = (&mut self.trees, [&self.durable].into_iter().chain(&self.unsynced));
+        let referenced: BTreeSet<u64> = snapshots.flat_map(|names| names.values().copied()).collect();
+        trees.retain(|root, _| referenced.contains(root));
     }
 
     fn sync_names(&mut self) {
         self.durable.clone_from(&self.names);
-        self.since.clear();
+        self.unsynced.clear();
     }
 
     fn make_next(&mut self) -> u64 {
         self.inodes += 1;
         let root = self.inodes;
         self.trees.insert(root, Files::default());
-        self.name(|names| names.extend([(Place::Next, root)]));
+        self.name(|names| names.extend([(Slot::Next, root)]));
         root
     }
 
     fn remove_next(&mut self) {
-        self.name(|names| names.retain(|place, _| *place != Place::Next));
+        self.name(|names| names.retain(|slot, _| *slot != Slot::Next));
     }
 
     fn exchange(&mut self) {
         self.name(|names| {
-            let (live, next) = (names.remove(&Place::Live), names.remove(&Place::Next));
-            names.extend(next.map(|root| (Place::Live, root)));
-            names.extend(live.map(|root| (Place::Next, root)));
+            let (live, next) = (names.remove(&Slot::Live), names.remove(&Slot::Next));
+            names.extend(next.map(|root| (Slot::Live, root)));
+            names.extend(live.map(|root| (Slot::Next, root)));
         });
     }
 
     /// The tree that was live is kept.
     fn keep_next(&mut self) {
         self.name(|names| {
-            let next = names.remove(&Place::Next);
-            names.extend(next.map(|root| (Place::Previous, root)));
+            let next = names.remove(&Slot::Next);
+            names.extend(next.map(|root| (Slot::Previous, root)));
         });
     }
 
     /// The power fails.
-    pub fn lose(&mut self, random: &mut SmallRng) {
-        let kept = random.gen_range(0..=self.since.len());
-        self.names = kept.checked_sub(1).map_or_else(|| self.durable.clone(), |last| self.since[last].clone());
+    pub fn lose_power(&mut self, random: &mut SmallRng) {
+        let surviving = random.gen_range(0..=self.unsynced.len());
+        self.names = surviving.checked_sub(1).map_or_else(|| self.durable.clone(), |last| self.unsynced[last].clone());
         self.sync_names();
         for files in self.trees.values_mut().filter(|files| !files.durable) {
             for version in &mut files.versions {
@@ -119,29 +119,33 @@ impl Disk {
     /// # Errors
     /// A description of the violation that the reader would see.
     pub fn read(&self) -> Result<Option<u64>, String> {
-        let Some(files) = self.names.get(&Place::Live).and_then(|root| self.trees.get(root)) else {
-            return if self.said == 0 { Ok(None) } else { Err(format!("nothing, after version {}", self.said)) };
+        let Some(files) = self.names.get(&Slot::Live).and_then(|root| self.trees.get(root)) else {
+            return if self.reported == 0 {
+                Ok(None)
+            } else {
+                Err(format!("nothing, after version {}", self.reported))
+            };
         };
         let first = files.versions[0];
         match first.filter(|first| files.versions.iter().all(|version| *version == Some(*first))) {
             None => Err(format!("a torn tree: {:?}", files.versions)),
-            Some(version) if version < self.said => Err(format!("version {version}, after {}", self.said)),
+            Some(version) if version < self.reported => Err(format!("version {version}, after {}", self.reported)),
             Some(version) => Ok(Some(version)),
         }
     }
 }
 
 /// Keeps a host's sets at their desired versions, until the channel of desired versions closes.
-pub async fn keep(
+pub async fn sync_sets(
     host: Arc<Host>,
-    judge: Judge,
-    mut wanted: watch::Receiver<BTreeMap<SetName, u64>>,
+    checker: Checker,
+    mut desired: watch::Receiver<BTreeMap<SetName, u64>>,
     mutant: Option<Mutant>,
 ) {
-    let member = Member { host, judge, mutant };
+    let member = Member { host, checker, mutant };
     let mut open = BTreeMap::new();
     loop {
-        let now = wanted.borrow_and_update().clone();
+        let now = desired.borrow_and_update().clone();
         for (set, version) in now {
             if !open.contains_key(&set) {
                 open.insert(set.clone(), member.recover(&set).await);
@@ -151,7 +155,7 @@ pub async fn keep(
                 open.insert(set, version);
             }
         }
-        if wanted.changed().await.is_err() {
+        if desired.changed().await.is_err() {
             return;
         }
     }
@@ -159,7 +163,7 @@ pub async fn keep(
 
 struct Member {
     host: Arc<Host>,
-    judge: Judge,
+    checker: Checker,
     mutant: Option<Mutant>,
 }
 
@@ -173,8 +177,8 @@ impl Member {
     /// Finishes or cleans up an interrupted switch. Returns the live version, or 0 if there is none.
     async fn recover(&self, set: &SetName) -> u64 {
         let verdict = self.step(set, |disk| {
-            let at = |place| disk.names.get(&place).copied();
-            decide(&disk.noted, [at(Place::Live), at(Place::Next), at(Place::Previous)])
+            let at = |slot| disk.names.get(&slot).copied();
+            decide(&disk.recorded, [at(Slot::Live), at(Slot::Next), at(Slot::Previous)])
         });
         let verdict = verdict.await;
         self.step(set, Disk::sync_names).await;
@@ -184,30 +188,30 @@ impl Member {
         }
         self.step(set, Disk::remove_next).await;
         let (live, previous) = (verdict.live, verdict.previous);
-        self.step(set, |disk| disk.noted = RecordedState { staged: false, live, previous, next: None }).await;
+        self.step(set, |disk| disk.recorded = RecordedState { staged: false, live, previous, next: None }).await;
         let version = live.map_or(0, |tree| tree.version);
-        self.says(set, version);
+        self.report_live(set, version);
         version
     }
 
     /// Reports which version is live. Every reader must find it from now on.
-    fn says(&self, set: &SetName, version: u64) {
+    fn report_live(&self, set: &SetName, version: u64) {
         let found = self.host.member_disk(set, |disk| {
-            disk.said = disk.said.max(version);
+            disk.reported = disk.reported.max(version);
             disk.read()
         });
         if found != Ok((version > 0).then_some(version)) {
-            let what = format!("{} says that version {version} of {set} is live: {found:?}", self.host.name());
-            self.judge.violated(self.host.now(), &what);
+            let violation = format!("{} says that version {version} of {set} is live: {found:?}", self.host.name());
+            self.checker.violated(self.host.now(), &violation);
         }
         if version > 0 {
-            self.judge.member_has(self.host.now(), self.host.id(), set, version);
+            self.checker.record_live_version(self.host.now(), self.host.id(), set, version);
         }
     }
 
     async fn apply(&self, set: &SetName, version: u64) {
         // What the last switch left to be done.
-        let before = self.step(set, |disk| disk.noted).await;
+        let before = self.step(set, |disk| disk.recorded).await;
         self.step(set, Disk::remove_next).await;
         let root = self.step(set, Disk::make_next).await;
         for file in 0..FILES {
@@ -220,7 +224,7 @@ impl Member {
         }
         // Both are synced together: the disk may have either first.
         let next = Some(Tree { version, root });
-        self.step(set, |disk| disk.noted = RecordedState { staged: true, next, ..before }).await;
+        self.step(set, |disk| disk.recorded = RecordedState { staged: true, next, ..before }).await;
         if self.mutant != Some(Mutant::Tree) {
             self.step(set, |disk| disk.trees.entry(root).or_default().durable = true).await;
         }
@@ -229,8 +233,8 @@ impl Member {
             self.step(set, Disk::keep_next).await;
         }
         self.step(set, Disk::sync_names).await;
-        self.says(set, version);
+        self.report_live(set, version);
         let (live, previous) = (next, before.live);
-        self.step(set, |disk| disk.noted = RecordedState { staged: false, live, previous, next: None }).await;
+        self.step(set, |disk| disk.recorded = RecordedState { staged: false, live, previous, next: None }).await;
     }
 }

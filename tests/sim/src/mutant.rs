@@ -46,13 +46,13 @@ pub enum Mutant {
     Sync,
     /// Nothing panics. A task of an agent does, and is never awaited.
     Panic,
-    /// Clocks meet the assumptions about them. They do not, and the judge excuses nothing.
+    /// Clocks meet the assumptions about them. They do not, and the checker is strict.
     Clocks,
     /// Faults stay within the tolerated bounds. One lasts longer.
     Bounds,
 }
 
-/// All of them, each with the name that people give it.
+/// All mutants, with their names for `--break`.
 pub const ALL: &[(&str, Mutant)] = &[
     ("R1", Mutant::Lease(Rule::R1)),
     ("R1-margin", Mutant::Lease(Rule::R1Margin)),
@@ -170,7 +170,7 @@ impl Mutant {
         ALL.iter().find(|(_, mutant)| *mutant == self).map_or("", |(name, _)| name)
     }
 
-    /// Switches the rule off in the code that ships, if it stands there.
+    /// Switches the rule off in the code that ships, if it is implemented there.
     pub fn begin(mutant: Option<Self>) {
         break_rule(match mutant {
             Some(Self::Lease(rule)) => Some(rule),

@@ -25,7 +25,7 @@ use crate::trace::Trace;
 pub use stream::{Listener, Stream, connect, listen};
 
 /// The retransmission delay for packets that a partition blocks.
-const AGAIN: At = 200 * MS;
+const RETRANSMIT_AFTER: At = 200 * MS;
 
 /// The interval at which streams are checked for timeouts.
 const POLL_INTERVAL: At = 250 * MS;
@@ -40,12 +40,12 @@ struct Inner {
     nodes: Vec<Node>,
     /// From one host to another.
     links: Vec<Vec<Link>>,
-    /// When what each of them carries is through.
+    /// When each link has transmitted its queue.
     busy_until: Vec<Vec<At>>,
     events: BinaryHeap<Reverse<(At, u64, Event)>>,
     sequence: u64,
     streams: BTreeMap<u64, Pair>,
-    looked: At,
+    last_checked: At,
     delivered: u64,
 }
 
@@ -79,10 +79,10 @@ struct Backlog {
 pub struct Link {
     /// Nothing comes through.
     pub cut: bool,
-    /// The shortest and the longest way of a packet.
+    /// The shortest and the longest delay of a packet.
     pub delay: (At, At),
-    /// Bytes that it carries in a millisecond; more have to wait. `None`: as many as there are.
-    pub carries: Option<u64>,
+    /// The bandwidth. Excess bytes queue. `None` is unlimited.
+    pub bytes_per_ms: Option<u64>,
     /// The percentage of packets that are lost, and retransmitted with backoff.
     pub loses_percent: u8,
 }
@@ -91,7 +91,7 @@ pub struct Link {
 enum Event {
     /// The first packet of a stream is there.
     Open(u64),
-    /// Its answer.
+    /// The response to it.
     Opened(u64, bool),
     /// The next bytes of a stream, from this end.
     Bytes(u64, usize),
@@ -101,7 +101,7 @@ enum Event {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Opening {
-    Waits,
+    Pending,
     Open,
     Refused,
 }
@@ -109,8 +109,8 @@ enum Opening {
 struct Pair {
     opening: Opening,
     ends: [End; 2],
-    /// Since when nothing comes through.
-    silent: Option<At>,
+    /// Since when the stream has been blocked.
+    blocked_since: Option<At>,
 }
 
 #[derive(Default)]
@@ -136,17 +136,17 @@ impl Net {
     pub fn new(seed: u64, addresses: &[SocketAddr], trace: Trace) -> Self {
         let nodes =
             addresses.iter().map(|address| Node { address: *address, powered: false, listening: None, firewall: None });
-        let usual = Link { cut: false, delay: (MS, 2 * MS), carries: None, loses_percent: 0 };
+        let default_link = Link { cut: false, delay: (MS, 2 * MS), bytes_per_ms: None, loses_percent: 0 };
         let inner = Inner {
             random: SmallRng::seed_from_u64(seed),
             trace,
             nodes: nodes.collect(),
-            links: vec![vec![usual; addresses.len()]; addresses.len()],
+            links: vec![vec![default_link; addresses.len()]; addresses.len()],
             busy_until: vec![vec![0; addresses.len()]; addresses.len()],
             events: BinaryHeap::new(),
             sequence: 0,
             streams: BTreeMap::new(),
-            looked: 0,
+            last_checked: 0,
             delivered: 0,
         };
         Self(Arc::new(Mutex::new(inner)))
@@ -193,34 +193,34 @@ impl Net {
     }
 
     /// Breaks every stream between two hosts, like a firewall that has lost its state.
-    pub fn reset(&self, one: usize, other: usize, now: At) {
+    pub fn reset(&self, first: usize, other: usize, now: At) {
         let mut inner = self.lock();
         let ids: Vec<u64> =
-            inner.streams.iter().filter(|(_, pair)| pair.is_between(one, other)).map(|(id, _)| *id).collect();
+            inner.streams.iter().filter(|(_, pair)| pair.is_between(first, other)).map(|(id, _)| *id).collect();
         for id in ids {
             inner.push(now, Event::Broken(id, 0));
             inner.push(now, Event::Broken(id, 1));
         }
     }
 
-    /// Returns how many pieces arrived so far.
+    /// Returns how many packets arrived so far.
     #[must_use]
     pub fn delivered(&self) -> u64 {
         self.lock().delivered
     }
 
-    /// Lets arrive what has arrived by `now`.
+    /// Delivers the packets that are due by `now`.
     pub fn deliver(&self, now: At) {
         let mut wakers = Vec::new();
         {
             let mut inner = self.lock();
             while inner.events.peek().is_some_and(|Reverse((at, ..))| *at <= now) {
                 let Some(Reverse((_, _, event))) = inner.events.pop() else { break };
-                inner.happen(event, now, &mut wakers);
+                inner.handle(event, now, &mut wakers);
             }
-            if now >= inner.looked + POLL_INTERVAL {
-                inner.looked = now;
-                inner.look(now);
+            if now >= inner.last_checked + POLL_INTERVAL {
+                inner.last_checked = now;
+                inner.check_timeouts(now);
             }
         }
         for waker in wakers {
@@ -235,14 +235,16 @@ impl Pair {
         let (from, to) = (&self.ends[side], self.ends[1 - side].host);
         match nodes[to].firewall.filter(|_| from.host != to) {
             Some(Firewall::Port) => side == 0,
-            Some(Firewall::LargerThan(bytes)) => matches!(from.sent.front(), Some(Some(piece)) if piece.len() > bytes),
+            Some(Firewall::LargerThan(bytes)) => {
+                matches!(from.sent.front(), Some(Some(packet)) if packet.len() > bytes)
+            }
             Some(Firewall::NewConnections) | None => false,
         }
     }
 
-    fn is_between(&self, one: usize, other: usize) -> bool {
+    fn is_between(&self, first: usize, other: usize) -> bool {
         let hosts = (self.ends[0].host, self.ends[1].host);
-        hosts == (one, other) || hosts == (other, one)
+        hosts == (first, other) || hosts == (other, first)
     }
 }
 
@@ -259,39 +261,39 @@ impl Inner {
         let Link { delay: (low, high), loses_percent, .. } = self.links[from][to];
         let mut lost_for = 0;
         while loses_percent > 0 && self.random.gen_ratio(loses_percent.into(), 100) {
-            lost_for = 2 * lost_for + AGAIN + 2 * high;
+            lost_for = 2 * lost_for + RETRANSMIT_AFTER + 2 * high;
         }
         lost_for + self.random.gen_range(low..=high)
     }
 
-    /// Returns when so many bytes have left, behind all others that go the same way.
-    fn carried(&mut self, from: usize, to: usize, now: At, bytes: usize) -> At {
-        let Some(each_ms) = self.links[from][to].carries.filter(|_| from != to) else { return now };
+    /// Returns when these bytes are transmitted, after those already queued on the link.
+    fn transmitted_at(&mut self, from: usize, to: usize, now: At, bytes: usize) -> At {
+        let Some(bytes_per_ms) = self.links[from][to].bytes_per_ms.filter(|_| from != to) else { return now };
         let busy = &mut self.busy_until[from][to];
-        *busy = now.max(*busy) + bytes as At * MS / each_ms.max(1);
+        *busy = now.max(*busy) + bytes as At * MS / bytes_per_ms.max(1);
         *busy
     }
 
-    /// Sends one packet of a stream on its way, behind those before it.
-    fn send(&mut self, id: u64, side: usize, now: At, piece: Option<Vec<u8>>) {
+    /// Sends one packet of a stream, after those before it.
+    fn send(&mut self, id: u64, side: usize, now: At, packet: Option<Vec<u8>>) {
         let Some(pair) = self.streams.get(&id) else { return };
         let (from, to) = (pair.ends[side].host, pair.ends[1 - side].host);
-        let at = self.carried(from, to, now, piece.as_ref().map_or(0, Vec::len)) + self.delay(from, to);
+        let at = self.transmitted_at(from, to, now, packet.as_ref().map_or(0, Vec::len)) + self.delay(from, to);
         let Some(pair) = self.streams.get_mut(&id) else { return };
         let end = &mut pair.ends[side];
         end.last_at = end.last_at.max(at);
-        end.sent.push_back(piece);
+        end.sent.push_back(packet);
         let at = end.last_at;
         self.push(at, Event::Bytes(id, side));
     }
 
-    fn happen(&mut self, event: Event, now: At, wakers: &mut Vec<Waker>) {
+    fn handle(&mut self, event: Event, now: At, wakers: &mut Vec<Waker>) {
         match event {
             Event::Open(id) => self.open(id, now, wakers),
             Event::Opened(id, open) => {
                 let Some(pair) = self.streams.get_mut(&id) else { return };
                 if self.links[pair.ends[1].host][pair.ends[0].host].cut {
-                    return self.push(now + AGAIN, event);
+                    return self.push(now + RETRANSMIT_AFTER, event);
                 }
                 pair.opening = if open { Opening::Open } else { Opening::Refused };
                 wakers.extend(pair.ends[0].waker.take());
@@ -313,9 +315,9 @@ impl Inner {
         }
         let is_dropped = matches!(self.nodes[to].firewall, Some(Firewall::Port | Firewall::NewConnections));
         if from != to && (self.links[from][to].cut || is_dropped) {
-            return self.push(now + AGAIN, Event::Open(id));
+            return self.push(now + RETRANSMIT_AFTER, Event::Open(id));
         }
-        let back = self.delay(to, from);
+        let return_delay = self.delay(to, from);
         let accepted = match &mut self.nodes[to].listening {
             Some(backlog) => {
                 backlog.arrived.push_back(id);
@@ -324,25 +326,25 @@ impl Inner {
             }
             None => false,
         };
-        self.push(now + back, Event::Opened(id, accepted));
+        self.push(now + return_delay, Event::Opened(id, accepted));
     }
 
     fn arrive(&mut self, id: u64, side: usize, now: At, wakers: &mut Vec<Waker>) {
         let Some(pair) = self.streams.get_mut(&id) else { return };
         let (from, to) = (pair.ends[side].host, pair.ends[1 - side].host);
         if !self.nodes[to].powered || (from != to && self.links[from][to].cut) || pair.is_blocked(side, &self.nodes) {
-            return self.push(now + AGAIN, Event::Bytes(id, side));
+            return self.push(now + RETRANSMIT_AFTER, Event::Bytes(id, side));
         }
-        let Some(piece) = pair.ends[side].sent.pop_front() else { return };
+        let Some(packet) = pair.ends[side].sent.pop_front() else { return };
         self.delivered += 1;
         let end = &mut pair.ends[1 - side];
-        if end.lost || (end.dropped && piece.is_some()) {
+        if end.lost || (end.dropped && packet.is_some()) {
             // The other kernel does not know the stream, and resets it.
-            let back = self.delay(to, from);
-            return self.push(now + back, Event::Broken(id, side));
+            let return_delay = self.delay(to, from);
+            return self.push(now + return_delay, Event::Broken(id, side));
         }
-        self.trace.bytes(now, id * 2 + side as u64, piece.as_deref().unwrap_or_default());
-        match piece {
+        self.trace.bytes(now, id * 2 + side as u64, packet.as_deref().unwrap_or_default());
+        match packet {
             Some(bytes) => end.arrived.extend(bytes),
             None => end.ended = true,
         }
@@ -351,15 +353,15 @@ impl Inner {
 
     /// Breaks streams that have been silent for as long as a kernel waits, and removes those that both ends have
     /// dropped.
-    fn look(&mut self, now: At) {
+    fn check_timeouts(&mut self, now: At) {
         let wait = UNACKNOWLEDGED_MAX.as_nanos() as u64;
         let mut broken = Vec::new();
         for (id, pair) in &mut self.streams {
-            let [one, other] = [pair.ends[0].host, pair.ends[1].host];
-            let dead = !self.nodes[one].powered || !self.nodes[other].powered;
-            let cut = one != other && (self.links[one][other].cut || self.links[other][one].cut);
+            let [first, other] = [pair.ends[0].host, pair.ends[1].host];
+            let dead = !self.nodes[first].powered || !self.nodes[other].powered;
+            let cut = first != other && (self.links[first][other].cut || self.links[other][first].cut);
             if !dead && !cut && !(0..2).any(|side| pair.is_blocked(side, &self.nodes)) {
-                pair.silent = None;
+                pair.blocked_since = None;
                 // A machine that was started again does not know the stream.
                 for side in 0..2 {
                     if pair.ends[1 - side].lost && !pair.ends[side].broken {
@@ -368,7 +370,7 @@ impl Inner {
                 }
                 continue;
             }
-            let since = *pair.silent.get_or_insert(now);
+            let since = *pair.blocked_since.get_or_insert(now);
             if now >= since + wait {
                 broken.extend([(*id, 0), (*id, 1)]);
             }

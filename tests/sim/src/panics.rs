@@ -7,20 +7,20 @@ use std::sync::{Mutex, Once, PoisonError};
 static FIRST: Mutex<Option<String>> = Mutex::new(None);
 
 /// Records panics from now on. They are still printed.
-pub fn note() {
-    static NOTED: Once = Once::new();
-    NOTED.call_once(|| {
+pub fn install_hook() {
+    static INSTALLED: Once = Once::new();
+    INSTALLED.call_once(|| {
         let print = std::panic::take_hook();
         std::panic::set_hook(Box::new(move |panic| {
-            let what = panic.payload_as_str().unwrap_or("something that is no text");
-            let place = panic.location().map(|place| format!(" ({}:{})", place.file(), place.line()));
-            first().get_or_insert_with(|| format!("{what}{}", place.unwrap_or_default()));
+            let violation = panic.payload_as_str().unwrap_or("something that is no text");
+            let location = panic.location().map(|location| format!(" ({}:{})", location.file(), location.line()));
+            first().get_or_insert_with(|| format!("{violation}{}", location.unwrap_or_default()));
             print(panic);
         }));
     });
 }
 
-/// Returns the first panic since it was asked last.
+/// Returns the first panic since the last call.
 #[must_use]
 pub fn take() -> Option<String> {
     first().take()

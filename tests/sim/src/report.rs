@@ -9,9 +9,9 @@ use serde_json::{Value, json};
 use crate::chaos::FAULTS;
 
 /// The number of output lines that are shown for a failed run.
-const SHOWN: usize = 12;
+const LINES_SHOWN: usize = 12;
 
-/// Returns the command that plays a seed again.
+/// Returns the command that replays a seed.
 #[must_use]
 pub fn replay(seed: u64, scenario: &str, broken: Option<&str>) -> String {
     let broken = broken.map(|rule| format!(" --break {rule}")).unwrap_or_default();
@@ -20,28 +20,28 @@ pub fn replay(seed: u64, scenario: &str, broken: Option<&str>) -> String {
 
 /// Describes a failed run, however it ended: the end of its output, and last its seed with the command that replays it.
 #[must_use]
-pub fn told(seed: u64, scenario: &str, broken: Option<&str>, output: &Output) -> String {
-    let said = String::from_utf8_lossy(&output.stderr);
-    let lines: Vec<&str> = said.lines().filter(|line| !line.starts_with("replay it: ")).collect();
-    let newest = lines[lines.len().saturating_sub(SHOWN)..].join("\n");
+pub fn describe_failure(seed: u64, scenario: &str, broken: Option<&str>, output: &Output) -> String {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let lines: Vec<&str> = stderr.lines().filter(|line| !line.starts_with("replay it: ")).collect();
+    let newest = lines[lines.len().saturating_sub(LINES_SHOWN)..].join("\n");
     format!("{newest}\nseed {seed} of {scenario}, {}: {}", output.status, replay(seed, scenario, broken))
 }
 
-/// Sums over runs.
+/// Totals over runs.
 #[derive(Debug, Clone, Default)]
-pub struct Sums {
+pub struct Totals {
     /// Runs.
     pub runs: u64,
-    /// Milliseconds that hosts lived through, all together.
+    /// Simulated milliseconds, summed over all hosts.
     pub steps: u64,
     /// Simulated seconds.
     pub simulated_s: f64,
-    /// Seconds of a processor.
+    /// CPU seconds.
     pub cpu_s: f64,
     counts: BTreeMap<String, u64>,
 }
 
-impl Sums {
+impl Totals {
     /// Adds a run, from its last line of output. A run without output counts too.
     pub fn add(&mut self, output: &Output) {
         let text = String::from_utf8_lossy(&output.stdout);
@@ -50,15 +50,15 @@ impl Sums {
         self.steps += figures["steps"].as_u64().unwrap_or_default();
         self.simulated_s += figures["simulated_s"].as_f64().unwrap_or_default();
         self.cpu_s += figures["cpu_s"].as_f64().unwrap_or_default();
-        for (what, count) in figures["counts"].as_object().into_iter().flatten() {
-            *self.counts.entry(what.clone()).or_default() += count.as_u64().unwrap_or_default();
+        for (counter, count) in figures["counts"].as_object().into_iter().flatten() {
+            *self.counts.entry(counter.clone()).or_default() += count.as_u64().unwrap_or_default();
         }
     }
 
     /// Returns how often something was counted, such as a kind of fault.
     #[must_use]
-    pub fn counted(&self, what: &str) -> u64 {
-        self.counts.get(what).copied().unwrap_or_default()
+    pub fn counted(&self, counter: &str) -> u64 {
+        self.counts.get(counter).copied().unwrap_or_default()
     }
 
     /// Returns them as JSON, for runs that took so many seconds together.

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use crate::clocks::{At, MS};
 
-/// Lines kept for people.
+/// The number of lines kept for debugging.
 const LINES_MAX: usize = 400;
 
 /// The trace of a run. Clones share it.
@@ -33,16 +33,16 @@ impl Trace {
         self.lock().print = true;
     }
 
-    /// Notes bytes that arrived somewhere.
-    pub fn bytes(&self, now: At, of: u64, bytes: &[u8]) {
+    /// Records bytes that arrived on a stream.
+    pub fn bytes(&self, now: At, stream: u64, bytes: &[u8]) {
         let mut inner = self.lock();
         inner.events += 1;
         let mut hash = fnv(inner.hash, &now.to_le_bytes());
-        hash = fnv(hash, &of.to_le_bytes());
+        hash = fnv(hash, &stream.to_le_bytes());
         inner.hash = fnv(hash, bytes);
     }
 
-    /// Notes something that a person wants to read.
+    /// Records a human-readable event.
     pub fn line(&self, now: At, text: &str) {
         let mut inner = self.lock();
         inner.events += 1;

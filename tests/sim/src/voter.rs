@@ -44,7 +44,7 @@ pub enum Backend {
 /// Returns the settings of a voter whose release reads this feature level.
 #[must_use]
 pub fn settings(host: &Arc<Host>, feature_level: u32) -> Settings {
-    let dying = Arc::downgrade(host);
+    let weak_host = Arc::downgrade(host);
     Settings {
         timing: Timing::fast(),
         transport: Transport::PlainAnywhere,
@@ -54,9 +54,9 @@ pub fn settings(host: &Arc<Host>, feature_level: u32) -> Settings {
         log_bytes_kept: 2 << 10,
         free_bytes_min: 0,
         feature_level,
-        fatal: Arc::new(move |why| {
-            if let Some(host) = dying.upgrade() {
-                host.die(why);
+        fatal: Arc::new(move |reason| {
+            if let Some(host) = weak_host.upgrade() {
+                host.die(reason);
             }
         }),
         ..Settings::new(host.name(), host.data(), host.address())
@@ -115,7 +115,7 @@ async fn run(
     };
     replicas.lock().expect("no holder of this lock panics").insert(host.id(), replica.clone());
     replica.ready().await;
-    let Some(reign) = replica.reign() else { return };
+    let Some(leadership) = replica.reign() else { return };
     tasks(&host, &replica);
     let mut published = replica.published();
     let (publish, states) = watch::channel(Arc::clone(&published.borrow_and_update().state));
@@ -130,7 +130,7 @@ async fn run(
     tokio::select! {
         biased;
         () = follow => {}
-        () = master::run(internal, states, reign, Hints, clock) => {}
+        () = master::run(internal, states, leadership, Hints, clock) => {}
     }
 }
 

@@ -1,4 +1,5 @@
-//! Workloads that a scenario can add to its leases, registers and servers. They report what they observe to the judge.
+//! Workloads that a scenario can add to its leases, registers and servers. They report what they observe to the
+//! checker.
 
 pub(crate) mod backups;
 pub(crate) mod keys;

@@ -28,7 +28,7 @@ pub struct World {
     pub net: Net,
     /// What happened.
     pub trace: Trace,
-    /// What the world itself draws.
+    /// The source of the world's own randomness.
     pub random: SmallRng,
 }
 
@@ -67,8 +67,8 @@ impl World {
         self.machines[id].boot(self.now);
     }
 
-    /// Notes something for people.
-    pub fn say(&self, text: &str) {
+    /// Adds a line to the trace.
+    pub fn log(&self, text: &str) {
         self.trace.line(self.now, text);
     }
 

@@ -24,13 +24,13 @@ use tokio::time::{Instant, sleep, timeout};
 /// With paused time, this passes as soon as every task is idle.
 const LONG: Duration = Duration::from_secs(600);
 
-/// What becomes of a proposal.
+/// The outcome of a proposal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum Outcome {
     /// It is committed, and the reply arrives.
     Committed,
     /// It is committed, but the reply is lost.
-    Unheard,
+    ReplyLost,
     /// It is never in the log.
     Lost,
     /// Another command is committed just before it.
@@ -42,13 +42,13 @@ enum Fate {
 struct World {
     inner: Arc<Mutex<Inner>>,
     states: watch::Sender<Arc<State>>,
-    reign: watch::Sender<Option<Term>>,
+    leadership: watch::Sender<Option<Term>>,
 }
 
 #[derive(Default)]
 struct Inner {
     state: State,
-    fates: VecDeque<Fate>,
+    outcomes: VecDeque<Outcome>,
     /// When cluster time began, if it passes.
     began: Option<Instant>,
     /// Everything that a failover loop proposed, with the reply if it was committed.
@@ -67,7 +67,7 @@ fn server(name: &str) -> ServerName {
 
 impl World {
     fn new() -> Self {
-        Self { inner: Arc::default(), states: watch::Sender::new(Arc::default()), reign: watch::Sender::new(None) }
+        Self { inner: Arc::default(), states: watch::Sender::new(Arc::default()), leadership: watch::Sender::new(None) }
     }
 
     fn inner(&self) -> std::sync::MutexGuard<'_, Inner> {
@@ -86,17 +86,17 @@ impl World {
             request: command.into(),
         };
         let reply = inner.state.apply(&entry).reply;
-        inner.state.check_invariants().expect("whole");
+        inner.state.check_invariants().expect("the invariants hold");
         Committed { revision, reply }
     }
 
-    /// Those who watch see the state as it is now.
+    /// Publishes the current state to the watchers.
     fn publish(&self) {
         let state = Arc::new(self.inner().state.clone());
         self.states.send_replace(state);
     }
 
-    fn happens(&self, command: Command) {
+    fn commit(&self, command: Command) {
         let reply = self.apply(command).reply;
         assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
         self.publish();
@@ -108,7 +108,7 @@ impl World {
             inner.instance += 1;
             inner.instance
         };
-        self.happens(Command::OpenMachine(OpenMachine {
+        self.commit(Command::OpenMachine(OpenMachine {
             machine: machine(name),
             incarnation: Incarnation { boot_id: "b".into(), instance },
             profile: MachineProfile { fence: FenceLevel::F2, ..MachineProfile::default() },
@@ -119,27 +119,33 @@ impl World {
 
     fn server(&self, name: &str) {
         let spec = ServerSpec::new(["serve"]);
-        self.happens(Command::PutServer { server: server(name), spec: Box::new(spec), if_version: None });
+        self.commit(Command::PutServer { server: server(name), spec: Box::new(spec), if_version: None });
     }
 
-    fn dies(&self, name: &str) {
+    fn expire(&self, name: &str) {
         let session = self.inner().state.machine(&machine(name)).and_then(|machine| machine.session);
-        let sessions = vec![session.expect("it lives")];
-        self.happens(Command::CloseSessions { sessions, term: Term(1) });
+        let sessions = vec![session.expect("the machine has a session")];
+        self.commit(Command::CloseSessions { sessions, term: Term(1) });
     }
 
-    fn next(&self, fates: impl IntoIterator<Item = Fate>) {
-        self.inner().fates.extend(fates);
+    fn next(&self, outcomes: impl IntoIterator<Item = Outcome>) {
+        self.inner().outcomes.extend(outcomes);
     }
 
     /// Starts this node's failover loop.
     fn start(&self) -> JoinHandle<()> {
         let clock = SinceNow(Instant::now());
-        tokio::spawn(master::run(self.clone(), self.states.subscribe(), self.reign.subscribe(), self.clone(), clock))
+        tokio::spawn(master::run(
+            self.clone(),
+            self.states.subscribe(),
+            self.leadership.subscribe(),
+            self.clone(),
+            clock,
+        ))
     }
 
-    fn reigns(&self, term: Option<u64>) {
-        self.reign.send_replace(term.map(Term));
+    fn set_leading(&self, term: Option<u64>) {
+        self.leadership.send_replace(term.map(Term));
     }
 
     /// Returns where a server is, once it is anywhere.
@@ -150,7 +156,7 @@ impl World {
             _ => None,
         };
         let state = states.wait_for(|state| on(state).is_some());
-        let state = timeout(LONG, state).await.expect("it is placed").expect("the world goes on").clone();
+        let state = timeout(LONG, state).await.expect("it is placed").expect("the channel is open").clone();
         on(&state).expect("as waited for")
     }
 
@@ -171,12 +177,12 @@ impl Propose for World {
     async fn propose_internal(&self, request: Request) -> Result<Committed, NotCommitted> {
         sleep(Duration::from_millis(1)).await;
         let command = request.command;
-        let fate = self.inner().fates.pop_front().unwrap_or(Fate::Committed);
-        if fate == Fate::Overtaken {
+        let outcome = self.inner().outcomes.pop_front().unwrap_or(Outcome::Committed);
+        if outcome == Outcome::Overtaken {
             let Command::Assign(assign) = &command else { panic!("{command:?}") };
-            self.happens(Command::SetWanted { server: assign.server.clone(), wanted: Wanted::Stopped });
+            self.commit(Command::SetWanted { server: assign.server.clone(), wanted: Wanted::Stopped });
         }
-        let committed = (fate != Fate::Lost).then(|| self.apply(command.clone()));
+        let committed = (outcome != Outcome::Lost).then(|| self.apply(command.clone()));
         self.inner().proposed.push((command, committed.as_ref().map(|committed| committed.reply.clone())));
         if committed.is_some() {
             // Watchers see the commit slightly later than its proposer. They never see a lost proposal.
@@ -186,14 +192,14 @@ impl Propose for World {
                 world.publish();
             });
         }
-        match fate {
-            Fate::Unheard => Err(NotCommitted::Unknown),
+        match outcome {
+            Outcome::ReplyLost => Err(NotCommitted::Unknown),
             _ => committed.ok_or(NotCommitted::NoLeader),
         }
     }
 
     fn leading(&self) -> Option<Term> {
-        *self.reign.borrow()
+        *self.leadership.borrow()
     }
 }
 
@@ -216,7 +222,7 @@ impl LeaderClock for SinceNow {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_follows_the_state_and_proposes_each_thing_once() {
+async fn each_assignment_is_proposed_once() {
     let world = World::new();
     let master = world.start();
     world.machine("m1");
@@ -226,22 +232,22 @@ async fn it_follows_the_state_and_proposes_each_thing_once() {
     sleep(LONG).await;
     assert_eq!(world.proposals(), [""; 0], "it is not the leader");
 
-    world.reigns(Some(1));
+    world.set_leading(Some(1));
     world.placed("a").await;
-    let here = world.placed("b").await;
+    let origin = world.placed("b").await;
     sleep(LONG).await;
     assert_eq!(world.proposals(), ["assign", "assign"], "and then nothing more");
 
     // A machine dies: the grace of its fence passes, and what ran there is placed elsewhere, once.
-    let in_all = 3 + usize::from(world.placed("a").await == here);
+    let total = 3 + usize::from(world.placed("a").await == origin);
     let died = Instant::now();
-    world.dies(here.as_str());
-    let there = world.placed("b").await;
-    assert_ne!(there, here);
+    world.expire(origin.as_str());
+    let target = world.placed("b").await;
+    assert_ne!(target, origin);
     let grace = FenceLevel::F2.grace_ms().map(Duration::from_millis).expect("it has one");
     assert!(died.elapsed() >= grace, "placed again after {:?}", died.elapsed());
     sleep(LONG).await;
-    assert_eq!((world.proposals().len(), world.refused()), (in_all, 0), "{:?}", world.proposals());
+    assert_eq!((world.proposals().len(), world.refused()), (total, 0), "{:?}", world.proposals());
     assert!(!master.is_finished());
 }
 
@@ -250,11 +256,11 @@ async fn proposals_carry_the_leaders_term() {
     let world = World::new();
     let _master = world.start();
     world.machine("m1");
-    world.reigns(Some(1));
+    world.set_leading(Some(1));
     world.server("a");
     world.placed("a").await;
     // The log is in term 1 and this leadership in another, so none of its proposals takes effect.
-    world.reigns(Some(7));
+    world.set_leading(Some(7));
     world.server("b");
     timeout(LONG, async {
         while world.refused() == 0 {
@@ -272,27 +278,27 @@ async fn refused_or_lost_proposal_is_planned_again_from_the_current_state() {
     let world = World::new();
     let _master = world.start();
     world.machine("m1");
-    world.reigns(Some(1));
+    world.set_leading(Some(1));
 
-    world.next([Fate::Lost, Fate::Lost]);
+    world.next([Outcome::Lost, Outcome::Lost]);
     world.server("lost");
     world.placed("lost").await;
     sleep(LONG).await;
     assert_eq!(world.proposals(), ["assign"; 3], "two were lost, the third one counts");
 
     // It is committed but the reply is lost, so the loop learns the outcome from the state.
-    world.next([Fate::Unheard]);
-    world.server("unheard");
-    world.placed("unheard").await;
+    world.next([Outcome::ReplyLost]);
+    world.server("reply-lost");
+    world.placed("reply-lost").await;
     sleep(LONG).await;
     assert_eq!(world.proposals().len(), 4, "it is there already");
 
     // An operator is quicker: the proposal is refused, and the loop does what is wanted now.
-    world.next([Fate::Overtaken]);
+    world.next([Outcome::Overtaken]);
     world.server("overtaken");
     sleep(LONG).await;
     assert_eq!((world.proposals().len(), world.refused()), (5, 1));
-    world.happens(Command::SetWanted { server: server("overtaken"), wanted: Wanted::Running });
+    world.commit(Command::SetWanted { server: server("overtaken"), wanted: Wanted::Running });
     world.placed("overtaken").await;
     sleep(LONG).await;
     assert_eq!((world.proposals().len(), world.refused()), (6, 1));
@@ -305,24 +311,24 @@ async fn loop_stops_with_its_leadership_and_a_successor_resumes_at_any_point() {
     world.machine("m1");
     world.machine("m2");
     world.server("a");
-    world.reigns(Some(1));
-    let here = world.placed("a").await;
+    world.set_leading(Some(1));
+    let origin = world.placed("a").await;
     // It loses the leadership during a grace period, and does nothing more, however long that lasts.
-    world.dies(here.as_str());
+    world.expire(origin.as_str());
     sleep(Duration::from_millis(1)).await;
-    world.reigns(None);
+    world.set_leading(None);
     sleep(LONG).await;
     assert_eq!(world.proposals(), ["assign"], "it acted after its term");
 
     // It leads again, and restarts the grace period, because it does not know what it missed.
-    let again = Instant::now();
-    world.reigns(Some(1));
-    assert_ne!(world.placed("a").await, here);
+    let reelected = Instant::now();
+    world.set_leading(Some(1));
+    assert_ne!(world.placed("a").await, origin);
     let grace = FenceLevel::F2.grace_ms().map(Duration::from_millis).expect("it has one");
-    assert!(again.elapsed() >= grace, "placed {:?} after its term began", again.elapsed());
+    assert!(reelected.elapsed() >= grace, "placed {:?} after its term began", reelected.elapsed());
 
     // Its process ends while its proposal is under way, and is committed all the same: the next one finds it done.
-    world.next([Fate::Unheard]);
+    world.next([Outcome::ReplyLost]);
     world.server("b");
     sleep(Duration::from_millis(1)).await;
     first.abort();
@@ -338,22 +344,22 @@ async fn loop_stops_with_its_leadership_and_a_successor_resumes_at_any_point() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_ends_with_the_states() {
+async fn loop_ends_when_the_state_channel_closes() {
     let (states, seen) = watch::channel(Arc::new(State::default()));
-    let (_reign, reign) = watch::channel(None);
+    let (_leadership, leadership) = watch::channel(None);
     let world = World::new();
-    let master = tokio::spawn(master::run(world.clone(), seen, reign, world, SinceNow(Instant::now())));
+    let master = tokio::spawn(master::run(world.clone(), seen, leadership, world, SinceNow(Instant::now())));
     drop(states);
     timeout(LONG, master).await.expect("it ends").expect("no panic");
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_invokes_the_node_manager_with_what_was_committed() {
+async fn node_manager_gets_only_committed_orders() {
     let world = World::new();
     let _master = world.start();
     world.machine("m1");
-    world.reigns(Some(1));
-    world.next([Fate::Lost]);
+    world.set_leading(Some(1));
+    world.next([Outcome::Lost]);
     world.server("a");
     world.placed("a").await;
     sleep(LONG).await;
@@ -364,17 +370,15 @@ async fn it_invokes_the_node_manager_with_what_was_committed() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_leader_records_cluster_time_until_maintenance_ends_whatever_its_wall_clock_says() {
+async fn idle_leader_records_cluster_time_until_maintenance_ends() {
     let world = World::new();
     world.inner().began = Some(Instant::now());
-    world.happens(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
+    world.commit(Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
     let maintenance = Some(Pause { why: "work".into(), until: Some(UnixMillis(150_000)) });
-    world.happens(Command::PutPolicy {
-        policy: Box::new(Policy { maintenance, ..Policy::default() }),
-        if_version: None,
-    });
+    world
+        .commit(Command::PutPolicy { policy: Box::new(Policy { maintenance, ..Policy::default() }), if_version: None });
     let master = world.start();
-    world.reigns(Some(1));
+    world.set_leading(Some(1));
     sleep(LONG).await;
     master.abort();
     let inner = world.inner();

@@ -8,13 +8,13 @@ use std::process::{Command, ExitStatus, Output};
 use std::sync::Mutex;
 
 use leaseward_sim::chaos::FAULTS;
-use leaseward_sim::report::{Sums, told};
+use leaseward_sim::report::{Totals, describe_failure};
 use leaseward_sim::{mutant, scenario};
 use serde_json::Value;
 use tokio::time::Instant;
 
 /// Seeds within which a broken rule must be noticed.
-const NOTICED_WITHIN: u64 = 16;
+const DETECTION_SEEDS_MAX: u64 = 16;
 
 /// Whether to run every seed, as `.ci/slow` does. The gate covers each scenario, fault and rule at least once.
 fn is_slow_run() -> bool {
@@ -39,46 +39,46 @@ fn figures(output: &Output) -> Value {
 }
 
 /// Does all of the work on two threads, as CI has two processors. Returns what went wrong.
-fn in_pairs<T: Send>(work: impl IntoIterator<Item = T>, each: impl Fn(T) -> Option<String> + Sync) -> Vec<String> {
+fn run_parallel<T: Send>(work: impl IntoIterator<Item = T>, run: impl Fn(T) -> Option<String> + Sync) -> Vec<String> {
     let work: Mutex<VecDeque<T>> = Mutex::new(work.into_iter().collect());
-    let wrong = Mutex::new(Vec::new());
+    let failures = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..2 {
             scope.spawn(|| {
                 loop {
                     let Some(next) = work.lock().expect("no panic").pop_front() else { return };
-                    if let Some(what) = each(next) {
-                        wrong.lock().expect("no panic").push(what);
+                    if let Some(text) = run(next) {
+                        failures.lock().expect("no panic").push(text);
                     }
                 }
             });
         }
     });
-    wrong.into_inner().expect("no panic")
+    failures.into_inner().expect("no panic")
 }
 
-/// Plays a seed that should hold. Returns what went wrong.
-fn holds(seed: u64, scenario: &str, sums: &[&Mutex<Sums>]) -> Option<String> {
+/// Runs a seed that should pass. Returns its failure.
+fn holds(seed: u64, scenario: &str, totals: &[&Mutex<Totals>]) -> Option<String> {
     let output = sim(seed, scenario, None);
-    sums.iter().for_each(|sums| sums.lock().expect("no panic").add(&output));
+    totals.iter().for_each(|totals| totals.lock().expect("no panic").add(&output));
     // Print it at once too, because a test that is killed prints no summary.
-    let told = (!output.status.success()).then(|| told(seed, scenario, None, &output));
-    told.iter().for_each(|told| eprintln!("{told}"));
-    told
+    let failure = (!output.status.success()).then(|| describe_failure(seed, scenario, None, &output));
+    failure.iter().for_each(|failure| eprintln!("{failure}"));
+    failure
 }
 
 /// Puts together what went wrong, so that the last lines say what replays it, run by run.
-fn describe_failures(wrong: &[String]) -> String {
-    let again = wrong.iter().filter_map(|told| told.lines().last());
-    format!("{}\n\n{} failed:\n{}", wrong.join("\n\n"), wrong.len(), again.collect::<Vec<_>>().join("\n"))
+fn describe_failures(failures: &[String]) -> String {
+    let replays = failures.iter().filter_map(|failure| failure.lines().last());
+    format!("{}\n\n{} failed:\n{}", failures.join("\n\n"), failures.len(), replays.collect::<Vec<_>>().join("\n"))
 }
 
 #[test]
 fn every_failure_ends_with_its_replay_command() {
-    let ended = |wait_status, said: &str| Output {
+    let ended = |wait_status, printed: &str| Output {
         status: ExitStatus::from_raw(wait_status),
         stdout: Vec::new(),
-        stderr: said.as_bytes().to_vec(),
+        stderr: printed.as_bytes().to_vec(),
     };
     let violated = format!("{}seed 3 of calm: two holders\nreplay it: somehow\n", "an event\n".repeat(60));
     let runs = [
@@ -87,47 +87,47 @@ fn every_failure_ends_with_its_replay_command() {
         // The run was killed, and printed nothing.
         (5, "crowd", ended(9, ""), "signal: 9"),
     ];
-    let wrong: Vec<String> =
-        runs.iter().map(|(seed, scenario, output, _)| told(*seed, scenario, None, output)).collect();
-    let all = describe_failures(&wrong);
+    let failures: Vec<String> =
+        runs.iter().map(|(seed, scenario, output, _)| describe_failure(*seed, scenario, None, output)).collect();
+    let all = describe_failures(&failures);
     let last: Vec<&str> = all.lines().rev().take(runs.len()).collect();
-    for (i, (seed, scenario, _, why)) in runs.iter().enumerate() {
+    for (i, (seed, scenario, _, reason)) in runs.iter().enumerate() {
         let replay = format!("cargo xtask sim --seed {seed} --scenario {scenario} --trace");
-        assert!(wrong[i].contains(why), "{}", wrong[i]);
-        assert!(wrong[i].lines().last().is_some_and(|line| line.ends_with(&replay)), "{}", wrong[i]);
+        assert!(failures[i].contains(reason), "{}", failures[i]);
+        assert!(failures[i].lines().last().is_some_and(|line| line.ends_with(&replay)), "{}", failures[i]);
         assert!(last[runs.len() - 1 - i].ends_with(&replay), "{all}");
     }
 }
 
 /// Bypasses the test's output capture, so that a successful run shows this too.
-fn say(what: &str) {
-    writeln!(std::io::stderr(), "{what}").ok();
+fn print_uncaptured(text: &str) {
+    writeln!(std::io::stderr(), "{text}").ok();
 }
 
 #[test]
-fn one_seed_is_one_trace() {
+fn same_seed_gives_the_same_trace() {
     let drawn = RandomState::new().hash_one(std::process::id());
     let any = scenario::ALL[drawn as usize % scenario::ALL.len()].name;
     // In the first, a disk error names its path.
-    let known = [(493_719_049, "chaos"), (7, "calm"), (7, "chaos"), (7, "all-workloads")];
+    let fixed = [(493_719_049, "chaos"), (7, "calm"), (7, "chaos"), (7, "all-workloads")];
     for (seed, scenario) in
-        known.into_iter().chain([(drawn % 1_000_000_000, any)]).take(if is_slow_run() { usize::MAX } else { 1 })
+        fixed.into_iter().chain([(drawn % 1_000_000_000, any)]).take(if is_slow_run() { usize::MAX } else { 1 })
     {
         let trace = |seed| figures(&sim(seed, scenario, None))["trace"].clone();
         let first = trace(seed);
-        say(&format!("seed {seed} of {scenario}: trace {first}"));
+        print_uncaptured(&format!("seed {seed} of {scenario}: trace {first}"));
         assert_eq!(trace(seed), first, "{scenario}: seed {seed} again");
         assert_ne!(trace(seed + 1), first, "{scenario}: another seed than {seed}");
     }
 }
 
 #[test]
-fn a_run_is_the_same_when_its_hosts_log() {
+fn logging_does_not_change_the_trace() {
     let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward-sim"));
     let logged = command.args(["--seed", "7", "--scenario", "calm", "--log", "info,openraft=off"]).output();
     let logged = logged.expect("it runs");
-    let said = String::from_utf8_lossy(&logged.stdout);
-    assert!(said.lines().any(|line| line.contains("name=n0") && line.contains("consensus started")), "{said}");
+    let printed = String::from_utf8_lossy(&logged.stdout);
+    assert!(printed.lines().any(|line| line.contains("name=n0") && line.contains("consensus started")), "{printed}");
     assert_eq!(figures(&logged)["trace"], figures(&sim(7, "calm", None))["trace"]);
 }
 
@@ -163,38 +163,40 @@ mod heavy {
             // A caller with a token on a voter that has just joined.
             work.push((21_259_092_000_010, "all-workloads"));
         }
-        let (began, all, known) = (Instant::now(), Mutex::default(), Mutex::default());
-        let wrong = in_pairs(work, |(seed, scenario)| {
-            let sums = [&all, &known];
+        let (began, all, fixed) = (Instant::now(), Mutex::default(), Mutex::default());
+        let failures = run_parallel(work, |(seed, scenario)| {
+            let totals = [&all, &fixed];
             let is_new = (new..new + 4).contains(&seed);
-            holds(seed, scenario, if is_new { &sums[..1] } else { &sums })
+            holds(seed, scenario, if is_new { &totals[..1] } else { &totals })
         });
-        let (all, known) = (all.into_inner().expect("no panic"), known.into_inner().expect("no panic"));
-        say(&format!("simulated: {}", all.figures(began.elapsed().as_secs_f64())));
-        assert!(wrong.is_empty(), "{}", describe_failures(&wrong));
-        let never: Vec<&&str> = FAULTS.iter().filter(|kind| known.counted(kind) == 0).collect();
-        assert!(never.is_empty(), "of these faults the seeds that are always played have none: {never:?}");
+        let (all, fixed) = (all.into_inner().expect("no panic"), fixed.into_inner().expect("no panic"));
+        print_uncaptured(&format!("simulated: {}", all.figures(began.elapsed().as_secs_f64())));
+        assert!(failures.is_empty(), "{}", describe_failures(&failures));
+        let never: Vec<&&str> = FAULTS.iter().filter(|kind| fixed.counted(kind) == 0).collect();
+        assert!(never.is_empty(), "of these faults the fixed seeds have none: {never:?}");
     }
 
     #[test]
     fn each_broken_rule_is_noticed() {
-        let aims = |broken| scenario::ALL.iter().filter(move |scenario| scenario.notices.contains(&broken));
+        let detectors = |broken| scenario::ALL.iter().filter(move |scenario| scenario.detects.contains(&broken));
         // Each scenario on its own must detect the mutants that it lists.
-        let all =
-            mutant::ALL.iter().flat_map(|(rule, broken)| aims(*broken).map(move |scenario| (*rule, scenario.name)));
+        let all = mutant::ALL
+            .iter()
+            .flat_map(|(rule, broken)| detectors(*broken).map(move |scenario| (*rule, scenario.name)));
         let all: Vec<(&str, &str)> = all.collect();
-        let unaimed = mutant::ALL.iter().map(|(rule, _)| *rule).filter(|rule| all.iter().all(|(of, _)| of != rule));
-        assert_eq!(unaimed.collect::<Vec<_>>(), [""; 0], "no scenario is about these");
-        let wrong = in_pairs(all, |(rule, scenario)| {
+        let uncovered =
+            mutant::ALL.iter().map(|(rule, _)| *rule).filter(|rule| all.iter().all(|(covered, _)| covered != rule));
+        assert_eq!(uncovered.collect::<Vec<_>>(), [""; 0], "no scenario is about these");
+        let failures = run_parallel(all, |(rule, scenario)| {
             // These scenarios stage the violation, so they must not need a second seed.
             let is_staged = matches!(mutant::Mutant::named(rule), Some(mutant::Mutant::Capability(_)));
-            let seeds = if is_staged { 1 } else { NOTICED_WITHIN };
+            let seeds = if is_staged { 1 } else { DETECTION_SEEDS_MAX };
             for seed in 1..=seeds {
                 let output = sim(seed, scenario, Some(rule));
                 if !output.status.success() {
                     println!("{rule}: seed {seed} of {scenario}: {}", figures(&output)["violation"]);
                     // It is the rule that was noticed, and nothing else that is wrong with this seed. The first one of
-                    // each scenario is played among the seeds that hold.
+                    // each scenario runs among the seeds that hold.
                     let holds = seed == 1 || sim(seed, scenario, None).status.success();
                     return (!holds)
                         .then(|| format!("seed {seed} of {scenario} fails without {rule} being broken, too"));
@@ -202,6 +204,6 @@ mod heavy {
             }
             Some(format!("{scenario} did not notice within {seeds} seeds that {rule} is broken"))
         });
-        assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+        assert!(failures.is_empty(), "{}", failures.join("\n"));
     }
 }

@@ -28,41 +28,41 @@ const OUT: &str = "target/chaos";
 /// With more concurrent faults, no host would be left to observe.
 const OVERLAP_MAX: usize = 5;
 
-/// Says that this program is root of a user namespace already.
-const INSIDE: &str = "LEASEWARD_CHAOS_INSIDE";
+/// Set once this program is root of a user namespace.
+const IN_NAMESPACE: &str = "LEASEWARD_CHAOS_INSIDE";
 
 fn main() -> ExitCode {
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    if words.first().is_some_and(|word| word == "--peer") {
-        return peer(&words[1..]);
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    if args.first().is_some_and(|word| word == "--peer") {
+        return peer(&args[1..]);
     }
-    if words.iter().any(|word| word == "--tolerated") {
-        return tolerate(&words);
+    if args.iter().any(|word| word == "--tolerated") {
+        return run_tolerated(&args);
     }
-    if words.iter().any(|word| word == "--database") {
-        return replicate(&words);
+    if args.iter().any(|word| word == "--database") {
+        return run_replicas(&args);
     }
-    let mut plan = match plan(&words) {
+    let mut plan = match plan(&args) {
         Ok(plan) => plan,
-        Err(why) => {
-            eprintln!("{why}\n\n{}", usage());
+        Err(reason) => {
+            eprintln!("{reason}\n\n{}", usage());
             return ExitCode::from(2);
         }
     };
-    if !is_root() && std::env::var_os(INSIDE).is_none() {
-        return inside(&words);
+    if !is_root() && std::env::var_os(IN_NAMESPACE).is_none() {
+        return reexec_in_namespace(&args);
     }
     plan.nemeses.retain(|nemesis| {
-        let why = left_out(*nemesis, &plan.workloads);
-        why.iter().for_each(|why| println!("left out: {} needs {why}", nemesis.name()));
-        why.is_none()
+        let reason = left_out(*nemesis, &plan.workloads);
+        reason.iter().for_each(|reason| println!("left out: {} needs {reason}", nemesis.name()));
+        reason.is_none()
     });
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().expect("a runtime");
     match runtime.block_on(unless_stopped(run(&plan))) {
         Some(Some(report)) => {
             print!("{report}");
             println!("{}", report.line());
-            ExitCode::from(u8::from(!report.is_well()))
+            ExitCode::from(u8::from(!report.passed()))
         }
         // The reason for the skip was already printed.
         Some(None) => ExitCode::SUCCESS,
@@ -71,7 +71,7 @@ fn main() -> ExitCode {
 }
 
 /// Becomes root of a user namespace with a private network and private mounts, and restarts there.
-fn inside(words: &[String]) -> ExitCode {
+fn reexec_in_namespace(args: &[String]) -> ExitCode {
     let unshare = || {
         let mut unshare = system_command("unshare");
         unshare.args(["--user", "--map-root-user", "--net", "--mount", "--"]);
@@ -81,10 +81,10 @@ fn inside(words: &[String]) -> ExitCode {
         println!("left out: needs root, or user namespaces");
         return ExitCode::SUCCESS;
     }
-    let me = std::env::current_exe().expect("a program knows where it is");
+    let exe = std::env::current_exe().expect("a program knows where it is");
     // Network namespaces are named below `/run`.
-    let then = "mount -t tmpfs none /run && exec \"$0\" \"$@\"";
-    let error = unshare().args(["sh", "-c", then]).arg(me).args(words).env(INSIDE, "1").exec();
+    let script = "mount -t tmpfs none /run && exec \"$0\" \"$@\"";
+    let error = unshare().args(["sh", "-c", script]).arg(exe).args(args).env(IN_NAMESPACE, "1").exec();
     eprintln!("unshare: {error}");
     ExitCode::FAILURE
 }
@@ -102,9 +102,9 @@ async fn unless_stopped<T>(work: impl Future<Output = T>) -> Option<T> {
 }
 
 /// Compares with a peer: `--peer etcd [STALLS] [--out DIR]`.
-fn peer(words: &[String]) -> ExitCode {
-    let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let (stalls, out) = match words[..] {
+fn peer(args: &[String]) -> ExitCode {
+    let args: Vec<&str> = args.iter().map(String::as_str).collect();
+    let (stalls, out) = match args[..] {
         ["etcd"] => (Ok(3), OUT),
         ["etcd", "--stalls", stalls] => (stalls.parse(), OUT),
         ["etcd", "--out", out] => (Ok(3), out),
@@ -121,17 +121,17 @@ fn peer(words: &[String]) -> ExitCode {
     };
     print!("{}", table(&rows));
     rows.iter().for_each(|row| println!("{}", row.line()));
-    no_difference(&rows).iter().for_each(|why| println!("left out: {why}"));
+    no_difference(&rows).iter().for_each(|reason| println!("left out: {reason}"));
     // The last one is ours.
-    ExitCode::from(u8::from(rows.last().is_some_and(|row| !row.is_well())))
+    ExitCode::from(u8::from(rows.last().is_some_and(|row| !row.passed())))
 }
 
 /// Injects only tolerated faults.
-fn tolerate(words: &[String]) -> ExitCode {
-    let plan = match tolerated_plan(words) {
+fn run_tolerated(args: &[String]) -> ExitCode {
+    let plan = match tolerated_plan(args) {
         Ok(plan) => plan,
-        Err(why) => {
-            eprintln!("{why}\n\n{}", usage());
+        Err(error) => {
+            eprintln!("{error}\n\n{}", usage());
             return ExitCode::from(2);
         }
     };
@@ -141,43 +141,47 @@ fn tolerate(words: &[String]) -> ExitCode {
     ExitCode::from(u8::from(report.is_some_and(|report| report.failure.is_some())))
 }
 
-fn tolerated_plan(words: &[String]) -> Result<tolerated::Plan, String> {
+fn tolerated_plan(args: &[String]) -> Result<tolerated::Plan, String> {
     let mut plan = tolerated::Plan {
         with_database: false,
         seed: boot_ns() / 1_000_000,
-        lasting: Duration::from_secs(120),
+        duration: Duration::from_secs(120),
         ttl: TTL_LONG,
-        age: words.iter().any(|word| word == "--aged").then_some(Age::FULL),
+        age: args.iter().any(|flag| flag == "--aged").then_some(Age::FULL),
         only: None,
         checks_logs: false,
-        exceeds: words.iter().any(|word| word == "--exceed"),
+        exceeds: args.iter().any(|flag| flag == "--exceed"),
         out: PathBuf::from(OUT),
     };
-    let mut words = words.iter().filter(|word| !["--tolerated", "--aged", "--exceed"].contains(&word.as_str()));
-    while let Some(word) = words.next() {
-        let value = words.next().ok_or_else(|| format!("{word} needs a value"))?;
-        let wrong = |why: &str| format!("{word} {value}: {why}");
-        let duration = || value.parse::<leaseward_http::model::Duration>().map_err(|_| wrong("such as 30s"));
-        match word.as_str() {
+    let mut args = args.iter().filter(|flag| !["--tolerated", "--aged", "--exceed"].contains(&flag.as_str()));
+    while let Some(flag) = args.next() {
+        let value = args.next().ok_or_else(|| format!("{flag} needs a value"))?;
+        let invalid = |reason: &str| format!("{flag} {value}: {reason}");
+        let duration = || value.parse::<leaseward_http::model::Duration>().map_err(|_| invalid("such as 30s"));
+        match flag.as_str() {
             "--backend" if ["raft", "postgres"].contains(&value.as_str()) => plan.with_database = value == "postgres",
-            "--backend" => return Err(wrong("raft or postgres")),
-            "--for" => plan.lasting = duration()?.into(),
+            "--backend" => return Err(invalid("raft or postgres")),
+            "--for" => plan.duration = duration()?.into(),
             "--ttl" => plan.ttl = duration()?.into(),
-            "--seed" => plan.seed = value.parse().map_err(|_| wrong("a number"))?,
+            "--seed" => plan.seed = value.parse().map_err(|_| invalid("a number"))?,
             "--out" => plan.out = PathBuf::from(value),
-            _ => return Err(format!("`{word}` cannot be used with --tolerated")),
+            _ => return Err(format!("`{flag}` cannot be used with --tolerated")),
         }
     }
-    let least = if plan.with_database { TTL_LONG } else { TTL_MIN };
-    if plan.ttl < least { Err(format!("--ttl: the bounds need at least {least:?} on this backend")) } else { Ok(plan) }
+    let min_ttl = if plan.with_database { TTL_LONG } else { TTL_MIN };
+    if plan.ttl < min_ttl {
+        Err(format!("--ttl: the bounds need at least {min_ttl:?} on this backend"))
+    } else {
+        Ok(plan)
+    }
 }
 
 /// Injects faults into a replicated database.
-fn replicate(words: &[String]) -> ExitCode {
-    let plan = match replicas_plan(words) {
+fn run_replicas(args: &[String]) -> ExitCode {
+    let plan = match replicas_plan(args) {
         Ok(plan) => plan,
-        Err(why) => {
-            eprintln!("{why}\n\n{}", usage());
+        Err(error) => {
+            eprintln!("{error}\n\n{}", usage());
             return ExitCode::from(2);
         }
     };
@@ -187,39 +191,39 @@ fn replicate(words: &[String]) -> ExitCode {
     ExitCode::from(u8::from(report.is_some_and(|report| report.failure.is_some())))
 }
 
-fn replicas_plan(words: &[String]) -> Result<replicas::Plan, String> {
+fn replicas_plan(args: &[String]) -> Result<replicas::Plan, String> {
     // The database decides which faults exist.
-    let name = words.chunks_exact(2).rfind(|pair| pair[0] == "--database").map(|pair| pair[1].as_str());
+    let name = args.chunks_exact(2).rfind(|pair| pair[0] == "--database").map(|pair| pair[1].as_str());
     let recipe = [POSTGRESQL, REDIS].into_iter().find(|recipe| Some(recipe.name) == name);
     let recipe = recipe.ok_or("--database needs postgresql or redis")?;
-    let known = Fault::of(recipe);
+    let available = Fault::for_recipe(recipe);
 
     let mut plan = replicas::Plan {
         recipe,
         seed: boot_ns() / 1_000_000,
-        lasting: Duration::from_secs(60),
-        faults: chosen("all", &known)?,
+        duration: Duration::from_secs(60),
+        faults: parse_choices("all", &available)?,
         out: PathBuf::from(OUT),
     };
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
-        let value = words.next().ok_or_else(|| format!("{word} needs a value"))?;
-        let wrong = |why: &str| format!("{word} {value}: {why}");
-        let duration = || value.parse::<leaseward_http::model::Duration>().map_err(|_| wrong("such as 15m"));
-        match word.as_str() {
+    let mut args = args.iter();
+    while let Some(flag) = args.next() {
+        let value = args.next().ok_or_else(|| format!("{flag} needs a value"))?;
+        let invalid = |reason: &str| format!("{flag} {value}: {reason}");
+        let duration = || value.parse::<leaseward_http::model::Duration>().map_err(|_| invalid("such as 15m"));
+        match flag.as_str() {
             "--database" => {}
-            "--nemesis" => plan.faults = chosen(value, &known)?,
-            "--for" => plan.lasting = duration()?.into(),
-            "--seed" => plan.seed = value.parse().map_err(|_| wrong("a number"))?,
+            "--nemesis" => plan.faults = parse_choices(value, &available)?,
+            "--for" => plan.duration = duration()?.into(),
+            "--seed" => plan.seed = value.parse().map_err(|_| invalid("a number"))?,
             "--out" => plan.out = PathBuf::from(value),
-            _ => return Err(format!("`{word}` cannot be used with --database")),
+            _ => return Err(format!("`{flag}` cannot be used with --database")),
         }
     }
     Ok(plan)
 }
 
 fn usage() -> String {
-    let faults = |recipe| Fault::of(recipe).iter().map(|(name, _)| *name).collect::<Vec<_>>().join(",");
+    let faults = |recipe| Fault::for_recipe(recipe).iter().map(|(name, _)| *name).collect::<Vec<_>>().join(",");
     format!(
         "cargo xtask chaos [--nemesis LIST] [--workload LIST] [--for 60s] [--seed N] [--hosts 5] [--overlap 1]\n\
          \x20                 [--backend raft|postgres] [--out DIR] [--previous BINARY | --from-commit COMMIT]\n\
@@ -239,59 +243,59 @@ fn usage() -> String {
     )
 }
 
-fn chosen<T: Copy>(text: &str, known: &[(&str, T)]) -> Result<Vec<T>, String> {
+fn parse_choices<T: Copy>(text: &str, choices: &[(&str, T)]) -> Result<Vec<T>, String> {
     if text == "all" {
-        return Ok(known.iter().map(|(_, one)| *one).collect());
+        return Ok(choices.iter().map(|(_, one)| *one).collect());
     }
-    let find = |name: &str| known.iter().find(|(known, _)| *known == name).map(|(_, one)| *one);
+    let find = |name: &str| choices.iter().find(|(choices, _)| *choices == name).map(|(_, one)| *one);
     text.split(',').map(|name| find(name.trim()).ok_or_else(|| format!("unknown name `{name}`"))).collect()
 }
 
-fn plan(words: &[String]) -> Result<Plan, String> {
+fn plan(args: &[String]) -> Result<Plan, String> {
     // The backend decides what the other options default to and accept.
-    let backend = words.chunks_exact(2).rfind(|pair| pair[0] == "--backend");
+    let backend = args.chunks_exact(2).rfind(|pair| pair[0] == "--backend");
     let with_database = backend.is_some_and(|pair| pair[1] == "postgres");
-    let known = [&NEMESES[..], if with_database { &DATABASE_NEMESES } else { &[] }].concat();
+    let available = [&NEMESES[..], if with_database { &DATABASE_NEMESES } else { &[] }].concat();
     let mut plan = Plan {
         hosts: if with_database { 2 } else { 5 },
         with_database,
         // A new seed each time. It is printed, so that the run can be repeated.
         seed: boot_ns() / 1_000_000,
-        lasting: Duration::from_secs(60),
-        nemeses: chosen("all", &known)?,
+        duration: Duration::from_secs(60),
+        nemeses: parse_choices("all", &available)?,
         overlap: 1,
         workloads: WORKLOADS.map(|(_, workload)| workload).to_vec(),
         out: PathBuf::from(OUT),
         previous: None,
     };
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
-        let value = words.next().ok_or_else(|| format!("{word} needs a value"))?;
-        let wrong = |why: &str| format!("{word} {value}: {why}");
-        match word.as_str() {
+    let mut args = args.iter();
+    while let Some(flag) = args.next() {
+        let value = args.next().ok_or_else(|| format!("{flag} needs a value"))?;
+        let invalid = |reason: &str| format!("{flag} {value}: {reason}");
+        match flag.as_str() {
             "--backend" if ["raft", "postgres"].contains(&value.as_str()) => {}
-            "--backend" => return Err(wrong("raft or postgres")),
-            "--nemesis" => plan.nemeses = chosen(value, &known)?,
+            "--backend" => return Err(invalid("raft or postgres")),
+            "--nemesis" => plan.nemeses = parse_choices(value, &available)?,
             "--overlap" => match value.parse() {
                 Ok(overlap @ 1..=OVERLAP_MAX) => plan.overlap = overlap,
-                _ => return Err(wrong(&format!("a number up to {OVERLAP_MAX}"))),
+                _ => return Err(invalid(&format!("a number up to {OVERLAP_MAX}"))),
             },
-            "--workload" => plan.workloads = chosen(value, &WORKLOADS)?,
+            "--workload" => plan.workloads = parse_choices(value, &WORKLOADS)?,
             "--for" => {
-                let lasting = value.parse::<leaseward_http::model::Duration>().map_err(|_| wrong("such as 10m"))?;
-                plan.lasting = lasting.into();
+                let duration = value.parse::<leaseward_http::model::Duration>().map_err(|_| invalid("such as 10m"))?;
+                plan.duration = duration.into();
             }
-            "--seed" => plan.seed = value.parse().map_err(|_| wrong("a number"))?,
+            "--seed" => plan.seed = value.parse().map_err(|_| invalid("a number"))?,
             "--hosts" => match value.parse() {
                 Ok(hosts @ (3 | 5)) => plan.hosts = hosts,
                 Ok(hosts @ (2 | 4)) if with_database => plan.hosts = hosts,
-                _ => return Err(wrong("3 or 5, or 2 to 5 with --backend postgres")),
+                _ => return Err(invalid("3 or 5, or 2 to 5 with --backend postgres")),
             },
             "--out" => plan.out = PathBuf::from(value),
             "--previous" => {
-                plan.previous = Some(std::fs::canonicalize(value).map_err(|_| wrong("the path of a binary"))?);
+                plan.previous = Some(std::fs::canonicalize(value).map_err(|_| invalid("the path of a binary"))?);
             }
-            _ => return Err(format!("`{word}` is not understood")),
+            _ => return Err(format!("`{flag}` is not understood")),
         }
     }
     if plan.previous.is_some() {

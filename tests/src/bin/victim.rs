@@ -23,8 +23,8 @@ const PAUSE: Duration = Duration::from_millis(1);
 
 fn main() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let words: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    match *words.as_slice() {
+    let args: Vec<&str> = arguments.iter().map(String::as_str).collect();
+    match *args.as_slice() {
         ["absent", path] => ExitCode::from(u8::from(Path::new(path).exists())),
         ["exit", code] => ExitCode::from(code.parse::<u8>().expect("a code")),
         ["clocks"] => {
@@ -36,50 +36,50 @@ fn main() -> ExitCode {
         ["daemon-start", ref rest @ ..] => {
             // The second of two forks: the daemon's parent is gone, and it leads no session.
             rustix::process::setsid().ok();
-            leave_behind(again(&[&["stamp"], rest].concat()));
+            spawn_detached(self_command(&[&["stamp"], rest].concat()));
             ExitCode::SUCCESS
         }
         ["stamp", file, ref options @ ..] => stamp(file, options),
-        _ => panic!("not understood: {words:?}"),
+        _ => panic!("not understood: {args:?}"),
     }
 }
 
-/// What `stamp` should do besides.
+/// The options of `stamp`.
 #[derive(Default)]
 struct Options {
     ignore_term: bool,
     daemon: bool,
     crash_if: Option<PathBuf>,
-    lasting: Option<Duration>,
-    life: Option<u64>,
+    duration: Option<Duration>,
+    instance_start: Option<u64>,
     greet: Option<u16>,
 }
 
 impl Options {
-    fn read(words: &[&str]) -> Self {
+    fn read(args: &[&str]) -> Self {
         let mut options = Self::default();
-        let mut words = words.iter().copied();
-        while let Some(word) = words.next() {
-            let mut value = || words.next().expect("a value");
-            match word {
+        let mut args = args.iter().copied();
+        while let Some(flag) = args.next() {
+            let mut value = || args.next().expect("a value");
+            match flag {
                 "--ignore-term" => options.ignore_term = true,
                 "--daemon" => options.daemon = true,
                 "--crash-if" => options.crash_if = Some(PathBuf::from(value())),
-                "--for" => options.lasting = Some(Duration::from_millis(value().parse().expect("milliseconds"))),
+                "--for" => options.duration = Some(Duration::from_millis(value().parse().expect("milliseconds"))),
                 "--greet" => options.greet = Some(value().parse().expect("a port")),
-                "--life" => options.life = Some(value().parse().expect("a life")),
-                _ => panic!("not understood: {word}"),
+                "--life" => options.instance_start = Some(value().parse().expect("the start time of the instance")),
+                _ => panic!("not understood: {flag}"),
             }
         }
         options
     }
 }
 
-fn stamp(path: &str, words: &[&str]) -> ExitCode {
-    let options = Options::read(words);
+fn stamp(path: &str, args: &[&str]) -> ExitCode {
+    let options = Options::read(args);
     let began = boot_ns();
-    let life = options.life.unwrap_or(began);
-    let token = std::env::var("LEASEWARD_TOKEN").expect("a server is told its token");
+    let instance_start = options.instance_start.unwrap_or(began);
+    let token = std::env::var("LEASEWARD_TOKEN").expect("a server receives its token");
     let machine = std::env::var("LEASEWARD_MACHINE").map_or(0, |name| machine_number(&name));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let _entered = runtime.enter();
@@ -87,22 +87,22 @@ fn stamp(path: &str, words: &[&str]) -> ExitCode {
     let _listening = options.ignore_term.then(|| signal(SignalKind::terminate()).expect("signals can be listened to"));
     let mut file = open(path);
     if let Some(port) = options.greet {
-        let machine = std::env::var("LEASEWARD_MACHINE").expect("a server is told its machine");
+        let machine = std::env::var("LEASEWARD_MACHINE").expect("a server receives its machine's name");
         greet(port, format!("{machine} {token}\n"));
     }
     if options.daemon {
-        let life = life.to_string();
-        again(&["daemon-start", path, "--ignore-term", "--life", &life]).status().expect("it starts");
+        let instance_start = instance_start.to_string();
+        self_command(&["daemon-start", path, "--ignore-term", "--life", &instance_start]).status().expect("it starts");
     }
     loop {
         let now = boot_ns();
-        let line = format!("{now} {token} {} {life} {machine}\n", std::process::id());
+        let line = format!("{now} {token} {} {instance_start} {machine}\n", std::process::id());
         // One write of one line to the end: writers do not tear each other's.
         file.write_all(line.as_bytes()).expect("a stamp");
         if options.crash_if.as_deref().is_some_and(Path::exists) {
             return ExitCode::FAILURE;
         }
-        if options.lasting.is_some_and(|lasting| Duration::from_nanos(now - began) >= lasting) {
+        if options.duration.is_some_and(|duration| Duration::from_nanos(now - began) >= duration) {
             return ExitCode::SUCCESS;
         }
         if !Path::new(path).exists() {
@@ -114,31 +114,31 @@ fn stamp(path: &str, words: &[&str]) -> ExitCode {
 }
 
 /// Serves connections at every address that this machine has or gets.
-fn greet(port: u16, words: String) {
+fn greet(port: u16, greeting: String) {
     let listener = TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).expect("the port is free");
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
-            let words = words.clone();
+            let greeting = greeting.clone();
             std::thread::spawn(move || {
-                stream.write_all(words.as_bytes()).ok();
-                let mut heard = [0; 64];
-                while let Ok(length @ 1..) = stream.read(&mut heard) {
-                    stream.write_all(&heard[..length]).ok();
+                stream.write_all(greeting.as_bytes()).ok();
+                let mut buffer = [0; 64];
+                while let Ok(length @ 1..) = stream.read(&mut buffer) {
+                    stream.write_all(&buffer[..length]).ok();
                 }
             });
         }
     });
 }
 
-fn again(arguments: &[&str]) -> Command {
-    let me = std::env::current_exe().expect("a program knows where it is");
-    let mut child = Command::new(me);
+fn self_command(arguments: &[&str]) -> Command {
+    let exe = std::env::current_exe().expect("a program knows where it is");
+    let mut child = Command::new(exe);
     child.args(arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     child
 }
 
 #[expect(clippy::zombie_processes, reason = "a daemon outlives who started it; this process ends at once")]
-fn leave_behind(mut daemon: Command) {
+fn spawn_detached(mut daemon: Command) {
     daemon.spawn().expect("it starts");
 }
 

@@ -12,17 +12,17 @@ use serde_json::Value;
 use crate::history::number;
 
 /// How long a node may take.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long the way there and back may take besides.
-const ON_ITS_WAY: Duration = Duration::from_secs(1);
+/// The additional time allowed for the network round trip.
+const ROUND_TRIP_MARGIN: Duration = Duration::from_secs(1);
 
 /// The longest long poll, such as a watcher's.
 pub(super) const WAIT: Duration = Duration::from_secs(2);
 
 /// The outcome of a request.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum Response {
     /// It is done.
     Ok {
         /// The body.
@@ -39,7 +39,7 @@ pub(super) enum Answer {
     },
     /// The outcome is unknown.
     Unknown {
-        /// The stable code, if a node said so itself.
+        /// The stable error code, if a node returned one.
         code: String,
     },
 }
@@ -48,28 +48,34 @@ pub(super) enum Answer {
 pub(super) struct Api {
     http: Client,
     apis: Vec<SocketAddr>,
-    turn: usize,
+    api_index: usize,
 }
 
 impl Api {
-    pub(super) fn new(apis: Vec<SocketAddr>, turn: usize) -> Self {
+    pub(super) fn new(apis: Vec<SocketAddr>, api_index: usize) -> Self {
         let http = Client::builder()
             .no_proxy()
-            .connect_timeout(ON_ITS_WAY)
-            .timeout(ANSWER_WITHIN + ON_ITS_WAY + WAIT)
+            .connect_timeout(ROUND_TRIP_MARGIN)
+            .timeout(REQUEST_TIMEOUT + ROUND_TRIP_MARGIN + WAIT)
             .build()
             .expect("a plain client");
-        Self { http, apis, turn }
+        Self { http, apis, api_index }
     }
 
     fn request(&self, method: Method, path: &str) -> RequestBuilder {
-        let api = self.apis[self.turn % self.apis.len()];
+        let api = self.apis[self.api_index % self.apis.len()];
         self.http.request(method, format!("http://{api}{path}"))
     }
 
     /// Sends a request to one node, once. After any unclear response, the next request goes to another node.
-    pub(super) async fn call(&mut self, method: Method, path: &str, body: Option<&Value>, key: Option<&str>) -> Answer {
-        let within = ANSWER_WITHIN + if path.contains("wait=") { WAIT } else { Duration::ZERO };
+    pub(super) async fn call(
+        &mut self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+        key: Option<&str>,
+    ) -> Response {
+        let within = REQUEST_TIMEOUT + if path.contains("wait=") { WAIT } else { Duration::ZERO };
         let mut request = self.request(method, path).header("leaseward-timeout-ms", within.as_millis().to_string());
         if let Some(body) = body {
             request = request.json(body);
@@ -77,23 +83,23 @@ impl Api {
         if let Some(key) = key {
             request = request.header("idempotency-key", key);
         }
-        let answer = answered(request).await;
-        if !matches!(&answer, Answer::Ok { .. }) {
-            self.turn += 1;
+        let response = send(request).await;
+        if !matches!(&response, Response::Ok { .. }) {
+            self.api_index += 1;
         }
-        answer
+        response
     }
 
-    /// Puts a blob on the node that is asked next. Returns whether it is there.
+    /// Uploads a blob to the node that gets the next request. Returns whether it was stored.
     pub(super) async fn put_blob(&self, name: &str, bytes: Vec<u8>) -> bool {
-        let put = self.request(Method::PUT, &format!("/v1/blobs/{name}")).body(bytes).timeout(ANSWER_WITHIN).send();
+        let put = self.request(Method::PUT, &format!("/v1/blobs/{name}")).body(bytes).timeout(REQUEST_TIMEOUT).send();
         put.await.is_ok_and(|response| response.status().is_success())
     }
 }
 
-async fn answered(request: RequestBuilder) -> Answer {
-    let refused = |code: &str, body| Answer::Refused { code: code.to_owned(), body };
-    let unknown = |code: &str| Answer::Unknown { code: code.to_owned() };
+async fn send(request: RequestBuilder) -> Response {
+    let refused = |code: &str, body| Response::Refused { code: code.to_owned(), body };
+    let unknown = |code: &str| Response::Unknown { code: code.to_owned() };
     let response = match request.send().await {
         Ok(response) => response,
         // Nothing was sent.
@@ -109,7 +115,7 @@ async fn answered(request: RequestBuilder) -> Answer {
     };
     if status.is_success() {
         let revision = number(&body["revision"]).or(revision);
-        return Answer::Ok { body, revision };
+        return Response::Ok { body, revision };
     }
     let code = body["code"].as_str().unwrap_or_default().to_owned();
     let nothing_done = status.is_client_error() || ["LW0501", "LW0503", "LW0605", "LW0801"].contains(&code.as_str());

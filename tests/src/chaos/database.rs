@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::nemesis::{Fault, Nemesis};
-use super::net::{Line, Lines};
+use super::net::{LinkFault, LinkFaults};
 use crate::hosts::Hosts;
 use crate::hosts::database::DATABASE;
 use crate::hosts::filter::Filter;
@@ -17,7 +17,7 @@ use crate::hosts::filter::Filter;
 pub(super) async fn interrupt(hosts: &RefCell<&mut Hosts>, fault: &Fault) -> bool {
     let Some(database) = hosts.borrow().database() else { return false };
     let mut server = database.server.lock_owned().await;
-    let until = Instant::now() + fault.lasting;
+    let until = Instant::now() + fault.duration;
     match fault.nemesis {
         Nemesis::DatabaseKill => server.kill(),
         _ => server.signal(Signal::STOP),
@@ -31,23 +31,26 @@ pub(super) async fn interrupt(hosts: &RefCell<&mut Hosts>, fault: &Fault) -> boo
 }
 
 /// Drops the packets between the database and `host`, or all hosts. Returns whether that cut them off.
-pub(super) async fn cut(hosts: &RefCell<&mut Hosts>, lines: &RefCell<Lines>, fault: &Fault, host: usize) -> bool {
+pub(super) async fn cut(hosts: &RefCell<&mut Hosts>, links: &RefCell<LinkFaults>, fault: &Fault, host: usize) -> bool {
     let Some(database) = hosts.borrow().database() else { return false };
-    let until = Instant::now() + fault.lasting;
+    let until = Instant::now() + fault.duration;
     let cut = if fault.nemesis == Nemesis::DatabaseCutAll { fault.order.clone() } else { vec![host] };
-    let deaf = |deaf_to: BTreeSet<IpAddr>| Line { filter: Filter { deaf_to, ..Filter::default() }, kilobits: None };
+    let drop_from = |blocked_sources: BTreeSet<IpAddr>| LinkFault {
+        filter: Filter { blocked_sources, ..Filter::default() },
+        kilobits: None,
+    };
     let mut parts = Vec::new();
     // With only requests dropped, a statement can arrive late. With only responses dropped, it commits unacknowledged.
     let (requests, responses) = [(true, true), (true, false), (false, true)][usize::from(fault.strength % 3)];
     if requests {
-        parts.push((DATABASE, deaf(cut.iter().map(|host| hosts.borrow().address(*host)).collect())));
+        parts.push((DATABASE, drop_from(cut.iter().map(|host| hosts.borrow().address(*host)).collect())));
     }
     if responses {
-        parts.extend(cut.iter().map(|host| (hosts.borrow().names()[*host], deaf([database.address.ip()].into()))));
+        parts.extend(cut.iter().map(|host| (hosts.borrow().names()[*host], drop_from([database.address.ip()].into()))));
     }
-    let id = lines.borrow_mut().add(parts, hosts.borrow().network());
+    let id = links.borrow_mut().add(parts, hosts.borrow().network());
     let is_cut = !cut.iter().any(|host| hosts.borrow().reaches_database(*host));
     sleep_until(until).await;
-    lines.borrow_mut().remove(id, hosts.borrow().network());
+    links.borrow_mut().remove(id, hosts.borrow().network());
     is_cut
 }

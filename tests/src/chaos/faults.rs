@@ -14,9 +14,9 @@ use serde_json::{Value, json};
 use tokio::sync::RwLock;
 use tokio::time::{Instant, interval, sleep, sleep_until, timeout_at};
 
-use super::ends::Ends;
+use super::exits::AgentExits;
 use super::nemesis::{Fault, Nemesis, Target};
-use super::net::{Line, Lines};
+use super::net::{LinkFault, LinkFaults};
 use super::observer::Observer;
 use super::upgrade::Upgraded;
 use super::{OTHER_CLIENT, boot_clock, database, wall};
@@ -30,29 +30,29 @@ use crate::signal;
 use crate::stamps::boot_ns;
 
 /// The time that a restarted node needs for its startup check for a disk rollback.
-const REMEMBERED_WITHIN: Duration = Duration::from_secs(2);
+const ROLLBACK_CHECK_TIME: Duration = Duration::from_secs(2);
 
 /// The time that a node may take to replay its log after a power cut, on a busy machine. A node that is quarantined
 /// later than this is never replaced, which fails the run.
 const RECOVERS_WITHIN: Duration = Duration::from_secs(60);
 
 /// An agent that was started has a leader again within this, or the next one is started all the same.
-pub(super) const BACK_WITHIN: Duration = Duration::from_secs(10);
+pub(super) const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A node that joined, or was silent, has its vote within this.
 const VOTES_WITHIN: Duration = Duration::from_secs(25);
 
-/// A node whose host is gone is removed within this, or not at all; other faults may be in the way.
+/// The timeout for removing a node whose host is gone. Other faults may prevent the removal.
 const REMOVED_WITHIN: Duration = Duration::from_secs(40);
 
-/// A fault that needs a host for itself has one within this: longer than other faults last.
-const FREE_WITHIN: Duration = Duration::from_secs(10);
+/// The timeout for reserving a host for a fault. It is longer than other faults last.
+const RESERVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The interval at which agents are checked for unprompted exits.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// What every host sends when links are narrow, in kilobits a second.
-const NARROW: u32 = 1_000;
+/// The send rate of every host while links are throttled, in kilobits a second.
+const THROTTLED_KILOBITS: u32 = 1_000;
 
 /// Injects the faults.
 pub(super) struct Faults<'a> {
@@ -63,22 +63,22 @@ pub(super) struct Faults<'a> {
     history: History,
     began: Instant,
     /// To the hosts, and what is wrong with them.
-    lines: RefCell<Lines>,
-    /// Hosts that a fault has for itself.
-    pub(super) taken: RefCell<BTreeSet<usize>>,
-    /// Hosts whose agents are told to end by a fault.
-    pub(super) in_hand: RefCell<BTreeSet<usize>>,
-    /// Held by all for as long as they are broken; by one alone that must meet no other one.
-    together: RwLock<()>,
+    links: RefCell<LinkFaults>,
+    /// Hosts that a fault has reserved.
+    pub(super) reserved_hosts: RefCell<BTreeSet<usize>>,
+    /// Hosts whose agents are expected to exit, because a fault is stopping them.
+    pub(super) expected_exits: RefCell<BTreeSet<usize>>,
+    /// Held for writing by an exclusive fault, and for reading by every other active fault.
+    exclusive_lock: RwLock<()>,
     /// Agents that ended by themselves.
-    pub(super) ends: RefCell<Ends>,
-    /// Agents that were seen to go by the wall clock that was set for them.
-    pub(super) clocks_seen: Cell<usize>,
-    /// Those that were seen to go by another one.
-    pub(super) blind: RefCell<Vec<String>>,
+    pub(super) exits: RefCell<AgentExits>,
+    /// The number of agents that were verified to use the wall clock set for them.
+    pub(super) clocks_verified: Cell<usize>,
+    /// A message for each agent that reported a different clock.
+    pub(super) clock_mismatches: RefCell<Vec<String>>,
     /// Shims that were killed or stopped without anything else on their host.
     pub(super) shims_hit: Cell<usize>,
-    /// What came of the upgrade, once it did.
+    /// The result of the upgrade, once it has finished.
     pub(super) upgraded: Cell<Option<Upgraded>>,
 }
 
@@ -91,33 +91,33 @@ impl<'a> Faults<'a> {
             names,
             history,
             began: Instant::now(),
-            lines: RefCell::default(),
-            taken: RefCell::default(),
-            in_hand: RefCell::default(),
-            together: RwLock::new(()),
-            ends: RefCell::default(),
-            clocks_seen: Cell::new(0),
-            blind: RefCell::default(),
+            links: RefCell::default(),
+            reserved_hosts: RefCell::default(),
+            expected_exits: RefCell::default(),
+            exclusive_lock: RwLock::new(()),
+            exits: RefCell::default(),
+            clocks_verified: Cell::new(0),
+            clock_mismatches: RefCell::default(),
             shims_hit: Cell::new(0),
             upgraded: Cell::new(None),
         }
     }
 
-    /// Plays a schedule for this long, with at most `overlap` concurrent faults, until the last one is healed. If
+    /// Runs a schedule for this long, with at most `overlap` concurrent faults, until the last one is healed. If
     /// healing overruns, later faults are delayed, and after the end only kinds that have not occurred yet are
     /// injected. A fault that had no effect is tried once more.
-    pub(super) async fn play(&self, faults: &[Fault], lasting: Duration, overlap: usize) {
+    pub(super) async fn run_schedule(&self, faults: &[Fault], duration: Duration, overlap: usize) {
         let began = self.began;
-        let end = began + lasting;
+        let end = began + duration;
         let mut late = Duration::ZERO;
         let mut running = FuturesUnordered::new();
-        let mut look = interval(POLL_INTERVAL);
+        let mut ticker = interval(POLL_INTERVAL);
         let mut left: VecDeque<(Duration, &Fault)> = faults.iter().map(|fault| (fault.after, fault)).collect();
         let last = left.back().map_or(Duration::ZERO, |(after, _)| *after);
-        let (mut came, mut again) = (HashSet::new(), HashSet::new());
+        let (mut injected, mut retried) = (HashSet::new(), HashSet::new());
         loop {
             let is_too_late =
-                |(after, fault): &(Duration, &Fault)| began + *after + late >= end && came.contains(&fault.nemesis);
+                |(after, fault): &(Duration, &Fault)| began + *after + late >= end && injected.contains(&fault.nemesis);
             while left.front().is_some_and(is_too_late) {
                 left.pop_front();
             }
@@ -128,17 +128,17 @@ impl<'a> Faults<'a> {
                 () = sleep_until(due.unwrap_or(end)), if may_begin || (due.is_none() && Instant::now() < end) => {
                     if let Some((after, fault)) = left.pop_front() {
                         late = began.elapsed().saturating_sub(after);
-                        came.insert(fault.nemesis);
+                        injected.insert(fault.nemesis);
                         running.push(self.run(fault));
                     }
                 }
                 Some((fault, met)) = running.next(), if !running.is_empty() => {
-                    if !met && again.insert(fault.nemesis) {
-                        came.remove(&fault.nemesis);
+                    if !met && retried.insert(fault.nemesis) {
+                        injected.remove(&fault.nemesis);
                         left.push_back((last, fault));
                     }
                 }
-                _ = look.tick() => self.start_again(),
+                _ = ticker.tick() => self.restart_exited(),
             }
             if running.is_empty() && left.is_empty() && Instant::now() >= end {
                 return;
@@ -146,70 +146,72 @@ impl<'a> Faults<'a> {
         }
     }
 
-    fn start_again(&self) {
+    fn restart_exited(&self) {
         let mut hosts = self.hosts.borrow_mut();
         for host in 0..self.names.len() {
-            if !self.in_hand.borrow().contains(&host) {
-                self.ends.borrow_mut().start_again(&mut hosts, host);
+            if !self.expected_exits.borrow().contains(&host) {
+                self.exits.borrow_mut().restart_exited(&mut hosts, host);
             }
         }
     }
 
     /// Injects a fault, waits, and heals it. Returns whether it had an effect.
     async fn run<'f>(&self, fault: &'f Fault) -> (&'f Fault, bool) {
-        let (_alone, _together) = match fault.nemesis.is_alone() {
-            true => (Some(self.together.write().await), None),
-            false => (None, Some(self.together.read().await)),
+        let (_alone, _together) = match fault.nemesis.is_exclusive() {
+            true => (Some(self.exclusive_lock.write().await), None),
+            false => (None, Some(self.exclusive_lock.read().await)),
         };
-        let wanted = match fault.target {
+        let preferred = match fault.target {
             Target::Host(host) if fault.nemesis != Nemesis::Isolate => host,
             _ => self.leader().await.unwrap_or(fault.order[0]),
         };
-        let wanted = if fault.nemesis == Nemesis::Churn { wanted.max(1) } else { wanted };
-        let whole = if meets_whole_host(fault.nemesis) { self.take(wanted, fault).await } else { Some(wanted) };
+        let preferred = if fault.nemesis == Nemesis::Churn { preferred.max(1) } else { preferred };
+        let reserved =
+            if needs_exclusive_host(fault.nemesis) { self.take(preferred, fault).await } else { Some(preferred) };
         let name = match fault.nemesis {
             Nemesis::DatabaseKill | Nemesis::DatabasePause | Nemesis::DatabaseCutAll => DATABASE,
-            _ => self.names[whole.unwrap_or(wanted)],
+            _ => self.names[reserved.unwrap_or(preferred)],
         };
-        let record = Record::begun(op::FAULT, 0, name, fault.nemesis.name(), boot_ns());
-        let Some(host) = whole else {
-            let why = "every possible host has a fault, or no server";
-            println!("{:>7.1} s  {}: {why}", self.began.elapsed().as_secs_f64(), fault.nemesis.name());
-            self.history.add(record.failed(boot_ns(), json!({ "what": why })));
+        let record = Record::begin(op::FAULT, 0, name, fault.nemesis.name(), boot_ns());
+        let Some(host) = reserved else {
+            let reason = "every possible host has a fault, or no server";
+            println!("{:>7.1} s  {}: {reason}", self.began.elapsed().as_secs_f64(), fault.nemesis.name());
+            self.history.add(record.failed(boot_ns(), json!({ "what": reason })));
             return (fault, false);
         };
         println!(
             "{:>7.1} s  {} {name}, for {:.1} s",
             self.began.elapsed().as_secs_f64(),
             fault.nemesis.name(),
-            fault.lasting.as_secs_f64()
+            fault.duration.as_secs_f64()
         );
-        if meets_whole_host(fault.nemesis) {
-            self.ends.borrow_mut().breaks(host, fault.nemesis);
+        if needs_exclusive_host(fault.nemesis) {
+            self.exits.borrow_mut().fault_injected(host, fault.nemesis);
         }
-        let came = self.inject_and_heal(fault, host, Instant::now() + fault.lasting).await;
-        self.ends.borrow_mut().mends(host, fault.nemesis);
-        if meets_whole_host(fault.nemesis) {
-            self.taken.borrow_mut().remove(&host);
+        let injected = self.inject_and_heal(fault, host, Instant::now() + fault.duration).await;
+        self.exits.borrow_mut().fault_healed(host, fault.nemesis);
+        if needs_exclusive_host(fault.nemesis) {
+            self.reserved_hosts.borrow_mut().remove(&host);
         }
-        let told = |what: Option<String>| json!({ "strength": fault.strength, "order": fault.order, "what": what });
-        let met = came.is_ok();
-        self.history.add(match came {
-            Ok(what) => record.done(boot_ns(), told(what)),
-            Err(Missed(why)) => {
-                println!("{:>7.1} s  {} {name}: {why}", self.began.elapsed().as_secs_f64(), fault.nemesis.name());
-                record.failed(boot_ns(), told(Some(why.to_owned())))
+        let details =
+            |detail: Option<String>| json!({ "strength": fault.strength, "order": fault.order, "what": detail });
+        let hit = injected.is_ok();
+        self.history.add(match injected {
+            Ok(detail) => record.done(boot_ns(), details(detail)),
+            Err(Missed(reason)) => {
+                println!("{:>7.1} s  {} {name}: {reason}", self.began.elapsed().as_secs_f64(), fault.nemesis.name());
+                record.failed(boot_ns(), details(Some(reason.to_owned())))
             }
         });
-        (fault, met)
+        (fault, hit)
     }
 
     /// Reserves a host for a fault: this one, or the next suitable one. It waits for one, because other faults end and
     /// servers start.
-    async fn take(&self, wanted: usize, fault: &Fault) -> Option<usize> {
-        let deadline = Instant::now() + FREE_WITHIN;
+    async fn take(&self, preferred: usize, fault: &Fault) -> Option<usize> {
+        let deadline = Instant::now() + RESERVE_TIMEOUT;
         loop {
-            let found = self.free(wanted, fault);
+            let found = self.free(preferred, fault);
             if found.is_some() || Instant::now() > deadline {
                 return found;
             }
@@ -217,8 +219,8 @@ impl<'a> Faults<'a> {
         }
     }
 
-    fn free(&self, wanted: usize, fault: &Fault) -> Option<usize> {
-        let mut taken = self.taken.borrow_mut();
+    fn free(&self, preferred: usize, fault: &Fault) -> Option<usize> {
+        let mut reserved_hosts = self.reserved_hosts.borrow_mut();
         let is_spared = |host: usize| match fault.nemesis {
             // The first host has no peer to join.
             Nemesis::Churn => host == 0,
@@ -226,57 +228,60 @@ impl<'a> Faults<'a> {
             Nemesis::KillShims | Nemesis::PauseShims => self.hosts.borrow().shims(host).is_empty(),
             _ => false,
         };
-        let is_out = |host: usize| taken.contains(&host) || is_spared(host);
-        let may = |host: &usize| !is_out(*host);
-        let host = std::iter::once(wanted).chain(fault.order.iter().copied()).find(may)?;
-        taken.insert(host);
+        let is_excluded = |host: usize| reserved_hosts.contains(&host) || is_spared(host);
+        let is_eligible = |host: &usize| !is_excluded(*host);
+        let host = std::iter::once(preferred).chain(fault.order.iter().copied()).find(is_eligible)?;
+        reserved_hosts.insert(host);
         Some(host)
     }
 
     async fn leader(&self) -> Option<usize> {
         let cluster = self.observer.cluster(&self.names).await?;
         let name = cluster["leader"].as_str()?;
-        self.names.iter().position(|known| *known == name)
+        self.names.iter().position(|candidate| *candidate == name)
     }
 
     /// Returns a fault in which a host receives nothing from some others.
-    fn deaf(&self, host: usize, to: impl IntoIterator<Item = usize>) -> (&'static str, Line) {
+    fn drop_from(&self, host: usize, to: impl IntoIterator<Item = usize>) -> (&'static str, LinkFault) {
         let hosts = self.hosts.borrow();
-        let deaf_to: BTreeSet<_> =
+        let blocked_sources: BTreeSet<_> =
             to.into_iter().filter(|other| *other != host).map(|other| hosts.address(other)).collect();
-        (self.names[host], Line { filter: Filter { deaf_to, ..Filter::default() }, kilobits: None })
+        (self.names[host], LinkFault { filter: Filter { blocked_sources, ..Filter::default() }, kilobits: None })
     }
 
     /// Returns the faults of the links between hosts.
-    fn wrong_lines(&self, fault: &Fault, host: usize) -> Vec<(&'static str, Line)> {
+    fn link_faults(&self, fault: &Fault, host: usize) -> Vec<(&'static str, LinkFault)> {
         let all = 0..self.names.len();
-        let everywhere = |line: &Line| self.names.iter().map(|name| (*name, line.clone())).collect();
+        let on_all_links = |link_fault: &LinkFault| self.names.iter().map(|name| (*name, link_fault.clone())).collect();
         match fault.nemesis {
             Nemesis::Partition => {
-                let (one, other) = fault.order.split_at(self.names.len() / 2);
-                let side = |one: &[usize], other: &[usize]| -> Vec<_> {
-                    one.iter().map(|host| self.deaf(*host, other.iter().copied())).collect()
+                let (first, other) = fault.order.split_at(self.names.len() / 2);
+                let side = |first: &[usize], other: &[usize]| -> Vec<_> {
+                    first.iter().map(|host| self.drop_from(*host, other.iter().copied())).collect()
                 };
-                [side(one, other), side(other, one)].concat()
+                [side(first, other), side(other, first)].concat()
             }
             Nemesis::Isolate => {
-                let others = all.clone().filter(|other| *other != host).map(|other| self.deaf(other, [host]));
-                std::iter::once(self.deaf(host, all.clone())).chain(others).collect()
+                let others = all.clone().filter(|other| *other != host).map(|other| self.drop_from(other, [host]));
+                std::iter::once(self.drop_from(host, all.clone())).chain(others).collect()
             }
             Nemesis::OneWay => {
                 let other = fault.order.iter().copied().find(|other| *other != host).unwrap_or(host);
                 // At random, the leader either receives nothing or reaches no other node.
-                let (deaf, to) = if fault.strength.is_multiple_of(2) { (host, other) } else { (other, host) };
-                vec![self.deaf(deaf, [to])]
+                let (receiver, to) = if fault.strength.is_multiple_of(2) { (host, other) } else { (other, host) };
+                vec![self.drop_from(receiver, [to])]
             }
             Nemesis::Loss => {
-                let filter = Filter { loses_percent: fault.strength, ..Filter::default() };
-                everywhere(&Line { filter, kilobits: None })
+                let filter = Filter { loss_percent: fault.strength, ..Filter::default() };
+                on_all_links(&LinkFault { filter, kilobits: None })
             }
             Nemesis::Slow => {
-                vec![(self.names[host], Line { kilobits: Some(u32::from(fault.strength) * 20), ..Line::default() })]
+                vec![(
+                    self.names[host],
+                    LinkFault { kilobits: Some(u32::from(fault.strength) * 20), ..LinkFault::default() },
+                )]
             }
-            Nemesis::Narrow => everywhere(&Line { kilobits: Some(NARROW), ..Line::default() }),
+            Nemesis::Narrow => on_all_links(&LinkFault { kilobits: Some(THROTTLED_KILOBITS), ..LinkFault::default() }),
             _ => Vec::new(),
         }
     }
@@ -291,15 +296,15 @@ impl<'a> Faults<'a> {
             | Nemesis::Loss
             | Nemesis::Slow
             | Nemesis::Narrow => {
-                let id = self.lines.borrow_mut().add(self.wrong_lines(fault, host), self.hosts.borrow().network());
+                let id = self.links.borrow_mut().add(self.link_faults(fault, host), self.hosts.borrow().network());
                 sleep_until(until).await;
-                self.lines.borrow_mut().remove(id, self.hosts.borrow().network());
+                self.links.borrow_mut().remove(id, self.hosts.borrow().network());
             }
             Nemesis::DatabaseKill | Nemesis::DatabasePause => {
                 missed_if(!database::interrupt(&self.hosts, fault).await, "the database still answered")?;
             }
             Nemesis::DatabaseCutOne | Nemesis::DatabaseCutAll => {
-                missed_if(!database::cut(&self.hosts, &self.lines, fault, host).await, "the database was reachable")?;
+                missed_if(!database::cut(&self.hosts, &self.links, fault, host).await, "the database was reachable")?;
             }
             Nemesis::Latency => {
                 let (on, latency) = latency(fault, host, self.names.len());
@@ -307,7 +312,7 @@ impl<'a> Faults<'a> {
                 let delays: Vec<_> =
                     on.iter().map(|host| self.hosts.borrow().network().delay(self.names[*host], latency)).collect();
                 sleep_until(until).await;
-                let frames: u64 = delays.iter().map(crate::hosts::delay::Delay::carried).sum();
+                let frames: u64 = delays.iter().map(crate::hosts::delay::Delay::forwarded).sum();
                 missed_if(frames == 0, "no frame passed meanwhile")?;
                 return Ok(Some(format!("{frames} frames, {latency:?} on {} cables", delays.len())));
             }
@@ -370,14 +375,17 @@ impl<'a> Faults<'a> {
                 let step = wall::step(fault);
                 self.hosts.borrow_mut().wall_clock(host).set(step.seconds, step.rate);
                 // An agent that an earlier fault stopped may still be starting when a short fault ends.
-                let seen = timeout_at(until + Duration::from_secs(3), self.clock_of_agent(host)).await.ok().flatten();
+                let observed =
+                    timeout_at(until + Duration::from_secs(3), self.clock_of_agent(host)).await.ok().flatten();
                 let ahead = self.hosts.borrow_mut().wall_clock(host).ahead_seconds();
-                match seen {
-                    Some(said) if wall::is_seen(said, ahead) => self.clocks_seen.set(self.clocks_seen.get() + 1),
-                    Some(said) => {
-                        self.blind
+                match observed {
+                    Some(reported) if wall::matches_offset(reported, ahead) => {
+                        self.clocks_verified.set(self.clocks_verified.get() + 1);
+                    }
+                    Some(reported) => {
+                        self.clock_mismatches
                             .borrow_mut()
-                            .push(format!("{name} is {ahead:.0} s ahead, and its agent {said:.0} s"));
+                            .push(format!("{name} is {ahead:.0} s ahead, and its agent {reported:.0} s"));
                     }
                     None => {}
                 }
@@ -385,8 +393,8 @@ impl<'a> Faults<'a> {
                 if step.is_set_right {
                     self.hosts.borrow_mut().wall_clock(host).set(0, 0);
                 }
-                missed_if(seen.is_none(), "its agent never reported its clock")?;
-                return Ok(Some(format!("{step:?}; its agent said {seen:.1?}")));
+                missed_if(observed.is_none(), "its agent never reported its clock")?;
+                return Ok(Some(format!("{step:?}; its agent reported {observed:.1?}")));
             }
             Nemesis::Restart => {
                 let restarted = self.restart_all(fault).await;
@@ -428,41 +436,41 @@ impl<'a> Faults<'a> {
             !self.until_up(all, VOTES_WITHIN).await,
             "not every node votes, so the lost writes might have no other copy",
         )?;
-        self.hosts.borrow_mut().disk(host).begin_to_lie();
+        self.hosts.borrow_mut().disk(host).ignore_syncs();
         // Its time counts from here: the wait for the voters and the copy of the disk may have taken all that was
         // planned.
-        self.until_all_have_more(BACK_WITHIN).await;
-        sleep(fault.lasting / 2).await;
-        self.hosts.borrow_mut().power_off_and_forget(host);
-        sleep(fault.lasting / 2).await;
+        self.until_all_advance(REJOIN_TIMEOUT).await;
+        sleep(fault.duration / 2).await;
+        self.hosts.borrow_mut().power_off_and_roll_back(host);
+        sleep(fault.duration / 2).await;
         // Wait until the writes that only this host had are replicated again.
-        let meanwhile = self.until_up(all - 1, BACK_WITHIN).await;
+        let others_up = self.until_up(all - 1, REJOIN_TIMEOUT).await;
         self.boot(fault, host);
         if self.hosts.borrow().database().is_some() {
             return Ok("it must catch up from the database, without being replaced".to_owned());
         }
         let deadline = Instant::now() + RECOVERS_WITHIN;
-        let why = loop {
-            let why = self.quarantined(host).await;
-            if why.is_some() || Instant::now() > deadline {
-                break why;
+        let reason = loop {
+            let reason = self.quarantined(host).await;
+            if reason.is_some() || Instant::now() > deadline {
+                break reason;
             }
             if self.count_up().await == all {
                 // It responds before its startup check has finished.
-                sleep(REMEMBERED_WITHIN).await;
+                sleep(ROLLBACK_CHECK_TIME).await;
                 break self.quarantined(host).await;
             }
             sleep(Duration::from_millis(50)).await;
         };
-        if why.is_some() {
-            self.in_hand.borrow_mut().insert(host);
+        if reason.is_some() {
+            self.expected_exits.borrow_mut().insert(host);
             self.hosts.borrow_mut().power_off(host);
             self.hosts.borrow_mut().replace(host);
-            self.in_hand.borrow_mut().remove(&host);
+            self.expected_exits.borrow_mut().remove(&host);
         }
-        let others = if meanwhile { "" } else { "; some other nodes were down" };
-        missed_if(why.is_none(), "no peer knows of a write that it lost")?;
-        Ok(format!("{}{others}", why.unwrap_or_default()))
+        let others = if others_up { "" } else { "; some other nodes were down" };
+        missed_if(reason.is_none(), "no peer knows of a write that it lost")?;
+        Ok(format!("{}{others}", reason.unwrap_or_default()))
     }
 
     /// Returns by how many seconds a host's agent is ahead of the machine's clock, or `None` if it does not report
@@ -470,7 +478,7 @@ impl<'a> Faults<'a> {
     async fn clock_of_agent(&self, host: usize) -> Option<f64> {
         loop {
             let pages = self.observer.pages("/metrics").await;
-            if let Some((_, page)) = pages.iter().find(|(asked, _)| *asked == host) {
+            if let Some((_, page)) = pages.iter().find(|(queried, _)| *queried == host) {
                 return wall::ahead(page);
             }
             sleep(Duration::from_millis(50)).await;
@@ -478,40 +486,40 @@ impl<'a> Faults<'a> {
     }
 
     /// Sends a signal to the shims of a host's servers, and to nothing else. Returns them.
-    fn signal_shims(&self, host: usize, what: Signal) -> Result<Vec<u32>, Missed> {
+    fn signal_shims(&self, host: usize, sig: Signal) -> Result<Vec<u32>, Missed> {
         let shims = self.hosts.borrow().shims(host);
         missed_if(shims.is_empty(), "its servers had ended")?;
-        shims.iter().for_each(|shim| signal(*shim, what));
+        shims.iter().for_each(|shim| signal(*shim, sig));
         self.shims_hit.set(self.shims_hit.get() + shims.len());
         Ok(shims)
     }
 
     /// Returns whether there was one.
-    pub(super) fn signal_agent(&self, host: usize, what: Signal) -> bool {
+    pub(super) fn signal_agent(&self, host: usize, sig: Signal) -> bool {
         let mut hosts = self.hosts.borrow_mut();
-        let lives = hosts.agent_lives(host);
-        if lives {
-            hosts.signal_agent(host, what);
+        let is_alive = hosts.is_agent_alive(host);
+        if is_alive {
+            hosts.signal_agent(host, sig);
         }
-        lives
+        is_alive
     }
 
-    fn signal_host(&self, host: usize, what: Signal) {
-        let on_it = self.hosts.borrow().network().processes(self.names[host]);
-        on_it.into_iter().for_each(|pid| signal(pid, what));
+    fn signal_host(&self, host: usize, sig: Signal) {
+        let pids = self.hosts.borrow().network().processes(self.names[host]);
+        pids.into_iter().for_each(|pid| signal(pid, sig));
     }
 
     /// Returns why a node is out of service, as the others report it.
     async fn quarantined(&self, host: usize) -> Option<String> {
-        let shown = self.observer.ask("/v1/nodes").await;
-        let others = shown.iter().filter(|(asked, _)| *asked != host);
+        let responses = self.observer.get_json("/v1/nodes").await;
+        let others = responses.iter().filter(|(queried, _)| *queried != host);
         others.filter_map(|(_, nodes)| quarantined(nodes, self.names[host])).next()
     }
 
     /// Waits until there is a leader and this many voters are up. Returns false on timeout.
-    pub(super) async fn until_up(&self, wanted: usize, within: Duration) -> bool {
+    pub(super) async fn until_up(&self, expected: usize, within: Duration) -> bool {
         let deadline = Instant::now() + within;
-        while self.count_up().await < wanted {
+        while self.count_up().await < expected {
             if Instant::now() > deadline {
                 return false;
             }
@@ -520,11 +528,11 @@ impl<'a> Faults<'a> {
         true
     }
 
-    /// Waits until every host has applied more than any has now, or for so long.
-    async fn until_all_have_more(&self, within: Duration) {
+    /// Waits until every host has advanced past the current highest revision, or until the timeout.
+    async fn until_all_advance(&self, within: Duration) {
         let revisions = async || -> Vec<u64> {
-            let shown = self.observer.ask("/v1/cluster").await;
-            shown.iter().filter_map(|(_, cluster)| cluster["revision"].as_str()?.parse().ok()).collect()
+            let responses = self.observer.get_json("/v1/cluster").await;
+            responses.iter().filter_map(|(_, cluster)| cluster["revision"].as_str()?.parse().ok()).collect()
         };
         let (deadline, before) = (Instant::now() + within, revisions().await.into_iter().max());
         while Instant::now() < deadline {
@@ -549,15 +557,15 @@ impl<'a> Faults<'a> {
     async fn removed(&self, name: &str) -> bool {
         let deadline = Instant::now() + REMOVED_WITHIN;
         while Instant::now() < deadline {
-            let mut asked = self.hosts.borrow().cli_command(&["node", "rm", name, "--yes", "--timeout", "5s"]);
-            // Other faults go on meanwhile.
-            let output = tokio::task::spawn_blocking(move || asked.output().expect("the binary starts"));
+            let mut command = self.hosts.borrow().cli_command(&["node", "rm", name, "--yes", "--timeout", "5s"]);
+            // Other faults continue meanwhile.
+            let output = tokio::task::spawn_blocking(move || command.output().expect("the binary starts"));
             let output = output.await.expect("it does not panic");
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            if output.status.success() || said.contains("LW0404") {
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+            if output.status.success() || stderr.contains("LW0404") {
                 return true;
             }
-            println!("node rm {name}: {}", said.trim());
+            println!("node rm {name}: {}", stderr.trim());
             sleep(Duration::from_millis(300)).await;
         }
         false
@@ -567,12 +575,12 @@ impl<'a> Faults<'a> {
 /// Why a fault had no effect.
 struct Missed(&'static str);
 
-fn missed_if(is_so: bool, why: &'static str) -> Result<(), Missed> {
-    if is_so { Err(Missed(why)) } else { Ok(()) }
+fn missed_if(condition: bool, reason: &'static str) -> Result<(), Missed> {
+    if condition { Err(Missed(reason)) } else { Ok(()) }
 }
 
-/// Returns whether a fault has a host for itself.
-fn meets_whole_host(nemesis: Nemesis) -> bool {
+/// Returns whether a fault needs exclusive use of a host.
+fn needs_exclusive_host(nemesis: Nemesis) -> bool {
     matches!(
         nemesis,
         Nemesis::Flap

@@ -16,7 +16,7 @@ use serde_json::json;
 use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{HEALED_WITHIN, Scene};
+use super::{ClientContext, HEALED_WITHIN};
 use crate::etcd::{Client, Status, pb};
 use crate::history::{Record, op};
 use crate::stamps::boot_ns;
@@ -26,14 +26,14 @@ const RESPONSE_WITHIN: Duration = Duration::from_secs(3);
 /// The gRPC codes which promise that a request has no effect.
 const REFUSALS: [u32; 4] = [3, 5, 8, 11];
 
-/// What the workload's clients share.
+/// The state that the workload's clients share.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     addresses: Vec<SocketAddr>,
     /// Whether a client also fills the log, so that a node needs a snapshot after a short absence.
     fills_log: bool,
     /// The highest revision of any response. Each watcher must reach it.
-    answered: AtomicI64,
+    max_revision: AtomicI64,
     /// The highest revision that a watcher of all keys has reached.
     watched: AtomicI64,
 }
@@ -45,16 +45,16 @@ impl Shared {
 }
 
 /// Starts the clients of one of the two client hosts.
-pub(super) fn start(local: &LocalSet, scene: &Scene, shared: &Arc<Shared>, host: &'static str, first: usize) {
+pub(super) fn start(local: &LocalSet, context: &ClientContext, shared: &Arc<Shared>, host: &'static str, first: usize) {
     let worker = |node| {
-        let id = scene.next_client();
-        let random = SmallRng::seed_from_u64(scene.seed ^ (u64::from(id) << 32));
-        Worker { scene: scene.clone(), shared: Arc::clone(shared), host, id, random, node, client: None }
+        let id = context.next_client();
+        let random = SmallRng::seed_from_u64(context.seed ^ (u64::from(id) << 32));
+        Worker { context: context.clone(), shared: Arc::clone(shared), host, id, random, node, client: None }
     };
-    local.spawn_local(scene.writes(worker(first).transact()));
-    local.spawn_local(scene.writes(worker(first + 2).transact()));
-    local.spawn_local(scene.writes(worker(first + 1).lock()));
-    local.spawn_local(scene.writes(worker(first + 1).queue()));
+    local.spawn_local(context.writes(worker(first).transact()));
+    local.spawn_local(context.writes(worker(first + 2).transact()));
+    local.spawn_local(context.writes(worker(first + 1).lock()));
+    local.spawn_local(context.writes(worker(first + 1).queue()));
     local.spawn_local(worker(first).watch([END, KEYS[1]][first], true));
     for node in (first..shared.addresses.len()).step_by(2) {
         local.spawn_local(worker(node).watch(END, false));
@@ -65,7 +65,7 @@ pub(super) fn start(local: &LocalSet, scene: &Scene, shared: &Arc<Shared>, host:
 }
 
 struct Worker {
-    scene: Scene,
+    context: ClientContext,
     shared: Arc<Shared>,
     host: &'static str,
     id: u32,
@@ -77,7 +77,7 @@ struct Worker {
 impl Worker {
     async fn transact(mut self) {
         let mut last = Response::default();
-        while !self.scene.is_over() {
+        while !self.context.should_stop() {
             let request = Request::draw(&last, self.unique(), &mut |below| self.random.gen_range(0..below));
             last = self.send(request).await.unwrap_or(last);
             if self.random.gen_ratio(1, 100) {
@@ -92,7 +92,7 @@ impl Worker {
 
     /// Takes a lock under a new lease. Then it either revokes the lease, or renews it for a while and abandons it.
     async fn lock(mut self) {
-        while !self.scene.is_over() {
+        while !self.context.should_stop() {
             self.pause(100, 500).await;
             let sent = boot_ns();
             let Ok(pb::LeaseGrantResponse { id, ttl, .. }) = self.call(async |client| client.grant(2).await).await
@@ -104,7 +104,11 @@ impl Worker {
                 let revoke =
                     async |client: &Client| client.call("Lease/LeaseRevoke", &pb::LeaseRevokeRequest { id }).await;
                 if let Ok(pb::LeaseRevokeResponse { header }) = self.call(revoke).await {
-                    self.note(op::KEY_LEASE, sent, &Observation::Ended { lease: id, revision: self.revision(header) });
+                    self.record_observation(
+                        op::KEY_LEASE,
+                        sent,
+                        &Observation::Ended { lease: id, revision: self.revision(header) },
+                    );
                 }
                 continue;
             }
@@ -123,7 +127,7 @@ impl Worker {
     /// Waits for a lock through the Lock or the Election service, which share one queue. Then it gives the lock up, or
     /// leaves that to the end of its lease.
     async fn queue(mut self) {
-        while !self.scene.is_over() {
+        while !self.context.should_stop() {
             self.pause(20, 200).await;
             let sent = boot_ns();
             let Ok(pb::LeaseGrantResponse { id: lease, ttl, .. }) =
@@ -137,7 +141,7 @@ impl Worker {
 
             let abandons = self.random.gen_ratio(1, 8);
             let until = if abandons { valid_until } else { boot_ns().min(valid_until) };
-            self.note(
+            self.record_observation(
                 op::KEY_LEASE,
                 sent,
                 &Observation::Held { from, until, key: String::from_utf8_lossy(&key).into() },
@@ -165,14 +169,18 @@ impl Worker {
 
     fn renewed(&self, lease: i64, sent: u64, ttl: i64) {
         // The margin of 1% allows for the rates of the clocks.
-        self.note(op::KEY_LEASE, sent, &Observation::Renewed { lease, until: sent + ttl as u64 * 990_000_000 });
+        self.record_observation(
+            op::KEY_LEASE,
+            sent,
+            &Observation::Renewed { lease, until: sent + ttl as u64 * 990_000_000 },
+        );
     }
 
     /// Sends large writes whose comparison fails.
     async fn fill_log(mut self) {
         let (compare, puts) = (Some((END.to_owned(), FIRST_REVISION)), vec![END.to_owned()]);
         let request = transaction(&Write { compare, puts, value: "x".repeat(64 << 10), ..Write::default() });
-        while !self.scene.is_over() {
+        while !self.context.should_stop() {
             self.call(async |client| client.txn(&request).await).await.ok();
             self.pause(50, 150).await;
         }
@@ -180,21 +188,21 @@ impl Worker {
 
     /// Watches the keys below `end`. A watcher that `roams` changes its node often; the others stay through its faults.
     async fn watch(mut self, end: &'static str, roams: bool) {
-        let (mut after, mut over) = (FIRST_REVISION, None);
+        let (mut after, mut finished_at) = (FIRST_REVISION, None);
         while !self.is_done(after) {
-            if self.scene.is_over() && over.get_or_insert_with(Instant::now).elapsed() > HEALED_WITHIN {
+            if self.context.should_stop() && finished_at.get_or_insert_with(Instant::now).elapsed() > HEALED_WITHIN {
                 // The checker reports the missing events.
-                return self.advance(end, &mut after, self.shared.answered.load(Ordering::Relaxed), Vec::new());
+                return self.advance(end, &mut after, self.shared.max_revision.load(Ordering::Relaxed), Vec::new());
             }
             let node = self.node;
             self.follow(end, roams, &mut after).await;
-            (self.client, self.node) = (None, node + usize::from(roams || self.scene.is_over()));
+            (self.client, self.node) = (None, node + usize::from(roams || self.context.should_stop()));
             self.pause(20, 200).await;
         }
     }
 
     fn is_done(&self, after: i64) -> bool {
-        self.scene.is_written() && after >= self.shared.answered.load(Ordering::Relaxed)
+        self.context.writers_finished() && after >= self.shared.max_revision.load(Ordering::Relaxed)
     }
 
     /// Follows one stream, until it fails or the watcher leaves it.
@@ -205,7 +213,7 @@ impl Worker {
         let progress = pb::WatchRequest { progress_request: Some(pb::WatchProgressRequest {}), ..Default::default() };
         let mut advanced = Instant::now();
         loop {
-            let time_limit = Duration::from_secs(if roams || self.scene.is_over() { 2 } else { 15 });
+            let time_limit = Duration::from_secs(if roams || self.context.should_stop() { 2 } else { 15 });
             if self.is_done(*after) || advanced.elapsed() > time_limit || roams && self.random.gen_ratio(1, 20) {
                 return None;
             }
@@ -229,7 +237,7 @@ impl Worker {
 
     fn advance(&self, end: &str, after: &mut i64, until: i64, events: Vec<Entry>) {
         let (at, after) = (boot_ns(), std::mem::replace(after, until));
-        self.note(op::KEY_EVENT, at, &Observation::Events { at, end: end.into(), after, until, events });
+        self.record_observation(op::KEY_EVENT, at, &Observation::Events { at, end: end.into(), after, until, events });
         if end == END {
             self.shared.watched.fetch_max(until, Ordering::Relaxed);
         }
@@ -250,7 +258,7 @@ impl Worker {
         });
         let kind = if matches!(request, Request::Read(_)) { op::KEY_READ } else { op::KEY_WRITE };
         let outcome = result.clone().map_or_else(|failure| failure, Outcome::Done);
-        self.note(kind, sent, &Observation::Call { sent, request, outcome });
+        self.record_observation(kind, sent, &Observation::Call { sent, request, outcome });
         result.ok()
     }
 
@@ -271,13 +279,13 @@ impl Worker {
 
     fn revision(&self, header: Option<pb::ResponseHeader>) -> i64 {
         let revision = header.unwrap_or_default().revision;
-        self.shared.answered.fetch_max(revision, Ordering::Relaxed);
+        self.shared.max_revision.fetch_max(revision, Ordering::Relaxed);
         revision
     }
 
-    fn note(&self, kind: &str, sent: u64, observation: &Observation) {
-        let (record, output) = (Record::begun(kind, self.id, self.host, op::KEYS, sent), json!(observation));
-        self.scene.history.add(match observation {
+    fn record_observation(&self, kind: &str, sent: u64, observation: &Observation) {
+        let (record, output) = (Record::begin(kind, self.id, self.host, op::KEYS, sent), json!(observation));
+        self.context.history.add(match observation {
             Observation::Call { outcome: Outcome::Unknown, .. } => Record { output, ..record },
             Observation::Call { outcome: Outcome::Refused, .. } => record.failed(boot_ns(), output),
             _ => record.done(boot_ns(), output),

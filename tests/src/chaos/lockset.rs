@@ -20,7 +20,7 @@ use rand::{Rng, SeedableRng};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::Scene;
+use super::ClientContext;
 use crate::history::{History, Record, op};
 use crate::stamps::boot_ns;
 
@@ -30,8 +30,8 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// How often a client checks whether its lease is valid.
 const POLL_INTERVAL: Duration = Duration::from_millis(3);
 
-/// What a client keeps back of its validity for the write itself.
-const TO_WRITE: Duration = Duration::from_millis(20);
+/// The part of a lock's validity that a client reserves for the write itself.
+const WRITE_MARGIN: Duration = Duration::from_millis(20);
 
 /// A service of locks.
 pub(super) trait Locks {
@@ -90,7 +90,7 @@ impl Held for Lease {
     }
 }
 
-/// What the leases guard.
+/// A resource that a lease guards.
 #[derive(Debug, Default)]
 struct Resource {
     elements: Vec<u64>,
@@ -99,8 +99,8 @@ struct Resource {
 }
 
 impl Resource {
-    /// Returns whether it takes what comes with this token.
-    fn takes(&mut self, guarded: bool, token: u64) -> bool {
+    /// Returns whether the resource accepts a request with this token.
+    fn accepts(&mut self, guarded: bool, token: u64) -> bool {
         if guarded && token < self.greatest {
             return false;
         }
@@ -119,7 +119,7 @@ pub(super) struct Resources {
 pub(super) const GUARDED: &str = "guarded";
 pub(super) const UNGUARDED: &str = "unguarded";
 
-/// Returns the name of the resource that looks at tokens, or of the one that does not.
+/// Returns the name of the resource that checks tokens, or of the one that does not.
 pub(super) fn name(guarded: bool) -> &'static str {
     if guarded { GUARDED } else { UNGUARDED }
 }
@@ -130,12 +130,12 @@ pub(super) fn resources() -> Resources {
     Resources { by_name: Arc::new(by_name), next_element: Arc::default() }
 }
 
-/// Writes down what they have in the end.
-pub(super) fn write_down(resources: &Resources, history: &History) {
+/// Records the final elements of the resources.
+pub(super) fn record_final(resources: &Resources, history: &History) {
     for (name, resource) in resources.by_name.iter() {
         let resource = resource.lock().expect("no holder of this lock panics");
         let now = boot_ns();
-        let last = Record::begun(op::FINAL, 0, "harness", name, now);
+        let last = Record::begin(op::FINAL, 0, "harness", name, now);
         history.add(last.done(now, json!({ "elements": resource.elements })));
     }
 }
@@ -143,61 +143,67 @@ pub(super) fn write_down(resources: &Resources, history: &History) {
 /// One client.
 pub(super) struct Worker {
     history: History,
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     resources: Resources,
     name: &'static str,
     host: &'static str,
     client: u32,
     random: SmallRng,
-    /// It works under the lock for up to so long.
-    works_for: Duration,
-    slowly_for: Duration,
-    /// Whether it is to work slowly from its next turn on.
+    /// The maximum time for which the worker normally holds the lock.
+    work_time: Duration,
+    slow_work_time: Duration,
+    /// Whether the worker should work slowly from its next acquisition on.
     pub(super) is_slow: Arc<AtomicBool>,
-    /// Tells whether it has begun to work slowly, under its lock.
+    /// Whether the worker holds its lock and has begun to work slowly.
     pub(super) is_holding: Arc<AtomicBool>,
 }
 
 /// The times at which a client considered its lock valid.
 #[derive(Default)]
-struct Belief {
-    moments: Option<(u64, u64)>,
+struct ValiditySpan {
+    span: Option<(u64, u64)>,
 }
 
-impl Belief {
+impl ValiditySpan {
     /// Checks the lock, and returns whether at least this much time is left.
-    fn looks(&mut self, held: &impl Held, least: Duration) -> bool {
+    fn check(&mut self, held: &impl Held, min_remaining: Duration) -> bool {
         let now = boot_ns();
         let remaining = held.remaining();
         if !remaining.is_zero() {
-            self.moments = Some((self.moments.map_or(now, |moments| moments.0), now));
+            self.span = Some((self.span.map_or(now, |span| span.0), now));
         }
-        remaining > least
+        remaining > min_remaining
     }
 }
 
 impl Worker {
-    pub(super) fn new(scene: &Scene, resources: &Resources, guarded: bool, host: &'static str, ttl: Duration) -> Self {
-        let client = scene.next_client();
+    pub(super) fn new(
+        context: &ClientContext,
+        resources: &Resources,
+        guarded: bool,
+        host: &'static str,
+        ttl: Duration,
+    ) -> Self {
+        let client = context.next_client();
         Self {
-            history: scene.history.clone(),
-            is_over: Arc::clone(&scene.is_over),
+            history: context.history.clone(),
+            should_stop: Arc::clone(&context.should_stop),
             resources: resources.clone(),
             name: name(guarded),
             host,
             client,
-            random: SmallRng::seed_from_u64(scene.seed ^ (u64::from(client) << 32)),
-            // Longer than a lease lives: it has to be kept.
-            works_for: ttl * 4,
-            slowly_for: Duration::ZERO,
+            random: SmallRng::seed_from_u64(context.seed ^ (u64::from(client) << 32)),
+            // Longer than the TTL, so that the lease must be renewed.
+            work_time: ttl * 4,
+            slow_work_time: Duration::ZERO,
             is_slow: Arc::default(),
             is_holding: Arc::default(),
         }
     }
 
-    /// Works for other times: up to so long, and exactly so long while it is to be slow.
-    pub(super) fn working(mut self, works_for: Duration, slowly_for: Duration) -> Self {
-        (self.works_for, self.slowly_for) = (works_for, slowly_for);
+    /// Sets the maximum normal work time, and the exact slow work time.
+    pub(super) fn with_work_times(mut self, work_time: Duration, slow_work_time: Duration) -> Self {
+        (self.work_time, self.slow_work_time) = (work_time, slow_work_time);
         self
     }
 
@@ -205,17 +211,17 @@ impl Worker {
     pub(super) async fn work(mut self, service: impl Locks) {
         let owner = format!("{}-{}", self.host, self.client);
         let lease = format!("lock-set/{}", self.name);
-        while !self.is_over.load(Ordering::Relaxed) {
+        while !self.should_stop.load(Ordering::Relaxed) {
             let Some(held) = service.acquire(&lease, &owner, WAIT_MAX).await else {
                 sleep(Duration::from_millis(50)).await;
                 continue;
             };
-            let mut belief = Belief::default();
-            self.add(&held, &mut belief).await;
-            belief.looks(&held, Duration::ZERO);
+            let mut validity = ValiditySpan::default();
+            self.add(&held, &mut validity).await;
+            validity.check(&held, Duration::ZERO);
             self.is_holding.store(false, Ordering::Relaxed);
-            if let Some((from, to)) = belief.moments {
-                let hold = Record::begun(op::HOLD, self.client, self.host, &lease, from);
+            if let Some((from, to)) = validity.span {
+                let hold = Record::begin(op::HOLD, self.client, self.host, &lease, from);
                 self.history.add(hold.done(to, json!({ "token": held.token().to_string() })));
             }
             held.release().await;
@@ -224,48 +230,48 @@ impl Worker {
     }
 
     /// Reads the set, works, and writes the set with one more.
-    async fn add(&mut self, held: &impl Held, belief: &mut Belief) {
+    async fn add(&mut self, held: &impl Held, validity: &mut ValiditySpan) {
         let element = self.resources.next_element.fetch_add(1, Ordering::Relaxed);
-        let record = Record::begun(op::ADD, self.client, self.host, self.name, boot_ns());
-        let record = record.asking(json!({ "element": element, "token": held.token().to_string() }));
-        let refused = |record: Record, why: &str| record.failed(boot_ns(), json!({ "why": why }));
+        let record = Record::begin(op::ADD, self.client, self.host, self.name, boot_ns());
+        let record = record.with_input(json!({ "element": element, "token": held.token().to_string() }));
+        let refused = |record: Record, reason: &str| record.failed(boot_ns(), json!({ "why": reason }));
         let guarded = self.name == GUARDED;
         let resource = &self.resources.by_name[self.name];
         let read = {
-            let is_believed = belief.looks(held, TO_WRITE);
+            let is_valid = validity.check(held, WRITE_MARGIN);
             let mut resource = resource.lock().expect("no holder of this lock panics");
-            ((guarded || is_believed) && resource.takes(guarded, held.token())).then(|| resource.elements.clone())
+            ((guarded || is_valid) && resource.accepts(guarded, held.token())).then(|| resource.elements.clone())
         };
         let Some(mut elements) = read else {
             self.history.add(refused(record, "refused at reading"));
             return;
         };
         let is_slow = self.is_slow.load(Ordering::Relaxed);
-        let works_for = self.works_for.mul_f64(self.random.gen_range(0.0..1.0));
-        let until = Instant::now() + if is_slow { self.slowly_for } else { works_for };
+        let work_time = self.work_time.mul_f64(self.random.gen_range(0.0..1.0));
+        let until = Instant::now() + if is_slow { self.slow_work_time } else { work_time };
         self.is_holding.store(is_slow, Ordering::Relaxed);
         while Instant::now() < until {
             // A careful client stops when its lock is no longer valid. A careless one continues.
-            if !belief.looks(held, TO_WRITE) && !guarded {
+            if !validity.check(held, WRITE_MARGIN) && !guarded {
                 self.history.add(refused(record, "the lease was lost"));
                 return;
             }
             sleep(POLL_INTERVAL).await;
         }
         elements.push(element);
-        let is_believed = belief.looks(held, TO_WRITE);
+        let is_valid = validity.check(held, WRITE_MARGIN);
         let written = {
             let mut resource = resource.lock().expect("no holder of this lock panics");
-            let takes = (guarded || is_believed) && resource.takes(guarded, held.token());
-            if takes {
+            let is_accepted = (guarded || is_valid) && resource.accepts(guarded, held.token());
+            if is_accepted {
                 resource.elements = elements;
                 if guarded {
                     let at = boot_ns();
-                    let effect = Record::begun(op::EFFECT, self.client, self.host, self.name, at);
+                    let effect = Record::begin(op::EFFECT, self.client, self.host, self.name, at);
                     self.history.add(effect.done(at, json!({ "token": held.token().to_string() })));
                 }
             }
-            takes
+            is_accepted
         };
         let done = if written { record.done(boot_ns(), json!({})) } else { refused(record, "refused at writing") };
         self.history.add(done);
@@ -278,19 +284,19 @@ mod tests {
     use crate::history::judge::{Expected, judge};
 
     /// A service that grants its lock to every caller. The workload must detect that.
-    struct Everybody(AtomicU64);
+    struct GrantAll(AtomicU64);
 
-    struct Mine(u64);
+    struct FakeLock(u64);
 
-    impl Locks for &Everybody {
-        type Held = Mine;
+    impl Locks for &GrantAll {
+        type Held = FakeLock;
 
-        async fn acquire(&self, _: &str, _: &str, _: Duration) -> Option<Mine> {
-            Some(Mine(self.0.fetch_add(1, Ordering::Relaxed)))
+        async fn acquire(&self, _: &str, _: &str, _: Duration) -> Option<FakeLock> {
+            Some(FakeLock(self.0.fetch_add(1, Ordering::Relaxed)))
         }
     }
 
-    impl Held for Mine {
+    impl Held for FakeLock {
         fn token(&self) -> u64 {
             self.0
         }
@@ -302,29 +308,29 @@ mod tests {
         async fn release(self) {}
     }
 
-    /// Returns the checkers that found something, after so many elements.
+    /// Runs the workload, and returns the checkers that found an anomaly.
     async fn found(guarded: bool) -> Vec<&'static str> {
         let dir = tempfile::tempdir().expect("a directory");
         let history = History::create(&dir.path().join("history")).expect("written");
-        let is_over = Arc::<AtomicBool>::default();
-        let scene = Scene {
+        let should_stop = Arc::<AtomicBool>::default();
+        let context = ClientContext {
             history: history.clone(),
             apis: Vec::new(),
             peers: Vec::new(),
             seed: 1,
             clients: Arc::default(),
             writing: Arc::default(),
-            is_over: Arc::clone(&is_over),
+            should_stop: Arc::clone(&should_stop),
         };
-        let (resources, service) = (resources(), Everybody(AtomicU64::new(1)));
-        let worker = || Worker::new(&scene, &resources, guarded, "c", Duration::from_millis(20)).work(&service);
-        let over = async {
+        let (resources, service) = (resources(), GrantAll(AtomicU64::new(1)));
+        let worker = || Worker::new(&context, &resources, guarded, "c", Duration::from_millis(20)).work(&service);
+        let stop_when_done = async {
             let count = || history.records().iter().filter(|record| record.op == op::ADD).count();
             crate::eventually("elements are added", async || count() >= 60).await;
-            is_over.store(true, Ordering::Relaxed);
+            should_stop.store(true, Ordering::Relaxed);
         };
-        tokio::join!(worker(), worker(), worker(), over);
-        write_down(&resources, &history);
+        tokio::join!(worker(), worker(), worker(), stop_when_done);
+        record_final(&resources, &history);
         let found = judge(&history.records(), &Expected::default());
         let mut checkers: Vec<&str> = found.iter().map(|anomaly| anomaly.checker).collect();
         checkers.dedup();

@@ -2,7 +2,7 @@
 //!
 //! The schedule is pure: the same seed gives the same faults at the same times. Concurrent faults never exceed the
 //! requested number and are never of the same kind. A fault that removes redundancy that others may need
-//! ([`Nemesis::is_alone`]) runs alone. Only the leader's identity is resolved at injection time.
+//! ([`Nemesis::is_exclusive`]) runs alone. Only the leader's identity is resolved at injection time.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ pub enum Nemesis {
     LostFsync,
     /// A host's wall clock is stepped by minutes or hours. It may be corrected later, and may also run at another rate.
     WallClock,
-    /// Every agent is told to end and started again, one after the other.
+    /// Every agent is stopped gracefully and restarted, one after the other.
     Restart,
     /// A host is removed for good, and comes back as a new one with an empty disk.
     Churn,
@@ -69,7 +69,7 @@ pub enum Nemesis {
     DatabaseCutAll,
 }
 
-/// Those that need the PostgreSQL backend, by name.
+/// The faults that need the PostgreSQL backend, by name.
 pub const DATABASE_NEMESES: [(&str, Nemesis); 4] = [
     ("db-kill", Nemesis::DatabaseKill),
     ("db-pause", Nemesis::DatabasePause),
@@ -77,7 +77,7 @@ pub const DATABASE_NEMESES: [(&str, Nemesis); 4] = [
     ("db-cut-all", Nemesis::DatabaseCutAll),
 ];
 
-/// Those that work on either backend, by name.
+/// The faults that work on either backend, by name.
 pub const NEMESES: [(&str, Nemesis); 22] = [
     ("partition", Nemesis::Partition),
     ("isolate", Nemesis::Isolate),
@@ -107,7 +107,7 @@ impl Nemesis {
     /// Returns whether the fault must run alone. A disk that loses acknowledged writes leaves one copy fewer. The other
     /// copies are promised to suffice, so they must stay available.
     #[must_use]
-    pub fn is_alone(self) -> bool {
+    pub fn is_exclusive(self) -> bool {
         self == Self::LostFsync
     }
 
@@ -130,12 +130,12 @@ pub enum Target {
 /// One fault.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Fault {
-    /// What.
+    /// The kind of fault.
     pub nemesis: Nemesis,
     /// When, counted from the beginning.
     pub after: Duration,
-    /// For how long.
-    pub lasting: Duration,
+    /// How long the fault lasts.
+    pub duration: Duration,
     /// Its target.
     pub target: Target,
     /// All hosts in some order: sides and partners are taken from it.
@@ -146,7 +146,7 @@ pub struct Fault {
 
 /// Returns the faults in the order of their starts, with a limit on how many overlap.
 #[must_use]
-pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, lasting: Duration, overlap: usize) -> Vec<Fault> {
+pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, duration: Duration, overlap: usize) -> Vec<Fault> {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut faults: Vec<Fault> = Vec::new();
     let ms = Duration::from_millis;
@@ -166,15 +166,15 @@ pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, lasting: Duration,
         // The first of the earliest lanes, so that the schedule is deterministic.
         let lane = (0..lanes.len()).min_by_key(|lane| lanes[*lane]).expect("there is one at least");
         let mut at = lanes[lane];
-        let on = |at| faults.iter().filter(move |fault: &&Fault| fault.after + fault.lasting >= at);
+        let on = |at| faults.iter().filter(move |fault: &&Fault| fault.after + fault.duration >= at);
         let Some(next) = left.iter().rposition(|nemesis| on(at).all(|fault| fault.nemesis != *nemesis)) else {
             // All that is left is on already.
-            lanes[lane] = on(at).map(|fault| fault.after + fault.lasting).min().unwrap_or(at) + ms(1);
+            lanes[lane] = on(at).map(|fault| fault.after + fault.duration).min().unwrap_or(at) + ms(1);
             continue;
         };
         let nemesis = left.remove(next);
         upgraded |= nemesis == Nemesis::Upgrade;
-        if nemesis.is_alone() {
+        if nemesis.is_exclusive() {
             at = lanes.iter().copied().max().unwrap_or(at);
         }
         let mut order: Vec<usize> = (0..hosts).collect();
@@ -182,7 +182,7 @@ pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, lasting: Duration,
         // Faults of the leader are the most revealing.
         let target = if random.gen_bool(0.5) { Target::Leader } else { Target::Host(order[0]) };
         let long = ms(match nemesis {
-            // Longer than any lease lives.
+            // Longer than any lease's TTL.
             Nemesis::Power
             | Nemesis::DiskStall
             | Nemesis::DiskFull
@@ -194,11 +194,11 @@ pub fn schedule(seed: u64, nemeses: &[Nemesis], hosts: usize, lasting: Duration,
         });
         let strength = random.gen_range(2..25);
         let pause = ms(random.gen_range(300..2_500));
-        if at + long > lasting {
+        if at + long > duration {
             break;
         }
-        faults.push(Fault { nemesis, after: at, lasting: long, target, order, strength });
-        match nemesis.is_alone() {
+        faults.push(Fault { nemesis, after: at, duration: long, target, order, strength });
+        match nemesis.is_exclusive() {
             true => lanes.fill(at + long + pause),
             false => lanes[lane] = at + long + pause,
         }
@@ -211,45 +211,56 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_seed_breaks_the_same_things_one_after_the_other() {
+    fn same_seed_gives_the_same_sequential_schedule() {
         let all = NEMESES.map(|(_, nemesis)| nemesis);
-        let lasting = Duration::from_secs(300);
-        let faults = schedule(7, &all, 5, lasting, 1);
-        assert_eq!(faults, schedule(7, &all, 5, lasting, 1));
-        assert_ne!(faults, schedule(8, &all, 5, lasting, 1));
+        let duration = Duration::from_secs(300);
+        let faults = schedule(7, &all, 5, duration, 1);
+        assert_eq!(faults, schedule(7, &all, 5, duration, 1));
+        assert_ne!(faults, schedule(8, &all, 5, duration, 1));
         for pair in faults.windows(2) {
-            assert!(pair[0].after + pair[0].lasting < pair[1].after, "{pair:?}");
+            assert!(pair[0].after + pair[0].duration < pair[1].after, "{pair:?}");
         }
-        assert!(faults.iter().all(|fault| fault.after + fault.lasting <= lasting));
+        assert!(faults.iter().all(|fault| fault.after + fault.duration <= duration));
         for nemesis in all {
             assert!(faults.iter().any(|fault| fault.nemesis == nemesis), "{nemesis:?} never comes");
         }
         let upgrades = faults.iter().filter(|fault| fault.nemesis == Nemesis::Upgrade);
         assert_eq!(upgrades.count(), 1);
-        assert!(schedule(7, &[], 5, lasting, 1).is_empty());
+        assert!(schedule(7, &[], 5, duration, 1).is_empty());
     }
 
     #[test]
-    fn as_many_things_are_broken_at_a_time_as_was_asked_for_and_no_two_alike() {
+    fn faults_overlap_up_to_the_limit_but_never_with_their_own_kind() {
         let all = NEMESES.map(|(_, nemesis)| nemesis);
-        let lasting = Duration::from_secs(300);
-        let mut most = 0;
+        let duration = Duration::from_secs(300);
+        let mut max_overlap = 0;
         for seed in 0..20 {
-            let faults = schedule(seed, &all, 5, lasting, 3);
+            let faults = schedule(seed, &all, 5, duration, 3);
             for (i, fault) in faults.iter().enumerate() {
                 assert!(i == 0 || faults[i - 1].after <= fault.after, "by their beginnings");
-                let meets = |other: &&Fault| other.after + other.lasting >= fault.after;
-                let met: Vec<Nemesis> = faults[..i].iter().filter(meets).map(|other| other.nemesis).collect();
-                assert!(!met.contains(&fault.nemesis), "{:?} meets itself", fault.nemesis);
-                assert!(!fault.nemesis.is_alone() || met.is_empty(), "{:?} meets {met:?}", fault.nemesis);
-                assert!(!met.iter().any(|other| other.is_alone()), "{met:?} meets {:?}", fault.nemesis);
-                most = most.max(met.len() + 1);
+                let overlaps = |other: &&Fault| other.after + other.duration >= fault.after;
+                let concurrent: Vec<Nemesis> = faults[..i].iter().filter(overlaps).map(|other| other.nemesis).collect();
+                assert!(!concurrent.contains(&fault.nemesis), "{:?} overlaps itself", fault.nemesis);
+                assert!(
+                    !fault.nemesis.is_exclusive() || concurrent.is_empty(),
+                    "{:?} overlaps {concurrent:?}",
+                    fault.nemesis
+                );
+                assert!(
+                    !concurrent.iter().any(|other| other.is_exclusive()),
+                    "{concurrent:?} overlaps {:?}",
+                    fault.nemesis
+                );
+                max_overlap = max_overlap.max(concurrent.len() + 1);
             }
             assert!(all.iter().all(|nemesis| faults.iter().any(|fault| fault.nemesis == *nemesis)), "seed {seed}");
         }
-        assert_eq!(most, 3);
+        assert_eq!(max_overlap, 3);
         // Fewer kinds than could be broken at a time.
-        let few = schedule(7, &[Nemesis::Power], 5, lasting, 3);
-        assert!(few.len() > 20 && few.windows(2).all(|pair| pair[0].after + pair[0].lasting < pair[1].after));
+        let single_kind = schedule(7, &[Nemesis::Power], 5, duration, 3);
+        assert!(
+            single_kind.len() > 20
+                && single_kind.windows(2).all(|pair| pair[0].after + pair[0].duration < pair[1].after)
+        );
     }
 }

@@ -18,7 +18,7 @@ use tokio::task::LocalSet;
 use tokio::time::{Instant, sleep};
 
 use super::lockset::{self, Ours, Worker};
-use super::{Over, Scene, missing};
+use super::{ClientContext, StopOnDrop, missing};
 use crate::history::judge::{Expected, counts, holds, judge};
 use crate::history::{History, Record, lease, op};
 use crate::hosts::outage::Timing;
@@ -36,16 +36,16 @@ const STALL: Duration = Duration::from_secs(20);
 /// stall.
 const LONG: Duration = Duration::from_secs(15);
 
-/// Otherwise up to so long.
+/// The maximum work time otherwise.
 const SHORT: Duration = Duration::from_millis(150);
 
 /// How long both holders at the leader have their locks before its disk stalls. While locks change hands, etcd writes
 /// leases, and a write that stalls blocks all keepalive responses. Its clients then move to another node, which hides
 /// the anomaly by luck, and not by design.
-const SETTLED: Duration = Duration::from_millis(500);
+const SETTLE_TIME: Duration = Duration::from_millis(500);
 
 /// The time limit for a holder or a leader to appear.
-const SOON: Duration = Duration::from_secs(30);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Bytes of a node's disk.
 const DISK_BYTES: u64 = 512 << 20;
@@ -75,9 +75,9 @@ pub struct Row {
     pub stalls: usize,
     /// In how many of them there were two holders at one time.
     pub with_two_holders: usize,
-    /// For how long, all in all.
+    /// The total time with two holders.
     pub two_holders_for: Duration,
-    /// Elements that were acknowledged, without and with a resource that looks at tokens.
+    /// Elements that were acknowledged, without and with a resource that checks tokens.
     pub acknowledged: [usize; 2],
     /// How many of them were lost.
     pub lost: [usize; 2],
@@ -91,14 +91,14 @@ impl Row {
     /// Returns it as one line of JSON.
     #[must_use]
     pub fn line(&self) -> Value {
-        let of = |numbers: [usize; 2]| json!({ "unguarded": numbers[0], "guarded": numbers[1] });
+        let by_lock = |numbers: [usize; 2]| json!({ "unguarded": numbers[0], "guarded": numbers[1] });
         json!({
             "lock_set": self.service,
             "stalls": self.stalls,
             "with_two_holders": self.with_two_holders,
             "two_holders_ms": u64::try_from(self.two_holders_for.as_millis()).unwrap_or(u64::MAX),
-            "acknowledged": of(self.acknowledged),
-            "lost": of(self.lost),
+            "acknowledged": by_lock(self.acknowledged),
+            "lost": by_lock(self.lost),
             "anomalies": self.anomalies,
             "history": self.history,
         })
@@ -106,7 +106,7 @@ impl Row {
 
     /// Returns whether nothing was lost, and no two holders overlapped.
     #[must_use]
-    pub fn is_well(&self) -> bool {
+    pub fn passed(&self) -> bool {
         self.with_two_holders == 0 && self.two_holders_for.is_zero() && self.lost == [0, 0] && self.anomalies == 0
     }
 }
@@ -136,8 +136,8 @@ pub async fn compare(stalls: usize, out: &Path) -> Vec<Row> {
 #[must_use]
 pub fn no_difference(rows: &[Row]) -> Option<String> {
     let (_, others) = rows.split_last()?;
-    let alike = others.iter().find(|row| row.with_two_holders == 0)?;
-    let Row { service, stalls, .. } = alike;
+    let without_overlap = others.iter().find(|row| row.with_two_holders == 0)?;
+    let Row { service, stalls, .. } = without_overlap;
     Some(format!("{service} never had two holders in {stalls} stalls, so this run shows no difference"))
 }
 
@@ -163,7 +163,7 @@ pub fn table(rows: &[Row]) -> String {
     table
 }
 
-/// Runs one service through so many stalls.
+/// Runs one service through the given number of stalls.
 async fn row(service: Service, version: String, stalls: usize, out: &Path) -> Option<Row> {
     let setup = Setup {
         timing: Timing { profile: "default", ttl: "3s".to_owned() },
@@ -177,28 +177,29 @@ async fn row(service: Service, version: String, stalls: usize, out: &Path) -> Op
         Service::Leaseward => None,
     };
     let history = History::create(&out.join(format!("lock-set-{}.jsonl", service.name()))).expect("a history");
-    let is_over = Arc::<AtomicBool>::default();
-    let _over = Over(Arc::clone(&is_over));
-    let scene = Scene {
+    let should_stop = Arc::<AtomicBool>::default();
+    let _over = StopOnDrop(Arc::clone(&should_stop));
+    let context = ClientContext {
         history: history.clone(),
         apis: hosts.all_apis(),
         peers: hosts.all_peers(),
         seed: 1,
         clients: Arc::new(AtomicU32::new(1)),
         writing: Arc::default(),
-        is_over: Arc::clone(&is_over),
+        should_stop: Arc::clone(&should_stop),
     };
     let resources = lockset::resources();
     let mut holding = Vec::new();
     let mut workers = Vec::new();
     for node in 0..hosts.names().len() {
         for guarded in [false, true] {
-            let worker = Worker::new(&scene, &resources, guarded, hosts.names()[node], TTL).working(SHORT, LONG);
+            let worker =
+                Worker::new(&context, &resources, guarded, hosts.names()[node], TTL).with_work_times(SHORT, LONG);
             holding.push((node, guarded, Arc::clone(&worker.is_slow), Arc::clone(&worker.is_holding)));
             workers.push((node, worker));
         }
     }
-    let (of_thread, endpoints) = (scene.clone(), etcd::endpoints(&hosts));
+    let (thread_context, endpoints) = (context.clone(), etcd::endpoints(&hosts));
     let thread = hosts.network().spawn(CLIENT, move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let local = LocalSet::new();
@@ -208,7 +209,7 @@ async fn row(service: Service, version: String, stalls: usize, out: &Path) -> Op
                     local.spawn_local(worker.work(etcd::Locks::new(endpoints.clone(), node, TTL)));
                 }
                 Service::Leaseward => {
-                    local.spawn_local(worker.work(Ours::new(of_thread.client(node), TTL)));
+                    local.spawn_local(worker.work(Ours::new(thread_context.client(node), TTL)));
                 }
             }
         }
@@ -218,12 +219,12 @@ async fn row(service: Service, version: String, stalls: usize, out: &Path) -> Op
     let mut times = Vec::new();
     for stall in 0..stalls {
         let leader = leader(service, &hosts).await;
-        let of_leader = holding.iter().filter(|(node, ..)| *node == leader);
-        of_leader.clone().for_each(|(_, _, is_slow, _)| is_slow.store(true, Ordering::Relaxed));
-        let both_hold = || of_leader.clone().all(|(_, _, _, is_holding)| is_holding.load(Ordering::Relaxed));
+        let leader_holders = holding.iter().filter(|(node, ..)| *node == leader);
+        leader_holders.clone().for_each(|(_, _, is_slow, _)| is_slow.store(true, Ordering::Relaxed));
+        let both_hold = || leader_holders.clone().all(|(_, _, _, is_holding)| is_holding.load(Ordering::Relaxed));
         until("both clients of the leader hold", both_hold).await;
-        sleep(SETTLED).await;
-        let record = Record::begun(op::FAULT, 0, hosts.names()[leader], "disk-stall", boot_ns());
+        sleep(SETTLE_TIME).await;
+        let record = Record::begin(op::FAULT, 0, hosts.names()[leader], "disk-stall", boot_ns());
         println!("{}: stall {} of {stalls}, at {}", service.name(), stall + 1, hosts.names()[leader]);
         hosts.disk(leader).freeze();
         sleep(STALL).await;
@@ -239,26 +240,26 @@ async fn row(service: Service, version: String, stalls: usize, out: &Path) -> Op
             until("elements are added again", || added(&history, name) > before + 5).await;
         }
     }
-    is_over.store(true, Ordering::Relaxed);
+    should_stop.store(true, Ordering::Relaxed);
     thread.join().expect("clients do not panic");
-    lockset::write_down(&resources, &history);
-    Some(judged(version, &history, &times))
+    lockset::record_final(&resources, &history);
+    Some(row_from_history(version, &history, &times))
 }
 
-fn judged(service: String, history: &History, stalls: &[(u64, u64)]) -> Row {
+fn row_from_history(service: String, history: &History, stalls: &[(u64, u64)]) -> Row {
     let records = history.records();
     println!("{service}: {:?}", counts(&records));
     let anomalies = judge(&records, &Expected::default());
     for anomaly in anomalies.iter().take(4) {
-        println!("  {}: {}", anomaly.checker, anomaly.what);
+        println!("  {}: {}", anomaly.checker, anomaly.message);
     }
     let held = holds(&records);
     let during = |(from, to): &&(u64, u64)| {
         // A hold that began in a stall, or went on into it, may end after it.
-        let some: Vec<_> = held.iter().filter(|hold| hold.to >= *from && hold.from <= *to).cloned().collect();
-        lease::overlap_ns(&some) > 0
+        let during_stall: Vec<_> = held.iter().filter(|hold| hold.to >= *from && hold.from <= *to).cloned().collect();
+        lease::overlap_ns(&during_stall) > 0
     };
-    let of = |guarded: bool| {
+    let holds_of = |guarded: bool| {
         let name = lockset::name(guarded);
         let is_last = |record: &&Record| record.op == op::FINAL && record.object == name;
         let last = records.iter().find(is_last).map(|record| record.output["elements"].clone()).unwrap_or_default();
@@ -270,7 +271,7 @@ fn judged(service: String, history: &History, stalls: &[(u64, u64)]) -> Row {
         let lost = ok.iter().filter(|element| !last.contains(element)).count();
         (ok.len(), lost)
     };
-    let (unguarded, guarded) = (of(false), of(true));
+    let (unguarded, guarded) = (holds_of(false), holds_of(true));
     Row {
         service,
         stalls: stalls.len(),
@@ -290,13 +291,13 @@ fn added(history: &History, name: &str) -> usize {
 }
 
 async fn leader(service: Service, hosts: &Hosts) -> usize {
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let found = match service {
             Service::Etcd => etcd::leader(hosts),
             Service::Leaseward => hosts.cluster().and_then(|cluster| {
                 let name = cluster["leader"].as_str()?.to_owned();
-                hosts.names().iter().position(|known| *known == name)
+                hosts.names().iter().position(|candidate| *candidate == name)
             }),
         };
         if let Some(found) = found {
@@ -328,7 +329,7 @@ mod tests {
         assert!(
             no_difference(&[row("etcd 3.5.16", 0), ours()]).is_some_and(|why| why.starts_with("etcd 3.5.16 never"))
         );
-        // It was said already that there is no other one.
+        // The absence of another service is reported elsewhere.
         assert_eq!(no_difference(&[ours()]), None);
     }
 }

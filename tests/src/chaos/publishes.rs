@@ -24,8 +24,8 @@ use rustix::io::Errno;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::Scene;
-use super::clients::Answer;
+use super::ClientContext;
+use super::clients::Response;
 use crate::history::{History, Record, op};
 use crate::hosts::Hosts;
 use crate::stamps::boot_ns;
@@ -40,24 +40,24 @@ const FILES: [&str; 6] = ["a", "b", "dir/c", "dir/d", "e", "f"];
 const TRIES: usize = 40;
 
 /// Files of a small version.
-const FEW: usize = 2;
+const SMALL_VERSION_FILES: usize = 2;
 
 /// Publishes until the run is over.
-pub(super) async fn publish(scene: Scene, host: &'static str, first: usize) {
-    let client = scene.next_client();
-    let mut random = SmallRng::seed_from_u64(scene.seed ^ (u64::from(client) << 32));
-    let mut api = scene.api(first);
+pub(super) async fn publish(context: ClientContext, host: &'static str, first: usize) {
+    let client = context.next_client();
+    let mut random = SmallRng::seed_from_u64(context.seed ^ (u64::from(client) << 32));
+    let mut api = context.api(first);
     let mut count = 0;
-    while !scene.is_over() {
+    while !context.should_stop() {
         count += 1;
         let value = format!("p{client}-{count}");
         let dir = tree(&value, &mut random);
         let scanned = scan(dir.path()).expect("our own files");
         let manifest = encode(scanned.manifest());
         let name = digest_of(&manifest).to_string();
-        let record = Record::begun(op::ONCE, client, host, SET, boot_ns());
-        let record = record.asking(json!({ "sets": [{ "set": SET }], "value": value }));
-        // Alone, or as a transaction: both have to remember their keys.
+        let record = Record::begin(op::ONCE, client, host, SET, boot_ns());
+        let record = record.with_input(json!({ "sets": [{ "set": SET }], "value": value }));
+        // Alone, or as a transaction: both must honour their idempotency keys.
         let publish = json!({ "manifest": name, "author": host, "message": value });
         let (path, body) = match random.gen_bool(0.5) {
             true => (format!("/v1/configs/{SET}/publish"), publish),
@@ -67,30 +67,30 @@ pub(super) async fn publish(scene: Scene, host: &'static str, first: usize) {
         let mut maybe_done = false;
         for _ in 0..TRIES {
             match api.call(Method::POST, &path, Some(&body), Some(&value)).await {
-                Answer::Ok { body, revision } => {
+                Response::Ok { body, revision } => {
                     let version = body.get("version").unwrap_or(&body["outcomes"][0]["version"]);
                     let done = json!({ "versions": [version] });
                     ended = Some(record.clone().done(boot_ns(), done).at(revision));
                     break;
                 }
-                Answer::Refused { code, .. } if code == "LW0801" => {
+                Response::Refused { code, .. } if code == "LW0801" => {
                     api.put_blob(&name, manifest.clone()).await;
                     for digest in scanned.digests() {
                         let bytes = scanned.read(digest).expect("our own files");
                         api.put_blob(&digest.to_string(), bytes).await;
                     }
                 }
-                Answer::Refused { .. } => {}
-                Answer::Unknown { .. } => maybe_done = true,
+                Response::Refused { .. } => {}
+                Response::Unknown { .. } => maybe_done = true,
             }
-            if scene.is_over() {
+            if context.should_stop() {
                 break;
             }
             sleep(Duration::from_millis(100)).await;
         }
         // Given up. The publish has certainly failed only if no attempt had an unknown outcome.
-        let given_up = if maybe_done { record } else { record.failed(boot_ns(), json!({ "given_up": true })) };
-        scene.history.add(ended.unwrap_or(given_up));
+        let abandoned = if maybe_done { record } else { record.failed(boot_ns(), json!({ "given_up": true })) };
+        context.history.add(ended.unwrap_or(abandoned));
         sleep(Duration::from_millis(random.gen_range(300..1_500))).await;
     }
 }
@@ -101,10 +101,10 @@ fn as_transaction(mut publish: Value) -> Value {
     json!({ "operations": [publish] })
 }
 
-/// Writes a tree whose files all say that they are of this version.
+/// Writes a tree in which every file contains this version's value.
 fn tree(value: &str, random: &mut SmallRng) -> tempfile::TempDir {
     let dir = tempfile::tempdir().expect("a directory");
-    let count = if random.gen_bool(0.5) { FEW } else { FILES.len() };
+    let count = if random.gen_bool(0.5) { SMALL_VERSION_FILES } else { FILES.len() };
     for file in &FILES[..count] {
         let path = dir.path().join(file);
         fs::create_dir_all(path.parent().expect("it has one")).expect("a directory");
@@ -117,45 +117,45 @@ fn tree(value: &str, random: &mut SmallRng) -> tempfile::TempDir {
 
 /// Reads the members' disks until it is stopped.
 pub(super) struct Readers {
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 /// Starts to read.
-pub(super) fn readers(scene: &Scene, hosts: &Hosts) -> Readers {
-    let is_over = Arc::<AtomicBool>::default();
-    let (over, history) = (Arc::clone(&is_over), scene.history.clone());
+pub(super) fn readers(context: &ClientContext, hosts: &Hosts) -> Readers {
+    let should_stop = Arc::<AtomicBool>::default();
+    let (stop_flag, history) = (Arc::clone(&should_stop), context.history.clone());
     let trees: Vec<(&'static str, PathBuf)> =
         hosts.names().iter().map(|name| (*name, hosts.dir().join(name).join("sets").join(SET))).collect();
     let thread = std::thread::spawn(move || {
         let mut last: Vec<Option<Record>> = vec![None; trees.len()];
-        while !over.load(Ordering::Relaxed) {
+        while !stop_flag.load(Ordering::Relaxed) {
             for ((member, tree), last) in trees.iter().zip(&mut last) {
-                look(member, tree, last, &history);
+                observe_tree(member, tree, last, &history);
             }
             std::thread::sleep(Duration::from_millis(1));
         }
-        // Whatever was seen last was seen until now.
+        // The last observation holds until now.
         for ((member, tree), last) in trees.iter().zip(&mut last) {
             *last = None;
-            look(member, tree, last, &history);
+            observe_tree(member, tree, last, &history);
         }
     });
-    Readers { is_over, thread: Some(thread) }
+    Readers { should_stop, thread: Some(thread) }
 }
 
-/// Reads a member's tree, and writes down what differs from what was seen before.
-fn look(member: &str, tree: &Path, last: &mut Option<Record>, history: &History) {
+/// Reads a member's tree, and records it if it differs from the last observation.
+fn observe_tree(member: &str, tree: &Path, last: &mut Option<Record>, history: &History) {
     let at = boot_ns();
     let Some(values) = read(tree) else { return };
-    let seen = Record::begun(op::DISK, 0, member, SET, at).done(boot_ns(), json!({ "values": values }));
-    if last.as_ref().is_none_or(|last| last.output != seen.output) {
-        history.add(seen.clone());
-        *last = Some(seen);
+    let observation = Record::begin(op::DISK, 0, member, SET, at).done(boot_ns(), json!({ "values": values }));
+    if last.as_ref().is_none_or(|last| last.output != observation.output) {
+        history.add(observation.clone());
+        *last = Some(observation);
     }
 }
 
-/// Returns what the files say that they belong to, each value once; `None` if there is no tree yet.
+/// Returns the distinct version values in the files, or `None` if there is no tree yet.
 fn read(tree: &Path) -> Option<Vec<String>> {
     let dir = File::open(tree).ok()?;
     let (mut values, mut count): (Vec<String>, _) = (Vec::new(), FILES.len());
@@ -189,7 +189,7 @@ impl Readers {
     }
 
     fn end(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             thread.join().ok();
         }

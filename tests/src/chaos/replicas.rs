@@ -1,16 +1,16 @@
 //! Injects faults into PostgreSQL or Redis, run by the shipped hooks and specs, while a client writes.
 //!
-//! `faults` lists the faults and orders them by the seed, `inject` performs them, and `bench` operates the machines.
+//! `faults` lists the faults and orders them by the seed, `inject` performs them, and `testbed` operates the machines.
 //! The harness ends a fault only as the environment would, and never tells Leaseward to repair anything.
 //!
 //! After each fault, and before the next:
 //! - Writes are confirmed again, and the primary has every write that was ever confirmed.
 //! - Both replicas follow, and have those writes too.
-//! - No two instances have accepted writes at the same time, except one that the harness promoted by hand.
+//! - No two instances have accepted writes at the same time, except one that the harness promoted manually.
 
-mod bench;
 pub mod faults;
 mod inject;
+mod testbed;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -22,9 +22,9 @@ use rand::rngs::SmallRng;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use self::bench::{Bench, Outcome, within};
 use self::faults::{Fault, schedule};
 use self::inject::Injector;
+use self::testbed::{Outcome, Testbed, within};
 use crate::recipes::check::{longest_outage, missing, two_primaries};
 use crate::recipes::machines::MACHINES;
 use crate::recipes::replicas::Recipe;
@@ -46,7 +46,7 @@ pub struct Plan {
     /// Decides the order of the faults, their durations and the roles that they hit.
     pub seed: u64,
     /// No fault begins after this time, unless its kind has not run yet.
-    pub lasting: Duration,
+    pub duration: Duration,
     /// The kinds of faults.
     pub faults: Vec<Fault>,
     /// Where the logs of a failed run are kept.
@@ -74,7 +74,7 @@ struct Tally {
     longest_outage_ms: u128,
 }
 
-/// Runs a plan. Returns `None`, and says why, if it cannot run here.
+/// Runs a plan. Reports a skip and returns `None` if it cannot run here.
 ///
 /// # Panics
 /// If the cluster cannot be started.
@@ -83,45 +83,45 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         println!("left out: needs {missing}");
         return None;
     }
-    let bench = Bench::start(plan.recipe).await?;
+    let testbed = Testbed::start(plan.recipe).await?;
     let mut report = Report { database: plan.recipe.name, seed: plan.seed, ..Report::default() };
 
     let began = Instant::now();
-    report.failure = play(plan, &bench, &mut report).await.err();
+    report.failure = run_schedule(plan, &testbed, &mut report).await.err();
     report.seconds = began.elapsed().as_secs();
-    report.writes = bench.replicas.client.writes().len();
+    report.writes = testbed.replicas.client.writes().len();
 
     if let Some(failure) = &report.failure {
         println!("FAILED: {failure}");
         let to = plan.out.join(format!("{}-{}.logs", plan.recipe.name, plan.seed));
-        keep_logs(&bench, &to);
+        keep_logs(&testbed, &to);
         report.logs = Some(to);
     }
     Some(report)
 }
 
 /// Installs the database, and injects one fault after another until the time is up or a check fails.
-async fn play(plan: &Plan, bench: &Bench, report: &mut Report) -> Outcome {
-    bench.install().map_err(|why| format!("setup: {why}"))?;
-    recover(bench).await.map_err(|why| format!("setup: {why}"))?;
+async fn run_schedule(plan: &Plan, testbed: &Testbed, report: &mut Report) -> Outcome {
+    testbed.install().map_err(|error| format!("setup: {error}"))?;
+    recover(testbed).await.map_err(|error| format!("setup: {error}"))?;
     sleep(WARM_UP).await;
     println!("{} is up: seed {}", plan.recipe.name, plan.seed);
 
     let start = Instant::now();
     for (fault, seed) in schedule(&plan.faults, plan.seed) {
-        if report.faults >= plan.faults.len() && start.elapsed() >= plan.lasting {
+        if report.faults >= plan.faults.len() && start.elapsed() >= plan.duration {
             break;
         }
         let began = Instant::now();
         println!("{:>7.1} s  {}", start.elapsed().as_secs_f64(), fault.name());
-        let outcome = survive(bench, fault, seed).await;
+        let outcome = survive(testbed, fault, seed).await;
 
-        let outage = longest_outage(&bench.replicas.client.writes(), began..Instant::now());
+        let outage = longest_outage(&testbed.replicas.client.writes(), began..Instant::now());
         let tally = report.by_kind.entry(fault.name()).or_default();
         tally.count += 1;
         tally.longest_outage_ms = tally.longest_outage_ms.max(outage.as_millis());
         report.faults += 1;
-        outcome.map_err(|why| format!("{}: {why}", fault.name()))?;
+        outcome.map_err(|error| format!("{}: {error}", fault.name()))?;
 
         println!("{:>7.1} s  recovered; no write for {outage:.1?}", start.elapsed().as_secs_f64());
         if fault == Fault::Freeze && outage > FREEZE_TARGET {
@@ -132,15 +132,15 @@ async fn play(plan: &Plan, bench: &Bench, report: &mut Report) -> Outcome {
 }
 
 /// Injects one fault, and checks the invariants.
-async fn survive(bench: &Bench, fault: Fault, seed: u64) -> Outcome {
+async fn survive(testbed: &Testbed, fault: Fault, seed: u64) -> Outcome {
     let began = Instant::now();
-    let mut injector = Injector::new(bench, SmallRng::seed_from_u64(seed))?;
+    let mut injector = Injector::new(testbed, SmallRng::seed_from_u64(seed))?;
     injector.inject(fault).await?;
-    recover(bench).await?;
+    recover(testbed).await?;
 
     let mut probes = Vec::new();
-    for (probe, machine) in bench.replicas.probes.iter().zip(MACHINES) {
-        let is_excused = injector.promoted_by_hand == Some(machine);
+    for (probe, machine) in testbed.replicas.probes.iter().zip(MACHINES) {
+        let is_excused = injector.manually_promoted == Some(machine);
         probes.push(probe.writes().into_iter().filter(|write| write.sent >= began && !is_excused).collect());
     }
     if let Some([a, b]) = two_primaries(&probes) {
@@ -150,13 +150,13 @@ async fn survive(bench: &Bench, fault: Fault, seed: u64) -> Outcome {
 }
 
 /// Waits until writes resume and all instances have them. Fails at once if the primary has lost one.
-async fn recover(bench: &Bench) -> Outcome {
-    let replicas = &bench.replicas;
-    bench.until_intact().await?;
+async fn recover(testbed: &Testbed) -> Outcome {
+    let replicas = &testbed.replicas;
+    testbed.until_intact().await?;
     within(FOLLOW_WITHIN, "both replicas follow", || replicas.followers() == 2).await?;
 
     // Only recent writes show that a replica really replicates.
-    bench.until_writable().await?;
+    testbed.until_writable().await?;
     let confirmed = replicas.client.writes();
     for machine in MACHINES {
         let is_complete = || replicas.stored(machine).is_some_and(|stored| missing(&confirmed, &stored).is_empty());
@@ -166,8 +166,8 @@ async fn recover(bench: &Bench) -> Outcome {
 }
 
 /// Saves the cluster's state, and the logs of the agents and the instances.
-fn keep_logs(bench: &Bench, to: &Path) {
-    let replicas = &bench.replicas;
+fn keep_logs(testbed: &Testbed, to: &Path) {
+    let replicas = &testbed.replicas;
     super::report::copy_logs(&replicas.site.dir.path().join("log"), to);
     fs::write(to.join("status"), replicas.describe()).ok();
     for machine in MACHINES {

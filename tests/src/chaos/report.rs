@@ -14,37 +14,37 @@ use super::{Plan, WORKLOADS, Workload, lockset, publishes, registers};
 use crate::history::judge::{Anomaly, CHECKERS, Counts, counts};
 use crate::history::{Outcome, Record, op};
 
-/// So many anomalies of each checker are shown; the history has them all.
+/// The maximum number of anomalies shown for each checker. The history has them all.
 const SHOWN: usize = 5;
 
 /// The result of a run.
 #[derive(Debug)]
 pub struct Report {
-    /// Operations by kind: ended well, failed, unknown.
+    /// Operations by kind: succeeded, failed, unknown.
     pub operations: Counts,
     /// Faults that had an effect, by kind.
     pub faults: BTreeMap<String, usize>,
-    /// Kinds that were asked for and do not fit into a run as short as this.
+    /// Requested fault kinds that do not fit into a run as short as this.
     pub not_planned: Vec<Nemesis>,
     /// The anomalies in the history.
     pub anomalies: Vec<Anomaly>,
-    /// What did not recover in time.
-    pub sick: Vec<String>,
+    /// Problems other than anomalies, such as a component that did not recover in time.
+    pub problems: Vec<String>,
     /// How long the recovery took.
     pub healed_after: Duration,
-    /// Agents that ended without having been told to, for a reason that is expected.
-    pub ended_by_themselves: BTreeMap<String, usize>,
-    /// Agents that were seen to go by the wall clock that was set for them.
-    pub clocks_seen: usize,
+    /// The number of spontaneous agent exits, by expected reason.
+    pub spontaneous_exits: BTreeMap<String, usize>,
+    /// The number of agents that were verified to use the wall clock set for them.
+    pub clocks_verified: usize,
     /// Shims that were killed or stopped without anything else on their host.
     pub shims_hit: usize,
     /// How often a node installed a snapshot.
     pub snapshots: usize,
-    /// What came of the upgrade, if there was to be one.
+    /// The result of the upgrade, if one was planned.
     pub upgraded: Option<Upgraded>,
     /// Where the history is.
     pub history: PathBuf,
-    /// Where the logs are, of a run that is not well.
+    /// The log directory of a failed run.
     pub logs: Option<PathBuf>,
     command: String,
     seed: u64,
@@ -53,7 +53,7 @@ pub struct Report {
 impl Report {
     /// Returns the report of a history.
     #[must_use]
-    pub fn of(plan: &Plan, records: &[Record], anomalies: Vec<Anomaly>) -> Self {
+    pub fn new(plan: &Plan, records: &[Record], anomalies: Vec<Anomaly>) -> Self {
         let mut faults = BTreeMap::new();
         for fault in records.iter().filter(|record| record.op == op::FAULT && record.outcome == Outcome::Ok) {
             *faults.entry(fault.object.clone()).or_default() += 1;
@@ -63,24 +63,24 @@ impl Report {
             faults,
             not_planned: Vec::new(),
             anomalies,
-            sick: Vec::new(),
+            problems: Vec::new(),
             healed_after: Duration::ZERO,
-            ended_by_themselves: BTreeMap::new(),
-            clocks_seen: 0,
+            spontaneous_exits: BTreeMap::new(),
+            clocks_verified: 0,
             shims_hit: 0,
             snapshots: 0,
             upgraded: None,
             history: PathBuf::new(),
             logs: None,
-            command: plan.again(),
+            command: plan.repro_command(),
             seed: plan.seed,
         }
     }
 
     /// Returns whether nothing is wrong.
     #[must_use]
-    pub fn is_well(&self) -> bool {
-        self.anomalies.is_empty() && self.sick.is_empty()
+    pub fn passed(&self) -> bool {
+        self.anomalies.is_empty() && self.problems.is_empty()
     }
 
     /// Returns the same as one line.
@@ -97,14 +97,14 @@ impl Report {
             "faults": self.faults,
             "not_planned": self.not_planned.iter().map(|kind| kind.name()).collect::<Vec<_>>(),
             "anomalies": self.by_checker(),
-            "not_well": self.sick,
+            "not_well": self.problems,
             "well_after_ms": u64::try_from(self.healed_after.as_millis()).unwrap_or(u64::MAX),
-            "ended_by_themselves": self.ended_by_themselves,
-            "clocks_seen": self.clocks_seen,
+            "ended_by_themselves": self.spontaneous_exits,
+            "clocks_seen": self.clocks_verified,
             "shims_hit": self.shims_hit,
             "snapshots": self.snapshots,
-            "upgraded": self.upgraded.map(|Upgraded { from, to, old_among_new }| {
-                json!({ "from_level": from, "to_level": to, "old_started_among_new": old_among_new })
+            "upgraded": self.upgraded.map(|Upgraded { from, to, mixed_version_starts }| {
+                json!({ "from_level": from, "to_level": to, "old_started_among_new": mixed_version_starts })
             }),
             "history": self.history,
             "logs": self.logs,
@@ -117,7 +117,7 @@ impl Report {
         CHECKERS.into_iter().map(|checker| (checker, count(checker))).collect()
     }
 
-    /// Copies the logs beside the history, before their directory goes.
+    /// Copies the logs next to the history, before their directory is deleted.
     pub fn keep_logs(&mut self, from: &Path) {
         let to = self.history.with_extension("logs");
         copy_logs(from, &to);
@@ -147,23 +147,23 @@ impl fmt::Display for Report {
         let found: Vec<String> =
             self.by_checker().iter().map(|(checker, count)| format!("{checker} {count}")).collect();
         writeln!(f, "anomalies     {}", found.join(", "))?;
-        let mut shown: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut printed: BTreeMap<&str, usize> = BTreeMap::new();
         for anomaly in &self.anomalies {
-            let before = shown.entry(anomaly.checker).or_default();
+            let before = printed.entry(anomaly.checker).or_default();
             *before += 1;
             if *before <= SHOWN {
-                writeln!(f, "  {}: {}", anomaly.checker, anomaly.what)?;
+                writeln!(f, "  {}: {}", anomaly.checker, anomaly.message)?;
             }
         }
-        match &self.sick[..] {
+        match &self.problems[..] {
             [] => writeln!(f, "well again    {:.1} s after the last fault", self.healed_after.as_secs_f64())?,
-            sick => writeln!(f, "NOT WELL      {}", sick.join("; "))?,
+            problems => writeln!(f, "NOT WELL      {}", problems.join("; "))?,
         }
-        for (why, count) in &self.ended_by_themselves {
-            writeln!(f, "ended         {count} agents exited and were restarted: {why}")?;
+        for (reason, count) in &self.spontaneous_exits {
+            writeln!(f, "ended         {count} agents exited and were restarted: {reason}")?;
         }
-        if self.clocks_seen > 0 {
-            writeln!(f, "clocks seen   {} agents followed the injected wall clock", self.clocks_seen)?;
+        if self.clocks_verified > 0 {
+            writeln!(f, "clocks seen   {} agents followed the injected wall clock", self.clocks_verified)?;
         }
         if self.snapshots > 0 {
             writeln!(f, "snapshots     {} installed", self.snapshots)?;
@@ -171,8 +171,8 @@ impl fmt::Display for Report {
         if self.shims_hit > 0 {
             writeln!(f, "shims hit     {} were killed or stopped, and nothing else on their hosts", self.shims_hit)?;
         }
-        if let Some(Upgraded { from, to, old_among_new }) = self.upgraded {
-            let old = format!("{old_among_new} agents of the older release were started among newer ones");
+        if let Some(Upgraded { from, to, mixed_version_starts }) = self.upgraded {
+            let old = format!("{mixed_version_starts} agents of the older release were started among newer ones");
             writeln!(f, "upgraded      from feature level {from} to {to}; {old}")?;
         }
         writeln!(f, "history       {}", self.history.display())?;
@@ -194,9 +194,10 @@ pub fn missed(planned: &[Fault], records: &[Record]) -> Vec<String> {
     }
     let missed = |kind: Nemesis| {
         let of_kind = records.iter().filter(|record| record.op == op::FAULT && record.object == kind.name());
-        let (met, missed): (Vec<_>, Vec<_>) = of_kind.partition(|record| record.outcome == Outcome::Ok);
-        let why = missed.last().and_then(|record| record.text("what")).unwrap_or("it was planned, but never injected");
-        met.is_empty().then(|| format!("no {} found a target: {why}", kind.name()))
+        let (hit, missed): (Vec<_>, Vec<_>) = of_kind.partition(|record| record.outcome == Outcome::Ok);
+        let reason =
+            missed.last().and_then(|record| record.text("what")).unwrap_or("it was planned, but never injected");
+        hit.is_empty().then(|| format!("no {} found a target: {reason}", kind.name()))
     };
     kinds.into_iter().filter_map(missed).collect()
 }
@@ -212,14 +213,15 @@ pub fn idle(workloads: &[Workload], records: &[Record], since: u64) -> Vec<Strin
             Workload::Publishes => (&[op::ONCE, op::DISK], &[publishes::SET]),
             Workload::Unguarded => (&[op::ADD], &[lockset::UNGUARDED]),
             Workload::Guarded => (&[op::ADD, op::EFFECT], &[lockset::GUARDED]),
-            Workload::Servers => (&[op::LIFE], &[]),
+            Workload::Servers => (&[op::INSTANCE], &[]),
             Workload::Keys => (&[op::KEY_READ, op::KEY_WRITE, op::KEY_EVENT, op::KEY_LEASE], &[op::KEYS]),
         };
-        let is_about = |record: &&Record| objects.is_empty() || objects.contains(&record.object.as_str());
-        for kind in kinds.iter().filter(|kind| since == 0 || ![op::LIFE, op::DISK].contains(*kind)) {
-            let well = |record: &&Record| record.op == *kind && record.outcome == Outcome::Ok && record.invoke >= since;
-            if !records.iter().filter(well).any(|record| is_about(&record)) {
-                let name = WORKLOADS.iter().find(|(_, known)| known == workload).map_or("?", |(name, _)| name);
+        let is_relevant = |record: &&Record| objects.is_empty() || objects.contains(&record.object.as_str());
+        for kind in kinds.iter().filter(|kind| since == 0 || ![op::INSTANCE, op::DISK].contains(*kind)) {
+            let succeeded =
+                |record: &&Record| record.op == *kind && record.outcome == Outcome::Ok && record.invoke >= since;
+            if !records.iter().filter(succeeded).any(|record| is_relevant(&record)) {
+                let name = WORKLOADS.iter().find(|(_, candidate)| candidate == workload).map_or("?", |(name, _)| name);
                 idle.push(format!("no {kind} of the workload {name} succeeded, so nothing was checked"));
             }
         }
@@ -233,10 +235,10 @@ mod tests {
     use crate::chaos::nemesis::schedule;
 
     #[test]
-    fn a_planned_fault_that_never_came_or_met_nothing_is_named() {
+    fn planned_fault_that_never_ran_or_missed_is_reported() {
         let kinds = [Nemesis::Kill, Nemesis::KillShims, Nemesis::Flap];
         let planned = schedule(7, &kinds, 3, Duration::from_secs(60), 1);
-        let fault = |kind: Nemesis| Record::begun(op::FAULT, 0, "h1", kind.name(), 1);
+        let fault = |kind: Nemesis| Record::begin(op::FAULT, 0, "h1", kind.name(), 1);
         let missed_one = fault(Nemesis::KillShims).failed(2, json!({ "what": "no shim was there" }));
         let records = [fault(Nemesis::Kill).done(2, json!({})), missed_one.clone()];
         let mut found = missed(&planned, &records);
@@ -255,10 +257,10 @@ mod tests {
     }
 
     #[test]
-    fn a_workload_that_did_nothing_is_named_whatever_the_others_did() {
-        let added = Record::begun(op::ADD, 1, "client", lockset::GUARDED, 1).done(2, json!({}));
-        let effect = Record::begun(op::EFFECT, 1, "client", lockset::GUARDED, 1).done(2, json!({}));
-        let refused = Record::begun(op::ADD, 1, "client", lockset::UNGUARDED, 1).failed(2, json!({}));
+    fn each_idle_workload_is_reported() {
+        let added = Record::begin(op::ADD, 1, "client", lockset::GUARDED, 1).done(2, json!({}));
+        let effect = Record::begin(op::EFFECT, 1, "client", lockset::GUARDED, 1).done(2, json!({}));
+        let refused = Record::begin(op::ADD, 1, "client", lockset::UNGUARDED, 1).failed(2, json!({}));
         let records = [added, effect, refused];
         assert_eq!(idle(&[Workload::Guarded], &records, 0), Vec::<String>::new());
         assert_eq!(idle(&[Workload::Guarded], &records, 2).len(), 2, "every success came earlier");

@@ -16,7 +16,7 @@ pub(super) const NAMES: [&str; 2] = ["pay-0", "pay-1"];
 /// A server that executes stamps more often, on any machine that does anything.
 const STAMPS_WITHIN: Duration = Duration::from_secs(2);
 
-/// A server or a service that writes timestamps. Its lives must not overlap.
+/// A server or a service that writes timestamps. Its instances must not overlap.
 pub(super) struct Stamper {
     pub(super) name: String,
     /// Its collection in the API.
@@ -28,7 +28,7 @@ pub(super) struct Stamper {
 
 /// Defines the servers; they may run on every host.
 pub(super) fn define(hosts: &Hosts) -> Vec<Stamper> {
-    let each = |i: usize| {
+    let define_server = |i: usize| {
         let name = NAMES[i].to_owned();
         let stamps = Stamps::at(&hosts.dir().join(format!("stamps-{i}")));
         let command =
@@ -46,32 +46,32 @@ pub(super) fn define(hosts: &Hosts) -> Vec<Stamper> {
         hosts.must(&["server", "apply", "-f", file.to_str().expect("text")]);
         Stamper { name, collection: "servers", phase: "running", stamps }
     };
-    (0..NAMES.len()).map(each).collect()
+    (0..NAMES.len()).map(define_server).collect()
 }
 
 impl Stamper {
     /// Returns why it does not run, if so.
-    pub(super) fn is_sick(&self, hosts: &Hosts) -> Option<String> {
-        let Some(shown) = hosts.get(&format!("/v1/{}/{}", self.collection, self.name)) else {
+    pub(super) fn problem(&self, hosts: &Hosts) -> Option<String> {
+        let Some(status) = hosts.get(&format!("/v1/{}/{}", self.collection, self.name)) else {
             return Some(format!("no node reports on {}", self.name));
         };
-        if shown["phase"] != self.phase {
-            return Some(format!("{} is {}", self.name, shown["phase"]));
+        if status["phase"] != self.phase {
+            return Some(format!("{} is {}", self.name, status["phase"]));
         }
         // It runs if it stamps now, under the token that the cluster knows.
-        let token = crate::history::number(&shown["token"]).unwrap_or(0);
+        let token = crate::history::number(&status["token"]).unwrap_or(0);
         let stamps_now = self.stamps.age().is_some_and(|age| age < STAMPS_WITHIN);
-        let stamps = self.stamps.tail().is_some_and(|(is, _)| is == token);
+        let stamps = self.stamps.tail().is_some_and(|(stamped_token, _)| stamped_token == token);
         (!stamps || !stamps_now).then(|| format!("{} should execute under token {token}, and does not", self.name))
     }
 }
 
-/// Adds each life in the timestamps to the history, where overlaps are checked.
-pub(super) fn write_down(name: &str, stamps: &Stamps, history: &History) {
-    for life in stamps.lives() {
-        let record = Record::begun(op::LIFE, life.first as u32, name, name, life.first);
-        let (token, machine) = (life.token.to_string(), life.machine.to_string());
+/// Records each instance from the timestamps in the history, where overlaps are checked.
+pub(super) fn record_instances(name: &str, stamps: &Stamps, history: &History) {
+    for instance in stamps.instances() {
+        let record = Record::begin(op::INSTANCE, instance.first as u32, name, name, instance.first);
+        let (token, machine) = (instance.token.to_string(), instance.machine.to_string());
         let output = json!({ "token": token, "machine": machine, "written": boot_ns() });
-        history.add(record.done(life.last, output));
+        history.add(record.done(instance.last, output));
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use reqwest::Method;
 use tokio::time::sleep;
 
-use super::Scene;
+use super::ClientContext;
 use super::servers::{NAMES, Stamper};
 use crate::hosts::Hosts;
 use crate::stamps::Stamps;
@@ -32,10 +32,10 @@ pub(super) fn define(hosts: &Hosts) -> Stamper {
     Stamper { name: "queue".to_owned(), collection: "services", phase: "active", stamps }
 }
 
-/// Requests moves until the run is over. Many are refused during faults; only the timestamps are judged.
-pub(super) async fn keep_moving(scene: Scene) {
-    let mut api = scene.api(0);
-    for to in NAMES.iter().cycle().take_while(|_| !scene.is_over()) {
+/// Requests moves until the run ends. Many are refused during faults; only the timestamps are checked.
+pub(super) async fn keep_moving(context: ClientContext) {
+    let mut api = context.api(0);
+    for to in NAMES.iter().cycle().take_while(|_| !context.should_stop()) {
         api.call(Method::POST, &format!("/v1/services/queue/move?to={to}"), None, None).await;
         sleep(MOVE_EVERY).await;
     }

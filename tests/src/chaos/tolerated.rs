@@ -35,11 +35,11 @@ use crate::{WAIT_MAX, owns_machine};
 /// The host without a server.
 const SPARE: usize = 2;
 
-/// Room for an aged cluster's store, its copy, three snapshots and the log.
+/// Space for an aged cluster's store, its copy, three snapshots and the log.
 const DISK_BYTES_PER_KEY: u64 = 8 << 10;
 
 /// The client writes this often, so that a stalled disk has an effect.
-const WRITE_EACH: Duration = Duration::from_millis(500);
+const WRITE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The options of a run.
 #[derive(Debug, Clone)]
@@ -49,12 +49,12 @@ pub struct Plan {
     /// Decides the schedule.
     pub seed: u64,
     /// How long faults are injected.
-    pub lasting: Duration,
+    pub duration: Duration,
     /// The TTL of the machines and the leases.
     pub ttl: Duration,
     /// The data that the cluster gets before the first fault.
     pub age: Option<Age>,
-    /// Injects each of these faults once, instead of all kinds for `lasting`.
+    /// Injects each of these faults once, instead of all kinds for `duration`.
     pub only: Option<Vec<Kind>>,
     /// Whether to inject a fault beyond the bounds instead, so that the run must fail.
     pub exceeds: bool,
@@ -79,7 +79,7 @@ pub struct Report {
     logs: Option<PathBuf>,
 }
 
-/// Runs a plan. Returns `None`, and says why, if it cannot run here.
+/// Runs a plan. Reports a skip and returns `None` if it cannot run here.
 ///
 /// # Panics
 /// If the cluster cannot be started.
@@ -120,8 +120,8 @@ pub async fn run(plan: &Plan) -> Option<Report> {
         biased;
         host = first_stop(&servers) => Some(format!("the server on {host} stopped")),
         lost = losses.recv() => Some(lost.unwrap_or_else(|| "the client ended".to_owned())),
-        () = sleep(plan.lasting), if plan.only.is_none() => None,
-        played = play(plan, &mut injector, &mut by_kind, &mut checked_logs) => played.err(),
+        () = sleep(plan.duration), if plan.only.is_none() => None,
+        played = run_schedule(plan, &mut injector, &mut by_kind, &mut checked_logs) => played.err(),
     };
     let seconds = began.elapsed().as_secs();
     let key_requests = injector.key_requests;
@@ -147,8 +147,8 @@ async fn fail_over(hosts: &mut Hosts, logs: &mut Logs) -> Result<(), String> {
     logs.check("a failover")
 }
 
-/// Plays one schedule after another. Fails if a fault cannot be injected, or a voter does not recover from it.
-async fn play(
+/// Runs one schedule after another. Fails if a fault cannot be injected, or a voter does not recover from it.
+async fn run_schedule(
     plan: &Plan,
     injector: &mut Injector<'_>,
     counts: &mut BTreeMap<&'static str, usize>,
@@ -169,7 +169,7 @@ async fn play(
                 Action::Begin(fault) => {
                     logs.as_mut().map_or(Ok(()), |logs| logs.check(last_event))?;
                     last_event = fault.kind.name();
-                    let host = injector.aim(fault).await?;
+                    let host = injector.choose_target(fault).await?;
                     let (at, name) = (began.elapsed().as_secs_f64(), fault.kind.name());
                     println!("{at:>7.1} s  {name} {}, {:.2?}", HOSTS[host], fault.size);
                     *counts.entry(name).or_default() += 1;
@@ -230,7 +230,7 @@ async fn start_client(hosts: &Hosts, ttl: Duration) -> (mpsc::UnboundedSender<us
         acquired.send(()).ok();
         let (steady, lease) = (client(0), LeaseName::new("unused").expect("a name"));
         loop {
-            let (writer, count) = match timeout(WRITE_EACH, ordered.recv()).await {
+            let (writer, count) = match timeout(WRITE_INTERVAL, ordered.recv()).await {
                 Ok(Some(host)) => (client(host), BURST),
                 Ok(None) => return,
                 Err(_) => (steady.clone(), 1),

@@ -10,22 +10,22 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::faults::{BACK_WITHIN, Faults};
+use super::faults::{Faults, REJOIN_TIMEOUT};
 use super::nemesis::Fault;
 use crate::history::number;
 use crate::hosts::Hosts;
 
-/// An agent that is told to end does within this, or is killed.
-const ENDS_WITHIN: Duration = Duration::from_secs(10);
+/// An agent that does not stop within this time is killed.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An upgrade must finish within this time after the last host has its release, or after all faults end, because every
 /// node must respond.
 const FINISHED_WITHIN: Duration = Duration::from_secs(20);
 
-/// How often it is tried.
-const TRY_EACH: Duration = Duration::from_millis(500);
+/// The interval between retries.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// What came of an upgrade.
+/// The result of an upgrade.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Upgraded {
     /// The cluster's feature level before.
@@ -33,7 +33,7 @@ pub struct Upgraded {
     /// And after.
     pub to: u64,
     /// How often an agent of the older release was started while others were newer.
-    pub old_among_new: usize,
+    pub mixed_version_starts: usize,
 }
 
 impl Faults<'_> {
@@ -42,12 +42,12 @@ impl Faults<'_> {
     pub(super) async fn restart_all(&self, fault: &Fault) -> usize {
         let mut restarted = 0;
         for host in fault.order.iter().copied() {
-            if !self.taken.borrow_mut().insert(host) {
+            if !self.reserved_hosts.borrow_mut().insert(host) {
                 println!("{} is not restarted: it has its fault", self.names[host]);
                 continue;
             }
             self.restart(host).await;
-            self.taken.borrow_mut().remove(&host);
+            self.reserved_hosts.borrow_mut().remove(&host);
             restarted += 1;
         }
         restarted
@@ -60,23 +60,23 @@ impl Faults<'_> {
         let mut left = fault.order.clone();
         let mut done = Vec::new();
         while !left.is_empty() {
-            let free = left.iter().position(|host| !self.taken.borrow().contains(host));
+            let free = left.iter().position(|host| !self.reserved_hosts.borrow().contains(host));
             let Some(free) = free else {
-                // Every fault is over at some time.
+                // Every fault ends eventually.
                 sleep(Duration::from_millis(50)).await;
                 continue;
             };
             let host = left.remove(free);
-            self.taken.borrow_mut().insert(host);
+            self.reserved_hosts.borrow_mut().insert(host);
             self.hosts.borrow_mut().set_binary(host, crate::binary());
             self.restart(host).await;
-            self.taken.borrow_mut().remove(&host);
+            self.reserved_hosts.borrow_mut().remove(&host);
             done.push(self.names[host]);
         }
         let deadline = Instant::now() + FINISHED_WITHIN;
-        let why = loop {
+        let reason = loop {
             let mut command = self.hosts.borrow().cli_command(&FINISH);
-            // Other faults go on meanwhile.
+            // Other faults continue meanwhile.
             let output = tokio::task::spawn_blocking(move || command.output().expect("the binary starts"));
             let output = output.await.expect("it does not panic");
             if output.status.success() {
@@ -85,38 +85,39 @@ impl Faults<'_> {
             if Instant::now() > deadline {
                 break Some(String::from_utf8_lossy(&output.stderr).trim().to_owned());
             }
-            sleep(TRY_EACH).await;
+            sleep(RETRY_INTERVAL).await;
         };
         let after = self.feature_level().await;
-        self.upgraded.set(Some(Upgraded { from: before, to: after, old_among_new: 0 }));
-        let ended = why.map_or_else(|| format!("and is at level {after}"), |why| format!("not ended yet: {why}"));
+        self.upgraded.set(Some(Upgraded { from: before, to: after, mixed_version_starts: 0 }));
+        let ended =
+            reason.map_or_else(|| format!("and is at level {after}"), |reason| format!("not ended yet: {reason}"));
         format!("{} in this order; the cluster was at level {before}, {ended}", done.join(", "))
     }
 
-    /// Tells the agent of a host to end, and starts it again. The caller has taken the host.
+    /// Stops a host's agent gracefully, and starts it again. The caller has reserved the host.
     async fn restart(&self, host: usize) {
-        self.in_hand.borrow_mut().insert(host);
+        self.expected_exits.borrow_mut().insert(host);
         self.signal_agent(host, Signal::TERM);
-        let ends = async {
-            while self.hosts.borrow_mut().agent_lives(host) {
+        let exits = async {
+            while self.hosts.borrow_mut().is_agent_alive(host) {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        if timeout(ENDS_WITHIN, ends).await.is_err() {
-            self.ends.borrow_mut().accuse(format!("{} did not end when it was told to", self.names[host]));
+        if timeout(STOP_TIMEOUT, exits).await.is_err() {
+            self.exits.borrow_mut().record_problem(format!("{} did not stop on request", self.names[host]));
         }
-        self.ends.borrow_mut().check_exit(&mut self.hosts.borrow_mut(), host);
+        self.exits.borrow_mut().check_exit(&mut self.hosts.borrow_mut(), host);
         self.hosts.borrow_mut().kill_agent(host);
         self.hosts.borrow_mut().start_agent(host);
-        self.in_hand.borrow_mut().remove(&host);
-        self.until_up(self.names.len(), BACK_WITHIN).await;
+        self.expected_exits.borrow_mut().remove(&host);
+        self.until_up(self.names.len(), REJOIN_TIMEOUT).await;
     }
 
     /// Returns the highest feature level to which any node knows that the cluster was raised; 0 if those events are
     /// gone.
     async fn feature_level(&self) -> u64 {
-        let told = self.observer.ask(LEVELS).await;
-        told.iter().map(|(_, events)| raised_to(events)).max().unwrap_or(0)
+        let responses = self.observer.get_json(LEVELS).await;
+        responses.iter().map(|(_, events)| raised_to(events)).max().unwrap_or(0)
     }
 }
 
@@ -130,21 +131,22 @@ fn raised_to(events: &Value) -> u64 {
 }
 
 /// Finishes an upgrade after all faults have ended. Returns its result, and any problems with it.
-pub(super) fn finish(hosts: &Hosts, meanwhile: Option<Upgraded>) -> (Option<Upgraded>, Vec<String>) {
-    let Some(mut upgraded) = meanwhile else {
+pub(super) fn finish(hosts: &Hosts, during_faults: Option<Upgraded>) -> (Option<Upgraded>, Vec<String>) {
+    let Some(mut upgraded) = during_faults else {
         return (None, vec!["the run ended before the upgrade".to_owned()]);
     };
-    upgraded.old_among_new = hosts.old_among_new();
+    upgraded.mixed_version_starts = hosts.mixed_version_starts();
     // It may be ended already; then nothing is left to do, and that is no error.
     let output = hosts.cli(&FINISH);
     upgraded.to = upgraded.to.max(hosts.get(LEVELS).as_ref().map_or(0, raised_to));
     if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr).trim().to_owned();
-        return (Some(upgraded), vec![format!("the upgrade cannot be ended: {why}")]);
+        let stderr = String::from_utf8_lossy(&output.stderr).trim().to_owned();
+        return (Some(upgraded), vec![format!("the upgrade cannot be ended: {stderr}")]);
     }
     let newest = u64::from(FEATURE_LEVEL);
-    let wrong = (upgraded.to != newest).then(|| format!("the cluster is at level {}, and not {newest}", upgraded.to));
-    (Some(upgraded), wrong.into_iter().collect())
+    let mismatch =
+        (upgraded.to != newest).then(|| format!("the cluster is at level {}, and not {newest}", upgraded.to));
+    (Some(upgraded), mismatch.into_iter().collect())
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Watchers of config sets and leases. Each asks the nodes in turn for events after the last one it received.
+//! Watchers of config sets and leases. Each polls the nodes in turn for events after the last one it received.
 //!
 //! Lease grants are treated like config versions, with the token as the increasing number.
 
@@ -8,45 +8,45 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use super::clients::{Answer, WAIT};
-use super::{HEALED_WITHIN, Scene};
+use super::clients::{Response, WAIT};
+use super::{ClientContext, HEALED_WITHIN};
 use crate::history::judge::lease_set;
 use crate::history::{Record, number, op};
 use crate::stamps::boot_ns;
 
-/// Watches until the run is over and the last write is answered, and then once more, so that the end is not missed.
-pub(super) async fn watch(scene: Scene, name: &'static str, first: usize) {
-    let client = scene.next_client();
-    let who = format!("watcher {name}");
-    let mut api = scene.api(first);
+/// Watches until the run ends and all writers have finished, and then once more, so that no final event is missed.
+pub(super) async fn watch(context: ClientContext, name: &'static str, first: usize) {
+    let client = context.next_client();
+    let watcher = format!("watcher {name}");
+    let mut api = context.api(first);
     let mut after = 0;
     // Both consistency levels must deliver every event.
     let consistency = if first.is_multiple_of(2) { "linearizable" } else { "stale" };
-    let mut over = None;
+    let mut finished_at = None;
     loop {
-        let is_last = scene.is_written();
+        let is_last = context.writers_finished();
         // If no node responds by then, the run reports that.
-        if scene.is_over() && over.get_or_insert_with(Instant::now).elapsed() > HEALED_WITHIN {
+        if context.should_stop() && finished_at.get_or_insert_with(Instant::now).elapsed() > HEALED_WITHIN {
             return;
         }
         let (wait, consistency) = if is_last { (0, "linearizable") } else { (WAIT.as_secs(), consistency) };
         let path =
             format!("/v1/events?kinds=config,lease&limit=1000&after={after}&wait={wait}s&consistency={consistency}");
-        let record = Record::begun(op::EVENT, client, &who, "", boot_ns()).asking(json!({ "after": after }));
+        let record = Record::begin(op::EVENT, client, &watcher, "", boot_ns()).with_input(json!({ "after": after }));
         match api.call(Method::GET, &path, None, None).await {
-            Answer::Ok { body, revision: Some(revision) } => {
+            Response::Ok { body, revision: Some(revision) } => {
                 let events: Vec<Value> = body["items"].as_array().into_iter().flatten().filter_map(event).collect();
-                scene.history.add(record.done(boot_ns(), json!({ "events": events })).at(Some(revision)));
+                context.history.add(record.done(boot_ns(), json!({ "events": events })).at(Some(revision)));
                 after = revision;
                 if is_last {
                     return;
                 }
             }
-            Answer::Refused { code, .. } if code == "LW0207" => {
-                scene.history.add(Record::begun(op::GAP, client, &who, "", boot_ns()));
-                // It goes on from the present.
+            Response::Refused { code, .. } if code == "LW0207" => {
+                context.history.add(Record::begin(op::GAP, client, &watcher, "", boot_ns()));
+                // Resume from the current revision.
                 let now = api.call(Method::GET, "/v1/events?limit=1", None, None).await;
-                if let Answer::Ok { revision: Some(revision), .. } = now {
+                if let Response::Ok { revision: Some(revision), .. } = now {
                     after = revision;
                 }
             }

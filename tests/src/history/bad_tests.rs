@@ -5,17 +5,17 @@ use std::collections::BTreeSet;
 use leaseward_state::{FencingToken, Generation, Revision};
 use serde_json::json;
 
-use super::converge::{self, Relapse, TreeObservation};
+use super::converge::{self, DiskRollback, TreeObservation};
 use super::judge::{Expected, judge};
 use super::lease::{self, Additions, Effect, Hold};
-use super::linear::{Found, Op, by_revision, search};
+use super::linear::{Op, SearchResult, by_revision, search};
 use super::once::{self, Request};
 use super::sets::{self, In, Out, Part, SetOp, Sets};
-use super::watch::{self, Committed, Event, Watched};
+use super::watch::{self, Committed, Event, WatchLog};
 use super::{Outcome, Record, op};
 
-fn write(times: (u64, u64), upon: Option<u64>, value: &str, version: u64, revision: u64) -> SetOp {
-    let input = In::Write(vec![Part { set: "r".into(), upon }], value.into());
+fn write(times: (u64, u64), if_version: Option<u64>, value: &str, version: u64, revision: u64) -> SetOp {
+    let input = In::Write(vec![Part { set: "r".into(), if_version }], value.into());
     let output = Some(Out::Versions(vec![version]));
     Op { client: 1, invoke: times.0, ret: Some(times.1), input, output, revision: Some(revision) }
 }
@@ -25,7 +25,7 @@ fn read(times: (u64, u64), version: u64, value: &str, revision: u64) -> SetOp {
     Op { client: 2, invoke: times.0, ret: Some(times.1), input: In::Read("r".into()), output, revision: Some(revision) }
 }
 
-fn unanswered(mut op: SetOp, revision: Option<u64>) -> SetOp {
+fn without_response(mut op: SetOp, revision: Option<u64>) -> SetOp {
     (op.ret, op.output, op.revision) = (None, None, revision);
     op
 }
@@ -33,7 +33,7 @@ fn unanswered(mut op: SetOp, revision: Option<u64>) -> SetOp {
 /// Both checkers must agree on a history whose revisions are correct.
 fn is_linear(ops: &[SetOp]) -> bool {
     let (order, found) = (by_revision::<Sets>(ops), search::<Sets>(ops, 100_000));
-    assert_eq!(order.is_ok(), found == Found::Order, "{order:?} and {found:?}");
+    assert_eq!(order.is_ok(), found == SearchResult::Order, "{order:?} and {found:?}");
     order.is_ok()
 }
 
@@ -41,7 +41,7 @@ fn is_linear(ops: &[SetOp]) -> bool {
 fn orders_that_explain_everything_pass() {
     assert!(is_linear(&[]));
     assert!(is_linear(&[write((1, 5), None, "a", 1, 10), read((6, 7), 1, "a", 10), read((2, 3), 0, "", 9)]));
-    // Under way at one time: either order will do, and the revisions say which it was.
+    // Concurrent operations: either order is valid, and the revisions show which one happened.
     assert!(is_linear(&[
         write((1, 9), None, "a", 2, 11),
         write((2, 8), Some(0), "b", 1, 10),
@@ -50,8 +50,8 @@ fn orders_that_explain_everything_pass() {
     ]));
     // The outcome is unknown, so the write may or may not have taken effect.
     let lost = write((1, 2), None, "a", 1, 10);
-    assert!(is_linear(&[unanswered(lost.clone(), Some(10)), read((6, 7), 1, "a", 10)]));
-    assert!(is_linear(&[unanswered(lost, None), read((6, 7), 0, "", 9)]));
+    assert!(is_linear(&[without_response(lost.clone(), Some(10)), read((6, 7), 1, "a", 10)]));
+    assert!(is_linear(&[without_response(lost, None), read((6, 7), 0, "", 9)]));
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn a_write_that_was_acknowledged_and_lost_is_found() {
 }
 
 #[test]
-fn two_writes_upon_one_version_are_found() {
+fn two_writes_based_on_one_version_are_found() {
     assert!(!is_linear(&[write((1, 9), Some(0), "a", 1, 10), write((2, 8), Some(0), "b", 1, 11)]));
 }
 
@@ -75,7 +75,7 @@ fn value_that_was_never_written_is_found() {
 }
 
 #[test]
-fn reads_that_go_back_are_found() {
+fn non_monotonic_reads_are_found() {
     let two = [write((1, 2), None, "a", 1, 10), write((3, 20), None, "b", 2, 11)];
     assert!(is_linear(&[two.as_slice(), &[read((4, 5), 1, "a", 10), read((6, 7), 2, "b", 11)]].concat()));
     assert!(!is_linear(&[two.as_slice(), &[read((4, 5), 2, "b", 11), read((6, 7), 1, "a", 10)]].concat()));
@@ -83,7 +83,7 @@ fn reads_that_go_back_are_found() {
 
 #[test]
 fn half_a_transaction_is_found() {
-    let parts = ["r", "s"].map(|set| Part { set: set.into(), upon: Some(0) }).to_vec();
+    let parts = ["r", "s"].map(|set| Part { set: set.into(), if_version: Some(0) }).to_vec();
     let output = Some(Out::Versions(vec![1, 1]));
     let both = |value: &str| In::Write(parts.clone(), value.to_owned());
     let both = Op { client: 1, invoke: 1, ret: Some(2), input: both("a"), output, revision: Some(10) };
@@ -107,49 +107,49 @@ fn revisions_that_contradict_the_clock_or_each_other_are_found() {
 }
 
 #[test]
-fn a_search_that_takes_too_long_says_so() {
-    let many: Vec<SetOp> = (0..12).map(|i| unanswered(write((1, 2), None, &i.to_string(), 1, 1), None)).collect();
-    assert_eq!(search::<Sets>(&[many, vec![read((5, 6), 9, "x", 9)]].concat(), 500), Found::Unknown);
+fn search_over_budget_returns_unknown() {
+    let many: Vec<SetOp> = (0..12).map(|i| without_response(write((1, 2), None, &i.to_string(), 1, 1), None)).collect();
+    assert_eq!(search::<Sets>(&[many, vec![read((5, 6), 9, "x", 9)]].concat(), 500), SearchResult::Unknown);
 }
 
 #[test]
-fn unjust_refusals_are_found() {
+fn invalid_refusals_are_found() {
     let wrote = |client, times: (u64, u64), value: &str, version: u64, revision| {
-        Record::begun(op::WRITE, client, "c", "r", times.0)
-            .asking(json!({ "sets": [{ "set": "r" }], "value": value }))
+        Record::begin(op::WRITE, client, "c", "r", times.0)
+            .with_input(json!({ "sets": [{ "set": "r" }], "value": value }))
             .done(times.1, json!({ "versions": [version] }))
             .at(Some(revision))
     };
-    let refused = |times: (u64, u64), upon: u64, current: u64| {
-        Record::begun(op::WRITE, 9, "c", "r", times.0)
-            .asking(json!({ "sets": [{ "set": "r", "upon": upon }], "value": "never" }))
+    let refused = |times: (u64, u64), if_version: u64, current: u64| {
+        Record::begin(op::WRITE, 9, "c", "r", times.0)
+            .with_input(json!({ "sets": [{ "set": "r", "upon": if_version }], "value": "never" }))
             .failed(times.1, json!({ "current": current }))
     };
     let written = [wrote(1, (1, 2), "a", 1, 10), wrote(1, (11, 14), "b", 2, 12)];
     let found = |refused: Record| sets::check(&[&written[..], &[refused]].concat(), &[]).len();
     assert_eq!(found(refused((3, 4), 0, 1)), 0);
-    assert_eq!(found(refused((12, 13), 1, 2)), 0, "under way at that time");
+    assert_eq!(found(refused((12, 13), 1, 2)), 0, "in progress at that time");
     assert_eq!(found(refused((3, 4), 1, 1)), 1, "it had that version");
     assert_eq!(found(refused((20, 21), 0, 1)), 1, "that was over");
     assert_eq!(found(refused((3, 4), 1, 2)), 1, "that was still to come");
-    let there = Event { revision: 12, part: 0, set: "r".into(), version: 2, value: "never".into() };
+    let applied = Event { revision: 12, part: 0, set: "r".into(), version: 2, value: "never".into() };
     assert_eq!(
-        sets::check(&[written[0].clone(), refused((3, 4), 0, 1)], &[there]).len(),
+        sets::check(&[written[0].clone(), refused((3, 4), 0, 1)], &[applied]).len(),
         2,
         "refused, and there: against the order, too"
     );
 }
 
 fn hold(owner: &str, token: u64, from: u64, to: u64) -> Hold {
-    Hold { lease: "l".into(), owner: owner.into(), place: owner.into(), token, from, to }
+    Hold { lease: "l".into(), owner: owner.into(), location: owner.into(), token, from, to }
 }
 
 #[test]
-fn holders_one_after_the_other_pass() {
+fn sequential_holders_pass() {
     let other = Hold { lease: "m".into(), ..hold("b", 1, 0, 99) };
     let holds = [hold("b", 5, 11, 20), hold("a", 4, 0, 10), hold("a", 4, 2, 6), other];
     assert_eq!(
-        (lease::overlaps(&holds), lease::tokens_fall(&holds), lease::overlap_ns(&holds[..2])),
+        (lease::overlaps(&holds), lease::token_regressions(&holds), lease::overlap_ns(&holds[..2])),
         (vec![], vec![], 0)
     );
 }
@@ -165,8 +165,8 @@ fn two_holders_are_found() {
 }
 
 #[test]
-fn tokens_that_fall_are_found() {
-    let found = |holds: &[Hold]| lease::tokens_fall(holds).len();
+fn token_regressions_are_found() {
+    let found = |holds: &[Hold]| lease::token_regressions(holds).len();
     assert_eq!(found(&[hold("a", 5, 0, 10), hold("b", 4, 11, 20)]), 1, "back by one");
     assert_eq!(found(&[hold("a", 5, 0, 10), hold("b", 5, 11, 20)]), 1, "given twice");
     assert_eq!(found(&[hold("a", 4, 0, 1), hold("b", 6, 2, 3), hold("c", 5, 4, 5)]), 1, "back later");
@@ -174,33 +174,38 @@ fn tokens_that_fall_are_found() {
 
 #[test]
 fn a_restart_in_place_keeps_the_token_and_is_still_alone() {
-    let life = |owner: &str, place: &str, from, to| Hold { place: place.into(), ..hold(owner, 5, from, to) };
-    let [once, again] = [life("first", "h2", 0, 10), life("second", "h2", 11, 20)];
-    assert_eq!(lease::tokens_fall(&[once.clone(), again.clone()]).len(), 0);
-    assert_eq!(lease::tokens_fall(&[once.clone(), Hold { place: "h3".into(), ..again.clone() }]).len(), 1, "elsewhere");
-    assert_eq!(lease::overlaps(&[once, Hold { from: 9, ..again }]).len(), 1, "both at a time");
+    let instance =
+        |owner: &str, location: &str, from, to| Hold { location: location.into(), ..hold(owner, 5, from, to) };
+    let [once, restarted] = [instance("first", "h2", 0, 10), instance("second", "h2", 11, 20)];
+    assert_eq!(lease::token_regressions(&[once.clone(), restarted.clone()]).len(), 0);
+    assert_eq!(
+        lease::token_regressions(&[once.clone(), Hold { location: "h3".into(), ..restarted.clone() }]).len(),
+        1,
+        "elsewhere"
+    );
+    assert_eq!(lease::overlaps(&[once, Hold { from: 9, ..restarted }]).len(), 1, "both at a time");
 }
 
 #[test]
-fn a_resource_that_takes_old_tokens_is_found() {
+fn effects_under_stale_tokens_are_found() {
     let effect = |resource: &str, token, at| Effect { resource: resource.into(), token, at };
-    assert_eq!(lease::taken_late(&[effect("s", 2, 2), effect("s", 1, 1), effect("t", 1, 3)]).len(), 0);
-    assert_eq!(lease::taken_late(&[effect("s", 1, 1), effect("s", 2, 2), effect("s", 1, 3)]).len(), 1);
-    assert_eq!(lease::taken_late(&[effect("s", 3, 1), effect("s", 2, 2), effect("s", 1, 3)]).len(), 2);
-    assert_eq!(lease::taken_late(&[effect("s", 3, 5), effect("s", 2, 9)]).len(), 1);
+    assert_eq!(lease::stale_token_effects(&[effect("s", 2, 2), effect("s", 1, 1), effect("t", 1, 3)]).len(), 0);
+    assert_eq!(lease::stale_token_effects(&[effect("s", 1, 1), effect("s", 2, 2), effect("s", 1, 3)]).len(), 1);
+    assert_eq!(lease::stale_token_effects(&[effect("s", 3, 1), effect("s", 2, 2), effect("s", 1, 3)]).len(), 2);
+    assert_eq!(lease::stale_token_effects(&[effect("s", 3, 5), effect("s", 2, 9)]).len(), 1);
 }
 
 #[test]
 fn sets_that_lose_or_invent_are_found() {
     let set = |ok: &[u64], failed: &[u64], unknown: &[u64], last: &[u64]| {
-        let of = |some: &[u64]| some.iter().copied().collect::<BTreeSet<_>>();
-        let added = Additions { ok: of(ok), failed: of(failed), unknown: of(unknown), last: last.to_vec() };
-        lease::set_is_wrong("s", &added).len()
+        let set_of = |elements: &[u64]| elements.iter().copied().collect::<BTreeSet<_>>();
+        let added = Additions { ok: set_of(ok), failed: set_of(failed), unknown: set_of(unknown), last: last.to_vec() };
+        lease::set_violations("s", &added).len()
     };
     assert_eq!(set(&[1, 2], &[3], &[4, 5], &[2, 1, 4]), 0);
     assert_eq!(set(&[1, 2], &[], &[], &[1]), 1, "lost");
     assert_eq!(set(&[1], &[2], &[], &[1, 2]), 1, "refused, and there");
-    assert_eq!(set(&[1], &[], &[], &[1, 7]), 1, "never asked for");
+    assert_eq!(set(&[1], &[], &[], &[1, 7]), 1, "never requested");
     assert_eq!(set(&[1], &[], &[], &[1, 1]), 1, "twice");
 }
 
@@ -210,9 +215,9 @@ fn event(revision: u64, version: u64, value: &str) -> Event {
 
 #[test]
 fn effects_that_contradict_responses_are_found() {
-    let ledger = [event(10, 1, "a"), event(11, 2, "b"), event(12, 3, "b")];
+    let event_history = [event(10, 1, "a"), event(11, 2, "b"), event(12, 3, "b")];
     let found = |value: &str, outcome, version| {
-        once::check(&[Request { value: value.into(), outcome, version }], &ledger).len()
+        once::check(&[Request { value: value.into(), outcome, version }], &event_history).len()
     };
     assert_eq!((found("a", Outcome::Ok, Some(1)), found("a", Outcome::Unknown, None)), (0, 0));
     assert_eq!((found("x", Outcome::Failed, None), found("x", Outcome::Unknown, None)), (0, 0));
@@ -223,15 +228,15 @@ fn effects_that_contradict_responses_are_found() {
     assert_eq!(found("a", Outcome::Failed, None), 1, "refused, and done");
 }
 
-fn watched(who: &str, after: u64, until: u64, events: &[Event]) -> Watched {
-    Watched { who: who.into(), after, until, events: events.to_vec() }
+fn watched(watcher: &str, after: u64, until: u64, events: &[Event]) -> WatchLog {
+    WatchLog { watcher: watcher.into(), after, until, events: events.to_vec() }
 }
 
 #[test]
 fn watchers_that_miss_or_repeat_are_found() {
     let (a, b, c) = (event(10, 1, "a"), event(11, 2, "b"), event(14, 3, "c"));
-    let whole = watched("w", 0, 20, &[a.clone(), b.clone(), c.clone()]);
-    let found = |other: Watched| watch::check(&[whole.clone(), other], &[]).len();
+    let complete = watched("w", 0, 20, &[a.clone(), b.clone(), c.clone()]);
+    let found = |other: WatchLog| watch::check(&[complete.clone(), other], &[]).len();
     assert_eq!(found(watched("v", 10, 12, std::slice::from_ref(&b))), 0, "from here to there");
     assert_eq!(found(watched("v", 0, 20, &[a.clone(), c.clone()])), 1, "missing in the middle");
     assert_eq!(found(watched("v", 0, 14, &[a.clone(), b.clone()])), 1, "missing at the end");
@@ -241,74 +246,79 @@ fn watchers_that_miss_or_repeat_are_found() {
     assert_eq!(
         found(watched("v", 0, 10, &[event(10, 1, "x")])),
         4,
-        "told otherwise: one version twice, and each misses the other's"
+        "conflicting events: one version twice, and each watcher misses the other's"
     );
     let committed = |version| Committed { revision: 12, set: "r".into(), version };
     assert_eq!(watch::check(&[watched("w", 11, 20, &[])], &[committed(2)]).len(), 1, "acknowledged, but not delivered");
     assert_eq!(watch::check(&[watched("w", 11, 20, &[event(12, 2, "b")])], &[committed(2)]).len(), 0);
-    let back = watched("w", 0, 20, &[event(10, 2, "a"), event(11, 1, "b")]);
-    assert_eq!(watch::check(&[back], &[]).len(), 1, "versions that fall");
+    let regressing = watched("w", 0, 20, &[event(10, 2, "a"), event(11, 1, "b")]);
+    assert_eq!(watch::check(&[regressing], &[]).len(), 1, "versions that fall");
 }
 
 #[test]
 fn grant_that_no_watcher_received_is_found() {
-    let told = |events: &[(u64, &str)]| {
+    let record_events = |events: &[(u64, &str)]| {
         let events: Vec<_> = events
             .iter()
             .map(|(token, holder)| json!({ "revision": token, "part": 0, "set": "lease l", "version": token, "value": holder }))
             .collect();
-        let asked = Record::begun(op::EVENT, 1, "watcher w", "", 1).asking(json!({ "after": 0 }));
-        asked.done(50, json!({ "events": events })).at(Some(20))
+        let poll = Record::begin(op::EVENT, 1, "watcher w", "", 1).with_input(json!({ "after": 0 }));
+        poll.done(50, json!({ "events": events })).at(Some(20))
     };
     let held = |token: u64, from, to| {
-        Record::begun(op::HOLD, 2, "c", "l", from).done(to, json!({ "token": token.to_string() }))
+        Record::begin(op::HOLD, 2, "c", "l", from).done(to, json!({ "token": token.to_string() }))
     };
     let found = |events: &[(u64, &str)], held: &[Record]| {
-        let found = judge(&[held, &[told(events)]].concat(), &Expected::default());
-        found.into_iter().map(|anomaly| format!("{}: {}", anomaly.checker, anomaly.what)).collect::<Vec<_>>()
+        let found = judge(&[held, &[record_events(events)]].concat(), &Expected::default());
+        found.into_iter().map(|anomaly| format!("{}: {}", anomaly.checker, anomaly.message)).collect::<Vec<_>>()
     };
     let both = [held(10, 2, 3), held(12, 5, 6)];
     assert_eq!(found(&[(10, "c"), (11, "d"), (12, "c")], &both), [""; 0]);
-    assert_eq!(found(&[(10, "c")], &both), ["watch: watcher w was not told of lease l v12, committed at 12"]);
+    assert_eq!(found(&[(10, "c")], &both), ["watch: watcher w did not receive lease l v12, committed at 12"]);
     // No watcher has got that far.
     assert_eq!(found(&[(10, "c")], &[both[0].clone(), held(21, 5, 6)]), [""; 0]);
-    // Restored from a backup, tokens say more than the revision.
-    let anew = FencingToken::new(Generation(1), Revision(12)).0;
-    assert_eq!(found(&[(10, "c")], &[both[0].clone(), held(anew, 5, 6)]).len(), 1);
+    // After a restore from a backup, tokens also contain the generation.
+    let next_generation = FencingToken::new(Generation(1), Revision(12)).0;
+    assert_eq!(found(&[(10, "c")], &[both[0].clone(), held(next_generation, 5, 6)]).len(), 1);
 }
 
 #[test]
-fn members_that_tear_fall_back_or_stay_behind_are_found() {
-    let ledger = [event(10, 1, "a"), event(11, 2, "b"), event(12, 3, "c")];
-    let seen = |at, values: &[&str]| TreeObservation {
+fn torn_regressed_or_lagging_members_are_found() {
+    let event_history = [event(10, 1, "a"), event(11, 2, "b"), event(12, 3, "c")];
+    let observation = |at, values: &[&str]| TreeObservation {
         member: "m".into(),
         set: "r".into(),
         at,
         values: values.iter().map(ToString::to_string).collect(),
     };
     let members = ["m".to_owned()];
-    let found = |seen: &[TreeObservation]| converge::check(seen, &ledger, &[], &members, Some("r")).len();
-    assert_eq!(found(&[seen(1, &["a"]), seen(2, &["a"]), seen(3, &["c"])]), 0, "one may be left out");
-    assert_eq!(found(&[seen(1, &["a"]), seen(2, &["a", "b"]), seen(3, &["c"])]), 1, "torn");
-    assert_eq!(found(&[seen(1, &[]), seen(3, &["c"])]), 1, "nothing at all");
-    assert_eq!(found(&[seen(1, &["b"]), seen(2, &["a"]), seen(3, &["c"])]), 1, "back");
-    assert_eq!(found(&[seen(1, &["x"]), seen(3, &["c"])]), 1, "of nobody");
-    assert_eq!(found(&[seen(1, &["b"])]), 1, "behind");
+    let found =
+        |observation: &[TreeObservation]| converge::check(observation, &event_history, &[], &members, Some("r")).len();
     assert_eq!(
-        converge::check(&[seen(1, &["b"])], &ledger, &[], &members, None).len(),
+        found(&[observation(1, &["a"]), observation(2, &["a"]), observation(3, &["c"])]),
+        0,
+        "one may be left out"
+    );
+    assert_eq!(found(&[observation(1, &["a"]), observation(2, &["a", "b"]), observation(3, &["c"])]), 1, "torn");
+    assert_eq!(found(&[observation(1, &[]), observation(3, &["c"])]), 1, "nothing at all");
+    assert_eq!(found(&[observation(1, &["b"]), observation(2, &["a"]), observation(3, &["c"])]), 1, "back");
+    assert_eq!(found(&[observation(1, &["x"]), observation(3, &["c"])]), 1, "never published");
+    assert_eq!(found(&[observation(1, &["b"])]), 1, "behind");
+    assert_eq!(
+        converge::check(&[observation(1, &["b"])], &event_history, &[], &members, None).len(),
         0,
         "which it may be, meanwhile"
     );
     // A disk rollback takes back everything on that disk, atomically and at that time.
-    let relapse = |member: &str, from, to| Relapse { member: member.into(), kept: 0, from, to };
-    let back = [seen(1, &["b"]), seen(5, &["a"]), seen(9, &["c"])];
-    let found = |relapse| converge::check(&back, &ledger, &[relapse], &members, Some("r")).len();
-    assert_eq!(found(relapse("m", 4, 6)), 0);
-    assert_eq!(found(relapse("m", 6, 8)), 1, "at another time");
-    assert_eq!(found(relapse("other", 4, 6)), 1, "another disk");
-    let power_at_4 = |kept| Relapse { kept, ..relapse("m", 4, 6) };
+    let rollback = |member: &str, from, to| DiskRollback { member: member.into(), durable_until: 0, from, to };
+    let regressing = [observation(1, &["b"]), observation(5, &["a"]), observation(9, &["c"])];
+    let found = |rollback| converge::check(&regressing, &event_history, &[rollback], &members, Some("r")).len();
+    assert_eq!(found(rollback("m", 4, 6)), 0);
+    assert_eq!(found(rollback("m", 6, 8)), 1, "at another time");
+    assert_eq!(found(rollback("other", 4, 6)), 1, "another disk");
+    let power_at_4 = |durable_until| DiskRollback { durable_until, ..rollback("m", 4, 6) };
     assert_eq!(found(power_at_4(1)), 0, "it was not yet synced");
     assert_eq!(found(power_at_4(2)), 1, "it was seen long before, and had to be durable");
-    let torn = [seen(1, &["b"]), seen(5, &["a", "b"]), seen(9, &["c"])];
-    assert_eq!(converge::check(&torn, &ledger, &[relapse("m", 4, 6)], &members, Some("r")).len(), 1);
+    let torn = [observation(1, &["b"]), observation(5, &["a", "b"]), observation(9, &["c"])];
+    assert_eq!(converge::check(&torn, &event_history, &[rollback("m", 4, 6)], &members, Some("r")).len(), 1);
 }

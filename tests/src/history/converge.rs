@@ -22,11 +22,11 @@ pub struct TreeObservation {
 
 /// A rollback of a member's disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Relapse {
+pub struct DiskRollback {
     /// The member.
     pub member: String,
-    /// What readers had seen before this moment was durable, and stays.
-    pub kept: u64,
+    /// Every version that readers saw before this time was durable, and survives.
+    pub durable_until: u64,
     /// When that began.
     pub from: u64,
     /// When it was over.
@@ -36,42 +36,45 @@ pub struct Relapse {
 /// Returns the anomalies. With `healed`, each of these members must have the newest version in the end.
 #[must_use]
 pub fn check(
-    seen: &[TreeObservation],
-    ledger: &[Event],
-    relapses: &[Relapse],
+    observations: &[TreeObservation],
+    event_history: &[Event],
+    rollbacks: &[DiskRollback],
     members: &[String],
     healed: Option<&str>,
 ) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     let published: BTreeMap<(&str, &str), u64> =
-        ledger.iter().map(|event| ((event.set.as_str(), event.value.as_str()), event.version)).collect();
-    let mut order: Vec<&TreeObservation> = seen.iter().collect();
-    order.sort_by_key(|seen| seen.at);
-    let mut has: BTreeMap<(&str, &str), u64> = BTreeMap::new();
+        event_history.iter().map(|event| ((event.set.as_str(), event.value.as_str()), event.version)).collect();
+    let mut order: Vec<&TreeObservation> = observations.iter().collect();
+    order.sort_by_key(|observations| observations.at);
+    let mut current_versions: BTreeMap<(&str, &str), u64> = BTreeMap::new();
     // When each member was seen with each version first, since its disk went back last.
     let mut since: BTreeMap<(&str, &str), Vec<(u64, u64)>> = BTreeMap::new();
     for TreeObservation { member, set, at, values } in order {
         let [value] = &values[..] else {
-            wrong.push(format!("{member} had a torn tree of {set} at {at}: {values:?}"));
+            violations.push(format!("{member} had a torn tree of {set} at {at}: {values:?}"));
             continue;
         };
         let Some(version) = published.get(&(set.as_str(), value.as_str())) else {
-            wrong.push(format!("{member} had {value} in {set}, which was never published, at {at}"));
+            violations.push(format!("{member} had {value} in {set}, which was never published, at {at}"));
             continue;
         };
-        let before = has.insert((member, set), *version).unwrap_or(0);
+        let before = current_versions.insert((member, set), *version).unwrap_or(0);
         let firsts = since.entry((member, set)).or_default();
         if before > *version {
             // Its disk was rolled back and lost what was not durable, which no program can detect.
-            let is_disks = |relapse: &Relapse| {
-                let durable =
-                    firsts.iter().filter(|(first, _)| *first < relapse.kept).map(|(_, version)| *version).max();
-                relapse.member == *member
-                    && (relapse.from..=relapse.to).contains(at)
+            let explains_regression = |rollback: &DiskRollback| {
+                let durable = firsts
+                    .iter()
+                    .filter(|(first, _)| *first < rollback.durable_until)
+                    .map(|(_, version)| *version)
+                    .max();
+                rollback.member == *member
+                    && (rollback.from..=rollback.to).contains(at)
                     && durable.unwrap_or(0) <= *version
             };
-            if !relapses.iter().any(is_disks) {
-                wrong.push(format!("{member} went back from v{before} to v{version} of {set}, at {at}"));
+            if !rollbacks.iter().any(explains_regression) {
+                violations.push(format!("{member} went back from v{before} to v{version} of {set}, at {at}"));
             }
             firsts.clear();
         }
@@ -79,13 +82,13 @@ pub fn check(
             firsts.push((*at, *version));
         }
     }
-    let Some(set) = healed else { return wrong };
-    let newest = ledger.iter().filter(|event| event.set == set).map(|event| event.version).max().unwrap_or(0);
+    let Some(set) = healed else { return violations };
+    let newest = event_history.iter().filter(|event| event.set == set).map(|event| event.version).max().unwrap_or(0);
     for member in members {
-        let last = has.get(&(member.as_str(), set)).copied().unwrap_or(0);
+        let last = current_versions.get(&(member.as_str(), set)).copied().unwrap_or(0);
         if last != newest {
-            wrong.push(format!("{member} ended at v{last} of {set}; the newest is v{newest}"));
+            violations.push(format!("{member} ended at v{last} of {set}; the newest is v{newest}"));
         }
     }
-    wrong
+    violations
 }

@@ -14,7 +14,7 @@ pub struct Hold {
     /// The holder.
     pub owner: String,
     /// Its machine. A server keeps its token when it restarts in place, but never on another machine.
-    pub place: String,
+    pub location: String,
     /// Under which token.
     pub token: u64,
     /// The first moment that is known.
@@ -37,13 +37,13 @@ pub struct Effect {
 /// Returns each pair of holders of one lease at one time.
 #[must_use]
 pub fn overlaps(holds: &[Hold]) -> Vec<String> {
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (lease, holds) in by_start(holds) {
         // The one that lasts longest so far: it overlaps the next one if any does.
         let mut longest: Option<&Hold> = None;
         for hold in holds {
-            if let Some(before) = longest.filter(|before| hold.from <= before.to && !is_same(before, hold)) {
-                wrong.push(format!(
+            if let Some(before) = longest.filter(|before| hold.from <= before.to && !is_same_grant(before, hold)) {
+                violations.push(format!(
                     "{lease}: {} (token {}) and {} (token {}) at one time, for {} ns",
                     before.owner,
                     before.token,
@@ -55,7 +55,7 @@ pub fn overlaps(holds: &[Hold]) -> Vec<String> {
             longest = longest.filter(|before| before.to >= hold.to).or(Some(hold));
         }
     }
-    wrong
+    violations
 }
 
 /// Returns how long there was more than one holder, in nanoseconds, over all leases.
@@ -74,41 +74,42 @@ pub fn overlap_ns(holds: &[Hold]) -> u64 {
 
 /// Returns each token that was not greater than all before it.
 #[must_use]
-pub fn tokens_fall(holds: &[Hold]) -> Vec<String> {
-    let mut wrong = Vec::new();
+pub fn token_regressions(holds: &[Hold]) -> Vec<String> {
+    let mut violations = Vec::new();
     for (lease, holds) in by_start(holds) {
         let mut greatest: Option<&Hold> = None;
         for hold in holds {
             match greatest {
-                Some(before) if hold.token < before.token => wrong.push(format!(
+                Some(before) if hold.token < before.token => violations.push(format!(
                     "{lease}: token {} of {} came after {} of {}",
                     hold.token, hold.owner, before.token, before.owner
                 )),
-                Some(before) if hold.token == before.token && hold.place != before.place => {
-                    wrong.push(format!("{lease}: {} and {} have token {}", before.place, hold.place, hold.token));
+                Some(before) if hold.token == before.token && hold.location != before.location => {
+                    violations
+                        .push(format!("{lease}: {} and {} have token {}", before.location, hold.location, hold.token));
                 }
                 _ => greatest = Some(hold),
             }
         }
     }
-    wrong
+    violations
 }
 
 /// Returns each effect that a resource took under a smaller token than one before it.
 #[must_use]
-pub fn taken_late(effects: &[Effect]) -> Vec<String> {
+pub fn stale_token_effects(effects: &[Effect]) -> Vec<String> {
     let mut order: Vec<&Effect> = effects.iter().collect();
     order.sort_by_key(|effect| effect.at);
     let mut greatest: BTreeMap<&str, u64> = BTreeMap::new();
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for Effect { resource, token, at } in order {
         let before = greatest.entry(resource).or_default();
         if token < before {
-            wrong.push(format!("{resource}: token {token} was taken after {before}, at {at}"));
+            violations.push(format!("{resource}: token {token} was taken after {before}, at {at}"));
         }
         *before = (*before).max(*token);
     }
-    wrong
+    violations
 }
 
 /// The elements that were added to one set, by outcome, and the set's final content.
@@ -120,31 +121,32 @@ pub struct Additions {
     pub failed: BTreeSet<u64>,
     /// Of unknown outcome.
     pub unknown: BTreeSet<u64>,
-    /// What was there in the end, in the order in which it is kept.
+    /// The final elements, in their stored order.
     pub last: Vec<u64>,
 }
 
 /// Returns the elements that were lost, are present although refused or never added, or are present twice.
 #[must_use]
-pub fn set_is_wrong(resource: &str, added: &Additions) -> Vec<String> {
-    let mut wrong = Vec::new();
-    let there: BTreeSet<u64> = added.last.iter().copied().collect();
-    let mut say = |what: &str, elements: Vec<u64>| {
+pub fn set_violations(resource: &str, added: &Additions) -> Vec<String> {
+    let mut violations = Vec::new();
+    let present: BTreeSet<u64> = added.last.iter().copied().collect();
+    let mut report = |description: &str, elements: Vec<u64>| {
         if !elements.is_empty() {
-            wrong.push(format!("{resource}: {} {what}, such as {}", elements.len(), elements[0]));
+            violations.push(format!("{resource}: {} {description}, such as {}", elements.len(), elements[0]));
         }
     };
-    say("acknowledged and lost", added.ok.difference(&there).copied().collect());
-    say("refused and there", added.failed.intersection(&there).copied().collect());
-    let asked = |element: &&u64| [&added.ok, &added.failed, &added.unknown].iter().any(|some| some.contains(element));
-    say("never asked for and there", there.iter().filter(|element| !asked(element)).copied().collect());
+    report("acknowledged and lost", added.ok.difference(&present).copied().collect());
+    report("refused and there", added.failed.intersection(&present).copied().collect());
+    let was_requested =
+        |element: &&u64| [&added.ok, &added.failed, &added.unknown].iter().any(|set| set.contains(element));
+    report("present but never added", present.iter().filter(|element| !was_requested(element)).copied().collect());
     let mut seen = BTreeSet::new();
-    say("there twice", added.last.iter().filter(|element| !seen.insert(**element)).copied().collect());
-    wrong
+    report("there twice", added.last.iter().filter(|element| !seen.insert(**element)).copied().collect());
+    violations
 }
 
-fn is_same(one: &Hold, other: &Hold) -> bool {
-    one.owner == other.owner && one.token == other.token
+fn is_same_grant(first: &Hold, other: &Hold) -> bool {
+    first.owner == other.owner && first.token == other.token
 }
 
 fn by_start(holds: &[Hold]) -> BTreeMap<&str, Vec<&Hold>> {

@@ -42,7 +42,7 @@ pub struct Op<I, O> {
     pub input: I,
     /// The response, or what is known of the outcome from elsewhere.
     pub output: Option<O>,
-    /// Its place in the order, as the system says: a write's own entry, the newest entry that a read saw.
+    /// The position that the system reports: a write's own entry, or the newest entry that a read saw.
     pub revision: Option<u64>,
 }
 
@@ -59,7 +59,7 @@ impl<I, O> Op<I, O> {
 /// The contradiction.
 pub fn by_revision<M: Model>(ops: &[Op<M::In, M::Out>]) -> Result<(), String> {
     if let Some(op) = ops.iter().find(|op| op.ret.is_some() && op.revision.is_none()) {
-        return Err(format!("client {} was answered without a revision, at {}", op.client, op.until()));
+        return Err(format!("client {} got a response without a revision, at {}", op.client, op.until()));
     }
     let mut order: Vec<_> = ops.iter().filter_map(|op| Some((op.revision?, op))).collect();
     // A read comes after the write whose revision it saw. Reads of one revision are ordered by invocation.
@@ -82,21 +82,18 @@ pub fn by_revision<M: Model>(ops: &[Op<M::In, M::Out>]) -> Result<(), String> {
         }
         latest = latest.max(op.invoke);
         state = M::step(&state, &op.input, op.output.as_ref()).ok_or_else(|| {
-            format!(
-                "client {} was answered at revision {revision} what nothing explains, asked at {}",
-                op.client, op.invoke
-            )
+            format!("client {} got an impossible response at revision {revision}, invoked at {}", op.client, op.invoke)
         })?;
     }
     Ok(())
 }
 
-/// What a search found.
+/// The result of a search.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found {
+pub enum SearchResult {
     /// An order that explains everything.
     Order,
-    /// There is none; at most so many of the operations can be explained together.
+    /// No valid order exists. At most `longest` operations can be linearized together.
     None {
         /// How many.
         longest: usize,
@@ -106,7 +103,7 @@ pub enum Found {
 }
 
 /// Searches an order, in at most `budget` configurations.
-pub fn search<M: Model>(ops: &[Op<M::In, M::Out>], budget: u64) -> Found {
+pub fn search<M: Model>(ops: &[Op<M::In, M::Out>], budget: u64) -> SearchResult {
     let mut times: Vec<(u64, bool, usize)> = Vec::with_capacity(2 * ops.len());
     for (i, op) in ops.iter().enumerate() {
         // At equal times, invocations precede responses, which allows the most orders.
@@ -121,14 +118,14 @@ pub fn search<M: Model>(ops: &[Op<M::In, M::Out>], budget: u64) -> Found {
     let mut stack: Vec<(usize, M::State)> = Vec::new();
     let mut at = list.first();
     while done < needed {
-        let question = (at != 0).then(|| times[at - 1]).filter(|(_, is_answer, _)| !is_answer);
-        let Some((_, _, i)) = question else {
+        let invocation = (at != 0).then(|| times[at - 1]).filter(|(_, is_return, _)| !is_return);
+        let Some((_, _, i)) = invocation else {
             // A response before the next invocation, or the end: the last choice was wrong.
-            let Some((i, before)) = stack.pop() else { return Found::None { longest } };
+            let Some((i, before)) = stack.pop() else { return SearchResult::None { longest } };
             state = before;
-            taken ^= mark(i);
+            taken ^= op_hash(i);
             done -= usize::from(ops[i].ret.is_some());
-            list.put_back(i);
+            list.relink(i);
             at = list.after(i);
             continue;
         };
@@ -137,43 +134,43 @@ pub fn search<M: Model>(ops: &[Op<M::In, M::Out>], budget: u64) -> Found {
         // An operation without a response or an effect need not be placed here.
         let next = next.filter(|next| op.ret.is_some() || *next != state);
         if let Some(next) = next
-            && tried.insert((taken ^ mark(i), next.clone()))
+            && tried.insert((taken ^ op_hash(i), next.clone()))
         {
             visited += 1;
             if visited > budget {
-                return Found::Unknown;
+                return SearchResult::Unknown;
             }
-            taken ^= mark(i);
+            taken ^= op_hash(i);
             stack.push((i, std::mem::replace(&mut state, next)));
             longest = longest.max(stack.len());
             done += usize::from(op.ret.is_some());
-            list.take_out(i);
+            list.unlink(i);
             at = list.first();
         } else {
             at = list.next[at];
         }
     }
-    Found::Order
+    SearchResult::Order
 }
 
 /// Invocations and responses in time order, some of them removed. Index 0 precedes the first.
 struct Links {
     next: Vec<usize>,
     previous: Vec<usize>,
-    question: Vec<usize>,
-    answer: Vec<usize>,
+    invoke_links: Vec<usize>,
+    return_links: Vec<usize>,
 }
 
 impl Links {
     fn new(times: &[(u64, bool, usize)], ops: usize) -> Self {
-        let places = times.len() + 1;
-        let next = (1..=places).map(|place| if place == places { 0 } else { place }).collect();
-        let previous = (0..places).map(|place| place.saturating_sub(1)).collect();
-        let (mut question, mut answer) = (vec![0; ops], vec![0; ops]);
-        for (i, (_, is_answer, op)) in times.iter().enumerate() {
-            if *is_answer { answer[*op] = i + 1 } else { question[*op] = i + 1 }
+        let link_count = times.len() + 1;
+        let next = (1..=link_count).map(|location| if location == link_count { 0 } else { location }).collect();
+        let previous = (0..link_count).map(|location| location.saturating_sub(1)).collect();
+        let (mut invoke_links, mut return_links) = (vec![0; ops], vec![0; ops]);
+        for (i, (_, is_return, op)) in times.iter().enumerate() {
+            if *is_return { return_links[*op] = i + 1 } else { invoke_links[*op] = i + 1 }
         }
-        Self { next, previous, question, answer }
+        Self { next, previous, invoke_links, return_links }
     }
 
     fn first(&self) -> usize {
@@ -181,12 +178,12 @@ impl Links {
     }
 
     fn after(&self, op: usize) -> usize {
-        self.next[self.question[op]]
+        self.next[self.invoke_links[op]]
     }
 
-    fn take_out(&mut self, op: usize) {
-        for place in [self.question[op], self.answer[op]] {
-            let (previous, next) = (self.previous[place], self.next[place]);
+    fn unlink(&mut self, op: usize) {
+        for link in [self.invoke_links[op], self.return_links[op]] {
+            let (previous, next) = (self.previous[link], self.next[link]);
             self.next[previous] = next;
             if next != 0 {
                 self.previous[next] = previous;
@@ -194,20 +191,20 @@ impl Links {
         }
     }
 
-    /// Undoes the last [`Links::take_out`].
-    fn put_back(&mut self, op: usize) {
-        for place in [self.answer[op], self.question[op]] {
-            let (previous, next) = (self.previous[place], self.next[place]);
-            self.next[previous] = place;
+    /// Undoes the last [`Links::unlink`].
+    fn relink(&mut self, op: usize) {
+        for link in [self.return_links[op], self.invoke_links[op]] {
+            let (previous, next) = (self.previous[link], self.next[link]);
+            self.next[previous] = link;
             if next != 0 {
-                self.previous[next] = place;
+                self.previous[next] = link;
             }
         }
     }
 }
 
-/// Stands for one operation in the sum that stands for a set of them.
-fn mark(op: usize) -> u128 {
+/// Returns the hash of one operation. Hashes are combined to identify a set of operations.
+fn op_hash(op: usize) -> u128 {
     let mix = |mut z: u64| {
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -20,23 +20,23 @@ pub struct Request {
 
 /// Returns the requests whose effect differs from their response. The event history has each entry once.
 #[must_use]
-pub fn check(requests: &[Request], ledger: &[Event]) -> Vec<String> {
+pub fn check(requests: &[Request], event_history: &[Event]) -> Vec<String> {
     let mut effects: BTreeMap<&str, Vec<u64>> = BTreeMap::new();
-    for event in ledger {
+    for event in event_history {
         effects.entry(&event.value).or_default().push(event.version);
     }
-    let wrong = |request: &Request| {
+    let violation = |request: &Request| {
         let found = effects.get(request.value.as_str()).map_or(&[][..], Vec::as_slice);
         let Request { value, outcome, version } = request;
         match (outcome, found) {
             (_, [_, _, ..]) => Some(format!("{value} has {} effects: v{found:?}", found.len())),
             (Outcome::Ok, []) => Some(format!("{value} was acknowledged and has no effect")),
-            (Outcome::Ok, [is]) if version.is_some_and(|said| said != *is) => {
-                Some(format!("{value} is v{is}, and its client was told v{}", version.unwrap_or_default()))
+            (Outcome::Ok, [actual]) if version.is_some_and(|reported| reported != *actual) => {
+                Some(format!("{value} is v{actual}, but its client received v{}", version.unwrap_or_default()))
             }
-            (Outcome::Failed, [is]) => Some(format!("{value} was refused, and is v{is}")),
+            (Outcome::Failed, [actual]) => Some(format!("{value} was refused, and is v{actual}")),
             _ => None,
         }
     };
-    requests.iter().filter_map(wrong).collect()
+    requests.iter().filter_map(violation).collect()
 }

@@ -8,14 +8,14 @@ use rand::{Rng, SeedableRng};
 use serde_json::{Value, json};
 
 use super::judge::{Expected, judge, lease_set};
-use super::linear::{self, Found};
+use super::linear::{self, SearchResult};
 use super::sets::{self, Sets};
 use super::{Outcome, Record, op};
 
 const SETS: [&str; 2] = ["r", "s"];
 
 /// A cluster that applies each operation at one instant between its request and its response.
-struct Good {
+struct CorrectCluster {
     random: SmallRng,
     now: u64,
     revision: u64,
@@ -24,19 +24,19 @@ struct Good {
     records: Vec<Record>,
 }
 
-impl Good {
+impl CorrectCluster {
     /// Returns a history, and what must be so at its end.
     fn history(seed: u64) -> (Vec<Record>, Expected) {
         let random = SmallRng::seed_from_u64(seed);
-        let mut good =
+        let mut cluster =
             Self { random, now: 1_000, revision: 5, sets: BTreeMap::new(), events: Vec::new(), records: Vec::new() };
         for i in 0..60 {
-            good.operation(i);
+            cluster.operation(i);
         }
-        good.leases();
-        good.watchers();
-        good.disks();
-        (good.records, Expected { members: vec!["h1".into(), "h2".into()], healed: Some("r".into()) })
+        cluster.leases();
+        cluster.watchers();
+        cluster.disks();
+        (cluster.records, Expected { members: vec!["h1".into(), "h2".into()], healed: Some("r".into()) })
     }
 
     fn operation(&mut self, i: u32) {
@@ -46,7 +46,7 @@ impl Good {
         let set = SETS[self.random.gen_range(0..2)];
         if self.random.gen_bool(0.4) {
             let (version, value) = self.sets.get(set).cloned().unwrap_or_default();
-            let read = Record::begun(op::READ, i, "c", set, invoke);
+            let read = Record::begin(op::READ, i, "c", set, invoke);
             self.records.push(read.done(ret, json!({ "version": version, "value": value })).at(Some(self.revision)));
             return;
         }
@@ -60,8 +60,8 @@ impl Good {
             false => json!({ "set": set, "upon": head + u64::from(refused) }),
         });
         let parts: Vec<Value> = parts.collect();
-        let record = Record::begun(if is_once { op::ONCE } else { op::WRITE }, i, "c", chosen[0], invoke);
-        let record = record.asking(json!({ "sets": parts, "value": value }));
+        let record = Record::begin(if is_once { op::ONCE } else { op::WRITE }, i, "c", chosen[0], invoke);
+        let record = record.with_input(json!({ "sets": parts, "value": value }));
         if refused {
             self.records.push(record.failed(ret, json!({ "current": heads[0] })));
             return;
@@ -97,10 +97,10 @@ impl Good {
                 while count < left.len() && left[count]["revision"] == left[count - 1]["revision"] {
                     count += 1;
                 }
-                let (told, rest) = left.split_at(count);
-                let until = told[count - 1]["revision"].as_u64().expect("a number");
-                let record = Record::begun(op::EVENT, 0, watcher, "", self.now);
-                let record = record.asking(json!({ "after": after })).done(self.now, json!({ "events": told }));
+                let (batch, rest) = left.split_at(count);
+                let until = batch[count - 1]["revision"].as_u64().expect("a number");
+                let record = Record::begin(op::EVENT, 0, watcher, "", self.now);
+                let record = record.with_input(json!({ "after": after })).done(self.now, json!({ "events": batch }));
                 self.records.push(record.at(Some(until)));
                 (after, left) = (until, rest);
             }
@@ -114,48 +114,48 @@ impl Good {
             let token = self.revision;
             let from = self.now + self.random.gen_range(1..5);
             let to = from + self.random.gen_range(0..50);
-            let kind = [op::HOLD, op::LIFE][client as usize % 2];
+            let kind = [op::HOLD, op::INSTANCE][client as usize % 2];
             let object = ["job", "pay"][client as usize % 2];
             let set = lease_set(object);
             self.events.push(json!({ "revision": token, "part": 0, "set": set, "version": token, "value": "c" }));
-            let hold = Record::begun(kind, client, "c", object, from);
+            let hold = Record::begin(kind, client, "c", object, from);
             self.records.push(hold.done(to, json!({ "token": token.to_string() })));
-            let effect = Record::begun(op::EFFECT, client, "c", "guarded", from);
+            let effect = Record::begin(op::EFFECT, client, "c", "guarded", from);
             self.records.push(effect.done(to, json!({ "token": token })));
-            let add = Record::begun(op::ADD, client, "c", "set", from).asking(json!({ "element": client }));
+            let add = Record::begin(op::ADD, client, "c", "set", from).with_input(json!({ "element": client }));
             elements.push(client);
             self.records.push(add.done(to, Value::Null));
             self.now = to;
         }
-        let last = Record::begun(op::FINAL, 0, "c", "set", self.now);
+        let last = Record::begin(op::FINAL, 0, "c", "set", self.now);
         self.records.push(last.done(self.now, json!({ "elements": elements })));
     }
 
     fn disks(&mut self) {
-        let of_set: Vec<Value> = self.events.iter().filter(|event| event["set"] == "r").cloned().collect();
+        let set_events: Vec<Value> = self.events.iter().filter(|event| event["set"] == "r").cloned().collect();
         for member in ["h1", "h2"] {
-            for (i, event) in of_set.iter().enumerate() {
+            for (i, event) in set_events.iter().enumerate() {
                 // Members may leave out what is no longer the newest.
-                if i + 1 < of_set.len() && self.random.gen_bool(0.3) {
+                if i + 1 < set_events.len() && self.random.gen_bool(0.3) {
                     continue;
                 }
                 self.now += 1;
-                let disk = Record::begun(op::DISK, 0, member, "r", self.now);
+                let disk = Record::begin(op::DISK, 0, member, "r", self.now);
                 self.records.push(disk.done(self.now, json!({ "values": [event["value"]] })));
             }
         }
     }
 }
 
-/// Breaks one promise. Returns false if this history has no place for it.
-type Break = fn(&mut Vec<Record>, &mut SmallRng) -> bool;
+/// A mutation that violates one guarantee. Returns false if this history has no place for it.
+type Mutation = fn(&mut Vec<Record>, &mut SmallRng) -> bool;
 
 fn pick(records: &[Record], random: &mut SmallRng, fits: impl Fn(&Record) -> bool) -> Option<usize> {
-    let places: Vec<usize> = (0..records.len()).filter(|i| fits(&records[*i])).collect();
-    places.choose(random).copied()
+    let indexes: Vec<usize> = (0..records.len()).filter(|i| fits(&records[*i])).collect();
+    indexes.choose(random).copied()
 }
 
-const BREAKS: &[(&str, &str, Break)] = &[
+const MUTATIONS: &[(&str, &str, Mutation)] = &[
     ("a read of an older version", "linearizable", |records, random| {
         let fits = |record: &Record| record.op == op::READ && record.number("version") > Some(1);
         let Some(i) = pick(records, random, fits) else { return false };
@@ -163,17 +163,17 @@ const BREAKS: &[(&str, &str, Break)] = &[
         records[i].output["version"] = json!(older);
         true
     }),
-    ("an answer before the question of what it has seen", "linearizable", |records, random| {
+    ("a read that returns before the write that it saw is invoked", "linearizable", |records, random| {
         let last_write = records.iter().rfind(|record| record.op == op::WRITE && record.revision.is_some());
         let Some(write) = last_write.cloned() else { return false };
-        let read = Record::begun(op::READ, 99, "c", "r", 0);
-        let Some(seen) = pick(records, random, |record| record.op == op::READ && record.revision >= write.revision)
+        let read = Record::begin(op::READ, 99, "c", "r", 0);
+        let Some(observed) = pick(records, random, |record| record.op == op::READ && record.revision >= write.revision)
         else {
             return false;
         };
-        let output = records[seen].output.clone();
-        let object = records[seen].object.clone();
-        let revision = records[seen].revision;
+        let output = records[observed].output.clone();
+        let object = records[observed].object.clone();
+        let revision = records[observed].revision;
         records.push(Record { object, ..read.done(1, output).at(revision) });
         true
     }),
@@ -191,10 +191,10 @@ const BREAKS: &[(&str, &str, Break)] = &[
         records[i].ret = Some(next);
         true
     }),
-    ("a server that lives too long", "exclusive", |records, random| {
-        let last = records.iter().rposition(|record| record.op == op::LIFE).expect("there are lives");
-        let Some(i) = pick(&records[..last], random, |record| record.op == op::LIFE) else { return false };
-        let next = records[i + 1..].iter().find(|record| record.op == op::LIFE).expect("one follows").invoke;
+    ("a server that runs too long", "exclusive", |records, random| {
+        let last = records.iter().rposition(|record| record.op == op::INSTANCE).expect("there are instances");
+        let Some(i) = pick(&records[..last], random, |record| record.op == op::INSTANCE) else { return false };
+        let next = records[i + 1..].iter().find(|record| record.op == op::INSTANCE).expect("one follows").invoke;
         records[i].ret = Some(next + 1);
         true
     }),
@@ -222,8 +222,8 @@ const BREAKS: &[(&str, &str, Break)] = &[
         let Some(i) = pick(records, random, ok) else { return false };
         let value = records[i].input["value"].clone();
         let event = json!({ "revision": 9_000, "part": 0, "set": "r", "version": 9_000, "value": value });
-        let told = Record::begun(op::EVENT, 0, "w1", "", 0).asking(json!({ "after": 0 }));
-        records.push(told.done(0, json!({ "events": [event] })).at(Some(9_000)));
+        let delivery = Record::begin(op::EVENT, 0, "w1", "", 0).with_input(json!({ "after": 0 }));
+        records.push(delivery.done(0, json!({ "events": [event] })).at(Some(9_000)));
         true
     }),
     ("a request whose effect is missing", "once", |records, random| {
@@ -239,11 +239,11 @@ const BREAKS: &[(&str, &str, Break)] = &[
         events.remove(random.gen_range(0..events.len()));
         true
     }),
-    ("a grant that no watcher hears of", "watch", |records, random| {
+    ("a grant that no watcher receives", "watch", |records, random| {
         let Some(i) = pick(records, random, |record| record.op == op::HOLD) else { return false };
         let token = records[i].number("token");
-        for told in records.iter_mut().filter(|record| record.op == op::EVENT) {
-            let events = told.output["events"].as_array_mut().expect("a list");
+        for delivery in records.iter_mut().filter(|record| record.op == op::EVENT) {
+            let events = delivery.output["events"].as_array_mut().expect("a list");
             events.retain(|event| event["set"] != "lease job" || event["version"].as_u64() != token);
         }
         true
@@ -251,8 +251,8 @@ const BREAKS: &[(&str, &str, Break)] = &[
     ("an event that comes twice", "watch", |records, random| {
         let Some(i) = pick(records, random, |record| record.op == op::EVENT) else { return false };
         let events = records[i].output["events"].as_array_mut().expect("a list");
-        let again = events[random.gen_range(0..events.len())].clone();
-        events.push(again);
+        let duplicate = events[random.gen_range(0..events.len())].clone();
+        events.push(duplicate);
         true
     }),
     ("a torn tree", "converge", |records, random| {
@@ -261,35 +261,35 @@ const BREAKS: &[(&str, &str, Break)] = &[
         true
     }),
     ("a member that stays behind", "converge", |records, _| {
-        let seen = records.iter().filter(|record| record.op == op::DISK && record.process == "h2").count();
+        let observed = records.iter().filter(|record| record.op == op::DISK && record.process == "h2").count();
         let last = records.iter().rposition(|record| record.op == op::DISK).expect("there are disks");
         records.remove(last);
-        seen > 0
+        observed > 0
     }),
 ];
 
 #[test]
 fn histories_of_a_good_cluster_pass() {
     for seed in 0..300 {
-        let (records, expected) = Good::history(seed);
+        let (records, expected) = CorrectCluster::history(seed);
         assert_eq!(judge(&records, &expected), [], "seed {seed}");
     }
 }
 
 #[test]
-fn whatever_is_broken_is_found() {
-    for (what, checker, break_it) in BREAKS {
+fn every_mutation_is_detected() {
+    for (description, checker, mutate) in MUTATIONS {
         let mut broken = 0;
         for seed in 0..100 {
-            let (mut records, expected) = Good::history(seed);
-            if !break_it(&mut records, &mut SmallRng::seed_from_u64(seed)) {
+            let (mut records, expected) = CorrectCluster::history(seed);
+            if !mutate(&mut records, &mut SmallRng::seed_from_u64(seed)) {
                 continue;
             }
             broken += 1;
             let found = judge(&records, &expected);
-            assert!(found.iter().any(|anomaly| anomaly.checker == *checker), "seed {seed}: {what}: {found:?}");
+            assert!(found.iter().any(|anomaly| anomaly.checker == *checker), "seed {seed}: {description}: {found:?}");
         }
-        assert!(broken > 50, "{what} fits only {broken} of a hundred histories");
+        assert!(broken > 50, "{description} fits only {broken} of a hundred histories");
     }
 }
 
@@ -298,7 +298,7 @@ fn whatever_is_broken_is_found() {
 fn the_search_agrees_with_the_revisions() {
     let (mut orders, mut none) = (0, 0);
     for seed in 0..400 {
-        let (mut records, _) = Good::history(seed);
+        let (mut records, _) = CorrectCluster::history(seed);
         records.truncate(14);
         let mut random = SmallRng::seed_from_u64(seed);
         if seed % 2 == 0
@@ -312,12 +312,12 @@ fn the_search_agrees_with_the_revisions() {
         let ops = sets::operations(&records, &[]);
         let by_revision = linear::by_revision::<Sets>(&ops);
         let found = linear::search::<Sets>(&ops, 1_000_000);
-        assert_ne!(found, Found::Unknown, "seed {seed}");
+        assert_ne!(found, SearchResult::Unknown, "seed {seed}");
         // The revisions may name one order where another one would do; never the other way round.
-        assert!(by_revision.is_err() || found == Found::Order, "seed {seed}: {found:?}");
-        *(if found == Found::Order { &mut orders } else { &mut none }) += 1;
+        assert!(by_revision.is_err() || found == SearchResult::Order, "seed {seed}: {found:?}");
+        *(if found == SearchResult::Order { &mut orders } else { &mut none }) += 1;
         if seed % 2 == 1 && by_revision.is_ok() {
-            assert_eq!(found, Found::Order, "seed {seed}");
+            assert_eq!(found, SearchResult::Order, "seed {seed}");
         }
     }
     assert!(orders > 100 && none > 50, "{orders} with an order, {none} without");

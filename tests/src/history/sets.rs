@@ -15,7 +15,7 @@ pub struct Part {
     /// The set.
     pub set: String,
     /// The version that it must have; `None`: whatever it has.
-    pub upon: Option<u64>,
+    pub if_version: Option<u64>,
 }
 
 /// A request.
@@ -58,11 +58,13 @@ impl Model for Sets {
         match (input, output) {
             (In::Read(_), None) => Some(state.clone()),
             (In::Read(set), Some(Out::Newest(version, value))) => {
-                let (is, has) = newest(set);
-                (is == *version && (is == 0 || has == *value)).then(|| state.clone())
+                let (current_version, current_value) = newest(set);
+                (current_version == *version && (current_version == 0 || current_value == *value))
+                    .then(|| state.clone())
             }
             (In::Write(parts, value), output) => {
-                if parts.iter().any(|part| part.upon.is_some_and(|upon| upon != newest(&part.set).0)) {
+                if parts.iter().any(|part| part.if_version.is_some_and(|if_version| if_version != newest(&part.set).0))
+                {
                     // The write is refused, so any successful response is wrong.
                     return output.is_none().then(|| state.clone());
                 }
@@ -74,7 +76,7 @@ impl Model for Sets {
                     after.insert(part.set.clone(), (version, value.clone()));
                 }
                 match output {
-                    Some(Out::Versions(said)) => (*said == versions).then_some(after),
+                    Some(Out::Versions(reported)) => (*reported == versions).then_some(after),
                     Some(Out::Newest(..)) => None,
                     None => Some(after),
                 }
@@ -92,7 +94,7 @@ impl Model for Sets {
 #[derive(Debug, Clone)]
 struct Refused {
     set: String,
-    upon: u64,
+    if_version: u64,
     /// The version that the refusal names.
     current: u64,
     invoke: u64,
@@ -102,24 +104,24 @@ struct Refused {
 /// Checks reads, writes and transactions. If a write's outcome is unknown, the event history shows whether it took
 /// effect.
 #[must_use]
-pub fn check(records: &[Record], ledger: &[Event]) -> Vec<String> {
-    let ops = operations(records, ledger);
-    let mut wrong: Vec<String> = linear::by_revision::<Sets>(&ops).err().into_iter().collect();
-    wrong.extend(refusals(records).iter().filter_map(|refused| unjust(refused, &ops)));
+pub fn check(records: &[Record], event_history: &[Event]) -> Vec<String> {
+    let ops = operations(records, event_history);
+    let mut violations: Vec<String> = linear::by_revision::<Sets>(&ops).err().into_iter().collect();
+    violations.extend(refusals(records).iter().filter_map(|refused| check_refusal(refused, &ops)));
     let failed = records.iter().filter(|record| record.op == op::WRITE && record.outcome == Outcome::Failed);
     for value in failed.filter_map(|record| record.input["value"].as_str()) {
-        wrong.extend(ledger.iter().find(|event| event.value == value).map(|event| {
+        violations.extend(event_history.iter().find(|event| event.value == value).map(|event| {
             format!("{value} was refused, and is v{} of {} since revision {}", event.version, event.set, event.revision)
         }));
     }
-    wrong
+    violations
 }
 
 /// Returns the operations of a history.
 #[must_use]
-pub fn operations(records: &[Record], ledger: &[Event]) -> Vec<SetOp> {
+pub fn operations(records: &[Record], event_history: &[Event]) -> Vec<SetOp> {
     let mut effects: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
-    for event in ledger {
+    for event in event_history {
         effects.entry(&event.value).or_default().push(event);
     }
     let operation = |record: &Record| {
@@ -136,7 +138,7 @@ pub fn operations(records: &[Record], ledger: &[Event]) -> Vec<SetOp> {
             }
             _ => return None,
         };
-        let is_nothing = match (&input, record.outcome) {
+        let has_no_effect = match (&input, record.outcome) {
             (_, Outcome::Ok) => false,
             (In::Read(_), _) => true,
             (In::Write(_, value), outcome) => outcome == Outcome::Failed && !effects.contains_key(value.as_str()),
@@ -162,15 +164,16 @@ pub fn operations(records: &[Record], ledger: &[Event]) -> Vec<SetOp> {
             op.revision = events.first().map(|event| event.revision);
             op.output = Some(Out::Versions(parts.iter().map(version).collect()));
         }
-        (!is_nothing).then_some(op)
+        (!has_no_effect).then_some(op)
     };
     records.iter().filter_map(operation).collect()
 }
 
 fn parts(record: &Record) -> Vec<Part> {
     let sets = record.input["sets"].as_array().into_iter().flatten();
-    let part =
-        |part: &serde_json::Value| Some(Part { set: part["set"].as_str()?.to_owned(), upon: number(&part["upon"]) });
+    let part = |part: &serde_json::Value| {
+        Some(Part { set: part["set"].as_str()?.to_owned(), if_version: number(&part["upon"]) })
+    };
     sets.filter_map(part).collect()
 }
 
@@ -178,35 +181,32 @@ fn refusals(records: &[Record]) -> Vec<Refused> {
     let writes = records.iter().filter(|record| record.op == op::WRITE && record.outcome == Outcome::Failed);
     let refused = |record: &Record| {
         // The refusal of a transaction does not name the set.
-        let [Part { set, upon: Some(upon) }] = &parts(record)[..] else { return None };
+        let [Part { set, if_version: Some(if_version) }] = &parts(record)[..] else { return None };
         let (current, ret) = (record.number("current")?, record.ret?);
-        Some(Refused { set: set.clone(), upon: *upon, current, invoke: record.invoke, ret })
+        Some(Refused { set: set.clone(), if_version: *if_version, current, invoke: record.invoke, ret })
     };
     writes.filter_map(refused).collect()
 }
 
 /// Returns why a refusal cannot have been right.
-fn unjust(refused: &Refused, ops: &[SetOp]) -> Option<String> {
-    let Refused { set, upon, current, invoke, ret } = refused;
-    let made = |wanted: u64| {
+fn check_refusal(refused: &Refused, ops: &[SetOp]) -> Option<String> {
+    let Refused { set, if_version, current, invoke, ret } = refused;
+    let write_of = |target_version: u64| {
         ops.iter().find(|op| match (&op.input, &op.output) {
             (In::Write(parts, _), Some(Out::Versions(versions))) => {
-                parts.iter().zip(versions).any(|(part, version)| part.set == *set && *version == wanted)
+                parts.iter().zip(versions).any(|(part, version)| part.set == *set && *version == target_version)
             }
             _ => false,
         })
     };
-    if upon == current {
-        return Some(format!("a write upon v{upon} of {set} was refused because that is its version, at {ret}"));
+    if if_version == current {
+        return Some(format!("a write that requires v{if_version} of {set} was refused at that version, at {ret}"));
     }
-    if made(current + 1).and_then(|next| next.ret).is_some_and(|over| over < *invoke) {
+    if write_of(current + 1).and_then(|next| next.ret).is_some_and(|superseded_at| superseded_at < *invoke) {
         return Some(format!(
-            "a write to {set} was refused for v{current}, which was over before it was asked at {invoke}"
+            "a write to {set} was refused for v{current}, which was superseded before the request at {invoke}"
         ));
     }
-    let later = made(*current).filter(|write| write.invoke > *ret)?;
-    Some(format!(
-        "a write to {set} was refused for v{current} at {ret}, and that was only asked for at {}",
-        later.invoke
-    ))
+    let later = write_of(*current).filter(|write| write.invoke > *ret)?;
+    Some(format!("a write to {set} was refused for v{current} at {ret}, which was only requested at {}", later.invoke))
 }

@@ -15,15 +15,15 @@ pub struct Event {
     pub set: String,
     /// The version.
     pub version: u64,
-    /// What was written.
+    /// The written value.
     pub value: String,
 }
 
 /// The events that one watcher received, without a reported gap.
 #[derive(Debug, Clone, Default)]
-pub struct Watched {
-    /// Which watcher.
-    pub who: String,
+pub struct WatchLog {
+    /// The watcher's name.
+    pub watcher: String,
     /// It should receive every event after this revision.
     pub after: u64,
     /// Up to this revision at least.
@@ -34,7 +34,7 @@ pub struct Watched {
 
 /// Returns every event that any watcher received, each once and in order.
 #[must_use]
-pub fn ledger(watchers: &[Watched]) -> Vec<Event> {
+pub fn merge_events(watchers: &[WatchLog]) -> Vec<Event> {
     let mut all: Vec<Event> = watchers.iter().flat_map(|watched| watched.events.iter().cloned()).collect();
     all.sort();
     all.dedup();
@@ -54,19 +54,20 @@ pub struct Committed {
 
 /// Returns the events that were missing, repeated, reordered, or different between watchers.
 #[must_use]
-pub fn check(watchers: &[Watched], committed: &[Committed]) -> Vec<String> {
-    let mut wrong = Vec::new();
-    let all = ledger(watchers);
+pub fn check(watchers: &[WatchLog], committed: &[Committed]) -> Vec<String> {
+    let mut violations = Vec::new();
+    let all = merge_events(watchers);
     for pair in all.windows(2) {
         if (pair[0].revision, pair[0].part) == (pair[1].revision, pair[1].part) {
-            wrong.push(format!("revision {} is told in two ways: {:?} and {:?}", pair[0].revision, pair[0], pair[1]));
+            violations
+                .push(format!("revision {} has conflicting events: {:?} and {:?}", pair[0].revision, pair[0], pair[1]));
         }
     }
     let mut versions: BTreeMap<&str, u64> = BTreeMap::new();
     for event in &all {
         let before = versions.insert(&event.set, event.version);
         if before.is_some_and(|before| before >= event.version) {
-            wrong.push(format!(
+            violations.push(format!(
                 "{} v{} came at revision {}, after v{}",
                 event.set,
                 event.version,
@@ -75,33 +76,37 @@ pub fn check(watchers: &[Watched], committed: &[Committed]) -> Vec<String> {
             ));
         }
     }
-    for Watched { who, after, until, events } in watchers {
+    for WatchLog { watcher, after, until, events } in watchers {
         for pair in events.windows(2) {
             let (before, next) = ((pair[0].revision, pair[0].part), (pair[1].revision, pair[1].part));
             if before == next {
-                wrong.push(format!("{who} was told twice of revision {}", next.0));
+                violations.push(format!("{watcher} received revision {} twice", next.0));
             } else if before > next {
-                wrong.push(format!("{who} was told of revision {} after {}", next.0, before.0));
+                violations.push(format!("{watcher} received revision {} after {}", next.0, before.0));
             }
         }
         if let Some(early) = events.iter().find(|event| event.revision <= *after) {
-            wrong.push(format!("{who} asked for what came after {after}, and was told of revision {}", early.revision));
+            violations
+                .push(format!("{watcher} requested events after {after}, and received revision {}", early.revision));
         }
         let is_due = |revision: u64| revision > *after && revision <= *until;
         for due in all.iter().filter(|event| is_due(event.revision) && !events.contains(event)) {
-            wrong.push(format!("{who} was not told of {} v{} at revision {}", due.set, due.version, due.revision));
+            violations
+                .push(format!("{watcher} did not receive {} v{} at revision {}", due.set, due.version, due.revision));
         }
         for due in committed.iter().filter(|entry| is_due(entry.revision)) {
-            let is_told = events
+            let was_received = events
                 .iter()
                 .any(|event| (event.revision, event.version, &event.set) == (due.revision, due.version, &due.set));
-            if !is_told {
-                wrong
-                    .push(format!("{who} was not told of {} v{}, committed at {}", due.set, due.version, due.revision));
+            if !was_received {
+                violations.push(format!(
+                    "{watcher} did not receive {} v{}, committed at {}",
+                    due.set, due.version, due.revision
+                ));
             }
         }
     }
-    wrong.sort();
-    wrong.dedup();
-    wrong
+    violations.sort();
+    violations.dedup();
+    violations
 }

@@ -23,7 +23,7 @@ const NS: i64 = 1_000_000_000;
 /// How the library is called that gives programs their host's wall clock.
 pub const LIBRARY: &str = "libleaseward_wall_clock.so";
 
-/// What the loader of each program reads on a host.
+/// The file in which a host's dynamic loader finds the libraries to preload.
 const PRELOADED: &str = "ld.so.preload";
 
 /// How a wall clock goes, for the library.
@@ -45,17 +45,17 @@ impl Network {
     }
 }
 
-/// Returns the words before a program that is to see clocks which are ahead of the machine's.
+/// Returns the command prefix that runs a program with clocks ahead of the machine's.
 pub(super) fn ahead(seconds: i64) -> Vec<String> {
     let shift = seconds.to_string();
     ["unshare", "--time", "--boottime", &shift, "--monotonic", &shift, "--"].map(str::to_owned).into()
 }
 
-/// The wall clock of one host. It goes on as it was set when this is dropped.
+/// The wall clock of one host. It keeps its setting when this is dropped.
 #[derive(Debug)]
 pub struct WallClock {
     file: File,
-    turn: u64,
+    sequence: u64,
     ahead: i64,
     from: i64,
     /// In millionths.
@@ -77,22 +77,22 @@ impl WallClock {
         fs::write(etc.join(PRELOADED), format!("/etc/{LIBRARY}\n")).expect("a file");
         let file = File::create_new(etc.join(CLOCK)).expect("a file");
         file.write_all_at(&[0; 32], 0).expect("written");
-        Self { file, turn: 0, ahead: 0, from: 0, rate: 0 }
+        Self { file, sequence: 0, ahead: 0, from: 0, rate: 0 }
     }
 
-    /// Sets it so many seconds ahead of the machine's, and lets it go faster by so many millionths.
+    /// Sets the clock's offset from the machine's in seconds, and its drift in parts per million.
     ///
     /// # Panics
     /// If it cannot be written.
     pub fn set(&mut self, ahead_seconds: i64, rate: i64) {
         (self.ahead, self.from, self.rate) = (ahead_seconds * NS, machine_ns(), rate);
-        let words = [self.ahead, self.from, self.rate].map(i64::to_ne_bytes).concat();
+        let fields = [self.ahead, self.from, self.rate].map(i64::to_ne_bytes).concat();
         let write = |bytes: &[u8], at| self.file.write_all_at(bytes, at).expect("written in memory");
         // A reader that sees an odd counter retries.
-        write(&(self.turn + 1).to_ne_bytes(), 0);
-        write(&words, 8);
-        write(&(self.turn + 2).to_ne_bytes(), 0);
-        self.turn += 2;
+        write(&(self.sequence + 1).to_ne_bytes(), 0);
+        write(&fields, 8);
+        write(&(self.sequence + 2).to_ne_bytes(), 0);
+        self.sequence += 2;
     }
 
     /// Returns how many seconds it is ahead of the machine's now.
@@ -120,8 +120,8 @@ fn machine_ns() -> i64 {
 /// If it is not built yet.
 #[must_use]
 pub fn library() -> PathBuf {
-    let me = std::env::current_exe().expect("a program knows where it is");
-    let dirs = me.ancestors().skip(1).take(2).flat_map(|dir| [dir.to_owned(), dir.join("deps")]);
+    let exe = std::env::current_exe().expect("a program knows where it is");
+    let dirs = exe.ancestors().skip(1).take(2).flat_map(|dir| [dir.to_owned(), dir.join("deps")]);
     let found = dirs.map(|dir| dir.join(LIBRARY)).find(|path| path.is_file());
     found.expect(
         "the library of wall clocks is not built: run `cargo build -p leaseward-tests` with the same profile first",

@@ -29,7 +29,7 @@ use crate::stamps::boot_ns;
 /// A router's memory, in each direction.
 const QUEUED_BYTES_MAX: usize = 4 << 20;
 
-/// The greatest frame that the kernel hands over, still to be segmented, with the header that says so.
+/// The largest frame that the kernel delivers before segmentation, including the offload header.
 const FRAME_BYTES_MAX: usize = 70_000;
 
 /// How often the thread checks whether it should stop.
@@ -38,17 +38,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long frames take, in each direction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Latency {
-    /// At least.
+    /// The minimum delay.
     pub least: Duration,
-    /// And up to so much more.
+    /// The maximum additional delay.
     pub jitter: Duration,
 }
 
 /// A cable that is slow until this is dropped.
 #[derive(Debug)]
 pub struct Delay {
-    is_over: Arc<AtomicBool>,
-    carried: Arc<AtomicU64>,
+    should_stop: Arc<AtomicBool>,
+    forwarded: Arc<AtomicU64>,
     thread: Option<JoinHandle<()>>,
     switch: String,
     host: String,
@@ -65,8 +65,8 @@ impl Network {
         let [far, near] = [format!("d-{host}"), format!("b-{host}")];
         ip(&["-n", &switch, "link", "add", "name", &far, "type", "veth", "peer", "name", &near]);
         let mut delay = Delay {
-            is_over: Arc::default(),
-            carried: Arc::default(),
+            should_stop: Arc::default(),
+            forwarded: Arc::default(),
             thread: None,
             switch: switch.clone(),
             host: host.to_owned(),
@@ -75,36 +75,36 @@ impl Network {
         ip(&["-n", &switch, "link", "set", "dev", host, "nomaster"]);
         let ends = [tap(&switch, host), tap(&switch, &far)];
         ip(&["-n", &switch, "link", "set", "dev", &near, "master", "br0", "up"]);
-        let (is_over, carried) = (Arc::clone(&delay.is_over), Arc::clone(&delay.carried));
-        delay.thread = Some(std::thread::spawn(move || carry(ends, latency, &is_over, &carried)));
+        let (should_stop, forwarded) = (Arc::clone(&delay.should_stop), Arc::clone(&delay.forwarded));
+        delay.thread = Some(std::thread::spawn(move || forward(ends, latency, &should_stop, &forwarded)));
         delay
     }
 }
 
 impl Delay {
-    /// Returns how many frames it has carried.
+    /// Returns how many frames were forwarded.
     #[must_use]
-    pub fn carried(&self) -> u64 {
-        self.carried.load(Ordering::Relaxed)
+    pub fn forwarded(&self) -> u64 {
+        self.forwarded.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for Delay {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
             thread.join().ok();
         }
         let (switch, host) = (&self.switch, &self.host);
         let far = format!("d-{host}");
-        let quietly = |words: &[&str]| {
-            let words = [&["-n", switch, "link"], words].concat();
-            Command::new("ip").args(words).stderr(std::process::Stdio::null()).status().ok();
+        let run_quietly = |args: &[&str]| {
+            let args = [&["-n", switch, "link"], args].concat();
+            Command::new("ip").args(args).stderr(std::process::Stdio::null()).status().ok();
         };
-        quietly(&["del", "dev", &format!("t-{host}")]);
+        run_quietly(&["del", "dev", &format!("t-{host}")]);
         // Its macvtap and its other end go with it.
-        quietly(&["del", "dev", &far]);
-        quietly(&["set", "dev", host, "master", "br0"]);
+        run_quietly(&["del", "dev", &far]);
+        run_quietly(&["set", "dev", host, "master", "br0"]);
     }
 }
 
@@ -114,8 +114,8 @@ fn tap(switch: &str, above: &str) -> File {
     ip(&["-n", switch, "link", "add", "link", above, "name", &name, "type", "macvtap", "mode", "passthru"]);
     ip(&["-n", switch, "link", "set", "dev", &name, "up"]);
     // `/sys` shows the interfaces of the namespace that mounted it.
-    let shown = ["netns", "exec", switch, "sh", "-c", "cat /sys/class/net/\"$0\"/tap*/dev", &name];
-    let number = ip(&shown);
+    let args = ["netns", "exec", switch, "sh", "-c", "cat /sys/class/net/\"$0\"/tap*/dev", &name];
+    let number = ip(&args);
     let numbers: Vec<u32> = number.trim().split(':').filter_map(|part| part.parse().ok()).collect();
     let [major, minor] = numbers[..] else { panic!("{name} has no device: {number}") };
     // Where nodes are allowed; it is gone once it is open.
@@ -126,15 +126,15 @@ fn tap(switch: &str, above: &str) -> File {
     opened.expect("macvtap devices can be opened").into()
 }
 
-/// Frames on their way in one direction.
+/// The queue of delayed frames in one direction.
 #[derive(Debug, Default)]
-struct Way {
+struct DelayQueue {
     queue: VecDeque<(u64, Vec<u8>)>,
     bytes: usize,
     last: u64,
 }
 
-impl Way {
+impl DelayQueue {
     /// Takes a frame that was sent at `now`.
     fn take(&mut self, frame: &[u8], now: u64, latency: Latency, random: &mut SmallRng) {
         if self.bytes + frame.len() > QUEUED_BYTES_MAX {
@@ -160,25 +160,25 @@ impl Way {
     }
 }
 
-fn carry(mut ends: [File; 2], latency: Latency, is_over: &AtomicBool, carried: &AtomicU64) {
+fn forward(mut ends: [File; 2], latency: Latency, should_stop: &AtomicBool, forwarded: &AtomicU64) {
     let mut random = SmallRng::seed_from_u64(boot_ns());
-    let mut ways = [Way::default(), Way::default()];
+    let mut queues = [DelayQueue::default(), DelayQueue::default()];
     let mut buffer = vec![0; FRAME_BYTES_MAX];
-    while !is_over.load(Ordering::Relaxed) {
+    while !should_stop.load(Ordering::Relaxed) {
         for from in [0, 1] {
             // Anything but a frame: none is there now, or the cable is pulled.
             while let Ok(length) = ends[from].read(&mut buffer) {
-                ways[from].take(&buffer[..length], boot_ns(), latency, &mut random);
+                queues[from].take(&buffer[..length], boot_ns(), latency, &mut random);
             }
-            while let Some(frame) = ways[from].arrived(boot_ns()) {
+            while let Some(frame) = queues[from].arrived(boot_ns()) {
                 // Whatever cannot be delivered now is lost, as on a cable.
                 match ends[1 - from].write(&frame) {
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                    _ => _ = carried.fetch_add(1, Ordering::Relaxed),
+                    _ => _ = forwarded.fetch_add(1, Ordering::Relaxed),
                 }
             }
         }
-        let next = ways.iter().filter_map(Way::next).min().unwrap_or(u64::MAX);
+        let next = queues.iter().filter_map(DelayQueue::next).min().unwrap_or(u64::MAX);
         let wait = Duration::from_nanos(next.saturating_sub(boot_ns())).min(POLL_INTERVAL);
         let wait = Timespec { tv_sec: 0, tv_nsec: i64::from(wait.subsec_nanos()) };
         let mut polled = ends.each_ref().map(|end| PollFd::from_borrowed_fd(end.as_fd(), PollFlags::IN));
@@ -197,31 +197,31 @@ mod tests {
     #[test]
     fn frames_arrive_in_order_and_none_too_early() {
         let mut random = SmallRng::seed_from_u64(1);
-        let mut way = Way::default();
+        let mut queue = DelayQueue::default();
         let ms = Duration::from_millis;
         let latency = Latency { least: ms(50), jitter: ms(20) };
         for i in 0..100_u8 {
-            way.take(&[i], u64::from(i) * 1_000_000, latency, &mut random);
+            queue.take(&[i], u64::from(i) * 1_000_000, latency, &mut random);
         }
-        assert_eq!(way.arrived(49_999_999), None, "too early");
+        assert_eq!(queue.arrived(49_999_999), None, "too early");
         let mut arrived = Vec::new();
         for now in (50..170_u64).map(|now| now * 1_000_000) {
-            while let Some(frame) = way.arrived(now) {
+            while let Some(frame) = queue.arrived(now) {
                 assert!(now >= u64::from(frame[0]) * 1_000_000 + 50_000_000, "frame {} came too early", frame[0]);
                 arrived.push(frame[0]);
             }
         }
         assert_eq!(arrived, (0..100).collect::<Vec<_>>());
-        assert_eq!(way.bytes, 0);
+        assert_eq!(queue.bytes, 0);
     }
 
     #[test]
-    fn what_is_beyond_its_memory_is_dropped() {
-        let mut way = Way::default();
+    fn full_queue_drops_frames() {
+        let mut queue = DelayQueue::default();
         let latency = Latency { least: Duration::from_secs(1), jitter: Duration::ZERO };
         for _ in 0..100 {
-            way.take(&[0; 64 << 10], 0, latency, &mut SmallRng::seed_from_u64(1));
+            queue.take(&[0; 64 << 10], 0, latency, &mut SmallRng::seed_from_u64(1));
         }
-        assert_eq!(way.queue.len(), QUEUED_BYTES_MAX / (64 << 10));
+        assert_eq!(queue.queue.len(), QUEUED_BYTES_MAX / (64 << 10));
     }
 }

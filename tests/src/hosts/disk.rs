@@ -34,10 +34,10 @@ const GUARD: &str = "trap '' INT TERM HUP; timeout 120 cat; fsfreeze -u \"$0\" 2
 const SLOW: &str =
     "trap '' INT TERM HUP; until timeout 0.03 cat; do fsfreeze -f \"$0\"; sleep \"$1\"; fsfreeze -u \"$0\"; done";
 
-/// What the kernel writes or loses as one.
+/// The unit that the kernel writes or loses atomically.
 const PAGE: u64 = 4 << 10;
 
-/// So many pages beside each other share their fate at most when the power fails.
+/// The maximum number of adjacent pages that are kept or lost together in a power cut.
 const RUN_PAGES_MAX: u64 = 16;
 
 /// A disk that is mounted until it is dropped.
@@ -47,20 +47,20 @@ pub struct Disk {
     /// The file behind the device, if there is one.
     image: Option<PathBuf>,
     /// The device's content after the next power loss, if it ignores syncs.
-    kept: Option<PathBuf>,
+    saved_image: Option<PathBuf>,
     guard: Option<Child>,
 }
 
 impl Disk {
-    /// Makes a disk of so many bytes in a file, and mounts it.
+    /// Creates a disk of the given size in a file, and mounts it.
     ///
     /// # Panics
     /// If that cannot be: it needs root, and loop devices unless it is a user namespace's.
     #[must_use]
     pub fn mount(image: &Path, at: &Path, bytes: u64) -> Self {
-        let mut disk = Self { at: at.to_owned(), image: None, kept: None, guard: None };
+        let mut disk = Self { at: at.to_owned(), image: None, saved_image: None, guard: None };
         if owns_machine() {
-            File::create(image).and_then(|file| file.set_len(bytes)).expect("room for a disk");
+            File::create(image).and_then(|file| file.set_len(bytes)).expect("space for a disk");
             // Initialize it completely now, or the kernel would continue during a measurement or a freeze.
             let now = ["-E", "lazy_itable_init=0,lazy_journal_init=0"];
             run(system_command("mkfs.ext4").args(["-q", "-F", "-m", "0"]).args(now).arg(image));
@@ -106,18 +106,18 @@ impl Disk {
     }
 
     /// Keeps what the device has now. From now on every sync is acknowledged, and lost with the power
-    /// ([`Disk::go_back`]).
+    /// ([`Disk::roll_back`]).
     ///
     /// # Panics
     /// If it cannot: it needs a device.
-    pub fn begin_to_lie(&mut self) {
+    pub fn ignore_syncs(&mut self) {
         let image = self.image.clone().expect("it is a device");
-        let kept = image.with_extension("kept");
+        let saved_image = image.with_extension("kept");
         // The copy is of one moment.
         self.freeze();
-        run(Command::new("cp").args(["--sparse=always", "--reflink=auto"]).arg(&image).arg(&kept));
+        run(Command::new("cp").args(["--sparse=always", "--reflink=auto"]).arg(&image).arg(&saved_image));
         self.thaw();
-        self.kept = Some(kept);
+        self.saved_image = Some(saved_image);
     }
 
     /// Saves what the device would hold if the power failed now: all synced data, and what the kernel has written back.
@@ -129,11 +129,11 @@ impl Disk {
     pub fn lose_power(&mut self, seed: u64) -> bool {
         let Some(image) = self.image.clone() else { return false };
         let mut random = SmallRng::seed_from_u64(seed);
-        write_some(&self.at, &mut random);
-        let kept = image.with_extension("kept");
+        flush_random_pages(&self.at, &mut random);
+        let saved_image = image.with_extension("kept");
         // Not frozen before: that would sync all of it.
-        run(Command::new("cp").args(["--sparse=always", "--reflink=auto"]).arg(&image).arg(&kept));
-        self.kept = Some(kept);
+        run(Command::new("cp").args(["--sparse=always", "--reflink=auto"]).arg(&image).arg(&saved_image));
+        self.saved_image = Some(saved_image);
         true
     }
 
@@ -141,8 +141,9 @@ impl Disk {
     ///
     /// # Panics
     /// If it stays in use for longer than [`WAIT_MAX`].
-    pub fn go_back(&mut self) -> String {
-        let (image, kept) = (self.image.clone().expect("it is a device"), self.kept.take().expect("it lies"));
+    pub fn roll_back(&mut self) -> String {
+        let (image, saved_image) =
+            (self.image.clone().expect("it is a device"), self.saved_image.take().expect("the disk ignores syncs"));
         let deadline = Instant::now() + WAIT_MAX;
         // A reader may still have it open.
         while !Command::new("umount").arg(&self.at).stderr(Stdio::null()).status().is_ok_and(|status| status.success())
@@ -150,7 +151,7 @@ impl Disk {
             assert!(Instant::now() < deadline, "timed out waiting until {} is unused", self.at.display());
             std::thread::sleep(Duration::from_millis(5));
         }
-        fs::rename(&kept, &image).expect("in one directory");
+        fs::rename(&saved_image, &image).expect("in one directory");
         self.mount_image();
         let table = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
         device(&table, &self.at).expect("it is mounted")
@@ -159,10 +160,10 @@ impl Disk {
     /// Takes all free space.
     pub fn fill(&self) {
         let Ok(file) = File::create(self.at.join(FILLER)) else { return };
-        let Ok(room) = statvfs(&self.at) else { return };
-        let (mut from, mut step) = (0, room.f_bavail * room.f_frsize);
-        // What the file system needs for itself is not known before.
-        while step >= room.f_frsize {
+        let Ok(stats) = statvfs(&self.at) else { return };
+        let (mut from, mut step) = (0, stats.f_bavail * stats.f_frsize);
+        // The file system's own overhead is not known in advance.
+        while step >= stats.f_frsize {
             match fallocate(&file, FallocateFlags::empty(), from, step) {
                 Ok(()) => from += step,
                 Err(_) => step /= 2,
@@ -183,15 +184,15 @@ impl Drop for Disk {
     }
 }
 
-/// Has the kernel begin to write some pages of each file, in no order, and not what it knows of the file itself.
-fn write_some(dir: &Path, random: &mut SmallRng) {
+/// Starts the writeback of random pages of each file, but not of its metadata.
+fn flush_random_pages(dir: &Path, random: &mut SmallRng) {
     let mut entries: Vec<_> = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
     // The same order each time.
     entries.sort();
     for path in entries {
         let Ok(meta) = fs::symlink_metadata(&path) else { continue };
         if meta.is_dir() {
-            write_some(&path, random);
+            flush_random_pages(&path, random);
         } else if meta.is_file()
             && let Ok(file) = File::open(&path)
         {
@@ -199,7 +200,7 @@ fn write_some(dir: &Path, random: &mut SmallRng) {
             while at < meta.len() {
                 let run = PAGE * random.gen_range(1..=RUN_PAGES_MAX);
                 if random.gen_bool(0.5) {
-                    // What is dirty there is written.
+                    // Starts the writeback of the dirty pages in this range.
                     fadvise(&file, at, NonZeroU64::new(run), Advice::DontNeed).ok();
                 }
                 at += run;
@@ -210,8 +211,8 @@ fn write_some(dir: &Path, random: &mut SmallRng) {
 
 /// Returns the newest device that a mount table has at `at`.
 fn device(table: &str, at: &Path) -> Option<String> {
-    let is_there = |line: &&str| line.split(' ').nth(4).is_some_and(|point| Path::new(point) == at);
-    let line = table.lines().rfind(is_there)?;
+    let is_mount_point = |line: &&str| line.split(' ').nth(4).is_some_and(|point| Path::new(point) == at);
+    let line = table.lines().rfind(is_mount_point)?;
     line.split_once(" - ")?.1.split(' ').nth(1).map(str::to_owned)
 }
 
@@ -235,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_survives_the_power_and_of_what_was_not_some_pages_do() {
+    fn power_loss_keeps_synced_data_and_some_unsynced_pages() {
         if !owns_machine() || !Path::new("/dev/loop-control").exists() {
             leaseward_test_support::left_out!("needs root of the machine, and loop devices");
             return;
@@ -258,11 +259,11 @@ mod tests {
             log.write_all_at(&vec![1; pages * page], 0).unwrap();
             drop(log);
             assert!(disk.lose_power(7));
-            disk.go_back();
+            disk.roll_back();
             assert_eq!(written("synced"), pages);
-            let kept = written("log");
-            println!("{kept} of {pages} pages that were not synced are there");
-            if (1..pages).contains(&kept) {
+            let surviving = written("log");
+            println!("{surviving} of {pages} pages that were not synced are there");
+            if (1..pages).contains(&surviving) {
                 break;
             }
             assert!(Instant::now() < deadline, "never: some pages are there, and some are not");

@@ -1,6 +1,6 @@
 //! A DNS server on the clients' host, which can fail. It resolves `ip-10-77-0-1.test` to 10.77.0.1.
 //!
-//! Only hosts with their own `/etc` use it. The machine's resolver is never changed or asked.
+//! Only hosts with their own `/etc` use it. The machine's resolver is never changed or queried.
 
 use std::fs;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};

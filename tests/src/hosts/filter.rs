@@ -16,9 +16,9 @@ use super::network::{LINK, Network, SWITCH};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filter {
     /// All packets from these addresses.
-    pub deaf_to: BTreeSet<IpAddr>,
-    /// So many percent of all packets.
-    pub loses_percent: u8,
+    pub blocked_sources: BTreeSet<IpAddr>,
+    /// The percentage of all packets that is lost.
+    pub loss_percent: u8,
     /// The packets from other hosts that match one of these nftables expressions.
     pub matching: BTreeSet<String>,
 }
@@ -28,15 +28,15 @@ impl Filter {
     fn rules(&self) -> String {
         let mut rules = String::from("table inet chaos {}\ndelete table inet chaos\ntable inet chaos {\n");
         rules.push_str("chain input { type filter hook input priority 0; policy accept;\n");
-        for address in &self.deaf_to {
+        for address in &self.blocked_sources {
             let family = if address.is_ipv4() { "ip" } else { "ip6" };
             writeln!(rules, "{family} saddr {address} drop").expect("a string grows");
         }
         for expression in &self.matching {
             writeln!(rules, "iif != lo {expression} drop").expect("a string grows");
         }
-        if self.loses_percent > 0 {
-            writeln!(rules, "numgen random mod 100 < {} drop", self.loses_percent).expect("a string grows");
+        if self.loss_percent > 0 {
+            writeln!(rules, "numgen random mod 100 < {} drop", self.loss_percent).expect("a string grows");
         }
         rules.push_str("}\n}\n");
         rules
@@ -50,29 +50,29 @@ impl Network {
     /// If `nft` is not there.
     pub fn set_filter(&self, host: &str, filter: &Filter) {
         let mut nft = system_command("ip");
-        nft.args(["netns", "exec", &self.space(host), "nft", "-f", "-"]).stdin(Stdio::piped());
+        nft.args(["netns", "exec", &self.namespace(host), "nft", "-f", "-"]).stdin(Stdio::piped());
         let mut nft = nft.spawn().expect("iproute2 is installed");
         nft.stdin.take().expect("a pipe").write_all(filter.rules().as_bytes()).expect("it reads");
         assert!(nft.wait().is_ok_and(|status| status.success()), "nft refuses {}", filter.rules());
     }
 
-    /// Says how many kilobits a second a host may send; `None`: as many as it can.
+    /// Limits a host's send rate, in kilobits a second. `None` removes the limit.
     ///
     /// # Panics
     /// If `tc` is not there.
     pub fn set_rate(&self, host: &str, kilobits: Option<u32>) {
-        shape(&self.space(host), LINK, kilobits);
+        shape(&self.namespace(host), LINK, kilobits);
     }
 
     /// As [`Network::set_rate`], for what is sent to a host.
     pub fn set_rate_to(&self, host: &str, kilobits: Option<u32>) {
-        shape(&self.space(SWITCH), host, kilobits);
+        shape(&self.namespace(SWITCH), host, kilobits);
     }
 }
 
-fn shape(space: &str, link: &str, kilobits: Option<u32>) {
+fn shape(namespace: &str, link: &str, kilobits: Option<u32>) {
     let mut tc = system_command("tc");
-    tc.args(["-n", space, "qdisc"]);
+    tc.args(["-n", namespace, "qdisc"]);
     match kilobits {
         Some(rate) => {
             tc.args(["replace", "dev", link, "root", "tbf", "rate", &format!("{rate}kbit")]);
@@ -91,9 +91,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_say_what_is_dropped_and_replace_what_was() {
-        let deaf_to = ["10.0.0.1", "fd77::1"].map(|text| text.parse().expect("an address")).into();
-        let rules = Filter { deaf_to, loses_percent: 7, ..Filter::default() }.rules();
+    fn rules_list_the_drops_and_replace_the_previous_table() {
+        let blocked_sources = ["10.0.0.1", "fd77::1"].map(|text| text.parse().expect("an address")).into();
+        let rules = Filter { blocked_sources, loss_percent: 7, ..Filter::default() }.rules();
         for line in ["delete table inet chaos", "ip saddr 10.0.0.1 drop", "ip6 saddr fd77::1 drop", "mod 100 < 7 drop"]
         {
             assert!(rules.contains(line), "{line}: {rules}");

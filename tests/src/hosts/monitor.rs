@@ -15,7 +15,7 @@ use crate::stamps::boot_ns;
 /// Listens until it is dropped.
 #[derive(Debug)]
 pub struct Monitor {
-    said: Arc<Mutex<Vec<(u64, String)>>>,
+    events: Arc<Mutex<Vec<(u64, String)>>>,
     ip: Child,
     thread: Option<JoinHandle<()>>,
 }
@@ -25,22 +25,22 @@ impl Monitor {
         let mut command = network.command(host, std::path::Path::new("ip"));
         let mut ip =
             command.args(["-o", "monitor", "address"]).stdout(Stdio::piped()).spawn().expect("iproute2 is installed");
-        let said = Arc::<Mutex<Vec<(u64, String)>>>::default();
-        let (lines, heard) = (BufReader::new(ip.stdout.take().expect("it is piped")), Arc::clone(&said));
+        let events = Arc::<Mutex<Vec<(u64, String)>>>::default();
+        let (lines, thread_events) = (BufReader::new(ip.stdout.take().expect("it is piped")), Arc::clone(&events));
         let thread = std::thread::spawn(move || {
             for line in lines.lines().map_while(Result::ok) {
-                heard.lock().expect("the lock is not poisoned").push((boot_ns(), line));
+                thread_events.lock().expect("the lock is not poisoned").push((boot_ns(), line));
             }
         });
-        Self { said, ip, thread: Some(thread) }
+        Self { events, ip, thread: Some(thread) }
     }
 
     /// Returns when this address was added, or prolonged, first after this moment.
     #[must_use]
     pub fn added(&self, address: IpAddr, after: u64) -> Option<u64> {
-        let said = self.said.lock().expect("the lock is not poisoned");
+        let events = self.events.lock().expect("the lock is not poisoned");
         let names = |line: &str| !line.starts_with("Deleted") && line.contains(&format!(" {address}/"));
-        said.iter().find(|(at, line)| *at > after && names(line)).map(|(at, _)| *at)
+        events.iter().find(|(at, line)| *at > after && names(line)).map(|(at, _)| *at)
     }
 }
 

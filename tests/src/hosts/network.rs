@@ -25,7 +25,7 @@ use crate::{WAIT_MAX, end_child, signal};
 /// Every host's one interface.
 pub(super) const LINK: &str = "eth0";
 
-/// Where the cables meet; no host.
+/// The namespace that connects all links. It is not a host.
 pub(super) const SWITCH: &str = "switch";
 
 /// Namespaces with a bridge between them.
@@ -41,7 +41,7 @@ pub struct Network {
 pub(super) struct Host {
     name: String,
     /// Keeps the host's mount table alive, and does nothing else.
-    keeper: Child,
+    namespace_holder: Child,
     /// By how many seconds its boot clock is ahead of the machine's, if it has one of its own.
     pub(super) clock_ahead: Option<i64>,
 }
@@ -53,11 +53,11 @@ impl Network {
     /// If namespaces cannot be made.
     #[must_use]
     pub fn new() -> Self {
-        static MADE: AtomicU8 = AtomicU8::new(0);
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
+        static CREATED: AtomicU8 = AtomicU8::new(0);
+        let number = CREATED.fetch_add(1, Ordering::Relaxed);
         let network = Self { prefix: format!("lw{}-{number}", std::process::id()), number, hosts: Vec::new() };
-        ip(&["netns", "add", &network.space(SWITCH)]);
-        let switch = network.space(SWITCH);
+        ip(&["netns", "add", &network.namespace(SWITCH)]);
+        let switch = network.namespace(SWITCH);
         ip(&["-n", &switch, "link", "add", "br0", "type", "bridge", "mcast_snooping", "0"]);
         ip(&["-n", &switch, "link", "set", "br0", "up"]);
         network
@@ -69,24 +69,24 @@ impl Network {
     /// # Panics
     /// If it cannot be made.
     pub fn add(&mut self, name: &str, own: &Path, at: &Path, etc: Option<&Path>) {
-        let (space, switch) = (self.space(name), self.space(SWITCH));
-        ip(&["netns", "add", &space]);
+        let (namespace, switch) = (self.namespace(name), self.namespace(SWITCH));
+        ip(&["netns", "add", &namespace]);
         // The directory is what shows that all is mounted.
         let keep = "{ [ -z \"$2\" ] || mount -t overlay -o lowerdir=\"$2\":/etc none /etc; } && mount --bind \"$0\" \"$1\" && exec sleep infinity";
-        let keeper = Command::new("ip")
-            .args(["netns", "exec", &space, "sh", "-c", keep])
+        let namespace_holder = Command::new("ip")
+            .args(["netns", "exec", &namespace, "sh", "-c", keep])
             .args([own, at, etc.unwrap_or(Path::new(""))])
             .stdin(Stdio::null())
             .spawn()
             .expect("a host is kept");
-        let place = 1 + self.hosts.len() as u8;
-        self.hosts.push(Host { name: name.to_owned(), keeper, clock_ahead: None });
-        ip(&["-n", &switch, "link", "add", "name", name, "type", "veth", "peer", "name", LINK, "netns", &space]);
+        let host_number = 1 + self.hosts.len() as u8;
+        self.hosts.push(Host { name: name.to_owned(), namespace_holder, clock_ahead: None });
+        ip(&["-n", &switch, "link", "add", "name", name, "type", "veth", "peer", "name", LINK, "netns", &namespace]);
         ip(&["-n", &switch, "link", "set", "dev", name, "master", "br0", "up"]);
-        ip(&["-n", &space, "link", "set", "lo", "up"]);
-        ip(&["-n", &space, "link", "set", LINK, "up"]);
-        ip(&["-n", &space, "addr", "add", &format!("{}/24", self.v4(place)), "dev", LINK]);
-        ip(&["-n", &space, "addr", "add", &format!("{}/64", self.v6(place)), "dev", LINK, "nodad"]);
+        ip(&["-n", &namespace, "link", "set", "lo", "up"]);
+        ip(&["-n", &namespace, "link", "set", LINK, "up"]);
+        ip(&["-n", &namespace, "addr", "add", &format!("{}/24", self.v4(host_number)), "dev", LINK]);
+        ip(&["-n", &namespace, "addr", "add", &format!("{}/64", self.v6(host_number)), "dev", LINK, "nodad"]);
         let deadline = Instant::now() + WAIT_MAX;
         while !self.is_mounted(name, at) {
             assert!(Instant::now() < deadline, "never: host {name} has its directory");
@@ -96,22 +96,22 @@ impl Network {
 
     /// Returns an IPv4 address of this network.
     #[must_use]
-    pub fn v4(&self, place: u8) -> IpAddr {
-        Ipv4Addr::new(10, 77, self.number, place).into()
+    pub fn v4(&self, host_number: u8) -> IpAddr {
+        Ipv4Addr::new(10, 77, self.number, host_number).into()
     }
 
     /// Returns an IPv6 address of this network.
     #[must_use]
-    pub fn v6(&self, place: u8) -> IpAddr {
-        Ipv6Addr::new(0xfd77, u16::from(self.number), 0, 0, 0, 0, 0, u16::from(place)).into()
+    pub fn v6(&self, host_number: u8) -> IpAddr {
+        Ipv6Addr::new(0xfd77, u16::from(self.number), 0, 0, 0, 0, 0, u16::from(host_number)).into()
     }
 
     /// Returns a command that runs a program on a host, not started yet.
     #[must_use]
     pub fn command(&self, host: &str, program: &Path) -> Command {
         let mut command = system_command("nsenter");
-        let Host { keeper, clock_ahead, .. } = self.host(host);
-        command.args(["--target", &keeper.id().to_string(), "--net", "--mount", "--"]);
+        let Host { namespace_holder, clock_ahead, .. } = self.host(host);
+        command.args(["--target", &namespace_holder.id().to_string(), "--net", "--mount", "--"]);
         command.args(clock_ahead.map(ahead).unwrap_or_default()).arg(program).stdin(Stdio::null());
         command
     }
@@ -119,8 +119,8 @@ impl Network {
     /// Returns a command that changes what a host has mounted.
     pub(super) fn mounts(&self, host: &str, program: &str) -> Command {
         let mut command = system_command("nsenter");
-        let keeper = self.host(host).keeper.id().to_string();
-        command.args(["--target", &keeper, "--mount", "--", program]).stdin(Stdio::null());
+        let namespace_holder = self.host(host).namespace_holder.id().to_string();
+        command.args(["--target", &namespace_holder, "--mount", "--", program]).stdin(Stdio::null());
         command
     }
 
@@ -134,9 +134,9 @@ impl Network {
     /// # Panics
     /// If `work` does.
     pub fn within<T: Send>(&self, host: &str, work: impl FnOnce() -> T + Send) -> T {
-        let space = self.open(host);
+        let namespace = self.open(host);
         let enter = || {
-            move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network)).expect("root may enter");
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).expect("root may enter");
             work()
         };
         std::thread::scope(|scope| scope.spawn(enter).join().expect("the work is done"))
@@ -147,9 +147,9 @@ impl Network {
     /// # Panics
     /// If the host cannot be entered.
     pub fn spawn<T: Send + 'static>(&self, host: &str, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
-        let space = self.open(host);
+        let namespace = self.open(host);
         std::thread::spawn(move || {
-            move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network)).expect("root may enter");
+            move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).expect("root may enter");
             work()
         })
     }
@@ -167,58 +167,58 @@ impl Network {
     }
 
     fn open(&self, host: &str) -> File {
-        File::open(Path::new("/run/netns").join(self.space(host))).expect("the host is there")
+        File::open(Path::new("/run/netns").join(self.namespace(host))).expect("the host is there")
     }
 
     /// Pulls a host's cable, or puts it back.
     pub fn set_cable(&self, host: &str, plugged: bool) {
         let state = if plugged { "up" } else { "down" };
-        ip(&["-n", &self.space(SWITCH), "link", "set", "dev", host, state]);
+        ip(&["-n", &self.namespace(SWITCH), "link", "set", "dev", host, state]);
     }
 
     /// Returns whether a host has an address.
     #[must_use]
     pub fn has(&self, host: &str, address: IpAddr) -> bool {
-        let shown = ip(&["-n", &self.space(host), "-o", "addr", "show"]);
-        shown.lines().any(|line| line.contains(&format!(" {address}/")))
+        let output = ip(&["-n", &self.namespace(host), "-o", "addr", "show"]);
+        output.lines().any(|line| line.contains(&format!(" {address}/")))
     }
 
-    /// Adds an address to a host by hand.
+    /// Adds an address to a host manually.
     pub fn add_address(&self, host: &str, address: IpAddr) {
-        ip(&["-n", &self.space(host), "addr", "add", &with_prefix(address), "dev", LINK]);
+        ip(&["-n", &self.namespace(host), "addr", "add", &with_prefix(address), "dev", LINK]);
     }
 
-    /// Adds an address to a host by hand, which its kernel takes away after so long, and up to a second more.
-    pub fn lend_address(&self, host: &str, address: IpAddr, seconds: u32) {
+    /// Adds an address to a host manually. It expires after `seconds`, or up to a second later.
+    pub fn add_expiring_address(&self, host: &str, address: IpAddr, seconds: u32) {
         let (address, seconds) = (with_prefix(address), seconds.to_string());
         let lifetime = ["valid_lft", &seconds, "preferred_lft", "0"];
-        ip(&[&["-n", &self.space(host), "addr", "add", &address, "dev", LINK], &lifetime[..]].concat());
+        ip(&[&["-n", &self.namespace(host), "addr", "add", &address, "dev", LINK], &lifetime[..]].concat());
     }
 
     /// Keeps the kernel of a host from taking an address away.
-    pub fn keep_address(&self, host: &str, address: IpAddr) {
+    pub fn make_address_permanent(&self, host: &str, address: IpAddr) {
         let lifetime = ["valid_lft", "forever", "preferred_lft", "forever"];
         let address = with_prefix(address);
-        ip(&[&["-n", &self.space(host), "addr", "change", &address, "dev", LINK], &lifetime[..]].concat());
+        ip(&[&["-n", &self.namespace(host), "addr", "change", &address, "dev", LINK], &lifetime[..]].concat());
     }
 
-    /// Removes an address from a host by hand.
+    /// Removes an address from a host manually.
     pub fn remove_address(&self, host: &str, address: IpAddr) {
-        ip(&["-n", &self.space(host), "addr", "del", &with_prefix(address), "dev", LINK]);
+        ip(&["-n", &self.namespace(host), "addr", "del", &with_prefix(address), "dev", LINK]);
     }
 
     /// Removes every address of a host but these, and those that its kernel makes up.
-    pub fn keep_only(&self, host: &str, kept: &[IpAddr]) {
-        let space = self.space(host);
-        let shown = ip(&["-n", &space, "-o", "addr", "show", "dev", LINK]);
+    pub fn keep_only(&self, host: &str, retained: &[IpAddr]) {
+        let namespace = self.namespace(host);
+        let output = ip(&["-n", &namespace, "-o", "addr", "show", "dev", LINK]);
         for found in
-            shown.lines().filter(|line| !line.contains("scope link")).filter_map(|line| line.split_whitespace().nth(3))
+            output.lines().filter(|line| !line.contains("scope link")).filter_map(|line| line.split_whitespace().nth(3))
         {
-            let is_kept = kept.iter().any(|address| found.split('/').next() == Some(&address.to_string()));
+            let is_kept = retained.iter().any(|address| found.split('/').next() == Some(&address.to_string()));
             if !is_kept {
                 // Its time may be over in this moment.
                 Command::new("ip")
-                    .args(["-n", &space, "addr", "del", found, "dev", LINK])
+                    .args(["-n", &namespace, "addr", "del", found, "dev", LINK])
                     .stderr(Stdio::null())
                     .status()
                     .ok();
@@ -232,8 +232,8 @@ impl Network {
     /// If it has none.
     #[must_use]
     pub fn mac(&self, host: &str) -> String {
-        let shown = ip(&["-n", &self.space(host), "-o", "link", "show", LINK]);
-        let (_, rest) = shown.split_once("link/ether ").expect("a cable has two ends with a MAC each");
+        let output = ip(&["-n", &self.namespace(host), "-o", "link", "show", LINK]);
+        let (_, rest) = output.split_once("link/ether ").expect("a cable has two ends with a MAC each");
         rest[..17].to_owned()
     }
 
@@ -242,13 +242,13 @@ impl Network {
     /// # Panics
     /// If it has none.
     #[must_use]
-    pub fn carried(&self, host: &str) -> (u64, u64) {
-        let table = format!("/proc/{}/net/dev", self.host(host).keeper.id());
+    pub fn traffic(&self, host: &str) -> (u64, u64) {
+        let table = format!("/proc/{}/net/dev", self.host(host).namespace_holder.id());
         let table = fs::read_to_string(table).expect("readable");
-        let card = table.lines().filter_map(|line| line.split_once(':')).find(|(name, _)| name.trim() == LINK);
-        let figures: Vec<u64> =
-            card.expect("its card").1.split_whitespace().map(|word| word.parse().expect("a number")).collect();
-        (figures[0], figures[8])
+        let interface = table.lines().filter_map(|line| line.split_once(':')).find(|(name, _)| name.trim() == LINK);
+        let counters: Vec<u64> =
+            interface.expect("its card").1.split_whitespace().map(|word| word.parse().expect("a number")).collect();
+        (counters[0], counters[8])
     }
 
     /// Returns whether something is mounted at `at`, as a host sees it.
@@ -261,7 +261,7 @@ impl Network {
     /// Returns the file in which a host's mount table can be read.
     #[must_use]
     pub fn mount_table(&self, host: &str) -> PathBuf {
-        PathBuf::from(format!("/proc/{}/mountinfo", self.host(host).keeper.id()))
+        PathBuf::from(format!("/proc/{}/mountinfo", self.host(host).namespace_holder.id()))
     }
 
     /// Kills everything that runs on a host, however it was started.
@@ -288,10 +288,10 @@ impl Network {
     /// Returns the living processes of a host.
     #[must_use]
     pub fn processes(&self, host: &str) -> Vec<u32> {
-        let keeper = self.host(host).keeper.id();
-        let listed = ip(&["netns", "pids", &self.space(host)]);
+        let namespace_holder = self.host(host).namespace_holder.id();
+        let listed = ip(&["netns", "pids", &self.namespace(host)]);
         let pids = listed.lines().filter_map(|line| line.trim().parse::<u32>().ok());
-        pids.filter(|pid| *pid != keeper && !is_zombie(*pid)).collect()
+        pids.filter(|pid| *pid != namespace_holder && !is_zombie(*pid)).collect()
     }
 
     pub(super) fn host(&self, name: &str) -> &Host {
@@ -303,10 +303,10 @@ impl Network {
     }
 
     pub(super) fn switch(&self) -> String {
-        self.space(SWITCH)
+        self.namespace(SWITCH)
     }
 
-    pub(super) fn space(&self, name: &str) -> String {
+    pub(super) fn namespace(&self, name: &str) -> String {
         format!("{}-{name}", self.prefix)
     }
 }
@@ -322,13 +322,13 @@ impl Drop for Network {
         for host in &self.hosts {
             self.kill_all(&host.name);
         }
-        let mut spaces = vec![self.space(SWITCH)];
-        spaces.extend(self.hosts.iter().map(|host| self.space(&host.name)));
+        let mut namespaces = vec![self.namespace(SWITCH)];
+        namespaces.extend(self.hosts.iter().map(|host| self.namespace(&host.name)));
         for host in &mut self.hosts {
-            end_child(&mut host.keeper);
+            end_child(&mut host.namespace_holder);
         }
-        for space in spaces {
-            Command::new("ip").args(["netns", "del", &space]).status().ok();
+        for namespace in namespaces {
+            Command::new("ip").args(["netns", "del", &namespace]).status().ok();
         }
     }
 }
@@ -351,7 +351,7 @@ fn is_zombie(pid: u32) -> bool {
 
 pub(super) fn ip(arguments: &[&str]) -> String {
     let output = Command::new("ip").args(arguments).output().expect("iproute2 is installed");
-    let why = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "ip {}: {why}", arguments.join(" "));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "ip {}: {stderr}", arguments.join(" "));
     String::from_utf8_lossy(&output.stdout).into_owned()
 }

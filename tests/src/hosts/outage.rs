@@ -44,7 +44,7 @@ impl Timing {
 #[derive(Debug, Clone)]
 pub struct TimedResponse {
     /// When the request was sent, in nanoseconds of the boot clock. The response was true then or later.
-    pub asked: u64,
+    pub sent_at: u64,
     /// The response's body.
     pub body: Value,
 }
@@ -55,7 +55,7 @@ pub struct TimedResponse {
 pub fn quarantined(nodes: &Value, name: &str) -> Option<String> {
     let named = nodes["items"].as_array()?.iter().filter(|node| node["name"] == name);
     // A node that is slow to open its data directory reports that in the same field, and joins by itself.
-    named.filter_map(|node| node["quarantined"].as_str()).find(|why| !why.contains("LW0632")).map(str::to_owned)
+    named.filter_map(|node| node["quarantined"].as_str()).find(|reason| !reason.contains("LW0632")).map(str::to_owned)
 }
 
 impl Hosts {
@@ -73,46 +73,46 @@ impl Hosts {
             let status = mount.arg("--bind").arg(&id).arg("/proc/sys/kernel/random/boot_id").status();
             assert!(status.is_ok_and(|status| status.success()), "{mount:?}");
         }
-        // What is in memory only, as `/run` is.
+        // This directory is volatile, like `/run`.
         fs::remove_dir_all(self.dir.path().join(self.names[host]).join("run")).ok();
-        let place = 1 + host as u8;
-        let own = [self.network.v4(place), self.network.v6(place)];
+        let host_number = 1 + host as u8;
+        let own = [self.network.v4(host_number), self.network.v6(host_number)];
         self.network.keep_only(self.names[host], &own);
         self.plug_in(host);
         self.start_agent(host);
     }
 
-    /// Cuts the power of a host whose disk ignores syncs ([`super::disk::Disk::begin_to_lie`]). Everything written
+    /// Cuts the power of a host whose disk ignores syncs ([`super::disk::Disk::ignore_syncs`]). Everything written
     /// since then is lost.
     ///
     /// # Panics
     /// If its disk cannot be mounted again.
-    pub fn power_off_and_forget(&mut self, host: usize) {
+    pub fn power_off_and_roll_back(&mut self, host: usize) {
         self.power_off(host);
-        self.go_back(host);
+        self.roll_back(host);
     }
 
     /// Takes the power from a host whose disk is honest: what was not synced is gone, but for some pages that a seed
     /// chooses. A disk of memory keeps everything.
     ///
     /// # Panics
-    /// As [`Hosts::power_off_and_forget`].
+    /// As [`Hosts::power_off_and_roll_back`].
     pub fn power_cut(&mut self, host: usize, seed: u64) {
         self.power_off(host);
         if self.disks.get_mut(host).is_some_and(|disk| disk.lose_power(seed)) {
-            self.go_back(host);
+            self.roll_back(host);
         }
     }
 
-    fn go_back(&mut self, host: usize) {
+    fn roll_back(&mut self, host: usize) {
         let (own, at) = (self.dir.path().join(self.names[host]), self.own_dir());
         // Each host inherited the mounts that preceded it, and each such copy keeps the disk in use.
-        let quietly = |command: &mut Command| _ = command.stderr(Stdio::null()).status();
+        let run_quietly = |command: &mut Command| _ = command.stderr(Stdio::null()).status();
         for name in self.network.names() {
-            quietly(self.network.mounts(name, "umount").arg(&own));
+            run_quietly(self.network.mounts(name, "umount").arg(&own));
         }
-        quietly(self.network.mounts(self.names[host], "umount").arg(&at));
-        let device = self.disks[host].go_back();
+        run_quietly(self.network.mounts(self.names[host], "umount").arg(&at));
+        let device = self.disks[host].roll_back();
         let mut mount = self.network.mounts(self.names[host], "mount");
         assert!(mount.arg(device).arg(&at).status().is_ok_and(|status| status.success()), "{mount:?}");
     }
@@ -124,8 +124,8 @@ impl Hosts {
     /// If its data cannot be moved.
     pub fn replace(&mut self, host: usize) {
         let own = self.dir.path().join(self.names[host]);
-        put_aside(&own, "data");
-        put_aside(&own, "sets");
+        move_aside(&own, "data");
+        move_aside(&own, "sets");
         fs::write(self.settings(host), self.settings_text(host, true)).expect("the settings are written");
         self.power_on(host);
     }
@@ -135,15 +135,15 @@ impl Hosts {
     pub fn quarantined(&self, host: usize) -> Option<String> {
         let others = (0..self.names.len()).filter(|other| *other != host && self.is_reachable[*other]);
         others
-            .filter_map(|other| self.ask(other, "/v1/nodes"))
-            .find_map(|told| quarantined(&told.body, self.names[host]))
+            .filter_map(|other| self.get_from(other, "/v1/nodes"))
+            .find_map(|response| quarantined(&response.body, self.names[host]))
     }
 
     /// Stops the agent of a host with SIGTERM, and sets the TTL of its next start.
     pub(crate) async fn stop_agent(&mut self, host: usize, next_ttl: std::time::Duration) {
         self.signal_agent(host, Signal::TERM);
         let deadline = tokio::time::Instant::now() + crate::WAIT_MAX;
-        while self.agent_lives(host) {
+        while self.is_agent_alive(host) {
             assert!(tokio::time::Instant::now() < deadline, "the agent of {} does not stop", self.names[host]);
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
@@ -153,7 +153,7 @@ impl Hosts {
     }
 
     /// Returns the exit status of a host's agent, if it exited by itself.
-    pub fn end_of_agent(&mut self, host: usize) -> Option<ExitStatus> {
+    pub fn agent_exit_status(&mut self, host: usize) -> Option<ExitStatus> {
         self.agents[host].as_mut()?.try_wait().ok().flatten()
     }
 
@@ -161,47 +161,48 @@ impl Hosts {
     ///
     /// # Panics
     /// If it has none.
-    pub fn signal_agent(&self, host: usize, what: Signal) {
-        signal(self.agents[host].as_ref().expect("its agent runs").id(), what);
+    pub fn signal_agent(&self, host: usize, sig: Signal) {
+        signal(self.agents[host].as_ref().expect("its agent runs").id(), sig);
     }
 
     /// Returns the process IDs of a host's live shims. A shim is normally identified by its start time, which differs
     /// on a host with its own boot clock. So it is enough here that the process is on that host.
     #[must_use]
     pub fn shims(&self, host: usize) -> Vec<u32> {
-        let on_it = self.network.processes(self.names[host]);
+        let pids = self.network.processes(self.names[host]);
         let files = fs::read_dir(self.dir.path().join(self.names[host]).join("run")).into_iter().flatten().flatten();
-        let live = files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|is| is == "live"));
+        let live =
+            files.map(|file| file.path()).filter(|path| path.extension().is_some_and(|extension| extension == "live"));
         let shim = |path: &Path| {
             let live: Value = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-            u32::try_from(live["shim"]["pid"].as_u64()?).ok().filter(|pid| on_it.contains(pid))
+            u32::try_from(live["shim"]["pid"].as_u64()?).ok().filter(|pid| pids.contains(pid))
         };
         live.filter_map(|path| shim(&path)).collect()
     }
 
-    /// Asks the API of one host, from the host of the clients.
+    /// Sends a GET request to the API of one host, from the client host.
     #[must_use]
-    pub fn ask(&self, host: usize, path: &str) -> Option<TimedResponse> {
+    pub fn get_from(&self, host: usize, path: &str) -> Option<TimedResponse> {
         let to = SocketAddr::new(self.network.v4(1 + host as u8), API_PORT);
         self.network.within(CLIENT, || {
             let mut stream = TcpStream::connect_timeout(&to, REQUEST_TIMEOUT).ok()?;
             stream.set_read_timeout(Some(REQUEST_TIMEOUT)).ok()?;
-            let asked = boot_ns();
+            let sent_at = boot_ns();
             write!(stream, "GET {path} HTTP/1.0\r\nHost: {to}\r\n\r\n").ok()?;
             let mut text = String::new();
             stream.read_to_string(&mut text).ok()?;
             let (head, body) = text.split_once("\r\n\r\n")?;
             let is_ok = head.split(' ').nth(1) == Some("200");
-            is_ok.then(|| serde_json::from_str(body).ok())?.map(|body| TimedResponse { asked, body })
+            is_ok.then(|| serde_json::from_str(body).ok())?.map(|body| TimedResponse { sent_at, body })
         })
     }
 }
 
 /// Gives a directory of a host another name, if it is there. It keeps that name if the power goes next.
-pub(super) fn put_aside(own: &Path, name: &str) {
-    let mut aside = (0..).map(|i| own.join(format!("{name}-{i}")));
-    let aside = aside.find(|path| !path.exists()).expect("some number is free");
-    match fs::rename(own.join(name), aside) {
+pub(super) fn move_aside(own: &Path, name: &str) {
+    let mut new_path = (0..).map(|i| own.join(format!("{name}-{i}")));
+    let new_path = new_path.find(|path| !path.exists()).expect("some number is free");
+    match fs::rename(own.join(name), new_path) {
         Err(error) if error.kind() != ErrorKind::NotFound => panic!("{name} cannot be put aside: {error}"),
         _ => sync_dir(own),
     }
@@ -219,7 +220,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn quarantined_node_is_seen_beside_the_one_that_it_replaced() {
+    fn quarantined_node_is_found_although_its_predecessor_is_listed() {
         let nodes = json!({ "items": [
             { "id": 1, "name": "h1", "quarantined": null },
             { "id": 2, "name": "h2", "quarantined": "it is opening its data directory (LW0632)" },

@@ -12,12 +12,12 @@ impl Network {
     /// Gives each host an `eth1` on a second switch. The Nth host has 10.78.0.N and fd78::N.
     pub fn add_service_network(&self) {
         self.ip(SWITCH, "link add br1 up type bridge mcast_snooping 0");
-        for (place, host) in (1..).zip(self.names()) {
-            self.ip(SWITCH, &format!("link add s-{host} type veth peer name eth1 netns {}", self.space(host)));
+        for (host_number, host) in (1..).zip(self.names()) {
+            self.ip(SWITCH, &format!("link add s-{host} type veth peer name eth1 netns {}", self.namespace(host)));
             self.set_service_port(host, "master br1 up");
             self.ip(host, "link set eth1 up");
-            self.ip(host, &format!("addr add 10.78.0.{place}/24 dev eth1"));
-            self.ip(host, &format!("addr add fd78::{place}/64 dev eth1 nodad"));
+            self.ip(host, &format!("addr add 10.78.0.{host_number}/24 dev eth1"));
+            self.ip(host, &format!("addr add fd78::{host_number}/64 dev eth1 nodad"));
         }
     }
 
@@ -28,6 +28,6 @@ impl Network {
 
     /// Runs `ip` on a host.
     pub fn ip(&self, host: &str, arguments: &str) {
-        ip(&["-n", &self.space(host)].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>());
+        ip(&["-n", &self.namespace(host)].into_iter().chain(arguments.split(' ')).collect::<Vec<_>>());
     }
 }

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 /// Polls until its result is requested.
 #[derive(Debug)]
 pub struct Watch {
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     thread: JoinHandle<OwnershipReport>,
 }
 
@@ -25,56 +25,57 @@ pub struct Watch {
 #[derive(Debug, Default)]
 pub struct OwnershipReport {
     /// The number of polls.
-    pub looks: usize,
+    pub polls: usize,
     /// How often each host had the address, in the order given.
     pub owners: Vec<usize>,
     /// How often two had it at one moment.
     pub two_owners: usize,
-    /// For how long, all in all: from such a look until the next look.
+    /// The total time from each such poll until the next poll.
     pub two_owners_for: Duration,
 }
 
 impl Watch {
-    pub(super) fn start(spaces: Vec<File>, address: IpAddr) -> Self {
-        let is_over = Arc::<AtomicBool>::default();
-        let over = Arc::clone(&is_over);
+    pub(super) fn start(namespaces: Vec<File>, address: IpAddr) -> Self {
+        let should_stop = Arc::<AtomicBool>::default();
+        let stop_flag = Arc::clone(&should_stop);
         let thread = std::thread::spawn(move || {
-            let mut seen = OwnershipReport { owners: vec![0; spaces.len()], ..OwnershipReport::default() };
-            let mut two_since = None::<Instant>;
-            while !over.load(Ordering::Relaxed) {
+            let mut report = OwnershipReport { owners: vec![0; namespaces.len()], ..OwnershipReport::default() };
+            let mut overlap_start = None::<Instant>;
+            while !stop_flag.load(Ordering::Relaxed) {
                 let mut owners = 0;
-                for (space, times) in spaces.iter().zip(&mut seen.owners) {
-                    move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network)).expect("root may enter");
-                    if is_here(address) {
+                for (namespace, times) in namespaces.iter().zip(&mut report.owners) {
+                    move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
+                        .expect("root may enter");
+                    if has_address(address) {
                         *times += 1;
                         owners += 1;
                     }
                 }
-                seen.looks += 1;
-                seen.two_owners += usize::from(owners > 1);
-                seen.two_owners_for += two_since.take().map(|since| since.elapsed()).unwrap_or_default();
-                two_since = (owners > 1).then(Instant::now);
-                // As often as a client could ask, and no burden for two processors.
+                report.polls += 1;
+                report.two_owners += usize::from(owners > 1);
+                report.two_owners_for += overlap_start.take().map(|since| since.elapsed()).unwrap_or_default();
+                overlap_start = (owners > 1).then(Instant::now);
+                // As often as a client could connect, without overloading two processors.
                 std::thread::sleep(Duration::from_micros(500));
             }
-            seen
+            report
         });
-        Self { is_over, thread }
+        Self { should_stop, thread }
     }
 
-    /// Returns what was seen so far, and looks no more.
+    /// Stops polling, and returns the report.
     ///
     /// # Panics
-    /// If it could not look.
+    /// If a poll failed.
     #[must_use]
     pub fn stop(self) -> OwnershipReport {
-        self.is_over.store(true, Ordering::Relaxed);
-        self.thread.join().expect("it could look")
+        self.should_stop.store(true, Ordering::Relaxed);
+        self.thread.join().expect("polling succeeded")
     }
 }
 
 /// Returns whether this thread's network has an address.
-fn is_here(address: IpAddr) -> bool {
+fn has_address(address: IpAddr) -> bool {
     let read = |table: &str| fs::read_to_string(format!("/proc/thread-self/net/{table}")).expect("a table");
     match address {
         IpAddr::V4(ip) => has_v4(&read("fib_trie"), &ip.to_string()),
@@ -101,10 +102,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_one_of_this_machine_only_where_its_leaf_says_so() {
+    fn address_is_local_only_if_its_trie_leaf_is() {
         let trie = "Local:\n  +-- 0.0.0.0/0 2 0 2\n     |-- 10.77.0.1\n        /32 host LOCAL\n     |-- 10.77.0.100\n        \
                     /32 link UNICAST\n     |-- 10.77.0.101\n        /24 link UNICAST\n        /32 host LOCAL\n";
-        let here = ["10.77.0.1", "10.77.0.100", "10.77.0.101", "10.77.0.10"].map(|ip| has_v4(trie, ip));
-        assert_eq!(here, [true, false, true, false]);
+        let is_local = ["10.77.0.1", "10.77.0.100", "10.77.0.101", "10.77.0.10"].map(|ip| has_v4(trie, ip));
+        assert_eq!(is_local, [true, false, true, false]);
     }
 }

@@ -15,7 +15,7 @@ impl LoopDevice {
     /// # Panics
     /// If no loop device is available.
     pub fn attach(site: &Machines, image: &str, size: &str, machines: &[&str]) -> Self {
-        site.run("client", &format!("truncate -s {size} {image}")).expect("room for a disk");
+        site.run("client", &format!("truncate -s {size} {image}")).expect("space for a disk");
         let image = site.dir.path().join(image);
         let output = system_command("losetup").args(["-f", "--show"]).arg(image).output().expect("losetup");
         let path = String::from_utf8_lossy(&output.stdout);

@@ -119,7 +119,7 @@ impl Machines {
 
     /// Runs a script that must succeed, and returns its output.
     pub fn on(&self, host: &str, script: &str) -> String {
-        let output = self.run(host, script).unwrap_or_else(|why| panic!("on {host}: {why}"));
+        let output = self.run(host, script).unwrap_or_else(|error| panic!("on {host}: {error}"));
         println!("{host}$ {script}\n{output}");
         output
     }
@@ -132,8 +132,8 @@ impl Machines {
     /// Repeats a script on the client until it succeeds.
     pub async fn until(&self, script: &str) {
         let mut wait = Wait::start();
-        while let Err(why) = self.run("client", script) {
-            assert!(wait.again().await, "timed out: {why}");
+        while let Err(error) = self.run("client", script) {
+            assert!(wait.again().await, "timed out: {error}");
         }
     }
 

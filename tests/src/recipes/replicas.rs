@@ -123,7 +123,7 @@ impl Replicas {
 
     /// Returns how many replicas follow the primary, according to Leaseward.
     pub fn followers(&self) -> usize {
-        let text = self.ask(&format!("leaseward service get {}-primary -o json", self.recipe.name));
+        let text = self.run_on_any(&format!("leaseward service get {}-primary -o json", self.recipe.name));
         let service: Value = serde_json::from_str(&text).unwrap_or_default();
         service["replicas"].as_array().into_iter().flatten().filter(|replica| replica["phase"] == "following").count()
     }
@@ -131,7 +131,7 @@ impl Replicas {
     /// Returns the cluster's status and events.
     pub fn describe(&self) -> String {
         let explain = format!("leaseward explain service/{}-primary", self.recipe.name);
-        self.ask(&format!("leaseward status; leaseward server ls; {explain}; leaseward events --since 1h"))
+        self.run_on_any(&format!("leaseward status; leaseward server ls; {explain}; leaseward events --since 1h"))
     }
 
     /// Returns the last lines of an instance's log, even if its machine has no power.
@@ -142,7 +142,7 @@ impl Replicas {
     }
 
     /// Runs commands against any agent that responds, and returns their output even if they fail.
-    fn ask(&self, script: &str) -> String {
+    fn run_on_any(&self, script: &str) -> String {
         let agents = ADDRESSES.map(|ip| format!("{ip}:7420")).join(",");
         self.site.run("client", &format!("set +e; LEASEWARD_ADDR={agents}; {script}")).unwrap_or_else(|output| output)
     }

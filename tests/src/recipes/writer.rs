@@ -90,17 +90,17 @@ impl Writer {
 
 /// Holds as many idle connections to an instance as it can get, until it is dropped.
 #[derive(Debug)]
-pub(crate) struct Crowd {
+pub(crate) struct ConnectionHog {
     refusals: Arc<AtomicUsize>,
 }
 
-impl Crowd {
+impl ConnectionHog {
     /// The pause after a refusal, which the instance logs.
     const RETRY: Duration = Duration::from_millis(200);
 
     pub(crate) fn start(network: &Network, ip: &'static str, port: u16) -> Self {
-        let crowd = Self { refusals: Arc::default() };
-        let refusals = Arc::downgrade(&crowd.refusals);
+        let hog = Self { refusals: Arc::default() };
+        let refusals = Arc::downgrade(&hog.refusals);
         spawn(network, "client", async move {
             let mut held = Vec::new();
             while let Some(refusals) = refusals.upgrade() {
@@ -113,7 +113,7 @@ impl Crowd {
                 }
             }
         });
-        crowd
+        hog
     }
 
     /// Returns whether the instance has refused several connections in a row.

@@ -102,7 +102,7 @@ pub struct Response {
     pub entries: Vec<Entry>,
 }
 
-/// What a client knows about its request.
+/// The outcome of a request, as its client knows it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Outcome {
     /// It has a response.
@@ -113,7 +113,7 @@ pub enum Outcome {
     Unknown,
 }
 
-/// What a client saw. Times are nanoseconds of one clock.
+/// An observation by a client. Times are nanoseconds of one clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Observation {

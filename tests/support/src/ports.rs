@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn two_owners_that_start_at_the_same_block_share_no_port() {
         let mut owners = [Reservations::new(), Reservations::new()];
-        let ports: BTreeSet<u16> = (0..500).map(|turn| owners[turn % 2].next_port()).collect();
+        let ports: BTreeSet<u16> = (0..500).map(|index| owners[index % 2].next_port()).collect();
         assert_eq!(ports.len(), 500);
     }
 }

@@ -1,7 +1,7 @@
 //! The faults that stop no healthy server and lose no lease, and random schedules of them. Pure.
 //!
 //! This is the one definition behind `docs/reference/tolerated-faults.md`; `TOLERATED.md` derives the bounds.
-//! The simulation and the chaos harness both play its schedules.
+//! The simulation and the chaos harness both run its schedules.
 
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ enum Bound {
     Lasts(u32),
     /// For any time, it adds a latency of at most the TTL divided by this, up to a cap.
     Adds(u32, Duration),
-    /// It is over at once.
+    /// The fault has no duration.
     Instant,
 }
 
@@ -160,7 +160,7 @@ impl Kind {
 /// One fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fault {
-    /// What it does.
+    /// The kind of fault.
     pub kind: Kind,
     /// The size of the step, the added latency, or else the duration.
     pub size: Duration,
@@ -168,7 +168,7 @@ pub struct Fault {
     pub choice: usize,
 }
 
-/// What a harness does next.
+/// The next action of a harness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action {
     /// Injects a fault.
@@ -188,15 +188,15 @@ pub fn schedule(ttl: Duration, kinds: &[Kind], random: &mut impl FnMut(u64) -> u
     while !interruptions.is_empty() || !unused.is_empty() {
         let left = interruptions.len() as u64;
         let next = (left > 0).then(|| interruptions.swap_remove(random(left) as usize));
-        let mut wanted = background.clone();
-        wanted.retain(|kind| random(2) == 0 && next.is_none_or(|next| !next.excludes().contains(kind)));
-        unused.retain(|kind| !wanted.contains(kind));
-        actions.extend(active.extract_if(.., |fault| !wanted.contains(&fault.kind)).map(Action::End));
-        wanted.retain(|kind| active.iter().all(|fault| fault.kind != *kind));
-        let (brief, lasting): (Vec<_>, Vec<_>) =
-            wanted.into_iter().map(|kind| draw(kind, ttl, random)).partition(|(_, lasts)| lasts.is_zero());
-        active.extend(lasting.iter().map(|(fault, _)| *fault));
-        actions.extend(lasting.iter().map(|(fault, _)| Action::Begin(*fault)));
+        let mut selected = background.clone();
+        selected.retain(|kind| random(2) == 0 && next.is_none_or(|next| !next.excludes().contains(kind)));
+        unused.retain(|kind| !selected.contains(kind));
+        actions.extend(active.extract_if(.., |fault| !selected.contains(&fault.kind)).map(Action::End));
+        selected.retain(|kind| active.iter().all(|fault| fault.kind != *kind));
+        let (brief, long_lived): (Vec<_>, Vec<_>) =
+            selected.into_iter().map(|kind| draw(kind, ttl, random)).partition(|(_, lasts)| lasts.is_zero());
+        active.extend(long_lived.iter().map(|(fault, _)| *fault));
+        actions.extend(long_lived.iter().map(|(fault, _)| Action::Begin(*fault)));
         // The interruption may begin at any point between two renewals.
         actions.push(Action::Wait(ttl / 8 + ttl / 4 * random(1_000) as u32 / 1_000));
         for (fault, lasts) in brief.into_iter().chain(next.map(|kind| draw(kind, ttl, random))) {
@@ -211,7 +211,7 @@ pub fn schedule(ttl: Duration, kinds: &[Kind], random: &mut impl FnMut(u64) -> u
 /// Draws a fault and its duration. Half of them are at their bound.
 fn draw(kind: Kind, ttl: Duration, random: &mut impl FnMut(u64) -> u64) -> (Fault, Duration) {
     let percent = (1 + random(200) as u32).min(100);
-    let part = |most: Duration| most * percent / 100;
+    let part = |max: Duration| max * percent / 100;
     let (size, lasts) = match kind.row().2 {
         Bound::Step => (STEP_MAX / (1 << random(31)), Duration::ZERO),
         // No session outlasts a fault that blocks its renewals for a whole TTL.
@@ -255,8 +255,8 @@ mod tests {
             [false, false] => "Interruption".to_owned(),
         };
         let excluded: Vec<_> = kind.excludes().iter().map(|kind| format!("`{}`", kind.name())).collect();
-        let but = if excluded.is_empty() { "" } else { "; not during " };
-        format!("| `{name}` | {description} | {bound} | {class}{but}{} |\n", excluded.join(", "))
+        let exclusion_prefix = if excluded.is_empty() { "" } else { "; not during " };
+        format!("| `{name}` | {description} | {bound} | {class}{exclusion_prefix}{} |\n", excluded.join(", "))
     }
 
     #[test]
@@ -275,20 +275,20 @@ mod tests {
             (state >> 33) % below
         };
         for ttl in [TTL_MIN, TTL_LONG].repeat(50) {
-            let (mut active, mut unused, mut calm) = (Vec::<Kind>::new(), Kind::ALL.to_vec(), ttl);
+            let (mut active, mut unused, mut quiet_time) = (Vec::<Kind>::new(), Kind::ALL.to_vec(), ttl);
             for action in schedule(ttl, &Kind::ALL, &mut random) {
                 match action {
                     Action::Begin(Fault { kind, .. }) => {
                         assert!(active.iter().all(|on| on.is_background(ttl) && !kind.excludes().contains(on)));
-                        assert!(kind.is_background(ttl) || calm >= ttl / 2);
+                        assert!(kind.is_background(ttl) || quiet_time >= ttl / 2);
                         unused.retain(|other| *other != kind);
                         active.push(kind);
                     }
                     Action::End(Fault { kind, .. }) => {
                         active.retain(|other| *other != kind);
-                        calm = if kind.is_background(ttl) { calm } else { Duration::ZERO };
+                        quiet_time = if kind.is_background(ttl) { quiet_time } else { Duration::ZERO };
                     }
-                    Action::Wait(time) => calm += time,
+                    Action::Wait(time) => quiet_time += time,
                 }
             }
             assert_eq!((active, unused), (vec![], vec![]));

@@ -66,9 +66,9 @@ impl Wait {
     ///
     /// # Panics
     /// After the deadline.
-    pub async fn until(mut self, what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    pub async fn until(mut self, description: &str, mut holds: impl AsyncFnMut() -> bool) {
         while !holds().await {
-            assert!(self.again().await, "timed out waiting until {what}");
+            assert!(self.again().await, "timed out waiting until {description}");
         }
     }
 
@@ -77,12 +77,14 @@ impl Wait {
     /// # Panics
     /// After the deadline.
     #[track_caller]
-    pub fn block_for<T>(mut self, what: &str, mut find: impl FnMut() -> Option<T>) -> T {
+    pub fn block_for<T>(mut self, description: &str, mut find: impl FnMut() -> Option<T>) -> T {
         loop {
             if let Some(found) = find() {
                 return found;
             }
-            let Some(pause) = self.pause() else { panic!("timed out after {:?} waiting for: {what}", self.timeout) };
+            let Some(pause) = self.pause() else {
+                panic!("timed out after {:?} waiting for: {description}", self.timeout)
+            };
             std::thread::sleep(pause);
             self.poll_began = Instant::now();
         }
@@ -93,28 +95,28 @@ impl Wait {
 ///
 /// # Panics
 /// If it does not within [`TIMEOUT`].
-pub async fn eventually(what: &str, holds: impl AsyncFnMut() -> bool) {
-    Wait::start().until(what, holds).await;
+pub async fn eventually(description: &str, holds: impl AsyncFnMut() -> bool) {
+    Wait::start().until(description, holds).await;
 }
 
 /// As [`eventually`], for a condition that awaits nothing.
-pub async fn until(what: &str, mut holds: impl FnMut() -> bool) {
+pub async fn until(description: &str, mut holds: impl FnMut() -> bool) {
     let mut wait = Wait::start();
     while !holds() {
-        assert!(wait.again().await, "timed out waiting until {what}");
+        assert!(wait.again().await, "timed out waiting until {description}");
     }
 }
 
 /// As [`until`], for a test without a runtime.
 #[track_caller]
-pub fn block_until(what: &str, mut holds: impl FnMut() -> bool) {
-    Wait::start().block_for(what, || holds().then_some(()));
+pub fn block_until(description: &str, mut holds: impl FnMut() -> bool) {
+    Wait::start().block_for(description, || holds().then_some(()));
 }
 
 /// Returns the result of `work`.
 ///
 /// # Panics
 /// If that takes longer than [`TIMEOUT`].
-pub async fn within<T>(what: &str, work: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting until {what}"))
+pub async fn within<T>(description: &str, work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, work).await.unwrap_or_else(|_| panic!("timed out waiting until {description}"))
 }

@@ -30,8 +30,8 @@ const NS: i64 = 1_000_000_000;
 #[repr(C)]
 struct Clock {
     /// Odd while the others are written.
-    turn: AtomicU64,
-    /// How far it was ahead when the machine's said `from`, in nanoseconds.
+    sequence: AtomicU64,
+    /// The offset when the machine's clock read `from`, in nanoseconds.
     ahead: AtomicI64,
     /// In nanoseconds since 1970.
     from: AtomicI64,
@@ -67,19 +67,19 @@ extern "C" fn begin() {
     }
 }
 
-/// Returns how far the host's clock is ahead when the machine's says `now`, in nanoseconds.
+/// Returns how far the host's clock is ahead when the machine's reads `now`, in nanoseconds.
 fn ahead(now: i64) -> i64 {
     // SAFETY: null, or mapped for good.
     let Some(clock) = (unsafe { HOST.load(Ordering::Acquire).as_ref() }) else { return 0 };
     for _ in 0..TRIES {
-        let turn = clock.turn.load(Ordering::Acquire);
+        let sequence = clock.sequence.load(Ordering::Acquire);
         let (ahead, from, rate) = (
             clock.ahead.load(Ordering::Relaxed),
             clock.from.load(Ordering::Relaxed),
             clock.rate.load(Ordering::Relaxed),
         );
         fence(Ordering::Acquire);
-        if turn.is_multiple_of(2) && clock.turn.load(Ordering::Relaxed) == turn {
+        if sequence.is_multiple_of(2) && clock.sequence.load(Ordering::Relaxed) == sequence {
             let drifted = i128::from(now.wrapping_sub(from)) * i128::from(rate) / 1_000_000;
             return ahead.wrapping_add(drifted as i64);
         }
@@ -94,10 +94,10 @@ fn ahead(now: i64) -> i64 {
 unsafe fn machine(clock: clockid_t, to: *mut timespec) -> c_int {
     type Read = unsafe extern "C" fn(clockid_t, *mut timespec) -> c_int;
     let own = OWN.load(Ordering::Acquire);
-    // SAFETY: what `dlsym` found has libc's signature; the caller says that `to` may be written.
+    // SAFETY: the symbol from `dlsym` has libc's signature; the caller guarantees that `to` is writable.
     unsafe {
         match own.is_null() {
-            // The loader asks for the time, before it calls `begin`.
+            // The loader reads the time before it calls `begin`.
             true => libc::syscall(libc::SYS_clock_gettime, clock, to) as c_int,
             false => std::mem::transmute::<*mut c_void, Read>(own)(clock, to),
         }
@@ -122,12 +122,12 @@ fn wall(clock: clockid_t) -> Option<timespec> {
 unsafe extern "C" fn clock_gettime(clock: clockid_t, to: *mut timespec) -> c_int {
     let is_wall = [libc::CLOCK_REALTIME, libc::CLOCK_REALTIME_COARSE, libc::CLOCK_REALTIME_ALARM, libc::CLOCK_TAI];
     if !is_wall.contains(&clock) || to.is_null() {
-        // SAFETY: as the caller says.
+        // SAFETY: guaranteed by the caller.
         return unsafe { machine(clock, to) };
     }
     match wall(clock) {
         Some(now) => {
-            // SAFETY: as the caller says, and it is not null.
+            // SAFETY: guaranteed by the caller, and the pointer is not null.
             unsafe { to.write(now) };
             0
         }
@@ -140,7 +140,7 @@ unsafe extern "C" fn clock_gettime(clock: clockid_t, to: *mut timespec) -> c_int
 #[unsafe(no_mangle)]
 unsafe extern "C" fn gettimeofday(to: *mut timeval, zone: *mut libc::timezone) -> c_int {
     let Some(now) = wall(libc::CLOCK_REALTIME) else { return -1 };
-    // SAFETY: as the caller says. A zone is two numbers, which are zero on any kernel in practice.
+    // SAFETY: guaranteed by the caller. A zone is two numbers, which are zero on any kernel in practice.
     unsafe {
         if !to.is_null() {
             to.write(timeval { tv_sec: now.tv_sec, tv_usec: now.tv_nsec / 1_000 });
@@ -158,7 +158,7 @@ unsafe extern "C" fn gettimeofday(to: *mut timeval, zone: *mut libc::timezone) -
 unsafe extern "C" fn time(to: *mut time_t) -> time_t {
     let Some(now) = wall(libc::CLOCK_REALTIME) else { return -1 };
     if !to.is_null() {
-        // SAFETY: as the caller says.
+        // SAFETY: guaranteed by the caller.
         unsafe { to.write(now.tv_sec) };
     }
     now.tv_sec
@@ -170,7 +170,7 @@ unsafe extern "C" fn time(to: *mut time_t) -> time_t {
 unsafe extern "C" fn timespec_get(to: *mut timespec, base: c_int) -> c_int {
     match wall(libc::CLOCK_REALTIME) {
         Some(now) if base == TIME_UTC => {
-            // SAFETY: as the caller says.
+            // SAFETY: guaranteed by the caller.
             unsafe { to.write(now) };
             base
         }

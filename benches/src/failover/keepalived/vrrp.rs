@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 use std::time::Duration;
 
-use leaseward_tests::hosts::knock::Knocks;
+use leaseward_tests::hosts::connect_probe::ConnectProbe;
 use leaseward_tests::hosts::network::Network;
 use leaseward_tests::stamps::boot_ns;
 use leaseward_tests::{eventually, signal, victim};
@@ -16,13 +16,13 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::failover::{PORT, between, left_out, progress};
+use crate::failover::{PORT, millis_between, progress, skipped};
 use crate::figures::millis;
 
-/// Where Debian has it.
+/// The path of keepalived on Debian.
 const PROGRAM: &str = "/usr/sbin/keepalived";
 
-/// The hosts. Tokens of their servers are their places, from 1.
+/// The hosts. A server's token is its host's position, from 1.
 const PAIR: [&str; 2] = ["k1", "k2"];
 const CLIENT: &str = "client";
 
@@ -36,10 +36,10 @@ struct Vrrp {
     dir: TempDir,
 }
 
-/// Measures power loss and a stopped master, with one advertisement in so many seconds.
+/// Measures power loss and a stopped master, with an advertisement every `advert_int` seconds.
 pub(super) async fn measure(advert_int: &str, trials: usize, window: Duration) -> Value {
     if !Path::new(PROGRAM).exists() {
-        return left_out("keepalived is not installed: apt-get install keepalived");
+        return skipped("keepalived is not installed: apt-get install keepalived");
     }
     let mut vrrp = Vrrp::start(advert_int).await;
     let (mut gap, mut both, mut takeover) = (Vec::new(), Vec::new(), Vec::new());
@@ -48,8 +48,8 @@ pub(super) async fn measure(advert_int: &str, trials: usize, window: Duration) -
         let (after, double) = vrrp.stop_master(window).await;
         takeover.push(after);
         both.push(double);
-        let words = format!("{:.0} ms without an answer; two owners for {double:.0} ms", gap[trial]);
-        progress(&format!("keepalived, advert_int {advert_int}"), trial, trials, &words);
+        let summary = format!("{:.0} ms without an answer; two owners for {double:.0} ms", gap[trial]);
+        progress(&format!("keepalived, advert_int {advert_int}"), trial, trials, &summary);
     }
     json!({
         "advert_int": advert_int, "power_loss_gap": millis(&gap),
@@ -60,18 +60,18 @@ pub(super) async fn measure(advert_int: &str, trials: usize, window: Duration) -
 /// Measures the time from the owner's carrier loss to the other host's first reply.
 pub(in crate::failover) async fn carrier_loss(advert_int: &str, trials: usize) -> Value {
     if !Path::new(PROGRAM).exists() {
-        return left_out("keepalived is not installed: apt-get install keepalived");
+        return skipped("keepalived is not installed: apt-get install keepalived");
     }
     let (vrrp, mut gaps) = (Vrrp::start(advert_int).await, Vec::new());
     for trial in 0..trials {
-        let (host, knocks) = vrrp.steady().await;
+        let (host, prober) = vrrp.steady().await;
         // Spread the losses over the time between two advertisements.
         let share = trial as f64 / trials as f64;
         tokio::time::sleep(Duration::from_secs_f64(advert_int.parse::<f64>().expect("seconds") * share)).await;
         let (old, cut) = (1 + host as u64, boot_ns());
         vrrp.network.set_cable(PAIR[host], false);
-        eventually("the other host answers", async || knocks.other_than(old).is_some()).await;
-        gaps.push(between(cut, knocks.other_than(old).expect("just seen").at));
+        eventually("the other host answers", async || prober.other_than(old).is_some()).await;
+        gaps.push(millis_between(cut, prober.other_than(old).expect("just seen").at));
         let log = || fs::read_to_string(vrrp.path(host, "log")).unwrap_or_default();
         let is_faulty = || log().rfind("Entering FAULT") > log().rfind("Entering BACKUP");
         eventually("the old owner notices", async || is_faulty()).await;
@@ -85,13 +85,13 @@ pub(in crate::failover) async fn carrier_loss(advert_int: &str, trials: usize) -
 impl Vrrp {
     async fn start(advert_int: &str) -> Self {
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
-        let at = dir.path().join("host");
-        fs::create_dir(&at).expect("a directory");
+        let base_dir = dir.path().join("host");
+        fs::create_dir(&base_dir).expect("a directory");
         let mut vrrp = Self { network: Network::new(), started: [Vec::new(), Vec::new()], dir };
         for name in PAIR.into_iter().chain([CLIENT]) {
-            let own = vrrp.dir.path().join(name);
-            fs::create_dir(&own).expect("a directory");
-            vrrp.network.add(name, &own, &at, None);
+            let host_dir = vrrp.dir.path().join(name);
+            fs::create_dir(&host_dir).expect("a directory");
+            vrrp.network.add(name, &host_dir, &base_dir, None);
         }
         for host in 0..PAIR.len() {
             fs::write(vrrp.path(host, "conf"), vrrp.settings(host, advert_int)).expect("the settings are written");
@@ -116,23 +116,23 @@ impl Vrrp {
         self.network.v4(100)
     }
 
-    fn path(&self, host: usize, what: &str) -> PathBuf {
-        self.dir.path().join(format!("{}.{what}", PAIR[host]))
+    fn path(&self, host: usize, name: &str) -> PathBuf {
+        self.dir.path().join(format!("{}.{name}", PAIR[host]))
     }
 
-    /// Starts what runs on a host, and waits until its keepalived minds the address.
+    /// Starts a host's processes, and waits until its keepalived manages the address.
     async fn power_on(&mut self, host: usize) {
-        let place = 1 + host as u8;
-        self.network.keep_only(PAIR[host], &[self.network.v4(place), self.network.v6(place)]);
+        let index = 1 + host as u8;
+        self.network.keep_only(PAIR[host], &[self.network.v4(index), self.network.v6(index)]);
         self.network.set_cable(PAIR[host], true);
-        // What is in memory only, as `/run` is.
+        // Like `/run`, these files do not survive a power loss.
         for file in ["pid", "vrrp_pid"] {
             fs::remove_file(self.path(host, file)).ok();
         }
         let stamps = self.path(host, "stamps");
         let mut server = self.network.command(PAIR[host], &victim());
         server.arg("stamp").arg(&stamps).args(["--greet", &PORT.to_string()]);
-        server.env("LEASEWARD_MACHINE", PAIR[host]).env("LEASEWARD_TOKEN", place.to_string());
+        server.env("LEASEWARD_MACHINE", PAIR[host]).env("LEASEWARD_TOKEN", index.to_string());
         let log = File::create(self.path(host, "log")).expect("a log");
         let mut keepalived = self.network.command(PAIR[host], Path::new(PROGRAM));
         keepalived
@@ -142,8 +142,8 @@ impl Vrrp {
         keepalived.stdout(log.try_clone().expect("a log")).stderr(log);
         let children = [server.stdout(Stdio::null()).spawn(), keepalived.spawn()];
         self.started[host] = children.into_iter().map(|child| child.expect("it starts")).collect();
-        let says = || fs::read_to_string(self.path(host, "log")).unwrap_or_default();
-        eventually("keepalived minds the address", async || says().contains("Entering BACKUP STATE")).await;
+        let read_log = || fs::read_to_string(self.path(host, "log")).unwrap_or_default();
+        eventually("keepalived minds the address", async || read_log().contains("Entering BACKUP STATE")).await;
     }
 
     /// Returns the one host that has the address.
@@ -154,27 +154,27 @@ impl Vrrp {
         owners().first().copied().expect("a host has the address")
     }
 
-    /// Returns the owner, and a client that it answers steadily.
-    async fn steady(&self) -> (usize, Knocks) {
+    /// Returns the owner, and a prober that it responds to steadily.
+    async fn steady(&self) -> (usize, ConnectProbe) {
         let host = self.owner().await;
         let to = SocketAddr::new(self.floating(), PORT);
-        let knocks = self.network.within(CLIENT, || Knocks::start(to));
-        eventually("it answers steadily", async || knocks.count() >= STEADY).await;
-        (host, knocks)
+        let prober = self.network.within(CLIENT, || ConnectProbe::start(to));
+        eventually("the server responds steadily", async || prober.count() >= STEADY).await;
+        (host, prober)
     }
 
     /// Cuts the owner's power. Returns the length of the outage.
     async fn lose_power(&mut self) -> f64 {
-        let (host, knocks) = self.steady().await;
+        let (host, prober) = self.steady().await;
         let old = 1 + host as u64;
         self.network.set_cable(PAIR[host], false);
         self.network.kill_all(PAIR[host]);
         self.started[host].iter_mut().for_each(|child| drop(child.wait()));
-        eventually("the other one answers", async || knocks.other_than(old).is_some()).await;
-        let last = knocks.last(old).expect("it answered");
-        let first = knocks.other_than(old).expect("just seen");
+        eventually("the other node responds", async || prober.other_than(old).is_some()).await;
+        let last = prober.last(old).expect("the server responded");
+        let first = prober.other_than(old).expect("just seen");
         self.power_on(host).await;
-        between(last.at, first.at)
+        millis_between(last.at, first.at)
     }
 
     /// Stops the owner's keepalived, and resumes it after the window. Returns after how long the other host had the
@@ -192,13 +192,13 @@ impl Vrrp {
         eventually("the window is over", async || boot_ns() > until).await;
         self.signal(host, Signal::CONT);
         self.owner().await;
-        (between(stopped, taken), watch.stop().two_owners_for.as_secs_f64() * 1e3)
+        (millis_between(stopped, taken), watch.stop().two_owners_for.as_secs_f64() * 1e3)
     }
 
-    /// Sends a signal to keepalived on a host: to all of it, and to nothing else.
-    fn signal(&self, host: usize, what: Signal) {
+    /// Sends a signal to all keepalived processes on a host.
+    fn signal(&self, host: usize, kind: Signal) {
         let name = |pid: u32| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-        let all = self.network.processes(PAIR[host]);
-        all.into_iter().filter(|pid| name(*pid).trim() == "keepalived").for_each(|pid| signal(pid, what));
+        let pids = self.network.processes(PAIR[host]);
+        pids.into_iter().filter(|pid| name(*pid).trim() == "keepalived").for_each(|pid| signal(pid, kind));
     }
 }

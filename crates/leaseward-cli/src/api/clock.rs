@@ -26,7 +26,7 @@ impl Api {
     }
 
     async fn clock(&self, address: String) -> Option<ClockSample> {
-        let (http, host) = self.way_to(&address);
+        let (http, host) = self.link_to(&address);
         let sent = wall_millis();
         let response = tokio::time::timeout(self.target.timeout, http.probe(host)).await.ok()??;
         let request = sent..=wall_millis();

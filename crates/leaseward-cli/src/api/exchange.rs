@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::leaderless::{is_cut_off, lacks_leader};
 use super::link::{Failure, Link};
-use super::{Api, foreign, problem};
+use super::{Api, not_leaseward_error, problem};
 use crate::output::diagnostic::Diagnostic;
 
 /// Completes a request. Called once for each node that is tried.
@@ -31,7 +31,7 @@ const LARGE_BYTES: usize = 64 << 10;
 
 /// The slowest rate, in bytes per second, that such a request gets time for while its node responds to probes. It
 /// allows four of them on a link of 500 kbit/s.
-const SENT_AT_LEAST: u64 = 16 << 10;
+const UPLOAD_RATE_MIN: u64 = 16 << 10;
 
 /// The result of one attempt on one node.
 enum Outcome {
@@ -42,84 +42,90 @@ enum Outcome {
     /// The node refused without acting, and another one may accept.
     Declined(Diagnostic),
     /// No connection could be made.
-    Absent(Diagnostic),
+    Unreachable(Diagnostic),
     /// The request was sent, and its outcome is unknown.
-    Silent(Diagnostic),
+    NoResponse(Diagnostic),
     /// The deadline passed before the attempt.
-    NotAsked,
+    NotSent,
 }
 
 impl Api {
     pub(super) async fn exchange(&self, method: &Method, path: &str, fill: &Fill<'_>) -> Result<Vec<u8>, Diagnostic> {
-        self.check_one_cluster().await?;
+        self.check_same_cluster().await?;
+
         let (count, first) = (self.target.api.len(), self.first.load(Ordering::Relaxed));
         let changes = changes(method, path);
         let deadline = Instant::now() + self.target.timeout;
-        let mut waiting = (first..first + count).map(|turn| turn % count);
-        let mut asked = FuturesUnordered::new();
+        let mut waiting = (first..first + count).map(|index| index % count);
+        let mut in_flight = FuturesUnordered::new();
         let mut unsettled = Vec::new();
         let mut last = Diagnostic::new(Code::Unavailable, "no API address is configured");
         // One node's refusal is more informative than the others' timeouts.
         let mut declined = None;
-        let mut sent = None;
+        let mut request_size = None;
         let (mut local, mut local_after) = (None, deadline);
-        'nodes: while let Some(turn) = waiting.next() {
-            let address = &self.target.api[turn];
-            asked.push(async move { (turn, self.attempt(address, method, path, fill, deadline).await) });
+
+        // Try the next node when this one fails or goes silent. Earlier requests stay in flight.
+        'nodes: while let Some(index) = waiting.next() {
+            let address = &self.target.api[index];
+            in_flight.push(async move { (index, self.attempt(address, method, path, fill, deadline).await) });
             let is_last = waiting.len() == 0;
-            let (http, host) = self.way_to(address);
+            let (http, host) = self.link_to(address);
             let (left, others) = (deadline.saturating_duration_since(Instant::now()), waiting.len());
-            let is_large = !is_last && *sent.get_or_insert_with(|| bytes_of(&http, fill)) >= LARGE_BYTES;
+            let is_large = !is_last && *request_size.get_or_insert_with(|| request_bytes(&http, fill)) >= LARGE_BYTES;
+
             let silent = async {
                 match is_large {
                     // The request itself saturates a slow link, and trying the next node would send all of it again.
-                    true => unheard(&http, host, left / (others as u32 + 1)).await,
-                    false => silent(&http, host, share(left, others), self.seeks_leader()).await,
+                    true => until_probes_fail(&http, host, left / (others as u32 + 1)).await,
+                    false => until_silent(&http, host, silence_timeout(left, others), self.seeks_leader()).await,
                 }
             };
             tokio::pin!(silent);
+
             loop {
                 tokio::select! {
-                    Some((turn, outcome)) = asked.next() => {
-                        let is_open = local.is_some() || changes && !(unsettled.is_empty() && asked.is_empty());
+                    Some((index, outcome)) = in_flight.next() => {
+                        let is_outcome_open =
+                            local.is_some() || changes && !(unsettled.is_empty() && in_flight.is_empty());
                         last = match outcome {
-                            Outcome::Final(Err(why)) if self.socket_may_serve(&why) => {
-                                declined.get_or_insert(why);
+                            Outcome::Final(Err(error)) if self.socket_may_serve(&error) => {
+                                declined.get_or_insert(error);
                                 last
                             }
-                            Outcome::Final(Err(why)) if is_open && !settles(&why.code) => {
-                                if why.code == Code::OutcomeUnknown {
-                                    unsettled.push(self.target.api[turn].as_str());
+                            Outcome::Final(Err(error)) if is_outcome_open && !settles_outcome(&error.code) => {
+                                if error.code == Code::OutcomeUnknown {
+                                    unsettled.push(self.target.api[index].as_str());
                                 }
-                                why
+                                error
                             }
-                            Outcome::Final(answer) => {
-                                self.first.store(turn, Ordering::Relaxed);
-                                return answer;
+                            Outcome::Final(result) => {
+                                self.first.store(index, Ordering::Relaxed);
+                                return result;
                             }
-                            Outcome::Declined(why) => {
+                            Outcome::Declined(error) => {
                                 // A stale node's refusal does not describe the cluster.
-                                if why.code != Code::TooStale {
-                                    declined = Some(why.clone());
+                                if error.code != Code::TooStale {
+                                    declined = Some(error.clone());
                                 }
-                                why
+                                error
                             }
                             Outcome::Leaderless(bytes) => {
                                 local.get_or_insert(bytes);
                                 // Dead nodes must not delay the status of a cluster that is down by the whole timeout.
-                                let others_within = (QUIET_BEFORE_ASKING + SILENT_AFTER) * count as u32;
-                                local_after = local_after.min(Instant::now() + others_within);
+                                let others_timeout = (QUIET_BEFORE_ASKING + SILENT_AFTER) * count as u32;
+                                local_after = local_after.min(Instant::now() + others_timeout);
                                 last
                             }
-                            Outcome::Absent(why) => why,
-                            Outcome::NotAsked => last,
-                            Outcome::Silent(why) => {
-                                unsettled.push(self.target.api[turn].as_str());
-                                why
+                            Outcome::Unreachable(error) => error,
+                            Outcome::NotSent => last,
+                            Outcome::NoResponse(error) => {
+                                unsettled.push(self.target.api[index].as_str());
+                                error
                             }
                         };
                         // A node that was tried earlier may still respond.
-                        if !is_last || asked.is_empty() {
+                        if !is_last || in_flight.is_empty() {
                             break;
                         }
                     }
@@ -128,38 +134,46 @@ impl Api {
                 }
             }
         }
+
         if let Some(bytes) = local {
             return Ok(bytes);
         }
+
         if !changes || unsettled.is_empty() {
             // A missing token does not explain a timeout.
-            let declined = declined.filter(|why| unsettled.is_empty() || !self.socket_may_serve(why));
+            let declined = declined.filter(|error| unsettled.is_empty() || !self.socket_may_serve(error));
             return Err(declined.filter(|_| last.code == Code::Unavailable).unwrap_or(last));
         }
-        let why = format!("no result from {}; last error: {}", unsettled.join(", "), last.what());
-        Err(unknown(path, format!("{method} {path}: outcome unknown; the change may have been applied")).why(why))
+
+        // A node may have applied the change without responding, so this is not a definite failure.
+        let error = format!("no result from {}; last error: {}", unsettled.join(", "), last.message());
+        Err(outcome_unknown(path, format!("{method} {path}: outcome unknown; the change may have been applied"))
+            .cause(error))
     }
 
     /// Sends the request to one node.
     async fn attempt(&self, address: &str, method: &Method, path: &str, fill: &Fill<'_>, deadline: Instant) -> Outcome {
-        let (http, host) = self.way_to(address);
+        let (http, host) = self.link_to(address);
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            return Outcome::NotAsked;
+            return Outcome::NotSent;
         }
-        let unanswered = |what: &str| {
-            Diagnostic::new(Code::Unavailable, format!("{what} at {address}"))
+
+        let unavailable = |message: &str| {
+            Diagnostic::new(Code::Unavailable, format!("{message} at {address}"))
                 .hint("leaseward context ls      list the configured clusters")
                 .hint("--addr host:port          connect to a specific node")
         };
         let (client, Ok(request)) = fill(http.request(method.clone(), host, path)).build_split() else {
-            return Outcome::Absent(unanswered("cannot connect to a node"));
+            return Outcome::Unreachable(unavailable("cannot connect to a node"));
         };
         let (sent, request) = (body_bytes(&request), reqwest::RequestBuilder::from_parts(client, request));
-        let is_late = async {
+
+        // A large upload may outlast the deadline while the node still responds to probes.
+        let timed_out = async {
             if sent >= LARGE_BYTES {
-                let on_its_way = left + Duration::from_secs(sent as u64 / SENT_AT_LEAST);
-                timeout(on_its_way, unheard(&http, host, self.target.timeout)).await.ok();
+                let upload_timeout = left + Duration::from_secs(sent as u64 / UPLOAD_RATE_MIN);
+                timeout(upload_timeout, until_probes_fail(&http, host, self.target.timeout)).await.ok();
             }
             sleep_until(deadline).await;
         };
@@ -167,19 +181,21 @@ impl Api {
             biased;
             response = self.send_to(address, request) => match response {
                 Ok(response) => response,
-                Err(Failure::Unreachable) => return Outcome::Absent(unanswered("cannot connect to a node")),
+                Err(Failure::Unreachable) => return Outcome::Unreachable(unavailable("cannot connect to a node")),
                 Err(Failure::Unverified(error)) => return Outcome::Declined(error.into()),
-                Err(Failure::Foreign) => return Outcome::Absent(foreign(address)),
-                Err(Failure::Broken) => return Outcome::Silent(unanswered("no response from the node")),
+                Err(Failure::Foreign) => return Outcome::Unreachable(not_leaseward_error(address)),
+                Err(Failure::Broken) => return Outcome::NoResponse(unavailable("no response from the node")),
             },
-            () = is_late => return Outcome::Silent(unanswered("timed out waiting for the node")),
+            () = timed_out => return Outcome::NoResponse(unavailable("timed out waiting for the node")),
         };
-        let (status, mut bytes, mut until) =
-            (response.status(), Vec::new(), deadline.max(Instant::now() + SILENT_AFTER));
+
+        let status = response.status();
+        let mut bytes = Vec::new();
+        let mut until = deadline.max(Instant::now() + SILENT_AFTER);
         loop {
-            let why = match timeout_at(until, response.chunk()).await {
-                Ok(Ok(Some(piece))) => {
-                    bytes.extend_from_slice(&piece);
+            let failure = match timeout_at(until, response.chunk()).await {
+                Ok(Ok(Some(chunk))) => {
+                    bytes.extend_from_slice(&chunk);
                     // The timeout applies to each chunk, not to the whole body.
                     until = Instant::now() + self.target.timeout;
                     continue;
@@ -188,22 +204,26 @@ impl Api {
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "timed out reading the response".to_owned(),
             };
-            return Outcome::Silent(Diagnostic::new(Code::Unavailable, format!("{address}: {why}")));
+            return Outcome::NoResponse(Diagnostic::new(Code::Unavailable, format!("{address}: {failure}")));
         }
+
         if status.is_success() {
             let wants_fresh = *method == Method::GET && path.starts_with("/v1/") && !path.contains("consistency=stale");
             let is_local = wants_fresh && self.seeks_leader() && lacks_leader(&response);
             return if is_local { Outcome::Leaderless(bytes) } else { Outcome::Final(Ok(bytes)) };
         }
-        let mut why = problem(status, &bytes);
-        if why.code == Code::Unavailable && *method == Method::GET {
-            why = why.hint("--consistency stale      read this node's local state, which may be out of date");
+
+        let mut failure = problem(status, &bytes);
+        if failure.code == Code::Unavailable && *method == Method::GET {
+            failure = failure.hint("--consistency stale      read this node's local state, which may be out of date");
         }
-        match Code::parse(&why.code) {
+        match Code::parse(&failure.code) {
             // The other nodes' disks may have space.
-            _ if is_of_one_node(&why.code) || why.code == Code::DiskFull => Outcome::Declined(why),
-            Some(Code::OutcomeUnknown) if changes(method, path) => Outcome::Final(Err(unknown(path, why.what()))),
-            _ => Outcome::Final(Err(why)),
+            _ if is_node_specific(&failure.code) || failure.code == Code::DiskFull => Outcome::Declined(failure),
+            Some(Code::OutcomeUnknown) if changes(method, path) => {
+                Outcome::Final(Err(outcome_unknown(path, failure.message())))
+            }
+            _ => Outcome::Final(Err(failure)),
         }
     }
 }
@@ -214,14 +234,14 @@ fn changes(method: &Method, path: &str) -> bool {
 }
 
 /// Returns whether an error concerns only the responding node: it is partitioned, stale or quarantined.
-pub(super) fn is_of_one_node(code: &str) -> bool {
+pub(super) fn is_node_specific(code: &str) -> bool {
     matches!(Code::parse(code), Some(Code::Unavailable | Code::TooStale | Code::Quarantined))
 }
 
 /// Returns whether a refusal settles the outcome of a change that another node may have made. It does not if the
 /// request was refused before it reached the log.
-fn settles(code: &str) -> bool {
-    let unheard = matches!(
+fn settles_outcome(code: &str) -> bool {
+    let is_before_log = matches!(
         Code::parse(code),
         Some(
             Code::Unauthenticated
@@ -233,12 +253,12 @@ fn settles(code: &str) -> bool {
                 | Code::MalformedMessage
         )
     );
-    !(unheard || is_of_one_node(code) || code.starts_with("LW060"))
+    !(is_before_log || is_node_specific(code) || code.starts_with("LW060"))
 }
 
-fn unknown(path: &str, what: impl Into<String>) -> Diagnostic {
+fn outcome_unknown(path: &str, message: impl Into<String>) -> Diagnostic {
     let noun = path.trim_start_matches("/v1/").split(['/', ':', '?']).next().unwrap_or_default();
-    let shows = match noun {
+    let check_command = match noun {
         "servers" => "server ls",
         "leases" | "sessions" => "lease ls",
         "kv" => "kv ls",
@@ -251,33 +271,33 @@ fn unknown(path: &str, what: impl Into<String>) -> Diagnostic {
         "policy" | "maintenance" => "policy get",
         _ => "status",
     };
-    Diagnostic::new(Code::OutcomeUnknown, what)
-        .hint(format!("leaseward {shows}      check whether the change was applied before retrying"))
+    Diagnostic::new(Code::OutcomeUnknown, message)
+        .hint(format!("leaseward {check_command}      check whether the change was applied before retrying"))
         .hint("leaseward events --since 10m      show recent changes")
 }
 
 /// Returns how long a node may be silent before the next one is tried, with `others` still to try.
-pub(super) fn share(left: Duration, others: usize) -> Duration {
-    let all = u32::try_from(others).unwrap_or(u32::MAX).saturating_add(1);
-    (QUIET_BEFORE_ASKING + SILENT_AFTER).min(left / all)
+pub(super) fn silence_timeout(left: Duration, others: usize) -> Duration {
+    let node_count = u32::try_from(others).unwrap_or(u32::MAX).saturating_add(1);
+    (QUIET_BEFORE_ASKING + SILENT_AFTER).min(left / node_count)
 }
 
 /// Completes once a node with a pending request has failed its liveness probe for `time_limit`. While it passes the
 /// probe, it may take any time to respond. With `seeks_leader`, it must also not be cut off.
-pub(super) async fn silent(http: &Link, host: &str, time_limit: Duration, seeks_leader: bool) {
-    let quiet = QUIET_BEFORE_ASKING.min(time_limit / 3);
+pub(super) async fn until_silent(http: &Link, host: &str, time_limit: Duration, seeks_leader: bool) {
+    let probe_interval = QUIET_BEFORE_ASKING.min(time_limit / 3);
     loop {
-        tokio::time::sleep(quiet).await;
-        if !matches!(timeout(time_limit - quiet, http.probe(host)).await, Ok(Some(probe)) if !(seeks_leader && is_cut_off(&probe)))
+        tokio::time::sleep(probe_interval).await;
+        if !matches!(timeout(time_limit - probe_interval, http.probe(host)).await, Ok(Some(probe)) if !(seeks_leader && is_cut_off(&probe)))
         {
             return;
         }
     }
 }
 
-/// As [`silent`], on a saturated link: lost probes are repeated until none has succeeded for `time_limit`.
-async fn unheard(http: &Link, host: &str, time_limit: Duration) {
-    let heard = || async {
+/// As [`until_silent`], on a saturated link: lost probes are repeated until none has succeeded for `time_limit`.
+async fn until_probes_fail(http: &Link, host: &str, time_limit: Duration) {
+    let probe_succeeds = || async {
         loop {
             tokio::time::sleep(QUIET_BEFORE_ASKING.min(time_limit / 3)).await;
             if http.probe(host).await.is_some() {
@@ -285,11 +305,11 @@ async fn unheard(http: &Link, host: &str, time_limit: Duration) {
             }
         }
     };
-    while timeout(time_limit, heard()).await.is_ok() {}
+    while timeout(time_limit, probe_succeeds()).await.is_ok() {}
 }
 
 /// Returns how many bytes a request sends.
-fn bytes_of(http: &Link, fill: &Fill<'_>) -> usize {
+fn request_bytes(http: &Link, fill: &Fill<'_>) -> usize {
     fill(http.request(Method::POST, "localhost", "/")).build().as_ref().map_or(0, body_bytes)
 }
 
@@ -328,26 +348,26 @@ mod tests {
 
     /// Starts a node that responds after a delay, and passes liveness probes meanwhile. Returns its address and the
     /// idempotency keys that it received.
-    async fn alive(takes: Duration) -> (String, Arc<Mutex<Vec<String>>>) {
-        node(move || sleep(takes), true).await
+    async fn alive(delay: Duration) -> (String, Arc<Mutex<Vec<String>>>) {
+        node(move || sleep(delay), true).await
     }
 
     /// As [`alive`], but without passing liveness probes.
-    async fn dumb(takes: Duration) -> (String, Arc<Mutex<Vec<String>>>) {
-        node(move || sleep(takes), false).await
+    async fn failing_probes(delay: Duration) -> (String, Arc<Mutex<Vec<String>>>) {
+        node(move || sleep(delay), false).await
     }
 
     /// Starts a node that responds once the future from `delay` has completed.
     async fn node<F: Future<Output = ()> + Send + 'static>(
         delay: impl Fn() -> F + Clone + Send + Sync + 'static,
-        lives: bool,
+        passes_probes: bool,
     ) -> (String, Arc<Mutex<Vec<String>>>) {
         let read_delay = delay.clone();
         let keys: Arc<Mutex<Vec<String>>> = Arc::default();
-        let heard = Arc::clone(&keys);
+        let received_keys = Arc::clone(&keys);
         let change = async move |headers: HeaderMap, _: axum::body::Bytes| {
             let key = headers["idempotency-key"].to_str().expect("text").to_owned();
-            heard.lock().expect("no panic").push(key);
+            received_keys.lock().expect("no panic").push(key);
             delay().await;
             axum::Json(json!({ "done": true }))
         };
@@ -355,11 +375,11 @@ mod tests {
             read_delay().await;
             axum::Json(json!({ "read": true }))
         };
-        let word = async move || {
-            sleep(if lives { Duration::ZERO } else { WAIT_MAX }).await;
+        let livez = async move || {
+            sleep(if passes_probes { Duration::ZERO } else { WAIT_MAX }).await;
             "ok"
         };
-        let router = Router::new().route("/livez", get(word)).route("/read", get(read)).route("/change", put(change));
+        let router = Router::new().route("/livez", get(livez)).route("/read", get(read)).route("/change", put(change));
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         tokio::spawn(axum::serve(listener, router).into_future());
@@ -368,38 +388,38 @@ mod tests {
 
     /// Starts a node that refuses every request with this code.
     async fn refusing(code: &'static str) -> String {
-        declining(code, Duration::ZERO, true).await
+        refusing_after(code, Duration::ZERO, true).await
     }
 
-    /// As [`refusing`], after a delay. `lives` says whether it passes liveness probes meanwhile.
-    async fn declining(code: &'static str, takes: Duration, lives: bool) -> String {
-        let refuses = async move || {
-            sleep(takes).await;
+    /// As [`refusing`], after a delay. `passes_probes` says whether it passes liveness probes meanwhile.
+    async fn refusing_after(code: &'static str, delay: Duration, passes_probes: bool) -> String {
+        let refuse = async move || {
+            sleep(delay).await;
             let problem = problem::with_code(code, "it does not do that");
             (StatusCode::from_u16(problem.status).expect("a status"), axum::Json(problem))
         };
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
-        let word = async move || {
-            sleep(if lives { Duration::ZERO } else { WAIT_MAX }).await;
+        let livez = async move || {
+            sleep(if passes_probes { Duration::ZERO } else { WAIT_MAX }).await;
             "ok"
         };
         let router =
-            Router::new().route("/livez", get(word)).route("/read", get(refuses)).route("/change", put(refuses));
+            Router::new().route("/livez", get(livez)).route("/read", get(refuse)).route("/change", put(refuse));
         tokio::spawn(axum::serve(listener, router).into_future());
         address
     }
 
     /// Starts a node that sends this text, and then closes the connection.
-    async fn breaking_off(says: &'static str) -> String {
+    async fn disconnecting(response: &'static str) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         tokio::spawn(async move {
-            while let Ok((mut asks, _)) = listener.accept().await {
-                if asks.read(&mut [0; 4096]).await.is_err() {
+            while let Ok((mut stream, _)) = listener.accept().await {
+                if stream.read(&mut [0; 4096]).await.is_err() {
                     continue;
                 }
-                asks.write_all(says.as_bytes()).await.ok();
+                stream.write_all(response.as_bytes()).await.ok();
             }
         });
         address
@@ -410,7 +430,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("agent.sock");
         let (guarded, socket) = (refusing("LW0401").await, format!("unix:{}", path.display()));
-        let api = || of(&[&guarded, &socket]);
+        let api = || client(&[&guarded, &socket]);
         assert_eq!(api().get_bytes("/read").await.expect_err("no agent listens").code, "LW0401");
 
         let listener =
@@ -423,17 +443,17 @@ mod tests {
 
     #[tokio::test]
     async fn node_with_a_full_disk_is_skipped() {
-        let (full, (well, _)) = (refusing("LW0605").await, alive(Duration::ZERO).await);
+        let (full, (healthy, _)) = (refusing("LW0605").await, alive(Duration::ZERO).await);
         let change = async |api: Api| api.call::<Value>(Method::PUT, "/change", Some(&json!({}))).await;
-        change(of(&[&full, &well])).await.expect("the other one takes it");
-        assert_eq!(change(of(&[&full])).await.expect_err("nobody does").code, "LW0605");
+        change(client(&[&full, &healthy])).await.expect("the other node accepts it");
+        assert_eq!(change(client(&[&full])).await.expect_err("no node accepts it").code, "LW0605");
     }
 
-    fn of(addresses: &[&String]) -> Api {
-        within(addresses, WAIT_MAX)
+    fn client(addresses: &[&String]) -> Api {
+        client_with_timeout(addresses, WAIT_MAX)
     }
 
-    fn within(addresses: &[&String], timeout: Duration) -> Api {
+    fn client_with_timeout(addresses: &[&String], timeout: Duration) -> Api {
         let api = addresses.iter().map(|address| (*address).clone()).collect();
         Api::new(&Target { api, timeout, ..Target::default() })
     }
@@ -444,45 +464,49 @@ mod tests {
         let (alive, _) = alive(Duration::ZERO).await;
         // At a second each, the first 30 nodes would use up the timeout. Their share of it is a twentieth.
         let nodes = [&[&silent; 30][..], &[&alive], &[&silent; 570]].concat();
-        assert_eq!(of(&nodes).get::<Value>("/read").await.expect("it is tried in time")["read"], true);
+        assert_eq!(client(&nodes).get::<Value>("/read").await.expect("it is tried in time")["read"], true);
     }
 
     #[tokio::test]
-    async fn what_one_node_does_not_know_the_outcome_of_is_not_undone_because_another_one_declines() {
-        let sure = QUIET_BEFORE_ASKING + SILENT_AFTER;
-        let unsure = declining("LW0502", sure * 3 / 2, false).await;
-        let behind = declining("LW0505", sure, true).await;
-        let done = of(&[&unsure, &behind]).call::<Value>(Method::PUT, "/change", Some(&json!({}))).await;
-        let why = done.expect_err("nobody did it for sure");
-        assert_eq!(why.code, "LW0502", "{why}");
+    async fn unknown_outcome_survives_another_nodes_refusal() {
+        let silence_limit = QUIET_BEFORE_ASKING + SILENT_AFTER;
+        let outcome_unknown_node = refusing_after("LW0502", silence_limit * 3 / 2, false).await;
+        let stale = refusing_after("LW0505", silence_limit, true).await;
+        let done =
+            client(&[&outcome_unknown_node, &stale]).call::<Value>(Method::PUT, "/change", Some(&json!({}))).await;
+        let error = done.expect_err("the outcome is unknown");
+        assert_eq!(error.code, "LW0502", "{error}");
     }
 
     #[tokio::test]
     async fn all_attempts_share_one_deadline() {
         let timeout = SILENT_AFTER * 3;
         // These nodes pass their probes, so no other node is tried meanwhile.
-        let late = declining("LW0505", timeout / 2, true).await;
+        let late = refusing_after("LW0505", timeout / 2, true).await;
         let (slow, _) = alive(WAIT_MAX).await;
         let (_silent, silent) = stopped().await;
         for addresses in [[&late, &slow, &silent], [&slow, &late, &silent], [&silent, &late, &slow]] {
             // With a deadline for each, these would take longer than `WAIT_MAX`.
             let addresses = [&addresses[..], &[&slow; 20]].concat();
             let began = Instant::now();
-            let why = within(&addresses, timeout).get::<Value>("/read").await.expect_err("nobody answers in time");
-            assert_eq!(why.code, "LW0501", "{why}");
+            let error = client_with_timeout(&addresses, timeout)
+                .get::<Value>("/read")
+                .await
+                .expect_err("no node responds in time");
+            assert_eq!(error.code, "LW0501", "{error}");
             assert!(began.elapsed() < WAIT_MAX, "{:?}", began.elapsed());
         }
     }
 
     #[tokio::test]
-    async fn much_that_is_sent_may_take_longer_as_long_as_its_node_lives() {
-        let (time_limit, much) = (SILENT_AFTER * 6, json!("x".repeat(16 * LARGE_BYTES)));
+    async fn large_request_may_exceed_the_timeout_while_probes_pass() {
+        let (time_limit, large_body) = (SILENT_AFTER * 6, json!("x".repeat(16 * LARGE_BYTES)));
         let change = async |node: String, body: &Value| {
-            within(&[&node], time_limit).call::<Value>(Method::PUT, "/change", Some(body)).await.is_ok()
+            client_with_timeout(&[&node], time_limit).call::<Value>(Method::PUT, "/change", Some(body)).await.is_ok()
         };
         let done = tokio::join!(
-            change(alive(time_limit * 3 / 2).await.0, &much),
-            change(dumb(WAIT_MAX).await.0, &much),
+            change(alive(time_limit * 3 / 2).await.0, &large_body),
+            change(failing_probes(WAIT_MAX).await.0, &large_body),
             change(alive(WAIT_MAX).await.0, &Value::Null),
         );
         assert_eq!(done, (true, false, false));
@@ -490,66 +514,80 @@ mod tests {
 
     #[tokio::test]
     async fn late_probe_does_not_resend_a_large_request() {
-        let ((first, _), (second, asked)) = (dumb(SILENT_AFTER * 3).await, alive(Duration::ZERO).await);
-        let much = json!("x".repeat(LARGE_BYTES));
-        of(&[&first, &second]).call::<Value>(Method::PUT, "/change", Some(&much)).await.expect("the first one answers");
-        assert_eq!(asked.lock().expect("no panic").len(), 0);
+        let ((first, _), (second, second_keys)) = (failing_probes(SILENT_AFTER * 3).await, alive(Duration::ZERO).await);
+        let large_body = json!("x".repeat(LARGE_BYTES));
+        client(&[&first, &second])
+            .call::<Value>(Method::PUT, "/change", Some(&large_body))
+            .await
+            .expect("the first node responds");
+        assert_eq!(second_keys.lock().expect("no panic").len(), 0);
     }
 
     #[tokio::test]
-    async fn an_answer_may_take_longer_as_long_as_it_comes() {
+    async fn response_timeout_applies_per_chunk() {
         let (listener, address) = stopped().await;
         tokio::spawn(async move {
-            let (mut asks, _) = listener.accept().await?;
-            asks.set_nodelay(true)?;
-            asks.read_exact(&mut [0; 4]).await?;
-            asks.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 20\r\n\r\n").await?;
+            let (mut stream, _) = listener.accept().await?;
+            stream.set_nodelay(true)?;
+            stream.read_exact(&mut [0; 4]).await?;
+            stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 20\r\n\r\n").await?;
             for _ in 0..20 {
                 sleep(SILENT_AFTER * 2 / 5).await;
-                asks.write_all(b"x").await?;
+                stream.write_all(b"x").await?;
             }
             // Closing with unread bytes would reset the connection.
-            asks.read_to_end(&mut Vec::new()).await
+            stream.read_to_end(&mut Vec::new()).await
         });
-        assert_eq!(within(&[&address], SILENT_AFTER * 6).get_bytes("/read").await.expect("it comes").len(), 20);
+        assert_eq!(
+            client_with_timeout(&[&address], SILENT_AFTER * 6)
+                .get_bytes("/read")
+                .await
+                .expect("the body arrives")
+                .len(),
+            20
+        );
     }
 
     #[tokio::test]
-    async fn a_silent_node_costs_a_second_and_only_once() {
+    async fn silent_node_delays_only_the_first_request() {
         let (_listener, silent) = stopped().await;
         let (alive, keys) = alive(Duration::ZERO).await;
-        let api = within(&[&silent, &alive], WAIT_MAX * 100);
+        let api = client_with_timeout(&[&silent, &alive], WAIT_MAX * 100);
         let read = timeout(WAIT_MAX, api.get::<Value>("/read")).await.expect("its cost does not grow with the timeout");
-        assert_eq!(read.expect("the other one answers")["read"], true);
+        assert_eq!(read.expect("the other node responds")["read"], true);
 
         assert_eq!(api.first.load(Ordering::Relaxed), 1, "the next request starts at the node that responded");
-        let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("the other one answers");
+        let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("the other node responds");
         assert_eq!(done["done"], true);
         assert_eq!(keys.lock().expect("no panic").len(), 1);
     }
 
     #[tokio::test]
     async fn quarantined_node_is_skipped() {
-        let kept_out = refusing("LW0603").await;
+        let quarantined = refusing("LW0603").await;
         let (other, _) = alive(Duration::ZERO).await;
-        assert_eq!(of(&[&kept_out, &other]).get::<Value>("/read").await.expect("the other one answers")["read"], true);
-        let changed = of(&[&kept_out, &other]).call::<Value>(Method::PUT, "/change", Some(&json!({}))).await;
-        assert_eq!(changed.expect("the other one answers")["done"], true);
-        let refused = of(&[&kept_out]).get::<Value>("/read").await.expect_err("there is no other one");
+        assert_eq!(
+            client(&[&quarantined, &other]).get::<Value>("/read").await.expect("the other node responds")["read"],
+            true
+        );
+        let changed = client(&[&quarantined, &other]).call::<Value>(Method::PUT, "/change", Some(&json!({}))).await;
+        assert_eq!(changed.expect("the other node responds")["done"], true);
+        let refused = client(&[&quarantined]).get::<Value>("/read").await.expect_err("there is no other one");
         assert_eq!(refused.code, "LW0603");
     }
 
     #[tokio::test]
-    async fn a_change_that_is_sent_to_two_nodes_has_one_key_and_the_first_answer_counts() {
+    async fn resent_change_keeps_its_key_and_the_first_response_wins() {
         let (second, second_keys) = alive(WAIT_MAX).await;
         let received = Arc::clone(&second_keys);
-        let second_has_it = move || {
+        let second_received = move || {
             let received = Arc::clone(&received);
             until("the second node has the change", move || !received.lock().expect("no panic").is_empty())
         };
-        let (first, first_keys) = node(second_has_it, false).await;
-        let api = of(&[&first, &second]);
-        let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("the first one answers late");
+        let (first, first_keys) = node(second_received, false).await;
+        let api = client(&[&first, &second]);
+        let done: Value =
+            api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("the first node responds late");
         assert_eq!(done["done"], true);
         let keys = (first_keys.lock().expect("no panic").clone(), second_keys.lock().expect("no panic").clone());
         assert_eq!((keys.0.len(), &keys.0), (1, &keys.1));
@@ -558,60 +596,61 @@ mod tests {
     #[tokio::test]
     async fn callers_timeout_applies_if_every_node_is_silent() {
         let (_listener, silent) = stopped().await;
-        let mut api = of(&[&silent, &silent]);
+        let mut api = client(&[&silent, &silent]);
         api.target.timeout = Duration::from_secs(3);
         let began = Instant::now();
-        let refused = api.get::<Value>("/read").await.expect_err("nobody answers");
+        let refused = api.get::<Value>("/read").await.expect_err("no node responds");
         assert_eq!(refused.code, "LW0501");
         assert!(began.elapsed() >= api.target.timeout, "{:?}", began.elapsed());
     }
 
     async fn change(nodes: &[&String]) -> Result<Value, Diagnostic> {
-        of(nodes).call(Method::PUT, "/change", Some(&json!({}))).await
+        client(nodes).call(Method::PUT, "/change", Some(&json!({}))).await
     }
 
     /// As [`change`], for nodes that may use up the timeout.
-    async fn change_briefly(nodes: &[&String]) -> Result<Value, Diagnostic> {
-        within(nodes, Duration::from_secs(3)).call(Method::PUT, "/change", Some(&json!({}))).await
+    async fn change_with_short_timeout(nodes: &[&String]) -> Result<Value, Diagnostic> {
+        client_with_timeout(nodes, Duration::from_secs(3)).call(Method::PUT, "/change", Some(&json!({}))).await
     }
 
     #[tokio::test]
-    async fn what_may_have_been_done_is_not_called_undone() {
-        let nobody = "127.0.0.1:1".to_owned();
+    async fn change_without_a_response_has_an_unknown_outcome() {
+        let closed_port = "127.0.0.1:1".to_owned();
         let (_listener, silent) = stopped().await;
-        let unheard =
-            [breaking_off("").await, breaking_off("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{").await, silent];
-        for unheard in &unheard {
-            let refused = change_briefly(&[unheard]).await.expect_err("it does not answer");
+        let unresponsive =
+            [disconnecting("").await, disconnecting("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n{").await, silent];
+        for unresponsive in &unresponsive {
+            let refused = change_with_short_timeout(&[unresponsive]).await.expect_err("the node does not respond");
             assert_eq!((refused.code.as_str(), refused.exit_code()), ("LW0502", 7));
             let refused_with = async |code| {
-                let refused =
-                    change_briefly(&[unheard, &nobody, &refusing(code).await]).await.expect_err("no node applied it");
+                let refused = change_with_short_timeout(&[unresponsive, &closed_port, &refusing(code).await])
+                    .await
+                    .expect_err("no node applied it");
                 assert_eq!(refused.code, "LW0502", "{code}");
-                assert!(refused.to_string().contains(unheard.as_str()), "{refused}");
+                assert!(refused.to_string().contains(unresponsive.as_str()), "{refused}");
             };
             futures_util::future::join_all(
                 ["LW0501", "LW0505", "LW0603", "LW0401", "LW0403", "LW0503"].map(refused_with),
             )
             .await;
             // This refusal concerns the change itself.
-            let refused = change(&[unheard, &refusing("LW0412").await]).await.expect_err("it is refused");
+            let refused = change(&[unresponsive, &refusing("LW0412").await]).await.expect_err("it is refused");
             assert_eq!(refused.code, "LW0412");
             // A read can always be repeated.
-            let mut api = of(&[unheard]);
+            let mut api = client(&[unresponsive]);
             api.target.timeout = Duration::from_secs(1);
-            assert_eq!(api.get::<Value>("/read").await.expect_err("it does not answer").code, "LW0501");
+            assert_eq!(api.get::<Value>("/read").await.expect_err("the node does not respond").code, "LW0501");
         }
         // No node that could have made the change received it.
         for code in ["LW0501", "LW0603", "LW0401", "LW0412"] {
-            let refused = change(&[&nobody, &refusing(code).await]).await.expect_err("nobody did it");
+            let refused = change(&[&closed_port, &refusing(code).await]).await.expect_err("no node applied it");
             assert_eq!(refused.code, code);
         }
-        assert_eq!(change(&[&nobody]).await.expect_err("nobody is there").code, "LW0501");
+        assert_eq!(change(&[&closed_port]).await.expect_err("no node listens").code, "LW0501");
     }
 
     #[test]
-    fn what_changes_nothing_may_be_left_without_an_answer() {
+    fn reads_dry_runs_and_blobs_are_not_changes() {
         for (method, path, is_change) in [
             (Method::GET, "/v1/servers/x", false),
             (Method::PUT, "/v1/servers/x", true),
@@ -629,8 +668,8 @@ mod tests {
         async fn live_node_is_awaited_without_trying_others() {
             let (slow, slow_keys) = alive(QUIET_BEFORE_ASKING + SILENT_AFTER * 2).await;
             let (other, other_keys) = alive(Duration::ZERO).await;
-            let api = of(&[&slow, &other]);
-            let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("it answers");
+            let api = client(&[&slow, &other]);
+            let done: Value = api.call(Method::PUT, "/change", Some(&json!({}))).await.expect("a response");
             assert_eq!(done["done"], true);
             assert_eq!((slow_keys.lock().expect("no panic").len(), other_keys.lock().expect("no panic").len()), (1, 0));
         }

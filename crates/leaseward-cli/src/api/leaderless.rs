@@ -39,16 +39,16 @@ mod tests {
     use crate::api::target::Target;
 
     /// Starts a node that responds with its name, and is cut off after so many probes. `/v1/quorum` then hangs.
-    async fn node(name: &'static str, sound_probes: u32) -> String {
-        let age = |is_sound| [("leaseward-staleness-ms", if is_sound { "0" } else { "9000" })];
-        let (probes, is_sound) = (Arc::new(AtomicU32::new(0)), sound_probes == u32::MAX);
-        let probe = move || std::future::ready(age(probes.fetch_add(1, Ordering::Relaxed) < sound_probes));
+    async fn node(name: &'static str, healthy_probes: u32) -> String {
+        let age = |is_healthy| [("leaseward-staleness-ms", if is_healthy { "0" } else { "9000" })];
+        let (probes, is_healthy) = (Arc::new(AtomicU32::new(0)), healthy_probes == u32::MAX);
+        let probe = move || std::future::ready(age(probes.fetch_add(1, Ordering::Relaxed) < healthy_probes));
         let router = Router::new()
             .route("/livez", get(probe))
-            .route("/v1/local", get(move || std::future::ready((age(is_sound), Json(name)))))
+            .route("/v1/local", get(move || std::future::ready((age(is_healthy), Json(name)))))
             .route(
                 "/v1/quorum",
-                any(move || async move { if is_sound { Json(name) } else { std::future::pending().await } }),
+                any(move || async move { if is_healthy { Json(name) } else { std::future::pending().await } }),
             );
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -63,10 +63,10 @@ mod tests {
 
     #[tokio::test]
     async fn requests_leave_a_node_that_is_cut_off_before_or_during_them() {
-        for sound_probes in [0, 2] {
+        for healthy_probes in [0, 2] {
             for (method, path) in [(Method::GET, "/v1/local"), (Method::GET, "/v1/quorum"), (Method::PUT, "/v1/quorum")]
             {
-                let api = client(sound_probes, u32::MAX).await;
+                let api = client(healthy_probes, u32::MAX).await;
                 assert_eq!(api.call::<String>(method, path, None::<&()>).await.unwrap(), "second");
             }
         }

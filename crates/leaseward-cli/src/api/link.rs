@@ -26,7 +26,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::output::printer::note;
 
-const CONNECT_WITHIN: Duration = Duration::from_millis(800);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// A pool of connections. Clones share it.
 #[derive(Debug, Clone)]
@@ -78,11 +78,12 @@ impl Link {
             return self.send(request).await;
         }
         // Headers and bodies are left out, because they can hold secrets.
-        let (what, began) = (format!("{} {}", request.method(), request.url()), Instant::now());
-        note!("> {what}");
+        let (request_line, began) = (format!("{} {}", request.method(), request.url()), Instant::now());
+        note!("> {request_line}");
         let response = self.send(request).await;
-        let status = response.as_ref().map_or_else(|_| "no response".to_owned(), |it| it.status().to_string());
-        note!("< {status} after {} ms: {what}", began.elapsed().as_millis());
+        let status =
+            response.as_ref().map_or_else(|_| "no response".to_owned(), |response| response.status().to_string());
+        note!("< {status} after {} ms: {request_line}", began.elapsed().as_millis());
         response
     }
 
@@ -112,7 +113,7 @@ impl Link {
 
 fn plain(builder: reqwest::ClientBuilder) -> reqwest::Client {
     // Shorter than the timeout of the node, which could otherwise close a connection just as it is reused.
-    let builder = builder.connect_timeout(CONNECT_WITHIN).no_proxy().pool_idle_timeout(IDLE_TIMEOUT / 2);
+    let builder = builder.connect_timeout(CONNECT_TIMEOUT).no_proxy().pool_idle_timeout(IDLE_TIMEOUT / 2);
     builder.build().expect("an HTTP client without TLS always builds")
 }
 
@@ -143,7 +144,7 @@ impl tower_service::Service<Uri> for Dialer {
         let (tls, address) =
             (self.0.clone(), format!("{}:{}", uri.host().unwrap_or(""), uri.port_u16().unwrap_or(443)));
         Box::pin(async move {
-            let stream = timeout(CONNECT_WITHIN, TcpStream::connect(&address)).await??;
+            let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await??;
             stream.set_nodelay(true)?;
             let stream = timeout(HELLO_TIMEOUT, tls.connect(Port::Api, &address, stream)).await??;
             Ok(TokioIo::new(Box::new(stream) as Box<dyn Verified>))

@@ -83,6 +83,6 @@ impl<T: DeserializeOwned> Future for Response<'_, T> {
 }
 
 fn malformed(route: &Route, error: &serde_json::Error) -> Diagnostic {
-    let why = plain_type_error(&error.to_string());
-    Diagnostic::new(Code::MalformedMessage, format!("unexpected response from {}: {why}", route.as_str()))
+    let reason = plain_type_error(&error.to_string());
+    Diagnostic::new(Code::MalformedMessage, format!("unexpected response from {}: {reason}", route.as_str()))
 }

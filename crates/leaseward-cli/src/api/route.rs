@@ -99,9 +99,9 @@ impl Route {
     }
 
     /// Returns the path of an object in a collection, after validating its name as a `T`.
-    pub(crate) fn named<T: FromStr<Err = BadName>>(above: &'static str, name: &str) -> Result<Self, Diagnostic> {
+    pub(crate) fn named<T: FromStr<Err = BadName>>(collection: &'static str, name: &str) -> Result<Self, Diagnostic> {
         name.parse::<T>().map_err(|bad| refused(&bad))?;
-        Ok(name.split('/').fold(Self::from(above), Self::then))
+        Ok(name.split('/').fold(Self::from(collection), Self::then))
     }
 
     /// Returns the path with one more segment.
@@ -155,12 +155,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_typed_stays_within_its_segment() {
+    fn user_input_stays_within_its_segment() {
         let file = |path| Route::file("app", 3, path).map(|route| route.0).map_err(|error| error.code);
-        let at = |path: &str| Ok(format!("/v1/configs/app/versions/3/files/{path}"));
-        assert_eq!(file("conf#1"), at("conf%231"));
-        assert_eq!(file("a b/x%41?c=d"), at("a%20b/x%2541%3Fc%3Dd"));
-        assert_eq!(file("ä\n"), at("%C3%A4%0A"));
+        let file_route = |path: &str| Ok(format!("/v1/configs/app/versions/3/files/{path}"));
+        assert_eq!(file("conf#1"), file_route("conf%231"));
+        assert_eq!(file("a b/x%41?c=d"), file_route("a%20b/x%2541%3Fc%3Dd"));
+        assert_eq!(file("ä\n"), file_route("%C3%A4%0A"));
         assert_eq!(Route::lease("batch/nightly").expect("a name").0, "/v1/leases/batch/nightly");
         assert_eq!(Route::from("/v1/leases").with("prefix", "a&b").with("x", 1).0, "/v1/leases?prefix=a%26b&x=1");
         for bad in ["..", "a/../b", "", "/a", "a//b"] {
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_no_object_can_have_is_refused() {
+    fn invalid_name_is_refused() {
         for bad in ["A#x", "../configs/gone", "a/b", "", "..", "a?b", "a%2e", "a b"] {
             for route in [Route::set(bad), Route::machine(bad), Route::server(bad), Route::token(bad)] {
                 assert_eq!(route.map_err(|error| error.code), Err("LW0101".into()), "{bad:?}");

@@ -51,7 +51,7 @@ pub(crate) struct Contexts {
     pub(crate) contexts: BTreeMap<String, Context>,
 }
 
-/// One cluster.
+/// The saved addresses and credential files of a cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Context {
@@ -97,7 +97,7 @@ impl Contexts {
             std::fs::create_dir_all(dir).map_err(|error| failed(error.to_string()))?;
         }
         let text = toml::to_string_pretty(self).map_err(|error| failed(error.to_string()))?;
-        Replacement::new(&path, Durability::Whole).write(text.as_bytes()).map_err(|error| failed(error.to_string()))
+        Replacement::new(&path, Durability::Atomic).write(text.as_bytes()).map_err(|error| failed(error.to_string()))
     }
 }
 
@@ -132,7 +132,7 @@ impl Target {
     /// Returns the cluster that the flags, the environment and the contexts file mean.
     pub(crate) fn resolve(global: &Global) -> Result<Self, Diagnostic> {
         let (context, is_listed) = Context::effective(global)?;
-        let ca = context.ca_file.map(|file| trusted(&file).map(|trusted| (file, trusted))).transpose()?;
+        let ca = context.ca_file.map(|file| read_ca_file(&file).map(|trusted| (file, trusted))).transpose()?;
         if ca.is_none() && context.api.iter().any(|address| is_https(address)) {
             return Err(Diagnostic::new(Code::BadValue, "an https address needs the cluster's CA certificate")
                 .hint("--ca-file FILE      a copy of /var/lib/leaseward/tls/ca.pem from any machine of the cluster"));
@@ -141,7 +141,7 @@ impl Target {
         let api = endpoints(&context.api)?;
         let is_http = |address: &&String| address.trim().to_ascii_lowercase().starts_with("http://");
         let written_as_http =
-            context.api.iter().filter(is_http).map(|it| value::without_scheme(it).to_owned()).collect();
+            context.api.iter().filter(is_http).map(|address| value::without_scheme(address).to_owned()).collect();
         Ok(Self {
             api,
             written_as_http,
@@ -156,9 +156,9 @@ impl Target {
     pub(crate) fn connector(&self) -> Connector {
         let Some((file, trusted)) = &self.ca else { return Transport::PlainAnywhere.into() };
         let dir = file.parent().filter(|_| self.token.is_none());
-        match dir.and_then(|dir| Tls::open(TlsFiles::in_dir(dir), false).ok()).filter(|own| own.credentials().is_some())
+        match dir.and_then(|dir| Tls::open(TlsFiles::in_dir(dir), false).ok()).filter(|tls| tls.credentials().is_some())
         {
-            Some(own) => Connector::Machine(own),
+            Some(tls) => Connector::Machine(tls),
             None => Connector::Program(trusted.clone(), self.token.clone().map(Secret)),
         }
     }
@@ -187,8 +187,8 @@ fn local() -> Context {
     let socket = std::env::var_os("LEASEWARD_SOCKET")
         .filter(|path| !path.is_empty())
         .map_or_else(|| PathBuf::from(SOCKET), PathBuf::from);
-    let there = std::fs::metadata(&socket).is_ok_and(|found| found.file_type().is_socket());
-    let socket = there.then(|| format!("unix:{}", socket.display()));
+    let exists = std::fs::metadata(&socket).is_ok_and(|found| found.file_type().is_socket());
+    let socket = exists.then(|| format!("unix:{}", socket.display()));
     let settings = Settings::read(Path::new(UNIT_CONFIG)).unwrap_or_default();
     let files = settings.tls_files();
     let uses_tls = settings.expects_certificate() && !settings.tls.plain
@@ -198,10 +198,10 @@ fn local() -> Context {
 }
 
 /// Reads a CA file.
-fn trusted(file: &Path) -> Result<ClientTls, Diagnostic> {
+fn read_ca_file(file: &Path) -> Result<ClientTls, Diagnostic> {
     ClientTls::from_ca_file(file).map_err(|error| match file.metadata() {
         Ok(found) if found.is_file() && found.len() == 0 => Diagnostic::from(error)
-            .why("the file is empty; with `cert ca > FILE`, the shell empties it before the command can read it")
+            .cause("the file is empty; with `cert ca > FILE`, the shell empties it before the command can read it")
             .hint("copy /var/lib/leaseward/tls/ca.pem from a node, and update it with `leaseward cert ca --to FILE`"),
         _ => error.into(),
     })
@@ -209,8 +209,8 @@ fn trusted(file: &Path) -> Result<ClientTls, Diagnostic> {
 
 /// Reads an access token.
 fn token(file: &Path) -> Result<String, Diagnostic> {
-    let failed = |why: String| {
-        Diagnostic::new(Code::LocalFile, format!("cannot read the token in {}: {why}", file.display()))
+    let failed = |reason: String| {
+        Diagnostic::new(Code::LocalFile, format!("cannot read the token in {}: {reason}", file.display()))
             .hint("leaseward token create NAME --role ROLE --to FILE      create a token")
     };
     let text = std::fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
@@ -223,25 +223,25 @@ fn token(file: &Path) -> Result<String, Diagnostic> {
 
 /// Returns where to connect for some API addresses. An invalid address is an error only if no other remains.
 pub(crate) fn endpoints(addresses: &[String]) -> Result<Vec<String>, Diagnostic> {
-    let (mut all, mut invalid) = (Vec::new(), None);
+    let (mut endpoints, mut invalid) = (Vec::new(), None);
     for text in addresses {
         let bare = value::without_scheme(text);
         // A reverse proxy may serve the API below a path, or on the port of HTTP or HTTPS.
         let authority = bare.split('/').next().and_then(|part| part.rsplit('@').next()).unwrap_or(bare);
         match value::address(authority, value::API_PORT) {
-            _ if bare.starts_with("unix:") => all.push(bare.to_owned()),
+            _ if bare.starts_with("unix:") => endpoints.push(bare.to_owned()),
             Ok(full) if full != authority && authority == bare && !text.contains("://") => {
-                all.extend([full, bare.to_owned()]);
+                endpoints.extend([full, bare.to_owned()]);
             }
-            Ok(_) => all.push(bare.to_owned()),
+            Ok(_) => endpoints.push(bare.to_owned()),
             Err(_) => invalid = value::address(text, value::API_PORT).err(),
         }
     }
     match invalid {
-        Some(error) if all.is_empty() => {
+        Some(error) if endpoints.is_empty() => {
             Err(Diagnostic::new(Code::BadValue, error.to_string()).hint("correct --addr or the context"))
         }
-        _ => Ok(all),
+        _ => Ok(endpoints),
     }
 }
 

@@ -18,20 +18,25 @@ const NODE_HEADER: &str = "leaseward-request-id";
 impl Api {
     /// Sends a request to one of the target's addresses, with the token if there is one.
     pub(super) async fn send_to(&self, address: &str, request: RequestBuilder) -> Result<Response, Failure> {
-        let link = self.way_to(address).0;
+        let link = self.link_to(address).0;
         let Some(token) = &self.target.token else { return link.execute(request.build()).await };
-        let is_known = self.plaintext_nodes.lock().expect("lock is not poisoned").contains(address);
-        if !is_known && !link.is_encrypted() && !self.target.written_as_http.iter().any(|known| known == address) {
+        let is_verified = self.plaintext_nodes.lock().expect("lock is not poisoned").contains(address);
+        if !is_verified
+            && !link.is_encrypted()
+            && !self.target.written_as_http.iter().any(|verified| verified == address)
+        {
             self.check_plaintext_node(address).await?;
         }
         let response = link.execute(request.bearer_auth(token).build()).await;
         // After a failure, another server may have taken the address.
-        let is_same = response.as_ref().is_ok_and(|it| it.headers().contains_key(NODE_HEADER) && it.status() != 403);
-        let mut known = self.plaintext_nodes.lock().expect("lock is not poisoned");
+        let is_same = response
+            .as_ref()
+            .is_ok_and(|response| response.headers().contains_key(NODE_HEADER) && response.status() != 403);
+        let mut verified = self.plaintext_nodes.lock().expect("lock is not poisoned");
         if is_same {
-            known.insert(address.to_owned());
+            verified.insert(address.to_owned());
         } else {
-            known.remove(address);
+            verified.remove(address);
         }
         response
     }
@@ -44,7 +49,7 @@ impl Api {
     }
 
     async fn check_plaintext_node(&self, address: &str) -> Result<(), Failure> {
-        let (link, host) = self.way_to(address);
+        let (link, host) = self.link_to(address);
         // A reverse proxy may pass on only the API's own paths.
         for path in ["/livez", "/v1/"] {
             let request = link.request(Method::GET, host, path).build().map_err(|_| Failure::Unreachable)?;
@@ -53,12 +58,14 @@ impl Api {
             if *response.url() != url || !response.headers().contains_key(NODE_HEADER) {
                 continue;
             }
-            let (status, body) = (response.status(), response.bytes().await.map_err(|_| Failure::Unreachable)?);
+            let status = response.status();
+            let body = response.bytes().await.map_err(|_| Failure::Unreachable)?;
             if problem(status, &body).code != Code::TlsRequired {
                 return Ok(());
             }
-            let why = format!("the cluster at {address} accepts only HTTPS, so the token was not sent: pass --ca-file");
-            return Err(Failure::Unverified(TlsError::new(Code::TlsRequired, why)));
+            let reason =
+                format!("the cluster at {address} accepts only HTTPS, so the token was not sent: pass --ca-file");
+            return Err(Failure::Unverified(TlsError::new(Code::TlsRequired, reason)));
         }
         Err(Failure::Foreign)
     }

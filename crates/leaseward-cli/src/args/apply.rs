@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 
-use super::steady::Steady;
+use super::steady::StableFor;
 
 #[derive(Debug, Args)]
 pub(crate) struct FolderArguments {
@@ -31,5 +31,5 @@ pub(crate) struct ApplyArguments {
     #[arg(long)]
     pub(crate) one_at_a_time: bool,
     #[command(flatten)]
-    pub(crate) steady: Steady,
+    pub(crate) steady: StableFor,
 }

@@ -108,7 +108,7 @@ pub(crate) enum MachineCommand {
     },
 }
 
-// No doc comment: it would take the place of the help of both commands that use it.
+// No doc comment: it would take the place of the help of the commands that use it.
 #[derive(Debug, Args)]
 pub(crate) struct CordonArguments {
     /// Name of the machine.

@@ -41,10 +41,10 @@ use crate::telemetry;
 const EXIT_FATAL: u8 = 70;
 
 /// How long a machine's part that cannot open waits for the voter's error, which may explain its own.
-const VOTER_ERROR_WITHIN: Duration = Duration::from_millis(500);
+const VOTER_ERROR_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long the machine's part may take to stop. A stalled disk must not block the rest of the shutdown.
-const AGENT_STOPS_WITHIN: Duration = Duration::from_secs(5);
+const AGENT_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn main(arguments: AgentArguments) -> Result<(), Diagnostic> {
     if arguments.die_with_parent {
@@ -92,11 +92,11 @@ async fn run(
     umask(umask(no_writes) | no_writes);
 
     // Before a watchdog is opened, because the default action of a signal would then reset the machine.
-    let (stop_requested, heard, mut tasks) = (CancellationToken::new(), stopped(), TaskSet::new());
-    let tell = stop_requested.clone();
+    let (stop_requested, stop_signal, mut tasks) = (CancellationToken::new(), stopped(), TaskSet::new());
+    let request_stop = stop_requested.clone();
     tasks.spawn(async move {
-        heard.await;
-        tell.cancel();
+        stop_signal.await;
+        request_stop.cancel();
     });
     let tls = credentials::load(&settings)?;
     let service = Service::begin(control_socket)?;
@@ -113,13 +113,13 @@ async fn run(
         started.map_err(|failure| failure.error)?;
     }
 
-    let (mut running, mut handle, mut stays) = (None, None, Stays::Never);
+    let (mut running, mut handle, mut keep_running) = (None, None, KeepRunning::Never);
     if settings.is_machine() {
-        let Machine { agent, adopted, has_peers, upkeep } =
+        let Machine { agent, adopted, has_peers, background_tasks } =
             open_machine(&settings, &tls, voter.as_ref(), own_node, &stop_requested).await?;
-        stays = Stays::of(!adopted.is_empty(), has_peers);
+        keep_running = KeepRunning::new(!adopted.is_empty(), has_peers);
         handle = Some(agent.handle());
-        running = Some((spawn(agent.run(adopted, stop.clone())), upkeep));
+        running = Some((spawn(agent.run(adopted, stop.clone())), background_tasks));
     }
     service.started(voter.as_ref().map(|voter| voter.phase.clone()), handle);
 
@@ -127,7 +127,7 @@ async fn run(
     if let Some(voter) = &voter
         && let Some(Err(failure)) = stop_requested.run_until_cancelled(voter.first_run()).await
     {
-        match stays.after(&failure) {
+        match keep_running.after(&failure) {
             true => voter::report(&failure),
             false => outcome = Err(failure.error),
         }
@@ -148,11 +148,11 @@ async fn run(
     // The machine's part stops first, because its last renewal may need this voter.
     service.stop().await;
     stop.cancel();
-    if let Some((agent, _upkeep)) = running {
-        outcome = outcome.and(joined(AGENT_STOPS_WITHIN, agent).await);
+    if let Some((agent, _background_tasks)) = running {
+        outcome = outcome.and(join_agent(AGENT_STOP_TIMEOUT, agent).await);
     }
     if let Some(voter) = voter
-        && timeout(voter_stops_within(&settings), voter.stop()).await.is_err()
+        && timeout(voter_stop_timeout(&settings), voter.stop()).await.is_err()
     {
         info!("exiting before the state store is closed; the next start replays the log");
     }
@@ -161,7 +161,7 @@ async fn run(
 
 /// Whether the daemon keeps running if its voter cannot start.
 #[derive(Clone, Copy)]
-enum Stays {
+enum KeepRunning {
     /// The machine has servers to keep.
     Always,
     /// The machine can take servers through other nodes, but a mistake in the setup should fail the start.
@@ -170,8 +170,8 @@ enum Stays {
     Never,
 }
 
-impl Stays {
-    fn of(has_servers: bool, has_peers: bool) -> Self {
+impl KeepRunning {
+    fn new(has_servers: bool, has_peers: bool) -> Self {
         match (has_servers, has_peers) {
             (true, _) => Self::Always,
             (false, true) => Self::AfterFaults,
@@ -192,17 +192,17 @@ async fn open_machine(
     own_node: OwnNode,
     stop_requested: &CancellationToken,
 ) -> Result<Machine, Diagnostic> {
-    let late = async {
+    let stop_deadline = async {
         stop_requested.cancelled().await;
-        sleep(AGENT_STOPS_WITHIN).await;
+        sleep(AGENT_STOP_TIMEOUT).await;
     };
     let opened = tokio::select! {
         opened = machine::open(settings, tls, voter, own_node) => opened,
-        () = late => return Err(not_stopped()),
+        () = stop_deadline => return Err(stop_timeout_error()),
     };
     // A second agent fails in both parts, and the voter names the port or directory that is in use.
     if let (Err(_), Some(voter)) = (&opened, voter)
-        && let Ok(Err(failure)) = timeout(VOTER_ERROR_WITHIN, voter.first_run()).await
+        && let Ok(Err(failure)) = timeout(VOTER_ERROR_TIMEOUT, voter.first_run()).await
     {
         return Err(failure.error);
     }
@@ -212,46 +212,46 @@ async fn open_machine(
 /// The servers' leases run out until the next agent starts, and the state store's low-priority thread can take seconds
 /// on a busy host. Acknowledged writes are durable without it. On PostgreSQL a node has no log, and a recovery may need
 /// the snapshot that it writes last.
-fn voter_stops_within(settings: &Settings) -> Duration {
+fn voter_stop_timeout(settings: &Settings) -> Duration {
     let is_urgent = settings.is_machine() && settings.leasing.backend == Backend::Raft;
     if is_urgent { settings.timing.lease_ttl.0 / 10 } else { Duration::MAX }
 }
 
 /// Waits for an agent that was told to stop.
-pub(crate) async fn joined(within: Duration, agent: JoinHandle<()>) -> Result<(), Diagnostic> {
-    let ended = timeout(within, agent).await.map_err(|_| not_stopped())?;
+pub(crate) async fn join_agent(time_limit: Duration, agent: JoinHandle<()>) -> Result<(), Diagnostic> {
+    let ended = timeout(time_limit, agent).await.map_err(|_| stop_timeout_error())?;
     ended.map_err(|error| Diagnostic::new(Code::Internal, format!("the agent failed: {error}")))
 }
 
-pub(crate) fn not_stopped() -> Diagnostic {
+pub(crate) fn stop_timeout_error() -> Diagnostic {
     Diagnostic::new(Code::TimedOut, "timed out waiting for the agent to stop; exiting without it")
         .hint("check for a hung disk, hook or reload; the next agent takes over what is left")
 }
 
 /// Reloads the settings at each SIGHUP. The log level takes effect at once, and other changes are reported as not
 /// applied.
-async fn reload(mut known: Settings, file: PathBuf) {
+async fn reload(mut current: Settings, file: PathBuf) {
     let mut hangups = signal(SignalKind::hangup()).expect("signal handlers can be installed");
-    let url = known.leasing.url().ok();
+    let url = current.leasing.url().ok();
     while hangups.recv().await.is_some() {
         let new = match Settings::read_strictly(&file) {
             Ok(new) => new,
-            Err(why) => {
-                error!(file = %file.display(), %why, "cannot reload settings; keeping the current ones");
+            Err(error) => {
+                error!(file = %file.display(), why = %error, "cannot reload settings; keeping the current ones");
                 continue;
             }
         };
-        if new.log.level != known.log.level {
+        if new.log.level != current.log.level {
             telemetry::set_level(&new.log.level);
-            known.log.level.clone_from(&new.log.level);
+            current.log.level.clone_from(&new.log.level);
         }
         info!(level = new.log.level, "settings reloaded");
-        let mut unlike = known.sections_unlike(&new);
-        if new.leasing == known.leasing && new.leasing.url().ok() != url {
-            unlike.push("leasing");
+        let mut changed = current.differing_sections(&new);
+        if new.leasing == current.leasing && new.leasing.url().ok() != url {
+            changed.push("leasing");
         }
-        if !unlike.is_empty() {
-            warn!(changed = unlike.join(", "), "changed settings take effect only after an agent restart");
+        if !changed.is_empty() {
+            warn!(changed = changed.join(", "), "changed settings take effect only after an agent restart");
         }
     }
 }

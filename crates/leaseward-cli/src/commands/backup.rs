@@ -41,14 +41,14 @@ const START_PROGRAM: &str = "start the program with this data directory, and its
 pub(crate) async fn list(session: &Session) -> Result<(), Diagnostic> {
     let list: BackupSurvey = session.api.get("/v1/backups").await?;
     let columns = [
-        column("NODE", |it| field(it, "node")),
-        column("TAKEN", |it| if it["made_at"].is_null() { "damaged".into() } else { field(it, "made_at") }),
-        column("SIZE", |it| crate::kv::output::size(&it["bytes"])),
-        column("CA", |it| if it["has_ca"] == true { "yes" } else { "no" }.into()),
-        column("COPIED", |it| if it["copied"] == true { "yes" } else { "no" }.into()),
-        wide("GENERATION", |it| field(it, "generation")),
-        wide("REVISION", |it| field(it, "revision")),
-        column("PATH", |it| field(it, "path")),
+        column("NODE", |row| field(row, "node")),
+        column("TAKEN", |row| if row["made_at"].is_null() { "damaged".into() } else { field(row, "made_at") }),
+        column("SIZE", |row| crate::kv::output::size(&row["bytes"])),
+        column("CA", |row| if row["has_ca"] == true { "yes" } else { "no" }.into()),
+        column("COPIED", |row| if row["copied"] == true { "yes" } else { "no" }.into()),
+        wide("GENERATION", |row| field(row, "generation")),
+        wide("REVISION", |row| field(row, "revision")),
+        column("PATH", |row| field(row, "path")),
     ];
     printer::list(&session.output, &list, &columns)?;
 
@@ -60,14 +60,14 @@ pub(crate) async fn list(session: &Session) -> Result<(), Diagnostic> {
                 "{name} takes no scheduled backups; turn them on with `backup.enabled`, or in a program with \
                  `Builder::backups`"
             ),
-            (_, _, Some(why)) => note!("warning: the last backup of {name} failed: {why}"),
+            (_, _, Some(reason)) => note!("warning: the last backup of {name} failed: {reason}"),
             _ if list.items.iter().all(|backup| backup.node != *name) => {
                 note!("{name} has no backup yet; it takes one within a minute of its start, if there is a leader");
             }
             _ => {}
         }
-        if let Some(why) = &node.copy_failure {
-            note!("warning: {name} cannot copy its backups: {why}");
+        if let Some(reason) = &node.copy_failure {
+            note!("warning: {name} cannot copy its backups: {reason}");
         }
     }
     Ok(())
@@ -81,12 +81,12 @@ pub(crate) async fn create(
     force: bool,
     ca: &SealCaArguments,
 ) -> Result<(), Diagnostic> {
-    let io = |error: std::io::Error| of_disk(&error, file);
+    let io = |error: std::io::Error| disk_error(&error, file);
     if !force && fs::symlink_metadata(file).is_ok() {
         return Err(Diagnostic::new(Code::TargetExists, format!("{} already exists", file.display()))
             .hint("--force      replace the file once the new backup is complete"));
     }
-    let sealer = match CaLock::of(&ca.ca_recipient, ca.ca_passphrase_file.as_deref()) {
+    let sealer = match CaLock::from_options(&ca.ca_recipient, ca.ca_passphrase_file.as_deref()) {
         Some(lock) => Some((lock.load()?, Settings::read(&ca.config)?.tls_files())),
         None => None,
     };
@@ -94,10 +94,10 @@ pub(crate) async fn create(
         printer::line(&format!("would write a backup to {}", file.display()));
         return Ok(());
     }
-    let unfinished = TempPath::beside(file)?;
+    let unfinished = TempPath::sibling_of(file)?;
     let mut out =
         OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(unfinished.path()).map_err(io)?;
-    api.download("/v1/backup", &mut |piece| out.write_all(piece).map_err(io)).await?;
+    api.download("/v1/backup", &mut |chunk| out.write_all(chunk).map_err(io)).await?;
     out.sync_all().map_err(io)?;
     // Verify the file on disk, not the bytes that were received.
     let mut checked = check(unfinished.path().to_owned()).await?;
@@ -114,27 +114,29 @@ pub(crate) async fn create(
         checked = check(unfinished.path().to_owned()).await?;
     }
 
-    let (mut shown, bytes) = (shown_checked(&checked), out.metadata().map_err(io)?.len());
+    let mut document = checked_json(&checked);
+    let bytes = out.metadata().map_err(io)?.len();
     fs::rename(unfinished.path(), file).map_err(io)?;
     if let Some(dir) = file.parent() {
         let dir = if dir.as_os_str().is_empty() { Path::new(".") } else { dir };
         File::open(dir).and_then(|dir| dir.sync_all()).map_err(io)?;
     }
 
-    shown["file"] = json!(file);
-    shown["file_bytes"] = json!(bytes);
-    show(output, &shown)?;
-    check_complete(&shown)
+    document["file"] = json!(file);
+    document["file_bytes"] = json!(bytes);
+    show(output, &document)?;
+    check_complete(&document)
 }
 
-/// Runs what needs no cluster.
+/// Runs the subcommands that need no cluster.
 pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(), Diagnostic> {
     match command {
         BackupCommand::Create { .. } | BackupCommand::Ls => Ok(()),
         BackupCommand::Verify { file, ca_unlock } => {
             let checked = check(file).await?;
-            let shown = shown_checked(&checked);
-            show(output, &shown)?;
+            let document = checked_json(&checked);
+            show(output, &document)?;
+
             if let Some(secret) = ca_unlock {
                 let none = || {
                     Diagnostic::new(Code::NotFound, "this backup does not include the CA")
@@ -143,25 +145,26 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
                 let ca = unseal(checked.sealed_ca.as_deref().ok_or_else(none)?, &secret)?;
                 note!("✓ {} unlocks the CA {}", secret.display(), short_id(ca.authority().id));
             }
-            check_complete(&shown)
+            check_complete(&document)
         }
         BackupCommand::Restore { file, to, rehearse: true, .. } => {
-            let restored = rehearse(file, to.clone()).await.map_err(of_backup)?;
-            show(output, &shown_restored(&restored, &to))?;
+            let restored = rehearse(file, to.clone()).await.map_err(backup_error)?;
+            show(output, &restored_json(&restored, &to))?;
             note!("this is a separate cluster: its servers are stopped, its timers paused and its receivers removed");
-            note_init(&to);
+            print_init_hint(&to);
             Ok(())
         }
         BackupCommand::Restore { file, to, wait, generation, .. } => {
             note!("reading {}", file.display());
-            let restored = restore_with(file, to.clone(), wait, generation.map(Generation), note_progress)
+            let restored = restore_with(file, to.clone(), wait, generation.map(Generation), print_progress)
                 .await
-                .map_err(of_backup)?;
-            show(output, &shown_restored(&restored, &to))?;
-            let this = restored.generation.0;
+                .map_err(backup_error)?;
+            show(output, &restored_json(&restored, &to))?;
+
+            let restored_generation = restored.generation.0;
             if generation.is_none() {
                 note!(
-                    "restored as generation {this}; if the cluster has had that generation on other machines, \
+                    "restored as generation {restored_generation}; if the cluster has had that generation on other machines, \
                      repeat the command with a higher --generation"
                 );
             }
@@ -170,16 +173,17 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
                     "keep {} with the backups: the next restore uses it to pick a higher generation",
                     mark.display()
                 ),
-                Err(why) => note!(
-                    "cannot write a generation marker next to the backup ({why}): give the next restore a \
-                     --generation above {this}"
+                Err(reason) => note!(
+                    "cannot write a generation marker next to the backup ({reason}): give the next restore a \
+                     --generation above {restored_generation}"
                 ),
             }
+
             if Hosting::of(&to) == Hosting::Embedded {
                 note!("next: {START_PROGRAM}");
                 return Ok(());
             }
-            note_init(&to);
+            print_init_hint(&to);
             note!("then: add --machines COUNT to that command, and run the `leaseward join` lines that it prints");
             note!("{LEASES_WAIT}");
             if !to.join("agent").exists() {
@@ -190,7 +194,7 @@ pub(crate) async fn offline(output: &Output, command: BackupCommand) -> Result<(
     }
 }
 
-fn note_progress(progress: Progress) {
+fn print_progress(progress: Progress) {
     match progress {
         Progress::Waiting(wait) => note!(
             "waiting {}, the longest TTL plus the longest grace period, so that the old servers have stopped",
@@ -200,7 +204,7 @@ fn note_progress(progress: Progress) {
     }
 }
 
-fn note_init(data: &Path) {
+fn print_init_hint(data: &Path) {
     if data.join(AWAITS_INIT).exists() {
         return note!("next: run `leaseward init`; it asks for the backup's CA if this machine no longer has its key");
     }
@@ -230,16 +234,19 @@ pub(crate) async fn recover(
     let generation = generation.map(Generation);
     let recovered = match to {
         Some(to) => backup::recover(from.to_owned(), to.to_owned(), wait, generation).await,
-        None => recover_in_place(from.to_owned(), wait, generation, note_progress).await,
+        None => recover_in_place(from.to_owned(), wait, generation, print_progress).await,
     };
-    let recovered = recovered.map_err(of_backup)?;
-    let (restored, last_write) = (&recovered.restored, Time::from(recovered.last_write));
-    let mut shown = shown_restored(restored, to.unwrap_or(from));
-    shown["last_write"] = json!(last_write);
-    report_omitted(&mut shown, &recovered.omitted);
-    show(output, &shown)?;
-    if let Some(why) = &recovered.divergence {
-        note!("warning: this node had stopped serving: {why}");
+    let recovered = recovered.map_err(backup_error)?;
+
+    let restored = &recovered.restored;
+    let last_write = Time::from(recovered.last_write);
+    let mut document = restored_json(restored, to.unwrap_or(from));
+    document["last_write"] = json!(last_write);
+    report_omitted(&mut document, &recovered.omitted);
+    show(output, &document)?;
+
+    if let Some(reason) = &recovered.divergence {
+        note!("warning: this node had stopped serving: {reason}");
     }
     note!(
         "may be lost: every write after revision {} ({last_write}), which only the other voters received",
@@ -252,10 +259,12 @@ pub(crate) async fn recover(
     if !recovered.others.is_empty() {
         note!("never start these nodes with their old data, or two clusters may run: {}", recovered.others.join(", "));
     }
+
     if Hosting::of(from) == Hosting::Embedded {
         note!("next: {START_PROGRAM}");
-        return check_complete(&shown);
+        return check_complete(&document);
     }
+
     // Config sets, the socket and the certificates are found by the path of the data directory, so that must not
     // change.
     if let Some(to) = to {
@@ -271,7 +280,7 @@ pub(crate) async fn recover(
             note!("then, unless {name} joins with a --replace token: leaseward cert revoke {name}");
         }
     }
-    check_complete(&shown)
+    check_complete(&document)
 }
 
 /// Returns a shell line that moves the new generation into the survivor's directory, which may be a mount point. It
@@ -279,52 +288,53 @@ pub(crate) async fn recover(
 fn swap_command(from: &Path, to: &Path, generation: Generation) -> String {
     let aside = shell_word(from.join(format!("before-generation-{}", generation.0)).display());
     let (to, from) = (shell_word(to.display()), shell_word(from.display()));
-    let kept = "! -name agent ! -name backups ! -name lost+found ! -name '*generation-*'";
+    let exclusions = "! -name agent ! -name backups ! -name lost+found ! -name '*generation-*'";
     format!(
-        "mkdir {aside} && find {from}/ -mindepth 1 -maxdepth 1 {kept} -exec mv -t {aside} {{}} + && mv {to}/* {from}/"
+        "mkdir {aside} && find {from}/ -mindepth 1 -maxdepth 1 {exclusions} -exec mv -t {aside} {{}} + && mv {to}/* {from}/"
     )
 }
 
-fn shown_restored(restored: &Restored, to: &Path) -> Value {
-    let mut shown = shown(&restored.contents);
-    shown["cluster"] = json!(format!("{:032x}", restored.cluster));
-    shown["generation"] = json!(restored.generation.0);
-    shown["revision"] = json!(restored.revision.0.to_string());
-    shown["data"] = json!(to);
-    shown
+fn restored_json(restored: &Restored, to: &Path) -> Value {
+    let mut document = contents_json(&restored.contents);
+    document["cluster"] = json!(format!("{:032x}", restored.cluster));
+    document["generation"] = json!(restored.generation.0);
+    document["revision"] = json!(restored.revision.0.to_string());
+    document["data"] = json!(to);
+    document
 }
 
-fn report_omitted(shown: &mut Value, omitted: &[(SetName, u64)]) {
+fn report_omitted(document: &mut Value, omitted: &[(SetName, u64)]) {
     let versions: Vec<String> = omitted.iter().map(|(set, number)| format!("{set} v{number}")).collect();
     if !versions.is_empty() {
-        shown["omitted"] = json!(versions);
+        document["omitted"] = json!(versions);
     }
 }
 
-fn check_complete(shown: &Value) -> Result<(), Diagnostic> {
-    let Some(omitted) = shown["omitted"].as_array() else { return Ok(()) };
+fn check_complete(document: &Value) -> Result<(), Diagnostic> {
+    let Some(omitted) = document["omitted"].as_array() else { return Ok(()) };
     let versions = omitted.iter().filter_map(Value::as_str).collect::<Vec<_>>().join(", ");
-    let what = format!("config versions were omitted because their content is missing: {versions}");
-    Err(Diagnostic::new(Code::ContentMissing, what).hint("everything else is complete and usable; publish those again"))
+    let message = format!("config versions were omitted because their content is missing: {versions}");
+    Err(Diagnostic::new(Code::ContentMissing, message)
+        .hint("everything else is complete and usable; publish those again"))
 }
 
 /// Verifies a backup.
 async fn check(file: PathBuf) -> Result<Checked, Diagnostic> {
     let reading = spawn_blocking(move || examine(&file)).await;
-    reading.map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?.map_err(of_backup)
+    reading.map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?.map_err(backup_error)
 }
 
-fn shown_checked(Checked { contents, state, sealed_ca }: &Checked) -> Value {
-    let mut shown = shown(contents);
+fn checked_json(Checked { contents, state, sealed_ca }: &Checked) -> Value {
+    let mut document = contents_json(contents);
     if let Ok(ca) = state.authority() {
-        (shown["ca"], shown["has_ca"]) = (json!(short_id(ca.id)), json!(sealed_ca.is_some()));
+        (document["ca"], document["has_ca"]) = (json!(short_id(ca.id)), json!(sealed_ca.is_some()));
     }
     let omitted: Vec<_> = state.omitted_versions().map(|(set, number)| (set.clone(), number)).collect();
-    report_omitted(&mut shown, &omitted);
-    shown
+    report_omitted(&mut document, &omitted);
+    document
 }
 
-fn of_backup(error: BackupError) -> Diagnostic {
+fn backup_error(error: BackupError) -> Diagnostic {
     let diagnostic = Diagnostic::new(error.code(), error.to_string());
     match error {
         BackupError::NotWhole(_) => diagnostic
@@ -338,12 +348,12 @@ fn of_backup(error: BackupError) -> Diagnostic {
     }
 }
 
-fn of_disk(error: &std::io::Error, file: &Path) -> Diagnostic {
+fn disk_error(error: &std::io::Error, file: &Path) -> Diagnostic {
     let full = error.kind() == std::io::ErrorKind::StorageFull;
     Diagnostic::new(if full { Code::DiskFull } else { Code::Io }, format!("{}: {error}", file.display()))
 }
 
-fn shown(contents: &Contents) -> Value {
+fn contents_json(contents: &Contents) -> Value {
     let head = &contents.head;
     json!({
         "cluster": format!("{:032x}", head.cluster),

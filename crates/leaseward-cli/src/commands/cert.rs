@@ -29,7 +29,7 @@ use crate::settings::Settings;
 use crate::unfinished::TempPath;
 
 /// How long healthy machines may need to follow a change. It is added to `--timeout`.
-const FOLLOWED_WITHIN: Duration = Duration::from_secs(10);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), Diagnostic> {
     let status = async || session.api.get::<TlsStatus>("/v1/tls").await;
@@ -42,6 +42,7 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
                 Some(file) => save_ca(&file, &pem)?,
                 None => printer::content(pem.as_bytes()),
             }
+
             if lacks_root(&pem) {
                 note!(
                     "note: this is an intermediate CA, so OpenSSL needs -partial_chain, and Python \
@@ -52,9 +53,10 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
         }
         CertCommand::Renew { name } => {
             post(session, "/v1/tls/renew", &RenewCertificates { name: name.clone() }).await?;
-            let is_pending = |it: &CertificateRecord| {
-                ["renewing", "expired"].contains(&it.state.as_str())
-                    && name.as_ref().is_none_or(|name| *name == it.name)
+
+            let is_pending = |record: &CertificateRecord| {
+                ["renewing", "expired"].contains(&record.state.as_str())
+                    && name.as_ref().is_none_or(|name| *name == record.name)
             };
             let pending = async || Ok(Some(names(&status().await?, is_pending)).filter(|names| !names.is_empty()));
             wait(session, "certificates renewed", "each machine renews once its agent connects", pending).await
@@ -67,12 +69,13 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
             Ok(())
         }
         CertCommand::RotateCa { ca, restart } => {
-            let ca = to_send(session, &ca)?;
+            let ca = ca_to_upload(session, &ca)?;
             if restart || ca.is_some() || status().await?.rotation.is_none() {
                 post(session, "/v1/tls/rotate", &RotateCa { ca }).await?;
             }
+
             let pending =
-                async || status().await.map(|now| now.rotation.is_some().then(|| names(&now, |it| it.awaited)));
+                async || status().await.map(|now| now.rotation.is_some().then(|| names(&now, |record| record.awaited)));
             let hint = "the rotation continues: start those machines, or drop them with `cert revoke` or `node rm`";
             wait(
                 session,
@@ -84,7 +87,7 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
             .await
         }
         CertCommand::Init { ca, cert_ttl } => {
-            let body = InitCa { ca: to_send(session, &ca)?, cert_ttl: Some(cert_ttl.into()) };
+            let body = InitCa { ca: ca_to_upload(session, &ca)?, cert_ttl: Some(cert_ttl.into()) };
             note!("✓ CA created; enrolled: {}", names(&post(session, "/v1/tls/init", &body).await?, |_| true));
             note!("  next, for each other machine: leaseward token create NAME --join");
             Ok(())
@@ -97,12 +100,13 @@ pub(crate) async fn run(session: &Session, command: CertCommand) -> Result<(), D
 /// Replaces a CA file atomically, and keeps its owner, its mode and a symbolic link to it.
 fn save_ca(file: &Path, pem: &str) -> Result<(), Diagnostic> {
     let target = file.canonicalize().unwrap_or_else(|_| file.to_owned());
-    let (temporary, old) = (TempPath::beside(&target)?, target.metadata().ok());
+    let temporary = TempPath::sibling_of(&target)?;
+    let old = target.metadata().ok();
     let write = || {
         if old.as_ref().is_some_and(|old| !old.is_file()) {
             return Err(io::Error::other("it is not a regular file"));
         }
-        let mut new = Replacement::new(&target, Durability::Whole).through(temporary.path());
+        let mut new = Replacement::new(&target, Durability::Atomic).temporary_path(temporary.path());
         if let Some(old) = &old {
             new = new.owner(old.uid(), old.gid()).mode(old.mode());
         }
@@ -124,18 +128,24 @@ async fn post(
     session.api.call(Method::POST, route, Some(body)).await
 }
 
-fn names(status: &TlsStatus, which: impl Fn(&CertificateRecord) -> bool) -> String {
-    status.items.iter().filter(|it| which(it)).map(|it| it.name.as_str()).collect::<Vec<_>>().join(", ")
+fn names(status: &TlsStatus, filter: impl Fn(&CertificateRecord) -> bool) -> String {
+    status
+        .items
+        .iter()
+        .filter(|record| filter(record))
+        .map(|record| record.name.as_str())
+        .collect::<Vec<_>>()
+        .join(", ")
 }
 
 fn list(session: &Session, status: &TlsStatus) -> Result<(), Diagnostic> {
     let columns = [
-        column("MACHINE", |it| field(it, "name")),
-        column("ROLE", |it| field(it, "role")),
-        column("STATE", |it| field(it, "state")),
-        column("EXPIRES", |it| field(it, "expires")),
-        column("CA", |it| format!("{:.8}", field(it, "issuer"))),
-        wide("FINGERPRINT", |it| field(it, "fingerprint")),
+        column("MACHINE", |row| field(row, "name")),
+        column("ROLE", |row| field(row, "role")),
+        column("STATE", |row| field(row, "state")),
+        column("EXPIRES", |row| field(row, "expires")),
+        column("CA", |row| format!("{:.8}", field(row, "issuer"))),
+        wide("FINGERPRINT", |row| field(row, "fingerprint")),
     ];
     printer::list(&session.output, status, &columns)?;
     for ca in &status.authorities {
@@ -145,7 +155,7 @@ fn list(session: &Session, status: &TlsStatus) -> Result<(), Diagnostic> {
         note!("TLS mode: {}", status.mode);
     }
     if let Some(phase) = &status.rotation {
-        note!("CA rotation ({phase}) waits for: {}", names(status, |it| it.awaited));
+        note!("CA rotation ({phase}) waits for: {}", names(status, |record| record.awaited));
     }
     for caller in &status.plaintext_callers {
         note!("plaintext caller: {caller}");
@@ -162,7 +172,7 @@ async fn require(session: &Session, body: RequireTls) -> Result<(), Diagnostic> 
         Ok(match now.mode.as_str() {
             "require" => None,
             "prefer" => Some(format!("plaintext callers: {}", now.plaintext_callers.join(", "))),
-            _ => Some(format!("agents to load their certificates: {}", names(&now, |it| it.state == "unused"))),
+            _ => Some(format!("agents to load their certificates: {}", names(&now, |record| record.state == "unused"))),
         })
     };
     let hint = "plaintext is still accepted: move these callers to TLS, and run the command again";
@@ -176,17 +186,17 @@ async fn wait(
     hint: &str,
     pending: impl AsyncFn() -> Result<Option<String>, Diagnostic>,
 ) -> Result<(), Diagnostic> {
-    let (deadline, mut trouble) = (Instant::now() + FOLLOWED_WITHIN + session.global.timeout, RetryState::default());
+    let (deadline, mut retry) = (Instant::now() + PROPAGATION_TIMEOUT + session.global.timeout, RetryState::default());
     if session.global.no_wait {
         match pending().await? {
-            Some(what) => note!("not waiting for {what}; {hint}"),
+            Some(awaited) => note!("not waiting for {awaited}; {hint}"),
             None => note!("✓ {done}"),
         }
         return Ok(());
     }
-    while let Some(what) = trouble.pass(pending().await).await?.unwrap_or_else(|| Some("the cluster".to_owned())) {
+    while let Some(awaited) = retry.handle(pending().await).await?.unwrap_or_else(|| Some("the cluster".to_owned())) {
         if Instant::now() >= deadline {
-            return Err(Diagnostic::new(Code::TimedOut, format!("timed out waiting for {what}")).hint(hint));
+            return Err(Diagnostic::new(Code::TimedOut, format!("timed out waiting for {awaited}")).hint(hint));
         }
         sleep(Duration::from_millis(200)).await;
     }
@@ -201,7 +211,8 @@ pub(crate) fn own_ca(arguments: &OwnCaArguments) -> Result<Option<(Signer, OwnCa
         fs::read_to_string(path)
             .map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display())))
     };
-    let (certificate, key) = (read(file)?, read(arguments.ca_key.as_ref().unwrap_or(file))?);
+    let certificate = read(file)?;
+    let key = read(arguments.ca_key.as_ref().unwrap_or(file))?;
     if !key.contains("PRIVATE KEY") {
         return Err(Diagnostic::new(Code::BadCertificate, "the CA's private key is missing").hint("--ca-key FILE"));
     }
@@ -209,7 +220,7 @@ pub(crate) fn own_ca(arguments: &OwnCaArguments) -> Result<Option<(Signer, OwnCa
     Ok(Some((signer, OwnCa { certificate, key })))
 }
 
-fn to_send(session: &Session, arguments: &OwnCaArguments) -> Result<Option<OwnCa>, Diagnostic> {
+fn ca_to_upload(session: &Session, arguments: &OwnCaArguments) -> Result<Option<OwnCa>, Diagnostic> {
     match own_ca(arguments)? {
         Some(_) if !session.api.is_confidential() => {
             Err(Diagnostic::new(Code::TlsRequired, "refusing to send the CA key over an unencrypted connection")

@@ -25,6 +25,7 @@ pub(crate) async fn run(session: &Session, no_open: bool) -> Result<(), Diagnost
         Some(Code::Unauthenticated | Code::PermissionDenied) | None => error,
         Some(_) => error.hint("open a voter's API address in a browser, and paste an access token there"),
     })?;
+
     // The address that worked for this command may be a tunnel, so it comes before the one that the node advertises.
     let (address, is_https) = match (session.api.last_tcp_address(), link.api_address.as_deref()) {
         (Some(address), _) => (address, session.api.is_encrypted()),
@@ -34,13 +35,15 @@ pub(crate) async fn run(session: &Session, no_open: bool) -> Result<(), Diagnost
                 .hint("--addr HOST:PORT      use another voter"));
         }
     };
+
     let fragment = link.token.as_ref().map(|token| format!("#/sign-in/{secret}.{token}")).unwrap_or_default();
     let url = format!("{}://{address}/console/{fragment}", if is_https { "https" } else { "http" });
     let fingerprint = link.fingerprint.as_ref().filter(|_| is_https);
     if !matches!(session.output, Output::Table | Output::Wide | Output::Name) {
-        let shown = json!({ "url": url, "token": link.token, "fingerprint": fingerprint });
-        return printer::object(&session.output, &shown, &[]);
+        let document = json!({ "url": url, "token": link.token, "fingerprint": fingerprint });
+        return printer::object(&session.output, &document, &[]);
     }
+
     match &link.token {
         Some(token) => progress!("✓ this link signs in as token {token}; it works once, within 5 minutes"),
         None => progress!("this cluster has no access tokens, so the console needs no sign-in"),
@@ -49,6 +52,7 @@ pub(crate) async fn run(session: &Session, no_open: bool) -> Result<(), Diagnost
         progress!("  if the browser warns about the certificate, check that its SHA-256 fingerprint is");
         progress!("  {fingerprint}");
     }
+
     printer::line(&url);
     if !no_open {
         open(&url);

@@ -18,6 +18,7 @@ pub(crate) fn run(output: &Output, global: &Global, command: ContextCommand) -> 
             .transpose()
             .map_err(|error| Diagnostic::new(Code::Invalid, format!("invalid file name: {error}")))
     };
+
     let mut contexts = Contexts::load()?;
     match command {
         ContextCommand::Ls => {
@@ -29,6 +30,7 @@ pub(crate) fn run(output: &Output, global: &Global, command: ContextCommand) -> 
                     serde_json::json!({ "name": name, "current": current, "api": context.api })
                 })
                 .collect();
+
             let columns = [
                 column("CONTEXT", |context| field(context, "name")),
                 column("CURRENT", |context| field(context, "current")),

@@ -36,6 +36,7 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
         Some(dir) => (dir, true),
         None => (std::env::temp_dir().join(format!("leaseward-dev-{}", random_suffix())), false),
     };
+
     let nodes = arguments.nodes;
     if !(1..=9).contains(&nodes) {
         return Err(Diagnostic::new(Code::BadValue, "--nodes must be between 1 and 9"));
@@ -43,54 +44,60 @@ pub(crate) async fn run(arguments: DevArguments) -> Result<(), Diagnostic> {
     if arguments.etcd.is_some_and(|address| !address.ip().is_loopback()) {
         return Err(Diagnostic::new(Code::BadValue, "--etcd must be a loopback address: this cluster has no TLS"));
     }
+
     let (roles, machines) = (roles(cluster::voters_among(nodes), nodes), counted(nodes, "machine"));
     show!("leaseward dev: {roles} and {machines}, one process each; state in {}", dir.display());
     let mut cluster = DevCluster::new(dir, nodes, arguments.port, arguments.etcd)?;
     let outcome = tokio::select! {
-        outcome = tell(&mut cluster, &arguments, began) => outcome,
+        outcome = run_cluster(&mut cluster, &arguments, began) => outcome,
         () = interrupted => {
             show!("stopping …");
             Ok(())
         }
     };
+
     cluster.stop().await;
-    forget_context(&cluster.apis());
+    remove_context(&cluster.apis());
     if !keep {
         cluster.remove();
     }
     outcome
 }
 
-async fn tell(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant) -> Result<(), Diagnostic> {
+async fn run_cluster(cluster: &mut DevCluster, arguments: &DevArguments, began: Instant) -> Result<(), Diagnostic> {
     if let Some(forbidden) = leaseward_node::fence::namespaces_forbidden() {
         show!("warning: fence level F0: {}.", forbidden.cause);
         show!(
             "  The demo works, but the kernel does not stop servers at their deadlines. See `leaseward explain LW0322`."
         );
     }
+
     cluster.start(began).await?;
     let variable = match write_context(cluster.apis()) {
         Ok(()) => "LEASEWARD_CONTEXT=dev".to_owned(),
         // The context is only a convenience, and the home directory may be read-only.
         Err(error) => {
-            show!("warning: the context `dev` is not saved: {}", error.what());
+            show!("warning: the context `dev` is not saved: {}", error.message());
             format!("LEASEWARD_ADDR={}", cluster.apis().join(","))
         }
     };
+
     show!("  API http://{}       CLI   export {variable}", cluster.apis()[0]);
     show!("  Console {}", cluster.console());
     if let Some(endpoints) = cluster.etcd_endpoints() {
         show!("  etcd    export ETCDCTL_ENDPOINTS={endpoints}");
     }
+
     if !arguments.no_demo {
-        demo::tell(cluster, began).await?;
+        demo::run(cluster, began).await?;
     }
     if arguments.exit_after_demo {
         return Ok(());
     }
-    let what = if arguments.keep.is_some() { "keeps" } else { "deletes" };
+
+    let verb = if arguments.keep.is_some() { "keeps" } else { "deletes" };
     show!("");
-    show!("Ctrl-C stops everything and {what} {}.", cluster.dir().display());
+    show!("Ctrl-C stops everything and {verb} {}.", cluster.dir().display());
     std::future::pending::<()>().await;
     Ok(())
 }
@@ -125,7 +132,7 @@ fn write_context(api: Vec<String>) -> Result<(), Diagnostic> {
 }
 
 /// Removes the context, unless it now belongs to another cluster.
-fn forget_context(api: &[String]) {
+fn remove_context(api: &[String]) {
     if let Ok(mut contexts) = Contexts::load()
         && contexts.contexts.get("dev").is_some_and(|context| context.api == api)
     {

@@ -59,16 +59,18 @@ struct Checkup {
 pub(crate) async fn run(global: Global, mut doctor: DoctorArguments) -> Result<u8, Diagnostic> {
     let output = &Output::parse(&global.output)?;
     let mut settings = doctor.config.as_deref().map(Settings::read).transpose()?;
-    let mut unread = None;
+    let mut settings_finding = None;
     if settings.is_none() && doctor.data.is_none() && !doctor.fence && !matches!(std::fs::exists(SETTINGS), Ok(false)) {
         match Settings::read(SETTINGS.as_ref()) {
             Ok(installed) => (settings, doctor.config) = (Some(installed), Some(SETTINGS.into())),
             Err(error) => {
-                let fact = format!("the data disk was not checked: {}", error.what());
-                unread = Some(bad("settings", State::Warning, fact, "run as root, correct the file, or pass --data"));
+                let fact = format!("the data disk was not checked: {}", error.message());
+                settings_finding =
+                    Some(bad("settings", State::Warning, fact, "run as root, correct the file, or pass --data"));
             }
         }
     }
+
     if let Some(settings) = &mut settings {
         doctor.watchdog = doctor.watchdog.or(settings.machine.watchdog.clone());
         match &doctor.data {
@@ -77,15 +79,18 @@ pub(crate) async fn run(global: Global, mut doctor: DoctorArguments) -> Result<u
             None => doctor.data = Some(directory::nearest_existing(&settings.node.data)),
         }
     }
+
     if doctor.fence {
         return fence::run(output, doctor).await;
     }
+
     let (inputs, limit) = (&doctor.inputs, global.timeout);
     let mut workload = Workload::read(&inputs.file, &inputs.policy)?;
     let (data, watchdog) = (data(&doctor), doctor.watchdog.clone());
-    let looked = spawn_blocking(move || checkup::look(&data, watchdog.as_deref())).await;
-    let mut items = looked.map_err(|error| broken(error.to_string()))?;
-    items.extend(unread);
+    let findings = spawn_blocking(move || checkup::look(&data, watchdog.as_deref())).await;
+    let mut items = findings.map_err(|error| broken(error.to_string()))?;
+    items.extend(settings_finding);
+
     if let Some((settings, config)) = settings.as_ref().zip(doctor.config.as_deref()) {
         items.extend(leasing::check(settings, config).await);
     }
@@ -94,6 +99,7 @@ pub(crate) async fn run(global: Global, mut doctor: DoctorArguments) -> Result<u
     }
     items.extend(workload.check(settings.as_ref(), limit).await);
     items.extend(ssh::check(&inputs.ssh, &inputs.ssh_option, limit).await);
+
     print(output, items)
 }
 
@@ -114,7 +120,7 @@ pub(crate) async fn check_machine(
     let mut workload = Workload::read(inputs.specs, inputs.policies)?;
     let mut items = node::kernel(settings.as_ref().is_none_or(Settings::is_machine));
     match settings.clone() {
-        Some(settings) => items.extend(within(limit, move || node::devices(&settings)).await),
+        Some(settings) => items.extend(run_with_timeout(limit, move || node::devices(&settings)).await),
         None => {
             let fact = format!("{SETTINGS} not found, so directories were not checked");
             items.push(bad("settings", State::Warning, fact, "pass this machine's settings with --config FILE"));
@@ -139,7 +145,7 @@ pub(crate) async fn check_machine(
 /// the node could not work. Its directories need not exist, and are not created.
 pub(crate) async fn preflight(settings: &Settings) -> Result<(), Diagnostic> {
     let settings = settings.clone();
-    let items = within(PREFLIGHT_HUNG_AFTER, move || node::before_start(&settings)).await;
+    let items = run_with_timeout(PREFLIGHT_HUNG_AFTER, move || node::before_start(&settings)).await;
     for Finding { name, state, fact, advice } in items.iter().filter(|finding| finding.state != State::Ok) {
         let state = if *state == State::Failed { "failed" } else { "warning" };
         note!("{state}: {name}: {fact}");
@@ -153,12 +159,13 @@ fn verdict(items: &[Finding]) -> Result<(), Diagnostic> {
     if failed.is_empty() {
         return Ok(());
     }
-    let what = format!("preflight checks failed: {}", Vec::from_iter(failed).join(", "));
-    Err(Diagnostic::new(Code::PreflightFailed, what).hint("apply the fix shown for each, then run the command again"))
+    let message = format!("preflight checks failed: {}", Vec::from_iter(failed).join(", "));
+    Err(Diagnostic::new(Code::PreflightFailed, message)
+        .hint("apply the fix shown for each, then run the command again"))
 }
 
 /// Runs checks that can block forever, as on a dead NFS server, and gives up after `limit`.
-async fn within(limit: Duration, checks: impl FnOnce() -> Vec<Finding> + Send + 'static) -> Vec<Finding> {
+async fn run_with_timeout(limit: Duration, checks: impl FnOnce() -> Vec<Finding> + Send + 'static) -> Vec<Finding> {
     match tokio::time::timeout(limit, spawn_blocking(checks)).await {
         Ok(Ok(found)) => found,
         Ok(Err(error)) => vec![bad("checks", State::Failed, error.to_string(), "report this as a bug")],
@@ -173,18 +180,18 @@ async fn within(limit: Duration, checks: impl FnOnce() -> Vec<Finding> + Send + 
 fn print(output: &Output, items: Vec<Finding>) -> Result<u8, Diagnostic> {
     let healthy = items.iter().all(|finding| finding.state < State::Failed);
     let columns = [
-        column("CHECK", |of| field(of, "name")),
-        column("STATE", |of| field(of, "state")),
-        column("FACT", |of| field(of, "fact")),
-        column("DO", |of| field(of, "advice")),
+        column("CHECK", |row| field(row, "name")),
+        column("STATE", |row| field(row, "state")),
+        column("FACT", |row| field(row, "fact")),
+        column("DO", |row| field(row, "advice")),
     ];
     printer::list(output, &Checkup { healthy, items }, &columns)?;
     Ok(u8::from(!healthy))
 }
 
-fn broken(why: impl Into<String>) -> Diagnostic {
+fn broken(reason: impl Into<String>) -> Diagnostic {
     Diagnostic::new(Code::FenceTestFailed, "cannot run the fence tests")
-        .why(why)
+        .cause(reason)
         .hint("leaseward doctor      check this machine's prerequisites")
 }
 
@@ -205,7 +212,7 @@ mod tests {
         settings.machine.run_dir = Some(dir.path().join("x".repeat(200)));
         preflight(&settings).await.unwrap();
         settings.machine.run_dir = Some("/dev/null/run".into());
-        assert_eq!(preflight(&settings).await.unwrap_err().what(), "preflight checks failed: run directory");
+        assert_eq!(preflight(&settings).await.unwrap_err().message(), "preflight checks failed: run directory");
         settings.node.role = Role::Witness;
         preflight(&settings).await.unwrap();
 

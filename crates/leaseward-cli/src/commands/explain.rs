@@ -10,21 +10,21 @@ use crate::session::Session;
 
 include!(concat!(env!("OUT_DIR"), "/pages.rs"));
 
-pub(crate) fn page(what: &str) -> Result<(), Diagnostic> {
-    let code = what.to_uppercase();
+pub(crate) fn page(subject: &str) -> Result<(), Diagnostic> {
+    let code = subject.to_uppercase();
     match PAGES.iter().find(|(known, _)| *known == code) {
         Some((_, page)) => {
             page.trim_end().lines().for_each(line);
             Ok(())
         }
-        None => Err(Diagnostic::new(Code::NotFound, format!("unknown error code {what}"))
+        None => Err(Diagnostic::new(Code::NotFound, format!("unknown error code {subject}"))
             .hint("error codes look like LW0412 and appear in every error message")
             .hint("objects look like server/pay-1; `leaseward explain --help` lists the other kinds")),
     }
 }
 
-pub(crate) async fn object(session: &Session, what: &str) -> Result<(), Diagnostic> {
-    let route = Route::explanation(what)?;
+pub(crate) async fn object(session: &Session, subject: &str) -> Result<(), Diagnostic> {
+    let route = Route::explanation(subject)?;
     session
         .show(|| async {
             let explained: Explanation = session.api.get(&route).await?;
@@ -33,18 +33,18 @@ pub(crate) async fn object(session: &Session, what: &str) -> Result<(), Diagnost
                     text(&explained, session.output == Output::Wide).iter().for_each(|text| line(text));
                     Ok(())
                 }
-                _ => printer::object(&session.output, &explained, &[column("IS", |of| field(of, "sentence"))]),
+                _ => printer::object(&session.output, &explained, &[column("IS", |row| field(row, "sentence"))]),
             }
         })
         .await
 }
 
-/// Returns an explanation as people read it; with its events if `wide`.
+/// Formats an explanation as lines of text, with its events if `wide`.
 fn text(explained: &Explanation, wide: bool) -> Vec<String> {
     let mut lines = vec![explained.sentence.clone()];
     let longest = explained.facts.iter().map(|fact| fact.subject.chars().count()).max().unwrap_or(0).max(7);
-    for (i, why) in explained.because.iter().enumerate() {
-        lines.push(format!("  {:<longest$}  {why}", if i == 0 { "because" } else { "" }));
+    for (i, reason) in explained.because.iter().enumerate() {
+        lines.push(format!("  {:<longest$}  {reason}", if i == 0 { "because" } else { "" }));
     }
     let mut before = "";
     for fact in &explained.facts {
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_explanation_reads_as_a_person_would_say_it() {
+    fn explanation_is_rendered_as_prose() {
         let fact = |subject: &str, text: &str| Fact { subject: subject.into(), text: text.into() };
         let explained = Explanation {
             name: "server/report".into(),

@@ -64,7 +64,7 @@ fn check_specs(import: &Import) -> Result<(), Diagnostic> {
         return Ok(());
     }
     Err(Diagnostic::new(Code::Invalid, "the configuration has no valid translation, so nothing was written")
-        .why_lines(errors.into_iter().map(|error| error.detail).collect())
+        .cause_lines(errors.into_iter().map(|error| error.detail).collect())
         .hint("remove these objects from a copy of the configuration, import that, and write their specs by hand"))
 }
 

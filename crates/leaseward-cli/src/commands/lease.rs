@@ -33,8 +33,8 @@ fn columns() -> Vec<Column> {
     ]
 }
 
-fn bad(what: &str, error: impl std::fmt::Display) -> Diagnostic {
-    Diagnostic::new(Code::BadValue, format!("{what}: {error}"))
+fn bad(subject: &str, error: impl std::fmt::Display) -> Diagnostic {
+    Diagnostic::new(Code::BadValue, format!("{subject}: {error}"))
 }
 
 /// Returns the route of a lease's events. It also matches longer names.
@@ -81,11 +81,13 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
             let wait: Option<Duration> =
                 wait.map(|wait| wait.parse()).transpose().map_err(|error| bad("--wait", error))?;
             let ttl = Some(ttl.parse().map_err(|error| bad("--ttl", error))?);
-            let ask = AcquireLease { holder, ttl, wait, ..AcquireLease::default() };
+            let request = AcquireLease { holder, ttl, wait, ..AcquireLease::default() };
+
             let wait: std::time::Duration = wait.unwrap_or_default().into();
-            let acquired = api.clone().and_waits(wait).call(Method::PUT, Route::lease(&name)?, Some(&ask)).await;
+            let acquired =
+                api.clone().extend_timeout(wait).call(Method::PUT, Route::lease(&name)?, Some(&request)).await;
             let lease: Lease = acquired.map_err(|error| match error.code == Code::LeaseHeld && !wait.is_zero() {
-                true => error.map_what(|what| format!("timed out waiting for lease {name}: {what}")),
+                true => error.map_message(|message| format!("timed out waiting for lease {name}: {message}")),
                 false => error,
             })?;
             printer::object(&session.output, &lease, &columns())
@@ -99,23 +101,28 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
             let id: u64 = target
                 .parse()
                 .map_err(|_| bad(&target, "not a session ID").hint("--token TOKEN      renew a lease by its name"))?;
+
             // A session's ID is the revision that opened it. One that never held a lease has lost nothing.
-            let has_lost_all = |one: &RenewedOne| {
-                one.leases.as_ref().is_some_and(Vec::is_empty)
-                    && one.leases_revision.is_some_and(|changed| changed.0 > id)
+            let has_lost_all = |renewal: &RenewedOne| {
+                renewal.leases.as_ref().is_some_and(Vec::is_empty)
+                    && renewal.leases_revision.is_some_and(|changed| changed.0 > id)
             };
-            let ask = Renew { sessions: vec![RenewOne { session: Wide(id), known: Wide(0) }] };
-            let renewed: Renewed = api.call(Method::POST, "/v1/leases:renew", Some(&ask)).await?;
+
+            let request = Renew { sessions: vec![RenewOne { session: Wide(id), known: Wide(0) }] };
+            let renewed: Renewed = api.call(Method::POST, "/v1/leases:renew", Some(&request)).await?;
             match renewed.sessions.first() {
-                Some(one) if has_lost_all(one) => Err(Diagnostic::new(
+                Some(renewal) if has_lost_all(renewal) => Err(Diagnostic::new(
                     Code::StaleToken,
                     format!("session {id} no longer holds a lease: it was revoked or released"),
                 )
                 .hint("stop the work that the lease protected")),
-                Some(one) if one.alive => printer::object(
+                Some(renewal) if renewal.alive => printer::object(
                     &session.output,
-                    one,
-                    &[column("SESSION", |one| field(one, "session")), column("ALIVE", |one| field(one, "alive"))],
+                    renewal,
+                    &[
+                        column("SESSION", |renewal| field(renewal, "session")),
+                        column("ALIVE", |renewal| field(renewal, "alive")),
+                    ],
                 ),
                 _ => Err(Diagnostic::new(Code::SessionEnded, format!("session {id} has expired or was closed"))),
             }
@@ -131,6 +138,7 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
                 note!("✓ leases are granted already: no restore is being waited out");
                 return Ok(());
             }
+
             session
                 .confirm("If a program still holds a lease from before the restore, this gives it a second holder.")?;
             let _: Value = api.call(Method::POST, "/v1/leases:resume", None::<&()>).await?;
@@ -139,8 +147,8 @@ pub(crate) async fn run(session: &Session, command: LeaseCommand) -> Result<(), 
         }
         LeaseCommand::Revoke { name } => {
             session.confirm(&format!("This revokes lease {name} from its holder."))?;
-            let ask = Revoke { name: name.clone(), token: None };
-            let _: Value = api.call(Method::POST, "/v1/leases:revoke", Some(&ask)).await?;
+            let request = Revoke { name: name.clone(), token: None };
+            let _: Value = api.call(Method::POST, "/v1/leases:revoke", Some(&request)).await?;
             note!("✓ {name} revoked");
             Ok(())
         }

@@ -32,13 +32,13 @@ pub(crate) async fn run(output: &Output, command: LeasingCommand) -> Result<(), 
 async fn recover(output: &Output, config: &Path, generation: Option<Generation>) -> Result<(), Diagnostic> {
     let mut node = open(config)?;
     let was_empty = node.generation().is_none();
-    let kept = node.recover(generation).await.map_err(diagnostic)?;
-    report(output, &node, Backend::Postgres, kept.as_ref())?;
-    let Some(kept) = kept else {
+    let kept_state = node.recover(generation).await.map_err(diagnostic)?;
+    report(output, &node, Backend::Postgres, kept_state.as_ref())?;
+    let Some(kept_state) = kept_state else {
         note!("nothing to recover: the database has everything that this node knows of. Start the agent");
         return Ok(());
     };
-    note!("may be lost: every write after revision {} ({})", kept.revision, Time::from(kept.last_write));
+    note!("may be lost: every write after revision {} ({})", kept_state.revision, Time::from(kept_state.last_write));
     note!("all sessions and leases have ended; timer runs since then may repeat, and revocations may be undone");
     if was_empty {
         note!("next: run `leaseward init --ca-cert FILE` with the exported CA, or start the agent if there is no CA");
@@ -51,15 +51,15 @@ async fn recover(output: &Output, config: &Path, generation: Option<Generation>)
 
 async fn convert(output: &Output, config: &Path, to: Backend) -> Result<(), Diagnostic> {
     let mut node = open(config)?;
-    let kept = node.convert(to).await.map_err(diagnostic)?;
-    report(output, &node, to, kept.as_ref())?;
+    let kept_state = node.convert(to).await.map_err(diagnostic)?;
+    report(output, &node, to, kept_state.as_ref())?;
     match to {
         Backend::Raft => note!("next: remove [leasing] from {}, and start the agent", config.display()),
         Backend::Postgres => note!("next: start the agent"),
     }
-    if let Some(kept) = kept.filter(|kept| !kept.others.is_empty()) {
-        note!("every other node needs the same steps: {}", kept.others.join(", "));
-        for name in &kept.demoted {
+    if let Some(kept_state) = kept_state.filter(|kept_state| !kept_state.others.is_empty()) {
+        note!("every other node needs the same steps: {}", kept_state.others.join(", "));
+        for name in &kept_state.demoted {
             note!("then, so that it can lead: leaseward node promote {name}");
         }
     }
@@ -68,12 +68,12 @@ async fn convert(output: &Output, config: &Path, to: Backend) -> Result<(), Diag
 
 fn open(config: &Path) -> Result<OfflineLeasing, Diagnostic> {
     let settings = Settings::read(config)?;
-    let unfit = |why| Diagnostic::new(Code::BadValue, format!("{} {why}", config.display()));
+    let invalid = |reason| Diagnostic::new(Code::BadValue, format!("{} {reason}", config.display()));
     if settings.node.role == Role::Member {
-        return Err(unfit("is for a member, which keeps no cluster state").hint("run this on a voter"));
+        return Err(invalid("is for a member, which keeps no cluster state").hint("run this on a voter"));
     }
     let database = settings.leasing.database()?.ok_or_else(|| {
-        unfit("does not use a database")
+        invalid("does not use a database")
             .hint("set leasing.backend = \"postgres\" and leasing.url; a conversion to Raft needs them too")
     })?;
     let tls = Tls::open(settings.tls_files(), settings.tls.plain)?;
@@ -90,30 +90,31 @@ fn report(
     output: &Output,
     node: &OfflineLeasing,
     backend: Backend,
-    kept: Option<&KeptState>,
+    kept_state: Option<&KeptState>,
 ) -> Result<(), Diagnostic> {
-    let mut shown = json!({ "backend": backend, "generation": node.generation().map(|generation| generation.0) });
-    let Some(kept) = kept else { return show(output, &shown) };
-    shown["kept_from"] = json!(if kept.is_from_database { "database" } else { "node" });
-    shown["kept_revision"] = json!(kept.revision.0.to_string());
-    shown["last_write"] = json!(Time::from(kept.last_write));
-    (shown["servers"], shown["sets"], shown["timers"]) = (json!(kept.servers), json!(kept.sets), json!(kept.timers));
-    let missing: Vec<_> = kept.missing.iter().map(|(set, number)| format!("{set} v{number}")).collect();
+    let mut document = json!({ "backend": backend, "generation": node.generation().map(|generation| generation.0) });
+    let Some(kept_state) = kept_state else { return show(output, &document) };
+    document["kept_from"] = json!(if kept_state.is_from_database { "database" } else { "node" });
+    document["kept_revision"] = json!(kept_state.revision.0.to_string());
+    document["last_write"] = json!(Time::from(kept_state.last_write));
+    (document["servers"], document["sets"], document["timers"]) =
+        (json!(kept_state.servers), json!(kept_state.sets), json!(kept_state.timers));
+    let missing: Vec<_> = kept_state.missing.iter().map(|(set, number)| format!("{set} v{number}")).collect();
     if !missing.is_empty() {
         note!("warning LW0801: neither this node nor the database has the content of: {}", missing.join(", "));
-        shown["missing"] = json!(missing);
+        document["missing"] = json!(missing);
     }
-    if !kept.paused.is_empty() {
-        shown["paused"] = json!(kept.paused);
+    if !kept_state.paused.is_empty() {
+        document["paused"] = json!(kept_state.paused);
     }
-    if backend == Backend::Raft && kept.others.len() < 2 {
+    if backend == Backend::Raft && kept_state.others.len() < 2 {
         note!("warning: Raft needs three nodes to survive the loss of one; the third may be a witness");
     }
-    for name in &kept.paused {
+    for name in &kept_state.paused {
         note!(
             "warning: {name} is paused: it has no grace period, and may have moved. Check that it runs on no machine, \
              then: leaseward server resume {name}"
         );
     }
-    show(output, &shown)
+    show(output, &document)
 }

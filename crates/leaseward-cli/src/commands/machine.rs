@@ -74,9 +74,9 @@ pub(crate) async fn run(session: &Session, command: MachineCommand) -> Result<()
         MachineCommand::Drain { cordon: CordonArguments { name, message, lasting }, deadline } => {
             let session = &session.extended(async { deadline.unwrap_or_default() }).await;
             let (lasting, deadline) = (lasting.map(Into::into), deadline.map(Into::into));
-            let ask = DrainMachine { reason: message, lasting, deadline, quarantine: false };
-            let what = format!("This moves every server off {name}, one at a time. Each move interrupts service.");
-            operation::confirm_and_start(session, Route::machine(&name)?.then("drain"), Some(&ask), &what).await
+            let request = DrainMachine { reason: message, lasting, deadline, quarantine: false };
+            let prompt = format!("This moves every server off {name}, one at a time. Each move interrupts service.");
+            operation::confirm_and_start(session, Route::machine(&name)?.then("drain"), Some(&request), &prompt).await
         }
         MachineCommand::Resume { name } => {
             let _: Value = api.call(Method::POST, Route::machine(&name)?.then("resume"), None::<&()>).await?;
@@ -85,13 +85,14 @@ pub(crate) async fn run(session: &Session, command: MachineCommand) -> Result<()
         }
         MachineCommand::ConfirmDead { name, confirm } => {
             let route = Route::machine(&name)?.then("confirm-dead");
-            let what = format!(
+            let prompt = format!(
                 "If {name} is not powered off, its servers may run twice. Check the machine itself, not a \
                  dashboard."
             );
-            let confirm = session.typed(&what, &name, confirm)?;
-            let ask = ConfirmDead { confirm, by: crate::session::person() };
-            let _: Value = api.call(Method::POST, route, Some(&ask)).await?;
+            let confirm = session.confirm_by_name(&prompt, &name, confirm)?;
+
+            let request = ConfirmDead { confirm, by: crate::session::current_user() };
+            let _: Value = api.call(Method::POST, route, Some(&request)).await?;
             note!("✓ {name} is confirmed dead: its servers may start elsewhere");
             Ok(())
         }
@@ -107,8 +108,8 @@ pub(crate) async fn run(session: &Session, command: MachineCommand) -> Result<()
 
 async fn cordon(session: &Session, arguments: CordonArguments, quarantine: bool) -> Result<(), Diagnostic> {
     let CordonArguments { name, message, lasting } = arguments;
-    let ask = Cordon { reason: message, lasting: lasting.map(Into::into), quarantine };
-    let _: Value = session.api.call(Method::POST, Route::machine(&name)?.then("cordon"), Some(&ask)).await?;
+    let request = Cordon { reason: message, lasting: lasting.map(Into::into), quarantine };
+    let _: Value = session.api.call(Method::POST, Route::machine(&name)?.then("cordon"), Some(&request)).await?;
     match quarantine {
         true => note!("✓ {name} is quarantined: it gets a new server only if no other machine can run it"),
         false => note!("✓ {name} is cordoned: no new servers are placed on it"),

@@ -42,8 +42,8 @@ pub(crate) fn columns() -> Vec<Column> {
 
 pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), Diagnostic> {
     let api = &session.api;
-    let done = |what: String| {
-        note!("✓ {what}");
+    let done = |message: String| {
+        note!("✓ {message}");
         Ok(())
     };
     match command {
@@ -58,7 +58,9 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
         }
         NodeCommand::Get { node } => {
             let id = id(api, &node).await?;
-            session.show(|| async { printer::object(&session.output, &known(api, id, &node).await?, &columns()) }).await
+            session
+                .show(|| async { printer::object(&session.output, &fetch_node(api, id, &node).await?, &columns()) })
+                .await
         }
         NodeCommand::Replace { node, with, force } => replace(session, &node, &with, force).await,
         NodeCommand::Promote { node } => {
@@ -77,6 +79,7 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
             let id = id(api, &node).await?;
             let has_ca =
                 api.is_encrypted() && api.get::<Value>("/v1/tls").await.is_ok_and(|tls| tls["pin"].is_string());
+
             let _: Value = api.call(Method::DELETE, node_route(id).forced(force), None::<&()>).await?;
             if has_ca {
                 note!(
@@ -101,6 +104,7 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
                 NodeRole::Voter => 1,
                 NodeRole::Leader => 2,
             });
+
             note!(
                 "Upgrade one node at a time, in this order, and wait until each is up again. Run \
                  `leaseward node transfer-leader` before upgrading the leader. Then run \
@@ -119,41 +123,44 @@ pub(crate) async fn run(session: &Session, command: NodeCommand) -> Result<(), D
 /// Replaces one node with another, and waits for the result.
 async fn replace(session: &Session, node: &str, with: &str, force: bool) -> Result<(), Diagnostic> {
     let api = &session.api;
-    let ((old, _), (_, new)) = (ids(api, node).await?, ids(api, with).await?);
+    let (old, _) = ids(api, node).await?;
+    let (_, new) = ids(api, with).await?;
     session.confirm(&format!("This replaces {node} with {with} and removes {node} from the cluster."))?;
     let _: Value =
         api.call(Method::POST, node_route(old).then("replace").forced(force), Some(&ReplaceNode { with: new })).await?;
-    let has_gone = async {
+
+    let removal = async {
         loop {
             // The responding node may be lagging, or be the one that is removed.
             let _: Value = api.get("/v1/leases?limit=1").await?;
-            if api.nodes().await?.iter().all(|known| known.id != old) {
+            if api.nodes().await?.iter().all(|candidate| candidate.id != old) {
                 return Ok::<_, Diagnostic>(());
             }
             sleep(POLL_INTERVAL).await;
         }
     };
-    let within = if session.global.no_wait { Duration::ZERO } else { session.global.timeout };
-    match timeout(within, has_gone).await {
-        Ok(gone) => {
-            gone?;
+
+    let time_limit = if session.global.no_wait { Duration::ZERO } else { session.global.timeout };
+    match timeout(time_limit, removal).await {
+        Ok(result) => {
+            result?;
             note!("✓ {with} has replaced {node}");
         }
         Err(_) if session.global.no_wait => {
             note!("✓ {with} will replace {node} once it has caught up; see `leaseward node ls`");
         }
         Err(_) => {
-            let what = format!("timed out after {within:?} waiting for {with} to replace {node}");
+            let message = format!("timed out after {time_limit:?} waiting for {with} to replace {node}");
             let hint = format!("leaseward node ls      the replacement stays pending until {with} has caught up");
-            return Err(Diagnostic::new(Code::TimedOut, what).hint(hint));
+            return Err(Diagnostic::new(Code::TimedOut, message).hint(hint));
         }
     }
     Ok(())
 }
 
-/// Returns a node as it is now.
-async fn known(api: &Api, id: u64, name: &str) -> Result<Node, Diagnostic> {
-    let found = api.nodes().await?.into_iter().find(|known| known.id == id);
+/// Fetches a node's current state.
+async fn fetch_node(api: &Api, id: u64, name: &str) -> Result<Node, Diagnostic> {
+    let found = api.nodes().await?.into_iter().find(|candidate| candidate.id == id);
     found.ok_or_else(|| Diagnostic::new(Code::NotFound, format!("node/{name} does not exist")))
 }
 
@@ -168,19 +175,19 @@ async fn id(api: &Api, node: &str) -> Result<u64, Diagnostic> {
 
 /// Returns the IDs of the oldest and the newest node with this name. A replacement may share the old node's name.
 async fn ids(api: &Api, node: &str) -> Result<(u64, u64), Diagnostic> {
-    let of = |nodes: Vec<Node>| {
+    let find_id = |nodes: Vec<Node>| {
         let ids = |is: &dyn Fn(&Node) -> bool| {
-            let found = nodes.iter().filter(|known| is(known)).map(|known| known.id);
+            let found = nodes.iter().filter(|candidate| is(candidate)).map(|candidate| candidate.id);
             found.clone().min().zip(found.max())
         };
-        ids(&|known| known.name == node).or_else(|| ids(&|known| known.id.to_string() == node))
+        ids(&|candidate| candidate.name == node).or_else(|| ids(&|candidate| candidate.id.to_string() == node))
     };
-    if let Some(found) = of(api.nodes().await?) {
+    if let Some(found) = find_id(api.nodes().await?) {
         return Ok(found);
     }
     // The responding node may be lagging or removed. A linearizable read makes it catch up, or fails.
     let _: Value = api.get("/v1/leases?limit=1").await?;
-    of(api.nodes().await?).ok_or_else(|| Diagnostic::new(Code::NotFound, format!("node/{node} does not exist")))
+    find_id(api.nodes().await?).ok_or_else(|| Diagnostic::new(Code::NotFound, format!("node/{node} does not exist")))
 }
 
 #[cfg(test)]
@@ -196,13 +203,13 @@ mod tests {
     use crate::api::target::Target;
 
     /// Resolves a name at a node that lists no nodes until it has caught up.
-    async fn asked(node: &str) -> Result<u64, Diagnostic> {
+    async fn resolve_at_lagging_node(node: &str) -> Result<u64, Diagnostic> {
         let current = Arc::new(AtomicBool::new(false));
         let (seen, caught_up) = (Arc::clone(&current), Arc::clone(&current));
         let list = async move || {
-            let known = json!({ "id": 7, "name": "h4", "role": "voter", "witness": false, "up": true,
+            let listed_node = json!({ "id": 7, "name": "h4", "role": "voter", "witness": false, "up": true,
                                 "peer_address": "", "api_address": "" });
-            let items = if seen.load(Ordering::Relaxed) { vec![known] } else { Vec::new() };
+            let items = if seen.load(Ordering::Relaxed) { vec![listed_node] } else { Vec::new() };
             Json(json!({ "revision": "1", "items": items }))
         };
         let read = async move || {
@@ -221,7 +228,7 @@ mod tests {
 
     #[tokio::test]
     async fn lagging_node_catches_up_before_a_name_is_reported_missing() {
-        assert_eq!(asked("h4").await.expect("it is known after all"), 7);
-        assert_eq!(asked("h5").await.expect_err("nobody is called so").code, "LW0404");
+        assert_eq!(resolve_at_lagging_node("h4").await.expect("it is known after all"), 7);
+        assert_eq!(resolve_at_lagging_node("h5").await.expect_err("no node has that name").code, "LW0404");
     }
 }

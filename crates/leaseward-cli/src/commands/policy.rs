@@ -8,7 +8,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 
 use crate::args::{MaintenanceCommand, PolicyCommand};
-use crate::desired::live::if_served;
+use crate::desired::live::if_supported;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
 use crate::session::Session;
@@ -26,10 +26,10 @@ pub(crate) async fn run(session: &Session, command: PolicyCommand) -> Result<(),
 /// Returns all keys of the policy. A node of an earlier release lacks some of the routes.
 async fn get(session: &Session) -> Result<Value, Diagnostic> {
     let mut policy: Value = session.api.get("/v1/policy").await?;
-    if let Some(LeasePolicy { max_ttl, .. }) = if_served(session.api.get(LEASE_POLICY).await)? {
+    if let Some(LeasePolicy { max_ttl, .. }) = if_supported(session.api.get(LEASE_POLICY).await)? {
         policy["max_ttl"] = json!(max_ttl);
     }
-    if let Some(keys) = if_served::<KeyPolicy>(session.api.get(KEY_POLICY).await)? {
+    if let Some(keys) = if_supported::<KeyPolicy>(session.api.get(KEY_POLICY).await)? {
         policy["key_history_revisions"] = json!(keys.effective_revisions);
         policy["key_history_bytes"] = json!(keys.effective_bytes);
     }
@@ -44,11 +44,11 @@ async fn change(session: &Session, pairs: &[String]) -> Result<(), Diagnostic> {
         match pair.split_once('=') {
             Some(("max_ttl", text)) => max_ttl = Some(parse_max_ttl(text)?),
             Some((key @ ("key_history_revisions" | "key_history_bytes"), text)) => {
-                let known = match keys {
-                    Some(known) => known,
+                let current = match keys {
+                    Some(current) => current,
                     None => session.api.get(KEY_POLICY).await?,
                 };
-                keys = Some(with_key_limit(known, key, text)?);
+                keys = Some(with_key_limit(current, key, text)?);
             }
             _ => {
                 set(&mut policy, pair)?;
@@ -78,7 +78,8 @@ async fn change(session: &Session, pairs: &[String]) -> Result<(), Diagnostic> {
 }
 
 fn with_key_limit(mut keys: KeyPolicy, key: &str, text: &str) -> Result<KeyPolicy, Diagnostic> {
-    let bad = |why: String| Diagnostic::new(Code::BadValue, format!("`{key}`: {why}")).hint("0 selects the default");
+    let bad =
+        |reason: String| Diagnostic::new(Code::BadValue, format!("`{key}`: {reason}")).hint("0 selects the default");
     if key == "key_history_bytes" {
         keys.key_history_bytes = leaseward_state::value::size(text).map_err(|error| bad(error.to_string()))?;
     } else {
@@ -111,11 +112,12 @@ fn show(session: &Session, policy: &Value) -> Result<(), Diagnostic> {
 
 /// Sets one key, keeping the kind of value that it has.
 pub(crate) fn set(policy: &mut Value, pair: &str) -> Result<(), Diagnostic> {
-    let bad = |what: String| Diagnostic::new(Code::BadValue, what).hint("leaseward policy get      list the keys");
+    let bad =
+        |message: String| Diagnostic::new(Code::BadValue, message).hint("leaseward policy get      list the keys");
     let (key, text) = pair.split_once('=').ok_or_else(|| bad(format!("`{pair}` is not KEY=VALUE")))?;
-    let known = policy.get_mut(key).filter(|_| !matches!(key, "version" | "maintenance"));
-    let known = known.ok_or_else(|| bad(format!("unknown or read-only policy key `{key}`")))?;
-    *known = match known {
+    let slot = policy.get_mut(key).filter(|_| !matches!(key, "version" | "maintenance"));
+    let slot = slot.ok_or_else(|| bad(format!("unknown or read-only policy key `{key}`")))?;
+    *slot = match slot {
         _ if key == "config_bytes_max" => {
             leaseward_state::value::size(text).map_err(|error| bad(format!("`{key}`: {error}")))?.into()
         }
@@ -129,8 +131,8 @@ pub(crate) fn set(policy: &mut Value, pair: &str) -> Result<(), Diagnostic> {
 pub(crate) async fn maintenance(session: &Session, command: MaintenanceCommand) -> Result<(), Diagnostic> {
     let policy: Policy = match command {
         MaintenanceCommand::On { message, lasting } => {
-            let ask = BeginPause { reason: message, lasting: lasting.map(Into::into) };
-            session.api.call(Method::POST, "/v1/maintenance", Some(&ask)).await?
+            let request = BeginPause { reason: message, lasting: lasting.map(Into::into) };
+            session.api.call(Method::POST, "/v1/maintenance", Some(&request)).await?
         }
         MaintenanceCommand::Off => session.api.call(Method::DELETE, "/v1/maintenance", None::<&()>).await?,
     };

@@ -7,7 +7,7 @@ pub(crate) mod settings;
 use crate::args::RemoteCommand;
 use crate::output::diagnostic::Diagnostic;
 
-/// Runs until it is interrupted, or, at the far end, until the stream is over.
+/// Runs until interrupted or, on the managed machine, until the SSH stream closes.
 pub(crate) async fn run(command: RemoteCommand) -> Result<(), Diagnostic> {
     match command {
         RemoteCommand::Run(run) => near::run(run).await,

@@ -35,44 +35,61 @@ const LOST: u8 = 75;
 const NOT_ACQUIRED: u8 = 76;
 
 /// How long it may take to leave the queue.
-const LEAVES_WITHIN: Duration = Duration::from_secs(3);
+const DEQUEUE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Delay before `--restart` requests the lease again during an outage.
 const OUTAGE_RETRY: Duration = Duration::from_millis(250);
 
 /// Leaseward itself failed.
-pub(crate) const OWN_ERROR: u8 = 125;
+pub(crate) const INTERNAL_ERROR: u8 = 125;
 
-/// Returns the command's exit code, or one of ours.
+/// The command cannot be executed. Shells use the same code.
+const NOT_EXECUTABLE: u8 = 126;
+
+/// The command does not exist. Shells use the same code.
+const NOT_FOUND: u8 = 127;
+
+/// How long the command may take to stop after this process has received a signal.
+const SIGNAL_GRACE: Duration = Duration::from_secs(30);
+
+/// Returns the command's exit code, or a Leaseward exit code such as [`LOST`].
 pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<ExitCode, Diagnostic> {
     let name = LeaseName::new(arguments.lease.clone())
-        .map_err(|error| own(Diagnostic::new(Code::Invalid, error.to_string())))?;
-    let unfenced = is_unfenced(arguments.allow_unfenced).map_err(own)?;
-    let client = Api::new(target).peer_client().await.map_err(own)?;
+        .map_err(|error| internal_error(Diagnostic::new(Code::Invalid, error.to_string())))?;
+    let unfenced = is_unfenced(arguments.allow_unfenced).map_err(internal_error)?;
+    let client = Api::new(target).peer_client().await.map_err(internal_error)?;
+
     let budget = arguments.grace.unwrap_or(arguments.ttl / 4);
     if budget > arguments.ttl / 2 {
-        return Err(own(Diagnostic::new(Code::BadValue, "--grace must be at most half of --ttl")
-            .hint("lower --grace or raise --ttl: the lease must be renewed before the grace period begins")));
+        return Err(internal_error(
+            Diagnostic::new(Code::BadValue, "--grace must be at most half of --ttl")
+                .hint("lower --grace or raise --ttl: the lease must be renewed before the grace period begins"),
+        ));
     }
+
     let request = Cluster::with_client(client)
         .lease(name.as_str())
-        .map_err(|error| own(error.into()))?
+        .map_err(|error| internal_error(error.into()))?
         .ttl(arguments.ttl)
         // If this runtime hangs, the command is killed at its deadline, so the lease must end then too.
         .stall_limit(Duration::ZERO)
         .stop_budget(budget);
-    let (mut signals, mut backoff) = (Signals::listen(), RestartBackoff::default());
+
+    let mut signals = Signals::listen();
+    let mut backoff = RestartBackoff::default();
     loop {
         let lease = match acquire(request.clone(), &arguments, &mut signals).await? {
             Acquired::Lease(lease) => lease,
             Acquired::Interrupted(signal) => return Ok(code(Exit::Signal(signal)).into()),
         };
+
         let began = Instant::now();
         let (exit, is_dead) = run_term(lease, arguments.command.clone(), unfenced, budget, &mut signals).await?;
         // Without a proof of death, a restart could run beside a survivor.
         if !arguments.restart || signals.has_received || !is_dead {
             return Ok(exit.into());
         }
+
         let pause = backoff.after(began.elapsed());
         note!("leaseward: the run ended with code {exit}; queueing again in {pause:?}");
         if let Ok(signal) = timeout(pause, signals.next()).await {
@@ -81,8 +98,8 @@ pub(crate) async fn run(target: &Target, arguments: RunArguments) -> Result<Exit
     }
 }
 
-fn own(error: Diagnostic) -> Diagnostic {
-    error.exit(OWN_ERROR)
+fn internal_error(error: Diagnostic) -> Diagnostic {
+    error.exit(INTERNAL_ERROR)
 }
 
 enum Acquired {
@@ -99,12 +116,13 @@ async fn acquire(
     if !wait.is_zero() {
         progress!("leaseward: waiting for {} …", arguments.lease);
     }
-    let given_up = CancellationToken::new();
-    let request = request.until_cancelled(given_up.clone());
+
+    let cancel = CancellationToken::new();
+    let request = request.until_cancelled(cancel.clone());
     let mut acquiring = pin!(async {
         loop {
             match request.clone().acquire_timeout(wait).await {
-                Err(error) if arguments.restart && error.is_retryable() && !given_up.is_cancelled() => {
+                Err(error) if arguments.restart && error.is_retryable() && !cancel.is_cancelled() => {
                     note!("leaseward: {error}; retrying");
                     sleep(OUTAGE_RETRY).await;
                 }
@@ -112,18 +130,21 @@ async fn acquire(
             }
         }
     });
+
     let acquired = tokio::select! {
         acquired = &mut acquiring => acquired,
         signal = signals.next() => {
-            given_up.cancel();
-            timeout(LEAVES_WITHIN, acquiring).await.ok();
+            // Give the cancelled request time to leave the queue.
+            cancel.cancel();
+            timeout(DEQUEUE_TIMEOUT, acquiring).await.ok();
             return Ok(Acquired::Interrupted(signal));
         }
     };
+
     match acquired {
         Ok(lease) => Ok(Acquired::Lease(lease)),
         Err(Error::NotGranted) => Err(not_acquired(&arguments.lease, wait)),
-        Err(error) => Err(own(error.into())),
+        Err(error) => Err(internal_error(error.into())),
     }
 }
 
@@ -142,28 +163,29 @@ async fn run_term(
         Err(SpawnError { error, exec, .. }) => {
             lease.release().await.ok();
             let exit = match exec {
-                Some(ErrorKind::NotFound) => 127,
-                Some(ErrorKind::PermissionDenied) => 126,
-                _ => OWN_ERROR,
+                Some(ErrorKind::NotFound) => NOT_FOUND,
+                Some(ErrorKind::PermissionDenied) => NOT_EXECUTABLE,
+                _ => INTERNAL_ERROR,
             };
             return Err(Diagnostic::new(error.code(), error.to_string()).exit(exit));
         }
     };
+
     let outcome = guard(&lease, &guarded, budget, signals).await;
     match outcome {
         Outcome::Ended(certificate) => {
             lease.release().await.ok();
             Ok((code(certificate.exit), true))
         }
-        Outcome::Lost(why) if unfenced => {
-            note!("leaseward: error LW0201 {why}; the command may have outlived the lease");
+        Outcome::Lost(reason) if unfenced => {
+            note!("leaseward: error LW0201 {reason}; the command may have outlived the lease");
             // Without a proof of death the lease must expire, not be released.
             std::mem::forget(lease);
             Ok((LOST, !unfenced))
         }
-        Outcome::Lost(why) => {
+        Outcome::Lost(reason) => {
             note!(
-                "leaseward: error LW0201 {why}; the command was stopped before another client could acquire the \
+                "leaseward: error LW0201 {reason}; the command was stopped before another client could acquire the \
                  lease"
             );
             Ok((LOST, !unfenced))
@@ -176,7 +198,7 @@ fn is_unfenced(allowed: bool) -> Result<bool, Diagnostic> {
     let Some(forbidden) = fence::namespaces_forbidden() else { return Ok(false) };
     if !allowed {
         return Err(Diagnostic::new(Code::NamespacesForbidden, "cannot create a PID namespace to fence the command")
-            .why(forbidden.cause)
+            .cause(forbidden.cause)
             .hint(forbidden.fix)
             .hint("--allow-unfenced      run at fence level F0, where the command can outlive its lease"));
     }
@@ -193,18 +215,19 @@ struct Signals {
 impl Signals {
     fn listen() -> Self {
         let kinds = [SignalKind::terminate(), SignalKind::interrupt(), SignalKind::quit(), SignalKind::hangup()];
-        let heard = kinds.into_iter().filter(|kind| *kind != SignalKind::hangup() || !hangup_is_ignored());
-        let streams = heard.map(|kind| (kind.as_raw_value(), signal(kind).expect("signal handlers can be installed")));
+        let handled = kinds.into_iter().filter(|kind| *kind != SignalKind::hangup() || !hangup_is_ignored());
+        let streams =
+            handled.map(|kind| (kind.as_raw_value(), signal(kind).expect("signal handlers can be installed")));
         Self { streams: streams.collect(), has_received: false }
     }
 
-    /// Returns the next one. Cancel safe.
+    /// Waits for the next signal, and returns its number. Cancel safe.
     async fn next(&mut self) -> i32 {
         poll_fn(|context| {
-            let mut all = self.streams.iter_mut();
-            let came = all.find_map(|(number, signal)| signal.poll_recv(context).is_ready().then_some(*number));
-            self.has_received |= came.is_some();
-            came.map_or(Poll::Pending, Poll::Ready)
+            let mut streams = self.streams.iter_mut();
+            let received = streams.find_map(|(number, signal)| signal.poll_recv(context).is_ready().then_some(*number));
+            self.has_received |= received.is_some();
+            received.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
@@ -217,47 +240,50 @@ enum Outcome {
 
 /// Passes each acknowledged renewal on to the shim, until the command ends or the lease is lost.
 async fn guard(lease: &Lease, guarded: &Guarded, budget: Duration, signals: &mut Signals) -> Outcome {
-    let mut standing = lease.standing();
+    let mut session_status = lease.standing();
     let ended = guarded.wait();
     tokio::pin!(ended);
     let mut not_extended = false;
+
     loop {
         tokio::select! {
-                    biased;
-                    end = &mut ended => {
-                        return match end {
-                            // The shim's deadline may have ended the command before this process noticed the loss.
-                            Ok(certificate) if lease.check().is_err() => Outcome::Lost(format!("{} was lost ({})", lease.name(), certificate.exit)),
-                            Ok(certificate) => Outcome::Ended(certificate),
-                            Err(error) => Outcome::Lost(error.to_string()),
-                        };
+            biased;
+            end = &mut ended => {
+                return match end {
+                    // The shim's deadline may have ended the command before this process noticed the loss.
+                    Ok(certificate) if lease.check().is_err() => {
+                        Outcome::Lost(format!("{} was lost ({})", lease.name(), certificate.exit))
                     }
-                    lost = lease.lost() => {
-                        note!("leaseward: {lost}: sending SIGTERM to the command, then SIGKILL within {budget:?}");
-                        guarded.stop(budget.mul_f64(0.8)).await.ok();
-                        (&mut ended).await.ok();
-                        return Outcome::Lost(lost.to_string());
-                    }
-                    changed = standing.changed() => {
-                        if changed.is_err() {
-                            // The renewals have stopped, so `lost` fires next.
-        continue;
-                        }
-                        let standing = standing.borrow_and_update().clone();
-                        if standing.remaining().is_zero() {
-                            continue;
-                        }
-                        match guarded.extend(BootInstant::after(|| standing.remaining())).await {
-                            Ok(()) => not_extended = false,
-                            // One failure is normal: the command may have just ended.
-                            Err(error) if std::mem::replace(&mut not_extended, true) => {
-                                note!("leaseward: cannot extend the command's deadline: {error}");
-                            }
-                            Err(_) => {}
-                        }
-                    }
-                    _ = signals.next() => { guarded.stop(Duration::from_secs(30)).await.ok(); }
+                    Ok(certificate) => Outcome::Ended(certificate),
+                    Err(error) => Outcome::Lost(error.to_string()),
+                };
+            }
+            lost = lease.lost() => {
+                note!("leaseward: {lost}: sending SIGTERM to the command, then SIGKILL within {budget:?}");
+                guarded.stop(budget.mul_f64(0.8)).await.ok();
+                (&mut ended).await.ok();
+                return Outcome::Lost(lost.to_string());
+            }
+            changed = session_status.changed() => {
+                if changed.is_err() {
+                    // The renewals have stopped, so `lost` fires next.
+                    continue;
                 }
+                let session_status = session_status.borrow_and_update().clone();
+                if session_status.remaining().is_zero() {
+                    continue;
+                }
+                match guarded.extend(BootInstant::after(|| session_status.remaining())).await {
+                    Ok(()) => not_extended = false,
+                    // One failure is normal: the command may have just ended.
+                    Err(error) if std::mem::replace(&mut not_extended, true) => {
+                        note!("leaseward: cannot extend the command's deadline: {error}");
+                    }
+                    Err(_) => {}
+                }
+            }
+            _ = signals.next() => { guarded.stop(SIGNAL_GRACE).await.ok(); }
+        }
     }
 }
 
@@ -277,19 +303,19 @@ fn guard_order(lease: &Lease, command: Vec<OsString>) -> GuardOrder {
 
 fn code(exit: Exit) -> u8 {
     match exit {
-        Exit::Code(code) => u8::try_from(code & 0xff).unwrap_or(OWN_ERROR),
-        Exit::Signal(signal) => u8::try_from(128 + signal).unwrap_or(OWN_ERROR),
+        Exit::Code(code) => u8::try_from(code & 0xff).unwrap_or(INTERNAL_ERROR),
+        Exit::Signal(signal) => u8::try_from(128 + signal).unwrap_or(INTERNAL_ERROR),
         Exit::Unseen => 137,
     }
 }
 
 /// Returns the error for a lease that was not granted within `wait`.
 fn not_acquired(name: &str, wait: Duration) -> Diagnostic {
-    let what = match wait.is_zero() {
+    let message = match wait.is_zero() {
         true => format!("{name} is held by another client"),
         false => format!("timed out after {wait:?} waiting for lease {name}"),
     };
-    Diagnostic::new(Code::LeaseHeld, what)
+    Diagnostic::new(Code::LeaseHeld, message)
         .hint(format!("leaseward lease get {name}      show the holder"))
         .hint("--wait 5m      set how long to wait for the lease")
         .exit(NOT_ACQUIRED)
@@ -301,7 +327,7 @@ mod tests {
 
     #[test]
     fn only_an_expired_wait_is_reported_as_a_timeout() {
-        assert_eq!(not_acquired("x", Duration::from_secs(5)).what(), "timed out after 5s waiting for lease x");
-        assert_eq!(not_acquired("x", Duration::ZERO).what(), "x is held by another client");
+        assert_eq!(not_acquired("x", Duration::from_secs(5)).message(), "timed out after 5s waiting for lease x");
+        assert_eq!(not_acquired("x", Duration::ZERO).message(), "x is held by another client");
     }
 }

@@ -28,11 +28,11 @@ use crate::args::{Global, SetupArguments};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape::shell_word;
 use crate::output::printer::note;
-use crate::session::ask_to_continue;
+use crate::session::prompt_to_continue;
 use crate::settings::{Role, Settings, UNIT_CONFIG};
 
 /// How long a started agent may take to reach its cluster.
-const STARTED_WITHIN: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Checks that the agent could start here.
 async fn preflight(settings: &Settings) -> Result<(), Diagnostic> {
@@ -46,9 +46,9 @@ async fn preflight(settings: &Settings) -> Result<(), Diagnostic> {
     crate::commands::doctor::preflight(settings).await
 }
 
-/// Asks a person at a terminal. Scripts are not asked, because nothing is destroyed.
-fn confirm(global: &Global, what: &str) -> Result<(), Diagnostic> {
-    if global.yes || !stdin().is_terminal() { Ok(()) } else { ask_to_continue(what) }
+/// Prompts on a terminal. Scripts need no confirmation, because nothing is destroyed.
+fn confirm(global: &Global, prompt: &str) -> Result<(), Diagnostic> {
+    if global.yes || !stdin().is_terminal() { Ok(()) } else { prompt_to_continue(prompt) }
 }
 
 /// Adds addresses to the user's context for a cluster. It becomes the current one if it gets a token, or is the first.
@@ -78,8 +78,8 @@ fn save_context(
     contexts.save()
 }
 
-fn systemctl(words: &[&str]) -> std::io::Result<std::process::Output> {
-    Command::new("systemctl").args(words).arg("leaseward.service").output()
+fn systemctl(args: &[&str]) -> std::io::Result<std::process::Output> {
+    Command::new("systemctl").args(args).arg("leaseward.service").output()
 }
 
 /// Returns whether the packaged unit runs the agent with these settings.
@@ -108,24 +108,24 @@ async fn start(arguments: &SetupArguments, settings: &Settings) -> Result<(), Di
         note!("  start the agent with: systemctl enable --now leaseward");
         return Ok(());
     }
-    let failed = |code: Code, what: String| {
-        Diagnostic::new(code, what)
+    let failed = |code: Code, message: String| {
+        Diagnostic::new(code, message)
             .hint("journalctl -u leaseward      read the agent's log, then run this command again")
     };
     let output = systemctl(&["enable", "--now"]).map_err(|error| failed(Code::Io, error.to_string()))?;
     if !output.status.success() {
-        let why = String::from_utf8_lossy(&output.stderr);
-        return Err(failed(Code::Io, format!("cannot start leaseward.service: {}", why.trim())));
+        let reason = String::from_utf8_lossy(&output.stderr);
+        return Err(failed(Code::Io, format!("cannot start leaseward.service: {}", reason.trim())));
     }
-    timeout(STARTED_WITHIN, takes_part(settings)).await.map_err(|_| {
+    timeout(START_TIMEOUT, check_joined(settings)).await.map_err(|_| {
         failed(Code::TimedOut, "timed out waiting for the agent to reach the cluster".into())
-            .why("nodes must be able to connect to each other's peer ports, in both directions")
+            .cause("nodes must be able to connect to each other's peer ports, in both directions")
     })??;
     note!("✓ leaseward.service is running");
     Ok(())
 }
 
-async fn takes_part(settings: &Settings) -> Result<(), Diagnostic> {
+async fn check_joined(settings: &Settings) -> Result<(), Diagnostic> {
     let tls = Tls::open(settings.tls_files(), false)?;
     let (addresses, request) = match settings.node.role {
         Role::Member => {
@@ -137,7 +137,7 @@ async fn takes_part(settings: &Settings) -> Result<(), Diagnostic> {
     let connector = if tls.credentials().is_some() { Connector::Machine(tls) } else { settings.transport().into() };
     let client = Client::with_connector(addresses, connector);
     while !matches!(
-        client.ask(&request, STARTED_WITHIN).await,
+        client.ask(&request, START_TIMEOUT).await,
         Ok(RpcResponse::View(_) | RpcResponse::ReadPoint(Some(_)))
     ) {
         sleep(Duration::from_millis(200)).await;

@@ -10,39 +10,38 @@ use crate::session::Session;
 
 /// Shows the cluster. Exits with 1 if it is degraded, with 6 if it is down.
 pub(crate) async fn run(session: &Session) -> Result<u8, Diagnostic> {
-    let mut exit = 0;
-    let shown = std::cell::Cell::new(0);
+    let exit_code = std::cell::Cell::new(0);
     session
         .show(|| async {
             let report: StatusReport = session.api.get("/v1/cluster").await?;
-            shown.set(match report.status.health {
+            exit_code.set(match report.status.health {
                 Health::Ok => 0,
                 Health::Degraded => 1,
                 Health::Down => 6,
             });
             match session.output {
-                Output::Table | Output::Wide => screen(session, &report),
+                Output::Table | Output::Wide => print_report(session, &report),
                 _ => printer::object(&session.output, &report, &[column("HEALTH", |status| field(status, "health"))]),
             }
         })
         .await?;
-    exit += shown.get();
-    Ok(exit)
+    Ok(exit_code.get())
 }
 
-fn screen(session: &Session, report: &StatusReport) -> Result<(), Diagnostic> {
+fn print_report(session: &Session, report: &StatusReport) -> Result<(), Diagnostic> {
     let status = &report.status;
-    let sign = match status.health {
+    let symbol = match status.health {
         Health::Ok => "●",
         Health::Degraded => "◐",
         Health::Down => "✖",
     };
     let leader = status.leader.as_deref().unwrap_or("none");
-    line(&format!("{sign} {}            leader {leader} · term {}", status.sentence, status.term));
+    line(&format!("{symbol} {}            leader {leader} · term {}", status.sentence, status.term));
     if session.global.output_flags.quiet {
         problems(report);
         return Ok(());
     }
+
     line("");
     let with_stats = |node: &Node| {
         let mut row = serde_json::json!(node);
@@ -58,10 +57,11 @@ fn screen(session: &Session, report: &StatusReport) -> Result<(), Diagnostic> {
         row["stats"]["fsync_p99_ms"].as_f64().map_or_else(|| "-".into(), |ms| format!("{ms:.1}ms"))
     }));
     printer::list(&session.output, &serde_json::json!({ "items": nodes }), &columns)?;
+
     line("");
     let counts = |map: &std::collections::BTreeMap<String, u64>| {
-        let all: Vec<_> = map.iter().map(|(state, count)| format!("{count} {state}")).collect();
-        if all.is_empty() { "none".to_owned() } else { all.join(", ") }
+        let parts: Vec<_> = map.iter().map(|(state, count)| format!("{count} {state}")).collect();
+        if parts.is_empty() { "none".to_owned() } else { parts.join(", ") }
     };
     line(&format!(
         "leases {}   servers {}   machines {}   config {}, {}/{} in sync",
@@ -72,6 +72,7 @@ fn screen(session: &Session, report: &StatusReport) -> Result<(), Diagnostic> {
         status.in_sync.of,
         status.in_sync.all
     ));
+
     if let Some(Leasing { database: Some(url), schema: Some(schema), survived_outage_ms, .. }) = &report.leasing {
         line(&format!("leasing {url}   schema {schema}"));
         if let Some(outage) = survived_outage_ms.map(Duration::from_millis).filter(|outage| !outage.is_zero()) {

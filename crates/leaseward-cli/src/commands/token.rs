@@ -24,7 +24,7 @@ use crate::args::{TokenArguments, TokenCommand};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape::shell_word;
 use crate::output::printer::{self, column, field, line, note};
-use crate::session::{Session, person};
+use crate::session::{Session, current_user};
 
 pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), Diagnostic> {
     match command {
@@ -71,15 +71,17 @@ pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), 
         TokenCommand::Revoke { name, join: false } => {
             let route = Route::token(&name)?;
             let tokens: Value = session.api.list("/v1/tokens").await?;
-            let is_last = tokens["items"].as_array().is_some_and(|all| all.iter().all(|token| token["name"] == *name));
+            let is_last =
+                tokens["items"].as_array().is_some_and(|items| items.iter().all(|token| token["name"] == *name));
             session.confirm(&match is_last {
                 true => {
                     format!("{name} is the last token: without it, clients that can reach the API may get full access.")
                 }
                 false => format!("This revokes token {name}. Requests that use it will be rejected."),
             })?;
-            let ask = RevokeToken { by: person() };
-            session.api.call::<Value>(Method::DELETE, route, Some(&ask)).await?;
+
+            let request = RevokeToken { by: current_user() };
+            session.api.call::<Value>(Method::DELETE, route, Some(&request)).await?;
             note!("✓ token {name} is revoked");
             Ok(())
         }
@@ -116,7 +118,7 @@ async fn register<T>(
     let Some(path) = arguments.to.as_ref().filter(|_| !session.api.is_dry_run()) else { return request.await };
     write_secret(path, token)?;
     request.await.map_err(|error| {
-        if was_not_made(&error.code) {
+        if is_definite_refusal(&error.code) {
             std::fs::remove_file(path).ok();
             return error;
         }
@@ -131,8 +133,8 @@ async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(),
     let TokenArguments { name, replace, gateway, .. } = &arguments;
     let tls: TlsStatus = session.api.get("/v1/tls").await?;
     // A replacement must not gain rights by default.
-    let namesakes = tls.items.iter().filter(|known| *replace && known.name == *name);
-    let replaced = namesakes.min_by_key(|known| known.state == "revoked");
+    let same_name = tls.items.iter().filter(|known| *replace && known.name == *name);
+    let replaced = same_name.min_by_key(|known| known.state == "revoked");
     let role = match &arguments.role[..] {
         [] if *gateway => "member".to_owned(),
         [] => replaced.map_or("voter", |known| &known.role).to_owned(),
@@ -160,8 +162,8 @@ async fn create_join(session: &Session, arguments: TokenArguments) -> Result<(),
         ttl: arguments.ttl.map(Into::into),
     };
     let request = session.api.call(Method::PUT, Route::join_token(name)?, Some(&body));
-    let made: JoinToken = register(session, &token.reveal(), &arguments, request).await?;
-    note!("✓ join token {name} enrols one {}, until {}", made.role, made.until);
+    let created: JoinToken = register(session, &token.reveal(), &arguments, request).await?;
+    note!("✓ join token {name} enrols one {}, until {}", created.role, created.until);
     match &arguments.to {
         _ if *gateway => note!("  put it in a file on the gateway, and name that file in `join_token_file`"),
         Some(path) => {
@@ -188,7 +190,7 @@ fn new_credential(arguments: &TokenArguments) -> Result<(Secret, Digest), Diagno
     match arguments.role.iter().find(|role| !reaches_keys(role)) {
         None => Ok(client_certificate(&name)?),
         Some(role) => Err(Diagnostic::new(Code::BadValue, format!("a client certificate cannot have the role {role}"))
-            .why("it works only on the etcd port")
+            .cause("it works only on the etcd port")
             .hint("--role keys:PREFIX      or keys-read:PREFIX; `keys:` reaches every key")),
     }
 }
@@ -196,10 +198,10 @@ fn new_credential(arguments: &TokenArguments) -> Result<(Secret, Digest), Diagno
 async fn create(session: &Session, arguments: TokenArguments) -> Result<(), Diagnostic> {
     let (Secret(token), secret_hash) = new_credential(&arguments)?;
     let (roles, ttl) = (arguments.role.clone(), arguments.ttl.map(Into::into));
-    let body = CreateToken { secret_hash: secret_hash.to_string(), roles, ttl, by: person() };
+    let body = CreateToken { secret_hash: secret_hash.to_string(), roles, ttl, by: current_user() };
     let request = session.api.call(Method::PUT, Route::token(&arguments.name)?, Some(&body));
-    let made: Token = register(session, &token, &arguments, request).await?;
-    note!("✓ token {} created with roles: {}", made.name, made.roles.join(", "));
+    let created: Token = register(session, &token, &arguments, request).await?;
+    note!("✓ token {} created with roles: {}", created.name, created.roles.join(", "));
     match &arguments.to {
         Some(path) if arguments.certificate => {
             note!("  saved to {}; give it to an etcd client as both its certificate and its key", path.display());
@@ -215,10 +217,10 @@ async fn create(session: &Session, arguments: TokenArguments) -> Result<(), Diag
 }
 
 /// Returns whether a refusal with this code proves that the request did not reach the log.
-fn was_not_made(code: &str) -> bool {
-    let never_came_there = matches!(
+fn is_definite_refusal(code: &str) -> bool {
+    let is_before_log = matches!(
         Code::parse(code),
         Some(Code::Unavailable | Code::Overloaded | Code::TooStale | Code::Quarantined | Code::ForeignCluster)
     );
-    never_came_there || code.starts_with("LW01") || code.starts_with("LW04")
+    is_before_log || code.starts_with("LW01") || code.starts_with("LW04")
 }

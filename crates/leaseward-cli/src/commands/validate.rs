@@ -11,8 +11,8 @@ use crate::output::printer::{self, note};
 use crate::spec_file;
 
 pub(crate) fn run(paths: &[PathBuf], schema: Option<&str>) -> Result<(), Diagnostic> {
-    if let Some(word) = schema {
-        let kind = match word {
+    if let Some(kind_name) = schema {
+        let kind = match kind_name {
             "server" => Kind::Server,
             "service" => Kind::Service,
             "timer" => Kind::Timer,
@@ -36,7 +36,7 @@ fn check(path: &Path) -> Result<(), Diagnostic> {
                 .hint("check the path, or add a file such as servers/NAME.toml"));
         }
         [only] => note!("✓ {origin}: 1 valid {} spec", only.spec.kind()),
-        all => note!("✓ {origin}: {} valid specs", all.len()),
+        specs => note!("✓ {origin}: {} valid specs", specs.len()),
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use leaseward_http::internal::{Server, Service};
 use leaseward_http::model::{ClusterStatus, Health, Lease, LeaseState, ServerPhase, ServicePhase, Timer};
 use leaseward_state::Code;
 
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::config::synced;
 use crate::output::diagnostic::Diagnostic;
@@ -29,6 +29,7 @@ pub(crate) fn parse(condition: &str) -> Result<Condition<'_>, Diagnostic> {
         })?;
         return Ok(Condition::Operation(id));
     }
+
     let bad = || {
         Diagnostic::new(Code::BadValue, format!("`{condition}` is not a condition")).hint(
             "server/NAME=running, config/SET=synced[@VERSION], lease/NAME=free, lease/NAME=held, \
@@ -41,6 +42,7 @@ pub(crate) fn parse(condition: &str) -> Result<Condition<'_>, Diagnostic> {
         let version = synced::parse_condition(state).ok_or_else(bad)?;
         return Ok(Condition::Synced { name, version });
     }
+
     let is_phase = || serde_json::from_value::<ServerPhase>(state.into()).is_ok();
     let route = match (kind, state) {
         ("server", _) if is_phase() => Route::server(name)?,
@@ -58,31 +60,33 @@ pub(crate) async fn run(session: &Session, condition: &str) -> Result<(), Diagno
         Condition::Operation(id) => return operation::follow(session, id).await,
         Condition::Synced { name, version } => {
             return match session.until(condition, || synced::is_synced(session, name, version)).await {
-                Err(late) if late.code == Code::TimedOut => Err(synced::with_reason(session, name, late).await),
+                Err(timeout) if timeout.code == Code::TimedOut => {
+                    Err(synced::with_reason(session, name, timeout).await)
+                }
                 done => done,
             };
         }
         Condition::State { route, object, kind, state } => (route, object, kind, state),
     };
-    match session.until(condition, || holds(session, &route, kind, state)).await {
-        Err(late) if matches!(kind, "service" | "timer") && late.code == Code::TimedOut => {
-            Err(late.hint(format!("leaseward explain {object}      show its state and the cause")))
+    match session.until(condition, || is_in_state(session, &route, kind, state)).await {
+        Err(timeout) if matches!(kind, "service" | "timer") && timeout.code == Code::TimedOut => {
+            Err(timeout.hint(format!("leaseward explain {object}      show its state and the cause")))
         }
-        Err(late) if kind == "cluster" && late.code == Code::TimedOut => {
-            let Ok(status) = session.api.get::<ClusterStatus>(route).await else { return Err(late) };
-            let more = status.warnings.iter().filter(|warning| !status.sentence.contains(warning.as_str()));
-            let why: Vec<_> = std::iter::once(&status.sentence).chain(more).map(String::as_str).collect();
-            Err(late.why(why.join("; ")))
+        Err(timeout) if kind == "cluster" && timeout.code == Code::TimedOut => {
+            let Ok(status) = session.api.get::<ClusterStatus>(route).await else { return Err(timeout) };
+            let warnings = status.warnings.iter().filter(|warning| !status.sentence.contains(warning.as_str()));
+            let reason: Vec<_> = std::iter::once(&status.sentence).chain(warnings).map(String::as_str).collect();
+            Err(timeout.cause(reason.join("; ")))
         }
         done => done,
     }
 }
 
-async fn holds(session: &Session, route: &Route, kind: &str, state: &str) -> Result<bool, Diagnostic> {
+async fn is_in_state(session: &Session, route: &Route, kind: &str, state: &str) -> Result<bool, Diagnostic> {
     let api = &session.api;
     match kind {
         "server" => {
-            let Some(server) = absent(api.get::<Server>(route).await)? else { return Ok(false) };
+            let Some(server) = not_found_as_none(api.get::<Server>(route).await)? else { return Ok(false) };
             if server.phase == ServerPhase::Failed && state != server.phase.as_str() {
                 // A failed server stays failed until an operator starts it.
                 return Err(
@@ -92,12 +96,12 @@ async fn holds(session: &Session, route: &Route, kind: &str, state: &str) -> Res
             Ok(server.phase.as_str() == state && !server.suspended)
         }
         "service" => {
-            let service = absent(api.get::<Service>(route).await)?;
+            let service = not_found_as_none(api.get::<Service>(route).await)?;
             Ok(service.is_some_and(|service| serde_json::json!(service.phase) == state))
         }
-        "timer" => Ok(absent(api.get::<Timer>(route).await)?.is_some_and(|timer| timer.state == state)),
+        "timer" => Ok(not_found_as_none(api.get::<Timer>(route).await)?.is_some_and(|timer| timer.state == state)),
         "lease" => {
-            let lease = absent(api.get::<Lease>(route).await)?;
+            let lease = not_found_as_none(api.get::<Lease>(route).await)?;
             // During its lock delay, a lease is neither held nor free.
             Ok(if state == "held" {
                 lease.is_some_and(|lease| lease.state == LeaseState::Held)

@@ -97,10 +97,10 @@ pub(super) fn spooled(tar: PathBuf, dir: &Path) -> Result<PathBuf, Diagnostic> {
         false if tar.is_file() => return Ok(tar),
         false => Box::new(std::fs::File::open(&tar).map_err(failed(&tar))?),
     };
-    let place = dir.join("standard-input.tar");
-    let mut file = std::fs::File::create(&place).map_err(failed(&place))?;
+    let spool_path = dir.join("standard-input.tar");
+    let mut file = std::fs::File::create(&spool_path).map_err(failed(&spool_path))?;
     io::copy(&mut stream, &mut file).map_err(failed(&tar))?;
-    Ok(place)
+    Ok(spool_path)
 }
 
 /// Opens a tar file, through gzip if its content starts with that format's magic number.
@@ -118,23 +118,23 @@ pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool, ignore: &Patterns) -> 
     let open = || decompressed(tar).map_err(failed(tar));
     let mut seen = Vec::new();
     validate(open()?, ignore, &mut seen).map_err(|error| damaged(tar, error))??;
-    misread(open()?, seen).map_err(|error| damaged(tar, error))?.map_or(Ok(()), Err)?;
+    find_misparsed_entry(open()?, seen).map_err(|error| damaged(tar, error))?.map_or(Ok(()), Err)?;
     std::fs::create_dir(to).map_err(failed(to))?;
     write_out(open()?, to).map_err(with_cause).map_err(failed(tar))?;
     if !xattrs {
         return Ok(());
     }
     for (path, xattrs) in attributes(open()?).map_err(failed(tar))? {
-        let place = to.join(&path);
-        let Ok(meta) = std::fs::symlink_metadata(&place) else { continue };
+        let destination = to.join(&path);
+        let Ok(meta) = std::fs::symlink_metadata(&destination) else { continue };
         if !meta.is_file() {
             continue;
         }
         // Setting attributes needs the owner's write permission.
         let mode = meta.permissions().mode() & 0o7777;
-        set_mode(&place, mode | 0o600)?;
+        set_mode(&destination, mode | 0o600)?;
         write_xattrs(to, &path, &xattrs).map_err(refused)?;
-        set_mode(&place, mode)?;
+        set_mode(&destination, mode)?;
     }
     Ok(())
 }
@@ -143,22 +143,22 @@ pub(super) fn unpack(tar: &Path, to: &Path, xattrs: bool, ignore: &Patterns) -> 
 /// changed.
 pub(super) fn narrow_modes(tar: &Path, to: &Path) -> Result<Vec<String>, Diagnostic> {
     let mut acls = BTreeMap::new();
-    let read = each_header(decompressed(tar).map_err(failed(tar))?, |named, _, lines| {
+    let read = for_each_header(decompressed(tar).map_err(failed(tar))?, |named, _, lines| {
         let acl = lines.iter().find_map(|(keyword, value)| match keyword.as_slice() {
             b"SCHILY.acl.access" if !value.is_empty() => Some(Acl::parse(&String::from_utf8_lossy(value))),
             b"SCHILY.xattr.system.posix_acl_access" => Some(Acl::decode(value)),
             _ => None,
         });
-        acls.extend(unpacked(&named.path).filter(|path| !path.is_empty()).zip(acl));
+        acls.extend(unpacked_path(&named.path).filter(|path| !path.is_empty()).zip(acl));
     });
     read.map_err(failed(tar))?;
     let mut changed = Vec::new();
     for (path, acl) in acls {
-        let place = to.join(&path);
-        let Some(found) = place.symlink_metadata().ok().filter(|found| !found.is_symlink()) else { continue };
+        let destination = to.join(&path);
+        let Some(found) = destination.symlink_metadata().ok().filter(|found| !found.is_symlink()) else { continue };
         let mode = found.permissions().mode() & 0o777;
         if acl.published_mode(mode) != mode {
-            set_mode(&place, acl.published_mode(mode))?;
+            set_mode(&destination, acl.published_mode(mode))?;
             changed.push(path);
         }
     }
@@ -174,18 +174,18 @@ fn damaged(tar: &Path, error: io::Error) -> Diagnostic {
     decompressed(tar).and_then(|file| file.take(BLOCK_BYTES as u64).read_to_end(&mut first)).ok();
     let packed = COMPRESSED.iter().find(|(begin, _)| first.starts_with(begin));
     if packed.is_none() && first.len() == BLOCK_BYTES && is_label(tar::Header::from_byte_slice(&first)) {
-        let why = format!("{} begins with a volume label, which is not supported", tar.display());
-        return Diagnostic::new(Code::UnusableEntry, why).hint("recreate the archive without --label");
+        let reason = format!("{} begins with a volume label, which is not supported", tar.display());
+        return Diagnostic::new(Code::UnusableEntry, reason).hint("recreate the archive without --label");
     }
-    let (why, hint) = match packed {
-        Some((_, by)) => {
-            ("it is compressed".to_owned(), format!("{by} -dc FILE | leaseward config publish SET --tar -"))
+    let (reason, hint) = match packed {
+        Some((_, compressor)) => {
+            ("it is compressed".to_owned(), format!("{compressor} -dc FILE | leaseward config publish SET --tar -"))
         }
         None => {
             (error.to_string(), "recreate the archive: a full disk or a broken pipe may have truncated it".to_owned())
         }
     };
-    Diagnostic::new(Code::UnusableEntry, format!("{} is not a valid tar file: {why}", tar.display())).hint(hint)
+    Diagnostic::new(Code::UnusableEntry, format!("{} is not a valid tar file: {reason}", tar.display())).hint(hint)
 }
 
 /// Returns whether this is the header of GNU tar's `--label`. It has no size, so the tar crate stops there.
@@ -199,20 +199,20 @@ fn with_cause(error: io::Error) -> io::Error {
     cause.map(|cause| format!("{error}: {cause}")).map_or(error, io::Error::other)
 }
 
-fn unsupported_entry(path: &[u8], why: &str) -> Diagnostic {
-    Diagnostic::new(Code::UnusableEntry, refusal(path, why))
+fn unsupported_entry(path: &[u8], reason: &str) -> Diagnostic {
+    Diagnostic::new(Code::UnusableEntry, refusal(path, reason))
 }
 
-fn refusal(path: &[u8], why: &str) -> String {
-    format!("{} cannot be in a config set: {why}", String::from_utf8_lossy(path))
+fn refusal(path: &[u8], reason: &str) -> String {
+    format!("{} cannot be in a config set: {reason}", String::from_utf8_lossy(path))
 }
 
 /// Returns an error if the tar crate misreads an entry's extended header. The crate splits it into lines, so a line
 /// break in a value can end a name or start another. `seen` holds the entries as the crate read them.
-fn misread(tar: impl Read, seen: Vec<EntryMetadata>) -> io::Result<Option<Diagnostic>> {
+fn find_misparsed_entry(tar: impl Read, seen: Vec<EntryMetadata>) -> io::Result<Option<Diagnostic>> {
     let (mut seen, mut refusal) = (seen.into_iter(), None);
-    each_header(tar, |named, _, lines| {
-        let why = if lines.iter().any(|(keyword, _)| keyword.starts_with(b"GNU.sparse.")) {
+    for_each_header(tar, |named, _, lines| {
+        let reason = if lines.iter().any(|(keyword, _)| keyword.starts_with(b"GNU.sparse.")) {
             // The tar crate would unpack the sparse map as the file's content.
             "it is a sparse file in the pax format"
         } else if seen.next().as_ref() != Some(&named) {
@@ -221,7 +221,7 @@ fn misread(tar: impl Read, seen: Vec<EntryMetadata>) -> io::Result<Option<Diagno
             return;
         };
         let hint = "recreate the archive with tar --format=gnu, or bsdtar --format=gnutar";
-        refusal.get_or_insert_with(|| unsupported_entry(&named.path, why).hint(hint));
+        refusal.get_or_insert_with(|| unsupported_entry(&named.path, reason).hint(hint));
     })?;
     Ok(refusal)
 }
@@ -267,10 +267,11 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
     let (mut directories, mut owners) = (BTreeMap::new(), BTreeSet::new());
     for entry in archive.entries()? {
         let mut entry = entry?;
-        let (kind, path) = (entry.header().entry_type(), unpacked(&entry.path_bytes()).unwrap_or_default());
+        let (kind, path) = (entry.header().entry_type(), unpacked_path(&entry.path_bytes()).unwrap_or_default());
         if kind.is_pax_global_extensions() || is_pipe_or_device(kind) || path.is_empty() {
             continue;
         }
+
         owners.extend(owner(entry.header()));
         for (end, _) in path.match_indices('/') {
             // The mode must not depend on the publisher's umask.
@@ -281,27 +282,30 @@ fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
             directories.insert(path, entry.header().mode()? & 0o777);
             continue;
         }
+
         // GNU tar stores a file that was listed twice as a link to itself, or as a second link to its other name.
         if kind.is_hard_link() {
-            let other = entry.link_name_bytes().and_then(|link| unpacked(&link)).unwrap_or_default();
+            let other = entry.link_name_bytes().and_then(|link| unpacked_path(&link)).unwrap_or_default();
             if other == path {
                 continue;
             }
-            let place = to.join(&path);
-            std::fs::remove_file(&place).ok();
+            let destination = to.join(&path);
+            std::fs::remove_file(&destination).ok();
             // The tar crate would follow the link, whose target may come later or not exist.
             if let Ok(target) = std::fs::read_link(to.join(other)) {
-                std::fs::create_dir_all(place.parent().unwrap_or(to))?;
-                std::os::unix::fs::symlink(target, place)?;
+                std::fs::create_dir_all(destination.parent().unwrap_or(to))?;
+                std::os::unix::fs::symlink(target, destination)?;
                 continue;
             }
         }
         entry.unpack_in(to)?;
     }
+
     if !owners.is_empty() {
         let owners = Vec::from_iter(owners).join(", ");
         note!("members keep the archive's owners ({owners}) only if the policy's `owner` names them");
     }
+
     // Deepest first, because a directory's mode may deny access to its children.
     let set = |(path, mode)| std::fs::set_permissions(to.join(path), std::fs::Permissions::from_mode(mode));
     directories.into_iter().rev().try_for_each(set)
@@ -316,15 +320,16 @@ fn validate(tar: impl Read, ignore: &Patterns, seen: &mut Vec<EntryMetadata>) ->
     for entry in archive.entries()? {
         let entry = entry?;
         let path = entry.path_bytes().into_owned();
-        let mut refuse = |why: &str| refused.push(refusal(&path, why));
+        let mut refuse = |reason: &str| refused.push(refusal(&path, reason));
+
         let kind = entry.header().entry_type();
-        let is_known = is_regular(kind)
+        let is_supported = is_regular(kind)
             || kind.is_dir()
             || kind.is_symlink()
             || kind.is_hard_link()
-            || is_pipe_or_device(kind) && unpacked(&path).is_some_and(|path| ignore.ignores(&path))
+            || is_pipe_or_device(kind) && unpacked_path(&path).is_some_and(|path| ignore.ignores(&path))
             || kind.is_pax_global_extensions();
-        if !is_known {
+        if !is_supported {
             refuse("it is not a regular file, directory or link");
             continue;
         }
@@ -333,19 +338,21 @@ fn validate(tar: impl Read, ignore: &Patterns, seen: &mut Vec<EntryMetadata>) ->
             refuse("it has a setuid, setgid or sticky bit");
             continue;
         }
-        let Some(place) = unpacked(&path) else {
+
+        let Some(destination) = unpacked_path(&path) else {
             refuse("its path escapes the archive or is not UTF-8");
             continue;
         };
-        if place.matches('/').count() > DEPTH_MAX {
+        if destination.matches('/').count() > DEPTH_MAX {
             refuse("it is nested too deeply");
             continue;
         }
-        if place.match_indices('/').any(|(end, _)| files.contains(&place[..end])) {
+        if destination.match_indices('/').any(|(end, _)| files.contains(&destination[..end])) {
             refuse("one of its parents is a link or a file");
             continue;
         }
-        let is_inside = |to: &[u8]| !to.starts_with(b"/") && unpacked(to).is_some_and(|to| files.contains(&to));
+
+        let is_inside = |to: &[u8]| !to.starts_with(b"/") && unpacked_path(to).is_some_and(|to| files.contains(&to));
         if kind.is_hard_link() && !entry.link_name_bytes().is_some_and(|to| is_inside(&to)) {
             refuse("it is a hard link to a file that is not in the archive");
             continue;
@@ -353,21 +360,24 @@ fn validate(tar: impl Read, ignore: &Patterns, seen: &mut Vec<EntryMetadata>) ->
         if kind.is_pax_global_extensions() {
             continue;
         }
+
         if !is_directory(&entry) {
             // An ignored pipe is not unpacked, so no directory would keep a link from taking its parent's place.
-            let below = format!("{place}/");
+            let below = format!("{destination}/");
             if files.range(below.clone()..).next().is_some_and(|file| file.starts_with(&below)) {
                 refuse("it is a link or a file, but an earlier entry is below its path");
                 continue;
             }
-            files.insert(place);
-        } else if files.contains(&place) {
+            files.insert(destination);
+        } else if files.contains(&destination) {
             refuse("it is a directory, but an earlier entry with this path is a link or a file");
             continue;
         }
+
         let (link, size) = (entry.link_name_bytes().map(Vec::from), (!kind.is_gnu_sparse()).then(|| entry.size()));
         seen.push(EntryMetadata { path, link, size });
     }
+
     if !refused.is_empty() {
         return Ok(Err(Diagnostic::new(Code::UnusableEntry, refused.join("; "))));
     }
@@ -380,25 +390,25 @@ fn check_end_marker(tar: impl Read) -> io::Result<Result<(), Diagnostic>> {
     let mut zeros = 0;
     for byte in io::BufReader::new(tar).bytes() {
         if byte? != 0 {
-            let why = "tar file has data after a zero block: it is corrupt, or several archives were concatenated";
-            return Ok(Err(Diagnostic::new(Code::UnusableEntry, why).hint("recreate it as a single archive")));
+            let reason = "tar file has data after a zero block: it is corrupt, or several archives were concatenated";
+            return Ok(Err(Diagnostic::new(Code::UnusableEntry, reason).hint("recreate it as a single archive")));
         }
         zeros += 1;
     }
     if zeros >= BLOCK_BYTES {
         return Ok(Ok(()));
     }
-    let why = "tar file is truncated: the end-of-archive marker (two zero blocks) is missing";
-    Ok(Err(Diagnostic::new(Code::UnusableEntry, why)
+    let reason = "tar file is truncated: the end-of-archive marker (two zero blocks) is missing";
+    Ok(Err(Diagnostic::new(Code::UnusableEntry, reason)
         .hint("recreate the archive: a full disk or a broken pipe may have truncated it")))
 }
 
 /// Returns the unprivileged (`user.*`) extended attributes of all files in an archive.
 fn attributes(tar: impl Read) -> io::Result<BTreeMap<String, Xattrs>> {
     let mut found = BTreeMap::new();
-    each_header(tar, |named, kind, lines| {
+    for_each_header(tar, |named, kind, lines| {
         let xattrs = lines.into_iter().filter_map(|(keyword, value)| Some((attribute(&keyword)?, value))).collect();
-        if let Some(path) = unpacked(&named.path).filter(|_| is_regular(kind)) {
+        if let Some(path) = unpacked_path(&named.path).filter(|_| is_regular(kind)) {
             // The last entry for a path wins.
             found.insert(path, xattrs);
         }
@@ -412,7 +422,7 @@ type Lines = Vec<(Vec<u8>, Vec<u8>)>;
 /// Visits each entry of an archive that [`validate`] accepted, with the records of its extended header. The tar crate's
 /// reader cuts a value at its first line break, and its raw entries lose their position in a sparse file with many
 /// extents.
-fn each_header(mut tar: impl Read, mut tell: impl FnMut(EntryMetadata, tar::EntryType, Lines)) -> io::Result<()> {
+fn for_each_header(mut tar: impl Read, mut visit: impl FnMut(EntryMetadata, tar::EntryType, Lines)) -> io::Result<()> {
     let (mut lines, mut long_path, mut long_link) = (Lines::new(), None, None);
     let mut header = tar::Header::new_old();
     loop {
@@ -420,14 +430,17 @@ fn each_header(mut tar: impl Read, mut tell: impl FnMut(EntryMetadata, tar::Entr
         if *header.as_bytes() == [0; BLOCK_BYTES] {
             return Ok(());
         }
+
         let kind = header.entry_type();
         let mut has_more = kind.is_gnu_sparse() && header.as_gnu().is_some_and(tar::GnuHeader::is_extended);
         while has_more {
-            let mut pieces = tar::GnuExtSparseHeader::new();
-            tar.read_exact(pieces.as_mut_bytes())?;
-            has_more = pieces.is_extended();
+            let mut sparse_header = tar::GnuExtSparseHeader::new();
+            tar.read_exact(sparse_header.as_mut_bytes())?;
+            has_more = sparse_header.is_extended();
         }
-        let (mut size, mut bytes) = (header.entry_size()?, Vec::new());
+
+        let mut size = header.entry_size()?;
+        let mut bytes = Vec::new();
         if kind.is_pax_local_extensions() || kind.is_gnu_longname() || kind.is_gnu_longlink() {
             tar.by_ref().take(size.min(EXTENSIONS_BYTES_MAX)).read_to_end(&mut bytes)?;
             let name = bytes.split(|byte| *byte == 0).next().map(Vec::from);
@@ -438,18 +451,20 @@ fn each_header(mut tar: impl Read, mut tell: impl FnMut(EntryMetadata, tar::Entr
             }
         } else if !kind.is_pax_global_extensions() {
             let extended =
-                |what: &[u8]| lines.iter().rfind(|(keyword, _)| keyword == what).map(|(_, value)| value.clone());
+                |key: &[u8]| lines.iter().rfind(|(keyword, _)| keyword == key).map(|(_, value)| value.clone());
             size = extended(b"size").and_then(|text| String::from_utf8(text).ok()?.parse().ok()).unwrap_or(size);
             let path =
                 long_path.take().or_else(|| extended(b"path")).unwrap_or_else(|| header.path_bytes().into_owned());
             let link =
                 long_link.take().or_else(|| extended(b"linkpath")).or_else(|| header.link_name_bytes().map(Vec::from));
-            tell(
+            visit(
                 EntryMetadata { path, link, size: (!kind.is_gnu_sparse()).then_some(size) },
                 kind,
                 std::mem::take(&mut lines),
             );
         }
+
+        // Skip the unread content, which is padded to a whole block.
         let rest = size.checked_next_multiple_of(BLOCK_BYTES as u64).unwrap_or(size) - bytes.len() as u64;
         io::copy(&mut tar.by_ref().take(rest), &mut io::sink())?;
     }
@@ -473,7 +488,7 @@ fn extensions(mut bytes: &[u8]) -> io::Result<Lines> {
 }
 
 /// Returns the path that an entry is unpacked to, or `None` if it is skipped.
-fn unpacked(path: &[u8]) -> Option<String> {
+fn unpacked_path(path: &[u8]) -> Option<String> {
     let path = Path::new(std::ffi::OsStr::from_bytes(path));
     let mut parts = Vec::new();
     for part in path.components() {
@@ -493,12 +508,12 @@ fn keyword(name: &str) -> String {
 
 /// Returns the unprivileged extended attribute that a keyword names, if any.
 fn attribute(keyword: &[u8]) -> Option<String> {
-    let spelled = std::str::from_utf8(keyword).ok()?.strip_prefix(XATTR)?;
+    let encoded = std::str::from_utf8(keyword).ok()?.strip_prefix(XATTR)?;
     let is_bsdtars =
-        |name: &Cow<'_, str>| !name.contains('\0') && utf8_percent_encode(name, BSDTAR).to_string() == spelled;
-    let name = percent_decode_str(spelled).decode_utf8().ok().filter(is_bsdtars);
+        |name: &Cow<'_, str>| !name.contains('\0') && utf8_percent_encode(name, BSDTAR).to_string() == encoded;
+    let name = percent_decode_str(encoded).decode_utf8().ok().filter(is_bsdtars);
     // GNU tar escapes two characters, and other tools escape none.
-    let name = name.map_or_else(|| spelled.replace("%3D", "=").replace("%25", "%"), Cow::into_owned);
+    let name = name.map_or_else(|| encoded.replace("%3D", "=").replace("%25", "%"), Cow::into_owned);
     name.starts_with("user.").then_some(name)
 }
 

@@ -35,11 +35,11 @@ fn hard_link_to_dangling_symlink_is_accepted_and_volume_label_is_reported() {
     let temp = tempfile::tempdir().unwrap();
     let script = "mkdir d; ln -s nowhere a; ln -P a d/b; tar cf links.tar a d/b; tar cf label.tar --label=x a";
     assert!(std::process::Command::new("sh").args(["-ec", script]).current_dir(&temp).status().unwrap().success());
-    let at = |name| temp.path().join(name);
-    unpack(&at("links.tar"), &at("to"), false).unwrap();
-    assert_eq!(std::fs::read_link(at("to/d/b")).unwrap(), Path::new("nowhere"));
-    let why = unpack(&at("label.tar"), &at("other"), false).unwrap_err().to_string();
-    assert!(why.contains("volume label"), "{why}");
+    let temp_path = |name| temp.path().join(name);
+    unpack(&temp_path("links.tar"), &temp_path("to"), false).unwrap();
+    assert_eq!(std::fs::read_link(temp_path("to/d/b")).unwrap(), Path::new("nowhere"));
+    let error_text = unpack(&temp_path("label.tar"), &temp_path("other"), false).unwrap_err().to_string();
+    assert!(error_text.contains("volume label"), "{error_text}");
 }
 
 #[test]
@@ -75,7 +75,7 @@ fn system_attributes_and_corrupt_headers_are_not_accepted() {
         assert!(extensions(bad).is_err(), "{}", String::from_utf8_lossy(bad));
     }
     assert_eq!(
-        (unpacked(b"./a//b"), unpacked(b"/a"), unpacked(b"a/../b")),
+        (unpacked_path(b"./a//b"), unpacked_path(b"/a"), unpacked_path(b"a/../b")),
         (Some("a/b".into()), Some("a".into()), None)
     );
 }
@@ -88,24 +88,27 @@ fn truncated_archive_is_refused_at_any_length() {
         header.set_size(2);
         archive.append_data(&mut header, path, b"hi".as_slice()).unwrap();
     }
-    let whole = archive.into_inner().unwrap();
-    let is_taken = |bytes: &[u8]| matches!(validate(bytes), Ok(Ok(())));
-    assert_eq!(whole.len(), 6 * BLOCK_BYTES);
+    let complete = archive.into_inner().unwrap();
+    let is_accepted = |bytes: &[u8]| matches!(validate(bytes), Ok(Ok(())));
+    assert_eq!(complete.len(), 6 * BLOCK_BYTES);
     for blocks in 0..6 {
-        assert!(!is_taken(&whole[..blocks * BLOCK_BYTES]), "{blocks} blocks");
-        assert!(!is_taken(&whole[..blocks * BLOCK_BYTES + 100]), "{blocks} blocks and a piece");
+        assert!(!is_accepted(&complete[..blocks * BLOCK_BYTES]), "{blocks} blocks");
+        assert!(!is_accepted(&complete[..blocks * BLOCK_BYTES + 100]), "{blocks} blocks and a piece");
     }
     // Tools pad an archive to a whole record.
-    assert!(is_taken(&whole) && is_taken(&[whole.as_slice(), &[0; 7168]].concat()));
-    let alone = [&whole[..5 * BLOCK_BYTES], &whole[..BLOCK_BYTES]].concat();
-    assert!(!is_taken(&alone), "one block of zeros ends nothing");
-    assert!(!is_taken(&[whole.as_slice(), &[0; 7168], &whole].concat()), "what comes after it would be left out");
+    assert!(is_accepted(&complete) && is_accepted(&[complete.as_slice(), &[0; 7168]].concat()));
+    let single_zero_block = [&complete[..5 * BLOCK_BYTES], &complete[..BLOCK_BYTES]].concat();
+    assert!(!is_accepted(&single_zero_block), "one block of zeros ends nothing");
+    assert!(
+        !is_accepted(&[complete.as_slice(), &[0; 7168], &complete].concat()),
+        "what comes after it would be left out"
+    );
 }
 
 #[test]
-fn an_empty_line_in_an_attribute_hides_nothing_and_a_failure_has_its_cause() {
+fn blank_line_in_an_attribute_hides_nothing_and_errors_keep_their_cause() {
     let temp = tempfile::tempdir().unwrap();
-    let said = |name: &str, (keyword, value): (&str, &str)| {
+    let check = |name: &str, (keyword, value): (&str, &str)| {
         let mut archive = tar::Builder::new(Vec::new());
         archive.append_pax_extensions([("SCHILY.xattr.user.a", &b"a\n\nb"[..]), (keyword, value.as_bytes())]).unwrap();
         let mut header = tar::Header::new_ustar();
@@ -115,17 +118,17 @@ fn an_empty_line_in_an_attribute_hides_nothing_and_a_failure_has_its_cause() {
         std::fs::write(&tar, archive.into_inner().unwrap()).unwrap();
         unpack(&tar, &temp.path().join(keyword), false).map_err(|error| error.to_string())
     };
-    assert_eq!(said("a", ("mtime", "1")), Ok(()));
-    assert!(said("a", ("GNU.sparse.major", "1")).unwrap_err().contains("sparse"));
-    assert!(said("cut-of", ("path", "cut-off")).unwrap_err().contains("cut-off cannot be"));
+    assert_eq!(check("a", ("mtime", "1")), Ok(()));
+    assert!(check("a", ("GNU.sparse.major", "1")).unwrap_err().contains("sparse"));
+    assert!(check("cut-of", ("path", "cut-off")).unwrap_err().contains("cut-off cannot be"));
 
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
     header.set_size(0);
     archive.append_data(&mut header, "n".repeat(300), io::empty()).unwrap();
     std::fs::write(temp.path().join("y.tar"), archive.into_inner().unwrap()).unwrap();
-    let why = unpack(&temp.path().join("y.tar"), &temp.path().join("long"), false).unwrap_err().to_string();
-    assert!(why.contains("too long"), "{why}");
+    let error_text = unpack(&temp.path().join("y.tar"), &temp.path().join("long"), false).unwrap_err().to_string();
+    assert!(error_text.contains("too long"), "{error_text}");
 }
 
 #[test]
@@ -134,7 +137,7 @@ fn gnu_sparse_file_with_many_extents_is_accepted() {
     let temp = tempfile::tempdir().unwrap();
     let [holes, tar, to] = ["holes", "x.tar", "to"].map(|name| temp.path().join(name));
     let file = std::fs::File::create(&holes).unwrap();
-    (1..40).for_each(|piece| file.write_all_at(b"piece", piece << 16).unwrap());
+    (1..40).for_each(|chunk| file.write_all_at(b"piece", chunk << 16).unwrap());
     let mut archive = tar::Builder::new(Vec::new());
     ["a", "b"].iter().for_each(|name| archive.append_path_with_name(&holes, name).unwrap());
     std::fs::write(&tar, archive.into_inner().unwrap()).unwrap();
@@ -146,20 +149,20 @@ fn gnu_sparse_file_with_many_extents_is_accepted() {
 fn each_kind_of_invalid_archive_has_its_own_error() {
     let temp = tempfile::tempdir().unwrap();
     let (tar, to) = (temp.path().join("x.tar"), temp.path().join("to"));
-    let said = |bytes: &[u8]| {
+    let check = |bytes: &[u8]| {
         std::fs::write(&tar, bytes).unwrap();
         let error = unpack(&tar, &to, false).unwrap_err();
         assert_eq!(error.code, "LW0804");
         error.to_string()
     };
-    assert!(COMPRESSED.iter().all(|(begin, _)| said(&[begin, &[8; 600][..]].concat()).contains("compressed")));
-    assert!(said(&[7; 700]).contains("not a valid tar file"));
+    assert!(COMPRESSED.iter().all(|(begin, _)| check(&[begin, &[8; 600][..]].concat()).contains("compressed")));
+    assert!(check(&[7; 700]).contains("not a valid tar file"));
 }
 
 #[test]
 fn escaping_links_are_refused_by_name() {
     use tar::EntryType::{Link, Regular, Symlink};
-    let said = |entries: &[(&str, tar::EntryType, &str)]| {
+    let check = |entries: &[(&str, tar::EntryType, &str)]| {
         let mut archive = tar::Builder::new(Vec::new());
         for (path, kind, to) in entries {
             let mut header = tar::Header::new_gnu();
@@ -168,18 +171,18 @@ fn escaping_links_are_refused_by_name() {
             header.set_link_name_literal(to).unwrap();
             archive.append_data(&mut header, path, std::io::empty()).unwrap();
         }
-        validate(archive.into_inner().unwrap().as_slice()).unwrap().map_err(|error| error.what().to_owned())
+        validate(archive.into_inner().unwrap().as_slice()).unwrap().map_err(|error| error.message().to_owned())
     };
-    assert_eq!(said(&[("a", Regular, ""), ("b", Link, "./a"), ("c", Symlink, "a")]), Ok(()));
-    assert!(said(&[("l", Symlink, "d"), ("l/x", Regular, "")]).unwrap_err().starts_with("l/x cannot be"));
+    assert_eq!(check(&[("a", Regular, ""), ("b", Link, "./a"), ("c", Symlink, "a")]), Ok(()));
+    assert!(check(&[("l", Symlink, "d"), ("l/x", Regular, "")]).unwrap_err().starts_with("l/x cannot be"));
     for to in ["/a", "../a", "other"] {
-        assert!(said(&[("a", Regular, ""), ("b", Link, to)]).unwrap_err().starts_with("b cannot be"), "{to}");
+        assert!(check(&[("a", Regular, ""), ("b", Link, to)]).unwrap_err().starts_with("b cannot be"), "{to}");
     }
 }
 
 #[test]
 fn unsupported_sparse_format_and_oversized_path_are_refused() {
-    let why = |path: &str, line: (&str, &[u8])| {
+    let error_text = |path: &str, line: (&str, &[u8])| {
         let mut archive = tar::Builder::new(Vec::new());
         archive.append_pax_extensions([line]).unwrap();
         let mut header = tar::Header::new_gnu();
@@ -187,12 +190,12 @@ fn unsupported_sparse_format_and_oversized_path_are_refused() {
         archive.append_data(&mut header, path, std::io::empty()).unwrap();
         let (tar, mut seen) = (archive.into_inner().unwrap(), Vec::new());
         let refusal = super::validate(tar.as_slice(), &Patterns::default(), &mut seen).unwrap().err();
-        refusal.or_else(|| misread(tar.as_slice(), seen).unwrap()).unwrap().to_string()
+        refusal.or_else(|| find_misparsed_entry(tar.as_slice(), seen).unwrap()).unwrap().to_string()
     };
-    assert!(why("a", ("SCHILY.xattr.user.n", b"x\n13 path=evil\nx")).contains("a cannot be"));
-    assert!(why("cut", ("path", b"cut\noff")).contains("line break"));
-    assert!(why("f", ("GNU.sparse.size", b"5242884")).contains("sparse"));
-    assert!(why(&format!("{}f", "d/".repeat(DEPTH_MAX + 1)), ("comment", b"")).contains("too deep"));
+    assert!(error_text("a", ("SCHILY.xattr.user.n", b"x\n13 path=evil\nx")).contains("a cannot be"));
+    assert!(error_text("cut", ("path", b"cut\noff")).contains("line break"));
+    assert!(error_text("f", ("GNU.sparse.size", b"5242884")).contains("sparse"));
+    assert!(error_text(&format!("{}f", "d/".repeat(DEPTH_MAX + 1)), ("comment", b"")).contains("too deep"));
 }
 
 #[test]
@@ -208,9 +211,9 @@ fn entries_that_would_be_skipped_or_altered_are_refused() {
         archive.append(&header, std::io::empty()).unwrap();
         archive.into_inner().unwrap()
     };
-    let said = |path, kind| validate(archive(path, kind).as_slice()).unwrap().map_err(|error| error.to_string());
+    let check = |path, kind| validate(archive(path, kind).as_slice()).unwrap().map_err(|error| error.to_string());
     use tar::EntryType::{Block, Char, Directory, Fifo, Regular};
-    assert_eq!((said("a/b", Regular), said("./a/", Directory)), (Ok(()), Ok(())));
+    assert_eq!((check("a/b", Regular), check("./a/", Directory)), (Ok(()), Ok(())));
     let mut setuid = archive("a", Regular);
     let mut header = tar::Header::from_byte_slice(&setuid[..BLOCK_BYTES]).clone();
     header.set_mode(0o4755);
@@ -218,8 +221,8 @@ fn entries_that_would_be_skipped_or_altered_are_refused() {
     setuid[..BLOCK_BYTES].copy_from_slice(header.as_bytes());
     assert!(validate(setuid.as_slice()).unwrap().unwrap_err().to_string().contains("setuid"));
     for (path, kind) in [("../a", Regular), ("a/../../b", Regular), ("a", Char), ("a", Block), ("a", Fifo)] {
-        let why = said(path, kind).unwrap_err();
-        assert!(why.contains(path) && why.contains("cannot be in a config set"), "{why}");
+        let error_text = check(path, kind).unwrap_err();
+        assert!(error_text.contains(path) && error_text.contains("cannot be in a config set"), "{error_text}");
     }
 }
 
@@ -233,6 +236,6 @@ fn link_cannot_replace_the_parent_of_an_ignored_pipe() {
     header.set_entry_type(tar::EntryType::Symlink);
     archive.append_link(&mut header, "run", "../outside").unwrap();
     let (tar, ignore) = (archive.into_inner().unwrap(), Patterns::new(&["run/app.pipe".to_owned()]).unwrap());
-    let why = super::validate(tar.as_slice(), &ignore, &mut Vec::new()).unwrap().unwrap_err().to_string();
-    assert!(why.contains("an earlier entry is below its path"), "{why}");
+    let error_text = super::validate(tar.as_slice(), &ignore, &mut Vec::new()).unwrap().unwrap_err().to_string();
+    assert!(error_text.contains("an earlier entry is below its path"), "{error_text}");
 }

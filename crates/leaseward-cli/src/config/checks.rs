@@ -15,7 +15,7 @@ use leaseward_sync::patterns::{IGNORE_FILE, Patterns};
 use super::links::{DanglingLinks, Entry};
 use super::query::listing;
 use super::upload::blocking;
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::note;
 use crate::session::Session;
@@ -35,6 +35,7 @@ pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a st
             nested.push(path);
         }
     }
+
     if has_git {
         note!(
             "warning: {set}: .git goes to every member, with its history and any credentials; to leave it out, use \
@@ -45,11 +46,14 @@ pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a st
         note!(
             "warning: {set}: files that match `ignore` still go to every member that has no copy of its own: {}; to \
              leave them out, use --exclude or {IGNORE_FILE}",
-            named(&ignored)
+            format_paths(&ignored)
         );
     }
     if !nested.is_empty() {
-        note!("warning: {set}: only the top {IGNORE_FILE} is read; move the patterns of {} there", named(&nested));
+        note!(
+            "warning: {set}: only the top {IGNORE_FILE} is read; move the patterns of {} there",
+            format_paths(&nested)
+        );
     }
 }
 
@@ -59,15 +63,15 @@ pub(super) fn warn_about_acls(set: &str, paths: &[impl Borrow<str>]) {
         note!(
             "warning: {set}: ACLs are not published, so only the owner, group and others keep their access: {}; set \
              the ACLs on the members, which keep them",
-            named(paths)
+            format_paths(paths)
         );
     }
 }
 
 /// Warns about links that may dangle on members. `source` is the published directory, if it is on this machine.
 pub(super) fn warn_about_links(set: &str, entries: &[Entry<'_>], source: Option<&Path>, policy: &SetPolicy) {
-    let DanglingLinks { missing, into_source, outside } = DanglingLinks::of(entries, source, policy);
-    for (links, what, fix) in [
+    let DanglingLinks { missing, into_source, outside } = DanglingLinks::find(entries, source, policy);
+    for (links, problem, fix) in [
         (
             missing,
             "links to paths that are not in the version will dangle",
@@ -77,12 +81,12 @@ pub(super) fn warn_about_links(set: &str, entries: &[Entry<'_>], source: Option<
         (outside, "links that leave the set dangle on members without their targets", "check that members have them"),
     ] {
         if !links.is_empty() {
-            note!("warning: {set}: {what}: {}; {fix}", named(&links));
+            note!("warning: {set}: {problem}: {}; {fix}", format_paths(&links));
         }
     }
 }
 
-fn named(paths: &[impl Borrow<str>]) -> String {
+fn format_paths(paths: &[impl Borrow<str>]) -> String {
     let (first, rest) = paths.split_at(paths.len().min(NAMED_MAX));
     let first = first.join(", ");
     if rest.is_empty() { first } else { format!("{first} and {} more", rest.len()) }
@@ -123,6 +127,8 @@ pub(super) async fn file_changes(
         // The node refuses plain content, and encrypted content cannot be examined.
         return Ok(());
     }
+
+    // Encryption adds a fixed overhead, also to an empty file.
     let empty = if key.is_some() { MORE_BYTES } else { 0 };
     // The last change of a path counts.
     let mut contents: BTreeMap<_, _> =
@@ -131,8 +137,11 @@ pub(super) async fn file_changes(
     if contents.is_empty() {
         return Ok(());
     }
-    let current = if *version == 0 { None } else { absent(listing(session, name, *version).await)? };
-    let current: BTreeMap<_, _> = current.iter().flat_map(|it| &it.entries).map(|it| (&it.path, it)).collect();
+
+    let current = if *version == 0 { None } else { not_found_as_none(listing(session, name, *version).await)? };
+    let current: BTreeMap<_, _> =
+        current.iter().flat_map(|list| &list.entries).map(|entry| (&entry.path, entry)).collect();
+
     let mut templates = Vec::new();
     for (path, (bytes, mode)) in contents {
         let before = current.get(path);

@@ -11,7 +11,7 @@ use crate::api::route::Route;
 use crate::args::ConfigCommand;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, note};
-use crate::session::{Session, person};
+use crate::session::{Session, current_user};
 
 /// Returns the exit code.
 pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8, Diagnostic> {
@@ -51,11 +51,12 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
         ConfigCommand::Rollback { set, to, message } => {
             let route = Route::set(&set)?.then("rollback");
             session.confirm(&format!("This rolls back {set} to the content of version {to} on every member."))?;
-            let ask = Rollback { to, author: person(), message };
-            let version: ConfigVersion = api.call(Method::POST, route, Some(&ask)).await?;
+
+            let request = Rollback { to, author: current_user(), message };
+            let version: ConfigVersion = api.call(Method::POST, route, Some(&request)).await?;
             note!("✓ {set} v{} = v{to} (rolled back as a new version; history is kept)", version.version);
             printer::object(&session.output, &version, &version_columns())?;
-            wait::everywhere(session, &set, version.version).await?;
+            wait::wait_until_live(session, &set, version.version).await?;
         }
         ConfigCommand::Monitor { set } => monitor::run(session, &set).await?,
         ConfigCommand::Policy { set, values, file } => policy::policy(session, &set, &values, file).await?,
@@ -73,6 +74,7 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
             session.confirm(&format!(
                 "This deletes config set {set}. Its files stay on the members until another set uses the directory."
             ))?;
+
             let _: Value = api.call(Method::DELETE, route, None::<&()>).await?;
             note!("✓ {set} deleted");
             if !ignore.is_empty() {

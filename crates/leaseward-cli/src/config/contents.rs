@@ -29,7 +29,7 @@ const FILES_AT_ONCE: usize = 16;
 const PREFETCH_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads a key file, if one is named.
-pub(super) fn key_of(path: Option<PathBuf>) -> Result<Option<Key>, Diagnostic> {
+pub(super) fn read_key(path: Option<PathBuf>) -> Result<Option<Key>, Diagnostic> {
     path.map(|path| Key::read(&path)).transpose().map_err(|error| Diagnostic::new(error.code(), error.to_string()))
 }
 
@@ -44,12 +44,12 @@ pub(super) fn decrypted(key: Option<&Key>, path: &str, bytes: Vec<u8>) -> Result
 /// Downloads a file and verifies it against its listing.
 pub(super) async fn file(session: &Session, set: &str, version: u64, entry: &FileEntry) -> Result<Vec<u8>, Diagnostic> {
     let bytes = session.api.get_bytes(Route::file(set, version, &entry.path)?).await?;
-    is_listed(set, version, entry, digest_of(&bytes))?;
+    verify_digest(set, version, entry, digest_of(&bytes))?;
     Ok(bytes)
 }
 
-fn is_listed(set: &str, version: u64, entry: &FileEntry, came: Digest) -> Result<(), Diagnostic> {
-    if entry.digest.as_deref() == Some(came.to_string().as_str()) {
+fn verify_digest(set: &str, version: u64, entry: &FileEntry, received: Digest) -> Result<(), Diagnostic> {
+    if entry.digest.as_deref() == Some(received.to_string().as_str()) {
         return Ok(());
     }
     Err(Diagnostic::new(
@@ -67,30 +67,30 @@ pub(super) async fn show(
     key: Option<&Key>,
 ) -> Result<(), Diagnostic> {
     // Decryption and terminal output need the whole file. Other output is streamed.
-    let is_whole = key.is_some() || stdout().is_terminal();
-    let (mut first, mut is_begun) = (Vec::new(), false);
-    let look = |first: &[u8]| match key {
+    let is_buffered = key.is_some() || stdout().is_terminal();
+    let (mut first, mut is_streaming) = (Vec::new(), false);
+    let check_prefix = |first: &[u8]| match key {
         None if is_sealed(first) => {
-            let why = Diagnostic::new(Code::UnusableEntry, format!("{path} is encrypted"));
-            Err(why.hint("--key FILE      decrypt with the set's key"))
+            let error = Diagnostic::new(Code::UnusableEntry, format!("{path} is encrypted"));
+            Err(error.hint("--key FILE      decrypt with the set's key"))
         }
         _ => Ok(()),
     };
-    let mut take = |piece: &[u8]| {
-        if is_begun {
-            printer::bytes(piece);
+    let mut on_chunk = |chunk: &[u8]| {
+        if is_streaming {
+            printer::bytes(chunk);
             return Ok(());
         }
-        first.extend_from_slice(piece);
-        if !is_whole && first.len() as u64 >= secret::MORE_BYTES {
-            look(&first)?;
+        first.extend_from_slice(chunk);
+        if !is_buffered && first.len() as u64 >= secret::MORE_BYTES {
+            check_prefix(&first)?;
             printer::bytes(&first);
-            (first, is_begun) = (Vec::new(), true);
+            (first, is_streaming) = (Vec::new(), true);
         }
         Ok(())
     };
-    session.api.download(Route::file(set, version, path)?, &mut take).await?;
-    look(&first)?;
+    session.api.download(Route::file(set, version, path)?, &mut on_chunk).await?;
+    check_prefix(&first)?;
     printer::content(&decrypted(key, path, first)?);
     Ok(())
 }
@@ -111,7 +111,7 @@ pub(super) struct Contents<'a> {
 
 impl<'a> Contents<'a> {
     /// Starts fetching the files.
-    pub(super) fn of(
+    pub(super) fn fetch(
         session: &'a Session,
         (set, version): (&'a str, u64),
         listing: &'a ManifestListing,
@@ -133,10 +133,10 @@ impl<'a> Contents<'a> {
         &mut self,
         entry: &FileEntry,
         out: &mut dyn Write,
-        place: &Path,
+        destination: &Path,
     ) -> Result<(), Diagnostic> {
         if !is_prefetched(entry) && self.key.is_none() {
-            return self.stream(entry, out, place).await;
+            return self.stream(entry, out, destination).await;
         }
         let bytes = if is_prefetched(entry) {
             let none =
@@ -144,19 +144,19 @@ impl<'a> Contents<'a> {
             self.small.next().await.ok_or_else(none)??
         } else {
             let mut bytes = Vec::new();
-            self.stream(entry, &mut bytes, place).await?;
+            self.stream(entry, &mut bytes, destination).await?;
             bytes
         };
-        out.write_all(&decrypted(self.key, &entry.path, bytes)?).map_err(failed(place))
+        out.write_all(&decrypted(self.key, &entry.path, bytes)?).map_err(failed(destination))
     }
 
-    async fn stream(&self, entry: &FileEntry, out: &mut dyn Write, place: &Path) -> Result<(), Diagnostic> {
+    async fn stream(&self, entry: &FileEntry, out: &mut dyn Write, destination: &Path) -> Result<(), Diagnostic> {
         let mut hasher = blake3::Hasher::new();
-        let mut take = |piece: &[u8]| {
-            hasher.update(piece);
-            out.write_all(piece).map_err(failed(place))
+        let mut on_chunk = |chunk: &[u8]| {
+            hasher.update(chunk);
+            out.write_all(chunk).map_err(failed(destination))
         };
-        self.session.api.download(Route::file(self.set, self.version, &entry.path)?, &mut take).await?;
-        is_listed(self.set, self.version, entry, Digest(*hasher.finalize().as_bytes()))
+        self.session.api.download(Route::file(self.set, self.version, &entry.path)?, &mut on_chunk).await?;
+        verify_digest(self.set, self.version, entry, Digest(*hasher.finalize().as_bytes()))
     }
 }

@@ -17,8 +17,8 @@ use serde_json::{Value, json};
 use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::contents::{self, file, key_of};
-use super::files::{change_of, check_request_size, is_private, published, text_diff, warn_if_halted};
+use super::contents::{self, file, read_key};
+use super::files::{check_request_size, file_change, is_private, report_published, text_diff, warn_if_halted};
 use super::local_files::failed;
 use super::query::{listing, policy};
 use super::secrets::{check_policy_key, check_single_key, seal_change};
@@ -27,15 +27,15 @@ use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape;
 use crate::output::printer::{self, Output, field, note};
-use crate::session::{Session, person};
+use crate::session::{Session, current_user};
 use crate::unfinished::private_dir;
 
 /// The time to live of the lease under which a file is edited; it is renewed while the editor is open.
 const EDIT_TTL: &str = "30s";
-const EDIT_RENEWED_EACH: Duration = Duration::from_secs(8);
+const EDIT_RENEWAL_INTERVAL: Duration = Duration::from_secs(8);
 
 /// The time limit for releasing that lease. After it, the lease is left to expire.
-const EDIT_CLOSED_WITHIN: Duration = Duration::from_secs(5);
+const EDIT_RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn edit(
     session: &Session,
@@ -44,21 +44,26 @@ pub(super) async fn edit(
     key: Option<PathBuf>,
     message: String,
 ) -> Result<(), Diagnostic> {
-    let key = key_of(key)?;
+    let key = read_key(key)?;
     check_policy_key(set, &policy(session, set).await?, key.as_ref())?;
     if let Some(key) = &key {
         check_single_key(session, set, key, &[path]).await?;
     }
+
     let named = |name| std::env::var(name).ok().filter(|editor| !editor.trim().is_empty());
     let editor = named("VISUAL").or_else(|| named("EDITOR")).unwrap_or_else(|| "vi".into());
+
     let api = &session.api;
     let lease = format!("config-edit/{set}");
-    let (lease_route, _) = (Route::lease(&lease)?, Route::file(set, 0, path)?);
+    let lease_route = Route::lease(&lease)?;
+    // Refuse an invalid path before the lease is acquired.
+    let _ = Route::file(set, 0, path)?;
     let opened: Value =
-        api.call(Method::POST, "/v1/sessions", Some(&json!({ "name": person(), "ttl": EDIT_TTL }))).await?;
+        api.call(Method::POST, "/v1/sessions", Some(&json!({ "name": current_user(), "ttl": EDIT_TTL }))).await?;
     let id = opened["id"].as_str().or_else(|| opened["session"].as_str()).unwrap_or_default().to_owned();
-    let ask = json!({ "session": id, "holder": person() });
-    let held: Result<Value, Diagnostic> = api.call(Method::PUT, lease_route, Some(&ask)).await;
+    let request = json!({ "session": id, "holder": current_user() });
+    let held: Result<Value, Diagnostic> = api.call(Method::PUT, lease_route, Some(&request)).await;
+
     let outcome = match held {
         Ok(held) => {
             let token = field(&held, "token");
@@ -66,9 +71,9 @@ pub(super) async fn edit(
             let renewed = id.clone();
             let renew = spawn(async move {
                 loop {
-                    tokio::time::sleep(EDIT_RENEWED_EACH).await;
-                    let ask = json!({ "sessions": [{ "session": renewed }] });
-                    let _: Result<Value, _> = renewing.call(Method::POST, "/v1/leases:renew", Some(&ask)).await;
+                    tokio::time::sleep(EDIT_RENEWAL_INTERVAL).await;
+                    let request = json!({ "sessions": [{ "session": renewed }] });
+                    let _: Result<Value, _> = renewing.call(Method::POST, "/v1/leases:renew", Some(&request)).await;
                 }
             });
             let done = edit_held(session, (set, path), key.as_ref(), message, &editor, (&lease, &token)).await;
@@ -80,16 +85,18 @@ pub(super) async fn edit(
         }
         Err(error) => Err(error),
     };
+
     let closed = api.call(Method::DELETE, Route::from("/v1/sessions").then(&id), None::<&()>);
     // Ctrl-C does not cancel this, because the signal that ended the editor may be delivered only now.
-    let _: Result<Result<Value, _>, _> = tokio::time::timeout(EDIT_CLOSED_WITHIN, closed).await;
+    let _: Result<Result<Value, _>, _> = tokio::time::timeout(EDIT_RELEASE_TIMEOUT, closed).await;
+
     // Others may edit meanwhile.
     let Some(version) = outcome? else { return Ok(()) };
     if !shows_text(session) {
-        return unless_interrupted(published(session, set, &version)).await;
+        return unless_interrupted(report_published(session, set, &version)).await;
     }
     note!("✓ {set} v{}", version.version);
-    unless_interrupted(wait::everywhere(session, set, version.version)).await
+    unless_interrupted(wait::wait_until_live(session, set, version.version)).await
 }
 
 /// Cancels the work at Ctrl-C, which no longer terminates this process once an editor has run.
@@ -143,6 +150,7 @@ async fn edit_held(
             || Diagnostic::new(Code::UnusableEntry, format!("{path} is encrypted, but the policy of {set} has no key"));
         before.bytes = contents::decrypted(Some(key.ok_or_else(none)?), path, before.bytes)?;
     }
+
     // The draft must survive a closed terminal, because it is the only copy of the edit.
     let dir = private_dir()?;
     let draft = dir.join(Path::new(path).file_name().unwrap_or_default());
@@ -153,12 +161,13 @@ async fn edit_held(
             return Err(error);
         }
     };
-    let is_written = match std::fs::read(&draft) {
+
+    let has_edits = match std::fs::read(&draft) {
         Ok(now) => now != before.bytes,
         Err(error) => error.kind() != ErrorKind::NotFound,
     };
     match done {
-        Err(error) if is_written => Err(error.hint(format!("your edits are saved in {}", draft.display()))),
+        Err(error) if has_edits => Err(error.hint(format!("your edits are saved in {}", draft.display()))),
         done => {
             // If the removal fails, the system's cleanup of temporary files removes the draft.
             std::fs::remove_dir_all(&dir).ok();
@@ -188,11 +197,13 @@ async fn edit_draft(
         }
         Err(error) => return Err(Diagnostic::new(Code::BadValue, format!("{editor}: {error}; nothing was published"))),
     }
+
     let after = std::fs::read(draft).map_err(failed(draft))?;
     if after == before.bytes {
         note!("nothing was changed");
         return Ok(None);
     }
+
     let name = escape::line(path);
     let difference = match key {
         Some(_) => format!("{name} changed (encrypted; diff hidden)\n"),
@@ -201,28 +212,29 @@ async fn edit_draft(
     };
     warn_if_halted(read);
     if shows_text(session) {
-        let shown = printer::try_content(difference.as_bytes());
-        shown.map_err(|error| {
-            printer::unwritten(&error).why("nothing was published because the diff could not be shown")
+        let printed = printer::try_content(difference.as_bytes());
+        printed.map_err(|error| {
+            printer::write_error(&error).cause("nothing was published because the diff could not be shown")
         })?;
     } else {
         printer::error_content(difference.as_bytes());
     }
-    let mut change = change_of(path.to_owned(), Some(after), None, false);
+
+    let mut change = file_change(path.to_owned(), Some(after), None, false);
     if let Some(key) = key {
         seal_change(key, &mut change)?;
     }
-    let ask = ChangeFiles { parent: Some(read.version), changes: vec![change], author: person(), message };
-    check_request_size(&ask)?;
-    unless_interrupted(super::checks::file_changes(session, read, &ask.changes, key.cloned())).await?;
+    let request = ChangeFiles { parent: Some(read.version), changes: vec![change], author: current_user(), message };
+    check_request_size(&request)?;
+    unless_interrupted(super::checks::file_changes(session, read, &request.changes, key.cloned())).await?;
     let set = &read.name;
     // A recreated set may reuse version numbers, so checking the parent version is not enough.
     if unless_interrupted(session.api.get::<ConfigSet>(Route::set(set)?)).await?.created != read.created {
         return Err(Diagnostic::new(Code::NotFound, format!("{set} was deleted and recreated; nothing was published")));
     }
     let fence = [("Leaseward-Fence", format!("{lease};{token}"))];
-    let made = session.api.send(Method::POST, Route::set(set)?.then("changes"), Some(&ask), &fence);
-    unless_interrupted(made).await.map(Some)
+    let response = session.api.send(Method::POST, Route::set(set)?.then("changes"), Some(&request), &fence);
+    unless_interrupted(response).await.map(Some)
 }
 /// Returns whether the output is for a person rather than a program.
 fn shows_text(session: &Session) -> bool {

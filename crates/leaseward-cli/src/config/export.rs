@@ -22,7 +22,7 @@ use leaseward_sync::{ScanRules, digest_of, write_xattrs};
 use serde_json::json;
 
 use super::archive;
-use super::contents::{Contents, key_of};
+use super::contents::{Contents, read_key};
 use super::local_files::{create_new, failed, refused, set_mode};
 use super::query::{listing, newest, policy};
 use super::secrets::check_version_key;
@@ -50,13 +50,14 @@ pub(super) async fn pull(
     version: Option<u64>,
     key: Option<PathBuf>,
 ) -> Result<(), Diagnostic> {
-    let (version, key) = (newest(session, set, version).await?, key_of(key)?);
+    let version = newest(session, set, version).await?;
+    let key = read_key(key)?;
     let listing = listing(session, set, version).await?;
     if let Err(refusal) = check_listing(&listing, Links::Inside) {
         let policy = policy(session, set).await.map_err(|_| refusal)?;
         check_listing(&listing, policy.links())?;
     }
-    let contents = Contents::of(session, (set, version), &listing, key.as_ref());
+    let contents = Contents::fetch(session, (set, version), &listing, key.as_ref());
     match (to, tar) {
         (Some(to), _) => {
             into_directory(&listing, &to, contents).await?;
@@ -93,23 +94,23 @@ fn check_listing(listing: &ManifestListing, links: Links) -> Result<(), Diagnost
 
 /// Writes a version into an empty or missing directory.
 async fn into_directory(listing: &ManifestListing, to: &Path, contents: Contents<'_>) -> Result<(), Diagnostic> {
-    match std::fs::read_dir(to).map(|mut there| there.next().is_none()) {
+    match std::fs::read_dir(to).map(|mut exists| exists.next().is_none()) {
         Ok(false) => Err(Diagnostic::new(Code::BadValue, format!("{} is not empty", to.display()))),
         Ok(true) => {
             let unfinished = TempPath::within(to);
             fill(listing, unfinished.path(), contents).await?;
             for entry in listing.entries.iter().filter(|entry| !entry.path.contains('/')) {
-                let place = to.join(&entry.path);
-                std::fs::rename(unfinished.path().join(&entry.path), &place).map_err(failed(&place))?;
+                let local_path = to.join(&entry.path);
+                std::fs::rename(unfinished.path().join(&entry.path), &local_path).map_err(failed(&local_path))?;
             }
             // Modes come last, because a read-only directory cannot be moved to another parent.
             set_modes(listing, to)
         }
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-            if let Some(above) = to.parent() {
-                std::fs::create_dir_all(above).map_err(failed(above))?;
+            if let Some(parent) = to.parent() {
+                std::fs::create_dir_all(parent).map_err(failed(parent))?;
             }
-            let unfinished = TempPath::beside(to)?;
+            let unfinished = TempPath::sibling_of(to)?;
             fill(listing, unfinished.path(), contents).await?;
             set_modes(listing, unfinished.path())?;
             std::fs::rename(unfinished.path(), to).map_err(failed(to))
@@ -122,17 +123,17 @@ async fn into_directory(listing: &ManifestListing, to: &Path, contents: Contents
 async fn fill(listing: &ManifestListing, to: &Path, mut contents: Contents<'_>) -> Result<(), Diagnostic> {
     std::fs::create_dir(to).map_err(failed(to))?;
     for entry in &listing.entries {
-        let place = to.join(&entry.path);
+        let local_path = to.join(&entry.path);
         match entry.kind {
-            FileKind::Directory => std::fs::create_dir(&place).map_err(failed(&place))?,
+            FileKind::Directory => std::fs::create_dir(&local_path).map_err(failed(&local_path))?,
             FileKind::Symlink => {
-                symlink(entry.target.as_deref().unwrap_or_default(), &place).map_err(failed(&place))?;
+                symlink(entry.target.as_deref().unwrap_or_default(), &local_path).map_err(failed(&local_path))?;
             }
             FileKind::File => {
-                contents.write(entry, &mut create_new(&place, 0o600)?, &place).await?;
+                contents.write(entry, &mut create_new(&local_path, 0o600)?, &local_path).await?;
                 // Setting attributes needs the owner's write permission.
                 write_xattrs(to, &entry.path, &xattrs(entry)?).map_err(refused)?;
-                set_mode(&place, mode(entry))?;
+                set_mode(&local_path, mode(entry))?;
             }
         }
     }
@@ -155,14 +156,14 @@ async fn into_tar(listing: &ManifestListing, to: &Path, contents: Contents<'_>) 
         return pack(listing, out.into(), to, contents).await;
     }
     // A symbolic link is followed. A pipe or a device is written directly.
-    let place = std::fs::canonicalize(to).unwrap_or_else(|_| to.to_owned());
-    if std::fs::metadata(&place).is_ok_and(|there| !there.is_file()) {
-        return pack(listing, std::fs::File::create(&place).map_err(failed(&place))?, to, contents).await;
+    let local_path = std::fs::canonicalize(to).unwrap_or_else(|_| to.to_owned());
+    if std::fs::metadata(&local_path).is_ok_and(|exists| !exists.is_file()) {
+        return pack(listing, std::fs::File::create(&local_path).map_err(failed(&local_path))?, to, contents).await;
     }
-    let unfinished = TempPath::beside(&place)?;
+    let unfinished = TempPath::sibling_of(&local_path)?;
     // The archive may hold secrets and owner-only files.
     pack(listing, create_new(unfinished.path(), 0o600)?, to, contents).await?;
-    std::fs::rename(unfinished.path(), &place).map_err(failed(to))
+    std::fs::rename(unfinished.path(), &local_path).map_err(failed(to))
 }
 
 /// Writes a version into `out`, compressed if its name `to` ends in `.gz` or `.tgz`.
@@ -192,6 +193,7 @@ async fn write_tar(
         let mut header = tar::Header::new_gnu();
         header.set_mode(mode(entry));
         header.set_mtime(0);
+
         match entry.kind {
             FileKind::Directory => {
                 header.set_entry_type(tar::EntryType::Directory);
@@ -233,58 +235,74 @@ pub(super) async fn verify(
     version: Option<u64>,
     key: Option<PathBuf>,
 ) -> Result<u8, Diagnostic> {
-    let key = key_of(key)?;
+    let key = read_key(key)?;
     let policy = policy(session, set).await?;
     let version = newest(session, set, version).await?;
     let mut listing = listing(session, set, version).await?;
     if let Some(key) = &key {
         check_version_key(session, (set, version), &listing.entries, key).await?;
     }
-    let place = leaseward_sync::internal::resolve_source(dir).map_err(refused)?;
+
+    let local_path = leaseward_sync::internal::resolve_source(dir).map_err(refused)?;
     let ignored = Patterns::new(&policy.stored_ignore()).map_err(refused)?;
     let xattrs = listing.entries.iter().any(|entry| entry.xattrs.is_some());
     listing.entries.retain(|entry| !ignored.ignores(&entry.path));
     let excludes = Excludes::of_directory(dir, exclude).map_err(refused)?;
     listing.entries.retain(|entry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory));
-    let (root, rules, ignore) = (place.clone(), ScanRules::new(xattrs, &policy.stored_ignore()), policy.ignore.clone());
-    let is_part = move |path: &str| !ignored.ignores(path) && excludes.keeps(&root, path);
-    let scanned = spawn_blocking(move || rules.scan(&place, None, &is_part))
+
+    let root = local_path.clone();
+    let rules = ScanRules::new(xattrs, &policy.stored_ignore());
+    let ignore = policy.ignore.clone();
+    let is_included = move |path: &str| !ignored.ignores(path) && excludes.keeps(&root, path);
+    let scanned = spawn_blocking(move || rules.scan(&local_path, None, &is_included))
         .await
         .map_err(|error| Diagnostic::new(Code::Io, error.to_string()))?
         .map_err(refused)?;
+
     let as_published = |mut entry: FileEntry| {
         if let Some(key) = key.as_ref().filter(|_| entry.kind == FileKind::File) {
             // Encryption is deterministic, so equal files have equal ciphertext.
-            let place = dir.join(&entry.path);
-            let sealed = key.seal(&entry.path, std::fs::read(&place).map_err(failed(&place))?).map_err(refused)?;
+            let local_path = dir.join(&entry.path);
+            let sealed =
+                key.seal(&entry.path, std::fs::read(&local_path).map_err(failed(&local_path))?).map_err(refused)?;
             (entry.size, entry.digest) = (Some(sealed.len() as u64), Some(digest_of(&sealed).to_string()));
         }
         Ok((entry.path.clone(), entry))
     };
     let entries = leaseward_http::model::entries(scanned.manifest()).into_iter();
-    let here: BTreeMap<String, FileEntry> = entries.map(as_published).collect::<Result<_, Diagnostic>>()?;
-    let mut there: BTreeMap<&str, &FileEntry> =
+    let local: BTreeMap<String, FileEntry> = entries.map(as_published).collect::<Result<_, Diagnostic>>()?;
+
+    let mut published: BTreeMap<&str, &FileEntry> =
         listing.entries.iter().map(|entry| (entry.path.as_str(), entry)).collect();
     let mut differences = Vec::new();
-    let mut say = |what: &str, path: &str| differences.push((what.to_owned(), path.to_owned()));
-    for (path, found) in &here {
-        match there.remove(path.as_str()) {
-            None => say("extra", path),
-            Some(wanted) if wanted == found => {}
-            Some(wanted) if wanted.digest != found.digest || wanted.kind != found.kind => say("content", path),
-            Some(wanted) if wanted.target != found.target || wanted.size != found.size => say("content", path),
-            Some(wanted) if wanted.mode != found.mode => say("mode", path),
-            Some(_) => say("xattr", path),
+    let mut record = |difference: &str, path: &str| differences.push((difference.to_owned(), path.to_owned()));
+    for (path, actual) in &local {
+        match published.remove(path.as_str()) {
+            None => record("extra", path),
+            Some(expected) if expected == actual => {}
+            Some(expected) if expected.digest != actual.digest || expected.kind != actual.kind => {
+                record("content", path);
+            }
+            Some(expected) if expected.target != actual.target || expected.size != actual.size => {
+                record("content", path);
+            }
+            Some(expected) if expected.mode != actual.mode => record("mode", path),
+            Some(_) => record("xattr", path),
         }
     }
-    there.keys().for_each(|path| say("missing", path));
+    published.keys().for_each(|path| record("missing", path));
+
     match session.output {
-        Output::Table | Output::Wide => differences.iter().for_each(|(what, path)| line(&format!("{what:<8} {path}"))),
+        Output::Table | Output::Wide => {
+            differences.iter().for_each(|(difference, path)| line(&format!("{difference:<8} {path}")));
+        }
         _ => {
-            let items: Vec<_> = differences.iter().map(|(what, path)| json!({ "name": path, "what": what })).collect();
+            let items: Vec<_> =
+                differences.iter().map(|(difference, path)| json!({ "name": path, "what": difference })).collect();
             printer::list(&session.output, &json!({ "items": items }), &[])?;
         }
     }
+
     match differences.len() {
         0 if !ignore.is_empty() => {
             note!("✓ {} matches {set} v{version}; not compared: {}", dir.display(), ignore.join(", "));

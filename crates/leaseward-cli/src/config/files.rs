@@ -18,19 +18,19 @@ use leaseward_sync::patterns::Excludes;
 use reqwest::Method;
 use serde_json::json;
 
-use super::contents::{self, file, key_of};
+use super::contents::{self, file, read_key};
 use super::local_files::{failed, refused};
 use super::output::version_columns;
 use super::query::{listing, newest, policy};
 use super::secrets::{check_policy_key, check_single_key, seal_change};
 use super::wait;
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::PutArguments;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape;
 use crate::output::printer::{self, Output, column, field, line, note, wide};
-use crate::session::{Session, person};
+use crate::session::{Session, current_user};
 
 /// The number of races that `put` may lose before it fails. In each race, one publisher succeeds.
 const PUT_TRIES: usize = 50;
@@ -45,7 +45,8 @@ pub(super) async fn get(
     version: Option<u64>,
     key: Option<PathBuf>,
 ) -> Result<(), Diagnostic> {
-    let (key, shown) = (key_of(key)?, Cell::new(None));
+    let key = read_key(key)?;
+    let shown = Cell::new(None);
     session
         .show(|| async {
             let version = newest(session, set, version).await?;
@@ -88,10 +89,10 @@ async fn show(
 }
 
 /// Reports a committed version, and waits until it is live.
-pub(super) async fn published(session: &Session, set: &str, version: &ConfigVersion) -> Result<(), Diagnostic> {
+pub(super) async fn report_published(session: &Session, set: &str, version: &ConfigVersion) -> Result<(), Diagnostic> {
     note!("✓ {set} v{}", version.version);
     printer::object(&session.output, version, &version_columns())?;
-    wait::everywhere(session, set, version.version).await
+    wait::wait_until_live(session, set, version.version).await
 }
 
 pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<(), Diagnostic> {
@@ -116,11 +117,12 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
                 return Err(Diagnostic::new(Code::BadValue, format!("no change specified for {path}"))
                     .hint("--from FILE, --text TEXT, --mode MODE or --remove"));
             }
-            vec![change_of(path, bytes, mode, remove)]
+            vec![file_change(path, bytes, mode, remove)]
         }
         (None, None) => return Err(Diagnostic::new(Code::BadValue, "specify a file path or --batch")),
     };
-    let key = key_of(key)?;
+
+    let key = read_key(key)?;
     if let Some(key) = key.clone() {
         check_policy_key(&set, &policy(session, &set).await?, Some(&key))?;
         let is_replaced = |change: &&FileChange| {
@@ -134,21 +136,23 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
             seal_change(&key, change)?;
         }
     }
-    if let Some(found) = absent(session.api.get::<ConfigSet>(Route::set(&set)?).await)? {
-        warn_if_halted(&found);
-        super::checks::file_changes(session, &found, &changes, key).await?;
+
+    if let Some(config_set) = not_found_as_none(session.api.get::<ConfigSet>(Route::set(&set)?).await)? {
+        warn_if_halted(&config_set);
+        super::checks::file_changes(session, &config_set, &changes, key).await?;
     }
-    let ask = ChangeFiles { parent: if_version, changes, author: person(), message };
-    check_request_size(&ask)?;
+
+    let request = ChangeFiles { parent: if_version, changes, author: current_user(), message };
+    check_request_size(&request)?;
     let mut tries = PUT_TRIES;
     let version: ConfigVersion = loop {
-        match session.api.call(Method::POST, Route::set(&set)?.then("changes"), Some(&ask)).await {
+        match session.api.call(Method::POST, Route::set(&set)?.then("changes"), Some(&request)).await {
             // Another client published first. Without an expected version, the change applies to the newest one.
             Err(error) if error.code == Code::VersionConflict && if_version.is_none() && tries > 0 => tries -= 1,
             done => break done?,
         }
     };
-    published(session, &set, &version).await
+    report_published(session, &set, &version).await
 }
 
 /// Returns the mode of `from`, if that is a regular file and the set has no file at `path` yet.
@@ -160,8 +164,8 @@ async fn new_file_mode(session: &Session, set: &str, path: &str, from: &Path) ->
     if !source.is_file() {
         return Ok(None);
     }
-    let found = absent(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
-    if let Some(newest) = found.and_then(|found| found.newest) {
+    let config_set = not_found_as_none(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
+    if let Some(newest) = config_set.and_then(|config_set| config_set.newest) {
         let entries = listing(session, set, newest.version).await?.entries;
         if entries.iter().any(|entry| entry.path == path && entry.kind == FileKind::File) {
             return Ok(None);
@@ -177,24 +181,24 @@ async fn new_file_mode(session: &Session, set: &str, path: &str, from: &Path) ->
 
 /// Warns that a change of single files builds on a version whose rollout was halted by an operator or a rejection.
 pub(super) fn warn_if_halted(set: &ConfigSet) {
-    if let Some(RolloutView { version, halted: Some(why), .. }) = &set.rollout {
-        note!("{}: rollout of v{version} is halted ({why}); this version rolls out its changes again", set.name);
+    if let Some(RolloutView { version, halted: Some(reason), .. }) = &set.rollout {
+        note!("{}: rollout of v{version} is halted ({reason}); this version rolls out its changes again", set.name);
     }
 }
 
 /// Refuses an oversized request. A node would stop reading it, and could then not report the reason.
-pub(super) fn check_request_size(ask: &ChangeFiles) -> Result<(), Diagnostic> {
-    let bytes = serde_json::to_vec(ask).map_or(0, |text| text.len());
+pub(super) fn check_request_size(request: &ChangeFiles) -> Result<(), Diagnostic> {
+    let bytes = serde_json::to_vec(request).map_or(0, |text| text.len());
     if bytes <= BLOB_BYTES_MAX {
         return Ok(());
     }
-    let what = format!("request too large: the encoded changes are {bytes} bytes; the limit is {BLOB_BYTES_MAX}");
-    Err(Diagnostic::new(Code::BodyTooLarge, what)
-        .why("binary content is sent as base64, which adds a third to its size")
+    let message = format!("request too large: the encoded changes are {bytes} bytes; the limit is {BLOB_BYTES_MAX}");
+    Err(Diagnostic::new(Code::BodyTooLarge, message)
+        .cause("binary content is sent as base64, which adds a third to its size")
         .hint("leaseward config publish SET --from DIR      upload large files in chunks"))
 }
 
-pub(super) fn change_of(path: String, bytes: Option<Vec<u8>>, mode: Option<String>, remove: bool) -> FileChange {
+pub(super) fn file_change(path: String, bytes: Option<Vec<u8>>, mode: Option<String>, remove: bool) -> FileChange {
     let mut change = FileChange { path, mode, remove, ..FileChange::default() };
     match bytes.map(String::from_utf8) {
         Some(Ok(text)) => change.content = Some(text),
@@ -228,8 +232,9 @@ pub(super) async fn diff(
     let excludes = Excludes::new(&[], exclude).map_err(refused)?;
     let to = newest(session, set, to).await?;
     let mut diff: ConfigDiff = session.api.get(Route::set(set)?.then("diff").with("from", from).with("to", to)).await?;
-    let is_kept = |entry: &FileEntry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory);
-    diff.files.retain(|changed| changed.old.iter().chain(&changed.new).any(is_kept));
+    let is_included = |entry: &FileEntry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory);
+    diff.files.retain(|changed| changed.old.iter().chain(&changed.new).any(is_included));
+
     match session.output {
         Output::Table | Output::Wide => {
             for changed in &diff.files {
@@ -250,6 +255,7 @@ pub(super) async fn diff(
                         line(&format!("  {sign} link to {target}"));
                     }
                 }
+
                 let text = async |entry: &Option<FileEntry>, version: u64| match entry {
                     Some(entry) if entry.kind == FileKind::File => file(session, set, version, entry).await,
                     _ => Ok(Vec::new()),
@@ -271,7 +277,8 @@ pub(super) async fn diff(
                         line(&format!("  {path} is too large to compare: {now} bytes, {before} bytes before"));
                         continue;
                     }
-                    let (old, new) = (text(&changed.old, from).await?, text(&changed.new, to).await?);
+                    let old = text(&changed.old, from).await?;
+                    let new = text(&changed.new, to).await?;
                     printer::content(text_diff(&changed.path, &old, &new).as_bytes());
                 }
             }
@@ -307,15 +314,15 @@ mod tests {
 
     #[test]
     fn oversized_request_is_not_sent() {
-        let ask = |bytes: Vec<u8>| ChangeFiles {
+        let request = |bytes: Vec<u8>| ChangeFiles {
             parent: None,
-            changes: vec![change_of("a".into(), Some(bytes), None, false)],
+            changes: vec![file_change("a".into(), Some(bytes), None, false)],
             author: String::new(),
             message: String::new(),
         };
-        assert!(check_request_size(&ask(vec![b'x'; BLOB_BYTES_MAX - 1_000])).is_ok());
+        assert!(check_request_size(&request(vec![b'x'; BLOB_BYTES_MAX - 1_000])).is_ok());
         // The content exceeds the limit once it is encoded as base64.
-        let refused = check_request_size(&ask(vec![0xff; BLOB_BYTES_MAX - 1_000])).unwrap_err().to_string();
+        let refused = check_request_size(&request(vec![0xff; BLOB_BYTES_MAX - 1_000])).unwrap_err().to_string();
         assert!(refused.contains("LW0110") && refused.contains(&BLOB_BYTES_MAX.to_string()), "{refused}");
         assert!(refused.contains("leaseward config publish"), "{refused}");
     }

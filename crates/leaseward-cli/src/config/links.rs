@@ -26,10 +26,10 @@ pub(super) struct DanglingLinks {
 }
 
 impl DanglingLinks {
-    pub(super) fn of(entries: &[Entry<'_>], source: Option<&Path>, policy: &SetPolicy) -> Self {
-        let mut found = Self::default();
+    pub(super) fn find(entries: &[Entry<'_>], source: Option<&Path>, policy: &SetPolicy) -> Self {
+        let mut dangling = Self::default();
         if entries.iter().all(|(_, target)| target.is_none()) {
-            return found;
+            return dangling;
         }
         let ignore = Patterns::new(&policy.stored_ignore()).unwrap_or_default();
         let source = source.and_then(|source| source.canonicalize().ok());
@@ -38,17 +38,17 @@ impl DanglingLinks {
             let (path, Some(target)) = *entry else { continue };
             let (link, installed) = (format!("{path} -> {target}"), installed_path(*entry, policy));
             if let Some(inside) = source.as_deref().and_then(|source| path_in(source, Path::new(target))) {
-                let up = "../".repeat(installed.matches('/').count());
-                found.into_source.push(format!("{link} (use {up}{})", inside.display()));
+                let to_root = "../".repeat(installed.matches('/').count());
+                dangling.into_source.push(format!("{link} (use {to_root}{})", inside.display()));
                 continue;
             }
             match resolves(&tree, &ignore, installed, target) {
                 Some(true) => {}
-                Some(false) => found.missing.push(link),
-                None => found.outside.push(link),
+                Some(false) => dangling.missing.push(link),
+                None => dangling.outside.push(link),
             }
         }
-        found
+        dangling
     }
 }
 
@@ -61,7 +61,7 @@ fn installed_path<'a>((path, target): Entry<'a>, policy: &SetPolicy) -> &'a str 
 
 /// Returns where an absolute target is in `source`, which it may name through a link.
 fn path_in<'a>(source: &Path, target: &'a Path) -> Option<&'a Path> {
-    let is_source = |above: &&Path| above.is_absolute() && above.canonicalize().is_ok_and(|above| above == source);
+    let is_source = |parent: &&Path| parent.is_absolute() && parent.canonicalize().is_ok_and(|parent| parent == source);
     let inside = target.strip_prefix(target.ancestors().find(is_source)?).ok()?;
     Some(if inside.as_os_str().is_empty() { Path::new(".") } else { inside })
 }
@@ -85,11 +85,11 @@ fn resolves(tree: &HashMap<&str, Option<&str>>, ignore: &Patterns, path: &str, t
                 continue;
             }
             reached.push(part);
-            let Some(found) = tree.get(reached.join("/").as_str()) else {
+            let Some(entry) = tree.get(reached.join("/").as_str()) else {
                 reached.extend(left.iter().rev());
                 return Some(ignore.ignores(&reached.join("/")));
             };
-            link = *found;
+            link = *entry;
         }
     }
     Some(false)
@@ -106,8 +106,8 @@ mod tests {
         let counts = |target: &str| {
             let mut entries = ["d", "d/a", "b.tmpl", "@x=y", "@x=y/c"].map(|path| (path, None)).to_vec();
             entries.extend([("alias", Some("d")), ("@x=y/d/link", Some(target))]);
-            let found = DanglingLinks::of(&entries, Some(source.path()), &policy);
-            [found.missing.len(), found.into_source.len(), found.outside.len()]
+            let dangling = DanglingLinks::find(&entries, Some(source.path()), &policy);
+            [dangling.missing.len(), dangling.into_source.len(), dangling.outside.len()]
         };
         for target in ["a", "..", "../alias/./a", "../b", "../c", "run/x.pid"] {
             assert_eq!(counts(target), [0, 0, 0], "{target}");

@@ -8,8 +8,8 @@ use leaseward_state::Code;
 
 use crate::output::diagnostic::Diagnostic;
 
-pub(super) fn failed(what: &Path) -> impl FnOnce(std::io::Error) -> Diagnostic + '_ {
-    move |error| Diagnostic::new(Code::BadValue, format!("{}: {error}", what.display()))
+pub(super) fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> Diagnostic + '_ {
+    move |error| Diagnostic::new(Code::BadValue, format!("{}: {error}", path.display()))
 }
 
 pub(super) fn refused(error: leaseward_sync::Error) -> Diagnostic {

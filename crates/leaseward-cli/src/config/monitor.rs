@@ -19,14 +19,14 @@ use crate::session::{RefreshMode, Session};
 pub(super) async fn run(session: &Session, set: &str) -> Result<(), Diagnostic> {
     let printed = RefCell::new(PrintedStatuses::default());
     session
-        .show_moving(|| async {
+        .show_with_refresh(|| async {
             let mut members: MemberSyncList = session.api.list(Route::set(set)?.then("members")).await?;
-            let moves = members.items.iter().any(is_in_progress);
+            let in_progress = members.items.iter().any(is_in_progress);
             if session.output == Output::JsonLines {
                 members.items.retain(|member| printed.borrow_mut().has_changed(member));
             }
             show(session, set, &members)?;
-            Ok(if moves { RefreshMode::ByItself } else { RefreshMode::WithEvents })
+            Ok(if in_progress { RefreshMode::Periodic } else { RefreshMode::OnEvents })
         })
         .await
 }
@@ -69,10 +69,10 @@ impl PrintedStatuses {
 fn member_columns() -> Vec<Column> {
     vec![
         column("MEMBER", |member| field(member, "machine")),
-        column("STATE", |member| format!("{} {}", sign(&field(member, "phase")), field(member, "phase"))),
+        column("STATE", |member| format!("{} {}", phase_symbol(&field(member, "phase")), field(member, "phase"))),
         column("APPLIED", |member| field(member, "applied")),
         column("CONNECTED", |member| field(member, "connected")),
-        column("WHY", why),
+        column("WHY", detail_text),
         wide("WANTED", |member| field(member, "wanted")),
         wide("PINNED", |member| field(member, "pinned")),
         wide("AT", |member| field(member, "at")),
@@ -82,7 +82,7 @@ fn member_columns() -> Vec<Column> {
 fn program_columns() -> Vec<Column> {
     vec![
         column("PROGRAM", |program| field(program, "name")),
-        column("STATE", |program| format!("{} {}", sign(&field(program, "phase")), field(program, "phase"))),
+        column("STATE", |program| format!("{} {}", phase_symbol(&field(program, "phase")), field(program, "phase"))),
         column("APPLIED", |program| field(program, "applied")),
         column("FILE", |program| field(program, "file")),
         column("WHY", |program| match program["version"].as_u64() {
@@ -95,25 +95,28 @@ fn program_columns() -> Vec<Column> {
 }
 
 /// Returns a member's reason, running hook or fetch progress, and its pin.
-fn why(member: &Value) -> String {
-    let says = status_text(member);
-    let Some(pin) = member["pin"].as_object() else { return says };
-    let at = pin.get("version").and_then(Value::as_u64).map_or_else(|| "as is".to_owned(), |at| format!("at v{at}"));
-    let word = |key: &str| pin.get(key).and_then(Value::as_str).filter(|word| !word.is_empty());
-    let by = word("by").map_or_else(String::new, |by| format!(" by {by}"));
-    let why = word("why").map_or_else(String::new, |why| format!(": {why}"));
-    let says = if says == "-" || says.is_empty() { String::new() } else { format!("; {says}") };
-    format!("pinned {at}{by}{why}{says}")
+fn detail_text(member: &Value) -> String {
+    let status = status_text(member);
+    let Some(pin) = member["pin"].as_object() else { return status };
+    let version = pin
+        .get("version")
+        .and_then(Value::as_u64)
+        .map_or_else(|| "as is".to_owned(), |version| format!("at v{version}"));
+    let text_field = |key: &str| pin.get(key).and_then(Value::as_str).filter(|text_field| !text_field.is_empty());
+    let by = text_field("by").map_or_else(String::new, |by| format!(" by {by}"));
+    let reason = text_field("why").map_or_else(String::new, |reason| format!(": {reason}"));
+    let status = if status == "-" || status.is_empty() { String::new() } else { format!("; {status}") };
+    format!("pinned {version}{by}{reason}{status}")
 }
 
 fn status_text(member: &Value) -> String {
     if let Some(running) = member["running"].as_object() {
-        let word = |key: &str| running.get(key).and_then(Value::as_str).unwrap_or_default();
-        let (what, lasting, timeout) = (word("what"), word("lasting"), word("timeout"));
+        let text_field = |key: &str| running.get(key).and_then(Value::as_str).unwrap_or_default();
+        let (hook, elapsed, timeout) = (text_field("what"), text_field("lasting"), text_field("timeout"));
         return format!(
-            "{what}ing v{} for {lasting} (timeout {timeout}): {}",
+            "{hook}ing v{} for {elapsed} (timeout {timeout}): {}",
             field(member, "version"),
-            word("command")
+            text_field("command")
         );
     }
     match (member["done"].as_u64(), member["total"].as_u64()) {
@@ -127,7 +130,7 @@ fn status_text(member: &Value) -> String {
     }
 }
 
-fn sign(phase: &str) -> &'static str {
+fn phase_symbol(phase: &str) -> &'static str {
     match phase {
         "applied" => "●",
         "rejected" | "drifted" => "✖",
@@ -137,7 +140,7 @@ fn sign(phase: &str) -> &'static str {
 }
 
 pub(super) fn rollout_line(rollout: &RolloutView) -> String {
-    let halted = rollout.halted.as_ref().map_or_else(String::new, |why| format!("; halted: {why}"));
+    let halted = rollout.halted.as_ref().map_or_else(String::new, |reason| format!("; halted: {reason}"));
     let lost = match &rollout.lost[..] {
         [] => String::new(),
         lost => format!("; blocked by {}, disconnected after being given the version", lost.join(", ")),
@@ -158,16 +161,16 @@ pub(super) fn rollout_line(rollout: &RolloutView) -> String {
 mod tests {
     use super::*;
 
-    fn member(more: Value) -> MemberSync {
+    fn member(overrides: Value) -> MemberSync {
         let mut member = json!({ "machine": "m1", "connected": true, "applied": 1, "phase": "behind", "at": null });
-        member.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+        member.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
         serde_json::from_value(member).unwrap()
     }
 
-    fn runs(lasting: &str) -> MemberSync {
+    fn runs(elapsed: &str) -> MemberSync {
         let since = "2026-01-01T00:00:00Z";
         member(json!({ "running": {
-            "what": "check", "command": "true", "since": since, "lasting": lasting, "timeout": "1m",
+            "what": "check", "command": "true", "since": since, "lasting": elapsed, "timeout": "1m",
         } }))
     }
 

@@ -9,13 +9,13 @@ use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::json;
 
-use super::prepare::{Options, Prepared, prepared};
+use super::prepare::{Options, Prepared, prepare_directory};
 use super::upload::{PreparedPublish, TRIES};
 use super::wait;
 use crate::api::Key;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, column, field, note};
-use crate::session::{Session, person};
+use crate::session::{Session, current_user};
 
 /// A directory that becomes the next version of a set.
 #[derive(Debug, PartialEq, Eq)]
@@ -46,6 +46,7 @@ pub(super) async fn publish(
     if session.api.is_dry_run() {
         return Err(Diagnostic::new(Code::BadValue, "--dry-run supports only one set at a time").hint("omit --also"));
     }
+
     let mut parts = vec![first];
     for text in also {
         let part = part(text)?;
@@ -55,19 +56,20 @@ pub(super) async fn publish(
         }
         parts.push(part);
     }
-    let mut ask = Transaction { conditions: Vec::new(), operations: Vec::new() };
+
+    let mut request = Transaction { conditions: Vec::new(), operations: Vec::new() };
     // The encrypted copies must outlive the upload.
     let (mut ready, mut encrypted, mut unchanged) = (Vec::new(), Vec::new(), Vec::new());
     for part in &parts {
         let set = part.set.clone();
-        match prepared(session, &set, &part.from, part.if_version, options).await? {
+        match prepare_directory(session, &set, &part.from, part.if_version, options).await? {
             Prepared::New(prepared, sealed) => {
                 let (parent, manifest) = (part.if_version, prepared.manifest().to_string());
-                ask.operations.push(Change::Publish {
+                request.operations.push(Change::Publish {
                     set,
                     parent,
                     manifest,
-                    author: person(),
+                    author: current_user(),
                     message: message.clone(),
                 });
                 ready.push(prepared);
@@ -76,13 +78,15 @@ pub(super) async fn publish(
             }
             Prepared::Unchanged(newest) => {
                 // The sets belong together, so the others are committed only while this one stays as it is.
-                ask.conditions.push(Condition::ConfigVersion { set, version: newest.version });
+                request.conditions.push(Condition::ConfigVersion { set, version: newest.version });
                 unchanged.push(Some(newest.version));
             }
         }
     }
-    let outcomes = if ready.is_empty() { Vec::new() } else { commit(session, &ask, &mut ready).await?.outcomes };
+
+    let outcomes = if ready.is_empty() { Vec::new() } else { commit(session, &request, &mut ready).await?.outcomes };
     drop(encrypted);
+
     let (mut outcomes, mut versions) = (outcomes.into_iter(), Vec::new());
     for (Part { set, .. }, unchanged) in parts.iter().zip(unchanged) {
         let Some(version) = unchanged.or_else(|| outcomes.next()?.version) else { continue };
@@ -93,10 +97,12 @@ pub(super) async fn publish(
     let columns =
         [column("SET", |version| field(version, "set")), column("VERSION", |version| field(version, "version"))];
     printer::list(&session.output, &json!({ "items": items }), &columns)?;
+
+    // Every set is committed, so wait for all of them and return the first failure.
     let mut outcome = Ok(());
     for (set, version) in versions {
-        match wait::everywhere(session, set, version).await {
-            Err(error) if outcome.is_err() => note!("✗ {}: {}", error.code, error.what()),
+        match wait::wait_until_live(session, set, version).await {
+            Err(error) if outcome.is_err() => note!("✗ {}: {}", error.code, error.message()),
             Err(error) => outcome = Err(error),
             Ok(()) => {}
         }
@@ -106,7 +112,7 @@ pub(super) async fn publish(
 
 async fn commit(
     session: &Session,
-    ask: &Transaction,
+    request: &Transaction,
     ready: &mut [PreparedPublish],
 ) -> Result<TransactionResult, Diagnostic> {
     for prepared in &*ready {
@@ -116,10 +122,10 @@ async fn commit(
     let key = Key::new();
     let mut tries = 1;
     loop {
-        match session.api.call_again(&key, Method::POST, "/v1/transaction", Some(ask)).await {
+        match session.api.call_with_key(&key, Method::POST, "/v1/transaction", Some(request)).await {
             Err(diagnostic) if diagnostic.code == Code::ContentMissing && tries < TRIES => {
                 for prepared in &mut *ready {
-                    prepared.send_again(&session.api).await?;
+                    prepared.resend_missing(&session.api).await?;
                 }
                 tries += 1;
             }

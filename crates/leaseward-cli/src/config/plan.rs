@@ -12,7 +12,7 @@ use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
 use leaseward_state::text::counted;
 
 use super::query::listing;
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape::shell_word;
@@ -41,7 +41,9 @@ pub(super) async fn confirm(
     };
     let now = if version == 0 { Vec::new() } else { listing(session, set, version).await?.entries };
     let mut summary = plan_lines(set, version, &changes(&now, next), policy);
-    if let Some(members) = absent(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)? {
+    if let Some(members) =
+        not_found_as_none(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)?
+    {
         summary.extend(edits_lost(&members.items));
     }
     // The prompt prints the last line.
@@ -99,7 +101,7 @@ fn is_same(before: &FileEntry, after: &ManifestEntry) -> bool {
 }
 
 fn plan_lines(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -> Vec<String> {
-    let count = |kind: char| changes.iter().filter(|(found, _)| *found == kind).count();
+    let count = |kind: char| changes.iter().filter(|(change, _)| *change == kind).count();
     let summary = match version {
         0 => format!("first version of {set}: {}", counted(changes.len(), "path")),
         _ => format!(
@@ -110,6 +112,7 @@ fn plan_lines(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPol
             count('D')
         ),
     };
+
     let mut lines = vec![summary];
     for (kind, path) in changes.iter().take(NAMED_MAX) {
         lines.push(format!("  {kind} {path}"));
@@ -117,6 +120,7 @@ fn plan_lines(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPol
     if changes.len() > NAMED_MAX {
         lines.push(format!("  and {} more", changes.len() - NAMED_MAX));
     }
+
     let runs = |hook: &SetHookFile| {
         let mut action = hook.action();
         action.argv = hook.command.iter().map(shell_word).collect();
@@ -128,13 +132,14 @@ fn plan_lines(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPol
     if let Some(reload) = &policy.reload {
         lines.push(format!("Reload command on each member: {}", runs(reload)));
     }
+
     let rollout = &policy.rollout;
     let steps = [
         (rollout.staged, "staged on all members before switching".to_owned()),
         (rollout.canaries > 0, format!("canaries first: {}", rollout.canaries)),
         (rollout.max_unavailable > 0, format!("members at a time: {}", rollout.max_unavailable)),
     ];
-    let steps: Vec<_> = steps.into_iter().filter_map(|(is, step)| is.then_some(step)).collect();
+    let steps: Vec<_> = steps.into_iter().filter_map(|(applies, step)| applies.then_some(step)).collect();
     if !steps.is_empty() {
         lines.push(format!("Rollout: {}; stops at failure {}", steps.join(", "), rollout.max_failed + 1));
     }

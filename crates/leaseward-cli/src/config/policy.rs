@@ -12,16 +12,16 @@ use toml::Value;
 
 use super::checks;
 use super::monitor::rollout_line;
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::RolloutAction;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
 use crate::server::specs::Specs;
-use crate::session::{Session, person};
+use crate::session::{Session, current_user};
 
-fn refused(what: impl Into<String>) -> Diagnostic {
-    Diagnostic::new(Code::BadValue, what).hint("leaseward config policy SET      list the keys")
+fn refused(message: impl Into<String>) -> Diagnostic {
+    Diagnostic::new(Code::BadValue, message).hint("leaseward config policy SET      list the keys")
 }
 
 fn diagnostic(problem: Box<Problem>) -> Diagnostic {
@@ -50,14 +50,15 @@ pub(super) async fn policy(
             })
             .await;
     }
-    let known: Option<ConfigSet> = absent(session.api.get(Route::set(set)?).await)?;
-    let version = known.as_ref().map_or(0, |set| set.policy_version);
-    let live = known.as_ref().filter(|set| set.version > 0).map(|set| set.policy.clone());
+
+    let current: Option<ConfigSet> = not_found_as_none(session.api.get(Route::set(set)?).await)?;
+    let version = current.as_ref().map_or(0, |set| set.policy_version);
+    let live = current.as_ref().filter(|set| set.version > 0).map(|set| set.policy.clone());
     let text = match &file {
         Some(file) => crate::spec_file::text(file)
             .map_err(|error| Diagnostic::new(Code::BadValue, format!("{}: {error}", crate::spec_file::origin(file))))?,
         None => {
-            let policy = known.map(|set| set.policy).unwrap_or_default();
+            let policy = current.map(|set| set.policy).unwrap_or_default();
             let text = policy.to_toml().map_err(diagnostic)?;
             let mut table: toml::Table = text.parse().map_err(|error: toml::de::Error| refused(error.to_string()))?;
             for pair in values {
@@ -66,13 +67,15 @@ pub(super) async fn policy(
             toml::to_string(&table).map_err(|error| refused(error.to_string()))?
         }
     };
+
     if text.parse::<toml::Table>().is_ok_and(|table| table.contains_key("vars")) {
-        let what = "`vars` is not a policy key: variables are versioned with the set, in its file @vars.toml";
+        let message = "`vars` is not a policy key: variables are versioned with the set, in its file @vars.toml";
         return Err(
-            Diagnostic::new(Code::UnknownKey, what).hint("write lines such as `port = 8080` there, and publish")
+            Diagnostic::new(Code::UnknownKey, message).hint("write lines such as `port = 8080` there, and publish")
         );
     }
     let policy = SetPolicy::from_toml(&text).map_err(diagnostic)?;
+
     if let Some(file) = file
         && text.parse::<toml::Table>().is_ok_and(|table| table.is_empty())
     {
@@ -81,18 +84,21 @@ pub(super) async fn policy(
             crate::spec_file::origin(&file)
         ))?;
     }
+
     checks::warn_about_selectors(session, set, &policy).await;
     if live.is_some_and(|before| skips_rollout(&before, &policy)) {
-        let what = format!(
+        let message = format!(
             "This can change the files of {set}. Policy changes have no rollout: all members apply them \
              immediately, without canaries or automatic rollback."
         );
         // Scripts get no prompt.
-        if stdin().is_terminal() && !session.global.yes { session.confirm(&what)? } else { note!("{what}") }
+        if stdin().is_terminal() && !session.global.yes { session.confirm(&message)? } else { note!("{message}") }
     }
     if policy.reload.is_some() {
         Specs::fetch(session).await.warn_about_reload(set, &policy);
     }
+
+    // Fail instead of overwriting a policy that another client has changed since it was read.
     let condition = match version {
         0 => ("If-None-Match", "*".to_owned()),
         version => ("If-Match", format!("\"v{version}\"")),
@@ -104,8 +110,9 @@ pub(super) async fn policy(
 
 /// Returns whether the change alters the rendered files of a set that otherwise rolls out in steps.
 fn skips_rollout(before: &SetPolicy, next: &SetPolicy) -> bool {
-    let is_alike = (before.overlays, before.templates, &before.owner) == (next.overlays, next.templates, &next.owner);
-    !is_alike && (next.rollout.canaries > 0 || next.rollout.max_unavailable > 0)
+    let renders_same =
+        (before.overlays, before.templates, &before.owner) == (next.overlays, next.templates, &next.owner);
+    !renders_same && (next.rollout.canaries > 0 || next.rollout.max_unavailable > 0)
 }
 
 /// Sets `a.b=value`. A value that is not valid TOML is a string.
@@ -124,18 +131,20 @@ pub(crate) fn assign(table: &mut toml::Table, pair: &str) -> Result<(), Diagnost
         }
         other => other,
     };
-    let mut at = table;
+
+    let mut current_table = table;
     let mut parts = key.split('.').peekable();
     while let Some(part) = parts.next() {
         if parts.peek().is_none() {
             match text {
-                "" => drop(at.remove(part)),
-                _ => drop(at.insert(part.to_owned(), value)),
+                "" => drop(current_table.remove(part)),
+                _ => drop(current_table.insert(part.to_owned(), value)),
             }
             return Ok(());
         }
-        let inner = at.entry(part.to_owned()).or_insert_with(|| Value::Table(toml::Table::new()));
-        at = inner.as_table_mut().ok_or_else(|| refused(format!("cannot set `{key}`: `{part}` is not a table")))?;
+        let inner = current_table.entry(part.to_owned()).or_insert_with(|| Value::Table(toml::Table::new()));
+        current_table =
+            inner.as_table_mut().ok_or_else(|| refused(format!("cannot set `{key}`: `{part}` is not a table")))?;
     }
     Ok(())
 }
@@ -145,14 +154,14 @@ pub(super) async fn rollout(session: &Session, set: &str, action: RolloutAction)
         RolloutAction::Show => {
             return session
                 .show(|| async {
-                    let found: ConfigSet = session.api.get(Route::set(set)?).await?;
-                    match (&found.rollout, &session.output) {
+                    let config_set: ConfigSet = session.api.get(Route::set(set)?).await?;
+                    match (&config_set.rollout, &session.output) {
                         (Some(rollout), Output::Table | Output::Wide) => {
                             line(&rollout_line(rollout));
                             Ok(())
                         }
                         (None, Output::Table | Output::Wide) => {
-                            let ConfigSet { version, in_sync, members, .. } = found;
+                            let ConfigSet { version, in_sync, members, .. } = config_set;
                             line(&format!(
                                 "{set} v{version} is released to all members: {in_sync} of {members} in sync"
                             ));
@@ -170,28 +179,32 @@ pub(super) async fn rollout(session: &Session, set: &str, action: RolloutAction)
         RolloutAction::Abort => SteerWord::Abort,
         RolloutAction::Finish => SteerWord::Finish,
     };
+
     let route = Route::set(set)?.then("rollout");
     if action == SteerWord::Abort {
         session.confirm(&format!("This aborts the rollout and rolls back {set} on every member."))?;
     }
-    let ask = SteerRollout { action, by: person() };
-    let found: ConfigSet = session.api.call(Method::POST, route, Some(&ask)).await.map_err(|error| {
-        match error.code == Code::OutdatedView {
-            true => Diagnostic::new(
-                Code::OutdatedView,
-                format!("{set} has no rollout in progress, or a newer one has started"),
-            )
-            .hint(format!("leaseward config rollout {set}      show the current rollout"))
-            .hint(format!("leaseward config history {set}      list versions for `config rollback`")),
-            false => error,
-        }
-    })?;
-    match &found.rollout {
+
+    let request = SteerRollout { action, by: current_user() };
+    let config_set: ConfigSet =
+        session.api.call(Method::POST, route, Some(&request)).await.map_err(|error| {
+            match error.code == Code::OutdatedView {
+                true => Diagnostic::new(
+                    Code::OutdatedView,
+                    format!("{set} has no rollout in progress, or a newer one has started"),
+                )
+                .hint(format!("leaseward config rollout {set}      show the current rollout"))
+                .hint(format!("leaseward config history {set}      list versions for `config rollback`")),
+                false => error,
+            }
+        })?;
+
+    match &config_set.rollout {
         Some(rollout) => note!("✓ {}", rollout_line(rollout)),
-        None if ask.action == SteerWord::Abort => {
-            note!("✓ {set} rolled back: v{} is released to all members", found.version);
+        None if request.action == SteerWord::Abort => {
+            note!("✓ {set} rolled back: v{} is released to all members", config_set.version);
         }
-        None => note!("✓ {set} v{} is released to all members", found.version),
+        None => note!("✓ {set} v{} is released to all members", config_set.version),
     }
     Ok(())
 }
@@ -201,46 +214,46 @@ pub(super) async fn pin(
     set: &str,
     machine: Option<String>,
     version: Option<u64>,
-    why: String,
+    reason: String,
 ) -> Result<(), Diagnostic> {
-    let who = machine.clone().unwrap_or_else(|| "every member".into());
-    let ask = PinView { machine, version, by: person(), why };
-    let _: ConfigSet = session.api.call(Method::POST, Route::set(set)?.then("pin"), Some(&ask)).await?;
-    let place = version.map_or("its current files".to_owned(), |version| format!("v{version}"));
-    note!("✓ {set}: {who} is pinned to {place}");
+    let targets = machine.clone().unwrap_or_else(|| "every member".into());
+    let request = PinView { machine, version, by: current_user(), why: reason };
+    let _: ConfigSet = session.api.call(Method::POST, Route::set(set)?.then("pin"), Some(&request)).await?;
+    let pinned_at = version.map_or("its current files".to_owned(), |version| format!("v{version}"));
+    note!("✓ {set}: {targets} is pinned to {pinned_at}");
     Ok(())
 }
 
 pub(super) async fn unpin(session: &Session, set: &str, machine: Option<String>) -> Result<(), Diagnostic> {
-    let ask = Unpin { machine: machine.clone() };
-    let found: ConfigSet = session.api.call(Method::POST, Route::set(set)?.then("unpin"), Some(&ask)).await?;
-    let kept: Vec<Option<&str>> = found.pins.iter().map(|pin| pin.machine.as_deref()).collect();
+    let request = Unpin { machine: machine.clone() };
+    let config_set: ConfigSet = session.api.call(Method::POST, Route::set(set)?.then("unpin"), Some(&request)).await?;
+    let remaining_pins: Vec<Option<&str>> = config_set.pins.iter().map(|pin| pin.machine.as_deref()).collect();
     match machine {
-        Some(machine) if kept.contains(&None) => {
+        Some(machine) if remaining_pins.contains(&None) => {
             note!("✓ {machine} still follows the set-wide pin; to remove it: leaseward config unpin {set}");
         }
         Some(machine) => note!("✓ {set}: {machine} is unpinned"),
-        None if kept.is_empty() => note!("✓ {set}: every member is unpinned"),
+        None if remaining_pins.is_empty() => note!("✓ {set}: every member is unpinned"),
         None => {
-            let kept: Vec<&str> = kept.into_iter().flatten().collect();
-            note!("✓ {set}: every member is unpinned except {}: unpin each with --machine", kept.join(", "));
+            let remaining_pins: Vec<&str> = remaining_pins.into_iter().flatten().collect();
+            note!("✓ {set}: every member is unpinned except {}: unpin each with --machine", remaining_pins.join(", "));
         }
     }
     Ok(())
 }
 
 pub(super) async fn sync(session: &Session, set: &str, machines: Vec<String>) -> Result<(), Diagnostic> {
-    let who = if machines.is_empty() { "every member".to_owned() } else { machines.join(", ") };
-    let ask = Resync { machines };
+    let targets = if machines.is_empty() { "every member".to_owned() } else { machines.join(", ") };
+    let request = Resync { machines };
     if session.api.is_dry_run() {
-        note!("a resync of {set} would discard edits made by hand on {who}");
+        note!("a resync of {set} would discard edits made by hand on {targets}");
     }
-    let found: ConfigSet = session.api.call(Method::POST, Route::set(set)?.then("sync"), Some(&ask)).await?;
-    let as_is = found.pins.iter().filter(|pin| pin.version.is_none()).map(|pin| pin.machine.as_ref());
-    let mut as_is =
-        as_is.filter(|machine| machine.is_none_or(|it| ask.machines.is_empty() || ask.machines.contains(it)));
+    let config_set: ConfigSet = session.api.call(Method::POST, Route::set(set)?.then("sync"), Some(&request)).await?;
+    let as_is = config_set.pins.iter().filter(|pin| pin.version.is_none()).map(|pin| pin.machine.as_ref());
+    let mut as_is = as_is
+        .filter(|machine| machine.is_none_or(|name| request.machines.is_empty() || request.machines.contains(name)));
     let pinned = if as_is.next().is_some() { "; members pinned with --as-is are left unchanged" } else { "" };
-    note!("✓ resync of {set} requested on {who}; it discards edits made by hand{pinned}");
+    note!("✓ resync of {set} requested on {targets}; it discards edits made by hand{pinned}");
     Ok(())
 }
 

@@ -13,7 +13,7 @@ use leaseward_sync::internal::{paths_with_acl, resolve_source, skip_ignored_spec
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::encrypt::{TreeEncryptor, refuse_sealed};
 
-use super::contents::key_of;
+use super::contents::read_key;
 use super::local_files::refused;
 use super::query::{listing, policy};
 use super::secrets::check_policy_key;
@@ -43,7 +43,7 @@ pub(super) enum Prepared {
 }
 
 /// Reads and checks a directory, and asks which of its content the cluster lacks.
-pub(super) async fn prepared(
+pub(super) async fn prepare_directory(
     session: &Session,
     set: &str,
     from: &Path,
@@ -51,49 +51,53 @@ pub(super) async fn prepared(
     options: &Options,
 ) -> Result<Prepared, Diagnostic> {
     let from: &Path = &resolve_source(from).map_err(refused)?;
-    let asked = policy(session, set);
+    let policy_request = policy(session, set);
     let excludes = Excludes::of_directory(from, &options.exclude).map_err(refused)?;
-    let key = key_of(options.key.clone())?;
+    let key = read_key(options.key.clone())?;
+
     let (tree, sealed, policy) = match &key {
         None => {
             // Most sets use the default rules, so the scan starts before the policy arrives.
-            let (policy, tree) = tokio::join!(asked, Tree::of(from, ScanRules::default(), excludes.clone()));
+            let (policy, tree) = tokio::join!(policy_request, Tree::scan(from, ScanRules::default(), excludes.clone()));
             let policy = policy?;
             check_policy_key(set, &policy, None)?;
             let rules = ScanRules::new(policy.xattrs, &policy.stored_ignore());
             let excludes = skip_ignored_special_files(excludes, &policy.stored_ignore());
             let is_outdated = rules != ScanRules::default() || tree.is_err() && !policy.ignore.is_empty();
-            let tree = if is_outdated { Tree::of(from, rules, excludes).await? } else { tree? };
+            let tree = if is_outdated { Tree::scan(from, rules, excludes).await? } else { tree? };
             (tree, None, policy)
         }
         Some(key) => {
             let temp = TempPath::temporary()?;
-            let policy = asked.await?;
+            let policy = policy_request.await?;
             check_policy_key(set, &policy, Some(key))?;
             let to = temp.path().join("tree");
             let excludes = skip_ignored_special_files(excludes, &policy.stored_ignore());
             TreeEncryptor::new(key, policy.xattrs, policy.overlays).excluding(excludes).directory(from, &to, "")?;
             (
-                Tree::of(&to, ScanRules::new(policy.xattrs, &policy.stored_ignore()), Excludes::default()).await?,
+                Tree::scan(&to, ScanRules::new(policy.xattrs, &policy.stored_ignore()), Excludes::default()).await?,
                 Some(temp),
                 policy,
             )
         }
     };
+
     checks::warn_about_acls(set, &paths_with_acl(&tree.scanned));
-    let prepared = PreparedPublish::of(&session.api, set, tree).await?;
+    let prepared = PreparedPublish::new(&session.api, set, tree).await?;
     checks::warn_about_selectors(session, set, &policy).await;
+
     // A wrong `--if-version` goes on to the commit, which refuses it.
     if options.if_changed
-        && let Some(newest) = replaced(session, set).await?
+        && let Some(newest) = replaced_version(session, set).await?
         && newest.manifest == prepared.manifest().to_string()
         && if_version.is_none_or(|version| version == newest.version)
     {
         if sealed.is_none() && !session.api.is_dry_run() {
-            prepared.remember().await;
+            prepared.save_scan_cache().await;
         }
         return Ok(Prepared::Unchanged(newest));
     }
+
     if policy.templates {
         prepared.check_templates(key).await?;
     }
@@ -101,6 +105,7 @@ pub(super) async fn prepared(
         refuse_sealed(set, from, prepared.tree())?;
         warn_if_exposed(session, set, from, prepared.tree()).await?;
     }
+
     progress!("{set}: {}", prepared.summary());
     if !options.is_unpacked {
         prepared.warn_about_owners(sealed.as_ref().map(|_| from), policy.owner.as_deref());
@@ -112,6 +117,7 @@ pub(super) async fn prepared(
         _ => (entry.path.as_str(), None),
     });
     checks::warn_about_links(set, &entries.collect::<Vec<_>>(), Some(from), &policy);
+
     if files(prepared.tree()).next().is_none() {
         confirm_empty(session, set).await?;
     } else {
@@ -137,7 +143,7 @@ async fn warn_if_exposed(session: &Session, set: &str, from: &Path, tree: &Manif
     };
     let is_open = |node: &ManifestNode| matches!(node, ManifestNode::File { mode, .. } if mode & 0o004 != 0);
     if let Some(entry) = tree.entries.iter().find(|entry| is_open(&entry.node))
-        && replaced(session, set).await?.is_none()
+        && replaced_version(session, set).await?.is_none()
     {
         let (from, path) = (from.display(), &entry.path);
         note!(
@@ -148,7 +154,7 @@ async fn warn_if_exposed(session: &Session, set: &str, from: &Path, tree: &Manif
 }
 
 /// Returns the version that the next one replaces.
-pub(super) async fn replaced(session: &Session, set: &str) -> Result<Option<ConfigVersion>, Diagnostic> {
+pub(super) async fn replaced_version(session: &Session, set: &str) -> Result<Option<ConfigVersion>, Diagnostic> {
     match session.api.get::<ConfigSet>(Route::set(set)?).await {
         Err(error) if error.code == Code::NotFound => Ok(None),
         found => Ok(found?.newest),
@@ -157,7 +163,7 @@ pub(super) async fn replaced(session: &Session, set: &str) -> Result<Option<Conf
 
 /// As [`confirm_empty`], for a directory that holds only ignored files, such as those that a program wrote.
 async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -> Result<(), Diagnostic> {
-    let Some(ConfigVersion { version, .. }) = replaced(session, set).await? else { return Ok(()) };
+    let Some(ConfigVersion { version, .. }) = replaced_version(session, set).await? else { return Ok(()) };
     let entries = listing(session, set, version).await?.entries;
     match entries.iter().filter(|entry| entry.kind != FileKind::Directory && !ignore.ignores(&entry.path)).count() {
         0 => Ok(()),
@@ -170,7 +176,7 @@ async fn confirm_only_ignored(session: &Session, set: &str, ignore: &Patterns) -
 
 /// Asks before an empty tree replaces existing files, because an unmounted directory also looks empty.
 pub(super) async fn confirm_empty(session: &Session, set: &str) -> Result<(), Diagnostic> {
-    match replaced(session, set).await?.filter(|newest| newest.files > 0) {
+    match replaced_version(session, set).await?.filter(|newest| newest.files > 0) {
         Some(newest) => session.confirm(&format!(
             "The new version has no files: every member of {set} will lose the {} of v{}.",
             counted(newest.files, "file"),

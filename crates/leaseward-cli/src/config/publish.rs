@@ -8,17 +8,17 @@ use leaseward_state::Code;
 use leaseward_sync::patterns::Patterns;
 use reqwest::Method;
 
-use super::files::published;
+use super::files::report_published;
 use super::multi_publish::{self, Part};
 use super::output::version_columns;
-use super::prepare::{Options, Prepared, confirm_empty, prepared, replaced};
+use super::prepare::{Options, Prepared, confirm_empty, prepare_directory, replaced_version};
 use super::query::{listing, policy};
 use super::{archive, checks, wait};
 use crate::api::route::Route;
 use crate::args::PublishArguments;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, note};
-use crate::session::{Session, person};
+use crate::session::{Session, current_user};
 use crate::unfinished::TempPath;
 
 pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> Result<(), Diagnostic> {
@@ -32,7 +32,8 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
         (Some(from), _, _) => publish_dir(session, &set, &from, &options, message, if_version).await,
         (None, Some(tar), _) => {
             let temp = TempPath::temporary()?;
-            let (unpacked, tar) = (temp.path().join("tree"), archive::spooled(tar, temp.path())?);
+            let unpacked = temp.path().join("tree");
+            let tar = archive::spooled(tar, temp.path())?;
             let policy = policy(session, &set).await?;
             let ignore = Patterns::new(&policy.stored_ignore()).unwrap_or_default();
             archive::unpack(&tar, &unpacked, policy.xattrs, &ignore)?;
@@ -40,8 +41,9 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
             publish_dir(session, &set, &unpacked, &options, message, if_version).await
         }
         (None, None, Some(machine)) => {
-            let ask = AdoptFiles { machine, parent: if_version, author: person(), message, may_be_empty: false };
-            adopt(session, &set, ask, &options).await
+            let request =
+                AdoptFiles { machine, parent: if_version, author: current_user(), message, may_be_empty: false };
+            adopt(session, &set, request, &options).await
         }
         (None, None, None) => Err(Diagnostic::new(Code::BadValue, "specify --from, --tar or --from-member")),
     }
@@ -51,26 +53,29 @@ pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> R
 async fn unchanged(session: &Session, set: &str, version: &ConfigVersion) -> Result<(), Diagnostic> {
     note!("✓ {set} v{} is unchanged; nothing was published", version.version);
     printer::object(&session.output, version, &version_columns())?;
-    if session.api.is_dry_run() { Ok(()) } else { wait::everywhere(session, set, version.version).await }
+    if session.api.is_dry_run() { Ok(()) } else { wait::wait_until_live(session, set, version.version).await }
 }
 
-async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles, options: &Options) -> Result<(), Diagnostic> {
+async fn adopt(session: &Session, set: &str, mut request: AdoptFiles, options: &Options) -> Result<(), Diagnostic> {
     // Older nodes refuse these parameters, so they are sent only when needed.
-    let (mut route, mut before) = (Route::set(set)?.then("adopt"), None);
+    let mut route = Route::set(set)?.then("adopt");
+    let mut before = None;
     if !options.exclude.is_empty() {
         route = route.with("exclude", options.exclude.join("\n"));
     }
     if options.if_changed {
         route = route.with("if_changed", true);
-        before = replaced(session, set).await?;
+        before = replaced_version(session, set).await?;
     }
-    let mut adopted = session.api.call(Method::POST, &route, Some(&ask)).await;
+
+    let mut adopted = session.api.call(Method::POST, &route, Some(&request)).await;
     if adopted.as_ref().is_err_and(|error| error.reason == Some(Reason::EmptyTree)) {
         confirm_empty(session, set).await?;
-        ask.may_be_empty = true;
-        adopted = session.api.call(Method::POST, &route, Some(&ask)).await;
+        request.may_be_empty = true;
+        adopted = session.api.call(Method::POST, &route, Some(&request)).await;
     }
-    let hint = format!("leaseward config publish {set} --from-member {} --if-version N", ask.machine);
+
+    let hint = format!("leaseward config publish {set} --from-member {} --if-version N", request.machine);
     let version: ConfigVersion = adopted.map_err(|error| match error.code == Code::VersionConflict {
         true => error.hint(format!("{hint}      replace vN with the member's files")),
         false => error,
@@ -78,15 +83,17 @@ async fn adopt(session: &Session, set: &str, mut ask: AdoptFiles, options: &Opti
     if before.is_some_and(|before| before.version == version.version) {
         return unchanged(session, set, &version).await;
     }
+
     if let Ok(listing) = listing(session, set, version.version).await {
         // A member sends no ignored files.
         checks::warn_about_paths(set, listing.entries.iter().map(|entry| entry.path.as_str()), &Patterns::default());
         if let Ok(policy) = policy(session, set).await {
-            let entries: Vec<_> = listing.entries.iter().map(|it| (it.path.as_str(), it.target.as_deref())).collect();
+            let entries: Vec<_> =
+                listing.entries.iter().map(|entry| (entry.path.as_str(), entry.target.as_deref())).collect();
             checks::warn_about_links(set, &entries, None, &policy);
         }
     }
-    published(session, set, &version).await
+    report_published(session, set, &version).await
 }
 
 async fn publish_dir(
@@ -97,15 +104,15 @@ async fn publish_dir(
     message: String,
     if_version: Option<u64>,
 ) -> Result<(), Diagnostic> {
-    let (mut prepared, sealed) = match prepared(session, set, from, if_version, options).await? {
+    let (mut prepared, sealed) = match prepare_directory(session, set, from, if_version, options).await? {
         Prepared::New(prepared, sealed) => (prepared, sealed),
         Prepared::Unchanged(version) => return unchanged(session, set, &version).await,
     };
     prepared.send(&session.api).await?;
-    let version = prepared.commit(&session.api, if_version, person(), message).await?;
+    let version = prepared.commit(&session.api, if_version, current_user(), message).await?;
     if sealed.is_none() && !session.api.is_dry_run() {
-        prepared.remember().await;
+        prepared.save_scan_cache().await;
     }
     drop((prepared, sealed));
-    published(session, set, &version).await
+    report_published(session, set, &version).await
 }

@@ -18,7 +18,7 @@ use leaseward_sync::patterns::Excludes;
 use leaseward_sync::{DigestMap, Error, Facts, Scanned, digest_of};
 use serde_json::json;
 
-use super::contents::key_of;
+use super::contents::read_key;
 use super::local_files::refused;
 use super::query::{listing, newest};
 use super::upload::{Tree, blocking};
@@ -43,12 +43,13 @@ pub(super) async fn run(
     path: Option<String>,
     key: Option<PathBuf>,
 ) -> Result<(), Diagnostic> {
-    let key = key_of(key)?;
+    let key = read_key(key)?;
     let mut spec = SetSpec::from(&session.api.get::<SetPolicy>(Route::set(set)?.then("policy")).await?);
     let Machine { name, labels, .. } = session.api.get(Route::machine(machine)?).await?;
     if !spec.is_for(&labels) {
         note!("warning: {machine} is not a member of {set}: its labels do not match `members`");
     }
+
     match (&mut spec.key, &key, &input) {
         // An older version may have an earlier key than the policy names.
         (Some(fingerprint), Some(key), _) => *fingerprint = key.fingerprint(),
@@ -58,6 +59,7 @@ pub(super) async fn run(
         }
         _ => {}
     }
+
     let mut inputs = Route::set(set)?.then("inputs");
     let (tree, scanned) = match input {
         Input::Version(version) => {
@@ -70,10 +72,12 @@ pub(super) async fn run(
             let from = resolve_source(&from).map_err(refused)?;
             let excludes = Excludes::of_directory(&from, &exclude).map_err(refused)?;
             let excludes = skip_ignored_special_files(excludes, &spec.ignore);
-            let scanned = Tree::of(&from, leaseward_sync::ScanRules::new(false, &spec.ignore), excludes).await?.scanned;
+            let scanned =
+                Tree::scan(&from, leaseward_sync::ScanRules::new(false, &spec.ignore), excludes).await?.scanned;
             (scanned.manifest().clone(), Some(scanned))
         }
     };
+
     let preview = Preview::new(&tree, spec, Facts { machine: name, labels }, path.as_deref());
     let files = render(session, preview, scanned.as_ref(), &inputs, Keys::new(key)).await?;
     let Some(path) = path else { return show_all(session, &files) };
@@ -104,10 +108,10 @@ async fn render(
             };
             Arc::make_mut(&mut blobs).insert(digest, bytes);
         }
-        let (fixed, blobs, known) = (Arc::clone(&fixed), Arc::clone(&blobs), inputs.clone());
+        let (fixed, blobs, task_inputs) = (Arc::clone(&fixed), Arc::clone(&blobs), inputs.clone());
         let attempt = blocking(move || {
             let (preview, keys) = &*fixed;
-            Ok(render_preview(preview, known.as_ref(), &blobs, keys, &Filler::this_program()))
+            Ok(render_preview(preview, task_inputs.as_ref(), &blobs, keys, &Filler::this_program()))
         });
         match attempt.await? {
             Ok(Some(files)) => return Ok(files),

@@ -12,7 +12,7 @@ use leaseward_sync::publication::encrypt::{check_key, has_other_key, sealed_once
 
 use super::contents::file;
 use super::query::listing;
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::session::Session;
@@ -36,14 +36,16 @@ pub(super) async fn check_single_key(
     key: &Key,
     changed: &[&str],
 ) -> Result<(), Diagnostic> {
-    let found = absent(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
-    let Some(version) = found.map(|found| found.version).filter(|version| *version > 0) else { return Ok(()) };
+    let config_set = not_found_as_none(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
+    let Some(version) = config_set.map(|config_set| config_set.version).filter(|version| *version > 0) else {
+        return Ok(());
+    };
     let changed: BTreeSet<&Path> = changed.iter().map(Path::new).collect();
-    let stays = |entry: &FileEntry| {
+    let is_retained = |entry: &FileEntry| {
         entry.kind == FileKind::File && !Path::new(&entry.path).ancestors().any(|path| changed.contains(path))
     };
     let entries = listing(session, set, version).await?.entries;
-    let Some(entry) = entries.into_iter().filter(stays).min_by_key(|entry| entry.size) else { return Ok(()) };
+    let Some(entry) = entries.into_iter().filter(is_retained).min_by_key(|entry| entry.size) else { return Ok(()) };
     let bytes = file(session, set, version, &entry).await?;
     if !has_other_key(key, &entry.path, bytes) {
         return Ok(());

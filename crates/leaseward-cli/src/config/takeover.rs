@@ -25,10 +25,10 @@ use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, column, field, note, progress};
 use crate::session::Session;
 
-const POLL_EACH: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A rejection this soon after the approval may be from an attempt that began before it.
-const REJECTION_SETTLES: Duration = Duration::from_secs(3);
+const REJECTION_GRACE: Duration = Duration::from_secs(3);
 
 /// The member whose directory is taken over.
 struct Member<'a> {
@@ -46,6 +46,7 @@ pub(super) async fn run(session: &Session, set: &str, dir: &Path, machine: &str)
         note!("✓ {machine} already has {set} v{}; nothing to take over", status.applied);
         return Ok(());
     }
+
     let takeover = Takeover::of(&dir).map_err(refused)?;
     takeover.request().map_err(refused)?;
     let approved = member.review(&takeover, &dir).await;
@@ -53,16 +54,18 @@ pub(super) async fn run(session: &Session, set: &str, dir: &Path, machine: &str)
         takeover.clear().map_err(refused)?;
         return approved.map(drop);
     }
+
     let before = member.status().await?;
     member.retry().await?;
     if session.global.no_wait {
         return Ok(());
     }
+
     let after = member.outcome(&before).await?;
     takeover.clear().map_err(refused)?;
     if after.phase == SyncPhase::Rejected {
         return Err(Diagnostic::new(Code::ForeignTarget, format!("{machine} did not apply {set} after the approval"))
-            .why(after.why.unwrap_or_default())
+            .cause(after.why.unwrap_or_default())
             .hint("fix the cause and run the command again; an approval does not cover later edits"));
     }
     note!("✓ {} now holds {set} v{}", dir.display(), after.applied);
@@ -87,25 +90,27 @@ impl Member<'_> {
             "add {set} = {:?} to machine.targets on {machine}, and restart its agent",
             dir.display().to_string()
         );
-        let asked = session.api.get(Route::set(set)?.then("members").then(machine).then("directory")).await;
-        let own: MemberDirectory = match asked {
+        let response = session.api.get(Route::set(set)?.then("members").then(machine).then("directory")).await;
+        let member_dir: MemberDirectory = match response {
             Err(error) if error.code == Code::NoSuchRoute || error.code == Code::FeatureLevelTooLow => {
                 note!("warning: an unfinished upgrade hides where {machine} keeps {set}; if it is elsewhere, {fix}");
                 return Ok(());
             }
-            asked => asked?,
+            response => response?,
         };
         let identity = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
-        if identity(Path::new(&own.path)) == identity(dir) {
+        if identity(Path::new(&member_dir.path)) == identity(dir) {
             return Ok(());
         }
-        let what = format!("{machine} keeps {set} in {}, not in {}; nothing was taken over", own.path, dir.display());
-        Err(Diagnostic::new(Code::BadValue, what).hint(fix))
+        let message =
+            format!("{machine} keeps {set} in {}, not in {}; nothing was taken over", member_dir.path, dir.display());
+        Err(Diagnostic::new(Code::BadValue, message).hint(fix))
     }
 
     async fn retry(&self) -> Result<(), Diagnostic> {
-        let ask = Resync { machines: vec![self.machine.to_owned()] };
-        let _: ConfigSet = self.session.api.call(Method::POST, Route::set(self.set)?.then("sync"), Some(&ask)).await?;
+        let request = Resync { machines: vec![self.machine.to_owned()] };
+        let _: ConfigSet =
+            self.session.api.call(Method::POST, Route::set(self.set)?.then("sync"), Some(&request)).await?;
         Ok(())
     }
 
@@ -114,7 +119,8 @@ impl Member<'_> {
         let Self { session, set, .. } = *self;
         let layout = SetSpec::from(&policy(session, set).await?).layout;
         let plan = self.plan(takeover, dir).await?;
-        let items: Vec<_> = plan.differences().map(|(what, path)| json!({ "name": path, "what": what })).collect();
+        let items: Vec<_> =
+            plan.differences().map(|(message, path)| json!({ "name": path, "what": message })).collect();
         let columns = [column("DIFFERENCE", |item| field(item, "what")), column("PATH", |item| field(item, "name"))];
         printer::list(&session.output, &json!({ "items": items }), &columns)?;
         if session.api.is_dry_run() {
@@ -126,7 +132,7 @@ impl Member<'_> {
             dir.display(),
             copy.display()
         ))?;
-        let present = plan.differences().filter(|(what, _)| *what != DriftKind::Missing.word());
+        let present = plan.differences().filter(|(message, _)| *message != DriftKind::Missing.word());
         let paths = if layout == Layout::Tree { vec!["."] } else { present.map(|(_, path)| path).collect() };
         keep_copy(dir, &paths, &copy)?;
         note!("✓ copy kept in {}", copy.display());
@@ -148,11 +154,12 @@ impl Member<'_> {
             if let Some(plan) = takeover.plan().map_err(refused)? {
                 return Ok(plan);
             }
-            sleep(POLL_EACH).await;
+            sleep(POLL_INTERVAL).await;
         }
-        let what = format!("timed out waiting for {} to compare {}; nothing was changed", self.machine, dir.display());
-        Err(Diagnostic::new(Code::TimedOut, what)
-            .why(self.status().await?.why.unwrap_or_else(|| "the member has not rejected a version".into()))
+        let message =
+            format!("timed out waiting for {} to compare {}; nothing was changed", self.machine, dir.display());
+        Err(Diagnostic::new(Code::TimedOut, message)
+            .cause(self.status().await?.why.unwrap_or_else(|| "the member has not rejected a version".into()))
             .hint(format!("run the command on {}, with the set's directory there", self.machine)))
     }
 
@@ -163,11 +170,11 @@ impl Member<'_> {
             let now = self.status().await?;
             match now.phase {
                 SyncPhase::Applied | SyncPhase::Drifted => return Ok(now),
-                SyncPhase::Rejected if now.at != before.at && began.elapsed() > REJECTION_SETTLES => return Ok(now),
-                _ if began.elapsed() < self.session.global.timeout => sleep(POLL_EACH).await,
+                SyncPhase::Rejected if now.at != before.at && began.elapsed() > REJECTION_GRACE => return Ok(now),
+                _ if began.elapsed() < self.session.global.timeout => sleep(POLL_INTERVAL).await,
                 _ => {
-                    let what = format!("timed out waiting for {} to switch; the approval stands", self.machine);
-                    return Err(Diagnostic::new(Code::TimedOut, what)
+                    let message = format!("timed out waiting for {} to switch; the approval stands", self.machine);
+                    return Err(Diagnostic::new(Code::TimedOut, message)
                         .hint(format!("leaseward config monitor {}      show its progress", self.set)));
                 }
             }
@@ -191,16 +198,17 @@ fn unused_name(dir: &Path) -> PathBuf {
 /// Refuses a place where another user could forge the plan, or swap the copy for a link.
 fn check_parents(dir: &Path) -> Result<(), Diagnostic> {
     use std::os::unix::fs::MetadataExt as _;
-    let (dir, top) = (dir.canonicalize().map_err(failed(dir))?, Path::new("/"));
+    let dir = dir.canonicalize().map_err(failed(dir))?;
+    let top = Path::new("/");
     let trusted = [top.metadata().map_err(failed(top))?.uid(), rustix::process::geteuid().as_raw()];
-    for (level, above) in dir.ancestors().skip(1).enumerate() {
-        let found = above.metadata().map_err(failed(above))?;
-        let is_own_group = found.gid() == rustix::process::getegid().as_raw();
-        let is_shared = found.mode() & if is_own_group { 0o002 } else { 0o022 } != 0;
-        let is_sticky_ancestor = level > 0 && found.mode() & 0o1000 != 0;
-        if !trusted.contains(&found.uid()) || is_shared && !is_sticky_ancestor {
-            let what = format!("another user can write to {}, so a copy there is not safe", above.display());
-            return Err(Diagnostic::new(Code::PermissionDenied, what)
+    for (level, ancestor) in dir.ancestors().skip(1).enumerate() {
+        let metadata = ancestor.metadata().map_err(failed(ancestor))?;
+        let is_own_group = metadata.gid() == rustix::process::getegid().as_raw();
+        let is_shared = metadata.mode() & if is_own_group { 0o002 } else { 0o022 } != 0;
+        let is_sticky_ancestor = level > 0 && metadata.mode() & 0o1000 != 0;
+        if !trusted.contains(&metadata.uid()) || is_shared && !is_sticky_ancestor {
+            let message = format!("another user can write to {}, so a copy there is not safe", ancestor.display());
+            return Err(Diagnostic::new(Code::PermissionDenied, message)
                 .hint("run the command as its owner, restrict it during the takeover, or move the files away"));
         }
     }
@@ -233,7 +241,7 @@ fn keep_copy(dir: &Path, paths: &[&str], copy: &Path) -> Result<(), Diagnostic> 
     copied.and_then(|()| sync()).and_then(|()| std::fs::rename(&partial, copy)).map_err(|error| {
         std::fs::remove_dir_all(&partial).ok();
         Diagnostic::new(Code::Io, format!("cannot copy {} with cp; nothing was changed", dir.display()))
-            .why(error.to_string())
+            .cause(error.to_string())
             .hint("run the command as root, with enough free space beside the directory")
     })
 }

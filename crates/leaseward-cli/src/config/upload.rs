@@ -47,16 +47,16 @@ pub(crate) const TRIES: usize = 3;
 pub(crate) struct Tree {
     pub(crate) scanned: Scanned,
     /// The scan cache for the next publish.
-    seen: Option<PathBuf>,
+    scan_cache: Option<PathBuf>,
 }
 
 impl Tree {
     /// Reads a directory, with the extended attributes of its files if the set keeps them.
-    pub(crate) async fn of(from: &Path, rules: ScanRules, excludes: Excludes) -> Result<Self, Diagnostic> {
-        let (dir, seen) = (from.to_owned(), scan_cache_path(from));
-        let known = seen.clone();
-        let scanned = blocking(move || rules.scan(&dir, known.as_deref(), &|path| excludes.keeps(&dir, path)));
-        Ok(Self { scanned: scanned.await?, seen })
+    pub(crate) async fn scan(from: &Path, rules: ScanRules, excludes: Excludes) -> Result<Self, Diagnostic> {
+        let (dir, scan_cache) = (from.to_owned(), scan_cache_path(from));
+        let cache_path = scan_cache.clone();
+        let scanned = blocking(move || rules.scan(&dir, cache_path.as_deref(), &|path| excludes.keeps(&dir, path)));
+        Ok(Self { scanned: scanned.await?, scan_cache })
     }
 }
 
@@ -71,15 +71,15 @@ pub(crate) struct PreparedPublish {
     /// The blobs that remain to be sent as patches.
     edited: Vec<Part>,
     /// The scan cache for the next publish.
-    seen: Option<PathBuf>,
+    scan_cache: Option<PathBuf>,
 }
 
 /// Returns the path of a directory's scan cache, or `None` if the user has no home directory.
 fn scan_cache_path(dir: &Path) -> Option<PathBuf> {
     let cache = crate::value::user_directory("XDG_CACHE_HOME", ".cache")?;
-    let whole = std::fs::canonicalize(dir).ok()?;
+    let absolute = std::fs::canonicalize(dir).ok()?;
     // Caches without the suffix may hold an ACL's mask as a mode.
-    Some(cache.join(format!("leaseward/published/{}.2", digest_of(whole.as_os_str().as_encoded_bytes()))))
+    Some(cache.join(format!("leaseward/published/{}.2", digest_of(absolute.as_os_str().as_encoded_bytes()))))
 }
 
 fn failed(error: &leaseward_sync::Error) -> Diagnostic {
@@ -97,9 +97,9 @@ pub(crate) async fn blocking<T: Send + 'static>(
 
 impl PreparedPublish {
     /// Finds the content that the cluster lacks. This may upload the manifest to a remote node.
-    pub(crate) async fn of(api: &Api, set: &str, tree: Tree) -> Result<Self, Diagnostic> {
+    pub(crate) async fn new(api: &Api, set: &str, tree: Tree) -> Result<Self, Diagnostic> {
         let mut prepared = Self::unchecked(set, tree);
-        let patches = !api.is_dry_run() && !api.is_near() && patching::is_worthwhile(&prepared.scanned);
+        let patches = !api.is_dry_run() && !api.is_local_node() && patching::is_worthwhile(&prepared.scanned);
         if !(patches && prepared.offer(api).await) {
             // Cached files were published before. If the cluster lacks them anyway, the commit reports that.
             let read = prepared.scanned.read_now().collect();
@@ -108,8 +108,15 @@ impl PreparedPublish {
         Ok(prepared)
     }
 
-    fn unchecked(set: &str, Tree { scanned, seen }: Tree) -> Self {
-        Self { set: set.to_owned(), scanned: Arc::new(scanned), new: 0, missing: Vec::new(), edited: Vec::new(), seen }
+    fn unchecked(set: &str, Tree { scanned, scan_cache }: Tree) -> Self {
+        Self {
+            set: set.to_owned(),
+            scanned: Arc::new(scanned),
+            new: 0,
+            missing: Vec::new(),
+            edited: Vec::new(),
+            scan_cache,
+        }
     }
 
     /// Requests the missing blobs and the blobs that they replace. Returns whether the node provided them.
@@ -119,8 +126,8 @@ impl PreparedPublish {
             offered.inspect_err(|error| tracing::debug!(?error, "patch negotiation failed; sending full blobs"));
         let Ok(Some((parts, is_new))) = offered else { return false };
         self.new = usize::from(is_new) + parts.iter().map(|part| part.new.len()).sum::<usize>();
-        let (whole, edited): (Vec<Part>, _) = parts.into_iter().partition(|part| part.old.is_empty());
-        (self.missing, self.edited) = (whole.into_iter().flat_map(|part| part.new).collect(), edited);
+        let (new_parts, edited): (Vec<Part>, _) = parts.into_iter().partition(|part| part.old.is_empty());
+        (self.missing, self.edited) = (new_parts.into_iter().flat_map(|part| part.new).collect(), edited);
         true
     }
 
@@ -130,12 +137,12 @@ impl PreparedPublish {
         digests.sort_unstable();
         digests.dedup();
         (self.missing, self.edited) = (Vec::new(), Vec::new());
-        for some in digests.chunks(DIGESTS_AT_ONCE) {
-            let ask = MissingBlobs { digests: some.iter().map(ToString::to_string).collect() };
+        for batch in digests.chunks(DIGESTS_AT_ONCE) {
+            let request = MissingBlobs { digests: batch.iter().map(ToString::to_string).collect() };
             // This request only reads, despite its method, so a dry run sends it too.
-            let asking = api.clone().dry_run(None);
-            let answer: MissingBlobs = asking.call(Method::POST, "/v1/blobs/missing", Some(&ask)).await?;
-            self.missing.extend(answer.digests.iter().filter_map(|text| Digest::parse(text)));
+            let real_api = api.clone().dry_run(None);
+            let response: MissingBlobs = real_api.call(Method::POST, "/v1/blobs/missing", Some(&request)).await?;
+            self.missing.extend(response.digests.iter().filter_map(|text| Digest::parse(text)));
         }
         self.new = self.missing.len();
         Ok(())
@@ -154,8 +161,8 @@ impl PreparedPublish {
 
     /// Warns if members will give the files other owners than they have here.
     pub(crate) fn warn_about_owners(&self, original: Option<&Path>, policy: Option<&str>) {
-        if let Some(keeping) = self.scanned.lost_owners(original, policy) {
-            let (set, owner) = (&self.set, shell_quoted(&format!("owner={keeping}")));
+        if let Some(suggested_owner) = self.scanned.lost_owners(original, policy) {
+            let (set, owner) = (&self.set, shell_quoted(&format!("owner={suggested_owner}")));
             crate::output::printer::note!(
                 "{set}: the files' owners are not kept; to keep them: leaseward config policy {set} {owner}"
             );
@@ -165,34 +172,34 @@ impl PreparedPublish {
     /// Summarizes the upload.
     pub(crate) fn summary(&self) -> String {
         let (files, bytes) = self.scanned.manifest().totals();
-        let whose = match self.scanned.owners() {
+        let owners_note = match self.scanned.owners() {
             0 | 1 => String::new(),
             users => {
                 format!("; the files have {users} different owners here, but on members the policy's `owner` applies")
             }
         };
         let (files, bytes) = (counted(files, "file"), counted(bytes, "byte"));
-        format!("{files}, {bytes}; {} of {} chunks are new{whose}", self.new, self.scanned.pieces() + 1)
+        format!("{files}, {bytes}; {} of {} chunks are new{owners_note}", self.new, self.scanned.pieces() + 1)
     }
 
     /// Uploads the missing content.
     pub(crate) async fn send(&self, api: &Api) -> Result<(), Diagnostic> {
-        let mut whole = patching::send_all(api, &self.scanned, &self.edited).await;
-        whole.extend(&self.missing);
+        let mut unpatched = patching::send_all(api, &self.scanned, &self.edited).await;
+        unpatched.extend(&self.missing);
         let mut sending = TaskSet::new();
-        let (batches, bytes) = self.batches(whole);
+        let (batches, bytes) = self.batches(unpatched);
         // A small upload does not justify the extra request, and may fit in the log entry.
         let is_first = bytes > PLAIN_BYTES_MAX && matches!(newest(api, &self.set).await, Ok(None));
         let preference = is_first.then(|| format!("forward={}", self.set));
-        let pack = form(bytes, || api.is_near());
+        let pack = choose_packing(bytes, || api.is_local_node());
         for batch in batches {
             if sending.len() >= BATCHES_AT_ONCE {
-                joined(sending.join_next().await)?;
+                flatten_join(sending.join_next().await)?;
             }
             sending.spawn(send(api.clone(), Arc::clone(&self.scanned), batch, pack, preference.clone()));
         }
         while let Some(sent) = sending.join_next().await {
-            joined(Some(sent))?;
+            flatten_join(Some(sent))?;
         }
         Ok(())
     }
@@ -202,33 +209,33 @@ impl PreparedPublish {
     fn batches(&self, mut missing: DigestSet) -> (Vec<Vec<Digest>>, usize) {
         let manifest = self.scanned.spelled();
         let files = manifest.chunks();
-        let whole = Chunk { digest: manifest.name(), size: size(&self.scanned, manifest.name()) };
-        let all: usize =
+        let manifest_chunk = Chunk { digest: manifest.name(), size: size(&self.scanned, manifest.name()) };
+        let total_bytes: usize =
             files.clone().filter(|chunk| missing.contains(&chunk.digest)).map(|chunk| chunk.size as usize).sum();
-        let most = (all / (2 * BATCHES_AT_ONCE)).clamp(BATCH_BYTES_MIN, FRAMES_BYTES_MAX);
+        let bytes_max = (total_bytes / (2 * BATCHES_AT_ONCE)).clamp(BATCH_BYTES_MIN, FRAMES_BYTES_MAX);
         let mut batches: Vec<Vec<Digest>> = Vec::new();
         let mut left = 0;
-        for chunk in files.chain([whole]) {
+        for chunk in files.chain([manifest_chunk]) {
             if !missing.remove(&chunk.digest) {
                 continue;
             }
             match batches.last_mut() {
                 Some(last) if left >= chunk.size as usize => last.push(chunk.digest),
                 _ => {
-                    left = most;
+                    left = bytes_max;
                     batches.push(vec![chunk.digest]);
                 }
             }
             left = left.saturating_sub(chunk.size as usize);
         }
-        (batches, all)
+        (batches, total_bytes)
     }
 
     /// Saves the scan cache. Without it, the next publish reads every file again.
-    pub(crate) async fn remember(&self) {
-        let Some(seen) = self.seen.clone() else { return };
+    pub(crate) async fn save_scan_cache(&self) {
+        let Some(scan_cache) = self.scan_cache.clone() else { return };
         let scanned = Arc::clone(&self.scanned);
-        if let Err(error) = blocking(move || scanned.remember(&seen)).await {
+        if let Err(error) = blocking(move || scanned.remember(&scan_cache)).await {
             tracing::debug!(?error, "cannot save the scan cache");
         }
     }
@@ -239,7 +246,7 @@ impl PreparedPublish {
     }
 
     /// Uploads the content that the committing node lacks, after the node that first received it failed.
-    pub(crate) async fn send_again(&mut self, api: &Api) -> Result<(), Diagnostic> {
+    pub(crate) async fn resend_missing(&mut self, api: &Api) -> Result<(), Diagnostic> {
         self.find_missing(api, self.scanned.digests().collect()).await?;
         self.send(api).await
     }
@@ -256,19 +263,19 @@ impl PreparedPublish {
             let (files, bytes) = self.scanned.manifest().totals();
             PublishSize { files, bytes }
         });
-        let ask = Publish { parent, manifest: self.manifest().to_string(), author, message, size };
+        let request = Publish { parent, manifest: self.manifest().to_string(), author, message, size };
         let route = Route::set(&self.set)?.then("publish");
         // A failed node may have committed the request before the next node reported missing content.
         let key = Key::new();
         for _ in 1..TRIES {
-            match api.call_again(&key, Method::POST, &route, Some(&ask)).await {
+            match api.call_with_key(&key, Method::POST, &route, Some(&request)).await {
                 Err(diagnostic) if diagnostic.code == Code::ContentMissing && !api.is_dry_run() => {
-                    self.send_again(api).await?;
+                    self.resend_missing(api).await?;
                 }
                 done => return done,
             }
         }
-        api.call_again(&key, Method::POST, &route, Some(&ask)).await
+        api.call_with_key(&key, Method::POST, &route, Some(&request)).await
     }
 }
 
@@ -276,7 +283,7 @@ impl PreparedPublish {
 async fn newest(api: &Api, set: &str) -> Result<Option<Digest>, Diagnostic> {
     match api.clone().consistency("stale").get::<ConfigSet>(Route::set(set)?).await {
         Err(error) if error.code == Code::NotFound => Ok(None),
-        known => Ok(known?.newest.and_then(|newest| Digest::parse(&newest.manifest))),
+        cache_path => Ok(cache_path?.newest.and_then(|newest| Digest::parse(&newest.manifest))),
     }
 }
 
@@ -289,8 +296,8 @@ async fn send(
     preference: Option<String>,
 ) -> Result<(), Diagnostic> {
     let packed = move || {
-        let most = batch.iter().map(|digest| size(&scanned, *digest) as usize + frame::JOINED_BYTES_MORE);
-        let mut frames = Vec::with_capacity(most.sum());
+        let bytes_max = batch.iter().map(|digest| size(&scanned, *digest) as usize + frame::JOINED_BYTES_MORE);
+        let mut frames = Vec::with_capacity(bytes_max.sum());
         for digest in batch {
             frame::append(&mut frames, digest, &pack(&blob(&scanned, digest)?)?);
         }
@@ -318,11 +325,11 @@ fn size(scanned: &Scanned, digest: Digest) -> u32 {
 type Pack = fn(&[u8]) -> leaseward_sync::Result<Vec<u8>>;
 
 /// Chooses the encoding for an upload of this size. A local node compresses blobs later, in the background.
-fn form(bytes: usize, is_near: impl FnOnce() -> bool) -> Pack {
-    if bytes <= PLAIN_BYTES_MAX && is_near() { frame::pack_later } else { frame::pack }
+fn choose_packing(bytes: usize, is_local_node: impl FnOnce() -> bool) -> Pack {
+    if bytes <= PLAIN_BYTES_MAX && is_local_node() { frame::pack_later } else { frame::pack }
 }
 
-fn joined(done: Option<Result<Result<(), Diagnostic>, tokio::task::JoinError>>) -> Result<(), Diagnostic> {
+fn flatten_join(done: Option<Result<Result<(), Diagnostic>, tokio::task::JoinError>>) -> Result<(), Diagnostic> {
     match done {
         Some(Ok(done)) => done,
         Some(Err(error)) => Err(Diagnostic::new(Code::Io, error.to_string())),
@@ -348,9 +355,9 @@ mod tests {
         let mut keys = keys.lock().expect("no panic");
         keys.push(headers["idempotency-key"].to_str().expect("text").to_owned());
         if keys.len() == 1 {
-            let lacks = json!({ "type": "", "code": "LW0801", "title": "content is missing", "detail": "x", "status": 422,
+            let missing_content = json!({ "type": "", "code": "LW0801", "title": "content is missing", "detail": "x", "status": 422,
                                 "retryable": true, "hint": "" });
-            return (StatusCode::UNPROCESSABLE_ENTITY, Json(lacks));
+            return (StatusCode::UNPROCESSABLE_ENTITY, Json(missing_content));
         }
         let version = json!({ "set": "web", "version": 1, "parent": 0, "manifest": "", "files": 1, "bytes": 1,
                               "author": "", "message": "", "at": "2026-01-01T00:00:00Z", "revision": "9" });
@@ -360,19 +367,20 @@ mod tests {
     #[test]
     fn only_small_local_uploads_are_uncompressed() {
         let text = b"timeout = 30\n".repeat(1000);
-        let sent = |bytes, near| form(bytes, || near)(&text).expect("a frame").len();
+        let sent = |bytes, near| choose_packing(bytes, || near)(&text).expect("a frame").len();
         assert!(sent(PLAIN_BYTES_MAX, true) > text.len());
         assert!(sent(PLAIN_BYTES_MAX, false) < text.len() / 4, "a link would carry it");
         assert!(sent(PLAIN_BYTES_MAX + 1, true) < text.len() / 4, "the node would hold it");
     }
 
     #[tokio::test]
-    async fn a_version_that_is_sent_again_is_the_same_request() {
+    async fn retried_publish_keeps_its_idempotency_key() {
         let keys: Arc<Mutex<Vec<String>>> = Arc::default();
-        let asked = Arc::clone(&keys);
-        let router = Router::new()
-            .route("/v1/blobs/missing", post(async || Json(json!({ "digests": [] }))))
-            .route("/v1/configs/web/publish", post(async move |headers: HeaderMap| commit(&asked, &headers).await));
+        let received_keys = Arc::clone(&keys);
+        let router = Router::new().route("/v1/blobs/missing", post(async || Json(json!({ "digests": [] })))).route(
+            "/v1/configs/web/publish",
+            post(async move |headers: HeaderMap| commit(&received_keys, &headers).await),
+        );
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
         let server = tokio::spawn(axum::serve(listener, router).into_future());
@@ -380,8 +388,8 @@ mod tests {
         std::fs::write(dir.path().join("a"), "a").expect("written");
 
         let api = Api::new(&Target { api: vec![address], timeout: Duration::from_secs(10), ..Target::default() });
-        let tree = Tree::of(dir.path(), ScanRules::default(), Excludes::default()).await.expect("it is read");
-        let mut prepared = PreparedPublish::of(&api, "web", tree).await.expect("it is asked about");
+        let tree = Tree::scan(dir.path(), ScanRules::default(), Excludes::default()).await.expect("it is read");
+        let mut prepared = PreparedPublish::new(&api, "web", tree).await.expect("the missing blobs are listed");
         let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
         server.abort();
 
@@ -391,48 +399,48 @@ mod tests {
     }
 
     /// A mock node that stores blobs. At the first publish request it either fails or commits.
-    async fn node(goes: bool, names: Arc<Mutex<Vec<(bool, String)>>>) -> String {
-        let (has, gone) = (Arc::new(Mutex::new(Vec::<String>::new())), Arc::new(tokio::sync::Notify::new()));
-        let (missing, kept, looked) = (Arc::clone(&has), Arc::clone(&has), Arc::clone(&has));
-        let leaves = Arc::clone(&gone);
-        let lack = move |names: &Value, has: &[String]| -> Vec<Value> {
-            let is_here = |name: &Value| has.iter().any(|had| name == had.as_str());
-            names["digests"].as_array().expect("names").iter().filter(|name| !is_here(name)).cloned().collect()
+    async fn node(fails: bool, names: Arc<Mutex<Vec<(bool, String)>>>) -> String {
+        let (blobs, shutdown) = (Arc::new(Mutex::new(Vec::<String>::new())), Arc::new(tokio::sync::Notify::new()));
+        let (missing, upload_blobs, publish_blobs) = (Arc::clone(&blobs), Arc::clone(&blobs), Arc::clone(&blobs));
+        let trigger_shutdown = Arc::clone(&shutdown);
+        let find_missing = move |names: &Value, blobs: &[String]| -> Vec<Value> {
+            let is_stored = |name: &Value| blobs.iter().any(|stored| name == stored.as_str());
+            names["digests"].as_array().expect("names").iter().filter(|name| !is_stored(name)).cloned().collect()
         };
         let router = Router::new()
             .route(
                 "/v1/blobs/missing",
-                post(async move |Json(ask): Json<Value>| {
-                    let has = missing.lock().expect("no panic");
-                    Json(json!({ "digests": lack(&ask, &has) }))
+                post(async move |Json(request): Json<Value>| {
+                    let blobs = missing.lock().expect("no panic");
+                    Json(json!({ "digests": find_missing(&request, &blobs) }))
                 }),
             )
             .route(
                 "/v1/blobs",
                 post(async move |body: axum::body::Bytes| {
                     let frames = frame::split(&body).expect("frames");
-                    kept.lock().expect("no panic").extend(frames.iter().map(|(digest, _)| digest.to_string()));
+                    upload_blobs.lock().expect("no panic").extend(frames.iter().map(|(digest, _)| digest.to_string()));
                     StatusCode::NO_CONTENT
                 }),
             )
             .route(
                 "/v1/configs/web/publish",
-                post(async move |headers: HeaderMap, Json(ask): Json<Value>| {
+                post(async move |headers: HeaderMap, Json(request): Json<Value>| {
                     let key = headers["idempotency-key"].to_str().expect("text").to_owned();
-                    names.lock().expect("no panic").push((goes, key));
-                    if goes {
-                        leaves.notify_one();
+                    names.lock().expect("no panic").push((fails, key));
+                    if fails {
+                        trigger_shutdown.notify_one();
                         std::future::pending::<()>().await;
                     }
-                    let has = looked.lock().expect("no panic");
+                    let blobs = publish_blobs.lock().expect("no panic");
                     let version = json!({ "set": "web", "version": 1, "parent": 0, "manifest": "", "files": 1, "bytes": 1,
                                           "author": "", "message": "", "at": "2026-01-01T00:00:00Z", "revision": "9" });
-                    let lacks = json!({ "type": "", "code": "LW0801", "title": "content is missing", "detail": "x",
+                    let missing_content = json!({ "type": "", "code": "LW0801", "title": "content is missing", "detail": "x",
                                         "status": 422, "retryable": true, "hint": "" });
-                    let (manifest, whole) = (ask["manifest"].as_str().expect("a name"), has.len() > 1);
-                    match whole && has.iter().any(|had| had == manifest) {
+                    let (manifest, has_content) = (request["manifest"].as_str().expect("a name"), blobs.len() > 1);
+                    match has_content && blobs.iter().any(|stored| stored == manifest) {
                         true => (StatusCode::CREATED, Json(version)),
-                        false => (StatusCode::UNPROCESSABLE_ENTITY, Json(lacks)),
+                        false => (StatusCode::UNPROCESSABLE_ENTITY, Json(missing_content)),
                     }
                 }),
             );
@@ -441,7 +449,7 @@ mod tests {
         tokio::spawn(async move {
             tokio::select! {
                 served = axum::serve(listener, router).into_future() => served.expect("it serves"),
-                () = gone.notified() => {}
+                () = shutdown.notified() => {}
             }
         });
         address
@@ -454,19 +462,19 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         std::fs::write(dir.path().join("a"), "a").expect("written");
         let api = Api::new(&Target { api: nodes, timeout: Duration::from_secs(10), ..Target::default() });
-        let tree = Tree::of(dir.path(), ScanRules::default(), Excludes::default()).await.expect("it is read");
-        let mut prepared = PreparedPublish::of(&api, "web", tree).await.expect("it is asked about");
+        let tree = Tree::scan(dir.path(), ScanRules::default(), Excludes::default()).await.expect("it is read");
+        let mut prepared = PreparedPublish::new(&api, "web", tree).await.expect("the missing blobs are listed");
         prepared.send(&api).await.expect("it is sent to the first one");
         let version = prepared.commit(&api, None, String::new(), String::new()).await.expect("it is published");
         assert_eq!(version.version, 1);
         let received = received.lock().expect("no panic");
-        let asked: Vec<bool> = received.iter().map(|(goes, _)| *goes).collect();
-        assert_eq!(asked, [true, false, false], "the second one lacks it at first");
+        let attempts: Vec<bool> = received.iter().map(|(fails, _)| *fails).collect();
+        assert_eq!(attempts, [true, false, false], "the second one lacks it at first");
         assert!(received.iter().all(|(_, key)| *key == received[0].1), "it would be another version");
     }
 
     #[tokio::test]
-    async fn a_node_that_takes_no_patches_is_sent_whole_blobs() {
+    async fn node_without_patch_support_gets_full_blobs() {
         let received = Arc::default();
         let nodes = vec![node(false, Arc::clone(&received)).await];
         let api = Api::new(&Target { api: nodes, timeout: Duration::from_secs(10), ..Target::default() });
@@ -474,7 +482,7 @@ mod tests {
         std::fs::write(dir.path().join("a"), "edited").expect("written");
         let mut prepared = PreparedPublish::unchecked(
             "web",
-            Tree::of(dir.path(), ScanRules::default(), Excludes::default()).await.expect("it is read"),
+            Tree::scan(dir.path(), ScanRules::default(), Excludes::default()).await.expect("it is read"),
         );
         assert!(!prepared.offer(&api).await);
         // Simulates a node that requested the patches and then failed.

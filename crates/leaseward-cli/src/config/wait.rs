@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep_until};
 use super::monitor::rollout_line;
 use super::query::policy;
 use super::synced::find_rollback;
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{note, progress};
@@ -40,19 +40,20 @@ const REFUSALS_NAMED: usize = 5;
 const POLL_INTERVAL_PER_MEMBER: Duration = Duration::from_micros(500);
 
 /// The bounds of the total poll interval.
-const POLL_INTERVAL: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(500));
+const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// How far a published version has rolled out.
 #[derive(Debug, PartialEq, Eq)]
 enum RolloutState {
-    /// Some members do not have it yet.
-    GoesOn,
+    /// Some members do not have the version yet.
+    InProgress,
     /// Every awaited member has the version.
     Live { members: usize, others: usize },
     /// The version was rolled back.
-    TakenBack(String),
+    RolledBack(String),
     /// The rollout is halted.
-    Halted { why: String, can_go_back: bool },
+    Halted { reason: String, can_roll_back: bool },
     /// Every awaited member has the version or rejected it. Lists each rejection with its member and reason.
     Refused(Vec<(String, String)>),
 }
@@ -61,45 +62,53 @@ enum RolloutState {
 ///
 /// # Errors
 /// LW0816 or LW0817 if the version cannot become live everywhere. LW0504 if there is no progress within `--timeout`.
-pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Result<(), Diagnostic> {
+pub(super) async fn wait_until_live(session: &Session, set: &str, version: u64) -> Result<(), Diagnostic> {
     if session.global.no_wait {
         return Ok(());
     }
+
     let policy = policy(session, set).await.unwrap_or_default();
     let specs = if policy.reload.is_some() { Specs::fetch(session).await } else { Specs::default() };
     specs.warn_about_reload(set, &policy);
     let session = &session.extended(async { specs.rollout_step_time(&policy) }).await;
-    let (reporter, spread) = (RefCell::new(ProgressReporter::default()), RefCell::new(RolloutState::GoesOn));
-    let (moved, time_limit) = (Cell::new(Instant::now()), Cell::new(session.global.timeout));
-    let next = Cell::new(Instant::now());
-    let look = async || {
-        sleep_until(next.get()).await;
+
+    let reporter = RefCell::new(ProgressReporter::default());
+    let state = RefCell::new(RolloutState::InProgress);
+    let last_progress = Cell::new(Instant::now());
+    let time_limit = Cell::new(session.global.timeout);
+    let next_poll = Cell::new(Instant::now());
+    let poll = async || {
+        sleep_until(next_poll.get()).await;
         let now = fetch_rollout_state(session, set, version, |members, newest| {
             let pause = POLL_INTERVAL_PER_MEMBER * u32::try_from(members.len()).unwrap_or(u32::MAX);
-            next.set(Instant::now() + pause.clamp(POLL_INTERVAL.0, POLL_INTERVAL.1));
+            next_poll.set(Instant::now() + pause.clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX));
             if reporter.borrow_mut().report(members, version, newest) {
-                moved.set(Instant::now());
+                last_progress.set(Instant::now());
             }
             time_limit.set(session.global.timeout.saturating_add(time_to_sync(members)));
         });
-        *spread.borrow_mut() = now.await?;
-        Ok(*spread.borrow() != RolloutState::GoesOn)
+        *state.borrow_mut() = now.await?;
+        Ok(*state.borrow() != RolloutState::InProgress)
     };
-    let what = format!("members to apply {set} v{version}; the version remains published");
+
+    // The timeout counts from the last progress, so a slow rollout that advances does not time out.
+    let description = format!("members to apply {set} v{version}; the version remains published");
     let mut left = time_limit.get();
     loop {
-        match session.until_within(left, &what, look).await {
-            Err(late) if late.code == Code::TimedOut && moved.get().elapsed() < time_limit.get() => {
-                left = time_limit.get().saturating_sub(moved.get().elapsed());
+        match session.until_with_timeout(left, &description, poll).await {
+            Err(timeout) if timeout.code == Code::TimedOut && last_progress.get().elapsed() < time_limit.get() => {
+                left = time_limit.get().saturating_sub(last_progress.get().elapsed());
             }
-            Err(mut late) if late.code == Code::TimedOut => {
-                let found = session.api.get::<ConfigSet>(Route::set(set)?).await.ok();
-                if let Some(rollout) = found.and_then(|found| found.rollout).filter(|going| !going.lost.is_empty()) {
-                    late = late
-                        .why(rollout_line(&rollout))
+            Err(mut timeout) if timeout.code == Code::TimedOut => {
+                let config_set = session.api.get::<ConfigSet>(Route::set(set)?).await.ok();
+                if let Some(rollout) =
+                    config_set.and_then(|config_set| config_set.rollout).filter(|active| !active.lost.is_empty())
+                {
+                    timeout = timeout
+                        .cause(rollout_line(&rollout))
                         .hint(format!("leaseward explain config/{set}      see how to skip lost members or roll back"));
                 }
-                return Err(late
+                return Err(timeout
                     .hint(format!("leaseward config monitor {set}      show which members are behind"))
                     .hint(format!("leaseward wait config/{set}=synced@{version} --timeout 10m      keep waiting")));
             }
@@ -109,13 +118,14 @@ pub(super) async fn everywhere(session: &Session, set: &str, version: u64) -> Re
             }
         }
     }
-    end(set, version, spread.into_inner())
+
+    report_outcome(set, version, state.into_inner())
 }
 
 /// Returns how long a slow disk needs to sync the largest amount that a member has just written.
 fn time_to_sync(members: &[MemberSync]) -> Duration {
-    let whole = members.iter().filter(|member| is_awaited(member) && member.done == member.total);
-    Duration::from_secs(whole.filter_map(|member| member.total).max().unwrap_or(0) / SLOW_DISK_BYTES)
+    let fetched = members.iter().filter(|member| is_awaited(member) && member.done == member.total);
+    Duration::from_secs(fetched.filter_map(|member| member.total).max().unwrap_or(0) / SLOW_DISK_BYTES)
 }
 
 async fn fetch_rollout_state(
@@ -125,40 +135,40 @@ async fn fetch_rollout_state(
     report: impl FnOnce(&[MemberSync], u64),
 ) -> Result<RolloutState, Diagnostic> {
     // The members are read first, so that a rollback after their reports is noticed.
-    let members = absent(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)?;
-    let found = absent(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
-    let (Some(members), Some(found)) = (members, found) else {
-        return Ok(RolloutState::TakenBack("the set was deleted".into()));
+    let members = not_found_as_none(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)?;
+    let config_set = not_found_as_none(session.api.get::<ConfigSet>(Route::set(set)?).await)?;
+    let (Some(members), Some(config_set)) = (members, config_set) else {
+        return Ok(RolloutState::RolledBack("the set was deleted".into()));
     };
-    if let Some((_, why)) = find_rollback(session, &found, Some(version)).await? {
-        return Ok(RolloutState::TakenBack(why));
+    if let Some((_, reason)) = find_rollback(session, &config_set, Some(version)).await? {
+        return Ok(RolloutState::RolledBack(reason));
     }
-    report(&members.items, found.version);
-    Ok(rollout_state(&members, &found, version))
+    report(&members.items, config_set.version);
+    Ok(rollout_state(&members, &config_set, version))
 }
 
 fn rollout_state(members: &MemberSyncList, set: &ConfigSet, version: u64) -> RolloutState {
     let rollout = members.rollout.as_ref().filter(|rollout| rollout.version == version);
-    if let Some(RolloutView { halted: Some(why), base, .. }) = rollout {
-        return RolloutState::Halted { why: why.clone(), can_go_back: *base != 0 };
+    if let Some(RolloutView { halted: Some(reason), base, .. }) = rollout {
+        return RolloutState::Halted { reason: reason.clone(), can_roll_back: *base != 0 };
     }
-    let (mut live, mut refused, mut others, mut late) = (0, Vec::new(), 0, 0);
+    let (mut live, mut refused, mut others, mut pending) = (0, Vec::new(), 0, 0);
     for member in &members.items {
         if has(member, version, set.version) {
             live += 1;
         } else if !is_awaited(member) {
             others += 1;
-        } else if let (SyncPhase::Rejected, Some(at)) = (member.phase, member.version)
-            && at >= version
+        } else if let (SyncPhase::Rejected, Some(rejected_version)) = (member.phase, member.version)
+            && rejected_version >= version
         {
             refused.push((member.machine.clone(), member.why.clone().unwrap_or_default()));
         } else {
-            late += 1;
+            pending += 1;
         }
     }
     // A rollout handles rejections by its own policy.
-    if late > 0 || (!refused.is_empty() && rollout.is_some()) {
-        return RolloutState::GoesOn;
+    if pending > 0 || (!refused.is_empty() && rollout.is_some()) {
+        return RolloutState::InProgress;
     }
     if refused.is_empty() { RolloutState::Live { members: live, others } } else { RolloutState::Refused(refused) }
 }
@@ -186,9 +196,9 @@ fn is_awaited(member: &MemberSync) -> bool {
     member.connected && !member.pinned && member.phase != SyncPhase::Disabled
 }
 
-fn end(set: &str, version: u64, spread: RolloutState) -> Result<(), Diagnostic> {
-    match spread {
-        RolloutState::GoesOn => Ok(()),
+fn report_outcome(set: &str, version: u64, state: RolloutState) -> Result<(), Diagnostic> {
+    match state {
+        RolloutState::InProgress => Ok(()),
         RolloutState::Live { members, others } => {
             let others = match others {
                 0 => String::new(),
@@ -202,30 +212,33 @@ fn end(set: &str, version: u64, spread: RolloutState) -> Result<(), Diagnostic> 
             note!("✓ {set} v{version}: {members}{others}");
             Ok(())
         }
-        RolloutState::TakenBack(why) => {
+        RolloutState::RolledBack(reason) => {
             Err(Diagnostic::new(Code::RolledBack, format!("{set} v{version} was rolled back"))
-                .why(why)
+                .cause(reason)
                 .hint(format!("leaseward config history {set}      show the current version and its reason")))
         }
-        RolloutState::Halted { why, can_go_back } => {
+        RolloutState::Halted { reason, can_roll_back } => {
             let halted = Diagnostic::new(Code::NotLiveEverywhere, format!("rollout of {set} v{version} is halted"))
-                .why(why)
+                .cause(reason)
                 .hint(format!("leaseward config monitor {set}             show each member's status"))
                 .hint(format!("leaseward config rollout {set} resume      continue, skipping failed members"));
             let abort = format!("leaseward config rollout {set} abort       roll back all members");
-            Err(if can_go_back { halted.hint(abort) } else { halted })
+            Err(if can_roll_back { halted.hint(abort) } else { halted })
         }
-        RolloutState::Refused(who) => {
-            let count = who.len();
-            let mut whys: Vec<_> =
-                who.into_iter().take(REFUSALS_NAMED).map(|(machine, why)| format!("{machine}: {why}")).collect();
+        RolloutState::Refused(refusals) => {
+            let count = refusals.len();
+            let mut reasons: Vec<_> = refusals
+                .into_iter()
+                .take(REFUSALS_NAMED)
+                .map(|(machine, reason)| format!("{machine}: {reason}"))
+                .collect();
             if count > REFUSALS_NAMED {
-                whys.push(format!("and {} more", count - REFUSALS_NAMED));
+                reasons.push(format!("and {} more", count - REFUSALS_NAMED));
             }
             let members =
                 if count == 1 { "1 member rejected it".into() } else { format!("{count} members rejected it") };
             Err(Diagnostic::new(Code::NotLiveEverywhere, format!("{set} v{version} is published, but {members}"))
-                .why(whys.join("; "))
+                .cause(reasons.join("; "))
                 .hint(format!("leaseward config monitor {set}      show each member's status"))
                 .hint(format!("leaseward config sync {set}         retry after fixing the cause"))
                 .hint(format!("leaseward config history {set}      list versions to roll back to")))
@@ -240,7 +253,7 @@ struct ProgressReporter {
     counts: String,
     /// The values whose change shows that members make progress.
     /// `None` before the first poll, which does not count as progress.
-    moves: Option<Vec<(u64, Option<u64>)>>,
+    member_progress: Option<Vec<(u64, Option<u64>)>>,
 }
 
 impl ProgressReporter {
@@ -252,12 +265,16 @@ impl ProgressReporter {
             for member in &awaited {
                 let now = phase(member);
                 if self.phases.insert(member.machine.clone(), now) != Some(now) && is_reported(member, now) {
-                    let why = match now {
+                    let reason = match now {
                         "rejected" => member.why.as_deref(),
                         "drifted" => Some("this version overwrites its local changes"),
                         _ => None,
                     };
-                    progress!("  {}  {now}{}", member.machine, why.map_or_else(String::new, |why| format!(": {why}")));
+                    progress!(
+                        "  {}  {now}{}",
+                        member.machine,
+                        reason.map_or_else(String::new, |reason| format!(": {reason}"))
+                    );
                 }
             }
         } else {
@@ -271,10 +288,13 @@ impl ProgressReporter {
                 self.counts = counts;
             }
         }
-        let moves: Vec<_> = awaited.iter().map(|member| (member.applied, member.done)).collect();
+
+        let member_progress: Vec<_> = awaited.iter().map(|member| (member.applied, member.done)).collect();
         // Draining members do not report each session that ends.
-        let leaves = awaited.iter().any(|member| member.phase == SyncPhase::Draining);
-        self.moves.replace(moves).is_some_and(|before| leaves || Some(before) != self.moves)
+        let is_draining = awaited.iter().any(|member| member.phase == SyncPhase::Draining);
+        self.member_progress
+            .replace(member_progress)
+            .is_some_and(|before| is_draining || Some(before) != self.member_progress)
     }
 }
 
@@ -293,52 +313,55 @@ mod tests {
 
     use super::*;
 
-    fn of(members: &[Value], set: Value, rollout: Option<Value>) -> RolloutState {
+    fn state_for(members: &[Value], set: Value, rollout: Option<Value>) -> RolloutState {
         let items: Vec<Value> = members
             .iter()
             .enumerate()
             .map(|(i, member)| {
-                let mut all = json!({ "machine": format!("m{i}"), "connected": true, "applied": 1, "phase": "behind", "at": null });
-                all.as_object_mut().unwrap().extend(member.as_object().unwrap().clone());
-                all
+                let mut object = json!({ "machine": format!("m{i}"), "connected": true, "applied": 1, "phase": "behind", "at": null });
+                object.as_object_mut().unwrap().extend(member.as_object().unwrap().clone());
+                object
             })
             .collect();
         let list = json!({ "revision": "9", "version": 2, "items": items, "rollout": rollout, "next_page": null });
-        let mut all = json!({
+        let mut object = json!({
             "name": "app", "version": 2, "newest": null, "versions_kept": 2, "in_sync": 0, "members": 1, "policy": {},
             "policy_version": 0, "taken_back": [], "created": "1", "modified": "7",
         });
-        all.as_object_mut().unwrap().extend(set.as_object().unwrap().clone());
-        rollout_state(&serde_json::from_value(list).unwrap(), &serde_json::from_value(all).unwrap(), 2)
+        object.as_object_mut().unwrap().extend(set.as_object().unwrap().clone());
+        rollout_state(&serde_json::from_value(list).unwrap(), &serde_json::from_value(object).unwrap(), 2)
     }
 
     #[test]
     fn version_is_live_once_every_awaited_member_has_it() {
         let has = json!({ "applied": 2, "phase": "applied" });
-        let late = json!({});
+        let pending = json!({});
         let live = |members, others| RolloutState::Live { members, others };
-        assert_eq!(of(&[], json!({}), None), live(0, 0));
-        assert_eq!(of(&[has.clone(), late.clone()], json!({}), None), RolloutState::GoesOn);
+        assert_eq!(state_for(&[], json!({}), None), live(0, 0));
+        assert_eq!(state_for(&[has.clone(), pending.clone()], json!({}), None), RolloutState::InProgress);
         for other in [json!({ "connected": false }), json!({ "pinned": true }), json!({ "phase": "disabled" })] {
-            assert_eq!(of(&[has.clone(), other], json!({}), None), live(1, 1));
+            assert_eq!(state_for(&[has.clone(), other], json!({}), None), live(1, 1));
         }
         // The files have drifted since, or a later version was published.
         let drifted = json!({ "applied": 2, "phase": "drifted" });
         let newer = json!({ "applied": 3, "phase": "fetching" });
-        assert_eq!(of(&[drifted, newer.clone()], json!({ "version": 3 }), None), live(2, 0));
+        assert_eq!(state_for(&[drifted, newer.clone()], json!({ "version": 3 }), None), live(2, 0));
         // The member's version belongs to a deleted set.
-        assert_eq!(of(&[has, newer], json!({}), None), RolloutState::GoesOn);
+        assert_eq!(state_for(&[has, newer], json!({}), None), RolloutState::InProgress);
     }
 
     #[test]
     fn report_about_an_older_version_is_ignored() {
-        let of = |applied: u64, reported: &str, about: u64| {
-            let member = json!({ "machine": "m1", "connected": true, "applied": applied, "phase": reported, "version": about, "at": null });
+        let phase_for = |applied: u64, reported: &str, reported_version: u64| {
+            let member = json!({ "machine": "m1", "connected": true, "applied": applied, "phase": reported, "version": reported_version, "at": null });
             phase(&serde_json::from_value(member).unwrap(), 2, 2)
         };
-        assert_eq!((of(1, "applied", 1), of(1, "rejected", 1)), (SyncPhase::Behind, SyncPhase::Behind));
-        assert_eq!((of(2, "applied", 2), of(1, "rejected", 2)), (SyncPhase::Applied, SyncPhase::Rejected));
-        assert_eq!(of(1, "fetching", 2), SyncPhase::Fetching);
+        assert_eq!((phase_for(1, "applied", 1), phase_for(1, "rejected", 1)), (SyncPhase::Behind, SyncPhase::Behind));
+        assert_eq!(
+            (phase_for(2, "applied", 2), phase_for(1, "rejected", 2)),
+            (SyncPhase::Applied, SyncPhase::Rejected)
+        );
+        assert_eq!(phase_for(1, "fetching", 2), SyncPhase::Fetching);
     }
 
     #[test]
@@ -347,26 +370,26 @@ mod tests {
         let refused = json!({ "phase": "rejected", "version": 2, "why": "check exited 1" });
         let first = json!({ "applied": 2, "phase": "rejected", "version": 2, "why": "its reload failed" });
         assert_eq!(
-            of(&[first], json!({}), None),
+            state_for(&[first], json!({}), None),
             RolloutState::Refused(vec![("m0".into(), "its reload failed".into())])
         );
-        let why = || RolloutState::Refused(vec![("m1".into(), "check exited 1".into())]);
-        assert_eq!(of(&[has.clone(), refused.clone()], json!({}), None), why());
-        assert_eq!(of(&[has.clone(), refused.clone(), json!({})], json!({}), None), RolloutState::GoesOn);
+        let refused_state = || RolloutState::Refused(vec![("m1".into(), "check exited 1".into())]);
+        assert_eq!(state_for(&[has.clone(), refused.clone()], json!({}), None), refused_state());
+        assert_eq!(state_for(&[has.clone(), refused.clone(), json!({})], json!({}), None), RolloutState::InProgress);
         // The member rejected the previous version.
         let before = json!({ "phase": "rejected", "version": 1, "why": "check exited 1" });
-        assert_eq!(of(&[has.clone(), before], json!({}), None), RolloutState::GoesOn);
+        assert_eq!(state_for(&[has.clone(), before], json!({}), None), RolloutState::InProgress);
         let rollout = |version: u64, halted: Option<&str>| {
             Some(json!({
                 "version": version, "base": 1, "released": [], "failed": [], "members": 2, "halted": halted,
                 "stepped": "2026-01-01T00:00:00Z",
             }))
         };
-        assert_eq!(of(&[has.clone(), refused.clone()], json!({}), rollout(2, None)), RolloutState::GoesOn);
+        assert_eq!(state_for(&[has.clone(), refused.clone()], json!({}), rollout(2, None)), RolloutState::InProgress);
         assert_eq!(
-            of(std::slice::from_ref(&has), json!({}), rollout(2, Some("m1 failed"))),
-            RolloutState::Halted { why: "m1 failed".into(), can_go_back: true }
+            state_for(std::slice::from_ref(&has), json!({}), rollout(2, Some("m1 failed"))),
+            RolloutState::Halted { reason: "m1 failed".into(), can_roll_back: true }
         );
-        assert_eq!(of(&[has, refused], json!({}), rollout(3, Some("m1 failed"))), why());
+        assert_eq!(state_for(&[has, refused], json!({}), rollout(3, Some("m1 failed"))), refused_state());
     }
 }

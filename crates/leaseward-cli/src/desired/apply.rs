@@ -35,13 +35,13 @@ const REVIEW: &str = "review the conflict with `leaseward diff`, then apply agai
 pub(crate) async fn run(session: &Session, arguments: &ApplyArguments) -> Result<(), Diagnostic> {
     let ApplyArguments { folder, prune, force, one_at_a_time, steady } = arguments;
     if *one_at_a_time && session.global.no_wait {
-        let what = "--one-at-a-time must wait for each server, so it excludes --no-wait";
-        return Err(Diagnostic::new(Code::BadValue, what).hint("omit one of them"));
+        let message = "--one-at-a-time must wait for each server, so it excludes --no-wait";
+        return Err(Diagnostic::new(Code::BadValue, message).hint("omit one of them"));
     }
     let revision = Wide(session.revision().await?);
     let (differences, workload) =
         compare(session, folder, if *prune { Purpose::Prune } else { Purpose::Apply }).await?;
-    let (changes, extra): (Vec<_>, Vec<_>) = differences.iter().partition(|it| *prune || it.file.is_some());
+    let (changes, extra): (Vec<_>, Vec<_>) = differences.iter().partition(|change| *prune || change.file.is_some());
     if !extra.is_empty() {
         note!("not in {}, and kept without --prune: {}", folder.file.display(), objects(extra.iter()));
     }
@@ -52,25 +52,26 @@ pub(crate) async fn run(session: &Session, arguments: &ApplyArguments) -> Result
         return show(session, &changes, &ApplyPlan::default());
     }
 
-    let patient = patient(session, changes.len());
-    let job = Job { session, patient, revision, force: *force, stable_for: steady.stable_for };
-    let shown = job.plan(&changes).await?;
-    show(session, &changes, &shown)?;
+    let apply_session = extended_session(session, changes.len());
+    let job = Job { session, apply_session, revision, force: *force, stable_for: steady.stable_for };
+    let shown_plan = job.plan(&changes).await?;
+    show(session, &changes, &shown_plan)?;
     if session.api.is_dry_run() {
         return Ok(());
     }
-    if confirm(session, &changes, &shown, *one_at_a_time)? {
-        let (accepted, now) = (interruptions(&shown), interruptions(&job.plan(&changes).await?));
-        if let Some(new) = now.iter().find(|it| !accepted.contains(it)) {
-            let what = "the cluster changed during the confirmation; nothing was applied";
-            return Err(Diagnostic::new(Code::OutdatedView, what)
-                .why(new)
+    if confirm(session, &changes, &shown_plan, *one_at_a_time)? {
+        let accepted = interruptions(&shown_plan);
+        let now = interruptions(&job.plan(&changes).await?);
+        if let Some(new) = now.iter().find(|effect| !accepted.contains(effect)) {
+            let message = "the cluster changed during the confirmation; nothing was applied";
+            return Err(Diagnostic::new(Code::OutdatedView, message)
+                .cause(new)
                 .hint("repeat the command to see the new effects"));
         }
     }
     match one_at_a_time {
-        true => job.apply_in_stages(&changes, &shown, workload).await,
-        false => job.apply(&changes, &shown, &workload).await,
+        true => job.apply_in_stages(&changes, &shown_plan, workload).await,
+        false => job.apply(&changes, &shown_plan, &workload).await,
     }
 }
 
@@ -78,7 +79,7 @@ pub(crate) async fn run(session: &Session, arguments: &ApplyArguments) -> Result
 struct Job<'a> {
     session: &'a Session,
     /// For the apply routes.
-    patient: Session,
+    apply_session: Session,
     /// From before the comparison.
     revision: Wide,
     force: bool,
@@ -87,7 +88,7 @@ struct Job<'a> {
 
 impl Job<'_> {
     async fn plan(&self, changes: &[&Difference]) -> Result<ApplyPlan, Diagnostic> {
-        plan(&self.patient, &request(changes, self.revision, self.force), changes).await
+        plan(&self.apply_session, &request(changes, self.revision, self.force), changes).await
     }
 
     /// Commits changes, and waits until what they start and all of `workload` stay up.
@@ -96,9 +97,14 @@ impl Job<'_> {
         let servers: ServerList = session.api.list("/v1/servers").await?;
         let services: ServiceList = session.api.list("/v1/services").await?;
         let specs = Specs::fetch(session).await;
-        let stops = plan.servers.iter().filter(|it| it.from.is_some()).map(|it| specs.restart_time(&it.server));
+        let stops = plan
+            .servers
+            .iter()
+            .filter(|planned| planned.from.is_some())
+            .map(|planned| specs.restart_time(&planned.server));
         let stops = stops.max().unwrap_or_default() + services.items.iter().map(cycle_time).max().unwrap_or_default();
-        commit(&self.patient.extended(async { stops }).await, &request(changes, self.revision, self.force)).await?;
+        commit(&self.apply_session.extended(async { stops }).await, &request(changes, self.revision, self.force))
+            .await?;
         note!("✓ applied {}", counted(changes.len(), "change"));
         if session.global.no_wait {
             return Ok(());
@@ -106,8 +112,8 @@ impl Job<'_> {
 
         let started = wait_for_servers(&session.extended(async { stops }).await, changes, plan, &servers.items).await?;
         check_startable(plan, workload)?;
-        for change in changes.iter().filter(|it| it.kind == Kind::Service && it.file.is_some()) {
-            let before = services.items.iter().find(|it| it.name == change.name);
+        for change in changes.iter().filter(|change| change.kind == Kind::Service && change.file.is_some()) {
+            let before = services.items.iter().find(|service| service.name == change.name);
             wait_until_active(session, before, session.api.get(Route::service(&change.name)?).await?, None).await?;
         }
         let mut watched = workload.clone();
@@ -121,23 +127,27 @@ impl Job<'_> {
     async fn apply_in_stages(
         &self,
         changes: &[&Difference],
-        whole: &ApplyPlan,
+        full_plan: &ApplyPlan,
         workload: Workload,
     ) -> Result<(), Diagnostic> {
         // The server at which an earlier job stopped has no change now, and must stop this job too.
-        let is_changed = |name: &String| changes.iter().any(|it| it.kind == Kind::Server && it.name == *name);
-        let unchanged = Workload::of_servers(workload.servers.iter().filter(|name| !is_changed(name)).cloned());
+        let is_changed =
+            |name: &String| changes.iter().any(|change| change.kind == Kind::Server && change.name == *name);
+        let unchanged = Workload::from_servers(workload.servers.iter().filter(|name| !is_changed(name)).cloned());
         let live: ServerList = self.session.api.list("/v1/servers").await?;
-        let stages = stages(changes, whole, &live, async |some| self.plan(some).await.map(drop)).await?;
-        let not_begun =
+        let stages = stages(changes, full_plan, &live, async |some| self.plan(some).await.map(drop)).await?;
+        let not_started =
             |error: Diagnostic| error.hint("nothing was applied; repair that server, or omit --one-at-a-time");
-        wait_until_steady(self.session, &unchanged, self.stable_for).await.map_err(not_begun)?;
+        wait_until_steady(self.session, &unchanged, self.stable_for).await.map_err(not_started)?;
 
         for (index, stage) in stages.iter().enumerate() {
             progress!("step {} of {}: {}", index + 1, stages.len(), objects(stage.iter()));
             let later: Vec<_> = stages[index + 1..].concat();
-            let own = stage.iter().filter(|it| it.kind == Kind::Server && it.file.is_some()).map(|it| it.name.clone());
-            let watched = if later.is_empty() { workload.clone() } else { Workload::of_servers(own) };
+            let stage_servers = stage
+                .iter()
+                .filter(|change| change.kind == Kind::Server && change.file.is_some())
+                .map(|change| change.name.clone());
+            let watched = if later.is_empty() { workload.clone() } else { Workload::from_servers(stage_servers) };
             let applied = async { self.apply(stage, &self.plan(stage).await?, &watched).await };
             applied.await.map_err(|error| match later.is_empty() {
                 true => error,
@@ -150,11 +160,11 @@ impl Job<'_> {
 
 /// Returns a session for the apply routes. It sends the request for a plan even in a dry run, and waits for stops even
 /// with `--no-wait`, because the remaining changes depend on them.
-fn patient(session: &Session, changes: usize) -> Session {
+fn extended_session(session: &Session, changes: usize) -> Session {
     let mut global = session.global.clone();
     let extra = if global.is_timeout_given { Duration::ZERO } else { TIME_PER_CHANGE * changes as u32 };
     (global.timeout, global.no_wait) = (global.timeout.saturating_add(extra), false);
-    Session { api: session.api.clone().dry_run(None).and_waits(extra), output: session.output.clone(), global }
+    Session { api: session.api.clone().dry_run(None).extend_timeout(extra), output: session.output.clone(), global }
 }
 
 fn request(changes: &[&Difference], revision: Wide, force: bool) -> ApplySpecs {
@@ -175,7 +185,7 @@ fn request(changes: &[&Difference], revision: Wide, force: bool) -> ApplySpecs {
 async fn plan(session: &Session, request: &ApplySpecs, changes: &[&Difference]) -> Result<ApplyPlan, Diagnostic> {
     let plan: ApplyPlan = match session.api.call(Method::POST, "/v1/apply/plan", Some(request)).await {
         Err(error) if error.code == Code::NoSuchRoute => {
-            return Err(error.hint_alone("upgrade the voters, or apply each file with the command of its kind"));
+            return Err(error.replace_hints("upgrade the voters, or apply each file with the command of its kind"));
         }
         response => response?,
     };
@@ -184,7 +194,7 @@ async fn plan(session: &Session, request: &ApplySpecs, changes: &[&Difference]) 
     {
         Some(Difference { file: Some(file), .. }) => {
             let keys = if *code == Code::NoEligibleMachine { "`labels` `candidates` `weight`" } else { "" };
-            let line = [detail.as_str(), keys].into_iter().find_map(|it| toml_file::line_of(&file.text, it));
+            let line = [detail.as_str(), keys].into_iter().find_map(|key| toml_file::line_of(&file.text, key));
             format!("{}: line {}: {detail}", file.origin, line.unwrap_or(1))
         }
         Some(change) => format!("cannot remove {}: {detail}", change.object()),
@@ -192,13 +202,13 @@ async fn plan(session: &Session, request: &ApplySpecs, changes: &[&Difference]) 
     };
     let hint = if first.code == Code::VersionConflict { REVIEW } else { &first.hint };
     Err(Diagnostic::new(&first.code, "the cluster refuses these specs; nothing was applied")
-        .why_lines(plan.errors.iter().map(describe).collect())
+        .cause_lines(plan.errors.iter().map(describe).collect())
         .hint(hint))
 }
 
 fn show(session: &Session, changes: &[&Difference], plan: &ApplyPlan) -> Result<(), Diagnostic> {
     plan.warnings.iter().for_each(|warning| note!("warning: {warning}"));
-    let effects = plan.servers.iter().map(|it| &it.sentence).chain(&plan.interruptions);
+    let effects = plan.servers.iter().map(|planned| &planned.sentence).chain(&plan.interruptions);
     if matches!(session.output, Output::Table | Output::Wide) {
         changes.iter().for_each(|change| line(&format!("{} {}", change.action(), change.object())));
         effects.for_each(|effect| line(&format!("  {effect}")));
@@ -210,13 +220,14 @@ fn show(session: &Session, changes: &[&Difference], plan: &ApplyPlan) -> Result<
     }
     let items: Vec<_> = changes.iter().map(|change| change.to_json()).collect();
     let document = json!({ "items": items, "servers": plan.servers, "interruptions": plan.interruptions });
-    printer::list(&session.output, &document, &[column("OBJECT", |it| field(it, "name"))])
+    printer::list(&session.output, &document, &[column("OBJECT", |row| field(row, "name"))])
 }
 
 /// Returns the effects on what is running, without their estimated times.
 fn interruptions(plan: &ApplyPlan) -> Vec<String> {
-    let servers = plan.servers.iter().filter(|it| it.from.is_some());
-    let servers = servers.map(|it| format!("{} would {}", it.server, if it.to.is_some() { "restart" } else { "stop" }));
+    let servers = plan.servers.iter().filter(|planned| planned.from.is_some());
+    let servers = servers
+        .map(|planned| format!("{} would {}", planned.server, if planned.to.is_some() { "restart" } else { "stop" }));
     servers.chain(plan.interruptions.iter().cloned()).collect()
 }
 
@@ -224,12 +235,16 @@ fn interruptions(plan: &ApplyPlan) -> Vec<String> {
 fn confirm(session: &Session, changes: &[&Difference], plan: &ApplyPlan, is_staged: bool) -> Result<bool, Diagnostic> {
     let removed = objects(changes.iter().filter(|change| change.file.is_none()));
     // A failed command that was meant to write a policy leaves an empty file.
-    let is_blank =
-        |it: &&&Difference| it.live.is_some() && it.file.as_ref().is_some_and(|file| file.text.trim().is_empty());
+    let is_blank = |difference: &&&Difference| {
+        difference.live.is_some() && difference.file.as_ref().is_some_and(|file| file.text.trim().is_empty())
+    };
     let losses =
         [("This stops and removes", removed), ("An empty file resets", objects(changes.iter().filter(is_blank)))];
-    let losses: Vec<_> =
-        losses.iter().filter(|it| !it.1.is_empty()).map(|(what, which)| format!("{what} {which}.")).collect();
+    let losses: Vec<_> = losses
+        .iter()
+        .filter(|(_, names)| !names.is_empty())
+        .map(|(effect, names)| format!("{effect} {names}."))
+        .collect();
     if !losses.is_empty() {
         session.confirm(&losses.join(" "))?;
     } else if stdin().is_terminal() && !interruptions(plan).is_empty() {
@@ -257,9 +272,9 @@ async fn commit(session: &Session, request: &ApplySpecs) -> Result<(), Diagnosti
         Ok(last.is_empty())
     };
     let Err(error) = session.until("the changes to be applied", is_complete).await else { return Ok(()) };
-    let error = if last.is_empty() { error } else { error.why(format!("applied, except for: {}", last.join(", "))) };
+    let error = if last.is_empty() { error } else { error.cause(format!("applied, except for: {}", last.join(", "))) };
     Err(match Code::parse(&error.code) {
-        Some(Code::VersionConflict | Code::AlreadyExists | Code::OutdatedView) => error.hint_alone(REVIEW),
+        Some(Code::VersionConflict | Code::AlreadyExists | Code::OutdatedView) => error.replace_hints(REVIEW),
         _ => error.hint("repeat the command to apply what remains"),
     })
 }

@@ -55,15 +55,17 @@ impl Difference {
                 .map(|key| format!("-{key} = \"(hidden)\"\n+{key} = \"(hidden, changed)\"\n"))
                 .collect());
         }
-        let (mut old, mut new) =
-            (self.live.as_ref().map(|it| it.spec.clone()), self.file.as_ref().map(|it| it.spec.clone()));
+        let (mut old, mut new) = (
+            self.live.as_ref().map(|object| object.spec.clone()),
+            self.file.as_ref().map(|object| object.spec.clone()),
+        );
         mask_variables(old.as_mut(), new.as_mut());
         let text = |spec: Option<&Spec>| match spec {
             None => Ok(String::new()),
             // Masking makes a spec invalid, so its defaults must go first.
             Some(spec @ Spec::Receiver(file)) => {
-                let tidy = ReceiverFile::from_toml(&canonical(spec)?);
-                canonical(&Spec::Receiver(tidy.as_ref().unwrap_or(file).masked()))
+                let normalized = ReceiverFile::from_toml(&canonical(spec)?);
+                canonical(&Spec::Receiver(normalized.as_ref().unwrap_or(file).masked()))
             }
             Some(spec) => canonical(spec),
         };
@@ -103,7 +105,8 @@ pub(super) async fn compare(
     let is_extra = |name: &str, object: &LiveObject| name.starts_with(prefix) && is_managed(object);
     let specs: Vec<_> = live.objects.iter().map(|((_, name), object)| (name.clone(), object.spec.clone())).collect();
     let is_pruned = |name: &str, kind: Kind| {
-        purpose == Purpose::Prune && live.objects.get(&(kind, name.to_owned())).is_some_and(|it| is_extra(name, it))
+        purpose == Purpose::Prune
+            && live.objects.get(&(kind, name.to_owned())).is_some_and(|object| is_extra(name, object))
     };
     let files = load(path, &specs, &|name, spec| !is_pruned(name, spec.kind()))?;
     check_folder(path, &files, purpose)?;
@@ -119,7 +122,7 @@ pub(super) async fn compare(
         prune::check(path, &files, &Vec::from_iter(extra.iter().map(|(kind, name)| (*kind, name.as_str()))))?;
     }
 
-    let names = |kind| files.iter().filter(|it| it.spec.kind() == kind).map(|it| it.name.clone()).collect();
+    let names = |kind| files.iter().filter(|file| file.spec.kind() == kind).map(|file| file.name.clone()).collect();
     let workload = Workload { servers: names(Kind::Server), services: names(Kind::Service) };
     let mut differences = Vec::new();
     let files = files.into_iter().map(|file| ((file.spec.kind(), file.name.clone()), Some(file)));
@@ -133,7 +136,10 @@ pub(super) async fn compare(
             }
             _ => false,
         };
-        if kind == Kind::Server && file.is_some() && live.as_ref().is_some_and(|it| it.is_off && !it.is_removing) {
+        if kind == Kind::Server
+            && file.is_some()
+            && live.as_ref().is_some_and(|object| object.is_off && !object.is_removing)
+        {
             note!("server {name} is stopped; `leaseward server start {name}` starts it");
         }
         differences.extend((!is_same).then_some(Difference { kind, name, live, file, hidden_keys }));
@@ -142,7 +148,7 @@ pub(super) async fn compare(
 }
 
 fn check_folder(path: &Path, files: &[Loaded], purpose: Purpose) -> Result<(), Diagnostic> {
-    let what = match purpose {
+    let message = match purpose {
         Purpose::Prune if !path.is_dir() => "is not a folder, so --prune would remove all other objects",
         _ if !files.is_empty() => return Ok(()),
         Purpose::Prune => "is empty of specs, so --prune would remove all other objects",
@@ -152,7 +158,7 @@ fn check_folder(path: &Path, files: &[Loaded], purpose: Purpose) -> Result<(), D
             return Ok(());
         }
     };
-    Err(Diagnostic::new(Code::BadValue, format!("{} {what}", path.display()))
+    Err(Diagnostic::new(Code::BadValue, format!("{} {message}", path.display()))
         .hint("name the folder that holds the specs, in subfolders such as servers/"))
 }
 
@@ -169,10 +175,9 @@ async fn compare_hidden(
         _ if receivers.is_empty() => {}
         Some(_) if purpose == Purpose::Diff => {}
         Some(file) => {
-            let what = format!("cannot apply {}: only an admin may manage receivers", file.origin);
-            return Err(
-                Diagnostic::new(Code::PermissionDenied, what).hint("use an admin token, or a folder without notify/")
-            );
+            let message = format!("cannot apply {}: only an admin may manage receivers", file.origin);
+            return Err(Diagnostic::new(Code::PermissionDenied, message)
+                .hint("use an admin token, or a folder without notify/"));
         }
         None => {
             note!("receivers are skipped, because only an admin may read them");
@@ -187,7 +192,7 @@ async fn compare_hidden(
     };
     let compared: Vec<_> = files.iter().filter(is_hidden).collect();
     let mut changed =
-        spec_secrets::changed_keys(session, compared.iter().map(|it| (it.name.as_str(), &it.spec))).await?;
+        spec_secrets::changed_keys(session, compared.iter().map(|file| (file.name.as_str(), &file.spec))).await?;
 
     for file in compared {
         let id = (file.spec.kind(), file.name.clone());
@@ -208,15 +213,17 @@ pub(crate) async fn run(session: &Session, folder: &FolderArguments) -> Result<u
 }
 
 async fn show(session: &Session, folder: &FolderArguments) -> Result<u8, Diagnostic> {
-    let ((differences, _), mut items) = (compare(session, folder, Purpose::Diff).await?, Vec::new());
+    let (differences, _) = compare(session, folder, Purpose::Diff).await?;
+    let mut items = Vec::new();
     let is_text = matches!(session.output, Output::Table | Output::Wide);
     for difference in &differences {
-        let (mut item, hunks) = (difference.to_json(), difference.hunks()?);
+        let mut item = difference.to_json();
+        let hunks = difference.hunks()?;
         if is_text {
             let source = difference.file.as_ref().map_or("only with --prune", |file| file.origin.as_str());
             line(&format!("{} {} ({source})", difference.action(), difference.object()));
             hunks.lines().for_each(line);
-            if difference.file.is_some() && difference.live.as_ref().is_some_and(|it| it.is_removing) {
+            if difference.file.is_some() && difference.live.as_ref().is_some_and(|object| object.is_removing) {
                 line("an interrupted removal has stopped it");
             }
         }
@@ -224,7 +231,7 @@ async fn show(session: &Session, folder: &FolderArguments) -> Result<u8, Diagnos
         items.push(item);
     }
     if !is_text {
-        printer::list(&session.output, &json!({ "items": items }), &[column("OBJECT", |it| field(it, "name"))])?;
+        printer::list(&session.output, &json!({ "items": items }), &[column("OBJECT", |row| field(row, "name"))])?;
     } else if differences.is_empty() {
         note!("the cluster matches {}", folder.file.display());
     }

@@ -38,6 +38,7 @@ pub(crate) async fn run(session: &Session, dir: &Path) -> Result<(), Diagnostic>
     let mut live = Live::fetch(session).await?;
     live.objects.retain(|_, object| !object.is_removing);
     warn_about_omissions(&live);
+
     let actions = plan(&live, dir)?;
     let stale = actions.iter().filter(|(_, action)| matches!(action, Action::Delete));
     let stale: Vec<_> = stale.map(|(path, _)| dir.join(path).display().to_string()).collect();
@@ -45,6 +46,7 @@ pub(crate) async fn run(session: &Session, dir: &Path) -> Result<(), Diagnostic>
         session
             .confirm(&format!("This deletes the files that match no object of the cluster: {}.", stale.join(", ")))?;
     }
+
     let summary = format!("{} to {}", counted(live.objects.len(), "spec"), dir.display());
     if session.api.is_dry_run() {
         note!("would export {summary}");
@@ -54,6 +56,7 @@ pub(crate) async fn run(session: &Session, dir: &Path) -> Result<(), Diagnostic>
         }
         note!("✓ exported {summary}");
     }
+
     let row = |(path, action): (&PathBuf, &Action)| {
         let action = match action {
             Action::Keep => "keep",
@@ -78,15 +81,16 @@ fn warn_about_omissions(live: &Live) {
 
 /// Returns the action for each path, relative to `dir`.
 fn plan(live: &Live, dir: &Path) -> Result<BTreeMap<PathBuf, Action>, Diagnostic> {
-    let mut found = BTreeSet::new();
+    let mut spec_paths = BTreeSet::new();
     for kind in Kind::ALL {
         if kind != Kind::Policy && (kind != Kind::Receiver || live.hidden_receivers.is_empty()) {
-            find_specs(dir, Path::new(kind.folder()), &mut found).map_err(failed(&dir.join(kind.folder())))?;
+            find_specs(dir, Path::new(kind.folder()), &mut spec_paths).map_err(failed(&dir.join(kind.folder())))?;
         }
     }
-    let mut actions: BTreeMap<_, _> = found.into_iter().map(|path| (path, Action::Delete)).collect();
+    let mut actions: BTreeMap<_, _> = spec_paths.into_iter().map(|path| (path, Action::Delete)).collect();
     for ((kind, name), object) in &live.objects {
-        let (path, text) = (kind.path(name), file_text(name, &object.spec)?);
+        let path = kind.path(name);
+        let text = file_text(name, &object.spec)?;
         let old = fs::read_to_string(dir.join(&path)).ok().and_then(|old| Spec::parse(*kind, &old).ok());
         let is_same = old.is_some_and(|old| old.to_file(old.name().unwrap_or(name)).is_ok_and(|old| old == text));
         actions.insert(path, if is_same { Action::Keep } else { Action::Write(text) });
@@ -95,7 +99,7 @@ fn plan(live: &Live, dir: &Path) -> Result<BTreeMap<PathBuf, Action>, Diagnostic
 }
 
 /// Collects the spec files in the subfolder `below`. It follows no link inside that folder.
-fn find_specs(dir: &Path, below: &Path, found: &mut BTreeSet<PathBuf>) -> io::Result<()> {
+fn find_specs(dir: &Path, below: &Path, spec_paths: &mut BTreeSet<PathBuf>) -> io::Result<()> {
     let entries = match fs::read_dir(dir.join(below)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         entries => entries?.collect::<io::Result<Vec<_>>>()?,
@@ -103,9 +107,9 @@ fn find_specs(dir: &Path, below: &Path, found: &mut BTreeSet<PathBuf>) -> io::Re
     for entry in entries.iter().filter(|entry| !entry.file_name().to_string_lossy().starts_with('.')) {
         let path = below.join(entry.file_name());
         if entry.file_type()?.is_dir() {
-            find_specs(dir, &path, found)?;
+            find_specs(dir, &path, spec_paths)?;
         } else if Kind::name_at(&path).is_some() {
-            found.insert(path);
+            spec_paths.insert(path);
         }
     }
     Ok(())
@@ -116,7 +120,7 @@ fn perform(path: &Path, action: &Action) -> Result<(), Diagnostic> {
         Action::Keep if path.is_symlink() => Ok(()),
         // Git does not record that a file is private.
         Action::Keep => fs::set_permissions(path, Permissions::from_mode(PRIVATE)),
-        Action::Write(text) => replace(path, TempPath::beside(path)?.path(), text),
+        Action::Write(text) => replace(path, TempPath::sibling_of(path)?.path(), text),
         Action::Delete => fs::remove_file(path),
     }
     .map_err(failed(path))
@@ -125,7 +129,7 @@ fn perform(path: &Path, action: &Action) -> Result<(), Diagnostic> {
 fn replace(path: &Path, temporary: &Path, text: &str) -> io::Result<()> {
     path.parent().map_or(Ok(()), fs::create_dir_all)?;
     // A policy that a power loss leaves empty would be valid, and would reset every key.
-    Replacement::new(path, Durability::Whole).through(temporary).mode(PRIVATE).write(text.as_bytes())
+    Replacement::new(path, Durability::Atomic).temporary_path(temporary).mode(PRIVATE).write(text.as_bytes())
 }
 
 fn failed(path: &Path) -> impl FnOnce(io::Error) -> Diagnostic + '_ {

@@ -62,23 +62,29 @@ impl Live {
         for set in api.list::<ConfigSetList>("/v1/configs").await?.items {
             live.add(set.name, LiveObject::new(Spec::Set(set.policy), set.policy_version));
         }
+
         let servers: ServerList = api.list("/v1/servers").await?;
-        for server in servers.items.into_iter().chain(servers.per_machine).filter(|it| it.instance_of.is_none()) {
+        for server in servers.items.into_iter().chain(servers.per_machine).filter(|server| server.instance_of.is_none())
+        {
             let object = LiveObject::new(Spec::Server(server.spec), server.version);
             live.add(
                 server.name,
                 LiveObject { is_off: server.wanted == Wanted::Stopped, is_removing: server.removing, ..object },
             );
         }
+
         for service in api.list::<ServiceList>("/v1/services").await?.items {
             let object = LiveObject::new(Spec::Service(service.spec), service.version);
             live.add(service.name, LiveObject { is_removing: service.removing, ..object });
         }
+
         for timer in api.list::<TimerList>("/v1/timers").await?.items {
             let object = LiveObject::new(Spec::Timer(timer.spec), timer.version);
             live.add(timer.name, LiveObject { is_off: timer.paused, ..object });
         }
-        for receiver in if_served(api.list::<ReceiverList>("/v1/receivers").await)?.into_iter().flat_map(|it| it.items)
+
+        for receiver in
+            if_supported(api.list::<ReceiverList>("/v1/receivers").await)?.into_iter().flat_map(|list| list.items)
         {
             match receiver.spec {
                 Some(spec) => live.add(receiver.name, LiveObject::new(Spec::Receiver(spec), receiver.version)),
@@ -95,9 +101,9 @@ impl Live {
 
 pub(super) async fn policy(session: &Session) -> Result<LiveObject, Diagnostic> {
     let policy: Policy = session.api.get("/v1/policy").await?;
-    let leases: Option<LeasePolicy> = if_served(session.api.get("/v1/policy/leases").await)?;
-    let keys = if_served(session.api.get("/v1/policy/keys").await)?.unwrap_or_default();
-    let file = PolicyFile::new(&policy, leases.map(|it| it.max_ttl)).with_keys(&keys);
+    let leases: Option<LeasePolicy> = if_supported(session.api.get("/v1/policy/leases").await)?;
+    let keys = if_supported(session.api.get("/v1/policy/keys").await)?.unwrap_or_default();
+    let file = PolicyFile::new(&policy, leases.map(|leases| leases.max_ttl)).with_keys(&keys);
     Ok(LiveObject::new(Spec::Policy(file), policy.version))
 }
 
@@ -111,7 +117,7 @@ pub(super) async fn check_unrestricted(session: &Session) -> Result<(), Diagnost
 }
 
 /// Returns `None` if the node runs a release without the route.
-pub(crate) fn if_served<T>(response: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
+pub(crate) fn if_supported<T>(response: Result<T, Diagnostic>) -> Result<Option<T>, Diagnostic> {
     match response {
         Err(error) if error.code == Code::NoSuchRoute => Ok(None),
         other => other.map(Some),

@@ -17,19 +17,19 @@ use crate::spec_file;
 
 const LAYOUT: &str = "specs belong in servers/, services/, timers/, sets/ or notify/, beside policy.toml";
 
-/// Returns the specs in dependency order, or all errors. A `live` object without a file remains if `stays` says so.
+/// Returns the specs in dependency order, or all errors. A `live` object without a file remains if `is_retained`.
 pub(crate) fn load(
     path: &Path,
     live: &[(String, Spec)],
-    stays: &dyn Fn(&str, &Spec) -> bool,
+    is_retained: &dyn Fn(&str, &Spec) -> bool,
 ) -> Result<Vec<Loaded>, Diagnostic> {
-    let specs = Files::read(path, "")?.validate(path, Some(live), stays)?;
+    let specs = Files::read(path, "")?.validate(path, Some(live), is_retained)?;
     let todo = todo(&specs);
     if todo.is_empty() {
         return Ok(specs);
     }
     Err(Diagnostic::new(Code::Invalid, format!("{} has a spec that `todo` marks as unsafe", spec_file::origin(path)))
-        .why_lines(todo)
+        .cause_lines(todo)
         .hint("do each item, then delete `todo` from its file"))
 }
 
@@ -69,7 +69,8 @@ impl Files {
     fn add_single(&mut self, path: &Path, piped_name: &str) -> io::Result<()> {
         let text = spec_file::text(path)?;
         let stem = spec_file::name(path, None).unwrap_or_else(|_| piped_name.to_owned());
-        let (guess, full) = (SpecSource::guess_kind(&stem, &text), std::path::absolute(path)?);
+        let guess = SpecSource::guess_kind(&stem, &text);
+        let full = std::path::absolute(path)?;
         // Only a timer's name can span directories.
         let roots = full.ancestors().skip(2).take(if guess == Kind::Timer { usize::MAX } else { 1 });
         let placed = roots.enumerate().find_map(|(depth, root)| {
@@ -81,7 +82,8 @@ impl Files {
     }
 
     fn add_directory(&mut self, path: &Path, relative: &Path) -> io::Result<()> {
-        let (real, entries) = (path.canonicalize()?, entries(path)?);
+        let real = path.canonicalize()?;
+        let entries = entries(path)?;
         if self.open.contains(&real) {
             return Err(io::Error::other("this link leads to a folder that contains it; remove the link"));
         }
@@ -97,7 +99,7 @@ impl Files {
     }
 
     fn add_entry(&mut self, path: &Path, relative: &Path) -> io::Result<()> {
-        let folders: Vec<_> = Kind::ALL.into_iter().map(Kind::folder).filter(|it| !it.is_empty()).collect();
+        let folders: Vec<_> = Kind::ALL.into_iter().map(Kind::folder).filter(|folder| !folder.is_empty()).collect();
         let is_inside = folders.iter().any(|folder| relative.starts_with(folder));
         if is_inside && fs::metadata(path)?.is_dir() {
             self.add_directory(path, relative)?;
@@ -111,8 +113,8 @@ impl Files {
         } else if is_inside && path.extension().is_none_or(|extension| extension != "md") {
             note!("warning: {} is ignored: a spec is named NAME.toml", path.display());
         } else if entries(path).is_ok_and(|names| names.iter().any(|name| is_toml(name))) {
-            if let Some(near) = nearest(&relative.to_string_lossy().to_lowercase(), &folders) {
-                return Err(io::Error::other(format!("unknown folder: did you mean `{near}`?")));
+            if let Some(suggestion) = nearest(&relative.to_string_lossy().to_lowercase(), &folders) {
+                return Err(io::Error::other(format!("unknown folder: did you mean `{suggestion}`?")));
             }
             note!("warning: {} is ignored: {LAYOUT}", path.display());
         }
@@ -123,19 +125,19 @@ impl Files {
         mut self,
         path: &Path,
         live: Option<&[(String, Spec)]>,
-        stays: &dyn Fn(&str, &Spec) -> bool,
+        is_retained: &dyn Fn(&str, &Spec) -> bool,
     ) -> Result<Vec<Loaded>, Diagnostic> {
-        let report = validate_specs(&self.sources, live, stays);
+        let report = validate_specs(&self.sources, live, is_retained);
         report.warnings.iter().for_each(|warning| note!("warning: {warning}"));
         let are_keys = self.errors.is_empty() && report.errors.iter().all(|error| error.code == Code::UnknownKey);
         self.errors.extend(report.errors.into_iter().map(|error| error.detail));
-        let what = match self.errors.len() {
+        let message = match self.errors.len() {
             0 => return Ok(report.specs),
             1 => format!("{} has 1 error", spec_file::origin(path)),
             count => format!("{} has {count} errors", spec_file::origin(path)),
         };
         let code = if are_keys { Code::UnknownKey } else { Code::Invalid };
-        Err(Diagnostic::new(code, what).why_lines(self.errors).hint("correct each error, then try again"))
+        Err(Diagnostic::new(code, message).cause_lines(self.errors).hint("correct each error, then try again"))
     }
 }
 

@@ -19,8 +19,8 @@ pub(super) fn check(folder: &Path, files: &[Loaded], removed: &[(Kind, &str)]) -
         return Ok(());
     }
     if files.iter().all(|file| file.spec.kind() == Kind::Policy) {
-        let what = format!("{} has only policy.toml, so --prune would remove every object", folder.display());
-        return Err(Diagnostic::new(Code::BadValue, what).hint(
+        let message = format!("{} has only policy.toml, so --prune would remove every object", folder.display());
+        return Err(Diagnostic::new(Code::BadValue, message).hint(
             "check that the checkout is complete, or remove the last objects with the `rm` command of their kind",
         ));
     }
@@ -39,7 +39,7 @@ pub(super) fn check(folder: &Path, files: &[Loaded], removed: &[(Kind, &str)]) -
         Code::BadValue,
         "an ignored file is named like an object that --prune would remove; nothing was applied",
     )
-    .why_lines(suspects)
+    .cause_lines(suspects)
     .hint("name the file like servers/NAME.toml to keep the object, or delete the file to remove it"))
 }
 
@@ -57,7 +57,7 @@ fn collect_ignored(folder: &Path, relative: &Path, ignored: &mut Vec<PathBuf>) {
         let is_among_specs = Kind::ALL.into_iter().any(|kind| kind != Kind::Policy && path.starts_with(kind.folder()));
         let is_like_toml = name.split('.').skip(1).any(|part| nearest(part, &["toml"]).is_some());
         let is_spec = Kind::name_at(&path).is_some() && !is_hidden;
-        if !is_spec && (is_like_toml || is_among_specs && path.extension().is_none_or(|it| it != "md")) {
+        if !is_spec && (is_like_toml || is_among_specs && path.extension().is_none_or(|extension| extension != "md")) {
             ignored.push(path);
         }
     }

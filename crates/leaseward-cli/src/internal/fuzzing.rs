@@ -23,8 +23,8 @@ pub fn settings_file(text: &str) -> bool {
     let contexts = file::parse::<Contexts>(text, "fuzzed", "").ok();
     if let Some(contexts) = &contexts {
         let written = toml::to_string(contexts).expect("parsed contexts serialize");
-        let again: Contexts = file::parse(&written, "written", "").expect("serialized contexts parse");
-        assert_eq!((&again.current, &again.contexts), (&contexts.current, &contexts.contexts));
+        let reparsed: Contexts = file::parse(&written, "written", "").expect("serialized contexts parse");
+        assert_eq!((&reparsed.current, &reparsed.contexts), (&contexts.current, &contexts.contexts));
     }
     agent.is_some() || remote || contexts.is_some()
 }

@@ -13,7 +13,7 @@ use leaseward_state::internal::kv::REQUEST_BYTES_MAX;
 use reqwest::Method;
 
 use super::{import, output};
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::KvCommand;
 use crate::output::diagnostic::Diagnostic;
@@ -29,14 +29,14 @@ pub(crate) async fn run(session: &Session, command: KvCommand) -> Result<(), Dia
             show(session, async || api.list(&route).await, print).await
         }
         KvCommand::Get { key } if session.global.watch => {
-            let print = |found: Option<KvKey>| match found {
-                Some(found) => output::key(format, found, true),
+            let print = |entry: Option<KvKey>| match entry {
+                Some(entry) => output::key(format, entry, true),
                 None => {
                     note!("key `{}` does not exist", key_text(key.as_bytes()));
                     Ok(())
                 }
             };
-            show(session, async || absent(api.get(key_route(&key)).await), print).await
+            show(session, async || not_found_as_none(api.get(key_route(&key)).await), print).await
         }
         KvCommand::Get { key } => output::key(format, api.get(key_route(&key)).await?, false),
         KvCommand::Put { key, value, file, if_revision } => {
@@ -47,26 +47,30 @@ pub(crate) async fn run(session: &Session, command: KvCommand) -> Result<(), Dia
                 note!("would write {} bytes to key `{name}`", value.len());
                 return Ok(());
             }
+
             let body = KvPut { value: None, value_base64: Some(Base64(value)) };
             let written = api.send(Method::PUT, key_route(&key), Some(&body), &precondition(if_revision)).await?;
             output::written(format, &written, &format!("key `{name}` written"))
         }
         KvCommand::Rm { key, prefix, if_revision } => {
             let name = key_text(key.as_bytes());
-            let (route, what) = if prefix {
+            let (route, description) = if prefix {
                 session.confirm(&format!("This deletes every key that starts with `{name}`."))?;
                 (prefix_route(&key), format!("keys with prefix `{name}`"))
             } else {
                 (key_route(&key), format!("key `{name}`"))
             };
+
             let written: KvWritten = api.send(Method::DELETE, route, None::<&()>, &precondition(if_revision)).await?;
             if !written.changed {
-                let missing = Diagnostic::new(Code::NotFound, format!("found no {what} to delete"));
+                let missing = Diagnostic::new(Code::NotFound, format!("found no {description} to delete"));
                 return Err(missing.hint("leaseward kv ls      list the keys"));
             }
-            output::written(format, &written, &format!("{what} deleted"))
+            output::written(format, &written, &format!("{description} deleted"))
         }
-        KvCommand::Status => show(session, async || api.get("/v1/kv").await, |it| output::status(format, &it)).await,
+        KvCommand::Status => {
+            show(session, async || api.get("/v1/kv").await, |status| output::status(format, &status)).await
+        }
         KvCommand::Quota { size } => {
             output::status(format, &api.call(Method::PUT, "/v1/kv/quota", Some(&KvQuota { bytes: size })).await?)
         }
@@ -86,9 +90,9 @@ async fn show<T: Clone + PartialEq>(
         if last.replace(Some(now.clone())).as_ref() != Some(&now) || session.repaints() {
             print(now)?;
         }
-        Ok::<_, Diagnostic>(RefreshMode::ByItself)
+        Ok::<_, Diagnostic>(RefreshMode::Periodic)
     };
-    session.show_moving(once).await
+    session.show_with_refresh(once).await
 }
 
 fn key_route(key: &OsStr) -> Route {
@@ -116,8 +120,10 @@ fn read_value(file: &Path) -> Result<Vec<u8>, Diagnostic> {
         if file == Path::new("-") { Box::new(stdin()) } else { Box::new(File::open(file).map_err(unreadable)?) };
     let mut value = Vec::new();
     if from.take(REQUEST_BYTES_MAX as u64).read_to_end(&mut value).map_err(unreadable)? == REQUEST_BYTES_MAX {
-        let what = format!("cannot store {}: a key and its value must be under 1.5 MiB", file.display());
-        return Err(Diagnostic::new(Code::BodyTooLarge, what).hint("leaseward config put      publish a larger file"));
+        let message = format!("cannot store {}: a key and its value must be under 1.5 MiB", file.display());
+        return Err(
+            Diagnostic::new(Code::BodyTooLarge, message).hint("leaseward config put      publish a larger file")
+        );
     }
     Ok(value)
 }

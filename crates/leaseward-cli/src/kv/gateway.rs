@@ -77,16 +77,16 @@ impl Gateway {
     /// Calls a method, such as `kv/range`.
     pub(super) async fn call<T: DeserializeOwned>(&mut self, method: &str, body: &Value) -> Result<T, Diagnostic> {
         let response = timeout(self.timeout, self.post(method, body)).await.unwrap_or_else(|_| Err("timed out".into()));
-        let failed = |code: Code, why: String| {
-            Diagnostic::new(code, format!("cannot read etcd at {}: {why}", self.url.origin().ascii_serialization()))
+        let failed = |code: Code, reason: String| {
+            Diagnostic::new(code, format!("cannot read etcd at {}: {reason}", self.url.origin().ascii_serialization()))
         };
         let (status, bytes) = response.map_err(|error| {
             let cause = error.source().map(|cause| format!(": {cause}")).unwrap_or_default();
             failed(Code::Unavailable, format!("{error}{cause}"))
                 .hint("check the URL and --timeout; for https, also --from-ca, --from-cert and --from-key")
         })?;
-        let foreign = |why: String| {
-            failed(Code::MalformedMessage, format!("unexpected response to /v3/{method}: {why}"))
+        let foreign = |reason: String| {
+            failed(Code::MalformedMessage, format!("unexpected response to /v3/{method}: {reason}"))
                 .hint("name the client port of etcd 3.4 or later, with `enable-grpc-gateway` on")
         };
         if status.is_success() {
@@ -147,21 +147,21 @@ pub(crate) fn parse_url(from: &str) -> Result<Url, Diagnostic> {
     })
 }
 
-fn unusable(file: &Path, why: impl Display) -> Diagnostic {
-    Diagnostic::new(Code::LocalFile, format!("cannot use {}: {why}", file.display()))
+fn unusable(file: &Path, reason: impl Display) -> Diagnostic {
+    Diagnostic::new(Code::LocalFile, format!("cannot use {}: {reason}", file.display()))
         .hint("name a readable file; certificates and keys must be unencrypted PEM")
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Diagnostic> {
-    read_certificates(file).map_err(|why| unusable(file, why))
+    read_certificates(file).map_err(|reason| unusable(file, reason))
 }
 
 fn connector(arguments: &ImportArguments) -> Result<TlsConnector, Diagnostic> {
     let builder = client_builder(Trust::new(arguments.from_ca.as_deref().map(certificates).transpose()?));
     let config = match (&arguments.from_cert, &arguments.from_key) {
         (Some(chain), Some(key)) => {
-            let key = PrivateKeyDer::from_pem_file(key).map_err(|why| unusable(key, why))?;
-            builder.with_client_auth_cert(certificates(chain)?, key).map_err(|why| unusable(chain, why))?
+            let key = PrivateKeyDer::from_pem_file(key).map_err(|reason| unusable(key, reason))?;
+            builder.with_client_auth_cert(certificates(chain)?, key).map_err(|reason| unusable(chain, reason))?
         }
         _ => builder.with_no_client_auth(),
     };

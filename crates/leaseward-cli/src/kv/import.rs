@@ -28,28 +28,31 @@ pub(super) async fn run(session: &Session, arguments: &ImportArguments) -> Resul
     let api = &session.api;
     let Some(from) = &arguments.from else { return abort(api).await };
     let mut etcd = Gateway::new(from, arguments, session.global.timeout)?;
+
     let KvStatus { keys, leases, importing, quota_bytes, .. } = api.get("/v1/kv").await?;
     if !importing && keys + leases > 0 {
-        let what = format!("cannot import: the store is not empty (keys: {keys}, leases: {leases})");
-        return Err(Diagnostic::new(Code::WrongState, what)
+        let message = format!("cannot import: the store is not empty (keys: {keys}, leases: {leases})");
+        return Err(Diagnostic::new(Code::WrongState, message)
             .hint("leaseward kv ls      see what it holds; delete the keys, and revoke the leases with etcdctl"));
     }
+
     let snapshot = Snapshot::read(&mut etcd, quota_bytes).await?;
     let (keys, leases, revision) = (snapshot.keys.len(), snapshot.leases.len(), snapshot.revision);
-    let what = format!("revision {revision} (keys: {keys}, leases: {leases})");
+    let summary = format!("revision {revision} (keys: {keys}, leases: {leases})");
     if api.is_dry_run() {
-        note!("would import {what}");
+        note!("would import {summary}");
     } else {
-        progress!("importing {what}");
+        progress!("importing {summary}");
         let import = begin(api).await?;
         if let Err(error) = upload(api, &import, snapshot, &mut etcd).await {
             return Err(match api.call(Method::DELETE, import, NO_BODY).await {
-                Ok(()) => error.why("the import was aborted, and the store is empty"),
+                Ok(()) => error.cause("the import was aborted, and the store is empty"),
                 Err(_) => error.hint("leaseward kv status      see whether the import is unfinished"),
             });
         }
         note!("✓ imported; point etcd's clients at Leaseward");
     }
+
     if matches!(session.output, Output::Table | Output::Wide) {
         return Ok(());
     }
@@ -92,8 +95,8 @@ async fn upload(api: &Api, import: &Route, mut snapshot: Snapshot, etcd: &mut Ga
     for leases in snapshot.leases.chunks(BATCH_LEASES_MAX) {
         let (id, ttl) = (leases[0].id.0, leases[0].ttl_seconds);
         let context =
-            |what: &str| format!("cannot import leases with TTLs of up to {ttl} s, such as {id:016x}: {what}");
-        send(Vec::new(), leases.to_vec()).await.map_err(|error| error.map_what(context))?;
+            |message: &str| format!("cannot import leases with TTLs of up to {ttl} s, such as {id:016x}: {message}");
+        send(Vec::new(), leases.to_vec()).await.map_err(|error| error.map_message(context))?;
     }
     snapshot.catch_up(etcd).await?;
     api.call(Method::POST, import.clone().then("finish"), Some(&KvFinish { revision: snapshot.revision })).await

@@ -32,11 +32,11 @@ pub(super) fn key(output: &Output, key: KvKey, repeats: bool) -> Result<(), Diag
     Ok(())
 }
 
-pub(super) fn written(output: &Output, written: &KvWritten, what: &str) -> Result<(), Diagnostic> {
+pub(super) fn written(output: &Output, written: &KvWritten, description: &str) -> Result<(), Diagnostic> {
     if !matches!(output, Output::Table | Output::Wide) {
         return printer::object(output, written, &[]);
     }
-    note!("✓ {what} at revision {}", written.revision);
+    note!("✓ {description} at revision {}", written.revision);
     Ok(())
 }
 

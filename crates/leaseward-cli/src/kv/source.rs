@@ -35,7 +35,7 @@ pub(super) struct Snapshot {
     /// Longest first, so that the short TTLs start last.
     pub(super) leases: Vec<KvImportedLease>,
     /// The last change and the lease of each key that the etcd still has.
-    known: BTreeMap<Vec<u8>, (Wide, i64)>,
+    live_keys: BTreeMap<Vec<u8>, (Wide, i64)>,
 }
 
 #[derive(Deserialize)]
@@ -99,17 +99,18 @@ impl Snapshot {
 
     /// Moves to the etcd's current revision, and drops the leases that have ended. Fails after any other change.
     pub(super) async fn catch_up(&mut self, etcd: &mut Gateway) -> Result<(), Diagnostic> {
-        let (before, now) = (self.revision, revision(etcd).await?);
+        let before = self.revision;
+        let now = revision(etcd).await?;
         if now == before {
             return Ok(());
         }
-        let changed = |key: &[u8], how: &str| {
-            let what = format!("etcd changed during the import: key `{:.200}` was {how}", key_text(key));
-            Diagnostic::new(Code::VersionConflict, what).hint("stop etcd's clients, and import again")
+        let changed = |key: &[u8], verb: &str| {
+            let message = format!("etcd changed during the import: key `{:.200}` was {verb}", key_text(key));
+            Diagnostic::new(Code::VersionConflict, message).hint("stop etcd's clients, and import again")
         };
 
         // Every key that is left must be unchanged.
-        let (mut missing, mut first) = (std::mem::take(&mut self.known), Base64(vec![0]));
+        let (mut missing, mut first) = (std::mem::take(&mut self.live_keys), Base64(vec![0]));
         loop {
             let range = json!({
                 "key": first, "range_end": Base64(vec![0]), "limit": NAMES_PER_PAGE, "revision": now, "keys_only": true
@@ -117,9 +118,9 @@ impl Snapshot {
             let page: Page = etcd.call("kv/range", &range).await?;
             let is_last = !page.more || page.kvs.is_empty();
             for Key { key, mod_revision, .. } in page.kvs {
-                let known = missing.remove(&key.0).filter(|(known, _)| *known == mod_revision);
+                let cached = missing.remove(&key.0).filter(|(cached, _)| *cached == mod_revision);
                 first = Base64([&key.0[..], &[0]].concat());
-                self.known.insert(key.0.clone(), known.ok_or_else(|| changed(&key.0, "written"))?);
+                self.live_keys.insert(key.0.clone(), cached.ok_or_else(|| changed(&key.0, "written"))?);
             }
             if is_last {
                 break;
@@ -148,8 +149,8 @@ impl Snapshot {
             let bytes = self.add_keys(page.kvs)?;
             total += bytes as u64;
             if total > quota {
-                let what = format!("cannot import: etcd's keys exceed the store's quota of {quota} bytes");
-                return Err(Diagnostic::new(Code::LimitReached, what).hint("leaseward kv quota SIZE      raise it"));
+                let message = format!("cannot import: etcd's keys exceed the store's quota of {quota} bytes");
+                return Err(Diagnostic::new(Code::LimitReached, message).hint("leaseward kv quota SIZE      raise it"));
             }
             if !page.more {
                 return Ok(());
@@ -167,12 +168,12 @@ impl Snapshot {
             let lease = Wide(lease.cast_unsigned());
             let key = KvImportedKey { key, value, create_revision, mod_revision, version, lease };
             if size(&key) > KEY_BYTES_MAX {
-                let what =
+                let message =
                     format!("cannot import key `{:.200}`: it exceeds the limit of 1.5 MiB", key_text(&key.key.0));
-                return Err(Diagnostic::new(Code::LimitReached, what).hint("shrink or delete the key in etcd"));
+                return Err(Diagnostic::new(Code::LimitReached, message).hint("shrink or delete the key in etcd"));
             }
             bytes += size(&key);
-            self.known.insert(key.key.0.clone(), (mod_revision, lease.0.cast_signed()));
+            self.live_keys.insert(key.key.0.clone(), (mod_revision, lease.0.cast_signed()));
             self.keys.push(key);
         }
         Ok(bytes)

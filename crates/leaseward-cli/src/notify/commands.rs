@@ -40,7 +40,7 @@ pub(crate) async fn run(session: &Session, command: NotifyCommand) -> Result<(),
 
 /// Deliveries have no events, so `--watch` refreshes by itself.
 async fn watch(session: &Session, once: impl AsyncFn() -> Result<(), Diagnostic>) -> Result<(), Diagnostic> {
-    session.show_moving(|| async { once().await.map(|()| RefreshMode::ByItself) }).await
+    session.show_with_refresh(|| async { once().await.map(|()| RefreshMode::Periodic) }).await
 }
 
 async fn get(session: &Session, name: &str) -> Result<Receiver, Diagnostic> {
@@ -78,6 +78,7 @@ async fn send_samples(session: &Session, receivers: Vec<Receiver>) -> Result<(),
         return Err(Diagnostic::new(Code::NotFound, "the cluster has no receiver")
             .hint("leaseward notify apply -f FILE      define one"));
     }
+
     let (mut results, mut failures) = (Vec::new(), Vec::new());
     for Receiver { name, spec, .. } in receivers {
         if session.api.is_dry_run() {
@@ -85,7 +86,7 @@ async fn send_samples(session: &Session, receivers: Vec<Receiver>) -> Result<(),
             continue;
         }
         let timeout = spec.and_then(|spec| spec.timeout).unwrap_or(ReceiverFile::DEFAULT_TIMEOUT);
-        let api = session.api.clone().and_waits(timeout.into());
+        let api = session.api.clone().extend_timeout(timeout.into());
         let sent: ReceiverTest = api.call(Method::POST, Route::receiver(&name)?.then("test"), NO_BODY).await?;
         match &sent.error {
             None => note!("✓ {name} accepted a sample from node {}", sent.node),
@@ -93,11 +94,13 @@ async fn send_samples(session: &Session, receivers: Vec<Receiver>) -> Result<(),
         }
         results.push(json!({ "name": name, "node": sent.node, "error": sent.error }));
     }
+
     // The leader's success says nothing of the voter that leads next.
     if failures.is_empty() && !results.is_empty() {
         let StatusReport { problems, .. } = session.api.get("/v1/cluster").await?;
-        let is_tested = |object: &str| results.iter().any(|it| object.strip_prefix("receiver/") == it["name"].as_str());
-        for problem in problems.into_iter().filter(|it| is_tested(&it.object)) {
+        let is_tested =
+            |object: &str| results.iter().any(|result| object.strip_prefix("receiver/") == result["name"].as_str());
+        for problem in problems.into_iter().filter(|problem| is_tested(&problem.object)) {
             match problem.kind.as_str() {
                 "receiver_unusable" => failures.push(problem.text),
                 "certificate_expiring" => note!("warning: {}", problem.text),
@@ -105,6 +108,7 @@ async fn send_samples(session: &Session, receivers: Vec<Receiver>) -> Result<(),
             }
         }
     }
+
     if !matches!(session.output, Output::Table | Output::Wide) {
         printer::list(&session.output, &json!({ "items": results }), &columns()[..1])?;
     }

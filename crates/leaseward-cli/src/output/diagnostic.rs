@@ -16,39 +16,39 @@ pub(crate) struct Diagnostic {
     pub(crate) reason: Option<Reason>,
     /// The delay after which an overloaded node wants the request again.
     pub(crate) retry_after_ms: Option<u32>,
-    pub(crate) what: String,
-    why: Vec<String>,
+    pub(crate) message: String,
+    causes: Vec<String>,
     hints: Vec<String>,
     exit: u8,
 }
 
 impl Diagnostic {
     /// Returns an error with this code.
-    pub(crate) fn new(code: impl Into<String>, what: impl Into<String>) -> Self {
-        let (code, mut what) = (code.into(), what.into());
+    pub(crate) fn new(code: impl Into<String>, message: impl Into<String>) -> Self {
+        let (code, mut message) = (code.into(), message.into());
         // Some messages already start with their code.
-        while let Some(rest) = what.strip_prefix(&format!("{code}: ")).map(str::to_owned) {
-            what = rest;
+        while let Some(rest) = message.strip_prefix(&format!("{code}: ")).map(str::to_owned) {
+            message = rest;
         }
         let exit = exit_code(&code);
-        Self { code, reason: None, retry_after_ms: None, what, why: Vec::new(), hints: Vec::new(), exit }
+        Self { code, reason: None, retry_after_ms: None, message, causes: Vec::new(), hints: Vec::new(), exit }
     }
 
     /// Rewrites the main message, keeping the code, cause and hints.
-    pub(crate) fn map_what(mut self, rewrite: impl FnOnce(&str) -> String) -> Self {
-        self.what = rewrite(&self.what);
+    pub(crate) fn map_message(mut self, rewrite: impl FnOnce(&str) -> String) -> Self {
+        self.message = rewrite(&self.message);
         self
     }
 
-    /// Adds the facts behind it.
-    pub(crate) fn why(mut self, why: impl Into<String>) -> Self {
-        self.why = vec![why.into()];
+    /// Sets the cause, which is printed after the label "why".
+    pub(crate) fn cause(mut self, cause: impl Into<String>) -> Self {
+        self.causes = vec![cause.into()];
         self
     }
 
-    /// As [`Self::why`], with one line for each fact.
-    pub(crate) fn why_lines(mut self, lines: Vec<String>) -> Self {
-        self.why = lines;
+    /// As [`Self::cause`], with one line for each fact.
+    pub(crate) fn cause_lines(mut self, lines: Vec<String>) -> Self {
+        self.causes = lines;
         self
     }
 
@@ -59,7 +59,7 @@ impl Diagnostic {
     }
 
     /// Replaces all earlier hints with this one.
-    pub(crate) fn hint_alone(mut self, hint: impl Into<String>) -> Self {
+    pub(crate) fn replace_hints(mut self, hint: impl Into<String>) -> Self {
         self.hints = vec![hint.into()];
         self
     }
@@ -70,9 +70,9 @@ impl Diagnostic {
         self
     }
 
-    /// Returns what happened, without code and hints.
-    pub(crate) fn what(&self) -> &str {
-        &self.what
+    /// Returns the message, without code and hints.
+    pub(crate) fn message(&self) -> &str {
+        &self.message
     }
 
     /// Returns the exit code.
@@ -82,7 +82,7 @@ impl Diagnostic {
 }
 
 /// Returns the default hint for a code. Local errors often state only the failure.
-fn usual_hint(code: &str) -> Option<&'static str> {
+fn default_hint(code: &str) -> Option<&'static str> {
     Some(match Code::parse(code) {
         Some(Code::Io) => "fix the file, directory or address in the message, or use another one",
         Some(Code::MalformedMessage) => {
@@ -137,12 +137,12 @@ fn exit_code(code: &str) -> u8 {
 
 impl fmt::Display for Diagnostic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "error {}: {}", line(&self.code), line(&self.what))?;
-        for (index, why) in self.why.iter().enumerate() {
-            write!(f, "\n  {:<6}{}", if index == 0 { "why" } else { "" }, line(why))?;
+        write!(f, "error {}: {}", line(&self.code), line(&self.message))?;
+        for (index, cause) in self.causes.iter().enumerate() {
+            write!(f, "\n  {:<6}{}", if index == 0 { "why" } else { "" }, line(cause))?;
         }
         for hint in
-            self.hints.iter().map(String::as_str).chain(usual_hint(&self.code).filter(|_| self.hints.is_empty()))
+            self.hints.iter().map(String::as_str).chain(default_hint(&self.code).filter(|_| self.hints.is_empty()))
         {
             write!(f, "\n  do    {}", line(hint))?;
         }

@@ -18,37 +18,37 @@ fn is_escaped(c: char) -> bool {
 
 /// Returns text that stays within one line or one table cell.
 pub(crate) fn line(text: &str) -> Cow<'_, str> {
-    spell_out(text, is_escaped)
+    escape_chars(text, is_escaped)
 }
 
 /// Returns the content of a file or log for a terminal. Newlines and tabs are kept.
 pub(super) fn block(text: &str) -> Cow<'_, str> {
-    spell_out(text, |c| is_escaped(c) && c != '\n' && c != '\t')
+    escape_chars(text, |c| is_escaped(c) && c != '\n' && c != '\t')
 }
 
-fn spell_out(text: &str, is_replaced: fn(char) -> bool) -> Cow<'_, str> {
+fn escape_chars(text: &str, is_replaced: fn(char) -> bool) -> Cow<'_, str> {
     if !text.contains(is_replaced) {
         return Cow::Borrowed(text);
     }
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         match c {
-            _ if !is_replaced(c) => shown.push(c),
-            '✓' => shown.push('+'),
-            '✖' | '✗' => shown.push('x'),
-            '●' => shown.push('*'),
-            '◐' => shown.push('~'),
-            '○' => shown.push('o'),
-            '⚠' => shown.push('!'),
-            '·' | '—' | '–' => shown.push('-'),
-            'µ' => shown.push('u'),
-            '±' => shown.push_str("+/-"),
-            '→' => shown.push_str("->"),
-            '…' => shown.push_str("..."),
-            _ => shown.extend(c.escape_default()),
+            _ if !is_replaced(c) => escaped.push(c),
+            '✓' => escaped.push('+'),
+            '✖' | '✗' => escaped.push('x'),
+            '●' => escaped.push('*'),
+            '◐' => escaped.push('~'),
+            '○' => escaped.push('o'),
+            '⚠' => escaped.push('!'),
+            '·' | '—' | '–' => escaped.push('-'),
+            'µ' => escaped.push('u'),
+            '±' => escaped.push_str("+/-"),
+            '→' => escaped.push_str("->"),
+            '…' => escaped.push_str("..."),
+            _ => escaped.extend(c.escape_default()),
         }
     }
-    Cow::Owned(shown)
+    Cow::Owned(escaped)
 }
 
 /// Returns serialized JSON that is safe to display and has the same value.
@@ -132,8 +132,8 @@ mod tests {
     fn controls_are_escaped_once_and_ordinary_text_is_kept() {
         let escaped = r"a\n\r\t\u{1b}[2J\u{7f}\u{85}\u{9b}\u{2028}\u{200f}\u{202e}b";
         assert_eq!(line(CONTROLS), escaped);
-        for kept in [escaped, "● 日本語 می\u{200c}خواهم 👩\u{200d}💻 ✓"] {
-            assert_eq!(line(kept), kept);
+        for unchanged in [escaped, "● 日本語 می\u{200c}خواهم 👩\u{200d}💻 ✓"] {
+            assert_eq!(line(unchanged), unchanged);
         }
         assert_eq!(block("a\tb\r\n"), "a\tb\\r\n");
     }

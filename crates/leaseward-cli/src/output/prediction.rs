@@ -12,11 +12,11 @@ pub(crate) fn show(output: &Output, prediction: &Prediction) -> Result<(), Diagn
             text(prediction).iter().for_each(|text| line(text));
             Ok(())
         }
-        _ => printer::object(output, prediction, &[column("WOULD", |of| field(of, "sentence"))]),
+        _ => printer::object(output, prediction, &[column("WOULD", |row| field(row, "sentence"))]),
     }
 }
 
-/// Returns a prediction as people read it.
+/// Formats a prediction as lines of text.
 pub(crate) fn text(prediction: &Prediction) -> Vec<String> {
     let mut lines = vec![prediction.sentence.clone()];
     lines.extend(prediction.servers.iter().map(|server| format!("  {}", server.sentence)));

@@ -24,7 +24,7 @@ use crate::output::{escape, queue, style, yaml};
 /// Prints one line on stderr, ignoring write errors. `--quiet` omits a success message, which starts with `✓`.
 macro_rules! note {
     ($($text:tt)*) => {
-        $crate::output::printer::say(format_args!($($text)*))
+        $crate::output::printer::print_note(format_args!($($text)*))
     };
 }
 pub(crate) use note;
@@ -33,7 +33,7 @@ pub(crate) use note;
 macro_rules! progress {
     ($($text:tt)*) => {
         if !$crate::output::flags().quiet {
-            $crate::output::printer::say(format_args!($($text)*))
+            $crate::output::printer::print_note(format_args!($($text)*))
         }
     };
 }
@@ -103,11 +103,11 @@ pub(crate) fn wide(head: &'static str, show: fn(&Value) -> String) -> Column {
 
 /// Returns the text of a field by its path; `-` if there is none.
 pub(crate) fn field(value: &Value, path: &str) -> String {
-    let mut at = value;
+    let mut current = value;
     for part in path.split('.') {
-        at = &at[part];
+        current = &current[part];
     }
-    text(at)
+    text(current)
 }
 
 fn text(value: &Value) -> String {
@@ -179,30 +179,30 @@ fn name(item: &Value) -> String {
 }
 
 fn at_path(item: &Value, path: &[String]) -> String {
-    let mut at = item;
+    let mut current = item;
     for part in path {
-        at = match part.parse::<usize>() {
-            Ok(index) if at.is_array() => &at[index],
-            _ => &at[part.as_str()],
+        current = match part.parse::<usize>() {
+            Ok(index) if current.is_array() => &current[index],
+            _ => &current[part.as_str()],
         };
     }
-    match at {
+    match current {
         Value::String(text) => text.clone(),
         other => escape::json(&other.to_string()).into_owned(),
     }
 }
 
-fn print_table(items: &[Value], columns: &[Column], all: bool) {
-    let shown: Vec<&Column> = columns.iter().filter(|column| all || !column.wide).collect();
+fn print_table(items: &[Value], columns: &[Column], is_wide: bool) {
+    let visible: Vec<&Column> = columns.iter().filter(|column| is_wide || !column.wide).collect();
     let mut table = Table::new();
     table.load_style(presets::NOTHING);
     if stdout().is_terminal() {
         table.set_content_arrangement(ContentArrangement::Dynamic);
     }
-    table.set_header(shown.iter().map(|column| column.head));
+    table.set_header(visible.iter().map(|column| column.head));
     for item in items {
         // Escaped before the layout, so that the widths are those of the printed text.
-        table.add_row(shown.iter().map(|column| escape::line(&(column.show)(item)).into_owned()));
+        table.add_row(visible.iter().map(|column| escape::line(&(column.show)(item)).into_owned()));
     }
     for printed in table.to_string().lines() {
         data_line(printed.trim_end().strip_prefix(' ').unwrap_or(printed));
@@ -215,7 +215,7 @@ const CLOSED_PIPE: i32 = 141;
 
 /// Prints one line on stdout.
 pub(crate) fn line(text: &str) {
-    written(try_line(text));
+    exit_on_write_error(try_line(text));
 }
 
 /// As [`line()`], for a caller that must clean up even if stdout is closed.
@@ -255,7 +255,7 @@ pub(crate) fn content_line(text: &str) {
 
 /// Prints untrusted content: byte for byte, unless the output is a terminal.
 pub(crate) fn content(bytes: &[u8]) {
-    written(try_content(bytes));
+    exit_on_write_error(try_content(bytes));
 }
 
 /// As [`content`], for a caller that must handle a failure.
@@ -277,7 +277,7 @@ fn content_for<'a>(stream: &impl IsTerminal, bytes: &'a [u8]) -> Cow<'a, [u8]> {
 
 /// Writes bytes on stdout as they are.
 pub(crate) fn bytes(bytes: &[u8]) {
-    written(write(bytes));
+    exit_on_write_error(write(bytes));
 }
 
 fn write(bytes: &[u8]) -> io::Result<()> {
@@ -287,24 +287,24 @@ fn write(bytes: &[u8]) -> io::Result<()> {
 }
 
 /// Returns the error for a failed write to standard output.
-pub(crate) fn unwritten(error: &io::Error) -> Diagnostic {
+pub(crate) fn write_error(error: &io::Error) -> Diagnostic {
     let full = error.kind() == io::ErrorKind::StorageFull;
     Diagnostic::new(if full { Code::DiskFull } else { Code::Io }, format!("standard output: {error}"))
 }
 
 /// Exits if the output could not be written: quietly, if the reader has closed the pipe.
-fn written(done: io::Result<()>) {
+fn exit_on_write_error(done: io::Result<()>) {
     let Err(error) = done else { return };
     if error.kind() == io::ErrorKind::BrokenPipe {
         std::process::exit(CLOSED_PIPE);
     }
-    let diagnostic = unwritten(&error);
+    let diagnostic = write_error(&error);
     self::error(&diagnostic);
     std::process::exit(diagnostic.exit_code().into());
 }
 
 /// Implements [`note`].
-pub(crate) fn say(text: fmt::Arguments<'_>) {
+pub(crate) fn print_note(text: fmt::Arguments<'_>) {
     let text = text.to_string();
     if !(crate::output::flags().quiet && text.starts_with("✓ ")) {
         queue::write(format!("{}\n", style::render(&text, &stderr())).as_bytes());
@@ -316,9 +316,9 @@ pub(crate) fn error(diagnostic: &Diagnostic) {
     diagnostic.to_string().lines().for_each(|line| note!("{line}"));
 }
 
-/// Prints a one-line question on stderr; the answer is typed after it.
-pub(crate) fn ask(question: &str) {
-    write!(stderr(), "{}", escape::line(question)).ok();
+/// Prints a prompt on stderr, without a newline.
+pub(crate) fn prompt(text: &str) {
+    write!(stderr(), "{}", escape::line(text)).ok();
 }
 
 /// Replaces the current line of stderr, which must be a terminal.

@@ -97,7 +97,8 @@ impl Queue {
             let mut state = self.lock();
             state.writing_since = None;
             self.changed.notify_all();
-            state = self.changed.wait_while(state, |it| it.lines.is_empty()).unwrap_or_else(PoisonError::into_inner);
+            state =
+                self.changed.wait_while(state, |state| state.lines.is_empty()).unwrap_or_else(PoisonError::into_inner);
             let line = state.pop().unwrap_or_default();
             state.writing_since = Some(Instant::now());
             drop(state);

@@ -28,15 +28,15 @@ pub(crate) fn for_help(command: clap::Command) -> clap::Command {
 
 /// Escapes a line, and colours its first word if that is a status sign.
 pub(super) fn render<'a>(text: &'a str, stream: &impl IsTerminal) -> Cow<'a, str> {
-    let (sign, rest) = text.split_once(' ').unwrap_or_default();
-    let color = match sign {
+    let (symbol, rest) = text.split_once(' ').unwrap_or_default();
+    let color = match symbol {
         "✓" | "●" => Some(AnsiColor::Green),
         "◐" | "⚠" | "warning" | "warning:" => Some(AnsiColor::Yellow),
         "✖" | "✗" | "error" => Some(AnsiColor::Red),
         _ => None,
     };
     match color.filter(|_| has_color(stream)).map(AnsiColor::on_default) {
-        Some(style) => format!("{style}{}{style:#} {}", escape::line(sign), escape::line(rest)).into(),
+        Some(style) => format!("{style}{}{style:#} {}", escape::line(symbol), escape::line(rest)).into(),
         None => escape::line(text),
     }
 }

@@ -48,12 +48,13 @@ pub(super) fn read(source: &str, name: &str, table: &str) -> Vec<Key> {
             attributes += line;
             continue;
         }
+
         let (doc, attributes) = (std::mem::take(&mut doc), std::mem::take(&mut attributes));
         let (field, rust_type) = line.trim_end_matches(',').split_once(": ").expect(line);
         let mut parts = doc.trim().split(" Default: ").map(|part| part.trim_end_matches('.').to_owned());
         let has_default = [outer, &attributes]
             .iter()
-            .any(|it| it.contains("(default") || it.contains(", default)") || it.contains(", default, "));
+            .any(|text| text.contains("(default") || text.contains(", default)") || text.contains(", default, "));
         let mut key = Key {
             table: table.to_owned(),
             name: quoted(&attributes, "rename").or(field.rsplit(' ').next()).expect(line).to_owned(),
@@ -63,12 +64,14 @@ pub(super) fn read(source: &str, name: &str, table: &str) -> Vec<Key> {
             kind: String::new(),
             is_required: !has_default && !rust_type.starts_with("Option<"),
         };
+
         let innermost = rust_type.trim_end_matches('>').rsplit(['<', ' ', ':']).next().expect(line);
         if item(source, "struct", innermost).is_some() {
             let entry = if rust_type.starts_with("BTreeMap<") { ".*" } else { "" };
             keys.extend(read(source, innermost, &(key.path() + entry)));
             continue;
         }
+
         assert!(!key.meaning.is_empty(), "the key `{}` needs a doc comment in struct {name}", key.path());
         let is_size = quoted(&attributes, "deserialize_with").is_some_and(|parser| parser.ends_with("size"));
         key.kind = if is_size { "size".to_owned() } else { kind(source, rust_type) };
@@ -91,7 +94,7 @@ fn quoted<'a>(attributes: &'a str, name: &str) -> Option<&'a str> {
 /// Returns the manual's name for a Rust type.
 fn kind(source: &str, rust_type: &str) -> String {
     let (outer, inner) = rust_type.trim_end_matches('>').split_once('<').unwrap_or((rust_type, ""));
-    let word = match outer {
+    let type_name = match outer {
         "Option" => return kind(source, inner),
         "Vec" => "list",
         "BTreeMap" => "table",
@@ -105,7 +108,7 @@ fn kind(source: &str, rust_type: &str) -> String {
         "Fence" => "fence level",
         name => return variants(source, name),
     };
-    word.to_owned()
+    type_name.to_owned()
 }
 
 /// Returns the variants of an enum as serde spells them.
@@ -118,7 +121,7 @@ fn variants(source: &str, name: &str) -> String {
         Some("kebab-case") => "-",
         other => panic!("enum {name} has an unknown naming rule: {other:?}"),
     };
-    let spell = |variant: &str| {
+    let serialized_name = |variant: &str| {
         let mut word = String::new();
         for letter in variant.trim_end_matches(',').chars() {
             word += if letter.is_uppercase() && !word.is_empty() { separator } else { "" };
@@ -129,7 +132,7 @@ fn variants(source: &str, name: &str) -> String {
     body.lines()
         .map(str::trim)
         .filter(|line| line.starts_with(char::is_uppercase))
-        .map(spell)
+        .map(serialized_name)
         .collect::<Vec<_>>()
         .join(", ")
 }

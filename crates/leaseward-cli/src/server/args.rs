@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 
-use crate::args::steady::Steady;
+use crate::args::steady::StableFor;
 
 #[derive(Debug, Subcommand)]
 #[command(defer = true)]
@@ -32,7 +32,7 @@ pub(crate) enum ServerCommand {
         #[arg(long)]
         force: bool,
         #[command(flatten)]
-        steady: Steady,
+        steady: StableFor,
     },
     /// Start a stopped or failed server.
     #[command(after_help = "Examples:\n  leaseward server start pay-1\n  leaseward server start pay-1 --no-wait")]
@@ -40,7 +40,7 @@ pub(crate) enum ServerCommand {
         /// Name of the server.
         name: String,
         #[command(flatten)]
-        steady: Steady,
+        steady: StableFor,
     },
     /// Stop a server and keep it stopped.
     #[command(after_help = "Examples:\n  leaseward server stop pay-1\n  leaseward server stop pay-1 --yes")]
@@ -87,7 +87,7 @@ pub(crate) enum ServerCommand {
         /// Name of the server.
         name: String,
         #[command(flatten)]
-        steady: Steady,
+        steady: StableFor,
     },
     /// Move a server to another machine.
     ///

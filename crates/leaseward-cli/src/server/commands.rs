@@ -25,11 +25,11 @@ use serde_json::Value;
 use super::operation;
 use super::output::{columns, history_lines};
 use super::specs::Specs;
-use super::steady::{Workload, after_log, failed, wait_until_steady};
-use crate::api::absent;
+use super::steady::{Workload, failed, print_log_tail, wait_until_steady};
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::ServerCommand;
-use crate::args::steady::Steady;
+use crate::args::steady::StableFor;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, content_line, field, line, note};
 use crate::session::Session;
@@ -66,53 +66,55 @@ pub(crate) async fn run(session: &Session, command: ServerCommand) -> Result<(),
             for file in &files {
                 applied.extend(apply(session, file, force).await?);
             }
-            wait_until_steady(session, &Workload::of_servers(applied.clone()), steady.stable_for).await?;
+
+            wait_until_steady(session, &Workload::from_servers(applied.clone()), steady.stable_for).await?;
             applied.iter().filter(|_| !session.global.no_wait).for_each(|name| note!("✓ {name} is running"));
             Ok(())
         }
-        ServerCommand::Logs { name, lines, here: true, config, .. } => logs_here(&name, lines, &config),
+        ServerCommand::Logs { name, lines, here: true, config, .. } => local_logs(&name, lines, &config),
         ServerCommand::Logs { name, lines, machine, .. } => logs(session, &name, lines, machine.as_deref()).await,
         ServerCommand::Diff { file } => diff(session, &file).await,
         ServerCommand::History { name } => history(session, &name).await,
         ServerCommand::Start { name, steady } => {
             let started = operation::start(session, action_route(&name, "start")?, NO_BODY).await;
-            stay_up(session, name, started, steady).await
+            wait_until_stable(session, name, started, steady).await
         }
         ServerCommand::Stop { name } => {
-            let what = format!("This stops {name} until you start it again.");
-            operation::confirm_and_start(session, action_route(&name, "stop")?, NO_BODY, &what).await
+            let prompt = format!("This stops {name} until you start it again.");
+            operation::confirm_and_start(session, action_route(&name, "stop")?, NO_BODY, &prompt).await
         }
         ServerCommand::Kill { name } => {
-            let what = format!("This kills {name} without a clean shutdown. It stays stopped until you start it.");
-            operation::confirm_and_start(session, action_route(&name, "kill")?, NO_BODY, &what).await
+            let prompt = format!("This kills {name} without a clean shutdown. It stays stopped until you start it.");
+            operation::confirm_and_start(session, action_route(&name, "kill")?, NO_BODY, &prompt).await
         }
         ServerCommand::Exec { name, command } => actions::exec(session, &name, command).await,
         ServerCommand::Reload { name } => actions::reload(session, &name).await,
         ServerCommand::Suspend { name, message, lasting } => {
             let route = action_route(&name, "suspend")?;
             session.confirm(&format!("This freezes {name} and interrupts its service until it is resumed."))?;
-            let ask = BeginPause { reason: message, lasting: lasting.map(Into::into) };
-            let _: Value = api.call(Method::POST, route, Some(&ask)).await?;
+            let request = BeginPause { reason: message, lasting: lasting.map(Into::into) };
+            let _: Value = api.call(Method::POST, route, Some(&request)).await?;
             note!("✓ {name} suspended: `leaseward server resume {name}` continues it");
             Ok(())
         }
         ServerCommand::Restart { name, steady } => {
-            let what = format!("This restarts {name} and interrupts its service.");
-            let started = operation::confirm_and_start(session, action_route(&name, "restart")?, NO_BODY, &what).await;
-            stay_up(session, name, started, steady).await
+            let prompt = format!("This restarts {name} and interrupts its service.");
+            let started =
+                operation::confirm_and_start(session, action_route(&name, "restart")?, NO_BODY, &prompt).await;
+            wait_until_stable(session, name, started, steady).await
         }
         ServerCommand::Move { name, to: machine, no_rollback } => {
             let route = action_route(&name, "move")?.with("to", &machine).with("rollback", !no_rollback);
-            let what = format!("This moves {name} to {machine} and interrupts its service.");
-            operation::confirm_and_start(session, route, NO_BODY, &what).await
+            let prompt = format!("This moves {name} to {machine} and interrupts its service.");
+            operation::confirm_and_start(session, route, NO_BODY, &prompt).await
         }
         ServerCommand::Failback { name } => {
-            let what = format!("This moves {name} to its first candidate machine and interrupts its service.");
-            operation::confirm_and_start(session, action_route(&name, "failback")?, NO_BODY, &what).await
+            let prompt = format!("This moves {name} to its first candidate machine and interrupts its service.");
+            operation::confirm_and_start(session, action_route(&name, "failback")?, NO_BODY, &prompt).await
         }
         ServerCommand::Pause { name, message, lasting } => {
-            let ask = BeginPause { reason: message, lasting: lasting.map(Into::into) };
-            let _: Value = api.call(Method::POST, action_route(&name, "pause")?, Some(&ask)).await?;
+            let request = BeginPause { reason: message, lasting: lasting.map(Into::into) };
+            let _: Value = api.call(Method::POST, action_route(&name, "pause")?, Some(&request)).await?;
             note!("✓ {name} paused: automatic restarts and moves are off");
             Ok(())
         }
@@ -138,15 +140,15 @@ fn action_route(name: &str, verb: &str) -> Result<Route, Diagnostic> {
 }
 
 /// Succeeds if a server has started, and stays up.
-async fn stay_up(
+async fn wait_until_stable(
     session: &Session,
     name: String,
     started: Result<(), Diagnostic>,
-    steady: Steady,
+    steady: StableFor,
 ) -> Result<(), Diagnostic> {
     match started {
-        Ok(()) => wait_until_steady(session, &Workload::of_servers([name]), steady.stable_for).await,
-        Err(error) => Err(after_log(session, &name, error).await),
+        Ok(()) => wait_until_steady(session, &Workload::from_servers([name]), steady.stable_for).await,
+        Err(error) => Err(print_log_tail(session, &name, error).await),
     }
 }
 
@@ -160,7 +162,7 @@ async fn logs(session: &Session, name: &str, lines: u32, machine: Option<&str>) 
 }
 
 /// Prints a server's logs from this machine's disk.
-fn logs_here(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
+fn local_logs(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
     let agent = agent_config(&Settings::read(config)?)?;
     let server = ServerName::new(name).map_err(|error| Diagnostic::new(Code::Invalid, error.to_string()))?;
     let read = |server: &ServerName| {
@@ -186,25 +188,28 @@ fn logs_here(name: &str, lines: u32, config: &Path) -> Result<(), Diagnostic> {
 /// Shows each key that a file would change. Exits with 1 if there is one.
 async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
     let (name, spec) = open(file)?;
-    let (wanted, added) = spec.to_stored().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
-    let mut new = Spec::Server(ServerFile::from_stored(&name, &wanted, Some(&added)));
-    let mut old = absent(get(session, &name).await)?.map(|server| Spec::Server(server.spec));
+    let (desired, added) = spec.to_stored().map_err(|problem| Diagnostic::new(&problem.code, problem.detail))?;
+    let mut new = Spec::Server(ServerFile::from_stored(&name, &desired, Some(&added)));
+    let mut old = not_found_as_none(get(session, &name).await)?.map(|server| Spec::Server(server.spec));
     if let Some(old) = &mut old
         && spec_secrets::are_hidden(session).await?
     {
         let changed = spec_secrets::changed_keys(session, [(name.as_str(), &new)]).await?;
         assume_hidden_values(old, &new, changed.values().next().map_or(&[], Vec::as_slice));
     }
+
     let json = |spec: &Spec| serde_json::to_value(spec).ok();
     let stored = old.as_ref().map(|old| super::specs::without_stored_defaults(old, &new));
     let mut old = stored.filter(|stored| json(stored) == json(&new)).or(old);
     mask_variables(old.as_mut(), Some(&mut new));
+
     let [old, new] = [old, Some(new)].map(|spec| serde_json::to_value(spec).unwrap_or_default());
     let keys: BTreeSet<_> =
         [&old, &new].iter().filter_map(|spec| spec.as_object()).flat_map(|spec| spec.keys()).collect();
     let changed = keys.into_iter().filter(|key| old.get(key) != new.get(key));
     let changed: Vec<Value> =
         changed.map(|key| serde_json::json!({ "key": key, "old": old.get(key), "new": new.get(key) })).collect();
+
     let columns = [
         column("KEY", |change| field(change, "key")),
         column("NOW", |change| change["old"].to_string()),
@@ -227,7 +232,7 @@ async fn history(session: &Session, name: &str) -> Result<(), Diagnostic> {
                     history_lines(&history).iter().for_each(|text| line(text));
                     Ok(())
                 }
-                _ => printer::object(&session.output, &history, &[column("SERVER", |of| field(of, "server"))]),
+                _ => printer::object(&session.output, &history, &[column("SERVER", |row| field(row, "server"))]),
             }
         })
         .await
@@ -259,27 +264,29 @@ pub(crate) async fn wait_until_running(
         .await;
     let Err(error) = started else { return Ok(()) };
     let error = match last_failure.filter(|_| error.code == Code::TimedOut) {
-        Some(why) => error.map_what(|what| format!("{what}; its last failure: {why}")),
+        Some(reason) => error.map_message(|message| format!("{message}; its last failure: {reason}")),
         None => error,
     };
-    Err(after_log(session, name, error).await)
+    Err(print_log_tail(session, name, error).await)
 }
 
 /// Returns the servers that it has started or moved, or found running.
 async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String>, Diagnostic> {
     let (name, spec) = open(file)?;
-    let known = absent(get(session, &name).await)?;
+    let existing = not_found_as_none(get(session, &name).await)?;
     if let Ok(stored) = spec.to_spec() {
-        warn_about(session, &name, &stored, spec.unit.is_some()).await;
+        warn_about_spec(session, &name, &stored, spec.unit.is_some()).await;
     }
     if spec.unit.is_some() {
-        warn_about_unit(session, &name, &spec, known.as_ref(), force).await;
+        warn_about_unit(session, &name, &spec, existing.as_ref(), force).await;
     }
     let route = Route::server(&name)?;
     let route = if force { route.with("force", true) } else { route };
-    let moves = moves::announce(session, &route, known.as_ref(), &spec).await;
-    let before = known.filter(|server| is_restarted(server, &spec));
-    let effects = moves.iter().map(|it| format!("{} {}", if it.to.is_some() { "moves" } else { "stops" }, it.server));
+    let moves = moves::announce(session, &route, existing.as_ref(), &spec).await;
+    let before = existing.filter(|server| is_restarted(server, &spec));
+    let effects = moves
+        .iter()
+        .map(|planned| format!("{} {}", if planned.to.is_some() { "moves" } else { "stops" }, planned.server));
     let effects: Vec<_> = before.iter().map(|_| format!("restarts {name}")).chain(effects).collect();
     if !effects.is_empty() && stdin().is_terminal() {
         session.confirm(&format!("Applying the changed spec {}.", effects.join(", ")))?;
@@ -294,20 +301,22 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String
         return instances::wait_for_rollout(session, &server).await.map(|()| vec![name]);
     }
 
-    let stop = before.as_ref().and_then(|old| super::specs::timed(&old.spec)).map(|old| stop_time(&old));
+    let stop =
+        before.as_ref().and_then(|old| super::specs::with_estimated_timeouts(&old.spec)).map(|old| stop_time(&old));
     let extra = async {
         let specs = Specs::fetch(session).await;
-        let names = moves.iter().map(|it| &it.server).filter(|other| **other != name).chain([&name]);
+        let names = moves.iter().map(|planned| &planned.server).filter(|other| **other != name).chain([&name]);
         names.map(|name| specs.restart_time(name)).fold(stop.unwrap_or_default(), Duration::saturating_add)
     };
-    let (session, mut started) = (&session.extended(extra).await, Vec::new());
+    let session = &session.extended(extra).await;
+    let mut started = Vec::new();
     // The prediction may also have moves that were under way before.
     let is_own = |other: &String| *other == name || spec.anti_affinity.contains(other);
-    for moved in moves.iter().filter(|it| it.to.is_some() && is_own(&it.server)) {
+    for moved in moves.iter().filter(|planned| planned.to.is_some() && is_own(&planned.server)) {
         wait_until_running(session, &moved.server, |server| server.machine != moved.from).await?;
         started.push(moved.server.clone());
     }
-    if !moves.iter().any(|it| it.server == name) {
+    if !moves.iter().any(|planned| planned.server == name) {
         // The old process may still be running, and must not end the wait. A control script reports no PID.
         let old = before.filter(|before| before.pid != Some(0)).map(|before| (before.token, before.pid));
         wait_until_running(session, &name, |server| old != Some((server.token, server.pid))).await?;
@@ -317,7 +326,7 @@ async fn apply(session: &Session, file: &Path, force: bool) -> Result<Vec<String
 }
 
 /// Prints warnings about a spec, and about the reloads of its config sets.
-async fn warn_about(session: &Session, name: &str, spec: &ServerSpec, is_unit: bool) {
+async fn warn_about_spec(session: &Session, name: &str, spec: &ServerSpec, is_unit: bool) {
     let mut warnings = vec![
         leaseward_http::fence_hook_warning(name, spec),
         leaseward_http::delegation_warning(name, spec),
@@ -340,8 +349,8 @@ async fn warn_about(session: &Session, name: &str, spec: &ServerSpec, is_unit: b
 }
 
 /// Prints what the candidates have found wrong with a spec's unit. If they refuse it, the real request says so.
-async fn warn_about_unit(session: &Session, name: &str, spec: &ServerFile, known: Option<&Server>, force: bool) {
-    let (path, version) = (format!("servers/{name}.toml"), known.map_or(0, |server| server.version));
+async fn warn_about_unit(session: &Session, name: &str, spec: &ServerFile, existing: Option<&Server>, force: bool) {
+    let (path, version) = (format!("servers/{name}.toml"), existing.map_or(0, |server| server.version));
     let change = SpecChange { path, version, toml: spec.to_toml().ok(), remove: false };
     let request = ApplySpecs { revision: Wide(u64::MAX), max_ttl: None, force, changes: vec![change] };
     let plan: Result<ApplyPlan, _> = session.api.call(Method::POST, "/v1/apply/plan", Some(&request)).await;
@@ -362,13 +371,13 @@ fn cwd_warning(name: &str, spec: &ServerSpec, set: &str, policy: &SetSpec) -> Op
 
 /// Returns whether applying the spec restarts a running server. No setting of its extension does.
 fn is_restarted(server: &Server, new: &ServerFile) -> bool {
-    let alike = match (server.spec.to_spec(), new.to_spec()) {
+    let is_equivalent = match (server.spec.to_spec(), new.to_spec()) {
         (Ok(old), Ok(new)) => old.runs_alike(&new) && (!server.spec.per_machine || old.check == new.check),
         // The cluster will report the invalid spec.
         _ => true,
     };
     let has_instances = !server.instances.is_empty() && server.phase != ServerPhase::Stopped;
-    (server.pid.is_some() || has_instances) && !alike
+    (server.pid.is_some() || has_instances) && !is_equivalent
 }
 
 /// Reads a spec file, and returns the server's name with it.

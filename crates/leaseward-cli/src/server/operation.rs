@@ -28,14 +28,14 @@ pub(crate) async fn confirm_and_start(
     session: &Session,
     route: impl Into<Route>,
     body: Option<&(impl Serialize + Sync)>,
-    what: &str,
+    prompt: &str,
 ) -> Result<(), Diagnostic> {
     let route = route.into();
     if !session.global.yes && !session.api.is_dry_run() {
-        let prediction = session.api.foresee(Method::POST, &route, body, &[]).await?;
+        let prediction = session.api.call_dry_run(Method::POST, &route, body, &[]).await?;
         crate::output::prediction::text(&prediction).iter().for_each(|line| note!("{line}"));
     }
-    session.confirm(what)?;
+    session.confirm(prompt)?;
     start(session, route, body).await
 }
 
@@ -55,47 +55,55 @@ pub(crate) async fn start(
 
 /// Waits for the end of an operation and shows its steps on stderr.
 pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic> {
-    let (mut shown, mut last, mut printed) = (0, None::<Operation>, BTreeSet::new());
+    let mut steps_printed = 0;
+    let mut last = None::<Operation>;
+    let mut waits_printed = BTreeSet::new();
     let ended = session
         .until(&format!("operation {id}"), async || {
             let operation: Operation = match session.api.get(Route::from("/v1/operations").then(id)).await {
                 // Other events pushed the operation out of the history, so its outcome is unknown.
                 Err(error) if error.code == Code::NotFound && last.is_some() => {
-                    let why = "no longer in the event history, so its outcome is unknown; it was not cancelled";
-                    return Err(Diagnostic::new(Code::Compacted, format!("op/{id}: {why}"))
+                    let reason = "no longer in the event history, so its outcome is unknown; it was not cancelled";
+                    return Err(Diagnostic::new(Code::Compacted, format!("op/{id}: {reason}"))
                         .hint("leaseward status      show the current state"));
                 }
-                answer => answer?,
+                response => response?,
             };
-            for step in operation.steps.iter().skip(shown) {
-                progress!("  {}  {}", clock(&step.at.to_string()), step.text);
+
+            for step in operation.steps.iter().skip(steps_printed) {
+                progress!("  {}  {}", step.at, step.text);
             }
-            shown = operation.steps.len();
+            steps_printed = operation.steps.len();
             for wait in &operation.waits {
                 let text = describe_wait(&wait.server, &wait.why);
-                if printed.insert(text.clone()) {
+                if waits_printed.insert(text.clone()) {
                     progress!("  {text}");
                 }
             }
+
             let ended = operation.phase != OperationPhase::Running;
             last = Some(operation);
             Ok(ended)
         })
         .await;
+
     // The operation continues, so repeating the request would run it twice.
     ended.map_err(|error| match Code::parse(&error.code) {
         Some(Code::TimedOut) => {
             let hint = format!("leaseward wait op/{id} --timeout 10m      keep waiting; do not repeat the request");
-            let keeps = last.iter().flat_map(|operation| &operation.waits);
-            let mut keeps: Vec<_> = keeps.map(|wait| describe_wait(&wait.server, &wait.why)).collect();
-            // It names the timer runs that a drain waits for.
-            keeps.extend(last.iter().filter(|it| it.verb == "drain").map(|it| it.sentence.clone()));
+            let blockers = last.iter().flat_map(|operation| &operation.waits);
+            let mut blockers: Vec<_> = blockers.map(|wait| describe_wait(&wait.server, &wait.why)).collect();
+            // A drain's sentence names the timer runs that it waits for.
+            blockers.extend(
+                last.iter().filter(|operation| operation.verb == "drain").map(|operation| operation.sentence.clone()),
+            );
             let status = if last.is_some() { "it was still running at the last check" } else { "its state is unknown" };
-            let error = error.map_what(|what| format!("{what}; {status}")).hint_alone(hint);
-            if keeps.is_empty() { error } else { error.why_lines(keeps) }
+            let error = error.map_message(|message| format!("{message}; {status}")).replace_hints(hint);
+            if blockers.is_empty() { error } else { error.cause_lines(blockers) }
         }
         _ => error,
     })?;
+
     let Some(operation) = last else { return Ok(()) };
     match operation.phase {
         OperationPhase::Done => {
@@ -112,11 +120,10 @@ pub(crate) async fn follow(session: &Session, id: u64) -> Result<(), Diagnostic>
     }
 }
 
-/// The time of day of an RFC 3339 time.
-fn clock(time: &str) -> &str {
-    time.split_once('T').map_or(time, |(_, clock)| clock.trim_end_matches('Z'))
-}
-
-fn describe_wait(server: &str, why: &str) -> String {
-    if why.starts_with("waiting ") { format!("{server} is {why}") } else { format!("{server} is waiting: {why}") }
+fn describe_wait(server: &str, reason: &str) -> String {
+    if reason.starts_with("waiting ") {
+        format!("{server} is {reason}")
+    } else {
+        format!("{server} is waiting: {reason}")
+    }
 }

@@ -11,7 +11,7 @@ pub(super) fn columns() -> Vec<Column> {
         column("SERVER", |server| field(server, "name")),
         column("STATE", |server| {
             let state = if server["suspended"] == true { "suspended".to_owned() } else { field(server, "phase") };
-            format!("{} {state}", sign(&state))
+            format!("{} {state}", phase_symbol(&state))
         }),
         column("MACHINE", |server| match server["instances"].as_array() {
             Some(all) => counted(all.len(), "instance"),
@@ -55,7 +55,7 @@ fn kind(spec: &Value) -> String {
     }
 }
 
-fn sign(phase: &str) -> &'static str {
+fn phase_symbol(phase: &str) -> &'static str {
     match phase {
         "running" => "●",
         "failed" | "unhealthy" => "✖",

@@ -15,20 +15,29 @@ use leaseward_state::server::ServerSpec;
 use crate::output::printer::note;
 use crate::session::Session;
 
-/// The spec and the machine of each server, and the number of instances of each per-machine server, by name.
-/// Then the servers that are systemd units.
+/// The cluster's server specs, from which commands derive their timeouts.
 #[derive(Default)]
-pub(crate) struct Specs(BTreeMap<String, (ServerSpec, Option<String>)>, BTreeMap<String, u32>, BTreeSet<String>);
+pub(crate) struct Specs {
+    /// The spec and the current or last machine of each server, by name.
+    servers: BTreeMap<String, (ServerSpec, Option<String>)>,
+    /// The number of instances of each per-machine server.
+    instance_counts: BTreeMap<String, u32>,
+    /// The servers that are systemd units.
+    units: BTreeSet<String>,
+}
 
 impl Specs {
     pub(crate) async fn fetch(session: &Session) -> Self {
         let Ok(list) = session.api.list::<ServerList>("/v1/servers").await else { return Self::default() };
-        let counts = list.per_machine.iter().map(|it| (it.name.clone(), it.instances.len() as u32)).collect();
-        let units = list.items.iter().chain(&list.per_machine).filter(|it| it.spec.unit.is_some());
-        let units = units.map(|it| it.name.clone()).collect();
+        let counts =
+            list.per_machine.iter().map(|server| (server.name.clone(), server.instances.len() as u32)).collect();
+        let units = list.items.iter().chain(&list.per_machine).filter(|server| server.spec.unit.is_some());
+        let units = units.map(|server| server.name.clone()).collect();
         let servers = list.items.into_iter().chain(list.per_machine);
-        let specs = servers.filter_map(|it| Some((it.name, (timed(&it.spec)?, it.machine.or(it.last_machine)))));
-        Self(specs.collect(), counts, units)
+        let specs = servers.filter_map(|server| {
+            Some((server.name, (with_estimated_timeouts(&server.spec)?, server.machine.or(server.last_machine))))
+        });
+        Self { servers: specs.collect(), instance_counts: counts, units }
     }
 
     /// Returns how long an operation may take within the specs' timeouts.
@@ -39,8 +48,9 @@ impl Specs {
             // A failed move is rolled back.
             "move" => self.restart_time(name).saturating_mul(2),
             "drain" => {
-                let here = self.0.iter().filter(|(_, (_, machine))| machine.as_deref() == Some(name));
-                self.total(here.map(|(name, _)| name.as_str()), cycle_time).saturating_add(DRAIN_BASE + DRAIN_MARGIN)
+                let on_machine = self.servers.iter().filter(|(_, (_, machine))| machine.as_deref() == Some(name));
+                self.total(on_machine.map(|(name, _)| name.as_str()), cycle_time)
+                    .saturating_add(DRAIN_BASE + DRAIN_MARGIN)
             }
             // A start may have to wait for a stop.
             _ => self.restart_time(name),
@@ -51,14 +61,16 @@ impl Specs {
     pub(crate) fn restart_time(&self, name: &str) -> Duration {
         let once = self.total([name], cycle_time);
         // A rollout has one step for each instance, and one for the hand-over.
-        self.1.get(name).map_or(once, |count| once.saturating_add(INSTANCE_SOAK).saturating_mul(count + 1))
+        self.instance_counts
+            .get(name)
+            .map_or(once, |count| once.saturating_add(INSTANCE_SOAK).saturating_mul(count + 1))
     }
 
     /// Returns how long a rollout may show no progress. A failed reload runs again for the previous version.
     pub(crate) fn rollout_step_time(&self, policy: &SetPolicy) -> Duration {
         let set = SetSpec::from(policy);
         let hooks = [&set.check, &set.reload, &set.reload].into_iter().flatten().map(|hook| {
-            let server = hook.action().server.and_then(|name| self.0.get(name.as_str()));
+            let server = hook.action().server.and_then(|name| self.servers.get(name.as_str()));
             Duration::from_millis(hook.timeout_ms) + server.map_or(Duration::ZERO, |(spec, _)| cycle_time(spec))
         });
         hooks.sum::<Duration>() + Duration::from_millis(set.rollout.bake_ms)
@@ -66,7 +78,7 @@ impl Specs {
 
     /// Warns if a set's reload cannot reach its server.
     pub(crate) fn warn_about_reload(&self, set: &str, policy: &SetPolicy) {
-        let servers = self.0.iter().map(|(name, (spec, _))| (name.as_str(), spec, self.2.contains(name)));
+        let servers = self.servers.iter().map(|(name, (spec, _))| (name.as_str(), spec, self.units.contains(name)));
         if let Some(warning) = reload_warning_among(set, &policy.into(), servers) {
             note!("warning: {warning}");
         }
@@ -75,24 +87,25 @@ impl Specs {
     /// Adds up the times of these servers and of all that `after` or `with` links to them, in either direction.
     fn total<'a>(&self, names: impl IntoIterator<Item = &'a str>, time: fn(&ServerSpec) -> Duration) -> Duration {
         let mut links = Vec::new();
-        for (name, (spec, _)) in &self.0 {
+        for (name, (spec, _)) in &self.servers {
             let options = spec.options();
             links.extend(options.after.iter().chain(&options.with).map(|other| [name.clone(), other.to_string()]));
         }
         let mut group: BTreeSet<String> = names.into_iter().map(str::to_owned).collect();
-        while let Some(at) = links.iter().position(|link| link.iter().any(|name| group.contains(name))) {
-            group.extend(links.swap_remove(at));
+        while let Some(index) = links.iter().position(|link| link.iter().any(|name| group.contains(name))) {
+            group.extend(links.swap_remove(index));
         }
-        let times = group.iter().filter_map(|name| self.0.get(name)).map(|(spec, _)| time(spec));
+        let times = group.iter().filter_map(|name| self.servers.get(name)).map(|(spec, _)| time(spec));
         times.fold(Duration::ZERO, Duration::saturating_add)
     }
 }
 
-/// Returns a spec with the timeouts that it probably has. Only its machines know those that it leaves to a unit.
-pub(crate) fn timed(file: &ServerFile) -> Option<ServerSpec> {
+/// Returns a spec with estimated timeouts. Only its machines know the timeouts that it inherits from a unit.
+pub(crate) fn with_estimated_timeouts(file: &ServerFile) -> Option<ServerSpec> {
     /// systemd's default.
     const UNIT_TIMEOUT_MS: u64 = 90_000;
-    let (mut spec, inherited) = (file.to_spec().ok()?, inherited_timeouts(file));
+    let mut spec = file.to_spec().ok()?;
+    let inherited = inherited_timeouts(file);
     spec.start_timeout_ms = if inherited.start { UNIT_TIMEOUT_MS } else { spec.start_timeout_ms };
     spec.stop_grace_ms = if inherited.stop { UNIT_TIMEOUT_MS } else { spec.stop_grace_ms };
     Some(spec)
@@ -104,8 +117,8 @@ pub(crate) fn timed(file: &ServerFile) -> Option<ServerSpec> {
 pub(crate) fn without_stored_defaults(live: &Spec, file: &Spec) -> Spec {
     let (Spec::Server(stored), Spec::Server(file)) = (live, file) else { return live.clone() };
     let (mut stored, inherited) = (stored.clone(), inherited_timeouts(file));
-    stored.start_timeout.take_if(|it| inherited.start && it.millis() == START_TIMEOUT_MS);
-    stored.stop_grace.take_if(|it| inherited.stop && it.millis() == STOP_GRACE_MS);
+    stored.start_timeout.take_if(|timeout| inherited.start && timeout.millis() == START_TIMEOUT_MS);
+    stored.stop_grace.take_if(|grace| inherited.stop && grace.millis() == STOP_GRACE_MS);
     Spec::Server(stored)
 }
 
@@ -134,14 +147,14 @@ mod tests {
             ("web", "after = ['app']"),
             ("other", ""),
         ];
-        let specs = Specs(
-            BTreeMap::from(servers.map(|(name, more)| {
-                let text = format!("command = ['true']\nstart_timeout = '10s'\nstop_grace = '1s'\n{more}");
+        let specs = Specs {
+            servers: BTreeMap::from(servers.map(|(name, extra)| {
+                let text = format!("command = ['true']\nstart_timeout = '10s'\nstop_grace = '1s'\n{extra}");
                 (name.to_owned(), (ServerFile::from_toml(&text).unwrap().to_spec().unwrap(), None))
             })),
-            BTreeMap::new(),
-            BTreeSet::new(),
-        );
+            instance_counts: BTreeMap::new(),
+            units: BTreeSet::new(),
+        };
         assert_eq!(["db", "web", "other"].map(|name| specs.restart_time(name).as_secs()), [34, 34, 11]);
         assert_eq!(specs.total(["app"], stop_time).as_secs(), 4);
         let policy = SetPolicy::from_toml("reload = { server = 'other', restart = true, timeout = '5s' }").unwrap();

@@ -30,7 +30,7 @@ pub(crate) struct Workload {
 }
 
 impl Workload {
-    pub(crate) fn of_servers(names: impl IntoIterator<Item = String>) -> Self {
+    pub(crate) fn from_servers(names: impl IntoIterator<Item = String>) -> Self {
         Self { servers: names.into_iter().collect(), services: Vec::new() }
     }
 }
@@ -45,44 +45,46 @@ struct Snapshot {
 }
 
 impl Snapshot {
-    async fn take(session: &Session, of: &Workload) -> Result<Self, Diagnostic> {
-        let route = match (&of.servers[..], of.services.is_empty()) {
+    async fn fetch(session: &Session, workload: &Workload) -> Result<Self, Diagnostic> {
+        let route = match (&workload.servers[..], workload.services.is_empty()) {
             ([only], true) => Route::from("/v1/servers").with("prefix", only),
             _ => Route::from("/v1/servers"),
         };
         let ServerList { items, per_machine, .. } = session.api.list(route).await?;
-        let services = match of.services.is_empty() {
+        let services = match workload.services.is_empty() {
             true => Vec::new(),
             false => session.api.list::<ServiceList>("/v1/services").await?.items,
         };
         Ok(Self {
-            servers: items.into_iter().chain(per_machine).map(|it| (it.name.clone(), it)).collect(),
-            services: services.into_iter().map(|it| (it.name.clone(), it)).collect(),
+            servers: items.into_iter().chain(per_machine).map(|server| (server.name.clone(), server)).collect(),
+            services: services.into_iter().map(|service| (service.name.clone(), service)).collect(),
         })
     }
 
     fn is_stopped(&self, server: &str) -> bool {
-        self.servers.get(server).is_some_and(|it| it.wanted == Wanted::Stopped)
+        self.servers.get(server).is_some_and(|server| server.wanted == Wanted::Stopped)
     }
 
     /// Leaves out what an operator has stopped or suspended.
-    fn wanted(&self, all: &Workload) -> Workload {
-        let is_wanted =
-            |name: &&String| self.servers.get(*name).is_some_and(|it| it.wanted == Wanted::Running && !it.suspended);
+    fn wanted(&self, workload: &Workload) -> Workload {
+        let is_wanted = |name: &&String| {
+            self.servers.get(*name).is_some_and(|server| server.wanted == Wanted::Running && !server.suspended)
+        };
         let has_host = |name: &&String| {
-            let candidates = self.services.get(*name).map_or(&[][..], |it| &it.spec.candidates);
-            let is_off = |name: &String| self.is_stopped(name) || self.servers.get(name).is_some_and(|it| it.suspended);
+            let candidates = self.services.get(*name).map_or(&[][..], |service| &service.spec.candidates);
+            let is_off =
+                |name: &String| self.is_stopped(name) || self.servers.get(name).is_some_and(|server| server.suspended);
             !if candidates.is_empty() { self.servers.keys().all(is_off) } else { candidates.iter().all(is_off) }
         };
         Workload {
-            servers: all.servers.iter().filter(is_wanted).cloned().collect(),
-            services: all.services.iter().filter(has_host).cloned().collect(),
+            servers: workload.servers.iter().filter(is_wanted).cloned().collect(),
+            services: workload.services.iter().filter(has_host).cloned().collect(),
         }
     }
 
     /// Returns a server's run while it is up. Fails if waiting cannot help.
     fn server_run(&self, name: &str) -> Result<Option<Run>, Diagnostic> {
-        let Some(server) = self.servers.get(name).filter(|it| it.wanted == Wanted::Running) else {
+        let Some(server) = self.servers.get(name).filter(|server| server.wanted == Wanted::Running) else {
             return Err(Diagnostic::new(Code::Superseded, format!("{name} was stopped or removed meanwhile"))
                 .hint(format!("leaseward events --for server/{name}      show who did that")));
         };
@@ -94,20 +96,24 @@ impl Snapshot {
         // The rollout of a paused server has not begun, and its instances keep running.
         let awaits_rollout = server.paused.is_some()
             && instances().next().is_some()
-            && instances().all(|it| is_running(&it) || it.wanted == Wanted::Stopped);
-        let runs = instances().filter(is_running).chain([server]).map(|it| (it.token, it.restarts));
+            && instances().all(|instance| is_running(&instance) || instance.wanted == Wanted::Stopped);
+        let runs = instances().filter(is_running).chain([server]).map(|instance| (instance.token, instance.restarts));
         Ok((is_running(&server) || awaits_rollout).then(|| runs.collect()))
     }
 
     fn service_run(&self, name: &str) -> Option<Run> {
-        self.services.get(name).filter(|it| it.phase == ServicePhase::Active).map(|it| vec![(it.token, 0)])
+        self.services
+            .get(name)
+            .filter(|service| service.phase == ServicePhase::Active)
+            .map(|service| vec![(service.token, 0)])
     }
 
     fn describe(&self, (kind, name): (&str, &str)) -> String {
         let Some(server) = self.servers.get(name).filter(|_| kind == "server") else {
-            return format!("service {name}: {}", self.services.get(name).map_or("removed", |it| &it.status));
+            return format!("service {name}: {}", self.services.get(name).map_or("removed", |service| &service.status));
         };
-        let failure = server.failures.last().map_or_else(String::new, |it| format!("; its last failure: {}", it.why));
+        let failure =
+            server.failures.last().map_or_else(String::new, |failure| format!("; its last failure: {}", failure.why));
         format!("server {name}: {}{failure}", server.status)
     }
 }
@@ -120,17 +126,18 @@ pub(crate) fn failed(server: &Server) -> Diagnostic {
         .exit(1)
 }
 
-/// Waits until everything of `all` that should run has been up for `stable_for` without a break.
+/// Waits until everything of `workload` that should run has been up for `stable_for` without a break.
 pub(crate) async fn wait_until_steady(
     session: &Session,
-    all: &Workload,
+    workload: &Workload,
     stable_for: Duration,
 ) -> Result<(), Diagnostic> {
-    if session.global.no_wait || session.api.is_dry_run() || all.servers.is_empty() && all.services.is_empty() {
+    if session.global.no_wait || session.api.is_dry_run() || workload.servers.is_empty() && workload.services.is_empty()
+    {
         return Ok(());
     }
-    let first = Snapshot::take(session, all).await?;
-    let wanted = first.wanted(all);
+    let first = Snapshot::fetch(session, workload).await?;
+    let wanted = first.wanted(workload);
 
     // What is down now may need a whole restart. The time to stay up is never taken from the user's timeout.
     let down = wanted.servers.iter().filter(|name| matches!(first.server_run(name), Ok(None)));
@@ -146,7 +153,8 @@ pub(crate) async fn wait_until_steady(
 
     let (mut up_since, mut unsteady) = (BTreeMap::<_, (Run, Instant)>::new(), Vec::new());
     let is_steady = async || loop {
-        let (now, mut left) = (Snapshot::take(&session, &wanted).await?, Some(Duration::ZERO));
+        let now = Snapshot::fetch(&session, &wanted).await?;
+        let mut left = Some(Duration::ZERO);
         unsteady.clear();
         let servers = wanted.servers.iter().map(|name| (("server", name.as_str()), now.server_run(name)));
         let services = wanted.services.iter().map(|name| (("service", name.as_str()), Ok(now.service_run(name))));
@@ -154,11 +162,11 @@ pub(crate) async fn wait_until_steady(
             let run = run.inspect_err(|_| unsteady = vec![(object, String::new())])?;
             let since = up_since.remove(&object).filter(|(before, _)| run.as_ref() == Some(before));
             let since = since.or(run.map(|run| (run, Instant::now())));
-            let own = since.as_ref().map(|(_, at)| stable_for.saturating_sub(at.elapsed()));
-            if own != Some(Duration::ZERO) {
+            let remaining = since.as_ref().map(|(_, at)| stable_for.saturating_sub(at.elapsed()));
+            if remaining != Some(Duration::ZERO) {
                 unsteady.push((object, now.describe(object)));
             }
-            left = left.zip(own).map(|(left, own)| left.max(own));
+            left = left.zip(remaining).map(|(left, remaining)| left.max(remaining));
             up_since.extend(since.map(|since| (object, since)));
         }
         match left {
@@ -173,23 +181,25 @@ pub(crate) async fn wait_until_steady(
     let Some(((kind, name), _)) = unsteady.first() else { return Err(error) };
     let error = match error.code == Code::TimedOut {
         true => error
-            .why_lines(unsteady.iter().map(|(_, why)| why.clone()).collect())
+            .cause_lines(unsteady.iter().map(|(_, reason)| reason.clone()).collect())
             .hint(format!("leaseward explain {kind}/{name}      show the cause")),
         false => error,
     };
-    Err(if *kind == "server" { after_log(&session, name, error).await } else { error })
+    Err(if *kind == "server" { print_log_tail(&session, name, error).await } else { error })
 }
 
 /// Prints the end of a server's log, if the error says that the server does not run. Returns the error.
-pub(crate) async fn after_log(session: &Session, name: &str, error: Diagnostic) -> Diagnostic {
+pub(crate) async fn print_log_tail(session: &Session, name: &str, error: Diagnostic) -> Diagnostic {
     if error.code != Code::ServerFailed && error.code != Code::TimedOut {
         return error;
     }
-    let Ok(now) = Snapshot::take(session, &Workload::of_servers([name.to_owned()])).await else { return error };
+    let Ok(now) = Snapshot::fetch(session, &Workload::from_servers([name.to_owned()])).await else { return error };
     // Of a per-machine server, an instance that is in trouble has the log.
-    let instances = now.servers.values().filter(|it| it.instance_of.as_deref() == Some(name));
-    let worst = instances.max_by_key(|it| (it.phase != ServerPhase::Running, it.failures.last().map(|it| it.at)));
-    let name = worst.map_or(name, |it| &it.name);
+    let instances = now.servers.values().filter(|instance| instance.instance_of.as_deref() == Some(name));
+    let worst = instances.max_by_key(|instance| {
+        (instance.phase != ServerPhase::Running, instance.failures.last().map(|failure| failure.at))
+    });
+    let name = worst.map_or(name, |instance| &instance.name);
     let Ok(route) = Route::server(name) else { return error };
     match session.api.get::<ServerOutput>(route.then("logs").with("lines", LOG_LINES)).await {
         Ok(output) if !output.lines.is_empty() => {

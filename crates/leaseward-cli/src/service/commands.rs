@@ -12,7 +12,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::output::{columns, print_service};
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::ServiceCommand;
 use crate::output::diagnostic::Diagnostic;
@@ -50,19 +50,24 @@ pub(crate) async fn run(session: &Session, command: ServiceCommand) -> Result<()
         ServiceCommand::Move { name, to, force } => {
             let before = get(session, &name).await?;
             // A warning, so that it also appears with `--yes` and `--dry-run`.
-            let target = before.replicas.iter().find(|it| force && it.server == to);
-            if let Some(loss) = target.and_then(|it| it.loss_if_forced.as_ref()) {
+            let target = before.replicas.iter().find(|replica| force && replica.server == to);
+            if let Some(loss) = target.and_then(|replica| replica.loss_if_forced.as_ref()) {
                 note!("warning: --force loses {loss}");
             }
             session.confirm(&format!("This deactivates {name} and activates it on {to}."))?;
+
             let is_joining = |service: &Service| {
                 service.spec.position.is_some()
-                    && service.replicas.iter().any(|it| it.server == to && it.phase == ReplicaPhase::Joining)
+                    && service
+                        .replicas
+                        .iter()
+                        .any(|replica| replica.server == to && replica.phase == ReplicaPhase::Joining)
             };
             if is_joining(&before) && !force && !session.global.no_wait {
                 let has_joined = async || Ok(!is_joining(&get(session, &name).await?));
                 session.until(&format!("{to} to follow the primary"), has_joined).await?;
             }
+
             let route = Route::service(&name)?.then("move").with("to", &to).forced(force);
             let service = api.call(Method::POST, route, None::<&()>).await?;
             wait_until_active(session, Some(&before), service, Some(&to)).await
@@ -82,7 +87,7 @@ fn open(file: &Path) -> Result<(String, ServiceFile), Diagnostic> {
 }
 
 async fn apply(session: &Session, name: &str, spec: &ServiceFile) -> Result<(), Diagnostic> {
-    let before = absent(get(session, name).await)?;
+    let before = not_found_as_none(get(session, name).await)?;
     if let Some(Service { server: Some(host), spec: old, .. }) = &before
         && let (Ok(old), Ok(new)) = (old.to_spec(), spec.to_spec())
         && !(old.activates_alike(&new) && (spec.candidates.contains(host) || old.candidates == new.candidates))
@@ -101,7 +106,7 @@ async fn remove(session: &Session, name: &str) -> Result<(), Diagnostic> {
     let _: Value = session.api.call(Method::DELETE, Route::service(name)?, None::<&()>).await?;
     if !session.global.no_wait {
         let session = &session.extended(async { cycle_time(&service) }).await;
-        let is_gone = async || Ok(absent(get(session, name).await)?.is_none_or(|service| !service.removing));
+        let is_gone = async || Ok(not_found_as_none(get(session, name).await)?.is_none_or(|service| !service.removing));
         session.until(&format!("the removal of {name}"), is_gone).await.map_err(|error| with_history(error, name))?;
         note!("✓ {name} deleted");
     }
@@ -118,10 +123,13 @@ pub(crate) async fn wait_until_active(
     if session.global.no_wait {
         return printer::object(&session.output, &service, &columns());
     }
+
     let attempts =
         if target.is_some() { 1 } else { service.spec.candidates.len().max(service.replicas.len()) as u32 + 1 };
     let time = before.map_or(Duration::ZERO, cycle_time) + cycle_time(&service) * attempts;
-    let (session, name) = (&session.extended(async { time }).await, service.name.clone());
+    let session = &session.extended(async { time }).await;
+    let name = service.name.clone();
+
     let mut reported = before.map(|before| before.failures.clone()).unwrap_or_default();
     let is_settled = async || {
         service = get(session, &name).await?;
@@ -134,6 +142,7 @@ pub(crate) async fn wait_until_active(
         Ok(has_failed || matches!(service.phase, ServicePhase::Active | ServicePhase::Inactive))
     };
     session.until(&format!("{name} to be active"), is_settled).await.map_err(|error| with_history(error, &name))?;
+
     for replica in service.replicas.iter().filter(|replica| replica.phase == ReplicaPhase::Failing) {
         note!("warning: {name} on {}: {}", replica.server, replica.status);
     }
@@ -146,8 +155,8 @@ pub(crate) async fn wait_until_active(
             note!("warning: {name} is inactive: {}", service.status);
         }
         _ => {
-            let what = format!("{name} was not activated on {}", target.unwrap_or("any candidate"));
-            let error = Diagnostic::new(Code::ServiceFailed, format!("{what}; its status: {}", service.status));
+            let message = format!("{name} was not activated on {}", target.unwrap_or("any candidate"));
+            let error = Diagnostic::new(Code::ServiceFailed, format!("{message}; its status: {}", service.status));
             return Err(with_history(error.exit(1), &name));
         }
     }

@@ -18,7 +18,7 @@ use crate::output::diagnostic::Diagnostic;
 use crate::settings::{Role, Settings};
 
 /// How long a start waits for DNS, if it has no saved address.
-const RESOLVE_WITHIN: Duration = Duration::from_millis(300);
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(300);
 
 pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnostic> {
     let name = MachineName::new(settings.node.name.clone())
@@ -26,6 +26,7 @@ pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnosti
     let shim = std::env::current_exe().unwrap_or_else(|_| PathBuf::from("leaseward"));
     let mut config = AgentConfig::new(name, settings.agent_dir(), shim);
     config.filler = Some(Filler::this_program());
+
     if let Some(dir) = &settings.machine.run_dir {
         config.run_dir.clone_from(dir);
     }
@@ -36,10 +37,12 @@ pub(crate) fn agent_config(settings: &Settings) -> Result<AgentConfig, Diagnosti
         let set = SetName::new(set.clone()).map_err(|error| Diagnostic::new(Code::Invalid, error.to_string()))?;
         config.targets.insert(set, path.clone());
     }
+
     let keys = settings.machine.keys.iter().map(|path| Key::read(path)).collect::<Result<Vec<_>, _>>();
     config.keys = Keys::new(keys.map_err(|error| Diagnostic::new(error.code(), error.to_string()))?);
-    let asked = settings.machine.readiness.is_some();
-    config.readiness = Readiness::new(settings.machine.session_ports.clone(), asked, &config.data);
+    let has_readiness = settings.machine.readiness.is_some();
+    config.readiness = Readiness::new(settings.machine.session_ports.clone(), has_readiness, &config.data);
+
     config.real_time = settings.machine.real_time;
     config.ttl = settings.timing.lease_ttl.0;
     config.labels.clone_from(&settings.machine.labels);
@@ -59,7 +62,9 @@ fn machine_address(settings: &Settings) -> String {
     // A member listens nowhere, so it usually has the default, which is a loopback address.
     let is_unknown = settings.node.role == Role::Member && (listen.is_loopback() || listen.is_unspecified());
     let detected = || {
-        is_unknown.then(|| source_address(settings.cluster.join.first().and_then(|peer| resolve_soon(peer)))).flatten()
+        is_unknown
+            .then(|| source_address(settings.cluster.join.first().and_then(|peer| resolve_with_timeout(peer))))
+            .flatten()
     };
     settings.node.advertise.clone().unwrap_or_else(|| detected().unwrap_or(listen).to_string())
 }
@@ -70,12 +75,12 @@ pub(crate) fn own_address(peer: Option<&str>) -> Option<IpAddr> {
 }
 
 /// Resolves a name without waiting for a silent DNS server, because the servers' leases run out meanwhile.
-fn resolve_soon(peer: &str) -> Option<SocketAddr> {
+fn resolve_with_timeout(peer: &str) -> Option<SocketAddr> {
     last_known(peer).or_else(|| {
         let ((found, result), peer) = (mpsc::channel(), peer.to_owned());
         let lookup = move || found.send(peer.to_socket_addrs().ok().and_then(|mut all| all.next()));
         std::thread::Builder::new().spawn(lookup).ok()?;
-        result.recv_timeout(RESOLVE_WITHIN).ok()?
+        result.recv_timeout(RESOLVE_TIMEOUT).ok()?
     })
 }
 

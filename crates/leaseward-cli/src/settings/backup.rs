@@ -60,12 +60,12 @@ impl Default for Backup {
 
 impl Backup {
     pub(crate) fn ca_lock(&self) -> Option<CaLock> {
-        CaLock::of(&self.ca_recipients, self.ca_passphrase_file.as_deref())
+        CaLock::from_options(&self.ca_recipients, self.ca_passphrase_file.as_deref())
     }
 
-    /// Files are not read here: one that is missing must not keep the agent from starting.
+    /// Files are not read here: a missing file must not keep the agent from starting.
     pub(super) fn validate(&self) -> Result<(), Diagnostic> {
-        let bad = |why: &str, fix: &str| Err(Diagnostic::new(Code::BadValue, why).hint(fix));
+        let bad = |reason: &str, fix: &str| Err(Diagnostic::new(Code::BadValue, reason).hint(fix));
         if !BackupSchedule::EVERY.contains(&self.every.0) {
             return bad("backup.every: must be from 1s to 366d", "to take no backups, set backup.enabled to false");
         }
@@ -75,6 +75,7 @@ impl Backup {
         if self.max_bytes.is_some_and(|bytes| bytes < BackupSchedule::MAX_BYTES_MIN) {
             return bad("backup.max_bytes: must be at least 64KiB", "give a size with its unit, such as \"10GiB\"");
         }
+
         if self
             .copy
             .first()
@@ -91,12 +92,13 @@ impl Backup {
         if self.copy_timeout.0.is_zero() {
             return bad("backup.copy_timeout: must not be zero", "set it to the longest time that a copy may take");
         }
+
         if self.ca_passphrase_file.is_some() && !self.ca_recipients.is_empty() {
             return bad("backup.ca_recipients: cannot be combined with a passphrase", "remove one of the two settings");
         }
-        match CaLock::of(&self.ca_recipients, None).map(|keys| keys.load()) {
+        match CaLock::from_options(&self.ca_recipients, None).map(|keys| keys.load()) {
             Some(Err(error)) => {
-                bad(&format!("backup.ca_recipients: {}", error.what()), "`age-keygen -y FILE` prints it")
+                bad(&format!("backup.ca_recipients: {}", error.message()), "`age-keygen -y FILE` prints it")
             }
             _ => Ok(()),
         }
@@ -108,7 +110,9 @@ impl Settings {
         let (backup, files) = (&self.backup, self.tls_files());
         let dir = backup.dir.clone().unwrap_or_else(|| self.node.data.join("backups"));
         let seal_with = |lock: CaLock| -> SealCa {
-            Arc::new(move |ca| lock.load().and_then(|it| it.seal(&files, ca)).map_err(|error| error.what().to_owned()))
+            Arc::new(move |ca| {
+                lock.load().and_then(|loaded| loaded.seal(&files, ca)).map_err(|error| error.message().to_owned())
+            })
         };
         BackupSchedule {
             is_enabled: backup.enabled,
@@ -151,7 +155,7 @@ mod tests {
             "ca_recipients = ['ssh-ed25519 AAAA']",
         ] {
             let (key, error) = (line.split(' ').next().unwrap(), parse(line).unwrap_err());
-            assert!(error.what().contains(&format!("backup.{key}")), "{error}");
+            assert!(error.message().contains(&format!("backup.{key}")), "{error}");
         }
     }
 }

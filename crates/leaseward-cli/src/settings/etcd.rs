@@ -52,9 +52,9 @@ impl Settings {
         [self.tls.names.clone(), self.etcd_endpoint().map(|etcd| etcd.hosts()).unwrap_or_default()].concat()
     }
 
-    /// `may_leave` says whether this node has a certificate, or may use plaintext between machines.
-    pub(super) fn validate_etcd(&self, may_leave: bool) -> Result<(), Diagnostic> {
-        let bad = |why: &str, fix: &str| Err(Diagnostic::new(Code::BadValue, why).hint(fix));
+    /// `allows_remote` says whether this node has a certificate, or may use plaintext between machines.
+    pub(super) fn validate_etcd(&self, allows_remote: bool) -> Result<(), Diagnostic> {
+        let bad = |reason: &str, fix: &str| Err(Diagnostic::new(Code::BadValue, reason).hint(fix));
         let overlaps = |a: SocketAddr, b: SocketAddr| {
             a.port() == b.port() && a.port() != 0 && (a == b || a.ip().is_unspecified() || b.ip().is_unspecified())
         };
@@ -66,7 +66,7 @@ impl Settings {
             Some(listen) if overlaps(listen, self.node.listen) || overlaps(listen, self.peer_listen()) => {
                 bad("etcd.listen: the HTTP API or the peers use this port", "use another port, such as 2379")
             }
-            Some(listen) if !listen.ip().is_loopback() && !may_leave => bad(
+            Some(listen) if !listen.ip().is_loopback() && !allows_remote => bad(
                 "etcd.listen: other machines would connect without TLS",
                 "use 127.0.0.1, enrol with `leaseward init` or `leaseward join`, or set tls.plain on a network that you trust",
             ),

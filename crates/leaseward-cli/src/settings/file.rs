@@ -23,8 +23,8 @@ pub(crate) fn parse<T: DeserializeOwned>(text: &str, origin: impl Display, hint:
 
 /// Adds the file's name and the line to an error that starts with a key.
 pub(crate) fn locate(text: &str, origin: impl Display, mut error: Diagnostic) -> Diagnostic {
-    if let Some(line) = toml_file::line_of(text, &error.what) {
-        error.what = format!("{origin}: line {line}: {}", error.what);
+    if let Some(line) = toml_file::line_of(text, &error.message) {
+        error.message = format!("{origin}: line {line}: {}", error.message);
     }
     error
 }
@@ -32,11 +32,11 @@ pub(crate) fn locate(text: &str, origin: impl Display, mut error: Diagnostic) ->
 /// Returns the settings if only `log.level` or entries of `cluster.join` are malformed. An upgrade must not stop an
 /// agent that ran with them.
 pub(crate) fn tolerate(text: &str) -> Option<Settings> {
-    let mut all: toml::Table = text.parse().ok()?;
-    let mut take = |section: &str, key: &str| all.get_mut(section)?.as_table_mut()?.remove(key);
+    let mut table: toml::Table = text.parse().ok()?;
+    let mut take = |section: &str, key: &str| table.get_mut(section)?.as_table_mut()?.remove(key);
     let (level, join) = (take("log", "level"), take("cluster", "join"));
     level.as_ref().or(join.as_ref())?;
-    let mut settings = Settings::decode(&toml::to_string(&all).ok()?, "").ok()?;
+    let mut settings = Settings::decode(&toml::to_string(&table).ok()?, "").ok()?;
     if let Some(level) = level.and_then(|level| crate::value::log_level(level).ok()) {
         settings.log.level = level;
     }

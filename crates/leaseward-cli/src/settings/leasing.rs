@@ -42,8 +42,8 @@ pub(crate) struct Leasing {
     max_grace: Option<DurationSetting>,
 }
 
-fn bad(key: &str, why: &str, fix: &str) -> Diagnostic {
-    Diagnostic::new(Code::BadValue, format!("leasing.{key}: {why}")).hint(fix)
+fn bad(key: &str, reason: &str, fix: &str) -> Diagnostic {
+    Diagnostic::new(Code::BadValue, format!("leasing.{key}: {reason}")).hint(fix)
 }
 
 fn no_url() -> Diagnostic {
@@ -122,8 +122,8 @@ impl Settings {
     pub(super) fn validate_leasing(&self) -> Result<(), Diagnostic> {
         let (leasing, is_node) = (&self.leasing, self.node.role != Role::Member);
         if leasing.backend == Backend::Raft {
-            let why = "is \"raft\", which uses none of the other keys in [leasing]";
-            let unused = bad("backend", why, "set it to \"postgres\", or remove those keys");
+            let reason = "is \"raft\", which uses none of the other keys in [leasing]";
+            let unused = bad("backend", reason, "set it to \"postgres\", or remove those keys");
             return if *leasing == Leasing::default() { Ok(()) } else { Err(unused) };
         }
         leasing.check_paths()?;
@@ -138,13 +138,14 @@ impl Settings {
             return Ok(());
         };
         if max < Duration::from_millis(TTL_MS_MIN) {
-            return Err(bad("max_ttl", "no session can have such a short TTL", "raise it to the longest TTL in use"));
+            let reason = format!("{max:?} is below the minimum of {TTL_MS_MIN} ms");
+            return Err(bad("max_ttl", reason.as_str(), "raise it to the longest TTL in use"));
         }
         let ttl = self.timing.lease_ttl.0;
         if self.is_machine() && ttl > max {
-            let what = format!("timing.lease_ttl: {ttl:?} exceeds leasing.max_ttl, which is {max:?}");
+            let message = format!("timing.lease_ttl: {ttl:?} exceeds leasing.max_ttl, which is {max:?}");
             return Err(
-                Diagnostic::new(Code::TtlOutOfRange, what).hint("lower it, or raise leasing.max_ttl on every node")
+                Diagnostic::new(Code::TtlOutOfRange, message).hint("lower it, or raise leasing.max_ttl on every node")
             );
         }
         Ok(())
@@ -186,8 +187,8 @@ mod tests {
             ("leasing = URL", "line 1"),
             ("leasing.backend = 'host=h password=hunter2'", "line 1"),
         ] {
-            let why = parse(text).expect_err(text).to_string();
-            assert!(why.contains(expected) && !why.contains("hunter2"), "{text}: {why}");
+            let reason = parse(text).expect_err(text).to_string();
+            assert!(reason.contains(expected) && !reason.contains("hunter2"), "{text}: {reason}");
         }
         assert!(!format!("{:?}", parse("PG url = URL").unwrap()).contains("hunter2"));
     }
@@ -198,6 +199,6 @@ mod tests {
         assert_eq!(member.timing.lease_ttl.0, LEASE_TTL);
         assert!(member.database().unwrap().is_none());
         let short = parse("timing.lease_ttl = '3s'\nPG url = URL").unwrap();
-        assert_eq!(short.sections_unlike(&Settings::default()), ["leasing"]);
+        assert_eq!(short.differing_sections(&Settings::default()), ["leasing"]);
     }
 }

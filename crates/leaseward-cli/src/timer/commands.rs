@@ -13,7 +13,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::output::{columns, history_columns, is_table, show, show_next};
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::TimerCommand;
 use crate::output::diagnostic::Diagnostic;
@@ -22,7 +22,7 @@ use crate::session::{RefreshMode, Session};
 use crate::spec_file;
 
 /// How long `apply` waits for an agent to start its first worker before it warns.
-const WORKER_WITHIN: Duration = Duration::from_secs(2);
+const WORKER_START_TIMEOUT: Duration = Duration::from_secs(2);
 
 const NO_BODY: Option<&()> = None;
 
@@ -58,7 +58,7 @@ pub(crate) async fn run(session: &Session, command: TimerCommand) -> Result<(), 
 
 /// Runs have no events, so `--watch` refreshes by itself.
 async fn watch(session: &Session, once: impl AsyncFn() -> Result<(), Diagnostic>) -> Result<(), Diagnostic> {
-    session.show_moving(|| async { once().await.map(|()| RefreshMode::ByItself) }).await
+    session.show_with_refresh(|| async { once().await.map(|()| RefreshMode::Periodic) }).await
 }
 
 async fn get(session: &Session, name: &str) -> Result<Timer, Diagnostic> {
@@ -69,7 +69,7 @@ async fn history(session: &Session, name: &str) -> Result<(), Diagnostic> {
     let history: TimerHistory = session.api.get(Route::timer(name)?.then("history")).await?;
     printer::list(&session.output, &history, &history_columns())?;
     for entry in history.items.iter().filter(|_| session.output == Output::Wide) {
-        if let (Some(attempt), Some(output)) = (entry.attempt, entry.output.as_ref().filter(|it| !it.is_empty())) {
+        if let (Some(attempt), Some(output)) = (entry.attempt, entry.output.as_ref().filter(|text| !text.is_empty())) {
             line("");
             line(&format!("{}, attempt {attempt}:", entry.run_id));
             output.lines().for_each(|text| line(&format!("  {text}")));
@@ -88,7 +88,7 @@ async fn read(session: &Session, path: &Path) -> Result<(String, TimerFile, Cale
     Route::timer(&name)?;
     // Only a zone that would be refused needs the stored timer, so other dry runs work without a cluster.
     if check_zone(&schedule, None).is_err() {
-        let stored = absent(get(session, &name).await)?
+        let stored = not_found_as_none(get(session, &name).await)?
             .and_then(|timer| Schedule::from_keys(timer.spec.cron, timer.spec.time_zone, None).ok());
         check_zone(&schedule, stored.as_ref()).map_err(invalid)?;
     }
@@ -99,6 +99,7 @@ async fn read(session: &Session, path: &Path) -> Result<(String, TimerFile, Cale
 }
 
 async fn apply(session: &Session, paths: &[PathBuf]) -> Result<(), Diagnostic> {
+    // Read every file first, so that an unreadable one leaves all timers unchanged.
     let mut timers = Vec::new();
     for path in paths {
         timers.push(read(session, path).await?);
@@ -115,6 +116,7 @@ async fn apply(session: &Session, paths: &[PathBuf]) -> Result<(), Diagnostic> {
             }
             continue;
         }
+
         let mut timer: Timer = session.api.call(Method::PUT, Route::timer(&name)?, Some(&file)).await?;
         note!("✓ {name} version {}", timer.version);
         if timer.workers == 0 && !file.command.is_empty() && !session.global.no_wait {
@@ -123,10 +125,11 @@ async fn apply(session: &Session, paths: &[PathBuf]) -> Result<(), Diagnostic> {
                 Ok(timer.workers > 0)
             };
             // A timer may be defined before its machines join, and its status says so.
-            let waited = session.until_within(WORKER_WITHIN, "a worker", has_worker).await;
+            let waited = session.until_with_timeout(WORKER_START_TIMEOUT, "a worker", has_worker).await;
             waited.or_else(|error| if error.code == Code::TimedOut { Ok(()) } else { Err(error) })?;
         }
-        // `read` has printed them.
+
+        // `read` has printed the warnings.
         timer.warnings.clear();
         show(session, &timer)?;
     }
@@ -140,15 +143,17 @@ fn run_time(spec: &TimerSpec) -> Duration {
 }
 
 async fn run_now(session: &Session, name: &str) -> Result<(), Diagnostic> {
-    let (timer, route) = (get(session, name).await?, Route::timer(name)?);
+    let timer = get(session, name).await?;
+    let route = Route::timer(name)?;
     let requested: RequestedRun = session.api.call(Method::POST, route.then("run"), NO_BODY).await?;
     let id = &requested.run_id;
-    if let Some(what) = timer.waiting_for.as_deref().or(timer.running.is_some().then_some("the current run")) {
-        progress!("{id} waits for {what}");
+    if let Some(blocker) = timer.waiting_for.as_deref().or(timer.running.is_some().then_some("the current run")) {
+        progress!("{id} waits for {blocker}");
     }
     if session.global.no_wait {
         return printer::object(&session.output, &requested, &history_columns()[..1]);
     }
+
     let extra = timer.spec.into_spec().ok().filter(|_| timer.workers > 0).map(|spec| run_time(&spec));
     let mut ended = None;
     let has_ended = async || {
@@ -159,19 +164,22 @@ async fn run_now(session: &Session, name: &str) -> Result<(), Diagnostic> {
         ended = last_attempt(session, name, id).await?;
         Ok(ended.as_ref().is_none_or(|last| !last.retried))
     };
-    let patient = session.extended(async { extra.unwrap_or_default() }).await;
-    patient.until(&format!("{id} to end; it is not cancelled"), has_ended).await?;
+    let extended = session.extended(async { extra.unwrap_or_default() }).await;
+    extended.until(&format!("{id} to end; it is not cancelled"), has_ended).await?;
+
     let Some(last) = ended else {
-        let what = format!("{id} was cancelled before it started, or is no longer in the history");
-        return Err(Diagnostic::new(Code::TimerRunFailed, what)
+        let message = format!("{id} was cancelled before it started, or is no longer in the history");
+        return Err(Diagnostic::new(Code::TimerRunFailed, message)
             .hint(format!("leaseward timer history {name}"))
             .exit(1));
     };
+
     if is_table(session) {
         last.output.iter().flat_map(|output| output.lines()).for_each(printer::content_line);
     } else {
         printer::object(&session.output, &last, &[])?;
     }
+
     let exit = last.exit_code.map(|code| format!(" with exit code {code}")).unwrap_or_default();
     let summary = format!("{id} {} on {}{exit}", last.result, last.worker.unwrap_or_default());
     if last.result != "succeeded" {
@@ -213,9 +221,9 @@ async fn await_stop(session: &Session, name: &str, id: &str) -> Result<(), Diagn
         timer = get(session, name).await?;
         Ok(!is_running(&timer, id))
     };
-    let patient = session.extended(async { Duration::from_millis(grace_ms) }).await;
+    let extended = session.extended(async { Duration::from_millis(grace_ms) }).await;
     let hint = format!("leaseward lease revoke timer/{name}      kill it, also on a worker of an earlier release");
-    let waited = patient.until(&format!("{id} to stop"), has_ended).await;
+    let waited = extended.until(&format!("{id} to stop"), has_ended).await;
     waited.map_err(|error| if error.code == Code::TimedOut { error.hint(hint) } else { error })?;
     match last_attempt(session, name, id).await?.map(|last| last.result).as_deref() {
         None => note!("✓ {id} cancelled before it started"),

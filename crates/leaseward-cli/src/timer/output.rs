@@ -30,7 +30,9 @@ pub(super) fn history_columns() -> Vec<Column> {
         wide("TOKEN", |entry| field(entry, "token")),
         wide("STARTED", |entry| field(entry, "started")),
         column("RESULT", |entry| field(entry, "result")),
-        column("EXIT", |entry| entry["signal"].as_i64().map_or(field(entry, "exit_code"), |it| format!("signal {it}"))),
+        column("EXIT", |entry| {
+            entry["signal"].as_i64().map_or(field(entry, "exit_code"), |signal| format!("signal {signal}"))
+        }),
         column("DURATION", |entry| field(entry, "duration")),
         column("OUTPUT", |entry| match (entry["skipped_until"].as_str(), entry["skipped"].as_u64()) {
             (Some(last), None) => format!("all runs up to {last}"),
@@ -52,8 +54,8 @@ pub(super) fn show(session: &Session, timer: &Timer) -> Result<(), Diagnostic> {
     for warning in &timer.warnings {
         note!("warning: {}: {warning}", timer.name);
     }
-    if let Some(what) = &timer.waiting_for {
-        note!("warning: {} waits for {what}", timer.name);
+    if let Some(blocker) = &timer.waiting_for {
+        note!("warning: {} waits for {blocker}", timer.name);
     }
     Ok(())
 }

@@ -35,7 +35,7 @@ const REFUSED: &[&str] = &[
 ];
 
 /// Commands that no example covers.
-const MORE: &[&str] = &[
+const EXTRA_COMMANDS: &[&str] = &[
     "remote run --join 127.0.0.1:1 --plain --machine m1 --to nobody@127.0.0.1",
     "remote agent",
     "token create ops --role admin --to ops.token",
@@ -64,8 +64,8 @@ fn words(line: &str) -> Vec<String> {
 /// Returns every example that is a single command.
 fn examples(command: &Command, lines: &mut Vec<String>) {
     let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-    let own = text.lines().skip_while(|line| *line != "Examples:").skip(1).map(|line| line.trim().to_owned());
-    lines.extend(own.filter(|line| !line.is_empty() && !line.contains(['$', '>', '\''])));
+    let own_examples = text.lines().skip_while(|line| *line != "Examples:").skip(1).map(|line| line.trim().to_owned());
+    lines.extend(own_examples.filter(|line| !line.is_empty() && !line.contains(['$', '>', '\''])));
     for inner in command.get_subcommands() {
         examples(inner, lines);
     }
@@ -75,25 +75,25 @@ fn examples(command: &Command, lines: &mut Vec<String>) {
 fn tree(dir: &Path) -> BTreeMap<String, Vec<u8>> {
     let mut found = BTreeMap::new();
     let mut left = vec![dir.to_owned()];
-    while let Some(at) = left.pop() {
-        for entry in fs::read_dir(&at).expect("a directory") {
-            let place = entry.expect("an entry").path();
-            let what = if place.is_dir() { Vec::new() } else { fs::read(&place).expect("a file") };
-            if place.is_dir() {
-                left.push(place.clone());
+    while let Some(current) = left.pop() {
+        for entry in fs::read_dir(&current).expect("a directory") {
+            let path = entry.expect("an entry").path();
+            let content = if path.is_dir() { Vec::new() } else { fs::read(&path).expect("a file") };
+            if path.is_dir() {
+                left.push(path.clone());
             }
-            found.insert(place.display().to_string(), what);
+            found.insert(path.display().to_string(), content);
         }
     }
     found
 }
 
-fn only_asks(asked: &str) -> bool {
-    asked.starts_with("GET ") || asked == "POST /v1/blobs/missing" || asked.contains("dry_run=true")
+fn is_read_only(request: &str) -> bool {
+    request.starts_with("GET ") || request == "POST /v1/blobs/missing" || request.contains("dry_run=true")
 }
 
 #[test]
-fn what_cannot_say_what_it_would_do_refuses_and_nothing_does_anything() {
+fn dry_run_has_no_effect_or_is_refused() {
     let fake = Fake::start(|method, path| match path.split('?').next().unwrap_or_default() {
         "/v1/configs/app" => ok(&set("app", 1)),
         "/v1/configs/app/versions/1" => ok(&json!({ "version": version("app", 1), "entries": [] })),
@@ -109,24 +109,24 @@ fn what_cannot_say_what_it_would_do_refuses_and_nothing_does_anything() {
     fs::write(home.join("queue.toml"), "candidates = ['a']\nactivate = ['x']\ndeactivate = ['y']").expect("written");
     fs::write(home.join("leaseward.toml"), "[node]\nname = \"n1\"\n").expect("written");
     let before = tree(home);
-    let mut lines: Vec<String> = MORE.iter().map(|line| (*line).to_owned()).collect();
+    let mut lines: Vec<String> = EXTRA_COMMANDS.iter().map(|line| (*line).to_owned()).collect();
     examples(&crate::args::Arguments::command(), &mut lines);
     assert!(lines.len() > 100, "{} lines", lines.len());
     for line in lines.iter().map(|line| words(line)) {
         let text = line.join(" ");
-        let only_looks = line.iter().any(|word| word == "--check");
+        let is_check = line.iter().any(|word| word == "--check");
         let is_refused =
-            !only_looks && REFUSED.iter().any(|begins| format!("{text} ").starts_with(&format!("{begins} ")));
+            !is_check && REFUSED.iter().any(|begins| format!("{text} ").starts_with(&format!("{begins} ")));
         let words = ["--dry-run", "--timeout=5s"].into_iter().chain(line.iter().map(String::as_str));
-        let output = fake.ended(&words.collect::<Vec<_>>());
-        let said = stderr(&output);
-        assert_eq!(said.contains("does not support --dry-run"), is_refused, "{text}: {said}");
+        let output = fake.run_with_timeout(&words.collect::<Vec<_>>());
+        let error_text = stderr(&output);
+        assert_eq!(error_text.contains("does not support --dry-run"), is_refused, "{text}: {error_text}");
         if is_refused {
             let code = if text.starts_with("run ") { 125 } else { 2 };
-            assert_eq!(output.status.code(), Some(code), "{text}: {said}");
+            assert_eq!(output.status.code(), Some(code), "{text}: {error_text}");
         }
-        assert_eq!(tree(home), before, "{text}: {said}");
-        let acted = fake.asked().into_iter().find(|asked| !only_asks(asked));
+        assert_eq!(tree(home), before, "{text}: {error_text}");
+        let acted = fake.requests().into_iter().find(|request| !is_read_only(request));
         assert_eq!(acted, None, "{text}");
     }
 }

@@ -184,7 +184,7 @@ fn export_returns_the_folder_that_was_applied() {
 fn export_writes_no_placeholder_for_a_hidden_value() {
     let fake = Fake::start(|_, _| ok(&json!({ "roles": ["reader"], "may_read_logs": false })));
     for line in ["export --to out", "server get a -o toml", "service get a -o toml", "timer get a -o toml"] {
-        let output = fake.ended(&line.split(' ').collect::<Vec<_>>());
+        let output = fake.run_with_timeout(&line.split(' ').collect::<Vec<_>>());
         assert_eq!((output.status.code(), output.stdout.len()), (Some(4), 0), "{}", stderr(&output));
     }
     assert!(!fake.home.path().join("out").exists());
@@ -208,9 +208,12 @@ fn export_skips_instances_and_keeps_the_files_of_hidden_receivers() {
         _ => ok(&json!({ "revision": "1", "items": [] })),
     });
     put(fake.home.path(), "out/notify/chat.toml", "");
-    let output = fake.ended(&["export", "--to", "out", "--yes", "-o", "name"]);
-    let said = stderr(&output);
-    assert_eq!(output.stdout, b"policy.toml\nservers/a.toml\n", "{said}");
-    assert!(said.contains("notify/ is not exported") && said.contains("server a is stopped"), "{said}");
+    let output = fake.run_with_timeout(&["export", "--to", "out", "--yes", "-o", "name"]);
+    let error_text = stderr(&output);
+    assert_eq!(output.stdout, b"policy.toml\nservers/a.toml\n", "{error_text}");
+    assert!(
+        error_text.contains("notify/ is not exported") && error_text.contains("server a is stopped"),
+        "{error_text}"
+    );
     assert!(fake.home.path().join("out/notify/chat.toml").exists());
 }

@@ -20,42 +20,42 @@ use tokio::runtime::{Builder, Runtime};
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// A status and a body.
-pub(crate) type Answer = (u16, Vec<u8>);
+pub(crate) type Response = (u16, Vec<u8>);
 
-type Answers = dyn Fn(&str, &str) -> Answer + Send + Sync;
+type Handler = dyn Fn(&str, &str) -> Response + Send + Sync;
 
 /// A fake API, and the environment of the commands that call it.
 pub(crate) struct Fake {
     pub(crate) home: TempDir,
     address: String,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
     _runtime: Runtime,
 }
 
 #[derive(Clone)]
 struct Shared {
-    answers: Arc<Answers>,
-    asked: Arc<Mutex<Vec<String>>>,
+    handler: Arc<Handler>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
-async fn answer(State(shared): State<Shared>, method: Method, uri: Uri, _: Bytes) -> (StatusCode, Vec<u8>) {
-    shared.asked.lock().expect("no panic").push(format!("{method} {uri}"));
-    let (status, body) = (shared.answers)(method.as_str(), &uri.to_string());
+async fn handle_request(State(shared): State<Shared>, method: Method, uri: Uri, _: Bytes) -> (StatusCode, Vec<u8>) {
+    shared.requests.lock().expect("no panic").push(format!("{method} {uri}"));
+    let (status, body) = (shared.handler)(method.as_str(), &uri.to_string());
     (StatusCode::from_u16(status).expect("a status"), body)
 }
 
 impl Fake {
-    /// Starts an API whose responses `answers` computes from the method and the path with its query.
-    pub(crate) fn start(answers: impl Fn(&str, &str) -> Answer + Send + Sync + 'static) -> Self {
+    /// Starts an API whose responses `handler` computes from the method and the path with its query.
+    pub(crate) fn start(handler: impl Fn(&str, &str) -> Response + Send + Sync + 'static) -> Self {
         // A response may block its thread, so their number must not depend on the machine.
         let runtime = Builder::new_multi_thread().worker_threads(4).enable_all().build().expect("a runtime");
-        let asked = Arc::default();
-        let shared = Shared { answers: Arc::new(answers), asked: Arc::clone(&asked) };
+        let requests = Arc::default();
+        let shared = Shared { handler: Arc::new(handler), requests: Arc::clone(&requests) };
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
-        let router = Router::new().fallback(answer).with_state(shared);
+        let router = Router::new().fallback(handle_request).with_state(shared);
         runtime.spawn(async move { axum::serve(listener, router).await.expect("it serves") });
-        Self { home: tempfile::tempdir().expect("a directory"), address, asked, _runtime: runtime }
+        Self { home: tempfile::tempdir().expect("a directory"), address, requests, _runtime: runtime }
     }
 
     /// Returns a command that calls this API, in a directory of its own.
@@ -81,32 +81,32 @@ impl Fake {
     }
 
     /// Runs a command that must end by itself.
-    pub(crate) fn ended(&self, arguments: &[&str]) -> Output {
+    pub(crate) fn run_with_timeout(&self, arguments: &[&str]) -> Output {
         let mut command = self.command(arguments);
         let child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts");
         let pid = Pid::from_child(&child);
-        let (tells, told) = channel();
-        std::thread::spawn(move || tells.send(child.wait_with_output()));
-        let Ok(output) = told.recv_timeout(WAIT_MAX) else {
+        let (sender, receiver) = channel();
+        std::thread::spawn(move || sender.send(child.wait_with_output()));
+        let Ok(output) = receiver.recv_timeout(WAIT_MAX) else {
             kill_process(pid, Signal::KILL).ok();
             panic!("{arguments:?} never ends");
         };
-        output.expect("it is over")
+        output.expect("the process exits")
     }
 
     /// Returns the requests so far.
-    pub(crate) fn asked(&self) -> Vec<String> {
-        self.asked.lock().expect("no panic").clone()
+    pub(crate) fn requests(&self) -> Vec<String> {
+        self.requests.lock().expect("no panic").clone()
     }
 }
 
 /// A successful response with this body.
-pub(crate) fn ok(body: &Value) -> Answer {
+pub(crate) fn ok(body: &Value) -> Response {
     (200, body.to_string().into_bytes())
 }
 
 /// A refusal.
-pub(crate) fn refusal(status: u16, code: &str, detail: &str) -> Answer {
+pub(crate) fn refusal(status: u16, code: &str, detail: &str) -> Response {
     let problem = json!({ "type": "", "code": code, "title": "", "detail": detail, "status": status,
                           "retryable": false, "hint": "" });
     (status, problem.to_string().into_bytes())
@@ -118,7 +118,7 @@ pub(crate) fn version(set: &str, number: u64) -> Value {
             "author": "", "message": "", "at": "2026-01-01T00:00:00Z", "revision": "9" })
 }
 
-/// A set with so many versions.
+/// A set whose newest version is `head`.
 pub(crate) fn set(name: &str, head: u64) -> Value {
     json!({ "name": name, "version": head, "newest": version(name, head), "versions_kept": head, "in_sync": 0,
             "members": 0, "policy": {}, "policy_version": 0, "created": "1", "modified": "9" })

@@ -1,7 +1,7 @@
 //! Tests that run the binary offline, against a fake cluster, or with a single node.
 
 #[path = "../../src/args.rs"]
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is looked at")]
+#[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is used")]
 mod args;
 mod fake;
 #[path = "../../src/timestamp.rs"]
@@ -13,12 +13,12 @@ mod value;
 mod dry_run;
 mod export;
 mod import;
-mod long;
 mod offline;
-mod published;
+mod pagination;
+mod publish;
 mod reference;
 mod responses;
 mod socket;
+mod special_names;
 mod terminal;
-mod typed;
 mod validate;

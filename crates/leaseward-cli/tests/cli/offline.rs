@@ -72,7 +72,7 @@ fn released_and_current_names_of_a_kind_give_the_same_schema() {
 }
 
 #[test]
-fn a_cluster_that_does_not_answer_is_exit_code_6_with_a_hint() {
+fn unreachable_cluster_exits_with_6_and_a_hint() {
     let output = leaseward(&["--addr", "127.0.0.1:1", "status"]);
     assert_eq!(output.status.code(), Some(6));
     let text = stderr(&output);
@@ -84,22 +84,25 @@ fn a_cluster_that_does_not_answer_is_exit_code_6_with_a_hint() {
 
 /// An explicit context takes precedence over the environment.
 #[test]
-fn a_context_that_is_named_is_not_overruled_by_an_address_in_the_environment() {
+fn context_flag_overrides_an_address_in_the_environment() {
     let home = tempfile::tempdir().expect("a directory");
-    let said = |arguments: &[&str]| {
+    let stderr_of = |arguments: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward"));
         command.args(arguments).env_clear().env("HOME", home.path()).env("LEASEWARD_ADDR", "127.0.0.1:1");
         stderr(&command.output().expect("it starts"))
     };
-    assert!(said(&["status"]).contains("LW0501"));
+    assert!(stderr_of(&["status"]).contains("LW0501"));
     for arguments in [["--context", "staging", "status"], ["status", "--context", "staging"]] {
-        assert!(said(&arguments).contains("there is no context `staging`"), "{}", said(&arguments));
+        assert!(stderr_of(&arguments).contains("there is no context `staging`"), "{}", stderr_of(&arguments));
     }
-    assert!(said(&["--context", "staging", "--addr", "127.0.0.1:1", "status"]).contains("LW0501"), "a flag is as good");
+    assert!(
+        stderr_of(&["--context", "staging", "--addr", "127.0.0.1:1", "status"]).contains("LW0501"),
+        "a flag is as good"
+    );
 }
 
 #[test]
-fn settings_that_can_make_no_cluster_are_refused_with_what_to_do() {
+fn unusable_cluster_settings_are_refused_with_a_hint() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("x.toml");
     for (settings, key) in [
@@ -122,7 +125,7 @@ fn an_unknown_flag_or_condition_is_exit_code_2() {
 }
 
 #[test]
-fn settings_with_an_unknown_key_are_refused_with_the_key_that_was_meant() {
+fn unknown_setting_is_refused_with_a_suggestion() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("x.toml");
     std::fs::write(&path, "[node]\nlsten = \"127.0.0.1:1\"\n").expect("written");
@@ -134,7 +137,7 @@ fn settings_with_an_unknown_key_are_refused_with_the_key_that_was_meant() {
 }
 
 #[test]
-fn contexts_are_kept() {
+fn contexts_are_persisted() {
     let home = tempfile::tempdir().expect("a directory");
     let run = |arguments: &[&str]| {
         Command::new(env!("CARGO_BIN_EXE_leaseward"))
@@ -154,7 +157,7 @@ fn contexts_are_kept() {
 }
 
 #[test]
-fn completions_and_manual_pages_are_made_of_the_commands() {
+fn completions_and_man_pages_are_generated() {
     let text = |output: &Output| String::from_utf8_lossy(&output.stdout).into_owned();
     for shell in ["bash", "zsh", "fish"] {
         let script = leaseward(&["completion", shell]);

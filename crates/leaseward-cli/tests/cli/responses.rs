@@ -12,16 +12,16 @@ use leaseward_test_support::wait::block_until;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::fake::{Answer, Fake, WAIT_MAX, lease, ok, refusal, set, stderr, version};
+use crate::fake::{Fake, Response, WAIT_MAX, lease, ok, refusal, set, stderr, version};
 
-/// Returns what of the path comes before its query.
-fn plain(path: &str) -> &str {
+/// Returns the path without its query.
+fn strip_query(path: &str) -> &str {
     path.split('?').next().unwrap_or_default()
 }
 
 /// Creates a token file against a cluster with this response. Returns the error output if the file was kept.
-fn kept(answer: Answer) -> Option<String> {
-    let fake = Fake::start(move |_, _| answer.clone());
+fn stderr_if_file_kept(response: Response) -> Option<String> {
+    let fake = Fake::start(move |_, _| response.clone());
     let output = fake.run(&["token", "create", "ops", "--role", "admin", "--to", "ops.token"]);
     assert!(!output.status.success());
     let file = std::fs::read_to_string(fake.home.path().join("ops.token"));
@@ -32,28 +32,28 @@ fn kept(answer: Answer) -> Option<String> {
 }
 
 #[test]
-fn the_only_copy_of_a_token_that_may_be_valid_is_kept() {
-    let answers = [
+fn token_file_is_kept_if_the_outcome_is_unknown() {
+    let responses = [
         (200, b"it is done".to_vec()),
         (502, b"a proxy speaks".to_vec()),
         refusal(500, "LW0600", "its disk is full"),
         refusal(504, "LW0502", "the leader changed"),
     ];
-    for answer in answers {
-        let said = kept(answer).expect("the file is there");
-        assert!(said.contains("ops.token") && said.contains("may be valid"), "{said}");
+    for response in responses {
+        let error_text = stderr_if_file_kept(response).expect("the file is there");
+        assert!(error_text.contains("ops.token") && error_text.contains("may be valid"), "{error_text}");
     }
     for refused in
         [refusal(403, "LW0403", "no"), refusal(409, "LW0409", "it is there"), refusal(503, "LW0503", "too much")]
     {
-        assert_eq!(kept(refused), None);
+        assert_eq!(stderr_if_file_kept(refused), None);
     }
 }
 
 #[test]
 fn delayed_lease_is_neither_held_nor_free() {
-    let answering = |state: &'static str| {
-        Fake::start(move |_, path| match plain(path) {
+    let fake_with_state = |state: &'static str| {
+        Fake::start(move |_, path| match strip_query(path) {
             "/v1/cluster" => ok(&json!({ "revision": "7" })),
             "/v1/events" => ok(&json!({ "revision": "7", "compacted": "0", "items": [] })),
             "/v1/leases/x" if !state.is_empty() => ok(&lease("x", state)),
@@ -69,13 +69,13 @@ fn delayed_lease_is_neither_held_nor_free() {
         ("", "lease/x=held", 7),
     ] {
         let time_limit = if code == 0 { "60s" } else { "500ms" };
-        let output = answering(state).run(&["wait", condition, "--timeout", time_limit]);
+        let output = fake_with_state(state).run(&["wait", condition, "--timeout", time_limit]);
         assert_eq!(output.status.code(), Some(code), "{state}, {condition}: {}", stderr(&output));
     }
 }
 
 #[test]
-fn who_waits_for_a_lease_waits_longer_than_an_answer_may_take() {
+fn lease_wait_outlasts_the_request_timeout() {
     let (release, released) = channel();
     let released = Mutex::new(released);
     let fake = Fake::start(move |_, _| {
@@ -84,7 +84,7 @@ fn who_waits_for_a_lease_waits_longer_than_an_answer_may_take() {
     });
     let mut waiter = fake.command(&["lease", "acquire", "x", "--wait", "5m", "--timeout", "500ms"]);
     let waiter = waiter.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("it starts");
-    block_until("the waiter has sent its request", || !fake.asked().is_empty());
+    block_until("the waiter has sent its request", || !fake.requests().is_empty());
 
     // This request starts later and has the same timeout, so the waiter's has passed when it fails.
     let impatient = fake.run(&["lease", "acquire", "x", "--timeout", "500ms"]);
@@ -97,7 +97,7 @@ fn who_waits_for_a_lease_waits_longer_than_an_answer_may_take() {
 }
 
 /// Runs a command that waits for its outcome.
-fn waits(fake: &Fake, arguments: &[&str]) -> std::process::Output {
+fn run_and_wait(fake: &Fake, arguments: &[&str]) -> std::process::Output {
     fake.command(arguments).env_remove("LEASEWARD_NO_WAIT").output().expect("it starts")
 }
 
@@ -108,28 +108,29 @@ fn server(command: &str, pid: u32) -> Value {
 }
 
 #[test]
-fn a_changed_server_is_waited_for_until_another_process_runs() {
-    let looked = AtomicUsize::new(0);
-    let fake = Fake::start(move |method, path| match (method, plain(path)) {
+fn apply_waits_for_the_new_process() {
+    let poll_count = AtomicUsize::new(0);
+    let fake = Fake::start(move |method, path| match (method, strip_query(path)) {
         ("PUT", "/v1/servers/pay") => ok(&server("new", 41)),
         // The previous process keeps running for a while.
-        (_, "/v1/servers/pay") => match looked.fetch_add(1, Ordering::Relaxed) {
+        (_, "/v1/servers/pay") => match poll_count.fetch_add(1, Ordering::Relaxed) {
             0 => ok(&server("old", 41)),
-            looks => ok(&server("new", if looks < 4 { 41 } else { 42 })),
+            polls => ok(&server("new", if polls < 4 { 41 } else { 42 })),
         },
         (_, "/v1/cluster") => ok(&json!({ "revision": "7" })),
         _ => ok(&json!({ "revision": "7", "compacted": "0", "items": [] })),
     });
     std::fs::write(fake.home.path().join("pay.toml"), "command = [\"new\"]\n").expect("written");
-    let output = waits(&fake, &["server", "apply", "-f", "pay.toml", "--timeout", "60s"]);
+    let output = run_and_wait(&fake, &["server", "apply", "-f", "pay.toml", "--timeout", "60s"]);
     assert!(output.status.success(), "{}", stderr(&output));
-    let looks = fake.asked().iter().filter(|asked| asked.contains("GET") && asked.contains("/v1/servers/pay")).count();
-    assert_eq!(looks, 5, "{:?}", fake.asked());
+    let polls =
+        fake.requests().iter().filter(|request| request.contains("GET") && request.contains("/v1/servers/pay")).count();
+    assert_eq!(polls, 5, "{:?}", fake.requests());
 }
 
 /// A cluster that accepts every change and never completes one.
 fn stalled() -> Fake {
-    Fake::start(|method, path| match (method, plain(path)) {
+    Fake::start(|method, path| match (method, strip_query(path)) {
         (_, "/v1/operations/57" | "/v1/servers/pay/restart") => {
             ok(&json!({ "id": "57", "verb": "restart", "subject": "server/pay", "phase": "running", "sentence": "",
                 "steps": [], "asked": "2026-01-01T00:00:00Z" }))
@@ -159,7 +160,7 @@ fn stalled() -> Fake {
 }
 
 #[test]
-fn a_timeout_does_not_read_like_success() {
+fn timeout_is_not_reported_as_success() {
     let cases = [
         ("wait op/57", 7, "LW0504: timed out after 5s waiting for operation 57; it was still running"),
         ("server restart pay", 7, "LW0504: timed out after 5s waiting for operation 57; it was still running"),
@@ -177,7 +178,7 @@ fn a_timeout_does_not_read_like_success() {
                 let fake = stalled();
                 std::fs::write(fake.home.path().join("pay.toml"), "command = [\"new\"]\n").expect("written");
                 let arguments: Vec<_> = line.split(' ').chain(["--yes", "--timeout=5s"]).collect();
-                let output = waits(&fake, &arguments);
+                let output = run_and_wait(&fake, &arguments);
                 let text = stderr(&output);
                 assert_eq!(output.status.code(), Some(code), "{line}: {text}");
                 assert!(text.contains(expected), "{line}: {text}");
@@ -189,8 +190,8 @@ fn a_timeout_does_not_read_like_success() {
 }
 
 /// Pulls a version for which the node lists these paths.
-fn pulled(entries: Value) -> (Fake, std::process::Output) {
-    let fake = Fake::start(move |_, path| match plain(path) {
+fn pull(entries: Value) -> (Fake, std::process::Output) {
+    let fake = Fake::start(move |_, path| match strip_query(path) {
         "/v1/configs/app" => ok(&set("app", 1)),
         "/v1/configs/app/versions/1" => ok(&json!({ "version": version("app", 1), "entries": entries })),
         _ => (200, b"evil".to_vec()),
@@ -212,7 +213,7 @@ fn malicious_listing_writes_nothing_outside_the_destination() {
     };
     let link = |path: &str, target: &str| json!({ "path": path, "kind": "symlink", "target": target });
     let dir = |path: &str| json!({ "path": path, "kind": "directory", "mode": "755" });
-    for lie in [
+    for malicious in [
         json!([link("d", "../../elsewhere"), file("d/x", "644")]),
         json!([dir("a"), link("a/d", "../../../elsewhere"), file("a/d/x", "644")]),
         json!([dir("../../elsewhere/x")]),
@@ -221,21 +222,21 @@ fn malicious_listing_writes_nothing_outside_the_destination() {
         json!([link("d", "/etc")]),
         json!([file("x", "4755")]),
     ] {
-        let (fake, output) = pulled(lie.clone());
-        let said = stderr(&output);
-        assert!(!output.status.success() && said.contains("error LW0804"), "{lie}: {said}");
-        assert!(is_empty(&fake.home.path().join("elsewhere")), "{lie}");
-        assert!(is_empty(&fake.home.path().join("here")), "{lie}");
+        let (fake, output) = pull(malicious.clone());
+        let error_text = stderr(&output);
+        assert!(!output.status.success() && error_text.contains("error LW0804"), "{malicious}: {error_text}");
+        assert!(is_empty(&fake.home.path().join("elsewhere")), "{malicious}");
+        assert!(is_empty(&fake.home.path().join("here")), "{malicious}");
     }
-    let (fake, output) = pulled(json!([dir("a"), link("a/l", "x"), file("a/x", "640")]));
+    let (fake, output) = pull(json!([dir("a"), link("a/l", "x"), file("a/x", "640")]));
     assert!(output.status.success(), "{}", stderr(&output));
     assert_eq!(std::fs::read(fake.home.path().join("here/pulled/a/l")).expect("it is there"), b"evil");
 }
 
 #[test]
-fn who_waits_goes_on_while_there_is_no_quorum() {
-    let asked = AtomicUsize::new(0);
-    let fake = Fake::start(move |_, path| match (plain(path), asked.fetch_add(1, Ordering::Relaxed)) {
+fn wait_survives_a_loss_of_quorum() {
+    let request_count = AtomicUsize::new(0);
+    let fake = Fake::start(move |_, path| match (strip_query(path), request_count.fetch_add(1, Ordering::Relaxed)) {
         (_, 0) => refusal(503, "LW0501", "nobody leads"),
         ("/v1/leases/x", 1..4) => refusal(504, "LW0502", "the leader changed"),
         ("/v1/cluster", _) => ok(&json!({ "revision": "7" })),
@@ -244,30 +245,33 @@ fn who_waits_goes_on_while_there_is_no_quorum() {
     let output = fake.run(&["wait", "lease/x=held", "--timeout", "60s"]);
     assert!(output.status.success(), "{}", stderr(&output));
     let never = Fake::start(|_, _| refusal(503, "LW0501", "nobody leads"));
-    let output = never.ended(&["wait", "lease/x=held", "--timeout", "5s"]);
-    let said = stderr(&output);
-    assert!(output.status.code() == Some(7) && said.contains("LW0504") && said.contains("nobody leads"), "{said}");
+    let output = never.run_with_timeout(&["wait", "lease/x=held", "--timeout", "5s"]);
+    let error_text = stderr(&output);
+    assert!(
+        output.status.code() == Some(7) && error_text.contains("LW0504") && error_text.contains("nobody leads"),
+        "{error_text}"
+    );
     let (respond, may_respond) = channel::<()>();
     let may_respond = Mutex::new(may_respond);
     let slow = Fake::start(move |_, path| {
-        if plain(path) == "/v1/leases/x" {
+        if strip_query(path) == "/v1/leases/x" {
             may_respond.lock().expect("no panic").recv_timeout(WAIT_MAX).ok();
         }
         ok(&json!({ "revision": "7", "compacted": "0", "items": [] }))
     });
-    let output = slow.ended(&["wait", "lease/x=held", "--timeout", "500ms"]);
+    let output = slow.run_with_timeout(&["wait", "lease/x=held", "--timeout", "500ms"]);
     drop(respond);
     assert_eq!(output.status.code(), Some(7), "{}", stderr(&output));
 }
 
 /// Runs a command through a brief loss of quorum, until it has printed `until` twice. Returns its standard error.
-fn through_trouble(arguments: &[&str], until: &str) -> String {
-    let asked = AtomicUsize::new(0);
+fn run_through_quorum_loss(arguments: &[&str], until: &str) -> String {
+    let request_count = AtomicUsize::new(0);
     let fake = Fake::start(move |_, path| {
-        let quorum = !(1..9).contains(&asked.fetch_add(1, Ordering::Relaxed));
+        let quorum = !(1..9).contains(&request_count.fetch_add(1, Ordering::Relaxed));
         let event = json!({ "revision": "8", "part": 0, "at": "2026-01-01T00:00:00Z", "kind": "lease", "subject": "x",
                             "text": "x is free", "data": {} });
-        match plain(path) {
+        match strip_query(path) {
             _ if !quorum => refusal(503, "LW0501", "nobody leads"),
             "/v1/cluster" => ok(&json!({ "revision": "7" })),
             "/v1/events" => {
@@ -280,26 +284,26 @@ fn through_trouble(arguments: &[&str], until: &str) -> String {
     });
     let mut child = fake.command(arguments).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("it starts");
     let lines = BufReader::new(child.stdout.take().expect("it is piped")).lines();
-    let (tells, told) = channel();
+    let (sender, receiver) = channel();
     let began = Instant::now();
-    std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| tells.send(line)));
+    std::thread::spawn(move || lines.map_while(Result::ok).try_for_each(|line| sender.send(line)));
     let mut seen = 0;
     while seen < 2 && began.elapsed() < WAIT_MAX {
-        let Ok(line) = told.recv_timeout(WAIT_MAX) else { break };
+        let Ok(line) = receiver.recv_timeout(WAIT_MAX) else { break };
         seen += usize::from(line.contains(until));
     }
     child.kill().ok();
-    let said = stderr(&child.wait_with_output().expect("it is over"));
-    assert_eq!(seen, 2, "{said}");
-    said
+    let error_text = stderr(&child.wait_with_output().expect("the process exits"));
+    assert_eq!(seen, 2, "{error_text}");
+    error_text
 }
 
 #[test]
 fn watch_survives_a_loss_of_quorum_and_warns_once() {
-    let events = through_trouble(&["events", "-f", "--timeout=2s"], "x is free");
-    let leases = through_trouble(&["lease", "ls", "-w"], "x ");
-    for said in [events, leases] {
-        assert_eq!(said.matches("error LW0501").count(), 1, "{said}");
+    let events = run_through_quorum_loss(&["events", "-f", "--timeout=2s"], "x is free");
+    let leases = run_through_quorum_loss(&["lease", "ls", "-w"], "x ");
+    for error_text in [events, leases] {
+        assert_eq!(error_text.matches("error LW0501").count(), 1, "{error_text}");
     }
 }
 
@@ -310,5 +314,5 @@ fn token_is_not_sent_to_a_server_that_is_not_leaseward() {
     let output = fake.run(&["lease", "ls", "--timeout=1s", "--token-file=token"]);
     assert!(!output.status.success(), "{}", stderr(&output));
     let is_probe = |request: &String| ["GET /livez", "GET /v1/"].contains(&request.as_str());
-    assert!(!fake.asked().is_empty() && fake.asked().iter().all(is_probe), "{:?}", fake.asked());
+    assert!(!fake.requests().is_empty() && fake.requests().iter().all(is_probe), "{:?}", fake.requests());
 }

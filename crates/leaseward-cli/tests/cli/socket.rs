@@ -27,7 +27,7 @@ fn leaseward(home: &Path) -> Command {
 }
 
 #[test]
-fn the_agent_of_this_machine_is_found_by_its_socket() {
+fn local_agent_is_found_by_its_socket() {
     let home = tempfile::tempdir().expect("a directory");
     // Its path is too long for a socket address.
     let socket = home.path().join("run".repeat(40)).join("agent.sock");
@@ -52,9 +52,9 @@ fn the_agent_of_this_machine_is_found_by_its_socket() {
     command.args(["agent", "--config"]).arg(&settings).stderr(Stdio::null());
     let _agent = Agent(command.spawn().expect("it starts"));
 
-    let status = |socket: &Path, more: &[&str]| -> Output {
+    let status = |socket: &Path, extra_args: &[&str]| -> Output {
         let mut command = leaseward(home.path());
-        command.env("LEASEWARD_SOCKET", socket).args(["status", "-o", "field=.leader"]).args(more);
+        command.env("LEASEWARD_SOCKET", socket).args(["status", "-o", "field=.leader"]).args(extra_args);
         command.output().expect("it starts")
     };
     block_until("the agent serves", || status(&socket, &[]).status.success());
@@ -86,16 +86,16 @@ fn agent_without_servers_disarms_the_watchdog_when_it_stops() {
     let mut agent = Agent(command.spawn().expect("it starts"));
     block_until("the agent pets the watchdog", || !fs::read(&device).expect("readable").is_empty());
     let pid = rustix::process::Pid::from_child(&agent.0);
-    rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("it lives");
+    rustix::process::kill_process(pid, rustix::process::Signal::TERM).expect("the process is alive");
     assert!(agent.0.wait().expect("it ends").success());
     assert_eq!(fs::read(&device).expect("readable").last(), Some(&b'V'), "the machine would be reset");
 }
 
 /// The unmodified unit starts an agent, and lets its servers outlive it.
 #[test]
-fn the_unit_for_systemd_starts_an_agent_and_leaves_its_servers_alone() {
+fn systemd_unit_starts_an_agent_and_does_not_kill_its_servers() {
     let unit = include_str!("../../../../config/leaseward.service");
-    let line = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).expect("it says so");
+    let line = |key: &str| unit.lines().find_map(|line| line.strip_prefix(key)).expect("the unit has the key");
     assert_eq!(line("KillMode="), "process");
     let home = tempfile::tempdir().expect("a directory");
     let settings = home.path().join("leaseward.toml");

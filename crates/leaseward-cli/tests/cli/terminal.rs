@@ -6,26 +6,26 @@ use std::process::Stdio;
 use leaseward_sync::digest_of;
 use serde_json::json;
 
-use crate::fake::{Answer, Fake, ok, refusal, set, stderr, version};
+use crate::fake::{Fake, Response, ok, refusal, set, stderr, version};
 
 /// Returns a pipe whose reader is closed.
-fn nobody() -> Stdio {
+fn closed_pipe() -> Stdio {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     writer.into()
 }
 
-const STEERING: &str = "of\x1b[2J\x07conf\n";
+const CONTROL_TEXT: &str = "of\x1b[2J\x07conf\n";
 
-/// An API with version 3 of `app`: a file that would clear the screen. It refuses what is published if it is told to.
-fn steering(refuses: bool) -> Fake {
-    let entry = json!({ "path": "conf\u{1b}c", "kind": "file", "mode": "644", "size": STEERING.len(),
-                        "digest": digest_of(STEERING.as_bytes()).to_string() });
-    Fake::start(move |method, path| -> Answer {
+/// An API with version 3 of `app`: a file that would clear the screen. With `refuses`, it rejects every publish.
+fn api_with_control_text(refuses: bool) -> Fake {
+    let entry = json!({ "path": "conf\u{1b}c", "kind": "file", "mode": "644", "size": CONTROL_TEXT.len(),
+                        "digest": digest_of(CONTROL_TEXT.as_bytes()).to_string() });
+    Fake::start(move |method, path| -> Response {
         match (method, path.split('?').next().unwrap_or_default()) {
             ("GET", "/v1/configs/app") => ok(&set("app", 3)),
             ("GET", "/v1/configs/app/versions/3") => ok(&json!({ "version": version("app", 3), "entries": [entry] })),
-            ("GET", "/v1/configs/app/versions/3/files/conf%1Bc") => (200, STEERING.as_bytes().to_vec()),
+            ("GET", "/v1/configs/app/versions/3/files/conf%1Bc") => (200, CONTROL_TEXT.as_bytes().to_vec()),
             ("GET", "/v1/configs/app/diff") => ok(&json!({
                 "set": "app", "from": 0, "to": 3, "files": [{ "kind": "added", "path": "conf\u{1b}c", "new": entry }],
             })),
@@ -49,7 +49,7 @@ fn stdout(output: &std::process::Output) -> String {
 
 #[test]
 fn closed_pipe_ends_the_command_quietly_with_a_failure() {
-    let fake = steering(false);
+    let fake = api_with_control_text(false);
     for line in [
         ["config", "diff", "app", "0", "3"].as_slice(),
         &["config", "get", "app"],
@@ -57,47 +57,48 @@ fn closed_pipe_ends_the_command_quietly_with_a_failure() {
         &["events", "-o", "json"],
         &["completion", "bash"],
     ] {
-        let output = fake.command(line).stdout(nobody()).output().expect("it starts");
+        let output = fake.command(line).stdout(closed_pipe()).output().expect("it starts");
         assert_eq!((output.status.code(), stderr(&output).as_str()), (Some(141), ""), "{line:?}");
     }
     // A closed standard error does not fail the command.
-    let output = fake.command(&["config", "put", "app", "a", "--text", "a"]).stderr(nobody()).output();
+    let output = fake.command(&["config", "put", "app", "a", "--text", "a"]).stderr(closed_pipe()).output();
     assert_eq!(output.expect("it starts").status.code(), Some(0));
 }
 
 #[test]
 fn unwritable_output_is_reported() {
-    let full = File::options().write(true).open("/dev/full").expect("a disk without room");
-    let output = steering(false).command(&["config", "get", "app"]).stdout(full).output().expect("it starts");
+    let full = File::options().write(true).open("/dev/full").expect("/dev/full opens");
+    let output =
+        api_with_control_text(false).command(&["config", "get", "app"]).stdout(full).output().expect("it starts");
     assert_eq!(output.status.code(), Some(1));
     assert!(stderr(&output).contains("error LW0605: standard output"), "{}", stderr(&output));
 }
 
 #[test]
-fn what_was_written_in_an_editor_is_not_lost() {
+fn failed_edit_keeps_the_draft() {
     for (refuses, is_read, code) in [(true, true, 5), (false, false, 1), (false, true, 0)] {
-        let fake = steering(refuses);
+        let fake = api_with_control_text(refuses);
         let mut command = fake.command(&["config", "edit", "app", "conf\x1bc"]);
-        command.env("EDITOR", "echo more >>").stdout(if is_read { Stdio::piped() } else { nobody() });
+        command.env("EDITOR", "echo more >>").stdout(if is_read { Stdio::piped() } else { closed_pipe() });
         let output = command.stderr(Stdio::piped()).spawn().and_then(std::process::Child::wait_with_output);
         let output = output.expect("it starts");
         assert_eq!(output.status.code(), Some(code), "{}", stderr(&output));
-        let asked = fake.asked();
-        assert_eq!(asked.contains(&"POST /v1/configs/app/changes".to_owned()), is_read);
-        assert_eq!(asked.last().map(String::as_str), Some("DELETE /v1/sessions/7"));
-        let said = stderr(&output);
-        let kept = said.split("your edits are saved in ").nth(1).and_then(|rest| rest.lines().next());
-        assert_eq!(kept.is_some(), code != 0, "{said}");
-        if let Some(kept) = kept {
-            let draft = kept.replace("\\u{1b}", "\x1b");
-            assert_eq!(fs::read_to_string(draft).expect("it is there"), format!("{STEERING}more\n"));
+        let requests = fake.requests();
+        assert_eq!(requests.contains(&"POST /v1/configs/app/changes".to_owned()), is_read);
+        assert_eq!(requests.last().map(String::as_str), Some("DELETE /v1/sessions/7"));
+        let error_text = stderr(&output);
+        let draft_path = error_text.split("your edits are saved in ").nth(1).and_then(|rest| rest.lines().next());
+        assert_eq!(draft_path.is_some(), code != 0, "{error_text}");
+        if let Some(draft_path) = draft_path {
+            let draft = draft_path.replace("\\u{1b}", "\x1b");
+            assert_eq!(fs::read_to_string(draft).expect("it is there"), format!("{CONTROL_TEXT}more\n"));
         }
     }
 }
 
 #[test]
 fn untrusted_content_is_escaped_on_a_terminal_and_exact_in_a_pipe() {
-    let fake = steering(false);
+    let fake = api_with_control_text(false);
     assert!(stdout(&fake.run(&["events"])).ends_with("refused: \\u{1b}]0;root\\u{7}\n"));
     assert!(stdout(&fake.run(&["events", "-o", "json"])).contains(r"refused: \u001b]0;root\u0007"));
     let listed = stdout(&fake.run(&["config", "get", "app"]));
@@ -107,5 +108,5 @@ fn untrusted_content_is_escaped_on_a_terminal_and_exact_in_a_pipe() {
     let refused = stderr(&fake.run(&["lease", "get", "x"]));
     assert!(refused.starts_with("error LW0404: \\u{1b}[31m does not exist\n"), "{refused}");
     let file = fake.run(&["config", "get", "app", "conf\x1bc"]);
-    assert_eq!(file.stdout, STEERING.as_bytes());
+    assert_eq!(file.stdout, CONTROL_TEXT.as_bytes());
 }

@@ -39,8 +39,11 @@ fn every_error_is_reported_once_at_its_line() {
     for (name, text) in files {
         for (number, line) in (1..).zip(text.lines()) {
             let Some((_, cause)) = line.split_once("#! ") else { continue };
-            let place = format!("{name}: line {number}: ");
-            assert!(report.lines().any(|it| it.contains(&place) && it.contains(cause)), "{place}{cause}\n{report}");
+            let location = format!("{name}: line {number}: ");
+            assert!(
+                report.lines().any(|it| it.contains(&location) && it.contains(cause)),
+                "{location}{cause}\n{report}"
+            );
         }
     }
     assert!(report.contains(&format!(" has {} errors", fixture.matches("#! ").count())), "{report}");
@@ -98,8 +101,9 @@ fn live_objects_count_unless_they_are_pruned() {
     let address = "vips = [{ ip = '10.0.0.1' }]";
     let live = [("db".to_owned(), Spec::parse(Kind::Server, address).unwrap())];
     let errors = |name, text| {
-        [true, false]
-            .map(|stays| validate_specs(&[source(Kind::Server, name, text)], Some(&live), &|_, _| stays).errors.len())
+        [true, false].map(|is_retained| {
+            validate_specs(&[source(Kind::Server, name, text)], Some(&live), &|_, _| is_retained).errors.len()
+        })
     };
     assert_eq!(errors("app", "command = ['true']\nafter = ['db']"), [0, 1]);
     assert_eq!(errors("app", address), [1, 0]);

@@ -3,10 +3,10 @@
 use clap::{Command, CommandFactory};
 use leaseward_test_support::left_out;
 
-use crate::stage::Stage;
+use crate::cluster::TestCluster;
 
 /// The extra setup that an example needs, by its prefix.
-const BEFORE: &[(&str, &str)] = &[
+const SETUP: &[(&str, &str)] = &[
     ("leaseward lease acquire x", FREE),
     ("leaseward lease acquire y", FREE),
     ("leaseward lease renew $(leaseward lease acquire x", FREE),
@@ -59,11 +59,11 @@ leaseward lease release x --token $(leaseward lease get x -o field=.token) || tr
 leaseward wait lease/x=free && leaseward lease acquire x --ttl 3s";
 
 /// Examples with one of these words change nothing.
-const SHOWING: &[&str] =
+const READ_ONLY: &[&str] =
     &["ls", "get", "history", "diff", "logs", "status", "events", "whatif", "explain", "version", "verify"];
 
 /// Examples that run until they are interrupted, and the output to wait for.
-const ENDLESS: &[(&str, &str)] = &[
+const LONG_RUNNING: &[(&str, &str)] = &[
     ("leaseward dev", "leaseward dev: 3 voters and 3 machines"),
     ("leaseward dev --exit-after-demo", "leaseward dev: 3 voters and 3 machines"),
     ("leaseward agent", "voter started"),
@@ -110,71 +110,77 @@ fn every_help_ends_with_two_examples_of_its_command() {
 }
 
 /// Returns the commands that a page names, in backticks.
-fn named(page: &str) -> Vec<String> {
+fn quoted_commands(page: &str) -> Vec<String> {
     let quoted = page.split('`').skip(1).step_by(2).map(|text| text.split_whitespace().collect::<Vec<_>>().join(" "));
     quoted.filter(|text| text.starts_with("leaseward ")).collect()
 }
 
 #[test]
-fn every_command_that_the_page_of_an_error_names_is_one() {
+fn error_pages_name_only_real_commands() {
     use clap::error::ErrorKind;
     let pages = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/errors");
-    let (mut looked_at, mut wrong) = (0, Vec::new());
+    let (mut checked, mut failures) = (0, Vec::new());
     for page in std::fs::read_dir(pages).expect("the pages are there") {
         let page = page.expect("readable").path();
-        for command in named(&std::fs::read_to_string(&page).expect("readable")) {
-            looked_at += 1;
+        for command in quoted_commands(&std::fs::read_to_string(&page).expect("readable")) {
+            checked += 1;
             let read = crate::args::Arguments::command().try_get_matches_from(command.split(' '));
             // Words in capitals stand for something else, also for numbers.
             let unknown = [ErrorKind::UnknownArgument, ErrorKind::InvalidSubcommand];
             if let Err(error) = read.map_err(|error| error.kind())
                 && unknown.contains(&error)
             {
-                wrong.push(format!("{}: {command}: {error}", page.display()));
+                failures.push(format!("{}: {command}: {error}", page.display()));
             }
         }
     }
-    assert!(wrong.is_empty() && looked_at > 40, "of {looked_at}: {wrong:#?}");
+    assert!(failures.is_empty() && checked > 40, "of {checked}: {failures:#?}");
 }
 
 #[test]
-fn every_example_does_what_its_help_says() {
-    let mut all: Vec<String> = Vec::new();
+fn every_help_example_works() {
+    let mut all_examples: Vec<String> = Vec::new();
     walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
         for line in examples(command) {
-            let runs_elsewhere = is_of_setup(&line) || test_with_other_server(&line).is_some();
-            if !all.contains(&line) && !runs_elsewhere && !LAST.contains(&line.as_str()) {
-                all.push(line);
+            let runs_elsewhere = is_setup_example(&line) || test_with_other_server(&line).is_some();
+            if !all_examples.contains(&line) && !runs_elsewhere && !LAST.contains(&line.as_str()) {
+                all_examples.push(line);
             }
         }
     });
-    let stage = Stage::start();
-    let mut wrong = Vec::new();
-    stage.furnish();
+    let cluster = TestCluster::start();
+    let mut failures = Vec::new();
+    cluster.reset();
     let mut to_undo = None;
-    for line in &all {
+    for line in &all_examples {
         if let Some(previous) = to_undo {
-            stage.undo(previous);
+            cluster.undo(previous);
         }
-        to_undo = Some(line.as_str()).filter(|line| !line.split(' ').take(3).any(|word| SHOWING.contains(&word)));
-        if let Some((_, beginning)) = ENDLESS.iter().find(|(endless, _)| endless == line) {
-            if let Err(said) = stage.begin(line, beginning) {
-                wrong.push(format!("{line}\n  ended, or never said {beginning:?}: {said:?}"));
+        to_undo = Some(line.as_str()).filter(|line| !line.split(' ').take(3).any(|word| READ_ONLY.contains(&word)));
+        if let Some((_, beginning)) = LONG_RUNNING.iter().find(|(endless, _)| endless == line) {
+            if let Err(printed) = cluster.run_until_output(line, beginning) {
+                failures.push(format!("{line}\n  ended, or never said {beginning:?}: {printed:?}"));
             }
             continue;
         }
-        let before: Vec<_> = BEFORE.iter().filter(|(begins, _)| line.starts_with(begins)).collect();
+        let before: Vec<_> = SETUP.iter().filter(|(begins, _)| line.starts_with(begins)).collect();
         for (_, before) in before {
-            let done = stage.run(before);
+            let done = cluster.run(before);
             assert!(done.status.success(), "before {line}: {}", String::from_utf8_lossy(&done.stderr));
         }
-        wrong.extend(failure(&stage, &renumbered(&stage, line)));
+        failures.extend(failure(&cluster, &renumbered(&cluster, line)));
     }
-    stage.lose_machine("m3");
+    cluster.lose_machine("m3");
     for line in LAST {
-        wrong.extend(failure(&stage, line));
+        failures.extend(failure(&cluster, line));
     }
-    assert!(wrong.is_empty(), "{} of {} examples:\n{}", wrong.len(), all.len() + LAST.len(), wrong.join("\n"));
+    assert!(
+        failures.is_empty(),
+        "{} of {} examples:\n{}",
+        failures.len(),
+        all_examples.len() + LAST.len(),
+        failures.join("\n")
+    );
 }
 
 /// Returns the integration test that runs an example which needs PostgreSQL, etcd or a directory in `/etc`.
@@ -200,7 +206,7 @@ fn integration_tests_run_every_example_that_needs_another_server() {
 }
 
 /// These examples need the default paths and an address of their own.
-fn is_of_setup(line: &str) -> bool {
+fn is_setup_example(line: &str) -> bool {
     line.split(' ').nth(1).is_some_and(|command| ["init", "join", "cert"].contains(&command))
 }
 
@@ -208,7 +214,7 @@ fn is_of_setup(line: &str) -> bool {
 fn every_setup_example_works_on_a_private_host() {
     let script = include_str!("setup-examples");
     walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
-        for line in examples(command).iter().filter(|line| is_of_setup(line)) {
+        for line in examples(command).iter().filter(|line| is_setup_example(line)) {
             assert!(script.lines().any(|step| step == line), "setup-examples lacks: {line}");
         }
     });
@@ -231,12 +237,12 @@ fn every_setup_example_works_on_a_private_host() {
 
 /// Rewrites versions 1 and 2 in an example to their current numbers. The set is recreated often, and its numbering
 /// continues.
-fn renumbered(stage: &Stage, line: &str) -> String {
+fn renumbered(cluster: &TestCluster, line: &str) -> String {
     let is_version = |word: &str| ["1", "2"].contains(&word);
     if !line.starts_with("leaseward config ") || !line.split(' ').any(is_version) {
         return line.to_owned();
     }
-    let history = stage.run("leaseward config history app -o field=.version").stdout;
+    let history = cluster.run("leaseward config history app -o field=.version").stdout;
     let history = String::from_utf8_lossy(&history);
     let [second, first] = history.lines().collect::<Vec<_>>()[..] else { panic!("it has {history}") };
     let words = line.split(' ').map(|word| match word {
@@ -247,8 +253,8 @@ fn renumbered(stage: &Stage, line: &str) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-fn failure(stage: &Stage, line: &str) -> Option<String> {
-    let output = stage.run(line);
+fn failure(cluster: &TestCluster, line: &str) -> Option<String> {
+    let output = cluster.run(line);
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (!output.status.success())
         .then(|| format!("{line}\n  {}\n{}{}", output.status, text(&output.stdout), text(&output.stderr)))

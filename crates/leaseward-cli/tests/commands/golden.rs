@@ -5,11 +5,11 @@ use std::fmt::Write;
 
 use expect_test::expect_file;
 
+use crate::cluster::TestCluster;
 use crate::redact::{document, prose, table};
-use crate::stage::Stage;
 
 /// Commands that show something, by the name of their golden file.
-const SHOWN: &[(&str, &str)] = &[
+const QUERIES: &[(&str, &str)] = &[
     ("server_ls", "leaseward server ls"),
     ("server_get", "leaseward server get pay-1"),
     ("machine_ls", "leaseward machine ls"),
@@ -35,7 +35,7 @@ const SHOWN: &[(&str, &str)] = &[
 ];
 
 /// Commands that do something, and those that need no cluster: one after the other.
-const DONE: &[&str] = &[
+const ACTIONS: &[&str] = &[
     "leaseward server stop pay-1",
     "leaseward explain server/pay-1",
     "leaseward wait server/pay-1=stopped",
@@ -105,63 +105,64 @@ const DONE: &[&str] = &[
 const RELEASE: &str = "leaseward lease release short --token $(leaseward lease get short -o field=.token)";
 
 /// Nodes are listed by ID, which is their order of joining. Of two that start together, either may be first.
-fn in_order(said: String) -> String {
+fn sort_nodes(printed: String) -> String {
     // The keys of `node_stats`, which precedes the voters, are already sorted by name.
-    if let Some((stats, voters)) = said.rsplit_once("voters").filter(|_| said.contains("node_stats")) {
-        return format!("{stats}voters{}", in_order(voters.to_owned()));
+    if let Some((stats, voters)) = printed.rsplit_once("voters").filter(|_| printed.contains("node_stats")) {
+        return format!("{stats}voters{}", sort_nodes(voters.to_owned()));
     }
-    match (said.find("n2"), said.find("n3")) {
+    match (printed.find("n2"), printed.find("n3")) {
         (Some(second), Some(third)) if third < second => {
-            said.replace("n2", "n?").replace("n3", "n2").replace("n?", "n3")
+            printed.replace("n2", "n?").replace("n3", "n2").replace("n?", "n3")
         }
-        _ => said,
+        _ => printed,
     }
 }
 
-/// `  12:34:56.789  what happened`, or `  m1  how far it is`: members come in any order.
+/// `  2026-01-01T12:34:56.789Z  what happened`, or `  m1  how far it is`: members come in any order.
 fn is_step(line: &str) -> bool {
     let first = line.strip_prefix("  ").and_then(|rest| rest.split("  ").next());
     first.is_some_and(|word| {
-        let is_time = word.len() == 12 && word.as_bytes()[2] == b':' && word.as_bytes()[8] == b'.';
+        let is_time = word.len() == 24 && word.ends_with('Z') && word.as_bytes()[10] == b'T';
         is_time || ["m1", "m2", "m3"].contains(&word)
     })
 }
 
 #[test]
 fn every_command_prints_what_it_printed() {
-    let stage = Stage::start();
-    stage.furnish();
-    for (name, line) in SHOWN {
+    let cluster = TestCluster::start();
+    cluster.reset();
+    for (name, line) in QUERIES {
         let mut golden = format!("$ {line}\n");
         // The order of events is not guaranteed, so an explanation with events differs between runs.
         let explains = name.starts_with("explain");
         let counted = name.starts_with("machine") || name.starts_with("lease");
         let forms: &[&str] = if explains { &["table", "json"] } else { &["table", "wide", "json", "yaml", "name"] };
         for form in forms {
-            let output = stage.run(&format!("{line} -o {form}"));
-            let said = String::from_utf8_lossy(&output.stdout).into_owned();
+            let output = cluster.run(&format!("{line} -o {form}"));
+            let printed = String::from_utf8_lossy(&output.stdout).into_owned();
             assert!(output.status.success(), "{line} -o {form}: {}", String::from_utf8_lossy(&output.stderr));
-            let said = match *form {
-                "table" | "wide" => table(&said),
-                "name" => prose(&said),
-                form => document(form, &said, counted),
+            let printed = match *form {
+                "table" | "wide" => table(&printed),
+                "name" => prose(&printed),
+                form => document(form, &printed, counted),
             };
-            let said = if matches!(*name, "node_ls" | "status" | "version_check") { in_order(said) } else { said };
-            writeln!(golden, "\n-o {form}\n{}", said.trim_end()).expect("a text grows");
-            stage.run(RELEASE);
+            let printed =
+                if matches!(*name, "node_ls" | "status" | "version_check") { sort_nodes(printed) } else { printed };
+            writeln!(golden, "\n-o {form}\n{}", printed.trim_end()).expect("a text grows");
+            cluster.run(RELEASE);
         }
         expect_file![format!("../golden/{name}.txt")].assert_eq(&golden);
     }
     let mut golden = String::new();
-    for line in DONE {
-        let output = stage.run(line);
+    for line in ACTIONS {
+        let output = cluster.run(line);
         write!(golden, "$ {line}\n{}", table(&String::from_utf8_lossy(&output.stdout))).expect("a text grows");
         // The steps of an operation are printed as they happen, and two may be merged.
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
+        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
         // The hint about owners appears unless root runs the test.
-        let is_of_owners = |line: &str| line.contains("the files' owners are not kept");
-        let told: Vec<_> = said.lines().filter(|line| !is_step(line) && !is_of_owners(line)).collect();
-        for line in prose(&told.join("\n")).lines() {
+        let is_owner_warning = |line: &str| line.contains("the files' owners are not kept");
+        let messages: Vec<_> = printed.lines().filter(|line| !is_step(line) && !is_owner_warning(line)).collect();
+        for line in prose(&messages.join("\n")).lines() {
             writeln!(golden, "2> {line}").expect("a text grows");
         }
         writeln!(golden, "exit {}\n", output.status.code().unwrap_or(-1)).expect("a text grows");

@@ -1,11 +1,11 @@
 //! Runs every command and every example of the help against a real cluster.
 
 #[path = "../../src/args.rs"]
-#[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is looked at")]
+#[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is used")]
 mod args;
+#[path = "../support/cluster.rs"]
+mod cluster;
 mod redact;
-#[path = "../support/stage.rs"]
-mod stage;
 #[path = "../../src/timestamp.rs"]
 mod timestamp;
 #[path = "../../src/value.rs"]

@@ -28,19 +28,20 @@ const COLUMNS: [&str; 9] =
     ["TOKEN", "SESSION", "ID", "LAG", "APPLIED", "LEFT", "ANSWERED IN", "CLOCK OFFSET", "FSYNC P99"];
 
 /// Words before a number that counts such things.
-const BEFORE: [&str; 7] = ["token", "session", "revision", "process", "term", "pid", "(pid"];
+const COUNTER_PREFIXES: [&str; 7] = ["token", "session", "revision", "process", "term", "pid", "(pid"];
 
 /// Redacts a sentence, keeping its spaces.
 pub(crate) fn prose(text: &str) -> String {
     let mut out = String::new();
     let mut before = String::new();
-    for piece in text.split_inclusive(char::is_whitespace) {
-        let word = piece.trim_end();
+    for segment in text.split_inclusive(char::is_whitespace) {
+        let word = segment.trim_end();
         let (core, end) = word.split_at(word.trim_end_matches([',', '.', ';', ')', '"', ':', '/']).len());
-        let shown = if BEFORE.contains(&before.as_str()) && is_number(core) { "<n>".into() } else { token(core) };
+        let shown =
+            if COUNTER_PREFIXES.contains(&before.as_str()) && is_number(core) { "<n>".into() } else { token(core) };
         out.push_str(&shown);
         out.push_str(end);
-        out.push_str(&piece[word.len()..]);
+        out.push_str(&segment[word.len()..]);
         if !word.is_empty() {
             word.clone_into(&mut before);
         }
@@ -59,11 +60,8 @@ fn is_short_time(word: &str) -> bool {
 
 fn token(word: &str) -> String {
     let hex = |length: usize| word.len() == length && word.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let clock = word.len() == 12 && word.as_bytes()[2] == b':' && word.as_bytes()[8] == b'.';
     if word.len() == 24 && word.ends_with('Z') && word.as_bytes()[10] == b'T' {
         "<time>".into()
-    } else if clock {
-        "<clock>".into()
     } else if is_short_time(word) {
         "<ms>".into()
     } else if hex(64) || hex(32) {

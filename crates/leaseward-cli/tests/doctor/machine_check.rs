@@ -14,7 +14,7 @@ use crate::text;
 struct Report(Vec<String>);
 
 impl Report {
-    fn of(sandbox: &Sandbox, code: i32, line: &str) -> Self {
+    fn run(sandbox: &Sandbox, code: i32, line: &str) -> Self {
         let output = sandbox.run(&format!("{line} -o json"));
         assert_eq!(output.status.code(), Some(code), "{}{}", text(&output.stdout), text(&output.stderr));
         let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
@@ -47,7 +47,7 @@ fn prepared_machine_passes_and_is_not_changed() {
         &format!("{ANY_LEVEL}command = ['sleep']\nhooks.pre_start = {{ command = ['@/hook'], success_codes = [0] }}"),
     );
     sandbox.write("app.toml", "reload = { command = ['@/hook'] }");
-    let report = Report::of(&sandbox, 0, "machine check --offline -f pay.toml --policy app.toml");
+    let report = Report::run(&sandbox, 0, "machine check --offline -f pay.toml --policy app.toml");
     report.has("ok hook", "server/pay: pre_start");
     report.has("ok hook", "config/app: reload");
     report.has("ok config target", "etc/app");
@@ -70,7 +70,7 @@ fn each_missing_prerequisite_is_named_with_its_fix() {
     );
     sandbox.write("app.toml", "owner = 'missing-owner'\nreload = { command = ['/missing-reload'] }");
     for command in ["machine check --offline", "doctor --config node.toml"] {
-        let report = Report::of(&sandbox, 1, &format!("{command} -f pay.toml --policy app.toml"));
+        let report = Report::run(&sandbox, 1, &format!("{command} -f pay.toml --policy app.toml"));
         report.has("failed interface", "missing0");
         report.has("failed interface", "`lan` is not a subnet");
         report.has("failed fence level", "requires F4");
@@ -96,13 +96,13 @@ fn addresses_are_checked_against_links_subnets_and_privileges() {
     let vips = "vips = [{ ip = '127.0.0.9' }, { ip = '10.0.0.9', interface = 'lo' }]";
     sandbox.write("pay.toml", &format!("{ANY_LEVEL}command = ['sleep']\n{vips}"));
     if sandbox.wrap(&["unshare", "-Urn", "setpriv", "--bounding-set=-all"]) {
-        let report = Report::of(&sandbox, 1, "machine check --offline -f pay.toml");
+        let report = Report::run(&sandbox, 1, "machine check --offline -f pay.toml");
         report.has("failed subnet", "no local subnet");
         report.has("failed interface", "ip link set lo up");
         report.has("failed privileges", "CAP_NET_ADMIN and CAP_NET_RAW");
     }
     if sandbox.wrap(&["unshare", "-Urn", "sh", "-c", r#"ip link set lo up && exec "$0" "$@""#]) {
-        let report = Report::of(&sandbox, 0, "machine check --offline -f pay.toml");
+        let report = Report::run(&sandbox, 0, "machine check --offline -f pay.toml");
         report.has("ok subnet", "127.0.0.9");
         report.has("warning subnet", "10.0.0.9 is outside");
     }
@@ -113,19 +113,19 @@ fn refused_system_calls_are_named() {
     let mut sandbox = Sandbox::new("");
     for (call, name) in [(PIDFD_OPEN, "pidfd_open"), (OPENAT2, "openat2"), (CLOSE_RANGE, "close_range")] {
         sandbox.refused = Some((call, Errno::NOSYS));
-        Report::of(&sandbox, 1, "machine check --offline").has("failed system calls", name);
+        Report::run(&sandbox, 1, "machine check --offline").has("failed system calls", name);
     }
-    Report::of(&sandbox, 1, "doctor").has("failed system calls", "close_range");
+    Report::run(&sandbox, 1, "doctor").has("failed system calls", "close_range");
 
     sandbox.refused = Some((UNSHARE, Errno::PERM));
-    Report::of(&sandbox, 0, "machine check --offline").has("warning namespaces", "F0");
+    Report::run(&sandbox, 0, "machine check --offline").has("warning namespaces", "F0");
     sandbox.write("pay.toml", "command = ['sleep']");
-    Report::of(&sandbox, 1, "machine check --offline -f pay.toml").has("failed fence level", "LW0322");
+    Report::run(&sandbox, 1, "machine check --offline -f pay.toml").has("failed fence level", "LW0322");
 
     sandbox.refused = Some((RENAMEAT2, Errno::INVAL));
     sandbox.write("tree.toml", "");
     sandbox.write("files.toml", "layout = 'files'");
-    let report = Report::of(&sandbox, 1, "machine check --offline --policy tree.toml --policy files.toml");
+    let report = Report::run(&sandbox, 1, "machine check --offline --policy tree.toml --policy files.toml");
     report.has("failed config target: config/tree", "NFS");
     report.has("ok config target: config/files", "writable");
 }
@@ -150,7 +150,7 @@ fn config_sync_names_the_missing_kernel_feature() {
 #[test]
 fn cluster_objects_are_checked_only_where_they_apply() {
     let mut sandbox = Sandbox::new("");
-    Report::of(&sandbox, 1, "machine check").has("failed cluster", "--addr");
+    Report::run(&sandbox, 1, "machine check").has("failed cluster", "--addr");
     sandbox.start_agent();
     for (name, placement) in [("here", ""), ("other", "candidates = ['m2']"), ("other-zone", "labels.zone = 'b'")] {
         sandbox.write("spec.toml", &format!("{ANY_LEVEL}name = '{name}'\ncommand = ['/missing']\n{placement}"));
@@ -160,14 +160,14 @@ fn cluster_objects_are_checked_only_where_they_apply() {
     sandbox.write("app/a.txt", "a");
     sandbox.expect(0, "config publish app --from app --yes");
     for command in ["machine check", "doctor --cluster --config node.toml"] {
-        let report = Report::of(&sandbox, 1, command);
+        let report = Report::run(&sandbox, 1, command);
         report.has("ok clock offset", "127.0.0.1");
         report.has("failed command", "server/here");
         report.has("ok config target", "config/app");
         assert!(!report.0.concat().contains("server/other"), "{:#?}", report.0);
     }
     sandbox.write("here.toml", &format!("{ANY_LEVEL}command = ['sleep']"));
-    Report::of(&sandbox, 0, "machine check -f here.toml").has("ok command", "server/here");
+    Report::run(&sandbox, 0, "machine check -f here.toml").has("ok command", "server/here");
 }
 
 #[test]
@@ -180,5 +180,5 @@ fn skewed_clock_is_found_without_a_token() {
             let _ = (stream.read(&mut [0; 4096]), stream.write_all(response));
         }
     });
-    Report::of(&Sandbox::new(""), 1, &line).has("failed clock offset", "ahead of 127.0.0.1");
+    Report::run(&Sandbox::new(""), 1, &line).has("failed clock offset", "ahead of 127.0.0.1");
 }

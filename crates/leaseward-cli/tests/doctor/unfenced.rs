@@ -44,9 +44,9 @@ fn daemon(sandbox: &Sandbox, run: usize) -> i32 {
 }
 
 /// Returns the ID of the server's `shim` or `init`.
-fn process(sandbox: &Sandbox, which: &str) -> i32 {
+fn process(sandbox: &Sandbox, role: &str) -> i32 {
     let record = fs::read(sandbox.path("data/agent/run/pay.live")).expect("a record");
-    serde_json::from_slice::<Value>(&record).expect("JSON")[which]["pid"].as_i64().expect("an ID") as i32
+    serde_json::from_slice::<Value>(&record).expect("JSON")[role]["pid"].as_i64().expect("an ID") as i32
 }
 
 fn signal(pid: i32, signal: Signal) {

@@ -29,7 +29,7 @@ impl AddressBook {
         let has_cluster = data.join("cluster").exists();
         let nodes = text
             .split_once('\n')
-            .filter(|(known, _)| has_cluster && *known == join.join(","))
+            .filter(|(addresses_of, _)| has_cluster && *addresses_of == join.join(","))
             .map_or("", |(_, nodes)| nodes);
         Self { path, join, nodes: nodes.lines().map(str::to_owned).collect() }
     }
@@ -45,7 +45,7 @@ impl AddressBook {
     }
 
     /// Keeps the client and the file up to date, until it is dropped.
-    pub async fn keep(mut self, client: Client, mut balancer: Balancer, own: OwnNode) {
+    pub async fn keep(mut self, client: Client, mut balancer: Balancer, own_node: OwnNode) {
         let mut failures = 0_u32;
         loop {
             let learned = balancer.learn().await;
@@ -62,14 +62,14 @@ impl AddressBook {
             tokio::select! {
                 () = balancer.rebalance() => {}
                 // The agent needs the other nodes as soon as its own voter fails.
-                () = own.members_changed() => {}
+                () = own_node.members_changed() => {}
             }
         }
     }
 
     async fn write(&mut self, nodes: &[String]) {
         let (path, text) = (self.path.clone(), format!("{}\n{}\n", self.join.join(","), nodes.join("\n")));
-        let write = move || Replacement::new(&path, Durability::Whole).write(text.as_bytes());
+        let write = move || Replacement::new(&path, Durability::Atomic).write(text.as_bytes());
         match spawn_blocking(write).await {
             Ok(Ok(())) => self.nodes = nodes.to_vec(),
             failed => debug!(path = %self.path.display(), ?failed, "cannot save the node addresses"),
@@ -84,12 +84,12 @@ mod tests {
     #[test]
     fn saved_addresses_are_dropped_for_another_cluster() {
         let data = tempfile::tempdir().unwrap();
-        let known =
+        let addresses_of =
             |join: &str| AddressBook::open(data.path(), &[join.to_owned()]).addresses(&MachineName::new("m1").unwrap());
         std::fs::write(data.path().join("nodes"), "a:1\nb:1\na:1\n").unwrap();
-        assert_eq!(known("a:1"), ["a:1"], "it has forgotten its cluster");
+        assert_eq!(addresses_of("a:1"), ["a:1"], "the cluster ID was removed");
         std::fs::write(data.path().join("cluster"), "").unwrap();
-        assert_eq!(known("a:1"), ["a:1", "b:1"]);
-        assert_eq!(known("c:1"), ["c:1"]);
+        assert_eq!(addresses_of("a:1"), ["a:1", "b:1"]);
+        assert_eq!(addresses_of("c:1"), ["c:1"]);
     }
 }

@@ -27,9 +27,10 @@ pub(super) fn prepare(config: &AgentConfig) -> Result<()> {
     ] {
         restrict_dir(dir, mode).map_err(|error| cannot("create", dir, error))?;
     }
-    let of_servers = entries(&config.run_dir).filter(|path| path.extension().is_some_and(|suffix| suffix == "lock"));
-    let of_sets = entries(&sync.join("sets")).map(|set| set.join("lock"));
-    let mut locks = of_servers.chain(of_sets).chain([config.run_dir.join("agent-lock")]);
+    let server_entries =
+        entries(&config.run_dir).filter(|path| path.extension().is_some_and(|suffix| suffix == "lock"));
+    let set_entries = entries(&sync.join("sets")).map(|set| set.join("lock"));
+    let mut locks = server_entries.chain(set_entries).chain([config.run_dir.join("agent-lock")]);
     locks.try_for_each(|lock| reclaim_lock(&lock).map_err(|error| cannot("protect", &lock, error)))
 }
 

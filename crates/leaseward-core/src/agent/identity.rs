@@ -20,7 +20,7 @@ use crate::error::Result;
 const HOST_FILES: [&str; 2] = ["/sys/class/dmi/id/product_uuid", "/etc/machine-id"];
 
 /// How often an agent asks whether its cluster has been upgraded far enough to record its host.
-const UPGRADE_CHECK_EACH: Duration = Duration::from_secs(60);
+const UPGRADE_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The pause after a failed attempt.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -69,7 +69,7 @@ pub(super) async fn register(client: &Client, command: &Command) {
     loop {
         match identify(client, command).await {
             Ok(true) => return,
-            Ok(false) => sleep(UPGRADE_CHECK_EACH).await,
+            Ok(false) => sleep(UPGRADE_CHECK_INTERVAL).await,
             Err(_) => sleep(RETRY_AFTER).await,
         }
     }

@@ -14,7 +14,7 @@ use crate::problems::quorum::{log_outage, outage_after};
 use crate::voter::Voter;
 
 /// A busy cluster must not wake the link for every entry.
-const CHECK_EACH: Duration = Duration::from_millis(100);
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What an agent may use of its own voter. Clones share it.
 #[derive(Clone, Default)]
@@ -29,13 +29,13 @@ impl OwnNode {
         *self.lock() = Some(voter.content().arrivals().clone());
         let _withdraw = Withdraw(self);
         let mut published = voter.replica().published();
-        let mut known = published.borrow().applied.membership.at;
+        let mut last_change = published.borrow().applied.membership.at;
         while published.changed().await.is_ok() {
             let current = published.borrow_and_update().applied.membership.at;
-            if std::mem::replace(&mut known, current) != current {
+            if std::mem::replace(&mut last_change, current) != current {
                 self.members_changed.notify_one();
             }
-            sleep(CHECK_EACH).await;
+            sleep(CHECK_INTERVAL).await;
         }
         std::future::pending::<()>().await;
     }

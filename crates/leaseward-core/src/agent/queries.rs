@@ -32,30 +32,30 @@ use crate::client::Client;
 use crate::server::agent::actions::Actions;
 
 /// A node counts as unreachable once its response is this much overdue.
-const LATE: Duration = Duration::from_millis(500);
+const RESPONSE_GRACE: Duration = Duration::from_millis(500);
 
 /// The base delay before the next node is tried. Queries are not urgent, because no lease depends on them.
-const AGAIN: Duration = Duration::from_millis(250);
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Polls until there is a query. Returns it with the connection that delivered it.
 pub(super) async fn next(client: &Client, machine: &MachineName) -> (AgentQuery, Connection) {
     loop {
         // On the shared connection renewals detect a lost node, and a busy one must not get more connections.
-        let late = if client.owner().is_some() { ASKED_ABOUT_WITHIN } else { LATE };
-        match client.question(machine, ASKED_ABOUT_WITHIN + late).await {
+        let grace = if client.owner().is_some() { ASKED_ABOUT_WITHIN } else { RESPONSE_GRACE };
+        match client.poll_query(machine, ASKED_ABOUT_WITHIN + grace).await {
             Ok(Some(query)) => return query,
             Ok(None) => {}
             Err(error) => {
                 debug!(%error, "failed to poll for agent queries");
                 // The members of a lost voter must not all reconnect at once.
-                sleep(random::between(AGAIN, AGAIN * 4)).await;
+                sleep(random::between(RETRY_AFTER, RETRY_AFTER * 4)).await;
             }
         }
     }
 }
 
 /// Answers a machine's agent queries one at a time, until it is cancelled.
-pub(crate) async fn answer(
+pub(crate) async fn serve(
     client: Client,
     machine: MachineName,
     (log_dir, run_dir): (PathBuf, PathBuf),
@@ -63,38 +63,44 @@ pub(crate) async fn answer(
     mut actions: Actions,
 ) {
     let mut polls = TaskSet::new();
-    let mut here = QueryHandler { agent: actions.agent().to_owned(), log_dir, sets, scanned: BTreeMap::new() };
+    let mut handler = QueryHandler { agent: actions.agent().to_owned(), log_dir, sets, scanned: BTreeMap::new() };
+
     loop {
-        let (question, from) = next(&client, &machine).await;
-        if let AgentQueryKind::Act(request) = &question.about {
+        let (query, from) = next(&client, &machine).await;
+
+        // An action can take long, so its result is awaited in the background.
+        if let AgentQueryKind::Act(request) = &query.about {
             while polls.try_join_next().is_some() {}
-            let (client, id, result) = (client.clone(), question.id, actions.poll(request));
-            polls.spawn(async move { client.answered(&from, id, result.await).await });
+            let (client, id, result) = (client.clone(), query.id, actions.poll(request));
+            polls.spawn(async move { client.send_query_result(&from, id, result.await).await });
             continue;
         }
-        if let AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. } | AgentQueryKind::BusyMounts(_) =
-            question.about
+
+        if let AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. } | AgentQueryKind::BusyMounts(_) = query.about
         {
             // A stuck systemd or file system must not delay the other queries.
             while polls.try_join_next().is_some() {}
             let (client, run_dir) = (client.clone(), run_dir.clone());
-            let result = spawn_blocking(move || inspected(&question.about, &run_dir));
+            let result = spawn_blocking(move || inspect(&query.about, &run_dir));
             polls.spawn(async move {
-                client.answered(&from, question.id, result.await.unwrap_or(AgentQueryResult::NotHere)).await
+                client.send_query_result(&from, query.id, result.await.unwrap_or(AgentQueryResult::NotHere)).await
             });
             continue;
         }
-        let look = spawn_blocking(move || {
-            let told = here.look(question.about);
-            (here, told)
+
+        // The other queries share the handler's scans, so they run one at a time.
+        let task = spawn_blocking(move || {
+            let query_result = handler.handle(query.about);
+            (handler, query_result)
         });
         // The task fails only if it panics, which loses the handler's state.
-        let Ok((back, told)) = look.await else { return };
-        here = back;
+        let Ok((returned, query_result)) = task.await else { return };
+        handler = returned;
+
         // A node that did not receive the result repeats the query.
-        if let Err(error) = client.answered(&from, question.id, told).await {
+        if let Err(error) = client.send_query_result(&from, query.id, query_result).await {
             debug!(%error, "failed to send an agent query result");
-            sleep(AGAIN).await;
+            sleep(RETRY_AFTER).await;
         }
     }
 }
@@ -110,42 +116,44 @@ struct QueryHandler {
 }
 
 impl QueryHandler {
-    fn look(&mut self, about: AgentQueryKind) -> AgentQueryResult {
-        match about {
-            _ if about == AgentQueryKind::identify() => AgentQueryResult::Lines(vec![self.agent.clone()]),
-            _ if about == AgentQueryKind::level() => AgentQueryResult::Lines(vec![FEATURE_LEVEL.to_string()]),
+    fn handle(&mut self, kind: AgentQueryKind) -> AgentQueryResult {
+        match kind {
+            _ if kind == AgentQueryKind::identify() => AgentQueryResult::Lines(vec![self.agent.clone()]),
+            _ if kind == AgentQueryKind::level() => AgentQueryResult::Lines(vec![FEATURE_LEVEL.to_string()]),
             AgentQueryKind::Act(_)
             | AgentQueryKind::Unit(_)
             | AgentQueryKind::UnitSetup { .. }
             | AgentQueryKind::BusyMounts(_) => {
                 failed(Code::Internal, "this query is answered in the background".to_owned())
             }
-            AgentQueryKind::Printed { server, lines } => printed(&self.log_dir, &server, lines),
+            AgentQueryKind::Printed { server, lines } => server_logs(&self.log_dir, &server, lines),
             AgentQueryKind::Tree { set, ignore, only, xattrs } => self.tree(set, &ignore, only.as_deref(), xattrs),
             AgentQueryKind::Directory(set) => {
                 let target = self.sets.dirs(&set).target;
                 AgentQueryResult::Lines(vec![std::path::absolute(&target).unwrap_or(target).display().to_string()])
             }
-            AgentQueryKind::Pieces { set, digests } => self.pieces(&set, &digests),
+            AgentQueryKind::Pieces { set, digests } => self.chunks(&set, &digests),
         }
     }
 
     fn tree(&mut self, set: SetName, ignore: &[String], only: Option<&[String]>, xattrs: bool) -> AgentQueryResult {
-        if let Some(note) = self.sets.note_of_secrets(&set) {
-            let why = "are decrypted and would be readable on every voter: publish them from a directory";
-            let note = note.display();
+        if let Some(marker) = self.sets.note_of_secrets(&set) {
+            let reason = "are decrypted and would be readable on every voter: publish them from a directory";
+            let marker = marker.display();
             return failed(
                 Code::Invalid,
-                format!("the files of config/{set} {why}, or remove {note} on the machine if no secret is left"),
+                format!("the files of config/{set} {reason}, or remove {marker} on the machine if no secret is left"),
             );
         }
+
         let target = self.sets.dirs(&set).target;
         let rules = ScanRules::new(xattrs, ignore);
         let scanned = Patterns::new(ignore).and_then(|ignore| {
             rules.scan(&target, None, &|path| {
-                !ignore.ignores(path) && only.is_none_or(|only| only.iter().any(|known| known == path))
+                !ignore.ignores(path) && only.is_none_or(|only| only.iter().any(|listed| listed == path))
             })
         });
+
         match scanned {
             Ok(scanned) => {
                 let text = scanned.spelled().text().to_vec();
@@ -160,23 +168,23 @@ impl QueryHandler {
         }
     }
 
-    fn pieces(&self, set: &SetName, digests: &[Digest]) -> AgentQueryResult {
+    fn chunks(&self, set: &SetName, digests: &[Digest]) -> AgentQueryResult {
         let Some(scanned) = self.scanned.get(set) else { return AgentQueryResult::NotHere };
-        let mut pieces: Vec<(Digest, SharedBytes)> = Vec::new();
-        let mut room = FRAMES_BYTES_MAX;
+        let mut chunks: Vec<(Digest, SharedBytes)> = Vec::new();
+        let mut bytes_left = FRAMES_BYTES_MAX;
         for digest in digests {
             let packed = scanned.read(*digest).and_then(|plain| frame::pack(&plain));
             let packed = match packed {
                 Ok(packed) => packed,
                 Err(error) => return failed(error.code(), error.to_string()),
             };
-            if !pieces.is_empty() && packed.len() > room {
+            if !chunks.is_empty() && packed.len() > bytes_left {
                 break;
             }
-            room = room.saturating_sub(packed.len());
-            pieces.push((*digest, packed.into()));
+            bytes_left = bytes_left.saturating_sub(packed.len());
+            chunks.push((*digest, packed.into()));
         }
-        AgentQueryResult::Pieces(pieces)
+        AgentQueryResult::Pieces(chunks)
     }
 }
 
@@ -184,28 +192,35 @@ fn failed(code: impl Into<String>, why: String) -> AgentQueryResult {
     AgentQueryResult::Failed { code: code.into(), why }
 }
 
-fn inspected(about: &AgentQueryKind, run_dir: &Path) -> AgentQueryResult {
-    if let AgentQueryKind::BusyMounts(points) = about {
+fn inspect(kind: &AgentQueryKind, run_dir: &Path) -> AgentQueryResult {
+    if let AgentQueryKind::BusyMounts(points) = kind {
         return AgentQueryResult::Lines(leaseward_node::internal::busy_mounts(run_dir, points));
     }
-    let (AgentQueryKind::Unit(unit) | AgentQueryKind::UnitSetup { unit, .. }) = about else {
+
+    let (AgentQueryKind::Unit(unit) | AgentQueryKind::UnitSetup { unit, .. }) = kind else {
         return AgentQueryResult::NotHere;
     };
-    if let Err(why) = check_unit_name(unit) {
-        return failed(Code::Invalid, why);
+    if let Err(reason) = check_unit_name(unit) {
+        return failed(Code::Invalid, reason);
     }
-    if let AgentQueryKind::UnitSetup { mounts, .. } = about {
+
+    if let AgentQueryKind::UnitSetup { mounts, .. } = kind {
         return inspect_setup(unit, mounts).map_or(AgentQueryResult::NotHere, |setup| AgentQueryResult::UnitSetup {
-            timeouts_ms: setup.timeouts.map(|own| (own.start_ms, own.stop_ms)),
+            timeouts_ms: setup.timeouts.map(|timeouts| (timeouts.start_ms, timeouts.stop_ms)),
             hazards: setup.hazards,
             warnings: setup.warnings,
         });
     }
-    let found = inspect_unit(unit);
-    AgentQueryResult::Unit { fault: found.fault, is_stray: found.is_stray, delegate: found.delegate.map(str::to_owned) }
+
+    let status = inspect_unit(unit);
+    AgentQueryResult::Unit {
+        fault: status.fault,
+        is_stray: status.is_stray,
+        delegate: status.delegate.map(str::to_owned),
+    }
 }
 
-fn printed(log_dir: &Path, server: &ServerName, lines: u32) -> AgentQueryResult {
+fn server_logs(log_dir: &Path, server: &ServerName, lines: u32) -> AgentQueryResult {
     let lines = usize::try_from(lines).unwrap_or(usize::MAX);
     match leaseward_node::logs(log_dir, server, lines) {
         Ok(lines) => AgentQueryResult::Lines(tail(lines, PRINTED_BYTES_MAX)),
@@ -214,23 +229,23 @@ fn printed(log_dir: &Path, server: &ServerName, lines: u32) -> AgentQueryResult 
     }
 }
 
-/// Returns the last lines that fit in `most` bytes. A single line that is too long loses its beginning.
-fn tail(mut lines: Vec<String>, most: usize) -> Vec<String> {
-    let mut room = most;
-    let mut kept = 0;
+/// Returns the last lines that fit in `bytes_max` bytes. A single line that is too long loses its beginning.
+fn tail(mut lines: Vec<String>, bytes_max: usize) -> Vec<String> {
+    let mut bytes_left = bytes_max;
+    let mut count = 0;
     for line in lines.iter().rev() {
-        match room.checked_sub(line.len() + 1) {
-            Some(rest) => (room, kept) = (rest, kept + 1),
+        match bytes_left.checked_sub(line.len() + 1) {
+            Some(rest) => (bytes_left, count) = (rest, count + 1),
             None => break,
         }
     }
-    if kept == 0
+    if count == 0
         && let Some(last) = lines.pop()
     {
-        let from = (last.len().saturating_sub(most)..).find(|at| last.is_char_boundary(*at)).unwrap_or(last.len());
+        let from = (last.len().saturating_sub(bytes_max)..).find(|at| last.is_char_boundary(*at)).unwrap_or(last.len());
         return vec![last[from..].to_owned()];
     }
-    lines.split_off(lines.len() - kept)
+    lines.split_off(lines.len() - count)
 }
 
 #[cfg(test)]

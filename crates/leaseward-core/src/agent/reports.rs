@@ -13,22 +13,23 @@ use tokio::time::sleep;
 use tracing::{debug, warn};
 
 use crate::client::Client;
-use crate::client::connect::is_about_tls;
+use crate::client::connect::is_tls_error;
 use crate::error::{Error, Result};
-use crate::limits::{REPORTED_AGAIN_AFTER, REPORTS_WAITING_MAX};
+use crate::limits::{REPORT_RESEND_AFTER, REPORTS_WAITING_MAX};
 
 /// Sends each report until it gets a response. Server reports and other reports use separate queues, each in order. A
 /// server report can free a lease, so it must not wait behind a config report, and an overloaded leader gives it
 /// priority.
 pub(crate) async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
     let (others, mut waiting) = mpsc::channel(REPORTS_WAITING_MAX);
-    let mut beside = ReportSender::new(client.sharing());
-    let of_others = async {
+    let mut other_sender = ReportSender::new(client.sharing());
+    let other_reports = async {
         while let Some(command) = waiting.recv().await {
-            beside.deliver(&command).await;
+            other_sender.deliver(&command).await;
         }
     };
-    let of_servers = async move {
+
+    let server_reports = async move {
         let mut first = ReportSender::new(client);
         while let Some(command) = queue.recv().await {
             match command {
@@ -42,15 +43,16 @@ pub(crate) async fn send(client: Client, mut queue: mpsc::Receiver<Command>) {
             }
         }
     };
-    tokio::join!(of_servers, of_others);
+
+    tokio::join!(server_reports, other_reports);
 }
 
 /// Returns the delay before a report is sent again. Agents that an overloaded node refused must not return together.
 fn retry_delay(error: &Error) -> std::time::Duration {
     if error.code() == Code::Overloaded {
-        random::between(REPORTED_AGAIN_AFTER * 4, REPORTED_AGAIN_AFTER * 8)
+        random::between(REPORT_RESEND_AFTER * 4, REPORT_RESEND_AFTER * 8)
     } else {
-        REPORTED_AGAIN_AFTER
+        REPORT_RESEND_AFTER
     }
 }
 
@@ -77,7 +79,7 @@ impl ReportSender {
                 // A lost exit report would block the failover, because the machine's session stays alive. So the report
                 // is also retried after LW0603, which lasts until an operator replaces that node.
                 Err(error)
-                    if error.is_retryable() || error.code() == Code::Quarantined || is_about_tls(error.code()) =>
+                    if error.is_retryable() || error.code() == Code::Quarantined || is_tls_error(error.code()) =>
                 {
                     if error.is_retryable() || std::mem::replace(&mut has_warned, true) {
                         debug!(%error, "failed to deliver a report; retrying");
@@ -105,6 +107,7 @@ impl ReportSender {
                 .await
                 .or_else(|error| is_too_old(&error).then_some(()).ok_or(error));
         }
+
         let Command::ReportSyncUnder { machine, set, applied, state, .. } = command else {
             return self.client.write(command.clone()).await.map(drop);
         };
@@ -116,6 +119,7 @@ impl ReportSender {
                 return written.map(drop);
             }
         }
+
         let sets = vec![(set.clone(), *applied, state.clone())];
         self.client.write(Command::ReportSync { machine: machine.clone(), sets }).await.map(drop)
     }
@@ -152,8 +156,8 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-            let RpcRequest::Propose(request) = ask else {
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, rpc: RpcRequest) -> RpcResponse {
+            let RpcRequest::Propose(request) = rpc else {
                 return RpcResponse::Status(Box::new(NodeStatus {
                     feature_level: self.reads,
                     ..NodeStatus::default()

@@ -46,8 +46,8 @@ pub(crate) struct SavedSession {
 
 impl SavedSession {
     /// Returns the instance number of the agent's next run ([`leaseward_state::session::Incarnation::follows`]).
-    pub(crate) fn next_instance(memory: Option<&Self>) -> u128 {
-        let last = memory.and_then(|memory| u128::from_str_radix(&memory.instance, 16).ok());
+    pub(crate) fn next_instance(previous: Option<&Self>) -> u128 {
+        let last = previous.and_then(|previous| u128::from_str_radix(&previous.instance, 16).ok());
         last.and_then(|last| last.checked_add(1)).unwrap_or_else(|| random::unique() & !u128::from(u64::MAX))
     }
 
@@ -129,7 +129,7 @@ impl SessionFile {
     ) -> io::Result<()> {
         let this = self.clone();
         let write = move || {
-            let _alone = this.writing.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = this.writing.lock().unwrap_or_else(PoisonError::into_inner);
             let old = this.read();
             match new(old.clone()) {
                 Some(saved) if Some(&saved) != old.as_ref() => this.write(&saved),

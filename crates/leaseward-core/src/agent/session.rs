@@ -20,26 +20,26 @@ use crate::limits::resume_timeout;
 
 /// The first and the longest pause between attempts. The pause grows because each attempt is a log entry, and a machine
 /// whose name is taken retries indefinitely.
-const AGAIN: Duration = Duration::from_millis(100);
-const AGAIN_MAX: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(1);
 
 /// An agent warns once its cluster has been unavailable for this long.
 const UNREACHABLE_WARNED_AFTER: Duration = Duration::from_secs(5);
 
 /// How often a refused agent repeats its identification, which keeps the warning in the cluster's status.
-const IDENTIFY_EACH: Duration = Duration::from_secs(5);
+const IDENTIFY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Renews a saved session, relying on `ttl`. Returns `None` if it has ended, and retries while there is no answer.
 pub(crate) async fn resume(client: &Client, session: SessionId, ttl: Duration) -> Option<Keeper> {
     loop {
         let sent = Moment::now();
-        if let Ok(Some(answers)) =
+        if let Ok(Some(responses)) =
             client.renew(vec![Renewal { session, known: Revision(0) }], resume_timeout(ttl)).await
         {
-            let is_alive = matches!(answers.first(), Some(Renewed::Alive { .. }));
+            let is_alive = matches!(responses.first(), Some(Renewed::Alive { .. }));
             return is_alive.then(|| Keeper::start(client.clone(), session, ttl, sent));
         }
-        sleep(AGAIN / 2).await;
+        sleep(RETRY_AFTER / 2).await;
     }
 }
 
@@ -55,23 +55,29 @@ pub(crate) async fn open(
     refused: impl Fn(bool),
 ) -> (SessionId, Moment) {
     let (sent, began) = (Moment::now(), Instant::now());
-    let (mut pause, mut last_logged, mut identified) = (AGAIN, None, None::<Instant>);
+    let (mut pause, mut last_logged, mut identified) = (RETRY_AFTER, None, None::<Instant>);
+
     loop {
         let attempt = async {
-            if let Some(command) = identification.filter(|_| identified.is_none_or(|at| at.elapsed() > IDENTIFY_EACH)) {
+            if let Some(command) =
+                identification.filter(|_| identified.is_none_or(|at| at.elapsed() > IDENTIFY_INTERVAL))
+            {
                 identify(client, command).await?;
                 identified = Some(Instant::now());
             }
             client.write(Command::OpenMachine(open.clone())).await
         };
-        let answer = attempt.await;
-        refused(matches!(answer, Err(Error::Refused(_))));
-        let is_outage = answer.as_ref().is_err_and(|error| !matches!(error, Error::Refused(_)) && error.is_retryable());
-        let why = match answer {
+        let response = attempt.await;
+        refused(matches!(response, Err(Error::Refused(_))));
+
+        let is_outage =
+            response.as_ref().is_err_and(|error| !matches!(error, Error::Refused(_)) && error.is_retryable());
+        let why = match response {
             Ok(Reply::Session(session)) => return (session, sent),
             Ok(other) => format!("unexpected response: {other:?}"),
             Err(error) => error.to_string(),
         };
+
         // An outage has many texts, and a short one is part of every start.
         let cause = Some((!is_outage).then(|| why.clone()));
         if last_logged == cause || is_outage && began.elapsed() < UNREACHABLE_WARNED_AFTER {
@@ -80,8 +86,9 @@ pub(crate) async fn open(
             warn!(why, "cannot open a session; retrying");
             last_logged = cause;
         }
+
         sleep(pause).await;
-        pause = (pause * 5 / 4).min(AGAIN_MAX);
+        pause = (pause * 5 / 4).min(RETRY_AFTER_MAX);
     }
 }
 
@@ -104,17 +111,17 @@ mod tests {
 
     /// A node that opens a session at the first request, but responds with it only at the second.
     #[derive(Default)]
-    struct Forgetful {
+    struct LossyNode {
         opened: Mutex<Vec<(Incarnation, Moment)>>,
     }
 
-    impl Serve for Forgetful {
+    impl Serve for LossyNode {
         fn welcome(&self, _: &Hello) -> Welcome {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-            let RpcRequest::Propose(Request { command: Command::OpenMachine(open), .. }) = ask else {
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+            let RpcRequest::Propose(Request { command: Command::OpenMachine(open), .. }) = request else {
                 return RpcResponse::Failed { code: "LW0501".into(), why: "nobody leads any more".into() };
             };
             let mut opened = self.opened.lock().unwrap();
@@ -138,30 +145,30 @@ mod tests {
     /// Rule R1, where it is easily broken: the leader counts the TTL from the first request, whose response was lost.
     #[tokio::test]
     async fn retried_session_is_valid_from_the_first_request() {
-        let node = Arc::new(Forgetful::default());
+        let node = Arc::new(LossyNode::default());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let serving = tokio::spawn(listener::run(listener, Arc::clone(&node)));
         let client = Client::new(vec![address], Transport::PlainLoopback);
-        let asked = OpenMachine {
+        let request = OpenMachine {
             machine: MachineName::new("m1").unwrap(),
             incarnation: Incarnation { boot_id: "boot".into(), instance: 3 },
             profile: MachineProfile::default(),
             swept: true,
             ttl_ms: TTL.as_millis() as u64,
         };
-        let (session, sent) = open(&client, asked, None, drop).await;
-        let believed = Keeper::start(client, session, TTL, sent).standing().borrow().validity;
-        let questions = node.opened.lock().unwrap().clone();
+        let (session, sent) = open(&client, request, None, drop).await;
+        let validity = Keeper::start(client, session, TTL, sent).standing().borrow().validity;
+        let requests = node.opened.lock().unwrap().clone();
         serving.abort();
-        let [(first, heard_first), (second, heard_again)] = questions.as_slice() else { panic!("{questions:?}") };
-        assert_eq!(first, second, "only the same run is answered with the same session");
+        let [(first, first_received), (second, second_received)] = requests.as_slice() else { panic!("{requests:?}") };
+        assert_eq!(first, second, "only the same incarnation gets the same session");
         // The leader may reassign the leases one TTL after it received the first request.
-        let least = heard_first.until(heard_again);
-        assert!(least >= AGAIN, "the second question came after {least:?}");
+        let gap = first_received.until(second_received);
+        assert!(gap >= RETRY_AFTER, "the second request came after {gap:?}");
         let now = Moment::now();
-        let allowed = Validity::from_send(*heard_first, TTL).remaining_at(&now);
-        let remaining = believed.remaining_at(&now);
-        assert!(remaining <= allowed, "believed for {remaining:?}, while the leader's patience ends in {allowed:?}");
+        let allowed = Validity::from_send(*first_received, TTL).remaining_at(&now);
+        let remaining = validity.remaining_at(&now);
+        assert!(remaining <= allowed, "valid for {remaining:?}, but the leader expires the session in {allowed:?}");
     }
 }

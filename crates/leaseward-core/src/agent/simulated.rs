@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::client::balance::Balancer;
 use crate::client::clock::Moment;
 use crate::client::keepalive::Keeper;
-use crate::fetch::FromVoters;
+use crate::fetch::VoterSource;
 use crate::server::agent::views::follow_views;
 use crate::timer::agent::until_needed;
 
@@ -28,10 +28,11 @@ pub struct Polls {
 }
 
 impl Polls {
-    /// Starts them on the client of `keeper`. Only a machine behind a load balancer polls for its drain status.
+    /// Starts the polls on the client of `keeper`. Only a machine behind a load balancer polls for its drain status.
     #[must_use]
     pub fn start(client: &Client, machine: &MachineName, keeper: &Keeper, has_load_balancer: bool) -> Self {
-        let (mut tasks, (publish, views)) = (TaskSet::new(), watch::channel(MachineView::default()));
+        let mut tasks = TaskSet::new();
+        let (publish, views) = watch::channel(MachineView::default());
         tasks.spawn(Balancer::new(client, machine.clone(), None).run());
         tasks.spawn(follow_views(
             client.sharing(),
@@ -41,26 +42,31 @@ impl Polls {
             publish,
             |_, _| (),
         ));
+
         let (polls, name) = (client.sharing(), machine.clone());
         tasks.spawn(async move { until_needed(polls, &name).await });
+
+        // A simulated machine has no logs or files to report.
         let (polls, name) = (client.sharing(), machine.clone());
         tasks.spawn(async move {
             loop {
                 let (query, from) = queries::next(&polls, &name).await;
-                polls.answered(&from, query.id, AgentQueryResult::NotHere).await.ok();
+                polls.send_query_result(&from, query.id, AgentQueryResult::NotHere).await.ok();
             }
         });
+
         if has_load_balancer {
-            let (polls, name, mut known) = (client.sharing(), machine.clone(), false);
+            let (polls, name, mut was_drained) = (client.sharing(), machine.clone(), false);
             tasks.spawn(async move {
                 loop {
-                    match polls.is_drained(&name, known).await {
-                        Ok(drained) => known = drained,
+                    match polls.is_drained(&name, was_drained).await {
+                        Ok(drained) => was_drained = drained,
                         Err(_) => sleep(Duration::from_secs(1)).await,
                     }
                 }
             });
         }
+
         Self { views, reports: client.sharing(), _tasks: tasks }
     }
 }
@@ -68,7 +74,7 @@ impl Polls {
 /// Returns the source from which an agent fetches config content.
 #[must_use]
 pub fn content(client: &Client) -> Box<dyn Source> {
-    Box::new(FromVoters::of(client).spread())
+    Box::new(VoterSource::new(client).spread())
 }
 
 /// As [`Keeper::start`], without the frequent checks of the wall clock, which send nothing to the voters.

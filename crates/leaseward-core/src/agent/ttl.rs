@@ -29,13 +29,13 @@ pub(crate) struct TtlChange<'a> {
     /// Started with [`SavedSession::safe_ttl`], after the previous agent had exited.
     pub(crate) keeper: &'a Keeper,
     pub(crate) file: &'a SessionFile,
-    pub(crate) wanted: Duration,
+    pub(crate) target: Duration,
 }
 
 impl TtlChange<'_> {
     /// Returns when the session has the wanted TTL, or when the cluster has refused it. Cancel safe.
     pub(crate) async fn run(self, saved: &SavedSession) {
-        let (began, ttl_ms) = (BootInstant::now(), self.wanted.as_millis() as u64);
+        let (began, ttl_ms) = (BootInstant::now(), self.target.as_millis() as u64);
         if saved.ttl_ms == ttl_ms && saved.opened_ttl_ms.is_none() {
             return;
         }
@@ -58,7 +58,7 @@ impl TtlChange<'_> {
             sleep(pause).await;
         }
 
-        self.keeper.raise_ttl(self.wanted);
+        self.keeper.raise_ttl(self.target);
         if saved.ttl_ms != ttl_ms {
             info!(from_ms = saved.ttl_ms, to_ms = ttl_ms, "changed the session's TTL");
         }
@@ -69,7 +69,7 @@ impl TtlChange<'_> {
 
     /// Returns the session's TTL in milliseconds, or else the reason and whether a retry is pointless.
     async fn request(&self, saved: &SavedSession, began: BootInstant) -> Result<u64, (String, bool)> {
-        let (session, ttl_ms, opened) = (self.keeper.session(), self.wanted.as_millis() as u64, saved.opened_ttl_ms());
+        let (session, ttl_ms, opened) = (self.keeper.session(), self.target.as_millis() as u64, saved.opened_ttl_ms());
         let record = move |saved: &mut SavedSession| {
             (saved.ttl_ms, saved.opened_ttl_ms) = (saved.ttl_ms.min(ttl_ms), Some(opened));
         };

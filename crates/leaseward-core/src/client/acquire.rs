@@ -35,7 +35,7 @@ pub struct LeaseRequest {
     lock_delay: Duration,
     meta: std::collections::BTreeMap<String, String>,
     owner: String,
-    pub(crate) given_up: CancellationToken,
+    pub(crate) cancel: CancellationToken,
 }
 
 impl LeaseRequest {
@@ -50,16 +50,16 @@ impl LeaseRequest {
             lock_delay: Duration::ZERO,
             meta: Default::default(),
             owner,
-            given_up: CancellationToken::new(),
+            cancel: CancellationToken::new(),
         }
     }
 
-    /// Stops waiting when `given_up` is cancelled. The request is then withdrawn, and fails with
+    /// Stops waiting when `cancel` is cancelled. The request is then withdrawn, and fails with
     /// [`Error::NotGranted`] within about a second. Unlike dropping the future, this waits for the withdrawal, so the
     /// program can exit afterwards.
     #[must_use]
-    pub fn until_cancelled(mut self, given_up: CancellationToken) -> Self {
-        self.given_up = given_up;
+    pub fn until_cancelled(mut self, cancel: CancellationToken) -> Self {
+        self.cancel = cancel;
         self
     }
 
@@ -83,7 +83,8 @@ impl LeaseRequest {
     }
 
     /// Sets for how long the lease is still renewed while the runtime that acquired it runs no task, as when blocking
-    /// calls occupy all its workers. After that the lease expires, so that a hung program gives way. Default: 2 minutes.
+    /// calls occupy all its workers. After that the lease expires, so that a hung program gives way. Default: 2
+    /// minutes.
     ///
     /// [`Duration::MAX`] removes the limit. With zero, the lease is renewed only while that runtime runs.
     #[must_use]
@@ -141,13 +142,13 @@ impl LeaseRequest {
         self.acquire_until(None).await
     }
 
-    /// Like [`LeaseRequest::acquire`], but gives up after `within`. The call can take longer if the cluster is slow: it
-    /// allows at least one full attempt, and up to 1 s to leave the queue. [`Duration::MAX`] never times out.
+    /// Like [`LeaseRequest::acquire`], but gives up after `timeout`. The call can take longer if the cluster is slow:
+    /// it allows at least one full attempt, and up to 1 s to leave the queue. [`Duration::MAX`] never times out.
     ///
     /// # Errors
     /// [`Error::NotGranted`] on timeout; otherwise as [`LeaseRequest::acquire`].
-    pub async fn acquire_timeout(self, within: Duration) -> Result<Lease> {
-        match self.acquire_until((within < TIMEOUT_MAX).then(|| Instant::now() + within)).await {
+    pub async fn acquire_timeout(self, timeout: Duration) -> Result<Lease> {
+        match self.acquire_until((timeout < TIMEOUT_MAX).then(|| Instant::now() + timeout)).await {
             Err(Error::Refused(Refusal::Held { .. } | Refusal::Delayed { .. })) => Err(Error::NotGranted),
             other => other,
         }
@@ -167,21 +168,25 @@ impl LeaseRequest {
 
     async fn acquire_until(self, deadline: Option<Instant>) -> Result<Lease> {
         let timing = Timing::checked(&self.lease, self.ttl, self.stop_budget, self.stall_limit)?;
-        let (closing, _waiting) = (&self.client.shared.lifecycle.closing, self.client.work_guard());
+        let closing = &self.client.shared.lifecycle.closing;
+        let _waiting = self.client.work_guard();
         let mut was_queued = false;
+
         loop {
             let mut claim = Claim::new(self.client.clone(), self.lease.clone(), timing.ttl);
             let outcome = tokio::select! {
                 biased;
                 () = closing.cancelled() => Err(Error::shut_down()),
-                () = self.given_up.cancelled() => Err(Error::NotGranted),
+                () = self.cancel.cancelled() => Err(Error::NotGranted),
                 outcome = self.attempt(&mut claim, timing, deadline) => outcome,
             };
+
             match outcome {
                 Ok(Some(lease)) => {
                     claim.settle();
                     return Ok(lease);
                 }
+                // The session ended before the grant, so the next attempt queues under a new session.
                 Ok(None) => {
                     claim.settle();
                     was_queued = true;
@@ -193,6 +198,7 @@ impl LeaseRequest {
                 Err(error) if was_queued && error.is_retryable() => sleep(QUEUE_RETRY).await,
                 Err(error) => return Err(error),
             }
+
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
                 return Err(Error::NotGranted);
             }
@@ -211,11 +217,13 @@ impl LeaseRequest {
             lock_delay_ms: millis(self.lock_delay),
             meta: self.meta.clone(),
         };
+
         // A short wait for the lease is also a short wait for an outage to end.
-        let within = if left.is_zero() { WRITE_WITHIN } else { left.clamp(ATTEMPT, WRITE_WITHIN) };
+        let timeout = if left.is_zero() { WRITE_WITHIN } else { left.clamp(ATTEMPT, WRITE_WITHIN) };
         // Rule R1 holds for the opening too: the clock is read before it is sent.
         let sent = Moment::now();
-        let (session, granted) = claim.open(self.owner.clone(), acquire, within).await?;
+        let (session, granted) = claim.open(self.owner.clone(), acquire, timeout).await?;
+
         let now = Moment::now();
         let opened = SessionStatus::opened(sent, timing.ttl, &now);
         let usable = match granted {
@@ -226,6 +234,7 @@ impl LeaseRequest {
                 Box::pin(self.until_usable(keeper, granted, timing, deadline)).await?
             }
         };
+
         Ok(usable.map(|(token, status)| {
             Lease::new(self.client.clone(), self.lease.clone(), token, session, status, timing, self.stop_budget)
         }))
@@ -240,14 +249,15 @@ impl LeaseRequest {
         deadline: Option<Instant>,
     ) -> Result<Option<(FencingToken, SessionStatus)>> {
         if granted.is_none() {
-            granted = before(deadline, self.confirmed_grant(&keeper)).await??;
+            granted = with_deadline(deadline, self.confirmed_grant(&keeper)).await??;
         }
         let Some(token) = granted else { return Ok(None) };
 
         // After a late response, the lease is usable only once a renewal extends it. That always gets one attempt.
         let deadline = deadline.map(|deadline| deadline.max(Instant::now() + ATTEMPT));
         let usable =
-            before(deadline, status(&keeper, |now| now.remaining() > timing.stop_budget && !now.is_in_doubt())).await?;
+            with_deadline(deadline, status(&keeper, |now| now.remaining() > timing.stop_budget && !now.is_in_doubt()))
+                .await?;
         Ok(usable.map(|status| (token, status)))
     }
 
@@ -269,17 +279,18 @@ impl Timing {
         if !(TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
             return Err(Refusal::Ttl { ttl_ms, min_ms: TTL_MS_MIN, max_ms: TTL_MS_MAX }.into());
         }
+
         // The holder must not count a fraction of a millisecond that the leader never learns.
         let ttl = Duration::from_millis(ttl_ms);
         let stop_budget = stop_budget.unwrap_or(ttl / 4);
         let now = Moment::now();
         let valid_for = Validity::from_send(now, ttl).remaining_at(&now);
-        let most = valid_for - ttl / RENEWALS_PER_TTL - RENEWAL_HEADROOM.min(ttl / 5);
-        if stop_budget > most {
+        let budget_max = valid_for - ttl / RENEWALS_PER_TTL - RENEWAL_HEADROOM.min(ttl / 5);
+        if stop_budget > budget_max {
             let why = format!(
                 "cannot acquire lease/{lease}: a stop budget of {stop_budget:?} leaves no time to renew a TTL of \
                  {ttl:?}; lower it to {}ms or raise the TTL",
-                most.as_millis()
+                budget_max.as_millis()
             );
             return Err(Error::Failed { code: Code::BadValue.into(), why });
         }
@@ -298,7 +309,7 @@ async fn status(keeper: &Keeper, condition: impl Fn(&SessionStatus) -> bool) -> 
     (!now.over).then_some(now)
 }
 
-async fn before<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> Result<T> {
+async fn with_deadline<T>(deadline: Option<Instant>, work: impl Future<Output = T>) -> Result<T> {
     let Some(deadline) = deadline else { return Ok(work.await) };
     tokio::select! {
         biased;

@@ -69,6 +69,7 @@ impl Client {
             let connection = negotiator.connection(self).await?;
             accepted(self.request_on(&connection, &RpcRequest::Poll(poll.into()), ATTEMPT).await?.0)
         };
+
         match read.await {
             Ok(RpcResponse::Polled(bytes)) => {
                 if bytes.as_slice().len() > SHARED_BYTES_MAX {
@@ -87,9 +88,9 @@ impl Client {
 
     /// Proposes an idempotent command, through a node that can decode it. The caller retries.
     pub(crate) async fn write_negotiated(&self, command: Command) -> Result<(), Error> {
-        let mut negotiator = Negotiator::of_level(command.feature_level());
+        let mut negotiator = Negotiator::requiring_level(command.feature_level());
         let request = RpcRequest::Propose(Request { key: None, named: false, command });
-        match negotiator.ask(self, &request, WRITE_WITHIN).await? {
+        match negotiator.request(self, &request, WRITE_WITHIN).await? {
             RpcResponse::Proposed(outcome) => match Result::<Committed, NotCommitted>::from(outcome) {
                 Ok(committed) => super::refused_or(committed).map(drop),
                 Err(error) => {
@@ -124,8 +125,8 @@ impl Client {
     /// # Errors
     /// [`CallError`], also if the node runs an earlier release.
     pub(crate) async fn is_drained(&self, machine: &MachineName, known: bool) -> Result<bool, CallError> {
-        let ask = RpcRequest::Drained { machine: machine.clone(), known };
-        match self.request_in_turn(&ask, Duration::from_secs(12)).await? {
+        let request = RpcRequest::Drained { machine: machine.clone(), known };
+        match self.request_in_turn(&request, Duration::from_secs(12)).await? {
             (RpcResponse::Yes(drained), _) => Ok(drained),
             (other, turn) => {
                 self.rotate(turn).await;
@@ -138,14 +139,14 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub(crate) async fn question(
+    pub(crate) async fn poll_query(
         &self,
         machine: &MachineName,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<Option<(AgentQuery, Connection)>, CallError> {
         let connection = self.connection().await?;
-        match self.request_on(&connection, &RpcRequest::Questions { machine: machine.clone() }, within).await? {
-            (RpcResponse::Question(question), _) => Ok(question.map(|question| (question, connection))),
+        match self.request_on(&connection, &RpcRequest::Questions { machine: machine.clone() }, timeout).await? {
+            (RpcResponse::Question(query), _) => Ok(query.map(|query| (query, connection))),
             (other, turn) => {
                 self.rotate(turn).await;
                 Err(CallError::Broken(format!("unexpected response to a poll for agent queries: {other:?}")))
@@ -157,24 +158,29 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`].
-    pub(crate) async fn answered(&self, from: &Connection, id: u128, told: AgentQueryResult) -> Result<(), CallError> {
-        let request = RpcRequest::Answered { id, told };
+    pub(crate) async fn send_query_result(
+        &self,
+        from: &Connection,
+        id: u128,
+        result: AgentQueryResult,
+    ) -> Result<(), CallError> {
+        let request = RpcRequest::Answered { id, told: result };
         if encoded_len(&request) <= SHARED_BYTES_MAX
-            || self.shared.connection.lock().await.as_ref().is_some_and(|own| own.is(from))
+            || self.shared.connection.lock().await.as_ref().is_some_and(|dedicated| dedicated.is(from))
         {
             return from.call(&request, ATTEMPT).await.map(drop);
         }
-        let own = self.of_one(from.address()).connection().await?;
-        if own.node() != from.node() {
+        let dedicated = self.for_address(from.address()).connection().await?;
+        if dedicated.node() != from.node() {
             // Every node has the query, so the next poll gets it again, on a connection that can carry the result.
             self.detour(self.turn());
             return Err(CallError::Broken(format!("{} leads to several nodes", from.address())));
         }
-        own.call(&request, ATTEMPT).await.map(drop)
+        dedicated.call(&request, ATTEMPT).await.map(drop)
     }
 
     /// Returns whether the connected node responds in time. If not, the next request goes to another node.
-    pub(crate) async fn is_responsive(&self, within: Duration) -> bool {
-        self.ask_once(&RpcRequest::Ping, within).await.is_ok()
+    pub(crate) async fn is_responsive(&self, timeout: Duration) -> bool {
+        self.ask_once(&RpcRequest::Ping, timeout).await.is_ok()
     }
 }

@@ -27,7 +27,7 @@ const ROUND_MIN: Duration = Duration::from_secs(5);
 const ROUND_MAX: Duration = Duration::from_secs(40);
 
 /// A node that takes longer to respond, or to apply what is committed, is too far away or too busy to move to.
-const PROBE_WITHIN: Duration = Duration::from_millis(200);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Sorts addresses into a machine's order of preference.
 pub fn rank(machine: &MachineName, addresses: &mut [String]) {
@@ -44,7 +44,7 @@ pub struct Balancer {
     client: Client,
     reader: Client,
     machine: MachineName,
-    own: Option<(u64, String)>,
+    own_node: Option<(u64, String)>,
     /// Node IDs and addresses, best first. Empty if the last request for them failed.
     preferred: Vec<(u64, String)>,
     voters: usize,
@@ -53,11 +53,12 @@ pub struct Balancer {
 }
 
 impl Balancer {
-    /// Creates a balancer for the client that an agent renews with. `own` is the ID and address of the agent's node.
+    /// Creates a balancer for the client that an agent renews with. `own_node` is the ID and address of the agent's
+    /// node.
     #[must_use]
-    pub fn new(client: &Client, machine: MachineName, own: Option<(u64, String)>) -> Self {
+    pub fn new(client: &Client, machine: MachineName, own_node: Option<(u64, String)>) -> Self {
         let (reader, aliases) = (client.sharing(), client.addresses());
-        Self { client: client.clone(), reader, machine, own, preferred: Vec::new(), voters: 0, aliases }
+        Self { client: client.clone(), reader, machine, own_node, preferred: Vec::new(), voters: 0, aliases }
     }
 
     /// Runs rounds until it is dropped.
@@ -85,13 +86,13 @@ impl Balancer {
             .into_iter()
             .filter(|(_, node)| node.standing != VotingEligibility::Witness)
             .map(|(id, node)| (*id, node.peer_address.clone()));
-        self.preferred = self.own.clone().into_iter().chain(voters).collect();
+        self.preferred = self.own_node.clone().into_iter().chain(voters).collect();
         Ok(membership.nodes.into_values().map(|node| node.peer_address).collect())
     }
 
     /// Moves the client to the best node that works, then waits until the next round is due.
     pub async fn rebalance(&self) {
-        if self.client.known().take_remembered() {
+        if self.client.cluster_pin().take_loaded() {
             self.find_latest_generation().await;
         }
         self.move_to_preferred().await;
@@ -112,7 +113,7 @@ impl Balancer {
     /// restored while the agent was stopped, and its preferred node may still serve the old one. The agent's first
     /// renewal does not wait for this, because a silent node would delay it.
     async fn find_latest_generation(&self) {
-        let clients = self.client.addresses().into_iter().map(|address| self.client.of_one(&address));
+        let clients = self.client.addresses().into_iter().map(|address| self.client.for_address(&address));
         clients.map(|client| async move { client.connection().await }).collect::<TaskSet<_>>().join_all().await;
     }
 
@@ -138,7 +139,7 @@ impl Balancer {
 
     /// Connects to another machine's node through a configured address, if one leads to it.
     async fn through_alias(&self, node: u64) -> Option<(&String, Connection)> {
-        if self.own.as_ref().is_some_and(|(own, _)| *own == node) {
+        if self.own_node.as_ref().is_some_and(|(own_node, _)| *own_node == node) {
             return None;
         }
         for alias in &self.aliases {
@@ -151,13 +152,13 @@ impl Balancer {
 
     /// Returns a connection to the node, if it reaches the leader and applies the log.
     async fn probe(&self, node: u64, address: &str) -> Option<Connection> {
-        let connection = self.client.of_one(address).connection().await.ok().filter(|it| it.node() == node)?;
-        let Ok(RpcResponse::ReadPoint(Some(point))) = connection.call(&RpcRequest::ReadPoint, PROBE_WITHIN).await
+        let connection = self.client.for_address(address).connection().await.ok().filter(|open| open.node() == node)?;
+        let Ok(RpcResponse::ReadPoint(Some(point))) = connection.call(&RpcRequest::ReadPoint, PROBE_TIMEOUT).await
         else {
             return None;
         };
-        sleep(PROBE_WITHIN).await;
-        let status = connection.call(&RpcRequest::Status, PROBE_WITHIN).await;
+        sleep(PROBE_TIMEOUT).await;
+        let status = connection.call(&RpcRequest::Status, PROBE_TIMEOUT).await;
         matches!(status, Ok(RpcResponse::Status(status)) if status.applied_index >= point).then_some(connection)
     }
 }

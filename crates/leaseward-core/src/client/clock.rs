@@ -104,8 +104,8 @@ impl Validity {
     pub(super) fn check_step(&mut self, now: &Moment) -> bool {
         let has_stepped = self.has_stepped(now);
         if !has_stepped {
-            let (least, most) = CLOCK_STEP_CONFIRM;
-            self.defers_until = self.defers_until.max(now.boot + CLOCK_STEP_CHECK + (self.span / 3).clamp(least, most));
+            let (min, max) = CLOCK_STEP_CONFIRM;
+            self.defers_until = self.defers_until.max(now.boot + CLOCK_STEP_CHECK + (self.span / 3).clamp(min, max));
         }
         has_stepped
     }
@@ -145,10 +145,10 @@ mod tests {
     fn validity_counts_from_the_sending_and_by_the_fastest_clock() {
         let validity = Validity::from_send(moment(0, 0, 0), Duration::from_millis(1_000));
         let left = |raw, boot, wall| validity.remaining_at(&moment(raw, boot, wall)).as_millis();
-        assert_eq!(left(500, 500, 500), 498, "two in a thousand are kept back for the clocks' rates");
-        assert_eq!(left(100, 900, 100), 98, "the machine slept: only the boot clock knows");
-        assert_eq!(left(100, 100, 900), 98, "the wall clock was stepped forwards: something happened");
-        assert_eq!(left(500, 500, 0), 498, "the wall clock was stepped backwards: the others know better");
+        assert_eq!(left(500, 500, 500), 498, "0.2% is the margin for clock rates");
+        assert_eq!(left(100, 900, 100), 98, "only the boot clock counts a suspend");
+        assert_eq!(left(100, 100, 900), 98, "a forward step of the wall clock counts");
+        assert_eq!(left(500, 500, 0), 498, "a backward step of the wall clock is ignored");
         assert_eq!(left(2_000, 0, 0), 0);
     }
 
@@ -174,11 +174,11 @@ mod tests {
     fn counting_from_the_response_would_allow_two_holders() {
         let ttl = Duration::from_millis(1_000);
         // Sent at 0, received by the leader at 10, answered at 900. The leader may grant the lease again at 1010.
-        let (sent, answered) = (moment(0, 0, 0), moment(900, 900, 900));
+        let (sent, responded) = (moment(0, 0, 0), moment(900, 900, 900));
         let regranted = moment(1_010, 1_010, 1_010);
         assert!(Validity::from_send(sent, ttl).remaining_at(&regranted).is_zero());
-        let mutant = Validity::from_send(answered, ttl);
-        assert!(!mutant.remaining_at(&regranted).is_zero(), "the mutant believes 888 ms too long");
+        let mutant = Validity::from_send(responded, ttl);
+        assert!(!mutant.remaining_at(&regranted).is_zero(), "the mutant's validity is 888 ms too long");
     }
 
     /// Breaks the rule by omitting the rate margin: the holder's clock is slow by r, and the leader's is fast by r.

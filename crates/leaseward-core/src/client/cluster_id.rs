@@ -30,7 +30,7 @@ struct Inner {
     /// The file in which the pin is persisted, if any.
     file: Option<PathBuf>,
     /// The ID was read from the file, so the client connects without comparing its addresses.
-    is_remembered: bool,
+    is_loaded: bool,
     /// When the last warning about another cluster was logged.
     warned_at: Option<Instant>,
 }
@@ -42,15 +42,15 @@ impl ClusterPin {
     ///
     /// # Errors
     /// An I/O error, or a malformed file.
-    pub(crate) fn remember_in(&self, file: PathBuf) -> io::Result<()> {
+    pub(crate) fn persist_in(&self, file: PathBuf) -> io::Result<()> {
         let mut inner = self.lock();
         match fs::read_to_string(&file) {
             Ok(text) => {
-                let wrong =
+                let malformed =
                     |_| io::Error::new(io::ErrorKind::InvalidData, format!("invalid cluster ID in {}", file.display()));
-                let cluster = u128::from_str_radix(text.trim(), 16).map_err(wrong)?;
+                let cluster = u128::from_str_radix(text.trim(), 16).map_err(malformed)?;
                 inner.cluster = Some(cluster);
-                inner.is_remembered = true;
+                inner.is_loaded = true;
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(error),
@@ -66,8 +66,8 @@ impl ClusterPin {
 
     /// Returns true once after the ID was read from a file.
     #[cfg(feature = "server")]
-    pub(crate) fn take_remembered(&self) -> bool {
-        std::mem::take(&mut self.lock().is_remembered)
+    pub(crate) fn take_loaded(&self) -> bool {
+        std::mem::take(&mut self.lock().is_loaded)
     }
 
     /// Returns whether the client is pinned to this cluster.
@@ -79,18 +79,19 @@ impl ClusterPin {
     ///
     /// # Errors
     /// [`CallError::Broken`] if the client must not use that node. Another address may lead to the right cluster.
-    pub(crate) fn meet(&self, cluster: u128) -> Result<(), CallError> {
+    pub(crate) fn check_and_update(&self, cluster: u128) -> Result<(), CallError> {
         let mut inner = self.lock();
-        let meeting = inner.cluster.map(|known| ClusterId::of(known).meets(ClusterId::of(cluster)));
-        let why = match meeting {
+        let relation = inner.cluster.map(|pinned| ClusterId::of(pinned).meets(ClusterId::of(cluster)));
+        let reason = match relation {
             Some(ClusterRelation::Same) => return Ok(()),
             None | Some(ClusterRelation::Later) => {
-                if meeting.is_some() {
+                if relation.is_some() {
                     info!(
                         cluster = format!("{cluster:032x}"),
                         "the cluster was restored from a backup; switching to the new generation"
                     );
                 }
+
                 // Persisted before the first request, so that a restarted agent does not return to the earlier
                 // generation.
                 if let Some(file) = &inner.file
@@ -99,17 +100,20 @@ impl ClusterPin {
                     warn!(%error, file = %file.display(), "failed to persist the cluster ID");
                     return Err(CallError::Broken(format!("failed to persist the cluster ID: {error}")));
                 }
+
                 inner.cluster = Some(cluster);
                 inner.warned_at = None;
                 return Ok(());
             }
-            Some(_) => inner.cluster.and_then(|known| pin_conflict(known, cluster)).unwrap_or_default(),
+            Some(_) => inner.cluster.and_then(|pinned| pin_conflict(pinned, cluster)).unwrap_or_default(),
         };
+
+        // The client keeps retrying this node, so the warning is rate-limited.
         if inner.warned_at.is_none_or(|warned_at| warned_at.elapsed() >= WARNING_INTERVAL) {
             inner.warned_at = Some(Instant::now());
-            warn!(cluster = format!("{cluster:032x}"), "{}: {why}", Code::ForeignCluster);
+            warn!(cluster = format!("{cluster:032x}"), "{}: {reason}", Code::ForeignCluster);
         }
-        Err(CallError::Broken(format!("{}: {why}", Code::ForeignCluster)))
+        Err(CallError::Broken(format!("{}: {reason}", Code::ForeignCluster)))
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
@@ -125,22 +129,24 @@ pub fn read_id(file: &Path) -> Option<u128> {
     u128::from_str_radix(fs::read_to_string(file).ok()?.trim(), 16).ok()
 }
 
-/// Returns why a machine that is pinned to `known` does not use a node of the cluster `found`, if it does not.
+/// Returns why a machine that is pinned to `pinned` does not use a node of the cluster `remote`, if it does not.
 #[cfg_attr(not(feature = "server"), expect(unreachable_pub, reason = "only the daemon needs it"))]
 #[must_use]
-pub fn pin_conflict(known: u128, found: u128) -> Option<String> {
-    let (known, found) = (ClusterId::of(known), ClusterId::of(found));
-    let (own, other) = (known.generation().0, found.generation().0);
-    let what = match known.meets(found) {
+pub fn pin_conflict(pinned: u128, remote: u128) -> Option<String> {
+    let (pinned, remote) = (ClusterId::of(pinned), ClusterId::of(remote));
+    let (pinned_generation, other) = (pinned.generation().0, remote.generation().0);
+    let conflict = match pinned.meets(remote) {
         ClusterRelation::Same | ClusterRelation::Later => return None,
-        _ if known.lineage() != found.lineage() => return Some("the node belongs to another cluster".to_owned()),
-        ClusterRelation::Earlier => format!("generation {other}, and this machine has already used generation {own}"),
+        _ if pinned.lineage() != remote.lineage() => return Some("the node belongs to another cluster".to_owned()),
+        ClusterRelation::Earlier => {
+            format!("generation {other}, and this machine has already used generation {pinned_generation}")
+        }
         ClusterRelation::Foreign => format!("a second generation {other}, and this machine has used the first"),
     };
     Some(format!(
-        "the node belongs to {what}; its fencing tokens would go back. If its cluster is to continue, stop all its \
+        "the node belongs to {conflict}; its fencing tokens would go back. If its cluster is to continue, stop all its \
          nodes, and run `leaseward node recover DIR --generation {}` on one",
-        own.saturating_add(1)
+        pinned_generation.saturating_add(1)
     ))
 }
 
@@ -161,27 +167,27 @@ mod tests {
         let file = dir.path().join("cluster");
         let first = ClusterId::first(0x77 << 64 | 3);
         let second = first.restored(Generation(1), 4);
-        let twin = first.restored(Generation(1), 5);
-        let stranger = ClusterId::first(0x78 << 64 | 3);
+        let fork = first.restored(Generation(1), 5);
+        let foreign = ClusterId::first(0x78 << 64 | 3);
 
-        let known = ClusterPin::default();
-        known.remember_in(file.clone()).unwrap();
-        assert!(known.meet(first.id()).is_ok(), "whoever comes first");
-        assert!(known.meet(stranger.id()).is_err());
-        assert!(known.meet(second.id()).is_ok(), "the restored cluster takes it over");
+        let pin = ClusterPin::default();
+        pin.persist_in(file.clone()).unwrap();
+        assert!(pin.check_and_update(first.id()).is_ok(), "the first cluster is pinned");
+        assert!(pin.check_and_update(foreign.id()).is_err());
+        assert!(pin.check_and_update(second.id()).is_ok(), "the restored cluster takes it over");
         for _ in 0..3 {
             // The two generations respond alternately.
-            assert!(known.meet(first.id()).is_err(), "back to the life before");
-            assert!(known.meet(second.id()).is_ok());
-            assert!(known.meet(twin.id()).is_err_and(|error| error.to_string().contains("--generation 2")));
+            assert!(pin.check_and_update(first.id()).is_err(), "an earlier generation is refused");
+            assert!(pin.check_and_update(second.id()).is_ok());
+            assert!(pin.check_and_update(fork.id()).is_err_and(|error| error.to_string().contains("--generation 2")));
         }
-        assert!(known.is_of(second.id()) && !known.is_of(first.id()));
+        assert!(pin.is_of(second.id()) && !pin.is_of(first.id()));
 
-        let again = ClusterPin::default();
-        again.remember_in(file.clone()).unwrap();
-        assert!(again.meet(first.id()).is_err(), "back after a restart");
-        assert!(again.meet(second.id()).is_ok());
+        let reloaded = ClusterPin::default();
+        reloaded.persist_in(file.clone()).unwrap();
+        assert!(reloaded.check_and_update(first.id()).is_err(), "an earlier generation is refused after a restart");
+        assert!(reloaded.check_and_update(second.id()).is_ok());
         fs::write(&file, "nonsense").unwrap();
-        assert!(ClusterPin::default().remember_in(file).is_err());
+        assert!(ClusterPin::default().persist_in(file).is_err());
     }
 }

@@ -16,7 +16,7 @@ use crate::client::cluster_id::ClusterPin;
 use crate::limits::{COMPARE_CLUSTERS_WITHIN, CONNECT_STAGGER};
 
 /// Returns whether a code is that of a failed handshake or a refused certificate.
-pub(crate) fn is_about_tls(code: &str) -> bool {
+pub(crate) fn is_tls_error(code: &str) -> bool {
     use Code::{
         BadCertificate, CertificateExpired, CertificateRevoked, ClockSkew, TlsRequired, TlsUnavailable, WrongCa,
     };
@@ -49,8 +49,11 @@ pub(super) async fn open(
         let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
         async move { Connection::open_with(&connector, &address, &hello).await.map(|connection| (turn, connection)) }
     };
-    let (mut turns, compares) = (first..first + addresses.len(), pin.is_unset());
-    let mut last = CallError::Broken("no node address is configured".into());
+
+    // A client without a pin tries every address at once, to compare their clusters.
+    let mut turns = first..first + addresses.len();
+    let compares = pin.is_unset();
+    let mut last_error = CallError::Broken("no node address is configured".into());
     let mut opening = TaskSet::new();
     loop {
         for turn in turns.by_ref().take(if compares { usize::MAX } else { 1 }) {
@@ -60,31 +63,37 @@ pub(super) async fn open(
             opened = opening.join_next() => opened,
             () = sleep(CONNECT_STAGGER) => continue,
         };
+
         let error = match opened {
-            None => return Err(last),
+            None => return Err(last_error),
             Some(Err(_)) => continue,
             Some(Ok(Err(error))) => error,
-            Some(Ok(Ok(mut chosen))) => {
+            Some(Ok(Ok((mut chosen_turn, mut chosen)))) => {
+                // Prefer the latest generation, and within it the earliest turn.
                 let deadline = Instant::now() + COMPARE_CLUSTERS_WITHIN;
                 while compares && let Ok(Some(other)) = timeout_at(deadline, opening.join_next()).await {
-                    let Ok(Ok(other)) = other else { continue };
-                    match ClusterId::of(chosen.1.cluster()).meets(ClusterId::of(other.1.cluster())) {
-                        ClusterRelation::Foreign => return Err(ambiguous(address(chosen.0), address(other.0))),
-                        ClusterRelation::Later => chosen = other,
-                        ClusterRelation::Same if other.0 < chosen.0 => chosen = other,
+                    let Ok(Ok((other_turn, other))) = other else { continue };
+                    match ClusterId::of(chosen.cluster()).meets(ClusterId::of(other.cluster())) {
+                        ClusterRelation::Foreign => return Err(ambiguous(address(chosen_turn), address(other_turn))),
+                        ClusterRelation::Later => (chosen_turn, chosen) = (other_turn, other),
+                        ClusterRelation::Same if other_turn < chosen_turn => {
+                            (chosen_turn, chosen) = (other_turn, other);
+                        }
                         ClusterRelation::Same | ClusterRelation::Earlier => {}
                     }
                 }
-                match pin.meet(chosen.1.cluster()) {
-                    Ok(()) => return Ok(chosen),
+
+                match pin.check_and_update(chosen.cluster()) {
+                    Ok(()) => return Ok((chosen_turn, chosen)),
                     Err(error) => error,
                 }
             }
         };
+
         debug!(%error, "cannot connect");
-        last = match (last, error) {
+        last_error = match (last_error, error) {
             // Rejected credentials explain more than a node that is down.
-            (CallError::Refused { code, why }, _) if is_about_tls(&code) || code == Code::Unauthenticated => {
+            (CallError::Refused { code, why }, _) if is_tls_error(&code) || code == Code::Unauthenticated => {
                 CallError::Refused { code, why }
             }
             (_, CallError::Refused { code, why }) if code == Code::Unavailable => CallError::Broken(why),
@@ -93,7 +102,7 @@ pub(super) async fn open(
     }
 }
 
-fn ambiguous(one: &str, other: &str) -> CallError {
-    let why = format!("{one} and {other} belong to different clusters: list the addresses of only one");
+fn ambiguous(first: &str, other: &str) -> CallError {
+    let why = format!("{first} and {other} belong to different clusters: list the addresses of only one");
     CallError::Refused { code: Code::ForeignCluster.into(), why }
 }

@@ -23,7 +23,10 @@ use super::negotiate::unexpected;
 use crate::error::{Error, Result};
 use crate::limits::{CHECK_IN_EACH, ENROL_WITHIN};
 
-/// A machine that wants a certificate.
+/// A failing check-in is logged once it has failed this many times in a row.
+const FAILURES_BEFORE_LOGGING: u32 = 3;
+
+/// A machine that requests a certificate.
 #[derive(Debug, Clone)]
 pub struct Applicant {
     /// Peer addresses (`host:port`) of nodes.
@@ -32,7 +35,7 @@ pub struct Applicant {
     pub token: Invitation,
     /// The machine's name.
     pub name: MachineName,
-    /// Its role. Default: the token's.
+    /// The machine's role. Default: the token's.
     pub role: Option<MachineRole>,
 }
 
@@ -65,8 +68,9 @@ impl Applicant {
         let connector = Connector::Program(ClientTls::pinned(self.token.pin), None);
         let instance = random::unique();
         let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
+
         let deadline = Instant::now() + ENROL_WITHIN;
-        let mut last = "no node address is configured".to_owned();
+        let mut last_error = "no node address is configured".to_owned();
         for address in self.addresses.iter().cycle().take_while(|_| Instant::now() < deadline) {
             let request = RpcRequest::Enrol(Box::new(EnrolRequest {
                 token: self.token.name.clone(),
@@ -81,12 +85,13 @@ impl Applicant {
                 let node = Connection::open_with(&connector, address, &hello).await?;
                 Ok((node.cluster(), node.call(&request, ENROL_WITHIN).await?))
             };
-            last = match exchange.await {
+
+            last_error = match exchange.await {
                 Ok((cluster, RpcResponse::Issued(issued))) => return Ok((cluster, *issued)),
                 Ok((_, RpcResponse::Failed { code, why })) | Err(CallError::Refused { code, why }) => {
-                    let may_pass = matches!(Code::parse(&code), Some(Code::Unavailable | Code::OutcomeUnknown))
+                    let should_retry = matches!(Code::parse(&code), Some(Code::Unavailable | Code::OutcomeUnknown))
                         || code == Code::TlsUnavailable && self.addresses.len() > 1;
-                    if !may_pass {
+                    if !should_retry {
                         return Err(Error::Failed { code, why });
                     }
                     format!("{address}: {why}")
@@ -96,7 +101,8 @@ impl Applicant {
             };
             sleep(ENROL_WITHIN / 50).await;
         }
-        Err(Error::Unavailable(last))
+
+        Err(Error::Unavailable(last_error))
     }
 }
 
@@ -106,23 +112,28 @@ pub async fn keep_current(client: Client, tls: Tls) {
     let sharing = client.sharing();
     // The key that every TLS connection of `client` presents, for as long as it is the current one.
     let mut shared_key = match client.connector() {
-        Connector::Machine(own) | Connector::Migrating(_, own) => {
-            own.credentials().map(|it| it.certificate.subject.key)
+        Connector::Machine(credentials) | Connector::Migrating(_, credentials) => {
+            credentials.credentials().map(|current| current.certificate.subject.key)
         }
         _ => None,
     };
-    let (addresses, pin) = (Arc::clone(&client.shared.addresses), client.known().clone());
-    let client = Client::knowing(addresses, Connector::Machine(tls.clone()), pin, Arc::clone(&client.shared.lifecycle));
+
+    // A separate client presents the current certificate, whichever connector the caller's client has.
+    let (addresses, pin) = (Arc::clone(&client.shared.addresses), client.cluster_pin().clone());
+    let client =
+        Client::from_parts(addresses, Connector::Machine(tls.clone()), pin, Arc::clone(&client.shared.lifecycle));
+
     let (mut failures, mut presented, mut is_locked_out) = (0_u32, None, false);
     loop {
         let round = async {
-            let Some(own) = tls.reload().await? else { return Ok(false) };
+            let Some(credentials) = tls.reload().await? else { return Ok(false) };
             // The node takes the key from the connection.
-            if presented.replace(own.certificate.subject.key) != Some(own.certificate.subject.key) {
+            if presented.replace(credentials.certificate.subject.key) != Some(credentials.certificate.subject.key) {
                 client.rotate(client.turn()).await;
             }
-            let request = RpcRequest::CheckIn { status: own.status(), known: own.trust.revision };
-            shared_key.take_if(|key| *key != own.certificate.subject.key);
+
+            let request = RpcRequest::CheckIn { status: credentials.status(), known: credentials.trust.revision };
+            shared_key.take_if(|key| *key != credentials.certificate.subject.key);
             let may_share = shared_key.is_some() && tls.mode() > Some(TlsMode::Prefer) && failures == 0;
             let client = if may_share { &sharing } else { &client };
             match client.ask(&request, CHECK_IN_EACH).await? {
@@ -130,20 +141,27 @@ pub async fn keep_current(client: Client, tls: Tls) {
                 other => Err(unexpected(&other)),
             }
         };
+
         let result = round.await;
         failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
         match &result {
             Ok(_) => is_locked_out = false,
             // A lockout may begin during an outage, and must not hide behind that outage's warning.
-            Err(error) if is_lockout(error.code()) && failures >= 3 => {
-                if let Some(own) = tls.credentials().filter(|_| !std::mem::replace(&mut is_locked_out, true)) {
-                    let fix = lockout_repair(own.certificate.subject.name.as_str(), own.trust.current.is_some());
+            Err(error) if is_lockout(error.code()) && failures >= FAILURES_BEFORE_LOGGING => {
+                if let Some(credentials) = tls.credentials().filter(|_| !std::mem::replace(&mut is_locked_out, true)) {
+                    let fix = lockout_repair(
+                        credentials.certificate.subject.name.as_str(),
+                        credentials.trust.current.is_some(),
+                    );
                     error!(%error, "the cluster has locked this machine out: {fix}");
                 }
             }
-            Err(error) if failures == 3 => warn!(%error, "cannot update this machine's TLS credentials; retrying"),
+            Err(error) if failures == FAILURES_BEFORE_LOGGING => {
+                warn!(%error, "cannot update this machine's TLS credentials; retrying");
+            }
             Err(_) => {}
         }
+
         // A rotation waits for the report of a change.
         sleep(if matches!(result, Ok(true)) { CHECK_IN_EACH / 20 } else { CHECK_IN_EACH }).await;
     }

@@ -34,7 +34,7 @@ pub struct Holder {
 }
 
 impl Holder {
-    fn of(view: &LeaseView) -> Option<Self> {
+    fn from_view(view: &LeaseView) -> Option<Self> {
         let Grant { session, holder, token, at, meta, .. } = view.grant.clone()?;
         // The library appends a random ID to the name.
         let is_id = |id: &str| id.len() == 16 && id.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -43,7 +43,7 @@ impl Holder {
     }
 
     pub(crate) async fn read(client: &Client, lease: LeaseName) -> Result<Option<Self>> {
-        Ok(Self::of(&Reader::new(client.clone(), lease).read(None).await?))
+        Ok(Self::from_view(&Reader::new(client.clone(), lease).read(None).await?))
     }
 }
 
@@ -60,7 +60,7 @@ impl HolderWatch {
         // A connection of its own ends the long poll on the node when the watch is dropped.
         let mut reader = Reader::new(client.another(), lease);
         let view = reader.read(None).await?;
-        let current = Holder::of(&view);
+        let current = Holder::from_view(&view);
         let (publish, latest) = watch::channel(Ok(current.clone()));
         let closing = client.closing();
         let task = spawn(async move {
@@ -101,8 +101,8 @@ impl Reader {
     async fn read(&mut self, after: Option<&LeaseView>) -> Result<LeaseView> {
         let known = after.map(|view| (view.revision, view.grant.as_ref().map(|grant| grant.token)));
         let request = RpcRequest::Lease { lease: self.lease.clone(), known };
-        let within = if known.is_some() { VIEW_WITHIN } else { WRITE_WITHIN };
-        match self.negotiator.ask(&self.client, &request, within).await? {
+        let timeout = if known.is_some() { VIEW_WITHIN } else { WRITE_WITHIN };
+        match self.negotiator.request(&self.client, &request, timeout).await? {
             RpcResponse::Lease(view) => Ok(view),
             other => Err(unexpected(&other)),
         }
@@ -113,7 +113,7 @@ impl Reader {
             match self.read(Some(&view)).await {
                 Ok(next) => {
                     view = next;
-                    publish.send_modify(|latest| *latest = Ok(Holder::of(&view)));
+                    publish.send_modify(|latest| *latest = Ok(Holder::from_view(&view)));
                 }
                 Err(error) if is_temporary(&error) => sleep(QUEUE_RETRY).await,
                 Err(error) => return publish.send_modify(|latest| *latest = Err(error)),

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::{info, warn};
 
-const PROBE_EACH: Duration = Duration::from_millis(250);
+const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A stall is logged after this time, or after half of its limit if that is less.
 const WARN_AFTER: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ impl HostRuntime {
     pub(crate) async fn watch_stalls(&self, limit: Duration, effect: &str, set_hung: impl Fn(bool)) -> Infallible {
         let warn_after = WARN_AFTER.min(limit / 2);
         loop {
-            sleep(PROBE_EACH).await;
+            sleep(PROBE_INTERVAL).await;
             let (began, mut probe) = (Instant::now(), spawn_on(&self.handle, async {}));
             if timeout(warn_after, &mut probe).await.is_ok() {
                 continue;

@@ -93,7 +93,7 @@ impl SessionStatus {
 pub struct Keeper {
     session: SessionId,
     ttl: watch::Sender<Duration>,
-    standing: watch::Receiver<SessionStatus>,
+    status: watch::Receiver<SessionStatus>,
     now: Arc<Notify>,
     task: JoinHandle<()>,
 }
@@ -115,7 +115,7 @@ impl Keeper {
         Self::start_checking(CLOCK_STEP_CHECK, client, session, ttl, sent)
     }
 
-    /// As [`Keeper::start`], and looks for a step of the wall clock at intervals of `check`.
+    /// As [`Keeper::start`], and checks for a step of the wall clock at intervals of `check`.
     pub(crate) fn start_checking(
         check: Duration,
         client: Client,
@@ -123,17 +123,17 @@ impl Keeper {
         ttl: Duration,
         sent: Moment,
     ) -> Self {
-        let (publish, standing) = watch::channel(SessionStatus::opened(sent, ttl, &Moment::now()));
+        let (publish, status) = watch::channel(SessionStatus::opened(sent, ttl, &Moment::now()));
         let now = Arc::new(Notify::new());
         let (early, (ttl, ttls)) = (Arc::clone(&now), watch::channel(ttl));
         let task = spawn(async move {
             tokio::select! {
                 biased;
-                () = keep(client, session, ttls, &publish, &early) => {}
+                () = renew_until_ended(client, session, ttls, &publish, &early) => {}
                 () = watch_clock(&publish, &early, check) => {}
             }
         });
-        Self { session, ttl, standing, now, task }
+        Self { session, ttl, status, now, task }
     }
 
     /// Returns the session ID.
@@ -157,7 +157,7 @@ impl Keeper {
     /// Subscribes to the session's status. Local expiry sends no update: check [`SessionStatus::remaining`].
     #[must_use]
     pub fn standing(&self) -> watch::Receiver<SessionStatus> {
-        self.standing.clone()
+        self.status.clone()
     }
 
     /// Triggers a renewal ahead of schedule, without waiting for the response.
@@ -165,22 +165,22 @@ impl Keeper {
         self.now.notify_one();
     }
 
-    /// Waits for the response to a renewal sent after this call, and returns `false` if none arrives within `within`.
+    /// Waits for the response to a renewal sent after this call, and returns `false` if none arrives within `timeout`.
     /// Also returns `true` if the session has ended: check [`SessionStatus::over`]. Cancel safe.
-    pub async fn renewed(&self, within: Duration) -> bool {
-        let mut standing = self.standing.clone();
-        let before = standing.borrow_and_update().renewals;
+    pub async fn renewed(&self, timeout: Duration) -> bool {
+        let mut status = self.status.clone();
+        let before = status.borrow_and_update().renewals;
         self.now.notify_one();
         // Wait for two responses, because the first may belong to a renewal that was sent before this call.
-        let answered = standing.wait_for(|standing| standing.over || standing.renewals >= before + 2);
-        tokio::pin!(answered);
-        let half = tokio::time::sleep(within);
-        tokio::pin!(half);
+        let renewed = status.wait_for(|status| status.over || status.renewals >= before + 2);
+        tokio::pin!(renewed);
+        let timed_out = tokio::time::sleep(timeout);
+        tokio::pin!(timed_out);
         loop {
             tokio::select! {
-                done = &mut answered => return done.is_ok(),
+                done = &mut renewed => return done.is_ok(),
                 () = tokio::time::sleep(Duration::from_millis(10)) => self.now.notify_one(),
-                () = &mut half => return false,
+                () = &mut timed_out => return false,
             }
         }
     }
@@ -201,14 +201,14 @@ async fn watch_clock(publish: &watch::Sender<SessionStatus>, renew: &Notify, int
 }
 
 /// The minimum timeout of a renewal, however short the TTL is.
-pub(super) const ANSWERED_WITHIN_MIN: Duration = Duration::from_millis(100);
+pub(super) const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
 
 /// Returns the delay after a failed renewal.
 pub(super) fn retry_pause(period: Duration) -> Duration {
     (period / 8).min(Duration::from_millis(50))
 }
 
-async fn keep(
+async fn renew_until_ended(
     client: Client,
     session: SessionId,
     ttls: watch::Receiver<Duration>,
@@ -221,17 +221,18 @@ async fn keep(
         let period = ttl / RENEWALS_PER_TTL;
         let next = Instant::now() + period;
         let renewal = Renewal { session, known: publish.borrow().held_revision };
+
         // A slower response counts as lost. If the node has lost power, the renewal must reach another one before the
         // leader suspects this session.
-        match client.renew(vec![renewal], period.max(ANSWERED_WITHIN_MIN)).await {
-            Ok(Some(answers)) => match answers.into_iter().next() {
-                Some(alive @ Renewed::Alive { .. }) => publish.send_modify(|standing| {
-                    standing.validity.set_ttl(ttl);
-                    standing.record(sent, alive);
+        match client.renew(vec![renewal], period.max(RESPONSE_TIMEOUT_MIN)).await {
+            Ok(Some(responses)) => match responses.into_iter().next() {
+                Some(alive @ Renewed::Alive { .. }) => publish.send_modify(|status| {
+                    status.validity.set_ttl(ttl);
+                    status.record(sent, alive);
                 }),
                 Some(Renewed::Over) | None => {
                     warn!(%session, "the cluster reports that the session has ended");
-                    publish.send_modify(|standing| standing.over = true);
+                    publish.send_modify(|status| status.over = true);
                     return;
                 }
             },
@@ -240,8 +241,10 @@ async fn keep(
             Err(_) if client.closed().is_cancelled() => return publish.closed().await,
             Err(error) => debug!(%session, %error, "session renewal failed"),
         }
-        let answered = publish.borrow().validity.confirmed() > ttl.saturating_sub(period);
-        let retry = if answered { next } else { Instant::now() + retry_pause(period) };
+
+        // Keep to the schedule only if a renewal from the last period is confirmed. Otherwise retry sooner.
+        let is_confirmed = publish.borrow().validity.confirmed() > ttl.saturating_sub(period);
+        let retry = if is_confirmed { next } else { Instant::now() + retry_pause(period) };
         tokio::select! {
             () = sleep_until(retry) => {}
             () = now.notified() => {}

@@ -24,13 +24,13 @@ use crate::client::Client;
 use crate::client::renewal_thread::RenewalThread;
 
 /// How long a shutdown waits for singletons and timer runs, and then again for the work under other leases.
-const WORK_STOPS_WITHIN: Duration = Duration::from_secs(5);
+const WORK_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The longest default stop budget during a shutdown. A budget that the program set is never shortened.
 const DEFAULT_BUDGET_MAX: Duration = Duration::from_secs(1);
 
 /// How long a shutdown tries to release leases. That covers an election.
-const RELEASE_WITHIN: Duration = Duration::from_secs(3);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
 pub(crate) struct Lifecycle {
@@ -107,7 +107,7 @@ impl Drop for CloseOnDrop {
 }
 
 impl Client {
-    /// Registers a lease. `stop_budget` is the one that the program set, if any.
+    /// Registers a lease. `stop_budget` is the budget that the program set, if any.
     pub(crate) fn register_lease(
         &self,
         session: SessionId,
@@ -122,10 +122,12 @@ impl Client {
             work: TaskTracker::new(),
             dropped: CancellationToken::new(),
         });
+
         let mut leases = self.shared.lifecycle.leases();
         if leases.are_lost {
             (held.mark_lost)();
         }
+
         if leases.held.len() == leases.held.capacity() {
             leases.held.retain(|held| held.strong_count() > 0);
             // Otherwise a nearly full list would be scanned for every new lease.
@@ -186,7 +188,7 @@ impl Client {
     async fn drain(&self) {
         let lifecycle = &self.shared.lifecycle;
         lifecycle.work.close();
-        let is_idle = timeout(WORK_STOPS_WITHIN, lifecycle.work.wait()).await.is_ok();
+        let is_idle = timeout(WORK_STOP_TIMEOUT, lifecycle.work.wait()).await.is_ok();
         let mut releases = TaskSet::new();
         for held in lifecycle.lose_leases() {
             releases.spawn(self.clone().release_when_stopped(held, is_idle));
@@ -207,10 +209,10 @@ impl Client {
                 self.shared.lifecycle.work.wait().await;
             }
         };
-        if timeout(WORK_STOPS_WITHIN, held.dropped.run_until_cancelled(stopped)).await.is_err() {
+        if timeout(WORK_STOP_TIMEOUT, held.dropped.run_until_cancelled(stopped)).await.is_err() {
             return false;
         }
-        let ended = self.write_within(Command::EndSession { session: held.session }, RELEASE_WITHIN).await;
+        let ended = self.write_within(Command::EndSession { session: held.session }, RELEASE_TIMEOUT).await;
         // A refusal means that the session has already ended.
         matches!(ended, Ok(_) | Err(crate::Error::Refused(_)))
     }

@@ -12,7 +12,7 @@ use leaseward_state::feature::TIMERS_AND_SERVICES;
 use leaseward_state::{Code, Command, Reply};
 use tokio::time::{Instant, sleep};
 
-use crate::client::{Client, is_of_one_node};
+use crate::client::{Client, is_node_specific};
 use crate::error::{Error, Result};
 use crate::limits::{ATTEMPT, RETRY_PAUSE};
 
@@ -20,32 +20,32 @@ use crate::limits::{ATTEMPT, RETRY_PAUSE};
 #[derive(Clone)]
 pub(crate) struct Negotiator {
     needs: u32,
-    known: Option<(u128, u32)>,
+    cached_level: Option<(u128, u32)>,
 }
 
 impl Default for Negotiator {
     fn default() -> Self {
-        Self::of_level(TIMERS_AND_SERVICES)
+        Self::requiring_level(TIMERS_AND_SERVICES)
     }
 }
 
 impl Negotiator {
     /// Returns one for requests that need this feature level.
-    pub(crate) fn of_level(needs: u32) -> Self {
-        Self { needs, known: None }
+    pub(crate) fn requiring_level(needs: u32) -> Self {
+        Self { needs, cached_level: None }
     }
 
     /// Returns the client's connection, or `LW0107` if its node is too old.
     pub(crate) async fn connection(&mut self, client: &Client) -> Result<Connection> {
         let connection = client.connection().await?;
-        let level = match self.known {
+        let level = match self.cached_level {
             Some((instance, level)) if instance == connection.instance() => level,
             _ => match accepted(connection.call(&RpcRequest::Status, ATTEMPT).await?)? {
                 RpcResponse::Status(status) => status.feature_level,
                 other => return Err(unexpected(&other)),
             },
         };
-        self.known = Some((connection.instance(), level));
+        self.cached_level = Some((connection.instance(), level));
         let needs = self.needs;
         if level < needs {
             let why = format!(
@@ -59,20 +59,27 @@ impl Negotiator {
     }
 
     /// Sends an idempotent request, and skips nodes that are too old, silent or unavailable.
-    /// Starts no attempt after `within`.
-    pub(crate) async fn ask(&mut self, client: &Client, request: &RpcRequest, within: Duration) -> Result<RpcResponse> {
-        let (deadline, mut too_old) = (Instant::now() + within, 0);
+    /// Starts no attempt after `timeout`.
+    pub(crate) async fn request(
+        &mut self,
+        client: &Client,
+        request: &RpcRequest,
+        timeout: Duration,
+    ) -> Result<RpcResponse> {
+        let (deadline, mut too_old) = (Instant::now() + timeout, 0);
         loop {
             let connection = self.connection(client).await;
             let turn = client.turn();
-            let error = match async { accepted(connection?.call_heard(request, within).await?) }.await {
+            let error = match async { accepted(connection?.call_heard(request, timeout).await?) }.await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
             };
+
             too_old += usize::from(error.code() == Code::Unsupported);
             if !is_temporary(&error) || too_old >= client.addresses().len() {
                 return Err(error);
             }
+
             client.rotate(turn).await;
             if Instant::now() + RETRY_PAUSE >= deadline {
                 return Err(error);
@@ -95,7 +102,7 @@ pub(crate) async fn write_if_supported(client: &Client, command: Command) -> Res
 
 /// Returns whether another node, or a later attempt, may succeed.
 pub(crate) fn is_temporary(error: &Error) -> bool {
-    error.is_retryable() || is_of_one_node(error.code()) || error.code() == Code::Unsupported
+    error.is_retryable() || is_node_specific(error.code()) || error.code() == Code::Unsupported
 }
 
 pub(crate) fn accepted(response: RpcResponse) -> Result<RpcResponse> {

@@ -12,11 +12,11 @@ use leaseward_state::internal::SafetyRule;
 use tokio::time::sleep;
 
 /// An idle task reads the clock at least this often.
-pub(super) const CHECK_EACH: Duration = Duration::from_millis(250);
+pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Waits until a lease that has `left` should be checked again. Returns at any poll at which `is_lost` holds.
 pub(crate) async fn until_recheck(left: Duration, is_lost: impl Fn() -> bool) {
-    sleep_unless(left.min(CHECK_EACH), is_lost).await;
+    sleep_unless(left.min(CHECK_INTERVAL), is_lost).await;
 }
 
 /// Sleeps for `duration`. Returns at any poll at which `is_lost` holds.

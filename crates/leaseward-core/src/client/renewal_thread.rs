@@ -28,13 +28,13 @@ impl RenewalThread {
 
     fn start() -> io::Result<Self> {
         let (stop, stopped) = (CancellationToken::new(), CancellationToken::new());
-        let (told_to_stop, has_stopped) = (stop.clone().cancelled_owned(), stopped.clone().drop_guard());
+        let (stop_requested, has_stopped) = (stop.clone().cancelled_owned(), stopped.clone().drop_guard());
 
         // The thread comes first, because the calling task could not drop the runtime after a failure.
         let (hand_over, received) = mpsc::channel::<Runtime>();
         std::thread::Builder::new().name("leaseward-renew".into()).spawn(move || {
             if let Ok(runtime) = received.recv() {
-                runtime.block_on(told_to_stop);
+                runtime.block_on(stop_requested);
             }
             drop(has_stopped);
         })?;

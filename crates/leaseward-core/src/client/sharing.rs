@@ -131,7 +131,7 @@ mod tests {
         let first = node(&owner).await;
         polls.ask_once(&RpcRequest::Status, Duration::from_millis(10)).await.unwrap_err();
         let machine = leaseward_state::MachineName::new("m").unwrap();
-        assert!(polls.question(&machine, Duration::from_millis(10)).await.is_err());
+        assert!(polls.poll_query(&machine, Duration::from_millis(10)).await.is_err());
         assert_eq!(node(&polls).await, first, "a busy node is no reason for another connection");
         polls.ask_once(&RpcRequest::Ping, Duration::from_millis(10)).await.unwrap_err();
         assert_eq!((node(&owner).await, node(&polls).await), (first, 1 - first));
@@ -155,7 +155,7 @@ mod tests {
         let (owner, polls) = clients().await;
         let shared = owner.connection().await.unwrap();
         for (bytes, is_shared) in [(SHARED_BYTES_MAX, false), (10, true)] {
-            polls.answered(&shared, 1, AgentQueryResult::Lines(vec!["x".repeat(bytes)])).await.unwrap();
+            polls.send_query_result(&shared, 1, AgentQueryResult::Lines(vec!["x".repeat(bytes)])).await.unwrap();
             assert_eq!(shared.bytes_heard() > 0, is_shared);
         }
     }

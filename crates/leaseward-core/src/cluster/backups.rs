@@ -25,8 +25,8 @@ pub struct Backups {
 }
 
 impl Backups {
-    /// Sets their directory, which must exist. Nodes can share one. Default: `backups` in the data directory, where they
-    /// are lost with the node's volume.
+    /// Sets their directory, which must exist. Nodes can share one. Default: `backups` in the data directory, where
+    /// they are lost with the node's volume.
     pub fn dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.dir = Some(dir.into());
         self
@@ -59,7 +59,7 @@ impl Backups {
                 "`Backups::keep` must be from 1 to 100",
             ),
             (
-                self.max_bytes.is_some_and(|it| it < BackupSchedule::MAX_BYTES_MIN),
+                self.max_bytes.is_some_and(|bytes| bytes < BackupSchedule::MAX_BYTES_MIN),
                 "`Backups::max_bytes` must be at least 64 KiB",
             ),
         ];

@@ -275,12 +275,14 @@ impl Builder {
 
             (options.tls, options.form_cluster) = (self.credentials(&data).await?, self.forms_cluster);
             options.database.clone_from(&self.database);
-            let own = options.tls.as_ref().and_then(Tls::credentials);
-            let creates_ca = options.tls.is_some() && own.is_none();
-            let name = self.name.clone().or(own.map(|own| own.certificate.subject.name.to_string()));
+            let credentials = options.tls.as_ref().and_then(Tls::credentials);
+            let creates_ca = options.tls.is_some() && credentials.is_none();
+            let name =
+                self.name.clone().or(credentials.map(|credentials| credentials.certificate.subject.name.to_string()));
             let settings =
                 self.settings(name.clone().map_or_else(|| self.generated_name(&data, listen), Ok)?, &data, listen);
-            let (wait, backups) = (self.start_wait(), self.backups.map(|it| it.schedule(&settings)).transpose()?);
+            let wait = self.start_wait();
+            let backups = self.backups.map(|backups| backups.schedule(&settings)).transpose()?;
 
             let connector = match (options.connector.clone(), options.tls.clone()) {
                 (Some(connector), _) => connector,
@@ -310,7 +312,7 @@ impl Builder {
             )
             .await?;
             if chooses_port {
-                remember(&data.join(PORT_FILE), &listen.port().to_string())?;
+                save_value(&data.join(PORT_FILE), &listen.port().to_string())?;
             }
             Ok((
                 Cluster {
@@ -338,15 +340,15 @@ impl Builder {
     pub(crate) fn own_address(&self) -> Option<String> {
         let (data, mut listen) = self.check().ok()?;
         if listen.port() == 0 {
-            listen.set_port(recall(&data.join(PORT_FILE))?.parse().ok()?);
+            listen.set_port(read_saved(&data.join(PORT_FILE))?.parse().ok()?);
         }
         value::address(&self.settings(String::new(), data, listen).advertise, listen.port()).ok()
     }
 
     /// Checks that the settings fit together, and returns the required ones.
     fn check(&self) -> Result<(&Path, SocketAddr)> {
-        let listen = self.listen.ok_or_else(|| needs("listen()"))?;
-        let data = self.data.as_deref().ok_or_else(|| needs("data_dir()"))?;
+        let listen = self.listen.ok_or_else(|| missing_setting("listen()"))?;
+        let data = self.data.as_deref().ok_or_else(|| missing_setting("data_dir()"))?;
         let (joins, enrols, any_port) = (!self.peers.is_empty(), self.join_token.is_some(), listen.port() == 0);
         let advertises_port = self.advertise.as_ref().is_some_and(|address| !address.ends_with(":0"));
         let problems = [
@@ -362,7 +364,10 @@ impl Builder {
             ((self.creates_ca || enrols) && self.name.is_none(), "node() for the name in the certificate"),
             (self.replaces && self.name.is_none() && self.tls.is_none(), "node() with the name of the node to replace"),
         ];
-        problems.iter().find(|(applies, _)| *applies).map_or(Ok((data, listen)), |(_, what)| Err(needs(what)))
+        problems
+            .iter()
+            .find(|(applies, _)| *applies)
+            .map_or(Ok((data, listen)), |(_, setting)| Err(missing_setting(setting)))
     }
 
     fn settings(&self, name: String, data: &Path, listen: SocketAddr) -> Settings {
@@ -378,8 +383,8 @@ impl Builder {
         settings
     }
 
-    /// Opens the TLS directory, and uses the join token if there is no certificate yet. If the result still has none, the
-    /// node must issue its own.
+    /// Opens the TLS directory, and uses the join token if there is no certificate yet. If the result still has none,
+    /// the node must issue its own.
     async fn credentials(&self, data: &Path) -> Result<Option<Tls>> {
         let files = TlsFiles::in_dir(self.tls.clone().unwrap_or_else(|| data.join("tls")));
         let is_restored = data.join(AWAITS_INIT).exists();
@@ -393,7 +398,9 @@ impl Builder {
         }
 
         if let Some(Secret(token)) = &self.join_token {
-            let (name, addresses, role) = (self.certified_name()?, self.peers.clone(), Some(MachineRole::Voter));
+            let name = self.certified_name()?;
+            let addresses = self.peers.clone();
+            let role = Some(MachineRole::Voter);
             security::protect_data(data)?;
             Applicant { addresses, token: token.parse()?, name, role }.enrol(&files).await?;
             tls.reload().await?;
@@ -406,7 +413,9 @@ impl Builder {
     }
 
     fn certified_name(&self) -> Result<MachineName> {
-        Ok(MachineName::new(self.name.clone().ok_or_else(|| needs("node() for the name in the certificate"))?)?)
+        Ok(MachineName::new(
+            self.name.clone().ok_or_else(|| missing_setting("node() for the name in the certificate"))?,
+        )?)
     }
 
     /// Checks that the node may run without a certificate.
@@ -416,12 +425,15 @@ impl Builder {
             let why = format!("there is no certificate at {path}: put one there, or add init_tls() or join_token()");
             return Err(Error::Failed { code: Code::BadCertificate.into(), why });
         }
-        let Some(exposed) = self.listen.filter(|it| !self.plain && !it.ip().is_loopback()) else { return Ok(()) };
+        let Some(exposed) = self.listen.filter(|listen| !self.plain && !listen.ip().is_loopback()) else {
+            return Ok(());
+        };
         let why = format!("cannot listen on {exposed} without encryption: use tls(), or plain() on a trusted network");
         Err(Error::Start { code: Code::Io.into(), why })
     }
 
-    /// Returns the name of a node that was given none. A process ID would change at a restart, and repeat in containers.
+    /// Returns the name of a node that was given none. A process ID would change at a restart, and repeat in
+    /// containers.
     fn generated_name(&self, data: &Path, listen: SocketAddr) -> Result<String> {
         // A listed node must get its old name again after it has lost its data, or it would not replace itself.
         let suffix = match self.forms_cluster {
@@ -429,18 +441,18 @@ impl Builder {
             false => format!("{:08x}", random::unique() as u32),
         };
         let file = data.join(NAME_FILE);
-        let name = recall(&file).unwrap_or_else(|| format!("{}-{suffix:.8}", program()));
-        remember(&file, &name).map(|()| name)
+        let name = read_saved(&file).unwrap_or_else(|| format!("{}-{suffix:.8}", program()));
+        save_value(&file, &name).map(|()| name)
     }
 }
 
-fn needs(what: &str) -> Error {
-    Error::Start { code: Code::BadValue.into(), why: format!("the builder needs {what}") }
+fn missing_setting(setting: &str) -> Error {
+    Error::Start { code: Code::BadValue.into(), why: format!("the builder needs {setting}") }
 }
 
 /// Binds the port of the last start, or else any port, and sets it in `address`.
 fn bind_free_port(data: &Path, address: &mut SocketAddr) -> Result<TcpListener> {
-    let last = recall(&data.join(PORT_FILE)).and_then(|port| port.parse().ok()).unwrap_or(0);
+    let last = read_saved(&data.join(PORT_FILE)).and_then(|port| port.parse().ok()).unwrap_or(0);
     let bound = TcpListener::bind((address.ip(), last)).or_else(|_| TcpListener::bind(*address));
     let (actual, listener) = bound
         .and_then(|listener| Ok((listener.local_addr()?, listener)))
@@ -449,12 +461,12 @@ fn bind_free_port(data: &Path, address: &mut SocketAddr) -> Result<TcpListener> 
     Ok(listener)
 }
 
-fn recall(file: &Path) -> Option<String> {
+fn read_saved(file: &Path) -> Option<String> {
     fs::read_to_string(file).ok()?.strip_suffix('\n').map(str::to_owned)
 }
 
-fn remember(file: &Path, value: &str) -> Result<()> {
-    if recall(file).as_deref() == Some(value) {
+fn save_value(file: &Path, value: &str) -> Result<()> {
+    if read_saved(file).as_deref() == Some(value) {
         return Ok(());
     }
     fs::write(file, format!("{value}\n")).map_err(|error| file_error(file, &error))

@@ -37,8 +37,8 @@ impl Cluster {
     }
 
     fn embedded_node(&self) -> Result<&EmbeddedNode> {
-        let why = "this call needs an embedded node: use a handle from Cluster::builder(), or the HTTP API";
-        self.node.as_deref().ok_or_else(|| Error::Failed { code: Code::Unsupported.into(), why: why.into() })
+        let reason = "this call needs an embedded node: use a handle from Cluster::builder(), or the HTTP API";
+        self.node.as_deref().ok_or_else(|| Error::Failed { code: Code::Unsupported.into(), why: reason.into() })
     }
 
     /// Returns the address on which the embedded node listens, or `None` for a remote handle.
@@ -83,7 +83,8 @@ impl Cluster {
     }
 
     async fn invite(&self, node: &str, replace: bool) -> Result<String> {
-        let (name, machine) = (TokenName::new(node)?, MachineName::new(node)?);
+        let name = TokenName::new(node)?;
+        let machine = MachineName::new(node)?;
         Ok(self.administrator()?.create_join_token(name, Some(machine), replace).await?.reveal())
     }
 
@@ -130,7 +131,8 @@ impl Cluster {
         roles: Vec<Role>,
         key_prefixes: (Vec<String>, Vec<String>),
     ) -> Result<String> {
-        let (name, secret) = (TokenName::new(name)?, Secret::generate());
+        let name = TokenName::new(name)?;
+        let secret = Secret::generate();
         self.administrator()?.add_token(name.clone(), &secret, roles, key_prefixes).await?;
         Ok(spell(&name, &secret.0))
     }

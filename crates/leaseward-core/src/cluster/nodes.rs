@@ -11,11 +11,11 @@ use crate::limits::WRITE_WITHIN;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Node {
-    /// Its ID, which is never reused. A replacement has the same name and a higher ID.
+    /// The node's ID, which is never reused. A replacement has the same name and a higher ID.
     pub id: u64,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Its peer address (`host:port`).
+    /// The node's peer address (`host:port`).
     pub address: String,
     /// Whether it votes. The cluster keeps an odd number of voters, and the other nodes stand by.
     pub is_voter: bool,

@@ -20,7 +20,7 @@ use self::reload::Reloader;
 use crate::client::Client;
 use crate::config::inputs::ClusterInputs;
 use crate::content::Arrivals;
-use crate::fetch::FromVoters;
+use crate::fetch::VoterSource;
 use crate::machine::AgentConfig;
 
 /// Returns member settings that only locate the sets, without keys or render inputs.
@@ -45,7 +45,7 @@ pub(crate) fn start(
     member.keys = config.keys.clone();
     member.filler = config.filler.clone();
     let gate = Arc::new(DrainSlots::new(client.another(), config.machine.clone(), Arc::clone(&config.readiness)));
-    let source = Arc::new(FromVoters::of(client).spread().beside(own_blobs));
+    let source = Arc::new(VoterSource::new(client).spread().with_local_voter(own_blobs));
     let inputs = ClusterInputs::new(client.sharing(), Some(config.machine.clone()));
     let inputs = Arc::new(PacedInputs { inputs, slots: Arc::clone(&gate), supervisor: supervisor.clone() });
     let (client, machine) = (client.sharing(), config.machine.clone());

@@ -20,7 +20,7 @@ pub(crate) struct ClusterInputs {
 
 impl ClusterInputs {
     pub(crate) fn new(client: Client, machine: Option<MachineName>) -> Self {
-        Self { client, machine, negotiator: Mutex::new(Negotiator::of_level(TEMPLATE_INPUTS)) }
+        Self { client, machine, negotiator: Mutex::new(Negotiator::requiring_level(TEMPLATE_INPUTS)) }
     }
 }
 
@@ -40,6 +40,7 @@ impl InputSource for ClusterInputs {
                     }
                     Err(error) => error,
                 };
+
                 let is_too_old = error.code() == Code::Unsupported;
                 if is_too_old && untried > 0 {
                     untried -= 1;

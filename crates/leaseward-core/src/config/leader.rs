@@ -7,9 +7,9 @@ use crate::leader::LeaderContext;
 
 /// Runs until the node stops. Cancel safe.
 pub(crate) async fn run(node: &LeaderContext) {
-    let LeaderContext { replica, content, states, reign, .. } = node;
+    let LeaderContext { replica, content, states, leadership, .. } = node;
     tokio::select! {
-        () = adopt::run(replica.clone(), content.clone(), states.clone(), reign.clone()) => {}
-        () = rollouts::run(replica.internal(), states.clone(), reign.clone()) => {}
+        () = adopt::run(replica.clone(), content.clone(), states.clone(), leadership.clone()) => {}
+        () = rollouts::run(replica.internal(), states.clone(), leadership.clone()) => {}
     }
 }

@@ -30,7 +30,7 @@ use self::transfer::{Upload, blocking, download};
 use crate::client::Client;
 use crate::client::negotiate::{Negotiator, unexpected};
 use crate::error::{Error, Result};
-use crate::limits::{EDIT_TRIES, PUBLISH_STEP_WITHIN, UPLOAD_TRIES, WRITE_WITHIN};
+use crate::limits::{EDIT_TRIES, PUBLISH_STEP_TIMEOUT, UPLOAD_TRIES, WRITE_WITHIN};
 
 impl From<Rejection> for Error {
     fn from(rejection: Rejection) -> Self {
@@ -145,8 +145,10 @@ impl PublishRequest {
     /// As [`PublishRequest::file`], and [`Error::Config`] if the directory is unreadable, is empty, changes meanwhile,
     /// or has an entry that a set cannot hold.
     pub async fn directory(self, from: impl AsRef<Path>) -> Result<u64> {
-        let (head, from) = (self.head().await?, from.as_ref());
+        let head = self.head().await?;
+        let from = from.as_ref();
         check_key(self.set.as_str(), head.spec.key.as_deref(), self.key.as_ref())?;
+
         let (this, dir, spec) = (self.clone(), from.to_owned(), Arc::clone(&head.spec));
         let (scanned, _encrypted) = blocking(move || {
             let (scanned, encrypted) = this.scan(&dir, &spec)?;
@@ -160,7 +162,7 @@ impl PublishRequest {
         let new = count_files(scanned.manifest(), &head.spec);
         if !self.allows_empty && new.synced == 0 {
             let old = count_files(&self.tree(&head).await?, &head.spec);
-            let lost = if new.all == 0 { old.all } else { old.synced };
+            let lost = if new.total == 0 { old.total } else { old.synced };
             if lost > 0 {
                 let why = format!(
                     "{} has no files to sync, so members of config/{} would lose {lost} files: check the path, or \
@@ -171,6 +173,7 @@ impl PublishRequest {
                 return Err(Error::Config { code: Code::BadValue.as_str(), why });
             }
         }
+
         let manifest = scanned.spelled().name();
         let blobs = BTreeMap::from([(manifest, scanned.spelled().text().to_vec())]);
         self.commit(&head, Upload { manifest, blobs, scanned: Some(scanned) }, self.if_version).await
@@ -209,11 +212,13 @@ impl PublishRequest {
                 Refusal::Version { kind: "config".into(), name: self.set.to_string(), expected, current }.into()
             );
         }
+
         let base = self.tree(&head).await?;
         if content.is_some() {
             check_key(self.set.as_str(), head.spec.key.as_deref(), self.key.as_ref())?;
             self.refuse_mixed_keys(&base, path).await?;
         }
+
         let (this, path, spec) = (self.clone(), path.to_owned(), Arc::clone(&head.spec));
         let upload = blocking(move || {
             if let Some(bytes) = content.as_ref().filter(|_| spec.templates && has_syntax(&path)) {
@@ -224,6 +229,7 @@ impl PublishRequest {
                 let is_private = mode.is_some_and(|mode| mode & 0o077 == 0);
                 check_syntax([Source::new(&path, bytes.clone(), is_private, this.key.as_ref())], None)?;
             }
+
             let mut edit = TreeEdit::new(&this.set, spec.key.as_deref(), &base);
             match (content, &this.key) {
                 (None, _) => edit.remove(&path)?,
@@ -232,15 +238,18 @@ impl PublishRequest {
                     edit.put(&path, NewContent::Bytes(sealed_once(key, &path, bytes)?), this.mode)?;
                 }
             }
+
             let (encoded, chunks) = edit.finish()?;
             let manifest = digest_of(&encoded);
             let blobs = chunks.into_iter().chain([encoded]).map(|blob| (digest_of(&blob), blob)).collect();
             Ok(Upload { manifest, blobs, scanned: None })
         });
+
+        // The edit applies to `current`, so the commit must fail if another version was published meanwhile.
         self.commit(&head, upload.await?, Some(current)).await
     }
 
-    /// All files of a version have the same key, so it is enough to check the smallest one that stays.
+    /// All files of a version have the same key, so it is enough to check the smallest remaining file.
     async fn refuse_mixed_keys(&self, base: &Manifest, replaced: &str) -> Result<()> {
         let Some(key) = &self.key else { return Ok(()) };
         let others = base.entries.iter().filter_map(|entry| match &entry.node {
@@ -260,7 +269,7 @@ impl PublishRequest {
     }
 
     async fn head(&self) -> Result<SetView> {
-        match Negotiator::default().ask(&self.client, &RpcRequest::SetHead(self.set.clone()), WRITE_WITHIN).await {
+        match Negotiator::default().request(&self.client, &RpcRequest::SetHead(self.set.clone()), WRITE_WITHIN).await {
             Ok(RpcResponse::Set(view)) => Ok(view),
             Ok(other) => Err(unexpected(&other)),
             Err(Error::Failed { code, why }) => {
@@ -284,14 +293,16 @@ impl PublishRequest {
         {
             return Ok(newest.number);
         }
+
         // The voter validates the version, and fills in its size.
         let set =
             PublishSet { set: self.set.clone(), parent, manifest: upload.manifest, files: 0, bytes: 0, delta: None };
         let command = Command::Publish { sets: vec![set], author: self.author.clone(), message: self.message.clone() };
+
         let (upload, mut tries) = (Arc::new(upload), 1);
         loop {
             upload.send(&self.client).await?;
-            match self.client.write_within(command.clone(), PUBLISH_STEP_WITHIN).await.map(|done| done.reply) {
+            match self.client.write_within(command.clone(), PUBLISH_STEP_TIMEOUT).await.map(|done| done.reply) {
                 Ok(Reply::Versions(versions)) if versions.len() == 1 => return Ok(versions[0].1),
                 Ok(other) => return Err(unexpected(&other)),
                 Err(error) if error.code() == Code::ContentMissing && tries < UPLOAD_TRIES => tries += 1,
@@ -302,15 +313,15 @@ impl PublishRequest {
 }
 
 struct FileCount {
-    all: usize,
-    /// Those that do not match the policy's `ignore`.
+    total: usize,
+    /// The files that do not match the policy's `ignore`.
     synced: usize,
 }
 
 fn count_files(tree: &Manifest, spec: &SetSpec) -> FileCount {
     let ignore = Patterns::new(&spec.ignore).unwrap_or_default();
     let files = tree.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Directory { .. }));
-    FileCount { all: files.clone().count(), synced: files.filter(|entry| !ignore.ignores(&entry.path)).count() }
+    FileCount { total: files.clone().count(), synced: files.filter(|entry| !ignore.ignores(&entry.path)).count() }
 }
 
 /// A private directory that is removed when dropped.

@@ -27,7 +27,7 @@ use crate::config::watch::follow::FileFollower;
 use crate::config::watch::reporter::Reporter;
 use crate::config::watch::{first, truncate_reason};
 use crate::error::{Error, Result};
-use crate::fetch::FromVoters;
+use crate::fetch::VoterSource;
 use crate::limits::ATTEMPT;
 
 /// The file name under which the monitor shows a sync of a whole set.
@@ -55,7 +55,8 @@ impl SyncRequest {
         state_dir: PathBuf,
         filler: Option<Filler>,
     ) -> Result<Self> {
-        let (set, state_dir) = (SetName::new(set)?, absolute(state_dir)?);
+        let set = SetName::new(set)?;
+        let state_dir = absolute(state_dir)?;
         let mut config = MemberConfig::new(&state_dir, &state_dir);
         config.targets.insert(set.clone(), absolute(target)?);
         config.filler = filler;
@@ -106,10 +107,11 @@ impl SyncRequest {
     ) -> Result<()> {
         let (want, wanted) = watch::channel(Wanted::new());
         let (report, mut reports) = mpsc::channel(16);
-        let source = Arc::new(FromVoters::of(&self.client));
+        let source = Arc::new(VoterSource::new(&self.client));
         let inputs = Arc::new(ClusterInputs::new(self.client.another(), None));
         let member = spawn_with_inputs(self.config.clone(), wanted, source, Arc::new(Ungated), None, inputs, report);
         let reporter = Reporter::start(self.client.clone(), self.config.facts.machine.clone(), self.report(0, None));
+
         let forward = async {
             while let Some(report) = reports.recv().await {
                 let (applied, live) = (report.applied, want.borrow().get(&self.set).and_then(|set| set.live));
@@ -123,6 +125,7 @@ impl SyncRequest {
             () = forward => Ok(()),
             failed = self.follow(follower, view, &want) => failed,
         };
+
         drop(reports);
         member.stop().await;
         timeout(ATTEMPT, reporter.close()).await.ok();

@@ -64,10 +64,10 @@ pub struct ConfigWatch<T> {
     /// The content that last failed to parse, and the reason.
     unreadable: Option<(Digest, String)>,
     tracker: VersionTracker,
-    about: WatchTarget,
+    target: WatchTarget,
     reporter: Reporter,
     /// The revision that created the set.
-    life: Revision,
+    created: Revision,
 }
 
 /// How a version changes the watched file.
@@ -83,7 +83,7 @@ enum FileUpdate<T> {
 impl<T: fmt::Debug> fmt::Debug for ConfigWatch<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ConfigWatch")
-            .field("about", &self.about)
+            .field("about", &self.target)
             .field("current", &self.current)
             .finish_non_exhaustive()
     }
@@ -116,23 +116,23 @@ impl WatchTarget {
 
 impl<T: DeserializeOwned> ConfigWatch<T> {
     pub(crate) async fn start(client: &Client, name: &str, set: &str, file: &str) -> Result<Self> {
-        let about = WatchTarget { set: SetName::new(set)?, file: file.to_owned() };
-        let format = Format::of(file)?;
+        let target = WatchTarget { set: SetName::new(set)?, file: file.to_owned() };
+        let format = Format::for_file(file)?;
         check_path(file).map_err(|bad| Error::Config { code: Code::Invalid.as_str(), why: bad.to_string() })?;
         // Long polls must not delay the program's renewals, or fail when those move to another node.
         let client = client.another();
         if let Err(error) = client.learn().await {
             debug!(%error, "failed to discover the other nodes");
         }
-        let mut follow = FileFollower::new(client.clone(), about.set.clone(), about.file.clone());
-        let (view, order) = first(&follow, &about.set).await?;
+        let mut follow = FileFollower::new(client.clone(), target.set.clone(), target.file.clone());
+        let (view, order) = first(&follow, &target.set).await?;
 
         let (tracker, (content, value)) = match first_value(&mut follow, format, &view, order).await? {
             Ok(first) => (VersionTracker::starting_at(order.number), first),
-            // The instances that run have kept an earlier version, so one that restarts must be able to do the same.
+            // Running instances have kept an earlier version, so a restarted instance must be able to do the same.
             Err((code, why)) => {
                 let Some((version, first)) = earlier_value(&mut follow, format, &view, order).await? else {
-                    return Err(about
+                    return Err(target
                         .fail_start(&client, name, code, RejectedVersion { version: order.number, why })
                         .await);
                 };
@@ -147,9 +147,19 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
         let current = ConfigVersion { version: tracker.in_use(), value: Arc::new(value) };
         let closing = client.closing();
         let reporter =
-            Reporter::start(client, name.to_owned(), about.status_report(tracker.in_use(), tracker.refused()));
+            Reporter::start(client, name.to_owned(), target.status_report(tracker.in_use(), tracker.refused()));
         let newest = Prefetcher::start(follow, closing);
-        Ok(Self { newest, format, current, content, unreadable: None, tracker, about, reporter, life: view.created })
+        Ok(Self {
+            newest,
+            format,
+            current,
+            content,
+            unreadable: None,
+            tracker,
+            target,
+            reporter,
+            created: view.created,
+        })
     }
 
     /// Waits until the file changes and parses, and returns the newest version. Intermediate versions are skipped.
@@ -169,16 +179,17 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
     /// in a `select!` also make progress.
     pub async fn changed(&mut self) -> Result<ConfigVersion<T>> {
         loop {
-            let FetchedVersion { life, version, file } = self.newest.next().await?;
-            let is_another = std::mem::replace(&mut self.life, life) != life;
-            if is_another {
+            let FetchedVersion { created, version, file } = self.newest.next().await?;
+            let is_recreated = std::mem::replace(&mut self.created, created) != created;
+            if is_recreated {
                 // The set was recreated, and the reports on the old set were deleted with it.
                 self.tracker.set_recreated();
             }
-            let update =
-                file.map_or_else(|why| FileUpdate::Refused(None, why), |(digest, bytes)| self.read(digest, &bytes));
-            let new = self.take(version, update);
-            self.reporter.submit(self.about.status_report(self.tracker.in_use(), self.tracker.refused()), is_another);
+            let update = file
+                .map_or_else(|reason| FileUpdate::Refused(None, reason), |(digest, bytes)| self.read(digest, &bytes));
+            let new = self.record_version(version, update);
+            self.reporter
+                .submit(self.target.status_report(self.tracker.in_use(), self.tracker.refused()), is_recreated);
             if let Some(new) = new {
                 return Ok(new);
             }
@@ -190,37 +201,37 @@ impl<T: DeserializeOwned> ConfigWatch<T> {
         if digest == self.content {
             return FileUpdate::Unchanged;
         }
-        let known = self.unreadable.as_ref().filter(|(unreadable, _)| *unreadable == digest);
-        match known.map_or_else(|| self.format.read(bytes), |(_, why)| Err(why.clone())) {
+        let cached = self.unreadable.as_ref().filter(|(unreadable, _)| *unreadable == digest);
+        match cached.map_or_else(|| self.format.read(bytes), |(_, reason)| Err(reason.clone())) {
             Ok(value) => FileUpdate::New(digest, value),
-            Err(why) => FileUpdate::Refused(Some(digest), why),
+            Err(reason) => FileUpdate::Refused(Some(digest), reason),
         }
     }
 
     /// Records a version, and returns it if the program should receive it.
-    fn take(&mut self, version: u64, update: FileUpdate<T>) -> Option<ConfigVersion<T>> {
+    fn record_version(&mut self, version: u64, update: FileUpdate<T>) -> Option<ConfigVersion<T>> {
         match update {
             FileUpdate::Unchanged => {
                 self.tracker.unchanged(version);
                 None
             }
-            FileUpdate::Refused(digest, why) => {
-                self.unreadable = digest.map(|digest| (digest, why.clone()));
-                self.refuse(version, why);
+            FileUpdate::Refused(digest, reason) => {
+                self.unreadable = digest.map(|digest| (digest, reason.clone()));
+                self.refuse(version, reason);
                 None
             }
             FileUpdate::New(digest, value) => {
                 self.tracker.deliver(version);
                 self.content = digest;
                 self.current = ConfigVersion { version, value: Arc::new(value) };
-                info!(set = %self.about.set, file = self.about.file, version, "received a new config version");
+                info!(set = %self.target.set, file = self.target.file, version, "received a new config version");
                 Some(self.current.clone())
             }
         }
     }
 
     fn refuse(&mut self, version: u64, why: String) {
-        warn!(set = %self.about.set, file = self.about.file, version, why, "rejected a config version");
+        warn!(set = %self.target.set, file = self.target.file, version, why, "rejected a config version");
         self.tracker.unreadable(version, why);
     }
 }
@@ -250,18 +261,18 @@ impl<T> ConfigWatch<T> {
         self.submit().await
     }
 
-    /// Reports that the program rejected `version`. The monitor shows the first 1,000 characters of `why`. Otherwise
+    /// Reports that the program rejected `version`. The monitor shows the first 1,000 characters of `reason`. Otherwise
     /// like [`ConfigWatch::applied`], including cancel safety.
     ///
     /// # Errors
     /// As [`ConfigWatch::applied`].
-    pub async fn rejected(&mut self, version: u64, why: impl fmt::Display) -> Result<()> {
-        self.tracker.rejected(version, why.to_string());
+    pub async fn rejected(&mut self, version: u64, reason: impl fmt::Display) -> Result<()> {
+        self.tracker.rejected(version, reason.to_string());
         self.submit().await
     }
 
     async fn submit(&self) -> Result<()> {
-        self.reporter.submit(self.about.status_report(self.tracker.in_use(), self.tracker.refused()), false);
+        self.reporter.submit(self.target.status_report(self.tracker.in_use(), self.tracker.refused()), false);
         self.reporter.acknowledged().await
     }
 
@@ -294,16 +305,17 @@ async fn first_value<T: DeserializeOwned>(
     let mut backoff = Backoff::new(CONFIG_RETRY.0, CONFIG_RETRY.1);
     loop {
         let fetched = match follow.find(view, order.manifest).await {
-            Ok(FileLookup::Unusable(code, why)) => return Ok(Err((code, why))),
+            Ok(FileLookup::Unusable(code, reason)) => return Ok(Err((code, reason))),
             Ok(FileLookup::File(file)) => follow.fetch(&file).await.map(|bytes| (file.digest, bytes)),
             Err(error) => Err(error),
         };
+
         match fetched {
             Ok((digest, bytes)) => {
                 return Ok(format
                     .read(&bytes)
                     .map(|value| (digest, value))
-                    .map_err(|why| (Code::UnreadableConfig.as_str(), why)));
+                    .map_err(|reason| (Code::UnreadableConfig.as_str(), reason)));
             }
             Err(error) if Instant::now() + backoff.delay() >= deadline => return Err(error),
             Err(_) => sleep(backoff.fail()).await,
@@ -330,6 +342,6 @@ async fn earlier_value<T: DeserializeOwned>(
     Ok(None)
 }
 
-pub(crate) fn truncate_reason(why: &str) -> String {
-    why.chars().take(REASON_CHARS_MAX).collect()
+pub(crate) fn truncate_reason(reason: &str) -> String {
+    reason.chars().take(REASON_CHARS_MAX).collect()
 }

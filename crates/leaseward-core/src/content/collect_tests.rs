@@ -29,10 +29,10 @@ pub(super) struct Voters {
 
 impl Voters {
     async fn three() -> Self {
-        Self::some(3).await
+        Self::start(3).await
     }
 
-    pub(super) async fn some(count: usize) -> Self {
+    pub(super) async fn start(count: usize) -> Self {
         Self::serving(count, |_, content| Arc::new(content.local())).await
     }
 
@@ -94,15 +94,15 @@ impl Voters {
 async fn nothing_is_removed_without_a_quorum() {
     let voters = Voters::three().await;
     let content = &voters.contents[0];
-    let first = put(&content.store, "nobody names it");
-    assert_eq!(content.collect().await.unwrap(), 2, "with a quorum it goes");
+    let first = put(&content.store, "unreferenced");
+    assert_eq!(content.collect().await.unwrap(), 2, "with a quorum, the blobs are removed");
     assert_eq!(has(&content.store, first), [false; 2]);
 
-    let second = put(&content.store, "a version that this voter has not heard of may name it");
+    let second = put(&content.store, "a newer version may reference it");
     for replica in &voters.replicas[1..] {
         replica.stop().await;
     }
-    assert!(content.collect().await.is_err(), "it believed in what it knew");
+    assert!(content.collect().await.is_err(), "the collection used a stale state");
     assert_eq!(has(&content.store, second), [true; 2]);
     voters.replicas[0].stop().await;
 }
@@ -110,8 +110,9 @@ async fn nothing_is_removed_without_a_quorum() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blobs_of_a_version_committed_during_a_sweep_stay_on_a_quorum() {
     let voters = Voters::three().await;
-    let all = |text: &str| voters.contents.iter().fold([Digest([0; 32]); 2], |_, content| put(&content.store, text));
-    let (published, left) = (all("left over, and named again"), all("left over"));
+    let put_on_all =
+        |text: &str| voters.contents.iter().fold([Digest([0; 32]); 2], |_, content| put(&content.store, text));
+    let (published, left) = (put_on_all("left over, and named again"), put_on_all("left over"));
     // Each voter has read the state, and sweeps only after the version is committed.
     let before = BTreeSet::new();
     let ready = voters.contents[0].ready(None, published[0]).await.unwrap();
@@ -126,28 +127,28 @@ async fn blobs_of_a_version_committed_during_a_sweep_stay_on_a_quorum() {
         holders += usize::from(has(&content.store, published) == [true; 2]);
         assert_eq!(has(&content.store, left), [false; 2]);
     }
-    assert!(holders >= 2, "{holders} of three voters have what a kept version names");
+    assert!(holders >= 2, "{holders} of three voters have the retained version");
     voters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voter_with_a_full_disk_refetches_only_when_space_grows() {
     let voters = Voters::three().await;
-    let (giver, roomy) = (&voters.contents[0], &voters.contents[2]);
-    let names = put(&giver.store, "it does not fit");
+    let (source, with_space) = (&voters.contents[0], &voters.contents[2]);
+    let names = put(&source.store, "it does not fit");
     commit(&voters, "app", names[0]).await;
-    let state = roomy.replica.read().await.unwrap().state;
+    let state = with_space.replica.read().await.unwrap().state;
     let store = Arc::new(BlobStore::open(&voters.dir.path().join("full")).unwrap().with_floor(u64::MAX));
-    let full = QuorumContent { store, ..roomy.clone() };
-    let was_asked = async || timeout(Duration::ZERO, giver.asked.notified()).await.is_ok();
+    let full = QuorumContent { store, ..with_space.clone() };
+    let was_requested = async || timeout(Duration::ZERO, source.demand.notified()).await.is_ok();
     assert!(!full.complete(&state, &mut VersionKeys::new()).await);
     // The voter notices a request for a blob that it lacks.
-    giver.store.remove(names[0]).unwrap();
-    was_asked().await;
+    source.store.remove(names[0]).unwrap();
+    was_requested().await;
     assert!(!full.complete(&state, &mut VersionKeys::new()).await);
-    assert!(!was_asked().await, "what it is given is thrown away");
-    put(&giver.store, "it does not fit");
-    assert!(roomy.complete(&state, &mut VersionKeys::new()).await, "the same voter, with more room");
+    assert!(!was_requested().await, "the voter fetched blobs that it cannot store");
+    put(&source.store, "it does not fit");
+    assert!(with_space.complete(&state, &mut VersionKeys::new()).await, "the same voter, with free space");
     voters.stop().await;
 }
 
@@ -161,8 +162,8 @@ async fn commit(voters: &Voters, set: &str, manifest: Digest) {
 /// Takes and verifies a backup, and returns its number of blobs.
 async fn blobs_of_backup(voters: &Voters, content: &QuorumContent) -> u64 {
     let (mut backup, mut bytes) = (content.backup().await.unwrap(), Vec::new());
-    while let Some(piece) = backup.pieces.recv().await {
-        bytes.extend(piece.unwrap());
+    while let Some(chunk) = backup.pieces.recv().await {
+        bytes.extend(chunk.unwrap());
     }
     let file = voters.dir.path().join("backup");
     std::fs::write(&file, bytes).unwrap();
@@ -172,8 +173,8 @@ async fn blobs_of_backup(voters: &Voters, content: &QuorumContent) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voter_with_a_full_disk_makes_a_complete_backup() {
     let voters = Voters::three().await;
-    for (set, giver) in ["one", "other"].into_iter().zip(&voters.contents) {
-        commit(&voters, set, put(&giver.store, set)[0]).await;
+    for (set, source) in ["one", "other"].into_iter().zip(&voters.contents) {
+        commit(&voters, set, put(&source.store, set)[0]).await;
     }
     let store = Arc::new(BlobStore::open(&voters.dir.path().join("full")).unwrap().with_floor(u64::MAX));
     let full = QuorumContent { store, ..voters.contents[2].clone() };
@@ -182,21 +183,21 @@ async fn voter_with_a_full_disk_makes_a_complete_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_has_the_files_of_a_version_whose_manifest_is_a_file_of_another_one() {
-    let voters = Voters::some(1).await;
+async fn backup_follows_a_manifest_that_is_also_a_file() {
+    let voters = Voters::start(1).await;
     let content = &voters.contents[0];
-    let [named, _] = put(&content.store, "only the second set has it");
-    let text = String::from_utf8(content.store.get(named).unwrap()).unwrap();
+    let [referenced, _] = put(&content.store, "only the second set has it");
+    let text = String::from_utf8(content.store.get(referenced).unwrap()).unwrap();
     commit(&voters, "a", put(&content.store, &text)[0]).await;
-    commit(&voters, "b", named).await;
+    commit(&voters, "b", referenced).await;
     assert_eq!(blobs_of_backup(&voters, content).await, 3);
     voters.stop().await;
 }
 
 /// A voter that returns unrequested blobs and stores nothing. It claims to have these blobs.
-struct Liar(Vec<Digest>);
+struct FaultyBlobs(Vec<Digest>);
 
-impl Blobs for Liar {
+impl Blobs for FaultyBlobs {
     fn missing<'a>(&'a self, _: Option<BlobSender>, digests: &'a [Digest]) -> BoxedFuture<'a, Vec<Digest>> {
         Box::pin(async { digests.iter().copied().filter(|digest| !self.0.contains(digest)).collect() })
     }
@@ -210,7 +211,7 @@ impl Blobs for Liar {
     }
 
     fn frames<'a>(&'a self, _: &'a [Digest]) -> BoxedFuture<'a, (Frames, Vec<Digest>)> {
-        let plain = b"nobody asked for it";
+        let plain = b"unrequested";
         let frame = leaseward_sync::format::frame::pack(plain).expect("it is short");
         Box::pin(async { (vec![(leaseward_sync::digest_of(plain), frame.into())], Vec::new()) })
     }
@@ -231,35 +232,35 @@ impl Blobs for Liar {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voter_that_returns_unrequested_blobs_blocks_no_fetch() {
     let serving = |i: usize, content: &QuorumContent| -> Arc<dyn Blobs> {
-        if i == 1 { Arc::new(Liar(Vec::new())) } else { Arc::new(content.local()) }
+        if i == 1 { Arc::new(FaultyBlobs(Vec::new())) } else { Arc::new(content.local()) }
     };
     let voters = Voters::serving(3, serving).await;
-    let wanted = put(&voters.contents[2].store, "only the third one has it");
+    let digests = put(&voters.contents[2].store, "only the third one has it");
     let content = &voters.contents[0];
     // Each of the other voters is tried first once.
-    let left = timeout(WAIT_MAX, content.fetch(wanted.to_vec())).await.expect("it asks for ever").unwrap();
+    let left = timeout(WAIT_MAX, content.fetch(digests.to_vec())).await.expect("the fetch ends").unwrap();
     assert_eq!(left, []);
-    let nowhere = Digest([9; 32]);
-    let left = timeout(WAIT_MAX, content.fetch(vec![nowhere])).await.expect("it asks for ever").unwrap();
-    assert_eq!(left, [nowhere]);
-    let other = leaseward_sync::digest_of(b"nobody asked for it");
-    assert_eq!(content.lacking(&[other]).await, [other], "what nobody asked for is kept");
+    let unknown = Digest([9; 32]);
+    let left = timeout(WAIT_MAX, content.fetch(vec![unknown])).await.expect("the fetch ends").unwrap();
+    assert_eq!(left, [unknown]);
+    let other = leaseward_sync::digest_of(b"unrequested");
+    assert_eq!(content.lacking(&[other]).await, [other], "an unrequested blob was stored");
     voters.stop().await;
 }
 
-fn noise(seed: u32, bytes: usize) -> Vec<u8> {
+fn random_bytes(seed: u32, bytes: usize) -> Vec<u8> {
     (0..bytes / 32).flat_map(|i| leaseward_sync::digest_of(format!("{seed} {i}").as_bytes()).0).collect()
 }
 
 /// Stores a tree of random data whose delta is too large for a log entry. Returns the digests of its manifest and
 /// chunks.
-fn put_noise(store: &BlobStore, seed: u32) -> Vec<Digest> {
+fn put_random_tree(store: &BlobStore, seed: u32) -> Vec<Digest> {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(dir.path().join("noise"), noise(seed, 640_000)).unwrap();
+    std::fs::write(dir.path().join("noise"), random_bytes(seed, 640_000)).unwrap();
     put_tree(store, dir.path())
 }
 
-/// As [`put_noise`], for any directory.
+/// As [`put_random_tree`], for any directory.
 fn put_tree(store: &BlobStore, dir: &Path) -> Vec<Digest> {
     let scanned = leaseward_sync::scan(dir).unwrap();
     let mut blobs = vec![(scanned.spelled().name(), scanned.spelled().text().to_vec())];
@@ -271,12 +272,12 @@ fn put_tree(store: &BlobStore, dir: &Path) -> Vec<Digest> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn voters_that_cannot_apply_a_delta_are_sent_the_blobs() {
     let voters = Voters::three().await;
-    let base = put_noise(&voters.contents[0].store, 1);
+    let base = put_random_tree(&voters.contents[0].store, 1);
     for content in &voters.contents[1..] {
-        put_noise(&content.store, 1);
+        put_random_tree(&content.store, 1);
         content.store.remove(base[1]).unwrap();
     }
-    let next = put_noise(&voters.contents[0].store, 2);
+    let next = put_random_tree(&voters.contents[0].store, 2);
     assert!(voters.contents[0].ready(Some(Some((1, base[0]))), next[0]).await.unwrap().delta.is_none());
     assert!(voters.contents[1..].iter().any(|content| content.store.missing(&next).is_empty()));
     voters.stop().await;
@@ -284,9 +285,10 @@ async fn voters_that_cannot_apply_a_delta_are_sent_the_blobs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn accepted_delta_is_no_proof_that_a_voter_holds_the_version() {
-    let serving = |_, content: &QuorumContent| -> Arc<dyn Blobs> { Arc::new(Liar(put_noise(&content.store, 1))) };
+    let serving =
+        |_, content: &QuorumContent| -> Arc<dyn Blobs> { Arc::new(FaultyBlobs(put_random_tree(&content.store, 1))) };
     let voters = Voters::serving(3, serving).await;
-    let [base, next] = [1, 2].map(|seed| put_noise(&voters.contents[0].store, seed)[0]);
+    let [base, next] = [1, 2].map(|seed| put_random_tree(&voters.contents[0].store, seed)[0]);
     let refused = voters.contents[0].ready(Some(Some((1, base))), next).await.unwrap_err();
     assert!(refused.to_string().contains("failed to store the content on a majority of voters"), "{refused}");
     voters.stop().await;
@@ -295,23 +297,23 @@ async fn accepted_delta_is_no_proof_that_a_voter_holds_the_version() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn small_delta_with_large_output_is_applied_by_a_quorum_before_its_commit() {
     let files = crate::limits::MADE_LATER_BYTES_MAX as usize / 2 / FILE_BYTES + 1;
-    goes_beside_the_log(files, 0).await;
+    assert_sent_out_of_band(files, 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incomplete_delta_is_not_put_in_a_log_entry() {
-    goes_beside_the_log(20, 5 << 20).await;
+    assert_sent_out_of_band(20, 5 << 20).await;
 }
 
 const FILE_BYTES: usize = 250_000;
 
 /// Checks that the second of two versions is on a quorum once it is prepared. Each of the `files` is edited and
 /// compresses very well, and `new_bytes` of random data are added.
-async fn goes_beside_the_log(files: usize, new_bytes: usize) {
+async fn assert_sent_out_of_band(files: usize, new_bytes: usize) {
     let (voters, dir) = (Voters::three().await, tempfile::tempdir().unwrap());
     let (content, same) = (&voters.contents[0], "x".repeat(FILE_BYTES));
     let [base, next] = [0, 1].map(|number| {
-        std::fs::write(dir.path().join("noise"), noise(1, number * new_bytes)).unwrap();
+        std::fs::write(dir.path().join("noise"), random_bytes(1, number * new_bytes)).unwrap();
         (0..files)
             .for_each(|i| std::fs::write(dir.path().join(i.to_string()), format!("{number} {i} {same}")).unwrap());
         put_tree(&content.store, dir.path())
@@ -327,7 +329,7 @@ async fn forwarded_blobs_arrive_before_the_commit_while_a_voter_is_down() {
     let voters = Voters::three().await;
     voters.replicas[1].stop().await;
     for seed in [1, 2] {
-        let blobs = put_noise(&voters.contents[0].store, seed);
+        let blobs = put_random_tree(&voters.contents[0].store, seed);
         voters.contents[0].forward(&blobs);
         let arrived = async {
             while !voters.contents[2].store.lacking(&blobs).is_empty() {
@@ -371,9 +373,9 @@ async fn short_history_never_builds_on_a_version_that_a_quorum_cannot_rebuild() 
     assert_eq!(deltas, [true, true, false, true]);
     let third = put(&voters.contents[0].store, "3");
     let holders = voters.contents.iter().filter(|content| has(&content.store, third) == [true; 2]).count();
-    assert!(holders >= 2, "{holders} of three voters hold what the newest version is made of");
+    assert!(holders >= 2, "{holders} of three voters hold the base of the newest version");
     // Once a quorum reports that it has built and synced everything, deltas can follow one another again.
-    let catching: Vec<_> =
+    let catch_up_tasks: Vec<_> =
         voters.contents[..2].iter().map(|content| tokio::spawn(content.clone().catch_up())).collect();
     for text in ["5", "6"] {
         let newest = voters.replicas[0].read().await.unwrap().state.set(&set).unwrap().newest().unwrap().revision;
@@ -385,7 +387,7 @@ async fn short_history_never_builds_on_a_version_that_a_quorum_cannot_rebuild() 
         timeout(WAIT_MAX, held).await.expect("two of three hold everything");
         assert!(publish(&voters, text).await, "v{text}");
     }
-    catching.iter().for_each(tokio::task::JoinHandle::abort);
+    catch_up_tasks.iter().for_each(tokio::task::JoinHandle::abort);
     voters.stop().await;
 }
 
@@ -394,7 +396,7 @@ async fn shortening_the_history_first_puts_a_retained_version_on_a_quorum() {
     let voters = Voters::three().await;
     let (set, content) = (SetName::new("app").unwrap(), &voters.contents[0]);
     for text in ["1", "2", "3", "4"] {
-        assert!(publish(&voters, text).await, "v{text} is a delta upon the one before");
+        assert!(publish(&voters, text).await, "v{text} is a delta from the previous version");
     }
     let holders = || {
         let newest = put(&content.store, "4");
@@ -402,16 +404,16 @@ async fn shortening_the_history_first_puts_a_retained_version_on_a_quorum() {
     };
     // No voter applies the deltas. Every version follows from the first, which is complete in the log.
     assert_eq!(content.may_keep(&set, 5).await.unwrap(), 4);
-    assert_eq!(holders(), 1, "with so many versions that one stays");
+    assert_eq!(holders(), 1, "the first version is still retained");
     assert_eq!(content.may_keep(&set, 2).await.unwrap(), 4);
-    assert!(holders() >= 2, "deltas upon nothing would stay");
+    assert!(holders() >= 2, "the retained deltas would have no base");
     voters.stop().await;
 }
 
 /// Under constant publishing, a learner always lacks the newest content.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_get_their_votes_while_versions_come_all_the_time() {
-    let mut voters = Voters::some(1).await;
+async fn learners_are_promoted_during_constant_publishing() {
+    let mut voters = Voters::start(1).await;
     let serving = |_, content: &QuorumContent| -> Arc<dyn Blobs> { Arc::new(content.local()) };
     let (set, keep) = (SetName::new("app").unwrap(), 20);
     let spec = Box::new(SetSpec { keep_versions: keep, ..SetSpec::default() });
@@ -425,7 +427,8 @@ async fn nodes_get_their_votes_while_versions_come_all_the_time() {
     for _ in 0..2 {
         voters.join(serving).await;
     }
-    let following: Vec<_> = voters.contents.iter().map(|content| tokio::spawn(content.clone().catch_up())).collect();
+    let catch_up_tasks: Vec<_> =
+        voters.contents.iter().map(|content| tokio::spawn(content.clone().catch_up())).collect();
     let publishing = async {
         loop {
             number += 1;
@@ -438,6 +441,6 @@ async fn nodes_get_their_votes_while_versions_come_all_the_time() {
         voted = timeout(WAIT_MAX * 2, voters.all_vote()) => voted.expect("all of them vote"),
     }
     println!("they vote after {number} versions");
-    following.iter().for_each(tokio::task::JoinHandle::abort);
+    catch_up_tasks.iter().for_each(tokio::task::JoinHandle::abort);
     voters.stop().await;
 }

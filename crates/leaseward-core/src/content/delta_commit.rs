@@ -30,30 +30,31 @@ pub(super) struct DurableRevision(Mutex<(Vec<BTreeSet<NodeId>>, Revision)>);
 
 impl DurableRevision {
     /// Returns the revision if the voters are unchanged. Another quorum may lack what the recorded one held.
-    fn by(&self, membership: &Membership) -> Revision {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if known.0 == membership.voters { known.1 } else { Revision(0) }
+    fn get(&self, membership: &Membership) -> Revision {
+        let recorded = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let (voters, revision) = &*recorded;
+        if *voters == membership.voters { *revision } else { Revision(0) }
     }
 
-    fn note(&self, membership: &Membership, held: Revision) {
-        let held = held.max(self.by(membership));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (membership.voters.clone(), held);
+    fn record(&self, membership: &Membership, durable: Revision) {
+        let durable = durable.max(self.get(membership));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = (membership.voters.clone(), durable);
     }
 }
 
 impl QuorumContent {
     /// Returns whether the next version may be committed as a delta from `base`, the newest version of its set.
-    pub(super) async fn can_be_built_upon(&self, base: Option<(u64, Digest)>) -> bool {
+    pub(super) async fn can_be_delta_base(&self, base: Option<(u64, Digest)>) -> bool {
         // The delta of a first version contains all of its content.
         let Some(base) = base else { return true };
         let state = Arc::clone(&self.replica.published().borrow().state);
-        let of_base = |newest: &Version| (newest.number, newest.manifest) == base;
+        let is_base = |newest: &Version| (newest.number, newest.manifest) == base;
         // Several sets may have this base, so the strictest requirement applies.
-        let sets = state.sets().filter(|(_, set)| set.newest().is_some_and(of_base));
+        let sets = state.sets().filter(|(_, set)| set.newest().is_some_and(is_base));
         let needed =
             sets.map(|(_, set)| anchor(set.versions.values().map(|version| &**version), set.spec.keep_versions));
         let needed = needed.max().unwrap_or_default();
-        self.is_held(needed).await
+        self.is_durable(needed).await
     }
 
     /// Makes it safe to reduce a set's history to `keep` versions. On return, one of the versions that survive the next
@@ -71,43 +72,45 @@ impl QuorumContent {
             let state = Arc::clone(&self.replica.published().borrow().state);
             let Some(found) = state.set(set) else { return Ok(0) };
             let needed = anchor(found.versions.values().map(|version| &**version), keep);
-            if self.is_held(needed).await {
+            if self.is_durable(needed).await {
                 return Ok(found.head);
             }
             if let Some(newest) = found.newest()
                 && until <= Instant::now()
             {
                 let tree = self.manifest(newest.manifest).await?;
-                let mut named: Vec<Digest> = tree.chunk_names().into_iter().collect();
-                named.push(newest.manifest);
-                self.make_quorum(&named).await?;
+                let mut referenced: Vec<Digest> = tree.chunk_names().into_iter().collect();
+                referenced.push(newest.manifest);
+                self.make_quorum(&referenced).await?;
                 return Ok(found.head);
             }
             // Make this voter apply its pending deltas without further delay.
-            self.asked.notify_one();
+            self.demand.notify_one();
             sleep(HELD_LOOK_EACH).await;
         }
     }
 
     /// Returns whether a quorum holds all content up to `needed`. Asks the voters, unless that is already known.
     pub(super) async fn quorum_holds(&self, needed: Revision) -> bool {
-        let own = self.replica.status();
-        if needed <= self.held.by(&own.membership) {
+        let own_status = self.replica.status();
+        if needed <= self.durable.get(&own_status.membership) {
             return true;
         }
-        let mut reported = BTreeMap::from([(own.node, own.content_complete)]);
-        let mut asking = TaskSet::new();
-        for id in self.others() {
+
+        let mut reported = BTreeMap::from([(own_status.node, own_status.content_complete)]);
+        let mut requests = TaskSet::new();
+        for id in self.other_voters() {
             let replica = self.replica.clone();
-            asking.spawn(async move { (id, replica.ask(id, Purpose::Bulk, &RpcRequest::Status, ATTEMPT).await) });
+            requests.spawn(async move { (id, replica.ask(id, Purpose::Bulk, &RpcRequest::Status, ATTEMPT).await) });
         }
+
         loop {
-            let held = held_by_quorum(&own.membership, &reported);
-            if held >= needed {
-                self.held.note(&own.membership, held);
+            let durable = held_by_quorum(&own_status.membership, &reported);
+            if durable >= needed {
+                self.durable.record(&own_status.membership, durable);
                 return true;
             }
-            match asking.join_next().await {
+            match requests.join_next().await {
                 None => return false,
                 Some(Ok((id, Ok(RpcResponse::Status(status))))) => drop(reported.insert(id, status.content_complete)),
                 Some(_) => {}
@@ -132,9 +135,10 @@ fn anchor<'a>(versions: impl DoubleEndedIterator<Item = &'a Version>, keep: u32)
 
 /// Returns the highest revision up to which a quorum holds all content.
 fn held_by_quorum(membership: &Membership, reported: &BTreeMap<NodeId, Revision>) -> Revision {
-    let holds = |held: &Revision| {
-        let yes: BTreeSet<NodeId> = reported.iter().filter(|(_, other)| *other >= held).map(|(id, _)| *id).collect();
-        is_quorum(membership, &yes)
+    let holds = |durable: &Revision| {
+        let holders: BTreeSet<NodeId> =
+            reported.iter().filter(|(_, other)| *other >= durable).map(|(id, _)| *id).collect();
+        is_quorum(membership, &holders)
     };
     reported.values().copied().filter(holds).max().unwrap_or_default()
 }
@@ -180,27 +184,27 @@ mod tests {
 
     #[test]
     fn durable_revision_does_not_carry_over_to_other_voters() {
-        let of =
+        let membership =
             |voters: &[NodeId]| Membership { voters: vec![voters.iter().copied().collect()], nodes: BTreeMap::new() };
-        let held = DurableRevision::default();
-        held.note(&of(&[1]), Revision(50));
-        assert_eq!((held.by(&of(&[1])), held.by(&of(&[1, 2, 3]))), (Revision(50), Revision(0)));
-        held.note(&of(&[1]), Revision(40));
-        assert_eq!(held.by(&of(&[1])), Revision(50), "answers may come late");
-        held.note(&of(&[1, 2, 3]), Revision(20));
-        assert_eq!((held.by(&of(&[1])), held.by(&of(&[1, 2, 3]))), (Revision(0), Revision(20)));
+        let durable = DurableRevision::default();
+        durable.record(&membership(&[1]), Revision(50));
+        assert_eq!((durable.get(&membership(&[1])), durable.get(&membership(&[1, 2, 3]))), (Revision(50), Revision(0)));
+        durable.record(&membership(&[1]), Revision(40));
+        assert_eq!(durable.get(&membership(&[1])), Revision(50), "a late response does not lower the revision");
+        durable.record(&membership(&[1, 2, 3]), Revision(20));
+        assert_eq!((durable.get(&membership(&[1])), durable.get(&membership(&[1, 2, 3]))), (Revision(0), Revision(20)));
     }
 
     #[test]
     fn durable_revision_is_the_highest_that_a_majority_reports() {
         let voters = vec![BTreeSet::from([1, 2, 3])];
         let membership = Membership { voters, nodes: BTreeMap::new() };
-        let held = |reported: &[(NodeId, u64)]| {
-            held_by_quorum(&membership, &reported.iter().map(|(id, held)| (*id, Revision(*held))).collect()).0
+        let durable = |reported: &[(NodeId, u64)]| {
+            held_by_quorum(&membership, &reported.iter().map(|(id, durable)| (*id, Revision(*durable))).collect()).0
         };
-        assert_eq!(held(&[(1, 50)]), 0, "one is no quorum");
-        assert_eq!(held(&[(1, 50), (2, 30)]), 30);
-        assert_eq!(held(&[(1, 50), (2, 30), (3, 40)]), 40);
-        assert_eq!(held(&[(1, 50), (7, 50), (8, 50)]), 0, "others do not vote");
+        assert_eq!(durable(&[(1, 50)]), 0, "one is no quorum");
+        assert_eq!(durable(&[(1, 50), (2, 30)]), 30);
+        assert_eq!(durable(&[(1, 50), (2, 30), (3, 40)]), 40);
+        assert_eq!(durable(&[(1, 50), (7, 50), (8, 50)]), 0, "others do not vote");
     }
 }

@@ -19,29 +19,29 @@ use tokio::time::timeout;
 use tracing::debug;
 
 /// A member may learn of a version a moment before this voter does.
-const KNOWN_WITHIN: Duration = Duration::from_secs(1);
+const VERSION_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The number of computed deltas to cache. Members that were offline request the same ones in turn.
-const MADE_KEPT: usize = 4;
+const CACHED_MAX: usize = 4;
 
 type CachedDelta = ((Digest, Digest), Option<SharedBytes>);
 
 /// Computes and caches deltas.
 pub(super) struct Deltas {
-    turns: Arc<Semaphore>,
-    made: Mutex<VecDeque<CachedDelta>>,
+    permits: Arc<Semaphore>,
+    cache: Mutex<VecDeque<CachedDelta>>,
 }
 
 impl Default for Deltas {
     fn default() -> Self {
-        Self { turns: Arc::new(Semaphore::new(1)), made: Mutex::default() }
+        Self { permits: Arc::new(Semaphore::new(1)), cache: Mutex::default() }
     }
 }
 
 impl Deltas {
     /// Waits for the permit to hold a delta in memory. Only one task has it at a time.
-    pub(super) async fn turn(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.turns).acquire_owned().await.ok()
+    pub(super) async fn permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.permits).acquire_owned().await.ok()
     }
 
     pub(super) async fn find(
@@ -52,48 +52,55 @@ impl Deltas {
         base: Digest,
         next: Digest,
     ) -> Option<SharedBytes> {
-        let known = published.wait_for(|published| {
+        let committed_here = published.wait_for(|published| {
             let set = published.state.set(set);
             set.is_some_and(|set| set.versions.values().any(|version| version.manifest == next))
         });
-        let state = Arc::clone(&timeout(KNOWN_WITHIN, known).await.ok()?.ok()?.state);
+        let state = Arc::clone(&timeout(VERSION_WAIT_MAX, committed_here).await.ok()?.ok()?.state);
         if let Some(delta) = committed(&state, set, base, next) {
             return Some(delta);
         }
+
         // A delta from the empty tree is no better than the blobs themselves.
         if base == leaseward_sync::empty_tree() {
             return None;
         }
-        let remembered = || self.made().iter().find(|(names, _)| *names == (base, next)).map(|(_, made)| made.clone());
-        if let Some(made) = remembered() {
-            return made;
+
+        let cached = || {
+            self.cache().iter().find(|(manifests, _)| *manifests == (base, next)).map(|(_, computed)| computed.clone())
+        };
+        if let Some(computed) = cached() {
+            return computed;
         }
-        let turn = self.turn().await?;
-        if let Some(made) = remembered() {
-            return made;
+
+        // The previous holder of the permit may have computed the same delta, so check the cache again.
+        let permit = self.permit().await?;
+        if let Some(computed) = cached() {
+            return computed;
         }
+
         let (deltas, store, form) = (Arc::clone(self), Arc::clone(store), Form::beside_log_at(state.feature_level()));
         // The task continues if the request is cancelled, so the next request finds the result.
-        let made = spawn_blocking(move || {
-            let _turn = turn;
+        let computed = spawn_blocking(move || {
+            let _permit = permit;
             // A failure is not cached, because the blobs may still be in transit.
-            let made = make(&store, form, base, next).map(|made| made.map(SharedBytes::from));
-            made.inspect(|made| deltas.remember((base, next), made.clone()))
+            let computed = compute(&store, form, base, next).map(|computed| computed.map(SharedBytes::from));
+            computed.inspect(|computed| deltas.insert((base, next), computed.clone()))
         });
-        made.await.ok()?.inspect_err(|error| debug!(%set, %error, "failed to compute a delta for a member")).ok()?
+        computed.await.ok()?.inspect_err(|error| debug!(%set, %error, "failed to compute a delta for a member")).ok()?
     }
 
     /// Caches the delta between two manifests, or the fact that there is none.
-    pub(super) fn remember(&self, names: (Digest, Digest), delta: Option<SharedBytes>) {
-        let mut kept = self.made();
-        kept.push_back((names, delta));
-        if kept.len() > MADE_KEPT {
-            kept.pop_front();
+    pub(super) fn insert(&self, manifests: (Digest, Digest), delta: Option<SharedBytes>) {
+        let mut cache = self.cache();
+        cache.push_back((manifests, delta));
+        if cache.len() > CACHED_MAX {
+            cache.pop_front();
         }
     }
 
-    fn made(&self) -> std::sync::MutexGuard<'_, VecDeque<CachedDelta>> {
-        self.made.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cache(&self) -> std::sync::MutexGuard<'_, VecDeque<CachedDelta>> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -104,7 +111,7 @@ pub(crate) fn committed(state: &State, set: &SetName, base: Digest, next: Digest
     inline.find(|bytes| Delta::open(bytes.as_slice()).is_ok_and(|delta| delta.base() == base)).cloned()
 }
 
-fn make(store: &BlobStore, form: Form, base: Digest, next: Digest) -> leaseward_sync::Result<Option<Vec<u8>>> {
+fn compute(store: &BlobStore, form: Form, base: Digest, next: Digest) -> leaseward_sync::Result<Option<Vec<u8>>> {
     let base = EncodedManifest::read_named(store.get(base)?, base, None)?;
     let next = EncodedManifest::read_named(store.get(next)?, next, Some(&base))?;
     delta::encode(form, &base, &next, &|chunk| store.get(chunk.digest), DELTA_SENT_BYTES_MAX)

@@ -16,19 +16,19 @@ use crate::limits::{FULL_FOR, ROOM_MORE_BYTES};
 pub(super) struct DiskFullBackoff(Mutex<BTreeMap<Digest, (Instant, u64)>>);
 
 impl DiskFullBackoff {
-    /// Records that a version did not fit with `spare` bytes free.
-    pub(super) fn lacks(&self, manifest: Digest, spare: u64) {
-        self.lately().insert(manifest, (Instant::now(), spare));
+    /// Records that a version did not fit with `free_bytes` bytes free.
+    pub(super) fn record_failure(&self, manifest: Digest, free_bytes: u64) {
+        self.recent_failures().insert(manifest, (Instant::now(), free_bytes));
     }
 
     /// Returns the free bytes at which a retry is worthwhile, if an attempt has recently failed.
-    pub(super) fn waited_for(&self, manifest: Digest) -> Option<u64> {
-        self.lately().get(&manifest).map(|(_, spare)| spare + ROOM_MORE_BYTES)
+    pub(super) fn retry_threshold(&self, manifest: Digest) -> Option<u64> {
+        self.recent_failures().get(&manifest).map(|(_, free_bytes)| free_bytes + ROOM_MORE_BYTES)
     }
 
-    fn lately(&self) -> MutexGuard<'_, BTreeMap<Digest, (Instant, u64)>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        all.retain(|_, (at, _)| at.elapsed() < FULL_FOR);
-        all
+    fn recent_failures(&self) -> MutexGuard<'_, BTreeMap<Digest, (Instant, u64)>> {
+        let mut failures = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        failures.retain(|_, (at, _)| at.elapsed() < FULL_FOR);
+        failures
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct Backlogs(Mutex<BTreeMap<NodeId, Backlog>>);
 struct Backlog {
     waiting: VecDeque<Digest>,
     /// The batch that was last taken from the queue.
-    under_way: Vec<Digest>,
+    in_flight: Vec<Digest>,
     /// Held while that batch is in transit.
     sending: Arc<tokio::sync::Mutex<()>>,
 }
@@ -34,10 +34,10 @@ struct Backlog {
 impl Backlogs {
     /// Stops forwarding these blobs to a voter, and waits for any of them that are in transit. Cancel safe.
     pub(super) async fn take_over(&self, id: NodeId, digests: &[Digest]) {
-        let sending = self.all().get_mut(&id).and_then(|backlog| {
+        let sending = self.lock().get_mut(&id).and_then(|backlog| {
             let taken: DigestSet = digests.iter().copied().collect();
             backlog.waiting.retain(|digest| !taken.contains(digest));
-            backlog.under_way.iter().any(|digest| taken.contains(digest)).then(|| Arc::clone(&backlog.sending))
+            backlog.in_flight.iter().any(|digest| taken.contains(digest)).then(|| Arc::clone(&backlog.sending))
         });
         if let Some(sending) = sending {
             drop(sending.lock().await);
@@ -46,17 +46,17 @@ impl Backlogs {
 
     /// Takes the next batch for a voter. Removes the backlog if it is empty.
     fn next(&self, id: NodeId) -> Option<Vec<Digest>> {
-        let mut all = self.all();
-        let Backlog { waiting, under_way, .. } = all.get_mut(&id)?;
+        let mut backlogs = self.lock();
+        let Backlog { waiting, in_flight, .. } = backlogs.get_mut(&id)?;
         if waiting.is_empty() {
-            all.remove(&id);
+            backlogs.remove(&id);
             return None;
         }
-        *under_way = waiting.drain(..waiting.len().min(FORWARDED_AT_ONCE)).collect();
-        Some(under_way.clone())
+        *in_flight = waiting.drain(..waiting.len().min(FORWARDED_AT_ONCE)).collect();
+        Some(in_flight.clone())
     }
 
-    fn all(&self) -> MutexGuard<'_, BTreeMap<NodeId, Backlog>> {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, Backlog>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -66,23 +66,23 @@ impl QuorumContent {
     /// before the commit. Use it for new content only: edits are cheaper as a delta.
     pub fn forward(&self, digests: &[Digest]) {
         for id in self.durable_peers() {
-            let mut all = self.backlogs.all();
-            let backlog = all.entry(id).or_insert_with(|| {
+            let mut backlogs = self.backlogs.lock();
+            let backlog = backlogs.entry(id).or_insert_with(|| {
                 let sending = Arc::default();
-                spawn(self.clone().work_off(id, Arc::clone(&sending)));
+                spawn(self.clone().drain_backlog(id, Arc::clone(&sending)));
                 Backlog { sending, ..Backlog::default() }
             });
             backlog.waiting.extend(digests.iter().take(FORWARDED_WAITING_MAX - backlog.waiting.len()));
         }
     }
 
-    async fn work_off(self, id: NodeId, sending: Arc<tokio::sync::Mutex<()>>) {
+    async fn drain_backlog(self, id: NodeId, sending: Arc<tokio::sync::Mutex<()>>) {
         loop {
             let _sending = sending.lock().await;
             let Some(digests) = self.backlogs.next(id) else { return };
             if let Err(error) = self.forward_now(id, &digests).await {
                 debug!(node = id, %error, "failed to forward blobs");
-                self.backlogs.all().remove(&id);
+                self.backlogs.lock().remove(&id);
                 return;
             }
         }
@@ -102,18 +102,18 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_commit_takes_its_blobs_over_and_waits_for_its_own_only() {
-        let names: Vec<_> = (0..FORWARDED_AT_ONCE + 2).map(|i| leaseward_sync::digest_of(&i.to_le_bytes())).collect();
+    async fn commit_takes_over_and_awaits_only_its_own_blobs() {
+        let digests: Vec<_> = (0..FORWARDED_AT_ONCE + 2).map(|i| leaseward_sync::digest_of(&i.to_le_bytes())).collect();
         let (backlogs, backlog) =
-            (Backlogs::default(), Backlog { waiting: names.clone().into(), ..Backlog::default() });
+            (Backlogs::default(), Backlog { waiting: digests.clone().into(), ..Backlog::default() });
         let sending = Arc::clone(&backlog.sending).lock_owned().await;
-        backlogs.all().insert(2, backlog);
-        let (under_way, waiting) = names.split_at(backlogs.next(2).unwrap().len());
+        backlogs.lock().insert(2, backlog);
+        let (in_flight, waiting) = digests.split_at(backlogs.next(2).unwrap().len());
         let waits =
             async |digest| tokio::time::timeout(Duration::ZERO, backlogs.take_over(2, &[digest])).await.is_err();
-        assert!(waits(under_way[0]).await && !waits(waiting[0]).await);
+        assert!(waits(in_flight[0]).await && !waits(waiting[0]).await);
         drop(sending);
-        assert!(!waits(under_way[0]).await);
+        assert!(!waits(in_flight[0]).await);
         assert_eq!([backlogs.next(2), backlogs.next(2)], [Some(vec![waiting[1]]), None]);
     }
 }

@@ -18,7 +18,7 @@ pub(super) struct GcPins(Mutex<PinGenerations>);
 
 #[derive(Default)]
 struct PinGenerations {
-    /// When `young` was started. `None` until the first call of [`GcPins::grow`].
+    /// When `young` was started. `None` until the first call of [`GcPins::rotate`].
     since: Option<Instant>,
     young: HashSet<Digest>,
     old: HashSet<Digest>,
@@ -26,26 +26,26 @@ struct PinGenerations {
 
 impl GcPins {
     /// Pins these blobs, whether or not they are present.
-    pub(super) fn keep<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        kept.young.extend(digests);
+    pub(super) fn pin<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) {
+        let mut generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        generations.young.extend(digests);
     }
 
     /// Expires old pins. A pin lasts for at least `age`, and for less than twice that.
-    pub(super) fn grow(&self, age: Duration, now: Instant) {
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let since = *kept.since.get_or_insert(now);
+    pub(super) fn rotate(&self, age: Duration, now: Instant) {
+        let mut generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = *generations.since.get_or_insert(now);
         if now.duration_since(since) > age {
-            kept.old = std::mem::take(&mut kept.young);
-            kept.since = Some(now);
+            generations.old = std::mem::take(&mut generations.young);
+            generations.since = Some(now);
         }
     }
 
     /// Calls `remove` unless the blob is pinned. The lock keeps it from being pinned meanwhile.
-    pub(super) fn unless_kept<T>(&self, digest: Digest, remove: impl FnOnce() -> T) -> Option<T> {
-        let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let promised = kept.young.contains(&digest) || kept.old.contains(&digest);
-        (!promised).then(remove)
+    pub(super) fn unless_pinned<T>(&self, digest: Digest, remove: impl FnOnce() -> T) -> Option<T> {
+        let generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_pinned = generations.young.contains(&digest) || generations.old.contains(&digest);
+        (!is_pinned).then(remove)
     }
 }
 
@@ -57,18 +57,18 @@ mod tests {
     async fn pin_lasts_one_period_and_less_than_two() {
         let (pins, hour) = (GcPins::default(), Duration::from_secs(3600));
         let digest = Digest([1; 32]);
-        pins.grow(hour, Instant::now());
+        pins.rotate(hour, Instant::now());
         tokio::time::advance(hour * 9 / 10).await;
-        pins.keep([&digest]);
+        pins.pin([&digest]);
         for _ in 0..10 {
-            pins.grow(hour, Instant::now());
-            assert_eq!(pins.unless_kept(digest, || ()), None);
+            pins.rotate(hour, Instant::now());
+            assert_eq!(pins.unless_pinned(digest, || ()), None);
             tokio::time::advance(hour / 10).await;
         }
         tokio::time::advance(hour).await;
-        pins.grow(hour, Instant::now());
+        pins.rotate(hour, Instant::now());
         tokio::time::advance(hour).await;
-        pins.grow(hour, Instant::now());
-        assert_eq!(pins.unless_kept(digest, || ()), Some(()));
+        pins.rotate(hour, Instant::now());
+        assert_eq!(pins.unless_pinned(digest, || ()), Some(()));
     }
 }

@@ -35,18 +35,18 @@ use crate::limits::{
 #[derive(Clone)]
 pub struct Arrivals {
     store: Arc<BlobStore>,
-    coming: Arc<Mutex<IncomingTransfers>>,
+    transfers: Arc<Mutex<IncomingTransfers>>,
     /// The replicated state, which holds the deltas that came through the log.
     published: Option<watch::Receiver<Published>>,
 }
 
 #[derive(Default)]
 struct IncomingTransfers {
-    given: BTreeMap<NodeId, IncomingPush>,
+    pushes: BTreeMap<NodeId, IncomingPush>,
     /// The blobs that this voter is about to obtain, from any source.
-    wanted: Claims,
+    planned: Claims,
     /// The blobs that this voter has requested, and is still waiting for.
-    asked: Claims,
+    requested: Claims,
 }
 
 /// A claim counts for as long as it has a reference outside this list.
@@ -58,7 +58,7 @@ pub(super) type Claim = Arc<DigestSet>;
 /// The blobs that another voter is pushing because this one reported them missing.
 struct IncomingPush {
     digests: DigestSet,
-    heard: BytesReceived,
+    received: BytesReceived,
     /// The number of the sender's requests that this voter is handling.
     active_requests: usize,
     /// When the sender was last active, and how many bytes it had sent by then.
@@ -66,56 +66,58 @@ struct IncomingPush {
 }
 
 impl IncomingPush {
-    fn goes_on(&mut self) -> bool {
-        if self.active_requests > 0 || self.heard.bytes() - self.last_active.1 >= GIVER_BYTES_MIN {
-            self.last_active = (Instant::now(), self.heard.bytes());
+    fn is_active(&mut self) -> bool {
+        let (_, bytes_before) = self.last_active;
+        if self.active_requests > 0 || self.received.bytes() - bytes_before >= GIVER_BYTES_MIN {
+            self.last_active = (Instant::now(), self.received.bytes());
         }
-        self.last_active.0.elapsed() < GIVER_QUIET_MAX
+        let (active_at, _) = self.last_active;
+        active_at.elapsed() < GIVER_QUIET_MAX
     }
 }
 
 impl IncomingTransfers {
     fn pushes_any(&self, digests: &[Digest]) -> bool {
-        self.given.values().any(|given| has_any(&given.digests, digests))
+        self.pushes.values().any(|push| has_any(&push.digests, digests))
     }
 }
 
 /// Marks a pushing voter as active while its request is handled. Has no effect for clients.
 pub(super) struct PushGuard<'a> {
-    of: &'a Arrivals,
+    arrivals: &'a Arrivals,
     node: Option<NodeId>,
 }
 
 impl PushGuard<'_> {
-    fn with(&self, change: impl FnOnce(&mut IncomingPush)) {
-        let mut coming = self.of.coming();
-        self.node.and_then(|node| coming.given.get_mut(&node)).map(change);
+    fn update(&self, change: impl FnOnce(&mut IncomingPush)) {
+        let mut transfers = self.arrivals.transfers();
+        self.node.and_then(|node| transfers.pushes.get_mut(&node)).map(change);
     }
 
     /// Records that the sender will push these blobs. Waits briefly for any that were already requested elsewhere.
     pub(super) async fn expect(&self, digests: &[Digest]) {
-        self.with(|given| given.digests.extend(digests));
+        self.update(|push| push.digests.extend(digests));
         let until = Instant::now() + GIVER_WAITS_MAX;
-        let is_asked = || self.of.coming().asked.iter().any(|asked| has_any(asked, digests));
-        while self.node.is_some() && Instant::now() < until && is_asked() {
+        let is_requested = || self.arrivals.transfers().requested.iter().any(|requested| has_any(requested, digests));
+        while self.node.is_some() && Instant::now() < until && is_requested() {
             sleep(ARRIVAL_LOOK_EACH).await;
         }
     }
 
     /// Records that the sender will not push these blobs.
-    pub(super) fn expect_no_more<'a>(&self, digests: impl Iterator<Item = &'a Digest>) {
-        self.with(|given| digests.for_each(|digest| _ = given.digests.remove(digest)));
+    pub(super) fn cancel_expected<'a>(&self, digests: impl Iterator<Item = &'a Digest>) {
+        self.update(|push| digests.for_each(|digest| _ = push.digests.remove(digest)));
     }
 
     /// Records that the push has failed.
-    pub(super) fn ends(&self) {
-        self.with(|given| given.digests.clear());
+    pub(super) fn fail(&self) {
+        self.update(|push| push.digests.clear());
     }
 }
 
 impl Drop for PushGuard<'_> {
     fn drop(&mut self) {
-        self.with(|given| given.active_requests -= 1);
+        self.update(|push| push.active_requests -= 1);
     }
 }
 
@@ -127,60 +129,60 @@ impl std::fmt::Debug for Arrivals {
 
 impl Arrivals {
     pub(super) fn new(store: Arc<BlobStore>) -> Self {
-        Self { store, coming: Arc::default(), published: None }
+        Self { store, transfers: Arc::default(), published: None }
     }
 
-    pub(super) fn and_log(self, published: watch::Receiver<Published>) -> Self {
+    pub(super) fn with_state(self, published: watch::Receiver<Published>) -> Self {
         Self { published: Some(published), ..self }
     }
 
     /// Locks the transfers, and drops idle pushes and ended claims.
-    fn coming(&self) -> MutexGuard<'_, IncomingTransfers> {
-        let mut coming = self.coming.lock().unwrap_or_else(PoisonError::into_inner);
-        coming.given.retain(|_, given| given.goes_on());
-        coming.wanted.retain(|claim| Arc::strong_count(claim) > 1);
-        coming.asked.retain(|claim| Arc::strong_count(claim) > 1);
-        coming
+    fn transfers(&self) -> MutexGuard<'_, IncomingTransfers> {
+        let mut transfers = self.transfers.lock().unwrap_or_else(PoisonError::into_inner);
+        transfers.pushes.retain(|_, push| push.is_active());
+        transfers.planned.retain(|claim| Arc::strong_count(claim) > 1);
+        transfers.requested.retain(|claim| Arc::strong_count(claim) > 1);
+        transfers
     }
 
     /// Records that a request from `from` is being handled.
-    pub(super) fn giving(&self, from: Option<BlobSender>) -> PushGuard<'_> {
-        let node = from.map(|BlobSender { node, heard }| {
-            let last_active = (Instant::now(), heard.bytes());
-            let first = IncomingPush { digests: DigestSet::default(), heard, active_requests: 0, last_active };
-            self.coming().given.entry(node).or_insert(first).active_requests += 1;
+    pub(super) fn begin_push(&self, from: Option<BlobSender>) -> PushGuard<'_> {
+        let node = from.map(|BlobSender { node, heard: received }| {
+            let last_active = (Instant::now(), received.bytes());
+            let push = IncomingPush { digests: DigestSet::default(), received, active_requests: 0, last_active };
+            self.transfers().pushes.entry(node).or_insert(push).active_requests += 1;
             node
         });
-        PushGuard { of: self, node }
+        PushGuard { arrivals: self, node }
     }
 
     /// Records that this voter is about to obtain these blobs, so that its member waits for them.
-    pub(super) fn want(&self, digests: &[Digest]) -> Claim {
-        claim(&mut self.coming().wanted, digests)
+    pub(super) fn claim_planned(&self, digests: &[Digest]) -> Claim {
+        claim(&mut self.transfers().planned, digests)
     }
 
     /// Records that these blobs were requested from other nodes, so that a push waits for the response.
-    pub(super) fn ask(&self, digests: &[Digest]) -> Claim {
-        claim(&mut self.coming().asked, digests)
+    pub(super) fn claim_requested(&self, digests: &[Digest]) -> Claim {
+        claim(&mut self.transfers().requested, digests)
     }
 
-    /// As [`Arrivals::ask`], after removing the blobs that are present or being pushed from `digests`.
+    /// As [`Arrivals::claim_requested`], after removing the blobs that are present or being pushed from `digests`.
     pub(super) async fn request_unless_pushed(&self, digests: &mut Vec<Digest>) -> Claim {
         *digests = self.lacking(std::mem::take(digests)).await;
-        let mut coming = self.coming();
-        digests.retain(|digest| !coming.pushes_any(&[*digest]));
-        claim(&mut coming.asked, digests)
+        let mut transfers = self.transfers();
+        digests.retain(|digest| !transfers.pushes_any(&[*digest]));
+        claim(&mut transfers.requested, digests)
     }
 
     /// Waits for those of these blobs that are being pushed. Returns the ones that are still missing. Cancel safe.
     pub(super) async fn wait_for_pushes(&self, digests: Vec<Digest>) -> Vec<Digest> {
-        let left = self.wait(digests, |left| self.coming().pushes_any(left), Duration::ZERO, |_| ()).await;
+        let left = self.wait(digests, |left| self.transfers().pushes_any(left), Duration::ZERO, |_| ()).await;
         // The sender is busy with something else, so no later call waits for this push.
-        self.coming()
-            .given
+        self.transfers()
+            .pushes
             .values_mut()
-            .filter(|given| has_any(&given.digests, &left))
-            .for_each(|given| given.digests.clear());
+            .filter(|push| has_any(&push.digests, &left))
+            .for_each(|push| push.digests.clear());
         left
     }
 
@@ -189,28 +191,29 @@ impl Arrivals {
     async fn wait(
         &self,
         digests: Vec<Digest>,
-        is_coming: impl Fn(&[Digest]) -> bool,
+        is_in_transit: impl Fn(&[Digest]) -> bool,
         grace: Duration,
-        came: impl Fn(&[Digest]),
+        on_arrival: impl Fn(&[Digest]),
     ) -> Vec<Digest> {
         let mut left = self.lacking(digests).await;
-        let (mut moved, mut was_coming) = (Instant::now(), Instant::now());
-        while !left.is_empty() && moved.elapsed() < ARRIVAL_STALLED_MAX {
-            if is_coming(&left) {
-                was_coming = Instant::now();
-            } else if was_coming.elapsed() >= grace {
+        let (mut last_progress, mut last_in_transit) = (Instant::now(), Instant::now());
+        while !left.is_empty() && last_progress.elapsed() < ARRIVAL_STALLED_MAX {
+            if is_in_transit(&left) {
+                last_in_transit = Instant::now();
+            } else if last_in_transit.elapsed() >= grace {
                 // Some may have arrived since the last check.
                 return self.lacking(left).await;
             }
+
             sleep(ARRIVAL_LOOK_EACH).await;
-            let still = self.lacking(left.clone()).await;
-            if still.len() < left.len() {
-                let lacking: DigestSet = still.iter().copied().collect();
-                left.retain(|digest| !lacking.contains(digest));
-                came(&left);
-                moved = Instant::now();
+            let still_missing = self.lacking(left.clone()).await;
+            if still_missing.len() < left.len() {
+                let missing: DigestSet = still_missing.iter().copied().collect();
+                left.retain(|digest| !missing.contains(digest));
+                on_arrival(&left);
+                last_progress = Instant::now();
             }
-            left = still;
+            left = still_missing;
         }
         left
     }
@@ -219,8 +222,8 @@ impl Arrivals {
         if digests.is_empty() {
             return digests;
         }
-        let (store, all) = (Arc::clone(&self.store), digests.clone());
-        spawn_blocking(move || store.lacking(&digests)).await.unwrap_or(all)
+        let (store, requested) = (Arc::clone(&self.store), digests.clone());
+        spawn_blocking(move || store.lacking(&digests)).await.unwrap_or(requested)
     }
 }
 
@@ -234,14 +237,14 @@ impl LocalVoter for Arrivals {
         &self.store
     }
 
-    fn brings(&self, digests: &[Digest]) -> bool {
-        let coming = self.coming();
-        coming.pushes_any(digests) || coming.wanted.iter().any(|wanted| has_any(wanted, digests))
+    fn is_receiving(&self, digests: &[Digest]) -> bool {
+        let transfers = self.transfers();
+        transfers.pushes_any(digests) || transfers.planned.iter().any(|planned| has_any(planned, digests))
     }
 
-    fn watch<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
+    fn watch<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
         Box::pin(async move {
-            self.wait(digests, |left| self.brings(left), VOTER_ASKS_WITHIN, came).await;
+            self.wait(digests, |left| self.is_receiving(left), VOTER_ASKS_WITHIN, on_arrival).await;
         })
     }
 }
@@ -268,8 +271,8 @@ mod tests {
         (temp, arrivals, [b"a", b"b"].map(|blob| digest_of(blob)))
     }
 
-    fn giving(arrivals: &Arrivals, node: NodeId) -> PushGuard<'_> {
-        arrivals.giving(Some(BlobSender { node, heard: BytesReceived::default() }))
+    fn begin_push(arrivals: &Arrivals, node: NodeId) -> PushGuard<'_> {
+        arrivals.begin_push(Some(BlobSender { node, heard: BytesReceived::default() }))
     }
 
     /// Returns how many whole seconds the wait took.
@@ -282,29 +285,29 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn pushed_blob_is_fetched_only_after_its_push_idles_fails_or_stalls() {
         let (_temp, arrivals, [a, b]) = arrivals();
-        let busy = giving(&arrivals, 2);
-        giving(&arrivals, 1).expect(&[a]).await;
-        let mut asked = vec![a, b];
-        arrivals.request_unless_pushed(&mut asked).await;
-        assert_eq!(asked, [b]);
+        let busy = begin_push(&arrivals, 2);
+        begin_push(&arrivals, 1).expect(&[a]).await;
+        let mut requested = vec![a, b];
+        arrivals.request_unless_pushed(&mut requested).await;
+        assert_eq!(requested, [b]);
         assert_eq!(seconds(arrivals.wait_for_pushes(vec![a])).await, GIVER_QUIET_MAX.as_secs());
         busy.expect(&[a, b]).await;
         assert_eq!(seconds(arrivals.wait_for_pushes(vec![a])).await, ARRIVAL_STALLED_MAX.as_secs());
-        assert!(!arrivals.brings(&[a, b]), "nobody waits for that giver again");
+        assert!(!arrivals.is_receiving(&[a, b]), "a stalled push is not awaited again");
         busy.expect(&[a]).await;
-        busy.ends();
-        arrivals.giving(None).expect(&[a]).await;
-        assert!(!arrivals.brings(&[a]));
+        busy.fail();
+        arrivals.begin_push(None).expect(&[a]).await;
+        assert!(!arrivals.is_receiving(&[a]));
     }
 
     #[tokio::test(start_paused = true)]
     async fn member_waits_for_wanted_blobs_and_a_push_briefly_for_requested_ones() {
         let (_temp, arrivals, [a, b]) = arrivals();
-        let (wanted, _asked) = (arrivals.want(&[a, b]), arrivals.ask(&[a]));
-        assert_eq!(seconds(giving(&arrivals, 1).expect(&[b])).await, 0);
-        assert_eq!(seconds(giving(&arrivals, 1).expect(&[a])).await, GIVER_WAITS_MAX.as_secs());
+        let (planned, _requested) = (arrivals.claim_planned(&[a, b]), arrivals.claim_requested(&[a]));
+        assert_eq!(seconds(begin_push(&arrivals, 1).expect(&[b])).await, 0);
+        assert_eq!(seconds(begin_push(&arrivals, 1).expect(&[a])).await, GIVER_WAITS_MAX.as_secs());
         assert_eq!(seconds(arrivals.watch(vec![a], &|_| ())).await, ARRIVAL_STALLED_MAX.as_secs());
-        drop(wanted);
-        assert_eq!(seconds(arrivals.watch(vec![a], &|_| ())).await, 0, "nobody brings it");
+        drop(planned);
+        assert_eq!(seconds(arrivals.watch(vec![a], &|_| ())).await, 0, "the blob is not in transit");
     }
 }

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::QuorumContent;
 
 /// How often the content of a lost version is requested again.
-const RETRY_EACH: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A version by its set, number and manifest.
 pub(super) type VersionKey = (SetName, u64, Digest);
@@ -25,7 +25,7 @@ pub(super) struct LostVersions(Mutex<BTreeMap<VersionKey, Instant>>);
 
 impl LostVersions {
     pub(super) fn insert(&self, key: VersionKey) {
-        self.lock().insert(key, Instant::now() + RETRY_EACH);
+        self.lock().insert(key, Instant::now() + RETRY_INTERVAL);
     }
 
     pub(super) fn retain(&self, mut keep: impl FnMut(&VersionKey) -> bool) {
@@ -33,7 +33,7 @@ impl LostVersions {
     }
 
     /// Returns whether a version is lost, and its retry is not due.
-    pub(super) fn is_resting(&self, key: &VersionKey) -> bool {
+    pub(super) fn is_backing_off(&self, key: &VersionKey) -> bool {
         self.lock().get(key).is_some_and(|retry| Instant::now() < *retry)
     }
 
@@ -61,12 +61,12 @@ impl QuorumContent {
 
     /// Returns whether a version that this node has just failed to fetch is lost.
     pub(super) async fn is_lost(&self, version: &Version) -> bool {
-        let mut lacking = self.lacking(&[version.manifest]).await;
-        if lacking.is_empty() {
+        let mut missing = self.lacking(&[version.manifest]).await;
+        if missing.is_empty() {
             let Ok(tree) = self.manifest_now(version.manifest, None).await else { return false };
-            lacking = self.lacking(&tree.chunk_names().into_iter().collect::<Vec<_>>()).await;
+            missing = self.lacking(&tree.chunk_names().into_iter().collect::<Vec<_>>()).await;
         }
-        match lacking.first() {
+        match missing.first() {
             Some(first) => self.quorum_lacks(*first).await,
             None => false,
         }

@@ -17,7 +17,7 @@ use leaseward_sync::format::delta::Delta;
 use leaseward_sync::publication::check_encrypted;
 use tokio::time::Instant;
 
-use super::ready::make;
+use super::ready::apply_delta;
 use super::{PreparedVersion, QuorumContent};
 use crate::error::{Error, Result};
 use crate::limits::{PREPARED_FOR, PREPARED_MAX};
@@ -28,11 +28,11 @@ pub(super) struct Prepared(Mutex<VecDeque<(Instant, Digest, PreparedVersion)>>);
 
 impl Prepared {
     fn recent(&self) -> MutexGuard<'_, VecDeque<(Instant, Digest, PreparedVersion)>> {
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        while all.len() > PREPARED_MAX || all.front().is_some_and(|(at, ..)| at.elapsed() > PREPARED_FOR) {
-            all.pop_front();
+        let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        while recent.len() > PREPARED_MAX || recent.front().is_some_and(|(at, ..)| at.elapsed() > PREPARED_FOR) {
+            recent.pop_front();
         }
-        all
+        recent
     }
 
     pub(super) fn insert(&self, manifest: Digest, ready: PreparedVersion) {
@@ -40,11 +40,11 @@ impl Prepared {
     }
 
     fn take(&self, publish: &PublishSet) -> Option<PreparedVersion> {
-        let mut all = self.recent();
-        let at = all
+        let mut recent = self.recent();
+        let at = recent
             .iter()
             .position(|(_, manifest, ready)| *manifest == publish.manifest && ready.delta == publish.delta)?;
-        all.remove(at).map(|(.., ready)| ready)
+        recent.remove(at).map(|(.., ready)| ready)
     }
 }
 
@@ -71,7 +71,7 @@ impl QuorumContent {
         let has_base = publish.delta.as_ref().is_none_or(|delta| builds_on(delta, set.as_ref()));
         let ready = match self.prepared.take(publish).filter(|_| has_base) {
             Some(ready) => ready,
-            None => self.prepare_whole(publish).await?,
+            None => self.prepare_full(publish).await?,
         };
         (publish.files, publish.bytes, publish.delta) = (ready.files, ready.bytes, ready.delta);
         // Otherwise the preparation has checked the links.
@@ -82,15 +82,16 @@ impl QuorumContent {
     }
 
     /// Puts all of a version on a quorum. A delta that the caller brought only supplies content.
-    async fn prepare_whole(&self, publish: &mut PublishSet) -> Result<PreparedVersion> {
+    async fn prepare_full(&self, publish: &mut PublishSet) -> Result<PreparedVersion> {
         let state = self.replica.read().await?.state;
         if let Some(delta) = publish.delta.take() {
             publish.parent.get_or_insert(delta.base);
             if let Some(base) = state.set(&publish.set).and_then(|set| set.versions.get(&delta.base)) {
                 self.version(base, None).await?;
             }
-            let (manifest, _turn) = (publish.manifest, self.deltas.turn().await);
-            self.with(move |store| make(store, delta.bytes.as_slice(), manifest)).await?;
+            let manifest = publish.manifest;
+            let _permit = self.deltas.permit().await;
+            self.with_store(move |store| apply_delta(store, delta.bytes.as_slice(), manifest)).await?;
         }
         // Before a plain file can reach the other voters.
         self.check_encryption(publish).await?;

@@ -26,7 +26,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::{PEER_WITHIN, QuorumContent, missing_everywhere, read_frames};
+use super::{PEER_TIMEOUT, QuorumContent, missing_everywhere, read_frames};
 use crate::error::{Error, Result};
 use crate::limits::{MADE_LATER_BYTES_MAX, PROVEN_BYTES, QUORUM_WITHOUT_SLOW_WITHIN};
 
@@ -52,11 +52,11 @@ impl Change {
 
     /// Returns whether at least half of the delta's output is new and `missing`. It is not after a rollback, because
     /// the voters still have all the blobs.
-    fn pays(&self, missing: &[Digest]) -> bool {
+    fn is_worth_sending(&self, missing: &[Digest]) -> bool {
         let missing: DigestSet = missing.iter().copied().collect();
         let needed = self.fresh.iter().filter(|chunk| missing.contains(&chunk.digest));
-        let made = Delta::open(self.delta.as_slice()).map_or(u64::MAX, |delta| delta.chunk_bytes());
-        !missing.is_empty() && 2 * needed.map(|chunk| u64::from(chunk.size)).sum::<u64>() >= made
+        let output_bytes = Delta::open(self.delta.as_slice()).map_or(u64::MAX, |delta| delta.chunk_bytes());
+        !missing.is_empty() && 2 * needed.map(|chunk| u64::from(chunk.size)).sum::<u64>() >= output_bytes
     }
 }
 
@@ -69,25 +69,30 @@ impl OutgoingTransfers {
     /// is extended by one peer timeout if the commit already has its quorum.
     ///
     /// Later transfers wait in turn for the blobs in the returned set, until it is dropped.
-    async fn after_others(&self, id: NodeId, digests: &[Digest], has_quorum: &AtomicBool) -> watch::Sender<DigestSet> {
-        let own = watch::Sender::new(digests.iter().copied().collect());
+    async fn wait_for_earlier(
+        &self,
+        id: NodeId,
+        digests: &[Digest],
+        has_quorum: &AtomicBool,
+    ) -> watch::Sender<DigestSet> {
+        let transfer = watch::Sender::new(digests.iter().copied().collect());
         let earlier = {
-            let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let all = all.entry(id).or_default();
-            all.retain(|other| other.has_changed().is_ok());
-            let earlier = all.clone();
-            all.push(own.subscribe());
+            let mut transfers = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let transfers = transfers.entry(id).or_default();
+            transfers.retain(|other| other.has_changed().is_ok());
+            let earlier = transfers.clone();
+            transfers.push(transfer.subscribe());
             earlier
         };
         let mut are_done = pin!(async {
             for mut other in earlier {
-                other.wait_for(|given| !digests.iter().any(|digest| given.contains(digest))).await.ok();
+                other.wait_for(|sending| !digests.iter().any(|digest| sending.contains(digest))).await.ok();
             }
         });
         if timeout(QUORUM_WITHOUT_SLOW_WITHIN, &mut are_done).await.is_err() && has_quorum.load(Ordering::Relaxed) {
-            timeout(PEER_WITHIN, are_done).await.ok();
+            timeout(PEER_TIMEOUT, are_done).await.ok();
         }
-        own
+        transfer
     }
 }
 
@@ -105,86 +110,97 @@ impl QuorumContent {
 
     /// Replicates local blobs to a quorum. A voter that can build some of them from `change` is sent that.
     pub(super) async fn store_on_quorum(&self, change: Option<Arc<Change>>, digests: &[Digest]) -> Result<()> {
-        let (mut under_way, has_quorum) = (TaskSet::new(), Arc::new(AtomicBool::new(false)));
-        for id in self.others() {
+        let (mut in_flight, has_quorum) = (TaskSet::new(), Arc::new(AtomicBool::new(false)));
+        for id in self.other_voters() {
             let (content, change, digests) = (self.clone(), change.clone(), digests.to_vec());
             let has_quorum = Arc::clone(&has_quorum);
-            under_way
-                .spawn(async move { (Some(id), content.give(id, change.as_deref(), &digests, &has_quorum).await) });
+            in_flight.spawn(async move {
+                (Some(id), content.replicate_to(id, change.as_deref(), &digests, &has_quorum).await)
+            });
         }
-        let (content, all) = (self.clone(), digests.to_vec());
-        under_way.spawn(async move { (None, content.hold(all).await) });
-        let (membership, me) = (self.replica.status().membership, self.replica.node());
+        // In the results, `None` stands for this voter, whose failure ends the call.
+        let (content, batch) = (self.clone(), digests.to_vec());
+        in_flight.spawn(async move { (None, content.sync_locally(batch).await) });
+
+        let (membership, own_id) = (self.replica.status().membership, self.replica.node());
         let began = tokio::time::Instant::now();
-        let (mut holders, mut held) = (BTreeSet::new(), BTreeMap::new());
-        while !(is_quorum(&membership, &holders) && holders.contains(&me)) {
-            match under_way.join_next().await {
-                Some(Ok((id, Ok(())))) => drop(holders.insert(id.unwrap_or(me))),
+        let (mut holders, mut failures) = (BTreeSet::new(), BTreeMap::new());
+        while !(is_quorum(&membership, &holders) && holders.contains(&own_id)) {
+            match in_flight.join_next().await {
+                Some(Ok((id, Ok(())))) => drop(holders.insert(id.unwrap_or(own_id))),
                 Some(Ok((None, Err(error)))) => return Err(error),
-                Some(Ok((Some(id), Err(error)))) => drop(held.insert(id, error.to_string())),
+                Some(Ok((Some(id), Err(error)))) => drop(failures.insert(id, error.to_string())),
                 Some(Err(_)) => {}
                 None => {
-                    let why = held.into_iter().map(|(id, why)| format!("; node {id}: {why}")).collect::<String>();
+                    let reason =
+                        failures.into_iter().map(|(id, reason)| format!("; node {id}: {reason}")).collect::<String>();
                     return Err(Error::Unavailable(format!(
-                        "failed to store the content on a majority of voters{why}"
+                        "failed to store the content on a majority of voters{reason}"
                     )));
                 }
             }
         }
+
+        // Slower voters get a short wait, and their transfers then continue in the background.
         has_quorum.store(true, Ordering::Relaxed);
-        let rest = async { while under_way.join_next().await.is_some() {} };
+        let rest = async { while in_flight.join_next().await.is_some() {} };
         let time_limit = (began.elapsed() / 2).max(Duration::from_millis(50));
         if timeout(time_limit, rest).await.is_err() {
-            spawn(async move { while under_way.join_next().await.is_some() {} });
+            spawn(async move { while in_flight.join_next().await.is_some() {} });
         }
         Ok(())
     }
 
     /// Returns whether a quorum of voters confirms that it lacks a blob which this node cannot read.
     pub(super) async fn voters_lack(&self, digest: Digest) -> bool {
-        let mut lacking = BTreeSet::from([self.replica.node()]);
-        for id in self.others() {
+        let mut missing = BTreeSet::from([self.replica.node()]);
+        for id in self.other_voters() {
             if matches!(self.request_frames(id, &[digest]).await, Ok(RpcResponse::Frames { frames, .. }) if frames.is_empty())
             {
-                lacking.insert(id);
+                missing.insert(id);
             }
         }
-        is_quorum(&self.replica.status().membership, &lacking)
+        is_quorum(&self.replica.status().membership, &missing)
     }
 
     /// Makes these blobs durable here.
-    async fn hold(&self, digests: Vec<Digest>) -> Result<()> {
-        let missing = self.with(move |store| store.settle().map(|()| store.missing(&digests))).await?;
+    async fn sync_locally(&self, digests: Vec<Digest>) -> Result<()> {
+        let missing = self.with_store(move |store| store.settle().map(|()| store.missing(&digests))).await?;
         missing.first().map_or(Ok(()), |first| Err(missing_everywhere(&missing, missing.len(), *first)))
     }
 
     /// Sends a voter the blobs that it lacks. Returns once it confirms that all of them are durable.
-    async fn give(
+    async fn replicate_to(
         &self,
         id: NodeId,
         change: Option<&Change>,
         digests: &[Digest],
         has_quorum: &AtomicBool,
     ) -> Result<()> {
-        let giving = self.outgoing.after_others(id, digests, has_quorum).await;
+        let transfer = self.outgoing.wait_for_earlier(id, digests, has_quorum).await;
         self.backlogs.take_over(id, digests).await;
         let mut missing = self.missing_at(id, digests).await?;
-        giving.send_replace(missing.iter().copied().collect());
-        if let Some(change) = change.filter(|change| change.pays(&missing))
+        transfer.send_replace(missing.iter().copied().collect());
+
+        // A voter can apply the delta only if it has the base.
+        if let Some(change) = change.filter(|change| change.is_worth_sending(&missing))
             && self.missing_at(id, &[change.base]).await?.is_empty()
         {
-            match self.replica.ask(id, Purpose::Bulk, &RpcRequest::PutDelta(change.delta.clone()), PEER_WITHIN).await? {
+            match self.replica.ask(id, Purpose::Bulk, &RpcRequest::PutDelta(change.delta.clone()), PEER_TIMEOUT).await?
+            {
                 RpcResponse::Done => missing = self.missing_at(id, &missing).await?,
                 other => debug!(node = id, error = %refused(other), "voter failed to apply a delta; sending blobs"),
             }
         }
+
         if !missing.is_empty() {
             let compress = |store: &BlobStore| {
                 store.compress();
                 Ok(())
             };
-            self.with(compress).await?;
+            self.with_store(compress).await?;
         }
+
         let mut left = missing.as_slice();
         while !left.is_empty() {
             let sent = self.send(id, &mut left).await?;
@@ -201,16 +217,16 @@ impl QuorumContent {
         let (all_left, mut bytes) = (*left, 0);
         let mut sending = TaskSet::new();
         while !left.is_empty() && bytes < PROVEN_BYTES {
-            let all = left[..left.len().min(FRAMES_ASKED_MAX)].to_vec();
-            let (frames, lacking) = self.with(move |store| Ok(read_frames(store, &all))).await?;
-            if let Some(first) = lacking.first() {
-                return Err(missing_everywhere(&lacking, all_left.len(), *first));
+            let batch = left[..left.len().min(FRAMES_ASKED_MAX)].to_vec();
+            let (frames, missing) = self.with_store(move |store| Ok(read_frames(store, &batch))).await?;
+            if let Some(first) = missing.first() {
+                return Err(missing_everywhere(&missing, all_left.len(), *first));
             }
             *left = &left[frames.len()..];
             bytes += frames.iter().map(|(_, frame)| frame.as_slice().len()).sum::<usize>();
             let replica = self.replica.clone();
             sending.spawn(async move {
-                match replica.ask(id, Purpose::Bulk, &RpcRequest::PutFrames(frames), PEER_WITHIN).await? {
+                match replica.ask(id, Purpose::Bulk, &RpcRequest::PutFrames(frames), PEER_TIMEOUT).await? {
                     RpcResponse::Done => Ok(()),
                     other => Err(refused(other)),
                 }
@@ -229,8 +245,8 @@ impl QuorumContent {
     /// Returns which of these blobs a voter does not hold durably.
     pub(super) async fn missing_at(&self, id: NodeId, digests: &[Digest]) -> Result<Vec<Digest>> {
         let mut missing = Vec::new();
-        for some in digests.chunks(FRAMES_ASKED_MAX) {
-            match self.replica.ask(id, Purpose::Bulk, &RpcRequest::MissingBlobs(some.to_vec()), PEER_WITHIN).await? {
+        for batch in digests.chunks(FRAMES_ASKED_MAX) {
+            match self.replica.ask(id, Purpose::Bulk, &RpcRequest::MissingBlobs(batch.to_vec()), PEER_TIMEOUT).await? {
                 RpcResponse::Missing(mut more) => missing.append(&mut more),
                 other => return Err(refused(other)),
             }
@@ -247,8 +263,8 @@ fn joined(done: Option<Result<Result<()>, tokio::task::JoinError>>) -> Result<()
     }
 }
 
-fn refused(answer: RpcResponse) -> Error {
-    match answer {
+fn refused(response: RpcResponse) -> Error {
+    match response {
         RpcResponse::Failed { code, why } => Error::Failed { code, why },
         other => Error::Failed { code: Code::MalformedMessage.into(), why: format!("unexpected response: {other:?}") },
     }
@@ -265,13 +281,13 @@ mod tests {
         let (outgoing, [a, b]) = (OutgoingTransfers::default(), [1, 2].map(|byte| Digest([byte; 32])));
         let waits = async |id, digest, has_quorum| {
             let began = Instant::now();
-            outgoing.after_others(id, &[digest], &AtomicBool::new(has_quorum)).await;
+            outgoing.wait_for_earlier(id, &[digest], &AtomicBool::new(has_quorum)).await;
             began.elapsed()
         };
-        let earlier = outgoing.after_others(1, &[a], &AtomicBool::new(true)).await;
+        let earlier = outgoing.wait_for_earlier(1, &[a], &AtomicBool::new(true)).await;
         assert_eq!([waits(1, b, true).await, waits(2, a, true).await], [Duration::ZERO; 2]);
         assert_eq!(waits(1, a, false).await, QUORUM_WITHOUT_SLOW_WITHIN);
-        assert_eq!(waits(1, a, true).await, QUORUM_WITHOUT_SLOW_WITHIN + PEER_WITHIN);
+        assert_eq!(waits(1, a, true).await, QUORUM_WITHOUT_SLOW_WITHIN + PEER_TIMEOUT);
         drop(earlier);
         assert_eq!(waits(1, a, true).await, Duration::ZERO);
     }

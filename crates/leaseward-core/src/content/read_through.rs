@@ -20,18 +20,20 @@ impl QuorumContent {
     ///
     /// # Errors
     /// [`crate::Error::Failed`] with `LW0801` if no node supplies any.
-    pub(crate) async fn frames_elsewhere(&self, digests: &[Digest]) -> Result<Frames> {
+    pub(crate) async fn frames_from_peers(&self, digests: &[Digest]) -> Result<Frames> {
         let Some(first) = digests.first() else { return Ok(Frames::new()) };
-        let asked = &digests[..digests.len().min(FRAMES_ASKED_MAX)];
-        if let Some(frames) = self.shared_frames(&mut &*asked).await {
+        let requested = &digests[..digests.len().min(FRAMES_ASKED_MAX)];
+        if let Some(frames) = self.shared_frames(&mut &*requested).await {
             return Ok(frames);
         }
-        for id in self.others().into_iter().chain(self.other_non_voters()) {
-            let Ok(RpcResponse::Frames { mut frames, .. }) = self.request_frames(id, asked).await else {
+
+        for id in self.other_voters().into_iter().chain(self.other_non_voters()) {
+            let Ok(RpcResponse::Frames { mut frames, .. }) = self.request_frames(id, requested).await else {
                 continue;
             };
-            let mut left: DigestSet = asked.iter().copied().collect();
-            let verified = self.with(move |_| {
+
+            let mut left: DigestSet = requested.iter().copied().collect();
+            let verified = self.with_store(move |_| {
                 frames.retain(|(digest, bytes)| {
                     frame::verify(*digest, bytes.as_slice(), Path::new("a peer's response")).is_ok()
                         && left.remove(digest)
@@ -43,17 +45,18 @@ impl QuorumContent {
                 return Ok(frames);
             }
         }
-        Err(missing_everywhere(asked, digests.len(), *first))
+
+        Err(missing_everywhere(requested, digests.len(), *first))
     }
 
     /// Reads a manifest from another node.
     ///
     /// # Errors
-    /// As [`Self::frames_elsewhere`], and [`crate::Error::Failed`] if the blob is not a valid manifest.
-    pub(super) async fn manifest_elsewhere(&self, name: Digest) -> Result<Manifest> {
-        let frames = self.frames_elsewhere(&[name]).await?;
-        let (_, bytes) = frames.first().ok_or_else(|| missing_everywhere(&[name], 1, name))?;
-        let plain = frame::unpack(name, bytes.as_slice(), Path::new("a peer's response"));
+    /// As [`Self::frames_from_peers`], and [`crate::Error::Failed`] if the blob is not a valid manifest.
+    pub(super) async fn manifest_from_peers(&self, digest: Digest) -> Result<Manifest> {
+        let frames = self.frames_from_peers(&[digest]).await?;
+        let (_, bytes) = frames.first().ok_or_else(|| missing_everywhere(&[digest], 1, digest))?;
+        let plain = frame::unpack(digest, bytes.as_slice(), Path::new("a peer's response"));
         plain.and_then(|plain| manifest::decode(&plain)).map_err(failed)
     }
 }

@@ -57,20 +57,21 @@ impl QuorumContent {
     ) -> Result<PreparedVersion> {
         let old = base.flatten().map(|(_, old)| old);
         // The old manifest speeds up parsing the new one, which mostly equals it. It is not worth fetching for that.
-        let beside = match old {
+        let old_manifest = match old {
             Some(old) if self.lacking(&[old]).await.is_empty() => self.manifest_now(old, None).await.ok(),
             _ => None,
         };
-        let next = self.manifest_beside(manifest, beside.as_ref()).await?;
+        let next = self.manifest_with_base(manifest, old_manifest.as_ref()).await?;
         self.check_links(&next, None).await?;
         let (files, bytes) = next.totals();
+
         let change = match base {
-            Some(base) if self.can_be_built_upon(base).await => self.change(base, &next).await?,
+            Some(base) if self.can_be_delta_base(base).await => self.change(base, &next).await?,
             _ => None,
         };
         if let Some(change) = &change {
             if change.fits_entry() {
-                self.fits(Arc::clone(&next), beside).await?;
+                self.check_manifest(Arc::clone(&next), old_manifest).await?;
                 self.make_inline_durable(&next).await?;
                 let base = base.flatten().map_or(0, |(number, _)| number);
                 return Ok(PreparedVersion {
@@ -79,26 +80,28 @@ impl QuorumContent {
                     delta: Some(InlineDelta { base, bytes: change.delta.clone() }),
                 });
             }
-            self.deltas.remember((change.base, manifest), Some(change.delta.clone()));
+            self.deltas.insert((change.base, manifest), Some(change.delta.clone()));
         }
-        let mut named = vec![manifest];
+
+        // The log entry will carry no delta, so every blob must be durable before the commit.
+        let mut referenced = vec![manifest];
         if let Some(old) = old
             && let Ok(old) = self.manifest(old).await
         {
             // Voters are queried in batches. With the new chunks first, the later batches normally find nothing
             // missing.
-            named.extend(delta::only_in(&next, &old).iter().map(|chunk| chunk.digest));
+            referenced.extend(delta::only_in(&next, &old).iter().map(|chunk| chunk.digest));
         }
-        let first: DigestSet = named.iter().copied().collect();
-        named.extend(next.chunk_names().into_iter().filter(|name| !first.contains(name)));
-        self.make_durable(change.map(Arc::new), &named).await?;
-        self.fits(next, beside).await?;
+        let first: DigestSet = referenced.iter().copied().collect();
+        referenced.extend(next.chunk_names().into_iter().filter(|name| !first.contains(name)));
+        self.make_durable(change.map(Arc::new), &referenced).await?;
+        self.check_manifest(next, old_manifest).await?;
         Ok(PreparedVersion { files, bytes, delta: None })
     }
 
     /// Refuses a manifest that does not match its blobs. The blobs must be present.
-    async fn fits(&self, next: Arc<EncodedManifest>, old: Option<Arc<EncodedManifest>>) -> Result<()> {
-        self.with(move |store| store.check_manifest(&next, &old.unwrap_or_default())).await
+    async fn check_manifest(&self, next: Arc<EncodedManifest>, old: Option<Arc<EncodedManifest>>) -> Result<()> {
+        self.with_store(move |store| store.check_manifest(&next, &old.unwrap_or_default())).await
     }
 
     /// Returns a version's delta, if it fits in the log entry or is worth sending out of band.
@@ -114,38 +117,46 @@ impl QuorumContent {
                 }
             },
         };
+
+        // The encoder reads both the added and the removed chunks. A missing added chunk fails the publish; a missing
+        // removed chunk only rules out the delta.
         let fresh = delta::only_in(next, &old);
         let digests: Vec<Digest> = fresh.iter().map(|chunk| chunk.digest).collect();
-        let all = digests.len();
-        let missing = self.fetch_or_make(self.lacking(&digests).await).await?;
+        let total = digests.len();
+        let missing = self.fetch_or_build(self.lacking(&digests).await).await?;
         if let Some(first) = missing.first() {
-            return Err(missing_everywhere(&missing, all, *first));
+            return Err(missing_everywhere(&missing, total, *first));
         }
-        let gone = delta::only_in(&old, next);
-        let digests: Vec<Digest> = gone.iter().map(|chunk| chunk.digest).collect();
-        if !self.fetch_or_make(self.lacking(&digests).await).await?.is_empty() {
+        let removed = delta::only_in(&old, next);
+        let digests: Vec<Digest> = removed.iter().map(|chunk| chunk.digest).collect();
+        if !self.fetch_or_build(self.lacking(&digests).await).await?.is_empty() {
             return Ok(None);
         }
-        let (gone_bytes, fresh_bytes) = (delta::plain_bytes(&gone), delta::plain_bytes(&fresh));
-        let plain_bytes = gone_bytes + fresh_bytes;
+
+        let (removed_bytes, fresh_bytes) = (delta::plain_bytes(&removed), delta::plain_bytes(&fresh));
+        let plain_bytes = removed_bytes + fresh_bytes;
         // Megabytes of edits justify a delta, however much new content comes with them.
-        let has_edits = delta::is_edit(gone_bytes, fresh_bytes.min(4 * DELTA_SENT_BYTES_MAX as u64));
+        let has_edits = delta::is_edit(removed_bytes, fresh_bytes.min(4 * DELTA_SENT_BYTES_MAX as u64));
         let level = self.replica.published().borrow().state.feature_level();
-        let (form, most) = match has_edits && level >= DELTAS_BETWEEN_VOTERS {
+        let (form, bytes_max) = match has_edits && level >= DELTAS_BETWEEN_VOTERS {
             true => (Form::beside_log_at(level), DELTA_SENT_BYTES_MAX),
             false => (Form::at(level), DELTA_BYTES_MAX),
         };
-        if is_much_new(&old, next, &fresh) {
+
+        if has_large_additions(&old, next, &fresh) {
             // The content must be compressed to become durable before the commit, so start that now.
             let store = Arc::clone(&self.store);
             drop(spawn_blocking(move || store.compress()));
         }
-        let (base, next, turn) = (old.name(), Arc::clone(next), self.deltas.turn().await);
+
+        let base = old.name();
+        let next = Arc::clone(next);
+        let permit = self.deltas.permit().await;
         let encode = move |store: &BlobStore| {
-            let _turn = turn;
-            delta::encode(form, &old, &next, &|chunk| store.get(chunk.digest), most)
+            let _permit = permit;
+            delta::encode(form, &old, &next, &|chunk| store.get(chunk.digest), bytes_max)
         };
-        match self.with(encode).await {
+        match self.with_store(encode).await {
             Ok(bytes) => Ok(bytes.map(|bytes| Change { base, fresh, plain_bytes, delta: bytes.into() })),
             Err(error) => {
                 debug!(version = number, %error, "failed to compute a delta from the newest version");
@@ -157,19 +168,19 @@ impl QuorumContent {
 
 /// Returns whether `fresh` has so much content at new paths that it is unlikely to fit in a log entry. Text compresses
 /// to about a third.
-fn is_much_new(old: &EncodedManifest, next: &EncodedManifest, fresh: &[Chunk]) -> bool {
-    let much = 4 * DELTA_BYTES_MAX as u64;
-    if delta::plain_bytes(fresh) <= much {
+fn has_large_additions(old: &EncodedManifest, next: &EncodedManifest, fresh: &[Chunk]) -> bool {
+    let threshold = 4 * DELTA_BYTES_MAX as u64;
+    if delta::plain_bytes(fresh) <= threshold {
         return false;
     }
     let fresh: DigestSet = fresh.iter().map(|chunk| chunk.digest).collect();
     let new =
         next.entries.iter().filter(|entry| old.entry(&entry.path).is_none()).flat_map(|entry| entry.node.chunks());
-    new.filter(|chunk| fresh.contains(&chunk.digest)).map(|chunk| u64::from(chunk.size)).sum::<u64>() > much
+    new.filter(|chunk| fresh.contains(&chunk.digest)).map(|chunk| u64::from(chunk.size)).sum::<u64>() > threshold
 }
 
 /// Applies a delta to a store that has its base. Returns the number of blobs stored.
-pub(crate) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_sync::Result<usize> {
+pub(crate) fn apply_delta(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_sync::Result<usize> {
     let delta = delta::Delta::open(bytes)?;
     let base = if delta.base() == leaseward_sync::empty_tree() {
         EncodedManifest::default()
@@ -181,7 +192,7 @@ pub(crate) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_s
     }
     let put = |blobs: Vec<(Digest, Vec<u8>)>| store.put_plain(blobs.iter().map(|(name, bytes)| (*name, &bytes[..])));
     let (mut waiting, mut bytes, mut blobs) = (Vec::new(), 0, 1);
-    let made = delta.decode(&base, &|chunk| store.get(chunk.digest), &mut |chunks| {
+    let manifest = delta.decode(&base, &|chunk| store.get(chunk.digest), &mut |chunks| {
         blobs += chunks.len();
         bytes += chunks.iter().map(|(_, plain)| plain.len()).sum::<usize>();
         waiting.extend(chunks);
@@ -193,6 +204,6 @@ pub(crate) fn make(store: &BlobStore, bytes: &[u8], next: Digest) -> leaseward_s
     })?;
     put(waiting)?;
     // The manifest is stored last, because its presence stops other tasks from requesting the delta.
-    store.put_plain(std::iter::once((next, made.text())))?;
+    store.put_plain(std::iter::once((next, manifest.text())))?;
     Ok(blobs)
 }

@@ -14,18 +14,18 @@ use crate::limits::{RECENT_ENTRIES_MAX, RECENT_KEPT};
 #[derive(Default)]
 pub(super) struct ManifestCache {
     /// The most recently used manifest comes first.
-    kept: Mutex<VecDeque<Arc<EncodedManifest>>>,
+    cached: Mutex<VecDeque<Arc<EncodedManifest>>>,
     /// Held while a manifest is parsed, because many callers request the same one at once.
     reading: Mutex<()>,
 }
 
 impl ManifestCache {
     /// Returns a cached manifest. Does not wait for one that is being parsed.
-    pub(super) fn get(&self, name: Digest) -> Option<Arc<EncodedManifest>> {
-        let mut kept = self.kept();
-        let at = kept.iter().position(|tree| tree.name() == name)?;
-        let tree = kept.remove(at)?;
-        kept.push_front(Arc::clone(&tree));
+    pub(super) fn get(&self, digest: Digest) -> Option<Arc<EncodedManifest>> {
+        let mut cached = self.cached();
+        let at = cached.iter().position(|tree| tree.name() == digest)?;
+        let tree = cached.remove(at)?;
+        cached.push_front(Arc::clone(&tree));
         Some(tree)
     }
 
@@ -33,28 +33,28 @@ impl ManifestCache {
     pub(super) fn read(
         &self,
         text: Vec<u8>,
-        name: Digest,
+        digest: Digest,
         other: Option<&EncodedManifest>,
     ) -> leaseward_sync::Result<Arc<EncodedManifest>> {
-        let _alone = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(tree) = self.get(name) {
+        let _guard = self.reading.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(tree) = self.get(digest) {
             return Ok(tree);
         }
-        let tree = Arc::new(EncodedManifest::read_named(text, name, other)?);
-        let (mut kept, mut gone) = (self.kept(), Vec::new());
-        kept.push_front(Arc::clone(&tree));
-        while kept.len() > RECENT_KEPT
-            || kept.iter().skip(2).map(|tree| tree.entries.len()).sum::<usize>() > RECENT_ENTRIES_MAX
+        let tree = Arc::new(EncodedManifest::read_named(text, digest, other)?);
+        let (mut cached, mut evicted) = (self.cached(), Vec::new());
+        cached.push_front(Arc::clone(&tree));
+        while cached.len() > RECENT_KEPT
+            || cached.iter().skip(2).map(|tree| tree.entries.len()).sum::<usize>() > RECENT_ENTRIES_MAX
         {
-            gone.push(kept.pop_back());
+            evicted.push(cached.pop_back());
         }
         // Release the lock before the evicted manifests are freed, which takes milliseconds.
-        drop(kept);
+        drop(cached);
         Ok(tree)
     }
 
-    fn kept(&self) -> MutexGuard<'_, VecDeque<Arc<EncodedManifest>>> {
-        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    fn cached(&self) -> MutexGuard<'_, VecDeque<Arc<EncodedManifest>>> {
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn two_very_large_manifests_stay_cached() {
         let recent = ManifestCache::default();
-        let names = [1, 2, 3].map(|more| read(&recent, RECENT_ENTRIES_MAX + more));
-        assert_eq!(names.map(|name| recent.get(name).is_some()), [false, true, true]);
+        let digests = [1, 2, 3].map(|more| read(&recent, RECENT_ENTRIES_MAX + more));
+        assert_eq!(digests.map(|digest| recent.get(digest).is_some()), [false, true, true]);
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! Invariant: blobs belong to no generation, so the copies work whatever the `head` row says.
 
+mod maintenance;
 mod table;
-mod upkeep;
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use leaseward_sync::format::manifest;
 use leaseward_sync::{BlobStore, DigestSet};
 use tracing::debug;
 
+pub(super) use self::maintenance::Maintenance;
 pub(super) use self::table::BlobTable;
-pub(super) use self::upkeep::Upkeep;
 use super::{apply_delta, missing_everywhere, unreadable, with_store};
 use crate::error::Result;
 
@@ -33,7 +33,7 @@ pub async fn upload_all(
     let mut download = Download::new(database, store);
     download.table.create().await?;
     // A delta's base may be in the database alone.
-    let lost = download.all(state).await?;
+    let lost = download.all_versions(state).await?;
     let missing = download.table.claim(&Vec::from_iter(download.readable)).await?;
     let failed = download.table.upload(store, &missing).await?;
     debug!(cluster = %format_args!("{cluster:032x}"), blobs = missing.len(), "uploaded config content");
@@ -52,7 +52,7 @@ pub async fn download_all(
     store: &Arc<BlobStore>,
 ) -> Result<Vec<(SetName, u64)>> {
     debug!(cluster = %format_args!("{cluster:032x}"), "downloading config content");
-    Download::new(database, store).all(state).await
+    Download::new(database, store).all_versions(state).await
 }
 
 struct Download<'a> {
@@ -67,13 +67,13 @@ impl<'a> Download<'a> {
         Self { table: BlobTable::new(database), store, readable: DigestSet::default() }
     }
 
-    async fn all(&mut self, state: &State) -> Result<Vec<(SetName, u64)>> {
+    async fn all_versions(&mut self, state: &State) -> Result<Vec<(SetName, u64)>> {
         let mut lost = Vec::new();
-        for (name, set) in state.sets() {
+        for (manifest_digest, set) in state.sets() {
             // Ascending, so that a delta's base comes first.
             for version in set.versions.values() {
                 if !self.version(version).await? {
-                    lost.push((name.clone(), version.number));
+                    lost.push((manifest_digest.clone(), version.number));
                 }
             }
         }
@@ -83,32 +83,33 @@ impl<'a> Download<'a> {
 
     /// Returns whether the version is now complete in the store.
     async fn version(&mut self, version: &Version) -> Result<bool> {
-        let name = version.manifest;
+        let manifest_digest = version.manifest;
         if let Some(delta) = version.delta.clone()
             && let Err(error) =
-                with_store(self.store, move |store| apply_delta(store, delta.bytes.as_slice(), name)).await
+                with_store(self.store, move |store| apply_delta(store, delta.bytes.as_slice(), manifest_digest)).await
             && (error.code() == Code::DiskFull || error.code() == Code::Io)
         {
             return Err(error);
         }
-        if !self.blobs(vec![name]).await? {
+        if !self.blobs(vec![manifest_digest]).await? {
             return Ok(false);
         }
         let chunks =
-            with_store(self.store, move |store| Ok(manifest::decode(&store.get(name)?)?.chunk_names())).await?;
+            with_store(self.store, move |store| Ok(manifest::decode(&store.get(manifest_digest)?)?.chunk_names()))
+                .await?;
         self.blobs(Vec::from_iter(chunks)).await
     }
 
     async fn blobs(&mut self, mut digests: Vec<Digest>) -> Result<bool> {
         digests.retain(|digest| !self.readable.contains(digest));
         let unchecked = digests.clone();
-        let wanted = with_store(self.store, move |store| Ok(unreadable(store, unchecked))).await?;
-        let mut left = wanted.as_slice();
+        let missing = with_store(self.store, move |store| Ok(unreadable(store, unchecked))).await?;
+        let mut left = missing.as_slice();
         while !left.is_empty() {
             let frames = self.table.read(&mut left).await?;
             with_store(self.store, move |store| store.put_checked(&frames)).await?;
         }
-        let lost = DigestSet::from_iter(with_store(self.store, move |store| Ok(unreadable(store, wanted))).await?);
+        let lost = DigestSet::from_iter(with_store(self.store, move |store| Ok(unreadable(store, missing))).await?);
         self.readable.extend(digests.into_iter().filter(|digest| !lost.contains(digest)));
         Ok(lost.is_empty())
     }

@@ -13,7 +13,7 @@ use leaseward_state::config::Digest;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use tokio::time::Instant;
 
-use super::{PEER_WITHIN, QuorumContent};
+use super::{PEER_TIMEOUT, QuorumContent};
 use crate::limits::FLOWING_WITHIN;
 
 /// Counts the timeouts since the last large, fast response. Each one doubles the timeout.
@@ -21,21 +21,21 @@ use crate::limits::FLOWING_WITHIN;
 pub(super) struct FetchTimeout(AtomicU32);
 
 impl FetchTimeout {
-    /// Calls `ask` with the current timeout, and returns its response.
-    async fn with<F: Future<Output = Result<RpcResponse, CallError>>>(
+    /// Calls `request` with the current timeout, and returns its response.
+    async fn run<F: Future<Output = Result<RpcResponse, CallError>>>(
         &self,
-        ask: impl FnOnce(Duration) -> F,
+        request: impl FnOnce(Duration) -> F,
     ) -> F::Output {
-        let (began, times) = (Instant::now(), 2u32.saturating_pow(self.0.load(Ordering::Relaxed)));
-        let answer = ask(PEER_WITHIN.saturating_mul(times).min(FLOWING_WITHIN)).await;
-        match &answer {
+        let (began, factor) = (Instant::now(), 2u32.saturating_pow(self.0.load(Ordering::Relaxed)));
+        let response = request(PEER_TIMEOUT.saturating_mul(factor).min(FLOWING_WITHIN)).await;
+        match &response {
             Err(CallError::Timeout) => drop(self.0.fetch_add(1, Ordering::Relaxed)),
-            Ok(RpcResponse::Frames { frames, .. }) if is_large(frames) && began.elapsed() < PEER_WITHIN / 4 => {
+            Ok(RpcResponse::Frames { frames, .. }) if is_large(frames) && began.elapsed() < PEER_TIMEOUT / 4 => {
                 self.0.store(0, Ordering::Relaxed);
             }
             _ => {}
         }
-        answer
+        response
     }
 }
 
@@ -46,8 +46,8 @@ fn is_large(frames: &Frames) -> bool {
 impl QuorumContent {
     /// Asks another node for blobs in their stored form.
     pub(super) async fn request_frames(&self, id: NodeId, digests: &[Digest]) -> Result<RpcResponse, CallError> {
-        let ask = RpcRequest::GetFrames(digests.to_vec());
-        self.time_limit.with(|within| self.replica.ask(id, Purpose::Bulk, &ask, within)).await
+        let request = RpcRequest::GetFrames(digests.to_vec());
+        self.time_limit.run(|timeout| self.replica.ask(id, Purpose::Bulk, &request, timeout)).await
     }
 }
 
@@ -60,15 +60,16 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn timeout_grows_on_a_slow_link_and_resets_on_a_fast_one() {
         let time_limit = FetchTimeout::default();
-        let comes = async |takes, bytes| {
-            let answer =
+        let succeeds = async |latency, bytes| {
+            let response =
                 RpcResponse::Frames { frames: vec![(Digest([0; 32]), vec![0; bytes].into())], lacking: Vec::new() };
-            let ask = async |within| timeout(within, sleep(takes)).await.map(|()| answer).or(Err(CallError::Timeout));
-            time_limit.with(ask).await.is_ok()
+            let request =
+                async |within| timeout(within, sleep(latency)).await.map(|()| response).or(Err(CallError::Timeout));
+            time_limit.run(request).await.is_ok()
         };
-        let slow = async || comes(PEER_WITHIN * 3, FRAMES_BYTES_MAX).await;
+        let slow = async || succeeds(PEER_TIMEOUT * 3, FRAMES_BYTES_MAX).await;
         assert_eq!([slow().await, slow().await, slow().await], [false, false, true]);
-        assert!(comes(Duration::ZERO, 1).await && slow().await, "a small answer says nothing of the link");
-        assert!(comes(Duration::ZERO, FRAMES_BYTES_MAX).await && !slow().await);
+        assert!(succeeds(Duration::ZERO, 1).await && slow().await, "a small response does not reset the timeout");
+        assert!(succeeds(Duration::ZERO, FRAMES_BYTES_MAX).await && !slow().await);
     }
 }

@@ -3,7 +3,7 @@
 use crate::limits::NOISE_BYTES_MAX;
 use crate::machine::readiness::{parse_http_probe, sessions};
 use crate::remote::control::request::{ResponseParser, state};
-use crate::remote::frame::{Broken, Decoder, Frame};
+use crate::remote::frame::{Decoder, Frame, ProtocolError};
 use crate::remote::mux;
 use crate::remote::sentinel::{STREAM, Scanner};
 
@@ -19,7 +19,7 @@ pub fn tunnel_frames(bytes: &[u8]) -> bool {
     !frames.is_empty()
 }
 
-fn decode(bytes: &[u8], read_size: usize) -> Result<Vec<Frame>, Broken> {
+fn decode(bytes: &[u8], read_size: usize) -> Result<Vec<Frame>, ProtocolError> {
     let (mut decoder, mut frames) = (Decoder::default(), Vec::new());
     for chunk in bytes.chunks(read_size) {
         decoder.feed(chunk);

@@ -40,28 +40,28 @@ impl Reader {
 
     /// Returns the store's revision, and the keys in a range as of that revision.
     pub(super) async fn list(&self, keys: KeyRange) -> Result<(i64, Vec<KeyValue>)> {
-        let (mut poll, mut all) = (KeysPoll { keys, revision: 0 }, Vec::new());
+        let (mut poll, mut entries) = (KeysPoll { keys, revision: 0 }, Vec::new());
         loop {
             let page = self.poll(poll.clone(), WRITE_WITHIN).await?.map_err(failed)?;
-            all.extend(page.kvs.iter().map(|stored| KeyValue::of(stored)));
-            let Some(next) = page.next else { return Ok((page.revision, all)) };
+            entries.extend(page.kvs.iter().map(|stored| KeyValue::from_stored(stored)));
+            let Some(next) = page.next else { return Ok((page.revision, entries)) };
             (poll.keys.key, poll.revision) = (next, page.revision);
         }
     }
 
-    pub(super) async fn poll<P>(&self, poll: P, within: Duration) -> Result<P::Response>
+    pub(super) async fn poll<P>(&self, poll: P, timeout: Duration) -> Result<P::Response>
     where
         P: Respond + Into<Doc<NamedPoll>>,
     {
-        match self.send(&RpcRequest::Poll(poll.into()), within).await? {
+        match self.send(&RpcRequest::Poll(poll.into()), timeout).await? {
             RpcResponse::Polled(bytes) => P::decode(bytes.as_slice()).ok_or_else(|| unexpected(&"malformed keys")),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn send(&self, request: &RpcRequest, within: Duration) -> Result<RpcResponse> {
-        let mut negotiator = self.negotiated().clone().unwrap_or_else(|| Negotiator::of_level(KEYS));
-        let response = negotiator.ask(&self.client, request, within).await?;
+    async fn send(&self, request: &RpcRequest, timeout: Duration) -> Result<RpcResponse> {
+        let mut negotiator = self.negotiated().clone().unwrap_or_else(|| Negotiator::requiring_level(KEYS));
+        let response = negotiator.request(&self.client, request, timeout).await?;
         *self.negotiated() = Some(negotiator);
         Ok(response)
     }

@@ -26,7 +26,7 @@ use crate::limits::{QUEUE_RETRY, VIEW_WITHIN};
 pub struct KeyChange {
     /// The key.
     pub key: Vec<u8>,
-    /// Its new value, or `None` if it was deleted.
+    /// The key's new value, or `None` if it was deleted.
     pub value: Option<Vec<u8>>,
     /// The revision of the change, which is the `mod_revision` of a key that was written.
     pub revision: i64,

@@ -99,7 +99,7 @@ impl Requests {
     }
 
     /// Answers [`AgentHandle::responsive`]. Run it in the agent's own task, so that it stalls if that task blocks.
-    pub(crate) async fn answer_probes(&self, supervisor: Supervisor, reports: &mpsc::Sender<Command>) -> Infallible {
+    pub(crate) async fn serve_probes(&self, supervisor: Supervisor, reports: &mpsc::Sender<Command>) -> Infallible {
         loop {
             self.shared.probed.notified().await;
             while self.is_stalled(reports) {

@@ -37,7 +37,10 @@ use crate::client::Client;
 use crate::limits::{CHECKS_AT_ONCE, DRAINED_WITHIN, SESSIONS_LOOK_EACH};
 
 /// A connection that sends nothing for this long is answered as an agent check.
-const REQUEST_WITHIN: Duration = Duration::from_millis(50);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(50);
+
+/// The time limit for reading and answering one probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The prefixes of an HTTP probe. The last one is HAProxy's default.
 const METHODS: [&str; 3] = ["GET ", "HEAD ", "OPTIONS "];
@@ -46,7 +49,7 @@ const METHODS: [&str; 3] = ["GET ", "HEAD ", "OPTIONS "];
 const IN_FLIGHT_FOR: Duration = Duration::from_millis(100);
 
 /// After a new machine learns its config sets, those that need a drain request it within this time.
-const SETS_DRAIN_WITHIN: Duration = Duration::from_secs(1);
+const SETS_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The pause after a failed poll for the drain status. Nodes of an earlier release do not support that request.
 const POLL_RETRY_AFTER: Duration = Duration::from_secs(2);
@@ -58,22 +61,22 @@ pub struct Readiness {
     /// Never locked during a write, because a stalled disk would then stop every worker that needs it.
     now: Mutex<ReadinessState>,
     agent_check: Mutex<AgentCheck>,
-    /// Orders the writes of `bare_at`.
+    /// Orders the writes of `missing_path`.
     writing: Mutex<()>,
     /// The local ports whose client connections a drain waits for.
     ports: Vec<u16>,
     /// Whether load balancers can probe this machine.
-    asked: bool,
+    is_probed: bool,
     /// A file that exists while the machine is drained, because a restarted agent is probed before it reaches a voter.
-    drained_at: PathBuf,
+    drained_path: PathBuf,
     /// A file that exists once the machine has been ready.
-    introduced_at: PathBuf,
+    initialized_path: PathBuf,
     /// A file that lists the sets assigned while the machine was in service, so that the next agent stays in service.
-    added_at: PathBuf,
+    added_path: PathBuf,
     /// A file that lists all sets, so that a set assigned while no agent ran also counts as assigned in service.
-    known_at: PathBuf,
+    assigned_path: PathBuf,
     /// A file that lists the sets whose missing version keeps the machine out. The next agent may not reach a voter.
-    bare_at: PathBuf,
+    missing_path: PathBuf,
 }
 
 #[derive(Debug, Default)]
@@ -83,9 +86,9 @@ struct ReadinessState {
     /// Sets that were assigned while the machine was in service.
     added: BTreeSet<SetName>,
     /// Sets that have no local version. Only a probe for that set reports this.
-    lacking: BTreeSet<SetName>,
+    missing: BTreeSet<SetName>,
     /// Sets whose directory was deleted. Only a probe for that set reports this.
-    gone: BTreeSet<SetName>,
+    deleted: BTreeSet<SetName>,
     /// Whether another machine has this one's name, so that this one receives no updates.
     is_refused: bool,
     /// A hand-over has begun. Not persisted: the next agent serves again.
@@ -95,18 +98,18 @@ struct ReadinessState {
     /// Shared with each server that waits to stop for a drain. The server stops even if the drain ends meanwhile.
     stopping: Arc<()>,
     /// Whether the machine has ever learned its config sets. Until then it is not ready.
-    introduced: bool,
+    initialized: bool,
     /// Until this time, sets may still request a drain of a new machine.
-    sets_ask_until: Option<Instant>,
+    drain_requests_until: Option<Instant>,
     /// The assigned sets, or `None` until a voter has sent them. Until then every set counts as known, so that an
     /// outage takes no machine out of service.
-    known: Option<BTreeSet<SetName>>,
+    assigned: Option<BTreeSet<SetName>>,
     /// The sets that the previous agent knew, if the machine had been ready.
-    known_before: Option<BTreeSet<SetName>>,
+    assigned_before: Option<BTreeSet<SetName>>,
     /// Sets that kept the machine out under the previous agent, until this agent has checked them.
     out_before: BTreeSet<SetName>,
     /// The sets that are persisted for the next agent.
-    bare: BTreeSet<SetName>,
+    persisted_missing: BTreeSet<SetName>,
     checkers: Checkers,
 }
 
@@ -114,39 +117,42 @@ impl Readiness {
     /// Loads the readiness state from the agent's directory `data`. A new machine starts as not ready, and a drained
     /// one stays drained.
     ///
-    /// A drain waits for connections to the local TCP `ports` to close. Set `asked` if load balancers can probe this
-    /// machine.
+    /// A drain waits for connections to the local TCP `ports` to close. Set `is_probed` if load balancers can probe
+    /// this machine.
     #[must_use]
-    pub fn new(ports: Vec<u16>, asked: bool, data: &Path) -> Arc<Self> {
-        let (drained_at, introduced_at) = (data.join("drained"), data.join("introduced"));
+    pub fn new(ports: Vec<u16>, is_probed: bool, data: &Path) -> Arc<Self> {
+        let (drained_path, initialized_path) = (data.join("drained"), data.join("introduced"));
         // Agents of earlier releases did not write the marker.
-        let introduced = introduced_at.exists() || had_sets(&data.join("sync"));
-        let (added_at, known_at) = (data.join("added"), data.join("known"));
-        let (added, known_before) =
-            (read_sets(&added_at).unwrap_or_default(), read_sets(&known_at).filter(|_| introduced));
-        let bare_at = data.join("bare");
-        let bare = read_sets(&bare_at).unwrap_or_default();
-        let now = ReadinessState {
-            drained: drained_at.exists().then(Instant::now),
-            introduced,
+        let initialized = initialized_path.exists() || had_sets(&data.join("sync"));
+        let (added_path, assigned_path) = (data.join("added"), data.join("known"));
+        let added = read_sets(&added_path).unwrap_or_default();
+        let assigned_before = read_sets(&assigned_path).filter(|_| initialized);
+        let missing_path = data.join("bare");
+        let persisted_missing = read_sets(&missing_path).unwrap_or_default();
+
+        let state = ReadinessState {
+            drained: drained_path.exists().then(Instant::now),
+            initialized,
             added,
-            known_before,
-            out_before: &bare | &cut_short(&data.join("sync")),
-            bare,
+            assigned_before,
+            out_before: &persisted_missing | &cut_short(&data.join("sync")),
+            persisted_missing,
             ..ReadinessState::default()
         };
-        let (agent_check, writing) = (Mutex::new(AgentCheck::new(data.join("balancers"))), Mutex::default());
+
+        let agent_check = Mutex::new(AgentCheck::new(data.join("balancers")));
+        let writing = Mutex::default();
         Arc::new(Self {
-            now: Mutex::new(now),
+            now: Mutex::new(state),
             agent_check,
             writing,
             ports,
-            asked,
-            drained_at,
-            introduced_at,
-            added_at,
-            known_at,
-            bare_at,
+            is_probed,
+            drained_path,
+            initialized_path,
+            added_path,
+            assigned_path,
+            missing_path,
         })
     }
 
@@ -158,59 +164,60 @@ impl Readiness {
     /// Returns why the machine is not ready, or `None` if it is. With `set`, other config sets are ignored.
     #[must_use]
     pub fn why_not(&self, set: Option<&str>) -> Option<String> {
-        let now = self.now();
-        if now.drained.is_some() || Arc::strong_count(&now.stopping) > 1 {
+        let state = self.now();
+        if state.drained.is_some() || Arc::strong_count(&state.stopping) > 1 {
             return Some("the machine is drained".to_owned());
         }
-        if now.is_shutting_down {
+        if state.is_shutting_down {
             return Some("the machine is shutting down".to_owned());
         }
-        if now.is_refused {
+        if state.is_refused {
             return Some("the cluster refused this machine's session; its config may be stale".to_owned());
         }
-        if !now.introduced || now.sets_ask_until.is_some_and(|until| until > Instant::now()) {
+        if !state.initialized || state.drain_requests_until.is_some_and(|until| until > Instant::now()) {
             return Some("the machine is new and is waiting for its config sets".to_owned());
         }
-        let out = now.out.union(&now.out_before);
+
+        let out = state.out.union(&state.out_before);
         let out: Vec<&str> = match set {
             None => out.map(SetName::as_str).collect(),
-            Some(set) => out.chain(&now.lacking).map(SetName::as_str).filter(|out| *out == set).take(1).collect(),
+            Some(set) => out.chain(&state.missing).map(SetName::as_str).filter(|out| *out == set).take(1).collect(),
         };
         if !out.is_empty() {
             return Some(format!("config update in progress: {}", out.join(", ")));
         }
-        set.filter(|set| now.gone.iter().any(|gone| gone.as_str() == *set))
+        set.filter(|set| state.deleted.iter().any(|deleted| deleted.as_str() == *set))
             .map(|set| format!("the directory of config set {set} is missing"))
     }
 
     /// As [`leaseward_sync::member::Gate::is_gone`].
-    pub(crate) fn set_gone(&self, set: &SetName, is: bool) {
-        match is {
-            true => self.now().gone.insert(set.clone()),
-            false => self.now().gone.remove(set),
+    pub(crate) fn set_gone(&self, set: &SetName, is_deleted: bool) {
+        match is_deleted {
+            true => self.now().deleted.insert(set.clone()),
+            false => self.now().deleted.remove(set),
         };
     }
 
     /// As [`Self::why_not`], for a reply to a probe. A machine that has reported ready is no longer new.
     fn probe_result(&self, set: Option<&str>) -> Option<String> {
-        let why = self.why_not(set);
+        let reason = self.why_not(set);
         let is_first = || {
-            let now = self.now();
-            now.out.is_empty() && now.sets_ask_until.is_some()
+            let state = self.now();
+            state.out.is_empty() && state.drain_requests_until.is_some()
         };
-        if why.is_none() && is_first() {
-            self.introduce();
+        if reason.is_none() && is_first() {
+            self.mark_initialized();
         }
-        why
+        reason
     }
 
     /// Persists that the machine is no longer new.
-    fn introduce(&self) {
-        match may_block(|| std::fs::write(&self.introduced_at, "")) {
-            Ok(()) => self.now().sets_ask_until = None,
+    fn mark_initialized(&self) {
+        match may_block(|| std::fs::write(&self.initialized_path, "")) {
+            Ok(()) => self.now().drain_requests_until = None,
             Err(error) => {
                 debug!(
-                    path = %self.introduced_at.display(), %error,
+                    path = %self.initialized_path.display(), %error,
                     "failed to persist readiness; the machine will count as new after a restart"
                 );
             }
@@ -220,26 +227,28 @@ impl Readiness {
     /// Records the config sets assigned to this machine. A removed set must still end its own drain, since it may be
     /// reloading.
     pub fn has<'a>(&self, sets: impl Iterator<Item = &'a SetName>) {
-        let known: BTreeSet<SetName> = sets.cloned().collect();
-        let mut now = self.now();
-        let added = now.added.clone();
-        now.added.retain(|set| known.contains(set));
-        now.lacking.retain(|set| known.contains(set));
-        now.gone.retain(|set| known.contains(set));
-        now.out_before.retain(|set| known.contains(set));
+        let assigned: BTreeSet<SetName> = sets.cloned().collect();
+        let mut state = self.now();
+        let added = state.added.clone();
+        state.added.retain(|set| assigned.contains(set));
+        state.missing.retain(|set| assigned.contains(set));
+        state.deleted.retain(|set| assigned.contains(set));
+        state.out_before.retain(|set| assigned.contains(set));
+
         // Without a record, the first sets that an agent receives may have been assigned long before it started.
-        let before = now.known.replace(known.clone()).or_else(|| now.known_before.take());
+        let before = state.assigned.replace(assigned.clone()).or_else(|| state.assigned_before.take());
         if let Some(before) = &before
-            && now.sets_ask_until.is_none()
+            && state.drain_requests_until.is_none()
         {
-            now.added.extend(known.difference(before).cloned());
+            state.added.extend(assigned.difference(before).cloned());
         }
-        if !std::mem::replace(&mut now.introduced, true) {
-            now.sets_ask_until = Some(Instant::now() + SETS_DRAIN_WITHIN);
+        if !std::mem::replace(&mut state.initialized, true) {
+            state.drain_requests_until = Some(Instant::now() + SETS_DRAIN_TIMEOUT);
         }
-        let notes = [(&self.added_at, Some(added), now.added.clone()), (&self.known_at, before, known)];
-        drop(now);
-        for (path, _, sets) in notes.iter().filter(|(_, was, is)| self.asked && was.as_ref() != Some(is)) {
+
+        let files = [(&self.added_path, Some(added), state.added.clone()), (&self.assigned_path, before, assigned)];
+        drop(state);
+        for (path, _, sets) in files.iter().filter(|(_, old, new)| self.is_probed && old.as_ref() != Some(new)) {
             may_block(|| write_sets(path, sets));
         }
         self.persist_missing_sets();
@@ -247,15 +256,15 @@ impl Readiness {
 
     /// Persists which sets keep the machine out because they have no local version.
     fn persist_missing_sets(&self) {
-        let mut now = self.now();
-        let bare = now.out.intersection(&now.lacking).chain(&now.out_before).cloned().collect();
-        if self.asked && now.bare != bare {
-            now.bare = bare;
-            drop(now);
+        let mut state = self.now();
+        let persisted_missing = state.out.intersection(&state.missing).chain(&state.out_before).cloned().collect();
+        if self.is_probed && state.persisted_missing != persisted_missing {
+            state.persisted_missing = persisted_missing;
+            drop(state);
             may_block(|| {
-                let _alone = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
-                let newest = self.now().bare.clone();
-                write_sets(&self.bare_at, &newest);
+                let _guard = self.writing.lock().unwrap_or_else(PoisonError::into_inner);
+                let newest = self.now().persisted_missing.clone();
+                write_sets(&self.missing_path, &newest);
             });
         }
     }
@@ -267,13 +276,13 @@ impl Readiness {
 
     /// Polls the drain status until cancelled, if load balancers can probe this machine. An outage changes nothing.
     pub(crate) async fn follow(self: Arc<Self>, client: Client, machine: MachineName) {
-        if !self.asked {
+        if !self.is_probed {
             return;
         }
         loop {
-            let known = self.now().drained.is_some();
-            match client.is_drained(&machine, known).await {
-                Ok(drained) if drained != known => {
+            let was_drained = self.now().drained.is_some();
+            match client.is_drained(&machine, was_drained).await {
+                Ok(drained) if drained != was_drained => {
                     info!(drained, "drain status changed; reporting it to load balancers");
                     self.set_drained(drained);
                 }
@@ -288,31 +297,31 @@ impl Readiness {
 
     /// Returns whether load balancers can probe this machine.
     pub(crate) fn is_probed(&self) -> bool {
-        self.asked
+        self.is_probed
     }
 
     /// If the machine is drained, waits until load balancers have seen that and client connections have closed. The
     /// wait ends [`DRAINED_WITHIN`] after the agent learned of the drain. Cancel safe.
     pub(crate) async fn wait_if_drained(&self, client: &Client, machine: &MachineName) {
-        let known = self.now().drained;
+        let drained_since = self.now().drained;
         // A stop order can arrive before the drain that caused it. The poll with the wrong status returns at once.
-        let asked = async {
+        let poll = async {
             tokio::select! {
-                said = client.is_drained(machine, true) => said,
-                said = client.is_drained(machine, false) => said,
+                response = client.is_drained(machine, true) => response,
+                response = client.is_drained(machine, false) => response,
             }
         };
-        if known.is_none() && !matches!(timeout(POLL_RETRY_AFTER, asked).await, Ok(Ok(true))) {
+        if drained_since.is_none() && !matches!(timeout(POLL_RETRY_AFTER, poll).await, Ok(Ok(true))) {
             return;
         }
         let _stays_out = Arc::clone(&self.now().stopping);
-        self.wait_for_drain(known.unwrap_or_else(Instant::now)).await;
+        self.wait_for_drain(drained_since.unwrap_or_else(Instant::now)).await;
     }
 
     /// Leaves the load balancers until the agent restarts, and waits as for a drain.
     pub(crate) async fn shut_down(&self) {
         self.now().is_shutting_down = true;
-        if self.asked {
+        if self.is_probed {
             self.wait_for_drain(Instant::now()).await;
         }
     }
@@ -320,31 +329,31 @@ impl Readiness {
     async fn wait_for_drain(&self, since: Instant) {
         info!("waiting for load balancers and client connections to drain before stopping servers");
         let left = async {
-            while !self.now().checkers.all_stay_away() {
+            while !self.now().checkers.have_all_stopped() {
                 sleep(SESSIONS_LOOK_EACH).await;
             }
-            self.sessions_end().await;
+            self.wait_for_connections().await;
         };
         timeout_at(since + DRAINED_WITHIN, left).await.ok();
     }
 
     fn set_drained(&self, drained: bool) {
         self.now().drained = drained.then(Instant::now);
-        let path = &self.drained_at;
-        let kept = may_block(|| if drained { std::fs::write(path, "") } else { std::fs::remove_file(path) });
-        if let Err(error) = kept
+        let path = &self.drained_path;
+        let persisted = may_block(|| if drained { std::fs::write(path, "") } else { std::fs::remove_file(path) });
+        if let Err(error) = persisted
             && error.kind() != std::io::ErrorKind::NotFound
         {
             warn!(
-                path = %self.drained_at.display(), %error,
+                path = %self.drained_path.display(), %error,
                 "failed to persist the drain status; it may be stale after a restart"
             );
         }
     }
 
     /// Returns whether a probe may name this set.
-    fn knows(&self, set: &str) -> bool {
-        self.now().known.as_ref().is_none_or(|known| known.iter().any(|known| known.as_str() == set))
+    fn is_assigned(&self, set: &str) -> bool {
+        self.now().assigned.as_ref().is_none_or(|assigned| assigned.iter().any(|assigned| assigned.as_str() == set))
     }
 
     /// Answers probes until the future is dropped.
@@ -368,42 +377,45 @@ impl Readiness {
             let this = Arc::clone(&self);
             spawn(async move {
                 let _slot = slot;
-                timeout(Duration::from_secs(2), this.answer(stream, from.ip())).await.ok();
+                timeout(PROBE_TIMEOUT, this.respond(stream, from.ip())).await.ok();
             });
         }
     }
 
-    async fn answer(&self, mut stream: TcpStream, from: IpAddr) {
-        let mut asked = [0; 1024];
-        let length = match timeout(REQUEST_WITHIN, stream.read(&mut asked)).await {
+    async fn respond(&self, mut stream: TcpStream, from: IpAddr) {
+        let mut request = [0; 1024];
+        let length = match timeout(REQUEST_TIMEOUT, stream.read(&mut request)).await {
             Ok(Ok(length)) => length,
             Ok(Err(_)) => return,
             Err(_) => 0,
         };
-        let asked = String::from_utf8_lossy(&asked[..length]);
-        let line = asked.lines().next().unwrap_or_default();
-        let answer = match parse_http_probe(line) {
+        let request = String::from_utf8_lossy(&request[..length]);
+        let line = request.lines().next().unwrap_or_default();
+
+        let response = match parse_http_probe(line) {
             None => {
                 let out = self.probe_result(None).is_some();
                 self.now().checkers.record(Checker::Agent(from), out);
                 let check = || self.agent_check.lock().unwrap_or_else(PoisonError::into_inner);
                 may_block(|| check().reply(from, line, out)).to_owned()
             }
-            Some((known, set)) => {
-                let why = self.probe_result(set);
-                if known
-                    && set.is_none_or(|set| self.knows(set))
-                    && let Ok(about) = set.map(SetName::new).transpose()
+            Some((is_readyz, set)) => {
+                let reason = self.probe_result(set);
+                // Drains wait for the recorded load balancers, so a probe of a wrong path or set is not recorded.
+                if is_readyz
+                    && set.is_none_or(|set| self.is_assigned(set))
+                    && let Ok(probed_set) = set.map(SetName::new).transpose()
                 {
-                    self.now().checkers.record(Checker::Http(from, about), why.is_some());
+                    self.now().checkers.record(Checker::Http(from, probed_set), reason.is_some());
                 }
-                let (status, body) = match why {
-                    _ if !known => ("404 Not Found", "not found; use /readyz\n".to_owned()),
-                    None if set.is_some_and(|set| !self.knows(set)) => {
+
+                let (status, body) = match reason {
+                    _ if !is_readyz => ("404 Not Found", "not found; use /readyz\n".to_owned()),
+                    None if set.is_some_and(|set| !self.is_assigned(set)) => {
                         let set = set.unwrap_or_default();
                         ("404 Not Found", format!("this machine has no set {set}: see leaseward config ls\n"))
                     }
-                    Some(why) => ("503 Service Unavailable", format!("{why}\n")),
+                    Some(reason) => ("503 Service Unavailable", format!("{reason}\n")),
                     None => ("200 OK", "ready\n".to_owned()),
                 };
                 format!(
@@ -412,20 +424,21 @@ impl Readiness {
                 )
             }
         };
-        stream.write_all(answer.as_bytes()).await.ok();
+
+        stream.write_all(response.as_bytes()).await.ok();
         stream.shutdown().await.ok();
     }
 
     async fn wait_for_set_drain(&self, set: &SetName) {
         // Without ports, connections cannot be counted, so the drain takes its full time.
-        while self.ports.is_empty() || !self.now().checkers.stay_away(set) {
+        while self.ports.is_empty() || !self.now().checkers.have_stopped_for(set) {
             sleep(SESSIONS_LOOK_EACH).await;
         }
-        self.sessions_end().await;
+        self.wait_for_connections().await;
     }
 
     /// Waits for client connections to close. Call it after the load balancers have seen the drain.
-    async fn sessions_end(&self) {
+    async fn wait_for_connections(&self) {
         // The reply, and a request that was forwarded just before it, may still be in flight.
         sleep(IN_FLIGHT_FOR).await;
         while self.open_sessions().await > 0 {
@@ -441,14 +454,14 @@ impl Readiness {
 
     /// Returns whether a drain for this set would stop any traffic. Some load balancers probe only one set.
     pub(crate) fn serves(&self, set: &SetName) -> bool {
-        self.asked && (self.why_not(None).is_none() || self.why_not(Some(set.as_str())).is_none())
+        self.is_probed && (self.why_not(None).is_none() || self.why_not(Some(set.as_str())).is_none())
     }
 
     /// Waits until each load balancer that saw the drain has seen its end, unless the machine stays out. Cancel safe.
     pub(crate) async fn wait_until_back(&self) {
         loop {
-            let away = self.now().checkers.not_back();
-            if away.iter().all(|about| self.why_not(about.as_ref().map(SetName::as_str)).is_some()) {
+            let drained = self.now().checkers.not_restored();
+            if drained.iter().all(|probed_set| self.why_not(probed_set.as_ref().map(SetName::as_str)).is_some()) {
                 return;
             }
             sleep(SESSIONS_LOOK_EACH).await;
@@ -457,42 +470,42 @@ impl Readiness {
 
     /// As [`leaseward_sync::member::Gate::lacks`].
     pub(crate) fn lacks(&self, set: &SetName) -> bool {
-        let mut now = self.now();
-        let served = now.added.contains(set);
+        let mut state = self.now();
+        let served = state.added.contains(set);
         if served {
-            now.out.remove(set);
+            state.out.remove(set);
         } else {
-            now.out.insert(set.clone());
+            state.out.insert(set.clone());
         }
-        drop(now);
+        drop(state);
         self.persist_missing_sets();
         served
     }
 
     /// As [`leaseward_sync::member::Gate::has_version`].
-    pub(crate) fn has_version(&self, set: &SetName, has: bool) {
-        let mut now = self.now();
-        now.out_before.remove(set);
+    pub(crate) fn has_version(&self, set: &SetName, has_version: bool) {
+        let mut state = self.now();
+        state.out_before.remove(set);
         // A set's last update can arrive after its removal.
-        if has || now.known.as_ref().is_some_and(|known| !known.contains(set)) {
-            now.lacking.remove(set);
+        if has_version || state.assigned.as_ref().is_some_and(|assigned| !assigned.contains(set)) {
+            state.missing.remove(set);
         } else {
-            now.lacking.insert(set.clone());
+            state.missing.insert(set.clone());
         }
-        drop(now);
+        drop(state);
         self.persist_missing_sets();
     }
 
-    /// Drains the machine for a set. Returns when client connections have closed, or after `within`.
-    pub(crate) async fn leave(&self, set: &SetName, within: Duration) {
+    /// Drains the machine for a set. Returns when client connections have closed, or after `time_limit`.
+    pub(crate) async fn leave(&self, set: &SetName, time_limit: Duration) {
         let first = self.now().out.insert(set.clone());
-        if !self.asked || within.is_zero() {
+        if !self.is_probed || time_limit.is_zero() {
             return;
         }
         if first {
             info!(%set, "draining this machine for a config update");
         }
-        timeout(within, self.wait_for_set_drain(set)).await.ok();
+        timeout(time_limit, self.wait_for_set_drain(set)).await.ok();
     }
 
     /// Ends this set's drain.

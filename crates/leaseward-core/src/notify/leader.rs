@@ -19,7 +19,7 @@ use leaseward_state::{Revision, SetName, Term, UnixMillis};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::courier::Courier;
+use super::delivery::DeliveryWorker;
 use super::send::deliver;
 use super::term::{Leader, Sender};
 use super::tracker::{Round, Tracker};
@@ -38,26 +38,28 @@ pub(crate) async fn run(node: &LeaderContext) {
     let (replica, content) = (node.replica.clone(), node.content.clone());
     let send: Sender = Arc::new(move |delivery| {
         // With an operator's own CA, the certificates have a name that the operator chose.
-        let certified = replica.tls().and_then(Tls::credentials).map(|it| it.certificate.cluster.clone());
+        let certified =
+            replica.tls().and_then(Tls::credentials).map(|credentials| credentials.certificate.cluster.clone());
         let (cluster, name) = (replica.cluster(), certified.unwrap_or_else(|| replica.cluster_name()));
         Box::pin(async move { deliver(cluster, &name, &delivery).await })
     });
-    run_notifications(node.replica.clone(), node.reign.clone(), send, Arc::new(move || content.lost_versions())).await;
+    run_notifications(node.replica.clone(), node.leadership.clone(), send, Arc::new(move || content.lost_versions()))
+        .await;
 }
 
-/// Tracks problems and delivers notifications whenever `reign` holds a term, until the node stops. Cancel safe.
+/// Tracks problems and delivers notifications whenever `leadership` holds a term, until the node stops. Cancel safe.
 pub async fn run_notifications(
     replica: Replica,
-    mut reign: watch::Receiver<Option<Term>>,
+    mut leadership: watch::Receiver<Option<Term>>,
     send: Sender,
     lost_versions: LostVersions,
 ) {
     loop {
-        let term = *reign.borrow_and_update();
+        let term = *leadership.borrow_and_update();
         let leader = term.map(|term| Leader { replica: replica.clone(), term, send: Arc::clone(&send) });
         tokio::select! {
             Some(()) = async { supervise(leader?, Arc::clone(&lost_versions)).await } => {}
-            changed = reign.changed() => if changed.is_err() { return },
+            changed = leadership.changed() => if changed.is_err() { return },
         }
     }
 }
@@ -69,11 +71,12 @@ async fn supervise(leader: Leader, lost_versions: LostVersions) -> Option<()> {
     let mut objects = leader.replica.objects();
     loop {
         let state = objects.state();
-        running.retain(|(name, modified), _| state.receiver(name).is_some_and(|it| it.modified == *modified));
+        running
+            .retain(|(name, modified), _| state.receiver(name).is_some_and(|receiver| receiver.modified == *modified));
         for (name, receiver) in state.receivers() {
             let tasks = running.entry((name.clone(), receiver.modified)).or_default();
             if tasks.is_empty() {
-                tasks.spawn(Courier::new(leader.clone(), name.clone(), receiver.modified).run());
+                tasks.spawn(DeliveryWorker::new(leader.clone(), name.clone(), receiver.modified).run());
                 tasks.spawn(send_samples(leader.clone(), name.clone()));
             }
         }
@@ -98,7 +101,7 @@ async fn send_samples(leader: Leader, name: ReceiverName) -> Option<()> {
 async fn track_problems(leader: Leader, lost_versions: LostVersions) -> Option<()> {
     let (replica, mut tracker, mut pause) = (&leader.replica, Tracker::default(), PROBLEM_ROUND);
     loop {
-        // Below that level only receivers need the records, and a new cluster has no level before its first write.
+        // Below `PROBLEMS`, only receivers need the records, and a new cluster has no level before its first write.
         leader
             .until(|state| (state.feature_level() >= PROBLEMS || state.receivers().next().is_some()).then_some(()))
             .await?;
@@ -133,11 +136,11 @@ async fn track_problems(leader: Leader, lost_versions: LostVersions) -> Option<(
             leader.commit(NotifyCommand::QuorumReturned { loss, notification, term: leader.term }).await?;
         }
 
-        let is_of_certificate = |it: &Notification| it.kind == EventKind::CertificateExpiring;
-        if changes.iter().any(|it| is_of_certificate(it.notification()))
+        let is_of_certificate = |notification: &Notification| notification.kind == EventKind::CertificateExpiring;
+        if changes.iter().any(|change| is_of_certificate(change.notification()))
             && compare(replica, wall_millis()).await.is_err()
         {
-            changes.retain(|it| !is_of_certificate(it.notification()));
+            changes.retain(|change| !is_of_certificate(change.notification()));
         }
         for changes in changes.chunks(OBSERVATIONS_MAX) {
             leader.commit(NotifyCommand::Observed { changes: changes.to_vec(), term: leader.term }).await?;

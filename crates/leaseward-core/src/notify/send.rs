@@ -39,6 +39,6 @@ pub(crate) async fn deliver(cluster: u128, cluster_name: &str, delivery: &Delive
             Err(error) => Err(format!("cannot start the command: {error}").into()),
         }
     };
-    let within = Duration::from_millis(spec.timeout_ms);
-    timeout(within, attempt).await.unwrap_or_else(|_| Err(format!("timed out after {within:?}").into()))
+    let time_limit = Duration::from_millis(spec.timeout_ms);
+    timeout(time_limit, attempt).await.unwrap_or_else(|_| Err(format!("timed out after {time_limit:?}").into()))
 }

@@ -9,13 +9,13 @@ use leaseward_state::{Command, State, Term};
 use tokio::time::sleep;
 use tracing::debug;
 
-use crate::limits::REPORTED_AGAIN_AFTER;
+use crate::limits::REPORT_RESEND_AFTER;
 use crate::webhook::Undelivered;
 
 /// Makes one attempt at a delivery, within the receiver's timeout.
 pub type Sender = Arc<dyn Fn(Delivery) -> BoxedFuture<'static, Result<(), Undelivered>> + Send + Sync>;
 
-/// One term. The methods return `None` if the node stops.
+/// The leader's context for one term. The methods return `None` if the node stops.
 #[derive(Clone)]
 pub(super) struct Leader {
     pub(super) replica: Replica,
@@ -48,7 +48,7 @@ impl Leader {
                 }
                 Err(error) => debug!(%error, command = command.name(), "failed to commit; retrying"),
             }
-            sleep(REPORTED_AGAIN_AFTER).await;
+            sleep(REPORT_RESEND_AFTER).await;
         }
     }
 }

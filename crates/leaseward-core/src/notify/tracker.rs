@@ -20,7 +20,7 @@ use leaseward_state::internal::notify::{
 use leaseward_state::server::Wanted;
 use leaseward_state::{Revision, State, UnixMillis};
 
-use crate::limits::{PROBLEM_GONE_AFTER, PROBLEM_GONE_AFTER_MAX, REMIND_CRITICAL_EACH, REMIND_EACH};
+use crate::limits::{PROBLEM_GONE_AFTER, PROBLEM_GONE_AFTER_MAX, REMIND_CRITICAL_INTERVAL, REMIND_INTERVAL};
 use crate::problems::kinds::SERVER_FLAPPING;
 use crate::problems::services::is_turned_off;
 use crate::problems::survey::Survey;
@@ -48,32 +48,32 @@ pub(super) struct Tracker {
 #[derive(Default)]
 struct Watched {
     since: Option<UnixMillis>,
-    /// The rounds in which it was found.
+    /// The total length of the rounds that found the problem.
     lasted: Duration,
-    /// The rounds since then.
+    /// The total length of the rounds since the problem was last found.
     absent: Duration,
     /// The repeats that the state had counted.
     folded: u64,
-    /// Its text during the last outage of its object.
+    /// The problem's text during the last outage of its object.
     text_in_outage: Option<String>,
 }
 
 impl Tracker {
     /// Returns what the state does not know yet.
     pub(super) fn advance(&mut self, round: &Round<'_>) -> Vec<Observation> {
-        // Below that level, the state itself follows machines, and knows no other problems than these.
+        // Below the feature level `PROBLEMS`, the state itself follows machines, and knows only these problems.
         let is_known = |kind| matches!(kind, EventKind::VoterLost | EventKind::CertificateExpiring);
         let is_tracked = |kind| round.state.feature_level() >= PROBLEMS || is_known(kind);
-        let records = recorded_problems(round.state).filter(|it| is_tracked(it.notification.kind));
-        let records: BTreeMap<_, _> = records.map(|it| (it.notification.problem_id(), it)).collect();
-        let found = round.found.iter().filter(|it| is_tracked(EventKind::announcing(&it.kind)));
-        let found: Vec<_> = found.map(|it| (it.id(), it)).collect();
+        let records = recorded_problems(round.state).filter(|record| is_tracked(record.notification.kind));
+        let records: BTreeMap<_, _> = records.map(|record| (record.notification.problem_id(), record)).collect();
+        let found = round.found.iter().filter(|problem| is_tracked(EventKind::announcing(&problem.kind)));
+        let found: Vec<_> = found.map(|problem| (problem.id(), problem)).collect();
 
         // An outage explains the other problems of its object, and lasts while any critical problem of it does.
         let down: BTreeSet<_> =
-            round.found.iter().filter(|it| it.severity == Urgency::Critical).map(Problem::object).collect();
+            round.found.iter().filter(|problem| problem.severity == Urgency::Critical).map(Problem::object).collect();
         let announced_down: BTreeSet<_> =
-            announced_problems(round.state).filter(|it| is_critical(it)).map(Notification::object).collect();
+            announced_problems(round.state).filter(|alert| is_critical(alert)).map(Notification::object).collect();
 
         let mut changes = Vec::new();
         for (id, problem) in &found {
@@ -81,7 +81,7 @@ impl Tracker {
             let is_explained =
                 announced_down.contains(&object) || problem.severity != Urgency::Critical && down.contains(&object);
             let watched = self.watched.entry(id.clone()).or_default();
-            changes.extend(watched.found(round, problem, records.get(id).copied(), is_explained));
+            changes.extend(watched.observe(round, problem, records.get(id).copied(), is_explained));
         }
 
         let found: BTreeSet<_> = found.into_iter().map(|(id, _)| id).collect();
@@ -113,7 +113,7 @@ impl Tracker {
             return Some(Observation::Obsolete(problem.clone()));
         }
 
-        // It can come and go between two rounds.
+        // A problem can come and go between two rounds.
         let has_repeated = std::mem::replace(&mut watched.folded, record.folded) != record.folded;
         let is_unknown = may_last || has_repeated || is_hidden(round.survey, problem);
         watched.absent = if is_unknown { Duration::ZERO } else { watched.absent + round.length };
@@ -133,7 +133,7 @@ impl Tracker {
 
 impl Watched {
     /// Handles a problem that this round found.
-    fn found(
+    fn observe(
         &mut self,
         round: &Round<'_>,
         problem: &Problem,
@@ -146,28 +146,28 @@ impl Watched {
         let has_all_problems = round.state.feature_level() >= PROBLEMS;
         let notification = || if has_all_problems { problem.notification(since) } else { problem.plain_notification() };
 
-        // The failures during an outage are no news after it. A further one changes the text.
+        // Failures during an outage are not announced after it. A later failure changes the problem's text.
         if is_explained && problem.kind == SERVER_FLAPPING.name {
             self.text_in_outage = Some(problem.text.clone());
         }
-        let is_news = !is_explained && self.text_in_outage.as_ref() != Some(&problem.text);
+        let is_new = !is_explained && self.text_in_outage.as_ref() != Some(&problem.text);
 
         match record {
             Some(record) if !record.is_pending => {
                 let (at, revision) = record.last_announced();
-                let each = if problem.severity == Urgency::Critical { REMIND_CRITICAL_EACH } else { REMIND_EACH };
+                let interval =
+                    if problem.severity == Urgency::Critical { REMIND_CRITICAL_INTERVAL } else { REMIND_INTERVAL };
                 if record.notification.expires != problem.expires {
                     return Some(Observation::Began(notification()));
                 }
-                (has_all_problems && problem.severity != Urgency::Info && (round.age_of)(at, revision) >= each).then(
-                    || {
+                (has_all_problems && problem.severity != Urgency::Info && (round.age_of)(at, revision) >= interval)
+                    .then(|| {
                         let mut reminder = notification();
                         reminder.revision = revision;
                         Observation::Lasts(reminder)
-                    },
-                )
+                    })
             }
-            _ if has_lasted && is_news && problem.severity != Urgency::Info => Some(Observation::Began(notification())),
+            _ if has_lasted && is_new && problem.severity != Urgency::Info => Some(Observation::Began(notification())),
             None if has_all_problems && (has_lasted || !problem.is_expected) => Some(Observation::Seen(notification())),
             _ => None,
         }

@@ -20,49 +20,55 @@ use crate::server::outage;
 const LIST_CERTIFICATES: &str = "leaseward cert ls";
 
 pub(super) fn find(replica: &Replica, state: &State, nodes: usize, now_ms: u64) -> Vec<Problem> {
-    let mut all = Vec::new();
+    let mut problems = Vec::new();
     let (risks, _) = database_risks(replica, state);
     if !risks.is_empty() {
-        all.push(kinds::DATABASE_AT_RISK.of_cluster("database", risks.join("; "), "leaseward doctor"));
+        problems.push(kinds::DATABASE_AT_RISK.of_cluster("database", risks.join("; "), "leaseward doctor"));
     }
     if let Some(text) = open_access_warning(replica) {
-        all.push(kinds::OPEN_ACCESS.of_cluster("access", text, "leaseward token create admin --role admin"));
+        problems.push(kinds::OPEN_ACCESS.of_cluster("access", text, "leaseward token create admin --role admin"));
     }
     if let Some(text) = shrinking_warning(state, nodes).filter(|_| replica.voters_needed(nodes) > 1) {
-        all.push(kinds::LOW_VOTERS_MIN.of_cluster("voters", text, "leaseward policy set voters_min=3"));
+        problems.push(kinds::LOW_VOTERS_MIN.of_cluster("voters", text, "leaseward policy set voters_min=3"));
     }
 
     let defined = state.servers().filter(|(name, _)| state.instance(name).is_none());
     for (name, server) in state.per_machine_servers().chain(defined) {
-        let problem =
-            fence_hook_warning(name.as_str(), &server.spec).map(|it| kinds::FENCE_HOOK_CODES.of("server", name, it));
-        all.extend(problem.map(|it| it.then(format!("leaseward server get {name} -o toml"))));
+        let problem = fence_hook_warning(name.as_str(), &server.spec)
+            .map(|text| kinds::FENCE_HOOK_CODES.of("server", name, text));
+        problems.extend(problem.map(|problem| problem.then(format!("leaseward server get {name} -o toml"))));
     }
     for (name, set) in state.sets() {
         let servers = state.per_machine_servers().chain(state.servers());
-        let servers = servers.map(|(name, it)| (name.as_str(), &it.spec, unit_of(state, name).is_some()));
+        let servers = servers.map(|(name, server)| (name.as_str(), &server.spec, unit_of(state, name).is_some()));
         let problem = reload_warning_among(name.as_str(), &set.spec, servers)
-            .map(|it| kinds::RELOAD_UNREACHABLE.of("config", name, it));
-        all.extend(problem.map(|it| it.then(format!("leaseward config policy {name}"))));
+            .map(|text| kinds::RELOAD_UNREACHABLE.of("config", name, text));
+        problems.extend(problem.map(|problem| problem.then(format!("leaseward config policy {name}"))));
     }
 
     if state.enrolments().next().is_some() && !replica.requires_tls() {
         let text = "plaintext is still accepted; `leaseward cert ls` lists its callers, and `cert require` ends it";
-        all.push(kinds::PLAINTEXT_ACCEPTED.of_cluster("access", text, LIST_CERTIFICATES));
+        problems.push(kinds::PLAINTEXT_ACCEPTED.of_cluster("access", text, LIST_CERTIFICATES));
     }
     if state.tls().trust.is_rotating() {
         let text = "a CA rotation is in progress; `leaseward cert ls` shows the machines it waits for";
-        all.push(kinds::CA_ROTATING.of_cluster("access", text, LIST_CERTIFICATES));
+        problems.push(kinds::CA_ROTATING.of_cluster("access", text, LIST_CERTIFICATES));
     }
-    all.extend(certificates(replica, state, now_ms));
-    all
+    problems.extend(certificates(replica, state, now_ms));
+    problems
 }
 
-/// Returns the problem of a certificate that `what` names. `rest` continues the sentence.
-pub(super) fn expiring(object: (&str, &str), what: &str, expires: UnixMillis, now_ms: u64, rest: &str) -> Problem {
+/// Returns the problem of a certificate that `description` names. `rest` continues the sentence.
+pub(super) fn expiring(
+    (object_kind, name): (&str, &str),
+    description: &str,
+    expires: UnixMillis,
+    now_ms: u64,
+    rest: &str,
+) -> Problem {
     let verb = if expires.0 <= now_ms { "expired" } else { "expires" };
     let problem =
-        kinds::CERTIFICATE_EXPIRING.of(object.0, object.1, format!("{what} {verb} at {}{rest}", time(expires)));
+        kinds::CERTIFICATE_EXPIRING.of(object_kind, name, format!("{description} {verb} at {}{rest}", time(expires)));
     Problem { expires: Some(expires), ..problem.then(LIST_CERTIFICATES) }
 }
 
@@ -71,9 +77,9 @@ fn certificates(replica: &Replica, state: &State, now_ms: u64) -> Vec<Problem> {
     let fix = if is_managed { "run `leaseward cert rotate-ca`" } else { "renew it on every machine" };
     let authorities =
         Authorities::of(replica, state).expiring(now_ms).into_iter().map(|CaValidity { expires, subject }| {
-            let (what, rest) =
+            let (description, rest) =
                 (format!("the CA certificate {subject:?}"), format!(", and with it all below it; {fix}"));
-            let problem = expiring(("ca", &subject), &what, expires, now_ms, &rest);
+            let problem = expiring(("ca", &subject), &description, expires, now_ms, &rest);
             if is_managed { problem.then("leaseward cert rotate-ca") } else { problem }
         });
     let machines = expiring_certificates(state, now_ms).into_iter().map(|(name, at)| {
@@ -85,20 +91,20 @@ fn certificates(replica: &Replica, state: &State, now_ms: u64) -> Vec<Problem> {
 /// Returns the settings that put commits or servers at risk, and the longest database outage that stops no server.
 #[must_use]
 pub fn database_risks(replica: &Replica, state: &State) -> (Vec<String>, Option<Duration>) {
-    let mut own = replica.leasing();
+    let mut leasing = replica.leasing();
     let outages = state.machines().filter_map(|(name, machine)| {
-        let resumes_within = own.resumes_within?;
+        let resumes_within = leasing.resumes_within?;
         let ttl = Duration::from_millis(state.session(machine.session?)?.ttl_ms);
         Some((outage::survived(ttl, machine.profile.may_have_control_script(), resumes_within), ttl, name))
     });
     let shortest = outages.min();
     if let Some((_, ttl, name)) = shortest.filter(|(survived, ..)| survived.is_zero()) {
-        own.warnings.push(format!(
+        leasing.warnings.push(format!(
             "any database outage can stop the servers of machine {name}; raise its `lease_ttl` of {}",
             duration_text(ttl.as_millis() as u64)
         ));
     }
-    (own.warnings, shortest.map(|(survived, ..)| survived))
+    (leasing.warnings, shortest.map(|(survived, ..)| survived))
 }
 
 /// Returns a warning if this node accepts administrative requests from unidentified clients.
@@ -107,14 +113,14 @@ pub fn open_access_warning(replica: &Replica) -> Option<String> {
     if replica.requires_tls() || !replica.trusts_local_users() || replica.published().borrow().state.access().is_on() {
         return None;
     }
-    let (who, fix) = match replica.transport() {
+    let (callers, fix) = match replica.transport() {
         Transport::PlainAnywhere => {
             ("any client that reaches this node", "move to TLS, or create an access token and firewall the peer port")
         }
         Transport::PlainLoopback => ("any local user", "set `access.trust_local_users = false`"),
     };
     Some(format!(
-        "access is open: {who} can run commands and write files as the agent's user (usually root) on every \
+        "access is open: {callers} can run commands and write files as the agent's user (usually root) on every \
          machine; {fix}"
     ))
 }
@@ -155,11 +161,13 @@ pub fn reload_warning_among<'a>(
              run `leaseward config policy {set} reload.server={server}`"
         ));
     };
+
     let Some((_, spec, is_unit)) = servers.find(|(name, ..)| *name == server.as_str()) else {
         return Some(format!(
             "config/{set} reloads server {server}, which is not defined; apply its spec, or correct `reload.server`"
         ));
     };
+
     let options = spec.options();
     let can_reload = is_unit || options.reload.is_some() || matches!(options.kind, ServerKind::Ocf(_));
     (action.uses_own_reload() && !can_reload).then(|| {

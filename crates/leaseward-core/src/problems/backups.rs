@@ -15,44 +15,48 @@ const LIST_BACKUPS: &str = "leaseward backup ls";
 const LATE_MS_MIN: u64 = 120_000;
 
 pub(super) fn find(survey: &Survey, now_ms: u64) -> Vec<Problem> {
-    let (mut all, mut is_undecided, mut is_on) = (Vec::new(), false, false);
+    let (mut problems, mut is_undecided, mut is_on) = (Vec::new(), false, false);
     for node in survey.nodes.iter().filter(|node| node.response.is_up) {
         let Some(report) = &node.response.health.backups else { continue };
-        let its_now_ms = now_ms.saturating_add_signed(node.response.ahead_ms.unwrap_or(0));
-        all.extend(of_node(&node.info.name, report, its_now_ms));
+        let node_now_ms = now_ms.saturating_add_signed(node.response.ahead_ms.unwrap_or(0));
+        problems.extend(report_problems(&node.info.name, report, node_now_ms));
         is_undecided |= report.is_undecided;
         is_on |= report.every_ms.is_some();
     }
     if is_undecided && !is_on {
         let text = "this cluster takes no scheduled backups; set `backup.enabled` to true on each voter and restart \
                     its agent, or to false to hide this hint";
-        all.push(kinds::BACKUPS_OFF.of_cluster("backups", text, LIST_BACKUPS));
+        problems.push(kinds::BACKUPS_OFF.of_cluster("backups", text, LIST_BACKUPS));
     }
-    all
+    problems
 }
 
-fn of_node(name: &str, report: &BackupReport, now_ms: u64) -> Vec<Problem> {
+fn report_problems(name: &str, report: &BackupReport, now_ms: u64) -> Vec<Problem> {
     let Some(every_ms) = report.every_ms else { return Vec::new() };
     let age_ms = report.files.first().filter(|file| file.at.0 > 0).map(|file| now_ms.saturating_sub(file.at.0));
     let is_late = age_ms.is_none_or(|age| age > every_ms.saturating_add((every_ms / 2).max(LATE_MS_MIN)));
     let has_tried = report.failure.is_some() || now_ms.saturating_sub(report.since.0) > LATE_MS_MIN;
 
-    let mut all = Vec::new();
+    let mut problems = Vec::new();
     if is_late && has_tried {
-        let what = age_ms.map_or_else(
+        let description = age_ms.map_or_else(
             || format!("node {name} has no backup"),
             |age| format!("the newest backup of node {name} is {} old", duration_text(age)),
         );
-        let why = report.failure.as_deref().unwrap_or("a backup needs a leader, and a directory that responds");
-        all.push(kinds::BACKUP_MISSING.of("node", name, format!("{what}: {why}")));
-    } else if let Some(why) = &report.failure {
-        all.push(kinds::BACKUP_FAILED.of("node", name, format!("the last backup of node {name} failed: {why}")));
+        let reason = report.failure.as_deref().unwrap_or("a backup needs a leader, and a directory that responds");
+        problems.push(kinds::BACKUP_MISSING.of("node", name, format!("{description}: {reason}")));
+    } else if let Some(reason) = &report.failure {
+        problems.push(kinds::BACKUP_FAILED.of(
+            "node",
+            name,
+            format!("the last backup of node {name} failed: {reason}"),
+        ));
     }
-    if let Some(why) = &report.copy_failure {
-        let text = format!("node {name} cannot copy its backups with `backup.copy`: {why}; its log has the output");
-        all.push(kinds::BACKUP_NOT_COPIED.of("node", name, text));
+    if let Some(reason) = &report.copy_failure {
+        let text = format!("node {name} cannot copy its backups with `backup.copy`: {reason}; its log has the output");
+        problems.push(kinds::BACKUP_NOT_COPIED.of("node", name, text));
     }
-    all.into_iter().map(|problem| problem.then(LIST_BACKUPS)).collect()
+    problems.into_iter().map(|problem| problem.then(LIST_BACKUPS)).collect()
 }
 
 #[cfg(test)]
@@ -65,7 +69,7 @@ mod tests {
     const HOUR_MS: u64 = 3_600_000;
 
     fn kinds_at(report: &BackupReport, now_ms: u64) -> Vec<String> {
-        of_node("m1", report, now_ms).into_iter().map(|problem| problem.kind).collect()
+        report_problems("m1", report, now_ms).into_iter().map(|problem| problem.kind).collect()
     }
 
     #[test]

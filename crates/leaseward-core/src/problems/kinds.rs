@@ -4,16 +4,16 @@ use std::fmt::Display;
 
 use leaseward_state::internal::notify::{Problem, Urgency};
 
-/// A kind of problem.
+/// The properties that all problems with the same name share.
 #[derive(Debug, Clone, Copy)]
 pub struct Kind {
-    /// Its name. A kind that is named like an event is announced as that event.
+    /// The kind's name. A kind that is named like an event is announced as that event.
     pub name: &'static str,
-    /// How urgent it is.
+    /// How urgent such a problem is.
     pub severity: Urgency,
-    /// Whether it makes the cluster degraded.
+    /// Whether the problem makes the cluster degraded.
     pub degrades: bool,
-    /// How long it must last to be announced, in seconds. Ordinary work, such as a failover, must take less.
+    /// How long the problem must last to be announced, in seconds. Ordinary work, such as a failover, must take less.
     pub announced_after_s: u64,
 }
 

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::advice::expiring;
 use super::kinds;
 use crate::authorities::WARN_MS;
-use crate::limits::{LOCAL_CHECK_EACH, LOCAL_CHECK_PAUSE};
+use crate::limits::{LOCAL_CHECK_INTERVAL, LOCAL_CHECK_PAUSE};
 use crate::webhook::{self, on_own_thread};
 
 /// Runs until the node stops. Cancel safe.
@@ -31,10 +31,10 @@ pub(crate) async fn run(replica: Replica, hosting: Hosting) {
 
         let mut problems: Vec<_> = replica.earlier_callers().iter().map(|caller| outdated(caller, hosting)).collect();
         for (name, spec) in specs {
-            let (receiver, own) = (name.clone(), node.clone());
-            let mut check = std::pin::pin!(on_own_thread(move || check_receiver(&receiver, &spec, &own)));
-            let found = match timeout(LOCAL_CHECK_EACH, &mut check).await {
-                Ok(found) => found,
+            let (receiver, node_name) = (name.clone(), node.clone());
+            let mut check = std::pin::pin!(on_own_thread(move || check_receiver(&receiver, &spec, &node_name)));
+            let outcome = match timeout(LOCAL_CHECK_INTERVAL, &mut check).await {
+                Ok(outcome) => outcome,
                 // Another attempt would only block another thread.
                 Err(_) => {
                     let stalled = unusable(&name, &node, "reading its files takes too long");
@@ -42,7 +42,7 @@ pub(crate) async fn run(replica: Replica, hosting: Hosting) {
                     check.await
                 }
             };
-            problems.extend(found.unwrap_or_else(|why| Some(unusable(&name, &node, &why))));
+            problems.extend(outcome.unwrap_or_else(|reason| Some(unusable(&name, &node, &reason))));
         }
         replica.set_problems(problems);
 
@@ -52,14 +52,15 @@ pub(crate) async fn run(replica: Replica, hosting: Hosting) {
                 sleep(LOCAL_CHECK_PAUSE).await;
             }
         };
-        tokio::join!(sleep(LOCAL_CHECK_PAUSE), async { timeout(LOCAL_CHECK_EACH, is_outdated).await.ok() });
+        tokio::join!(sleep(LOCAL_CHECK_PAUSE), async { timeout(LOCAL_CHECK_INTERVAL, is_outdated).await.ok() });
     }
 }
 
 /// Returns the entries that last changed and tested each receiver.
 fn versions(state: &State) -> Vec<(Revision, Option<Revision>)> {
-    let tested =
-        state.receivers().map(|(_, it)| (it.modified, it.test_requested.or(it.test.as_ref().map(|it| it.requested))));
+    let tested = state.receivers().map(|(_, receiver)| {
+        (receiver.modified, receiver.test_requested.or(receiver.test.as_ref().map(|test| test.requested)))
+    });
     tested.collect()
 }
 
@@ -69,26 +70,28 @@ fn outdated(caller: &str, hosting: Hosting) -> Problem {
     kinds::EARLIER_GENERATION.of_cluster("voters", text, "leaseward explain LW0602").on(caller)
 }
 
-fn unusable(name: &ReceiverName, node: &str, why: &str) -> Problem {
-    let text = format!("node {node} is unable to notify receiver {name}: {why}");
+fn unusable(name: &ReceiverName, node: &str, reason: &str) -> Problem {
+    let text = format!("node {node} is unable to notify receiver {name}: {reason}");
     kinds::RECEIVER_UNUSABLE.of("receiver", name, text).on(node).then(format!("leaseward notify test {name}"))
 }
 
 /// Blocks on files.
 fn check_receiver(name: &ReceiverName, spec: &ReceiverSpec, node: &str) -> Option<Problem> {
     if !spec.command.is_empty() {
-        let found = program::check("command", &spec.command);
-        return (!found.advice.is_empty()).then(|| unusable(name, node, &format!("{}; {}", found.fact, found.advice)));
+        let finding = program::check("command", &spec.command);
+        return (!finding.advice.is_empty())
+            .then(|| unusable(name, node, &format!("{}; {}", finding.fact, finding.advice)));
     }
+
     let first = match webhook::read_files(spec) {
         Ok(filled) => webhook::first_expiry(filled.ca.as_deref()?)?,
-        Err(why) => return Some(unusable(name, node, &why)),
+        Err(reason) => return Some(unusable(name, node, &reason)),
     };
     let now_ms = wall_millis();
     (first.expires.0 < now_ms + WARN_MS).then(|| {
-        let what = format!("the certificate {:?} that receiver {name} trusts", first.subject);
+        let description = format!("the certificate {:?} that receiver {name} trusts", first.subject);
         let problem =
-            expiring(("receiver", name.as_str()), &what, first.expires, now_ms, "; renew it, and update `ca`");
+            expiring(("receiver", name.as_str()), &description, first.expires, now_ms, "; renew it, and update `ca`");
         problem.then(format!("leaseward notify get {name}"))
     })
 }

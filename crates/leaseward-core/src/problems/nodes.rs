@@ -25,30 +25,30 @@ pub(super) fn no_leader(replica: &Replica, now_ms: u64) -> Problem {
 
 pub(super) fn find(survey: &Survey, state: &State, has_database: bool) -> Vec<Problem> {
     let (voters, others): (Vec<_>, Vec<_>) = survey.nodes.iter().partition(|node| node.votes);
-    let mut all: Vec<_> = voters.iter().flat_map(|node| of_node(survey, node, has_database)).collect();
+    let mut problems: Vec<_> = voters.iter().flat_map(|node| node_problems(survey, node, has_database)).collect();
     if let [alone] = voters[..]
         && others.iter().any(|node| !node.response.is_up)
     {
         let text = format!("{} is the only voter: losing it stops the cluster", alone.info.name);
-        all.push(kinds::SINGLE_VOTER.of_cluster("voters", text, LIST_NODES));
+        problems.push(kinds::SINGLE_VOTER.of_cluster("voters", text, LIST_NODES));
     }
-    all.extend(others.iter().flat_map(|node| of_node(survey, node, has_database)));
-    all.extend(missing_votes(voters.len(), &others, state.policy().voters_max, has_database));
-    all.extend(clock_offset(survey));
-    all
+    problems.extend(others.iter().flat_map(|node| node_problems(survey, node, has_database)));
+    problems.extend(missing_votes(voters.len(), &others, state.policy().voters_max, has_database));
+    problems.extend(clock_offset(survey));
+    problems
 }
 
-fn of_node(survey: &Survey, node: &SurveyedNode, has_database: bool) -> Vec<Problem> {
-    let (name, response, mut all) = (&node.info.name, &node.response, Vec::new());
+fn node_problems(survey: &Survey, node: &SurveyedNode, has_database: bool) -> Vec<Problem> {
+    let (name, response, mut problems) = (&node.info.name, &node.response, Vec::new());
     let coded =
         |kind: Kind, code: &str, text: String| kind.of("node", name, text).then(format!("leaseward explain {code}"));
     if !response.is_up {
-        all.push(down(survey, node));
-    } else if let Some((code, why)) = &response.database_problem {
-        let text = format!("node {name} cannot use the database, so it cannot lead: {why} ({code})");
-        all.push(coded(kinds::DATABASE_UNUSABLE, code, text));
+        problems.push(down(survey, node));
+    } else if let Some((code, reason)) = &response.database_problem {
+        let text = format!("node {name} cannot use the database, so it cannot lead: {reason} ({code})");
+        problems.push(coded(kinds::DATABASE_UNUSABLE, code, text));
     } else if node.votes && !has_database && is_starting(survey, node) {
-        all.push(kinds::VOTER_STARTING.of(
+        problems.push(kinds::VOTER_STARTING.of(
             "node",
             name,
             format!("voter {name} is still starting, and cannot vote yet"),
@@ -57,32 +57,33 @@ fn of_node(survey: &Survey, node: &SurveyedNode, has_database: bool) -> Vec<Prob
 
     if response.is_disk_full {
         let text = format!("the disk of node {name} is full: the node cannot store config or lead (LW0605)");
-        all.push(coded(kinds::DISK_FULL, Code::DiskFull.as_str(), text));
+        problems.push(coded(kinds::DISK_FULL, Code::DiskFull.as_str(), text));
     } else if node.votes && response.is_up && response.lacks_content {
         // A node that does not vote gets no vote without the content.
-        let what = "it is fetching the rest, and logs any blob that no voter has (LW0801)";
-        let text = format!("voter {name} may be missing config content: {what}");
-        all.push(coded(kinds::CONTENT_MISSING, Code::ContentMissing.as_str(), text));
+        let description = "it is fetching the rest, and logs any blob that no voter has (LW0801)";
+        let text = format!("voter {name} may be missing config content: {description}");
+        problems.push(coded(kinds::CONTENT_MISSING, Code::ContentMissing.as_str(), text));
     }
-    if let Some(why) = &response.health.slow_disk {
-        let text = format!("the disk of node {name} is slow or stalled: {why}; check that disk ({})", Code::DiskSlow);
-        all.push(coded(kinds::DISK_SLOW, Code::DiskSlow.as_str(), text));
+    if let Some(reason) = &response.health.slow_disk {
+        let text =
+            format!("the disk of node {name} is slow or stalled: {reason}; check that disk ({})", Code::DiskSlow);
+        problems.push(coded(kinds::DISK_SLOW, Code::DiskSlow.as_str(), text));
     }
     if !response.health.etcd_limits.is_empty() {
         let text = format!("the etcd port of node {name} uses {}", response.health.etcd_limits.join(", and "));
-        all.push(kinds::ETCD_NEAR_LIMIT.of("node", name, text).then("leaseward token ls"));
+        problems.push(kinds::ETCD_NEAR_LIMIT.of("node", name, text).then("leaseward token ls"));
     }
-    all.extend(response.health.problems.iter().flatten().filter(|_| node.may_vote()).cloned());
-    all
+    problems.extend(response.health.problems.iter().flatten().filter(|_| node.may_vote()).cloned());
+    problems
 }
 
 fn down(survey: &Survey, node: &SurveyedNode) -> Problem {
     let name = &node.info.name;
     let text = match (&node.response.out_of_service, &node.response.instead) {
-        (Some(why), _) if node.votes => format!("voter {name} is out of service: {why}"),
-        (Some(why), _) => format!("node {name} is out of service: {why}"),
+        (Some(reason), _) if node.votes => format!("voter {name} is out of service: {reason}"),
+        (Some(reason), _) => format!("node {name} is out of service: {reason}"),
         (None, _) if !node.votes => format!("non-voting node {name} is unreachable"),
-        (None, Some(why)) => format!("voter {name} is unreachable; another node responds at its address: {why}"),
+        (None, Some(reason)) => format!("voter {name} is unreachable; another node responds at its address: {reason}"),
         (None, None) => format!("voter {name} is unreachable"),
     };
     // A standby counts, because the autopilot soon turns a lost voter into one. A replacement may have the same name.
@@ -94,8 +95,8 @@ fn down(survey: &Survey, node: &SurveyedNode) -> Problem {
 /// Until a node has replayed its log, it reports an empty one.
 fn is_starting(survey: &Survey, node: &SurveyedNode) -> bool {
     let leader = survey.nodes.iter().find(|node| node.leads);
-    let whole_log = leader.and_then(|leader| Some(leader.response.status.as_ref()?.0.applied_index));
-    whole_log > Some(0) && node.lag >= whole_log
+    let leader_index = leader.and_then(|leader| Some(leader.response.status.as_ref()?.0.applied_index));
+    leader_index > Some(0) && node.lag >= leader_index
 }
 
 /// Names the nodes that should vote and do not yet, so that fewer may fail than there are nodes for.
@@ -104,9 +105,9 @@ fn missing_votes(voters: usize, others: &[&SurveyedNode], voters_max: u32, has_d
     let names: Vec<_> = waiting.map(|node| node.info.name.as_str()).collect();
     let may_vote = (voters + names.len()).min(voters_max as usize);
     // With Raft, an even number of voters tolerates no more losses than one less.
-    let wanted = if has_database { voters + names.len() } else { may_vote.saturating_sub(1) | 1 };
-    (!names.is_empty() && wanted > voters).then(|| {
-        let text = format!("only {voters} of {wanted} nodes are voters so far: waiting for {}", names.join(" and "));
+    let target = if has_database { voters + names.len() } else { may_vote.saturating_sub(1) | 1 };
+    (!names.is_empty() && target > voters).then(|| {
+        let text = format!("only {voters} of {target} nodes are voters so far: waiting for {}", names.join(" and "));
         kinds::VOTERS_MISSING.of_cluster("voters", text, LIST_NODES)
     })
 }
@@ -114,12 +115,13 @@ fn missing_votes(voters: usize, others: &[&SurveyedNode], voters_max: u32, has_d
 /// Names the two clocks that differ most, because either may be the wrong one.
 fn clock_offset(survey: &Survey) -> Option<Problem> {
     let clocks = || survey.nodes.iter().filter_map(|node| Some((node.response.ahead_ms?, &node.info.name)));
-    let ((least, behind), (most, ahead)) = (clocks().min()?, clocks().max()?);
-    (most.abs_diff(least) > CLOCK_OFFSET_WARN_MS).then(|| {
+    let (min, behind) = clocks().min()?;
+    let (max, ahead) = clocks().max()?;
+    (max.abs_diff(min) > CLOCK_OFFSET_WARN_MS).then(|| {
         let text = format!(
             "the clock of node {ahead} is {} ahead of node {behind}, which affects timers and the expiry of tokens and \
              certificates; check time synchronization on both",
-            duration_text(most.abs_diff(least))
+            duration_text(max.abs_diff(min))
         );
         kinds::CLOCK_OFFSET.of_cluster("clocks", text, "leaseward doctor")
     })
@@ -134,19 +136,19 @@ mod tests {
 
     /// `1` votes, `2s` is a standby, `3sx` is one that does not respond, and `4l` is a learner.
     fn survey(text: &str) -> Survey {
-        let node = |word: &str| SurveyedNode {
+        let node = |flags: &str| SurveyedNode {
             id: 1,
             info: NodeInfo {
-                name: format!("n{}", &word[..1]),
+                name: format!("n{}", &flags[..1]),
                 peer_address: String::new(),
                 api_address: String::new(),
-                standing: if word.contains('l') { VotingEligibility::Learner } else { VotingEligibility::Voter },
+                standing: if flags.contains('l') { VotingEligibility::Learner } else { VotingEligibility::Voter },
                 replaces: None,
             },
-            leads: word == "1",
-            votes: !word.contains(['s', 'l']),
+            leads: flags == "1",
+            votes: !flags.contains(['s', 'l']),
             lag: None,
-            response: NodeResponse { is_up: !word.contains('x'), ..NodeResponse::default() },
+            response: NodeResponse { is_up: !flags.contains('x'), ..NodeResponse::default() },
         };
         Survey { nodes: text.split(' ').map(node).collect() }
     }

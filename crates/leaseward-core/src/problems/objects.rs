@@ -17,7 +17,8 @@ use crate::limits::{CLAIM_REPORTED_FOR, KV_QUOTA_WARN_PERCENT, TAKEOVER_REPORTED
 pub const OVERDUE_MS: u64 = 10_000;
 
 pub(super) fn machines(replica: &Replica, state: &State) -> Vec<Problem> {
-    let (mut all, awaited) = (Vec::new(), awaited_names(replica, state));
+    let mut problems = Vec::new();
+    let awaited = awaited_names(replica, state);
     for (name, machine) in state.machines() {
         if machine.session.is_none() {
             let mut text = format!("machine {name} has been lost since {}", time(machine.since));
@@ -27,26 +28,33 @@ pub(super) fn machines(replica: &Replica, state: &State) -> Vec<Problem> {
                      stopped, and their disks are unmounted, run `leaseward machine confirm-dead {name}`"
                 );
             }
-            all.push(Problem { since: Some(machine.since), ..kinds::MACHINE_LOST.of("machine", name, text) });
+            problems.push(Problem { since: Some(machine.since), ..kinds::MACHINE_LOST.of("machine", name, text) });
         }
         if let Some(cordon) = machine.cordoned.as_ref().filter(|cordon| cordon.quarantine) {
             let text = format!("machine {name} is quarantined: {}", cordon.why);
-            all.push(kinds::MACHINE_QUARANTINED.of("machine", name, text));
+            problems.push(kinds::MACHINE_QUARANTINED.of("machine", name, text));
         }
         if let Some(fault) = state.disk_fault(name) {
             let text = format!("machine {name} may be unable to start servers: {fault}");
-            all.push(kinds::MACHINE_DISK.of("machine", name, text));
+            problems.push(kinds::MACHINE_DISK.of("machine", name, text));
         }
     }
+
     for (name, _) in state.drains().filter(|(_, drain)| drain.has_failed) {
-        all.push(kinds::DRAIN_FAILED.of("machine", name, format!("the drain of machine {name} missed its deadline")));
+        problems.push(kinds::DRAIN_FAILED.of(
+            "machine",
+            name,
+            format!("the drain of machine {name} missed its deadline"),
+        ));
     }
+
     for (name, report) in state.network_reports() {
         let faults = state.service_faults(name, report).into_values().map(|link| link.to_string());
         let texts: Vec<_> = faults.chain(report.alerts.clone()).map(|text| format!("machine {name}: {text}")).collect();
-        all.extend((!texts.is_empty()).then(|| kinds::MACHINE_NETWORK.of("machine", name, texts.join("; "))));
+        problems.extend((!texts.is_empty()).then(|| kinds::MACHINE_NETWORK.of("machine", name, texts.join("; "))));
     }
-    all.extend(host_conflicts(state).filter_map(|(name, conflict)| {
+
+    problems.extend(host_conflicts(state).filter_map(|(name, conflict)| {
         let fix = "its own name and an empty data directory";
         match conflict {
             HostConflict::Waiting(..) => None,
@@ -68,22 +76,22 @@ pub(super) fn machines(replica: &Replica, state: &State) -> Vec<Problem> {
             }
         }
     }));
-    all
+    problems
 }
 
 pub(super) fn config(state: &State, lost_versions: &[(SetName, u64)]) -> Vec<Problem> {
-    let mut all: Vec<_> = state.sets().flat_map(|(name, set)| of_set(state, name, set)).collect();
+    let mut problems: Vec<_> = state.sets().flat_map(|(name, set)| set_problems(state, name, set)).collect();
     for versions in lost_versions.chunk_by(|a, b| a.0 == b.0) {
         let (name, numbers) = (&versions[0].0, Vec::from_iter(versions.iter().map(|(_, number)| format!("v{number}"))));
         let fix = "publish the same files again, or lower keep_versions to drop old versions (LW0801)";
         let text = format!("the content of config {name} {} is lost: {fix}", numbers.join(", "));
-        all.push(kinds::CONFIG_LOST.of("config", name, text).then("leaseward explain LW0801"));
+        problems.push(kinds::CONFIG_LOST.of("config", name, text).then("leaseward explain LW0801"));
     }
-    all
+    problems
 }
 
 /// One bad version can reach thousands of members, so a set has at most one problem of each kind.
-fn of_set(state: &State, name: &SetName, set: &ConfigSet) -> Vec<Problem> {
+fn set_problems(state: &State, name: &SetName, set: &ConfigSet) -> Vec<Problem> {
     let (mut rejections, mut drifted) = (Vec::new(), Vec::new());
     for (machine, _) in state.members_of(name, set) {
         match state.sync(name, machine).map(|sync| &sync.state) {
@@ -93,63 +101,67 @@ fn of_set(state: &State, name: &SetName, set: &ConfigSet) -> Vec<Problem> {
         }
     }
 
-    let (monitor, mut all) = (format!("leaseward config monitor {name}"), Vec::new());
+    let (monitor, mut problems) = (format!("leaseward config monitor {name}"), Vec::new());
     if let Some(((machine, version, why), others)) = rejections.split_first() {
         let text = format!("config {name} v{version} was rejected by {}: {why}", and_others(machine, others.len()));
-        all.push(kinds::CONFIG_REJECTED.of("config", name, text).then(&monitor));
+        problems.push(kinds::CONFIG_REJECTED.of("config", name, text).then(&monitor));
     } else if let Some(text) = rejection_by_programs(state, name, set) {
-        all.push(kinds::CONFIG_REJECTED.of("config", name, text).then(&monitor));
+        problems.push(kinds::CONFIG_REJECTED.of("config", name, text).then(&monitor));
     }
     if let Some((machine, others)) = drifted.split_first() {
         let text = format!("config {name} has drifted on {}", and_others(machine, others.len()));
-        all.push(kinds::CONFIG_DRIFTED.of("config", name, text).then(&monitor));
+        problems.push(kinds::CONFIG_DRIFTED.of("config", name, text).then(&monitor));
     }
-    if let Some((version, why)) = set.rollout.as_ref().and_then(|it| Some((it.version, it.halted.as_ref()?))) {
+    if let Some((version, why)) =
+        set.rollout.as_ref().and_then(|rollout| Some((rollout.version, rollout.halted.as_ref()?)))
+    {
         // Every member still has a version that works.
         let text = format!("the rollout of config {name} v{version} is halted: {why}");
-        all.push(Problem { degrades: false, ..kinds::ROLLOUT_HALTED.of("config", name, text) });
+        problems.push(Problem { degrades: false, ..kinds::ROLLOUT_HALTED.of("config", name, text) });
     }
-    all
+    problems
 }
 
 fn rejection_by_programs(state: &State, name: &SetName, set: &ConfigSet) -> Option<String> {
-    // A program reports again only when it takes the next version, so its rejection may be of one that was replaced.
+    // A program reports again only when it takes the next version, so it may have rejected a superseded version.
     let version = set.for_programs()?.number;
     let mut rejections = state.programs_of(name).filter_map(|(session, sync)| {
-        let rejected = sync.report.rejected.as_ref().filter(|it| it.version == version)?;
+        let rejected = sync.report.rejected.as_ref().filter(|rejection| rejection.version == version)?;
         Some((state.session(session)?.owner.name(), &rejected.why))
     });
-    let (program, why) = rejections.next()?;
+    let (program, reason) = rejections.next()?;
     let others = match rejections.count() {
         0 => String::new(),
         count => format!(" and {count} more"),
     };
-    Some(format!("config {name} v{version} was rejected by program {program}{others}: {why}"))
+    Some(format!("config {name} v{version} was rejected by program {program}{others}: {reason}"))
 }
 
 pub(super) fn others(state: &State, now_ms: u64) -> Vec<Problem> {
-    let mut all = Vec::new();
+    let mut problems = Vec::new();
     if let Some(pause) = &state.policy().maintenance {
         let until = pause.until.map_or_else(String::new, |until| format!(" until {}", time(until)));
         let text = format!("maintenance{until}: nothing is moved or restarted: {}", pause.why);
-        all.push(kinds::MAINTENANCE.of_cluster("policy", text, "leaseward maintenance off"));
+        problems.push(kinds::MAINTENANCE.of_cluster("policy", text, "leaseward maintenance off"));
     }
-    all.extend(restore_wait(state).map(|text| {
+    problems.extend(restore_wait(state).map(|text| {
         let problem = kinds::RESTORE_WAIT.of_cluster("leases", text, "leaseward lease resume");
         if blocks_clients(state) { problem } else { Problem { severity: Urgency::Info, degrades: false, ..problem } }
     }));
+
     for (name, timer) in state.timers().filter(|(_, timer)| !timer.paused) {
         if timer.failing {
-            all.push(kinds::TIMER_FAILED.of("timer", name, format!("timer {name} failed in its last run")));
+            problems.push(kinds::TIMER_FAILED.of("timer", name, format!("timer {name} failed in its last run")));
         }
         if overdue_ms(state, name, timer, now_ms) > OVERDUE_MS {
-            all.push(kinds::TIMER_OVERDUE.of("timer", name, format!("timer {name} is overdue")));
+            problems.push(kinds::TIMER_OVERDUE.of("timer", name, format!("timer {name} is overdue")));
         }
     }
-    all.extend(keys(state));
-    all.extend(key_leases(state));
-    all.extend(state.receivers().filter_map(|(name, receiver)| of_receiver(state, name, receiver)));
-    all
+
+    problems.extend(keys(state));
+    problems.extend(key_leases(state));
+    problems.extend(state.receivers().filter_map(|(name, receiver)| receiver_problem(state, name, receiver)));
+    problems
 }
 
 fn keys(state: &State) -> Option<Problem> {
@@ -170,23 +182,26 @@ fn keys(state: &State) -> Option<Problem> {
 fn key_leases(state: &State) -> Option<Problem> {
     let (count, limit) = (state.kv().usage().leases, leaseward_state::internal::kv::KEY_LEASES_MAX as u64);
     (count * 100 / limit >= KV_QUOTA_WARN_PERCENT).then(|| {
-        let most = state.kv().most_leases().map(|(token, own)| format!(", {own} of them of token {token}"));
+        let top_holder = state.kv().most_leases().map(|(token, held)| format!(", {held} of them of token {token}"));
         let text = format!(
             "etcd clients hold {count} leases{}, and the limit is {limit}: shorten their TTLs, or share one among keys",
-            most.unwrap_or_default()
+            top_holder.unwrap_or_default()
         );
         kinds::KEY_LEASES_NEAR_LIMIT.of_cluster("keys", text, "leaseward kv status")
     })
 }
 
-fn of_receiver(state: &State, name: &ReceiverName, receiver: &Receiver) -> Option<Problem> {
-    let what = match &receiver.failure {
+fn receiver_problem(state: &State, name: &ReceiverName, receiver: &Receiver) -> Option<Problem> {
+    let description = match &receiver.failure {
         Some(failure) => format!("is failing: {}", failure.error),
         None if state.next_delivery(name)?.dropped > 0 => "is too slow".to_owned(),
         None => return None,
     };
-    let text =
-        format!("notification receiver {name} {what} ({} pending, {} dropped)", receiver.pending(), receiver.dropped());
+    let text = format!(
+        "notification receiver {name} {description} ({} pending, {} dropped)",
+        receiver.pending(),
+        receiver.dropped()
+    );
     let problem = kinds::RECEIVER_FAILING.of("receiver", name, text).then(format!("leaseward notify test {name}"));
     Some(Problem { since: receiver.failure.as_ref().map(|failure| failure.since), ..problem })
 }
@@ -201,7 +216,7 @@ pub fn restore_wait(state: &State) -> Option<String> {
     ))
 }
 
-/// Returns whether a client or a program's timer is held up by that wait.
+/// Returns whether a client or a program's timer is held up by the wait after a restore.
 fn blocks_clients(state: &State) -> bool {
     state.restore_wait().is_some()
         && (state.leases().any(|(_, lease)| !lease.waiters.is_empty())

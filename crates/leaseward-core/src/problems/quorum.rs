@@ -30,7 +30,7 @@ use crate::limits::TTL;
 /// The file in the data directory with the time and the revision of the last renewal.
 const FILE: &str = "last-quorum";
 
-const PROBE_EACH: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// No election is reported as an outage, however short the TTLs are.
@@ -61,7 +61,7 @@ pub(crate) async fn log_outage<T>(renewal: impl Future<Output = T>, limit: impl 
         if limit().is_some_and(|limit| began.elapsed() >= limit) {
             break;
         }
-        pause = PROBE_EACH;
+        pause = PROBE_INTERVAL;
     }
 
     warn!("no leader: the cluster has lost its quorum or its database, or this machine is cut off");
@@ -118,7 +118,7 @@ async fn probe(replica: &Replica, saved: Option<(u64, Revision)>, renewed: &watc
 
         last = Some((at, revision));
         renewed.send_replace((wall_millis(), revision));
-        sleep(PROBE_EACH).await;
+        sleep(PROBE_INTERVAL).await;
     }
 }
 
@@ -128,7 +128,8 @@ fn load(path: &Path) -> Option<(u64, Revision)> {
     Some((at.parse().ok()?, Revision(revision.parse().ok()?)))
 }
 
-/// Overwrites the file without a sync, so that it costs the log nothing. After a power loss it may be half a minute old.
+/// Overwrites the file without a sync, so that it costs the log nothing. After a power loss it may be half a minute
+/// old.
 fn save(path: &Path, (at, revision): (u64, Revision)) -> std::io::Result<()> {
     let mut file = File::options().write(true).create(true).truncate(false).open(path)?;
     let is_new = file.metadata()?.len() == 0;

@@ -23,20 +23,21 @@ pub(super) fn find(state: &State, now_ms: u64) -> Vec<Problem> {
     });
     let mut outages: Vec<_> = outages.collect();
     outages.sort_by_key(|(is_waiting, _)| *is_waiting);
-    let mut all: Vec<_> = outages.into_iter().map(|(_, problem)| problem).collect();
+    let mut problems: Vec<_> = outages.into_iter().map(|(_, problem)| problem).collect();
 
-    all.extend(obstacles.misplaced().into_iter().filter_map(|(name, why)| {
-        let text = format!("server {name} is misplaced on {}: {why}", state.server(name)?.assignment()?.machine);
+    problems.extend(obstacles.misplaced().into_iter().filter_map(|(name, reason)| {
+        let text = format!("server {name} is misplaced on {}: {reason}", state.server(name)?.assignment()?.machine);
         Some(kinds::SERVER_MISPLACED.of("server", name, text))
     }));
-    all.extend(state.servers().flat_map(|(name, server)| risks(state, name, server, now_ms)));
-    let is_wanted = |set: &InstanceSet<'_>| state.server(set.name).is_some_and(|it| it.wanted == Wanted::Running);
-    all.extend(InstanceSet::all(state).filter(is_wanted).flat_map(|set| of_instances(state, &set)));
-    all.extend(super::strays::find(state));
-    all.extend(fit_counts(state).into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| {
+    problems.extend(state.servers().flat_map(|(name, server)| risks(state, name, server, now_ms)));
+    let is_wanted =
+        |set: &InstanceSet<'_>| state.server(set.name).is_some_and(|server| server.wanted == Wanted::Running);
+    problems.extend(InstanceSet::all(state).filter(is_wanted).flat_map(|set| instance_problems(state, &set)));
+    problems.extend(super::strays::find(state));
+    problems.extend(fit_counts(state).into_iter().filter(|(_, count)| *count == 0).map(|(name, _)| {
         kinds::NO_FIT_STANDBY.of("server", name, format!("server {name} has no fit standby, so it cannot fail over"))
     }));
-    all
+    problems
 }
 
 /// Returns why a server is not in the state that its operator wants.
@@ -67,9 +68,9 @@ fn outage(
         Placement::Assigned(at) => at,
     };
 
-    let (words, _) = status_text(&at.status);
+    let (description, _) = status_text(&at.status);
     Some(match &at.status {
-        status if is_stuck(status) => kind.of("server", name, format!("server {name}: {words}")),
+        status if is_stuck(status) => kind.of("server", name, format!("server {name}: {description}")),
         _ if is_unreachable(state, server) => blocked("may be down"),
         _ if !is_wanted => return None,
         ServerStatus::Running { .. } => return None,
@@ -78,7 +79,7 @@ fn outage(
             kinds::SERVER_SUSPENDED.of("server", name, text).then(format!("leaseward server resume {name}"))
         }
         status if unit_downtime(status).is_some() => {
-            kind.of("server", name, format!("server {name} is down on {}: {words}", at.machine))
+            kind.of("server", name, format!("server {name} is down on {}: {description}", at.machine))
         }
         ServerStatus::Restarting { .. } if at.moving.is_none() => {
             blocked("has ended and is being restarted").then(logs)
@@ -94,7 +95,9 @@ fn outage(
                     let text = format!("server {name} is down, and was last seen failing on {machine}: {why}");
                     kind.of("server", name, text).then(logs)
                 }
-                None => kind.of("server", name, format!("server {name} is not running on {}: {words}", at.machine)),
+                None => {
+                    kind.of("server", name, format!("server {name} is not running on {}: {description}", at.machine))
+                }
             };
             Problem { is_expected: true, ..problem }
         }
@@ -102,63 +105,73 @@ fn outage(
 }
 
 fn recent_failures(server: &Server, now_ms: u64) -> Vec<&Failure> {
-    server.failures.iter().filter(|it| !it.machine_lost && it.at.0 + FLAPPING_WITHIN_MS > now_ms).collect()
+    server
+        .failures
+        .iter()
+        .filter(|failure| !failure.machine_lost && failure.at.0 + FLAPPING_WITHIN_MS > now_ms)
+        .collect()
 }
 
 /// Returns what is wrong with a server whether or not it runs.
 fn risks(state: &State, name: &ServerName, server: &Server, now_ms: u64) -> Vec<Problem> {
-    let mut all = Vec::new();
+    let mut problems = Vec::new();
     if let Some((machine, link)) = link_outage(state, server) {
         let text = format!("server {name} may be unreachable on {machine}: {link}");
-        all.push(kinds::SERVER_UNREACHABLE.of("server", name, text));
+        problems.push(kinds::SERVER_UNREACHABLE.of("server", name, text));
     }
+
     if let Some(at) = server.assignment().filter(|at| at.fence.level == FenceLevel::F0) {
         let text = format!(
             "server {name} runs unfenced on {}, which cannot guarantee to stop it in time (fence level F0)",
             at.machine
         );
-        all.push(
+        problems.push(
             kinds::SERVER_UNFENCED.of("server", name, text).then(format!("leaseward explain machine/{}", at.machine)),
         );
     }
+
     let failures = recent_failures(server, now_ms);
     let is_tried = server.wanted == Wanted::Running && !matches!(server.placement, Placement::Failed { .. });
     if let Some(Failure { at, machine, why, .. }) =
         failures.last().filter(|_| is_tried && failures.len() >= FLAPPING_FAILURES)
     {
         let text = format!("server {name} has failed repeatedly, last at {} on {machine}: {why}", time(*at));
-        all.push(kinds::SERVER_FLAPPING.of("server", name, text).then(format!("leaseward server history {name}")));
+        problems.push(kinds::SERVER_FLAPPING.of("server", name, text).then(format!("leaseward server history {name}")));
     }
-    all
+    problems
 }
 
 /// Returns the problems of a per-machine server. Each instance also has those of an ordinary server.
-fn of_instances(state: &State, set: &InstanceSet<'_>) -> Vec<Problem> {
-    let (name, missing, mut all) = (set.name, set.missing(), Vec::new());
+fn instance_problems(state: &State, set: &InstanceSet<'_>) -> Vec<Problem> {
+    let name = set.name;
+    let missing = set.missing();
+    let mut problems = Vec::new();
     match set.rollout() {
         InstanceRollout::Halted(at) => {
             let text = format!("the rollout of server {name} is {}", halt(state, &at));
-            all.push(kinds::ROLLOUT_HALTED.of("server", name, text));
+            problems.push(kinds::ROLLOUT_HALTED.of("server", name, text));
         }
-        InstanceRollout::Blocked(why) => {
-            all.push(kinds::ROLLOUT_BLOCKED.of(
+        InstanceRollout::Blocked(reason) => {
+            problems.push(kinds::ROLLOUT_BLOCKED.of(
                 "server",
                 name,
-                format!("the rollout of server {name} is blocked: {why}"),
+                format!("the rollout of server {name} is blocked: {reason}"),
             ));
         }
         InstanceRollout::Idle | InstanceRollout::Running(_) => {}
     }
+
     if set.rows.is_empty() && missing.is_empty() {
         let text = format!("server {name} has no instance: no machine in service matches it");
-        all.push(kinds::SERVER_DOWN.of("server", name, text));
+        problems.push(kinds::SERVER_DOWN.of("server", name, text));
     }
+
     // Without any instance the server is down, and not merely short of one.
     let kind = if set.rows.is_empty() { kinds::SERVER_DOWN } else { kinds::INSTANCE_MISSING };
-    all.extend(missing.into_iter().filter_map(|(on, why)| {
-        Some(kind.of("server", name, format!("server {name} has no instance on {on}: {}", why?)).on(on))
+    problems.extend(missing.into_iter().filter_map(|(on, reason)| {
+        Some(kind.of("server", name, format!("server {name} has no instance on {on}: {}", reason?)).on(on))
     }));
-    all
+    problems
 }
 
 /// Returns whether a server's cleanup is blocked. The `pre_stop` hook is tried once and blocks nothing.
@@ -204,8 +217,8 @@ pub fn is_unreachable(state: &State, server: &Server) -> bool {
 #[must_use]
 pub fn halt(state: &State, at: &ServerName) -> String {
     let failure = state.server(at).and_then(|server| server.failures.last());
-    let why = failure.map_or_else(String::new, |failure| format!(": {}", failure.why));
-    format!("halted until you correct or revert the spec, because {at} failed{why}")
+    let reason = failure.map_or_else(String::new, |failure| format!(": {}", failure.why));
+    format!("halted until you correct or revert the spec, because {at} failed{reason}")
 }
 
 /// Counts the other machines that could take each running server that has a check. A machine also counts if it only
@@ -217,10 +230,13 @@ pub fn fit_counts(state: &State) -> Vec<(&ServerName, usize)> {
         let mut server = state.server(name).filter(|server| server.is_staying())?.clone();
         // Without automatic migration, the standbys serve an operator's move.
         server.spec.migrates = true;
-        let (own, choice) = (&server.assignment()?.machine, rank(state, &load, name, &server).choice);
+        let current = &server.assignment()?.machine;
+        let choice = rank(state, &load, name, &server).choice;
         // A companion can go only where its service can.
-        let hosts =
-            state.companion_of(name).and_then(|it| state.service(it)).map(|it| state.service_candidates(&it.spec));
+        let hosts = state
+            .companion_of(name)
+            .and_then(|service| state.service(service))
+            .map(|service| state.service_candidates(&service.spec));
         let has_host = |machine: &MachineName| {
             hosts.iter().flatten().filter_map(|host| state.server(host)?.assignment()).any(|at| at.machine == *machine)
         };
@@ -228,7 +244,7 @@ pub fn fit_counts(state: &State) -> Vec<(&ServerName, usize)> {
             matches!(choice.unfit.get(machine), None | Some(Unfit::Busy(_) | Unfit::FailedThere(_)))
                 && (hosts.is_none() || has_host(machine))
         };
-        Some((name, state.machines().filter(|(machine, _)| *machine != own && is_fit(machine)).count()))
+        Some((name, state.machines().filter(|(machine, _)| *machine != current && is_fit(machine)).count()))
     });
     counts.collect()
 }

@@ -13,39 +13,39 @@ use super::kinds;
 /// Where a service is on its way to being active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ServiceStage {
-    /// No candidate can take it.
+    /// No candidate can take the service.
     Inactive,
-    /// It waits for a candidate or its agent.
+    /// The service waits for a candidate or its agent.
     Pending,
     /// `activate` runs.
     Activating,
-    /// It is active.
+    /// `activate` has succeeded, and no deactivation has begun.
     Active,
     /// `deactivate` runs.
     Deactivating,
-    /// Its last host is not proven dead yet.
+    /// The service's last host is not proven dead yet.
     Fencing,
 }
 
 pub(super) fn find(state: &State) -> Vec<Problem> {
-    let of_service = |(name, service)| {
+    let service_problems = |(name, service)| {
         outage(state, name, service)
             .into_iter()
             .chain(replicas(state, name, service))
             .chain(alone(state, name, service))
     };
-    state.services().flat_map(of_service).collect()
+    state.services().flat_map(service_problems).collect()
 }
 
 /// Returns whether an operator has removed a service, or stopped all of its candidates.
 pub(crate) fn is_turned_off(state: &State, service: &Service) -> bool {
     let candidates = state.service_candidates(&service.spec);
-    let is_stopped = |name: &ServerName| state.server(name).is_some_and(|it| it.wanted == Wanted::Stopped);
+    let is_stopped = |name: &ServerName| state.server(name).is_some_and(|server| server.wanted == Wanted::Stopped);
     service.removing || !candidates.is_empty() && candidates.iter().all(is_stopped)
 }
 
 fn outage(state: &State, name: &ServiceName, service: &Service) -> Option<Problem> {
-    let (stage, why) = service_status(state, name, service);
+    let (stage, reason) = service_status(state, name, service);
     if stage == ServiceStage::Active {
         return None;
     }
@@ -59,23 +59,26 @@ fn outage(state: &State, name: &ServiceName, service: &Service) -> Option<Proble
     let force = force_command(state, name, service).filter(|_| stage == ServiceStage::Inactive);
     let fix = force.map_or_else(String::new, |force| format!("; to accept a loss of writes, run `{force}`"));
     let kind = if state.service_halt(name).is_some() { kinds::SERVICE_HALTED } else { kinds::SERVICE_DOWN };
-    Some(Problem { is_expected, ..kind.of("service", name, format!("service {name} is not active: {why}{fix}")) })
+    Some(Problem { is_expected, ..kind.of("service", name, format!("service {name} is not active: {reason}{fix}")) })
 }
 
 fn replicas(state: &State, name: &ServiceName, service: &Service) -> Vec<Problem> {
     let Some(record) = state.replication(name) else { return Vec::new() };
     let candidates = state.service_candidates(&service.spec);
-    let max_lag = state.service_extension(name).and_then(|added| added.max_lag);
-    let problem = |(server, it): (&ServerName, &ReplicaRecord)| {
-        if let Some((lag, max)) = it.lag.zip(max_lag).filter(|(lag, max)| lag > max && !record.is_open) {
+    let max_lag = state.service_extension(name).and_then(|extension| extension.max_lag);
+    let problem = |(server, replica): (&ServerName, &ReplicaRecord)| {
+        if let Some((lag, max)) = replica.lag.zip(max_lag).filter(|(lag, max)| lag > max && !record.is_open) {
             let text = format!(
                 "service {name} on {server}: its lag of {lag} exceeds `max_lag` ({max}), so it cannot take over"
             );
             return Some(kinds::REPLICA_LAGGING.of("service", name, text).on(server));
         }
-        let text = match replica_failure(record, it) {
-            Some(why) => format!("service {name} on {server}: {why}"),
-            None if it.run.is_some() && !candidates.contains(server) && state.service_holder(name) != Some(server) => {
+        let text = match replica_failure(record, replica) {
+            Some(reason) => format!("service {name} on {server}: {reason}"),
+            None if replica.run.is_some()
+                && !candidates.contains(server)
+                && state.service_holder(name) != Some(server) =>
+            {
                 format!("service {name} would wait for its former candidate {server} in a failover: stop that server")
             }
             None => return None,
@@ -103,7 +106,8 @@ fn alone(state: &State, name: &ServiceName, service: &Service) -> Option<Problem
 
     // After each activation, the replicas need a moment to join.
     let record = state.replication(name)?;
-    let is_joining = |server| record.replicas.get(server).is_some_and(|it| replica_failure(record, it).is_none());
+    let is_joining =
+        |server| record.replicas.get(server).is_some_and(|replica| replica_failure(record, replica).is_none());
     let text = format!(
         "service {name} has no healthy replica: writes that wait for one are blocked, and others exist only on {}",
         at.server
@@ -117,23 +121,25 @@ pub fn service_status(state: &State, name: &ServiceName, service: &Service) -> (
     if let Some((server, ..)) = state.unfenced_hosts(service).next() {
         return (ServiceStage::Fencing, format!("waiting until {server} is fenced"));
     }
+
     let Some(at) = &service.activation else {
-        let round = state.replication(name).filter(|it| it.is_open && state.service_halt(name).is_none());
+        let round = state.replication(name).filter(|round| round.is_open && state.service_halt(name).is_none());
         return match next_host(state, name, service) {
             Ok(server) => {
-                let delay = describe_crash_delay(state, name).map_or_else(String::new, |why| format!(", {why}"));
+                let delay = describe_crash_delay(state, name).map_or_else(String::new, |reason| format!(", {reason}"));
                 (ServiceStage::Pending, format!("the next attempt is on {server}{delay}"))
             }
-            Err(why) if round.is_some_and(makes_progress) => (ServiceStage::Pending, why),
-            Err(why) => (ServiceStage::Inactive, why),
+            Err(reason) if round.is_some_and(makes_progress) => (ServiceStage::Pending, reason),
+            Err(reason) => (ServiceStage::Inactive, reason),
         };
     };
+
     let server = &at.server;
     match &at.ending {
         _ if at.fencing => (ServiceStage::Fencing, format!("killing {server} because deactivate failed")),
-        Some(why) => {
+        Some(reason) => {
             let wait = state.deactivation_blocker(name).map(|companion| format!(" once {companion} has stopped"));
-            (ServiceStage::Deactivating, format!("deactivating on {server}{}: {why}", wait.unwrap_or_default()))
+            (ServiceStage::Deactivating, format!("deactivating on {server}{}: {reason}", wait.unwrap_or_default()))
         }
         None if at.claim.is_none() => (ServiceStage::Pending, format!("waiting for {server} and its agent")),
         None if at.active_since.is_none() => (ServiceStage::Activating, format!("activating on {server}")),
@@ -143,29 +149,30 @@ pub fn service_status(state: &State, name: &ServiceName, service: &Service) -> (
 
 /// Returns whether a round without a winner should end without a change to any server.
 fn makes_progress(round: &Replication) -> bool {
-    let is_reading = |it: &ReplicaRecord| it.run.is_some() && it.error.is_none() && it.position.is_none();
+    let is_reading =
+        |replica: &ReplicaRecord| replica.run.is_some() && replica.error.is_none() && replica.position.is_none();
     round.leaving().is_some() || round.replicas.values().any(is_reading)
 }
 
-/// Returns a round that no running candidate may win, and the one of them that has the most data.
+/// Returns a round that no running candidate may win, and the running candidate with the most data.
 fn blocked_round<'a>(state: &'a State, name: &ServiceName, service: &Service) -> Option<(&'a Replication, ServerName)> {
-    let round = state.replication(name).filter(|it| it.is_open && it.leaving().is_none())?;
+    let round = state.replication(name).filter(|round| round.is_open && round.leaving().is_none())?;
     let mut running = state.service_candidates(&service.spec);
     running.retain(|server| state.ready_host(server).is_some());
-    let is_descendant = |server| round.replicas.get(server).is_none_or(|it| !it.is_diverged);
+    let is_descendant = |server| round.replicas.get(server).is_none_or(|replica| !replica.is_diverged);
     let best = running.iter().rev().max_by_key(|server| (round.position(server), is_descendant(*server)))?;
     (!round.may_promote(best, 0)).then(|| (round, best.clone()))
 }
 
 /// Returns the command that ends a blocked round with the smallest known loss.
 ///
-/// All other instances would copy the new primary. So there is no such advice for an empty instance, or while one that
-/// has not reported its position is alive, and may only be loading its data.
+/// All other instances would copy the new primary. So there is no such advice for an empty instance, or while a live
+/// instance has not reported its position, because it may only be loading its data.
 #[must_use]
 pub fn force_command(state: &State, name: &ServiceName, service: &Service) -> Option<String> {
     let (round, best) = blocked_round(state, name, service)?;
     let has_data = round.position(&best) > Some(Position::default());
-    let is_alive = |server| state.server(server).is_some_and(|it| it.assignment().is_some());
-    let may_be_loading = round.replicas.iter().any(|(server, it)| it.position.is_none() && is_alive(server));
+    let is_alive = |server| state.server(server).is_some_and(|server| server.assignment().is_some());
+    let may_be_loading = round.replicas.iter().any(|(server, replica)| replica.position.is_none() && is_alive(server));
     (has_data && !may_be_loading).then(|| format!("leaseward service move {name} --to {best} --force"))
 }

@@ -11,41 +11,44 @@ use leaseward_state::{MachineName, ServerName, State};
 use super::kinds;
 
 pub(super) fn find(state: &State) -> Vec<Problem> {
-    let mounts = disk_servers(state).flat_map(|name| of_mounts(state, name));
-    let units = unit_servers(state).flat_map(|(name, unit)| [of_unit(state, name, unit), of_setup(state, name, unit)]);
+    let mounts = disk_servers(state).flat_map(|name| mount_problems(state, name));
+    let units = unit_servers(state)
+        .flat_map(|(name, unit)| [unit_problems(state, name, unit), setup_problems(state, name, unit)]);
     mounts.chain(units.flatten()).collect()
 }
 
 /// Returns one problem for each machine that has a server's disk mounted without the lease.
-fn of_mounts(state: &State, name: &ServerName) -> Vec<Problem> {
+fn mount_problems(state: &State, name: &ServerName) -> Vec<Problem> {
     let mut strays = stray_mounts(state, name);
     strays.retain(|stray| !stray.is_provisional);
     strays.sort_by_key(|stray| stray.machine);
-    let problems = strays.chunk_by(|one, other| one.machine == other.machine).map(|own| {
-        let text = own.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
-        kinds::MOUNT_WITHOUT_LEASE.of("server", name, format!("server {name}: {text}")).on(own[0].machine)
+    let problems = strays.chunk_by(|one, other| one.machine == other.machine).map(|mounts| {
+        let text = mounts.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
+        kinds::MOUNT_WITHOUT_LEASE.of("server", name, format!("server {name}: {text}")).on(mounts[0].machine)
     });
     problems.collect()
 }
 
 /// Returns the problems of a server's unit on its candidates.
-fn of_unit(state: &State, name: &ServerName, unit: &str) -> Vec<Problem> {
+fn unit_problems(state: &State, name: &ServerName, unit: &str) -> Vec<Problem> {
     // Without a list, every machine is a candidate, and most need not have the unit.
-    let is_meant = state.server(name).is_some_and(|it| !it.spec.candidates.is_empty() || !it.spec.labels.is_empty());
+    let has_explicit_candidates =
+        state.server(name).is_some_and(|server| !server.spec.candidates.is_empty() || !server.spec.labels.is_empty());
     let is_host = |machine: &MachineName| {
         let instance = instance_name(name, machine).ok().filter(|_| state.is_per_machine(name));
         let at = state.server(instance.as_ref().unwrap_or(name)).and_then(Server::assignment);
         at.is_some_and(|at| at.machine == *machine)
     };
+
     let problems = unit_reports(state, name).into_iter().filter_map(|(machine, status)| {
-        let unusable = |why: &str, is_unguarded: bool| {
+        let unusable = |reason: &str, is_unguarded: bool| {
             let risk = if is_unguarded { ", where the unit can start without the lease" } else { "" };
-            kinds::UNIT_UNUSABLE.of("server", name, format!("server {name} cannot run on {machine}{risk}: {why}"))
+            kinds::UNIT_UNUSABLE.of("server", name, format!("server {name} cannot run on {machine}{risk}: {reason}"))
         };
         let problem = match status {
             // Every agent is silent for a moment after it has connected.
             None => Problem { is_expected: true, ..unusable(&UnitObstacle::Silent(unit).to_string(), true) },
-            // It is being adopted.
+            // The unit is being adopted.
             Some(status) if status.is_stray && is_host(machine) => return None,
             Some(status) if status.is_stray => {
                 let text = format!("server {name}: {}", UnitObstacle::Strays(unit, vec![machine]));
@@ -60,9 +63,10 @@ fn of_unit(state: &State, name: &ServerName, unit: &str) -> Vec<Problem> {
                 );
                 kinds::UNIT_WITHOUT_LEASE.of("server", name, text)
             }
-            Some(status) => {
-                unusable(status.fault.as_ref().filter(|_| is_meant || status.is_unguarded)?, status.is_unguarded)
-            }
+            Some(status) => unusable(
+                status.fault.as_ref().filter(|_| has_explicit_candidates || status.is_unguarded)?,
+                status.is_unguarded,
+            ),
         };
         Some(problem.on(machine))
     });
@@ -70,16 +74,18 @@ fn of_unit(state: &State, name: &ServerName, unit: &str) -> Vec<Problem> {
 }
 
 /// Returns what systemd can do around a unit that the guard does not cover, and the timeouts that the spec cuts short.
-fn of_setup(state: &State, name: &ServerName, unit: &str) -> Vec<Problem> {
+fn setup_problems(state: &State, name: &ServerName, unit: &str) -> Vec<Problem> {
     let Some(server) = state.server(name) else { return Vec::new() };
-    let reports: Vec<_> = unit_reports(state, name).into_iter().filter_map(|(at, it)| Some((at, it?))).collect();
+    let reports: Vec<_> =
+        unit_reports(state, name).into_iter().filter_map(|(machine, status)| Some((machine, status?))).collect();
     let hazards = reports.iter().filter_map(|(machine, status)| {
         let text = format!("server {name} is unsafe on {machine}: {}", status.hazard.as_ref()?);
         Some(kinds::UNIT_UNSAFE.of("server", name, text).on(machine))
     });
 
-    let own = reports.iter().filter_map(|(_, status)| status.timeouts);
-    let mut overruled = own.map(|own| own.overruled_by(unit, &server.spec, inherited_timeouts(state, name)));
+    let timeouts = reports.iter().filter_map(|(_, status)| status.timeouts);
+    let mut overruled =
+        timeouts.map(|timeouts| timeouts.overruled_by(unit, &server.spec, inherited_timeouts(state, name)));
     let timeout = overruled.find(|texts| !texts.is_empty()).map(|texts| {
         let problem = kinds::UNIT_TIMEOUT.of("server", name, format!("server {name}: {}", texts.join("; ")));
         problem.then(format!("leaseward server get {name} -o toml"))

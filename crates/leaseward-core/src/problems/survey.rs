@@ -16,40 +16,40 @@ use leaseward_state::internal::{NodeHealth, NodeHealthPoll, Respond};
 use leaseward_state::{Code, Revision};
 use tokio::time::{Instant, timeout};
 
-use crate::limits::{CONTENT_LATE_AFTER, SURVEY_WITHIN};
+use crate::limits::{CONTENT_LATE_AFTER, SURVEY_TIMEOUT};
 
 /// The nodes of the cluster, as one of them sees them.
 #[derive(Debug, Clone, Default)]
 pub struct Survey {
-    /// By ascending ID.
+    /// All nodes, by ascending ID.
     pub nodes: Vec<SurveyedNode>,
 }
 
-/// One node.
+/// A node's place in the membership, with its response to the survey.
 #[derive(Debug, Clone)]
 pub struct SurveyedNode {
-    /// Its ID.
+    /// The node's ID.
     pub id: NodeId,
-    /// Its name, addresses and right to vote.
+    /// The node's name, addresses and right to vote.
     pub info: NodeInfo,
-    /// Whether it leads.
+    /// Whether the node leads.
     pub leads: bool,
-    /// Whether it votes.
+    /// Whether the node votes.
     pub votes: bool,
-    /// How many entries it is behind the leader, if both responded.
+    /// How many entries the node is behind the leader, if both responded.
     pub lag: Option<u64>,
-    /// Its response.
+    /// The node's response, or the default if the node is unreachable.
     pub response: NodeResponse,
 }
 
 /// A node's response. An unreachable node has the default.
 #[derive(Debug, Clone, Default)]
 pub struct NodeResponse {
-    /// Its status, and the time that the request took.
+    /// The node's status, and the time that the request took.
     pub status: Option<(NodeStatus, Duration)>,
-    /// Whether it responded and is in service.
+    /// Whether the node responded and is in service.
     pub is_up: bool,
-    /// Why it is out of service.
+    /// Why the node is out of service.
     pub out_of_service: Option<String>,
     /// The response of a different node at its address.
     pub instead: Option<String>,
@@ -77,8 +77,9 @@ impl SurveyedNode {
 impl Survey {
     /// Asks all nodes at the same time. It needs no leader.
     pub async fn take(replica: &Replica) -> Self {
-        let (own, mut probes) = (replica.status(), TaskSet::new());
-        let (leader, membership) = (own.leader, own.membership);
+        let status = replica.status();
+        let mut probes = TaskSet::new();
+        let (leader, membership) = (status.leader, status.membership);
         for (id, info) in membership.nodes {
             let (replica, leads) = (replica.clone(), leader == Some(id));
             let votes = votes(&membership.voters, id);
@@ -88,6 +89,7 @@ impl Survey {
                 SurveyedNode { id, info, leads, votes: votes || leads, lag: None, response }
             });
         }
+
         let mut nodes = Vec::new();
         while let Some(node) = probes.join_next().await {
             nodes.extend(node);
@@ -97,7 +99,7 @@ impl Survey {
         let last_index = |node: &SurveyedNode| Some(node.response.status.as_ref()?.0.last_index);
         let newest = nodes.iter().find(|node| node.leads).and_then(last_index);
         for node in &mut nodes {
-            node.lag = newest.zip(last_index(node)).map(|(newest, own)| newest.saturating_sub(own));
+            node.lag = newest.zip(last_index(node)).map(|(newest, index)| newest.saturating_sub(index));
         }
         Self { nodes }
     }
@@ -108,7 +110,7 @@ fn votes(voters: &[BTreeSet<NodeId>], id: NodeId) -> bool {
     !voters.is_empty() && voters.iter().all(|voters| voters.contains(&id))
 }
 
-fn of_status(replica: &Replica, status: NodeStatus, took: Duration) -> NodeResponse {
+fn response_from_status(replica: &Replica, status: NodeStatus, took: Duration) -> NodeResponse {
     NodeResponse {
         is_up: status.quarantined.is_none(),
         out_of_service: status.quarantined.clone(),
@@ -123,20 +125,20 @@ fn own_response(replica: &Replica) -> NodeResponse {
         is_disk_full: replica.is_disk_full(),
         ahead_ms: Some(0),
         fsync_p99_us: replica.fsync_p99_us(),
-        database_problem: replica.leasing().problem.map(|(code, why)| (code.into(), why)),
+        database_problem: replica.leasing().problem.map(|(code, reason)| (code.into(), reason)),
         health: replica.local_health(),
-        ..of_status(replica, replica.status(), Duration::ZERO)
+        ..response_from_status(replica, replica.status(), Duration::ZERO)
     }
 }
 
 /// Returns `None` at the timeout, which also covers the wait for a connection.
-async fn ask(replica: &Replica, node: NodeId, request: RpcRequest) -> Option<Result<RpcResponse, CallError>> {
-    timeout(4 * SURVEY_WITHIN, replica.ask(node, Purpose::Control, &request, SURVEY_WITHIN)).await.ok()
+async fn send_request(replica: &Replica, node: NodeId, request: RpcRequest) -> Option<Result<RpcResponse, CallError>> {
+    timeout(4 * SURVEY_TIMEOUT, replica.ask(node, Purpose::Control, &request, SURVEY_TIMEOUT)).await.ok()
 }
 
 async fn query_node(replica: &Replica, node: NodeId) -> NodeResponse {
     let began = Instant::now();
-    let status = match ask(replica, node, RpcRequest::Status).await {
+    let status = match send_request(replica, node, RpcRequest::Status).await {
         Some(Ok(RpcResponse::Status(status))) => *status,
         Some(Err(CallError::Refused { code, why })) => {
             return match Code::parse(&code) {
@@ -149,20 +151,22 @@ async fn query_node(replica: &Replica, node: NodeId) -> NodeResponse {
         }
         _ => return NodeResponse::default(),
     };
-    let (level, mut response) = (status.feature_level, of_status(replica, status, began.elapsed()));
+    let (level, mut response) = (status.feature_level, response_from_status(replica, status, began.elapsed()));
 
-    let ask_if = async |is_known: bool, request| if is_known { ask(replica, node, request).await?.ok() } else { None };
+    let request_if = async |is_supported: bool, request| {
+        if is_supported { send_request(replica, node, request).await?.ok() } else { None }
+    };
     let sent = wall_millis();
     let ((stats, received), full, health, database) = tokio::join!(
-        async { (ask_if(level >= NODE_STATS, RpcRequest::Stats).await, wall_millis()) },
-        ask_if(level >= NODES_SAY_FULL, RpcRequest::Full),
-        ask_if(level >= ENDURANCE, RpcRequest::Poll(NodeHealthPoll.into())),
-        ask_if(replica.leasing().database.is_some(), RpcRequest::DatabaseHealth),
+        async { (request_if(level >= NODE_STATS, RpcRequest::Stats).await, wall_millis()) },
+        request_if(level >= NODES_SAY_FULL, RpcRequest::Full),
+        request_if(level >= ENDURANCE, RpcRequest::Poll(NodeHealthPoll.into())),
+        request_if(replica.leasing().database.is_some(), RpcRequest::DatabaseHealth),
     );
 
     if let Some(RpcResponse::Stats { wall_ms, fsync_p99_us }) = stats {
         // A stall or a clock step on this node would look like an offset.
-        let round_trip = received.checked_sub(sent).filter(|ms| u128::from(*ms) <= SURVEY_WITHIN.as_millis());
+        let round_trip = received.checked_sub(sent).filter(|ms| u128::from(*ms) <= SURVEY_TIMEOUT.as_millis());
         response.ahead_ms = round_trip.and_then(|round_trip| wall_ms.checked_signed_diff(sent + round_trip / 2));
         response.fsync_p99_us = fsync_p99_us;
     }

@@ -11,8 +11,8 @@
 
 mod invoke;
 mod manage;
-mod memory;
 pub(crate) mod request;
+mod started_servers;
 mod supervise;
 
 use std::collections::BTreeMap;

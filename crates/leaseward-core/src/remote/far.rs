@@ -23,7 +23,7 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::limits::SENTINEL_WITHIN;
 use crate::remote::frame::Decoder;
-use crate::remote::mux::{Accepted, Dial, Stream, carry};
+use crate::remote::mux::{Accepted, Dial, Stream, multiplex};
 use crate::remote::near::{FarHello, NearHello};
 use crate::remote::sentinel::STREAM;
 
@@ -69,7 +69,10 @@ where
         let mut stream = Stream { read, write, decoder: Decoder::default() };
         let hello = FarHello { version: env!("CARGO_PKG_VERSION").to_owned() };
         let hello = serde_json::to_vec(&hello).unwrap_or_default();
-        let near = stream.greet(hello, SENTINEL_WITHIN).await.map_err(|over| failed(over.code(), over.to_string()))?;
+        let near = stream
+            .greet(hello, SENTINEL_WITHIN)
+            .await
+            .map_err(|close_reason| failed(close_reason.code(), close_reason.to_string()))?;
         let near: NearHello = serde_json::from_slice(&near)
             .map_err(|error| failed(Code::SshProtocol, format!("invalid ssh tunnel handshake: {error}")))?;
         Ok(Self { stream, machine: MachineName::new(near.machine)? })
@@ -101,12 +104,12 @@ where
             listeners.spawn(listen(listener, voter, accept.clone()));
         }
         let client = Client::new(addresses, Transport::PlainLoopback);
-        let carried = async move {
+        let tunnel = async move {
             let _listeners = listeners;
-            let over = carry(self.stream, accepted, None::<NoDialer>, silence).await;
-            over.code().message(over)
+            let close_reason = multiplex(self.stream, accepted, None::<NoDialer>, silence).await;
+            close_reason.code().message(close_reason)
         };
-        Ok((client, carried))
+        Ok((client, tunnel))
     }
 }
 

@@ -30,13 +30,13 @@ pub(crate) enum Frame {
 
 /// A protocol violation that makes the rest of the stream unreadable.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Broken {
+pub(crate) enum ProtocolError {
     #[error("invalid ssh tunnel frame of {0} bytes (maximum {max})", max = HEAD + PIECE_BYTES_MAX)]
     Length(u32),
     #[error("unknown or malformed ssh tunnel frame of kind {0}")]
     Kind(u8),
-    #[error("protocol violation on ssh tunnel channel {0}")]
-    Rules(u32),
+    #[error("protocol violation on ssh tunnel channel {0}: {1}")]
+    Rules(u32, &'static str),
 }
 
 impl Frame {
@@ -54,7 +54,7 @@ impl Frame {
         [&length.to_le_bytes(), [kind].as_slice(), &channel.to_le_bytes(), bytes].concat()
     }
 
-    fn decode(kind: u8, channel: u32, bytes: &[u8]) -> Result<Self, Broken> {
+    fn decode(kind: u8, channel: u32, bytes: &[u8]) -> Result<Self, ProtocolError> {
         match (kind, bytes) {
             (0, bytes) => Ok(Self::Hello(bytes.to_vec())),
             (1, [voter]) => Ok(Self::Open { channel, voter: *voter }),
@@ -63,7 +63,7 @@ impl Frame {
             (4, []) => Ok(Self::Close { channel }),
             (5, [a, b, c, d]) => Ok(Self::Credit { channel, bytes: u32::from_le_bytes([*a, *b, *c, *d]) }),
             (6, []) => Ok(Self::Ping),
-            _ => Err(Broken::Kind(kind)),
+            _ => Err(ProtocolError::Kind(kind)),
         }
     }
 }
@@ -75,20 +75,20 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    pub(crate) fn feed(&mut self, piece: &[u8]) {
-        self.waiting.extend_from_slice(piece);
+    pub(crate) fn feed(&mut self, chunk: &[u8]) {
+        self.waiting.extend_from_slice(chunk);
     }
 
     /// Returns the next complete frame.
     ///
     /// # Errors
-    /// [`Broken`]. The rest of the stream cannot be decoded.
-    pub(crate) fn next(&mut self) -> Result<Option<Frame>, Broken> {
+    /// [`ProtocolError`]. The rest of the stream cannot be decoded.
+    pub(crate) fn next(&mut self) -> Result<Option<Frame>, ProtocolError> {
         let Some((length, rest)) = self.waiting.split_first_chunk::<4>() else { return Ok(None) };
         let length = u32::from_le_bytes(*length);
         let size = length as usize;
         if !(HEAD..=HEAD + PIECE_BYTES_MAX).contains(&size) {
-            return Err(Broken::Length(length));
+            return Err(ProtocolError::Length(length));
         }
         let Some([kind, a, b, c, d, bytes @ ..]) = rest.get(..size) else { return Ok(None) };
         let frame = Frame::decode(*kind, u32::from_le_bytes([*a, *b, *c, *d]), bytes)?;
@@ -120,13 +120,13 @@ mod tests {
         for size in [1, 2, 3, 5, 9, 10, 1_000, bytes.len()] {
             let mut decoder = Decoder::default();
             let mut frames = Vec::new();
-            for piece in bytes.chunks(size) {
-                decoder.feed(piece);
-                while let Some(frame) = decoder.next().expect("they are good") {
+            for chunk in bytes.chunks(size) {
+                decoder.feed(chunk);
+                while let Some(frame) = decoder.next().expect("the frames are valid") {
                     frames.push(frame);
                 }
             }
-            assert_eq!(frames, every_kind(), "pieces of {size}");
+            assert_eq!(frames, every_kind(), "chunks of {size}");
         }
     }
 
@@ -135,13 +135,13 @@ mod tests {
         let refused = |bytes: &[u8]| {
             let mut decoder = Decoder::default();
             decoder.feed(bytes);
-            decoder.next().expect_err("it is bad")
+            decoder.next().expect_err("the frame is invalid")
         };
         let long = u32::try_from(HEAD + PIECE_BYTES_MAX + 1).expect("small");
-        assert_eq!(refused(&long.to_le_bytes()), Broken::Length(long));
-        assert_eq!(refused(b"HTTP"), Broken::Length(u32::from_le_bytes(*b"HTTP")));
-        assert_eq!(refused(&4_u32.to_le_bytes()), Broken::Length(4));
-        assert_eq!(refused(&[5, 0, 0, 0, 99, 0, 0, 0, 0]), Broken::Kind(99));
-        assert_eq!(refused(&[5, 0, 0, 0, 1, 0, 0, 0, 0]), Broken::Kind(1), "no voter is named");
+        assert_eq!(refused(&long.to_le_bytes()), ProtocolError::Length(long));
+        assert_eq!(refused(b"HTTP"), ProtocolError::Length(u32::from_le_bytes(*b"HTTP")));
+        assert_eq!(refused(&4_u32.to_le_bytes()), ProtocolError::Length(4));
+        assert_eq!(refused(&[5, 0, 0, 0, 99, 0, 0, 0, 0]), ProtocolError::Kind(99));
+        assert_eq!(refused(&[5, 0, 0, 0, 1, 0, 0, 0, 0]), ProtocolError::Kind(1), "no voter is named");
     }
 }

@@ -25,7 +25,7 @@ use tokio::time::{Instant, interval, sleep_until};
 use tracing::debug;
 
 use crate::limits::{CARRIED_MAX, FRAMES_TO_SSH_MAX, PIECE_BYTES_MAX, PING_EVERY, WINDOW_BYTES};
-use crate::remote::frame::{Broken, Decoder, Frame};
+use crate::remote::frame::{Decoder, Frame, ProtocolError};
 
 /// Why a tunnel closed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -33,18 +33,18 @@ pub(crate) enum CloseReason {
     #[error("the peer closed the ssh tunnel")]
     Ended,
     #[error("ssh tunnel timed out after {0:?} without data")]
-    Silent(Duration),
+    TimedOut(Duration),
     #[error("ssh tunnel failed: {0}")]
     Lost(String),
     #[error(transparent)]
-    Broken(#[from] Broken),
+    Protocol(#[from] ProtocolError),
 }
 
 impl CloseReason {
     pub(crate) fn code(&self) -> Code {
         match self {
-            Self::Ended | Self::Silent(_) | Self::Lost(_) => Code::SshStreamClosed,
-            Self::Broken(_) => Code::SshProtocol,
+            Self::Ended | Self::TimedOut(_) | Self::Lost(_) => Code::SshStreamClosed,
+            Self::Protocol(_) => Code::SshProtocol,
         }
     }
 }
@@ -62,24 +62,24 @@ impl<R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Stream<R, W> {
     ///
     /// # Errors
     /// [`CloseReason`], if another frame arrives first, or none arrives in time.
-    pub(crate) async fn greet(&mut self, hello: Vec<u8>, within: Duration) -> Result<Vec<u8>, CloseReason> {
+    pub(crate) async fn greet(&mut self, hello: Vec<u8>, timeout: Duration) -> Result<Vec<u8>, CloseReason> {
         let exchange = async {
             self.write.write_all(&Frame::Hello(hello).encode()).await.map_err(lost)?;
             self.write.flush().await.map_err(lost)?;
-            let mut piece = vec![0; PIECE_BYTES_MAX];
+            let mut buffer = vec![0; PIECE_BYTES_MAX];
             loop {
                 match self.decoder.next()? {
                     Some(Frame::Hello(hello)) => return Ok(hello),
-                    Some(_) => return Err(CloseReason::Broken(Broken::Rules(0))),
+                    Some(_) => return Err(CloseReason::Protocol(ProtocolError::Rules(0, "expected a hello"))),
                     None => {}
                 }
-                match self.read.read(&mut piece).await.map_err(lost)? {
+                match self.read.read(&mut buffer).await.map_err(lost)? {
                     0 => return Err(CloseReason::Ended),
-                    read => self.decoder.feed(&piece[..read]),
+                    read => self.decoder.feed(&buffer[..read]),
                 }
             }
         };
-        tokio::time::timeout(within, exchange).await.unwrap_or(Err(CloseReason::Silent(within)))
+        tokio::time::timeout(timeout, exchange).await.unwrap_or(Err(CloseReason::TimedOut(timeout)))
     }
 }
 
@@ -118,11 +118,11 @@ struct Channel {
 }
 
 /// Tunnels connections until the stream ends, and then closes them all.
-pub(crate) async fn carry<R, W, C, D>(
+pub(crate) async fn multiplex<R, W, C, D>(
     stream: Stream<R, W>,
     mut accepted: mpsc::Receiver<Accepted<C>>,
     dial: Option<D>,
-    silence: Duration,
+    idle_timeout: Duration,
 ) -> CloseReason
 where
     R: AsyncRead + Unpin,
@@ -137,38 +137,38 @@ where
     // Returning drops this set, which closes every tunnelled connection.
     let mut tasks: TaskSet<u32> = TaskSet::new();
     let mut channels: BTreeMap<u32, Channel> = BTreeMap::new();
-    let mut next = 0_u32;
+    let mut last_channel = 0_u32;
     let mut pings = interval(PING_EVERY);
-    let mut heard = Instant::now();
-    let mut piece = vec![0; 4 * PIECE_BYTES_MAX];
+    let mut last_received = Instant::now();
+    let mut buffer = vec![0; 4 * PIECE_BYTES_MAX];
 
     loop {
         loop {
             match decoder.next() {
                 Ok(None) => break,
                 Ok(Some(frame)) => {
-                    if let Err(broken) = take(frame, &mut channels, &mut tasks, dial.as_ref(), &outward) {
-                        return broken.into();
+                    if let Err(error) = handle_frame(frame, &mut channels, &mut tasks, dial.as_ref(), &outward) {
+                        return error.into();
                     }
                 }
-                Err(broken) => return broken.into(),
+                Err(error) => return error.into(),
             }
         }
 
         tokio::select! {
-            read = read.read(&mut piece) => match read {
+            read = read.read(&mut buffer) => match read {
                 Ok(0) => return CloseReason::Ended,
                 Ok(read) => {
-                    heard = Instant::now();
-                    decoder.feed(&piece[..read]);
+                    last_received = Instant::now();
+                    decoder.feed(&buffer[..read]);
                 }
                 Err(error) => return lost(error),
             },
             Some(Accepted { voter, connection }) = accepted.recv(), if channels.len() < CARRIED_MAX => {
-                next = next.wrapping_add(1);
-                let open = Some(Frame::Open { channel: next, voter });
+                last_channel = last_channel.wrapping_add(1);
+                let open = Some(Frame::Open { channel: last_channel, voter });
                 let connect = std::future::ready(Ok(connection));
-                channels.insert(next, start(&mut tasks, next, open, connect, &outward));
+                channels.insert(last_channel, spawn_channel(&mut tasks, last_channel, open, connect, &outward));
             }
             Some(done) = tasks.join_next() => if let Ok(channel) = done {
                 channels.remove(&channel);
@@ -178,7 +178,7 @@ where
             written = &mut writer => {
                 return CloseReason::Lost(written.map_or_else(|error| error.to_string(), |error| error.to_string()));
             }
-            () = sleep_until(heard + silence) => return CloseReason::Silent(silence),
+            () = sleep_until(last_received + idle_timeout) => return CloseReason::TimedOut(idle_timeout),
         }
     }
 }
@@ -206,60 +206,66 @@ async fn write_frames(mut write: impl AsyncWrite + Unpin, mut queue: mpsc::Recei
 }
 
 /// Handles one frame from the peer. Never waits: slow work runs in the connection's task.
-fn take<D: Dial>(
+fn handle_frame<D: Dial>(
     frame: Frame,
     channels: &mut BTreeMap<u32, Channel>,
     tasks: &mut TaskSet<u32>,
     dial: Option<&D>,
     outward: &mpsc::Sender<Frame>,
-) -> Result<(), Broken> {
+) -> Result<(), ProtocolError> {
     match frame {
         Frame::Ping => {}
-        Frame::Hello(_) => return Err(Broken::Rules(0)),
+        Frame::Hello(_) => return Err(ProtocolError::Rules(0, "repeated hello")),
         Frame::Open { channel, voter } => {
-            let Some(dial) = dial else { return Err(Broken::Rules(channel)) };
-            if channels.contains_key(&channel) || channels.len() >= CARRIED_MAX {
-                return Err(Broken::Rules(channel));
+            let Some(dial) = dial else { return Err(ProtocolError::Rules(channel, "this end opens no connections")) };
+            if channels.contains_key(&channel) {
+                return Err(ProtocolError::Rules(channel, "already open"));
+            }
+            if channels.len() >= CARRIED_MAX {
+                return Err(ProtocolError::Rules(channel, "too many channels"));
             }
             let dial = dial.clone();
             let connect = async move { dial.dial(voter).await };
-            channels.insert(channel, start(tasks, channel, None, connect, outward));
+            channels.insert(channel, spawn_channel(tasks, channel, None, connect, outward));
         }
+
         Frame::Data { channel, bytes } => {
-            if let Some(known) = channels.get(&channel) {
-                let buffered = known.buffered.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
+            if let Some(entry) = channels.get(&channel) {
+                let buffered = entry.buffered.fetch_add(bytes.len(), Ordering::Relaxed) + bytes.len();
                 if buffered > WINDOW_BYTES {
-                    return Err(Broken::Rules(channel));
+                    return Err(ProtocolError::Rules(channel, "data exceeds the window"));
                 }
                 // Empty frames use none of the window, so nothing would bound a queue of them.
-                if let Some(inward) = known.inward.as_ref().filter(|_| !bytes.is_empty()) {
+                if let Some(inward) = entry.inward.as_ref().filter(|_| !bytes.is_empty()) {
                     inward.send(bytes).ok();
                 }
             }
         }
+
         Frame::End { channel } => {
-            if let Some(known) = channels.get_mut(&channel) {
-                known.inward = None;
+            if let Some(entry) = channels.get_mut(&channel) {
+                entry.inward = None;
             }
         }
         Frame::Close { channel } => {
-            if let Some(known) = channels.remove(&channel) {
-                known.task.abort();
+            if let Some(entry) = channels.remove(&channel) {
+                entry.task.abort();
             }
         }
+
         Frame::Credit { channel, bytes } => {
-            if let Some(known) = channels.get(&channel) {
-                if known.window.available_permits() + bytes as usize > WINDOW_BYTES {
-                    return Err(Broken::Rules(channel));
+            if let Some(entry) = channels.get(&channel) {
+                if entry.window.available_permits() + bytes as usize > WINDOW_BYTES {
+                    return Err(ProtocolError::Rules(channel, "credit exceeds the data sent"));
                 }
-                known.window.add_permits(bytes as usize);
+                entry.window.add_permits(bytes as usize);
             }
         }
     }
     Ok(())
 }
 
-fn start<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+fn spawn_channel<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     tasks: &mut TaskSet<u32>,
     channel: u32,
     first: Option<Frame>,
@@ -269,7 +275,7 @@ fn start<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     let (inward, queue) = mpsc::unbounded_channel();
     let buffered = Arc::new(AtomicUsize::new(0));
     let window = Arc::new(Semaphore::new(WINDOW_BYTES));
-    let (paid, permits, outward) = (Arc::clone(&buffered), Arc::clone(&window), outward.clone());
+    let (buffered_bytes, permits, outward) = (Arc::clone(&buffered), Arc::clone(&window), outward.clone());
     let task = tasks.spawn(async move {
         if let Some(first) = first {
             outward.send(first).await.ok();
@@ -277,7 +283,7 @@ fn start<C: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         let outcome = async {
             let (read, write) = split(connect.await?);
             let outgoing = send_bytes(read, channel, &permits, &outward);
-            let incoming = receive_bytes(write, queue, channel, &paid, &outward);
+            let incoming = receive_bytes(write, queue, channel, &buffered_bytes, &outward);
             tokio::try_join!(outgoing, incoming)
         };
         if let Err(error) = outcome.await {
@@ -298,12 +304,12 @@ async fn send_bytes(
     outward: &mpsc::Sender<Frame>,
 ) -> io::Result<()> {
     let closed = |_| io::Error::from(io::ErrorKind::BrokenPipe);
-    let mut piece = vec![0; PIECE_BYTES_MAX];
+    let mut buffer = vec![0; PIECE_BYTES_MAX];
     loop {
         // Wait for one byte of the window, then read as much as the window allows.
         let first = window.acquire().await.map_err(|_| io::Error::from(io::ErrorKind::BrokenPipe))?;
         let more = window.available_permits().min(PIECE_BYTES_MAX - 1);
-        let count = read.read(&mut piece[..=more]).await?;
+        let count = read.read(&mut buffer[..=more]).await?;
         if count == 0 {
             return outward.send(Frame::End { channel }).await.map_err(closed);
         }
@@ -311,7 +317,7 @@ async fn send_bytes(
         // Only this task takes from the window, so the permits counted above are still there.
         debug_assert!(window.available_permits() >= count - 1, "a read never exceeds the window");
         window.forget_permits(count - 1);
-        outward.send(Frame::Data { channel, bytes: piece[..count].to_vec() }).await.map_err(closed)?;
+        outward.send(Frame::Data { channel, bytes: buffer[..count].to_vec() }).await.map_err(closed)?;
     }
 }
 

@@ -46,34 +46,34 @@ fn no_connections() -> mpsc::Receiver<Accepted<DuplexStream>> {
 fn both() -> mpsc::Sender<Accepted<DuplexStream>> {
     let (near, far) = duplex(100_000);
     let (accept, accepted) = mpsc::channel(4);
-    tokio::spawn(carry(stream(near), no_connections(), Some(Echo), SILENCE));
-    tokio::spawn(carry(stream(far), accepted, None::<Echo>, SILENCE));
+    tokio::spawn(multiplex(stream(near), no_connections(), Some(Echo), SILENCE));
+    tokio::spawn(multiplex(stream(far), accepted, None::<Echo>, SILENCE));
     accept
 }
 
 async fn connect(accept: &mpsc::Sender<Accepted<DuplexStream>>, voter: u8) -> DuplexStream {
     let (ours, connection) = duplex(1_000);
-    accept.send(Accepted { voter, connection }).await.expect("it carries");
+    accept.send(Accepted { voter, connection }).await.expect("the multiplexer runs");
     ours
 }
 
 /// Sends raw frames to a local end. Returns why it closed, and the frames that it sent, without pings.
 async fn receive(frames: &[u8]) -> (CloseReason, Vec<Frame>) {
     let (near, far) = duplex(1_000_000);
-    let near = tokio::spawn(carry(stream(near), no_connections(), Some(Echo), SILENCE));
+    let near = tokio::spawn(multiplex(stream(near), no_connections(), Some(Echo), SILENCE));
     let (mut read, mut write) = split(far);
     write.write_all(frames).await.expect("written");
-    let over = timeout(Duration::from_secs(5), near).await.expect("it ends").expect("it does not panic");
-    let mut heard = Vec::new();
-    read.read_to_end(&mut heard).await.expect("read");
+    let close_reason = timeout(Duration::from_secs(5), near).await.expect("it ends").expect("it does not panic");
+    let mut received = Vec::new();
+    read.read_to_end(&mut received).await.expect("read");
     let mut decoder = Decoder::default();
-    decoder.feed(&heard);
-    let frames = std::iter::from_fn(|| decoder.next().expect("they are good"));
-    (over, frames.filter(|frame| *frame != Frame::Ping).collect())
+    decoder.feed(&received);
+    let frames = std::iter::from_fn(|| decoder.next().expect("the frames are valid"));
+    (close_reason, frames.filter(|frame| *frame != Frame::Ping).collect())
 }
 
 #[tokio::test]
-async fn many_connections_carry_more_than_their_window_and_end_half_by_half() {
+async fn connections_transfer_more_than_their_window_and_half_close() {
     let accept = both();
     let mut clients = TaskSet::new();
     for voter in 0..4_u8 {
@@ -87,16 +87,16 @@ async fn many_connections_carry_more_than_their_window_and_end_half_by_half() {
                 write.shutdown().await.expect("ended");
                 write
             });
-            let mut heard = Vec::new();
+            let mut received = Vec::new();
             if voter == 3 {
                 // A slow reader still gets every byte, even if both directions have ended meanwhile.
                 let mut first = [0; 1];
                 read.read_exact(&mut first).await.expect("read");
-                heard.push(first[0]);
+                received.push(first[0]);
                 tokio::time::sleep(Duration::from_millis(300)).await;
             }
-            read.read_to_end(&mut heard).await.expect("read");
-            assert!(heard == [sent, b"over".to_vec()].concat(), "voter {voter}: {} bytes", heard.len());
+            read.read_to_end(&mut received).await.expect("read");
+            assert!(received == [sent, b"over".to_vec()].concat(), "voter {voter}: {} bytes", received.len());
             writer.await.expect("written");
         });
     }
@@ -113,15 +113,15 @@ async fn unread_connection_does_not_block_the_others() {
     let mut quick = connect(&accept, 1).await;
     let exchange = async {
         quick.write_all(b"renew").await.expect("written");
-        let mut heard = [0; 5];
-        quick.read_exact(&mut heard).await.expect("read");
-        heard
+        let mut received = [0; 5];
+        quick.read_exact(&mut received).await.expect("read");
+        received
     };
     assert_eq!(timeout(Duration::from_secs(1), exchange).await.expect("in time"), *b"renew");
 }
 
 #[tokio::test]
-async fn a_voter_that_is_not_there_closes_its_connection_only() {
+async fn unreachable_voter_closes_only_its_connection() {
     let accept = both();
     let mut dead = connect(&accept, 9).await;
     assert_eq!(timeout(SILENCE, dead.read_to_end(&mut Vec::new())).await.expect("in time").expect("closed"), 0);
@@ -139,47 +139,50 @@ async fn late_frames_are_ignored_and_a_silent_stream_times_out() {
         Frame::Close { channel: 7 },
         Frame::Open { channel: 8, voter: 9 },
     ];
-    let (over, answers) = receive(&late.iter().flat_map(Frame::encode).collect::<Vec<_>>()).await;
-    assert_eq!(over, CloseReason::Silent(SILENCE));
-    assert_eq!(answers, [Frame::Close { channel: 8 }]);
+    let (close_reason, responses) = receive(&late.iter().flat_map(Frame::encode).collect::<Vec<_>>()).await;
+    assert_eq!(close_reason, CloseReason::TimedOut(SILENCE));
+    assert_eq!(responses, [Frame::Close { channel: 8 }]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn protocol_violation_ends_the_stream() {
     let open = Frame::Open { channel: 1, voter: 9 };
-    let rules = CloseReason::Broken(Broken::Rules(1));
-    assert_eq!(receive(&[open.encode(), open.encode()].concat()).await.0, rules, "opened twice");
-    assert_eq!(receive(&[0xff; 4]).await.0, CloseReason::Broken(Broken::Length(u32::MAX)));
-    assert_eq!(receive(&Frame::Hello(Vec::new()).encode()).await.0, CloseReason::Broken(Broken::Rules(0)));
+    let violation = |channel, cause| CloseReason::Protocol(ProtocolError::Rules(channel, cause));
+    assert_eq!(receive(&[open.encode(), open.encode()].concat()).await.0, violation(1, "already open"));
+    assert_eq!(receive(&[0xff; 4]).await.0, CloseReason::Protocol(ProtocolError::Length(u32::MAX)));
+    assert_eq!(receive(&Frame::Hello(Vec::new()).encode()).await.0, violation(0, "repeated hello"));
     let credit = Frame::Credit { channel: 1, bytes: 1 };
-    assert_eq!(receive(&[open.encode(), credit.encode()].concat()).await.0, rules, "more than was sent");
+    assert_eq!(
+        receive(&[open.encode(), credit.encode()].concat()).await.0,
+        violation(1, "credit exceeds the data sent")
+    );
     let mut flood = open.encode();
     for _ in 0..=WINDOW_BYTES / PIECE_BYTES_MAX {
         flood.extend(Frame::Data { channel: 1, bytes: vec![0; PIECE_BYTES_MAX] }.encode());
     }
-    assert_eq!(receive(&flood).await.0, rules, "more than its window");
+    assert_eq!(receive(&flood).await.0, violation(1, "data exceeds the window"));
     let many = (0..=u32::try_from(CARRIED_MAX).expect("few"))
         .flat_map(|channel| Frame::Open { channel, voter: 0 }.encode())
         .collect::<Vec<_>>();
-    assert_eq!(receive(&many).await.0, CloseReason::Broken(Broken::Rules(64)));
+    assert_eq!(receive(&many).await.0, violation(64, "too many channels"));
 
     // The remote end refuses to open connections.
     let (near, far) = duplex(1_000);
-    let far = carry(stream(far), no_connections(), None::<Echo>, SILENCE);
+    let far = multiplex(stream(far), no_connections(), None::<Echo>, SILENCE);
     let (_read, mut write) = split(near);
     write.write_all(&open.encode()).await.expect("written");
-    assert_eq!(far.await, rules);
+    assert_eq!(far.await, violation(1, "this end opens no connections"));
 }
 
 #[tokio::test]
 async fn frames_that_use_no_window_are_not_queued() {
     let ((inward, queue), outward, mut tasks) = (mpsc::unbounded_channel(), mpsc::channel(1).0, TaskSet::new());
-    let mut stalled = start(&mut tasks, 1, None, std::future::pending::<io::Result<DuplexStream>>(), &outward);
+    let mut stalled = spawn_channel(&mut tasks, 1, None, std::future::pending::<io::Result<DuplexStream>>(), &outward);
     stalled.inward = Some(inward);
     let mut channels = BTreeMap::from([(1, stalled)]);
     let (data, end) = (|bytes| Frame::Data { channel: 1, bytes }, Frame::End { channel: 1 });
     for frame in [data(Vec::new()), data(vec![7]), end.clone(), end] {
-        take(frame, &mut channels, &mut tasks, Some(&Echo), &outward).unwrap();
+        handle_frame(frame, &mut channels, &mut tasks, Some(&Echo), &outward).unwrap();
     }
     assert_eq!((queue.len(), queue.is_closed()), (1, true));
 }

@@ -24,7 +24,7 @@ use tracing::{debug, info, warn};
 use crate::client::Client;
 use crate::limits::{NOISE_BYTES_MAX, SENTINEL_WITHIN, SILENCE, SSH_AGAIN};
 use crate::remote::frame::Decoder;
-use crate::remote::mux::{Accepted, CloseReason, Dial, Stream, carry};
+use crate::remote::mux::{Accepted, CloseReason, Dial, Stream, multiplex};
 use crate::remote::sentinel::{STREAM, Scanner};
 use crate::remote::ssh::Ssh;
 
@@ -88,20 +88,22 @@ impl SshTunnel {
         let mut last = String::new();
         loop {
             let began = Instant::now();
-            let why = tokio::select! {
-                why = self.once(&client, &connector) => why,
+            let reason = tokio::select! {
+                reason = self.once(&client, &connector) => reason,
                 () = stop.cancelled() => return,
             };
+
             if began.elapsed() > SSH_AGAIN.1 * 2 {
                 backoff.reset();
             }
             // While another process manages the machine, every attempt fails alike, so a repeat is no warning.
-            if why == last {
-                debug!(machine = %self.machine, "{why}");
+            if reason == last {
+                debug!(machine = %self.machine, "{reason}");
             } else {
-                warn!(machine = %self.machine, destination = self.ssh.destination, "{why}");
+                warn!(machine = %self.machine, destination = self.ssh.destination, "{reason}");
             }
-            last = why;
+            last = reason;
+
             tokio::select! {
                 () = sleep(rest_of(backoff.fail(), began.elapsed())) => {}
                 () = stop.cancelled() => return,
@@ -120,36 +122,38 @@ impl SshTunnel {
         else {
             return Code::SshSpawn.message("cannot open pipes to ssh");
         };
-        let words = spawn(follow_errors(errors, self.machine.clone()));
+        let stderr_task = spawn(follow_errors(errors, self.machine.clone()));
 
         let decoder = match timeout(SENTINEL_WITHIN, skip_noise(&mut read)).await {
             Ok(Ok(decoder)) => decoder,
-            Ok(Err(why)) => return failed(Code::SshHandshake, &why, child, words).await,
+            Ok(Err(reason)) => return failed(Code::SshHandshake, &reason, child, stderr_task).await,
             Err(_) => {
-                let why =
+                let reason =
                     format!("timed out after {} s waiting for the remote agent to start", SENTINEL_WITHIN.as_secs());
-                return failed(Code::SshHandshake, &why, child, words).await;
+                return failed(Code::SshHandshake, &reason, child, stderr_task).await;
             }
         };
 
         let mut stream = Stream { read, write, decoder };
         let hello = NearHello { machine: self.machine.to_string(), version: env!("CARGO_PKG_VERSION").to_owned() };
         let hello = serde_json::to_vec(&hello).unwrap_or_default();
-        let over = match stream.greet(hello, SENTINEL_WITHIN).await {
+        let close_reason = match stream.greet(hello, SENTINEL_WITHIN).await {
             Ok(far) => {
                 let far: Option<FarHello> = serde_json::from_slice(&far).ok();
                 let version = far.map_or_else(String::new, |far| far.version);
                 info!(machine = %self.machine, destination = self.ssh.destination, version, "connected by ssh");
                 let voters = Voters { client: client.clone(), connector: connector.clone() };
-                let (_keep, nothing) = mpsc::channel::<Accepted<DuplexStream>>(1);
-                carry(stream, nothing, Some(voters), SILENCE).await
+                let (_keep, no_connections) = mpsc::channel::<Accepted<DuplexStream>>(1);
+                multiplex(stream, no_connections, Some(voters), SILENCE).await
             }
-            Err(over) => over,
+            Err(close_reason) => close_reason,
         };
 
-        match over {
-            CloseReason::Ended => failed(over.code(), "the remote agent closed the tunnel", child, words).await,
-            over => over.code().message(over),
+        match close_reason {
+            CloseReason::Ended => {
+                failed(close_reason.code(), "the remote agent closed the tunnel", child, stderr_task).await
+            }
+            close_reason => close_reason.code().message(close_reason),
         }
     }
 }
@@ -163,15 +167,16 @@ fn rest_of(backoff: Duration, attempt: Duration) -> Duration {
 /// Reads up to the start marker. Returns a decoder with the bytes that followed it.
 async fn skip_noise(read: &mut (impl AsyncRead + Unpin)) -> Result<Decoder, String> {
     let mut scanner = Scanner::new(STREAM);
-    let mut piece = vec![0; 4_096];
+    let mut buffer = vec![0; 4_096];
     loop {
-        let count = read.read(&mut piece).await.map_err(|error| error.to_string())?;
+        let count = read.read(&mut buffer).await.map_err(|error| error.to_string())?;
         let rest = match count {
             0 => {
                 return Err(format!("ssh closed before the remote agent started; login output: {:?}", scanner.noise()));
             }
-            count => scanner.feed(&piece[..count]),
+            count => scanner.feed(&buffer[..count]),
         };
+
         match rest {
             Ok(Some(rest)) => {
                 let mut decoder = Decoder::default();
@@ -190,16 +195,17 @@ async fn skip_noise(read: &mut (impl AsyncRead + Unpin)) -> Result<Decoder, Stri
 }
 
 /// Kills ssh. Returns an error message with its exit status and the last line of its stderr.
-async fn failed(code: Code, why: &str, mut child: Child, words: tokio::task::JoinHandle<String>) -> String {
+async fn failed(code: Code, reason: &str, mut child: Child, stderr_task: tokio::task::JoinHandle<String>) -> String {
     let ended = timeout(Duration::from_millis(500), child.wait()).await;
     child.start_kill().ok();
     let exit = match ended {
         Ok(Ok(status)) => describe_exit(status),
         Ok(Err(_)) | Err(_) => String::new(),
     };
-    let stderr_text = timeout(Duration::from_millis(500), words).await.ok().and_then(Result::ok).unwrap_or_default();
+    let stderr_text =
+        timeout(Duration::from_millis(500), stderr_task).await.ok().and_then(Result::ok).unwrap_or_default();
     let stderr_text = if stderr_text.is_empty() { stderr_text } else { format!("; ssh stderr: {stderr_text}") };
-    code.message(format!("{why}{exit}{stderr_text}"))
+    code.message(format!("{reason}{exit}{stderr_text}"))
 }
 
 /// Describes the exit of ssh. Code 255 is its own failure; any other code is the remote command's.
@@ -250,9 +256,9 @@ impl<R: AsyncRead + Unpin> Lines<R> {
                 }
                 None => {}
             }
-            let mut piece = [0; 1_024];
-            match self.read.read(&mut piece).await {
-                Ok(count) if count > 0 => self.waiting.extend_from_slice(&piece[..count]),
+            let mut buffer = [0; 1_024];
+            match self.read.read(&mut buffer).await {
+                Ok(count) if count > 0 => self.waiting.extend_from_slice(&buffer[..count]),
                 _ => self.ended = true,
             }
         }

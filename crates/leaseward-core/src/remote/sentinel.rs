@@ -24,10 +24,10 @@ impl Scanner {
     ///
     /// # Errors
     /// [`NoSentinel`] if more than [`NOISE_BYTES_MAX`] bytes came without the marker.
-    pub(crate) fn feed(&mut self, piece: &[u8]) -> Result<Option<Vec<u8>>, NoSentinel> {
+    pub(crate) fn feed(&mut self, chunk: &[u8]) -> Result<Option<Vec<u8>>, NoSentinel> {
         // The marker may span two chunks.
         let from = self.seen.len().saturating_sub(self.sentinel.len());
-        self.seen.extend_from_slice(piece);
+        self.seen.extend_from_slice(chunk);
         if let Some(at) = find(&self.seen[from..], &self.sentinel) {
             return Ok(Some(self.seen.split_off(from + at + self.sentinel.len())));
         }
@@ -44,16 +44,16 @@ impl Scanner {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct NoSentinel;
 
-/// Returns where `word` begins in `text`.
-pub(crate) fn find(text: &[u8], word: &[u8]) -> Option<usize> {
-    text.windows(word.len()).position(|window| window == word)
+/// Returns where `needle` begins in `text`.
+pub(crate) fn find(text: &[u8], needle: &[u8]) -> Option<usize> {
+    text.windows(needle.len()).position(|window| window == needle)
 }
 
 /// Returns the end of a text as one short line, for a log.
 pub(crate) fn tail_line(text: &[u8]) -> String {
     let tail = &text[text.len().saturating_sub(300)..];
-    let words = String::from_utf8_lossy(tail);
-    words.split_whitespace().collect::<Vec<_>>().join(" ")
+    let decoded = String::from_utf8_lossy(tail);
+    decoded.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]
@@ -66,13 +66,13 @@ mod tests {
         for size in 1..text.len() {
             let mut scanner = Scanner::new(STREAM);
             let mut rest: Option<Vec<u8>> = None;
-            for piece in text.chunks(size) {
+            for chunk in text.chunks(size) {
                 match &mut rest {
-                    Some(rest) => rest.extend_from_slice(piece),
-                    None => rest = scanner.feed(piece).expect("not much noise"),
+                    Some(rest) => rest.extend_from_slice(chunk),
+                    None => rest = scanner.feed(chunk).expect("not much noise"),
                 }
             }
-            assert_eq!(rest.as_deref(), Some(b"\x00rest".as_slice()), "pieces of {size}");
+            assert_eq!(rest.as_deref(), Some(b"\x00rest".as_slice()), "chunks of {size}");
         }
     }
 

@@ -62,6 +62,9 @@ const RETRY_AFTER: Duration = Duration::from_millis(250);
 /// The first pause before a deferred start is retried. It doubles up to [`RETRY_AFTER`].
 const START_RETRY_FIRST: Duration = Duration::from_millis(10);
 
+/// How long the agent waits for its servers to die after the session has ended.
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// How often the connections to floating addresses are listed.
 const CLIENTS_EVERY: Duration = Duration::from_secs(3);
 
@@ -114,7 +117,7 @@ enum Step {
     Prepared {
         server: ServerName,
         token: FencingToken,
-        lacking: Option<String>,
+        failure: Option<String>,
     },
     /// The connections to a server's floating addresses.
     Clients {
@@ -144,7 +147,7 @@ struct LocalServers {
     deferred: BTreeMap<ServerName, DeferredStart>,
     /// Instances on other machines for which this machine is the failover target.
     prepared: BTreeMap<ServerName, FencingToken>,
-    /// Tasks that monitor the addresses of those instances.
+    /// Tasks that monitor the addresses of the instances in `prepared`.
     watched: BTreeMap<ServerName, TaskSet<()>>,
     /// The paused servers, or `None` until the supervisor has been given them in this session.
     paused: Option<BTreeSet<ServerName>>,
@@ -198,17 +201,17 @@ impl LocalServers {
 
 impl Reconciler<'_> {
     pub(crate) async fn run(mut self, adopted: &[Adopted], stop: &CancellationToken) -> Ended {
-        let mut here = LocalServers::default();
-        self.resend_set_reports(&mut here).await;
+        let mut local = LocalServers::default();
+        self.resend_set_reports(&mut local).await;
         for server in adopted {
-            here.running.insert(server.server.clone(), (server.token, server.spec.clone()));
-            here.adoptions.add(server);
+            local.running.insert(server.server.clone(), (server.token, server.spec.clone()));
+            local.adoptions.add(server);
         }
 
         // Separate tasks, so that a wait in this loop delays neither the polls nor the extension of deadlines.
         let mut helpers = TaskSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
-        let (supervisor, ordered_units) = (self.supervisor.clone(), here.units.clone());
+        let (supervisor, ordered_units) = (self.supervisor.clone(), local.units.clone());
         helpers.spawn(follow_views(
             self.client.sharing(),
             self.config.machine.clone(),
@@ -260,18 +263,18 @@ impl Reconciler<'_> {
                 is_stopping = false;
             } else if !is_stopping {
                 is_stopping = true;
-                self.stop_in_time(&mut here, &mut steps, left);
+                self.stop_in_time(&mut local, &mut steps, left);
             }
             if left.is_zero() && self.everything_is_dead().await {
                 // The cluster is unreachable. Either the leader ends the session, or renewals resume.
-                here.running.clear();
+                local.running.clear();
             }
 
             let stop_at = Instant::now() + left.saturating_sub(budget).max(Duration::from_millis(5));
             tokio::select! {
                 () = stop.cancelled() => {
                     // The servers outlive this agent, so the next one needs time to adopt them.
-                    if !here.running.is_empty() && !self.config.renewed_while_stopping.is_zero() {
+                    if !local.running.is_empty() && !self.config.renewed_while_stopping.is_zero() {
                         renew_last(self.supervisor, self.keeper).await;
                     }
                     return Ended::Stopped;
@@ -279,14 +282,14 @@ impl Reconciler<'_> {
                 () = &mut hand_over => {
                     // No start may be in flight when the hand-over begins.
                     steps.shutdown().await;
-                    return Ended::HandOver(here.into_specs(&views.borrow()));
+                    return Ended::HandOver(local.into_specs(&views.borrow()));
                 }
                 changed = status.changed() => if changed.is_err() { return Ended::SessionOver },
                 changed = views.changed() => {
                     if changed.is_ok() {
                         let view = views.borrow_and_update().clone();
                         self.want_sets(&view);
-                        self.reconcile(&view, &mut here, &mut steps);
+                        self.reconcile(&view, &mut local, &mut steps);
                         // The view does not show services. Their workers learn of a change from a renewal.
                         if !view.orders.is_empty() && view.sets == previous.sets {
                             self.keeper.renew_now();
@@ -294,31 +297,31 @@ impl Reconciler<'_> {
                         previous = view;
                     }
                 }
-                Some(event) = self.events.recv() => self.handle_event(event, &mut here).await,
+                Some(event) = self.events.recv() => self.handle_event(event, &mut local).await,
                 Some(report) = self.synced.recv() => {
-                    self.synced(report, &mut here).await;
+                    self.synced(report, &mut local).await;
                     // A start may be waiting for this config set.
                     let view = views.borrow().clone();
-                    self.reconcile(&view, &mut here, &mut steps);
+                    self.reconcile(&view, &mut local, &mut steps);
                 }
                 Some(done) = steps.join_next() => {
                     if let Ok(step) = done {
-                        self.step_done(step, &mut here).await;
+                        self.step_done(step, &mut local).await;
                         // A deferred start may be due before the next regular tick.
-                        tick = here.deferred.values().map(|deferred| deferred.until).fold(tick, Instant::min);
+                        tick = local.deferred.values().map(|deferred| deferred.until).fold(tick, Instant::min);
                     }
                     let view = views.borrow().clone();
-                    self.reconcile(&view, &mut here, &mut steps);
+                    self.reconcile(&view, &mut local, &mut steps);
                 }
                 () = sleep_until(stop_at), if !is_stopping => {}
-                _ = client_scans.tick() => self.scan_clients(&mut here, &mut steps),
+                _ = client_scans.tick() => self.scan_clients(&mut local, &mut steps),
                 () = sleep_until(tick) => {
                     tick = Instant::now() + RETRY_AFTER;
-                    for report in here.adoptions.overdue(Instant::now()) {
+                    for report in local.adoptions.overdue(Instant::now()) {
                         self.reports.send(report).await.ok();
                     }
                     let view = views.borrow().clone();
-                    self.reconcile(&view, &mut here, &mut steps);
+                    self.reconcile(&view, &mut local, &mut steps);
                 }
             }
         }
@@ -329,62 +332,62 @@ impl Reconciler<'_> {
         if view.revision > Revision(0) {
             self.config.readiness.has(wanted.keys());
         }
-        self.wanted.send_if_modified(|known| {
-            let changed = *known != wanted;
-            *known = wanted;
+        self.wanted.send_if_modified(|current| {
+            let changed = *current != wanted;
+            *current = wanted;
             changed
         });
     }
 
     /// Compares what is ordered with what runs, and closes the gap in the background.
-    fn reconcile(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
+    fn reconcile(&self, view: &MachineView, local: &mut LocalServers, steps: &mut TaskSet<Step>) {
         // No view has arrived yet. The empty placeholder does not mean that nothing is ordered.
         if view.revision == Revision(0) {
             return;
         }
 
-        self.update_pauses(view, here, steps);
-        self.prepare(view, here, steps);
+        self.update_pauses(view, local, steps);
+        self.prepare(view, local, steps);
         for order in &view.orders {
-            self.reconcile_order(view, here, steps, order);
+            self.reconcile_order(view, local, steps, order);
         }
-        self.stop_surplus(view, here, steps);
+        self.stop_surplus(view, local, steps);
     }
 
     /// Begins the next step that one order needs, if any.
-    fn reconcile_order(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>, order: &Order) {
+    fn reconcile_order(&self, view: &MachineView, local: &mut LocalServers, steps: &mut TaskSet<Step>, order: &Order) {
         // The log records an operator's kill as an ordinary stop. An announced kill holds back that stop, so that
         // `pre_stop` does not run. A confirmed kill does not wait for the step in progress.
         if let Some(kill) = self.kills.overriding(order) {
             if kill == Kill::Confirmed {
-                here.starting.remove(&order.server);
-                here.busy.remove(&order.server);
-                self.stop(here, steps, &order.server, order.token, StopMode::Force, true);
+                local.starting.remove(&order.server);
+                local.busy.remove(&order.server);
+                self.stop(local, steps, &order.server, order.token, StopMode::Force, true);
             }
             return;
         }
 
         // A start can take long, so a stop cancels it.
         let cancels_start = !matches!(order.action, Action::Run { .. } | Action::Prepare { .. })
-            && here.starting.get(&order.server) == Some(&order.token);
+            && local.starting.get(&order.server) == Some(&order.token);
         if cancels_start {
-            here.starting.remove(&order.server);
-            here.busy.remove(&order.server);
+            local.starting.remove(&order.server);
+            local.busy.remove(&order.server);
         }
 
         // The view can predate the report of the instance's end. A busy server is reconciled when its step ends.
-        let ended = here.ended.get(&order.server).is_some_and(|token| *token >= order.token);
-        if ended || here.busy.contains(&order.server) {
+        let ended = local.ended.get(&order.server).is_some_and(|token| *token >= order.token);
+        if ended || local.busy.contains(&order.server) {
             return;
         }
 
-        let running = here.running.get(&order.server);
+        let running = local.running.get(&order.server);
         match &order.action {
             Action::Run { spec, .. } => match running {
                 // The ordered instance runs, and any change of its spec applies without a restart.
                 Some((token, running_spec)) if *token == order.token && running_spec.runs_alike(spec) => {
                     if *running_spec != **spec {
-                        here.running.insert(order.server.clone(), (order.token, (**spec).clone()));
+                        local.running.insert(order.server.clone(), (order.token, (**spec).clone()));
                         let (supervisor, order) = (self.supervisor.clone(), order.clone());
                         steps.spawn(async move {
                             if let Action::Run { spec, .. } = order.action {
@@ -398,51 +401,51 @@ impl Reconciler<'_> {
                 Some((token, _)) if *token == order.token => {
                     info!(server = %order.server, "server spec changed; restarting in place");
                     let mode = StopMode::Graceful { grace: Duration::from_millis(spec.stop_grace_ms) };
-                    self.stop(here, steps, &order.server, *token, mode, false);
+                    self.stop(local, steps, &order.server, *token, mode, false);
                 }
                 // The local instance belongs to another placement, and must be gone before the ordered one starts.
                 Some((token, _)) => {
                     let token = *token;
-                    self.stop(here, steps, &order.server, token, StopMode::Force, true);
+                    self.stop(local, steps, &order.server, token, StopMode::Force, true);
                 }
-                None => self.start(view, here, steps, order),
+                None => self.start(view, local, steps, order),
             },
             // A drained machine first leaves its load balancers.
-            Action::Stop { .. } if !self.may_stop(order, here, steps) => {}
+            Action::Stop { .. } if !self.may_stop(order, local, steps) => {}
             Action::Stop { grace_ms } => {
                 let mode = StopMode::Graceful { grace: Duration::from_millis(*grace_ms) };
-                self.stop(here, steps, &order.server, order.token, mode, true);
+                self.stop(local, steps, &order.server, order.token, mode, true);
             }
-            Action::Kill => self.stop(here, steps, &order.server, order.token, StopMode::Force, true),
+            Action::Kill => self.stop(local, steps, &order.server, order.token, StopMode::Force, true),
             // A local instance belongs to an older placement, and `stop_surplus` stops it.
             Action::Prepare { .. } => {}
         }
     }
 
     /// Kills the instances that have no order. Their servers were moved or removed in the meantime.
-    fn stop_surplus(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
+    fn stop_surplus(&self, view: &MachineView, local: &mut LocalServers, steps: &mut TaskSet<Step>) {
         let assigned = view.orders.iter().filter(|order| !matches!(order.action, Action::Prepare { .. }));
         let ordered: BTreeSet<_> = assigned.map(|order| (&order.server, order.token)).collect();
 
         // A view that is older than a token cannot contain its order, so it says nothing about that instance.
-        let surplus: Vec<_> = here
+        let surplus: Vec<_> = local
             .running
             .iter()
             .filter(|(server, (token, _))| {
                 !ordered.contains(&(*server, *token))
                     && token.revision() <= view.revision
-                    && !here.busy.contains(*server)
+                    && !local.busy.contains(*server)
             })
             .map(|(server, (token, _))| (server.clone(), *token))
             .collect();
         for (server, token) in surplus {
-            self.stop(here, steps, &server, token, StopMode::Force, true);
+            self.stop(local, steps, &server, token, StopMode::Force, true);
         }
     }
 
     /// Lists the connections to floating addresses, so that the next owner can make those clients reconnect.
-    fn scan_clients(&self, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
-        let LocalServers { running, clients, .. } = here;
+    fn scan_clients(&self, local: &mut LocalServers, steps: &mut TaskSet<Step>) {
+        let LocalServers { running, clients, .. } = local;
         clients.retain(|server, _| running.contains_key(server));
         for (server, (token, spec)) in running {
             let tickled = spec.addresses.iter().filter(|address| address.tickle);
@@ -453,8 +456,9 @@ impl Reconciler<'_> {
 
             let (server, token) = (server.clone(), *token);
             steps.spawn_blocking(move || {
-                let found = ips.into_iter().filter_map(|ip| connections(ip).ok()).flatten();
-                let mut clients: Vec<_> = found.map(|(local, peer)| Connection { local, peer }).collect();
+                let sockets = ips.into_iter().filter_map(|ip| connections(ip).ok()).flatten();
+                let mut clients: Vec<_> =
+                    sockets.map(|(local_address, peer)| Connection { local: local_address, peer }).collect();
                 // Sorted, so that the same connections compare equal and are not reported again.
                 clients.sort_unstable();
                 clients.truncate(CLIENTS_KEPT_MAX);
@@ -464,23 +468,23 @@ impl Reconciler<'_> {
     }
 
     /// Gives the supervisor the paused servers. This also clears pauses from an earlier session.
-    fn update_pauses(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
+    fn update_pauses(&self, view: &MachineView, local: &mut LocalServers, steps: &mut TaskSet<Step>) {
         // An order to stop does not end a pause. A unit that the operator has stopped would start just before that
         // stop.
         let is_paused = |order: &&Order| match order.action {
             Action::Run { paused, .. } => paused,
             Action::Stop { .. } | Action::Kill => {
-                here.paused.as_ref().is_some_and(|paused| paused.contains(&order.server))
+                local.paused.as_ref().is_some_and(|paused| paused.contains(&order.server))
             }
             Action::Prepare { .. } => false,
         };
         let paused_servers: BTreeSet<_> =
             view.orders.iter().filter(is_paused).map(|order| order.server.clone()).collect();
-        if here.paused.as_ref() == Some(&paused_servers) {
+        if local.paused.as_ref() == Some(&paused_servers) {
             return;
         }
 
-        here.paused = Some(paused_servers.clone());
+        local.paused = Some(paused_servers.clone());
         let supervisor = self.supervisor.clone();
         steps.spawn(async move {
             let paused: Vec<_> = paused_servers.iter().map(ToString::to_string).collect();
@@ -491,21 +495,21 @@ impl Reconciler<'_> {
         });
     }
 
-    fn start(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>, order: &Order) {
-        debug_assert!(!here.busy.contains(&order.server), "a start waits for the server's previous step");
-        debug_assert!(!here.running.contains_key(&order.server), "the old instance stops before a new one starts");
-        debug_assert!(here.ended.get(&order.server) < Some(&order.token), "an ended instance never starts again");
+    fn start(&self, view: &MachineView, local: &mut LocalServers, steps: &mut TaskSet<Step>, order: &Order) {
+        debug_assert!(!local.busy.contains(&order.server), "a start waits for the server's previous step");
+        debug_assert!(!local.running.contains_key(&order.server), "the old instance stops before a new one starts");
+        debug_assert!(local.ended.get(&order.server) < Some(&order.token), "an ended instance never starts again");
 
         let Action::Run { spec, clients, .. } = &order.action else { return };
         // If the units belong to another revision, a newer view is about to arrive.
-        let Some(unit) = here.units.in_view(view, &order.server) else { return };
-        let deferred = here.deferred.get(&order.server).filter(|deferred| deferred.token == order.token);
+        let Some(unit) = local.units.in_view(view, &order.server) else { return };
+        let deferred = local.deferred.get(&order.server).filter(|deferred| deferred.token == order.token);
         let deferred = deferred.map(|deferred| deferred.until);
         if deferred.is_some_and(|until| Instant::now() < until) {
             return;
         }
 
-        let is_stuck = here.stuck.get(&order.server) == Some(&order.token);
+        let is_stuck = local.stuck.get(&order.server) == Some(&order.token);
         let report_step = |step| {
             if is_stuck {
                 return;
@@ -516,7 +520,7 @@ impl Reconciler<'_> {
         };
 
         // A server that waits for config is not marked busy, so every pass checks its sets again.
-        let needed = here.sets.needed_by(view, order, spec);
+        let needed = local.sets.needed_by(view, order, spec);
         if let SetAvailability::Awaited { set, is_new } = &needed {
             if *is_new {
                 report_step(format!("waiting for config/{set}"));
@@ -524,8 +528,8 @@ impl Reconciler<'_> {
             return;
         }
 
-        here.busy.insert(order.server.clone());
-        here.starting.insert(order.server.clone(), order.token);
+        local.busy.insert(order.server.clone());
+        local.starting.insert(order.server.clone(), order.token);
         if let SetAvailability::Missing(why) = needed {
             // Handled like any failed launch, so that the leader can try another machine.
             let outcome = Err(leaseward_node::Error::Launch { server: order.server.to_string(), why });
@@ -553,18 +557,18 @@ impl Reconciler<'_> {
     /// reported. Without it, the server can start again under the same token.
     fn stop(
         &self,
-        here: &mut LocalServers,
+        local: &mut LocalServers,
         steps: &mut TaskSet<Step>,
         server: &ServerName,
         token: FencingToken,
         mode: StopMode,
         report: bool,
     ) {
-        if !here.busy.insert(server.clone()) {
+        if !local.busy.insert(server.clone()) {
             return;
         }
 
-        here.ending.insert((server.clone(), token));
+        local.ending.insert((server.clone(), token));
         if report {
             // A full queue may drop this status, because the report of the end follows.
             let status = ServerReport::Status { status: ServerStatus::Stopping, restarts: 0 };
@@ -584,36 +588,36 @@ impl Reconciler<'_> {
     }
 
     /// Repeats the config reports in a new session, because the machine may have been removed while it was away.
-    async fn resend_set_reports(&self, here: &mut LocalServers) {
+    async fn resend_set_reports(&self, local: &mut LocalServers) {
         let reports: Vec<Report> = self.set_reports.values().cloned().collect();
         for report in reports {
-            self.send_set_report(report, here).await;
+            self.send_set_report(report, local).await;
         }
     }
 
-    async fn synced(&mut self, report: Report, here: &mut LocalServers) {
+    async fn synced(&mut self, report: Report, local: &mut LocalServers) {
         info!(set = %report.set, applied = report.applied, state = ?report.state, "config set status");
         self.set_reports.insert(report.set.clone(), report.clone());
-        self.send_set_report(report, here).await;
+        self.send_set_report(report, local).await;
     }
 
-    async fn send_set_report(&self, report: Report, here: &mut LocalServers) {
-        here.sets.record(&report);
+    async fn send_set_report(&self, report: Report, local: &mut LocalServers) {
+        local.sets.record(&report);
         let machine = self.config.machine.clone();
         let Report { set, applied, state, terms } = report;
         self.reports.send(Command::ReportSyncUnder { machine, set, applied, state, terms: Box::new(terms) }).await.ok();
     }
 
     /// Stops all servers while there is still time to do so gracefully. Called when renewals fail.
-    fn stop_in_time(&self, here: &mut LocalServers, steps: &mut TaskSet<Step>, left: Duration) {
-        let running: Vec<_> = here.running.iter().map(|(server, (token, _))| (server.clone(), *token)).collect();
+    fn stop_in_time(&self, local: &mut LocalServers, steps: &mut TaskSet<Step>, left: Duration) {
+        let running: Vec<_> = local.running.iter().map(|(server, (token, _))| (server.clone(), *token)).collect();
         for (server, token) in running {
             warn!(
                 %server, left_ms = left.as_millis() as u64,
                 "cannot renew the session; stopping the server before its deadline"
             );
             let mode = StopMode::InTime { grace: left.mul_f64(0.8) };
-            self.stop(here, steps, &server, token, mode, true);
+            self.stop(local, steps, &server, token, mode, true);
         }
     }
 
@@ -625,12 +629,12 @@ impl Reconciler<'_> {
     /// Kills all servers, because their leases ended with the session.
     async fn end_everything(&self) {
         let Ok(servers) = self.supervisor.status().await else { return };
-        let mut ends = TaskSet::new();
+        let mut kills = TaskSet::new();
         for server in servers.into_iter().filter(|server| server.certificate.is_none()) {
             let supervisor = self.supervisor.clone();
-            ends.spawn(async move { supervisor.end(&server.server, server.token).await });
+            kills.spawn(async move { supervisor.end(&server.server, server.token).await });
         }
-        timeout(Duration::from_secs(10), async { while ends.join_next().await.is_some() {} }).await.ok();
+        timeout(KILL_TIMEOUT, async { while kills.join_next().await.is_some() {} }).await.ok();
     }
 }
 
@@ -656,10 +660,10 @@ mod tests {
     async fn deferred_start_backs_off_and_resets_for_a_new_token() {
         let server = ServerName::new("pay").expect("a name");
         let order = |token| Order { server: server.clone(), token: FencingToken(token), action: Action::Kill };
-        let mut here = LocalServers::default();
+        let mut local = LocalServers::default();
         let mut left = |order: &Order, pause| {
-            here.defer(order, pause);
-            here.deferred[&server].until - Instant::now()
+            local.defer(order, pause);
+            local.deferred[&server].until - Instant::now()
         };
         let paused: Vec<Duration> = (0..8).map(|_| left(&order(7), None)).collect();
         assert_eq!((paused[0], paused[1], paused[7]), (START_RETRY_FIRST, START_RETRY_FIRST * 2, RETRY_AFTER));

@@ -22,7 +22,7 @@ pub(crate) const FENCE_DIR: &str = "fence";
 
 /// Runs until the node stops. Cancel safe.
 pub(crate) async fn run(node: &LeaderContext) {
-    let LeaderContext { replica, states, reign: leadership, data, .. } = node;
+    let LeaderContext { replica, states, leadership, data, .. } = node;
     let (managers, clock) = (Agents { states: states.clone() }, MasterClock { start: KernelClock.now() });
     tokio::select! {
         () = fence_hook::run(replica, states.clone(), leadership.clone(), data.join(FENCE_DIR)) => {}

@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_outage_is_what_renewal_stop_and_reconnection_leave_of_the_ttl() {
+    fn survived_outage_is_the_ttl_minus_renewal_stop_and_reconnection() {
         for (ttl, script, expected_ms) in [(30, false, 17_400), (30, true, 8_400), (10, false, 2_400), (3, false, 0)] {
             let found = survived(Duration::from_secs(ttl), script, Duration::from_millis(3_500));
             assert_eq!(found.as_millis(), expected_ms, "{ttl} s");

@@ -30,7 +30,7 @@ use tracing::{debug, info, warn};
 use crate::client::Client;
 use crate::client::keepalive::SessionStatus;
 use crate::error::Error;
-use crate::limits::REPORTED_AGAIN_AFTER;
+use crate::limits::REPORT_RESEND_AFTER;
 use crate::machine::AgentContext;
 use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 
@@ -38,7 +38,7 @@ use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 const HOST_POLL: Duration = Duration::from_millis(100);
 
 /// A node that does not return an order within this time is replaced by the next one.
-const READ_WITHIN: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs the services of one session, until it ends or the future is dropped.
 pub(crate) fn run(session: &AgentContext<'_>) -> impl Future<Output = ()> + use<> {
@@ -53,8 +53,8 @@ pub async fn run_services(
     hosts: impl ServiceHosts,
     status: watch::Receiver<SessionStatus>,
 ) {
-    let (own, locks) = (Mutex::default(), Mutex::default());
-    let services = Arc::new(Services { polls: client, own, machine, hosts, status, locks });
+    let (worker_client, locks) = (Mutex::default(), Mutex::default());
+    let services = Arc::new(Services { polls: client, worker_client, machine, hosts, status, locks });
     tokio::join!(replicas::run(&services), Services::run(Arc::clone(&services)));
 }
 
@@ -63,10 +63,10 @@ type CommandLock = Arc<tokio::sync::Mutex<Option<FencingToken>>>;
 
 /// The services of one session.
 struct Services<H> {
-    /// It may share the connection of the renewals, so it carries one small request at a time.
+    /// This client may share the connection of the renewals, so it carries one small request at a time.
     polls: Client,
     /// The workers' client, with the turn of `polls` at which it was made.
-    own: Mutex<Option<(usize, Client)>>,
+    worker_client: Mutex<Option<(usize, Client)>>,
     locks: Mutex<BTreeMap<(ServiceName, ServerName), CommandLock>>,
     machine: MachineName,
     hosts: H,
@@ -77,9 +77,11 @@ impl<H: ServiceHosts> Services<H> {
     /// Returns the workers' client. It leaves a node together with the renewals, so that a failover does not wait for a
     /// request to the machine that was lost.
     fn client(&self) -> Client {
-        let (mut own, turn) = (self.own.lock().expect("the lock is not poisoned"), self.polls.turn());
-        own.take_if(|(made_at, _)| *made_at != turn);
-        own.get_or_insert_with(|| (turn, self.polls.another_at_same_node())).1.clone()
+        let (mut worker_client, turn) =
+            (self.worker_client.lock().expect("the lock is not poisoned"), self.polls.turn());
+        worker_client.take_if(|(made_at, _)| *made_at != turn);
+        let (_, client) = worker_client.get_or_insert_with(|| (turn, self.polls.another_at_same_node()));
+        client.clone()
     }
 
     fn lock(&self, service: &ServiceName, server: &ServerName) -> CommandLock {
@@ -132,9 +134,9 @@ impl<H: ServiceHosts> Worker<H> {
         let mut status = self.shared.status.clone();
         loop {
             // The revision is read before the order, so that a change during the read causes another read.
-            let known = status.borrow().orders;
+            let seen_revision = status.borrow().orders;
             let order = self.read_order().await;
-            while status.borrow_and_update().orders == known {
+            while status.borrow_and_update().orders == seen_revision {
                 if let Some(order) = &order
                     && self.step(order).await
                 {
@@ -155,26 +157,26 @@ impl<H: ServiceHosts> Worker<H> {
         loop {
             let client = self.shared.client();
             let turn = client.turn();
-            if let Ok(RpcResponse::Status(node)) = client.ask_once(&RpcRequest::Status, READ_WITHIN).await {
+            if let Ok(RpcResponse::Status(node)) = client.ask_once(&RpcRequest::Status, READ_TIMEOUT).await {
                 // This node cannot decode the request. So the cluster has no services, and the lease is ordinary.
                 if node.feature_level < TIMERS_AND_SERVICES {
                     return None;
                 }
 
                 // The read waits for the same commits as a renewal, which may be slow.
-                let within = READ_WITHIN.max(self.shared.status.borrow().remaining() / 2);
-                if let Ok(RpcResponse::ServiceOrder(order)) = client.ask_once(&request, within).await
+                let timeout = READ_TIMEOUT.max(self.shared.status.borrow().remaining() / 2);
+                if let Ok(RpcResponse::ServiceOrder(order)) = client.ask_once(&request, timeout).await
                     && let Ok(((_, order), _)) = client.with_extensions((self.name.clone(), order), poll.clone()).await
                 {
                     return order
-                        .map(|it| *it)
-                        .filter(|it| it.activation.token == self.token && !it.activation.fencing);
+                        .map(|order| *order)
+                        .filter(|order| order.activation.token == self.token && !order.activation.fencing);
                 }
             }
 
             debug!(service = %self.name, "cannot read the service's order; retrying");
             client.rotate(turn).await;
-            sleep(REPORTED_AGAIN_AFTER).await;
+            sleep(REPORT_RESEND_AFTER).await;
         }
     }
 
@@ -217,8 +219,8 @@ impl<H: ServiceHosts> Worker<H> {
         (self.checked, self.misses, self.passed) = (Instant::now(), 0, None);
         Some(match result {
             Ok(()) => ServiceReport::Activated,
-            Err(ExecFailure::NotStarted(why)) => ServiceReport::NotStarted(format!("cannot run activate: {why}")),
-            Err(ExecFailure::Failed(why)) => ServiceReport::ActivateFailed(format!("activate failed: {why}")),
+            Err(ExecFailure::NotStarted(reason)) => ServiceReport::NotStarted(format!("cannot run activate: {reason}")),
+            Err(ExecFailure::Failed(reason)) => ServiceReport::ActivateFailed(format!("activate failed: {reason}")),
         })
     }
 
@@ -227,7 +229,7 @@ impl<H: ServiceHosts> Worker<H> {
         info!(service = %self.name, server = %at.server, token = %self.token, "deactivating the service");
         Some(match self.execute(at, attempt, command(&at.spec.deactivate, at.spec.deactivate_timeout_ms)).await? {
             Ok(()) => ServiceReport::Deactivated,
-            Err(why) => ServiceReport::DeactivateFailed(format!("deactivate failed: {why}")),
+            Err(reason) => ServiceReport::DeactivateFailed(format!("deactivate failed: {reason}")),
         })
     }
 
@@ -245,10 +247,10 @@ impl<H: ServiceHosts> Worker<H> {
         }
 
         // If this check has never passed, the activation did not work, and that is what is reported.
-        let why = result.err().filter(|_| self.misses >= check.misses)?;
+        let reason = result.err().filter(|_| self.misses >= check.misses)?;
         Some(match self.passed.as_ref() == Some(&check.command) {
-            true => ServiceReport::Unhealthy(format!("health check failed: {why}")),
-            false => ServiceReport::ActivateFailed(format!("health check failed: {why}")),
+            true => ServiceReport::Unhealthy(format!("health check failed: {reason}")),
+            false => ServiceReport::ActivateFailed(format!("health check failed: {reason}")),
         })
     }
 
@@ -285,7 +287,7 @@ impl<H: ServiceHosts> Worker<H> {
         let command = ServiceAction::Report { token: self.token, attempt, report }.on(&self.name);
         while let Err(error) = self.shared.client().write(command.clone()).await {
             debug!(service = %self.name, %error, "the service report was not accepted");
-            sleep(REPORTED_AGAIN_AFTER).await;
+            sleep(REPORT_RESEND_AFTER).await;
             if matches!(error, Error::Refused(_)) {
                 return false;
             }
@@ -307,11 +309,11 @@ fn host_of(at: &Activation) -> ServiceHost {
 fn variables(
     service: &ServiceName,
     host: &ServiceHost,
-    of_spec: &BTreeMap<String, String>,
+    spec_env: &BTreeMap<String, String>,
 ) -> BTreeMap<String, String> {
-    let mut all = of_spec.clone();
-    all.insert("LEASEWARD_SERVICE".to_owned(), service.to_string());
-    all.insert("LEASEWARD_LEASE".to_owned(), service.lease().to_string());
-    all.insert("LEASEWARD_SERVER_TOKEN".to_owned(), host.token.to_string());
-    all
+    let mut variables = spec_env.clone();
+    variables.insert("LEASEWARD_SERVICE".to_owned(), service.to_string());
+    variables.insert("LEASEWARD_LEASE".to_owned(), service.lease().to_string());
+    variables.insert("LEASEWARD_SERVER_TOKEN".to_owned(), host.token.to_string());
+    variables
 }

@@ -12,9 +12,9 @@ use tokio_util::sync::CancellationToken;
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct ServiceHost {
-    /// Its name.
+    /// The server's name.
     pub server: ServerName,
-    /// Its fencing token.
+    /// The fencing token of the server's instance on this machine.
     pub token: FencingToken,
 }
 
@@ -26,7 +26,7 @@ pub enum HostPhase {
     Running(u32),
     /// The claimed start attempt is proven dead.
     Exited(u32),
-    /// It is starting or stopping, or is not here.
+    /// The host is starting or stopping, or is not here.
     Unavailable,
 }
 
@@ -36,7 +36,7 @@ pub enum HostPhase {
 pub struct HostCommand<'a> {
     /// The program and its arguments.
     pub argv: &'a [String],
-    /// Its time limit.
+    /// How long the command may run.
     pub timeout: Duration,
     /// Whether it only inspects the host: the health check, or `position`.
     pub is_check: bool,
@@ -63,7 +63,7 @@ pub trait ServiceHosts: Send + Sync + 'static {
 impl ServiceHosts for Supervisor {
     async fn phase(&self, at: &ServiceHost, claim: Option<u32>) -> HostPhase {
         let servers = self.status().await.unwrap_or_default();
-        let Some(host) = servers.iter().find(|it| it.server == at.server && it.token == at.token) else {
+        let Some(host) = servers.iter().find(|host| host.server == at.server && host.token == at.token) else {
             return HostPhase::Unavailable;
         };
         match (claim, host.phase) {

@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::client::negotiate::Negotiator;
 
 /// Covers `deactivate` and the wait for the target, with their default limits.
-const STEP_DOWN_WITHIN: Duration = Duration::from_secs(60);
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
@@ -22,8 +22,9 @@ const FAILURES_MAX: u32 = 3;
 /// Waits until no planned move off the server, or off the whole machine, is possible or in progress. If a primary
 /// remains, its stop is handled like a crash. Cancel safe.
 pub(crate) async fn step_down(client: &Client, machine: &MachineName, server: Option<&ServerName>) {
-    let (mut negotiator, mut failures) = (Negotiator::of_level(REPLICAS), 0);
+    let (mut negotiator, mut failures) = (Negotiator::requiring_level(REPLICAS), 0);
     let is_leaving = |other: &ServerName| server.is_none_or(|server| server == other);
+
     let moves = async {
         while failures < FAILURES_MAX {
             match client.replica_view(&mut negotiator, ReplicaPoll(machine.clone(), Revision(0))).await {
@@ -43,5 +44,6 @@ pub(crate) async fn step_down(client: &Client, machine: &MachineName, server: Op
             sleep(CHECK_EVERY).await;
         }
     };
-    timeout(STEP_DOWN_WITHIN, moves).await.ok();
+
+    timeout(STEP_DOWN_TIMEOUT, moves).await.ok();
 }

@@ -23,9 +23,9 @@ use tokio_util::sync::CancellationToken;
 use crate::client::Client;
 use crate::client::negotiate::Negotiator;
 use crate::machine::{AgentConfig, AgentContext};
-use crate::timer::attempt::{Assignment, STOP_WITHIN};
+use crate::timer::attempt::{Assignment, STOP_TIMEOUT};
 use crate::timer::run_id;
-use crate::timer::worker::{self, Executor, POLL_WITHIN};
+use crate::timer::worker::{self, Executor, POLL_TIMEOUT};
 
 /// The pause after a failed poll, and while the cluster runs an earlier release.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ pub(crate) async fn until_needed(client: Client, machine: &MachineName) {
     let mut negotiator = Negotiator::default();
     loop {
         let poll =
-            async { client.request_on(&negotiator.connection(&client).await.ok()?, &request, POLL_WITHIN).await.ok() };
+            async { client.request_on(&negotiator.connection(&client).await.ok()?, &request, POLL_TIMEOUT).await.ok() };
         match poll.await {
             Some((RpcResponse::Timers(TimerResponse::Needed(true)), _)) => return,
             Some((RpcResponse::Timers(_), _)) => {}
@@ -138,12 +138,12 @@ async fn supervise(assignment: &Assignment, command: &Guarded, mut pipe: Receive
     };
 
     let stop = async {
-        let why = assignment.must_stop(Instant::now()).await;
+        let reason = assignment.must_stop(Instant::now()).await;
         // If only background processes remain, the command's own result stands.
-        stopped = (!has_exited(command).await).then_some(why);
+        stopped = (!has_exited(command).await).then_some(reason);
         if command.stop(Duration::from_millis(assignment.run.spec.stop_grace_ms)).await.is_ok() {
             assignment.stopping.cancelled().await;
-            sleep(STOP_WITHIN).await;
+            sleep(STOP_TIMEOUT).await;
         }
         command.kill();
     };

@@ -17,7 +17,7 @@ use crate::client::keepalive::SessionStatus;
 use crate::client::recheck::until_recheck;
 
 /// How long an attempt may take to end when its worker stops.
-pub(crate) const STOP_WITHIN: Duration = Duration::from_secs(2);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// An attempt that the leader has assigned to this worker.
 #[derive(Debug, Clone)]

@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn unusable_schedules_are_refused() {
-        for (expression, zone, why) in [
+        for (expression, zone, reason) in [
             ("0 3 * * *", "Mars/Olympus", "IANA"),
             ("0 3 * * *", "../../etc/passwd", "IANA"),
             ("0 0 30 2 *", "UTC", "never matches"),
@@ -173,7 +173,7 @@ mod tests {
             ("é ü * * #", "UTC", "not of the form"),
             ("", "UTC", "not of the form"),
         ] {
-            assert!(calendar(expression, zone).unwrap_err().to_string().contains(why), "{expression} in {zone}");
+            assert!(calendar(expression, zone).unwrap_err().to_string().contains(reason), "{expression} in {zone}");
         }
     }
 }

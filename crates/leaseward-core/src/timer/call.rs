@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::error;
 
-use super::attempt::{Assignment, STOP_WITHIN};
+use super::attempt::{Assignment, STOP_TIMEOUT};
 use super::calendar::run_id;
 use crate::BoxError;
 use crate::error::{LeaseLost, LostReason, Result};
@@ -40,7 +40,7 @@ pub struct TimerRun {
 }
 
 impl TimerRun {
-    fn of(assignment: Assignment, ended: CancellationToken) -> Self {
+    fn new(assignment: Assignment, ended: CancellationToken) -> Self {
         let attempt = &assignment.run.attempt;
         let due = match attempt.occurrence {
             Occurrence::Scheduled(due) => SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(due.0)),
@@ -77,7 +77,7 @@ pub(super) async fn call(
     ttl: Duration,
 ) -> (AttemptResult, Option<HandlerTask>) {
     let (ended, (starts, mut started)) = (CancellationToken::new(), oneshot::channel());
-    let run = TimerRun::of(assignment.clone(), ended.clone());
+    let run = TimerRun::new(assignment.clone(), ended.clone());
     let (ended, mut task) = (ended.drop_guard(), AbortOnDropHandle::new(host.spawn(handle(handler, run, starts))));
 
     // If the runtime is blocked already, another program can do the run sooner.
@@ -91,7 +91,7 @@ pub(super) async fn call(
     let began = Instant::now();
     let (joined, stopped) = tokio::select! {
         joined = &mut task => (joined, None),
-        why = must_stop(assignment, began) => {
+        reason = must_stop(assignment, began) => {
             // From here on `check` fails, which is how blocking code learns of the end.
             drop(ended);
             task.abort();
@@ -99,9 +99,9 @@ pub(super) async fn call(
             let Ok(joined) = timeout(left, &mut task).await else {
                 let output = "the handler is still blocked after its timeout, and may overlap with the next attempt";
                 error!(timer = %assignment.timer, "{output}; raise the timeout, or call `TimerRun::check`");
-                return (AttemptResult { output: output.to_owned(), ..why.into() }, Some(task));
+                return (AttemptResult { output: output.to_owned(), ..reason.into() }, Some(task));
             };
-            (joined, Some(why))
+            (joined, Some(reason))
         }
     };
 
@@ -115,14 +115,14 @@ pub(super) async fn call(
 
 /// Waits until the handler must be dropped, and returns why. A worker that stops first gives it time to finish.
 async fn must_stop(assignment: &Assignment, began: Instant) -> Outcome {
-    let why = assignment.must_stop(began).await;
-    if why == Outcome::Interrupted {
+    let reason = assignment.must_stop(began).await;
+    if reason == Outcome::Interrupted {
         tokio::select! {
-            _ = timeout(STOP_WITHIN, assignment.lost()) => {}
+            _ = timeout(STOP_TIMEOUT, assignment.lost()) => {}
             () = assignment.stopped() => {}
         }
     }
-    why
+    reason
 }
 
 /// The part that runs on the program's runtime.

@@ -62,6 +62,7 @@ pub fn schedule_warnings(schedule: &Schedule) -> Vec<String> {
     let Schedule::Cron { expression, .. } = schedule else { return warnings };
     let fields: Vec<_> = expression.split_whitespace().collect();
     let [.., day, _, weekday] = fields[..] else { return warnings };
+
     let is_restricted = |field: &str| !matches!(field.split(',').next(), Some("*" | "?"));
     let matches_either = is_restricted(day) && is_restricted(weekday) && !weekday.starts_with('+');
     if matches_either && (day.starts_with("*/") || weekday.starts_with("*/")) {
@@ -70,6 +71,7 @@ pub fn schedule_warnings(schedule: &Schedule) -> Vec<String> {
              if one begins with `*`: write the weekday as `+{weekday}` to require both, or replace that `*` with a range"
         ));
     }
+
     // The numbers after `/` and `#` are not weekdays, and Quartz has no weekday 0.
     let values = weekday.split(',').filter_map(|item| item.split(['/', '#']).next());
     let numbers = values.flat_map(|value| value.split(|c: char| !c.is_ascii_digit()));

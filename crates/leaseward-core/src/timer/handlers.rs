@@ -71,15 +71,15 @@ impl Workers {
         handler: Handler,
     ) -> Result<TimerHandle> {
         let worker = self.get(client, name, ttl);
-        let own = Registration { handler, stop: client.closing(), attempts: TaskTracker::new() };
-        let is_new = worker
-            .registered
-            .send_if_modified(|all| !all.contains_key(&timer) && all.insert(timer.clone(), own.clone()).is_none());
+        let registration = Registration { handler, stop: client.closing(), attempts: TaskTracker::new() };
+        let is_new = worker.registered.send_if_modified(|all| {
+            !all.contains_key(&timer) && all.insert(timer.clone(), registration.clone()).is_none()
+        });
         if !is_new {
             let why = "this cluster handle already has a handler for it: stop that one first".into();
             return Err(Refusal::InUse { kind: "timer".into(), name: timer.to_string(), why }.into());
         }
-        Ok(TimerHandle { timer, own, worker })
+        Ok(TimerHandle { timer, registration, worker })
     }
 }
 
@@ -87,7 +87,7 @@ impl Workers {
 #[must_use = "the handler is unregistered when its handle is dropped"]
 pub struct TimerHandle {
     timer: TimerName,
-    own: Registration,
+    registration: Registration,
     worker: Arc<Running>,
 }
 
@@ -101,7 +101,7 @@ impl TimerHandle {
     /// Unregisters the handler; the timer stays defined. An attempt in progress gets 2 s to finish, and is otherwise
     /// dropped and retried by another worker. Cancel safe.
     pub async fn stop(self) {
-        let (attempts, worker) = (self.own.attempts.clone(), Arc::clone(&self.worker));
+        let (attempts, worker) = (self.registration.attempts.clone(), Arc::clone(&self.worker));
         drop(self);
         if let Some(Running { task, stop, .. }) = Arc::into_inner(worker) {
             drop(stop);
@@ -114,8 +114,8 @@ impl TimerHandle {
 
 impl Drop for TimerHandle {
     fn drop(&mut self) {
-        self.own.stop.cancel();
-        self.worker.registered.send_modify(|all| drop(all.remove(&self.timer)));
+        self.registration.stop.cancel();
+        self.worker.registered.send_modify(|timers| drop(timers.remove(&self.timer)));
     }
 }
 
@@ -178,11 +178,14 @@ impl Executor for Handlers {
 
     fn execute(&self, assignment: Assignment) -> BoxedFuture<'static, AttemptResult> {
         // Until an offer lacks the timer, the leader would assign the retry to this worker again.
-        let (mut offered, timer, within) = (self.offered.subscribe(), assignment.timer.clone(), assignment.stop_budget);
-        let withdrawn = async move { drop(timeout(within, offered.wait_for(|all| !all.contains(&timer))).await) };
+        let (mut offered, timer, time_limit) =
+            (self.offered.subscribe(), assignment.timer.clone(), assignment.stop_budget);
+        let withdrawn =
+            async move { drop(timeout(time_limit, offered.wait_for(|timers| !timers.contains(&timer))).await) };
 
-        let own = self.registered.borrow().get(&assignment.timer).cloned();
-        let Some(own) = own.filter(|_| !self.blocked.borrow().timers.contains(&assignment.timer)) else {
+        let registration = self.registered.borrow().get(&assignment.timer).cloned();
+        let Some(registration) = registration.filter(|_| !self.blocked.borrow().timers.contains(&assignment.timer))
+        else {
             return Box::pin(async move {
                 withdrawn.await;
                 Outcome::Interrupted.into()
@@ -190,9 +193,9 @@ impl Executor for Handlers {
         };
 
         let (host, blocked, ttl) = (self.host.handle.clone(), self.blocked.clone(), self.ttl);
-        let assignment = Assignment { stopping: own.stop.clone(), ..assignment };
-        Box::pin(own.attempts.clone().track_future(async move {
-            let (result, unfinished) = call(&host, own.handler, &assignment, ttl).await;
+        let assignment = Assignment { stopping: registration.stop.clone(), ..assignment };
+        Box::pin(registration.attempts.clone().track_future(async move {
+            let (result, unfinished) = call(&host, registration.handler, &assignment, ttl).await;
             if let Some(task) = unfinished {
                 let timer = assignment.timer;
                 blocked.send_modify(|blocked| _ = blocked.timers.insert(timer.clone()));

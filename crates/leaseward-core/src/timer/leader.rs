@@ -35,7 +35,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// Runs until the node stops. Cancel safe.
 pub(crate) async fn run(node: &LeaderContext) {
-    run_timers(&node.replica, node.reign.clone()).await;
+    run_timers(&node.replica, node.leadership.clone()).await;
 }
 
 /// Starts the runs of timers whenever `leadership` holds a term, until the node stops. Cancel safe.

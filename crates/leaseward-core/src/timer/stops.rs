@@ -36,21 +36,23 @@ impl StopRequests {
     }
 
     pub(super) async fn follow(&self, client: &Client, session: SessionId) -> Infallible {
-        let mut negotiator = Negotiator::of_level(TEMPLATE_INPUTS);
+        let mut negotiator = Negotiator::requiring_level(TEMPLATE_INPUTS);
         loop {
             while self.attempts.is_closed() {
                 self.subscribed.notified().await;
             }
-            let known = self.attempts.borrow().clone();
+
+            let current = self.attempts.borrow().clone();
             let poll = async {
                 let connection = negotiator.connection(client).await?;
                 tokio::select! {
                     biased;
-                    response = client.poll_negotiated(&mut negotiator, TimerStopsPoll(session, known)) => response,
+                    response = client.poll_negotiated(&mut negotiator, TimerStopsPoll(session, current)) => response,
                     // The node that the worker has left may never learn of a stop.
                     () = connection.retired() => Err(Error::Unavailable("the worker switched to another node".into())),
                 }
             };
+
             match poll.await {
                 Ok(attempts) => drop(self.attempts.send_replace(attempts)),
                 Err(error) => {

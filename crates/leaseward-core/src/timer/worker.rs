@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::attempt::{Assignment, STOP_WITHIN, tail};
+use super::attempt::{Assignment, STOP_TIMEOUT, tail};
 use super::stops::StopRequests;
 use crate::client::Client;
 use crate::client::clock::Moment;
@@ -29,16 +29,16 @@ use crate::client::negotiate::unexpected;
 use crate::error::Error;
 
 /// A node answers a long poll within 10 s.
-pub(crate) const POLL_WITHIN: Duration = Duration::from_secs(12);
+pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The first and the longest pause before a failed request is repeated.
 const RETRY_AFTER: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
 /// A node that withholds orders for this long is stalled or behind.
-const ORDERS_WITHIN: Duration = Duration::from_millis(500);
+const ORDERS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// How long a stopping worker waits for the cluster.
-const LEAVE_WITHIN: Duration = Duration::from_secs(1);
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Results in one log entry.
 const REPORTS_MAX: usize = 50;
@@ -113,19 +113,19 @@ impl Worker<'_> {
             deliver(self.client, Command::EndSession { session: self.keeper.session() }).await;
         };
         // What is not reported by then expires with the session.
-        let gives_up = async {
+        let leave_timeout = async {
             self.stopping.run_until_cancelled(self.keeper.standing().wait_for(|status| status.over)).await;
             self.stopping.cancel();
-            sleep(STOP_WITHIN + LEAVE_WITHIN).await;
+            sleep(STOP_TIMEOUT + LEAVE_TIMEOUT).await;
         };
         tokio::select! {
             () = work => {}
-            () = gives_up => {}
+            () = leave_timeout => {}
         }
     }
 
     async fn work(&self, executor: &impl Executor, results: mpsc::UnboundedSender<AttemptReport>) {
-        let (mut known, mut attempts) = (Revision(0), TaskSet::new());
+        let (mut seen_revision, mut attempts) = (Revision(0), TaskSet::new());
         let mut start = |(revision, orders): (Revision, Vec<(TimerName, Run)>)| {
             while attempts.try_join_next().is_some() {}
             for (timer, run) in orders {
@@ -138,39 +138,45 @@ impl Worker<'_> {
             }
             revision
         };
-        while let Some(orders) = self.stopping.run_until_cancelled(self.orders(known)).await {
-            known = start(orders);
+
+        while let Some(orders) = self.stopping.run_until_cancelled(self.orders(seen_revision)).await {
+            seen_revision = start(orders);
         }
+
         // Attempts that were assigned meanwhile are returned, or their retries would wait for a TTL.
         self.withdraw().await;
-        self.keeper.renewed(LEAVE_WITHIN).await;
-        while self.keeper.standing().borrow().held.values().any(|token| token.revision() > known) {
-            known = start(self.orders(known).await);
+        self.keeper.renewed(LEAVE_TIMEOUT).await;
+        while self.keeper.standing().borrow().held.values().any(|token| token.revision() > seen_revision) {
+            seen_revision = start(self.orders(seen_revision).await);
         }
         while attempts.join_next().await.is_some() {}
     }
 
     async fn withdraw(&self) {
-        timeout(LEAVE_WITHIN, deliver(self.client, TimerCommand::Withdraw(self.keeper.session()).into())).await.ok();
+        timeout(LEAVE_TIMEOUT, deliver(self.client, TimerCommand::Withdraw(self.keeper.session()).into())).await.ok();
     }
 
-    async fn orders(&self, known: Revision) -> (Revision, Vec<(TimerName, Run)>) {
-        let request = RpcRequest::Timers(TimerQuery::Orders(self.keeper.session(), known));
+    async fn orders(&self, seen_revision: Revision) -> (Revision, Vec<(TimerName, Run)>) {
+        let request = RpcRequest::Timers(TimerQuery::Orders(self.keeper.session(), seen_revision));
         let mut backoff = Backoff::new(RETRY_AFTER.0, RETRY_AFTER.1);
         loop {
             let turn = self.client.turn();
+            // Renewals reveal new grants, so they expose a node that fails to deliver the orders.
             let overdue = async {
-                self.keeper.standing().wait_for(|status| status.held_revision > known).await.ok();
-                sleep(ORDERS_WITHIN).await;
+                self.keeper.standing().wait_for(|status| status.held_revision > seen_revision).await.ok();
+                sleep(ORDERS_TIMEOUT).await;
             };
             let poll = async {
-                match self.client.ask_once(&request, POLL_WITHIN).await? {
+                match self.client.ask_once(&request, POLL_TIMEOUT).await? {
                     RpcResponse::Timers(TimerResponse::Orders(revision, runs)) => {
-                        self.client.with_extensions((revision, runs), TimerPoll(self.keeper.session(), known)).await
+                        self.client
+                            .with_extensions((revision, runs), TimerPoll(self.keeper.session(), seen_revision))
+                            .await
                     }
                     other => Err(unexpected(&other)),
                 }
             };
+
             tokio::select! {
                 biased;
                 response = poll => match response {
@@ -179,6 +185,7 @@ impl Worker<'_> {
                 },
                 () = overdue => debug!("node has not delivered new timer runs; trying another"),
             }
+
             self.client.rotate(turn).await;
             sleep(backoff.fail()).await;
         }
@@ -199,7 +206,8 @@ impl Worker<'_> {
 
 async fn attempt(assignment: Assignment, work: BoxedFuture<'static, AttemptResult>) -> AttemptReport {
     let result = if assignment.may_start().await {
-        let (started, result) = (Instant::now(), work.await);
+        let started = Instant::now();
+        let result = work.await;
         let duration_ms = started.elapsed().as_millis().try_into().ok();
         AttemptResult { duration_ms, output: tail(&result.output), ..result }
     } else {

@@ -38,9 +38,12 @@ pub(super) async fn run(mut published: watch::Receiver<Published>, dir: PathBuf)
     let saved = tokio::fs::read(dir.join(POSITION)).await.unwrap_or_default();
     let (mut position, mut warned): (Position, _) = (serde_json::from_slice(&saved).unwrap_or_default(), false);
     loop {
-        let records: Vec<_> = published.borrow_and_update().state.audit_after(position.0).cloned().collect();
+        let (last_revision, last_number) = position;
+        let records: Vec<_> = published.borrow_and_update().state.audit_after(last_revision).cloned().collect();
         if let Some(last) = records.last() {
-            let (dir, text, next) = (dir.clone(), lines(&records, position.1), (last.revision, last.number));
+            let dir = dir.clone();
+            let text = lines(&records, last_number);
+            let next = (last.revision, last.number);
             match spawn_blocking(move || append(&dir, &text, next)).await {
                 Ok(Ok(())) => (position, warned) = (next, false),
                 Ok(Err(error)) if !warned => {

@@ -13,6 +13,7 @@
 //! Backups exclude the servers' own data, the keys of encrypted sets and machine settings. The daemon takes them on a
 //! schedule, and so does an embedded node with [`crate::Builder::backups`].
 
+mod backup_dir;
 pub(crate) mod check;
 mod create;
 pub(crate) mod format;
@@ -23,7 +24,6 @@ pub(crate) mod recover;
 mod rehearse;
 pub(crate) mod restore;
 pub(crate) mod schedule;
-mod shelf;
 mod write;
 
 pub use check::{Contents, inspect, verify};

@@ -36,19 +36,19 @@ use crate::limits::PROMISED_FOR;
 const WORKERS: usize = 2;
 
 /// How long a stopping leader tries to transfer its leadership.
-const STEP_DOWN_WITHIN: Duration = Duration::from_secs(3);
+const STEP_DOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long callers wait for a node to stop. Only a disk that hangs takes longer.
-const STOP_WITHIN: Duration = Duration::from_secs(20);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// How long a start waits for aborted tasks to drop their handles to an earlier node.
-const HANDLES_DROP_WITHIN: Duration = Duration::from_secs(1);
+const HANDLES_DROP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interval of the checks that nothing wakes.
-const POLL_EACH: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How often a node checks whether its cluster has excluded it.
-const EXCLUSION_CHECK_EACH: Duration = Duration::from_millis(500);
+const EXCLUSION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How to start a node.
 pub(crate) struct Launch {
@@ -106,9 +106,9 @@ pub(crate) async fn wait_for_predecessors(data: &Path, address: SocketAddr) {
     let nodes = registry().clone();
     for Registered { shared, handle, closing } in nodes {
         if shared.data == data || shared.address == address {
-            timeout(HANDLES_DROP_WITHIN, shared.stopped.cancelled()).await.ok();
+            timeout(HANDLES_DROP_TIMEOUT, shared.stopped.cancelled()).await.ok();
             if handle.strong_count() == 0 || closing.is_cancelled() {
-                timeout(STOP_WITHIN, shared.stopped.cancelled()).await.ok();
+                timeout(STOP_TIMEOUT, shared.stopped.cancelled()).await.ok();
             }
         }
     }
@@ -130,7 +130,8 @@ impl EmbeddedNode {
             stopped: CancellationToken::new(),
         });
         let node = Arc::new(Self { shared: Arc::clone(&shared), lent: OnceLock::new() });
-        // This one is made before `keep`, so it does not keep the node running.
+
+        // The observer is made before `keep`, so it does not keep the node running.
         let observer = client.another();
         client.keep(Some(Arc::new(shared.abandoned.clone().drop_guard())));
         registry().push(Registered {
@@ -138,7 +139,10 @@ impl EmbeddedNode {
             handle: Arc::downgrade(&node),
             closing: client.closing(),
         });
-        let (log, stopped) = (NodeLog::new(), shared.stopped.clone().drop_guard());
+
+        // The guard marks the node as stopped even if its thread panics or fails to start.
+        let log = NodeLog::new();
+        let stopped = shared.stopped.clone().drop_guard();
         let run = move || {
             let outcome = shared.run(launch, observer, log);
             shared.error.get_or_init(|| outcome.err().unwrap_or_else(Error::shut_down));
@@ -149,7 +153,7 @@ impl EmbeddedNode {
         Ok(node)
     }
 
-    /// Waits for as long as its [`StartWait`] says.
+    /// Wathe node's for as long as the node's [`StartWait`] says.
     pub(crate) async fn started(&self) -> Result<()> {
         self.reaches(&self.shared.started).await
     }
@@ -158,7 +162,7 @@ impl EmbeddedNode {
     pub(crate) async fn ready(&self) -> Result<()> {
         self.reaches(&self.shared.settled).await?;
         while self.running()?.replica().is_leaderless() {
-            sleep(POLL_EACH).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -197,7 +201,7 @@ impl EmbeddedNode {
 
     /// Waits, for a bounded time, until a node that was told to stop has stopped.
     pub(crate) async fn join(&self) {
-        if timeout(STOP_WITHIN, self.stopped()).await.is_err() {
+        if timeout(STOP_TIMEOUT, self.stopped()).await.is_err() {
             warn!(dir = %self.shared.data.display(), "timed out waiting for the node to stop; its disk may hang");
         }
     }
@@ -205,9 +209,9 @@ impl EmbeddedNode {
     /// As [`EmbeddedNode::join`], but blocks the thread.
     pub(crate) fn join_blocking(&self) {
         let mut waited = Duration::ZERO;
-        while !self.shared.stopped.is_cancelled() && waited < STOP_WITHIN {
-            std::thread::sleep(POLL_EACH);
-            waited += POLL_EACH;
+        while !self.shared.stopped.is_cancelled() && waited < STOP_TIMEOUT {
+            std::thread::sleep(POLL_INTERVAL);
+            waited += POLL_INTERVAL;
         }
     }
 }
@@ -261,15 +265,16 @@ fn no_threads(error: &std::io::Error) -> Error {
     Error::Start { code: Code::Io.into(), why: format!("cannot start threads: {error}") }
 }
 
-fn failure(why: &str) -> Error {
-    Error::Failed { code: Code::NodeFailed.into(), why: format!("the node stopped after a fatal error: {why}") }
+fn failure(reason: &str) -> Error {
+    Error::Failed { code: Code::NodeFailed.into(), why: format!("the node stopped after a fatal error: {reason}") }
 }
 
 impl Shared {
     /// The body of the node's thread.
     fn run(self: &Arc<Self>, mut launch: Launch, client: Client, log: NodeLog) -> Result<()> {
         log.install();
-        let (runtime, consensus) = (own_runtime(&log, WORKERS, "leaseward")?, own_runtime(&log, 1, "leaseward-raft")?);
+        let runtime = own_runtime(&log, WORKERS, "leaseward")?;
+        let consensus = own_runtime(&log, 1, "leaseward-raft")?;
         launch.options.consensus_runtime = Some(consensus.handle().clone());
         // On a worker, because only workers pick up a subscriber that the host sets later.
         let served = runtime.block_on(spawn_on(runtime.handle(), Arc::clone(self).serve(launch, client)));
@@ -292,11 +297,11 @@ impl Shared {
         let voter = Arc::new(voter?);
         let replica = voter.replica();
         // A stale address may lead to another cluster.
-        client.known().meet(replica.cluster()).ok();
+        client.cluster_pin().check_and_update(replica.cluster()).ok();
         self.voter.get_or_init(|| Arc::downgrade(&voter));
         self.listening.cancel();
 
-        let _backups = backups.map(|it| AbortOnDropHandle::new(spawn(it.run(voter.content().clone()))));
+        let _backups = backups.map(|schedule| AbortOnDropHandle::new(spawn(schedule.run(voter.content().clone()))));
         let take_part = async {
             replica.ready().await;
             tokio::join!(follow_membership(replica, &client), wait.run(replica, &self.started, &self.settled));
@@ -304,11 +309,11 @@ impl Shared {
         };
         let leave = async {
             client.closed().run_until_cancelled(self.unused(&voter)).await;
-            timeout(STEP_DOWN_WITHIN, replica.step_down()).await.ok();
+            timeout(STEP_DOWN_TIMEOUT, replica.step_down()).await.ok();
         };
         let outcome = tokio::select! {
             biased;
-            why = replica.failed() => Err(failure(&why)),
+            reason = replica.failed() => Err(failure(&reason)),
             () = self.killed.cancelled() => Ok(()),
             () = leave => Ok(()),
             error = excluded(replica) => Err(error),
@@ -322,7 +327,7 @@ impl Shared {
     async fn unused(&self, voter: &Arc<Voter>) {
         self.abandoned.cancelled().await;
         while Arc::strong_count(voter) > 1 {
-            sleep(POLL_EACH).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -335,21 +340,21 @@ async fn excluded(replica: &Replica) -> Error {
             let why = format!("{why}; to rejoin, {}", Hosting::Embedded.rejoin());
             return Error::Start { code: Code::Quarantined.into(), why };
         }
-        sleep(EXCLUSION_CHECK_EACH).await;
+        sleep(EXCLUSION_CHECK_INTERVAL).await;
         why = exclusion(replica);
     }
 }
 
 /// Gives the client the address of every node, so that it can do without this one.
 async fn follow_membership(replica: &Replica, client: &Client) {
-    let (mut published, mut known) = (replica.published(), None);
+    let (mut published, mut last_change) = (replica.published(), None);
     loop {
         let applied = published.borrow_and_update().applied.membership.clone();
-        if known.replace(applied.at) != Some(applied.at) {
+        if last_change.replace(applied.at) != Some(applied.at) {
             client.add_addresses(applied.membership.nodes.values().map(|node| &node.peer_address));
         }
         // A busy cluster must not wake this task for every entry.
-        sleep(POLL_EACH).await;
+        sleep(POLL_INTERVAL).await;
         if published.changed().await.is_err() {
             return;
         }

@@ -104,11 +104,13 @@ impl Administrator {
         // Only a restored state has the chain to the earlier CAs, whose files clients may still use. During a rotation,
         // some members also still have certificates from the CA before.
         let restored = std::sync::Arc::clone(&self.replica.read().await?.state.tls().trust);
-        if let Some(known) = restored.authorities().find(|known| known.certificate == ca.authority().certificate) {
-            ca = Signer::new(known.clone(), ca.key.to_pem().as_bytes())?;
-            trust.previous = match Some(known) {
-                known if known == restored.current.as_ref() => restored.previous.clone(),
-                known if known == restored.next.as_ref() => restored.current.clone(),
+        if let Some(authority) =
+            restored.authorities().find(|authority| authority.certificate == ca.authority().certificate)
+        {
+            ca = Signer::new(authority.clone(), ca.key.to_pem().as_bytes())?;
+            trust.previous = match Some(authority) {
+                authority if authority == restored.current.as_ref() => restored.previous.clone(),
+                authority if authority == restored.next.as_ref() => restored.current.clone(),
                 _ => None,
             };
         }
@@ -140,10 +142,10 @@ impl Administrator {
     }
 }
 
-/// Returns `word`, `word-2`, `word-3` and so on.
+/// Returns `prefix`, `word-2`, `word-3` and so on.
 #[must_use]
-pub fn numbered(word: &str, n: u32) -> String {
-    if n == 1 { word.to_owned() } else { format!("{word}-{n}") }
+pub fn numbered(prefix: &str, n: u32) -> String {
+    if n == 1 { prefix.to_owned() } else { format!("{prefix}-{n}") }
 }
 
 /// Sets a node's certificate aside after a restore in place. The restored cluster may not know it, or have another CA.
@@ -187,7 +189,7 @@ async fn choose_ca(data: &Path, files: &TlsFiles) -> Result<Signer> {
         0 => None,
         _ => Some(Survivor::open(data).await.map_err(|error| start_error(&error))?),
     };
-    let Some(Survivor { state, .. }) = restored.filter(|it| it.others.is_empty()) else {
+    let Some(Survivor { state, .. }) = restored.filter(|survivor| survivor.others.is_empty()) else {
         let why = format!(
             "init_tls() creates a new cluster, but {} holds one and has no certificate: use an empty directory",
             data.display()
@@ -196,7 +198,7 @@ async fn choose_ca(data: &Path, files: &TlsFiles) -> Result<Signer> {
     };
 
     let ca = kept_ca(files).map_or_else(Signer::generate, Ok)?;
-    if state.tls().trust.authorities().all(|known| known.id != ca.authority().id) {
+    if state.tls().trust.authorities().all(|authority| authority.id != ca.authority().id) {
         warn!(ca = %files.ca.display(), "the restored cluster has another CA than its backup; give clients the new file");
     }
     Ok(ca)
@@ -205,7 +207,8 @@ async fn choose_ca(data: &Path, files: &TlsFiles) -> Result<Signer> {
 /// Makes a new or a restored cluster require TLS and tokens. The node runs briefly on loopback, so its port is never
 /// unprotected.
 pub(super) async fn create_cluster(mut settings: Settings, tls: Tls, database: Option<Database>) -> Result<()> {
-    let (files, data) = (tls.with_files(|files| Ok(files.clone())).await?, settings.data.clone());
+    let files = tls.with_files(|files| Ok(files.clone())).await?;
+    let data = settings.data.clone();
     let ca = choose_ca(&data, &files).await?;
     protect_data(&data)?;
     files.pending_key()?;

@@ -15,11 +15,15 @@ pub(super) fn certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, St
 }
 
 /// Returns the trusted certificate that expires first, apart from those that a later one of the same subject replaces.
-/// A large bundle always holds some that are about to expire, and has none.
+/// Returns `None` for a large bundle, which always holds some certificates that are about to expire.
 pub(crate) fn first_expiry(pem: &str) -> Option<CaValidity> {
-    let all = certificates(pem).ok().filter(|all| all.len() <= PINNED_CERTIFICATES_MAX)?;
-    let all: Vec<_> = all.iter().filter_map(|der| validity_of(der)).collect();
-    all.iter().filter(|it| all.iter().all(|other| other.subject != it.subject || other <= *it)).min().cloned()
+    let pinned = certificates(pem).ok().filter(|pinned| pinned.len() <= PINNED_CERTIFICATES_MAX)?;
+    let validities: Vec<_> = pinned.iter().filter_map(|der| validity_of(der)).collect();
+    validities
+        .iter()
+        .filter(|validity| validities.iter().all(|other| other.subject != validity.subject || other <= *validity))
+        .min()
+        .cloned()
 }
 
 /// Trusts these certificates, or else the system's, which it reads from disk.

@@ -25,13 +25,18 @@ impl Url {
             Some("https") => (true, 443),
             _ => return Err("`url` must start with http:// or https://".into()),
         };
-        let (whole, host) = (uri.authority().ok_or(FORM)?.as_str(), uri.host().ok_or(FORM)?);
-        let (login, authority) = whole.rsplit_once('@').map_or((None, whole), |(login, rest)| (Some(login), rest));
+
+        let full_authority = uri.authority().ok_or(FORM)?.as_str();
+        let host = uri.host().ok_or(FORM)?;
+        let (login, authority) =
+            full_authority.rsplit_once('@').map_or((None, full_authority), |(login, rest)| (Some(login), rest));
         let login = login.map(|login| if login.contains(':') { login.to_owned() } else { format!("{login}:") });
         let port = if authority == host { Some(default_port) } else { uri.port_u16().filter(|port| *port > 0) };
+
         Ok(Self {
             is_tls,
-            login: login.map(|it| format!("Basic {}", BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(&it))))),
+            login: login
+                .map(|login| format!("Basic {}", BASE64_STANDARD.encode(Vec::from_iter(percent_decode_str(&login))))),
             authority: authority.to_owned(),
             host: ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(|_| FORM)?,
             port: port.ok_or("the port of `url` must be from 1 to 65535")?,

@@ -33,7 +33,7 @@ pub const ITEM_BYTES: usize = 256;
 /// A request up to this size takes nothing from [`REQUESTS_BYTES_MAX`], so uploads cannot crowd out a lock.
 pub(crate) const SMALL_REQUEST_BYTES: usize = 4 << 10;
 
-/// Larger requests in progress. They cannot wait for room: unread data would block their whole connection.
+/// Larger requests in progress. They cannot wait for memory: unread data would block their whole connection.
 pub const REQUESTS_BYTES_MAX: usize = 64 << 20;
 
 /// A write or a response up to this size never queues behind larger ones.
@@ -60,24 +60,24 @@ pub(crate) const INLINE_BYTES_MAX: usize = 256 << 10;
 /// Likewise for reads of more keys. Shorter ones do not queue behind them.
 pub(crate) const INLINE_KEYS_MAX: usize = 256;
 
-/// A watch stream sends events in batches of about this size, or of what it finds in [`BATCH_WITHIN`].
+/// A watch stream sends events in batches of about this size, or of what it finds in [`BATCH_TIME_MAX`].
 pub(crate) const BATCH_BYTES: usize = 64 << 10;
-pub(crate) const BATCH_WITHIN: Duration = Duration::from_millis(2);
+pub(crate) const BATCH_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// The size of a revision's parts, for a watcher that accepts fragments. gRPC clients accept 4 MiB by default.
 pub(crate) const FRAGMENT_BYTES: usize = 1 << 20;
 
-/// How long a call waits for its turn, or retries for a leader.
-pub(crate) const CALL_WITHIN: Duration = Duration::from_secs(5);
+/// How long a call waits for a permit, or retries for a leader.
+pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause between those attempts.
-pub(crate) const RETRY_EACH: Duration = Duration::from_millis(20);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// How long a unary request may take to arrive, and its response to find memory.
-pub(crate) const TRANSFER_WITHIN: Duration = Duration::from_secs(30);
+pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long a refusal waits for the rest of its request.
-pub(crate) const DISCARD_WITHIN: Duration = Duration::from_millis(200);
+pub(crate) const DISCARD_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// A client that holds up memory for this long, plus a second for each [`SLOW_BYTES_PER_SECOND`], loses its connection
 /// when another needs that memory.
@@ -85,19 +85,19 @@ pub(crate) const STALLED_AFTER: Duration = Duration::from_secs(3);
 pub(crate) const SLOW_BYTES_PER_SECOND: usize = 8 << 20;
 
 /// How often the port checks for a lost leader, revoked tokens and stalled clients.
-pub(crate) const CHECK_EACH: Duration = Duration::from_millis(250);
+pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A node that has had a read confirmed this recently has a leader, although it may not have heard from it otherwise.
-pub(crate) const READ_COUNTS_FOR: Duration = Duration::from_secs(1);
+/// A node that has had a read confirmed this recently has a leader, even without other messages from it.
+pub(crate) const READ_CONFIRMATION_TTL: Duration = Duration::from_secs(1);
 
 /// How long a node that finds itself cut off keeps its connections. It is etcd's timeout for a request.
 pub(crate) const DISCONNECT_AFTER: Duration = Duration::from_secs(7);
 
 /// etcd's interval of progress notifications.
-pub(crate) const PROGRESS_EACH: Duration = Duration::from_secs(600);
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The silence after which TCP probes a client, and the interval of the probes. They free a dead machine's watchers.
-pub(crate) const PROBE_EACH: Duration = Duration::from_secs(15);
+pub(crate) const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// How long calls in progress may take to finish at a shutdown.
-pub(crate) const DRAIN_WITHIN: Duration = Duration::from_secs(1);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);

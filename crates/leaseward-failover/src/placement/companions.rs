@@ -6,12 +6,12 @@ use leaseward_state::network::Severity;
 use leaseward_state::{MachineName, ServerName, ServiceName, State};
 
 use super::fitness::{Rejection, Request};
-use super::{Load, Member, has_sound_links, should_run};
+use super::{Load, Member, has_healthy_links, should_run};
 
 /// How well a host's machine suits a service's companions, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum CompanionFit {
-    Sound,
+    Healthy,
     /// They can start, but a link is impaired or has just recovered.
     Degraded,
     Unfit,
@@ -25,8 +25,10 @@ pub(crate) fn wanted_companions<'a>(state: &'a State, service: &ServiceName) -> 
 pub(crate) fn companion_fit(state: &State, service: &ServiceName, host: &ServerName) -> CompanionFit {
     match machine_of(state, host) {
         _ if companion_obstacle(state, service, host).is_some() => CompanionFit::Unfit,
-        Some(machine) if !has_sound_links(state, &wanted_companions(state, service), machine) => CompanionFit::Degraded,
-        _ => CompanionFit::Sound,
+        Some(machine) if !has_healthy_links(state, &wanted_companions(state, service), machine) => {
+            CompanionFit::Degraded
+        }
+        _ => CompanionFit::Healthy,
     }
 }
 
@@ -36,8 +38,8 @@ pub fn companion_obstacle(state: &State, service: &ServiceName, host: &ServerNam
     let (members, machine) = (&wanted_companions(state, service), machine_of(state, host)?);
     let subject = *members.first()?;
     let request = Request { state, load: &Load::of(state), subject, members, by_operator: false };
-    let why = request.check(machine, |_| true, Severity::Impaired).err().filter(Rejection::is_lasting)?;
-    Some(format!("{} cannot run on {machine}: {why}", subject.0))
+    let reason = request.check(machine, |_| true, Severity::Impaired).err().filter(Rejection::is_lasting)?;
+    Some(format!("{} cannot run on {machine}: {reason}", subject.0))
 }
 
 fn machine_of<'a>(state: &'a State, host: &ServerName) -> Option<&'a MachineName> {

@@ -93,7 +93,7 @@ impl Request<'_> {
         let Self { state, load, members, subject: (subject_name, subject), .. } = *self;
 
         // These come before the machine's health, so that no server waits for a suspected machine that it may not use.
-        self.each(|(_, server)| {
+        self.check_each(|(_, server)| {
             if candidates(state, server).is_some_and(|listed| !listed.contains(name)) {
                 return Err(Unfit::NotCandidate.into());
             }
@@ -120,7 +120,7 @@ impl Request<'_> {
 
         // `Unfit` is released and cannot grow, so newer reasons borrow a variant and put their text in `detail`.
         let machine_load = load.machines.get(name);
-        self.each(|(member, server)| {
+        self.check_each(|(member, server)| {
             able(&server.spec, &machine.profile)?;
             if let Some(other) = state.local_blocker(member, name) {
                 return Err(Rejection {
@@ -136,21 +136,21 @@ impl Request<'_> {
             {
                 return Err(Rejection { why: Unfit::Cordoned(result.to_string()), detail: Some(result.to_string()) });
             }
-            if let Some(why) = unit_obstacle(state, member, name).filter(|why| !why.is_pending()) {
-                return Err(Rejection { why: Unfit::Cordoned(why.to_string()), detail: Some(why.to_string()) });
+            if let Some(reason) = unit_obstacle(state, member, name).filter(|reason| !reason.is_pending()) {
+                return Err(Rejection { why: Unfit::Cordoned(reason.to_string()), detail: Some(reason.to_string()) });
             }
 
             // Without any `apart_from`, the cost of a placement does not grow with the number of servers.
-            let machine_load = machine_load.filter(|it| it.has_anti_affinity || !server.spec.apart_from.is_empty());
-            let mut there = machine_load.into_iter().flat_map(|it| it.servers.iter().chain(&it.unfenced));
-            let other = there.find(|other| are_apart(state, (member, server), other));
+            let machine_load = machine_load.filter(|load| load.has_anti_affinity || !server.spec.apart_from.is_empty());
+            let mut occupants = machine_load.into_iter().flat_map(|load| load.servers.iter().chain(&load.unfenced));
+            let other = occupants.find(|other| are_apart(state, (member, server), other));
             let other = other.filter(|_| !SafetyRule::AntiAffinity.is_disabled());
             other.map_or(Ok(()), |other| Err(Unfit::Apart(other.clone()).into()))
         })?;
 
         // Members may already count on this machine, and must not count twice.
         if let Some(capacity) = machine.profile.capacity {
-            let free = capacity.saturating_sub(load.weight_besides(name, members));
+            let free = capacity.saturating_sub(load.weight_excluding(name, members));
             let weight = members.iter().map(|(_, server)| server.spec.weight).fold(0, u32::saturating_add);
             if weight > free {
                 return Err(Unfit::Full { free, weight }.into());
@@ -158,15 +158,15 @@ impl Request<'_> {
         }
 
         // No lasting obstacle remains. Callers may wait out or override the following ones.
-        self.each(|(member, _)| match state.standby(member, name) {
+        self.check_each(|(member, _)| match state.standby(member, name) {
             Some(result @ Standby::Pending) => Err(Rejection { why: PENDING, detail: Some(result.to_string()) }),
             _ => match unit_obstacle(state, member, name).filter(UnitObstacle::is_pending) {
-                Some(why) => Err(Rejection { why: PENDING, detail: Some(why.to_string()) }),
+                Some(reason) => Err(Rejection { why: PENDING, detail: Some(reason.to_string()) }),
                 None => Ok(()),
             },
         })?;
-        self.each(|(_, server)| match failures_on(state, server, name) as u32 {
-            failed if failed > server.spec.restart.in_place && !self.forgives(server, name) => {
+        self.check_each(|(_, server)| match failures_on(state, server, name) as u32 {
+            failed if failed > server.spec.restart.in_place && !self.may_retry_on(server, name) => {
                 Err(Unfit::FailedThere(failed).into())
             }
             _ => Ok(()),
@@ -176,21 +176,22 @@ impl Request<'_> {
         let slots = machine.profile.start_slots;
         let Some(machine_load) = machine_load.filter(|_| slots > 0) else { return Ok(()) };
         // A running server keeps running until those that were sent there before it are up.
-        let coming = machine_load.coming.iter().filter(|other| members.iter().all(|(member, _)| member != other));
-        let before = if subject.assignment().is_some() { coming.count() } else { 0 };
-        let starting = load.in_the_way(&machine_load.starting, subject_name, awaits_set(state, &subject.spec, name));
+        let incoming = machine_load.incoming.iter().filter(|other| members.iter().all(|(member, _)| member != other));
+        let before = if subject.assignment().is_some() { incoming.count() } else { 0 };
+        let starting =
+            load.competing_starts(&machine_load.starting, subject_name, awaits_set(state, &subject.spec, name));
         if starting as usize + before >= slots as usize { Err(Unfit::Busy(slots).into()) } else { Ok(()) }
     }
 
     /// Returns whether a server may return to a machine on which it failed. A server that moves at its first failure,
     /// and has no failure budget to lose, may be sent anywhere.
-    fn forgives(&self, server: &Server, machine: &MachineName) -> bool {
+    fn may_retry_on(&self, server: &Server, machine: &MachineName) -> bool {
         let is_sent = matches!(&server.placement, Placement::Unplaced { next: Some(next) } if next.machine == *machine);
         server.spec.restart.in_place == 0 && server.spec.restart.cluster == 0 && (self.by_operator || is_sent)
     }
 
     /// Checks every member, and names the rejected one unless it is the subject.
-    fn each(&self, check: impl Fn(Member<'_>) -> Result<(), Rejection>) -> Result<(), Rejection> {
+    fn check_each(&self, check: impl Fn(Member<'_>) -> Result<(), Rejection>) -> Result<(), Rejection> {
         self.members.iter().try_for_each(|member| {
             check(*member).map_err(|rejection| match member.0 == self.subject.0 {
                 true => rejection,

@@ -1,4 +1,4 @@
-//! Computes effective priorities. A server is as important as the most important one that needs it, by `with` or
+//! Computes effective priorities. A server is as important as the most important server that needs it, by `with` or
 //! `after`.
 //!
 //! Invariant: a server outranks neither its group nor its prerequisites, so displacements form no cycle.
@@ -25,21 +25,21 @@ impl<'a> Priorities<'a> {
             return Self::default();
         }
 
-        let wanted = || state.servers().filter(|(_, server)| should_run(server));
-        let lowest = wanted().map(|(_, server)| server.spec.priority).min();
-        let mut sources: Vec<_> = wanted().filter(|(_, server)| Some(server.spec.priority) > lowest).collect();
+        let enabled = || state.servers().filter(|(_, server)| should_run(server));
+        let lowest = enabled().map(|(_, server)| server.spec.priority).min();
+        let mut sources: Vec<_> = enabled().filter(|(_, server)| Some(server.spec.priority) > lowest).collect();
         sources.sort_by_key(|(_, server)| Reverse(server.spec.priority));
 
         // Sources are visited by falling priority, so the first priority that reaches a server is its highest.
         let mut raised: BTreeMap<&ServerName, i32> = BTreeMap::new();
-        for source in sources {
+        for source @ (_, source_server) in sources {
             let mut open = vec![source];
             while let Some((name, server)) = open.pop() {
                 if raised.contains_key(name) {
-                    debug_assert!(raised[name] >= source.1.spec.priority, "{name} inherited too low a priority");
+                    debug_assert!(raised[name] >= source_server.spec.priority, "{name} inherited too low a priority");
                     continue;
                 }
-                raised.insert(name, source.1.spec.priority);
+                raised.insert(name, source_server.spec.priority);
                 open.extend(state.group(name));
                 // A stopped or failed member needs no prerequisites.
                 if should_run(server) {
@@ -51,7 +51,7 @@ impl<'a> Priorities<'a> {
         Self { raised, lowest }
     }
 
-    pub(crate) fn of(&self, (name, server): Member<'_>) -> i32 {
+    pub(crate) fn effective(&self, (name, server): Member<'_>) -> i32 {
         self.raised.get(name).copied().or(self.lowest).unwrap_or(server.spec.priority)
     }
 

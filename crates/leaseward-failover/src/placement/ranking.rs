@@ -9,14 +9,14 @@ use leaseward_state::{MachineName, ServerName, SetName, State};
 
 use super::fitness::{Rejection, Request};
 use super::{
-    Choice, Load, Member, Unfit, failures_on, has_sound_links, lacked_sets, last_failure, members, preferred,
+    Choice, Load, Member, Unfit, failures_on, has_healthy_links, last_failure, members, missing_sets, preferred,
     will_receive_set,
 };
 
 /// A [`Choice`] whose reasons also cover links and groups.
 #[derive(Debug, Clone, Default)]
 pub struct Ranking {
-    /// The machines. One that is only a last resort is both fit and unfit.
+    /// The machines. A machine that is only a last resort is both fit and unfit.
     pub choice: Choice,
     details: BTreeMap<MachineName, String>,
 }
@@ -25,11 +25,13 @@ impl Ranking {
     /// Returns the unfit machines with their reasons, by name.
     pub fn reasons(&self) -> impl Iterator<Item = (&MachineName, String)> {
         // A machine that is no candidate explains the least, so it comes last.
-        let of = |is_candidate| {
-            self.choice.unfit.iter().filter(move |(_, why)| (**why != Unfit::NotCandidate) == is_candidate)
+        let unfit_where = |is_candidate| {
+            self.choice.unfit.iter().filter(move |(_, reason)| (**reason != Unfit::NotCandidate) == is_candidate)
         };
-        let unfit = of(true).chain(of(false));
-        unfit.map(|(machine, why)| (machine, self.details.get(machine).cloned().unwrap_or_else(|| why.to_string())))
+        let unfit = unfit_where(true).chain(unfit_where(false));
+        unfit.map(|(machine, reason)| {
+            (machine, self.details.get(machine).cloned().unwrap_or_else(|| reason.to_string()))
+        })
     }
 }
 
@@ -47,7 +49,7 @@ pub(crate) fn rank_among(state: &State, load: &Load, (name, server): Member<'_>,
     let members = &members(state, name, server);
     let request = Request { state, load, subject: (name, server), members, by_operator: false };
     let ranking = rank_request(request, allowed);
-    if !is_nowhere(&ranking.choice) {
+    if !has_no_fit(&ranking.choice) {
         return ranking;
     }
 
@@ -80,12 +82,12 @@ pub fn move_objection(state: &State, name: &ServerName, to: &MachineName) -> Opt
     let subject = [(name, server)].into_iter().chain(members.iter().copied()).find(|(_, server)| would_stop(server))?;
     let ranking =
         rank_request(Request { state, load: &Load::of(state), subject, members, by_operator: true }, &|_| true);
-    ranking.choice.unfit.get(to).filter(|why| !why.is_passing() && **why != Unfit::Unknown)?;
-    ranking.reasons().find(|(machine, _)| *machine == to).map(|(_, why)| why)
+    ranking.choice.unfit.get(to).filter(|reason| !reason.is_passing() && **reason != Unfit::Unknown)?;
+    ranking.reasons().find(|(machine, _)| *machine == to).map(|(_, reason)| reason)
 }
 
 /// Returns whether no machine is fit, or about to become so.
-pub(crate) fn is_nowhere(choice: &Choice) -> bool {
+pub(crate) fn has_no_fit(choice: &Choice) -> bool {
     choice.fit.is_empty() && !choice.unfit.values().any(Unfit::is_passing)
 }
 
@@ -95,14 +97,14 @@ fn rank_request(request: Request<'_>, allowed: Allowed<'_>) -> Ranking {
         let mut arriving =
             members.iter().filter(|(_, server)| server.assignment().is_none_or(|at| at.machine != *machine));
         arriving.find_map(|(_, server)| {
-            lacked_sets(state, &server.spec, machine).find(|set| !will_receive_set(state, set, machine))
+            missing_sets(state, &server.spec, machine).find(|set| !will_receive_set(state, set, machine))
         })
     };
 
     let mut ranking = select(request, allowed, &missing_set);
-    let lacks_set = || ranking.choice.unfit.values().any(|why| matches!(why, Unfit::Set(_)));
-    if is_nowhere(&ranking.choice) && server.assignment().is_none() && lacks_set() {
-        // An agent may have a copy that the cluster has forgotten. No running server is stopped on that chance.
+    let lacks_set = || ranking.choice.unfit.values().any(|reason| matches!(reason, Unfit::Set(_)));
+    if has_no_fit(&ranking.choice) && server.assignment().is_none() && lacks_set() {
+        // An agent may have files that the cluster has no record of. No running server is stopped on that chance.
         ranking = select(request, allowed, &|_| None);
     }
 
@@ -154,27 +156,27 @@ fn select(
                 choice.unfit.insert(machine.clone(), Unfit::NotCandidate);
             }
         }
-        // The lightest first. The sort is stable and names ascend, so every node chooses alike.
-        None => choice.fit.sort_by_key(|machine| load.weight_besides(machine, members)),
+        // The lightest first. The sort is stable and names ascend, so the choice is deterministic.
+        None => choice.fit.sort_by_key(|machine| load.weight_excluding(machine, members)),
     }
 
-    if is_nowhere(&choice) {
+    if has_no_fit(&choice) {
         // Better where it failed than nowhere: its cluster-wide budget still applies.
         let failed = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::FailedThere(_)));
         choice.fit = failed.map(|(machine, _)| machine.clone()).collect();
     }
-    if is_nowhere(&choice) {
+    if has_no_fit(&choice) {
         // Then a quarantined machine or, for a server that is not running, an impaired link or a faulty disk.
         let tolerated = if server.assignment().is_none() { Severity::Impaired } else { Severity::Unproven };
-        let may = |machine: &&MachineName| {
+        let is_eligible = |machine: &&MachineName| {
             let passes = |cordon: &Cordon| cordon.quarantine || stays(machine);
-            let is_impaired = !has_sound_links(state, members, machine) || state.disk_fault(machine).is_some();
+            let is_impaired = !has_healthy_links(state, members, machine) || state.disk_fault(machine).is_some();
             let is_retry = |why| matches!(why, Unfit::FailedThere(_)) && is_impaired;
             request.check(machine, passes, tolerated).err().is_none_or(|rejection| is_retry(rejection.why))
                 && missing_set(machine).is_none()
         };
         let cordoned = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Cordoned(_)));
-        choice.fit = cordoned.map(|(machine, _)| machine).filter(may).cloned().collect();
+        choice.fit = cordoned.map(|(machine, _)| machine).filter(is_eligible).cloned().collect();
     }
 
     Ranking { choice, details }
@@ -184,7 +186,7 @@ fn select(
 fn order(request: Request<'_>, choice: &mut Choice) {
     let Request { state, members, subject: (name, server), .. } = request;
     if members.iter().any(|(_, server)| !server.spec.addresses.is_empty()) {
-        choice.fit.sort_by_cached_key(|machine| !has_sound_links(state, members, machine));
+        choice.fit.sort_by_cached_key(|machine| !has_healthy_links(state, members, machine));
     }
 
     // After a failure, an explicit destination overrides the search for a better machine.
@@ -199,13 +201,13 @@ fn order(request: Request<'_>, choice: &mut Choice) {
     // Prefer a failover target that is prepared. In a group, one member that lacks something there decides.
     let targets = members.iter().filter_map(|(_, server)| server.heir());
     if let Some(target) = targets.max_by_key(|target| matches!(target.readiness, Readiness::Lacking(_)))
-        && let Some(place) = choice.fit.iter().position(|machine| *machine == target.machine)
+        && let Some(index) = choice.fit.iter().position(|machine| *machine == target.machine)
     {
         match target.readiness {
-            Readiness::Ready => choice.fit[..=place].rotate_right(1),
+            Readiness::Ready => choice.fit[..=index].rotate_right(1),
             Readiness::Preparing => {}
             // It stays a last resort, because what it lacked may have arrived since.
-            Readiness::Lacking(_) => choice.fit[place..].rotate_left(1),
+            Readiness::Lacking(_) => choice.fit[index..].rotate_left(1),
         }
     }
 
@@ -214,8 +216,8 @@ fn order(request: Request<'_>, choice: &mut Choice) {
         Placement::Expired(expired) => Some(&expired.machine),
         _ => sent,
     };
-    if let Some(place) = first.and_then(|first| choice.fit.iter().position(|machine| machine == first)) {
-        choice.fit[..=place].rotate_right(1);
+    if let Some(index) = first.and_then(|first| choice.fit.iter().position(|machine| machine == first)) {
+        choice.fit[..=index].rotate_right(1);
     }
 }
 
@@ -224,8 +226,8 @@ fn prefer_untried(state: &State, (name, server): Member<'_>, choice: &mut Choice
     let times = |machine: &MachineName| failures_on(state, server, machine);
 
     // The failure history is bounded, and would make the earliest machines look untried.
-    let turns: BTreeMap<_, _> = state.tried_machines(name).iter().zip(0_u32..).collect();
-    choice.fit.sort_by_key(|machine| (times(machine), turns.get(machine).copied()));
+    let attempt_order: BTreeMap<_, _> = state.tried_machines(name).iter().zip(0_u32..).collect();
+    choice.fit.sort_by_key(|machine| (times(machine), attempt_order.get(machine).copied()));
     if server.spec.restart.cluster == 0 {
         // It never gives up, so it tries the machines in turn.
         let latest = |machine: &MachineName| {
@@ -234,11 +236,12 @@ fn prefer_untried(state: &State, (name, server): Member<'_>, choice: &mut Choice
         choice.fit.sort_by_key(latest);
     }
 
-    let is_untried = |(machine, why): (&MachineName, &Unfit)| matches!(why, Unfit::Busy(_)) && times(machine) == 0;
+    let is_untried =
+        |(machine, reason): (&MachineName, &Unfit)| matches!(reason, Unfit::Busy(_)) && times(machine) == 0;
     let is_down = matches!(server.placement, Placement::Unplaced { .. });
     if is_down && choice.fit.first().is_some_and(|best| times(best) > 0) && choice.unfit.iter().any(is_untried) {
         // It waits for a busy machine rather than use up its budget where it fails.
         let failed = |machine: MachineName| (Unfit::FailedThere(times(&machine) as u32), machine);
-        choice.unfit.extend(choice.fit.drain(..).map(failed).map(|(why, machine)| (machine, why)));
+        choice.unfit.extend(choice.fit.drain(..).map(failed).map(|(reason, machine)| (machine, reason)));
     }
 }

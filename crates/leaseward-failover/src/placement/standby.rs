@@ -25,6 +25,7 @@ pub(crate) fn awaited<'a>(state: &'a State, (name, server): Member<'a>, choice: 
     };
     let machine = machine?;
     let mut group = members(state, name, server).into_iter();
-    let of_unit = group.find_map(|(member, _)| unit_obstacle(state, member, machine).filter(UnitObstacle::is_pending));
-    Some(of_unit.map_or_else(|| format!("{machine}: {}", Standby::Pending), |why| why.to_string()))
+    let pending_unit =
+        group.find_map(|(member, _)| unit_obstacle(state, member, machine).filter(UnitObstacle::is_pending));
+    Some(pending_unit.map_or_else(|| format!("{machine}: {}", Standby::Pending), |reason| reason.to_string()))
 }

@@ -25,7 +25,7 @@ pub(super) fn delay(state: &State, server: &Server, machine: &MachineName) -> Du
         recent.map(|failure| (failure.token, &failure.machine)).unzip();
 
     let repeats = match machines.contains(machine) {
-        // Older failures are forgotten, so a large cluster always seems to have an untried machine.
+        // Older failures are dropped, so a large cluster always seems to have an untried machine.
         _ if tokens.len() == FAILURES_KEPT_MAX => usize::MAX,
         true => tokens.len().saturating_sub(machines.len()),
         false => return Duration::ZERO,

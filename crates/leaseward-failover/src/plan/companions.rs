@@ -1,6 +1,6 @@
 //! Decides when a service must move for the sake of a companion. `round/companions.rs` starts the companions.
 //!
-//! Invariant: the service moves only to a machine that suits all its companions and has sound links, so it comes to
+//! Invariant: the service moves only to a machine that suits all its companions and has healthy links, so it comes to
 //! rest.
 
 use std::time::Duration;
@@ -21,15 +21,16 @@ pub(super) fn needed_move(
     member: Member<'_>,
     term: Term,
 ) -> Option<(HandOver, Duration)> {
-    let machine = state.active_machine(service).filter(|_| should_run(member.1))?;
-    let settle = match state.link_fault(machine, &member.1.spec).map(|link| link.fault.severity()) {
+    let (_, server) = member;
+    let machine = state.active_machine(service).filter(|_| should_run(server))?;
+    let settle = match state.link_fault(machine, &server.spec).map(|link| link.fault.severity()) {
         Some(Severity::Unusable) => LINK_SETTLE,
         Some(Severity::Impaired) => IMPAIRED_SETTLE,
         _ if is_ruled_out(state, member, machine) => IMPAIRED_SETTLE,
         _ => return None,
     };
-    let is_sound = |host: &ServerName| companion_fit(state, service, host) == CompanionFit::Sound;
-    Some((hand_over_where(state, service, term, is_sound), settle))
+    let is_healthy = |host: &ServerName| companion_fit(state, service, host) == CompanionFit::Healthy;
+    Some((hand_over_where(state, service, term, is_healthy), settle))
 }
 
 /// Returns the service's machine, if the service could now leave it for this companion.
@@ -38,17 +39,17 @@ pub(super) fn could_leave(state: &State, service: &ServiceName, member: Member<'
     state.active_machine(service).cloned()
 }
 
-/// Returns whether the companion's spec or standby check rules the machine out, or it finds no room there.
+/// Returns whether the companion's spec or standby check rules the machine out, or the machine lacks capacity.
 fn is_ruled_out(state: &State, (name, server): Member<'_>, machine: &MachineName) -> bool {
     let is_waiting = server.assignment().is_none();
     let unable = state.machine(machine).and_then(|found| able(&server.spec, &found.profile).err());
-    let lacks_room = || {
+    let lacks_capacity = || {
         let checked = check_joining(state, &Load::of(state), (name, server), machine);
-        checked.is_err_and(|it| matches!(it.why, Unfit::Full { .. } | Unfit::Apart(_)))
+        checked.is_err_and(|rejection| matches!(rejection.why, Unfit::Full { .. } | Unfit::Apart(_)))
     };
     candidates(state, server).is_some_and(|listed| !listed.contains(machine))
-        || unable.is_some_and(|why| is_waiting || matches!(why, Unfit::Label { .. }))
+        || unable.is_some_and(|reason| is_waiting || matches!(reason, Unfit::Label { .. }))
         || matches!(state.standby(name, machine), Some(Standby::Failed(..) | Standby::Silent))
-        || unit_obstacle(state, name, machine).is_some_and(|why| !why.is_pending())
-        || is_waiting && lacks_room()
+        || unit_obstacle(state, name, machine).is_some_and(|reason| !reason.is_pending())
+        || is_waiting && lacks_capacity()
 }

@@ -6,7 +6,7 @@ use leaseward_state::feature::REPLICAS;
 use leaseward_state::server::{Cause, Placement, Server, Wanted};
 use leaseward_state::{MachineName, State};
 
-use super::{exhausted, nowhere, retry};
+use super::{describe_unfit, exhausted, retry};
 use crate::placement::{Load, Member, Unfit, check_joining, failures_on, last_failure, rank, should_run};
 
 /// What a group needs.
@@ -21,12 +21,12 @@ pub(super) enum Verdict<'a> {
 
 /// Returns why a group may not be moved automatically.
 pub(super) fn pause(state: &State, group: &[Member<'_>]) -> Option<String> {
-    let mut wanted = group.iter().filter(|(_, server)| server.wanted == Wanted::Running);
-    wanted.find_map(|(name, server)| Some(format!("{name} in its group is paused: {}", state.pause_of(server)?.why)))
+    let mut enabled = group.iter().filter(|(_, server)| server.wanted == Wanted::Running);
+    enabled.find_map(|(name, server)| Some(format!("{name} in its group is paused: {}", state.pause_of(server)?.why)))
 }
 
 /// Decides whether the running members of a group stay, so that the others may join them.
-pub(super) fn judge<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Verdict<'a> {
+pub(super) fn evaluate<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Verdict<'a> {
     // Only members that are assigned and not due to stop tie the group to a machine. Without one, ordinary placement
     // chooses the machine.
     let staying = || {
@@ -41,13 +41,14 @@ pub(super) fn judge<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Ver
     }
 
     // A move would stop the paused member too. The others may still join a group that is on one machine.
-    if let Some(why) = pause(state, group) {
-        return if is_split { Verdict::Wait(why) } else { Verdict::Stay };
+    if let Some(reason) = pause(state, group) {
+        return if is_split { Verdict::Wait(reason) } else { Verdict::Stay };
     }
 
     let ranking = rank(state, load, first.0, first.1);
     let (fit, unfit) = (&ranking.choice.fit, &ranking.choice.unfit);
-    let wait = || Verdict::Wait(format!("no machine can take its whole group now: {}", nowhere(ranking.reasons())));
+    let wait =
+        || Verdict::Wait(format!("no machine can take its whole group now: {}", describe_unfit(ranking.reasons())));
     let is_busy = |machine: &MachineName| matches!(unfit.get(machine), Some(Unfit::Busy(_)));
 
     // Reunite the group where some members already run, even if that means waiting for a start slot, because those
@@ -63,7 +64,7 @@ pub(super) fn judge<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Ver
     let others = || fit.iter().filter(|machine| *machine != home);
     for &(name, server) in group.iter().filter(|(_, server)| is_pending(server)) {
         // A member that has used up `restart.cluster` may start only on a machine that it has not tried.
-        if retry::is_spent(state, (name, server)) {
+        if retry::is_over_budget(state, (name, server)) {
             let untried = retry::rank_remaining(state, load, (name, server)).choice;
             let may_stay = untried.fit.contains(home) || untried.unfit.get(home).is_some_and(Unfit::is_passing);
             match untried.fit.first().filter(|_| !may_stay) {
@@ -88,15 +89,15 @@ pub(super) fn judge<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> Ver
                 (Some(&next.machine), Cause::RolledBack)
             }
             // Neither waiting nor another attempt would let the member start here.
-            _ if check_joining(state, load, (name, server), home).is_err_and(|why| why.is_lasting()) => {
+            _ if check_joining(state, load, (name, server), home).is_err_and(|reason| reason.is_lasting()) => {
                 (others().next(), Cause::Grouped)
             }
             // The member has just failed here. Stopping the others is worthwhile only for a machine on which it failed
             // less often, and which is no last resort.
             Placement::Unplaced { next: None } if last_failure(server).is_some_and(|last| last.machine == *home) => {
                 let times = |machine: &MachineName| failures_on(state, server, machine);
-                let sound = others().filter(|machine| !unfit.contains_key(*machine));
-                let best = sound.chain(unfit.keys().filter(|machine| is_busy(machine))).min_by_key(|to| times(to));
+                let eligible = others().filter(|machine| !unfit.contains_key(*machine));
+                let best = eligible.chain(unfit.keys().filter(|machine| is_busy(machine))).min_by_key(|to| times(to));
                 (best.filter(|to| times(to) < times(home)), Cause::Grouped)
             }
             _ => continue,

@@ -1,5 +1,8 @@
 //! Plans the instances of per-machine servers: creates, parks and removes them, and rolls out a changed spec.
 //!
+//! A *parked* instance was stopped by the leader, because its machine is being drained or no longer matches. An
+//! updated instance is *on trial* until the rollout finishes; if it fails meanwhile, the rollout halts.
+//!
 //! Invariants:
 //! - A rollout stops a working instance only while every other reachable one is healthy and follows its primary.
 //! - A rollout and a drain do not combine to stop every replica, which would block synchronous writes.
@@ -22,22 +25,31 @@ use super::Plan;
 use super::service::{HandOver, follower_obstacle, hand_over};
 use crate::placement::able;
 
-/// The planner of instances, for one term. It remembers since when the updated instances have been healthy.
+/// The planner of instances, for one term. It tracks since when the updated instances have been healthy.
 #[derive(Debug, Clone, Default)]
-pub struct InstancePlanner(BTreeMap<ServerName, (Revision, Duration)>);
+pub struct InstancePlanner(BTreeMap<ServerName, Soak>);
+
+/// The period for which the updated instances of one server have been healthy.
+#[derive(Debug, Clone)]
+struct Soak {
+    /// The last entry that changed an updated instance or moved a service.
+    changed: Revision,
+    /// When the period began, on the leader's clock.
+    since: Duration,
+}
 
 impl InstancePlanner {
     /// Adds the commands for per-machine servers to a plan. `now` is the leader's clock.
     pub fn extend(&mut self, plan: &mut Plan, state: &State, now: Duration, term: Term) {
         let before = std::mem::take(&mut self.0);
         for set in InstanceSet::all(state) {
-            plan.commands.extend(set.upkeep(term));
+            plan.commands.extend(set.reconcile(term));
             let Ok((command, _)) = set.next_step(term) else { continue };
 
             // Updated instances must stay healthy for the soak time before the next step. Any change restarts it.
             if let Some(changed) = set.last_change_on_trial().filter(|_| !SafetyRule::RolloutWaits.is_disabled()) {
-                let since = before.get(set.name).filter(|(seen, _)| *seen == changed).map_or(now, |(_, since)| *since);
-                self.0.insert(set.name.clone(), (changed, since));
+                let since = before.get(set.name).filter(|soak| soak.changed == changed).map_or(now, |soak| soak.since);
+                self.0.insert(set.name.clone(), Soak { changed, since });
                 if now < since + INSTANCE_SOAK {
                     plan.schedule_round(since + INSTANCE_SOAK - now);
                     continue;
@@ -50,7 +62,9 @@ impl InstancePlanner {
 
 /// Returns the planner's commands as if every wait had elapsed.
 pub(crate) fn steps_without_waits(state: &State, term: Term) -> Vec<Command> {
-    let steps = |set: InstanceSet<'_>| set.upkeep(term).into_iter().chain(set.next_step(term).ok().map(|step| step.0));
+    let steps = |set: InstanceSet<'_>| {
+        set.reconcile(term).into_iter().chain(set.next_step(term).ok().map(|(command, _)| command))
+    };
     InstanceSet::all(state).flat_map(steps).collect()
 }
 
@@ -59,7 +73,7 @@ pub(crate) fn steps_without_waits(state: &State, term: Term) -> Vec<Command> {
 pub enum InstanceRollout {
     /// Every reachable instance is up to date.
     Idle,
-    /// It is at this step.
+    /// The update is in progress. The text describes the current step.
     Running(String),
     /// The next step would interrupt a service, for this reason.
     Blocked(String),
@@ -76,7 +90,7 @@ pub struct InstanceSet<'a> {
     /// The per-machine server.
     pub name: &'a ServerName,
     definition: &'a Server,
-    /// Its instances.
+    /// Each instance's name, server record and instance record.
     pub rows: Vec<Row<'a>>,
     services: Vec<(&'a ServiceName, &'a Service)>,
 }
@@ -105,7 +119,7 @@ impl<'a> InstanceSet<'a> {
     pub fn live(&self) -> impl Iterator<Item = Row<'a>> {
         self.rows.iter().copied().filter(|(_, server, instance)| {
             server.wanted == Wanted::Running
-                && self.state.machine(&instance.machine).is_some_and(|it| it.session.is_some())
+                && self.state.machine(&instance.machine).is_some_and(|machine| machine.session.is_some())
         })
     }
 
@@ -119,7 +133,7 @@ impl<'a> InstanceSet<'a> {
         let is_full =
             std::cell::LazyCell::new(|| state.servers().chain(state.per_machine_servers()).count() >= SERVERS_MAX);
         let obstacle = |name, machine: &Machine| {
-            let unfit = able(&self.definition.spec, &machine.profile).err().map(|why| why.to_string());
+            let unfit = able(&self.definition.spec, &machine.profile).err().map(|reason| reason.to_string());
             unfit
                 .or_else(|| instance_name(self.name, name).err().map(|error| error.to_string()))
                 .or_else(|| is_full.then(|| format!("the limit of {SERVERS_MAX} servers has been reached")))
@@ -127,8 +141,8 @@ impl<'a> InstanceSet<'a> {
         lacking.map(|(name, machine)| (name, obstacle(name, machine))).collect()
     }
 
-    fn arriving(&self) -> Vec<MachineName> {
-        self.missing().into_iter().filter(|(_, why)| why.is_none()).map(|(name, _)| name.clone()).collect()
+    fn machines_needing_instance(&self) -> Vec<MachineName> {
+        self.missing().into_iter().filter(|(_, reason)| reason.is_none()).map(|(name, _)| name.clone()).collect()
     }
 
     fn is_surplus(&self, instance: &Instance) -> bool {
@@ -136,15 +150,15 @@ impl<'a> InstanceSet<'a> {
     }
 
     fn failed(&self) -> Option<&'a ServerName> {
-        self.rows.iter().find(|(.., instance)| instance.status.has_failed).map(|row| row.0)
+        self.rows.iter().find(|(.., instance)| instance.status.has_failed).map(|&(name, ..)| name)
     }
 
     fn command(&self, action: InstanceAction, term: Term) -> Command {
         InstanceCommand { server: self.name.clone(), action, seen: self.state.revision(), term }.into()
     }
 
-    /// Returns the commands that follow the machines, and need no turn in the rollout.
-    fn upkeep(&self, term: Term) -> Vec<Command> {
+    /// Returns the commands that reconcile the instances with the machines, outside the rollout's steps.
+    fn reconcile(&self, term: Term) -> Vec<Command> {
         let state = self.state;
         let step = |&(name, server, instance): &Row<'_>| {
             let machine = state.machine(&instance.machine);
@@ -169,8 +183,9 @@ impl<'a> InstanceSet<'a> {
         };
 
         // A new instance would get the spec that halted the rollout.
-        let arriving = Some(self.arriving()).filter(|all| !all.is_empty() && self.failed().is_none());
-        let actions = arriving.map(InstanceAction::Create).into_iter().chain(self.rows.iter().filter_map(step));
+        let machines =
+            Some(self.machines_needing_instance()).filter(|machines| !machines.is_empty() && self.failed().is_none());
+        let actions = machines.map(InstanceAction::Create).into_iter().chain(self.rows.iter().filter_map(step));
         actions.map(|action| self.command(action, term)).collect()
     }
 
@@ -183,38 +198,44 @@ impl<'a> InstanceSet<'a> {
         }
         let mut dependents = state.dependents(name).into_iter();
         let local = dependents.find(|(other, _)| {
-            state.instance(other).is_none() && state.local_prerequisites(other).any(|of| of == self.name)
+            state.instance(other).is_none()
+                && state.local_prerequisites(other).any(|prerequisite| prerequisite == self.name)
         });
         local
             .map(|(other, _)| format!("waiting for {other} to move"))
-            .or_else(|| self.awaited_primary())
-            .or_else(|| self.awaited_update(name))
+            .or_else(|| self.primary_obstacle())
+            .or_else(|| self.update_obstacle(name))
             .or_else(|| follower_obstacle(state, name))
     }
 
     /// Returns the wait for an instance that a rollout has restarted, if this one is the only other replica.
-    fn awaited_update(&self, name: &ServerName) -> Option<String> {
-        let (updating, ..) = self.live().find(|&row| {
-            let status = &row.2.status;
+    fn update_obstacle(&self, name: &ServerName) -> Option<String> {
+        let (updating, ..) = self.live().find(|&(other, _, instance)| {
+            let status = &instance.status;
             (status.replaces.is_some() || status.is_on_trial && !status.has_failed)
-                && self.hosted(row.0).next().is_none()
-                && !self.is_draining(row.2)
+                && self.hosted(other).next().is_none()
+                && !self.is_draining(instance)
         })?;
         self.is_last_replica(name).then(|| format!("waiting for {updating} to follow the primary after its update"))
     }
 
     fn is_draining(&self, instance: &Instance) -> bool {
-        self.state.machine(&instance.machine).and_then(|it| it.cordoned.as_ref()).is_some_and(|cordon| cordon.drains)
+        self.state
+            .machine(&instance.machine)
+            .and_then(|machine| machine.cordoned.as_ref())
+            .is_some_and(|cordon| cordon.drains)
     }
 
     /// Returns whether stopping an instance leaves a primary without a working replica, once all drains are done.
     fn is_last_replica(&self, name: &ServerName) -> bool {
         self.services.iter().filter(|(service, _)| self.is_replicated(service)).any(|(service, _)| {
-            let serves = |row: &Row<'_>| {
-                self.is_healthy(*row)
-                    && (self.state.service_holder(service) == Some(row.0) || self.state.is_following(service, row.0))
+            let serves = |row @ (other, ..): Row<'_>| {
+                self.is_healthy(row)
+                    && (self.state.service_holder(service) == Some(other) || self.state.is_following(service, other))
             };
-            self.live().filter(|row| row.0 != name && !self.is_draining(row.2) && serves(row)).count() < 2
+            let remaining = self.live().filter(|&(other, _, instance)| other != name && !self.is_draining(instance));
+            // Two must remain: the primary and one replica.
+            remaining.filter(|&row| serves(row)).count() < 2
         })
     }
 
@@ -223,13 +244,14 @@ impl<'a> InstanceSet<'a> {
     }
 
     fn is_replicated(&self, service: &ServiceName) -> bool {
-        self.state.service_extension(service).is_some_and(|added| added.position.is_some())
+        self.state.service_extension(service).is_some_and(|extension| extension.position.is_some())
     }
 
     /// While a replicated service has no primary, any instance may have the only copy of its data.
-    fn awaited_primary(&self) -> Option<String> {
-        let is_active =
-            |it: &Service| it.activation.as_ref().is_some_and(|at| at.active_since.is_some() && at.ending.is_none());
+    fn primary_obstacle(&self) -> Option<String> {
+        let is_active = |service: &Service| {
+            service.activation.as_ref().is_some_and(|at| at.active_since.is_some() && at.ending.is_none())
+        };
         let (service, _) =
             self.services.iter().find(|(name, service)| self.is_replicated(name) && !is_active(service))?;
         Some(format!("waiting for service {service} to have a primary"))
@@ -237,19 +259,19 @@ impl<'a> InstanceSet<'a> {
 
     fn is_healthy(&self, (name, _, instance): Row<'_>) -> bool {
         self.state.ready_host(name).is_some()
-            && self.state.machine(&instance.machine).is_some_and(|it| it.suspected.is_none())
+            && self.state.machine(&instance.machine).is_some_and(|machine| machine.suspected.is_none())
     }
 
     /// Returns whether restarting an instance takes nothing away.
     fn is_broken(&self, name: &ServerName) -> bool {
         let cannot_follow = self.services.iter().any(|(service, _)| {
-            let replica = self.state.replication(service).and_then(|it| it.replicas.get(name));
-            replica.is_some_and(|it| matches!(it.duty, Some(Duty::Follow(_))) && it.error.is_some())
+            let replica = self.state.replication(service).and_then(|record| record.replicas.get(name));
+            replica.is_some_and(|replica| matches!(replica.duty, Some(Duty::Follow(_))) && replica.error.is_some())
         });
         self.hosted(name).next().is_none() && (self.state.ready_host(name).is_none() || cannot_follow)
     }
 
-    fn awaited_follower(&self, name: &ServerName) -> Option<String> {
+    fn following_obstacle(&self, name: &ServerName) -> Option<String> {
         let (service, _) = self.services.iter().find(|(service, _)| {
             self.state.service_holder(service).is_some_and(|host| host != name)
                 && !self.state.is_following(service, name)
@@ -259,7 +281,8 @@ impl<'a> InstanceSet<'a> {
 
     /// Returns the last entry that changed an updated instance or moved a service, unless none is on trial.
     fn last_change_on_trial(&self) -> Option<Revision> {
-        let changed = self.live().filter(|row| row.2.status.is_on_trial).map(|row| row.1.modified).max()?;
+        let on_trial = self.live().filter(|(.., instance)| instance.status.is_on_trial);
+        let changed = on_trial.map(|(_, server, _)| server.modified).max()?;
         let grants =
             self.services.iter().filter_map(|(_, service)| Some(service.activation.as_ref()?.token.revision()));
         Some(grants.fold(changed, Revision::max))
@@ -275,25 +298,27 @@ impl<'a> InstanceSet<'a> {
         let is_stopping = |(_, server, instance): &&Row<'_>| {
             !server.is_staying() && server.assignment().is_some_and(|at| Some(at.token) == instance.status.replaces)
         };
-        wait_for(self.rows.iter().find(is_stopping).map(|row| format!("stopping {}", row.0)))?;
+        wait_for(self.rows.iter().find(is_stopping).map(|(name, ..)| format!("stopping {name}")))?;
 
         // Hosts of services go last. Broken instances go first, because restarting them takes nothing away.
         let due = self.live().filter(|(.., instance)| instance.status.is_outdated || self.is_surplus(instance));
-        // An instance in a crash loop looks healthy between its crashes.
         let next = due.min_by_key(|(name, server, _)| {
             (
                 self.hosted(name).next().is_some(),
                 !self.is_broken(name),
-                server.failures.last().map(|it| it.token) != server.last_token,
+                // An instance in a crash loop looks healthy between its crashes, so a failed last run counts too.
+                server.failures.last().map(|failure| failure.token) != server.last_token,
             )
         });
 
-        let on_trial = || self.live().filter(|row| row.2.status.is_on_trial);
-        let unhealthy = |row: Row<'_>| (!self.is_healthy(row)).then(|| format!("waiting for {} to be healthy", row.0));
+        let on_trial = || self.live().filter(|(.., instance)| instance.status.is_on_trial);
+        let unhealthy =
+            |row @ (name, ..): Row<'_>| (!self.is_healthy(row)).then(|| format!("waiting for {name} to be healthy"));
         let Some((name, server, instance)) = next else {
-            // Unless an instance has proven the spec, the absent ones take their turns when they return.
+            // `Finish` passes the spec on to disconnected instances, so a live instance must have proven it first.
+            // Otherwise they are updated in steps when they return.
             on_trial().next().ok_or(InstanceRollout::Idle)?;
-            wait_for(on_trial().find_map(|row| unhealthy(row).or_else(|| self.awaited_follower(row.0))))?;
+            wait_for(on_trial().find_map(|row @ (name, ..)| unhealthy(row).or_else(|| self.following_obstacle(name))))?;
             return Ok((self.command(InstanceAction::Finish, term), "checking that the instances stay healthy".into()));
         };
 
@@ -302,13 +327,15 @@ impl<'a> InstanceSet<'a> {
         // A broken instance waits only for the updated ones. If it waited for all, two broken instances would block the
         // update that repairs them.
         if self.is_broken(name) {
-            wait_for(on_trial().filter(|row| row.0 != name).find_map(unhealthy))?;
+            wait_for(on_trial().filter(|&(other, ..)| other != name).find_map(unhealthy))?;
         } else if !SafetyRule::RolloutWaits.is_disabled() {
-            let others = || self.live().filter(|row| row.0 != name);
-            wait_for(self.arriving().first().map(|machine| format!("waiting for an instance on {machine}")))?;
-            wait_for(others().find_map(unhealthy).or_else(|| self.awaited_primary()))?;
-            wait_for(others().find_map(|row| self.awaited_follower(row.0)))?;
-            let drained = self.rows.iter().find(|row| row.0 != name && self.is_draining(row.2));
+            let others = || self.live().filter(|&(other, ..)| other != name);
+            wait_for(
+                self.machines_needing_instance().first().map(|machine| format!("waiting for an instance on {machine}")),
+            )?;
+            wait_for(others().find_map(unhealthy).or_else(|| self.primary_obstacle()))?;
+            wait_for(others().find_map(|(other, ..)| self.following_obstacle(other)))?;
+            let drained = self.rows.iter().find(|&&(other, _, instance)| other != name && self.is_draining(instance));
             if let Some((.., Instance { machine, .. })) = drained.filter(|_| self.is_last_replica(name)) {
                 return Err(InstanceRollout::Blocked(format!(
                     "stopping {name} would leave no replica while {machine} is drained: resume or remove that machine"
@@ -318,9 +345,9 @@ impl<'a> InstanceSet<'a> {
 
         // Services leave before their host stops, one per step.
         let is_surplus = self.is_surplus(instance);
-        for service in self.hosted(name) {
-            if let Some(command) = self.vacate(name, service, is_surplus, term)? {
-                return Ok((command, format!("service {} leaves {name} next", service.0)));
+        for (service_name, service) in self.hosted(name) {
+            if let Some(command) = self.vacate(name, (service_name, service), is_surplus, term)? {
+                return Ok((command, format!("service {service_name} leaves {name} next")));
             }
         }
 
@@ -338,10 +365,11 @@ impl<'a> InstanceSet<'a> {
         is_surplus: bool,
         term: Term,
     ) -> Result<Option<Command>, InstanceRollout> {
-        let blocked = |why| Err(InstanceRollout::Blocked(format!("service {name} cannot leave {host}: {why}")));
+        let blocked = |reason| Err(InstanceRollout::Blocked(format!("service {name} cannot leave {host}: {reason}")));
         // Each further attempt would interrupt the service again.
         let rejects_service = |(other, server, instance): &Row<'_>| {
-            instance.status.is_on_trial && service.failures.get(*other).is_some_and(|it| it.token > server.last_token)
+            instance.status.is_on_trial
+                && service.failures.get(*other).is_some_and(|failure| failure.token > server.last_token)
         };
         if let Some((other, ..)) = self.live().find(rejects_service) {
             return blocked(format!("it failed in the updated instance {other}"));
@@ -351,7 +379,9 @@ impl<'a> InstanceSet<'a> {
             HandOver::Propose(command) => Ok(Some(command)),
             HandOver::InProgress => Err(InstanceRollout::Running(format!("service {name} is leaving {host}"))),
             // A surplus host does not come back, and a primary that has replicas is not interrupted for an update.
-            HandOver::Impossible(why) if is_surplus || self.is_replicated(name) && self.rows.len() > 1 => blocked(why),
+            HandOver::Impossible(reason) if is_surplus || self.is_replicated(name) && self.rows.len() > 1 => {
+                blocked(reason)
+            }
             HandOver::Impossible(_) => Ok(None),
         }
     }

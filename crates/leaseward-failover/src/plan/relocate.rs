@@ -12,7 +12,7 @@ use leaseward_state::{Command, MachineName, ServerName, State, Term, UnixMillis}
 use super::companions::could_leave;
 use super::{LeaderObservations, Plan, was_lost_with_most};
 use crate::limits::{CLOCK_AGAIN, QUARANTINED_PERCENT_MAX};
-use crate::placement::{Load, Member, Unfit, choose, has_sound_links, members, preferred};
+use crate::placement::{Load, Member, Unfit, choose, has_healthy_links, members, preferred};
 
 /// Records since when servers could fail back, or leave a faulty link.
 pub(super) fn observe(observed: &mut LeaderObservations, state: &State, now: Duration) {
@@ -25,7 +25,7 @@ pub(super) fn observe(observed: &mut LeaderObservations, state: &State, now: Dur
             }
             let machine = match (outage(state, server), server.spec.failback) {
                 (Some(_), _) if has_better_link(state, name, server) => server.assignment()?.machine.clone(),
-                (None, Failback::AutoAfter(_)) => better_place(state, &load, name, server)?,
+                (None, Failback::AutoAfter(_)) => failback_target(state, &load, name, server)?,
                 _ => return None,
             };
             Some((name.clone(), machine))
@@ -41,7 +41,7 @@ pub(super) fn observe(observed: &mut LeaderObservations, state: &State, now: Dur
 
 /// Returns the machine that comes before the server's own in its list and could take it now.
 #[must_use]
-pub(super) fn better_place(state: &State, load: &Load, name: &ServerName, server: &Server) -> Option<MachineName> {
+pub(super) fn failback_target(state: &State, load: &Load, name: &ServerName, server: &Server) -> Option<MachineName> {
     let assignment = server.assignment().filter(|assignment| assignment.ready && assignment.moving.is_none())?;
     let members = members(state, name, server);
     let list = preferred(state, &members)?;
@@ -55,15 +55,15 @@ pub(super) fn better_place(state: &State, load: &Load, name: &ServerName, server
             .iter()
             .any(|failure| failure.machine == *first && failure.at.0 >= window && !failure.machine_lost)
     };
-    if members.iter().any(failed_there) || !has_sound_links(state, &members, first) {
+    if members.iter().any(failed_there) || !has_healthy_links(state, &members, first) {
         return None;
     }
 
-    could_go(state, load, name, server, first).then(|| first.clone())
+    can_move_to(state, load, name, server, first).then(|| first.clone())
 }
 
 /// Returns whether a running server could make an optional move to a machine. A last resort does not qualify.
-pub(super) fn could_go(state: &State, load: &Load, name: &ServerName, server: &Server, to: &MachineName) -> bool {
+pub(super) fn can_move_to(state: &State, load: &Load, name: &ServerName, server: &Server, to: &MachineName) -> bool {
     let choice = choose(state, load, name, server);
     choice.fit.contains(to) && !choice.unfit.contains_key(to)
 }
@@ -72,8 +72,8 @@ pub(super) fn could_go(state: &State, load: &Load, name: &ServerName, server: &S
 pub(super) fn end_pauses(state: &State, observed: &LeaderObservations, plan: &mut Plan, term: Term) {
     let cordons = state.machines().filter_map(|(_, machine)| machine.cordoned.as_ref()?.until);
     let pauses = state.servers().filter_map(|(_, server)| server.paused.as_ref()?.until);
-    let all = cordons.chain(pauses).chain(state.policy().maintenance.as_ref().and_then(|pause| pause.until));
-    let Some(next) = all.min() else { return };
+    let deadlines = cordons.chain(pauses).chain(state.policy().maintenance.as_ref().and_then(|pause| pause.until));
+    let Some(next) = deadlines.min() else { return };
     match next.0.checked_sub(observed.wall.0).filter(|left| *left > 0) {
         // Below feature level 23, this is the wall clock, which can be set.
         Some(left) => plan.schedule_round(Duration::from_millis(left).min(CLOCK_AGAIN)),
@@ -91,11 +91,11 @@ pub(super) fn quarantine(state: &State, observed: &LeaderObservations, plan: &mu
     let window = observed.wall.0.saturating_sub(policy.quarantine_window_ms);
     let losses = |machine: &Machine| machine.losses.iter().filter(|at| at.0 >= window).count();
     // Thousands may have been lost in one moment.
-    let mut moments = BTreeMap::new();
-    let mut is_own = |at: &UnixMillis| !*moments.entry(*at).or_insert_with(|| was_lost_with_most(state, *at));
+    let mut mass_losses = BTreeMap::new();
+    let mut is_isolated = |at: &UnixMillis| !*mass_losses.entry(*at).or_insert_with(|| was_lost_with_most(state, *at));
 
     let is_quarantined = |machine: &Machine| machine.cordoned.as_ref().is_some_and(|cordon| cordon.quarantine);
-    let all = state.machines().count();
+    let total = state.machines().count();
     let mut quarantined = state.machines().filter(|(_, machine)| is_quarantined(machine)).count();
     for (name, machine) in state.machines() {
         // The plain count is cheap, and rules out most machines. The second one omits the losses that a machine shared
@@ -103,14 +103,14 @@ pub(super) fn quarantine(state: &State, observed: &LeaderObservations, plan: &mu
         if machine.cordoned.is_some() || losses(machine) < policy.quarantine_losses as usize {
             continue;
         }
-        let times = machine.losses.iter().filter(|at| at.0 >= window && is_own(at)).count();
+        let times = machine.losses.iter().filter(|at| at.0 >= window && is_isolated(at)).count();
         if times < policy.quarantine_losses as usize {
             continue;
         }
 
         // Where many machines are lost, the fault is elsewhere, and the rest is needed.
-        let most = (all * QUARANTINED_PERCENT_MAX / 100).max(usize::from(all > 2));
-        if quarantined >= most {
+        let limit = (total * QUARANTINED_PERCENT_MAX / 100).max(usize::from(total > 2));
+        if quarantined >= limit {
             continue;
         }
 
@@ -131,9 +131,9 @@ pub(super) fn outage(state: &State, server: &Server) -> Option<Severity> {
     Some(link.fault.severity()).filter(|severity| *severity > Severity::Unproven)
 }
 
-/// Returns whether a machine with sound links could take a server, at the latest when it has room and a start slot.
+/// Returns whether a machine with healthy links could take a server, once it has capacity and a start slot.
 fn has_better_link(state: &State, name: &ServerName, server: &Server) -> bool {
     let (choice, members) = (choose(state, &Load::default(), name, server), members(state, name, server));
-    let busy = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Busy(_))).map(|(machine, _)| machine);
-    choice.fit.iter().chain(busy).any(|machine| has_sound_links(state, &members, machine))
+    let busy = choice.unfit.iter().filter(|(_, reason)| matches!(reason, Unfit::Busy(_))).map(|(machine, _)| machine);
+    choice.fit.iter().chain(busy).any(|machine| has_healthy_links(state, &members, machine))
 }

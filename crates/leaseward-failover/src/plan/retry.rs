@@ -12,7 +12,7 @@ use super::exhausted;
 use crate::placement::{Load, Member, Ranking, last_failure, members, rank_among, should_run};
 
 /// Returns whether a server has just failed beyond its budget, so that only untried machines remain for it.
-pub(super) fn is_spent(state: &State, (name, server): Member<'_>) -> bool {
+pub(super) fn is_over_budget(state: &State, (name, server): Member<'_>) -> bool {
     let Placement::Unplaced { next } = &server.placement else { return false };
     state.feature_level() >= REPLICAS
         && should_run(server)
@@ -30,18 +30,20 @@ pub(super) fn failed_on<'a>(state: &State, (_, server): Member<'a>) -> Vec<&'a M
     recent.map(|failure| &failure.machine).collect()
 }
 
-/// Returns the machines that a group with a spent member must avoid. Those of every exhausted member count, because
-/// two of them could otherwise pull the group back and forth.
-pub(super) fn barred<'a>(state: &'a State, members: &[Member<'a>]) -> BTreeSet<&'a MachineName> {
-    if !members.iter().any(|member| is_spent(state, *member)) {
+/// Returns the machines that a group with an over-budget member must avoid. Those of every exhausted member count,
+/// because two of them could otherwise pull the group back and forth.
+pub(super) fn excluded<'a>(state: &'a State, members: &[Member<'a>]) -> BTreeSet<&'a MachineName> {
+    if !members.iter().any(|member| is_over_budget(state, *member)) {
         return BTreeSet::new();
     }
-    let over = members.iter().filter(|(_, server)| exhausted(state, server).is_some());
-    over.flat_map(|member| state.tried_machines(member.0).iter().chain(failed_on(state, *member))).collect()
+    let exhausted_members = members.iter().filter(|(_, server)| exhausted(state, server).is_some());
+    exhausted_members
+        .flat_map(|member| state.tried_machines(member.0).iter().chain(failed_on(state, *member)))
+        .collect()
 }
 
 /// Ranks the machines that are not barred for a server.
 pub(super) fn rank_remaining(state: &State, load: &Load, (name, server): Member<'_>) -> Ranking {
-    let barred = barred(state, &members(state, name, server));
-    rank_among(state, load, (name, server), &|machine| !barred.contains(machine))
+    let excluded = excluded(state, &members(state, name, server));
+    rank_among(state, load, (name, server), &|machine| !excluded.contains(machine))
 }

@@ -19,9 +19,11 @@ use leaseward_state::server::{Cause, Destination, FenceProof, HookStep, Placemen
 use leaseward_state::{Command, MachineName, ServerName, State, Term};
 
 use super::group::{self, Verdict};
-use super::{Fenced, LeaderObservations, Plan, backoff, brake, cause, exhausted, fenced, nowhere, poison, retry};
-use crate::placement::room::DisplacementSearch;
-use crate::placement::{Load, Member, Unfit, awaits_set, check_joining, home, is_nowhere, should_run, standby};
+use super::{
+    Fenced, LeaderObservations, Plan, backoff, brake, cause, describe_unfit, exhausted, fenced, poison, retry,
+};
+use crate::placement::displacement::DisplacementSearch;
+use crate::placement::{Load, Member, Unfit, awaits_set, check_joining, has_no_fit, home, should_run, standby};
 
 pub(super) struct Round<'a> {
     pub(super) state: &'a State,
@@ -31,11 +33,11 @@ pub(super) struct Round<'a> {
     pub(super) brake: Option<(String, Duration)>,
     pub(super) load: Load,
     pub(super) plan: Plan,
-    rooms: DisplacementSearch<'a>,
-    /// The servers for which earlier rounds made room.
+    displacements: DisplacementSearch<'a>,
+    /// The servers for which earlier rounds freed capacity.
     claimants: BTreeSet<&'a ServerName>,
-    /// The result of each search for room, by the first member of the group.
-    awaited_rooms: BTreeMap<ServerName, Option<String>>,
+    /// The result of each search for capacity, by the first member of the group.
+    capacity_waits: BTreeMap<ServerName, Option<String>>,
     misplaced: BTreeMap<&'a ServerName, BTreeSet<Violation>>,
 }
 
@@ -48,31 +50,32 @@ impl<'a> Round<'a> {
         plan: Plan,
     ) -> Self {
         let (load, brake) = (Load::at(state, observed.wall), brake(state, observed, now));
-        let (rooms, misplaced) = (DisplacementSearch::new(state), state.misplacements());
-        let (claimants, awaited_rooms) = (BTreeSet::new(), BTreeMap::new());
+        let (displacements, misplaced) = (DisplacementSearch::new(state), state.misplacements());
+        let (claimants, capacity_waits) = (BTreeSet::new(), BTreeMap::new());
         let mut round =
-            Self { state, observed, now, term, brake, load, plan, rooms, claimants, awaited_rooms, misplaced };
+            Self { state, observed, now, term, brake, load, plan, displacements, claimants, capacity_waits, misplaced };
         displace::restore_claims(&mut round);
         round
     }
 
     pub(super) fn precedence(&self, member: Member<'_>) -> (i32, bool) {
-        (self.rooms.priorities.of(member), self.claimants.contains(member.0))
+        (self.displacements.priorities.effective(member), self.claimants.contains(member.0))
     }
 
     /// Returns whether this round has already displaced one of these servers, or revised its placement.
     fn has_rearranged(&self, members: &[Member<'_>]) -> bool {
-        members.iter().any(|(name, _)| self.rooms.has_departed(name))
+        members.iter().any(|(name, _)| self.displacements.has_departed(name))
     }
 
     pub(super) fn single(&mut self, member: Member<'_>) {
         if self.has_rearranged(&[member]) {
             return;
         }
-        if member.1.assignment().is_none() {
+        let (_, server) = member;
+        if server.assignment().is_none() {
             self.unassigned(member, &mut None);
         } else if !self.order_stop(member) {
-            moves::of_assigned(self, member);
+            moves::plan_assigned(self, member);
         }
     }
 
@@ -82,11 +85,11 @@ impl<'a> Round<'a> {
         }
 
         // A group that has no machine to move to may get one by displacing other servers.
-        let held = match group::judge(self.state, &self.load, members) {
+        let held = match group::evaluate(self.state, &self.load, members) {
             Verdict::Move(member, to, cause) => return self.relocate(member, &to, cause),
-            Verdict::Wait(why) => {
+            Verdict::Wait(reason) => {
                 let running = members.iter().find(|(_, server)| server.is_staying());
-                running.and_then(|member| displace::make_room(self, *member)).or(Some(why))
+                running.and_then(|member| displace::free_capacity(self, *member)).or(Some(reason))
             }
             Verdict::Stay => None,
         };
@@ -94,7 +97,7 @@ impl<'a> Round<'a> {
         // The move of one member takes the others along, so nothing more is planned for them in this round.
         let before = self.plan.commands.len();
         for member in members {
-            moves::of_assigned(self, *member);
+            moves::plan_assigned(self, *member);
             if matches!(self.plan.commands[before..].last(), Some(Command::Relocate { .. }))
                 || self.has_rearranged(members)
             {
@@ -106,38 +109,43 @@ impl<'a> Round<'a> {
         let mut home = members.first().and_then(|(name, _)| home(self.state, name)).cloned();
         for &(name, server) in members {
             self.order_stop((name, server));
-            if let Some(why) = held.as_ref().filter(|_| should_run(server)) {
+            if let Some(reason) = held.as_ref().filter(|_| should_run(server)) {
                 self.plan.schedule_start_timeout(&self.load);
-                self.hold((name, server), why.clone());
+                self.hold((name, server), reason.clone());
             } else {
                 self.unassigned((name, server), &mut home);
             }
         }
     }
 
-    pub(super) fn wait(&mut self, name: &ServerName, why: String) {
-        self.plan.waiting.insert(name.clone(), why);
+    pub(super) fn wait(&mut self, name: &ServerName, reason: String) {
+        self.plan.waiting.insert(name.clone(), reason);
     }
 
     /// Moves a running server with its group, or restarts it if `to` is its own machine.
     pub(super) fn relocate(&mut self, (name, server): Member<'_>, to: &MachineName, cause: Cause) {
-        let Some(at) = server.assignment() else { return };
+        let Some(assignment) = server.assignment() else { return };
         debug_assert!(self.state.pause_of(server).is_none(), "the leader must not relocate the paused server {name}");
 
-        if at.machine != *to {
+        if assignment.machine != *to {
             self.load.give(self.state, to, name, server);
             self.load.reserve_group(self.state, to, name);
         }
 
         // A failback is optional, so it is rolled back if the server cannot start on the target.
-        let back_to = (cause == Cause::FailedBack).then(|| at.machine.clone());
+        let back_to = (cause == Cause::FailedBack).then(|| assignment.machine.clone());
         let to = Destination { machine: to.clone(), cause, back_to };
-        self.plan.commands.push(Command::Relocate { server: name.clone(), token: at.token, to, term: self.term });
+        self.plan.commands.push(Command::Relocate {
+            server: name.clone(),
+            token: assignment.token,
+            to,
+            term: self.term,
+        });
     }
 
     /// Stops a server whose prerequisite is down or due to stop, and returns whether it did.
     fn order_stop(&mut self, (name, server): Member<'_>) -> bool {
-        let Some(at) = server.assignment() else { return false };
+        let Some(assignment) = server.assignment() else { return false };
         if !server.is_staying() {
             if let Some(dependent) = self.state.stop_blocker(name) {
                 self.wait(name, format!("waiting for {dependent} to stop first"));
@@ -148,22 +156,22 @@ impl<'a> Round<'a> {
         let must_stop = self.state.prerequisites(name).iter().any(|(_, other)| !other.is_staying())
             && self.state.pause_of(server).is_none();
         if must_stop {
-            self.relocate((name, server), &at.machine, Cause::Dependency);
+            self.relocate((name, server), &assignment.machine, Cause::Dependency);
         }
         must_stop
     }
 
     /// Plans a server that has no machine. `home` is its group's machine, which the first placed member decides.
     fn unassigned(&mut self, member: Member<'_>, home: &mut Option<MachineName>) {
-        if let Err(why) = self.try_start(member, home) {
-            self.hold(member, why);
+        if let Err(reason) = self.try_start(member, home) {
+            self.hold(member, reason);
         }
     }
 
     /// Leaves a server waiting. The wait may be long, so an elapsed grace period is recorded, and fencing no longer
     /// looks like the obstacle. That record would end the retries of a fence hook, so a server with one does not get
     /// it.
-    fn hold(&mut self, (name, server): Member<'_>, why: String) {
+    fn hold(&mut self, (name, server): Member<'_>, reason: String) {
         if let Placement::Expired(old) = &server.placement
             && old.fence.is_none()
             && !server.spec.hooks.contains_key(&HookStep::Fence)
@@ -178,7 +186,7 @@ impl<'a> Round<'a> {
                 term: self.term,
             });
         }
-        self.wait(name, why);
+        self.wait(name, reason);
     }
 
     /// Assigns, settles or gives up a server that has no machine, or returns why it must wait.
@@ -201,7 +209,7 @@ impl<'a> Round<'a> {
         }
 
         // A server that was sent somewhere was stopped only for that, so neither a pause nor old failures keep it down.
-        let own = if is_sent { None } else { self.machine_while_paused((name, server), home.as_ref())? };
+        let resume_machine = if is_sent { None } else { self.machine_while_paused((name, server), home.as_ref())? };
 
         // The brake delays only the servers whose assignments have expired.
         if let (Some((why, left)), Some(_)) = (&self.brake, expired) {
@@ -219,10 +227,10 @@ impl<'a> Round<'a> {
 
         // Choose the machine. A paused server has only its own, and displaces nothing.
         self.await_related(name)?;
-        if own.is_none() {
+        if resume_machine.is_none() {
             self.await_capacity((name, server), home.as_ref())?;
         }
-        let machine = self.pick((name, server), own.or(home.as_ref()))?;
+        let machine = self.pick((name, server), resume_machine.or(home.as_ref()))?;
         if let Some(member) = state.group_blocker(name, &machine) {
             return Err(format!("waiting for {member} in its group to stop"));
         }
@@ -245,11 +253,13 @@ impl<'a> Round<'a> {
         home: Option<&MachineName>,
     ) -> Result<Option<&'a MachineName>, String> {
         let Some(pause) = self.state.pause_of(server) else { return Ok(None) };
-        let own = resumes_on(self.state, name).filter(|own| home.is_none_or(|home| home == *own));
-        let own = own.ok_or_else(|| format!("paused: {}", pause.why))?;
-        match check_joining(self.state, &self.load, (name, server), own) {
-            Err(why) if why.is_lasting() => Err(format!("paused: {}; it can start only on {own}: {why}", pause.why)),
-            _ => Ok(Some(own)),
+        let resume_machine = resumes_on(self.state, name).filter(|machine| home.is_none_or(|home| home == *machine));
+        let resume_machine = resume_machine.ok_or_else(|| format!("paused: {}", pause.why))?;
+        match check_joining(self.state, &self.load, (name, server), resume_machine) {
+            Err(reason) if reason.is_lasting() => {
+                Err(format!("paused: {}; it can start only on {resume_machine}: {reason}", pause.why))
+            }
+            _ => Ok(Some(resume_machine)),
         }
     }
 
@@ -260,7 +270,7 @@ impl<'a> Round<'a> {
             return Err(format!("waiting for {prerequisite} to run first"));
         }
         for member in state.group(name) {
-            self.proof(member).map_err(|why| format!("{} in its group: {why}", member.0))?;
+            self.proof(member).map_err(|reason| format!("{} in its group: {reason}", member.0))?;
         }
         Ok(())
     }
@@ -300,29 +310,31 @@ impl<'a> Round<'a> {
     /// Returns why a server is given up: it has failed too often, and no eligible machine is left to try.
     fn out_of_attempts(&mut self, member: Member<'_>, is_sent: bool) -> Option<String> {
         let state = self.state;
-        let why = exhausted(state, member.1)?;
+        let (name, server) = member;
+        let reason = exhausted(state, server)?;
         if state.feature_level() < REPLICAS {
-            return (!is_sent).then_some(why);
+            return (!is_sent).then_some(reason);
         }
 
-        // An untried machine still counts if displacing other servers would make room on it.
-        let is_over = retry::is_spent(state, member)
-            && is_nowhere(&retry::rank_remaining(state, &self.load, member).choice)
-            && (state.start_blocker(member.0).is_some() || displace::make_room(self, member).is_none());
-        is_over.then_some(why)
+        // An untried machine still counts if displacing other servers would free capacity on it.
+        let is_over = retry::is_over_budget(state, member)
+            && has_no_fit(&retry::rank_remaining(state, &self.load, member).choice)
+            && (state.start_blocker(name).is_some() || displace::free_capacity(self, member).is_none());
+        is_over.then_some(reason)
     }
 
-    /// Fails while other servers make room for this one, or while its group moves on to an untried machine.
+    /// Fails while other servers free capacity for this one, or while its group moves on to an untried machine.
     fn await_capacity(&mut self, member: Member<'_>, home: Option<&MachineName>) -> Result<(), String> {
         let state = self.state;
-        let must_move_on = home.is_some_and(|home| retry::barred(state, &[member]).contains(home));
-        let is_ruled_out = |to| check_joining(state, &self.load, member, to).is_err_and(|why| why.is_lasting());
-        let is_expected = matches!(&member.1.placement, Placement::Unplaced { next: Some(next) }
+        let (_, server) = member;
+        let must_move_on = home.is_some_and(|home| retry::excluded(state, &[member]).contains(home));
+        let is_ruled_out = |to| check_joining(state, &self.load, member, to).is_err_and(|reason| reason.is_lasting());
+        let is_expected = matches!(&server.placement, Placement::Unplaced { next: Some(next) }
             if state.machine(&next.machine).is_some_and(|machine| machine.suspected.is_some()));
 
         // Displace nothing for a server that can join its group, or that waits for a suspected target to respond.
         if must_move_on || home.map_or(!is_expected, is_ruled_out) {
-            displace::make_room(self, member).map_or(Ok(()), Err)?;
+            displace::free_capacity(self, member).map_or(Ok(()), Err)?;
         }
 
         if must_move_on {
@@ -353,10 +365,10 @@ impl<'a> Round<'a> {
         let best = home.or(ranking.choice.fit.first());
 
         let awaits = best.is_some_and(|machine| awaits_set(self.state, &server.spec, machine));
-        let most = self.state.policy().concurrent_starts;
-        if most > 0 && self.load.starting_besides(name, awaits) >= most {
+        let limit = self.state.policy().concurrent_starts;
+        if limit > 0 && self.load.other_starts(name, awaits) >= limit {
             self.plan.schedule_start_timeout(&self.load);
-            return Err(format!("the limit of {most} concurrent starts has been reached"));
+            return Err(format!("the limit of {limit} concurrent starts has been reached"));
         }
 
         // A server that is tied to a machine has no alternative, so its earlier failures there are no obstacle.
@@ -373,22 +385,22 @@ impl<'a> Round<'a> {
         }
 
         // A start slot also becomes free when a start times out, which changes nothing in the state.
-        if ranking.choice.unfit.values().any(|why| matches!(why, Unfit::Busy(_))) {
+        if ranking.choice.unfit.values().any(|reason| matches!(reason, Unfit::Busy(_))) {
             self.plan.schedule_start_timeout(&self.load);
         }
         standby::awaited(self.state, (name, server), &ranking.choice).map_or(Ok(()), Err)?;
 
-        // A server waits for a machine that was chosen for it. One that only had to leave takes any.
+        // A server waits for a machine that was chosen for it. A server that only had to leave takes any machine.
         if let Placement::Unplaced { next: Some(next) } = &server.placement
             && !matches!(next.cause, Cause::Drained | Cause::NetworkLost)
-            && let Some(why) = ranking.choice.unfit.get(&next.machine).filter(|why| why.is_passing())
+            && let Some(reason) = ranking.choice.unfit.get(&next.machine).filter(|reason| reason.is_passing())
         {
-            return Err(format!("{}: {why}", next.machine));
+            return Err(format!("{}: {reason}", next.machine));
         }
 
         best.cloned().ok_or_else(|| match self.state.preempted_by(name) {
-            Some(other) => format!("preempted by {other}; {}", nowhere(ranking.reasons())),
-            None => nowhere(ranking.reasons()),
+            Some(other) => format!("preempted by {other}; {}", describe_unfit(ranking.reasons())),
+            None => describe_unfit(ranking.reasons()),
         })
     }
 

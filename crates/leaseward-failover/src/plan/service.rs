@@ -24,7 +24,7 @@ use crate::placement::companions::companion_fit;
 
 pub(crate) use self::moves::{HandOver, drain_obstacle, drain_services, follower_obstacle, hand_over, hand_over_where};
 
-/// The planner of services, for one term. It remembers when it first saw each service's latest change.
+/// The planner of services, for one term. It records when it first saw each service's latest change.
 #[derive(Debug, Clone, Default)]
 pub struct ServicePlanner(BTreeMap<ServiceName, (Revision, Duration)>);
 
@@ -33,7 +33,7 @@ impl ServicePlanner {
     pub fn extend(&mut self, plan: &mut Plan, state: &State, now: Duration, term: Term) {
         // A wait starts over when the service changes, or a new round opens.
         let changed = |name: &ServiceName, service: &Service| {
-            let round = state.replication(name).filter(|it| it.is_open);
+            let round = state.replication(name).filter(|record| record.is_open);
             round.map_or(service.modified, |round| round.epoch.max(service.modified))
         };
         self.0.retain(|name, (seen, _)| state.service(name).is_some_and(|service| changed(name, service) == *seen));
@@ -65,10 +65,10 @@ pub(crate) fn next_step(
     let seen = service.modified;
 
     // An inactive service is granted to its next host. Without one, a planned move may have to be rolled back.
-    let Some(at) = &service.activation else {
+    let Some(activation) = &service.activation else {
         let (wait, to) = match choose_next(state, name, service) {
             Ok(next) => next,
-            Err(why) => return promotion::roll_back(state, name, service, why, term),
+            Err(reason) => return promotion::roll_back(state, name, service, reason, term),
         };
         let failures = service.failures.get(&to).filter(|_| service.recovering).map_or(0, |failure| failure.count);
         let wait = wait.max(backoff(failures)).max(crash_delay(state, name));
@@ -76,25 +76,25 @@ pub(crate) fn next_step(
     };
 
     // The service is granted, so the leader only limits how long each step may take.
-    let is_connected = state.server(&at.server)?.assignment().is_some();
-    let wait = match at.claim {
+    let is_connected = state.server(&activation.server)?.assignment().is_some();
+    let wait = match activation.claim {
         None => SERVICE_CLAIM_WITHIN,
         // `deactivate` waits for the companions and their dependents, which may stop one after another.
         Some(_) if state.deactivation_blocker(name).is_some() => {
             let companions = state.companions(name).into_iter();
             let stopping: BTreeMap<_, _> =
-                companions.flat_map(|own| state.dependents(own.0).into_iter().chain([own])).collect();
+                companions.flat_map(|companion| state.dependents(companion.0).into_iter().chain([companion])).collect();
             stopping
                 .iter()
                 .map(|(name, server)| stop_time(&timed_spec(state, name, server)))
                 .fold(COMPANION_STOP_MARGIN, Duration::saturating_add)
         }
-        Some(_) if is_connected && at.ending.is_some() && !at.fencing => {
-            Duration::from_millis(at.spec.cycle_ms()) + SERVICE_REPORT_MARGIN
+        Some(_) if is_connected && activation.ending.is_some() && !activation.fencing => {
+            Duration::from_millis(activation.spec.cycle_ms()) + SERVICE_REPORT_MARGIN
         }
         // A planned move avoids a failed target for a while. Cluster time advances only with entries.
         Some(_) => {
-            let is_stable = state.elapsed().0 >= at.active_since?.0 + SERVICE_STABLE_MS;
+            let is_stable = state.elapsed().0 >= activation.active_since?.0 + SERVICE_STABLE_MS;
             let avoids = state.feature_level() >= REPLICAS && !is_stable && !service.failures.is_empty();
             return avoids.then(|| (Duration::from_millis(SERVICE_STABLE_MS + 1_000), Command::EndPauses { term }));
         }
@@ -121,7 +121,7 @@ fn choose_next(state: &State, name: &ServiceName, service: &Service) -> Result<(
         ));
     }
     let candidates = state.service_candidates(&service.spec);
-    match state.replication(name).filter(|it| it.is_open) {
+    match state.replication(name).filter(|record| record.is_open) {
         Some(round) => promotion::choose_winner(state, name, service, round, &candidates),
         None => {
             choose_among(state, Some(name), service, &candidates, |_| None).map(|host| (Duration::ZERO, host.clone()))
@@ -158,7 +158,7 @@ fn choose_among<'a>(
     let is_retried = name.is_some_and(|name| service_is_retried(state, name));
     let obstacle = |server| match state.ready_host(server) {
         _ if is_blocked(server) && !is_retried => Some(format!("{server} is blocked after a failed deactivate")),
-        None if state.server(server).is_some_and(|it| it.assignment().is_some() && !it.is_staying()) => {
+        None if state.server(server).is_some_and(|server| server.assignment().is_some() && !server.is_staying()) => {
             Some(format!("{server} is due to stop"))
         }
         None => Some(format!("{server} is not running")),
@@ -167,8 +167,9 @@ fn choose_among<'a>(
     };
 
     // A service that may not move waits for its home. One that may move still prefers it, except after a failure.
-    if let Some(why) = reason_to_stay(state, service, state.ready_host(home).is_some() && outranked(home).is_some()) {
-        return obstacle(home).map_or(Ok(home), |obstacle| Err(format!("{obstacle}, and {why}")));
+    if let Some(reason) = reason_to_stay(state, service, state.ready_host(home).is_some() && outranked(home).is_some())
+    {
+        return obstacle(home).map_or(Ok(home), |obstacle| Err(format!("{obstacle}, and {reason}")));
     }
     if !service.recovering && !is_blocked(home) && obstacle(home).is_none() {
         return Ok(home);
@@ -209,7 +210,8 @@ pub(super) fn fence_hosts(plan: &mut Plan, state: &State, observed: &LeaderObser
     let mut planned: BTreeSet<_> = plan.commands.iter().filter_map(proves_death).collect();
 
     // A round can do without a lost replica only once that is proven stopped.
-    let replicas = state.services().filter_map(|(name, _)| state.replication(name)).flat_map(|it| it.replicas.keys());
+    let replicas =
+        state.services().filter_map(|(name, _)| state.replication(name)).flat_map(|record| record.replicas.keys());
     let replicas = replicas.filter_map(|name| {
         let server = state.server(name)?;
         let Placement::Expired(expired) = &server.placement else { return None };

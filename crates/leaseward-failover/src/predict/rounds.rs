@@ -9,11 +9,11 @@ use super::{DryRun, Prediction};
 ///
 /// # Errors
 /// The refusal of a command.
-pub fn foresee_rounds(
+pub fn predict_rounds(
     state: &State,
     next: &mut dyn FnMut(&State) -> Option<Command>,
 ) -> Result<(Vec<Prediction>, State), Refusal> {
-    let mut dry_run = DryRun::of(state);
+    let mut dry_run = DryRun::new(state);
     let mut settled = None;
     loop {
         // Settling visits every server, so it waits until no command is possible without it.

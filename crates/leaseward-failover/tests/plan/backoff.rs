@@ -7,12 +7,12 @@ use leaseward_state::server::ServerKind;
 use crate::world::{World, machine, server};
 
 fn address_only(backoff_ms: &[u64]) -> World {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.server("vip", |spec| {
         *spec = spec.clone().with_options(|options| options.kind = ServerKind::ResourcesOnly);
         (spec.restart.in_place, spec.restart.cluster, spec.restart.backoff_ms) = (0, 0, backoff_ms.to_vec());
     });
-    world.carry_out();
+    world.apply_plan();
     world
 }
 
@@ -21,12 +21,12 @@ fn fail(world: &mut World) -> (String, u128) {
     world.dead("vip", Some("check failed"));
     let delay = world.plan(Term(1)).again.unwrap_or_default();
     world.now += delay;
-    world.carry_out();
-    (world.at("vip").expect("placed"), delay.as_millis())
+    world.apply_plan();
+    (world.machine_of("vip").expect("placed"), delay.as_millis())
 }
 
 #[test]
-fn machines_are_tried_in_turn_with_a_growing_delay_that_a_stable_run_resets() {
+fn backoff_grows_across_machines_and_resets_after_a_stable_run() {
     let world = &mut address_only(&[0, 1_000, 5_000]);
     for attempt in 0..50 {
         let delay = [0, 0, 0, 1_000].get(attempt).unwrap_or(&5_000);
@@ -38,7 +38,7 @@ fn machines_are_tried_in_turn_with_a_growing_delay_that_a_stable_run_resets() {
 }
 
 #[test]
-fn zero_backoff_is_no_busy_loop() {
+fn zero_backoff_does_not_busy_loop() {
     let world = &mut address_only(&[0]);
     assert_eq!([(); 5].map(|()| fail(world).1), [0, 0, 0, 100, 100]);
 }

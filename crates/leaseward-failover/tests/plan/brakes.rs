@@ -4,14 +4,14 @@ use expect_test::expect;
 use leaseward_state::machine::Cordon;
 use leaseward_state::server::Wanted;
 
-use crate::constraints::{check, of, settle};
+use crate::constraints::{check, settle, world_with};
 use crate::world::{World, machines, ms};
 
 /// Loses machine after machine, each soon after server `a` was placed there.
-fn takes_down(world: &mut World, machines: &[&str]) {
+fn lose_hosts(world: &mut World, machines: &[&str]) {
     for name in machines {
         settle(world, &["a"]);
-        assert_eq!(world.at("a").as_deref(), Some(*name));
+        assert_eq!(world.machine_of("a").as_deref(), Some(*name));
         world.clock(10_000);
         world.close(name);
         world.plan_text();
@@ -20,8 +20,8 @@ fn takes_down(world: &mut World, machines: &[&str]) {
 }
 
 #[test]
-fn in_need_a_machine_in_quarantine_is_better_than_none() {
-    let mut world = of(&["m1", "m2"]);
+fn quarantined_machine_is_a_last_resort() {
+    let mut world = world_with(&["m1", "m2"]);
     world.server("a", |spec| spec.candidates = machines(&["m1"]));
     world.server("b", |_| ());
     world.cordon_as("m1", Cordon { why: "lost 3 times".into(), drains: false, quarantine: true, until: None });
@@ -29,8 +29,8 @@ fn in_need_a_machine_in_quarantine_is_better_than_none() {
 }
 
 #[test]
-fn many_machines_lost_at_once_are_waited_for_once() {
-    let mut world = of(&["m1", "m2", "m3", "m4", "m5"]);
+fn mass_failure_delays_failover_once() {
+    let mut world = world_with(&["m1", "m2", "m3", "m4", "m5"]);
     let servers = ["a", "b", "c", "d", "e"];
     for name in servers {
         world.server(name, |_| ());
@@ -59,7 +59,7 @@ fn many_machines_lost_at_once_are_waited_for_once() {
         "#]],
     );
     // One machine returns, which releases the brake: two of five may be lost.
-    world.machine_again("m1");
+    world.restart_agent("m1");
     check(
         &mut world,
         &expect![[r#"
@@ -72,51 +72,51 @@ fn many_machines_lost_at_once_are_waited_for_once() {
     world.now = ms(3_000);
     world.plan_text();
     world.now = ms(9_000);
-    assert!(!world.plan_text().contains("at once"), "nobody is waited for for ever");
+    assert!(!world.plan_text().contains("at once"), "the brake must time out");
 }
 
 #[test]
-fn a_server_that_takes_machine_after_machine_down_is_poison() {
-    let mut world = of(&["m1", "m2", "m3", "m4"]);
+fn consecutive_host_losses_mark_a_server_as_poison() {
+    let mut world = world_with(&["m1", "m2", "m3", "m4"]);
     world.server("a", |spec| spec.restart.cluster = 2);
-    takes_down(&mut world, &["m1", "m2", "m3"]);
+    lose_hosts(&mut world, &["m1", "m2", "m3"]);
     check(&mut world, &expect!["settle a proof Grace(100)\n"]);
-    world.carry_out();
+    world.apply_plan();
     check(
         &mut world,
         &expect![[r#"
             give up a: poison: machines m1, m2, m3 were lost in a row, each soon after the server was placed on it
         "#]],
     );
-    world.carry_out();
-    world.wanted("a", Wanted::Running);
+    world.apply_plan();
+    world.set_wanted("a", Wanted::Running);
     check(&mut world, &expect!["assign a to m4 (Started)\n"]);
 }
 
 /// There was no quorum for a while.
 #[test]
 fn cluster_wide_outage_counts_against_no_server_or_machine() {
-    let mut world = of(&["m1", "m2", "m3", "m4"]);
+    let mut world = world_with(&["m1", "m2", "m3", "m4"]);
     world.server("a", |_| ());
-    takes_down(&mut world, &["m1", "m2"]);
+    lose_hosts(&mut world, &["m1", "m2"]);
     settle(&mut world, &["a"]);
-    assert_eq!(world.at("a").as_deref(), Some("m3"));
-    world.machine_again("m1");
-    world.machine_again("m2");
+    assert_eq!(world.machine_of("a").as_deref(), Some("m3"));
+    world.restart_agent("m1");
+    world.restart_agent("m2");
     world.clock(10_000);
     for name in ["m1", "m2", "m3", "m4"] {
         world.close(name);
     }
     world.plan_text();
     world.now += ms(10_000);
-    world.machine_again("m4");
+    world.restart_agent("m4");
     settle(&mut world, &["a"]);
-    assert_eq!(world.at("a").as_deref(), Some("m4"));
+    assert_eq!(world.machine_of("a").as_deref(), Some("m4"));
 }
 
 #[test]
-fn machines_that_are_lost_late_make_no_poison() {
-    let mut world = of(&["m1", "m2", "m3", "m4"]);
+fn late_host_losses_do_not_count_as_poison() {
+    let mut world = world_with(&["m1", "m2", "m3", "m4"]);
     world.server("a", |_| ());
     for name in ["m1", "m2", "m3"] {
         settle(&mut world, &["a"]);
@@ -129,22 +129,22 @@ fn machines_that_are_lost_late_make_no_poison() {
 }
 
 #[test]
-fn a_machine_that_is_lost_too_often_gets_nothing_new_for_a_while() {
-    let mut world = of(&["m1", "m2", "m3", "m4"]);
+fn repeatedly_lost_machine_is_quarantined() {
+    let mut world = world_with(&["m1", "m2", "m3", "m4"]);
     for _ in 0..3 {
         check(&mut world, &expect![""]);
         world.close("m1");
-        world.machine_again("m1");
+        world.restart_agent("m1");
         world.clock(1_000);
     }
     check(&mut world, &expect!["quarantine m1: quarantine: lost 3 times within 60 min\n"]);
-    world.carry_out();
+    world.apply_plan();
     world.server("a", |_| ());
     check(&mut world, &expect!["assign a to m2 (Started)\nagain in 10000 ms\n"]);
     // A second one would leave too few.
     for _ in 0..3 {
         world.close("m3");
-        world.machine_again("m3");
+        world.restart_agent("m3");
     }
     check(&mut world, &expect!["assign a to m2 (Started)\nagain in 10000 ms\n"]);
     // Uncordoning a machine clears its losses.
@@ -154,19 +154,19 @@ fn a_machine_that_is_lost_too_often_gets_nothing_new_for_a_while() {
 }
 
 #[test]
-fn a_quarantine_ends_by_itself() {
-    let mut world = of(&["m1", "m2", "m3", "m4"]);
+fn quarantine_expires() {
+    let mut world = world_with(&["m1", "m2", "m3", "m4"]);
     for _ in 0..3 {
         world.close("m1");
-        world.machine_again("m1");
+        world.restart_agent("m1");
     }
-    world.carry_out();
+    world.apply_plan();
     world.clock(2 * 3_600_000 - 1);
     check(&mut world, &expect!["again in 1 ms\n"]);
     world.clock(1);
     world.server("a", |_| ());
     check(&mut world, &expect!["end pauses\nassign a to m2 (Started)\n"]);
-    world.carry_out();
+    world.apply_plan();
     world.server("b", |_| ());
     check(&mut world, &expect!["assign b to m1 (Started)\n"]);
 }

@@ -50,7 +50,7 @@ fn maintenance_and_pauses_keep_their_length() {
         world.pause("a", pause(world, 5_000));
         step(world);
         is_planned_after(world, 3_000, "end pauses");
-        world.carry_out();
+        world.apply_plan();
         is_planned_after(world, 2_000, "end pauses");
     });
 }
@@ -61,7 +61,7 @@ fn losses_count_across_a_step_and_a_quarantine_keeps_its_length() {
         ["m2", "m3", "m4"].iter().for_each(|name| world.machine(name, FenceLevel::F2));
         for _ in 0..3 {
             world.close("m1");
-            world.machine_again("m1");
+            world.restart_agent("m1");
             step(world);
         }
         let planned = world.plan(Term(1)).commands;
@@ -73,17 +73,17 @@ fn losses_count_across_a_step_and_a_quarantine_keeps_its_length() {
 }
 
 #[test]
-fn a_step_neither_forgives_nor_revives_a_failure() {
-    for (age, counts) in [(1_000, true), (RestartPolicy::default().cluster_per_ms + 1, false), (DAY / 2, false)] {
+fn clock_step_preserves_the_failure_window() {
+    for (age, is_counted) in [(1_000, true), (RestartPolicy::default().cluster_per_ms + 1, false), (DAY / 2, false)] {
         with_steps(|world, step| {
             world.server("a", |spec| spec.restart.cluster = 2);
-            world.carry_out();
+            world.apply_plan();
             world.dead("a", Some("exit 3"));
             world.clock(age);
             step(world);
-            world.carry_out();
+            world.apply_plan();
             world.dead("a", Some("exit 4"));
-            assert_eq!(world.plan_text().contains("give up"), counts, "after {age} ms");
+            assert_eq!(world.plan_text().contains("give up"), is_counted, "after {age} ms");
         });
     }
 }
@@ -94,7 +94,7 @@ fn a_placement_keeps_its_age_for_start_slots_and_poison_detection() {
         with_steps(|world, step| {
             world.server("a", |spec| spec.start_timeout_ms = 5_000);
             world.server("b", |_| ());
-            world.carry_out();
+            world.apply_plan();
             step(world);
             is_planned_after(world, 5_000, "assign b");
             world.clock(age);
@@ -107,7 +107,7 @@ fn a_placement_keeps_its_age_for_start_slots_and_poison_detection() {
 }
 
 #[test]
-fn a_future_time_heals_after_an_upgrade_or_a_restore() {
+fn upgrade_or_restore_corrects_a_future_time() {
     let mut world = World::default();
     world.wall_ahead = DAY;
     world.clock(0);

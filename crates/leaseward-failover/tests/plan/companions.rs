@@ -13,7 +13,7 @@ use leaseward_state::service::{Activation, MigrationPolicy, ServiceAction, Servi
 use leaseward_state::{Command, Reply, ServiceName, Term};
 
 use crate::run::{add_address, relate};
-use crate::world::{Dice, World, machine, machines, ms, server};
+use crate::world::{Rng, World, machine, machines, ms, server};
 
 const HOSTS: [(&str, &str); 3] = [("a", "m1"), ("b", "m2"), ("c", "m3")];
 
@@ -36,24 +36,24 @@ fn put_service(candidates: &[&str]) -> ServiceAction {
 }
 
 /// The service `db`, which is active in the first of [`HOSTS`], and its address `ip`.
-struct Scene {
+struct Fixture {
     world: World,
     planner: ServicePlanner,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
-        let mut world = World::three();
+        let mut world = World::with_three_machines();
         world.policy(|policy| policy.quarantine_losses = 0);
-        for (name, at) in HOSTS {
-            world.server(name, |spec| spec.candidates = machines(&[at]));
+        for (name, machine_name) in HOSTS {
+            world.server(name, |spec| spec.candidates = machines(&[machine_name]));
         }
         world.converge();
         world.apply(put_service(&["a", "b", "c"]).on(&db()));
-        let mut scene = Self { world, planner: ServicePlanner::default() };
-        scene.put_address(|_| ());
-        assert_eq!(scene.run(0), "on:a +ip@m1");
-        scene
+        let mut fixture = Self { world, planner: ServicePlanner::default() };
+        fixture.put_address(|_| ());
+        assert_eq!(fixture.run(0), "on:a +ip@m1");
+        fixture
     }
 
     fn put(&mut self, name: &str, service: Option<&str>, change: impl FnOnce(&mut ServerSpec)) -> Reply {
@@ -100,13 +100,13 @@ impl Scene {
     fn step(&mut self) -> Option<String> {
         self.world.check_proofs();
         self.planned().into_iter().for_each(|command| drop(self.world.apply(command)));
-        let at = self.order()?;
-        if at.ending.is_some() {
-            return self.report(ServiceReport::Deactivated).then(|| format!("off:{}", at.server));
+        let activation = self.order()?;
+        if activation.ending.is_some() {
+            return self.report(ServiceReport::Deactivated).then(|| format!("off:{}", activation.server));
         }
         let is_activated =
-            at.claim.is_none() && self.report(ServiceReport::Claim) && self.report(ServiceReport::Activated);
-        is_activated.then(|| format!("on:{}", at.server))
+            activation.claim.is_none() && self.report(ServiceReport::Claim) && self.report(ServiceReport::Activated);
+        is_activated.then(|| format!("on:{}", activation.server))
     }
 
     /// Returns all that happens before and after a wait.
@@ -116,7 +116,7 @@ impl Scene {
             self.world.now += ms(wait);
             for _ in 0..12 {
                 log.extend(self.step());
-                log.extend(self.world.obey(|| true));
+                log.extend(self.world.execute_orders(|| true));
             }
         }
         log.join(" ")
@@ -125,195 +125,199 @@ impl Scene {
 
 #[track_caller]
 fn assert_refused(reply: Reply, text: &str) {
-    assert!(matches!(&reply, Reply::Refused(why) if why.to_string().contains(text)), "{reply:?}");
+    assert!(matches!(&reply, Reply::Refused(reason) if reason.to_string().contains(text)), "{reply:?}");
 }
 
 #[test]
 fn group_stops_before_deactivate_and_starts_after_activate_even_if_paused() {
-    let mut scene = Scene::new();
-    scene.put("proxy", None, |spec| relate(spec, &["ip"], Some("ip")));
-    assert_eq!(scene.run(0), "+proxy@m1");
-    scene.world.pause("ip", Some(Pause { why: "test".into(), until: None }));
-    scene.move_to("b");
-    scene.world = scene.world.copy();
-    assert_eq!(scene.run(0), "-proxy -ip off:a on:b +ip@m2 +proxy@m2");
-    assert!(scene.world.state.servers().all(|(_, server)| server.failures.is_empty()));
+    let mut fixture = Fixture::new();
+    fixture.put("proxy", None, |spec| relate(spec, &["ip"], Some("ip")));
+    assert_eq!(fixture.run(0), "+proxy@m1");
+    fixture.world.pause("ip", Some(Pause { why: "test".into(), until: None }));
+    fixture.move_to("b");
+    fixture.world = fixture.world.reload();
+    assert_eq!(fixture.run(0), "-proxy -ip off:a on:b +ip@m2 +proxy@m2");
+    assert!(fixture.world.state.servers().all(|(_, server)| server.failures.is_empty()));
 }
 
 #[test]
 fn address_is_down_while_its_host_restarts() {
-    let mut scene = Scene::new();
-    assert!(scene.report(ServiceReport::HostExited));
-    assert_eq!(scene.world.converge(), "-ip");
-    scene.world.assert_plan("ip waits: waiting for service db to be active");
-    assert_eq!(scene.run(0), "on:a +ip@m1");
+    let mut fixture = Fixture::new();
+    assert!(fixture.report(ServiceReport::HostExited));
+    assert_eq!(fixture.world.converge(), "-ip");
+    fixture.world.assert_plan("ip waits: waiting for service db to be active");
+    assert_eq!(fixture.run(0), "on:a +ip@m1");
 }
 
 #[test]
 fn lost_address_waits_for_its_own_grace_and_is_never_poison() {
-    let mut scene = Scene::new();
-    scene.world.policy(|policy| policy.poison_after = 1);
-    scene.put_address(|spec| spec.grace_ms = Some(500));
-    scene.world.suspect("m1", true);
-    scene.world.assert_plan("m2 makes ready for ip");
-    scene.world.close("m1");
-    assert_eq!([scene.run(100), scene.run(399), scene.run(1)], ["on:b", "", "+ip@m2"]);
+    let mut fixture = Fixture::new();
+    fixture.world.policy(|policy| policy.poison_after = 1);
+    fixture.put_address(|spec| spec.grace_ms = Some(500));
+    fixture.world.suspect("m1", true);
+    fixture.world.assert_plan("m2 prepares for ip");
+    fixture.world.close("m1");
+    assert_eq!([fixture.run(100), fixture.run(399), fixture.run(1)], ["on:b", "", "+ip@m2"]);
 }
 
 #[test]
 fn prediction_includes_the_wait_for_the_host() {
-    let mut scene = Scene::new();
-    scene.put("a", None, |spec| (spec.candidates, spec.grace_ms) = (machines(&["m1"]), Some(5_000)));
-    let address = foresee_deaths(&scene.world.state, &machines(&["m1"])).pop().unwrap();
+    let mut fixture = Fixture::new();
+    fixture.put("a", None, |spec| (spec.candidates, spec.grace_ms) = (machines(&["m1"]), Some(5_000)));
+    let address = foresee_deaths(&fixture.world.state, &machines(&["m1"])).pop().unwrap();
     assert_eq!((address.to, address.wait_ms), (Some(machine("m2")), Some(8_006)));
 }
 
 #[test]
 fn stuck_or_slow_address_holds_back_only_itself() {
     for is_stuck in [true, false] {
-        let mut scene = Scene::new();
-        scene.move_to("b");
-        assert_eq!(scene.step(), None);
+        let mut fixture = Fixture::new();
+        fixture.move_to("b");
+        assert_eq!(fixture.step(), None);
         if is_stuck {
             let status = ServerStatus::Stuck { step: "address_del".into(), why: "busy".into() };
-            let token = scene.world.state.token(&server("ip").lease()).unwrap();
+            let token = fixture.world.state.token(&server("ip").lease()).unwrap();
             let report = ServerReport::Status { status, restarts: 0 };
-            scene.world.apply(Command::ReportServer { server: server("ip"), token, report });
+            fixture.world.apply(Command::ReportServer { server: server("ip"), token, report });
         } else {
-            scene.world.now += ms(600_000);
+            fixture.world.now += ms(600_000);
         }
-        assert_eq!((0..5).filter_map(|_| scene.step()).collect::<Vec<_>>(), ["off:a", "on:b"]);
-        assert_eq!(scene.run(0), "-ip +ip@m2");
+        assert_eq!((0..5).filter_map(|_| fixture.step()).collect::<Vec<_>>(), ["off:a", "on:b"]);
+        assert_eq!(fixture.run(0), "-ip +ip@m2");
     }
 }
 
 #[test]
 fn late_commands_of_the_leader_are_refused() {
-    let mut scene = Scene::new();
-    scene.move_to("b");
-    scene.step();
-    scene.world.now += ms(600_000);
-    let time_out = scene.planned().remove(0);
-    scene.world.dead("ip", None);
-    assert_refused(scene.world.apply(time_out), "has changed");
-    assert_eq!([scene.step().unwrap(), scene.step().unwrap()], ["off:a", "on:b"]);
-    let assign = scene.planned().remove(0);
-    scene.move_to("c");
-    assert_refused(scene.world.apply(assign), "not active on m2");
+    let mut fixture = Fixture::new();
+    fixture.move_to("b");
+    fixture.step();
+    fixture.world.now += ms(600_000);
+    let time_out = fixture.planned().remove(0);
+    fixture.world.dead("ip", None);
+    assert_refused(fixture.world.apply(time_out), "has changed");
+    assert_eq!([fixture.step().unwrap(), fixture.step().unwrap()], ["off:a", "on:b"]);
+    let assign = fixture.planned().remove(0);
+    fixture.move_to("c");
+    assert_refused(fixture.world.apply(assign), "not active on m2");
 }
 
 #[test]
 fn neither_start_limits_nor_backoff_delay_following() {
-    let mut scene = Scene::new();
-    scene.put_address(|spec| spec.restart.backoff_ms = vec![30_000]);
-    scene.world.dead("ip", Some("check failed"));
-    assert_eq!(scene.run(1_000), "");
-    scene.world.policy(|policy| policy.concurrent_starts = 1);
-    scene.put("slow", None, |spec| spec.candidates = machines(&["m1"]));
-    scene.move_to("b");
-    scene.move_to("a");
-    assert_eq!((0..3).filter_map(|_| scene.step()).collect::<Vec<_>>(), ["off:a", "on:a"]);
-    assert_eq!(scene.world.obey(|| true), ["+ip@m1", "+slow@m1"]);
+    let mut fixture = Fixture::new();
+    fixture.put_address(|spec| spec.restart.backoff_ms = vec![30_000]);
+    fixture.world.dead("ip", Some("check failed"));
+    assert_eq!(fixture.run(1_000), "");
+    fixture.world.policy(|policy| policy.concurrent_starts = 1);
+    fixture.put("slow", None, |spec| spec.candidates = machines(&["m1"]));
+    fixture.move_to("b");
+    fixture.move_to("a");
+    assert_eq!((0..3).filter_map(|_| fixture.step()).collect::<Vec<_>>(), ["off:a", "on:a"]);
+    assert_eq!(fixture.world.execute_orders(|| true), ["+ip@m1", "+slow@m1"]);
 }
 
 #[test]
-fn service_leaves_a_lost_link_only_for_a_sound_one() {
-    let mut scene = Scene::new();
-    HOSTS.iter().for_each(|(_, at)| scene.world.link(at, Some(NoCarrier)));
-    scene.world.link("m3", Some(Recovering));
-    assert_eq!(scene.run(60_000), "");
-    scene.world.assert_plan("ip waits: service db cannot move");
-    scene.world.link("m3", None);
-    scene.world.pause("ip", Some(Pause { why: "test".into(), until: None }));
-    assert_eq!(scene.run(60_000), "");
-    scene.world.pause("ip", None);
-    assert_eq!([scene.run(299), scene.run(1)], ["", "-ip off:a on:c +ip@m3"]);
-    scene.world.link("m1", None);
-    assert_eq!(scene.run(60_000), "");
+fn service_leaves_a_lost_link_only_for_a_healthy_one() {
+    let mut fixture = Fixture::new();
+    HOSTS.iter().for_each(|(_, at)| fixture.world.link(at, Some(NoCarrier)));
+    fixture.world.link("m3", Some(Recovering));
+    assert_eq!(fixture.run(60_000), "");
+    fixture.world.assert_plan("ip waits: service db cannot move");
+    fixture.world.link("m3", None);
+    fixture.world.pause("ip", Some(Pause { why: "test".into(), until: None }));
+    assert_eq!(fixture.run(60_000), "");
+    fixture.world.pause("ip", None);
+    assert_eq!([fixture.run(299), fixture.run(1)], ["", "-ip off:a on:c +ip@m3"]);
+    fixture.world.link("m1", None);
+    assert_eq!(fixture.run(60_000), "");
 }
 
 #[test]
-fn service_prefers_a_host_beside_which_its_address_can_run() {
-    let events: [fn(&mut Scene); 4] = [
-        |scene| scene.world.close("m1"),
-        |scene| scene.world.drain("m1", "test"),
-        |scene| scene.world.wanted("a", Wanted::Stopped),
-        |scene| scene.put_address(|spec| spec.candidates = machines(&["m3"])),
+fn service_prefers_a_host_that_fits_its_address() {
+    let events: [fn(&mut Fixture); 4] = [
+        |fixture| fixture.world.close("m1"),
+        |fixture| fixture.world.drain("m1", "test"),
+        |fixture| fixture.world.set_wanted("a", Wanted::Stopped),
+        |fixture| fixture.put_address(|spec| spec.candidates = machines(&["m3"])),
     ];
     for event in events {
-        let mut scene = Scene::new();
-        scene.put_address(|spec| spec.candidates = machines(&["m1", "m3"]));
-        event(&mut scene);
-        let log = scene.run(2_000);
+        let mut fixture = Fixture::new();
+        fixture.put_address(|spec| spec.candidates = machines(&["m1", "m3"]));
+        event(&mut fixture);
+        let log = fixture.run(2_000);
         assert!(log.ends_with("on:c +ip@m3") && !log.contains("on:b"), "{log}");
     }
-    let mut scene = Scene::new();
-    scene.put_address(|spec| spec.candidates = machines(&["m1"]));
-    scene.world.drain("m1", "test");
-    assert_eq!(scene.run(2_000), "");
+    let mut fixture = Fixture::new();
+    fixture.put_address(|spec| spec.candidates = machines(&["m1"]));
+    fixture.world.drain("m1", "test");
+    assert_eq!(fixture.run(2_000), "");
 }
 
 #[test]
 fn key_moves_a_running_server_only_if_it_is_elsewhere() {
-    for (at, effect) in [("m1", ""), ("m3", "-web +web@m1")] {
-        let mut scene = Scene::new();
-        scene.put("web", None, |spec| spec.candidates = machines(&[at]));
-        scene.run(0);
-        scene.put("web", Some("db"), |_| ());
-        assert_eq!(scene.run(0), effect);
-        scene.put("web", None, |_| ());
-        scene.move_to("b");
-        assert_eq!(scene.run(0), "-ip off:a on:b +ip@m2");
+    for (machine_name, effect) in [("m1", ""), ("m3", "-web +web@m1")] {
+        let mut fixture = Fixture::new();
+        fixture.put("web", None, |spec| spec.candidates = machines(&[machine_name]));
+        fixture.run(0);
+        fixture.put("web", Some("db"), |_| ());
+        assert_eq!(fixture.run(0), effect);
+        fixture.put("web", None, |_| ());
+        fixture.move_to("b");
+        assert_eq!(fixture.run(0), "-ip off:a on:b +ip@m2");
     }
 }
 
 #[test]
 fn contradictions_are_refused() {
-    let mut scene = Scene::new();
-    assert_refused(scene.put("web", Some("other"), |_| ()), "does not exist");
-    assert_refused(scene.put("a", Some("db"), |_| ()), "cycle");
-    assert_refused(scene.put("a", None, |spec| relate(spec, &["ip"], None)), "cycle");
-    assert_refused(scene.put("a", None, |spec| relate(spec, &[], Some("ip"))), "cycle");
-    assert_refused(scene.act(put_service(&["a", "ip"])), "cycle");
-    scene.put("web", None, |spec| relate(spec, &[], Some("ip")));
-    scene.world.apply(put_service(&["web"]).on(&"other".parse().unwrap()));
-    assert_refused(scene.put("a", Some("other"), |_| ()), "cycle");
-    assert_refused(scene.put("pinned", Some("db"), |spec| spec.migrates = false), "auto_migrate");
-    let away = Command::Move { server: server("web"), to: machine("m2"), rollback: true };
-    assert_refused(scene.world.apply(away), "service move db");
-    assert_refused(scene.act(ServiceAction::Remove { if_version: None }), "server/ip names it");
-    scene.put("ip", None, |_| ());
-    assert_eq!(scene.act(ServiceAction::Remove { if_version: None }), Reply::Version(1));
-    assert_refused(scene.put("ip", Some("db"), |_| ()), "does not exist");
+    let mut fixture = Fixture::new();
+    assert_refused(fixture.put("web", Some("other"), |_| ()), "does not exist");
+    assert_refused(fixture.put("a", Some("db"), |_| ()), "cycle");
+    assert_refused(fixture.put("a", None, |spec| relate(spec, &["ip"], None)), "cycle");
+    assert_refused(fixture.put("a", None, |spec| relate(spec, &[], Some("ip"))), "cycle");
+    assert_refused(fixture.act(put_service(&["a", "ip"])), "cycle");
+    fixture.put("web", None, |spec| relate(spec, &[], Some("ip")));
+    fixture.world.apply(put_service(&["web"]).on(&"other".parse().unwrap()));
+    assert_refused(fixture.put("a", Some("other"), |_| ()), "cycle");
+    assert_refused(fixture.put("pinned", Some("db"), |spec| spec.migrates = false), "auto_migrate");
+    let move_away = Command::Move { server: server("web"), to: machine("m2"), rollback: true };
+    assert_refused(fixture.world.apply(move_away), "service move db");
+    assert_refused(fixture.act(ServiceAction::Remove { if_version: None }), "server/ip names it");
+    fixture.put("ip", None, |_| ());
+    assert_eq!(fixture.act(ServiceAction::Remove { if_version: None }), Reply::Version(1));
+    assert_refused(fixture.put("ip", Some("db"), |_| ()), "does not exist");
 }
 
 #[test]
 fn address_stays_with_its_service_under_random_faults() {
     for seed in crate::seeds(8, 100) {
-        let (mut scene, mut dice) = (Scene::new(), Dice(seed));
-        scene.world.policy(|policy| policy.poison_after = 0);
+        let (mut fixture, mut rng) = (Fixture::new(), Rng(seed));
+        fixture.world.policy(|policy| policy.poison_after = 0);
         for _ in 0..120 {
-            let (host, at) = HOSTS[dice.below(3) as usize];
-            match dice.below(24) {
-                0 => scene.world.close(at),
-                1 | 2 => scene.world.machine_again(at),
-                3 | 4 => scene.move_to(host),
-                5 => scene.world.restart(host),
-                6 => scene.world.link(at, Some(NoCarrier)),
-                7 => scene.world.dead("ip", Some("check failed")),
-                8 => scene.world = scene.world.copy(),
-                _ => drop(scene.world.obey(|| dice.below(2) == 0)),
+            let (host, machine_name) = HOSTS[rng.below(3) as usize];
+            match rng.below(24) {
+                0 => fixture.world.close(machine_name),
+                1 | 2 => fixture.world.restart_agent(machine_name),
+                3 | 4 => fixture.move_to(host),
+                5 => fixture.world.restart(host),
+                6 => fixture.world.link(machine_name, Some(NoCarrier)),
+                7 => fixture.world.dead("ip", Some("check failed")),
+                8 => fixture.world = fixture.world.reload(),
+                _ => drop(fixture.world.execute_orders(|| rng.below(2) == 0)),
             }
-            scene.world.now += ms(50);
-            if let Some(left) = scene.step().and_then(|did| HOSTS.iter().find(|it| did == format!("off:{}", it.0))) {
-                assert_ne!(scene.world.at("ip").as_deref(), Some(left.1), "seed {seed}");
+            fixture.world.now += ms(50);
+            if let Some(left) = fixture.step().and_then(|did| HOSTS.iter().find(|it| did == format!("off:{}", it.0))) {
+                assert_ne!(fixture.world.machine_of("ip").as_deref(), Some(left.1), "seed {seed}");
             }
-            let state = &scene.world.state;
-            let held = state.server(&server("ip")).unwrap().assignment().filter(|at| at.moving.is_none());
-            assert!(held.is_none_or(|at| state.active_machine(&db()) == Some(&at.machine)), "seed {seed}");
+            let state = &fixture.world.state;
+            let held =
+                state.server(&server("ip")).unwrap().assignment().filter(|assignment| assignment.moving.is_none());
+            assert!(
+                held.is_none_or(|assignment| state.active_machine(&db()) == Some(&assignment.machine)),
+                "seed {seed}"
+            );
         }
-        HOSTS.iter().for_each(|(_, at)| scene.world.machine_again(at));
-        scene.run(60_000);
-        assert_eq!(scene.world.at("ip"), Some(scene.order().unwrap().machine.to_string()), "seed {seed}");
+        HOSTS.iter().for_each(|(_, machine_name)| fixture.world.restart_agent(machine_name));
+        fixture.run(60_000);
+        assert_eq!(fixture.world.machine_of("ip"), Some(fixture.order().unwrap().machine.to_string()), "seed {seed}");
     }
 }

@@ -12,7 +12,7 @@ pub(super) fn check(world: &mut World, expected: &Expect) {
     expected.assert_eq(&world.plan_text());
 }
 
-pub(super) fn of(machines: &[&str]) -> World {
+pub(super) fn world_with(machines: &[&str]) -> World {
     let mut world = World::default();
     for name in machines {
         world.machine(name, FenceLevel::F2);
@@ -20,17 +20,17 @@ pub(super) fn of(machines: &[&str]) -> World {
     world
 }
 
-/// Carries out the plan, and every server that was placed comes up.
+/// Applies the plan, and reports these servers as ready.
 pub(super) fn settle(world: &mut World, servers: &[&str]) {
-    world.carry_out();
+    world.apply_plan();
     for name in servers {
         world.ready(name);
     }
 }
 
 #[test]
-fn a_required_label_is_looked_at() {
-    let mut world = of(&["m3"]);
+fn required_label_restricts_placement() {
+    let mut world = world_with(&["m3"]);
     world.machine_with("m1", |profile| drop(profile.labels.insert("disk".into(), "hdd".into())));
     world.machine_with("m2", |profile| drop(profile.labels.insert("disk".into(), "ssd".into())));
     world.server("a", |spec| drop(spec.labels.insert("disk".into(), "ssd".into())));
@@ -46,7 +46,7 @@ fn a_required_label_is_looked_at() {
 
 #[test]
 fn anti_affinity_applies_in_both_directions() {
-    let mut world = of(&["m1"]);
+    let mut world = world_with(&["m1"]);
     world.server("a", |_| ());
     world.server("b", |spec| spec.apart_from = vec![ServerName::new("a").unwrap()]);
     // Within one plan too.
@@ -57,7 +57,7 @@ fn anti_affinity_applies_in_both_directions() {
             b waits: m1: runs a, which must not share a machine with this server
         "#]],
     );
-    let mut world = of(&["m1", "m2"]);
+    let mut world = world_with(&["m1", "m2"]);
     world.server("b", |spec| spec.apart_from = vec![ServerName::new("c").unwrap()]);
     settle(&mut world, &["b"]);
     world.server("c", |spec| spec.candidates = machines(&["m1", "m2"]));
@@ -65,8 +65,8 @@ fn anti_affinity_applies_in_both_directions() {
 }
 
 #[test]
-fn what_was_stopped_to_be_moved_or_restarted_is_started_though_a_pause_began() {
-    let mut world = of(&["m1", "m2"]);
+fn move_and_restart_finish_despite_a_new_pause() {
+    let mut world = world_with(&["m1", "m2"]);
     for name in ["a", "b"] {
         world.server(name, |spec| spec.candidates = machines(&["m1", "m2"]));
     }
@@ -80,8 +80,8 @@ fn what_was_stopped_to_be_moved_or_restarted_is_started_though_a_pause_began() {
 }
 
 #[test]
-fn the_clusters_candidates_serve_those_that_name_none() {
-    let mut world = of(&["m1", "m2", "m3"]);
+fn policy_candidates_are_the_default() {
+    let mut world = world_with(&["m1", "m2", "m3"]);
     world.policy(|policy| policy.candidates = machines(&["m3", "m2"]));
     world.server("a", |_| ());
     world.server("b", |spec| spec.candidates = machines(&["m1"]));
@@ -90,7 +90,7 @@ fn the_clusters_candidates_serve_those_that_name_none() {
 
 #[test]
 fn a_server_that_does_not_migrate_waits_for_its_machine() {
-    let mut world = of(&["m1", "m2"]);
+    let mut world = world_with(&["m1", "m2"]);
     world.server("a", |spec| spec.migrates = false);
     settle(&mut world, &["a"]);
     world.close("m1");
@@ -110,13 +110,13 @@ fn a_server_that_does_not_migrate_waits_for_its_machine() {
             a waits: m1: its agent is not connected; m2: the server is waiting for m1: automatic migration is disabled
         "#]],
     );
-    world.machine_again("m1");
+    world.restart_agent("m1");
     check(&mut world, &expect!["assign a to m1 (MachineLost) proof Swept\n"]);
 }
 
 #[test]
-fn a_server_that_does_not_migrate_waits_for_the_machine_where_it_is_restarted() {
-    let mut world = of(&["m1", "m2"]);
+fn restart_without_migration_waits_for_the_same_machine() {
+    let mut world = world_with(&["m1", "m2"]);
     world.server("a", |spec| spec.migrates = false);
     settle(&mut world, &["a"]);
     world.restart("a");
@@ -129,7 +129,7 @@ fn a_server_that_does_not_migrate_waits_for_the_machine_where_it_is_restarted() 
         "#]],
     );
     // The cordon keeps away only new servers.
-    world.machine_again("m1");
+    world.restart_agent("m1");
     world.cordon("m1", "new fans");
     check(&mut world, &expect!["assign a to m1 (Restarted)\n"]);
     // It would go elsewhere if it could.
@@ -138,11 +138,11 @@ fn a_server_that_does_not_migrate_waits_for_the_machine_where_it_is_restarted() 
 }
 
 #[test]
-fn what_was_stopped_to_go_elsewhere_is_started_there_however_often_it_failed_before() {
-    let mut world = of(&["m1", "m2"]);
+fn move_finishes_despite_earlier_failures() {
+    let mut world = world_with(&["m1", "m2"]);
     world.server("a", |_| ());
     settle(&mut world, &["a"]);
-    // Each time it is restarted in place, far from each other.
+    // The crashes are far apart, so each causes a restart in place.
     for restarts in 1..=6 {
         world.clock(540_000);
         world.crashed("a", restarts);
@@ -150,26 +150,26 @@ fn what_was_stopped_to_go_elsewhere_is_started_there_however_often_it_failed_bef
     }
     world.drain("m1", "new fans");
     check(&mut world, &expect!["relocate a to m2 (Drained)\n"]);
-    world.carry_out();
+    world.apply_plan();
     world.dead("a", None);
     check(&mut world, &expect!["assign a to m2 (Drained)\n"]);
 }
 
 #[test]
-fn where_it_cannot_be_started_it_is_not_tried_again_before_the_others() {
-    let mut world = of(&["m1", "m2", "m3"]);
+fn failed_start_tries_other_machines_first() {
+    let mut world = world_with(&["m1", "m2", "m3"]);
     world.server("a", |spec| spec.candidates = machines(&["m1", "m2", "m3"]));
     for machine in ["m1", "m2", "m3"] {
-        world.carry_out();
-        assert_eq!(world.at("a").as_deref(), Some(machine));
+        world.apply_plan();
+        assert_eq!(world.machine_of("a").as_deref(), Some(machine));
         world.not_started("a");
     }
     check(&mut world, &expect!["assign a to m1 (Crashed)\n"]);
 }
 
 #[test]
-fn a_drained_machine_is_left_one_by_one() {
-    let mut world = of(&["m1"]);
+fn drain_moves_one_server_at_a_time() {
+    let mut world = world_with(&["m1"]);
     for name in ["a", "b"] {
         world.server(name, |_| ());
     }
@@ -190,9 +190,9 @@ fn a_drained_machine_is_left_one_by_one() {
         c waits: automatic migration is disabled: move or stop the server
     "#]];
     check(&mut world, &first);
-    world.carry_out();
+    world.apply_plan();
     world.dead("a", None);
-    world.carry_out();
+    world.apply_plan();
     check(
         &mut world,
         &expect![[r#"
@@ -213,7 +213,7 @@ fn a_drained_machine_is_left_one_by_one() {
 
 #[test]
 fn failback_is_automatic_only_if_configured_and_after_its_delay() {
-    let mut world = of(&["m1", "m2"]);
+    let mut world = world_with(&["m1", "m2"]);
     world.server("a", |spec| {
         spec.candidates = machines(&["m1", "m2"]);
         spec.failback = Failback::AutoAfter(60_000);
@@ -224,37 +224,37 @@ fn failback_is_automatic_only_if_configured_and_after_its_delay() {
     world.plan_text();
     world.now = ms(200);
     settle(&mut world, &["a", "b"]);
-    assert_eq!((world.at("a").as_deref(), world.at("b").as_deref()), (Some("m2"), Some("m2")));
+    assert_eq!((world.machine_of("a").as_deref(), world.machine_of("b").as_deref()), (Some("m2"), Some("m2")));
     world.now = ms(10_000);
-    world.machine_again("m1");
+    world.restart_agent("m1");
     check(&mut world, &expect!["again in 60000 ms\n"]);
     // The machine was briefly lost, so the wait starts again.
     world.now = ms(50_000);
     world.close("m1");
     check(&mut world, &expect![""]);
-    world.machine_again("m1");
+    world.restart_agent("m1");
     check(&mut world, &expect!["again in 60000 ms\n"]);
     world.now = ms(109_999);
     check(&mut world, &expect!["again in 1 ms\n"]);
     world.now = ms(110_000);
     check(&mut world, &expect!["relocate a to m1 (FailedBack)\n"]);
     // A new leader has no observations yet.
-    world.new_master();
+    world.change_leader();
     check(&mut world, &expect!["again in 60000 ms\n"]);
 }
 
 #[test]
-fn what_cannot_be_started_where_it_was_moved_to_goes_back() {
-    let mut world = of(&["m1", "m2", "m3"]);
+fn failed_move_rolls_back() {
+    let mut world = world_with(&["m1", "m2", "m3"]);
     world.server("a", |spec| spec.candidates = machines(&["m1", "m3", "m2"]));
     settle(&mut world, &["a"]);
     world.move_to("a", "m2");
     world.dead("a", None);
     check(&mut world, &expect!["assign a to m2 (Moved)\n"]);
-    world.carry_out();
+    world.apply_plan();
     world.not_started("a");
     check(&mut world, &expect!["assign a to m1 (RolledBack)\n"]);
-    // What has worked there once has moved.
+    // Once the server has been ready on its target, a failure is not a rollback.
     settle(&mut world, &["a"]);
     world.move_to("a", "m2");
     world.dead("a", None);
@@ -264,8 +264,8 @@ fn what_cannot_be_started_where_it_was_moved_to_goes_back() {
 }
 
 #[test]
-fn a_restart_stays_where_it_is() {
-    let mut world = of(&["m1", "m2", "m3"]);
+fn restart_keeps_the_machine() {
+    let mut world = world_with(&["m1", "m2", "m3"]);
     world.server("a", |spec| spec.candidates = machines(&["m3", "m2"]));
     settle(&mut world, &["a"]);
     world.restart("a");
@@ -275,8 +275,8 @@ fn a_restart_stays_where_it_is() {
 }
 
 #[test]
-fn a_paused_server_is_left_alone_and_a_pause_ends_by_itself() {
-    let mut world = of(&["m1", "m2"]);
+fn pause_blocks_placement_until_it_expires() {
+    let mut world = world_with(&["m1", "m2"]);
     world.server("a", |_| ());
     settle(&mut world, &["a"]);
     world.pause("a", Some(Pause { why: "surgery".into(), until: Some(UnixMillis(5_000)) }));
@@ -292,20 +292,20 @@ fn a_paused_server_is_left_alone_and_a_pause_ends_by_itself() {
     check(&mut world, &expect!["a waits: paused: surgery\nagain in 5000 ms\n"]);
     world.clock(5_000);
     check(&mut world, &expect!["end pauses\na waits: paused: surgery\n"]);
-    world.carry_out();
+    world.apply_plan();
     check(&mut world, &expect!["assign a to m2 (Crashed)\n"]);
 }
 
 #[test]
 fn in_maintenance_nothing_is_moved_and_stopped_servers_are_still_settled() {
-    let mut world = of(&["m1", "m2"]);
+    let mut world = world_with(&["m1", "m2"]);
     for name in ["a", "b"] {
         world.server(name, |spec| spec.candidates = machines(&["m1", "m2"]));
     }
     settle(&mut world, &["a", "b"]);
     world.policy(|policy| policy.maintenance = Some(Pause { why: "network".into(), until: None }));
     world.close("m1");
-    world.wanted("b", Wanted::Stopped);
+    world.set_wanted("b", Wanted::Stopped);
     world.plan_text();
     world.now = ms(1_000);
     check(
@@ -316,13 +316,13 @@ fn in_maintenance_nothing_is_moved_and_stopped_servers_are_still_settled() {
     "#]],
     );
     world.policy(|policy| policy.maintenance = None);
-    world.carry_out();
-    assert_eq!(world.at("a").as_deref(), Some("m2"));
+    world.apply_plan();
+    assert_eq!(world.machine_of("a").as_deref(), Some("m2"));
 }
 
 #[test]
 fn confirm_dead_applies_only_to_a_lost_machine() {
-    let mut world = of(&["m2"]);
+    let mut world = world_with(&["m2"]);
     world.machine("m1", FenceLevel::F0);
     world.server("a", |spec| spec.candidates = machines(&["m1", "m2"]));
     settle(&mut world, &["a"]);
@@ -344,8 +344,8 @@ fn confirm_dead_applies_only_to_a_lost_machine() {
 }
 
 #[test]
-fn it_does_not_return_by_itself_to_where_it_failed_lately() {
-    let mut world = of(&["m1", "m2"]);
+fn recent_failure_blocks_failback() {
+    let mut world = world_with(&["m1", "m2"]);
     world.server("a", |spec| {
         spec.candidates = machines(&["m1", "m2"]);
         spec.failback = Failback::AutoAfter(60_000);
@@ -354,7 +354,7 @@ fn it_does_not_return_by_itself_to_where_it_failed_lately() {
     settle(&mut world, &["a"]);
     world.dead("a", Some("exit 1"));
     settle(&mut world, &["a"]);
-    assert_eq!(world.at("a").as_deref(), Some("m2"));
+    assert_eq!(world.machine_of("a").as_deref(), Some("m2"));
     world.now = ms(600_000);
     check(&mut world, &expect![""]);
     world.clock(3_600_001);
@@ -364,8 +364,8 @@ fn it_does_not_return_by_itself_to_where_it_failed_lately() {
 }
 
 #[test]
-fn a_control_script_runs_only_what_is_content_with_it() {
-    let mut world = of(&[]);
+fn control_script_runs_only_compatible_servers() {
+    let mut world = world_with(&[]);
     let by_ssh = |profile: &mut leaseward_state::machine::MachineProfile, level| {
         profile.labels.insert("manager".into(), "ssh".into());
         profile.fence = level;
@@ -385,14 +385,14 @@ fn a_control_script_runs_only_what_is_content_with_it() {
             c waits: m2: its control script cannot provide the addresses, mounts, hooks, limits or process options in the spec
         "#]],
     );
-    // An agent on the far side of ssh is an agent.
+    // An agent that is reached over SSH can run any server.
     world.machine_with("m3", |profile| by_ssh(profile, FenceLevel::F2));
     check(&mut world, &expect!["assign a to m2 (Started)\nassign b to m3 (Started)\nassign c to m3 (Started)\n"]);
 }
 
 /// Three machines, `a` on the first one.
 fn with_a_on_m1() -> World {
-    let mut world = of(&["m1", "m2", "m3"]);
+    let mut world = world_with(&["m1", "m2", "m3"]);
     world.server("a", |spec| spec.candidates = machines(&["m1", "m2", "m3"]));
     settle(&mut world, &["a"]);
     check(&mut world, &expect![""]);
@@ -403,14 +403,14 @@ fn with_a_on_m1() -> World {
 fn failover_target_prepares_during_a_suspicion_and_then_gets_the_server() {
     let mut world = with_a_on_m1();
     world.suspect("m1", true);
-    check(&mut world, &expect!["m2 makes ready for a\n"]);
-    world.carry_out();
+    check(&mut world, &expect!["m2 prepares for a\n"]);
+    world.apply_plan();
     check(&mut world, &expect![""]);
     // The machine returns and is suspected again, so the preparation starts again.
     world.suspect("m1", false);
     check(&mut world, &expect![""]);
     world.suspect("m1", true);
-    world.carry_out();
+    world.apply_plan();
     world.prepared("m2", "a", None);
     world.close("m1");
     check(
@@ -423,15 +423,15 @@ fn failover_target_prepares_during_a_suspicion_and_then_gets_the_server() {
     world.now += ms(100);
     check(&mut world, &expect!["assign a to m2 (MachineLost) proof Grace(100)\n"]);
     // The machine itself is first, if it is back.
-    world.machine_again("m1");
+    world.restart_agent("m1");
     check(&mut world, &expect!["assign a to m1 (MachineLost) proof Swept\n"]);
 }
 
 #[test]
-fn a_machine_that_lacks_something_is_the_last_choice_and_one_that_is_ready_the_first() {
+fn failover_target_is_ranked_by_readiness() {
     let mut world = with_a_on_m1();
     world.suspect("m1", true);
-    world.carry_out();
+    world.apply_plan();
     world.prepared("m2", "a", Some("there is no program serve"));
     check(&mut world, &expect![""]);
     world.close("m1");
@@ -441,14 +441,14 @@ fn a_machine_that_lacks_something_is_the_last_choice_and_one_that_is_ready_the_f
     world.close("m3");
     check(&mut world, &expect!["assign a to m2 (MachineLost) proof Grace(100)\n"]);
 
-    // The first of the candidates comes back too late: the one that is ready has what it needs.
+    // A prepared failover target outranks a preferred candidate that reconnects later.
     let mut world = with_a_on_m1();
     world.close("m2");
     world.suspect("m1", true);
-    world.carry_out();
+    world.apply_plan();
     world.prepared("m3", "a", None);
     world.close("m1");
-    world.machine_again("m2");
+    world.restart_agent("m2");
     world.plan_text();
     world.now += ms(100);
     check(&mut world, &expect!["assign a to m3 (MachineLost) proof Grace(100)\n"]);
@@ -466,7 +466,7 @@ fn suspected_machine_gets_no_new_server_and_one_that_stays_has_no_failover_targe
     check(
         &mut world,
         &expect![[r#"
-            m2 makes ready for a
+            m2 prepares for a
             assign c to m3 (Started)
             b waits: m1: its agent missed two renewals; m2: not one of the server's candidates; m3: not one of the server's candidates
         "#]],
@@ -486,19 +486,19 @@ fn suspected_machine_gets_no_new_server_and_one_that_stays_has_no_failover_targe
 
 #[test]
 fn restart_in_place_after_a_spec_change_is_predicted() {
-    let mut world = of(&["m1", "m2"]);
+    let mut world = world_with(&["m1", "m2"]);
     world.server("a", |_| ());
     settle(&mut world, &["a"]);
-    assert_eq!(world.foreseen("a", |spec| spec.priority = 7), []);
-    let there = || machines(&["m1"]).pop();
-    assert_eq!(world.foreseen("a", |spec| spec.command.push("more".into())), [(there(), there(), Some(30_000))]);
+    assert_eq!(world.predict("a", |spec| spec.priority = 7), []);
+    let m1 = || machines(&["m1"]).pop();
+    assert_eq!(world.predict("a", |spec| spec.command.push("more".into())), [(m1(), m1(), Some(30_000))]);
 }
 
 #[test]
 fn server_that_was_stopped_meanwhile_is_not_given_up() {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.server("web", |_| ());
-    world.wanted("web", Wanted::Stopped);
+    world.set_wanted("web", Wanted::Stopped);
     let reply =
         world.apply(Command::GiveUp { server: crate::world::server("web"), why: "crashes".into(), term: Term(1) });
     assert!(matches!(reply, Reply::Refused(_)), "{reply:?}");

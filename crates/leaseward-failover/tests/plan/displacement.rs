@@ -1,4 +1,4 @@
-//! Tests that servers make room for those of higher priority.
+//! Tests that servers are displaced for those of higher priority.
 
 use leaseward_failover::predict::foresee_deaths;
 use leaseward_state::command::Assign;
@@ -14,7 +14,7 @@ use crate::world::{World, machine, machines, ms, server};
 impl World {
     /// Returns a cluster whose machines m1 to m3 have these capacities, and no limit on starts.
     pub(crate) fn sized(capacities: [u32; 3]) -> Self {
-        let mut world = Self::three();
+        let mut world = Self::with_three_machines();
         for (name, capacity) in ["m1", "m2", "m3"].into_iter().zip(capacities) {
             world.machine_with(name, |profile| (profile.capacity, profile.start_slots) = (Some(capacity), 0));
         }
@@ -25,17 +25,19 @@ impl World {
     pub(crate) fn edit(&mut self, name: &str, change: impl FnOnce(&mut ServerSpec, &mut ServerExtension)) {
         let name = server(name);
         let mut spec = self.state.server(&name).map_or_else(|| ServerSpec::new(["serve"]), |it| it.spec.clone());
-        let known = self.state.server_extension(&name).cloned();
-        let mut added = known.clone().unwrap_or_default();
+        let existing = self.state.server_extension(&name).cloned();
+        let mut added = existing.clone().unwrap_or_default();
         change(&mut spec, &mut added);
         self.apply(
-            Command::PutServer { server: name, spec: spec.into(), if_version: None }.extended(added, known.as_ref()),
+            Command::PutServer { server: name, spec: spec.into(), if_version: None }.extended(added, existing.as_ref()),
         );
     }
 
     /// Defines a server, and returns the steps that follow.
-    pub(crate) fn add(&mut self, name: &str, priority: i32, weight: u32, on: &[&str]) -> String {
-        self.edit(name, |spec, _| (spec.priority, spec.weight, spec.candidates) = (priority, weight, machines(on)));
+    pub(crate) fn add(&mut self, name: &str, priority: i32, weight: u32, candidates: &[&str]) -> String {
+        self.edit(name, |spec, _| {
+            (spec.priority, spec.weight, spec.candidates) = (priority, weight, machines(candidates));
+        });
         self.converge()
     }
 
@@ -74,13 +76,13 @@ fn capacity_and_anti_affinity_yield_to_a_failover() {
 }
 
 #[test]
-fn a_stop_needs_the_opt_in_and_ends_when_there_is_room() {
+fn preemption_is_opt_in_and_ends_when_capacity_returns() {
     let mut world = pair(1, &["m2", "m3"]);
     world.drain("m3", "repair");
     assert_eq!(world.converge(), "");
     world.opt_in("minor");
     assert_eq!(world.converge(), "-minor -db +db@m2");
-    world.copy().assert_plan("minor waits: preempted by db");
+    world.reload().assert_plan("minor waits: preempted by db");
     world.uncordon("m3");
     assert_eq!(world.converge(), "+minor@m3");
 }
@@ -94,7 +96,7 @@ fn a_lost_link_displaces() {
 }
 
 #[test]
-fn nothing_is_displaced_in_vain_or_against_a_pause() {
+fn displacement_must_help_and_respects_pauses() {
     let obstacles: [fn(&mut World); 9] = [
         |world| world.pause("minor", pause()),
         |world| world.pause("db", pause()),
@@ -131,7 +133,7 @@ fn the_lowest_and_fewest_servers_move() {
 }
 
 #[test]
-fn victims_do_not_count_on_the_same_free_place() {
+fn victims_do_not_overcommit_a_destination() {
     let mut world = World::sized([2, 1, 0]);
     world.add("a", 0, 1, &["m1", "m2"]);
     world.add("b", 0, 1, &["m1", "m2"]);
@@ -141,37 +143,37 @@ fn victims_do_not_count_on_the_same_free_place() {
 }
 
 #[test]
-fn room_is_held_while_victims_stop_one_by_one() {
+fn capacity_stays_reserved_while_victims_stop() {
     let mut world = World::sized([2, 0, 0]);
     for name in ["x", "y"] {
         world.opt_in(name);
         world.converge();
     }
     world.server("db", |spec| (spec.priority, spec.weight) = (9, 2));
-    world.carry_out();
+    world.apply_plan();
     world.dead("x", None);
     world.server("a", |spec| spec.priority = 9);
-    world.new_master();
+    world.change_leader();
     world.assert_plan("db waits: waiting for y to leave m1");
     assert_eq!(world.converge(), "-y +db@m1");
 }
 
 #[test]
-fn an_unfenced_victim_still_keeps_its_opponent_out() {
+fn anti_affinity_applies_to_an_unfenced_victim() {
     let mut world = pair(9, &["m2", "m1"]);
     world.separate("minor", "db");
     world.close("m3");
     world.confirm_dead("m3");
-    world.carry_out();
-    world.machine_back("m2", false);
-    world.carry_out();
-    assert_eq!(world.at("db"), None);
+    world.apply_plan();
+    world.open_machine("m2", false);
+    world.apply_plan();
+    assert_eq!(world.machine_of("db"), None);
     world.dead("minor", None);
     assert_eq!(world.converge(), "+minor@m1&+db@m2");
 }
 
 #[test]
-fn groups_displace_and_are_displaced_as_a_whole() {
+fn displacement_treats_a_group_as_a_unit() {
     let mut world = World::sized([2, 0, 0]);
     world.opt_in("x");
     world.server("y", |spec| relate(spec, &["x"], Some("x")));
@@ -181,8 +183,8 @@ fn groups_displace_and_are_displaced_as_a_whole() {
     assert_eq!(world.add("app", 9, 1, &[]), "");
     world.opt_in("y");
     assert_eq!(world.converge(), "-y -x +db@m1 +app@m1");
-    world.wanted("app", Wanted::Stopped);
-    world.wanted("db", Wanted::Stopped);
+    world.set_wanted("app", Wanted::Stopped);
+    world.set_wanted("db", Wanted::Stopped);
     assert_eq!(world.converge(), "-app -db +x@m1 +y@m1");
 }
 
@@ -191,7 +193,7 @@ fn an_outdated_displacement_is_refused() {
     let changes: [fn(&mut World); 4] = [
         |world| world.pause("minor", pause()),
         |world| world.edit("minor", |spec, _| spec.priority = 99),
-        |world| world.wanted("db", Wanted::Stopped),
+        |world| world.set_wanted("db", Wanted::Stopped),
         |world| world.close("m1"),
     ];
     for change in changes {

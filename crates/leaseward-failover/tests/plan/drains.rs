@@ -16,11 +16,12 @@ fn running(servers: &[(&str, &str)]) -> World {
     for name in ["m1", "m2", "spare"] {
         world.machine(name, FenceLevel::F2);
     }
-    for (name, at) in servers {
+    for (name, machine_name) in servers {
         world.server(name, |spec| {
-            (spec.candidates, spec.start_timeout_ms, spec.stop_grace_ms) = (machines(&[at, "spare"]), 2_000, 1_000);
+            (spec.candidates, spec.start_timeout_ms, spec.stop_grace_ms) =
+                (machines(&[machine_name, "spare"]), 2_000, 1_000);
         });
-        world.carry_out();
+        world.apply_plan();
         world.ready(name);
     }
     world
@@ -33,8 +34,8 @@ fn begin(world: &mut World, name: &str, within_ms: u64) -> Revision {
 }
 
 /// Runs one round under a new leader, which has only the stored state.
-fn lead(world: &mut World) {
-    *world = world.copy();
+fn run_leader_round(world: &mut World) {
+    *world = world.reload();
     let mut plan = world.plan(Term(1));
     end_drains(&mut plan, &world.state, ms(0), Term(1));
     for command in plan.commands {
@@ -59,13 +60,13 @@ fn missed_deadline_names_the_obstacle_and_stops_nothing() {
     assert_eq!(default_deadline(&world.state, &machine("m1")), ms(13_000));
     let id = begin(&mut world, "m1", 5_000);
     world.clock(4_999);
-    lead(&mut world);
+    run_leader_round(&mut world);
     assert_eq!(outcome(&world, "m1", id), "running");
     world.clock(1);
-    lead(&mut world);
+    run_leader_round(&mut world);
     assert!(outcome(&world, "m1", id).contains("spare: cordoned: new disk"));
     world.uncordon("spare");
-    lead(&mut world);
+    run_leader_round(&mut world);
     assert!(stays(&world, "a"));
     assert!(world.state.machine(&machine("m1")).is_some_and(|it| it.cordoned.is_some()));
 }
@@ -75,7 +76,7 @@ fn no_move_begins_at_the_deadline() {
     let mut world = running(&[("a", "m1")]);
     let id = begin(&mut world, "m1", 5);
     world.clock(5);
-    lead(&mut world);
+    run_leader_round(&mut world);
     assert!(stays(&world, "a"));
     assert_eq!(outcome(&world, "m1", id), "server a (not moved yet)");
 }
@@ -84,23 +85,23 @@ fn no_move_begins_at_the_deadline() {
 fn slow_start_delays_only_its_own_drain() {
     let mut world = running(&[("a", "m1"), ("b", "m1"), ("c", "m2")]);
     let first = begin(&mut world, "m1", 500);
-    lead(&mut world);
+    run_leader_round(&mut world);
     world.dead("a", None);
-    lead(&mut world);
+    run_leader_round(&mut world);
     let second = begin(&mut world, "m2", 500);
-    lead(&mut world);
+    run_leader_round(&mut world);
     assert!(stays(&world, "b") && !stays(&world, "c"));
     world.dead("c", None);
-    lead(&mut world);
-    lead(&mut world);
+    run_leader_round(&mut world);
+    run_leader_round(&mut world);
     assert_eq!(outcome(&world, "m2", second), "running");
     world.ready("c");
     world.clock(500);
-    lead(&mut world);
+    run_leader_round(&mut world);
     assert_eq!(outcome(&world, "m2", second), "done");
     assert_eq!(outcome(&world, "m1", first), "server a (not ready on spare yet), server b (not moved yet)");
     begin(&mut world, "m1", 500);
-    lead(&mut world);
+    run_leader_round(&mut world);
     assert!(stays(&world, "b"), "a repeated drain still moves one server at a time");
 }
 
@@ -130,7 +131,7 @@ fn idle_leader_advances_cluster_time_to_the_deadline() {
 fn fencing_is_the_obstacle_only_during_the_grace_period() {
     let mut world = running(&[("a", "m1")]);
     let obstacle = |world: &mut World| {
-        world.carry_out();
+        world.apply_plan();
         Obstacles::new(&world.state).of(&server("a")).expect("it is blocked")
     };
     world.cordon("spare", "new disk");
@@ -152,8 +153,8 @@ fn fence_hook_is_still_wanted_while_no_machine_fits() {
         spec.hooks.insert(HookStep::Fence, Hook { command: vec!["off".into()], timeout_ms: 1_000 });
     });
     world.close("m1");
-    world.carry_out();
+    world.apply_plan();
     world.now += ms(60_000);
-    world.carry_out();
+    world.apply_plan();
     assert!(world.state.unfenced_since(&server("a")).is_some());
 }

@@ -13,7 +13,7 @@ const TO_M2: &str = "-vip -app -db +db@m2 +app@m2 +vip@m2";
 
 /// Runs `db`, `app` and `vip` in this order on m1.
 fn stack() -> World {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.server("db", |_| ());
     world.server("app", |spec| relate(spec, &["db"], Some("db")));
     world.server("vip", |spec| {
@@ -25,7 +25,7 @@ fn stack() -> World {
 }
 
 fn after(action: impl FnOnce(&mut World)) -> String {
-    let mut world = stack().copy();
+    let mut world = stack().reload();
     action(&mut world);
     world.converge()
 }
@@ -46,10 +46,10 @@ fn group_moves_in_order_whichever_member_is_the_reason() {
 #[test]
 fn dependents_follow_a_stop_a_restart_and_a_crash() {
     let mut world = stack();
-    world.wanted("db", Wanted::Stopped);
+    world.set_wanted("db", Wanted::Stopped);
     assert_eq!(world.converge(), "-vip -app -db");
     world.assert_plan("vip waits: waiting for db to run first");
-    world.wanted("db", Wanted::Running);
+    world.set_wanted("db", Wanted::Running);
     assert_eq!(world.converge(), "+db@m1 +app@m1 +vip@m1");
     world.restart("app");
     assert_eq!(world.converge(), "-vip -app +app@m1 +vip@m1");
@@ -60,7 +60,7 @@ fn dependents_follow_a_stop_a_restart_and_a_crash() {
 
 #[test]
 fn dependent_on_another_machine_does_not_delay_leaving_a_dead_link() {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.server("db", |spec| add_address(spec, "10.1.0.50"));
     world.server("app", |spec| {
         relate(spec, &["db"], None);
@@ -73,12 +73,12 @@ fn dependent_on_another_machine_does_not_delay_leaving_a_dead_link() {
 }
 
 #[test]
-fn failed_move_takes_the_whole_group_back() {
+fn failed_move_rolls_back_the_group() {
     let mut world = stack();
     world.move_to("db", "m3");
-    while world.at("app").as_deref() != Some("m3") {
-        world.obey(|| true);
-        world.carry_out();
+    while world.machine_of("app").as_deref() != Some("m3") {
+        world.execute_orders(|| true);
+        world.apply_plan();
     }
     world.not_started("app");
     assert_eq!(world.converge(), "-db +db@m1 +app@m1 +vip@m1");
@@ -101,7 +101,11 @@ fn machine_must_suit_every_member() {
         let mut world = stack();
         obstacle(&mut world);
         world.converge();
-        assert!(foresee_deaths(&world.state, &machines(&["m1"])).iter().all(|one| one.to == Some(machine("m3"))));
+        assert!(
+            foresee_deaths(&world.state, &machines(&["m1"]))
+                .iter()
+                .all(|prediction| prediction.to == Some(machine("m3")))
+        );
         world.close("m1");
         assert!(world.converge().starts_with("+db@m3"));
     }
@@ -130,7 +134,7 @@ fn paused_member_holds_its_group_but_not_a_stop() {
     world.pause("vip", Some(Pause { why: "debugging".into(), until: None }));
     world.drain("m1", "repair");
     assert_eq!(world.converge(), "");
-    world.wanted("db", Wanted::Stopped);
+    world.set_wanted("db", Wanted::Stopped);
     assert_eq!(world.converge(), "-app -db");
 }
 
@@ -141,16 +145,18 @@ fn group_waits_for_its_slowest_fence() {
         relate(spec, &["db"], Some("db"));
         spec.grace_ms = Some(9_000);
     });
-    assert!(foresee_deaths(&world.state, &machines(&["m1"])).iter().all(|one| one.wait_ms == Some(12_006)));
+    assert!(
+        foresee_deaths(&world.state, &machines(&["m1"])).iter().all(|prediction| prediction.wait_ms == Some(12_006))
+    );
     world.close("m1");
-    world.carry_out();
+    world.apply_plan();
     world.now += crate::world::ms(8_000);
     world.assert_plan("db waits: app in its group: waiting for the grace period");
 }
 
 #[test]
 fn prerequisite_takes_the_place_of_its_waiting_dependent() {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.close("m3");
     world.server("db", |_| ());
     world.server("app", |spec| {
@@ -164,8 +170,10 @@ fn prerequisite_takes_the_place_of_its_waiting_dependent() {
 
 #[test]
 fn dry_run_of_a_stop_names_the_dependents() {
-    let all = foresee(&stack().state, &Command::SetWanted { server: server("app"), wanted: Wanted::Stopped }).unwrap();
-    let reasons: Vec<_> = all.iter().map(|one| (one.server.as_str(), one.why_not.as_deref())).collect();
+    let predictions =
+        foresee(&stack().state, &Command::SetWanted { server: server("app"), wanted: Wanted::Stopped }).unwrap();
+    let reasons: Vec<_> =
+        predictions.iter().map(|prediction| (prediction.server.as_str(), prediction.why_not.as_deref())).collect();
     assert_eq!(reasons, [("app", None), ("vip", Some("waiting for app to run first"))]);
 }
 
@@ -177,7 +185,7 @@ fn cycles_contradictions_and_dangling_names_are_refused() {
         spec.apart_from = apart.iter().copied().map(server).collect();
         Command::PutServer { server: server("db"), spec: spec.into(), if_version: None }
     };
-    for (command, why) in [
+    for (command, reason) in [
         (put(&["vip"], None, &[]), "`after` forms a cycle"),
         (put(&["db"], None, &[]), "`after` forms a cycle"),
         (put(&[], Some("vip"), &[]), "`with` forms a cycle"),
@@ -186,6 +194,6 @@ fn cycles_contradictions_and_dangling_names_are_refused() {
         (Command::RemoveServer { server: server("db"), if_version: None }, "server/app names it in `after`"),
     ] {
         let reply = stack().apply(command);
-        assert!(matches!(&reply, Reply::Refused(refusal) if refusal.to_string().contains(why)), "{reply:?}");
+        assert!(matches!(&reply, Reply::Refused(refusal) if refusal.to_string().contains(reason)), "{reply:?}");
     }
 }

@@ -42,12 +42,12 @@ fn send(world: &mut World, name: &str, status: MountStatus) {
 }
 
 fn strays(world: &World) -> String {
-    let all = stray_mounts(&world.state, &server("db"));
-    all.iter().filter(|it| !it.is_provisional).map(|it| it.machine.as_str()).collect::<Vec<_>>().join(" ")
+    let strays = stray_mounts(&world.state, &server("db"));
+    strays.iter().filter(|it| !it.is_provisional).map(|it| it.machine.as_str()).collect::<Vec<_>>().join(" ")
 }
 
 fn defined() -> World {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.server("db", with_disk);
     world
 }
@@ -56,7 +56,7 @@ fn running() -> World {
     let mut world = defined();
     report(&mut world, "m1:u m2:u m3:u");
     assert_eq!(world.converge(), "+db@m1");
-    world.copy()
+    world.reload()
 }
 
 #[test]
@@ -82,7 +82,7 @@ fn a_start_depends_on_where_the_disk_is_mounted_and_who_shares_it() {
 }
 
 #[test]
-fn a_running_server_stays_beside_a_stray_but_does_not_fail_over() {
+fn stray_mount_blocks_failover_but_stops_nothing() {
     let mut world = running();
     report(&mut world, "m1:u= m2:u! m3:u");
     world.drain("m1", "maintenance");
@@ -105,8 +105,8 @@ fn a_stray_outlives_its_session_until_its_machine_reports_or_is_confirmed_dead()
     assert_eq!(world.converge(), "");
     world.assert_plan("leaseward machine confirm-dead m2");
 
-    let mut returned = world.copy();
-    returned.machine_again("m2");
+    let mut returned = world.reload();
+    returned.restart_agent("m2");
     report(&mut returned, "m2:u");
     assert_eq!(returned.converge(), "+db@m1");
     world.confirm_dead("m2");
@@ -117,10 +117,10 @@ fn a_stray_outlives_its_session_until_its_machine_reports_or_is_confirmed_dead()
 fn a_start_waits_for_each_new_session_but_not_for_an_old_agent() {
     let mut world = running();
     world.clock(60_000);
-    world.wanted("db", Wanted::Stopped);
+    world.set_wanted("db", Wanted::Stopped);
     world.converge();
-    world.machine_again("m3");
-    world.wanted("db", Wanted::Running);
+    world.restart_agent("m3");
+    world.set_wanted("db", Wanted::Running);
     assert_eq!(world.converge(), "");
     world.assert_plan("waiting for m3 to check /dev/a");
     assert_eq!(unit_wait(&world.state), Some(ms(15_000)));
@@ -157,7 +157,7 @@ fn the_holders_own_mount_never_blocks_its_failover() {
 fn a_mount_that_a_failed_start_has_not_adopted_is_still_a_stray() {
     let mut world = defined();
     report(&mut world, "m1:u= m2:u m3:u");
-    world.carry_out();
+    world.apply_plan();
     report(&mut world, "m1:u=");
     world.report("db", |_| ServerReport::NotStarted { why: "no config".into() });
     assert_eq!(strays(&world), "m1");
@@ -183,13 +183,13 @@ fn a_prediction_assumes_that_a_new_disk_is_not_mounted() {
     let mut spec = ServerSpec::new(["serve"]);
     with_disk(&mut spec);
     let put = Command::PutServer { server: server("db"), spec: spec.into(), if_version: None };
-    assert_eq!(foresee(&World::three().state, &put).expect("it is accepted")[0].to, Some(machine("m1")));
+    assert_eq!(foresee(&World::with_three_machines().state, &put).expect("it is accepted")[0].to, Some(machine("m1")));
 }
 
 #[test]
 fn the_guard_leaves_a_boot_mount_alone_only_if_the_disk_is_the_machines_own() {
     for (others, is_own) in [("m1:a m3:c", true), ("m1:a m3:b", false), ("m1: m3:", false)] {
-        let mut world = World::three();
+        let mut world = World::with_three_machines();
         world.apply(crate::units::put_as("db", |spec, _| with_disk(spec)));
         report(&mut world, others);
         let mut status = MountStatus::default();
@@ -197,10 +197,10 @@ fn the_guard_leaves_a_boot_mount_alone_only_if_the_disk_is_the_machines_own() {
         status.identity = Some(DiskIdentity { uuid: "b".into(), ..DiskIdentity::default() });
         send(&mut world, "m2", status);
 
-        let own =
+        let own_devices =
             |world: &World| UnitsPoll(machine("m2")).respond(&world.state).1.servers["nginx.service"].own_devices.len();
-        assert_eq!(own(&world), 0, "the others have not identified theirs yet");
+        assert_eq!(own_devices(&world), 0, "the others have not identified theirs yet");
         report(&mut world, others);
-        assert_eq!(own(&world) == 1, is_own, "{others}");
+        assert_eq!(own_devices(&world) == 1, is_own, "{others}");
     }
 }

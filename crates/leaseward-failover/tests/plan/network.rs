@@ -12,7 +12,7 @@ use crate::run::add_address;
 use crate::world::{World, machine, machines, ms, server};
 
 fn web(change: impl FnOnce(&mut ServerSpec)) -> World {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.server("web", |spec| {
         add_address(spec, "10.1.0.50");
         spec.candidates = machines(&["m1", "m2", "m3"]);
@@ -44,7 +44,7 @@ fn shared_switch_or_gateway_moves_nothing() {
         let mut world = running(|_| ());
         for name in ["m1", "m2", "m3"] {
             world.link(name, Some(fault));
-            world.carry_out();
+            world.apply_plan();
             world.now += ms(apart);
         }
         world.assert_plan("no machine is better: m2: eth1");
@@ -71,14 +71,14 @@ fn paused_pinned_and_unaffected_servers_stay() {
 fn every_kind_of_placement_avoids_a_dead_link() {
     let mut world = running(|_| ());
     world.suspect("m1", true);
-    world.carry_out();
+    world.apply_plan();
     world.prepared("m2", "web", None);
     world.link("m2", Some(Down));
-    world.assert_plan("m3 makes ready for web");
+    world.assert_plan("m3 prepares for web");
     world.suspect("m1", false);
     assert_eq!(move_objection(&world.state, &server("web"), &machine("m2")).unwrap(), "eth1 is down");
     assert_eq!(foresee_deaths(&world.state, &machines(&["m1"]))[0].to, Some(machine("m3")));
-    let mut restored = world.copy();
+    let mut restored = world.reload();
     restored.drain("m1", "repair");
     assert_eq!(restored.converge(), "-web +web@m3");
     world.close("m1");
@@ -103,7 +103,7 @@ fn report_ends_with_its_session_and_late_ones_are_refused() {
     let late = Command::ReportNetwork { machine: machine("m1"), session, sequence: 0, report: Box::default() };
     world.link("m1", Some(Down));
     assert!(matches!(world.apply(late.clone()), Reply::Refused(_)));
-    world.machine_again("m1");
+    world.restart_agent("m1");
     assert!(matches!(world.apply(late), Reply::Refused(_)));
     assert_eq!(world.converge(), "+web@m1");
 }

@@ -19,13 +19,13 @@ impl World {
 
     /// Delivers its backlog.
     pub(crate) fn announced(&mut self) -> Vec<String> {
-        let (modified, mut all) = (self.state.receiver(&ops()).expect("it is defined").modified, Vec::new());
+        let (modified, mut delivered) = (self.state.receiver(&ops()).expect("it is defined").modified, Vec::new());
         while let Some(next) = self.state.next_delivery(&ops()) {
-            all.push(format!("{} {}", next.notification.kind.as_str(), next.notification.object()));
+            delivered.push(format!("{} {}", next.notification.kind.as_str(), next.notification.object()));
             let number = next.number;
             self.apply(NotifyCommand::Attempted { name: ops(), modified, number, error: None, term: Term(1) }.into());
         }
-        all
+        delivered
     }
 
     fn announced_later(&mut self) -> Vec<String> {
@@ -37,7 +37,7 @@ impl World {
 }
 
 fn world() -> World {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.subscribe();
     world.server("a", |spec| spec.candidates = machines(&["m1", "m2"]));
     assert!(world.announced_later().is_empty());
@@ -49,7 +49,7 @@ fn loss_crash_and_shutdown_are_failovers_but_an_operators_move_is_not() {
     let mut lost = world();
     lost.close("m1");
     assert_eq!(lost.announced_later(), ["machine_lost machine/m1", "failover server/a"]);
-    lost.machine_again("m1");
+    lost.restart_agent("m1");
     lost.move_to("a", "m1");
     assert_eq!(lost.announced_later(), ["server_moved server/a"]);
     lost.restart("a");

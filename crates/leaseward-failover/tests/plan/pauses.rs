@@ -10,7 +10,7 @@ use crate::world::{World, machine, machines, ms, server};
 
 /// Returns a cluster in maintenance mode, whose server runs on its second candidate.
 fn in_maintenance() -> World {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.server("pay", |spec| spec.candidates = machines(&["m1", "m2", "m3"]));
     world.converge();
     world.move_to("pay", "m2");
@@ -31,7 +31,7 @@ fn a_paused_server_that_lost_its_lease_waits_for_its_own_machine() {
     world.now += ms(60_000);
     assert_eq!(world.converge(), "");
     world.assert_plan("paused: new switches; it can start only on m2: its agent is not connected");
-    world.machine_again("m2");
+    world.restart_agent("m2");
     assert_eq!(world.converge(), "+pay@m2");
 }
 
@@ -39,7 +39,7 @@ fn a_paused_server_that_lost_its_lease_waits_for_its_own_machine() {
 fn a_paused_server_that_its_agent_stopped_for_the_deadline_starts_again() {
     let mut stopped = in_maintenance();
     stopped.dead("pay", None);
-    assert_eq!(stopped.copy().converge(), "+pay@m2");
+    assert_eq!(stopped.reload().converge(), "+pay@m2");
 
     let mut killed = in_maintenance();
     let token = killed.state.server(&server("pay")).and_then(|it| it.last_token).expect("it runs");
@@ -62,26 +62,26 @@ fn a_paused_group_starts_again_in_order() {
     assert_eq!(world.converge(), "+web@m2");
     world.policy(|policy| policy.maintenance = Some(Pause { why: String::new(), until: None }));
     world.close("m2");
-    world.machine_again("m2");
+    world.restart_agent("m2");
     assert_eq!(world.converge(), "+pay@m2 +web@m2");
 }
 
 #[test]
 fn a_paused_server_that_an_operator_took_out_of_service_stays_down() {
-    for why in [ServerStatus::SUSPENDED, UNIT_STOPPED] {
+    for reason in [ServerStatus::SUSPENDED, UNIT_STOPPED] {
         let mut world = in_maintenance();
-        report_status(&mut world, ServerStatus::Unhealthy { pid: 0, why: why.into() });
+        report_status(&mut world, ServerStatus::Unhealthy { pid: 0, why: reason.into() });
         report_status(&mut world, ServerStatus::Stopping);
-        let mut expired = world.copy();
-        expired.machine_again("m2");
+        let mut expired = world.reload();
+        expired.restart_agent("m2");
         world.dead("pay", None);
-        assert_eq!([world.converge(), expired.converge()], ["", ""], "{why}");
+        assert_eq!([world.converge(), expired.converge()], ["", ""], "{reason}");
     }
 
     let mut world = in_maintenance();
-    world.wanted("pay", Wanted::Stopped);
+    world.set_wanted("pay", Wanted::Stopped);
     assert_eq!(world.converge(), "-pay");
-    world.wanted("pay", Wanted::Running);
+    world.set_wanted("pay", Wanted::Running);
     assert_eq!(world.converge(), "");
 }
 
@@ -89,7 +89,7 @@ fn a_paused_server_that_an_operator_took_out_of_service_stays_down() {
 fn a_paused_server_stays_down_after_a_restore() {
     let mut world = in_maintenance();
     world.state = world.state.anew(UnixMillis(1)).expect("it is restored");
-    world.machine_again("m2");
+    world.restart_agent("m2");
     assert_eq!(world.converge(), "");
     world.assert_plan("paused: new switches");
 }

@@ -20,7 +20,7 @@ fn warning(world: &World, name: &str) -> String {
 
 #[test]
 fn each_kind_of_change_moves_the_whole_group() {
-    let world = &mut World::three();
+    let world = &mut World::with_three_machines();
     world.server("db", |_| ());
     world.server("app", |spec| relate(spec, &["db"], Some("db")));
     world.converge();
@@ -39,7 +39,7 @@ fn each_kind_of_change_moves_the_whole_group() {
 
 #[test]
 fn misplaced_server_stays_until_its_failure_on_the_only_candidate_expires() {
-    let world = &mut World::three();
+    let world = &mut World::with_three_machines();
     world.server("a", |spec| (spec.restart.in_place, spec.restart.per_ms) = (0, 60_000));
     assert_eq!(world.converge(), "+a@m1");
     world.dead("a", Some("exit 1"));
@@ -55,21 +55,21 @@ fn misplaced_server_stays_until_its_failure_on_the_only_candidate_expires() {
 
 #[test]
 fn a_dry_run_shows_the_move_or_that_there_is_none() {
-    let world = &mut World::three();
+    let world = &mut World::with_three_machines();
     world.add("a", 0, 1, &["m1"]);
     world.close("m3");
     for (candidate, to) in [("m2", "m2"), ("m3", "m1")] {
-        assert_eq!(world.foreseen("a", |spec| spec.candidates = machines(&[candidate]))[0].1, Some(machine(to)));
+        assert_eq!(world.predict("a", |spec| spec.candidates = machines(&[candidate]))[0].1, Some(machine(to)));
     }
 }
 
 #[test]
 fn one_of_two_separated_servers_moves() {
-    for (priority, on, steps) in
+    for (priority, candidates, steps) in
         [(0, &["m1", "m2"][..], "-a +a@m2"), (1, &["m1", "m2"], "-b +b@m2"), (0, &["m1"], "-b +b@m2")]
     {
-        let world = &mut World::three();
-        world.add("a", priority, 1, on);
+        let world = &mut World::with_three_machines();
+        world.add("a", priority, 1, candidates);
         world.add("b", 0, 1, &["m1", "m2", "m3"]);
         world.separate("a", "b");
         assert_eq!(world.converge(), steps);
@@ -78,7 +78,7 @@ fn one_of_two_separated_servers_moves() {
 
 #[test]
 fn a_pause_and_an_operators_move_hold() {
-    let world = &mut World::three();
+    let world = &mut World::with_three_machines();
     world.add("a", 0, 1, &["m1"]);
     world.pause("a", pause());
     assert_eq!(world.add("a", 0, 1, &["m2", "m3"]), "");
@@ -107,7 +107,7 @@ fn an_upgrade_moves_nothing() {
     world.add("a", 0, 1, &["m1"]);
     assert_eq!(world.add("a", 0, 1, &["m2"]), "");
     world.apply(Command::RaiseFeatureLevel { to: REPLICAS, term: Term(1) });
-    let world = &mut world.copy();
+    let world = &mut world.reload();
     assert_eq!(world.add("a", 5, 1, &["m2"]), "");
     assert!(warning(world, "a").contains("predates feature level 24"));
     assert_eq!(world.add("a", 5, 1, &["m3"]), "-a +a@m3");

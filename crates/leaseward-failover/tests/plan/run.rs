@@ -1,4 +1,4 @@
-//! Runs the planner against machines that obey their orders, and builds specs with relations and addresses.
+//! Runs the planner against machines that execute their orders, and builds specs with relations and addresses.
 
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
 use leaseward_state::order::Action;
@@ -40,7 +40,7 @@ impl World {
     }
 
     /// Returns a cluster at the newest feature level, whose machines m1 to m3 each have one start slot.
-    pub(crate) fn three() -> Self {
+    pub(crate) fn with_three_machines() -> Self {
         let mut world = Self::default();
         world.apply(Command::RaiseFeatureLevel { to: leaseward_state::feature::FEATURE_LEVEL, term: Term(1) });
         for name in ["m1", "m2", "m3"] {
@@ -49,8 +49,8 @@ impl World {
         world
     }
 
-    /// Carries out the orders that `acts` accepts. Returns the starts as `+server@machine` and the stops as `-server`.
-    pub(crate) fn obey(&mut self, mut acts: impl FnMut() -> bool) -> Vec<String> {
+    /// Executes the orders that `acts` accepts. Returns the starts as `+server@machine` and the stops as `-server`.
+    pub(crate) fn execute_orders(&mut self, mut acts: impl FnMut() -> bool) -> Vec<String> {
         let (state, mut done) = (self.state.clone(), Vec::new());
         for (machine, _) in state.machines().filter(|(_, machine)| machine.session.is_some()) {
             for order in state.orders(machine).into_iter().filter(|_| acts()) {
@@ -71,7 +71,7 @@ impl World {
         done
     }
 
-    /// Plans, obeys and waits until nothing is left to do. Simultaneous steps are joined by `&`.
+    /// Plans, executes orders and waits until nothing is left to do. Simultaneous steps are joined by `&`.
     pub(crate) fn converge(&mut self) -> String {
         let mut log = Vec::new();
         for _ in 0..300 {
@@ -79,7 +79,7 @@ impl World {
             for command in &plan.commands {
                 self.apply(command.clone());
             }
-            let done = self.obey(|| true);
+            let done = self.execute_orders(|| true);
             if !done.is_empty() {
                 log.push(done.join("&"));
             } else if plan.commands.is_empty() {

@@ -7,7 +7,7 @@ use leaseward_state::policy::Pause;
 use leaseward_state::server::{FenceLevel, Hook, HookStep, Mount, RestartPolicy, Wanted};
 use leaseward_state::{Term, UnixMillis};
 
-use crate::world::{Dice, World, machines, ms};
+use crate::world::{Rng, World, machines, ms};
 
 #[track_caller]
 fn check(world: &mut World, expected: &Expect) {
@@ -21,10 +21,10 @@ fn the_least_loaded_machine_is_taken_and_names_break_ties() {
     world.machine("m1", FenceLevel::F2);
     world.server("a", |_| ());
     check(&mut world, &expect!["assign a to m1 (Started)\n"]);
-    world.carry_out();
+    world.apply_plan();
     world.server("b", |_| ());
     check(&mut world, &expect!["assign b to m2 (Started)\n"]);
-    world.carry_out();
+    world.apply_plan();
     check(&mut world, &expect![""]);
 }
 
@@ -66,7 +66,7 @@ fn higher_priority_goes_first_then_names() {
 }
 
 #[test]
-fn machines_that_cannot_fence_well_enough_or_are_cordoned_are_not_taken() {
+fn low_fence_level_or_cordon_excludes_a_machine() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F1);
     world.machine("m2", FenceLevel::F2);
@@ -77,12 +77,12 @@ fn machines_that_cannot_fence_well_enough_or_are_cordoned_are_not_taken() {
 }
 
 #[test]
-fn without_a_proof_the_grace_is_waited_for_on_the_masters_own_clock() {
+fn grace_period_elapses_on_the_leaders_clock() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F1);
     world.machine("m2", FenceLevel::F2);
     world.server("a", |spec| spec.candidates = machines(&["m1", "m2"]));
-    world.carry_out();
+    world.apply_plan();
     world.now = ms(50_000);
     world.close("m1");
     check(
@@ -105,12 +105,12 @@ fn without_a_proof_the_grace_is_waited_for_on_the_masters_own_clock() {
 }
 
 #[test]
-fn the_grace_is_that_of_the_level_under_which_the_copy_was_started() {
+fn grace_period_uses_the_fence_level_at_start() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F1);
     world.machine("m2", FenceLevel::F2);
     world.server("a", |spec| spec.candidates = machines(&["m1", "m2"]));
-    world.carry_out();
+    world.apply_plan();
     world.close("m1");
     // Its agent returns with more privileges, which proves nothing about the old instance.
     world.machine("m1", FenceLevel::F2);
@@ -128,9 +128,9 @@ fn superseded_session_leaves_its_instance_a_full_ttl() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F2);
     world.server("a", |_| ());
-    world.carry_out();
+    world.apply_plan();
     // The agent of m1 restarts without its records, so the old instance may have been extended a moment ago.
-    world.machine_back("m1", false);
+    world.open_machine("m1", false);
     check(
         &mut world,
         &expect![[r#"
@@ -148,7 +148,7 @@ fn new_leader_restarts_the_grace_period() {
     world.machine("m1", FenceLevel::F2);
     world.machine("m2", FenceLevel::F2);
     world.server("a", |_| ());
-    world.carry_out();
+    world.apply_plan();
     world.close("m1");
     check(
         &mut world,
@@ -158,7 +158,7 @@ fn new_leader_restarts_the_grace_period() {
     "#]],
     );
     world.now = ms(99);
-    world.new_master();
+    world.change_leader();
     check(
         &mut world,
         &expect![[r#"
@@ -171,19 +171,19 @@ fn new_leader_restarts_the_grace_period() {
 }
 
 #[test]
-fn a_certificate_makes_the_grace_zero() {
+fn certificate_skips_the_grace_period() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F0);
     world.machine("m2", FenceLevel::F2);
     world.server("a", |_| ());
-    world.carry_out();
+    world.apply_plan();
     world.close("m1");
     world.dead("a", None);
     check(&mut world, &expect!["assign a to m2 (MachineLost) proof Certificate\n"]);
 }
 
 #[test]
-fn where_only_the_operator_knows_the_grace_nothing_happens_without_one() {
+fn f0_failover_needs_an_explicit_grace_period() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F0);
     world.machine("m2", FenceLevel::F2);
@@ -192,7 +192,7 @@ fn where_only_the_operator_knows_the_grace_nothing_happens_without_one() {
         spec.grace_ms = Some(700);
         spec.candidates = machines(&["m1", "m2"]);
     });
-    world.carry_out();
+    world.apply_plan();
     world.close("m1");
     check(
         &mut world,
@@ -213,31 +213,31 @@ fn where_only_the_operator_knows_the_grace_nothing_happens_without_one() {
 }
 
 #[test]
-fn the_same_machine_comes_first_when_it_is_back() {
+fn reconnected_machine_is_preferred() {
     let mut world = World::default();
     for name in ["m1", "m2"] {
         world.machine(name, FenceLevel::F2);
     }
     world.server("a", |spec| spec.candidates = machines(&["m2", "m1"]));
     world.server("b", |_| ());
-    world.carry_out();
+    world.apply_plan();
     world.close("m2");
-    world.machine_again("m2");
+    world.restart_agent("m2");
     check(&mut world, &expect!["assign a to m2 (MachineLost) proof Swept\n"]);
     // Even if it is the more loaded one.
-    world.carry_out();
+    world.apply_plan();
     world.close("m1");
-    world.machine_again("m1");
+    world.restart_agent("m1");
     check(&mut world, &expect!["assign b to m1 (MachineLost) proof Swept\n"]);
 }
 
 #[test]
-fn where_it_failed_too_often_it_does_not_go_again_unless_there_is_nothing_else() {
+fn machine_with_repeated_failures_is_a_last_resort() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F2);
     world.machine("m2", FenceLevel::F2);
     world.server("a", |spec| spec.candidates = machines(&["m1", "m2"]));
-    world.carry_out();
+    world.apply_plan();
     for attempt in 1..=3 {
         world.crashed("a", attempt);
     }
@@ -246,19 +246,19 @@ fn where_it_failed_too_often_it_does_not_go_again_unless_there_is_nothing_else()
     world.close("m2");
     check(&mut world, &expect!["assign a to m1 (Crashed)\n"]);
     // Its failures there expire with their window.
-    world.machine_again("m2");
+    world.restart_agent("m2");
     world.clock(RestartPolicy::default().per_ms + 1);
     check(&mut world, &expect!["assign a to m1 (Crashed)\n"]);
 }
 
 #[test]
-fn beyond_the_budget_of_the_cluster_it_is_given_up() {
+fn exhausted_restart_budget_fails_the_server() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F2);
     world.machine("m2", FenceLevel::F2);
     world.server("a", |spec| spec.restart.cluster = 3);
     for _ in 0..3 {
-        world.carry_out();
+        world.apply_plan();
         world.dead("a", Some("exit 3"));
     }
     check(
@@ -267,9 +267,9 @@ fn beyond_the_budget_of_the_cluster_it_is_given_up() {
         give up a: failed 3 times, most recently on m1: exit 3
     "#]],
     );
-    world.carry_out();
+    world.apply_plan();
     check(&mut world, &expect![""]);
-    world.wanted("a", Wanted::Running);
+    world.set_wanted("a", Wanted::Running);
     check(&mut world, &expect!["assign a to m1 (Started)\n"]);
 }
 
@@ -278,22 +278,22 @@ fn failures_before_the_window_do_not_count() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F2);
     world.server("a", |spec| spec.restart.cluster = 2);
-    world.carry_out();
+    world.apply_plan();
     world.dead("a", Some("exit 3"));
     world.clock(RestartPolicy::default().cluster_per_ms + 1);
-    world.carry_out();
+    world.apply_plan();
     world.dead("a", Some("exit 4"));
     check(&mut world, &expect!["assign a to m1 (Crashed)\n"]);
 }
 
 #[test]
-fn stopped_while_its_machine_was_lost_it_is_settled_after_the_grace() {
+fn stop_on_a_lost_machine_waits_for_the_grace_period() {
     let mut world = World::default();
     world.machine("m1", FenceLevel::F2);
     world.server("a", |_| ());
-    world.carry_out();
+    world.apply_plan();
     world.close("m1");
-    world.wanted("a", Wanted::Stopped);
+    world.set_wanted("a", Wanted::Stopped);
     check(
         &mut world,
         &expect![[r#"
@@ -303,7 +303,7 @@ fn stopped_while_its_machine_was_lost_it_is_settled_after_the_grace() {
     );
     world.now = ms(100);
     check(&mut world, &expect!["settle a proof Grace(100)\n"]);
-    world.carry_out();
+    world.apply_plan();
     check(&mut world, &expect![""]);
 }
 
@@ -314,7 +314,7 @@ fn move_goes_to_its_target() {
         world.machine(name, FenceLevel::F2);
     }
     world.server("a", |_| ());
-    world.carry_out();
+    world.apply_plan();
     world.move_to("a", "m3");
     check(&mut world, &expect![""]);
     world.dead("a", None);
@@ -334,58 +334,62 @@ fn a_stopped_server_and_a_cluster_without_machines_wait() {
             a waits: no machine is available
         "#]],
     );
-    world.wanted("a", Wanted::Stopped);
+    world.set_wanted("a", Wanted::Stopped);
     world.machine("m1", FenceLevel::F2);
     check(&mut world, &expect![""]);
 }
 
 /// Random histories: equal states give equal plans, the state accepts each plan, and no placement precedes its proof.
 #[test]
-fn no_unproven_copy_is_ever_doubled_and_every_member_plans_alike() {
+fn plans_are_deterministic_and_wait_for_fencing() {
     for seed in crate::seeds(15, 200) {
-        let mut dice = Dice(seed);
+        let mut rng = Rng(seed);
         let mut world = World::default();
         for name in ["m1", "m2", "m3"] {
-            world.machine(name, [FenceLevel::F0, FenceLevel::F1, FenceLevel::F2][dice.below(3) as usize]);
+            world.machine(name, [FenceLevel::F0, FenceLevel::F1, FenceLevel::F2][rng.below(3) as usize]);
         }
         for name in ["a", "b", "c"] {
-            let grace = (dice.below(2) == 0).then_some(500);
+            let grace = (rng.below(2) == 0).then_some(500);
             world.server(name, |spec| spec.grace_ms = grace);
         }
         for _ in 0..120 {
-            world.now += Duration::from_millis(dice.below(300));
-            let machine = ["m1", "m2", "m3"][dice.below(3) as usize];
-            let server = ["a", "b", "c"][dice.below(3) as usize];
-            match dice.below(16) {
+            world.now += Duration::from_millis(rng.below(300));
+            let machine = ["m1", "m2", "m3"][rng.below(3) as usize];
+            let server = ["a", "b", "c"][rng.below(3) as usize];
+            match rng.below(16) {
                 0 => world.close(machine),
-                1 => world.machine_back(machine, dice.below(2) == 0),
-                2 => world.dead(server, (dice.below(2) == 0).then_some("w")),
-                3 => world.wanted(server, if dice.below(3) == 0 { Wanted::Stopped } else { Wanted::Running }),
+                1 => world.open_machine(machine, rng.below(2) == 0),
+                2 => world.dead(server, (rng.below(2) == 0).then_some("w")),
+                3 => world.set_wanted(server, if rng.below(3) == 0 { Wanted::Stopped } else { Wanted::Running }),
                 4 => world.move_to(server, machine),
-                5 => world.new_master(),
+                5 => world.change_leader(),
                 6 => world.drain(machine, "w"),
                 7 | 8 => world.uncordon(machine),
                 9 => world.restart(server),
                 10 => {
-                    let until = (dice.below(2) == 0).then_some(UnixMillis(1));
-                    world.pause(server, (dice.below(2) == 0).then(|| Pause { why: "w".into(), until }));
+                    let until = (rng.below(2) == 0).then_some(UnixMillis(1));
+                    world.pause(server, (rng.below(2) == 0).then(|| Pause { why: "w".into(), until }));
                 }
                 11 | 12 => world.ready(server),
                 13 => drop(world.confirm_dead(machine)),
                 _ => {}
             }
             world.check_proofs();
-            let again = world.copy();
-            assert_eq!(world.plan(Term(1)), again.clone().plan(Term(1)), "seed {seed}: two members plan differently");
-            if dice.below(2) == 0 {
-                world.carry_out();
+            let reloaded = world.reload();
+            assert_eq!(
+                world.plan(Term(1)),
+                reloaded.clone().plan(Term(1)),
+                "seed {seed}: two members plan differently"
+            );
+            if rng.below(2) == 0 {
+                world.apply_plan();
             }
         }
     }
 }
 
 #[test]
-fn the_grace_is_the_shortest_of_the_levels_that_a_server_is_content_with() {
+fn grace_period_is_the_shortest_that_meets_requires_fence() {
     let mut world = World::default();
     world.machine_with("m1", |profile| {
         profile.fence = FenceLevel::F4;
@@ -401,7 +405,7 @@ fn the_grace_is_the_shortest_of_the_levels_that_a_server_is_content_with() {
             spec.candidates = machines(&["m1", "m2"]);
         });
     }
-    world.carry_out();
+    world.apply_plan();
     world.close("m1");
     check(
         &mut world,
@@ -431,7 +435,7 @@ fn disk_that_relies_on_a_fence_hook_waits_for_proof() {
             vec![Mount { device: "/dev/x".into(), at: "/srv".into(), fs_type: "ext4".into(), options: vec![] }];
         spec.hooks.insert(HookStep::Fence, Hook { command: vec!["/bin/fence".into()], timeout_ms: 1_000 });
     });
-    world.carry_out();
+    world.apply_plan();
     world.close("m1");
     for now in [0, 3_600_000] {
         world.now = ms(now);

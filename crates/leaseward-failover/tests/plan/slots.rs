@@ -6,12 +6,12 @@ use leaseward_state::config::{DriftedPath, SyncState};
 use leaseward_state::server::{Failback, Wanted};
 use leaseward_state::{Command, SetName, Term};
 
-use crate::constraints::{check, of, settle};
+use crate::constraints::{check, settle, world_with};
 use crate::world::{machine, machines, server};
 
 #[test]
-fn a_machine_carries_no_more_than_its_capacity() {
-    let mut world = of(&[]);
+fn capacity_limits_placement() {
+    let mut world = world_with(&[]);
     world.machine_with("m1", |profile| profile.capacity = Some(5));
     world.machine_with("m2", |profile| profile.capacity = Some(3));
     for (name, weight) in [("a", 3), ("b", 3), ("c", 2), ("d", 1)] {
@@ -29,8 +29,8 @@ fn a_machine_carries_no_more_than_its_capacity() {
 }
 
 #[test]
-fn the_lightest_machine_is_taken_also_within_one_plan() {
-    let mut world = of(&["m1", "m2"]);
+fn load_is_balanced_within_one_plan() {
+    let mut world = world_with(&["m1", "m2"]);
     for (name, weight) in [("a", 5), ("b", 1), ("c", 1)] {
         world.server(name, |spec| spec.weight = weight);
     }
@@ -38,8 +38,8 @@ fn the_lightest_machine_is_taken_also_within_one_plan() {
 }
 
 #[test]
-fn a_machine_starts_only_so_many_servers_at_a_time() {
-    let mut world = of(&[]);
+fn start_slots_limit_concurrent_starts() {
+    let mut world = world_with(&[]);
     world.machine_with("m1", |profile| profile.start_slots = 2);
     for name in ["a", "b", "c"] {
         world.server(name, |_| ());
@@ -52,7 +52,7 @@ fn a_machine_starts_only_so_many_servers_at_a_time() {
             c waits: m1: all start slots are in use (limit 2)
         "#]],
     );
-    world.carry_out();
+    world.apply_plan();
     check(
         &mut world,
         &expect![[r#"
@@ -66,7 +66,7 @@ fn a_machine_starts_only_so_many_servers_at_a_time() {
 
 #[test]
 fn a_server_that_failed_waits_for_a_busy_machine_rather_than_fail_again() {
-    let mut world = of(&[]);
+    let mut world = world_with(&[]);
     world.machine_with("m2", |profile| profile.start_slots = 1);
     world.server("slow", |_| ());
     settle(&mut world, &[]);
@@ -79,7 +79,7 @@ fn a_server_that_failed_waits_for_a_busy_machine_rather_than_fail_again() {
         again in 60000 ms
     "]],
     );
-    world.carry_out();
+    world.apply_plan();
     world.not_started("a");
     check(
         &mut world,
@@ -98,8 +98,8 @@ fn a_server_that_failed_waits_for_a_busy_machine_rather_than_fail_again() {
 }
 
 #[test]
-fn those_that_are_sent_to_one_machine_together_are_started_there_one_after_the_other() {
-    let mut world = of(&["m1"]);
+fn concurrent_moves_respect_start_slots() {
+    let mut world = world_with(&["m1"]);
     world.policy(|policy| policy.concurrent_starts = 2);
     for name in ["a", "b", "c"] {
         world.server(name, |_| ());
@@ -126,13 +126,13 @@ fn those_that_are_sent_to_one_machine_together_are_started_there_one_after_the_o
     // A stopped server neither waits for a slot nor blocks one.
     world.restart("a");
     world.dead("a", None);
-    world.wanted("a", Wanted::Stopped);
+    world.set_wanted("a", Wanted::Stopped);
     check(&mut world, &expect!["assign c to m2 (Moved)\n"]);
 }
 
 #[test]
-fn the_cluster_starts_only_so_many_servers_at_a_time() {
-    let mut world = of(&["m1", "m2"]);
+fn policy_limits_concurrent_starts() {
+    let mut world = world_with(&["m1", "m2"]);
     world.policy(|policy| policy.concurrent_starts = 1);
     for (name, priority) in [("a", 0), ("b", 9)] {
         world.server(name, |spec| spec.priority = priority);
@@ -149,8 +149,8 @@ fn the_cluster_starts_only_so_many_servers_at_a_time() {
 }
 
 #[test]
-fn two_drained_machines_do_not_both_take_the_last_place() {
-    let mut world = of(&["m1", "m2"]);
+fn concurrent_drains_do_not_overcommit_a_machine() {
+    let mut world = world_with(&["m1", "m2"]);
     for (name, machine) in [("a", "m1"), ("b", "m2")] {
         world.server(name, |spec| spec.candidates = machines(&[machine, "m3"]));
     }
@@ -163,24 +163,24 @@ fn two_drained_machines_do_not_both_take_the_last_place() {
         b waits: m3: not enough capacity: 1 needed, 0 free; m1: not one of the server's candidates
     "#]];
     check(&mut world, &expected);
-    world.carry_out();
-    // The place is kept for it while it stops, and while it starts.
+    world.apply_plan();
+    // The capacity stays reserved while `a` stops, and while it starts.
     for _ in 0..2 {
-        assert!(!world.plan_text().contains("relocate b"), "it would stop and have no place");
+        assert!(!world.plan_text().contains("relocate b"), "b has no destination");
         world.dead("a", None);
-        world.carry_out();
+        world.apply_plan();
     }
-    assert_eq!((world.at("a").as_deref(), world.at("b").as_deref()), (Some("m3"), Some("m2")));
+    assert_eq!((world.machine_of("a").as_deref(), world.machine_of("b").as_deref()), (Some("m3"), Some("m2")));
 }
 
 #[test]
 fn server_past_its_start_timeout_blocks_no_other_start() {
-    let mut world = of(&[]);
+    let mut world = world_with(&[]);
     world.machine_with("m1", |profile| profile.start_slots = 1);
     // It waits for the other one.
     world.server("a", |spec| spec.start_timeout_ms = 5_000);
     world.server("b", |_| ());
-    world.carry_out();
+    world.apply_plan();
     world.clock(4_999);
     check(
         &mut world,
@@ -194,8 +194,8 @@ fn server_past_its_start_timeout_blocks_no_other_start() {
 }
 
 #[test]
-fn those_that_return_by_themselves_do_so_as_they_can_be_started() {
-    let mut world = of(&["m2"]);
+fn failback_respects_start_slots() {
+    let mut world = world_with(&["m2"]);
     world.machine_with("m1", |profile| profile.start_slots = 1);
     world.close("m1");
     for name in ["a", "b"] {
@@ -205,59 +205,59 @@ fn those_that_return_by_themselves_do_so_as_they_can_be_started() {
         });
     }
     settle(&mut world, &["a", "b"]);
-    world.machine_again("m1");
+    world.restart_agent("m1");
     check(&mut world, &expect!["relocate a to m1 (FailedBack)\n"]);
 }
 
 #[test]
-fn servers_that_wait_for_a_config_set_hold_up_only_their_like() {
-    for is_of_cluster in [false, true] {
-        let mut world = of(&[]);
-        world.machine_with("m1", |profile| profile.start_slots = if is_of_cluster { 0 } else { 1 });
-        world.policy(|policy| policy.concurrent_starts = u32::from(is_of_cluster));
+fn servers_awaiting_config_block_only_each_other() {
+    for is_cluster_limit in [false, true] {
+        let mut world = world_with(&[]);
+        world.machine_with("m1", |profile| profile.start_slots = if is_cluster_limit { 0 } else { 1 });
+        world.policy(|policy| policy.concurrent_starts = u32::from(is_cluster_limit));
         for name in ["a", "b"] {
             world.server(name, |spec| spec.needs_sets = vec!["app".into()]);
         }
         world.server("c", |_| ());
-        world.carry_out();
-        assert_eq!(["a", "b", "c"].map(|name| world.at(name).is_some()), [true, false, true]);
-        // Once it is there, the first one starts, and takes a slot as any other.
+        world.apply_plan();
+        assert_eq!(["a", "b", "c"].map(|name| world.machine_of(name).is_some()), [true, false, true]);
+        // Once the set has arrived, `a` takes an ordinary start slot.
         world.ready("c");
         world.server("d", |_| ());
-        world.set_is("m1", 1, SyncState::Applied);
-        world.carry_out();
-        assert_eq!(["b", "d"].map(|name| world.at(name)), [None, None]);
+        world.report_sync("m1", 1, SyncState::Applied);
+        world.apply_plan();
+        assert_eq!(["b", "d"].map(|name| world.machine_of(name)), [None, None]);
     }
 }
 
 #[test]
-fn a_machine_that_refuses_a_servers_config_set_is_taken_last_and_one_that_fetches_it_in_its_turn() {
-    let mut world = of(&["m1", "m2"]);
+fn machine_that_rejects_a_required_set_ranks_last() {
+    let mut world = world_with(&["m1", "m2"]);
     world.server("a", |spec| (spec.needs_sets, spec.candidates) = (vec!["app".into()], machines(&["m1", "m2"])));
-    world.set_is("m2", 1, SyncState::Applied);
+    world.report_sync("m2", 1, SyncState::Applied);
     check(&mut world, &expect!["assign a to m1 (Started)\n"]);
-    world.set_is("m1", 0, SyncState::Rejected { version: 1, why: "no".into() });
+    world.report_sync("m1", 0, SyncState::Rejected { version: 1, why: "no".into() });
     check(&mut world, &expect!["assign a to m2 (Started)\n"]);
-    // And nothing that runs is stopped to be sent there.
+    // A running server is not moved to that machine.
     settle(&mut world, &["a"]);
     world.drain("m2", "new disk");
     assert!(world.plan(Term(1)).commands.is_empty());
-    world.set_is("m1", 1, SyncState::Applied);
+    world.report_sync("m1", 1, SyncState::Applied);
     assert!(!world.plan(Term(1)).commands.is_empty());
 }
 
 #[test]
-fn where_no_machine_is_known_to_have_its_config_set_a_server_goes_round_its_candidates_as_any_other() {
-    let mut world = of(&["m1", "m2"]);
+fn set_missing_everywhere_keeps_the_candidate_order() {
+    let mut world = world_with(&["m1", "m2"]);
     world.server("a", |spec| {
         (spec.needs_sets, spec.candidates) = (vec!["app".into()], machines(&["m2", "m1"]));
         spec.restart.in_place = 0;
     });
-    world.carry_out();
-    assert_eq!(world.at("a").as_deref(), Some("m2"));
+    world.apply_plan();
+    assert_eq!(world.machine_of("a").as_deref(), Some("m2"));
     world.not_started("a");
-    world.carry_out();
-    assert_eq!(world.at("a").as_deref(), Some("m1"));
+    world.apply_plan();
+    assert_eq!(world.machine_of("a").as_deref(), Some("m1"));
     // A machine where it failed is a last resort, but not for a running server.
     world.ready("a");
     world.drain("m1", "new disk");
@@ -265,16 +265,16 @@ fn where_no_machine_is_known_to_have_its_config_set_a_server_goes_round_its_cand
 }
 
 #[test]
-fn a_machine_that_had_a_servers_config_set_is_passed_over_once_that_is_for_others_or_its_directory_is_gone() {
-    for is_gone in [false, true] {
-        let mut world = of(&["m1"]);
+fn machine_that_lost_a_required_set_is_skipped() {
+    for is_missing in [false, true] {
+        let mut world = world_with(&["m1"]);
         world.machine_with("m2", |profile| drop(profile.labels.insert("role".into(), "web".into())));
         world.server("a", |spec| (spec.needs_sets, spec.candidates) = (vec!["app".into()], machines(&["m1", "m2"])));
-        ["m1", "m2"].into_iter().for_each(|machine| world.set_is(machine, 1, SyncState::Applied));
+        ["m1", "m2"].into_iter().for_each(|machine| world.report_sync(machine, 1, SyncState::Applied));
         check(&mut world, &expect!["assign a to m1 (Started)\n"]);
-        if is_gone {
+        if is_missing {
             let root = DriftedPath { path: String::new(), what: "missing by ann".into(), owner: None, at: None };
-            world.set_is("m1", 1, SyncState::Drifted { paths: vec![root], all: 1 });
+            world.report_sync("m1", 1, SyncState::Drifted { paths: vec![root], all: 1 });
         } else {
             let spec = Box::new(SetSpec { members: [("role".into(), "web".into())].into(), ..SetSpec::default() });
             world.apply(Command::PutSet { set: SetName::new("app").unwrap(), spec, if_version: None });
@@ -285,7 +285,7 @@ fn a_machine_that_had_a_servers_config_set_is_passed_over_once_that_is_for_other
 
 #[test]
 fn dry_run_places_more_servers_than_it_has_rounds_and_keeps_them_apart() {
-    let mut world = of(&[]);
+    let mut world = world_with(&[]);
     for name in ["m1", "m2"] {
         world.machine_with(name, |profile| profile.start_slots = 1);
     }
@@ -293,10 +293,10 @@ fn dry_run_places_more_servers_than_it_has_rounds_and_keeps_them_apart() {
     // Only `a` names the rule, and m1 is the first choice of both.
     world.server("a", |spec| (spec.candidates, spec.apart_from) = (machines(&["m1"]), [server("z")].into()));
     world.server("z", |spec| spec.candidates = machines(&["m1", "m2"]));
-    let many = leaseward_failover::limits::FORESEEN_ROUNDS_MAX * 2;
-    (0..many).for_each(|i| world.server(&format!("s{i}"), |_| {}));
+    let count = leaseward_failover::limits::FORESEEN_ROUNDS_MAX * 2;
+    (0..count).for_each(|i| world.server(&format!("s{i}"), |_| {}));
 
-    let targets: Vec<_> = world.foreseen("a", |_| {}).into_iter().filter_map(|(_, to, _)| to).collect();
-    assert_eq!(targets.len(), many + 2);
-    assert_eq!([&targets[0], &targets[many + 1]], [&machine("m1"), &machine("m2")]);
+    let targets: Vec<_> = world.predict("a", |_| {}).into_iter().filter_map(|(_, to, _)| to).collect();
+    assert_eq!(targets.len(), count + 2);
+    assert_eq!([&targets[0], &targets[count + 1]], [&machine("m1"), &machine("m2")]);
 }

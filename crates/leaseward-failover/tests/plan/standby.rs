@@ -35,7 +35,7 @@ fn checked(world: &mut World, reports: &str) -> String {
 }
 
 fn defined() -> World {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.apply(put(|_, _| ()));
     world
 }
@@ -43,7 +43,7 @@ fn defined() -> World {
 fn running() -> World {
     let mut world = defined();
     assert_eq!(checked(&mut world, "+m1 -m2 +m3"), "+web@m1");
-    world.copy()
+    world.reload()
 }
 
 fn result<'a>(world: &'a World, name: &str) -> Option<Standby<'a>> {
@@ -55,8 +55,8 @@ fn first_placement_waits_for_a_preferred_machine_until_its_result_is_due() {
     let mut world = defined();
     assert_eq!(checked(&mut world, "+m2"), "");
     world.assert_plan("m1: waiting for the first result");
-    assert_eq!(checked(&mut world.copy(), "+m1"), "+web@m1");
-    assert_eq!(checked(&mut world.copy(), "-m1"), "+web@m2");
+    assert_eq!(checked(&mut world.reload(), "+m1"), "+web@m1");
+    assert_eq!(checked(&mut world.reload(), "-m1"), "+web@m2");
     assert_eq!(world.state.standby_wait(), Some(ms(6_000)));
     world.clock(6_000);
     assert_eq!((result(&world, "m1"), world.state.standby_wait()), (Some(Standby::Silent), None));
@@ -88,13 +88,13 @@ fn failover_does_not_wait_for_a_first_result() {
     let mut world = defined();
     checked(&mut world, "+m1 +m3");
     world.close("m1");
-    world.new_master();
+    world.change_leader();
     assert_eq!(world.converge(), "+web@m3");
 }
 
 #[test]
 fn added_check_affects_neither_the_instance_nor_its_restarts_on_any_agent() {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.server("web", |_| ());
     assert_eq!(world.converge(), "+web@m1");
     world.apply(put(|_, _| ()));
@@ -113,9 +113,9 @@ fn machine_that_the_server_left_is_checked_only_once_no_rollback_needs_it() {
     let mut world = running();
     world.move_to("web", "m3");
     world.dead("web", None);
-    world.carry_out();
+    world.apply_plan();
     assert_eq!(result(&world, "m1"), None);
-    let mut failed = world.copy();
+    let mut failed = world.reload();
     failed.not_started("web");
     assert_eq!(failed.converge(), "+web@m1");
     world.ready("web");
@@ -132,7 +132,7 @@ fn result_ends_with_its_command_candidacy_or_session() {
         |world| drop(world.apply(put(|spec, _| spec.candidates.truncate(2)))),
         |world| {
             world.close("m3");
-            world.machine_again("m3");
+            world.restart_agent("m3");
         },
     ];
     for change in changes {
@@ -153,7 +153,7 @@ fn lost_host_must_pass_when_it_returns() {
     let mut world = running();
     checked(&mut world, "-m3");
     world.close("m1");
-    world.machine_again("m1");
+    world.restart_agent("m1");
     assert_eq!(world.converge(), "");
     assert_eq!(checked(&mut world, "+m1"), "+web@m1");
 }
@@ -166,7 +166,7 @@ fn restore_and_removal_leave_no_results() {
     let mut world = running();
     assert!(has_rows(&world.state, "standby_results"));
     assert!(!has_rows(&world.state.anew(UnixMillis(1)).unwrap(), "standby_results"));
-    world.wanted("web", Wanted::Stopped);
+    world.set_wanted("web", Wanted::Stopped);
     world.converge();
     world.apply(Command::RemoveServer { server: server("web"), if_version: None });
     assert!(!has_rows(&world.state, "standby_"));
@@ -181,7 +181,7 @@ fn removal_wakes_an_agent_that_has_not_reported_yet() {
 
 #[test]
 fn group_waits_for_a_new_members_result_and_moves_only_where_it_passes() {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     world.server("db", |_| ());
     assert_eq!(world.converge(), "+db@m1");
     world.apply(put(|spec, _| relate(spec, &["db"], Some("db"))));
@@ -193,12 +193,12 @@ fn group_waits_for_a_new_members_result_and_moves_only_where_it_passes() {
 
 #[test]
 fn dry_run_assumes_that_a_new_check_passes() {
-    assert_eq!(foresee(&World::three().state, &put(|_, _| ())).unwrap()[0].to, Some(machine("m1")));
+    assert_eq!(foresee(&World::with_three_machines().state, &put(|_, _| ())).unwrap()[0].to, Some(machine("m1")));
 }
 
 #[test]
 fn check_that_could_never_run_is_refused() {
     for command in [put(|spec, _| spec.manager = ManagerKind::Ssh), put(|_, check| check.timeout_ms = u64::MAX)] {
-        assert!(matches!(World::three().apply(command), Reply::Refused(_)));
+        assert!(matches!(World::with_three_machines().apply(command), Reply::Refused(_)));
     }
 }

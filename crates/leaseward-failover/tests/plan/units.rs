@@ -43,7 +43,7 @@ fn reported(world: &mut World, reports: &str) -> String {
 }
 
 fn defined(change: impl FnOnce(&mut ServerSpec, &mut ServerExtension)) -> World {
-    let mut world = World::three();
+    let mut world = World::with_three_machines();
     assert_eq!(world.apply(put(change)), Reply::Version(1));
     world
 }
@@ -51,13 +51,13 @@ fn defined(change: impl FnOnce(&mut ServerSpec, &mut ServerExtension)) -> World 
 fn running() -> World {
     let mut world = defined(|_, _| ());
     assert_eq!(reported(&mut world, "+m1 -m2 +m3"), "+web@m1");
-    world.copy()
+    world.reload()
 }
 
 #[track_caller]
 fn assert_refused(world: &mut World, command: Command, text: &str) {
     let reply = world.apply(command);
-    assert!(matches!(&reply, Reply::Refused(why) if why.to_string().contains(text)), "{reply:?}");
+    assert!(matches!(&reply, Reply::Refused(reason) if reason.to_string().contains(text)), "{reply:?}");
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn the_first_start_waits_for_every_connected_candidate_but_not_for_an_old_agent(
     let mut world = defined(|_, _| ());
     assert_eq!(reported(&mut world, "+m2 +m3"), "");
     world.assert_plan("waiting for m1 to check nginx.service");
-    assert_eq!(reported(&mut world.copy(), "+m1"), "+web@m1");
+    assert_eq!(reported(&mut world.reload(), "+m1"), "+web@m1");
 
     assert_eq!(unit_wait(&world.state), Some(ms(15_000)));
     world.clock(15_000);
@@ -97,9 +97,9 @@ fn a_sole_stray_is_adopted_and_several_block_the_start() {
 #[test]
 fn a_failover_skips_an_unfit_machine_and_a_report_ends_with_its_session() {
     let mut world = running();
-    assert_eq!(reported(&mut world.copy(), "-m1"), "", "a fault on its own machine does not stop it");
+    assert_eq!(reported(&mut world.reload(), "-m1"), "", "a fault on its own machine does not stop it");
     world.close("m3");
-    world.machine_again("m3");
+    world.restart_agent("m3");
     world.clock(15_000);
     world.drain("m1", "maintenance");
     assert_eq!(world.converge(), "");
@@ -108,13 +108,13 @@ fn a_failover_skips_an_unfit_machine_and_a_report_ends_with_its_session() {
 
 #[test]
 fn predictions_assume_that_a_new_unit_is_installed_and_use_its_grace() {
-    let world = World::three();
-    let foreseen = foresee(&world.state, &put(|_, _| ())).expect("it is accepted");
-    assert_eq!(foreseen[0].to, Some(machine("m1")));
+    let world = World::with_three_machines();
+    let predictions = foresee(&world.state, &put(|_, _| ())).expect("it is accepted");
+    assert_eq!(predictions[0].to, Some(machine("m1")));
 
     let world = running();
-    let foreseen = foresee_deaths(&world.state, &[machine("m1")]);
-    assert_eq!(foreseen[0].to, Some(machine("m3")));
+    let predictions = foresee_deaths(&world.state, &[machine("m1")]);
+    assert_eq!(predictions[0].to, Some(machine("m3")));
 
     let grace =
         |world: &World, level| server_grace_ms(&world.state, &server("web"), FenceEarned { level, watchdog_ms: None });
@@ -134,7 +134,7 @@ fn the_guard_stays_wherever_the_unit_may_run_and_goes_with_the_server() {
     assert_eq!(world.converge(), "-web +web@m3");
     assert_eq!(guarded(&world, "m1").len(), 0);
 
-    world.wanted("web", Wanted::Stopped);
+    world.set_wanted("web", Wanted::Stopped);
     world.converge();
     assert_eq!(guarded(&world, "m3"), ["nginx.service"]);
     world.apply(Command::RemoveServer { server: server("web"), if_version: None });
@@ -148,14 +148,14 @@ fn the_unit_changes_only_while_no_instance_can_be_alive() {
     let mut world = running();
     assert_refused(&mut world, other(), "leaseward server stop web");
     assert_refused(&mut world, command(), "leaseward server stop web");
-    let mut lost = world.copy();
+    let mut lost = world.reload();
     lost.close("m1");
     assert_refused(&mut lost, other(), "while the server may run");
 
-    world.wanted("web", Wanted::Stopped);
+    world.set_wanted("web", Wanted::Stopped);
     world.converge();
     assert_eq!(world.apply(other()), Reply::Version(2));
-    world.wanted("web", Wanted::Running);
+    world.set_wanted("web", Wanted::Running);
     assert_eq!(world.converge(), "", "the reports on the old unit do not count");
 }
 
@@ -195,7 +195,7 @@ fn an_agent_that_cannot_read_the_unit_gets_no_usable_spec() {
 }
 
 #[test]
-fn a_stop_is_left_to_systemd_only_if_the_spec_says_so_and_a_drain_allows_for_it() {
+fn inherited_stop_timeout_is_opt_in_and_extends_a_drain() {
     let both = InheritedTimeouts { start: true, stop: true };
     let results = [InheritedTimeouts::default(), both].map(|inherited| {
         let mut world = defined(|_, added| added.inherited_timeouts = inherited);
@@ -209,7 +209,7 @@ fn a_stop_is_left_to_systemd_only_if_the_spec_says_so_and_a_drain_allows_for_it(
         world.apply(ReportUnits { machine: machine("m1"), session, statuses }.into());
         let deadline = default_deadline(&world.state, &machine("m1")).as_secs();
 
-        world.wanted("web", Wanted::Stopped);
+        world.set_wanted("web", Wanted::Stopped);
         let Action::Stop { grace_ms } = world.state.orders(&machine("m1"))[0].action else { panic!("no stop") };
         (grace_ms / 1_000, deadline)
     });
@@ -218,8 +218,8 @@ fn a_stop_is_left_to_systemd_only_if_the_spec_says_so_and_a_drain_allows_for_it(
 
 #[test]
 fn only_a_timeout_that_the_spec_sets_can_overrule_the_units() {
-    let (own, spec) = (UnitTimeouts { start_ms: 900_000, stop_ms: 5_000 }, ServerSpec::new(["a"]));
-    let warnings = own.overruled_by("db.service", &spec, InheritedTimeouts::default());
+    let (timeouts, spec) = (UnitTimeouts { start_ms: 900_000, stop_ms: 5_000 }, ServerSpec::new(["a"]));
+    let warnings = timeouts.overruled_by("db.service", &spec, InheritedTimeouts::default());
     assert!(matches!(&warnings[..], [only] if only.contains("`start_timeout` is 60s") && only.contains("=900s")));
-    assert!(own.overruled_by("db.service", &spec, InheritedTimeouts { start: true, stop: false }).is_empty());
+    assert!(timeouts.overruled_by("db.service", &spec, InheritedTimeouts { start: true, stop: false }).is_empty());
 }

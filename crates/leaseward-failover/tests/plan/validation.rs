@@ -13,7 +13,7 @@ fn sized(machines: &[(&str, u32)]) -> World {
 }
 
 #[test]
-fn what_no_machine_could_ever_run_is_refused_with_what_each_lacks() {
+fn unsatisfiable_spec_is_refused_with_reasons() {
     let mut world = World::default();
     assert_eq!(world.misfit("a", |spec| spec.candidates = machines(&["m1"])), None, "servers may be defined first");
     world.machine("m1", FenceLevel::F1);
@@ -39,14 +39,14 @@ fn what_no_machine_could_ever_run_is_refused_with_what_each_lacks() {
     let labelled =
         |spec: &mut leaseward_state::server::ServerSpec| drop(spec.labels.insert("gpu".into(), "yes".into()));
     assert!(world.misfit("a", labelled).expect("refused").contains("label gpu=yes is required, but missing"));
-    // One that could is enough, and one that is away may come back.
+    // One suitable candidate is enough, even if it is disconnected.
     assert_eq!(world.misfit("a", |spec| spec.candidates = machines(&["m7", "m2"])), None);
     world.close("m2");
     assert_eq!(world.misfit("a", |spec| spec.candidates = machines(&["m2"])), None);
 }
 
 #[test]
-fn the_others_must_be_able_to_carry_the_loss_of_any_machine() {
+fn spare_capacity_must_cover_one_machine_loss() {
     let mut world = sized(&[("m1", 4), ("m2", 4), ("m3", 2)]);
     let weight = |weight: u32| move |spec: &mut leaseward_state::server::ServerSpec| spec.weight = weight;
     assert_eq!(world.misfit("a", weight(4)), None);
@@ -61,7 +61,7 @@ fn the_others_must_be_able_to_carry_the_loss_of_any_machine() {
     // The same server again, and smaller, is no new load.
     world.server("b", weight(2));
     assert_eq!(world.misfit("b", weight(1)), None);
-    // What does not migrate is not carried, and what may go elsewhere too is not bound here.
+    // Servers that do not migrate, or that can run outside the pool, need no spare capacity in it.
     assert_eq!(
         world.misfit("c", |spec| {
             spec.weight = 3;
@@ -71,7 +71,7 @@ fn the_others_must_be_able_to_carry_the_loss_of_any_machine() {
     );
     world.machine("m4", FenceLevel::F2);
     assert_eq!(world.misfit("c", weight(3)), None, "m4 has no bound");
-    // Within its own candidates it counts those that can go nowhere else only.
+    // Only servers that are restricted to these candidates count.
     let pinned = |weight: u32| {
         move |spec: &mut leaseward_state::server::ServerSpec| {
             spec.weight = weight;
@@ -81,13 +81,13 @@ fn the_others_must_be_able_to_carry_the_loss_of_any_machine() {
     assert_eq!(world.misfit("c", pinned(4)), None);
     world.server("c", pinned(4));
     assert!(world.misfit("d", pinned(1)).is_some());
-    // Where the promise is broken already, one more is not refused for it.
+    // An existing shortage does not block another server.
     world.server("d", pinned(1));
     assert_eq!(world.misfit("e", pinned(1)), None);
 }
 
 #[test]
-fn one_machine_alone_promises_nothing() {
+fn single_machine_needs_no_spare_capacity() {
     let world = sized(&[("m1", 4)]);
     assert_eq!(world.misfit("a", |spec| spec.weight = 4), None);
 }

@@ -30,7 +30,7 @@ pub(crate) struct World {
     instance: u128,
     profiles: BTreeMap<MachineName, MachineProfile>,
     /// When this leader saw each instance's lease expire, recorded independently of the code under test.
-    over: BTreeMap<(ServerName, FencingToken), Duration>,
+    expired_at: BTreeMap<(ServerName, FencingToken), Duration>,
 }
 
 pub(crate) fn ms(millis: u64) -> Duration {
@@ -49,10 +49,10 @@ pub(crate) fn server(name: &str) -> ServerName {
     ServerName::new(name).expect("a name")
 }
 
-/// A seeded source of numbers.
-pub(crate) struct Dice(pub(crate) u64);
+/// A seeded random number generator.
+pub(crate) struct Rng(pub(crate) u64);
 
-impl Dice {
+impl Rng {
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % bound
@@ -69,7 +69,7 @@ impl World {
             request: command.into(),
         };
         let reply = self.state.apply(&entry).reply;
-        self.state.check_invariants().expect("whole");
+        self.state.check_invariants().expect("the state is consistent");
         reply
     }
 
@@ -87,15 +87,15 @@ impl World {
         let mut profile = MachineProfile { fence: FenceLevel::F2, ..MachineProfile::default() };
         change(&mut profile);
         self.profiles.insert(machine(name), profile);
-        self.machine_back(name, false);
+        self.open_machine(name, false);
     }
 
-    /// Its agent starts again and finds no process of before.
-    pub(crate) fn machine_again(&mut self, name: &str) {
-        self.machine_back(name, true);
+    /// Restarts a machine's agent, whose sweep finds no earlier process.
+    pub(crate) fn restart_agent(&mut self, name: &str) {
+        self.open_machine(name, true);
     }
 
-    pub(crate) fn machine_back(&mut self, name: &str, swept: bool) {
+    pub(crate) fn open_machine(&mut self, name: &str, swept: bool) {
         self.instance += 1;
         self.apply(Command::OpenMachine(OpenMachine {
             machine: machine(name),
@@ -116,11 +116,11 @@ impl World {
     pub(crate) fn misfit(&self, name: &str, change: impl FnOnce(&mut ServerSpec)) -> Option<String> {
         let mut spec = ServerSpec::new(["serve"]);
         change(&mut spec);
-        misfit(&self.state, &server(name), &spec).map(|why| why.to_string())
+        misfit(&self.state, &server(name), &spec).map(|reason| reason.to_string())
     }
 
     /// Predicts the effect of giving a server this spec: each affected server's origin, destination and wait.
-    pub(crate) fn foreseen(
+    pub(crate) fn predict(
         &self,
         name: &str,
         change: impl FnOnce(&mut ServerSpec),
@@ -128,8 +128,8 @@ impl World {
         let mut spec = self.state.server(&server(name)).expect("it exists").spec.clone();
         change(&mut spec);
         let put = Command::PutServer { server: server(name), spec: Box::new(spec), if_version: None };
-        let foreseen = foresee(&self.state, &put).expect("it is accepted");
-        foreseen.into_iter().map(|one| (one.from, one.to, one.wait_ms)).collect()
+        let predictions = foresee(&self.state, &put).expect("it is accepted");
+        predictions.into_iter().map(|prediction| (prediction.from, prediction.to, prediction.wait_ms)).collect()
     }
 
     pub(crate) fn close(&mut self, name: &str) {
@@ -145,30 +145,30 @@ impl World {
     }
 
     /// Reports a failover target's preparation.
-    pub(crate) fn prepared(&mut self, at: &str, name: &str, lacking: Option<&str>) {
-        let token = self.state.server(&server(name)).and_then(|server| server.last_token).expect("it has one");
+    pub(crate) fn prepared(&mut self, machine_name: &str, name: &str, lacking: Option<&str>) {
+        let token = self.state.server(&server(name)).and_then(|server| server.last_token).expect("it has a token");
         let lacking = lacking.map(str::to_owned);
-        let report = Command::ReportPrepared { machine: machine(at), server: server(name), token, lacking };
+        let report = Command::ReportPrepared { machine: machine(machine_name), server: server(name), token, lacking };
         assert_eq!(self.apply(report), Reply::Done);
     }
 
     /// Reports a machine's sync status for the config set `app`, which is published first if necessary.
-    pub(crate) fn set_is(&mut self, at: &str, applied: u64, state: SyncState) {
+    pub(crate) fn report_sync(&mut self, machine_name: &str, applied: u64, state: SyncState) {
         let set = SetName::new("app").expect("a name");
         if self.state.set(&set).is_none() {
             let (set, manifest) = (set.clone(), Digest([7; 32]));
             let sets = vec![PublishSet { set, parent: None, manifest, files: 1, bytes: 1, delta: None }];
             self.apply(Command::Publish { sets, author: "ann".into(), message: String::new() });
         }
-        self.apply(Command::ReportSync { machine: machine(at), sets: vec![(set, applied, state)] });
+        self.apply(Command::ReportSync { machine: machine(machine_name), sets: vec![(set, applied, state)] });
     }
 
-    pub(crate) fn cordon(&mut self, name: &str, why: &str) {
-        self.cordon_as(name, Cordon { why: why.into(), drains: false, quarantine: false, until: None });
+    pub(crate) fn cordon(&mut self, name: &str, reason: &str) {
+        self.cordon_as(name, Cordon { why: reason.into(), drains: false, quarantine: false, until: None });
     }
 
-    pub(crate) fn drain(&mut self, name: &str, why: &str) {
-        self.cordon_as(name, Cordon { why: why.into(), drains: true, quarantine: false, until: None });
+    pub(crate) fn drain(&mut self, name: &str, reason: &str) {
+        self.cordon_as(name, Cordon { why: reason.into(), drains: true, quarantine: false, until: None });
     }
 
     pub(crate) fn cordon_as(&mut self, name: &str, cordon: Cordon) {
@@ -197,7 +197,7 @@ impl World {
         self.apply(Command::ConfirmDead { machine: machine(name), by: "ann".into() })
     }
 
-    /// It passed its check.
+    /// Reports that a server has passed its health check.
     pub(crate) fn ready(&mut self, name: &str) {
         self.report(name, |_| ServerReport::Status { status: ServerStatus::Running { pid: 7 }, restarts: 0 });
     }
@@ -206,8 +206,8 @@ impl World {
         self.report(name, |_| ServerReport::NotStarted { why: "no such file".into() });
     }
 
-    /// Where it is.
-    pub(crate) fn at(&self, name: &str) -> Option<String> {
+    /// Returns the machine that a server is assigned to.
+    pub(crate) fn machine_of(&self, name: &str) -> Option<String> {
         self.state.server(&server(name))?.assignment().map(|at| at.machine.to_string())
     }
 
@@ -229,7 +229,7 @@ impl World {
         });
     }
 
-    pub(crate) fn wanted(&mut self, name: &str, wanted: Wanted) {
+    pub(crate) fn set_wanted(&mut self, name: &str, wanted: Wanted) {
         self.apply(Command::SetWanted { server: server(name), wanted });
     }
 
@@ -238,14 +238,14 @@ impl World {
     }
 
     /// Another node becomes the leader. It has the state, but none of its predecessor's observations.
-    pub(crate) fn new_master(&mut self) {
+    pub(crate) fn change_leader(&mut self) {
         self.observed = LeaderObservations::default();
-        self.over.clear();
+        self.expired_at.clear();
     }
 
-    /// The same world as another member has it: read back from records.
-    pub(crate) fn copy(&self) -> Self {
-        let state = State::restore(self.state.records().collect::<Vec<_>>()).expect("whole");
+    /// Returns a clone whose state is reloaded from its records.
+    pub(crate) fn reload(&self) -> Self {
+        let state = State::restore(self.state.records().collect::<Vec<_>>()).expect("the state is consistent");
         Self { state, ..self.clone() }
     }
 
@@ -255,7 +255,7 @@ impl World {
     }
 
     /// Proposes the whole plan, and checks that nothing is refused: the planner knows the state's rules.
-    pub(crate) fn carry_out(&mut self) {
+    pub(crate) fn apply_plan(&mut self) {
         for command in self.plan(Term(1)).commands {
             let reply = self.apply(command.clone());
             assert!(!matches!(reply, Reply::Refused(_)), "{command:?}: {reply:?}");
@@ -267,7 +267,7 @@ impl World {
         let (state, now) = (self.state.clone(), self.now);
         for (name, server) in state.servers() {
             if let Placement::Expired(expired) = &server.placement {
-                self.over.entry((name.clone(), expired.token)).or_insert(now);
+                self.expired_at.entry((name.clone(), expired.token)).or_insert(now);
             }
         }
         for command in self.plan(Term(1)).commands {
@@ -282,7 +282,7 @@ impl World {
             if expired.fence.is_some() {
                 continue;
             }
-            let Some(FenceProof::Grace(given)) = fence else { panic!("{command:?} without a proof") };
+            let Some(FenceProof::Grace(grace_ms)) = fence else { panic!("{command:?} without a proof") };
             let level = state.machine(&expired.machine).expect("it exists").profile.fence;
             let earned = FenceEarned { level, watchdog_ms: None };
             let needed = server
@@ -290,8 +290,8 @@ impl World {
                 .grace_ms
                 .or(earned.grace_ms(server.spec.requires_fence))
                 .expect("a level without a grace is never passed");
-            assert_eq!(*given, needed);
-            let since = self.over[&(name.clone(), expired.token)];
+            assert_eq!(*grace_ms, needed);
+            let since = self.expired_at[&(name.clone(), expired.token)];
             assert!(now >= since + ms(needed), "{command:?} at {now:?}, over since {since:?}");
         }
     }
@@ -316,16 +316,16 @@ impl World {
                 Command::Quarantine { machine, cordon, .. } => format!("quarantine {machine}: {}", cordon.why),
                 Command::ProveDead { server, proof, .. } => format!("prove {server} dead: {proof:?}"),
                 Command::EndPauses { .. } => "end pauses".to_owned(),
-                Command::Prepare { server, machine, .. } => format!("{machine} makes ready for {server}"),
+                Command::Prepare { server, machine, .. } => format!("{machine} prepares for {server}"),
                 other => format!("{other:?}"),
             };
-            writeln!(out, "{line}").expect("a string takes it");
+            writeln!(out, "{line}").expect("writing to a String cannot fail");
         }
         for (server, why) in &plan.waiting {
-            writeln!(out, "{server} waits: {why}").expect("a string takes it");
+            writeln!(out, "{server} waits: {why}").expect("writing to a String cannot fail");
         }
         if let Some(again) = plan.again {
-            writeln!(out, "again in {} ms", again.as_millis()).expect("a string takes it");
+            writeln!(out, "again in {} ms", again.as_millis()).expect("writing to a String cannot fail");
         }
         out
     }

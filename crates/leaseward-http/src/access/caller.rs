@@ -55,15 +55,15 @@ impl Caller {
         TokenName::new(self.name.as_str()).ok().map(|name| (name, &*self.token))
     }
 
-    pub(super) fn may(&self, need: &Permission) -> Result<(), Fault> {
-        if self.token.may(need) {
+    pub(super) fn authorize(&self, permission: &Permission) -> Result<(), Fault> {
+        if self.token.may(permission) {
             return Ok(());
         }
         if let Some(origin) = &self.origin {
             return Err(problem::of(Code::PermissionDenied, origin.refusal()).into());
         }
         let roles: Vec<String> = self.token.roles.iter().map(ToString::to_string).collect();
-        let what = match need {
+        let action = match permission {
             Permission::Look => "reading needs a role other than metrics".to_owned(),
             Permission::Publish(set) => format!("changing config/{set} needs publisher:{set}, operator or admin"),
             Permission::PublishSome => "uploading content needs publisher:SET, operator or admin".to_owned(),
@@ -72,54 +72,54 @@ impl Caller {
             Permission::Operate => "this request needs operator or admin".to_owned(),
             Permission::Administer => "this request needs admin".to_owned(),
         };
-        Err(problem::of(Code::PermissionDenied, format!("{what}; token {} has only {}", self.name, roles.join(", ")))
+        Err(problem::of(Code::PermissionDenied, format!("{action}; token {} has only {}", self.name, roles.join(", ")))
             .into())
     }
 
     /// Refuses a command that the caller may not propose.
-    pub(crate) fn may_all(&self, state: &ClusterState, command: &Command) -> Result<(), Fault> {
-        match self.token().and_then(|(name, _)| state.key_access(&name).judge(command)) {
+    pub(crate) fn authorize_command(&self, state: &ClusterState, command: &Command) -> Result<(), Fault> {
+        match self.token().and_then(|(name, _)| state.key_access(&name).permits_command(command)) {
             Some(true) => return Ok(()),
             Some(false) => {
                 let (name, roles) = (&self.name, self.role_names(state).join(", "));
-                let why = format!("these keys need keys:PREFIX, operator or admin; token {name} has only {roles}");
-                return Err(problem::of(Code::PermissionDenied, why).into());
+                let reason = format!("these keys need keys:PREFIX, operator or admin; token {name} has only {roles}");
+                return Err(problem::of(Code::PermissionDenied, reason).into());
             }
             None => {}
         }
-        state.needs(command).iter().try_for_each(|need| self.may(need))?;
+        state.needs(command).iter().try_for_each(|permission| self.authorize(permission))?;
         match self.token() {
             Some((name, _)) => {
-                let who = Principal::Token(name);
+                let principal = Principal::Token(name);
                 state
-                    .check_owner(&who, command)
-                    .and_then(|()| state.check_publisher(&who, command))
+                    .check_owner(&principal, command)
+                    .and_then(|()| state.check_publisher(&principal, command))
                     .map_err(|refusal| problem::of_refusal(&refusal, state).into())
             }
-            None if state.disturbs_agents(command) => self.may(&Permission::Operate),
+            None if state.disturbs_agents(command) => self.authorize(&Permission::Operate),
             None => Ok(()),
         }
     }
 
     /// Refuses to renew a session that the caller could not end. Keeping a dead holder's session alive would keep its
     /// leases from all other clients.
-    pub(crate) fn may_renew(&self, state: &ClusterState, session: SessionId) -> Result<(), Fault> {
-        self.may_all(state, &Command::EndSession { session })
+    pub(crate) fn authorize_renewal(&self, state: &ClusterState, session: SessionId) -> Result<(), Fault> {
+        self.authorize_command(state, &Command::EndSession { session })
     }
 
     /// Adds the token's name to the author in a command, whatever name the caller gave.
-    pub(crate) fn signs(&self, command: &mut Command) {
+    pub(crate) fn attribute_command(&self, command: &mut Command) {
         match command {
-            Command::Publish { author, .. } => self.sign(author),
+            Command::Publish { author, .. } => self.attribute_author(author),
             Command::SteerRollout { by, .. } | Command::ConfirmDead { by, .. } | Command::ChangeToken { by, .. } => {
-                self.sign(by);
+                self.attribute_author(by);
             }
-            Command::PinSet { pin: Some(Pin { by, .. }), .. } => self.sign(by),
-            Command::Atomic { commands, .. } => commands.iter_mut().for_each(|command| self.signs(command)),
+            Command::PinSet { pin: Some(Pin { by, .. }), .. } => self.attribute_author(by),
+            Command::Atomic { commands, .. } => commands.iter_mut().for_each(|command| self.attribute_command(command)),
             _ => {}
         }
         if let Some(mut create) = CreateKeyToken::of(command).cloned() {
-            self.sign(&mut create.token.by);
+            self.attribute_author(&mut create.token.by);
             *command = create.into();
         }
         if let Command::ChangeToken { token: Some(token), by, .. } = command {
@@ -127,11 +127,11 @@ impl Caller {
         }
     }
 
-    pub(super) fn sign(&self, who: &mut String) {
-        if who.is_empty() || *who == self.name {
-            who.clone_from(&self.name);
+    pub(super) fn attribute_author(&self, author: &mut String) {
+        if author.is_empty() || *author == self.name {
+            author.clone_from(&self.name);
         } else {
-            *who = format!("{who} ({})", self.name);
+            *author = format!("{author} ({})", self.name);
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::response::Fault;
 
 /// Accepts an IP address, `localhost`, this node's name and its advertised host. A browser always sends the header.
 pub(super) fn check(api: &Api, headers: &HeaderMap) -> Result<(), Fault> {
-    let Some(given) = headers.get(header::HOST) else { return Ok(()) };
+    let Some(host_header) = headers.get(header::HOST) else { return Ok(()) };
     let advertised = || host_of(api.replica.status().membership.nodes.get(&api.replica.node())?.api_address.as_bytes());
     let is_own = |host: String| {
         host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
@@ -20,11 +20,11 @@ pub(super) fn check(api: &Api, headers: &HeaderMap) -> Result<(), Fault> {
             || host.eq_ignore_ascii_case(&api.shared.name)
             || Some(host) == advertised()
     };
-    if host_of(given.as_bytes()).is_some_and(is_own) {
+    if host_of(host_header.as_bytes()).is_some_and(is_own) {
         return Ok(());
     }
     let detail = format!(
-        "the Host header {given:?} does not name this node: use localhost or an IP address, or create an access token"
+        "the Host header {host_header:?} does not name this node: use localhost or an IP address, or create an access token"
     );
     Err(problem::of(Code::PermissionDenied, detail).into())
 }

@@ -26,7 +26,7 @@ impl FromRequestParts<Api> for Reader {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, api: &Api) -> Result<Self, Infallible> {
-        let state = api.here();
+        let state = api.local_state();
         let is_restricted =
             |caller: &&Caller| state.tls().trust.restricts_reads && !caller.token.may(&Permission::Operate);
         // Every node has the same one, and no restricted reader can learn it to guess a file's content.
@@ -38,7 +38,7 @@ impl FromRequestParts<Api> for Reader {
 
 impl Reader {
     pub(crate) fn check_logs(&self) -> Result<(), Fault> {
-        self.0.as_ref().map_or(Ok(()), |(caller, _)| caller.may(&Permission::Operate))
+        self.0.as_ref().map_or(Ok(()), |(caller, _)| caller.authorize(&Permission::Operate))
     }
 
     pub(crate) fn is_restricted(&self) -> bool {
@@ -81,8 +81,9 @@ impl Reader {
 
     pub(crate) fn check_file(&self, set: &SetName, manifest: &Manifest, path: &str) -> Result<(), Fault> {
         if self.key_for(set).is_some() && manifest.is_private(path) {
-            let why = format!("{path} is not world-readable, so reading it needs publisher:{set}, operator or admin");
-            return Err(problem::of(Code::PermissionDenied, why).into());
+            let reason =
+                format!("{path} is not world-readable, so reading it needs publisher:{set}, operator or admin");
+            return Err(problem::of(Code::PermissionDenied, reason).into());
         }
         Ok(())
     }

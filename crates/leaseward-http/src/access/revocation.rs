@@ -33,19 +33,22 @@ pub(super) async fn while_allowed(
     request: Request,
     next: Next,
 ) -> Response {
-    let (is_read, mut lost) = (request.method().is_safe(), Box::pin(access_lost(api, caller, since)));
+    let is_read = request.method().is_safe();
+    let mut lost = Box::pin(access_lost(api, caller, since));
     // Such a request can take its own caller's access away, and must still report that it succeeded.
     if !is_read && (request.uri().path().starts_with("/v1/tokens/") || request.uri().path() == "/v1/console/sign-out") {
-        return after_the_body(request, next, lost).await;
+        return run_after_body(request, next, lost).await;
     }
+
     let response = tokio::select! {
         biased;
-        why = &mut lost => return refused(why, is_read),
+        reason = &mut lost => return access_lost_response(reason, is_read),
         response = next.run(request) => response,
     };
     if response.body().size_hint().exact().is_some() {
         return response;
     }
+
     // An event stream has no end of its own. Any other body must not look complete.
     let is_events = response
         .headers()
@@ -53,22 +56,22 @@ pub(super) async fn while_allowed(
         .is_some_and(|kind| kind.as_bytes().starts_with(b"text/event-stream"));
     response.map(|body| {
         Body::from_stream(unfold(Some((body.into_data_stream(), lost)), move |rest| async move {
-            let (mut pieces, mut lost) = rest?;
+            let (mut chunks, mut lost) = rest?;
             tokio::select! {
                 biased;
-                why = &mut lost => (!is_events).then(|| (Err(io::Error::other(why)), None)),
-                piece = pieces.next() => Some((piece?.map_err(io::Error::other), Some((pieces, lost)))),
+                reason = &mut lost => (!is_events).then(|| (Err(io::Error::other(reason)), None)),
+                chunk = chunks.next() => Some((chunk?.map_err(io::Error::other), Some((chunks, lost)))),
             }
         }))
     })
 }
 
 /// Watches the caller only until the body has arrived. The state machine checks the rest.
-async fn after_the_body(request: Request, next: Next, lost: impl Future<Output = &'static str>) -> Response {
+async fn run_after_body(request: Request, next: Next, lost: impl Future<Output = &'static str>) -> Response {
     let (head, body) = request.into_parts();
     let body = tokio::select! {
         biased;
-        why = lost => return refused(why, true),
+        reason = lost => return access_lost_response(reason, true),
         body = axum::body::to_bytes(body, crate::limits::BODY_BYTES_MAX) => body,
     };
     match body {
@@ -81,9 +84,9 @@ async fn after_the_body(request: Request, next: Next, lost: impl Future<Output =
     }
 }
 
-fn refused(why: &str, had_no_effect: bool) -> Response {
+fn access_lost_response(reason: &str, had_no_effect: bool) -> Response {
     let outcome = if had_no_effect { "" } else { "; what it committed before then stays in effect" };
-    challenge(problem::of(Code::Unauthenticated, format!("{why} during the request{outcome}")).into())
+    challenge(problem::of(Code::Unauthenticated, format!("{reason} during the request{outcome}")).into())
 }
 
 /// Completes, with the reason, when this node learns that the caller has lost access.
@@ -95,6 +98,7 @@ fn access_lost(
     let mut published = api.replica.published();
     let token = caller.and_then(Caller::token).map(|(name, token)| (name, token.hash, token.until));
     let sign_in = caller.and_then(|caller| caller.sign_in);
+
     async move {
         let expired = async {
             match token.as_ref().and_then(|(.., until)| *until) {
@@ -102,8 +106,10 @@ fn access_lost(
                 None => pending().await,
             }
         };
+
         let changed = async {
             let lost = published.wait_for(|published| match (&token, published.state.access()) {
+                // The request was authorized against a newer state than this.
                 _ if published.state.revision() < since => false,
                 (Some((name, hash, _)), access) => match sign_in {
                     Some(secret) => signed_in(&published.state, name, secret, published.state.now()).is_none(),
@@ -116,6 +122,7 @@ fn access_lost(
                 pending::<()>().await;
             }
         };
+
         tokio::select! {
             () = expired => "the access token expired",
             () = changed => if token.is_some() { "the access token was revoked" } else { "access control was enabled" },

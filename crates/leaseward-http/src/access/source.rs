@@ -23,7 +23,7 @@ pub(crate) enum Source {
 }
 
 impl Source {
-    pub(crate) fn of(extensions: &Extensions) -> Self {
+    pub(crate) fn from_extensions(extensions: &Extensions) -> Self {
         extensions.get::<Self>().cloned().unwrap_or_default()
     }
 
@@ -49,7 +49,7 @@ impl Source {
     }
 
     /// Records whether a session would be lost once TLS is required.
-    pub(crate) fn note_use(&self, replica: &Replica, session: SessionId) {
+    pub(crate) fn record_session_transport(&self, replica: &Replica, session: SessionId) {
         match self {
             Self::Plaintext(origin) => replica.note_plaintext(origin, Some(session)),
             Self::Tls(origin) => replica.forget_plaintext(origin, session),

@@ -48,10 +48,11 @@ pub(super) struct Change {
 }
 
 impl Change {
-    pub(super) fn read(state: &State, index: u32, given: &SpecChange) -> Result<Self, Fault> {
-        let unknown = || invalid(format!("`path` must be like policy.toml or servers/NAME.toml, not {}", given.path));
-        let (kind, own) = Kind::name_at(Path::new(&given.path)).ok_or_else(unknown)?;
-        let target = match (&given.toml, given.remove) {
+    pub(super) fn read(state: &State, index: u32, requested: &SpecChange) -> Result<Self, Fault> {
+        let unknown =
+            || invalid(format!("`path` must be like policy.toml or servers/NAME.toml, not {}", requested.path));
+        let (kind, own) = Kind::name_at(Path::new(&requested.path)).ok_or_else(unknown)?;
+        let target = match (&requested.toml, requested.remove) {
             (Some(text), false) => stored(state, &own, &Spec::parse(kind, text)?)?,
             (None, true) => match kind {
                 Kind::Policy => return Err(invalid("the policy cannot be removed: send an empty `toml`").into()),
@@ -63,17 +64,17 @@ impl Change {
             },
             _ => return Err(invalid("a change needs exactly one of `toml` and `remove`").into()),
         };
-        let bytes = given.toml.as_ref().map_or(0, String::len);
-        Ok(Self { index, object: kind.object(&own), bytes, is_removal: given.remove, target })
+        let bytes = requested.toml.as_ref().map_or(0, String::len);
+        Ok(Self { index, object: kind.object(&own), bytes, is_removal: requested.remove, target })
     }
 
     /// Returns whether the object keeps running for a while after its removal has begun.
-    pub(super) fn runs(&self) -> bool {
+    pub(super) fn stops_gradually(&self) -> bool {
         matches!(self.target, Target::Server(..) | Target::Service(..))
     }
 
     /// Returns the object's version, and the revision of a change that the version does not show.
-    fn found(&self, state: &State) -> Option<(u64, Revision)> {
+    fn current_version(&self, state: &State) -> Option<(u64, Revision)> {
         match &self.target {
             Target::Policy(..) => Some((state.policy().version, Revision(0))),
             Target::Receiver(name, _) => state.receiver(name).map(|it| (it.version, it.created)),
@@ -87,54 +88,63 @@ impl Change {
     }
 
     pub(super) fn version_in(&self, state: &State) -> u64 {
-        self.found(state).map_or(0, |(version, _)| version)
+        self.current_version(state).map_or(0, |(version, _)| version)
     }
 
     pub(super) fn is_done(&self, state: &State) -> bool {
-        fn has<S: PartialEq, E: PartialEq + Default>(new: &(S, E), spec: Option<&S>, added: Option<&E>) -> bool {
-            spec == Some(&new.0) && *added.unwrap_or(&E::default()) == new.1
+        fn matches_stored<S: PartialEq, E: PartialEq + Default>(
+            (new_spec, new_extension): &(S, E),
+            spec: Option<&S>,
+            extension: Option<&E>,
+        ) -> bool {
+            spec == Some(new_spec) && *extension.unwrap_or(&E::default()) == *new_extension
         }
+
         match &self.target {
             Target::Policy(new, ttl_ms, history) => {
                 **new == *state.policy() && *ttl_ms == state.max_ttl_ms() && *history == key_history(state)
             }
             Target::Receiver(name, Some(new)) => state.receiver_spec(name).is_some_and(|old| **old == **new),
-            Target::Set(name, Some(new)) => has(new, state.set(name).map(|it| &*it.spec), state.set_extension(name)),
-            Target::Server(name, Some(new)) => {
-                has(new, state.server(name).map(|it| &it.spec), state.server_extension(name)) && !is_pruned(state, name)
+            Target::Set(name, Some(new)) => {
+                matches_stored(new, state.set(name).map(|it| &*it.spec), state.set_extension(name))
             }
-            Target::Service(name, Some(new)) => has(
+            Target::Server(name, Some(new)) => {
+                matches_stored(new, state.server(name).map(|it| &it.spec), state.server_extension(name))
+                    && !is_pruned(state, name)
+            }
+            Target::Service(name, Some(new)) => matches_stored(
                 new,
                 state.service(name).filter(|it| !it.removing).map(|it| &*it.spec),
                 state.service_extension(name),
             ),
             Target::Timer(name, Some(new)) => {
-                has(new, state.timer(name).map(|it| &*it.spec), state.timer_extension(name))
+                matches_stored(new, state.timer(name).map(|it| &*it.spec), state.timer_extension(name))
             }
-            _ => self.found(state).is_none(),
+            _ => self.current_version(state).is_none(),
         }
     }
 
     /// Returns whether the change can make a set's members install it again, and the server that this restarts.
     pub(super) fn reinstalls(&self, state: &State) -> Option<(&SetName, Option<ServerName>)> {
         let Target::Set(name, Some(stored)) = &self.target else { return None };
-        let (old, (spec, added)) = (state.set(name).filter(|set| set.head > 0)?, &**stored);
+        let old = state.set(name).filter(|set| set.head > 0)?;
+        let (spec, extension) = &**stored;
         let [was, is] = [&*old.spec, spec].map(|it| (RenderInputs::of(0, it, &BTreeMap::new()), &it.members));
-        let has_same_keys = state.set_extension(name).map_or(&[][..], |old| &old.keys) == added.keys;
+        let has_same_keys = state.set_extension(name).map_or(&[][..], |old| &old.keys) == extension.keys;
         let restarted = spec.reload.as_ref().and_then(|hook| hook.action().server.filter(|_| hook.action().restart));
         (was != is || !has_same_keys).then_some((name, restarted))
     }
 
     /// Refuses the change if the object is no longer what the client compared.
     pub(super) fn check_conflict(&self, state: &State, expected: u64, request: &ApplySpecs) -> Result<(), Fault> {
-        let (version, changed) = self.found(state).unwrap_or((0, Revision(0)));
+        let (version, changed) = self.current_version(state).unwrap_or((0, Revision(0)));
         let has_other_ttl = matches!(self.target, Target::Policy(..))
             && request.max_ttl.is_some_and(|seen| seen.millis() != state.max_ttl_ms());
         if version == expected && changed.0 <= request.revision.0 && !has_other_ttl {
             return Ok(());
         }
-        let why = format!("{} was changed in the cluster after it was compared", self.object);
-        let mut problem = problem::of(Code::VersionConflict, why);
+        let reason = format!("{} was changed in the cluster after it was compared", self.object);
+        let mut problem = problem::of(Code::VersionConflict, reason);
         problem.current_version = Some(version);
         Err(problem.into())
     }
@@ -142,10 +152,11 @@ impl Change {
     /// Returns the commands that make the change in this state.
     pub(super) fn commands(&self, state: &State) -> Vec<Command> {
         let if_version = Some(self.version_in(state));
-        let put_set = |set: &SetName, (spec, added): (SetSpec, SetExtension)| {
+        let put_set = |set: &SetName, (spec, extension): (SetSpec, SetExtension)| {
             Command::PutSet { set: set.clone(), spec: spec.into(), if_version }
-                .extended(added, state.set_extension(set))
+                .extended(extension, state.set_extension(set))
         };
+
         vec![match &self.target {
             Target::Policy(policy, to_ms, history) => {
                 let (from_ms, to_ms) = (state.max_ttl_ms(), *to_ms);
@@ -178,15 +189,15 @@ impl Change {
     }
 }
 
-pub(super) fn put_server(state: &State, name: &ServerName, spec: ServerSpec, added: ServerExtension) -> Command {
+pub(super) fn put_server(state: &State, name: &ServerName, spec: ServerSpec, extension: ServerExtension) -> Command {
     let if_version = Some(state.server(name).map_or(0, |server| server.version));
     Command::PutServer { server: name.clone(), spec: spec.into(), if_version }
-        .extended(added, state.server_extension(name))
+        .extended(extension, state.server_extension(name))
 }
 
-fn stored(state: &State, own: &str, spec: &Spec) -> Result<Target, Fault> {
-    if spec.name().is_some_and(|stated| stated != own) {
-        return Err(invalid(format!("`name` must match the name in the path, {own}")).into());
+fn stored(state: &State, object_name: &str, spec: &Spec) -> Result<Target, Fault> {
+    if spec.name().is_some_and(|specified| specified != object_name) {
+        return Err(invalid(format!("`name` must match the name in the path, {object_name}")).into());
     }
     Ok(match spec {
         Spec::Policy(file) => {
@@ -195,17 +206,20 @@ fn stored(state: &State, own: &str, spec: &Spec) -> Result<Target, Fault> {
             let new = Policy { version: live.version, maintenance: live.maintenance.clone(), ..new };
             Target::Policy(new.into(), file.max_ttl.millis(), file.keys().to_stored()?)
         }
-        Spec::Receiver(file) => Target::Receiver(name(own)?, Some(file.to_stored()?.into())),
+        Spec::Receiver(file) => Target::Receiver(name(object_name)?, Some(file.to_stored()?.into())),
         Spec::Set(file) => {
-            let set = name(own)?;
+            let set = name(object_name)?;
             let new = file.to_checked(state.set(&set).map_or(&[][..], |old| &old.spec.ignore[..]))?;
             Target::Set(set, Some(new.into()))
         }
         Spec::Server(file) => {
-            let (server, (spec, added)) = (name(own)?, file.to_stored()?);
-            Target::Server(server, Some((spec, added.at_level(state.feature_level())).into()))
+            let server = name(object_name)?;
+            let (spec, extension) = file.to_stored()?;
+            Target::Server(server, Some((spec, extension.at_level(state.feature_level())).into()))
         }
-        Spec::Service(file) => Target::Service(name(own)?, Some(file.to_stored()?.into())),
-        Spec::Timer(file) => Target::Timer(name(own)?, Some(timer::routes::stored(state, &name(own)?, file)?.into())),
+        Spec::Service(file) => Target::Service(name(object_name)?, Some(file.to_stored()?.into())),
+        Spec::Timer(file) => {
+            Target::Timer(name(object_name)?, Some(timer::routes::stored(state, &name(object_name)?, file)?.into()))
+        }
     })
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use leaseward_failover::internal::foresee_rounds;
+use leaseward_failover::internal::predict_rounds;
 use leaseward_state::text::counted;
 use leaseward_state::{Code, ServerName, State};
 
@@ -16,35 +16,39 @@ use crate::{problem, service};
 pub(super) fn plan(before: &State, changes: &[Change], force: bool) -> ApplyPlan {
     let mut remaining: Vec<_> = changes.iter().collect();
     let (mut errors, mut overlapping, mut is_waiting) = (Vec::new(), BTreeSet::new(), false);
-    let outcome = foresee_rounds(before, &mut |state| {
+    // Simulate the same rounds that a real apply would commit.
+    let outcome = predict_rounds(before, &mut |state| {
         let round = Round::new(state, std::mem::take(&mut remaining), force);
         let command = round.command();
         overlapping.extend(round.overlapping.iter().map(|change| change.object.clone()));
         (remaining, errors, is_waiting) = (round.remaining, round.errors, round.is_waiting);
         command
     });
-    let (foreseen, after) = match outcome {
+    let (predictions, after) = match outcome {
         Ok(outcome) => outcome,
         Err(refusal) => {
             let errors = vec![Problem { part: None, ..problem::of_refusal(&refusal, before) }];
             return ApplyPlan { errors, ..ApplyPlan::default() };
         }
     };
+
     if is_waiting {
         let objects: Vec<_> = remaining.iter().map(|change| change.object.as_str()).collect();
-        let why = format!(
+        let reason = format!(
             "the changes of {} wait for a server that cannot stop or is not fenced: see `leaseward server ls`",
             objects.join(", ")
         );
-        errors.insert(0, problem::of(Code::WrongState, why));
+        errors.insert(0, problem::of(Code::WrongState, reason));
     }
     if !errors.is_empty() {
         return ApplyPlan { errors, ..ApplyPlan::default() };
     }
-    let mut servers = prediction(before, String::new(), &foreseen).servers;
+
+    let mut servers = prediction(before, String::new(), &predictions).servers;
     for server in &mut servers {
-        note_missing_set(&after, server);
+        flag_missing_set(&after, server);
     }
+
     let services = service::view::effects(before, &after).into_iter();
     let mut interruptions: Vec<_> = services
         .filter(|(name, _)| before.active_machine(name).is_some())
@@ -59,11 +63,12 @@ pub(super) fn plan(before: &State, changes: &[Change], force: bool) -> ApplyPlan
     interruptions.extend(overlapping.iter().map(|object| {
         format!("{object} may still be active when new services start, because a server leaves it only for a new one")
     }));
+
     ApplyPlan { errors, servers, interruptions, warnings: Vec::new() }
 }
 
 /// The planner's machines start every server, but a real agent waits for the server's config sets.
-fn note_missing_set(after: &State, server: &mut Predicted) {
+fn flag_missing_set(after: &State, server: &mut Predicted) {
     let Ok(name) = server.server.parse::<ServerName>() else { return };
     let specs = after.server(&name).into_iter().chain(after.prerequisites(&name).into_iter().map(|(_, it)| it));
     let is_missing = |set: &&String| set.parse().ok().and_then(|set| after.set(&set)).is_none_or(|set| set.head == 0);
@@ -71,19 +76,21 @@ fn note_missing_set(after: &State, server: &mut Predicted) {
         && server.why_not.is_none()
         && let Some(set) = specs.flat_map(|it| &it.spec.needs_sets).find(is_missing)
     {
-        let why = format!("config/{set} has no version: publish it");
-        server.sentence = format!("{name} cannot start, because {why}");
-        server.why_not = Some(why);
+        let reason = format!("config/{set} has no version: publish it");
+        server.sentence = format!("{name} cannot start, because {reason}");
+        server.why_not = Some(reason);
     }
 }
 
 /// Returns what follows when agents restart servers under the same token, which the planner does not see.
 fn restarts_in_place(before: &State, after: &State) -> Vec<String> {
     let token = |state: &State, name: &ServerName| Some(state.server(name)?.assignment()?.token);
-    let stays = |name: &ServerName| token(before, name).is_some() && token(before, name) == token(after, name);
-    let changed = after
-        .servers()
-        .filter(|(name, new)| stays(name) && before.server(name).is_some_and(|old| !old.spec.runs_alike(&new.spec)));
+    let keeps_token = |name: &ServerName| token(before, name).is_some() && token(before, name) == token(after, name);
+    let changed = after.servers().filter(|(name, new)| {
+        keeps_token(name) && before.server(name).is_some_and(|old| !old.spec.runs_alike(&new.spec))
+    });
+
+    // A restart spreads to the server's dependents and to the companions of its services, transitively.
     let mut open: Vec<_> = changed.map(|(name, _)| name).collect();
     let (mut seen, mut lines) = (open.iter().copied().collect::<BTreeSet<_>>(), Vec::new());
     while let Some(name) = open.pop() {
@@ -92,7 +99,7 @@ fn restarts_in_place(before: &State, after: &State) -> Vec<String> {
             lines.push(format!("service {service} is interrupted while {name} restarts"));
             followers.extend(after.companions(service));
         }
-        for (other, _) in followers.into_iter().filter(|(other, _)| stays(other) && seen.insert(*other)) {
+        for (other, _) in followers.into_iter().filter(|(other, _)| keeps_token(other) && seen.insert(*other)) {
             lines.push(format!("{other} restarts, because it depends on {name}"));
             open.push(other);
         }

@@ -44,7 +44,7 @@ pub(super) struct Round<'a> {
 impl<'a> Round<'a> {
     pub(super) fn new(state: &State, mut changes: Vec<&'a Change>, force: bool) -> Self {
         changes.retain(|change| !change.is_done(state));
-        // An update may free a server from one that is about to stop.
+        // An update may free a server from a dependency that is about to stop.
         changes.sort_by_key(|change| (change.is_removal, !matches!(change.target, Target::Policy(..))));
         let mut round = Self {
             before: state.clone(),
@@ -57,7 +57,9 @@ impl<'a> Round<'a> {
             is_waiting: false,
             overlapping: Vec::new(),
         };
+
         while round.pass(force, true) {}
+
         if !round.is_waiting && !round.is_full() {
             // Nothing is stopping, so the remaining removals need a replacement first.
             let is_active = |it: &&Change| matches!(&it.target, Target::Service(name, None) if state.active_machine(name).is_some());
@@ -79,9 +81,9 @@ impl<'a> Round<'a> {
                 && new.0.options().with.is_some_and(|other| self.state.server(&other).is_none())
                 && round.commands.len() < ATOMIC_COMMANDS_MAX / 4
             {
-                let mut added = ServerExtension::default();
-                added.per_machine = new.1.per_machine;
-                round.push(vec![put_server(&self.state, name, ServerSpec::new(["false"]), added)]).ok()?;
+                let mut extension = ServerExtension::default();
+                extension.per_machine = new.1.per_machine;
+                round.push(vec![put_server(&self.state, name, ServerSpec::new(["false"]), extension)]).ok()?;
                 placed.push(change.index);
             }
         }
@@ -101,10 +103,10 @@ impl<'a> Round<'a> {
     /// Tries each remaining change once, and returns whether any made progress.
     fn pass(&mut self, force: bool, removes_first: bool) -> bool {
         let (all, count) = (std::mem::take(&mut self.remaining), self.commands.len());
-        let holds = removes_first && all.iter().any(|change| change.is_removal && change.runs());
+        let holds = removes_first && all.iter().any(|change| change.is_removal && change.stops_gradually());
         (self.errors, self.is_waiting) = (Vec::new(), false);
         for &change in &all {
-            let is_held = holds && change.runs() && change.version_in(&self.state) == 0;
+            let is_held = holds && change.stops_gradually() && change.version_in(&self.state) == 0;
             match if is_held || self.is_full() { Ok(false) } else { self.step(change, &all, force) } {
                 Ok(true) => self.bytes += change.bytes,
                 Ok(false) => self.remaining.push(change),
@@ -118,13 +120,13 @@ impl<'a> Round<'a> {
     }
 
     /// Adds the commands of a change that are possible now, and returns whether they complete it.
-    fn step(&mut self, change: &Change, all: &[&Change], force: bool) -> Result<bool, Box<Problem>> {
+    fn step(&mut self, change: &Change, all_changes: &[&Change], force: bool) -> Result<bool, Box<Problem>> {
         let mut commands = change.commands(&self.state);
         match &change.target {
             Target::Server(name, Some(stored)) => {
-                let (spec, added) = &**stored;
+                let (spec, extension) = &**stored;
                 if !force {
-                    check_satisfiable(&self.state, name, spec, added)?;
+                    check_satisfiable(&self.state, name, spec, extension)?;
                     check_restart(&self.state, name, spec)?;
                 }
                 if self.awaits_address(name, spec) {
@@ -133,11 +135,11 @@ impl<'a> Round<'a> {
                     self.is_waiting = true;
                     return Ok(false);
                 }
-                commands.extend(self.state.server(name).and_then(|old| follow_up(&self.state, name, old, all)));
+                commands.extend(self.state.server(name).and_then(|old| follow_up(&self.state, name, old, all_changes)));
             }
-            Target::Server(name, None) if parts(&self.state, name).any(may_be_alive) => {
-                if parts(&self.state, name).any(|server| server.wanted == Wanted::Running) {
-                    // The state remembers this stop, so that a later apply can tell it from an operator's.
+            Target::Server(name, None) if with_instances(&self.state, name).any(may_be_alive) => {
+                if with_instances(&self.state, name).any(|server| server.wanted == Wanted::Running) {
+                    // The state records this stop, so that a later apply can tell it from an operator's.
                     self.push(vec![match self.state.feature_level() >= PROBLEMS {
                         true => ServerCommand::StopForRemoval(name.clone()).into(),
                         false => Command::SetWanted { server: name.clone(), wanted: Wanted::Stopped },
@@ -157,18 +159,22 @@ impl<'a> Round<'a> {
             }
             Target::Set(name, stored) => {
                 let live = self.state.servers().chain(self.state.per_machine_servers());
-                let mut specs = live.map(|(name, it)| (name, &it.spec)).chain(new_specs(all));
+                let mut specs = live.map(|(name, it)| (name, &it.spec)).chain(new_specs(all_changes));
                 if stored.is_none()
-                    && let Some((server, _)) = specs.find(|it| it.1.needs_sets.iter().any(|set| set == name.as_str()))
+                    && let Some((server, _)) =
+                        specs.find(|(_, spec)| spec.needs_sets.iter().any(|set| set == name.as_str()))
                 {
-                    let why = format!("server/{server} names it in `config`: add sets/{name}.toml, or change {server}");
-                    return Err(problem::of(Code::WrongState, why).into());
+                    let reason =
+                        format!("server/{server} names it in `config`: add sets/{name}.toml, or change {server}");
+                    return Err(problem::of(Code::WrongState, reason).into());
                 }
+
                 if let Some((_, Some(server))) = change.reinstalls(&self.state).filter(|_| !force) {
                     let instances = self.state.instances(&server).into_iter().map(|(instance, ..)| instance);
                     let cause = format!("the new policy of config/{name}");
                     instances.chain([&server]).try_for_each(|server| check_unpaused(&self.state, server, &cause))?;
                 }
+
                 // The checks of the set's content hold only while nothing is published.
                 self.conditions.push(Condition::Set(name.clone(), self.before.set(name).map_or(0, |set| set.head)));
             }
@@ -203,11 +209,11 @@ impl<'a> Round<'a> {
                 && new_specs(&self.remaining).any(|(_, spec)| shares_address(&old.spec, spec))
             {
                 let spec = ServerSpec { addresses: Vec::new(), ..old.spec.clone() };
-                let mut added = self.state.server_extension(name).cloned().unwrap_or_default();
-                added.unprobed.clear();
-                added.prefixes.clear();
+                let mut extension = self.state.server_extension(name).cloned().unwrap_or_default();
+                extension.unprobed.clear();
+                extension.prefixes.clear();
                 // After a refusal, the replacement reports that the address is in use.
-                self.push(vec![put_server(&self.state, name, spec, added)]).ok();
+                self.push(vec![put_server(&self.state, name, spec, extension)]).ok();
             }
         }
     }
@@ -244,7 +250,7 @@ fn new_specs<'a>(changes: &'a [&'a Change]) -> impl Iterator<Item = (&'a ServerN
 }
 
 /// Returns a server and its instances.
-fn parts<'a>(state: &'a State, name: &ServerName) -> impl Iterator<Item = &'a Server> + use<'a> {
+fn with_instances<'a>(state: &'a State, name: &ServerName) -> impl Iterator<Item = &'a Server> + use<'a> {
     state.instances(name).into_iter().map(|(_, server, _)| server).chain(state.server(name))
 }
 
@@ -252,8 +258,8 @@ fn may_be_alive(server: &Server) -> bool {
     matches!(server.placement, Placement::Assigned(_) | Placement::Expired(_))
 }
 
-fn shares_address(one: &ServerSpec, other: &ServerSpec) -> bool {
-    one.addresses.iter().any(|address| other.addresses.iter().any(|it| it.ip == address.ip))
+fn shares_address(first: &ServerSpec, second: &ServerSpec) -> bool {
+    first.addresses.iter().any(|address| second.addresses.iter().any(|it| it.ip == address.ip))
 }
 
 /// Returns whether a server's spec changed after its assignment. The addresses of the earlier spec are unknown.

@@ -44,7 +44,8 @@ async fn predict(
     Body(request): Body<ApplySpecs>,
 ) -> Result<At<Json<ApplyPlan>>, Fault> {
     write.without_condition()?;
-    let (state, force) = (api.read_now().await?, request.force);
+    let state = api.read_linearizable().await?;
+    let force = request.force;
     let (revision, state) = (state.revision(), before_next_write(state));
     let (changes, mut errors) = pending(&api, &write, &state, &request).await?;
     let warnings = check_units(&api, &state, &changes, (force, true), &mut errors).await;
@@ -70,15 +71,15 @@ async fn compare(
     write.without_condition()?;
     let _turn = api.shared.comparisons.lock().await;
     tokio::time::sleep(COMPARISON_PAUSE).await;
-    let state = api.read_now().await?;
+    let state = api.read_linearizable().await?;
     let revision = state.revision();
     let comparison = compute(move || {
         let mut comparison = SpecComparison::default();
         for (path, text) in request.specs {
             // Another spelling of a path would be another guess.
-            let named = Kind::name_at(Path::new(&path)).filter(|(kind, name)| kind.path(name).as_os_str() == &*path);
+            let parsed = Kind::name_at(Path::new(&path)).filter(|(kind, name)| kind.path(name).as_os_str() == &*path);
             let (kind, name) =
-                named.ok_or_else(|| problem::invalid(format!("{path} is not like servers/NAME.toml")))?;
+                parsed.ok_or_else(|| problem::invalid(format!("{path} is not like servers/NAME.toml")))?;
             comparison.changed.insert(path, changed_keys(&state, &name, Spec::parse(kind, &text)?));
         }
         Ok(comparison)
@@ -98,17 +99,22 @@ async fn commit(
     Body(request): Body<ApplySpecs>,
 ) -> Result<At<Json<ApplyProgress>>, Fault> {
     write.without_version()?;
-    let (state, force) = (api.read_now().await?, request.force);
+    let state = api.read_linearizable().await?;
+    let force = request.force;
     let (mut revision, state) = (state.revision(), before_next_write(state));
+
     let (changes, mut errors) = pending(&api, &write, &state, &request).await?;
     if !force {
         check_units(&api, &state, &changes, (force, write.dry_run), &mut errors).await;
     }
     first_error(errors)?;
+
     // The key of a retry cannot commit a further round.
-    if api.kept(&write, 0, &state).is_some() {
+    if api.stored_reply(&write, 0, &state).is_some() {
         return Ok(At(revision, Json(ApplyProgress { remaining: changes.into_iter().map(|it| it.object).collect() })));
     }
+
+    // Before old versions are pruned, check that the retained ones can be rebuilt.
     for change in &changes {
         if let Target::Set(name, Some(new)) = &change.target
             && state.set(name).is_some_and(|old| new.0.keep_versions < old.spec.keep_versions)
@@ -116,17 +122,20 @@ async fn commit(
             api.content.may_keep(name.clone(), new.0.keep_versions).await?;
         }
     }
+
     let (command, remaining) = compute(move || {
         let round = Round::new(&state, changes.iter().collect(), force);
         let command = round.command();
+        // Simulate the later rounds too, so that a predictable error does not leave the apply half done.
         if !round.remaining.is_empty() && (command.is_some() || !round.is_waiting) {
             first_error(plan(&state, &changes, force).errors)?;
         }
         Ok((command, round.remaining.iter().map(|change| change.object.clone()).collect()))
     })
     .await?;
+
     if let Some(command) = command {
-        (revision, _) = api.commit(&write, 0, Vec::new(), command).await.map_err(|fault| match fault {
+        (revision, _) = api.commit_single(&write, command).await.map_err(|fault| match fault {
             // It would count commands, not changes.
             Fault::Problem(problem) => Problem { part: None, ..*problem }.into(),
             other => other,
@@ -143,20 +152,22 @@ async fn pending(
     request: &ApplySpecs,
 ) -> Result<(Vec<Change>, Vec<Problem>), Fault> {
     let (mut changes, mut errors, mut objects) = (Vec::new(), Vec::new(), BTreeSet::new());
-    for (index, given) in (0..).zip(&request.changes) {
+    for (index, requested) in (0..).zip(&request.changes) {
         let checked = async {
-            let change = Change::read(state, index, given)?;
+            let change = Change::read(state, index, requested)?;
             if !objects.insert(change.object.clone()) {
                 return Err(Fault::from(problem::invalid(format!("{} is listed twice: remove one", change.object))));
             }
+
             // This comes before any comparison, which could reveal a secret.
             if let Some(caller) = &write.caller {
-                change.commands(state).iter().try_for_each(|command| caller.may_all(state, command))?;
+                change.commands(state).iter().try_for_each(|command| caller.authorize_command(state, command))?;
             }
             if change.is_done(state) {
                 return Ok(None);
             }
-            change.check_conflict(state, given.version, request)?;
+
+            change.check_conflict(state, requested.version, request)?;
             if let Target::Set(name, Some(new)) = &change.target
                 && let Some(old) = state.set(name).filter(|old| old.spec.key.is_some() && new.0.key.is_none())
             {
@@ -164,6 +175,7 @@ async fn pending(
             }
             Ok(Some(change))
         };
+
         match checked.await {
             Ok(change) => changes.extend(change),
             Err(Fault::Problem(problem)) => errors.push(Problem { part: Some(index), ..*problem }),
@@ -175,7 +187,7 @@ async fn pending(
     Ok((changes, errors))
 }
 
-/// Asks the agents about the units of the changed servers. Adds to `errors`, and returns the warnings.
+/// Queries the agents about the units of the changed servers. Adds to `errors`, and returns the warnings.
 async fn check_units(
     api: &Api,
     state: &ClusterState,

@@ -15,7 +15,7 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
         ),
         Event::SetRemoved { set } => (format!("{set} removed"), json!({ "event": "removed" })),
         Event::SyncReported { machine, set, applied, state } => {
-            let (word, more) = match state {
+            let (label, details) = match state {
                 SyncState::Behind => ("behind", String::new()),
                 SyncState::Fetching { version, .. } => ("fetching", format!(" v{version}")),
                 SyncState::OnDisk { version } => ("on_disk", format!(" v{version}")),
@@ -29,21 +29,21 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
                     SetStep::Reload => ("reloading", format!(" v{version}: {command}")),
                 },
             };
-            let text = format!("{set} on {machine}: v{applied} is live, {}{more}", word.replace('_', " "));
+            let text = format!("{set} on {machine}: v{applied} is live, {}{details}", label.replace('_', " "));
             let machine = machine.as_str();
-            (text, json!({ "event": "synced", "machine": machine, "applied": applied, "phase": word }))
+            (text, json!({ "event": "synced", "machine": machine, "applied": applied, "phase": label }))
         }
         Event::ProgramReported { session, name, report } => {
             let (set, file, applied) = (&report.set, &report.file, report.applied);
-            let (word, more) = match &report.rejected {
+            let (label, details) = match &report.rejected {
                 None => ("applied", String::new()),
                 Some(rejected) => ("rejected", format!(", rejected v{}: {}", rejected.version, rejected.why)),
             };
             (
-                format!("{set}: program {name} uses v{applied} of {file}{more}"),
+                format!("{set}: program {name} uses v{applied} of {file}{details}"),
                 json!({
                     "event": "program", "program": name, "session": session.to_string(), "file": file,
-                    "applied": applied, "phase": word,
+                    "applied": applied, "phase": label,
                 }),
             )
         }
@@ -51,21 +51,21 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
             (format!("{set} policy updated to v{version}"), json!({ "event": "defined", "version": version }))
         }
         Event::SetPinned { set, machine, pin } => {
-            let who = machine.as_ref().map_or("every member".to_owned(), ToString::to_string);
+            let target = machine.as_ref().map_or("every member".to_owned(), ToString::to_string);
             let machine = machine.as_ref().map(ToString::to_string);
             match pin {
-                None => (format!("{set} unpinned for {who}"), json!({ "event": "unpinned", "machine": machine })),
+                None => (format!("{set} unpinned for {target}"), json!({ "event": "unpinned", "machine": machine })),
                 Some(pin) => {
                     let place = pin.version.map_or("its current files".to_owned(), |version| format!("v{version}"));
                     (
-                        format!("{set}: {} pinned {who} to {place}: {}", pin.by, pin.why),
+                        format!("{set}: {} pinned {target} to {place}: {}", pin.by, pin.why),
                         json!({ "event": "pinned", "machine": machine, "version": pin.version, "by": pin.by, "why": pin.why }),
                     )
                 }
             }
         }
         Event::RolloutChanged { set, version, change } => {
-            let (word, text, more) = match change {
+            let (label, text, details) = match change {
                 RolloutChange::Begun => ("begun", "rollout started".to_owned(), json!(null)),
                 RolloutChange::Released(machines) => {
                     let names: Vec<String> = machines.iter().map(ToString::to_string).collect();
@@ -78,7 +78,7 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
             };
             (
                 format!("{set} v{version} {text}"),
-                json!({ "event": "rollout", "version": version, "change": word, "more": more }),
+                json!({ "event": "rollout", "version": version, "change": label, "more": details }),
             )
         }
         _ => Default::default(),

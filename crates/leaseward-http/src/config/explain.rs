@@ -19,10 +19,11 @@ pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
     let sentence = match (applied, members.len()) {
         _ if set.head == 0 => format!("{name} has no version yet."),
         (_, 0) => format!("{name} v{} has no members: no machine has the required labels.", set.head),
-        (applied, all) if applied == all => format!("{name} v{} is live on all {all} members.", set.head),
-        (applied, all) => format!("{name} v{} is live on {applied} of {all} members.", set.head),
+        (applied, total) if applied == total => format!("{name} v{} is live on all {total} members.", set.head),
+        (applied, total) => format!("{name} v{} is live on {applied} of {total} members.", set.head),
     };
     let mut explanation = begin(state, "config", name.as_str(), sentence);
+
     if let Some(newest) = set.newest() {
         let message = if newest.message.is_empty() { String::new() } else { format!(" (\"{}\")", newest.message) };
         explanation.because(format!(
@@ -32,10 +33,12 @@ pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
             Time::from(newest.at)
         ));
     }
+
     if let Some(rollout) = &set.rollout {
         let is_member = |machine: &&MachineName| members.iter().any(|member| member.machine == machine.as_str());
-        let (turn, all) = (rollout.released.iter().filter(is_member).count(), members.len());
-        explanation.because(format!("v{} is rolling out: released to {turn} of {all} members so far", rollout.version));
+        let (released, total) = (rollout.released.iter().filter(is_member).count(), members.len());
+        explanation
+            .because(format!("v{} is rolling out: released to {released} of {total} members so far", rollout.version));
         let abort = |explanation: &mut Explanation| {
             if rollout.base != 0 {
                 explanation.hint(format!("leaseward config rollout {name} abort"), "roll back all members");
@@ -47,8 +50,9 @@ pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
                 "release the version to programs, if the set needs no members",
             );
         }
-        if let Some(why) = &rollout.halted {
-            explanation.because(format!("the rollout is halted: {why}"));
+
+        if let Some(reason) = &rollout.halted {
+            explanation.because(format!("the rollout is halted: {reason}"));
             explanation
                 .hint(format!("leaseward config rollout {name} resume"), "continue, skipping the members that failed");
             abort(&mut explanation);
@@ -60,28 +64,32 @@ pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
                     explanation.because(format!(
                         "the rollout is blocked: {machine} was among the first to get the version and was then lost"
                     ));
-                    let aside = format!("leaseward config pin {name} --machine {machine} --as-is -m \"lost\"");
-                    explanation.hint(aside, "continue the stepwise rollout without that member");
+                    let pin_command = format!("leaseward config pin {name} --machine {machine} --as-is -m \"lost\"");
+                    explanation.hint(pin_command, "continue the stepwise rollout without that member");
                     abort(&mut explanation);
                 }
             }
         }
     }
+
     for (machine, pin) in &set.pins {
-        let who = machine.as_ref().map_or("every member".to_owned(), ToString::to_string);
+        let target = machine.as_ref().map_or("every member".to_owned(), ToString::to_string);
         let place = pin.version.map_or("its current files".to_owned(), |version| format!("v{version}"));
-        let why = if pin.why.is_empty() { String::new() } else { format!(": {}", pin.why) };
-        explanation.because(format!("{} pinned {who} to {place}{why}", pin.by));
+        let reason = if pin.why.is_empty() { String::new() } else { format!(": {}", pin.why) };
+        explanation.because(format!("{} pinned {target} to {place}{reason}", pin.by));
     }
+
     for member in members.iter().filter(|member| member.phase != SyncPhase::Applied) {
         explanation.fact(&member.machine, member_text(member));
     }
     for (session, sync) in state.programs_of(name) {
         let program = view::program(state, set, session, sync);
-        if let (Some(version), Some(why)) = (program.version, &program.why) {
-            explanation.fact(&program.name, format!("program using v{}; rejected v{version}: {why}", program.applied));
+        if let (Some(version), Some(reason)) = (program.version, &program.why) {
+            explanation
+                .fact(&program.name, format!("program using v{}; rejected v{version}: {reason}", program.applied));
         }
     }
+
     if members.iter().any(|member| member.phase == SyncPhase::Rejected && member.connected) {
         explanation
             .hint(format!("leaseward config sync {name}"), "retry after fixing the cause; discards edits made by hand");
@@ -104,21 +112,25 @@ fn accepted_before(set: &ConfigSet, members: &[MemberSync]) -> Option<u64> {
 
 pub(crate) fn member_text(member: &MemberSync) -> String {
     let version = member.version.map_or_else(String::new, |version| format!(" v{version}"));
-    let gone = if member.connected { "" } else { "; its agent is not connected" };
+    let connection_suffix = if member.connected { "" } else { "; its agent is not connected" };
     let applied = match member.applied {
         0 => "no version is live".to_owned(),
         applied => format!("v{applied} is live"),
     };
+
     if let Some(running) = &member.running {
-        let (what, command, timeout) = (&running.what, &running.command, running.timeout);
+        let (step, command, timeout) = (&running.what, &running.command, running.timeout);
         return format!(
-            "running the {what} of{version} for {} (timeout {timeout}): {command}; {applied}{gone}",
+            "running the {step} of{version} for {} (timeout {timeout}): {command}; {applied}{connection_suffix}",
             running.lasting
         );
     }
+
     let text = match member.phase {
         SyncPhase::Behind if member.at.is_none() => "never reported".to_owned(),
-        SyncPhase::Behind => member.why.as_ref().map_or_else(|| "is behind".into(), |why| format!("is behind: {why}")),
+        SyncPhase::Behind => {
+            member.why.as_ref().map_or_else(|| "is behind".into(), |reason| format!("is behind: {reason}"))
+        }
         SyncPhase::Fetching => format!("fetching{version}"),
         SyncPhase::OnDisk => format!("has{version} on disk, not yet live"),
         SyncPhase::Applied => "applied".into(),
@@ -127,5 +139,5 @@ pub(crate) fn member_text(member: &MemberSync) -> String {
         SyncPhase::Draining => "draining from the load balancer".into(),
         SyncPhase::Disabled => "disabled by an operator".into(),
     };
-    format!("{text}; {applied}{gone}")
+    format!("{text}; {applied}{connection_suffix}")
 }

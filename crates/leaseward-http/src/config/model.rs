@@ -498,9 +498,10 @@ pub(crate) fn entry(tree: &Manifest, entry: &ManifestEntry) -> FileEntry {
             out.mode = Some(format!("{mode:o}"));
             out.size = Some(*size);
             out.digest = Some(digest.to_string());
-            let all = tree.xattrs_of(&entry.path);
-            out.xattrs =
-                all.map(|all| all.iter().map(|(name, value)| (name.clone(), BASE64_STANDARD.encode(value))).collect());
+            let xattrs = tree.xattrs_of(&entry.path);
+            out.xattrs = xattrs.map(|xattrs| {
+                xattrs.iter().map(|(name, value)| (name.clone(), BASE64_STANDARD.encode(value))).collect()
+            });
         }
         ManifestNode::Symlink { target } => {
             out.kind = FileKind::Symlink;

@@ -166,7 +166,8 @@ async fn version(
     Path((set, n)): Path<(String, String)>,
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
-    let (set, n): (SetName, u64) = (name(&set)?, number(&n)?);
+    let set: SetName = name(&set)?;
+    let n: u64 = number(&n)?;
     let state = api.read(&fresh).await?;
     let version = find(&state, &set, n)?;
     let manifest = manifest(&api, version.manifest).await?;
@@ -189,8 +190,10 @@ async fn file(
     Path((set, n, path)): Path<(String, String, String)>,
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
-    let (set, n): (SetName, u64) = (name(&set)?, number(&n)?);
+    let set: SetName = name(&set)?;
+    let n: u64 = number(&n)?;
     check_path(&path).map_err(|bad| problem::of(Code::PathEscapes, bad.to_string()))?;
+
     let state = api.read(&fresh).await?;
     let manifest = manifest(&api, find(&state, &set, n)?.manifest).await?;
     reader.check_file(&set, &manifest, &path)?;
@@ -198,6 +201,7 @@ async fn file(
     let Some(ManifestNode::File { size, digest, chunks, .. }) = found else {
         return Err(not_found("config", format!("{set} v{n}: {path}")));
     };
+
     // Where possible, report missing content before the response starts.
     let first = match chunks.first() {
         Some(chunk) => Some(
@@ -207,6 +211,7 @@ async fn file(
         ),
         None => None,
     };
+
     let headers = [
         (header::CONTENT_TYPE, "application/octet-stream".to_owned()),
         (header::CONTENT_LENGTH, size.to_string()),

@@ -334,17 +334,18 @@ impl From<&SetPolicy> for SetSpec {
 impl SetPolicy {
     /// Returns the stored spec and its extension. Convert a new key here and in `from_stored`.
     pub(crate) fn to_stored(&self) -> (SetSpec, SetExtension) {
-        let mut added = SetExtension::default();
-        added.keys.clone_from(&self.keys);
-        added.settle_ms = self.settle.map_or(0, Duration::millis);
-        (self.into(), added)
+        let mut extension = SetExtension::default();
+        extension.keys.clone_from(&self.keys);
+        extension.settle_ms = self.settle.map_or(0, Duration::millis);
+        (self.into(), extension)
     }
 
     /// Like [`Self::to_stored`], with the checks that a new policy must pass. The `current` patterns stay valid.
     pub(crate) fn to_checked(&self, current: &[String]) -> Result<(SetSpec, SetExtension), Box<Problem>> {
-        let (mut spec, added) = self.to_stored();
+        let (mut spec, extension) = self.to_stored();
         spec.ignore = leaseward_sync::patterns::Patterns::for_policy(&spec.ignore, current)
             .map_err(|error| invalid(format!("`ignore`: {error}")))?;
+
         if let Some(owner) = &spec.owner {
             leaseward_sync::Owners::check(owner).map_err(|error| invalid(error.to_string()))?;
         }
@@ -355,6 +356,7 @@ impl SetPolicy {
                 format!("`key` must be the {FINGERPRINT}-digit fingerprint that `leaseward config key FILE` prints");
             return Err(invalid(detail));
         }
+
         if spec.layout == Layout::Files && spec.check.as_ref().is_some_and(|check| !names_tree(check)) {
             // Every member would refuse every version.
             let detail = "`check.command` must use {tree} when `layout` is \"files\": the set's own path still has the \
@@ -366,13 +368,13 @@ impl SetPolicy {
             let detail = "`rollout.canary_labels` has no effect without canaries: also set `rollout.canaries`";
             return Err(invalid(detail));
         }
-        Ok((spec, added))
+        Ok((spec, extension))
     }
 
     /// Returns the written form of a stored spec and its extension.
-    pub(crate) fn from_stored(spec: &SetSpec, added: Option<&SetExtension>) -> Self {
-        let settle = added.map(|added| added.settle_ms).filter(|ms| *ms > 0).map(Duration::from_millis);
-        Self { keys: added.map(|added| added.keys.clone()).unwrap_or_default(), settle, ..spec.into() }
+    pub(crate) fn from_stored(spec: &SetSpec, extension: Option<&SetExtension>) -> Self {
+        let settle = extension.map(|extension| extension.settle_ms).filter(|ms| *ms > 0).map(Duration::from_millis);
+        Self { keys: extension.map(|extension| extension.keys.clone()).unwrap_or_default(), settle, ..spec.into() }
     }
 
     /// Returns where the set's symbolic links may lead.
@@ -450,8 +452,8 @@ mod tests {
         let (example, _) = rest.split_once("```").unwrap();
         let policy = SetPolicy::from_toml(example).unwrap();
         assert_eq!((policy.rollout.canaries, policy.drift), (1, DriftWord::Repair));
-        for word in ["staged", "overlays", "templates", "layout", "drain_wait", "scan_each", "xattrs"] {
-            assert!(SetPolicy::default().to_toml().unwrap().contains(word), "{word} is in the manual");
+        for key in ["staged", "overlays", "templates", "layout", "drain_wait", "scan_each", "xattrs"] {
+            assert!(SetPolicy::default().to_toml().unwrap().contains(key), "{key} is in the manual");
         }
     }
 }

@@ -40,18 +40,19 @@ pub(crate) fn set(state: &State, name: &SetName, set: &ConfigSet) -> model::Conf
         members += 1;
         in_sync += u64::from(is_in_sync(state, name, set, machine));
     }
+
     model::ConfigSet {
         name: name.to_string(),
         version: set.head,
         newest: set.newest().map(|newest| version(name, newest)),
         policy: SetPolicy::from_stored(&set.spec, state.set_extension(name)),
         policy_version: set.spec_version,
-        rollout: set.rollout.as_ref().map(|going| rollout(state, name, set, going)),
+        rollout: set.rollout.as_ref().map(|active| rollout(state, name, set, active)),
         pins: set.pins.iter().map(|(machine, pin)| pinned(machine.as_ref(), pin)).collect(),
         taken_back: set
             .bad
             .iter()
-            .map(|(version, why)| model::TakenBack { version: *version, why: why.clone() })
+            .map(|(version, reason)| model::TakenBack { version: *version, why: reason.clone() })
             .collect(),
         versions_kept: set.versions.len() as u64,
         in_sync,
@@ -108,14 +109,14 @@ pub(crate) fn is_in_sync(state: &State, name: &SetName, set: &ConfigSet, machine
 
 /// Lists the drifted files, each with its current owner and the time of the change.
 pub(crate) fn drifted(paths: &[DriftedPath], all: u64) -> String {
-    let named = |drift: &DriftedPath| match drift.at {
+    let describe = |drift: &DriftedPath| match drift.at {
         Some(at) => format!("{drift} at {}", Time::from(at)),
         None => drift.to_string(),
     };
-    let named: Vec<String> = paths.iter().map(named).collect();
+    let described: Vec<String> = paths.iter().map(describe).collect();
     let more = all.saturating_sub(paths.len() as u64);
     let more = if more > 0 { format!(" and {more} more") } else { String::new() };
-    format!("{}{more}", named.join(", "))
+    format!("{}{more}", described.join(", "))
 }
 
 /// Returns a program's sync status for one file of a set.
@@ -195,10 +196,13 @@ pub(crate) fn member_as_reported(
         paths: Vec::new(),
         at: sync.map(|sync| sync.at.into()),
     };
+
+    // A pin without a version freezes the member's files, whatever the member last reported.
     if pinned.is_some_and(|pin| pin.version.is_none()) {
         member.phase = SyncPhase::Disabled;
         return member;
     }
+
     let Some(sync) = sync else { return member };
     member.phase = match &sync.state {
         // The member may not have received its desired version yet.
@@ -230,13 +234,13 @@ pub(crate) fn member_as_reported(
         SyncState::Disabled => SyncPhase::Disabled,
         SyncState::Running { version, step, command, elapsed_ms, timeout_ms } => {
             member.version = Some(*version);
-            let (what, phase) = match step {
+            let (step_name, phase) = match step {
                 SetStep::Check => ("check", SyncPhase::Behind),
                 SetStep::Reload => ("reload", SyncPhase::OnDisk),
             };
             let since = sync.at.0.saturating_sub(*elapsed_ms);
             member.running = Some(model::RunningStep {
-                what: what.to_owned(),
+                what: step_name.to_owned(),
                 command: command.clone(),
                 since: Time::from_unix_millis(since),
                 lasting: Duration::from_millis(leaseward_raft::runtime::clock::wall_millis().saturating_sub(since)),

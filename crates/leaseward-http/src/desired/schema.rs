@@ -37,18 +37,20 @@ pub fn json_schema(kind: Kind) -> Value {
 }
 
 fn generate<T: ToSchema>() -> Value {
-    let mut named = Vec::new();
-    T::schemas(&mut named);
+    let mut definitions = Vec::new();
+    T::schemas(&mut definitions);
     let mut schema = json!(T::schema());
-    convert(&mut schema, &json!(BTreeMap::from_iter(named)));
+    convert(&mut schema, &json!(BTreeMap::from_iter(definitions)));
     schema
 }
 
-/// Converts an OpenAPI schema: inlines the `named` ones, and removes null, which TOML lacks.
-fn convert(schema: &mut Value, named: &Value) {
+/// Converts an OpenAPI schema: inlines the `definitions`, and removes null, which TOML lacks.
+fn convert(schema: &mut Value, definitions: &Value) {
     let Some(object) = schema.as_object_mut() else { return };
+
+    // A reference or a nullable choice is merged with the schema that it wraps. The outer keys win.
     let inner = if let Some(Value::String(path)) = object.remove("$ref") {
-        named.get(path.trim_start_matches("#/components/schemas/")).cloned()
+        definitions.get(path.trim_start_matches("#/components/schemas/")).cloned()
     } else if let Some(Value::Array(choices)) = object.get("oneOf").cloned()
         && choices.iter().any(|choice| choice["type"] == "null")
     {
@@ -61,8 +63,9 @@ fn convert(schema: &mut Value, named: &Value) {
         for (key, value) in inner {
             object.entry(key).or_insert(value);
         }
-        return convert(schema, named);
+        return convert(schema, definitions);
     }
+
     object.retain(|key, value| key != "format" && key != "propertyNames" && !value.is_null());
     if let Some(kind) = object.get_mut("type").filter(|kind| kind[1] == "null") {
         *kind = kind[0].clone();
@@ -70,15 +73,18 @@ fn convert(schema: &mut Value, named: &Value) {
     if let Some(example) = object.remove("example") {
         object.insert("examples".into(), json!([example]));
     }
+
     for key in ["items", "additionalProperties"] {
         if let Some(inner) = object.get_mut(key) {
-            convert(inner, named);
+            convert(inner, definitions);
         }
     }
     for (key, inner) in object.get_mut("properties").and_then(Value::as_object_mut).into_iter().flatten() {
-        convert(inner, named);
+        convert(inner, definitions);
         refine(key, inner);
     }
+
+    // A duration is recognized by its example.
     if schema["examples"][0].as_str().is_some_and(|example| value::duration(example).is_ok()) {
         // Only zero needs no unit.
         (schema["type"], schema["pattern"]) = (json!(["string", "integer"]), json!(DURATION));

@@ -25,7 +25,7 @@ pub(super) struct Scratch {
     pub(super) is_linking: bool,
 }
 
-fn refused(refusal: Refusal) -> Box<Problem> {
+fn refusal_problem(refusal: Refusal) -> Box<Problem> {
     match refusal {
         Refusal::InUse { kind, name, why } => invalid(format!("{kind} {name}: {why}")),
         Refusal::Ttl { .. } => invalid(format!("`max_ttl`: {refusal}")),
@@ -47,7 +47,7 @@ impl Scratch {
     fn apply(&mut self, command: Command) -> Result<(), Box<Problem>> {
         let (revision, at, elapsed) = (self.state.revision().next(), self.state.now(), self.state.elapsed());
         match self.state.apply(&Entry { revision, term: TERM, at, elapsed, request: command.into() }).reply {
-            Reply::Refused(refusal) => Err(refused(refusal)),
+            Reply::Refused(refusal) => Err(refusal_problem(refusal)),
             _ => Ok(()),
         }
     }
@@ -69,47 +69,53 @@ impl Scratch {
             Spec::Set(file) => {
                 file.validate()?;
                 let current = if let Some(Spec::Set(live)) = live { live.stored_ignore() } else { Vec::new() };
-                let ((spec, added), set) = (file.to_checked(&current)?, parse(name)?);
+                let (spec, extension) = file.to_checked(&current)?;
+                let set = parse(name)?;
                 let stored = state.set_extension(&set);
-                Command::PutSet { set, spec: spec.into(), if_version: None }.extended(added, stored)
+                Command::PutSet { set, spec: spec.into(), if_version: None }.extended(extension, stored)
             }
             Spec::Server(file) => {
                 // A spec with a `todo` is valid. It is refused only when it is applied.
                 let finished = ServerFile { todo: Vec::new(), ..file.clone() };
-                let ((stored_spec, mut added), server) = (finished.to_stored()?, parse(name)?);
+                let (stored_spec, mut extension) = finished.to_stored()?;
+                let server = parse(name)?;
                 // A faulty file is also tried without some of its keys, which may have defined the other form.
-                if state.server(&server).is_some() && state.is_per_machine(&server) != added.per_machine {
+                if state.server(&server).is_some() && state.is_per_machine(&server) != extension.per_machine {
                     return Self::new().put(name, spec, live);
                 }
+
                 let is_linked = |other: &ServerName| self.is_linking && state.server(other).is_some();
                 let spec = stored_spec.with_options(|options| {
                     options.after.retain(is_linked);
                     options.with.take_if(|other| !is_linked(other));
                 });
-                added.with_service.take_if(|service| !self.is_linking || state.service(service).is_none());
+                extension.with_service.take_if(|service| !self.is_linking || state.service(service).is_none());
                 let stored = state.server_extension(&server);
-                Command::PutServer { server, spec: spec.into(), if_version: None }.extended(added, stored)
+                Command::PutServer { server, spec: spec.into(), if_version: None }.extended(extension, stored)
             }
             Spec::Service(file) => {
-                let ((mut spec, added), service) = (file.to_stored()?, parse(name)?);
+                let (mut spec, extension) = file.to_stored()?;
+                let service = parse(name)?;
                 spec.candidates.retain(|server| state.server(server).is_some());
-                if added.validate(&spec).is_err() {
+                if extension.validate(&spec).is_err() {
                     // Too few candidates are defined.
                     return Ok(());
                 }
                 ServiceAction::Put { spec, if_version: None }
                     .on(&service)
-                    .extended(added, state.service_extension(&service))
+                    .extended(extension, state.service_extension(&service))
             }
             Spec::Timer(file) => {
-                let ((spec, added), timer) = (file.to_stored().map_err(refused)?, parse(name)?);
+                let (spec, extension) = file.to_stored().map_err(refusal_problem)?;
+                let timer = parse(name)?;
                 if !matches!(live, Some(Spec::Timer(live)) if live.time_zone == file.time_zone) {
-                    check_zone(&spec.schedule, None).map_err(refused)?;
+                    check_zone(&spec.schedule, None).map_err(refusal_problem)?;
                 }
                 let stored = state.timer_extension(&timer);
-                Command::from(TimerCommand::Put(timer, spec.into(), None)).extended(added, stored)
+                Command::from(TimerCommand::Put(timer, spec.into(), None)).extended(extension, stored)
             }
         };
+
         self.apply(command)
     }
 

@@ -73,10 +73,10 @@ pub(crate) fn changed_keys(state: &State, name: &str, spec: Spec) -> Vec<String>
 
 /// Replaces the placeholders in `live`, so that it differs from `file` in exactly the `changed` keys.
 pub fn assume_hidden_values(live: &mut Spec, file: &Spec, changed: &[String]) {
-    let (known, mut values) = (hidden_values(live), hidden_values(file));
+    let (live_values, mut values) = (hidden_values(live), hidden_values(file));
     for key in changed {
         match values.get(key).map(text) {
-            Some(_) if !known.contains_key(key) => values.remove(key),
+            Some(_) if !live_values.contains_key(key) => values.remove(key),
             new => values.insert(key.clone(), format!("not {}", new.unwrap_or_default()).into()),
         };
     }

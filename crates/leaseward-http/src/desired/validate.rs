@@ -56,8 +56,8 @@ impl SpecSource {
     /// Returns a file whose object is called `name`, unless the text states a name.
     #[must_use]
     pub fn new(kind: Kind, name: String, origin: String, text: String) -> Self {
-        let stated = strings(&text, "name").pop().filter(|_| !matches!(kind, Kind::Policy | Kind::Set));
-        Self { id: (kind, stated.map_or(name, |(_, name)| name)), origin, text }
+        let declared_name = strings(&text, "name").pop().filter(|_| !matches!(kind, Kind::Policy | Kind::Set));
+        Self { id: (kind, declared_name.map_or(name, |(_, name)| name)), origin, text }
     }
 
     /// Returns the kind of a file outside a spec folder. Only the file's name can make it the cluster policy, so an
@@ -65,13 +65,13 @@ impl SpecSource {
     #[must_use]
     pub fn guess_kind(stem: &str, text: &str) -> Kind {
         let (keys, set) = (top_keys(text), json_schema(Kind::Set));
-        let signs: [(Kind, &[&str]); 4] = [
+        let marker_keys: [(Kind, &[&str]); 4] = [
             (Kind::Timer, &["cron", "every"]),
             (Kind::Service, &["activate", "deactivate"]),
             (Kind::Receiver, &["url", "url_file", "events"]),
             (Kind::Server, &["command", "vips", "mounts", "ocf", "unit"]),
         ];
-        match signs.iter().find(|(_, signs)| keys.iter().any(|key| signs.contains(&key.as_str()))) {
+        match marker_keys.iter().find(|(_, markers)| keys.iter().any(|key| markers.contains(&key.as_str()))) {
             Some((kind, _)) => *kind,
             None if keys.iter().filter_map(|key| set["properties"].get(key)).count() * 2 > keys.len() => Kind::Set,
             None if stem == "policy" => Kind::Policy,
@@ -120,52 +120,52 @@ impl SpecSource {
     }
 }
 
-/// Validates files as changes to a cluster with the `live` objects. An object without a file remains if `stays` says
-/// so. Without `live`, the files may refer to unknown objects.
+/// Validates files as changes to a cluster with the `live` objects. An object without a file remains if `is_retained`
+/// accepts it. Without `live`, the files may refer to unknown objects.
 #[must_use]
 pub fn validate_specs(
     sources: &[SpecSource],
     live: Option<&[(String, Spec)]>,
-    stays: &dyn Fn(&str, &Spec) -> bool,
+    is_retained: &dyn Fn(&str, &Spec) -> bool,
 ) -> SpecReport {
     let (mut files, mut errors) = (BTreeMap::new(), Vec::new());
     for source in sources {
         let first: &SpecSource = files.entry(&source.id).or_insert(source);
         if first.origin != source.origin {
             let ((kind, name), line) = (&source.id, strings(&source.text, "name").first().map_or(1, |it| it.0));
-            let why = format!("{} also defines {kind}/{name}: change `name`, or remove one file", first.origin);
-            errors.push((&source.origin, line, *invalid(why)));
+            let reason = format!("{} also defines {kind}/{name}: change `name`, or remove one file", first.origin);
+            errors.push((&source.origin, line, *invalid(reason)));
         }
     }
     let is_complete = live.is_some();
     let live: BTreeMap<Id, &Spec> =
         live.into_iter().flatten().map(|(name, spec)| ((spec.kind(), name.clone()), spec)).collect();
-    let mut kept = live.clone();
-    kept.retain(|id, spec| !files.contains_key(id) && stays(&id.1, spec));
+    let mut retained = live.clone();
+    retained.retain(|id, spec| !files.contains_key(id) && is_retained(&id.1, spec));
 
     // Objects are defined first and linked later. The kept ones go first each time, so a conflict is a file's error.
     let mut scratch = Scratch::new();
-    let put_kept = |scratch: &mut Scratch, kind: Kind| {
-        for ((_, name), spec) in kept.iter().filter(|(id, _)| id.0 == kind) {
+    let put_retained = |scratch: &mut Scratch, kind: Kind| {
+        for ((_, name), spec) in retained.iter().filter(|(id, _)| id.0 == kind) {
             scratch.put(name, spec, Some(*spec)).ok();
         }
     };
     for kind in [Kind::Receiver, Kind::Timer, Kind::Set, Kind::Server, Kind::Service] {
-        put_kept(&mut scratch, kind);
+        put_retained(&mut scratch, kind);
         for source in files.values().filter(|source| source.id.0 == kind) {
             source.put(&mut scratch, live.get(&source.id).copied()).ok();
         }
     }
     scratch.is_linking = true;
-    put_kept(&mut scratch, Kind::Server);
+    put_retained(&mut scratch, Kind::Server);
 
-    let known: BTreeSet<&Id> = files.keys().copied().chain(kept.keys()).collect();
+    let defined: BTreeSet<&Id> = files.keys().copied().chain(retained.keys()).collect();
     let mut report = SpecReport::default();
     for source in in_order(&files) {
         let (origin, name, mut warnings) = (&source.origin, &source.id.1, source.misplaced_keys());
         for (line, key, id) in source.references() {
-            if is_complete && !known.contains(&id) {
-                errors.push((origin, line, *undefined(key, &id, &known)));
+            if is_complete && !defined.contains(&id) {
+                errors.push((origin, line, *undefined(key, &id, &defined)));
             }
         }
         match source.put(&mut scratch, live.get(&source.id).copied()) {
@@ -189,8 +189,8 @@ pub fn validate_specs(
     report
 }
 
-fn undefined(key: &str, (kind, name): &Id, known: &BTreeSet<&Id>) -> Box<Problem> {
-    let names: Vec<_> = known.iter().filter(|id| id.0 == *kind).map(|id| id.1.as_str()).collect();
+fn undefined(key: &str, (kind, name): &Id, defined: &BTreeSet<&Id>) -> Box<Problem> {
+    let names: Vec<_> = defined.iter().filter(|id| id.0 == *kind).map(|id| id.1.as_str()).collect();
     // `db.m1` may be an instance of `db`.
     let near = name.split('.').next().filter(|owner| names.contains(owner)).or_else(|| nearest(name, &names));
     let fix = near.map_or_else(|| "remove the reference".to_owned(), |near| format!("did you mean `{near}`?"));

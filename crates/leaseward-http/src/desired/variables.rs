@@ -21,19 +21,20 @@ pub fn variable_warning(server: &str, spec: &ServerSpec) -> Option<String> {
 
 /// Returns the first variable that comes before any interpreter.
 fn unexpanded(argv: &[String]) -> Option<&str> {
-    argv.iter().take_while(|word| !is_interpreter(word)).find_map(|word| variable(word))
+    argv.iter().take_while(|argument| !is_interpreter(argument)).find_map(|argument| variable(argument))
 }
 
-fn is_interpreter(word: &str) -> bool {
-    let program = word.rsplit('/').next().unwrap_or(word).trim_end_matches(|it: char| it.is_ascii_digit() || it == '.');
+fn is_interpreter(argument: &str) -> bool {
+    let program =
+        argument.rsplit('/').next().unwrap_or(argument).trim_end_matches(|it: char| it.is_ascii_digit() || it == '.');
     INTERPRETERS.split(' ').any(|known| known == program)
 }
 
 /// Finds `$NAME` or `${NAME}` at the start of a value. Lower case is left to programs with their own variables, such as
 /// nginx, and a `$` inside a word to class names and password hashes.
-fn variable(word: &str) -> Option<&str> {
-    word.match_indices('$').find_map(|(at, _)| {
-        let (before, after) = (&word[..at], &word[at + 1..]);
+fn variable(argument: &str) -> Option<&str> {
+    argument.match_indices('$').find_map(|(at, _)| {
+        let (before, after) = (&argument[..at], &argument[at + 1..]);
         let braced = after.strip_prefix('{');
         let rest = braced.unwrap_or(after);
         let name = rest.split(|it: char| !it.is_ascii_alphanumeric() && it != '_').next()?;

@@ -28,21 +28,23 @@ pub fn request_head(text: &str) -> bool {
     }
     let Ok((mut parts, ())) = request.body(()).map(Request::into_parts) else { return false };
 
-    let is_open = access::need(&parts.method, parts.uri.path()).is_none();
+    let is_open = access::required_permission(&parts.method, parts.uri.path()).is_none();
     assert!(!is_open || parts.method.is_safe() || parts.uri.path() == "/v1/console/sign-in", "a write is unguarded");
     assert!(access::bearer(&State::default(), &parts.headers, UnixMillis(0)).is_err(), "an unknown token is accepted");
     let _ = forwarded_for(&parts.headers);
-    let _ = extracted::<Params<EventParams>>(&mut parts).and_then(|params| Filter::of(&params.0).ok());
-    let write = extracted::<Write>(&mut parts);
+    let _ = run_extractor::<Params<EventParams>>(&mut parts).and_then(|params| Filter::from_params(&params.0).ok());
+    let write = run_extractor::<Write>(&mut parts);
     if let Some(write) = &write {
         let has = |name: &str| parts.headers.contains_key(name);
         assert_eq!(write.fence.is_some(), has("leaseward-fence"), "a fence is ignored");
         assert_eq!(write.version().is_some(), has("if-match") || has("if-none-match"), "a precondition is ignored");
     }
-    write.is_some() & extracted::<Freshness>(&mut parts).is_some() & access::check_same_origin(&parts.headers).is_ok()
+    write.is_some()
+        & run_extractor::<Freshness>(&mut parts).is_some()
+        & access::check_same_origin(&parts.headers).is_ok()
 }
 
-fn extracted<T: FromRequestParts<()>>(parts: &mut Parts) -> Option<T> {
+fn run_extractor<T: FromRequestParts<()>>(parts: &mut Parts) -> Option<T> {
     T::from_request_parts(parts, &()).now_or_never().expect("these extractors do not wait").ok()
 }
 

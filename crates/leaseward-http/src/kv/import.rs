@@ -40,7 +40,7 @@ async fn begin(
     write: Write,
 ) -> Result<At<Json<KvImport>>, Fault> {
     write.without_condition()?;
-    let (revision, reply) = api.commit(&write, 0, Vec::new(), KvCommand::BeginImport.into()).await?;
+    let (revision, reply) = api.commit_single(&write, KvCommand::BeginImport.into()).await?;
     Ok(At(revision, Json(KvImport { id: wide(number_of(&reply)?) })))
 }
 

@@ -31,7 +31,7 @@ impl FromRequestParts<Api> for KeyRequest {
         Ok(Self {
             query: parts.uri.query().unwrap_or_default().to_owned(),
             token: parts.extensions.get::<Caller>().and_then(|caller| caller.name().parse().ok()),
-            source: Source::of(&parts.extensions),
+            source: Source::from_extensions(&parts.extensions),
         })
     }
 }
@@ -50,7 +50,7 @@ impl KeyRequest {
 
     /// Refuses a caller that may not read every key of the range.
     pub(crate) fn check(&self, api: &Api, state: &State, keys: &KeyRange) -> Result<(), Fault> {
-        let why = match (&self.token, self.source.origin()) {
+        let reason = match (&self.token, self.source.origin()) {
             _ if matches!(self.source, Source::Socket(_)) => return Ok(()),
             (Some(token), _) if !state.key_access(token).may_read(keys) => {
                 format!(
@@ -61,7 +61,7 @@ impl KeyRequest {
             (None, Some(origin)) if !is_trusted(api, origin) => origin.refusal(),
             _ => return Ok(()),
         };
-        Err(problem::of(Code::PermissionDenied, why).into())
+        Err(problem::of(Code::PermissionDenied, reason).into())
     }
 }
 

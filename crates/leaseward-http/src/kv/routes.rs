@@ -70,8 +70,8 @@ async fn set_quota(
     Body(KvQuota { bytes }): Body<KvQuota>,
 ) -> Result<At<Json<KvStatus>>, Fault> {
     write.without_condition()?;
-    let (revision, _) = api.commit(&write, 0, Vec::new(), KvCommand::SetQuota { bytes }.into()).await?;
-    let state = api.after(revision, "the quota")?;
+    let (revision, _) = api.commit_single(&write, KvCommand::SetQuota { bytes }.into()).await?;
+    let state = api.state_after(revision, "the quota")?;
     Ok(At(state.revision(), Json(view::status(&state))))
 }
 
@@ -85,8 +85,11 @@ async fn list(
     request: KeyRequest,
     fresh: Freshness,
 ) -> Result<At<Json<KvKeyList>>, Fault> {
-    let (limit, mut keys, state) = (page_limit(params.limit)?, request.prefix(), api.read(&fresh).await?);
+    let limit = page_limit(params.limit)?;
+    let mut keys = request.prefix();
+    let state = api.read(&fresh).await?;
     request.check(&api, &state, &keys)?;
+
     let mut revision = state.kv().revision();
     if let Some(page) = &params.page {
         let found = parse_page(page).filter(|(_, first)| keys.contains(first));
@@ -94,7 +97,9 @@ async fn list(
             found.ok_or_else(|| invalid("`page` must be the `next_page` value of an earlier response"))?;
         (revision, keys.key) = (at, first.into());
     }
-    let (mut list, mut bytes) = (KvKeyList { revision: wide(revision), items: Vec::new(), next_page: None }, 0);
+
+    let mut list = KvKeyList { revision: wide(revision), items: Vec::new(), next_page: None };
+    let mut bytes = 0;
     for stored in state.kv().scan(&keys, revision)? {
         if list.items.len() == limit || bytes >= KV_PAGE_BYTES {
             list.next_page = Some(format!("{revision}.{}", BASE64_URL_SAFE_NO_PAD.encode(&*stored.key)));
@@ -120,7 +125,8 @@ async fn get(
     request: KeyRequest,
     fresh: Freshness,
 ) -> Result<At<Response>, Fault> {
-    let (keys, state) = (request.key()?, api.read(&fresh).await?);
+    let keys = request.key()?;
+    let state = api.read(&fresh).await?;
     request.check(&api, &state, &keys)?;
     state.kv().check_ready()?;
     let missing = || problem::of(Code::NotFound, format!("key `{key}` does not exist"));
@@ -186,18 +192,27 @@ async fn commit(
     operation: impl FnOnce(KeyRange) -> Op,
 ) -> Result<At<Json<KvWritten>>, Fault> {
     write.without_fence()?;
-    request.check(api, &api.here(), &keys)?;
+    request.check(api, &api.local_state(), &keys)?;
+
     let mut txn = Txn::from(operation(keys.clone()));
     let target = write.version().map(|expected| Target::Mod(expected.cast_signed()));
     txn.compare.extend(target.map(|target| Compare { keys: keys.clone(), relation: Relation::Equal, target }));
-    let command =
-        if api.here().feature_level() >= AUDITED_KEYS { KvCommand::AuditedTxn(txn) } else { KvCommand::Txn(txn) };
-    let (revision, reply) = api.commit(write, 0, Vec::new(), command.into()).await?;
+
+    // Below this feature level, some nodes may not know the audited command.
+    let command = if api.local_state().feature_level() >= AUDITED_KEYS {
+        KvCommand::AuditedTxn(txn)
+    } else {
+        KvCommand::Txn(txn)
+    };
+    let (revision, reply) = api.commit_single(write, command.into()).await?;
     let outcome = TxnOutcome::of(&reply)?;
     if outcome.succeeded {
         return Ok(At(revision, Json(KvWritten { revision: wide(outcome.revision), changed: outcome.wrote })));
     }
-    let (key, current) = (key_text(&keys.key), api.here().kv().get(&keys.key).map_or(0, |found| found.mod_revision));
+
+    // The precondition failed. Report the key's current `mod_revision`, which is 0 if it does not exist.
+    let key = key_text(&keys.key);
+    let current = api.local_state().kv().get(&keys.key).map_or(0, |found| found.mod_revision);
     let mut conflict = match write.version() {
         Some(expected @ 1..) => {
             problem::of(Code::VersionConflict, format!("key `{key}` has mod_revision {current}, not {expected}"))

@@ -3,7 +3,7 @@
 //! A stored failure reason is one string, in which only a marker separates the output from the rest.
 //!
 //! Failure reasons appear in many objects and events, so this filters whole responses. A JSON document and a streamed
-//! event each arrive here in one piece.
+//! event each arrive here in one chunk.
 
 use axum::body::{Body, Bytes};
 use axum::http::header;
@@ -18,15 +18,15 @@ pub(crate) fn hide(response: Response) -> Response {
     }
     let (mut head, body) = response.into_parts();
     head.headers.remove(header::CONTENT_LENGTH);
-    let pieces = body.into_data_stream().map_ok(|piece| Bytes::from(cut(&String::from_utf8_lossy(&piece))));
-    Response::from_parts(head, Body::from_stream(pieces))
+    let chunks = body.into_data_stream().map_ok(|chunk| Bytes::from(cut(&String::from_utf8_lossy(&chunk))));
+    Response::from_parts(head, Body::from_stream(chunks))
 }
 
 /// Ends each JSON string where a program's output begins.
 pub(crate) fn cut(mut json: &str) -> String {
-    let mut kept = String::with_capacity(json.len());
+    let mut redacted = String::with_capacity(json.len());
     while let Some((before, output)) = json.split_once(OUTPUT_FOLLOWS) {
-        kept.extend([before, "; its output needs the operator role"]);
+        redacted.extend([before, "; its output needs the operator role"]);
         let mut is_escaped = false;
         let end = output.find(|c| {
             let ends = c == '"' && !is_escaped;
@@ -35,7 +35,7 @@ pub(crate) fn cut(mut json: &str) -> String {
         });
         json = &output[end.unwrap_or(output.len())..];
     }
-    kept + json
+    redacted + json
 }
 
 #[cfg(test)]

@@ -132,8 +132,8 @@ impl ServerFile {
     pub fn to_spec(&self) -> Result<ServerSpec, Box<Problem>> {
         // The result has no place for a prefix, which must not be lost silently.
         if let Some(VipFile { ip, .. }) = self.vips.iter().find(|vip| vip.ip.contains('/')) {
-            let why = format!("`vips.ip` must be an IP address without a prefix in this type, not \"{ip}\"");
-            return Err(crate::problem::of(leaseward_state::Code::Invalid, why).into());
+            let reason = format!("`vips.ip` must be an IP address without a prefix in this type, not \"{ip}\"");
+            return Err(crate::problem::of(leaseward_state::Code::Invalid, reason).into());
         }
         spec::ServerFile::from(self.clone()).to_spec()
     }

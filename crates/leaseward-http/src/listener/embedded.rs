@@ -20,7 +20,7 @@ use crate::listener::{Server, serve_until};
 /// [`Error::Start`] with `LW0600` if the address cannot be bound. With `LW0104` if the handle has no embedded node, or
 /// if the address is not a loopback address and the node has neither TLS nor `Builder::plain`.
 pub async fn serve_embedded(cluster: &Cluster, listen: SocketAddr) -> Result<HttpServer> {
-    let started = serve_beside(cluster, listen, |voter, (listener, address), stop| {
+    let started = serve_with_embedded_node(cluster, listen, |voter, (listener, address), stop| {
         info!(%address, "API listening");
         let api = Api::new(voter.replica().clone(), Arc::new(voter.content().clone()));
         Box::pin(serve_until(listener, Server::new(api), stop))
@@ -32,27 +32,30 @@ pub async fn serve_embedded(cluster: &Cluster, listen: SocketAddr) -> Result<Htt
 ///
 /// # Errors
 /// As [`serve_embedded`].
-pub async fn serve_beside(
+pub async fn serve_with_embedded_node(
     cluster: &Cluster,
     listen: SocketAddr,
     serve: fn(&Voter, (TcpListener, SocketAddr), CancellationToken) -> BoxedFuture<'static, ()>,
 ) -> Result<HttpServer> {
-    let failed = |code: Code, why: &str| Error::Start {
+    let failed = |code: Code, reason: &str| Error::Start {
         code: code.into(),
-        why: format!("cannot serve the API on {listen}: {why}"),
+        why: format!("cannot serve the API on {listen}: {reason}"),
     };
+
     let Some(voter) = cluster.voter() else {
         return Err(failed(Code::BadValue, "this handle has no embedded node; start one with `Cluster::builder`"));
     };
     let replica = voter.replica();
     let has_certificate = replica.tls().is_some_and(|tls| tls.credentials().is_some());
     if !listen.ip().is_loopback() && !has_certificate && replica.transport() != Transport::PlainAnywhere {
-        let why =
+        let reason =
             "other machines would connect without TLS; use a loopback address, `Builder::tls` or `Builder::plain`";
-        return Err(failed(Code::BadValue, why));
+        return Err(failed(Code::BadValue, reason));
     }
+
     let bound = TcpListener::bind(listen).await.and_then(|listener| Ok((listener.local_addr()?, listener)));
     let (address, listener) = bound.map_err(|error| failed(Code::Io, &format!("{error}; choose another address")))?;
+
     let node = cluster.clone();
     let task = Background::spawn(cluster.client(), |stop| {
         let served = serve(voter, (listener, address), stop.clone());

@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_and_the_owner_may_ask() {
+    fn root_and_owner_are_allowed() {
         assert!(is_allowed(0, 107) && is_allowed(107, 107) && is_allowed(0, 0));
         assert!(!is_allowed(1_000, 107) && !is_allowed(107, 0));
     }

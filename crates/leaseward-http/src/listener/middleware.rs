@@ -51,23 +51,25 @@ pub(crate) async fn no_method(request: Request) -> Fault {
 
 /// Runs a request within its deadline, and adds the common headers to its response.
 pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: Next) -> Response {
-    let id = api.new_request();
-    let noted = AsOfSlot::default();
-    request.extensions_mut().insert(noted.clone());
+    let id = api.next_request_id();
+    let as_of_slot = AsOfSlot::default();
+    request.extensions_mut().insert(as_of_slot.clone());
     let (method, path) = (request.method().clone(), request.uri().path().to_owned());
     let route = request.extensions().get::<MatchedPath>().cloned();
-    let has_room = request.extensions().get::<OverCapacity>().is_none();
+    let has_capacity = request.extensions().get::<OverCapacity>().is_none();
+
     let mut response = match deadline(&request) {
-        _ if !has_room => {
-            let why = "this node has too many API connections; the remaining ones are reserved for renewals";
-            Fault::from(problem::of(Code::Overloaded, why)).into_response()
+        _ if !has_capacity => {
+            let reason = "this node has too many API connections; the remaining ones are reserved for renewals";
+            Fault::from(problem::of(Code::Overloaded, reason)).into_response()
         }
-        Ok(within) => match timeout(within, next.run(request)).await {
+        Ok(time_limit) => match timeout(time_limit, next.run(request)).await {
             Ok(response) => response,
-            Err(_) => out_of_time(&method, within).into_response(),
+            Err(_) => timeout_fault(&method, time_limit).into_response(),
         },
         Err(fault) => fault.into_response(),
     };
+
     as_problem(&mut response).await;
     if let Some(PendingProblem(mut problem)) = response.extensions_mut().remove::<PendingProblem>() {
         problem.instance = format!("urn:leaseward:request:{id}");
@@ -81,14 +83,16 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
         }
         write_problem(&mut response, &problem);
     }
-    let revision = response.extensions().get::<ResponseRevision>().map(|reflects| reflects.0);
-    let as_of = match noted.last() {
+
+    let revision = response.extensions().get::<ResponseRevision>().map(|response_revision| response_revision.0);
+    let as_of = match as_of_slot.last() {
         Some(as_of) => as_of,
         // The response reflects what this request has just committed.
         None if revision.is_some() && !method.is_safe() => AsOf::Request,
         None => AsOf::Moment(api.state_as_of()),
     };
-    let revision = revision.unwrap_or_else(|| api.here().revision());
+    let revision = revision.unwrap_or_else(|| api.local_state().revision());
+
     let headers = response.headers_mut();
     headers.insert(REVISION, HeaderValue::from(revision.0));
     headers.insert(LEADER, text(api.leader_name().as_deref().unwrap_or("-")));
@@ -96,6 +100,7 @@ pub(crate) async fn finish(State(api): State<Api>, mut request: Request, next: N
     headers.insert(STALENESS, staleness(as_of));
     headers.insert(SERVED_BY, text(&api.shared.name));
     headers.insert(REQUEST_ID, text(&id));
+
     api.shared.metrics.count_request(route.as_ref().map(MatchedPath::as_str), response.status());
     response
 }
@@ -110,8 +115,8 @@ async fn as_problem(response: &mut Response) {
     }
     let code = if status.is_server_error() { Code::Internal } else { Code::BadValue };
     let body = std::mem::take(response.body_mut());
-    let words = axum::body::to_bytes(body, REFUSAL_BYTES_MAX).await.unwrap_or_default();
-    let mut problem = problem::of(code, String::from_utf8_lossy(&words).into_owned());
+    let body_bytes = axum::body::to_bytes(body, REFUSAL_BYTES_MAX).await.unwrap_or_default();
+    let mut problem = problem::of(code, String::from_utf8_lossy(&body_bytes).into_owned());
     problem.status = status.as_u16();
     response.extensions_mut().insert(PendingProblem(Box::new(problem)));
 }
@@ -158,8 +163,8 @@ fn deadline(request: &Request) -> Result<Duration, Fault> {
     }
 }
 
-fn out_of_time(method: &axum::http::Method, within: Duration) -> Fault {
-    let ms = within.as_millis();
+fn timeout_fault(method: &axum::http::Method, time_limit: Duration) -> Fault {
+    let ms = time_limit.as_millis();
     if method.is_safe() {
         return problem::of(Code::Unavailable, format!("request timed out after {ms} ms")).into();
     }

@@ -17,19 +17,19 @@ use super::middleware::write_problem;
 use super::{Server, local, serve_until};
 use crate::problem;
 
-/// Refuses requests on a TCP port with the reason `why`, until the future is dropped.
-pub async fn serve_unopened(listener: TcpListener, tls: Tls, why: String) {
-    serve_until(listener, Server::with_router(Some(tls), router(&why)), CancellationToken::new()).await;
+/// Refuses requests on a TCP port with `reason`, until the future is dropped.
+pub async fn serve_unopened(listener: TcpListener, tls: Tls, reason: String) {
+    serve_until(listener, Server::with_router(Some(tls), router(&reason)), CancellationToken::new()).await;
 }
 
 /// As [`serve_unopened`], on the local socket of the user `own`.
-pub async fn serve_unopened_local(listener: UnixListener, own: u32, why: String) {
-    local::run(listener, Server::with_router(None, router(&why)), own).await;
+pub async fn serve_unopened_local(listener: UnixListener, own: u32, reason: String) {
+    local::run(listener, Server::with_router(None, router(&reason)), own).await;
 }
 
-fn router(why: &str) -> Router {
+fn router(reason: &str) -> Router {
     const CLOSE: [(header::HeaderName, &str); 1] = [(header::CONNECTION, "close")];
-    let mut problem = problem::of(Code::Unavailable, format!("this node is out of service: {why}"));
+    let mut problem = problem::of(Code::Unavailable, format!("this node is out of service: {reason}"));
     "try another node; this one retries by itself, and its machine keeps its servers".clone_into(&mut problem.hint);
     Router::new().fallback(move |uri: Uri| async move {
         if uri.path() == "/livez" {

@@ -19,6 +19,18 @@ use crate::timer::view::result_name;
 
 const RESULTS: [&str; 6] = ["succeeded", "failed", "timed-out", "stopped", "interrupted", "lost"];
 
+/// How far the history of one timer has been counted.
+struct TimerCursor {
+    /// The revision that created the timer, which tells it from an earlier timer with the same name.
+    created: Revision,
+    counted_entries: u64,
+}
+
+/// Creates a series at zero, so that a scraper sees its first increment as an increase.
+fn init_series(counter: &IntCounterVec, labels: &[&str]) {
+    counter.with_label_values(labels);
+}
+
 pub(super) struct Counters {
     /// The last revision that was counted. `None` until the node has caught up.
     counted: Option<Revision>,
@@ -26,8 +38,7 @@ pub(super) struct Counters {
     term: Option<u64>,
     servers: Servers,
     services: BTreeSet<ServiceName>,
-    /// The revision that created each timer, and its last counted history entry.
-    timers: BTreeMap<TimerName, (Revision, u64)>,
+    timers: BTreeMap<TimerName, TimerCursor>,
     leader_changes: IntCounter,
     gaps: IntCounter,
     expired: IntCounterVec,
@@ -41,7 +52,7 @@ impl Counters {
         let plain = |name, help| IntCounter::with_opts(options(name, help)).expect("the name is valid");
         let zeroed = |name, help, label, values: &[&str]| {
             let counter: IntCounterVec = counter(name, help, &[label]);
-            values.iter().for_each(|value| drop(counter.with_label_values(&[value])));
+            values.iter().for_each(|value| init_series(&counter, &[*value]));
             counter
         };
         Self {
@@ -77,7 +88,7 @@ impl Counters {
     }
 
     /// Compares terms, because a node can lose and regain leadership between two samples.
-    pub(super) fn note_leader(&mut self, term: u64) {
+    pub(super) fn observe_leader(&mut self, term: u64) {
         if self.counted.is_some() && self.term.replace(term).is_some_and(|previous| previous != term) {
             self.leader_changes.inc();
         }
@@ -109,6 +120,7 @@ impl Counters {
                 };
                 (&self.expired, kind)
             }
+            // A session that was ended, and did not time out, records no silence.
             Event::ServerExpired { silent_ms: 0, .. } => (&self.kills, "session_ended"),
             Event::ServerExpired { .. } => (&self.kills, "lease_expired"),
             Event::Service(event)
@@ -127,29 +139,33 @@ impl Counters {
         }
         for (name, _) in state.services() {
             if self.services.insert(name.clone()) {
-                self.activations.with_label_values(&[name.as_str()]);
+                init_series(&self.activations, &[name.as_str()]);
             }
         }
     }
 
     fn count_attempts(&mut self, state: &State) {
         let created = |name: &TimerName| state.timer(name).map(|timer| timer.created);
-        for (name, _) in self.timers.extract_if(.., |name, known| created(name) != Some(known.0)) {
+        for (name, _) in self.timers.extract_if(.., |name, known| created(name) != Some(known.created)) {
             RESULTS.iter().for_each(|result| drop(self.attempts.remove_label_values(&[name.as_str(), result])));
         }
+
         for (name, timer) in state.timers() {
-            let series = |result| self.attempts.with_label_values(&[name.as_str(), result]);
-            let (_, counted) = self.timers.entry(name.clone()).or_insert_with(|| {
-                RESULTS.into_iter().for_each(|result| drop(series(result)));
-                (timer.created, if self.counted.is_some() { 0 } else { timer.entries })
+            let cursor = self.timers.entry(name.clone()).or_insert_with(|| {
+                RESULTS.into_iter().for_each(|result| init_series(&self.attempts, &[name.as_str(), result]));
+                // Skip the history from before counting began. A timer that appears later is counted in full.
+                let counted_entries = if self.counted.is_some() { 0 } else { timer.entries };
+                TimerCursor { created: timer.created, counted_entries }
             });
-            let new = timer.entries.saturating_sub(std::mem::replace(counted, timer.entries));
+
+            let new = timer.entries.saturating_sub(std::mem::replace(&mut cursor.counted_entries, timer.entries));
             if new == 0 {
                 continue;
             }
             for entry in state.timer_history(name).rev().take(new as usize) {
                 if let HistoryEntry::Attempt { attempt, result, .. } = entry {
-                    series(result_name(state, name, attempt, result.outcome)).inc();
+                    let label = result_name(state, name, attempt, result.outcome);
+                    self.attempts.with_label_values(&[name.as_str(), label]).inc();
                 }
             }
         }

@@ -58,10 +58,10 @@ const REPLICA_PHASES: [(ReplicaPhase, &str); 6] = [
     (ReplicaPhase::Down, "down"),
 ];
 
-/// Counts label values, with a zero for each known one that does not occur.
-fn count<'a>(known: &[&'a str], found: impl IntoIterator<Item = &'a str>) -> BTreeMap<[&'a str; 1], f64> {
-    let mut counts: BTreeMap<_, _> = known.iter().map(|value| ([*value], 0.0)).collect();
-    found.into_iter().for_each(|value| *counts.entry([value]).or_default() += 1.0);
+/// Counts label values, with a zero for each known value that does not occur.
+fn count<'a>(labels: &[&'a str], values: impl IntoIterator<Item = &'a str>) -> BTreeMap<[&'a str; 1], f64> {
+    let mut counts: BTreeMap<_, _> = labels.iter().map(|value| ([*value], 0.0)).collect();
+    values.into_iter().for_each(|value| *counts.entry([value]).or_default() += 1.0);
     counts
 }
 
@@ -70,22 +70,27 @@ pub(super) fn node(page: &mut Page, replica: &Replica, state: &ClusterState, pee
     let level = status.feature_level.to_string();
     let build = [([status.version.as_str(), level.as_str()], 1.0)];
     page.gauges("build_info", "The release that this node runs", ["version", "feature_level"], build);
+
     page.gauge("raft_term", "Current Raft term", status.term as f64);
-    let leads = peers.has_leader && replica.leading().is_some();
-    page.gauge("raft_is_leader", "Whether this node is the leader and in contact with a quorum", leads);
+    let is_leader = peers.has_leader && replica.leading().is_some();
+    page.gauge("raft_is_leader", "Whether this node is the leader and in contact with a quorum", is_leader);
     let help = "Whether this node is in contact with a leader; if not, its cluster metrics may be stale";
     page.gauge("raft_has_leader", help, peers.has_leader);
+
     page.gauge("raft_applied_index", "Index of the last applied log entry", status.applied_index as f64);
     page.gauge("raft_last_index", "Index of the last log entry", status.last_index as f64);
     page.total("storage_log_syncs_total", "Number of log syncs to disk", status.log_syncs as f64);
     let waited = replica.log_sync_time().as_secs_f64();
     page.total("storage_log_sync_seconds_total", "Total time spent syncing the log", waited);
+
     page.gauge("wall_clock_seconds", "Wall clock of this node, as Unix time", (wall_millis() / 1_000) as f64);
     let offset = peers.clock_offset_ms.map(|ms| ([], ms as f64 / 1e3));
     page.gauges("clock_offset_seconds", "How far this node's wall clock is ahead of the leader's", [], offset);
+
     let voters = peers.nodes.iter().filter(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
     let voters = count(&["up", "down"], voters.map(|node| if node.up { "up" } else { "down" }));
     page.gauges("quorum_nodes", "Voters by whether they respond to this node and are in service", ["state"], voters);
+
     leasing(page, &crate::leasing::local(replica, state));
     certificates(page, replica, state, wall_millis());
     backups(page, replica);
@@ -123,6 +128,7 @@ pub(super) fn cluster(page: &mut Page, state: &ClusterState) {
     page.gauges("leases", "Leases by state", ["state"], count(&["held", "delayed"], leases));
     let machines = state.machines().map(|(_, machine)| machine.session.map_or("lost", |_| "connected"));
     page.gauges("machines", "Machines by state", ["state"], count(&["connected", "lost"], machines));
+
     let problems = state
         .network_reports()
         .map(|(machine, report)| state.service_faults(machine, report).len() + report.alerts.len());
@@ -130,6 +136,7 @@ pub(super) fn cluster(page: &mut Page, state: &ClusterState) {
     page.gauge("network_problems", help, problems.sum::<usize>() as f64);
     page.gauge("answers_kept", "Responses cached to deduplicate retries", state.answers_kept() as f64);
     page.gauge("events_kept", "Events in the event history", state.events_kept() as f64);
+
     servers(page, state);
     timers(page, state, wall_millis());
     config(page, state);
@@ -149,19 +156,27 @@ pub(super) fn problems(page: &mut Page, problems: &[Problem]) {
 }
 
 fn receivers(page: &mut Page, state: &ClusterState) {
-    let mut each = |name, help, value: &dyn Fn(&Receiver) -> u64| {
-        page.gauges(name, help, ["receiver"], state.receivers().map(|(name, it)| ([name.as_str()], value(it) as f64)));
+    let mut add_family = |name, help, value: &dyn Fn(&Receiver) -> u64| {
+        page.gauges(
+            name,
+            help,
+            ["receiver"],
+            state.receivers().map(|(name, receiver)| ([name.as_str()], value(receiver) as f64)),
+        );
     };
-    each("receiver_failing", "Whether the last attempt to notify the receiver failed", &|it| {
-        it.failure.is_some().into()
+    add_family("receiver_failing", "Whether the last attempt to notify the receiver failed", &|receiver| {
+        receiver.failure.is_some().into()
     });
-    each("notifications_pending", "Notifications in the receiver's backlog", &Receiver::pending);
+    add_family("notifications_pending", "Notifications in the receiver's backlog", &Receiver::pending);
+
     let mut total = |name, help, value: &dyn Fn(&Receiver) -> u64| {
         let totals: IntCounterVec = counter(name, help, &["receiver"]);
-        state.receivers().for_each(|(name, it)| totals.with_label_values(&[name.as_str()]).inc_by(value(it)));
+        state
+            .receivers()
+            .for_each(|(name, receiver)| totals.with_label_values(&[name.as_str()]).inc_by(value(receiver)));
         page.collect(&totals);
     };
-    total("notifications_delivered_total", "Notifications that the receiver confirmed", &|it| it.delivered);
+    total("notifications_delivered_total", "Notifications that the receiver confirmed", &|receiver| receiver.delivered);
     total(
         "notifications_dropped_total",
         "Notifications dropped from a full backlog, or always refused",
@@ -197,17 +212,19 @@ fn servers(page: &mut Page, state: &ClusterState) {
         SERVER_PHASES.iter().map(move |phase| ([name.as_str(), *phase], f64::from(*phase == current)))
     });
     page.gauges("server_state", "Whether the server is in this phase", ["server", "state"], servers);
+
     let sets: Vec<_> = InstanceSet::all(state).collect();
-    let mut each = |name, help, value: &dyn Fn(&InstanceSet<'_>) -> usize| {
+    let mut add_family = |name, help, value: &dyn Fn(&InstanceSet<'_>) -> usize| {
         page.gauges(name, help, ["server"], sets.iter().map(|set| ([set.name.as_str()], value(set) as f64)));
     };
-    each("server_instances", "Instances of the per-machine server", &|set| set.rows.len());
-    each("server_instances_outdated", "Instances that wait for an update", &|set| {
-        set.rows.iter().filter(|row| row.2.status.is_outdated).count()
+    add_family("server_instances", "Instances of the per-machine server", &|set| set.rows.len());
+    add_family("server_instances_outdated", "Instances that wait for an update", &|set| {
+        set.rows.iter().filter(|(.., instance)| instance.status.is_outdated).count()
     });
-    each("server_rollout_halted", "Whether the rollout needs an operator", &|set| {
+    add_family("server_rollout_halted", "Whether the rollout needs an operator", &|set| {
         matches!(set.rollout(), InstanceRollout::Halted(_) | InstanceRollout::Blocked(_)).into()
     });
+
     let standbys = fit_counts(state).into_iter().map(|(name, fit)| ([name.as_str()], fit as f64));
     page.gauges(
         "server_fit_standbys",
@@ -215,6 +232,7 @@ fn servers(page: &mut Page, state: &ClusterState) {
         ["server"],
         standbys,
     );
+
     let services = state.services().flat_map(|(name, service)| {
         let (current, _) = service::view::status(state, name, service);
         SERVICE_PHASES.map(|(phase, label)| ([name.as_str(), label], f64::from(phase == current)))
@@ -246,12 +264,12 @@ fn replicas(page: &mut Page, state: &ClusterState) {
 }
 
 fn timers(page: &mut Page, state: &ClusterState, now_ms: u64) {
-    let mut each = |name, help, value: &dyn Fn(&leaseward_state::timer::Timer) -> f64| {
+    let mut add_family = |name, help, value: &dyn Fn(&leaseward_state::timer::Timer) -> f64| {
         page.gauges(name, help, ["timer"], state.timers().map(|(name, timer)| ([name.as_str()], value(timer))));
     };
-    each("timer_paused", "Whether the timer is paused", &|timer| timer.paused.into());
-    each("timer_running", "Whether an attempt is in progress", &|timer| timer.running().is_some().into());
-    each("timer_failing", "Whether the last finished run did not succeed", &|timer| timer.failing.into());
+    add_family("timer_paused", "Whether the timer is paused", &|timer| timer.paused.into());
+    add_family("timer_running", "Whether an attempt is in progress", &|timer| timer.running().is_some().into());
+    add_family("timer_failing", "Whether the last finished run did not succeed", &|timer| timer.failing.into());
     let overdue =
         state.timers().map(|(name, timer)| ([name.as_str()], overdue_ms(state, name, timer, now_ms) as f64 / 1e3));
     page.gauges(
@@ -305,14 +323,14 @@ fn config(page: &mut Page, state: &ClusterState) {
 /// Returns how long the slowest member took to get the newest version; `None` while no member has it.
 fn synced_within(state: &ClusterState, name: &SetName, set: &ConfigSet) -> Option<Duration> {
     let newest = set.newest()?;
-    let took = |machine: &MachineName| {
+    let sync_time = |machine: &MachineName| {
         let sync = state.sync(name, machine)?;
-        let is_there = sync.applied == newest.number && matches!(sync.state, SyncState::Applied);
-        is_there.then(|| {
+        let is_applied = sync.applied == newest.number && matches!(sync.state, SyncState::Applied);
+        is_applied.then(|| {
             Duration::from_millis(
                 state.age_ms(newest.at, newest.revision).saturating_sub(state.age_ms(sync.at, sync.reported)),
             )
         })
     };
-    state.members_of(name, set).filter_map(|(machine, _)| took(machine)).max()
+    state.members_of(name, set).filter_map(|(machine, _)| sync_time(machine)).max()
 }

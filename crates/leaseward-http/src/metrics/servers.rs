@@ -13,7 +13,7 @@ use prometheus::{Counter, CounterVec, HistogramOpts, HistogramVec, IntCounterVec
 use tokio::time::Instant;
 
 use super::page::{counter, options};
-use crate::server::events::cause_word;
+use crate::server::events::cause_name;
 
 const REASONS: [Cause; 4] = [Cause::MachineLost, Cause::MachineRestarted, Cause::Crashed, Cause::NetworkLost];
 const PHASES: [&str; 3] = ["detect", "grace", "start"];
@@ -61,7 +61,8 @@ impl Outage {
     }
 
     fn length_at(&self, now: Instant) -> f64 {
-        self.noticed.1 + now.saturating_duration_since(self.noticed.0).as_secs_f64()
+        let (noticed_at, length_then) = self.noticed;
+        length_then + now.saturating_duration_since(noticed_at).as_secs_f64()
     }
 
     fn count_up_to(&mut self, length: f64, downtime: &Counter) {
@@ -71,6 +72,7 @@ impl Outage {
 }
 
 impl Tracked {
+    /// Starts or continues an outage. `has_ended` says that the instance stopped or expired, so a failover may follow.
     fn interrupt(&mut self, at: u64, silent_ms: u64, has_ended: bool) {
         if self.is_wanted {
             let began = at.saturating_sub(silent_ms).max(self.recovered.min(at));
@@ -104,7 +106,8 @@ impl Servers {
     fn track(&mut self, server: &ServerName) -> &mut Tracked {
         self.tracked.entry(server.clone()).or_insert_with(|| {
             let name = server.as_str();
-            REASONS.iter().for_each(|cause| drop(self.failovers.with_label_values(&[name, cause_word(*cause)])));
+            // Looking a series up creates it at zero.
+            REASONS.iter().for_each(|cause| drop(self.failovers.with_label_values(&[name, cause_name(*cause)])));
             PHASES.iter().for_each(|phase| drop(self.phases.with_label_values(&[name, phase])));
             self.restarts.with_label_values(&[name]);
             Tracked { is_wanted: true, recovered: 0, outage: None, downtime: self.downtime.with_label_values(&[name]) }
@@ -113,7 +116,7 @@ impl Servers {
 
     fn remove(&mut self, server: &ServerName) {
         let name = server.as_str();
-        REASONS.iter().for_each(|cause| drop(self.failovers.remove_label_values(&[name, cause_word(*cause)])));
+        REASONS.iter().for_each(|cause| drop(self.failovers.remove_label_values(&[name, cause_name(*cause)])));
         PHASES.iter().for_each(|phase| drop(self.phases.remove_label_values(&[name, phase])));
         self.restarts.remove_label_values(&[name]).ok();
         self.downtime.remove_label_values(&[name]).ok();
@@ -137,6 +140,7 @@ impl Servers {
     }
 
     pub(super) fn count(&mut self, state: &State, recorded: &RecordedEvent) {
+        // Subtract the steps of the wall clock, so that they do not distort durations.
         let at = recorded.at.0.saturating_sub_signed(state.stepped_ms(Revision(0), recorded.revision));
         match &recorded.event {
             Event::ServerDefined { server, .. } => _ = self.track(server),
@@ -154,7 +158,7 @@ impl Servers {
             Event::ServerAssigned { server, cause, .. } if REASONS.contains(cause) => {
                 let Some(outage) = &mut self.track(server).outage else { return };
                 let (failed, detected) = (outage.assigned.replace(at).or(outage.began), outage.detected.take());
-                self.failovers.with_label_values(&[server.as_str(), cause_word(*cause)]).inc();
+                self.failovers.with_label_values(&[server.as_str(), cause_name(*cause)]).inc();
                 self.observe(server, "detect", failed, detected);
                 self.observe(server, "grace", detected, Some(at));
             }
@@ -205,9 +209,9 @@ mod tests {
     use super::*;
 
     fn replay(servers: &mut Servers, events: &[(u64, &str)]) -> f64 {
-        for (second, what) in events {
+        for (second, kind) in events {
             let (server, machine, token) = ("s".parse().unwrap(), "m".parse().unwrap(), FencingToken(1));
-            let event = match *what {
+            let event = match *kind {
                 "expired" => Event::ServerExpired { server, machine, token, silent_ms: 3_000 },
                 "failover" => Event::ServerAssigned { server, machine, token, cause: Cause::MachineLost, fence: None },
                 "moved" => Event::ServerAssigned { server, machine, token, cause: Cause::Moved, fence: None },

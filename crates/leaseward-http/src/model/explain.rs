@@ -45,15 +45,15 @@ pub struct Hint {
 }
 
 impl Explanation {
-    pub(crate) fn because(&mut self, why: impl Into<String>) {
-        self.because.push(why.into());
+    pub(crate) fn because(&mut self, reason: impl Into<String>) {
+        self.because.push(reason.into());
     }
 
     pub(crate) fn fact(&mut self, subject: impl ToString, text: impl Into<String>) {
         self.facts.push(Fact { subject: subject.to_string(), text: text.into() });
     }
 
-    pub(crate) fn hint(&mut self, command: impl Into<String>, why: &str) {
-        self.hints.push(Hint { command: command.into(), why: why.to_owned() });
+    pub(crate) fn hint(&mut self, command: impl Into<String>, reason: &str) {
+        self.hints.push(Hint { command: command.into(), why: reason.to_owned() });
     }
 }

@@ -7,10 +7,10 @@ use serde_json::Value;
 
 /// Returns any value as text, so that a wrong type gets the parser's message with the accepted forms.
 pub fn text<'de, D: Deserializer<'de>>(from: D) -> Result<String, D::Error> {
-    Value::deserialize(from).map(written)
+    Value::deserialize(from).map(value_text)
 }
 
-fn written(value: Value) -> String {
+fn value_text(value: Value) -> String {
     if let Value::String(text) = value { text } else { value.to_string() }
 }
 
@@ -21,13 +21,13 @@ pub fn size<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
 
 /// Like [`size`], but also accepts null.
 pub fn optional_size<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
-    Option::deserialize(from)?.map(|found| value::size(&written(found))).transpose().map_err(Error::custom)
+    Option::deserialize(from)?.map(|found| value::size(&value_text(found))).transpose().map_err(Error::custom)
 }
 
 /// Reads MiB from a number, or from a size, which is rounded up.
 pub(crate) fn mebibytes<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
     let parse = |text: String| text.trim().parse().or_else(|_| value::size(&text).map(|bytes| bytes.div_ceil(1 << 20)));
-    Option::deserialize(from)?.map(written).map(parse).transpose().map_err(Error::custom)
+    Option::deserialize(from)?.map(value_text).map(parse).transpose().map_err(Error::custom)
 }
 
 /// Reads a version from a number or text such as `v3`.
@@ -37,5 +37,5 @@ pub fn version<'de, D: Deserializer<'de>>(from: D) -> Result<u64, D::Error> {
 
 /// Like [`version`], but also accepts null.
 pub fn optional_version<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u64>, D::Error> {
-    Option::deserialize(from)?.map(|found| value::version(&written(found))).transpose().map_err(Error::custom)
+    Option::deserialize(from)?.map(|found| value::version(&value_text(found))).transpose().map_err(Error::custom)
 }

@@ -163,7 +163,7 @@ pub struct KeyPolicy {
 }
 
 impl KeyPolicy {
-    pub(crate) fn of(state: &State) -> Self {
+    pub(crate) fn from_state(state: &State) -> Self {
         let (set, effective) = (key_history(state), history_limits(state));
         Self {
             key_history_revisions: set.revisions.unwrap_or(0),
@@ -182,8 +182,8 @@ impl KeyPolicy {
     }
 
     pub(crate) fn to_stored(&self) -> Result<KeyHistory, Box<Problem>> {
-        let given = |limit| Some(limit).filter(|limit| *limit > 0);
-        let stored = KeyHistory::new(given(self.key_history_revisions), given(self.key_history_bytes));
+        let nonzero = |limit| Some(limit).filter(|limit| *limit > 0);
+        let stored = KeyHistory::new(nonzero(self.key_history_revisions), nonzero(self.key_history_bytes));
         stored.map_err(|refusal| invalid(refusal.to_string()))
     }
 }

@@ -205,7 +205,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_read_what_they_write() {
+    fn durations_round_trip() {
         for (text, millis, written) in [
             ("3s", 3_000, "3s"),
             ("250ms", 250, "250ms"),
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_rfc_3339_and_numbers_keep_all_their_bits() {
+    fn times_are_rfc_3339_and_numbers_are_lossless() {
         let time = Time::from_unix_millis(1_795_269_723_121);
         assert_eq!(serde_json::to_string(&time).unwrap(), "\"2026-11-21T14:02:03.121Z\"");
         assert_eq!(serde_json::from_str::<Time>("\"2026-11-21T14:02:03.121Z\"").unwrap(), time);

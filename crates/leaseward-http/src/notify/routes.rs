@@ -52,7 +52,8 @@ async fn get(
     request: Extensions,
     fresh: Freshness,
 ) -> Result<At<Response>, Fault> {
-    let (receiver, state) = (name(&receiver)?, api.read(&fresh).await?);
+    let receiver = name(&receiver)?;
+    let state = api.read(&fresh).await?;
     let found = view::receiver(&state, &receiver, is_admin(&api, &request));
     let found = found.ok_or_else(|| not_found("receiver", &receiver))?;
     Ok(At(state.revision(), tagged(StatusCode::OK, found.version, found)))
@@ -81,8 +82,8 @@ async fn put(
     let receiver: ReceiverName = name(&receiver)?;
     let spec = Box::new(file.to_stored()?);
     let command = NotifyCommand::Put { name: receiver.clone(), spec, if_version: write.version() };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command.into()).await?;
-    let state = api.after(revision, "the change")?;
+    let (revision, _) = api.commit_single(&write, command.into()).await?;
+    let state = api.state_after(revision, "the change")?;
     let found = view::receiver(&state, &receiver, true).ok_or_else(|| not_found("receiver", &receiver))?;
     let is_new = state.receiver(&receiver).is_some_and(|stored| stored.created == revision);
     Ok(At(state.revision(), tagged(if is_new { StatusCode::CREATED } else { StatusCode::OK }, found.version, found)))
@@ -102,7 +103,7 @@ async fn remove(
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     let command = NotifyCommand::Remove { name: name(&receiver)?, if_version: write.version() };
-    Ok(At(api.commit(&write, 0, Vec::new(), command.into()).await?.0, StatusCode::NO_CONTENT))
+    Ok(At(api.commit_single(&write, command.into()).await?.0, StatusCode::NO_CONTENT))
 }
 
 /// Sends a sample notification from the leader, and waits for the result.
@@ -120,12 +121,13 @@ async fn send_sample(
 ) -> Result<At<Json<ReceiverTest>>, Fault> {
     write.without_condition()?;
     let receiver: ReceiverName = name(&receiver)?;
-    let (requested, _) =
-        api.commit(&write, 0, Vec::new(), NotifyCommand::Test { name: receiver.clone() }.into()).await?;
-    api.after(requested, "the test")?;
+    let (requested, _) = api.commit_single(&write, NotifyCommand::Test { name: receiver.clone() }.into()).await?;
+    api.state_after(requested, "the test")?;
+
     let mut objects = api.replica.objects();
     loop {
         let state = objects.state();
+        // A receiver that was created after the request only shares the name.
         let found = state.receiver(&receiver).filter(|found| found.created < requested);
         let latest = found.ok_or_else(|| not_found("receiver", &receiver))?.test.clone();
         if let Some(result) = latest.filter(|result| result.requested >= requested) {

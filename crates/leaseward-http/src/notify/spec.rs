@@ -182,7 +182,7 @@ impl ReceiverFile {
             ("ca", &self.ca, &self.ca_file),
             ("proxy", &self.proxy, &self.proxy_file),
         ] {
-            let given = match (value, file) {
+            let source = match (value, file) {
                 (None, None) => continue,
                 (Some(_), Some(_)) => return Err(format!("`{key}_file` and `{key}` exclude each other: remove one")),
                 (None, Some(path)) if !path.starts_with('/') => {
@@ -192,7 +192,7 @@ impl ReceiverFile {
                 (Some(_), None) => key.to_owned(),
             };
             if !self.command.is_empty() {
-                return Err(format!("`{given}` and `command` exclude each other: remove one"));
+                return Err(format!("`{source}` and `command` exclude each other: remove one"));
             }
         }
         Ok(())
@@ -200,7 +200,7 @@ impl ReceiverFile {
 }
 
 fn selectable() -> impl Iterator<Item = &'static EventKind> {
-    EventKind::ALL.iter().chain(EventKind::OF_PROBLEMS)
+    EventKind::ALL.iter().chain(EventKind::PROBLEM_KINDS)
 }
 
 fn event_names() -> Vec<&'static str> {
@@ -233,7 +233,7 @@ fn events(names: &[String]) -> Result<BTreeSet<EventKind>, Box<Problem>> {
     }
     // The default events include these, and a spec without them also works before an upgrade is finished.
     if EventKind::DEFAULT.iter().all(|kind| kinds.contains(kind)) {
-        kinds.retain(|kind| !EventKind::OF_PROBLEMS.contains(kind));
+        kinds.retain(|kind| !EventKind::PROBLEM_KINDS.contains(kind));
     }
     Ok(if kinds.iter().eq(EventKind::DEFAULT) { BTreeSet::new() } else { kinds })
 }

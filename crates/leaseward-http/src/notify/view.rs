@@ -9,8 +9,9 @@ use super::spec::ReceiverFile;
 use crate::model::Time;
 
 pub(crate) fn receiver(state: &State, name: &ReceiverName, shows_spec: bool) -> Option<Receiver> {
-    let (status, spec) = (state.receiver(name)?, state.receiver_spec(name)?);
-    let all = EventKind::ALL.iter().chain(EventKind::OF_PROBLEMS);
+    let status = state.receiver(name)?;
+    let spec = state.receiver_spec(name)?;
+    let all = EventKind::ALL.iter().chain(EventKind::PROBLEM_KINDS);
     let has_all_problems = spec.has_defaults() && state.feature_level() >= PROBLEMS;
     let is_sent = |kind: &&EventKind| spec.wants(**kind) || has_all_problems && **kind != EventKind::ServerMoved;
     Some(Receiver {

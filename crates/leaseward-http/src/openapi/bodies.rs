@@ -23,13 +23,14 @@ pub(super) fn complete_responses(responses: &mut Value, has_dry_run: bool) {
     if has_dry_run {
         let ok = &mut responses["200"];
         // The prediction goes first: generated clients take the first match, and some objects require no field.
-        let (body, about) = match ok["content"]["application/json"]["schema"].take() {
+        let (body, description) = match ok["content"]["application/json"]["schema"].take() {
             Value::Null => (schema("Prediction"), "Only with `dry_run`"),
-            usual => (json!({ "oneOf": [schema("Prediction"), usual] }), "A prediction only with `dry_run`"),
+            plain => (json!({ "oneOf": [schema("Prediction"), plain] }), "A prediction only with `dry_run`"),
         };
         ok["content"]["application/json"]["schema"] = body;
-        describe(ok, about);
+        describe(ok, description);
     }
+
     for (status, response) in responses.as_object_mut().into_iter().flatten() {
         let status = status.parse::<StatusCode>().ok();
         describe(response, status.and_then(|status| status.canonical_reason()).unwrap_or("The response"));
@@ -56,15 +57,15 @@ fn mark_binary(message: &mut Value) {
 
 /// Gives each variant of a tagged enum a named schema. Generators number anonymous variants, or skip them.
 pub(super) fn name_variants(schemas: &mut Map<String, Value>) {
-    let mut named = Map::new();
+    let mut variant_schemas = Map::new();
     for (name, parent) in schemas.iter_mut() {
         for variant in parent.get_mut("oneOf").and_then(Value::as_array_mut).into_iter().flatten() {
             let mut properties = variant["properties"].as_object().into_iter().flatten();
             let Some(tag) = properties.find_map(|(_, property)| property["enum"][0].as_str()) else { continue };
             let name = format!("{name}.{tag}");
             let reference = schema(&name);
-            named.insert(name, std::mem::replace(variant, reference));
+            variant_schemas.insert(name, std::mem::replace(variant, reference));
         }
     }
-    schemas.extend(named);
+    schemas.extend(variant_schemas);
 }

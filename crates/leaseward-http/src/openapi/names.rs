@@ -43,5 +43,5 @@ pub(super) fn operation_id(method: &str, path: &str, handler: &str) -> String {
         _ => handler.split('_').next().unwrap_or(method),
     };
     let id = format!("{verb}_{}", words.join("_")).replace(['-', '.'], "_");
-    RENAMED.iter().find(|(derived, _)| *derived == id).map_or(id, |(_, better)| (*better).to_owned())
+    RENAMED.iter().find(|(derived, _)| *derived == id).map_or(id, |(_, renamed)| (*renamed).to_owned())
 }

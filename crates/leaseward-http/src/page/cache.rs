@@ -13,7 +13,7 @@ use crate::limits::LISTS_KEPT;
 pub(crate) struct PageCache(VecDeque<(Arc<State>, Option<Instant>)>);
 
 impl PageCache {
-    pub(super) fn keep(&mut self, state: &Arc<State>, as_of: Option<Instant>) {
+    pub(super) fn insert(&mut self, state: &Arc<State>, as_of: Option<Instant>) {
         if self.find(state.revision()).is_none() {
             self.0.push_back((Arc::clone(state), as_of));
             if self.0.len() > LISTS_KEPT {

@@ -29,7 +29,7 @@ use crate::model::backup::{BackupSurvey, NodeBackups, ScheduledBackup};
 use crate::response::{At, Fault};
 
 /// A backup matters most when the cluster cannot commit, so it waits only this long for its audit record.
-const RECORDED_WITHIN: Duration = Duration::from_secs(1);
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(create)).routes(routes!(list))
@@ -63,7 +63,7 @@ async fn list(State(api): State<Api>, _: Freshness, Params(NoParams {}): Params<
 
     // The nodes' clocks may differ, so the revision says which backup has the most.
     items.sort_by_key(|(age, _)| std::cmp::Reverse(*age));
-    let (revision, items) = (api.here().revision(), items.into_iter().map(|(_, backup)| backup).collect());
+    let (revision, items) = (api.local_state().revision(), items.into_iter().map(|(_, backup)| backup).collect());
     At(revision, Json(BackupSurvey { revision: revision.into(), items, nodes }))
 }
 
@@ -82,26 +82,29 @@ async fn create(
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let backup = if fresh.consistency() == Consistency::Stale {
-        fresh.allows(api.state_as_of())?;
+        fresh.check_staleness(api.state_as_of())?;
         api.content.stale_backup()
     } else {
         api.content.backup()
     };
     let backup = backup.await?;
     record_download(&api, &extensions).await;
-    let pieces = unfold(backup.pieces, async |mut pieces| Some((pieces.recv().await?, pieces)));
+    let chunks = unfold(backup.pieces, async |mut chunks| Some((chunks.recv().await?, chunks)));
     let headers = [(header::CONTENT_TYPE, "application/octet-stream"), (header::CACHE_CONTROL, "no-store")];
-    Ok(At(backup.revision, (headers, Body::from_stream(pieces)).into_response()))
+    Ok(At(backup.revision, (headers, Body::from_stream(chunks)).into_response()))
 }
 
 /// Records who downloads a backup, in the audit log or else in this node's log.
 async fn record_download(api: &Api, extensions: &Extensions) {
-    if api.here().feature_level() < PRINCIPALS {
+    if api.local_state().feature_level() < PRINCIPALS {
         return;
     }
-    let who = Source::of(extensions).principal(extensions.get::<Caller>(), &api.shared.name);
-    let note = Command::Note(Action { action: "download_backup".to_owned(), object: "cluster".to_owned() });
-    if !matches!(timeout(RECORDED_WITHIN, api.replica.propose(note.by(who.clone()).into())).await, Ok(Ok(_))) {
-        warn!(principal = %who, "the audit log may lack this download of a backup");
+    let principal = Source::from_extensions(extensions).principal(extensions.get::<Caller>(), &api.shared.name);
+    let audit_record = Command::Note(Action { action: "download_backup".to_owned(), object: "cluster".to_owned() });
+    if !matches!(
+        timeout(AUDIT_TIMEOUT, api.replica.propose(audit_record.by(principal.clone()).into())).await,
+        Ok(Ok(_))
+    ) {
+        warn!(principal = %principal, "the audit log may lack this download of a backup");
     }
 }

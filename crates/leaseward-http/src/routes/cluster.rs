@@ -39,7 +39,8 @@ async fn status(
     // Lost commits stop every node, so no other one has a better status.
     let has_stopped = matches!(api.replica.leasing().problem, Some((Code::DatabaseLostCommits, _)));
     check_not_quarantined(&api, stale || has_stopped)?;
-    let here = api.read_here(&fresh)?;
+
+    let local = api.read_local(&fresh)?;
     let read = async {
         match stale {
             true => None,
@@ -50,7 +51,8 @@ async fn status(
     };
     let (state, survey) = tokio::join!(read, Survey::take(&api.replica));
     let has_leader = state.is_some() || (stale && !has_stopped && api.reachable_leader().is_some());
-    let (state, replica) = (state.unwrap_or(here), &api.replica);
+
+    let (state, replica) = (state.unwrap_or(local), &api.replica);
     let leasing = Leasing { node_problems: nodes::database_problems(&survey), ..leasing::local(replica, &state) };
     let lost_versions = &api.content.lost_versions();
     let problems = list(Sources { replica, state: &state, survey: &survey, lost_versions, has_leader });
@@ -110,16 +112,16 @@ fn summary(
     }
 }
 
-fn count<'a>(words: impl Iterator<Item = &'a str>) -> BTreeMap<String, u64> {
+fn count<'a>(labels: impl Iterator<Item = &'a str>) -> BTreeMap<String, u64> {
     let mut counts = BTreeMap::new();
-    for word in words {
-        *counts.entry(word.to_owned()).or_default() += 1;
+    for label in labels {
+        *counts.entry(label.to_owned()).or_default() += 1;
     }
     counts
 }
 
 fn health(voters: &[Node], leader: Option<&str>, problems: &[&Problem], leasing: &Leasing) -> (Health, String) {
-    let (all, down) = (voters.len(), voters.iter().filter(|node| !node.up).count());
+    let (total, down) = (voters.len(), voters.iter().filter(|node| !node.up).count());
     let Some(leader) = leader else {
         let sentence = match &leasing.problem {
             Some(DatabaseProblem { code, detail }) => {
@@ -127,25 +129,27 @@ fn health(voters: &[Node], leader: Option<&str>, problems: &[&Problem], leasing:
             }
             // A leader that this node cannot reach continues alone.
             None if leasing.database.is_some() => {
-                format!("no contact with a leader: {down} of {all} voters unreachable")
+                format!("no contact with a leader: {down} of {total} voters unreachable")
             }
-            None => format!("no leader: {down} of {all} voters down; nothing can be committed"),
+            None => format!("no leader: {down} of {total} voters down; nothing can be committed"),
         };
         return (Health::Down, sentence);
     };
-    let able = voters.iter().filter(|node| node.up && !leasing.node_problems.contains_key(&node.name)).count();
-    let spare = able.saturating_sub(leasing.voters_needed);
+
+    let available = voters.iter().filter(|node| node.up && !leasing.node_problems.contains_key(&node.name)).count();
+    let spare = available.saturating_sub(leasing.voters_needed);
     if down > 0 {
-        let room = match spare {
+        let tolerance = match spare {
             0 => "no further failure can be tolerated".to_owned(),
             spare => format!("{spare} more may fail"),
         };
         let critical = problems.first().filter(|it| it.severity == Urgency::Critical);
         let critical = critical.map_or_else(String::new, |it| format!("; {}", it.text));
-        return (Health::Degraded, format!("{down} of {all} voters down, {room}{critical}"));
+        return (Health::Degraded, format!("{down} of {total} voters down, {tolerance}{critical}"));
     }
+
     match problems.len() {
-        0 => (Health::Ok, format!("all {all} voters up, {leader} leads, {spare} may fail")),
+        0 => (Health::Ok, format!("all {total} voters up, {leader} leads, {spare} may fail")),
         1 => (Health::Degraded, problems[0].text.clone()),
         more => (Health::Degraded, format!("{more} problems, first: {}", problems[0].text)),
     }

@@ -95,7 +95,7 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    pub(crate) fn of(params: &EventParams) -> Result<Self, Fault> {
+    pub(crate) fn from_params(params: &EventParams) -> Result<Self, Fault> {
         let kinds =
             params.kinds.as_deref().unwrap_or_default().split(',').map(str::trim).filter(|kind| !kind.is_empty());
         let kinds: Vec<String> = kinds.map(ToOwned::to_owned).collect();
@@ -106,13 +106,13 @@ impl Filter {
         Ok(Self { kinds, prefix: params.prefix.clone(), since, until })
     }
 
-    fn takes_all(&self) -> bool {
+    fn matches_all(&self) -> bool {
         self.kinds.is_empty() && self.prefix.is_empty()
     }
 
-    fn takes(&self, recorded: &RecordedEvent) -> bool {
+    fn matches(&self, recorded: &RecordedEvent) -> bool {
         let kind = recorded.event.kind();
-        (self.kinds.is_empty() || self.kinds.iter().any(|wanted| wanted == kind))
+        (self.kinds.is_empty() || self.kinds.iter().any(|selected| selected == kind))
             && self.since.is_none_or(|since| recorded.at >= since)
             && self.until.is_none_or(|until| recorded.at < until)
             && (self.prefix.is_empty() || recorded.event.subject().starts_with(&self.prefix))
@@ -142,9 +142,10 @@ async fn events(
     headers: HeaderMap,
     Params(params): Params<EventParams>,
 ) -> Result<Response, Fault> {
-    let filter = Filter::of(&params)?;
+    let filter = Filter::from_params(&params)?;
     let header = |name| headers.get(name).and_then(|value| value.to_str().ok());
     let state = api.read(&fresh).await?;
+
     if !header(header::ACCEPT).is_some_and(|accept| accept.contains("text/event-stream")) {
         if params.revisions.is_some() {
             return Err(
@@ -153,30 +154,35 @@ async fn events(
         }
         return Ok(list(&api, &fresh, &filter, &params).await?.into_response());
     }
+
     let is_list = params.wait.is_some() || params.limit.is_some() || params.before.is_some();
     if is_list || params.since.is_some() || params.until.is_some() {
-        let why = "`wait`, `limit`, `before`, `since` and `until` cannot be used with a stream";
-        return Err(problem::of(Code::Invalid, why).into());
+        let reason = "`wait`, `limit`, `before`, `since` and `until` cannot be used with a stream";
+        return Err(problem::of(Code::Invalid, reason).into());
     }
     let keep_alive = KeepAlive::new().interval(STREAM_COMMENT).text("");
     let published = api.replica.published();
     let is_behind = falls_behind(api.clone(), fresh.clone());
-    if let Some(each) = params.revisions {
-        if !filter.takes_all() || params.after.is_some() {
+
+    if let Some(interval) = params.revisions {
+        if !filter.matches_all() || params.after.is_some() {
             return Err(
                 problem::of(Code::Invalid, "`revisions` cannot be combined with `kinds`, `prefix` or `after`").into()
             );
         }
-        let moves = RevisionStream { published, each: wait(each)?.max(REVISIONS_EACH_MIN), last_sent: None };
+        let ticker = RevisionStream { published, interval: wait(interval)?.max(REVISIONS_EACH_MIN), last_sent: None };
         return Ok(
-            (UNBUFFERED, Sse::new(revisions(moves).take_until(is_behind)).keep_alive(keep_alive)).into_response()
+            (UNBUFFERED, Sse::new(revisions(ticker).take_until(is_behind)).keep_alive(keep_alive)).into_response()
         );
     }
+
+    // A client that reconnects repeats its original query, so the header takes precedence over `after`.
     let resumed = match headers.get("last-event-id").map(|id| id.to_str().ok().and_then(|id| id.parse().ok())) {
         Some(None) => return Err(problem::of(Code::Invalid, "Last-Event-ID must be a revision").into()),
         Some(Some(id)) => Some(Revision(id)),
         None => params.after.map(Into::into),
     };
+
     let mut follow = EventStream {
         published,
         filter,
@@ -187,7 +193,7 @@ async fn events(
         },
     };
     if is_from_before_restore(&fresh, follow.after, state.revision()) {
-        follow.start_over(&state);
+        follow.restart_from_snapshot(&state);
     }
     Ok((UNBUFFERED, Sse::new(lines(follow).take_until(is_behind)).keep_alive(keep_alive)).into_response())
 }
@@ -205,6 +211,7 @@ async fn list(
     if params.before.is_some() && params.after.is_some() {
         return Err(problem::of(Code::Invalid, "`after` and `before` cannot be combined").into());
     }
+
     let deadline = Instant::now() + params.wait.map(wait).transpose()?.unwrap_or_default();
     let mut published = api.replica.published();
     if let Some(after) = params.after.map(Revision::from)
@@ -212,6 +219,7 @@ async fn list(
     {
         return Err(compacted(&published.borrow().state, after));
     }
+
     let mut is_late = Instant::now() >= deadline;
     let mut is_behind = std::pin::pin!(falls_behind(api.clone(), fresh.clone()));
     loop {
@@ -229,6 +237,7 @@ async fn list(
             };
             return Ok(At(state.revision(), Json(list)));
         }
+
         is_late = tokio::select! {
             changed = published.changed() => changed.is_err() || Instant::now() >= deadline,
             () = sleep_until(deadline) => true,
@@ -238,7 +247,7 @@ async fn list(
             // Confirm that the state is current before reporting that nothing happened.
             api.read(fresh).await?;
         } else {
-            api.read_here(fresh)?;
+            api.read_local(fresh)?;
         }
     }
 }
@@ -270,9 +279,9 @@ fn after_revision<'a>(
     after: Revision,
     limit: usize,
 ) -> Result<(Vec<&'a RecordedEvent>, Revision), Fault> {
-    let kept = state.events_after(after).ok_or_else(|| compacted(state, after))?;
+    let retained = state.events_after(after).ok_or_else(|| compacted(state, after))?;
     let mut items: Vec<&RecordedEvent> = Vec::new();
-    for recorded in kept.filter(|recorded| filter.takes(recorded)) {
+    for recorded in retained.filter(|recorded| filter.matches(recorded)) {
         let last = items.last().map(|last| last.revision);
         if items.len() >= limit && last != Some(recorded.revision) {
             return Ok((items, last.unwrap_or(after)));
@@ -290,8 +299,8 @@ fn newest<'a>(
     limit: usize,
 ) -> Vec<&'a RecordedEvent> {
     let mut items: Vec<&RecordedEvent> = Vec::new();
-    let known = state.ledger().rev().skip_while(|recorded| before.is_some_and(|before| recorded.revision >= before));
-    for recorded in known.filter(|recorded| filter.takes(recorded)) {
+    let older = state.ledger().rev().skip_while(|recorded| before.is_some_and(|before| recorded.revision >= before));
+    for recorded in older.filter(|recorded| filter.matches(recorded)) {
         if items.len() >= limit && items.last().map(|last| last.revision) != Some(recorded.revision) {
             break;
         }
@@ -342,7 +351,7 @@ fn lines(follow: EventStream) -> impl Stream<Item = Result<Line, Infallible>> {
                 return Some((Ok(next), follow));
             }
             let state = std::sync::Arc::clone(&follow.published.borrow_and_update().state);
-            follow.take(&state);
+            follow.queue_events(&state);
             if follow.waiting.is_empty() && follow.published.changed().await.is_err() {
                 return None;
             }
@@ -351,25 +360,26 @@ fn lines(follow: EventStream) -> impl Stream<Item = Result<Line, Infallible>> {
 }
 
 impl EventStream {
-    fn take(&mut self, state: &ClusterState) {
+    fn queue_events(&mut self, state: &ClusterState) {
         match after_revision(state, &self.filter, self.after, STREAM_EVENTS_AT_ONCE) {
             Ok((items, revision)) => {
                 for (i, recorded) in items.iter().enumerate() {
                     let is_last = items.get(i + 1).is_none_or(|next| next.revision != recorded.revision);
                     let line = line("change", &describe_in(state, recorded));
+                    // Only a revision's last event has an ID, so a client never resumes in the middle of a revision.
                     self.waiting.push_back(if is_last { line.id(recorded.revision.to_string()) } else { line });
                 }
                 self.after = revision;
             }
-            Err(_) => self.start_over(state),
+            Err(_) => self.restart_from_snapshot(state),
         }
     }
 
     /// Tells the reader that it cannot resume, and starts again from a snapshot. Either events were compacted, or the
     /// cluster was restored since the reader's revision.
-    fn start_over(&mut self, state: &ClusterState) {
-        let gone = Compacted { after: self.after.into(), compacted: state.compacted().into() };
-        self.waiting.extend([line("compacted", &gone), snapshot(state)]);
+    fn restart_from_snapshot(&mut self, state: &ClusterState) {
+        let notice = Compacted { after: self.after.into(), compacted: state.compacted().into() };
+        self.waiting.extend([line("compacted", &notice), snapshot(state)]);
         self.after = state.revision();
     }
 }
@@ -377,24 +387,24 @@ impl EventStream {
 /// The state of a revision stream.
 struct RevisionStream {
     published: watch::Receiver<Published>,
-    each: std::time::Duration,
+    interval: std::time::Duration,
     /// The revision that was sent last, and when.
     last_sent: Option<(Revision, Instant)>,
 }
 
-fn revisions(moves: RevisionStream) -> impl Stream<Item = Result<Line, Infallible>> {
-    stream::unfold(moves, |mut moves| async move {
-        if let Some((_, at)) = moves.last_sent {
-            sleep_until(at + moves.each).await;
+fn revisions(ticker: RevisionStream) -> impl Stream<Item = Result<Line, Infallible>> {
+    stream::unfold(ticker, |mut ticker| async move {
+        if let Some((_, at)) = ticker.last_sent {
+            sleep_until(at + ticker.interval).await;
         }
         loop {
-            let revision = moves.published.borrow_and_update().state.revision();
-            if moves.last_sent.is_none_or(|(last_sent, _)| last_sent != revision) {
-                moves.last_sent = Some((revision, Instant::now()));
+            let revision = ticker.published.borrow_and_update().state.revision();
+            if ticker.last_sent.is_none_or(|(last_sent, _)| last_sent != revision) {
+                ticker.last_sent = Some((revision, Instant::now()));
                 let last_sent = line("revision", &Snapshot { revision: revision.into() });
-                return Some((Ok(last_sent.id(revision.to_string())), moves));
+                return Some((Ok(last_sent.id(revision.to_string())), ticker));
             }
-            moves.published.changed().await.ok()?;
+            ticker.published.changed().await.ok()?;
         }
     })
 }

@@ -28,7 +28,7 @@ fn state(entries: u64) -> ClusterState {
 }
 
 #[test]
-fn a_list_goes_on_where_it_stopped() {
+fn list_resumes_after_the_last_revision() {
     let state = state(10);
     let filter = Filter::default();
     let (items, next) = after_revision(&state, &filter, Revision(2), 3).unwrap();
@@ -50,7 +50,7 @@ fn reader_behind_compaction_is_notified() {
 }
 
 #[test]
-fn what_happened_is_read_backwards_to_its_beginning_within_a_window() {
+fn history_pages_backwards_within_a_time_window() {
     let state = state(10);
     let filter = Filter { since: Some(UnixMillis(3)), until: Some(UnixMillis(9)), ..Filter::default() };
     let (mut before, mut read) = (None, Vec::new());
@@ -64,7 +64,7 @@ fn what_happened_is_read_backwards_to_its_beginning_within_a_window() {
 }
 
 #[test]
-fn events_of_one_entry_are_never_apart() {
+fn events_of_one_entry_are_not_split() {
     let mut state = state(1);
     let acquire = Acquire {
         lease: "a".parse().unwrap(),
@@ -75,8 +75,8 @@ fn events_of_one_entry_are_never_apart() {
         lock_delay_ms: 0,
         meta: BTreeMap::new(),
     };
-    let both = Command::AcquireOpening { name: "c".into(), ttl_ms: 3_000, acquire };
-    for (revision, command) in [(2, Command::RaiseFeatureLevel { to: 1, term: Term(1) }), (3, both)] {
+    let open_and_acquire = Command::AcquireOpening { name: "c".into(), ttl_ms: 3_000, acquire };
+    for (revision, command) in [(2, Command::RaiseFeatureLevel { to: 1, term: Term(1) }), (3, open_and_acquire)] {
         state.apply(&entry(revision, command));
     }
     let found = newest(&state, &Filter::default(), None, 1);

@@ -49,7 +49,7 @@ async fn object(
             explain::machine(&*api.read(&fresh).await?, &machine).ok_or_else(|| not_found("machine", &machine))?
         }
         "node" => {
-            let state = api.read_here(&fresh.here())?;
+            let state = api.read_local(&fresh.local())?;
             let survey = Survey::take(&api.replica).await;
             let (all, node_problems) = (nodes(&survey), database_problems(&survey));
             let leasing = Leasing { node_problems, ..leasing::local(&api.replica, &state) };

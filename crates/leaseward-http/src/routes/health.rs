@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Consistency, Freshness, NoParams, Params, name, not_found};
-use crate::limits::READY_FOR;
+use crate::limits::READINESS_TTL;
 use crate::metrics::Peers;
 use crate::model::{self, ServerHealth};
 use crate::problem;
@@ -44,24 +44,27 @@ async fn livez() -> &'static str {
 /// the node that it replaces must be gone. A rolling deploy may then stop the next node.
 #[utoipa::path(get, path = "/readyz", responses((status = 200, body = String, content_type = "text/plain")))]
 async fn readyz(State(api): State<Api>) -> Result<String, Fault> {
-    let unavailable = |why| Fault::from(problem::of(Code::Unavailable, why));
-    if let Some(why) = api.replica.status().quarantined {
-        return Err(problem::of(Code::Quarantined, why).into());
+    let unavailable = |reason| Fault::from(problem::of(Code::Unavailable, reason));
+    if let Some(reason) = api.replica.status().quarantined {
+        return Err(problem::of(Code::Quarantined, reason).into());
     }
     let leader = api.reachable_leader().ok_or_else(|| unavailable("this node has no contact with a leader"))?;
     if api.replica.is_disk_full() {
         return Err(problem::of(Code::DiskFull, "this node's disk is nearly full").into());
     }
-    if let Some(why) = api.replica.stalled_disk() {
-        return Err(
-            problem::of(Code::Unavailable, format!("this node's disk is stalled: {why} ({})", Code::DiskSlow)).into()
-        );
+    if let Some(reason) = api.replica.stalled_disk() {
+        return Err(problem::of(
+            Code::Unavailable,
+            format!("this node's disk is stalled: {reason} ({})", Code::DiskSlow),
+        )
+        .into());
     }
+
     // Anyone may probe, so one check at a time serves all callers.
     let began = Instant::now();
     let mut last = api.shared.readiness.lock().await;
     let outcome = match *last {
-        Some((at, outcome)) if at + READY_FOR > began && (outcome.is_ok() || at > began) => outcome,
+        Some((at, outcome)) if at + READINESS_TTL > began && (outcome.is_ok() || at > began) => outcome,
         _ => {
             let outcome = check_serving(&api).await;
             *last = Some((Instant::now(), outcome));
@@ -111,26 +114,29 @@ async fn server(
     check_not_quarantined(&api, fresh.consistency() == Consistency::Stale)?;
     let fresh = fresh.or(Consistency::Stale);
     let state = api.read(&fresh).await?;
-    let server = instances::probed(&state, &server, params.machine.as_deref()).cloned().unwrap_or(server);
+
+    let server = instances::probe_target(&state, &server, params.machine.as_deref()).cloned().unwrap_or(server);
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
     let object = view::server(&state, &server, found);
+
     let is_serving = is_serving(&state, &server);
     if is_serving {
         // A state older than the TTL proves nothing: the machine's session may have expired, and the server with it.
         let session = found.assignment().and_then(|at| state.session(at.session));
-        let lasts = Duration::from_millis(session.map_or(0, |session| session.ttl_ms));
+        let ttl = Duration::from_millis(session.map_or(0, |session| session.ttl_ms));
         let age = fresh.as_of().map(|as_of| as_of.elapsed());
-        if age.is_none_or(|age| age > lasts) {
-            let when = age
+        if age.is_none_or(|age| age > ttl) {
+            let age_text = age
                 .map_or_else(|| "an unknown time ago".to_owned(), |age| format!("{} ago", model::Duration::from(age)));
-            let why = format!("this node last saw {server} running {when}; its lease may have expired since");
-            let mut late = problem::of(Code::TooStale, why);
+            let reason = format!("this node last saw {server} running {age_text}; its lease may have expired since");
+            let mut late = problem::of(Code::TooStale, reason);
             "try another node: this one has no contact with a leader".clone_into(&mut late.hint);
             return Err(late.into());
         }
     }
-    let is_there = params.machine.is_none() || params.machine == object.machine;
-    let status = if is_serving && is_there { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+
+    let is_on_machine = params.machine.is_none() || params.machine == object.machine;
+    let status = if is_serving && is_on_machine { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let health =
         ServerHealth { server: server.to_string(), phase: object.phase, machine: object.machine, token: object.token };
     Ok(At(state.revision(), (status, Json(health)).into_response()))
@@ -139,7 +145,8 @@ async fn server(
 /// Returns metrics in the Prometheus text format.
 #[utoipa::path(get, path = "/metrics", responses((status = 200, body = String, content_type = "text/plain")))]
 async fn metrics(State(api): State<Api>, Params(NoParams {}): Params<NoParams>) -> Result<Response, Fault> {
-    let (survey, leader) = (Survey::take(&api.replica).await, api.reachable_leader());
+    let survey = Survey::take(&api.replica).await;
+    let leader = api.reachable_leader();
     let clock_offset_ms = stats(&survey, leader.as_deref()).get(&api.shared.name).and_then(|own| own.clock_offset_ms);
     let peers = Peers { nodes: nodes(&survey), survey, has_leader: leader.is_some(), clock_offset_ms };
     let page = api.shared.metrics.render(api.replica.clone(), peers, api.content.lost_versions()).await;

@@ -22,7 +22,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(create, revoke))
 }
 
-fn shown((name, token): (&TokenName, &tls::JoinToken)) -> JoinToken {
+fn token_view((name, token): (&TokenName, &tls::JoinToken)) -> JoinToken {
     JoinToken {
         name: name.to_string(),
         role: token.role.to_string(),
@@ -42,7 +42,7 @@ async fn list(
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
     let all = page.state.tls().join_tokens.iter().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (tokens, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let items = tokens.into_iter().map(shown).collect();
+    let items = tokens.into_iter().map(token_view).collect();
     Ok(At(page.revision, Json(JoinTokenList { revision: page.revision.into(), items, next_page })))
 }
 
@@ -60,18 +60,21 @@ async fn create(
     Path(token): Path<String>,
     Body(body): Body<CreateJoinToken>,
 ) -> Result<At<(StatusCode, Json<JoinToken>)>, Fault> {
-    let named: TokenName = name(&token)?;
+    let token_name: TokenName = name(&token)?;
     let token = tls::JoinToken {
         hash: digest(&body.secret_hash)?,
-        role: body.role.parse().map_err(|refusal| api.refused(&refusal))?,
+        role: body.role.parse().map_err(|refusal| api.refusal_fault(&refusal))?,
         machine: body.machine.as_deref().map(name).transpose()?,
         replace: body.replace,
         gateway: body.gateway,
         until: UnixMillis(wall_millis().saturating_add(body.ttl.unwrap_or(JOIN_TOKEN_TTL.into()).millis())),
         used_by: None,
     };
-    let created = shown((&named, &token));
-    Ok(At(commit(&api, &write, TlsChange::JoinToken(named, Some(token))).await?, (StatusCode::CREATED, Json(created))))
+    let created = token_view((&token_name, &token));
+    Ok(At(
+        commit(&api, &write, TlsChange::JoinToken(token_name, Some(token))).await?,
+        (StatusCode::CREATED, Json(created)),
+    ))
 }
 
 /// Revokes a join token.

@@ -23,7 +23,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use crate::api::Api;
-use crate::extract::{Body, Freshness, NoParams, Params, Write, is_here, name, not_found, wait};
+use crate::extract::{Body, Freshness, NoParams, Params, Write, check_applied, name, not_found, wait};
 use crate::limits::TTL_MS_USUAL;
 use crate::model::{self, AcquireLease, Lease, LeaseList, Revoke, Wide};
 use crate::page::Page;
@@ -121,22 +121,22 @@ async fn acquire(
     write.without_version()?;
     let time_limit = body.wait.map(wait).transpose()?.filter(|wait| !wait.is_zero());
     let ttl_ms = body.ttl.map_or(TTL_MS_USUAL, model::Duration::millis);
-    let begun = Instant::now();
+    let started = Instant::now();
 
     // Propose in a separate task. If the client disconnects meanwhile, the task still produces the claim, and dropping
     // it withdraws the acquire.
-    let claim = Claim::make(api.clone(), write, lease, body, ttl_ms, time_limit.is_some());
+    let claim = Claim::propose(api.clone(), write, lease, body, ttl_ms, time_limit.is_some());
     let mut claim = spawn(claim).await.map_err(|error| problem::of(Code::Internal, error.to_string()))??;
 
     let outcome = match claim.queued {
-        true => claim.wait(begun + time_limit.unwrap_or_default(), ttl_ms).await,
+        true => claim.wait(started + time_limit.unwrap_or_default(), ttl_ms).await,
         false => Ok(()),
     };
     let granted = match outcome {
-        Ok(()) => claim.granted(begun),
+        Ok(()) => claim.granted(started),
         Err(mut fault) => {
             if let Fault::Problem(problem) = &mut fault {
-                problem.waited = time_limit.map(|_| begun.elapsed().into());
+                problem.waited = time_limit.map(|_| started.elapsed().into());
             }
             Err(fault)
         }
@@ -152,7 +152,7 @@ async fn acquire(
             claim.open = false;
             // If the outcome is unknown, keep a possible grant: the caller can retry with the same key.
             if !matches!(&fault, Fault::Problem(problem) if problem.code == Code::OutcomeUnknown) {
-                claim.give_up().await;
+                claim.cancel().await;
             }
             Err(fault)
         }
@@ -194,7 +194,7 @@ async fn open_then_acquire(
         (_, other) => return Err(unexpected(&other)),
     };
     acquire.session = session;
-    match api.commit(write, 0, Vec::new(), Command::Acquire(acquire)).await {
+    match api.commit_single(write, Command::Acquire(acquire)).await {
         Ok((committed, reply)) => Ok((session, committed, reply)),
         Err(fault) => {
             api.replica.propose(Command::EndSession { session }.into()).await.ok();
@@ -208,8 +208,8 @@ fn unexpected(reply: &Reply) -> Fault {
 }
 
 /// Under overload, a waiter that gives up retries its withdrawal for this long, at the interval below.
-const LEAVES_WITHIN: Duration = Duration::from_secs(3);
-const LEAVES_AGAIN_AFTER: Duration = Duration::from_millis(200);
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(3);
+const WITHDRAW_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// An acquire in progress. It is withdrawn if the client disconnects, unless it was granted under an idempotency key.
 struct Claim {
@@ -218,7 +218,7 @@ struct Claim {
     session: SessionId,
     holder: String,
     /// The session was opened for this request.
-    is_ours: bool,
+    owns_session: bool,
     queued: bool,
     /// The caller has an idempotency key, with which it can get the result from any node.
     is_named: bool,
@@ -230,7 +230,7 @@ struct Claim {
 
 impl Claim {
     /// Proposes the acquire. That is one entry, even if a session is opened for it.
-    async fn make(
+    async fn propose(
         api: Api,
         write: Write,
         lease: LeaseName,
@@ -238,50 +238,53 @@ impl Claim {
         ttl_ms: u64,
         wait: bool,
     ) -> Result<Self, Fault> {
-        let named = body.session.map(|session| SessionId(session.0));
-        if named.is_none() && write.fence.is_some() {
+        let requested_session = body.session.map(|session| SessionId(session.0));
+        if requested_session.is_none() && write.fence.is_some() {
             let detail = "an acquire with Leaseward-Fence requires an existing `session`";
             return Err(problem::of(Code::Unsupported, detail).into());
         }
+
         let acquire = Acquire {
             lease: lease.clone(),
-            session: named.unwrap_or(SessionId(0)),
+            session: requested_session.unwrap_or(SessionId(0)),
             holder: body.holder.clone(),
             wait,
             priority: body.priority,
             lock_delay_ms: body.lock_delay.map_or(0, model::Duration::millis),
             meta: body.meta,
         };
-        let (session, committed, reply) = match named {
+        let (session, committed, reply) = match requested_session {
             Some(session) => {
-                let (committed, reply) = api.commit(&write, 0, Vec::new(), Command::Acquire(acquire)).await?;
+                let (committed, reply) = api.commit_single(&write, Command::Acquire(acquire)).await?;
                 (session, committed, reply)
             }
             None => open_and_acquire(&api, &write, ttl_ms, acquire).await?,
         };
+
         let queued = match reply {
             Reply::Granted { .. } => false,
             Reply::Queued { .. } => true,
             other => return Err(unexpected(&other)),
         };
-        let (is_ours, is_named) = (named.is_none(), write.is_named());
-        Ok(Self { api, lease, session, holder: body.holder, is_ours, queued, is_named, committed, open: true })
+        let (owns_session, is_named) = (requested_session.is_none(), write.is_named());
+        Ok(Self { api, lease, session, holder: body.holder, owns_session, queued, is_named, committed, open: true })
     }
 
     /// Waits for the grant. Meanwhile it renews a session that it opened, because the client does not know it yet.
     async fn wait(&self, deadline: Instant, ttl_ms: u64) -> Result<(), Fault> {
         let mut published = self.api.replica.published();
-        let each = Duration::from_millis(ttl_ms / 4);
-        let mut renew_at = Instant::now() + each;
+        let renew_interval = Duration::from_millis(ttl_ms / 4);
+        let mut renew_at = Instant::now() + renew_interval;
+
         loop {
             let state = std::sync::Arc::clone(&published.borrow_and_update().state);
             // Until this node has applied the claim's entry, its queue does not show the waiter.
-            is_here(&state, self.committed, &self.what())?;
+            check_applied(&state, self.committed, &self.subject())?;
             if self.is_granted(&state) {
                 return Ok(());
             }
             if state.session(self.session).is_none() {
-                return Err(self.api.refused(&Refusal::NoSession { session: self.session }));
+                return Err(self.api.refusal_fault(&Refusal::NoSession { session: self.session }));
             }
             let waits = state.lease(&self.lease).is_some_and(|lease| {
                 lease.waiters.iter().any(|waiter| waiter.session == self.session && waiter.holder == self.holder)
@@ -289,18 +292,19 @@ impl Claim {
             if !waits {
                 return Err(self.held());
             }
+
             tokio::select! {
                 changed = published.changed() => if changed.is_err() { return Err(self.held()) },
                 () = sleep_until(deadline) => return self.withdraw().await,
-                () = sleep_until(renew_at), if self.is_ours => {
-                    renew_at = Instant::now() + each;
+                () = sleep_until(renew_at), if self.owns_session => {
+                    renew_at = Instant::now() + renew_interval;
                     self.renew().await;
                 }
             }
         }
     }
 
-    fn what(&self) -> String {
+    fn subject(&self) -> String {
         format!("the request of {} for lease/{}", self.holder, self.lease)
     }
 
@@ -314,15 +318,15 @@ impl Claim {
     /// waiter could be granted the lease later, and the caller would renew it without knowing.
     async fn withdraw(&self) -> Result<(), Fault> {
         let has_left = self.leave().await;
-        if self.is_granted(&self.api.here()) {
+        if self.is_granted(&self.api.local_state()) {
             return Ok(());
         }
-        match has_left || self.is_ours {
+        match has_left || self.owns_session {
             true => Err(self.held()),
             false => {
                 let detail = format!(
                     "{} timed out, but may still be queued and granted later: check the lease, or retry",
-                    self.what()
+                    self.subject()
                 );
                 Err(problem::of(Code::OutcomeUnknown, detail).into())
             }
@@ -331,14 +335,14 @@ impl Claim {
 
     /// Leaves the queue, with retries under overload. Returns whether the withdrawal is committed and applied here.
     async fn leave(&self) -> bool {
-        let until = Instant::now() + LEAVES_WITHIN;
+        let until = Instant::now() + WITHDRAW_TIMEOUT;
         loop {
             let (lease, session, holder) = (self.lease.clone(), self.session, self.holder.clone());
             match self.api.replica.propose(Command::Withdraw { lease, session, holder }.into()).await {
                 // A node with a stalled disk gets the reply without applying it, and so may miss an earlier grant.
-                Ok(done) => return self.api.here().revision() >= done.revision,
+                Ok(done) => return self.api.local_state().revision() >= done.revision,
                 Err(error @ NotCommitted::Overloaded(_)) if error.is_retryable() && Instant::now() < until => {
-                    sleep(LEAVES_AGAIN_AFTER).await;
+                    sleep(WITHDRAW_RETRY_INTERVAL).await;
                 }
                 Err(_) => return false,
             }
@@ -351,9 +355,9 @@ impl Claim {
     }
 
     fn held(&self) -> Fault {
-        let state = self.api.here();
+        let state = self.api.local_state();
         match state.lease(&self.lease).and_then(leaseward_state::lease::Lease::grant) {
-            Some(grant) => self.api.refused(&Refusal::Held {
+            Some(grant) => self.api.refusal_fault(&Refusal::Held {
                 lease: self.lease.to_string(),
                 holder: grant.holder.clone(),
                 token: grant.token,
@@ -367,20 +371,20 @@ impl Claim {
         }
     }
 
-    fn granted(&self, begun: Instant) -> Result<At<Response>, Fault> {
-        let state = self.api.here();
-        is_here(&state, self.committed, &self.what())?;
+    fn granted(&self, started: Instant) -> Result<At<Response>, Fault> {
+        let state = self.api.local_state();
+        check_applied(&state, self.committed, &self.subject())?;
         if !self.is_granted(&state) {
             return Err(self.held());
         }
         let found = state.lease(&self.lease).ok_or_else(|| not_found("lease", &self.lease))?;
-        let mut remaining = sessions::remaining_here(&self.api, self.session);
-        if let Some(session) = state.session(self.session).filter(|_| self.is_ours && !self.queued)
+        let mut remaining = sessions::local_remaining(&self.api, self.session);
+        if let Some(session) = state.session(self.session).filter(|_| self.owns_session && !self.queued)
             && let Some(grant) = found.grant()
         {
             // This request opened the session, unless it is a retry under an idempotency key.
             let retried = self.is_named.then(|| self.api.replica.age_of(grant.at, grant.token.revision()));
-            let age = begun.elapsed().max(retried.unwrap_or_default());
+            let age = started.elapsed().max(retried.unwrap_or_default());
             remaining.entry(self.session).or_insert(Duration::from_millis(session.ttl_ms).saturating_sub(age));
         }
         let object = view::lease(&state, &remaining, &self.lease, found);
@@ -389,9 +393,9 @@ impl Claim {
 
     /// Undoes the request, but keeps a grant that another node may have reported to the caller. If none did, the
     /// session is not renewed, and expires.
-    async fn give_up(&self) {
+    async fn cancel(&self) {
         let has_left = !self.queued || self.leave().await;
-        if !self.is_ours || self.is_named && (!has_left || self.is_granted(&self.api.here())) {
+        if !self.owns_session || self.is_named && (!has_left || self.is_granted(&self.api.local_state())) {
             return;
         }
         self.api.replica.propose(Command::EndSession { session: self.session }.into()).await.ok();
@@ -411,7 +415,7 @@ impl Drop for Claim {
             open: false,
             ..*self
         };
-        spawn(async move { claim.give_up().await });
+        spawn(async move { claim.cancel().await });
     }
 }
 
@@ -438,7 +442,7 @@ async fn release(
 ) -> Result<At<StatusCode>, Fault> {
     write.without_version()?;
     let command = Command::Release { lease: name(&lease)?, token: params.token.into() };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(&write, command).await?;
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
@@ -454,7 +458,7 @@ async fn revoke(
 ) -> Result<At<StatusCode>, Fault> {
     write.without_condition()?;
     let command = Command::Revoke { lease: name(&body.name)?, token: body.token.map(Into::into) };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(&write, command).await?;
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
@@ -468,6 +472,6 @@ async fn resume(
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     write.without_condition()?;
-    let (revision, _) = api.commit(&write, 0, Vec::new(), LeaseCommand::EndRestoreWait.into()).await?;
+    let (revision, _) = api.commit_single(&write, LeaseCommand::EndRestoreWait.into()).await?;
     Ok(At(revision, StatusCode::NO_CONTENT))
 }

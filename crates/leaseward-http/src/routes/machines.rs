@@ -77,7 +77,7 @@ async fn remove(
 ) -> Result<At<StatusCode>, Fault> {
     write.without_condition()?;
     let command = Command::RemoveMachine { machine: name(&machine)? };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(&write, command).await?;
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
@@ -93,7 +93,7 @@ async fn labels(
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let machine: MachineName = name(&machine)?;
-    shown_labels(&*api.read(&fresh).await?, &machine, Vec::new())
+    labels_response(&*api.read(&fresh).await?, &machine, Vec::new())
 }
 
 /// Sets, removes or resets labels of a machine.
@@ -113,23 +113,23 @@ async fn label(
 ) -> Result<At<Response>, Fault> {
     let machine: MachineName = name(&machine)?;
     let change = LabelChange { set, remove: remove.into_iter().collect(), reset: reset.into_iter().collect() };
-    let state = api.read_now().await?;
+    let state = api.read_linearizable().await?;
     let mut effects = view::label::effects(&state, &machine, &change);
     let command = Command::LabelMachine { machine: machine.clone(), change: Box::new(change) };
     if !write.dry_run {
         effects.extend(view::label::moves(&state, &command));
     }
     match api.commit(&write, 0, if_match(&write, &machine), command).await {
-        Ok((revision, _)) => shown_labels(&*api.after(revision, "the change")?, &machine, effects),
-        Err(Fault::Foreseen(mut prediction)) => {
+        Ok((revision, _)) => labels_response(&*api.state_after(revision, "the change")?, &machine, effects),
+        Err(Fault::DryRun(mut prediction)) => {
             prediction.sentence.extend(effects.iter().flat_map(|effect| ["; ", effect.as_str()]));
-            Err(Fault::Foreseen(prediction))
+            Err(Fault::DryRun(prediction))
         }
         Err(fault) => Err(fault),
     }
 }
 
-fn shown_labels(
+fn labels_response(
     state: &leaseward_state::State,
     machine: &MachineName,
     effects: Vec<String>,
@@ -158,18 +158,18 @@ async fn cordon(
     Body(body): Body<model::Cordon>,
 ) -> Result<At<Response>, Fault> {
     let quarantine = body.quarantine;
-    let state = api.read_now().await?;
-    let mut cordon = of(&api, body, false, quarantine).await?;
+    let state = api.read_linearizable().await?;
+    let mut cordon = build_cordon(&api, body, false, quarantine).await?;
     let before = state.machine(&name(&machine)?).and_then(|found| found.cordoned.as_ref());
     if let Some(drain) = before.filter(|before| before.drains) {
         cordon.drains = true;
         cordon.until = cordon.until.zip(drain.until).map(|(one, other)| one.max(other));
     }
     let revision = set_cordon(&api, &machine, &write, Some(cordon)).await?;
-    shown(&api, &machine, revision)
+    machine_response(&api, &machine, revision)
 }
 
-async fn of(api: &Api, body: model::Cordon, drains: bool, quarantine: bool) -> Result<Cordon, Fault> {
+async fn build_cordon(api: &Api, body: model::Cordon, drains: bool, quarantine: bool) -> Result<Cordon, Fault> {
     Ok(Cordon { why: body.reason, drains, quarantine, until: from_now(api, body.lasting).await? })
 }
 
@@ -192,9 +192,10 @@ async fn drain(
         let why = "a `deadline` of 0 would fail the drain at once: give a longer one, or omit it for the default";
         return Err(problem::of(Code::Invalid, why).into());
     }
-    let (state, conditions) = (api.read_now().await?, if_match(&write, &machine));
+    let state = api.read_linearizable().await?;
+    let conditions = if_match(&write, &machine);
     crate::server::mounts::check_drain(&api, &write, &state, &machine).await?;
-    let cordon = of(&api, model::Cordon { reason, lasting, quarantine }, true, false).await?;
+    let cordon = build_cordon(&api, model::Cordon { reason, lasting, quarantine }, true, false).await?;
     let command = if deadline.is_none() && (write.dry_run || state.feature_level() < QUERIES) {
         Command::Cordon { machine, cordon: Some(cordon) }
     } else {
@@ -217,7 +218,7 @@ async fn resume(
     write: Write,
 ) -> Result<At<Response>, Fault> {
     let revision = set_cordon(&api, &machine, &write, None).await?;
-    shown(&api, &machine, revision)
+    machine_response(&api, &machine, revision)
 }
 
 /// Confirms that a lost machine is dead.
@@ -241,8 +242,8 @@ async fn confirm_dead(
         return Err(problem::of(Code::Invalid, detail).into());
     }
     let command = Command::ConfirmDead { machine: name(&machine)?, by: body.by };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
-    shown(&api, &machine, revision)
+    let (revision, _) = api.commit_single(&write, command).await?;
+    machine_response(&api, &machine, revision)
 }
 
 async fn set_cordon(api: &Api, machine: &str, write: &Write, cordon: Option<Cordon>) -> Result<Revision, Fault> {
@@ -252,9 +253,9 @@ async fn set_cordon(api: &Api, machine: &str, write: &Write, cordon: Option<Cord
     Ok(revision)
 }
 
-fn shown(api: &Api, machine: &str, committed: Revision) -> Result<At<Response>, Fault> {
+fn machine_response(api: &Api, machine: &str, committed: Revision) -> Result<At<Response>, Fault> {
     let machine: MachineName = name(machine)?;
-    let state = api.after(committed, "the change")?;
+    let state = api.state_after(committed, "the change")?;
     let found = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
     Ok(At(state.revision(), tagged(StatusCode::OK, found.modified.0, view::machine(&state, &machine, found))))
 }

@@ -63,7 +63,7 @@ pub(crate) fn needs_force(refusal: &Refusal) -> Fault {
 /// Refuses a read on a quarantined node, whose state is out of date, unless the caller accepts a stale one.
 pub(crate) fn check_not_quarantined(api: &Api, stale: bool) -> Result<(), Fault> {
     match api.replica.status().quarantined {
-        Some(why) if !stale => Err(problem::of(Code::Quarantined, why).into()),
+        Some(reason) if !stale => Err(problem::of(Code::Quarantined, reason).into()),
         _ => Ok(()),
     }
 }

@@ -41,7 +41,7 @@ async fn list(
 ) -> Result<At<Json<NodeList>>, Fault> {
     check_not_quarantined(&api, fresh.consistency() == Consistency::Stale)?;
     // Membership is not part of the state, so there is nothing newer to wait for.
-    let page = Page::open(&api, &fresh.here(), params.limit, params.page.as_deref()).await?;
+    let page = Page::open(&api, &fresh.local(), params.limit, params.page.as_deref()).await?;
     let all = nodes(&Survey::take(&api.replica).await).into_iter().filter(|node| node.name.starts_with(&params.prefix));
     let (items, next_page) = page.take(&api, all, |node| number_key(node.id));
     Ok(At(page.revision, Json(NodeList { revision: page.revision.into(), items, next_page })))
@@ -121,7 +121,7 @@ async fn finish_upgrade(
 async fn retire(api: &Api, write: &Write, force: bool, removal: MemberChange) -> Result<StatusCode, Fault> {
     if !force {
         // The removal may be what repairs a cluster that cannot serve reads, so the local state has to do then.
-        timeout(STATUS_READ_WITHIN, api.read_now()).await.ok();
+        timeout(STATUS_READ_WITHIN, api.read_linearizable()).await.ok();
         api.replica.check_removal(&removal).map_err(|refusal| needs_force(&refusal))?;
     }
     change(api, write, removal).await

@@ -23,7 +23,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 
 /// Returns the response to a write that starts an operation: 202, its current state, and the URL to poll.
 pub(crate) fn accepted(api: &Api, id: Revision) -> Result<At<Response>, Fault> {
-    let state = api.after(id, "the operation")?;
+    let state = api.state_after(id, "the operation")?;
     let operation = operation::all(&state, [id]).pop().ok_or_else(|| not_found("operation", id))?;
     let place = [(header::LOCATION, format!("/v1/operations/{id}"))];
     Ok(At(state.revision(), (StatusCode::ACCEPTED, place, Json(operation)).into_response()))
@@ -54,8 +54,9 @@ async fn list(
     Params(params): Params<OperationParams>,
 ) -> Result<At<Json<OperationList>>, Fault> {
     let page = Page::open(&api, &fresh, params.limit, params.page.as_deref()).await?;
-    let asked = operation::ids(&page.state).filter(|id| !params.running || operation::runs(&page.state, *id));
-    let (ids, next_page) = page.take(&api, asked, |id| number_key(id.0));
+    let matching =
+        operation::ids(&page.state).filter(|id| !params.running || operation::is_in_progress(&page.state, *id));
+    let (ids, next_page) = page.take(&api, matching, |id| number_key(id.0));
     let items = operation::all(&page.state, ids);
     Ok(At(page.revision, Json(OperationList { revision: page.revision.into(), items, next_page })))
 }

@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Freshness, NoParams, Params, Write};
-use crate::limits::LEADER_CLOCK_WITHIN;
+use crate::limits::LEADER_CLOCK_TIMEOUT;
 use crate::model::policy::KeyPolicy;
 use crate::model::{BeginPause, Duration, LeasePolicy, Policy};
 use crate::problem;
@@ -38,10 +38,10 @@ async fn get(
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
     let state = api.read(&fresh).await?;
-    Ok(shown(&state))
+    Ok(policy_response(&state))
 }
 
-fn shown(state: &leaseward_state::State) -> At<Response> {
+fn policy_response(state: &leaseward_state::State) -> At<Response> {
     At(state.revision(), tagged(StatusCode::OK, state.policy().version, Policy::from(state.policy())))
 }
 
@@ -55,7 +55,7 @@ async fn put(
 ) -> Result<At<Response>, Fault> {
     let voters_min = match body.voters_min {
         0 => {
-            let state = api.read_now().await?;
+            let state = api.read_linearizable().await?;
             let is_new = state.has_safe_defaults() || state.revision().0 == 0;
             if is_new { policy::VOTERS_MIN_DEFAULT.min(body.voters_max) } else { 1 }
         }
@@ -72,8 +72,8 @@ async fn replace(
     if_version: Option<u64>,
 ) -> Result<At<Response>, Fault> {
     let command = Command::PutPolicy { policy: Box::new(policy), if_version };
-    let (revision, _) = api.commit(write, 0, Vec::new(), command).await?;
-    Ok(shown(&*api.after(revision, "the policy")?))
+    let (revision, _) = api.commit_single(write, command).await?;
+    Ok(policy_response(&*api.state_after(revision, "the policy")?))
 }
 
 /// Returns the cluster's limits on leases.
@@ -99,7 +99,7 @@ async fn put_leases(
 ) -> Result<At<Json<LeasePolicy>>, Fault> {
     write.without_condition()?;
     let (revision, _) =
-        api.commit(&write, 0, Vec::new(), LeaseCommand::SetMaxTtl { ttl_ms: body.max_ttl.millis() }.into()).await?;
+        api.commit_single(&write, LeaseCommand::SetMaxTtl { ttl_ms: body.max_ttl.millis() }.into()).await?;
     Ok(At(revision, Json(body)))
 }
 
@@ -111,7 +111,7 @@ async fn get_keys(
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Json<KeyPolicy>>, Fault> {
     let state = api.read(&fresh).await?;
-    Ok(At(state.revision(), Json(KeyPolicy::of(&state))))
+    Ok(At(state.revision(), Json(KeyPolicy::from_state(&state))))
 }
 
 /// Replaces the cluster's limits on the history of keys.
@@ -125,8 +125,8 @@ async fn put_keys(
     Body(body): Body<KeyPolicy>,
 ) -> Result<At<Json<KeyPolicy>>, Fault> {
     write.without_condition()?;
-    let (revision, _) = api.commit(&write, 0, Vec::new(), SetKeyHistory(body.to_stored()?).into()).await?;
-    Ok(At(revision, Json(KeyPolicy::of(&*api.after(revision, "the policy")?))))
+    let (revision, _) = api.commit_single(&write, SetKeyHistory(body.to_stored()?).into()).await?;
+    Ok(At(revision, Json(KeyPolicy::from_state(&*api.state_after(revision, "the policy")?))))
 }
 
 /// Starts maintenance.
@@ -158,15 +158,15 @@ async fn end(
 
 /// Changes only the maintenance mode. A concurrent change of the policy is a retryable conflict.
 async fn maintain(api: &Api, write: &Write, maintenance: Option<Pause>) -> Result<At<Response>, Fault> {
-    let known = api.read_now().await?.policy().clone();
-    let version = known.version;
-    replace(api, write, policy::Policy { maintenance, ..known }, Some(version)).await
+    let current = api.read_linearizable().await?.policy().clone();
+    let version = current.version;
+    replace(api, write, policy::Policy { maintenance, ..current }, Some(version)).await
 }
 
 /// Returns the end of a period that begins now. It reads the leader's wall clock, which will stamp the command.
 pub(crate) async fn from_now(api: &Api, lasting: Option<Duration>) -> Result<Option<UnixMillis>, Fault> {
     let Some(lasting) = lasting else { return Ok(None) };
-    let state = api.read_now().await?;
+    let state = api.read_linearizable().await?;
     let now = if state.feature_level() >= CLOCK_STEPS {
         leader_clock(api).await.ok_or_else(|| problem::of_not_committed(&NotCommitted::NoLeader))?
     } else {
@@ -180,7 +180,7 @@ async fn leader_clock(api: &Api) -> Option<u64> {
     if leader == api.replica.node() {
         return Some(wall_millis());
     }
-    match api.replica.ask(leader, Purpose::Control, &RpcRequest::Stats, LEADER_CLOCK_WITHIN).await {
+    match api.replica.ask(leader, Purpose::Control, &RpcRequest::Stats, LEADER_CLOCK_TIMEOUT).await {
         Ok(RpcResponse::Stats { wall_ms, .. }) => Some(wall_ms),
         _ => None,
     }

@@ -12,7 +12,7 @@ use utoipa_axum::routes;
 
 use crate::api::Api;
 use crate::extract::{Body, Consistency, Freshness, NoParams, Params, Write, name};
-use crate::limits::{REMAINING_WITHIN, RENEWALS_MAX, STALE_REMAINING_WITHIN, TTL_MS_USUAL};
+use crate::limits::{REMAINING_TIMEOUT, RENEWALS_MAX, STALE_REMAINING_TIMEOUT, TTL_MS_USUAL};
 use crate::model::{self, KeepAlive, Lease, OpenSession, Renew, Renewed, RenewedOne, Session, SessionList};
 use crate::page::{Page, number_key};
 use crate::response::{At, Fault, tagged};
@@ -27,18 +27,18 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(keep_alive))
 }
 
-/// Returns the remaining time of sessions for a read. A follower asks the leader.
+/// Returns the remaining time of sessions for a read. A follower queries the leader.
 pub(super) async fn remaining(api: &Api, fresh: &Freshness, sessions: Vec<SessionId>) -> view::Remaining {
-    let within = match fresh.consistency() {
+    let time_limit = match fresh.consistency() {
         Consistency::Stale if api.reachable_leader().is_none() => return view::Remaining::new(),
-        Consistency::Stale => STALE_REMAINING_WITHIN,
-        Consistency::Linearizable | Consistency::Leader => REMAINING_WITHIN,
+        Consistency::Stale => STALE_REMAINING_TIMEOUT,
+        Consistency::Linearizable | Consistency::Leader => REMAINING_TIMEOUT,
     };
-    api.replica.remaining(sessions, within).await
+    api.replica.remaining(sessions, time_limit).await
 }
 
 /// Returns the remaining time of a session if this node leads. A write does not spend a round trip on it.
-pub(super) fn remaining_here(api: &Api, session: SessionId) -> view::Remaining {
+pub(super) fn local_remaining(api: &Api, session: SessionId) -> view::Remaining {
     api.replica.sessions().map(|sessions| sessions.remaining_of(&[session])).unwrap_or_default()
 }
 
@@ -69,7 +69,7 @@ async fn get(
 ) -> Result<At<Response>, Fault> {
     let id = session_id(&id)?;
     let state = api.read(&fresh).await?;
-    let found = state.session(id).ok_or_else(|| api.refused(&Refusal::NoSession { session: id }))?;
+    let found = state.session(id).ok_or_else(|| api.refusal_fault(&Refusal::NoSession { session: id }))?;
     let object = view::session(&state, &remaining(&api, &fresh, vec![id]).await, found);
     Ok(At(state.revision(), tagged(StatusCode::OK, found.leases_revision.0, object)))
 }
@@ -87,11 +87,11 @@ async fn open(
     write.without_condition()?;
     let ttl_ms = body.ttl.map_or(TTL_MS_USUAL, model::Duration::millis);
     let command = Command::OpenSession { name: body.name, ttl_ms };
-    let (revision, reply) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, reply) = api.commit_single(&write, command).await?;
     let Reply::Session(id) = reply else { return Err(problem::of(Code::Internal, "no session was opened").into()) };
-    let state = api.after(revision, "the session")?;
-    let found = state.session(id).ok_or_else(|| api.refused(&Refusal::NoSession { session: id }))?;
-    let object = view::session(&state, &remaining_here(&api, id), found);
+    let state = api.state_after(revision, "the session")?;
+    let found = state.session(id).ok_or_else(|| api.refusal_fault(&Refusal::NoSession { session: id }))?;
+    let object = view::session(&state, &local_remaining(&api, id), found);
     Ok(At(revision, tagged(StatusCode::CREATED, found.leases_revision.0, object)))
 }
 
@@ -105,7 +105,7 @@ async fn end(
 ) -> Result<At<StatusCode>, Fault> {
     write.without_condition()?;
     let command = Command::EndSession { session: session_id(&id)? };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(&write, command).await?;
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
@@ -124,25 +124,33 @@ async fn renew(
     if body.sessions.len() > RENEWALS_MAX {
         return Err(problem::of(Code::Invalid, format!("a request may renew at most {RENEWALS_MAX} sessions")).into());
     }
+
     if let Some(caller) = &write.caller {
-        let mut state = api.here();
+        let mut state = api.local_state();
         // This node cannot tell who owns a session that it has not applied yet.
-        if body.sessions.iter().any(|one| one.session.0 > state.revision().0) {
-            state = api.read_now().await?;
+        if body.sessions.iter().any(|renewal| renewal.session.0 > state.revision().0) {
+            state = api.read_linearizable().await?;
         }
-        body.sessions.iter().try_for_each(|one| caller.may_renew(&state, one.session.into()))?;
+        body.sessions.iter().try_for_each(|renewal| caller.authorize_renewal(&state, renewal.session.into()))?;
     }
-    body.sessions.iter().for_each(|one| write.source.note_use(&api.replica, one.session.into()));
-    let renewals: Vec<_> =
-        body.sessions.iter().map(|one| Renewal { session: one.session.into(), known: one.known.into() }).collect();
-    let answers = confirmed(&api, renewals).await?;
-    let sessions = body.sessions.iter().zip(answers).map(|(one, answer)| {
-        let (alive, held) = match answer {
+
+    body.sessions
+        .iter()
+        .for_each(|renewal| write.source.record_session_transport(&api.replica, renewal.session.into()));
+    let renewals: Vec<_> = body
+        .sessions
+        .iter()
+        .map(|renewal| Renewal { session: renewal.session.into(), known: renewal.known.into() })
+        .collect();
+    let results = confirmed(&api, renewals).await?;
+
+    let sessions = body.sessions.iter().zip(results).map(|(renewal, result)| {
+        let (alive, held) = match result {
             wire::Renewed::Alive { leases, .. } => (true, leases),
             wire::Renewed::Over => (false, None),
         };
         RenewedOne {
-            session: one.session,
+            session: renewal.session,
             alive,
             leases_revision: held.as_ref().map(|held| held.revision.into()),
             leases: held.map(|held| view::held(&held.leases)),
@@ -163,17 +171,20 @@ async fn keep_alive(
     Body(body): Body<KeepAlive>,
 ) -> Result<Json<Lease>, Fault> {
     write.without_condition()?;
-    let (lease, token): (LeaseName, FencingToken) = (name(&body.name)?, body.token.into());
-    let lost = |current| api.refused(&Refusal::StaleToken { lease: lease.to_string(), given: token, current });
-    let mut state = api.here();
+    let lease: LeaseName = name(&body.name)?;
+    let token: FencingToken = body.token.into();
+    let lost = |current| api.refusal_fault(&Refusal::StaleToken { lease: lease.to_string(), given: token, current });
+
+    let mut state = api.local_state();
     if state.token(&lease) != Some(token) {
         // This node may not have applied the grant yet.
-        state = api.read_now().await?;
+        state = api.read_linearizable().await?;
     }
-    let held = state
-        .lease(&lease)
-        .and_then(|found| Some((found, found.grant().filter(|grant| grant.token == token)?.session)));
-    let (found, session) = held.ok_or_else(|| lost(state.token(&lease)))?;
+    let held = state.lease(&lease).and_then(|stored_lease| {
+        Some((stored_lease, stored_lease.grant().filter(|grant| grant.token == token)?.session))
+    });
+    let (stored_lease, session) = held.ok_or_else(|| lost(state.token(&lease)))?;
+
     if state.session_machine(session).is_some() {
         return Err(problem::of(
             Code::Invalid,
@@ -182,25 +193,26 @@ async fn keep_alive(
         .into());
     }
     if let Some(caller) = &write.caller {
-        caller.may_renew(&state, session)?;
+        caller.authorize_renewal(&state, session)?;
     }
-    write.source.note_use(&api.replica, session);
+
+    write.source.record_session_transport(&api.replica, session);
     let sent = Instant::now();
     // Only the leader's response proves that the lease is still held.
     match confirmed(&api, vec![Renewal { session, known: Revision(0) }]).await?.pop() {
         Some(wire::Renewed::Alive { leases: Some(held), .. }) if held.leases.contains(&(lease.clone(), token)) => {
-            let mut object = view::lease(&state, &view::Remaining::default(), &lease, found);
+            let mut object = view::lease(&state, &view::Remaining::default(), &lease, stored_lease);
             object.remaining = object.ttl.map(|ttl| Duration::from(ttl).saturating_sub(sent.elapsed()).into());
             Ok(Json(object))
         }
         Some(wire::Renewed::Alive { .. }) => Err(lost(None)),
-        Some(wire::Renewed::Over) | None => Err(api.refused(&Refusal::NoSession { session })),
+        Some(wire::Renewed::Over) | None => Err(api.refusal_fault(&Refusal::NoSession { session })),
     }
 }
 
 async fn confirmed(api: &Api, renewals: Vec<Renewal>) -> Result<Vec<wire::Renewed>, Fault> {
     api.replica.renew(renewals).await.ok_or_else(|| match api.replica.status().quarantined {
-        Some(why) => problem::of(Code::Quarantined, why).into(),
+        Some(reason) => problem::of(Code::Quarantined, reason).into(),
         None => problem::of(Code::Unavailable, "no leader could confirm the renewal; nothing was renewed").into(),
     })
 }

@@ -38,7 +38,9 @@ async fn create_link(
     Body(body): Body<CreateConsoleLink>,
 ) -> Result<At<Json<ConsoleLink>>, Fault> {
     write.without_condition()?;
-    let (secret, state) = (digest(&body.secret_hash)?, api.read_now().await?);
+    let secret = digest(&body.secret_hash)?;
+    let state = api.read_linearizable().await?;
+
     let status = api.replica.status();
     let credentials = api.replica.tls().and_then(leaseward_raft::tls::Tls::credentials);
     let link = ConsoleLink {
@@ -46,24 +48,26 @@ async fn create_link(
         api_address: status.membership.nodes.get(&api.replica.node()).map(|node| node.api_address.clone()),
         fingerprint: credentials.map(|own| own.certificate.fingerprint.to_string()),
     };
+
     if !state.access().is_on() {
         if api.replica.requires_tls() {
-            let why =
+            let reason =
                 "the console needs an access token, and none exists: run `leaseward token create admin --role admin`";
-            return Err(problem::of(Code::WrongState, why).into());
+            return Err(problem::of(Code::WrongState, reason).into());
         }
         return Ok(At(state.revision(), Json(link)));
     }
+
     let command = match &write.caller {
         Some(caller) if caller.sign_in.is_some() => {
-            let why = "a console sign-in cannot create a link: run `leaseward console` with an access token";
-            return Err(problem::of(Code::PermissionDenied, why).into());
+            let reason = "a console sign-in cannot create a link: run `leaseward console` with an access token";
+            return Err(problem::of(Code::PermissionDenied, reason).into());
         }
         Some(caller) => SignInCommand { token: name(caller.name())?, step: SignInStep::Link(secret) },
         None => SignInCommand { token: name(LOCAL_TOKEN)?, step: SignInStep::LocalLink(secret) },
     };
     let token = Some(command.token.to_string());
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command.into()).await?;
+    let (revision, _) = api.commit_single(&write, command.into()).await?;
     Ok(At(revision, Json(ConsoleLink { token, ..link })))
 }
 
@@ -81,15 +85,16 @@ async fn sign_in(
 ) -> Result<At<Json<ConsoleToken>>, Fault> {
     write.without_condition()?;
     let (link, token) = body.code.split_once('.').ok_or_else(invalid_link)?;
-    let (link, token) = (hash(link), TokenName::new(token).map_err(|_| invalid_link())?);
-    let state = api.read_now().await?;
+    let link = hash(link);
+    let token = TokenName::new(token).map_err(|_| invalid_link())?;
+    let state = api.read_linearizable().await?;
     // The leader's clock stamped the link, so this node's clock must not judge it.
     let caller = Caller::signed_in(&state, &token, SignInSecret::Link(link), state.now());
     write.caller = Some(caller.ok_or_else(invalid_link)?);
     let Secret(secret) = Secret::generate();
     let command = SignInCommand { token: token.clone(), step: SignInStep::Redeem(link, hash(&secret)) };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command.into()).await?;
-    let state = api.after(revision, "the sign-in")?;
+    let (revision, _) = api.commit_single(&write, command.into()).await?;
+    let state = api.state_after(revision, "the sign-in")?;
     // A concurrent request with the same idempotency key shares the reply, but not the secret.
     Caller::signed_in(&state, &token, SignInSecret::Browser(hash(&secret)), state.now()).ok_or_else(invalid_link)?;
     Ok(At(revision, Json(ConsoleToken { token: spell(&token, &secret) })))
@@ -112,12 +117,12 @@ async fn sign_out(
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     write.without_condition()?;
-    let mut revision = api.here().revision();
+    let mut revision = api.local_state().revision();
     if let Some(caller) = &write.caller
         && let Some(SignInSecret::Browser(secret)) = caller.sign_in
     {
         let command = SignInCommand { token: name(caller.name())?, step: SignInStep::End(secret) };
-        revision = api.commit(&write, 0, Vec::new(), command.into()).await?.0;
+        revision = api.commit_single(&write, command.into()).await?.0;
     }
     Ok(At(revision, StatusCode::NO_CONTENT))
 }

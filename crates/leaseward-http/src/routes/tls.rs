@@ -40,28 +40,29 @@ impl From<TlsError> for Fault {
 
 pub(super) async fn commit(api: &Api, write: &Write, change: TlsChange) -> Result<Revision, Fault> {
     write.without_condition()?;
-    Ok(api.commit(write, 0, Vec::new(), Command::Tls(Box::new(change))).await?.0)
+    Ok(api.commit_single(write, Command::Tls(Box::new(change))).await?.0)
 }
 
 async fn change(api: &Api, write: &Write, change: TlsChange) -> Status {
     let revision = commit(api, write, change).await?;
-    status(api, &*api.after(revision, "the TLS change")?).await
+    status(api, &*api.state_after(revision, "the TLS change")?).await
 }
 
 async fn status(api: &Api, state: &ClusterState) -> Status {
-    let (trust, own) = (&state.tls().trust, api.replica.tls().and_then(Tls::credentials));
-    let is_on = own.is_some() || state.enrolments().next().is_some();
+    let (trust, credentials) = (&state.tls().trust, api.replica.tls().and_then(Tls::credentials));
+    let is_on = credentials.is_some() || state.enrolments().next().is_some();
     let mode = is_on.then(|| if api.replica.requires_tls() { TlsMode::Require } else { trust.mode });
     let cas = Authorities::of(&api.replica, state);
     let mut items: Vec<_> = state.enrolments().map(|enrolment| record(trust, &cas, enrolment)).collect();
     items.sort_by(|a, b| a.name.cmp(&b.name));
     let issued = trust.current.as_ref().map(|_| to_pem(trust.authorities().map(|ca| &ca.certificate)));
+
     let status = TlsStatus {
         revision: state.revision().into(),
         mode: mode.map_or_else(|| "off".to_owned(), |mode| mode.to_string()),
         restricts_reads: trust.restricts_reads,
         pin: trust.current.as_ref().map(|ca| ca.id.to_string()),
-        ca: issued.or_else(|| own.map(|own| own.ca_pem())),
+        ca: issued.or_else(|| credentials.map(|credentials| credentials.ca_pem())),
         rotation: trust.is_rotating().then(|| if trust.next.is_some() { "trusting" } else { "reissuing" }.to_owned()),
         plaintext_callers: match mode {
             Some(TlsMode::Accept | TlsMode::Prefer) => api.replica.plaintext_callers().await.into_iter().collect(),
@@ -121,7 +122,7 @@ async fn init(
     let lifetime_ms = body.cert_ttl.unwrap_or(CERTIFICATE_LIFETIME.into()).millis();
     let trust = Trust { lifetime_ms, ..Trust::default() };
     api.replica.init_ca_with(signer(body.ca)?, trust, false, api.principal(&write), write.credential()).await?;
-    status(&api, &api.here()).await
+    status(&api, &api.local_state()).await
 }
 
 /// Takes the next step towards refusing plaintext.
@@ -136,25 +137,32 @@ async fn require(
     OptionalBody(body): OptionalBody<RequireTls>,
 ) -> Status {
     write.without_condition()?;
-    let (state, nodes) = (api.read_now().await?, api.replica.status().membership.nodes);
-    let lacks = |name: &&str| !state.enrolments_of(name).any(|known| known.subject.role.is_node());
-    let missing: Vec<_> = nodes.values().map(|node| node.name.as_str()).filter(lacks).collect();
+    let state = api.read_linearizable().await?;
+    let nodes = api.replica.status().membership.nodes;
+
+    let is_unenrolled = |name: &&str| !state.enrolments_of(name).any(|enrolment| enrolment.subject.role.is_node());
+    let missing: Vec<_> = nodes.values().map(|node| node.name.as_str()).filter(is_unenrolled).collect();
     if !missing.is_empty() {
-        let why = format!("these nodes have no certificate: {}; enrol them with `leaseward join`", missing.join(", "));
-        return Err(problem::of(Code::WrongState, why).into());
+        let reason =
+            format!("these nodes have no certificate: {}; enrol them with `leaseward join`", missing.join(", "));
+        return Err(problem::of(Code::WrongState, reason).into());
     }
     if !state.access().is_on() {
-        let why =
+        let reason =
             "clients will need access tokens, and there are none: run `leaseward token create admin --role admin`";
-        return Err(problem::of(Code::WrongState, why).into());
+        return Err(problem::of(Code::WrongState, reason).into());
     }
-    let are_loaded = nodes.values().all(|node| state.enrolments_of(&node.name).any(|known| known.status.is_some()));
+
+    let are_loaded =
+        nodes.values().all(|node| state.enrolments_of(&node.name).any(|enrolment| enrolment.status.is_some()));
     let trust = &state.tls().trust;
+    // Each request raises the mode by at most one step.
     let mode = match trust.mode {
         TlsMode::Accept if are_loaded => TlsMode::Prefer,
         TlsMode::Prefer if body.force || api.replica.plaintext_callers().await.is_empty() => TlsMode::Require,
         unchanged => unchanged,
     };
+
     if mode == trust.mode && (trust.restricts_reads || !body.restrict_reads) {
         return status(&api, &state).await;
     }
@@ -188,13 +196,15 @@ async fn revoke(
     Body(body): Body<RevokeCertificate>,
 ) -> Status {
     let machine: MachineName = name(&body.name)?;
-    let is_node = api.read_now().await?.enrolments_of(&body.name).any(|known| known.subject.role.is_node());
+    let is_node =
+        api.read_linearizable().await?.enrolments_of(&body.name).any(|enrolment| enrolment.subject.role.is_node());
     if is_node && api.replica.status().membership.nodes.values().any(|node| node.name == body.name) {
-        let why = format!("{machine} is a node: `leaseward node rm {machine}` removes it and revokes its certificate");
-        return Err(problem::of(Code::WrongState, why).into());
+        let reason =
+            format!("{machine} is a node: `leaseward node rm {machine}` removes it and revokes its certificate");
+        return Err(problem::of(Code::WrongState, reason).into());
     }
     if !force {
-        api.here().check_vacant(&body.name).map_err(|refusal| needs_force(&refusal))?;
+        api.local_state().check_vacant(&body.name).map_err(|refusal| needs_force(&refusal))?;
     }
     change(&api, &write, TlsChange::Revoke(machine)).await
 }

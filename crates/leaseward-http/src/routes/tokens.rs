@@ -22,7 +22,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(list)).routes(routes!(create, revoke))
 }
 
-fn shown(state: &ClusterState, name: &TokenName, token: &AccessToken) -> Token {
+fn token_view(state: &ClusterState, name: &TokenName, token: &AccessToken) -> Token {
     Token {
         name: name.to_string(),
         roles: state.role_names(name, &token.roles),
@@ -46,7 +46,7 @@ async fn list(
     let access = page.state.access();
     let all = access.tokens.iter().filter(|(name, _)| name.as_str().starts_with(&params.prefix));
     let (tokens, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let items = tokens.into_iter().map(|(name, token)| shown(&page.state, name, token)).collect();
+    let items = tokens.into_iter().map(|(name, token)| token_view(&page.state, name, token)).collect();
     Ok(At(page.revision, Json(TokenList { revision: page.revision.into(), on: access.is_on(), items, next_page })))
 }
 
@@ -66,21 +66,24 @@ async fn create(
 ) -> Result<At<(StatusCode, Json<Token>)>, Fault> {
     write.without_condition()?;
     let name: TokenName = name(&token)?;
+
     let [writable, read_only] = [KEYS_ROLE, KEYS_READ_ROLE]
         .map(|kind| body.roles.iter().filter_map(|role| role.strip_prefix(kind)).map(str::to_owned).collect());
     let roles = body.roles.iter().filter(|role| !role.starts_with(KEYS_ROLE) && !role.starts_with(KEYS_READ_ROLE));
     let roles = roles.map(|role| role.parse::<Role>()).collect::<Result<_, _>>();
     let token = AccessToken {
         hash: digest(&body.secret_hash)?,
-        roles: roles.map_err(|refusal| api.refused(&refusal))?,
+        roles: roles.map_err(|refusal| api.refusal_fault(&refusal))?,
         // Expiry is checked against the same clock.
         until: body.ttl.map(|ttl| UnixMillis(wall_millis().saturating_add(ttl.millis()))),
         by: body.by,
         made: UnixMillis(0),
     };
+
     let command = create_key_token(name.clone(), token, writable, read_only);
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
-    let state = api.here();
+    let (revision, _) = api.commit_single(&write, command).await?;
+
+    let state = api.local_state();
     let found = state.access().tokens.get(&name);
     let found = found.ok_or_else(|| {
         problem::of(
@@ -88,7 +91,7 @@ async fn create(
             "the token was created, but this node has not applied that yet, or the token is already revoked",
         )
     })?;
-    Ok(At(revision, (StatusCode::CREATED, Json(shown(&state, &name, found)))))
+    Ok(At(revision, (StatusCode::CREATED, Json(token_view(&state, &name, found)))))
 }
 
 /// Revokes an access token.
@@ -107,6 +110,6 @@ async fn revoke(
 ) -> Result<At<StatusCode>, Fault> {
     write.without_condition()?;
     let command = Command::ChangeToken { name: name(&token)?, token: None, by: body.by };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(&write, command).await?;
     Ok(At(revision, StatusCode::NO_CONTENT))
 }

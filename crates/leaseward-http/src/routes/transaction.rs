@@ -34,17 +34,19 @@ async fn transaction(
     if body.operations.is_empty() {
         return Err(problem::of(Code::Invalid, "`operations` is empty").into());
     }
+
     let conditions = body.conditions.iter().map(condition).collect::<Result<_, _>>()?;
-    // A server may have got an added setting a moment ago, or a set a key.
+    // These commands depend on a server's extension or a set's key, which may have just changed.
     let reads =
         body.operations.iter().any(|change| matches!(change, Change::PutServer { .. } | Change::Publish { .. }));
-    let state = if reads { api.read_now().await? } else { api.here() };
+    let state = if reads { api.read_linearizable().await? } else { api.local_state() };
     let mut commands = Vec::with_capacity(body.operations.len());
     for operation in body.operations {
         commands.push(command(&api, &state, operation).await?);
     }
+
     let command = Command::Atomic { conditions, commands };
-    let (revision, reply) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, reply) = api.commit_single(&write, command).await?;
     let Reply::Atomic(replies) = reply else {
         return Err(problem::of(Code::Internal, "unexpected reply to the transaction").into());
     };
@@ -64,10 +66,11 @@ fn condition(condition: &Condition) -> Result<command::Condition, Fault> {
 async fn command(api: &Api, state: &leaseward_state::State, operation: Change) -> Result<Command, Fault> {
     Ok(match operation {
         Change::PutServer { server, spec, if_version } => {
-            let (server, (spec, added)) = (name(&server)?, spec.to_stored()?);
+            let server = name(&server)?;
+            let (spec, extension) = spec.to_stored()?;
             let stored = state.server_extension(&server);
             Command::PutServer { server, spec: spec.into(), if_version }
-                .extended(added.at_level(state.feature_level()), stored)
+                .extended(extension.at_level(state.feature_level()), stored)
         }
         Change::RemoveServer { server } => Command::RemoveServer { server: name(&server)?, if_version: None },
         Change::SetWanted { server, wanted } => Command::SetWanted {
@@ -89,7 +92,8 @@ async fn command(api: &Api, state: &leaseward_state::State, operation: Change) -
         Change::Release { lease, token } => Command::Release { lease: name(&lease)?, token: token.into() },
         Change::Publish { set, parent, manifest, author, message } => {
             // Many deltas would not fit one entry.
-            let (set, manifest) = (name(&set)?, digest(&manifest)?);
+            let set = name(&set)?;
+            let manifest = digest(&manifest)?;
             let publish = prepare(api, set, parent, manifest, Base::Whole).await?;
             Command::Publish { sets: vec![publish], author, message }
         }

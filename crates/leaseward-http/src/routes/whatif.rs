@@ -39,8 +39,8 @@ async fn deaths(
 ) -> Result<At<Json<Prediction>>, Fault> {
     let state = api.read(&fresh).await?;
     let mut machines = Vec::new();
-    for word in params.down.split(',').map(str::trim) {
-        let machine: MachineName = name(word)?;
+    for item in params.down.split(',').map(str::trim) {
+        let machine: MachineName = name(item)?;
         state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
         machines.push(machine);
     }

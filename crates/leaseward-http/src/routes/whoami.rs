@@ -31,7 +31,7 @@ async fn whoami(
 ) -> Result<At<Json<Identity>>, Fault> {
     let state = api.read(&fresh.or(Consistency::Stale)).await?;
     let caller = request.get::<Caller>();
-    let roles = match (caller, Source::of(&request).origin()) {
+    let roles = match (caller, Source::from_extensions(&request).origin()) {
         (Some(caller), _) => caller.role_names(&state),
         (None, Some(origin)) if !is_trusted(&api, origin) => vec![Role::Holder(String::new()).to_string()],
         (None, _) => vec![Role::Admin.to_string()],

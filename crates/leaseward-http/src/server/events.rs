@@ -19,7 +19,7 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
             (format!("{server} desired state set to {wanted}"), json!({ "event": "wanted", "wanted": wanted }))
         }
         Event::ServerAssigned { server, machine, token, cause, fence } => {
-            let cause = cause_word(*cause);
+            let cause = cause_name(*cause);
             (
                 format!("{server} assigned to {machine}, token {token} ({})", cause.replace('_', " ")),
                 json!({
@@ -29,11 +29,11 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
             )
         }
         Event::ServerReported { server, machine, token, status } => {
-            let (words, pid) = view::status(status);
+            let (status_text, pid) = view::status(status);
             (
-                format!("{server} on {machine}: {words}"),
+                format!("{server} on {machine}: {status_text}"),
                 json!({
-                    "event": "reported", "machine": machine.as_str(), "token": token.to_string(), "status": words,
+                    "event": "reported", "machine": machine.as_str(), "token": token.to_string(), "status": status_text,
                     "pid": pid,
                 }),
             )
@@ -44,9 +44,9 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
                 "event": "expired", "machine": machine.as_str(), "token": token.to_string(), "silent_ms": silent_ms,
             }),
         ),
-        Event::ServerFenced { server, token, proof: how } => (
-            format!("{server}: instance with token {token} fenced: {}", proof(how)),
-            json!({ "event": "fenced", "token": token.to_string(), "proof": proof(how) }),
+        Event::ServerFenced { server, token, proof: fence_proof } => (
+            format!("{server}: instance with token {token} fenced: {}", proof(fence_proof)),
+            json!({ "event": "fenced", "token": token.to_string(), "proof": proof(fence_proof) }),
         ),
         Event::ServerStopped { server, machine, token, why } => (
             format!("{server} stopped on {machine}: {why}"),
@@ -62,7 +62,7 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
                 Cause::FailedBack => format!("{server} is failing back to {to}"),
                 _ => format!("{server} is moving to {to}"),
             };
-            (text, json!({ "event": "moving", "to": to.as_str(), "cause": cause_word(*cause) }))
+            (text, json!({ "event": "moving", "to": to.as_str(), "cause": cause_name(*cause) }))
         }
         Event::ServerPaused { server, pause: None } => {
             (format!("{server} resumed"), json!({ "event": "paused", "reason": null }))
@@ -79,11 +79,11 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
             let text = match readiness {
                 Readiness::Preparing => format!("{machine} is preparing as failover target for {server}"),
                 Readiness::Ready => format!("{machine} is ready to take over {server}"),
-                Readiness::Lacking(what) => format!("{machine} cannot take over {server}: {what}"),
+                Readiness::Lacking(missing) => format!("{machine} cannot take over {server}: {missing}"),
             };
-            let (word, lacking) = view::readiness(readiness);
+            let (label, lacking) = view::readiness(readiness);
             let machine = machine.as_str();
-            (text, json!({ "event": "prepared", "machine": machine, "readiness": word, "lacking": lacking }))
+            (text, json!({ "event": "prepared", "machine": machine, "readiness": label, "lacking": lacking }))
         }
         Event::ServerFailed { server, why } => {
             (format!("{server} failed and will not be retried: {why}"), json!({ "event": "failed", "why": why }))
@@ -103,8 +103,8 @@ pub(crate) fn planned_move(state: &State, recorded: &RecordedEvent) -> Option<(&
     })
 }
 
-/// Returns why a server was placed or is moved, as one word.
-pub(crate) fn cause_word(cause: Cause) -> &'static str {
+/// Returns why a server was placed or is moved, as a one-word name.
+pub(crate) fn cause_name(cause: Cause) -> &'static str {
     match cause {
         Cause::Started => "started",
         Cause::MachineLost => "machine_lost",
@@ -129,6 +129,6 @@ pub(crate) fn proof(proof: &FenceProof) -> String {
         FenceProof::Swept => "the agent on its machine found no leftover process".into(),
         FenceProof::Grace(ms) => format!("grace period of {ms} ms elapsed"),
         FenceProof::Hook(node) => format!("its fence hook on {node} succeeded"),
-        FenceProof::Operator(who) => format!("confirmed dead by {who}"),
+        FenceProof::Operator(operator) => format!("confirmed dead by {operator}"),
     }
 }

@@ -18,6 +18,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
     if state.is_per_machine(name) {
         return super::instances::explain(state, name);
     }
+
     let server = state.server(name)?;
     let ranking = rank(state, &Load::of(state), name, server);
     let obstacles = Obstacles::new(state);
@@ -26,6 +27,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
     let summary = wait.as_ref().and_then(|why| blocked(state, name, server, choice, why));
     let summary = summary.unwrap_or_else(|| sentence(name, server, choice));
     let mut explanation = begin(state, "server", name.as_str(), summary);
+
     match &server.placement {
         Placement::Assigned(assignment) => {
             let planned = planned_cause(state, name, assignment.cause);
@@ -47,6 +49,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
                 Cause::Grouped => "the server moved with its group",
                 Cause::Dependency => "a server that it starts after was interrupted",
             }));
+
             match &assignment.status {
                 status if status.is_suspended() => explanation.because("an operator suspended the server"),
                 status @ ServerStatus::Unhealthy { why, .. } if unit_downtime(status).is_some() => {
@@ -57,6 +60,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
                 ServerStatus::Stuck { why, .. } => explanation.because(why.as_str()),
                 _ => {}
             }
+
             let cordon = state.machine(&assignment.machine).and_then(|machine| machine.cordoned.as_ref());
             if let Some((machine, link)) = view::link_outage(state, server) {
                 explanation.because(format!("clients may not reach it on {machine}: {link}"));
@@ -86,10 +90,11 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
             _ => unplaced(&mut explanation, choice, leader),
         },
         Placement::Expired(expired) => {
-            ended(&mut explanation, expired, server_grace_ms(state, name, expired.earned), leader);
+            add_expiry(&mut explanation, expired, server_grace_ms(state, name, expired.earned), leader);
         }
         Placement::Failed { why } => explanation.because(why.as_str()),
     }
+
     suspicion(&mut explanation, state, server);
     if let Some(unit) = unit_of(state, name) {
         explanation.because(format!(
@@ -106,6 +111,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
             None => explanation.hint("leaseward maintenance off", "end cluster-wide maintenance"),
         }
     }
+
     for failure in server.failures.iter().rev().take(EXPLAINED_EVENTS).rev() {
         let text = format!(
             "{} at {} under token {}, attempt {}: {}",
@@ -117,6 +123,7 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
         );
         explanation.fact(&failure.machine, text);
     }
+
     relations(&mut explanation, state, name, server);
     match state.companion_of(name) {
         Some(service) => {
@@ -126,8 +133,9 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
                 explanation.fact(result.machine, result.status);
             }
         }
-        None => places(&mut explanation, state, name, server, &ranking),
+        None => add_eligibility(&mut explanation, state, name, server, &ranking),
     }
+
     server_hints(&mut explanation, state, name, server, choice);
     Some(explanation)
 }
@@ -155,19 +163,19 @@ fn has_displacement(state: &State, name: &ServerName) -> bool {
 }
 
 /// Returns the summary for a server whose obstacle says more than its phase.
-fn blocked(state: &State, name: &ServerName, server: &Server, choice: &Choice, why: &str) -> Option<String> {
+fn blocked(state: &State, name: &ServerName, server: &Server, choice: &Choice, reason: &str) -> Option<String> {
     let is_paused = state.pause_of(server).is_some();
     let is_nowhere = choice.fit.is_empty()
         && !is_paused
         && state.start_blocker(name).is_none()
         && state.companion_of(name).is_none();
     match &server.placement {
-        Placement::Assigned(_) => is_unreachable(state, server).then(|| format!("{name} may be DOWN: {why}.")),
+        Placement::Assigned(_) => is_unreachable(state, server).then(|| format!("{name} may be DOWN: {reason}.")),
         _ if server.wanted == Wanted::Stopped => None,
         Placement::Expired(lost) if lost.fence.is_none() && !is_paused => None,
         Placement::Unplaced { .. } if is_nowhere => None,
-        _ if is_nowhere => Some(format!("{name} should be running, but no machine is eligible: {why}.")),
-        _ => Some(format!("{name} should be running but is BLOCKED: {why}.")),
+        _ if is_nowhere => Some(format!("{name} should be running, but no machine is eligible: {reason}.")),
+        _ => Some(format!("{name} should be running but is BLOCKED: {reason}.")),
     }
 }
 
@@ -248,7 +256,7 @@ fn unplaced(explanation: &mut Explanation, choice: &Choice, leader: Option<&str>
     }
 }
 
-fn ended(explanation: &mut Explanation, expired: &Expired, grace_ms: Option<u64>, leader: Option<&str>) {
+fn add_expiry(explanation: &mut Explanation, expired: &Expired, grace_ms: Option<u64>, leader: Option<&str>) {
     explanation.because(match expired.cause {
         Cause::MachineRestarted => format!("the agent on {} restarted", expired.machine),
         _ => format!("the session of {} ended at revision {}", expired.machine, expired.since),
@@ -256,8 +264,8 @@ fn ended(explanation: &mut Explanation, expired: &Expired, grace_ms: Option<u64>
     if leader.is_none() {
         explanation.because("the responding node knows of no leader, and only the leader places servers");
     }
-    if let Some(how) = &expired.fence {
-        return explanation.because(format!("proof that the instance is dead: {}", proof(how)));
+    if let Some(fence_proof) = &expired.fence {
+        return explanation.because(format!("proof that the instance is dead: {}", proof(fence_proof)));
     }
     match grace_ms {
         Some(grace) => explanation.because(format!(
@@ -282,10 +290,12 @@ fn suspicion(explanation: &mut Explanation, state: &State, server: &Server) {
             Time::from(since)
         ));
     }
-    match server.heir().map(|heir| (&heir.machine, &heir.readiness)) {
-        Some((heir, Readiness::Preparing)) => explanation.because(format!("{heir} is preparing to take over")),
-        Some((heir, Readiness::Ready)) => explanation.because(format!("{heir} is ready to take over")),
-        Some((heir, Readiness::Lacking(what))) => explanation.because(format!("{heir} cannot take over: {what}")),
+    match server.heir().map(|target| (&target.machine, &target.readiness)) {
+        Some((target, Readiness::Preparing)) => explanation.because(format!("{target} is preparing to take over")),
+        Some((target, Readiness::Ready)) => explanation.because(format!("{target} is ready to take over")),
+        Some((target, Readiness::Lacking(missing))) => {
+            explanation.because(format!("{target} cannot take over: {missing}"));
+        }
         None => {}
     }
 }
@@ -313,7 +323,13 @@ fn relations(explanation: &mut Explanation, state: &State, name: &ServerName, se
 }
 
 /// Adds each machine's eligibility for the server.
-fn places(explanation: &mut Explanation, state: &State, name: &ServerName, server: &Server, ranking: &Ranking) {
+fn add_eligibility(
+    explanation: &mut Explanation,
+    state: &State,
+    name: &ServerName,
+    server: &Server,
+    ranking: &Ranking,
+) {
     let choice = &ranking.choice;
     let runs_at = match &server.placement {
         Placement::Assigned(assignment) => Some(&assignment.machine),
@@ -324,14 +340,14 @@ fn places(explanation: &mut Explanation, state: &State, name: &ServerName, serve
             explanation.fact(machine, "eligible");
         }
     }
-    for (machine, why) in ranking.reasons().filter(|(machine, _)| Some(*machine) != runs_at) {
+    for (machine, reason) in ranking.reasons().filter(|(machine, _)| Some(*machine) != runs_at) {
         // The planner's reason lacks the check's output.
         let is_cordoned = state.machine(machine).is_some_and(|machine| machine.cordoned.is_some());
-        let why = match super::standby::objection(state, name, machine) {
-            Some(check) if is_cordoned => format!("{why}; {check}"),
-            check => check.unwrap_or(why),
+        let reason = match super::standby::move_blocker(state, name, machine) {
+            Some(check) if is_cordoned => format!("{reason}; {check}"),
+            check => check.unwrap_or(reason),
         };
-        explanation.fact(machine, format!("not eligible: {why}"));
+        explanation.fact(machine, format!("not eligible: {reason}"));
     }
 }
 
@@ -343,6 +359,7 @@ fn server_hints(explanation: &mut Explanation, state: &State, name: &ServerName,
                 .hint(format!("leaseward machine resume {}", instance.machine), "start the instance again");
         }
     }
+
     match &server.placement {
         Placement::Failed { .. } => {
             explanation.hint(format!("leaseward server start {name}"), "clear its failures and retry");
@@ -351,8 +368,8 @@ fn server_hints(explanation: &mut Explanation, state: &State, name: &ServerName,
             explanation.hint(format!("leaseward server start {name}"), "start the server");
         }
         Placement::Unplaced { .. } | Placement::Expired(Expired { fence: Some(_), .. }) => {
-            for (machine, why) in &choice.unfit {
-                if matches!(why, leaseward_failover::placement::Unfit::Cordoned(_))
+            for (machine, reason) in &choice.unfit {
+                if matches!(reason, leaseward_failover::placement::Unfit::Cordoned(_))
                     && state.machine(machine).is_some_and(|machine| machine.cordoned.is_some())
                 {
                     explanation
@@ -371,5 +388,6 @@ fn server_hints(explanation: &mut Explanation, state: &State, name: &ServerName,
         }
         Placement::Assigned(_) => {}
     }
+
     explanation.hint(format!("leaseward events --for server/{name}"), "show the server's events");
 }

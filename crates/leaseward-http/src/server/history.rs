@@ -13,7 +13,7 @@ use leaseward_state::internal::notify::{QuorumLoss, quorum_losses};
 use leaseward_state::server::{Cause, FenceProof, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, ServerName, State, UnixMillis};
 
-use super::events::{cause_word, planned_move, proof};
+use super::events::{cause_name, planned_move, proof};
 use super::view;
 use crate::model::{Duration, History, Incident, IncidentOutcome, Phase, Time, Timeline};
 use crate::view::describe::{describe, describe_with_reason};
@@ -23,9 +23,9 @@ use crate::view::position::{Position, steady_time};
 const LOSS_ERROR_MS: u64 = 2_000;
 
 /// Returns a server's incidents in the event history, oldest first.
-pub(crate) fn of(state: &State, name: &ServerName) -> History {
-    let kept = timelines(state, name).into_iter().filter(|found| found.outcome != IncidentOutcome::Abandoned);
-    let items = kept.map(|found| found.incident).collect();
+pub(crate) fn incidents(state: &State, name: &ServerName) -> History {
+    let relevant = timelines(state, name).into_iter().filter(|found| found.outcome != IncidentOutcome::Abandoned);
+    let items = relevant.map(|found| found.incident).collect();
     History { server: name.to_string(), revision: state.revision().into(), items }
 }
 
@@ -36,24 +36,26 @@ pub(crate) fn timelines(state: &State, name: &ServerName) -> Vec<Timeline> {
 
 /// Returns the incidents of all servers. Each server replays only its own events and those of its machines.
 pub(crate) fn all_timelines(state: &State) -> Vec<Timeline> {
-    let (mut of_servers, mut of_machines) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
+    let (mut by_server, mut by_machine) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::<_, Vec<_>>::new());
     for recorded in state.ledger() {
         if recorded.event.kind() == "server" {
-            of_servers.entry(recorded.event.subject()).or_default().push(recorded);
+            by_server.entry(recorded.event.subject()).or_default().push(recorded);
         } else if let Some(machine) = machine_of(&recorded.event) {
-            of_machines.entry(machine).or_default().push(recorded);
+            by_machine.entry(machine).or_default().push(recorded);
         }
     }
-    let (obstacles, mut all) = (Obstacles::new(state), Vec::new());
-    for (name, mut events) in of_servers {
+
+    // Replay each server's events together with those of every machine that they involve.
+    let (obstacles, mut timelines) = (Obstacles::new(state), Vec::new());
+    for (name, mut events) in by_server {
         let Ok(name) = ServerName::new(name) else { continue };
         let first = Position::before(state, &name, events.iter().copied()).machine;
         let machines: BTreeSet<_> = events.iter().filter_map(|one| machine_of(&one.event)).chain(first).collect();
-        events.extend(machines.into_iter().filter_map(|machine| of_machines.get(machine)).flatten());
+        events.extend(machines.into_iter().filter_map(|machine| by_machine.get(machine)).flatten());
         events.sort_by_key(|recorded| (recorded.revision, recorded.part));
-        all.extend(replay(state, &obstacles, &name, &events));
+        timelines.extend(replay(state, &obstacles, &name, &events));
     }
-    all
+    timelines
 }
 
 fn machine_of(event: &Event) -> Option<&MachineName> {
@@ -71,20 +73,22 @@ fn machine_of(event: &Event) -> Option<&MachineName> {
 
 fn replay(state: &State, obstacles: &Obstacles<'_>, name: &ServerName, events: &[&RecordedEvent]) -> Vec<Timeline> {
     let mut position = Position::before(state, name, events.iter().copied());
-    let (mut items, mut open, mut at) = (Vec::new(), None::<OpenIncident<'_>>, position.machine.cloned());
+    let (mut items, mut open, mut current_machine) = (Vec::new(), None::<OpenIncident<'_>>, position.machine.cloned());
     let mut is_wanted = true;
     let mut link_outage = None;
     // When the instance was placed, or its last incident ended.
     let mut undisturbed_since = UnixMillis(0);
     // Events from the time when the machine was unreachable but its lease had not expired.
     let mut early: Vec<&RecordedEvent> = Vec::new();
+
     for &recorded in events {
         position.advance(name, &recorded.event);
+        // First track the machine's troubles, which may explain an incident that begins later.
         match &recorded.event {
-            Event::NetworkChanged { machine, outage: true, .. } if Some(machine) == at.as_ref() => {
+            Event::NetworkChanged { machine, outage: true, .. } if Some(machine) == current_machine.as_ref() => {
                 link_outage = Some(recorded);
             }
-            Event::MachineSuspected { machine, suspected } if Some(machine) == at.as_ref() => {
+            Event::MachineSuspected { machine, suspected } if Some(machine) == current_machine.as_ref() => {
                 early.clear();
                 early.extend(suspected.then_some(recorded));
                 continue;
@@ -98,6 +102,7 @@ fn replay(state: &State, obstacles: &Obstacles<'_>, name: &ServerName, events: &
             }
             _ => {}
         }
+
         if recorded.event.kind() != "server" || recorded.event.subject() != name.as_str() {
             continue;
         }
@@ -116,20 +121,22 @@ fn replay(state: &State, obstacles: &Obstacles<'_>, name: &ServerName, events: &
                 let is_link_lost = matches!(event, Event::ServerMoving { cause: Cause::NetworkLost, .. });
                 if is_link_lost || matches!(event, Event::ServerExpired { .. }) {
                     // The failure interrupts the server, not the move that had not begun yet.
-                    open = open.filter(|open| open.broken.is_some());
+                    open = open.filter(|open| open.down_since.is_some());
                 }
+
                 let mut incident = open.take().or_else(|| {
                     let suspected = early.first().map(|it| steady_time(state, recorded.revision, it));
-                    let mut begun = OpenIncident::begin(state, recorded, at.as_ref(), suspected)?;
-                    begun.is_longer = begun.silent_ms.is_some() && was_lost_with_most(state, recorded.at);
-                    begun.take_early(&early);
-                    begun.blame_quorum(recorded, undisturbed_since);
-                    Some(begun)
+                    let mut opened = OpenIncident::begin(state, recorded, current_machine.as_ref(), suspected)?;
+                    opened.is_longer = opened.silent_ms.is_some() && was_lost_with_most(state, recorded.at);
+                    opened.add_early_events(&early);
+                    opened.blame_quorum(recorded, undisturbed_since);
+                    Some(opened)
                 });
                 if let Some(incident) = incident.as_mut().filter(|_| is_link_lost) {
                     incident.blame_link(link_outage);
                 }
-                let ended = incident.as_mut().is_some_and(|incident| incident.take(recorded));
+
+                let ended = incident.as_mut().is_some_and(|incident| incident.add_event(recorded));
                 if ended || matches!(event, Event::ServerAssigned { .. }) {
                     undisturbed_since = recorded.at;
                 }
@@ -140,11 +147,12 @@ fn replay(state: &State, obstacles: &Obstacles<'_>, name: &ServerName, events: &
                 if let Event::ServerAssigned { machine, .. } = event {
                     early.clear();
                     link_outage = None;
-                    at = Some(machine.clone());
+                    current_machine = Some(machine.clone());
                 }
             }
         }
     }
+    // An incident that is still open reports what blocks it now.
     items.extend(open.map(|open| OpenIncident { obstacle: obstacles.of(name), ..open }.close(name)));
     items
 }
@@ -159,7 +167,7 @@ struct OpenIncident<'a> {
     outcome: Option<IncidentOutcome>,
     began: UnixMillis,
     /// When the server stopped working.
-    broken: Option<UnixMillis>,
+    down_since: Option<UnixMillis>,
     silent_ms: Option<u64>,
     /// What keeps an unfinished incident from ending.
     obstacle: Option<String>,
@@ -187,13 +195,14 @@ impl<'a> OpenIncident<'a> {
                 silent = Some(*silent_ms).filter(|silent| *silent > 0);
                 "machine_lost"
             }
-            Event::ServerMoving { cause, .. } => planned_move(state, recorded).map_or(cause_word(*cause), |it| it.0),
+            Event::ServerMoving { cause, .. } => planned_move(state, recorded).map_or(cause_name(*cause), |it| it.0),
             Event::ServerReported { status: ServerStatus::Restarting { .. }, .. } => "crashed",
             Event::ServerReported { status, .. } if status.is_suspended() => "suspended",
             Event::ServerReported { status: ServerStatus::Unhealthy { .. }, .. } => "unhealthy",
             Event::ServerReported { status: ServerStatus::Stopping, .. } | Event::ServerStopped { .. } => "stopped",
             _ => return None,
         };
+
         let incident = Incident {
             revision: recorded.revision.into(),
             cause: cause.to_owned(),
@@ -207,7 +216,8 @@ impl<'a> OpenIncident<'a> {
             sentence: String::new(),
             phases: Vec::new(),
         };
-        let broken = (!matches!(recorded.event, Event::ServerMoving { .. })).then_some(began);
+        // During a move, the server keeps working until it stops.
+        let down_since = (!matches!(recorded.event, Event::ServerMoving { .. })).then_some(began);
         let mut open = Self {
             state,
             incident,
@@ -215,7 +225,7 @@ impl<'a> OpenIncident<'a> {
             machine: machine_of(&recorded.event),
             outcome: None,
             began,
-            broken,
+            down_since,
             silent_ms: silent,
             obstacle: None,
             is_longer: false,
@@ -223,6 +233,7 @@ impl<'a> OpenIncident<'a> {
             decided: None,
             grace_ms: 0,
         };
+
         if let Some(silent) = silent {
             open.phase("last_renewal", began, format!("latest possible renewal, given a time to live of {silent} ms"));
         }
@@ -230,7 +241,7 @@ impl<'a> OpenIncident<'a> {
     }
 
     /// Adds the events from the time when the machine was suspected but not yet lost.
-    fn take_early(&mut self, early: &[&'a RecordedEvent]) {
+    fn add_early_events(&mut self, early: &[&'a RecordedEvent]) {
         if self.silent_ms.is_none() {
             return;
         }
@@ -246,7 +257,7 @@ impl<'a> OpenIncident<'a> {
 
     /// Attributes the incident to a link, even if a health check noticed the outage first.
     fn blame_link(&mut self, report: Option<&'a RecordedEvent>) {
-        cause_word(Cause::NetworkLost).clone_into(&mut self.incident.cause);
+        cause_name(Cause::NetworkLost).clone_into(&mut self.incident.cause);
         let Some(report) = report else { return };
         self.machine = machine_of(&report.event);
         self.backdate("link", self.time(report), describe(report).text);
@@ -270,6 +281,7 @@ impl<'a> OpenIncident<'a> {
                 && loss.length_ms >= kept_ms
                 && reported.contains(&first.at.0)
         });
+
         let Some(loss) = self.quorum_loss else { return };
         let mut text = format!("the cluster had no quorum for {}", Duration::from_millis(loss.length_ms));
         if kept_ms > 0 {
@@ -280,13 +292,13 @@ impl<'a> OpenIncident<'a> {
             phase.name != "last_renewal" || phase.at.unix_millis() < Time::from(loss.began).unix_millis()
         });
         self.backdate("no_quorum", loss.began, text);
-        self.broken = Some(UnixMillis(self.began.0 + kept_ms));
+        self.down_since = Some(UnixMillis(self.began.0 + kept_ms));
     }
 
     /// Adds a phase that may precede the others, and lets the outage begin with the earliest.
     fn backdate(&mut self, name: &str, at: UnixMillis, text: String) {
         self.began = self.began.min(at);
-        (self.incident.began, self.broken) = (self.began.into(), Some(self.began));
+        (self.incident.began, self.down_since) = (self.began.into(), Some(self.began));
         self.phase(name, at, text);
         self.phases.sort_by_key(|(phase, _)| phase.at.unix_millis());
         for (phase, _) in &mut self.phases {
@@ -305,7 +317,7 @@ impl<'a> OpenIncident<'a> {
     }
 
     /// Adds the next event. Returns whether the incident is over.
-    fn take(&mut self, recorded: &'a RecordedEvent) -> bool {
+    fn add_event(&mut self, recorded: &'a RecordedEvent) -> bool {
         self.machine = machine_of(&recorded.event);
         let (at, text) = (self.time(recorded), describe_with_reason(self.state, recorded).text);
         match &recorded.event {
@@ -314,15 +326,15 @@ impl<'a> OpenIncident<'a> {
             Event::ServerPrepared { .. } => self.phase("prepared", at, text),
             Event::ServerFenced { .. } => self.phase("fenced", at, text),
             Event::ServerStopped { .. } => {
-                self.broken.get_or_insert(at);
+                self.down_since.get_or_insert(at);
                 self.phase("stopped", at, text);
             }
             Event::ServerAssigned { machine, fence, .. } => {
-                if let Some(how @ FenceProof::Grace(ms)) = fence {
+                if let Some(fence_proof @ FenceProof::Grace(ms)) = fence {
                     self.grace_ms = *ms;
                     if self.phases.last().is_none_or(|(last, _)| last.name != "fenced") {
                         let next = self.machine.take();
-                        self.phase("fenced", at, format!("instance fenced: {}", proof(how)));
+                        self.phase("fenced", at, format!("instance fenced: {}", proof(fence_proof)));
                         self.machine = next;
                     }
                 }
@@ -335,25 +347,26 @@ impl<'a> OpenIncident<'a> {
                 self.outcome = Some(IncidentOutcome::Failed);
                 return true;
             }
-            Event::ServerReported { status, .. } => return self.take_report(at, text, status),
+            Event::ServerReported { status, .. } => return self.add_report(at, text, status),
             _ => {}
         }
         false
     }
 
-    fn take_report(&mut self, at: UnixMillis, text: String, status: &ServerStatus) -> bool {
+    /// Adds a status that the agent reported. Returns whether the incident is over.
+    fn add_report(&mut self, at: UnixMillis, text: String, status: &ServerStatus) -> bool {
         let name = match status {
             ServerStatus::Ordered => return false,
             ServerStatus::Restarting { .. } => {
-                self.broken.get_or_insert(at);
+                self.down_since.get_or_insert(at);
                 "crashed"
             }
             ServerStatus::Unhealthy { .. } => {
-                self.broken.get_or_insert(at);
+                self.down_since.get_or_insert(at);
                 if status.is_suspended() { "suspended" } else { "unhealthy" }
             }
             ServerStatus::Stopping => {
-                self.broken.get_or_insert(at);
+                self.down_since.get_or_insert(at);
                 "stopping"
             }
             status if view::is_stuck(status) => "stuck",
@@ -364,11 +377,11 @@ impl<'a> OpenIncident<'a> {
             ServerStatus::Starting { .. } => "exec",
             ServerStatus::Running { .. } => {
                 // The server keeps working until it stops.
-                let Some(broken) = self.broken else { return false };
+                let Some(down_since) = self.down_since else { return false };
                 self.phase("ready", at, text);
                 self.outcome = Some(IncidentOutcome::Recovered);
                 self.incident.ended = Some(at.into());
-                self.incident.out_of_service = Some(Duration::from_millis(at.0.saturating_sub(broken.0)));
+                self.incident.out_of_service = Some(Duration::from_millis(at.0.saturating_sub(down_since.0)));
                 return true;
             }
         };
@@ -378,7 +391,7 @@ impl<'a> OpenIncident<'a> {
 
     /// Ends the incident because an operator stopped or removed the server, unless nothing was interrupted yet.
     fn abandon(mut self, name: &ServerName, recorded: &RecordedEvent) -> Option<Timeline> {
-        self.broken?;
+        self.down_since?;
         (self.machine, self.outcome) = (None, Some(IncidentOutcome::Abandoned));
         self.phase("abandoned", self.time(recorded), describe(recorded).text);
         Some(self.close(name))
@@ -390,9 +403,10 @@ impl<'a> OpenIncident<'a> {
             let took = self.decided.map(|decided| decided.0.saturating_sub(self.began.0));
             self.incident.took = took.map(Duration::from_millis);
         }
+
         let incident = &mut self.incident;
         let cause = incident.cause.replace('_', " ");
-        let way = match (&incident.from, &incident.to) {
+        let route = match (&incident.from, &incident.to) {
             (Some(from), Some(to)) if from != to => format!(" from {from} to {to}"),
             (_, Some(to)) => format!(" on {to}"),
             (Some(from), None) => format!(" on {from}"),
@@ -402,29 +416,31 @@ impl<'a> OpenIncident<'a> {
             (Some(took), Some(bound)) => format!("; placed {took} after the last renewal, computed bound {bound}"),
             _ => String::new(),
         };
-        let obstacle = self.obstacle.map_or_else(String::new, |why| format!(": {why}"));
+        let obstacle = self.obstacle.map_or_else(String::new, |reason| format!(": {reason}"));
+
         incident.sentence = match incident.out_of_service {
             Some(gap) if let Some(loss) = self.quorum_loss => {
                 let length = Duration::from_millis(loss.length_ms);
-                format!("{name}{way}: {cause}; out of service about {gap}: the cluster had no quorum for {length}")
+                format!("{name}{route}: {cause}; out of service about {gap}: the cluster had no quorum for {length}")
             }
             Some(gap) if self.is_longer => {
                 format!(
-                    "{name}{way}: {cause}; out of service {gap} or longer: most machines were lost at once, which \
+                    "{name}{route}: {cause}; out of service {gap} or longer: most machines were lost at once, which \
                      suggests a loss of quorum or of the leasing database"
                 )
             }
             Some(gap) if self.silent_ms.is_some() => format!(
-                "{name}{way}: {cause}; out of service {gap}, or longer if a leader change or stall delayed the \
+                "{name}{route}: {cause}; out of service {gap}, or longer if a leader change or stall delayed the \
                  expiry{bound}"
             ),
             // Without a quorum, a stop is not recorded until the quorum returns.
-            Some(gap) => format!("{name}{way}: {cause}; out of service {gap} from the first report"),
-            None if self.outcome.is_some() => format!("{name}{way}: {cause}; did not recover{bound}"),
-            None if self.broken.is_none() => format!("{name}{way}: {cause}; not interrupted yet{obstacle}"),
-            None => format!("{name}{way}: {cause}; still out of service{obstacle}{bound}"),
+            Some(gap) => format!("{name}{route}: {cause}; out of service {gap} from the first report"),
+            None if self.outcome.is_some() => format!("{name}{route}: {cause}; did not recover{bound}"),
+            None if self.down_since.is_none() => format!("{name}{route}: {cause}; not interrupted yet{obstacle}"),
+            None => format!("{name}{route}: {cause}; still out of service{obstacle}{bound}"),
         };
-        let unfinished = if self.broken.is_some() { IncidentOutcome::Ongoing } else { IncidentOutcome::Pending };
+
+        let unfinished = if self.down_since.is_some() { IncidentOutcome::Ongoing } else { IncidentOutcome::Pending };
         let (phases, machines) = self.phases.into_iter().unzip();
         let incident = Incident { phases, ..self.incident };
         Timeline { server: name.to_string(), outcome: self.outcome.unwrap_or(unfinished), incident, machines }

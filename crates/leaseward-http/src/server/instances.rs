@@ -17,12 +17,16 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
     let shown = view::server(state, name, server);
     let Some(set) = InstanceSet::of(state, name) else { return shown };
     let (phase, status) = summary(state, &set);
-    let pauses: Option<Vec<_>> = set.rows.iter().map(|row| state.pause_of(row.1)).collect();
+    let pauses: Option<Vec<_>> = set.rows.iter().map(|&(_, server, _)| state.pause_of(server)).collect();
     model::Server {
         phase,
         status,
         paused: pauses.and_then(|all| all.first().copied()).map(Into::into).or(shown.paused),
-        restarts: set.rows.iter().filter_map(|row| Some(row.1.assignment()?.restarts)).fold(0, u32::saturating_add),
+        restarts: set
+            .rows
+            .iter()
+            .filter_map(|(_, server, _)| Some(server.assignment()?.restarts))
+            .fold(0, u32::saturating_add),
         instances: set.rows.iter().map(|row| row.0.to_string()).collect(),
         ..shown
     }
@@ -30,11 +34,13 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
 
 fn summary(state: &State, set: &InstanceSet<'_>) -> (ServerPhase, String) {
     let is_wanted = state.server(set.name).is_some_and(|it| it.wanted == Wanted::Running);
-    let is_off = !is_wanted && set.rows.iter().all(|row| row.1.wanted == Wanted::Stopped);
-    let worst =
-        set.live().filter(|row| view::phase(row.1) != ServerPhase::Running).max_by_key(|row| view::phase(row.1));
+    let is_off = !is_wanted && set.rows.iter().all(|(_, server, _)| server.wanted == Wanted::Stopped);
+    let worst = set
+        .live()
+        .filter(|(_, server, _)| view::phase(server) != ServerPhase::Running)
+        .max_by_key(|(_, server, _)| view::phase(server));
     let (phase, detail) = match (set.rollout(), worst) {
-        _ if is_off && set.rows.iter().all(|row| view::phase(row.1) == ServerPhase::Stopped) => {
+        _ if is_off && set.rows.iter().all(|(_, server, _)| view::phase(server) == ServerPhase::Stopped) => {
             (ServerPhase::Stopped, None)
         }
         _ if is_off => (ServerPhase::Stopping, None),
@@ -43,12 +49,13 @@ fn summary(state: &State, set: &InstanceSet<'_>) -> (ServerPhase, String) {
         (_, Some((name, server, _))) => {
             (view::phase(server), Some(format!("{name}: {}", view::server(state, name, server).status)))
         }
-        _ if set.missing().iter().any(|(_, why)| why.is_none()) => (ServerPhase::Starting, None),
+        _ if set.missing().iter().any(|(_, reason)| reason.is_none()) => (ServerPhase::Starting, None),
         _ if set.live().next().is_none() => (ServerPhase::Unplaced, None),
         _ => (ServerPhase::Running, None),
     };
-    let running = set.rows.iter().filter(|row| state.ready_host(row.0).is_some()).count();
-    let outdated = set.rows.iter().filter(|row| row.2.status.is_outdated).count();
+
+    let running = set.rows.iter().filter(|(name, ..)| state.ready_host(name).is_some()).count();
+    let outdated = set.rows.iter().filter(|(.., instance)| instance.status.is_outdated).count();
     let mut parts = vec![format!("{running} of {} running", counted(set.rows.len(), "instance"))];
     parts.extend((outdated > 0).then(|| format!("{outdated} to update")).into_iter().chain(detail));
     (phase, parts.join("; "))
@@ -59,14 +66,17 @@ pub(crate) fn explain(state: &State, name: &ServerName) -> Option<Explanation> {
     let set = InstanceSet::of(state, name)?;
     let (phase, status) = summary(state, &set);
     let mut explanation = begin(state, "server", name.as_str(), format!("{name} runs once per machine: {status}."));
+
     for (name, server, instance) in &set.rows {
         let queued = if instance.status.is_outdated { ", to be updated" } else { "" };
         explanation
             .fact(name, format!("version {}{queued}; {}", server.version, view::server(state, name, server).status));
     }
-    for (machine, why) in set.missing() {
-        explanation.fact(machine, why.map_or_else(|| "no instance yet".into(), |why| format!("not eligible: {why}")));
+    for (machine, reason) in set.missing() {
+        explanation
+            .fact(machine, reason.map_or_else(|| "no instance yet".into(), |reason| format!("not eligible: {reason}")));
     }
+
     match set.rollout() {
         _ if phase == ServerPhase::Stopped => {
             explanation.hint(format!("leaseward server start {name}"), "start all instances");
@@ -89,9 +99,11 @@ pub(crate) fn explain(state: &State, name: &ServerName) -> Option<Explanation> {
 }
 
 /// Returns the instance that answers a health probe of a per-machine server: that of `machine`, or else a healthy one.
-pub(crate) fn probed<'a>(state: &'a State, name: &ServerName, machine: Option<&str>) -> Option<&'a ServerName> {
+pub(crate) fn probe_target<'a>(state: &'a State, name: &ServerName, machine: Option<&str>) -> Option<&'a ServerName> {
     let all = state.instances(name).into_iter();
-    Some(all.min_by_key(|row| (Some(row.2.machine.as_str()) != machine, !is_serving(state, row.0)))?.0)
+    Some(
+        all.min_by_key(|(name, _, instance)| (Some(instance.machine.as_str()) != machine, !is_serving(state, name)))?.0,
+    )
 }
 
 /// Refuses an action on a per-machine server that applies to one process only.

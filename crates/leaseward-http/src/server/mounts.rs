@@ -1,6 +1,6 @@
 //! Refuses a planned move or restart that would stop a server, and then stall because its mount is busy.
 //!
-//! The answers are advisory. An agent that is down, slow or too old refuses nothing.
+//! The results are advisory. An agent that is down, slow or too old refuses nothing.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
 use leaseward_state::server::{HookStep, Server};
 use leaseward_state::{MachineName, Refusal, ServerName, State};
 
-use super::unit::ask_if_known;
+use super::unit::query_if_supported;
 use crate::api::Api;
 use crate::extract::Write;
 use crate::response::Fault;
@@ -36,18 +36,20 @@ pub(crate) async fn check_drain(api: &Api, write: &Write, state: &State, machine
 /// Checks these servers, and the dependents that stop before them.
 pub(super) async fn check_stop(api: &Api, write: &Write, state: &State, names: Vec<&ServerName>) -> Result<(), Fault> {
     // A retry must return its original operation.
-    if api.kept(write, 0, state).is_some() {
+    if api.stored_reply(write, 0, state).is_some() {
         return Ok(());
     }
     let mut stopping: BTreeMap<_, _> = names.iter().filter_map(|name| Some((*name, state.server(name)?))).collect();
     stopping.extend(names.iter().flat_map(|name| state.dependents(name)));
 
-    let asks: Vec<_> = stopping.into_iter().map(|(name, server)| objection(api, state, name, server)).collect();
-    join_all(asks).await.into_iter().flatten().next().map_or(Ok(()), |refusal| Err(api.refused(&refusal)))
+    let queries: Vec<_> =
+        stopping.into_iter().map(|(name, server)| busy_mount_refusal(api, state, name, server)).collect();
+    join_all(queries).await.into_iter().flatten().next().map_or(Ok(()), |refusal| Err(api.refusal_fault(&refusal)))
 }
 
-async fn objection(api: &Api, state: &State, name: &ServerName, server: &Server) -> Option<Refusal> {
-    let (spec, machine) = (&server.spec, &server.assignment()?.machine);
+async fn busy_mount_refusal(api: &Api, state: &State, name: &ServerName, server: &Server) -> Option<Refusal> {
+    let spec = &server.spec;
+    let machine = &server.assignment()?.machine;
     let may_free_them = !spec.stop_command.is_empty()
         || [HookStep::PreStop, HookStep::PostStop, HookStep::Unmount].iter().any(|step| spec.hooks.contains_key(step));
     if spec.mounts.is_empty() || may_free_them || !server.is_staying() {
@@ -55,7 +57,7 @@ async fn objection(api: &Api, state: &State, name: &ServerName, server: &Server)
     }
 
     let query = AgentQueryKind::BusyMounts(spec.mounts.iter().map(|mount| mount.at.clone()).collect());
-    let AgentQueryResult::Lines(busy) = ask_if_known(api, state, machine, query).await? else { return None };
+    let AgentQueryResult::Lines(busy) = query_if_supported(api, state, machine, query).await? else { return None };
     let why =
         format!("its mount is busy on {machine}, so nothing was stopped: {}; free it, and try again", busy.first()?);
     Some(Refusal::InUse { kind: "server".into(), name: name.to_string(), why })

@@ -103,8 +103,13 @@ async fn get(
     Ok(At(state.revision(), tagged(StatusCode::OK, found.version, object)))
 }
 
-fn shown(api: &Api, server: &ServerName, committed: Revision, status: StatusCode) -> Result<At<Response>, Fault> {
-    let state = api.after(committed, "the change")?;
+fn server_response(
+    api: &Api,
+    server: &ServerName,
+    committed: Revision,
+    status: StatusCode,
+) -> Result<At<Response>, Fault> {
+    let state = api.state_after(committed, "the change")?;
     let found = state.server(server).ok_or_else(|| not_found("server", server))?;
     Ok(At(state.revision(), tagged(status, found.version, instances::server(&state, server, found))))
 }
@@ -120,7 +125,7 @@ fn shown(api: &Api, server: &ServerName, committed: Revision, status: StatusCode
 async fn put(
     State(api): State<Api>,
     Path(server): Path<String>,
-    Params(how): Params<DefineParams>,
+    Params(params): Params<DefineParams>,
     write: Write,
     Body(file): Body<ServerFile>,
 ) -> Result<At<Response>, Fault> {
@@ -128,20 +133,22 @@ async fn put(
     if file.name.as_ref().is_some_and(|name| name != server.as_str()) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {server}")).into());
     }
-    let (spec, added) = file.to_stored()?;
-    let state = api.read_now().await?;
-    let added = added.at_level(state.feature_level());
+
+    let (spec, extension) = file.to_stored()?;
+    let state = api.read_linearizable().await?;
+    let extension = extension.at_level(state.feature_level());
     // A retry must not be refused because of its own effect.
-    if !how.force && api.kept(&write, 0, &state).is_none() {
-        check_satisfiable(&state, &server, &spec, &added)?;
+    if !params.force && api.stored_reply(&write, 0, &state).is_none() {
+        check_satisfiable(&state, &server, &spec, &extension)?;
         check_restart(&state, &server, &spec)?;
-        super::unit::survey(&api, &state, &server, &spec, &added).await.verdict(write.dry_run)?;
+        super::unit::survey(&api, &state, &server, &spec, &extension).await.verdict(write.dry_run)?;
     }
+
     let command = Command::PutServer { server: server.clone(), spec: spec.into(), if_version: write.version() }
-        .extended(added, state.server_extension(&server));
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
-    let is_new = api.here().server(&server).is_some_and(|found| found.created == revision);
-    shown(&api, &server, revision, if is_new { StatusCode::CREATED } else { StatusCode::OK })
+        .extended(extension, state.server_extension(&server));
+    let (revision, _) = api.commit_single(&write, command).await?;
+    let is_new = api.local_state().server(&server).is_some_and(|found| found.created == revision);
+    server_response(&api, &server, revision, if is_new { StatusCode::CREATED } else { StatusCode::OK })
 }
 
 /// Refuses a spec that would restart a paused server. The rollout of a per-machine server waits for the pause instead.
@@ -179,14 +186,16 @@ pub(crate) fn check_satisfiable(
     state: &leaseward_state::State,
     server: &ServerName,
     spec: &ServerSpec,
-    added: &ServerExtension,
+    extension: &ServerExtension,
 ) -> Result<(), Box<Problem>> {
     // Instances need no spare capacity, because they do not fail over.
-    match misfit(state, server, &ServerSpec { migrates: spec.migrates && !added.per_machine, ..spec.clone() }) {
+    match misfit(state, server, &ServerSpec { migrates: spec.migrates && !extension.per_machine, ..spec.clone() }) {
         None => Ok(()),
-        Some(why @ UnsatisfiableSpec::Nowhere(_)) => Err(problem::of(Code::NoEligibleMachine, why.to_string()).into()),
-        Some(why @ UnsatisfiableSpec::NoSpare { .. }) => {
-            Err(problem::of(Code::NoSpareCapacity, why.to_string()).into())
+        Some(reason @ UnsatisfiableSpec::Nowhere(_)) => {
+            Err(problem::of(Code::NoEligibleMachine, reason.to_string()).into())
+        }
+        Some(reason @ UnsatisfiableSpec::NoSpare { .. }) => {
+            Err(problem::of(Code::NoSpareCapacity, reason.to_string()).into())
         }
     }
 }
@@ -200,7 +209,7 @@ async fn remove(
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     let command = Command::RemoveServer { server: name(&server)?, if_version: write.version() };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(&write, command).await?;
     Ok(At(revision, StatusCode::NO_CONTENT))
 }
 
@@ -215,7 +224,7 @@ async fn start(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<Response>, Fault> {
-    want(&api, &server, &write, Wanted::Running).await
+    set_wanted(&api, &server, &write, Wanted::Running).await
 }
 
 /// Stops a server.
@@ -229,10 +238,10 @@ async fn stop(
     Params(NoParams {}): Params<NoParams>,
     write: Write,
 ) -> Result<At<Response>, Fault> {
-    want(&api, &server, &write, Wanted::Stopped).await
+    set_wanted(&api, &server, &write, Wanted::Stopped).await
 }
 
-async fn want(api: &Api, server: &str, write: &Write, wanted: Wanted) -> Result<At<Response>, Fault> {
+async fn set_wanted(api: &Api, server: &str, write: &Write, wanted: Wanted) -> Result<At<Response>, Fault> {
     let server: ServerName = name(server)?;
     let conditions = write.version().map(|version| Condition::Server(server.clone(), version)).into_iter().collect();
     let (revision, _) = api.commit(write, 0, conditions, Command::SetWanted { server, wanted }).await?;
@@ -264,19 +273,19 @@ async fn relocate(
     let server: ServerName = name(&server)?;
     write.without_version()?;
     let to: MachineName = name(&params.to)?;
-    let state = api.read_now().await?;
+    let state = api.read_linearizable().await?;
     // The server would stop and then start on another machine than the target. A retry skips this check.
-    if api.kept(&write, 0, &state).is_none()
+    if api.stored_reply(&write, 0, &state).is_none()
         && state.instance(&server).is_none()
         && let Some(why) =
-            super::standby::objection(&state, &server, &to).or_else(|| move_objection(&state, &server, &to))
+            super::standby::move_blocker(&state, &server, &to).or_else(|| move_objection(&state, &server, &to))
     {
         let why = format!("{to} is not eligible: {why}");
-        return Err(api.refused(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));
+        return Err(api.refusal_fault(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));
     }
     check_move(&api, &write, &state, &server, &to).await?;
     let command = Command::Move { server, to, rollback: params.rollback.unwrap_or(true) };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(&write, command).await?;
     accepted(&api, revision)
 }
 
@@ -295,9 +304,9 @@ async fn restart(
 ) -> Result<At<Response>, Fault> {
     write.without_version()?;
     let server: ServerName = name(&server)?;
-    check_stop(&api, &write, &api.here(), vec![&server]).await?;
+    check_stop(&api, &write, &api.local_state(), vec![&server]).await?;
     let command = Command::Restart { server };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(&write, command).await?;
     accepted(&api, revision)
 }
 
@@ -314,28 +323,34 @@ async fn failback(
 ) -> Result<At<Response>, Fault> {
     write.without_version()?;
     let server: ServerName = name(&server)?;
-    let state = api.read_now().await?;
+    let state = api.read_linearizable().await?;
+
     // A retry returns the original operation, even if the target would differ now.
-    if let Some(kept) = api.kept(&write, 0, &state).filter(|kept| !matches!(kept.reply, Reply::Refused(_))) {
-        return accepted(&api, kept.revision);
+    if let Some(stored) =
+        api.stored_reply(&write, 0, &state).filter(|stored| !matches!(stored.reply, Reply::Refused(_)))
+    {
+        return accepted(&api, stored.revision);
     }
-    let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
-    let in_use = |why| api.refused(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why });
+
+    let stored_server = state.server(&server).ok_or_else(|| not_found("server", &server))?;
+    let in_use = |why| api.refusal_fault(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why });
     if state.is_per_machine(state.defined_as(&server)) {
         return Err(in_use("the instances of a per-machine server never move: move their service instead".into()));
     }
-    let Some(candidates) = candidates(&state, found) else {
+    let Some(candidates) = candidates(&state, stored_server) else {
         return Err(in_use("failback requires a list of `candidates`".into()));
     };
-    let at = found.assignment().map(|at| &at.machine);
-    let ranking = rank(&state, &Load::of(&state), &server, found);
+
+    let at = stored_server.assignment().map(|at| &at.machine);
+    let ranking = rank(&state, &Load::of(&state), &server, stored_server);
     // As in a move, an operator may send an address back to a machine on which its check failed.
     let is_forgiven = |machine: &MachineName| {
         at.is_some()
             && matches!(ranking.choice.unfit.get(machine), Some(Unfit::FailedThere(_)))
-            && found.spec.restart.cluster == 0
+            && stored_server.spec.restart.cluster == 0
             && move_objection(&state, &server, machine).is_none()
     };
+    // The search ends at the current machine, so the server never moves to a less preferred candidate.
     let first = candidates
         .iter()
         .find(|machine| Some(*machine) == at || ranking.choice.fit.contains(*machine) || is_forgiven(machine));
@@ -343,8 +358,9 @@ async fn failback(
         let why = ranking.reasons().map(|(machine, why)| format!("{machine}: {why}")).collect::<Vec<_>>().join("; ");
         return Err(in_use(format!("no candidate is eligible: {why}")));
     };
+
     check_move(&api, &write, &state, &server, &to).await?;
-    let (revision, _) = api.commit(&write, 0, Vec::new(), Command::Move { server, to, rollback: true }).await?;
+    let (revision, _) = api.commit_single(&write, Command::Move { server, to, rollback: true }).await?;
     accepted(&api, revision)
 }
 
@@ -382,9 +398,9 @@ async fn set_pause(api: &Api, server: &str, write: &Write, pause: Option<Pause>)
     write.without_version()?;
     let server: ServerName = name(server)?;
     let command = Command::Pause { server: server.clone(), pause };
-    let (revision, _) = api.commit(write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(write, command).await?;
     actions::thaw(api, write, &server, revision).await?;
-    shown(api, &server, revision, StatusCode::OK)
+    server_response(api, &server, revision, StatusCode::OK)
 }
 
 /// Returns a server's incidents from the event history, with their phases and the computed worst case.
@@ -400,9 +416,10 @@ async fn incidents(
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
     state.server(&server).ok_or_else(|| not_found("server", &server))?;
-    let mut history = history::of(&state, &server);
+    let mut history = history::incidents(&state, &server);
     if state.is_per_machine(&server) {
-        history.items = state.instances(&server).iter().flat_map(|row| history::of(&state, row.0).items).collect();
+        history.items =
+            state.instances(&server).iter().flat_map(|row| history::incidents(&state, row.0).items).collect();
         history.items.sort_by_key(|incident| incident.revision.0);
     }
     Ok(At(state.revision(), Json(history)))

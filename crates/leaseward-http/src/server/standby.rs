@@ -14,7 +14,7 @@ fn describe(result: Standby<'_>) -> String {
 
 /// Returns the result on each machine that should run a server's check.
 pub(super) fn results(state: &State, name: &ServerName) -> Vec<StandbyResult> {
-    if state.server_extension(name).is_none_or(|added| added.standby_check.is_none()) {
+    if state.server_extension(name).is_none_or(|extension| extension.standby_check.is_none()) {
         return Vec::new();
     }
     let results = state.machines().filter_map(|(machine, _)| {
@@ -29,16 +29,16 @@ pub(super) fn results(state: &State, name: &ServerName) -> Vec<StandbyResult> {
 }
 
 /// Returns why the unit, the disks or the check of a server, or of a member of its group, forbids a move to a machine.
-pub(super) fn objection(state: &State, name: &ServerName, to: &MachineName) -> Option<String> {
-    let of = |name: &ServerName| {
+pub(super) fn move_blocker(state: &State, name: &ServerName, to: &MachineName) -> Option<String> {
+    let blocker_of = |name: &ServerName| {
         // Other machines have no report, and are rejected for not being candidates.
         let is_candidate = state.server(name).is_some_and(|server| state.selects(&server.spec, to))
             && state.machine(to).is_some_and(|machine| machine.session.is_some());
-        let of_unit = unit_obstacle(state, name, to).filter(|_| is_candidate).map(|why| why.to_string());
-        of_unit.or_else(|| state.standby(name, to).filter(|result| *result != Standby::Passed).map(describe))
+        let unit_blocker = unit_obstacle(state, name, to).filter(|_| is_candidate).map(|reason| reason.to_string());
+        unit_blocker.or_else(|| state.standby(name, to).filter(|result| *result != Standby::Passed).map(describe))
     };
-    of(name).or_else(|| {
+    blocker_of(name).or_else(|| {
         let mut group = state.group(name).into_iter().filter(|(_, server)| server.wanted == Wanted::Running);
-        group.find_map(|(member, _)| Some(format!("for {member} in its group: {}", of(member)?)))
+        group.find_map(|(member, _)| Some(format!("for {member} in its group: {}", blocker_of(member)?)))
     })
 }

@@ -1,6 +1,6 @@
-//! Asks a server's candidates about its systemd unit before the spec is committed, so that a slip changes no machine.
+//! Queries a server's candidates about its systemd unit before the spec is committed, to catch mistakes early.
 //!
-//! The answers are advisory. An agent that is down or slow is left out, and the planner relies on later reports.
+//! The results are advisory. An agent that is down or slow is left out, and the planner relies on later reports.
 
 use futures_util::future::join_all;
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
@@ -28,24 +28,24 @@ pub(crate) struct Survey {
     warnings: Findings,
     /// The machines on which the unit runs without the lease, unless it can be adopted there.
     strays: Vec<MachineName>,
-    unanswered: Vec<MachineName>,
+    unreachable: Vec<MachineName>,
     delegate: Option<String>,
-    /// Whether some machine can run the unit, or one that was not asked might.
+    /// Whether some machine can run the unit, or a machine that was not queried might.
     may_run: bool,
     /// Whether the server already has this unit. The spec is then accepted, because it cannot make matters worse.
-    is_known: bool,
+    has_same_unit: bool,
     /// Whether it also has these mounts.
     has_same_mounts: bool,
 }
 
-/// Each text, with the machines that have answered it.
+/// Each text, with the machines that reported it.
 #[derive(Default)]
 struct Findings(Vec<(String, Vec<MachineName>)>);
 
 impl Findings {
     fn add(&mut self, machine: &MachineName, texts: impl IntoIterator<Item = String>) {
         for text in texts {
-            match self.0.iter_mut().find(|(known, _)| *known == text) {
+            match self.0.iter_mut().find(|(stored, _)| *stored == text) {
                 Some((_, machines)) => machines.push(machine.clone()),
                 None => self.0.push((text, vec![machine.clone()])),
             }
@@ -62,47 +62,50 @@ pub(crate) async fn survey(
     state: &State,
     name: &ServerName,
     spec: &ServerSpec,
-    added: &ServerExtension,
+    extension: &ServerExtension,
 ) -> Survey {
-    let Some(unit) = added.unit.clone().filter(|_| state.feature_level() >= UNITS) else { return Survey::default() };
-    let (is_known, known) = (unit_of(state, name) == Some(&unit), state.server(name));
+    let Some(unit) = extension.unit.clone().filter(|_| state.feature_level() >= UNITS) else {
+        return Survey::default();
+    };
+    let (has_same_unit, stored) = (unit_of(state, name) == Some(&unit), state.server(name));
     // The cluster refuses this change with the first step to take.
-    if !is_known && known.is_some_and(|it| matches!(it.placement, Placement::Assigned(_) | Placement::Expired(_))) {
+    if !has_same_unit && stored.is_some_and(|it| matches!(it.placement, Placement::Assigned(_) | Placement::Expired(_)))
+    {
         return Survey::default();
     }
 
     let candidates =
-        state.machines().filter(|(it, known)| state.selects(spec, it) && !known.profile.may_have_control_script());
+        state.machines().filter(|(it, stored)| state.selects(spec, it) && !stored.profile.may_have_control_script());
     let candidates: Vec<_> = candidates.collect();
-    let asks = candidates.iter().take(QUERIED_MACHINES_MAX).map(async |(machine, known)| {
-        known.session?;
+    let queries = candidates.iter().take(QUERIED_MACHINES_MAX).map(async |(machine, stored)| {
+        stored.session?;
         let found = api.replica.told((*machine).clone(), AgentQueryKind::Unit(unit.clone())).await?;
         let setup = AgentQueryKind::UnitSetup { unit: unit.clone(), mounts: spec.mounts.clone() };
-        Some((found, ask_if_known(api, state, machine, setup).await))
+        Some((found, query_if_supported(api, state, machine, setup).await))
     });
-    let answers = join_all(asks.collect::<Vec<_>>()).await;
+    let results = join_all(queries.collect::<Vec<_>>()).await;
 
-    let has_same_mounts = is_known && known.is_some_and(|it| it.spec.mounts == spec.mounts);
-    let mut survey = Survey { server: name.to_string(), unit, is_known, has_same_mounts, ..Survey::default() };
+    let has_same_mounts = has_same_unit && stored.is_some_and(|it| it.spec.mounts == spec.mounts);
+    let mut survey = Survey { server: name.to_string(), unit, has_same_unit, has_same_mounts, ..Survey::default() };
     survey.may_run = candidates.len() > QUERIED_MACHINES_MAX;
-    for ((machine, _), answer) in candidates.into_iter().zip(answers) {
-        let (found, setup) = answer.unzip();
+    for ((machine, _), result) in candidates.into_iter().zip(results) {
+        let (found, setup) = result.unzip();
         survey.add(machine, found);
         if let Some(AgentQueryResult::UnitSetup { hazards, warnings, timeouts_ms }) = setup.flatten() {
             let own = timeouts_ms.map(|(start_ms, stop_ms)| UnitTimeouts { start_ms, stop_ms });
-            let overruled = own.map(|own| own.overruled_by(&survey.unit, spec, added.inherited_timeouts));
+            let overruled = own.map(|own| own.overruled_by(&survey.unit, spec, extension.inherited_timeouts));
             survey.hazards.add(machine, hazards);
             survey.warnings.add(machine, warnings.into_iter().chain(overruled.into_iter().flatten()));
         }
     }
-    if spec.mounts.is_empty() && (added.per_machine || survey.strays.len() == 1) {
+    if spec.mounts.is_empty() && (extension.per_machine || survey.strays.len() == 1) {
         survey.strays.clear();
     }
     survey
 }
 
 /// Sends a query of feature level 29. An older node or agent would close its connection, so their levels come first.
-pub(super) async fn ask_if_known(
+pub(super) async fn query_if_supported(
     api: &Api,
     state: &State,
     machine: &MachineName,
@@ -122,9 +125,9 @@ fn list(machines: &[MachineName]) -> String {
 }
 
 impl Survey {
-    fn add(&mut self, machine: &MachineName, answer: Option<AgentQueryResult>) {
-        let Some(AgentQueryResult::Unit { fault, is_stray, delegate }) = answer else {
-            return self.unanswered.push(machine.clone());
+    fn add(&mut self, machine: &MachineName, result: Option<AgentQueryResult>) {
+        let Some(AgentQueryResult::Unit { fault, is_stray, delegate }) = result else {
+            return self.unreachable.push(machine.clone());
         };
         self.strays.extend(is_stray.then(|| machine.clone()));
         self.delegate = self.delegate.take().or(delegate);
@@ -140,19 +143,19 @@ impl Survey {
     /// A dry run only warns of a unit that runs, because another cluster manager may keep it until the cut-over.
     pub(crate) fn verdict(&self, is_dry_run: bool) -> Result<(), Box<Problem>> {
         if !self.hazards.0.is_empty() && !self.has_same_mounts {
-            let why = format!("server {} would be unsafe on {}", self.server, self.hazards.texts().join("; "));
-            let mut problem = problem::of(Code::NoEligibleMachine, why);
+            let reason = format!("server {} would be unsafe on {}", self.server, self.hazards.texts().join("; "));
+            let mut problem = problem::of(Code::NoEligibleMachine, reason);
             problem.hint = "correct that and apply again, or leave those machines out of `candidates`".into();
             return Err(problem.into());
         }
-        let why = match self.stray_text().filter(|_| !is_dry_run) {
-            _ if self.is_known => return Ok(()),
+        let reason = match self.stray_text().filter(|_| !is_dry_run) {
+            _ if self.has_same_unit => return Ok(()),
             Some(strays) => strays,
             None if self.may_run || self.faults.0.is_empty() => return Ok(()),
             None => self.faults.texts().join("; "),
         };
         let mut problem =
-            problem::of(Code::NoEligibleMachine, format!("server {} could not start: {why}", self.server));
+            problem::of(Code::NoEligibleMachine, format!("server {} could not start: {reason}", self.server));
         problem.hint = "correct that and apply again, or use --force to have the server wait for it".into();
         Err(problem.into())
     }
@@ -163,13 +166,15 @@ impl Survey {
         let faults = all.into_iter().flat_map(|(findings, relation)| {
             findings.texts().into_iter().map(move |text| format!("server {server} {relation} {text}"))
         });
-        let unanswered = (!self.unanswered.is_empty()).then(|| {
+
+        let unreachable = (!self.unreachable.is_empty()).then(|| {
             format!(
                 "cannot check {unit} on {}, whose agent is down or too old; until a current agent connects, the unit can \
                  start there without the lease",
-                list(&self.unanswered)
+                list(&self.unreachable)
             )
         });
+
         let delegation = self.delegate.as_ref().map(|program| {
             let fix = match program.as_str() {
                 "podman" => "add --cgroups=split to its command",
@@ -177,14 +182,16 @@ impl Survey {
             };
             escape_warning(unit, server, program, fix)
         });
-        let strays = self.stray_text().map(|text| match self.is_known {
+
+        let strays = self.stray_text().map(|text| match self.has_same_unit {
             true => text,
             false => format!(
                 "{unit} still runs on {}; it must be stopped before server {server} can start",
                 list(&self.strays)
             ),
         });
-        faults.chain(strays).chain(unanswered.filter(|_| !self.is_known)).chain(delegation).collect()
+
+        faults.chain(strays).chain(unreachable.filter(|_| !self.has_same_unit)).chain(delegation).collect()
     }
 }
 

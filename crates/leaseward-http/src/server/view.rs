@@ -59,7 +59,8 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         Placement::Expired(expired) => Some(expired),
         _ => None,
     };
-    let (words, pid) = match &server.placement {
+
+    let (status_text, pid) = match &server.placement {
         Placement::Assigned(assignment) => status(&assignment.status),
         Placement::Unplaced { .. } if is_parked(state, name) => ("stopped until its machine is resumed".into(), None),
         Placement::Unplaced { next: Some(next) } => (format!("to be placed on {}", next.machine), None),
@@ -70,20 +71,22 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         Placement::Expired(expired) => (format!("instance on {} is not proven dead yet", expired.machine), None),
         Placement::Failed { why } => (why.clone(), None),
     };
-    let words = match (link_outage(state, server), state.start_blocker(name)) {
-        (Some((_, link)), _) => format!("{words}, but {link}"),
+    let status_text = match (link_outage(state, server), state.start_blocker(name)) {
+        (Some((_, link)), _) => format!("{status_text}, but {link}"),
         (_, Some(other)) if phase(server) == ServerPhase::Unplaced => format!("waiting for {other} to run first"),
         _ => match state.companion_of(name).filter(|_| phase(server) == ServerPhase::Unplaced) {
             Some(service) => format!("waiting to start where service {service} is active"),
-            None => words,
+            None => status_text,
         },
     };
+
     let target = match &server.placement {
         Placement::Unplaced { next } => next.as_ref(),
         _ => assignment.and_then(|assignment| assignment.moving.as_ref()),
     };
     let machine = assignment.map(|assignment| &assignment.machine).or(expired.map(|expired| &expired.machine));
     let token = assignment.map(|assignment| assignment.token).or(expired.map(|expired| expired.token));
+
     model::Server {
         name: name.to_string(),
         version: server.version,
@@ -97,7 +100,7 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         machine: machine.map(ToString::to_string),
         token: token.map(Into::into),
         moving_to: target.map(|next| next.machine.to_string()),
-        status: words,
+        status: status_text,
         pid,
         since: assignment.map(|assignment| assignment.at.into()),
         restarts: assignment.map_or(0, |assignment| assignment.restarts),
@@ -120,13 +123,13 @@ pub(crate) fn readiness(readiness: &Readiness) -> (&'static str, Option<String>)
     match readiness {
         Readiness::Preparing => ("preparing", None),
         Readiness::Ready => ("ready", None),
-        Readiness::Lacking(what) => ("lacking", Some(what.clone())),
+        Readiness::Lacking(missing) => ("lacking", Some(missing.clone())),
     }
 }
 
 fn heir(heir: &FailoverTarget) -> model::Heir {
-    let (word, lacking) = readiness(&heir.readiness);
-    model::Heir { machine: heir.machine.to_string(), readiness: word.to_owned(), lacking }
+    let (readiness_name, lacking) = readiness(&heir.readiness);
+    model::Heir { machine: heir.machine.to_string(), readiness: readiness_name.to_owned(), lacking }
 }
 
 fn failure(failure: &leaseward_state::server::Failure) -> model::ServerFailure {

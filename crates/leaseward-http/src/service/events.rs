@@ -24,10 +24,10 @@ pub(crate) fn describe(event: &ServiceEvent) -> (String, Value) {
         ServiceChange::Activating => ("activating", format!("activating on {host}")),
         ServiceChange::Activated => ("activated", format!("active on {host}")),
         ServiceChange::HostExited => ("host_exited", format!("its host {host} exited")),
-        ServiceChange::Deactivating(why) => ("deactivating", format!("deactivating on {host}: {why}")),
-        ServiceChange::Fencing(why) => ("fencing", format!("killing {host}: {why}")),
+        ServiceChange::Deactivating(reason) => ("deactivating", format!("deactivating on {host}: {reason}")),
+        ServiceChange::Fencing(reason) => ("fencing", format!("killing {host}: {reason}")),
         ServiceChange::Inactive(outcome) if server.is_none() => ("round", outcome.clone()),
-        ServiceChange::Inactive(why) => ("inactive", format!("inactive on {host}: {why}")),
+        ServiceChange::Inactive(reason) => ("inactive", format!("inactive on {host}: {reason}")),
     };
     data["event"] = json!(kind);
     (format!("{}: {text}", event.service), data)

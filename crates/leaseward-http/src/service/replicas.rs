@@ -17,10 +17,10 @@ pub(crate) fn replicas(state: &State, name: &ServiceName) -> Vec<ServiceReplica>
         let (phase, status) = match (replica_failure(record, it), it.position) {
             _ if it.run.is_none() => (ReplicaPhase::Down, "not running".to_owned()),
             // It only fails to report for `max_lag`.
-            (Some(why), _) if host == Some(server) && !record.awaits_record() => {
-                (ReplicaPhase::Primary, format!("the primary; {why}"))
+            (Some(reason), _) if host == Some(server) && !record.awaits_record() => {
+                (ReplicaPhase::Primary, format!("the primary; {reason}"))
             }
-            (Some(why), _) => (ReplicaPhase::Failing, why.clone()),
+            (Some(reason), _) => (ReplicaPhase::Failing, reason.clone()),
             _ if host == Some(server) => (ReplicaPhase::Primary, "the primary".to_owned()),
             (_, Some(position)) if it.is_diverged => {
                 (ReplicaPhase::Waiting, format!("became a primary without `activate`, at position {position}"))
@@ -72,13 +72,18 @@ fn loss(record: &Replication, server: &ServerName, it: &ReplicaRecord) -> Option
     // The primary's own report shows more than any survivor can.
     let newest =
         record.replicas.values().filter_map(|it| it.position).chain(record.reached).fold(record.floor, Ord::max);
-    let known = (newest > own).then(|| format!("the writes from position {own} to {newest}"));
+    let known_loss = (newest > own).then(|| format!("the writes from position {own} to {newest}"));
     let missing: Vec<_> = record.missing().map(|(other, _)| other.as_str()).collect();
     let unknown =
         (!missing.is_empty()).then(|| format!("any writes after {} on {}", newest.max(own), missing.join(" or ")));
-    let parts: Vec<_> = known.into_iter().chain(unknown).collect();
-    let kept = if it.is_diverged { format!("; what was written directly to {server} is kept") } else { String::new() };
-    Some(if parts.is_empty() { format!("no known write{kept}") } else { format!("{}{kept}", parts.join(", and ")) })
+    let parts: Vec<_> = known_loss.into_iter().chain(unknown).collect();
+    let divergence_suffix =
+        if it.is_diverged { format!("; what was written directly to {server} is kept") } else { String::new() };
+    Some(if parts.is_empty() {
+        format!("no known write{divergence_suffix}")
+    } else {
+        format!("{}{divergence_suffix}", parts.join(", and "))
+    })
 }
 
 fn is_active(service: &Service) -> bool {

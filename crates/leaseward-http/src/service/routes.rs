@@ -68,7 +68,7 @@ async fn get(
 }
 
 fn changed(api: &Api, service: &ServiceName, committed: Revision, status: StatusCode) -> Result<At<Response>, Fault> {
-    let state = api.after(committed, "the change")?;
+    let state = api.state_after(committed, "the change")?;
     let found = state.service(service).ok_or_else(|| not_found("service", service))?;
     let status = if found.created == committed { StatusCode::CREATED } else { status };
     Ok(At(state.revision(), tagged(status, found.version, view::service(&state, service, found))))
@@ -92,10 +92,10 @@ async fn put(
     if file.name.as_ref().is_some_and(|name| name != service.as_str()) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {service}")).into());
     }
-    let (spec, added) = file.to_stored()?;
+    let (spec, extension) = file.to_stored()?;
     let put = ServiceAction::Put { spec, if_version: write.version() }.on(&service);
-    let command = put.extended(added, api.read_now().await?.service_extension(&service));
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let command = put.extended(extension, api.read_linearizable().await?.service_extension(&service));
+    let (revision, _) = api.commit_single(&write, command).await?;
     changed(&api, &service, revision, StatusCode::OK)
 }
 
@@ -110,7 +110,7 @@ async fn remove(
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     let command = ServiceAction::Remove { if_version: write.version() }.on(&name(&service)?);
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(&write, command).await?;
     Ok(At(revision, StatusCode::ACCEPTED))
 }
 
@@ -139,19 +139,19 @@ async fn relocate(
     write.without_version()?;
     let service: ServiceName = name(&service)?;
     let to = name(&params.to)?;
-    let state = api.read_now().await?;
+    let state = api.read_linearizable().await?;
     // The move would take the companions down, and the leader would undo it. A retry skips this check.
     if !params.force
-        && api.kept(&write, 0, &state).is_none()
+        && api.stored_reply(&write, 0, &state).is_none()
         && state.active_machine(&service).is_some()
         && let Some(why) = companion_obstacle(&state, &service, &to)
     {
         let why = format!("{why}; correct that, or stop that server first");
-        return Err(api.refused(&Refusal::InUse { kind: "service".into(), name: service.to_string(), why }));
+        return Err(api.refusal_fault(&Refusal::InUse { kind: "service".into(), name: service.to_string(), why }));
     }
     let command =
         if params.force { ReplicaAction::Force { to }.on(&service) } else { ServiceAction::Move { to }.on(&service) };
-    let (revision, _) = api.commit(&write, 0, Vec::new(), command).await?;
+    let (revision, _) = api.commit_single(&write, command).await?;
     changed(&api, &service, revision, StatusCode::ACCEPTED)
 }
 

@@ -161,14 +161,15 @@ impl ServiceFile {
             }
             Ok(command.clone().map(|command| ReplicaHook { command, timeout_ms: timeout.unwrap_or(default).millis() }))
         };
-        let (spec, mut added) = (self.to_spec()?, ServiceExtension::default());
-        added.position = hook("position", &self.position, self.position_timeout, POSITION_TIMEOUT)?;
-        added.follow = hook("follow", &self.follow, self.follow_timeout, FOLLOW_TIMEOUT)?;
-        added.may_miss = self.may_miss.unwrap_or(0);
-        added.follow_check = self.follow_check.as_ref().map(ServiceCheckFile::to_stored);
-        (added.max_lag, added.min_followers) = (self.max_lag, self.min_followers);
-        added.validate(&spec).map_err(invalid)?;
-        Ok((spec, added))
+        let spec = self.to_spec()?;
+        let mut extension = ServiceExtension::default();
+        extension.position = hook("position", &self.position, self.position_timeout, POSITION_TIMEOUT)?;
+        extension.follow = hook("follow", &self.follow, self.follow_timeout, FOLLOW_TIMEOUT)?;
+        extension.may_miss = self.may_miss.unwrap_or(0);
+        extension.follow_check = self.follow_check.as_ref().map(ServiceCheckFile::to_stored);
+        (extension.max_lag, extension.min_followers) = (self.max_lag, self.min_followers);
+        extension.validate(&spec).map_err(invalid)?;
+        Ok((spec, extension))
     }
 
     /// Returns the stored spec without its extension, with every default filled in.
@@ -196,19 +197,22 @@ impl ServiceFile {
     }
 
     /// Returns the written form of a stored spec and its extension.
-    pub(crate) fn from_stored(name: &str, spec: &ServiceSpec, added: Option<&ServiceExtension>) -> Self {
+    pub(crate) fn from_stored(name: &str, spec: &ServiceSpec, extension: Option<&ServiceExtension>) -> Self {
         let written = |hook: &ReplicaHook| (hook.command.clone(), Duration::from_millis(hook.timeout_ms));
-        let (position, position_timeout) = added.and_then(|added| added.position.as_ref()).map(written).unzip();
-        let (follow, follow_timeout) = added.and_then(|added| added.follow.as_ref()).map(written).unzip();
+        let (position, position_timeout) =
+            extension.and_then(|extension| extension.position.as_ref()).map(written).unzip();
+        let (follow, follow_timeout) = extension.and_then(|extension| extension.follow.as_ref()).map(written).unzip();
         Self {
-            may_miss: added.filter(|_| position.is_some()).map(|added| added.may_miss),
+            may_miss: extension.filter(|_| position.is_some()).map(|extension| extension.may_miss),
             position,
             position_timeout,
             follow,
             follow_timeout,
-            follow_check: added.and_then(|added| added.follow_check.as_ref()).map(ServiceCheckFile::from_stored),
-            max_lag: added.and_then(|added| added.max_lag),
-            min_followers: added.and_then(|added| added.min_followers),
+            follow_check: extension
+                .and_then(|extension| extension.follow_check.as_ref())
+                .map(ServiceCheckFile::from_stored),
+            max_lag: extension.and_then(|extension| extension.max_lag),
+            min_followers: extension.and_then(|extension| extension.min_followers),
             name: Some(name.to_owned()),
             candidates: spec.candidates.iter().map(ToString::to_string).collect(),
             policy: match spec.policy {

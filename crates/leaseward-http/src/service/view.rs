@@ -42,7 +42,7 @@ pub(crate) fn service(state: &State, name: &ServiceName, service: &Service) -> m
 }
 
 pub(crate) fn status(state: &State, name: &ServiceName, service: &Service) -> (ServicePhase, String) {
-    let (stage, why) = service_status(state, name, service);
+    let (stage, reason) = service_status(state, name, service);
     let phase = match stage {
         ServiceStage::Inactive => ServicePhase::Inactive,
         ServiceStage::Pending => ServicePhase::Pending,
@@ -51,7 +51,7 @@ pub(crate) fn status(state: &State, name: &ServiceName, service: &Service) -> (S
         ServiceStage::Deactivating => ServicePhase::Deactivating,
         ServiceStage::Fencing => ServicePhase::Fencing,
     };
-    (phase, why)
+    (phase, reason)
 }
 
 /// Adds a command's effects on services to the summary of its prediction.
@@ -77,7 +77,7 @@ pub(crate) fn effects<'a>(before: &'a State, after: &'a State) -> Vec<(&'a Servi
             }
             (Some((ServicePhase::Active, _)), _, Some(new)) => format!("be activated on {}", new.server),
             (now, ..) if now == before.service(name).map(|service| status(before, name, service)) => continue,
-            (Some((_, why)), ..) => format!("not be active ({why})"),
+            (Some((_, reason)), ..) => format!("not be active ({reason})"),
         };
         effects.push((name, effect));
     }

@@ -5,7 +5,7 @@ use leaseward_state::timer::TimerEvent;
 use serde_json::{Value, json};
 
 pub(crate) fn describe(name: &TimerName, event: TimerEvent) -> (String, Value) {
-    let (word, detail) = match event {
+    let (label, detail) = match event {
         TimerEvent::Defined(version) => ("defined", format!(" (v{version})")),
         TimerEvent::Removed => ("removed", String::new()),
         TimerEvent::Paused => ("paused", String::new()),
@@ -14,5 +14,5 @@ pub(crate) fn describe(name: &TimerName, event: TimerEvent) -> (String, Value) {
         TimerEvent::Failing(outcome) => ("failing", format!(" (last attempt: {})", outcome.as_str())),
         TimerEvent::Recovered => ("recovered", String::new()),
     };
-    (format!("timer {name} {word}{detail}"), json!({ "event": word }))
+    (format!("timer {name} {label}{detail}"), json!({ "event": label }))
 }

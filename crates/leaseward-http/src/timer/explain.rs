@@ -14,47 +14,51 @@ use crate::view::label;
 
 pub(crate) fn explain(name: &TimerName, state: &State) -> Option<Explanation> {
     let timer = state.timer(name)?;
-    let shown = view::timer(state, name, timer);
+    let timer_view = view::timer(state, name, timer);
     let status = match timer.running().map(|run| &run.attempt) {
-        Some(at) => format!("is {} on {}: attempt {}, token {}", shown.state, at.worker, at.number, at.token),
+        Some(at) => format!("is {} on {}: attempt {}, token {}", timer_view.state, at.worker, at.number, at.token),
         None if timer.paused => "is PAUSED".to_owned(),
-        None if shown.waiting_for.is_some() => "is WAITING: no run can start now".to_owned(),
+        None if timer_view.waiting_for.is_some() => "is WAITING: no run can start now".to_owned(),
         None if timer.run.is_some() => "is waiting to retry a run".to_owned(),
         None if timer.failing => "is scheduled, but its last run FAILED".to_owned(),
         None => "is scheduled".to_owned(),
     };
     let mut explanation = begin(state, "timer", name.as_str(), format!("{name} {status}."));
+
     if timer.paused {
         explanation.because("an operator paused the timer, so no scheduled run starts");
         explanation.hint(format!("leaseward timer resume {name}"), "resume the schedule");
     }
-    if let Some(what) = &shown.waiting_for {
-        explanation.because(format!("the timer is waiting for {what}"));
+    if let Some(blocker) = &timer_view.waiting_for {
+        explanation.because(format!("the timer is waiting for {blocker}"));
         if state.lease(&name.lease()).is_some() {
             explanation.hint(format!("leaseward explain lease/{}", name.lease()), "see what blocks the timer's lease");
         }
     }
-    explanation
-        .because(shown.last.as_ref().map_or_else(|| "its history has no finished attempt".to_owned(), last_attempt));
-    if let Some(run) = &shown.requested {
+    explanation.because(
+        timer_view.last.as_ref().map_or_else(|| "its history has no finished attempt".to_owned(), last_attempt),
+    );
+    if let Some(run) = &timer_view.requested {
         explanation.because(format!("an operator requested run {run}, which has not started yet"));
     }
+
     let schedule = match &timer.spec.schedule {
         Schedule::Cron { expression, time_zone } => format!("`{expression}` in {time_zone}"),
         Schedule::Every(interval) => format!("every {}", Duration::from_millis(*interval)),
     };
-    let next = shown.next_runs.first().map_or_else(String::new, |due| format!("; next due at {due}"));
+    let next = timer_view.next_runs.first().map_or_else(String::new, |due| format!("; next due at {due}"));
     explanation.fact("schedule", format!("{schedule}{next}"));
-    if let Some(limit) = shown.spec.random_delay {
+    if let Some(limit) = timer_view.spec.random_delay {
         let delay = Duration::from_millis(state.timer_delay_ms(name, timer));
         explanation.fact("random delay", format!("{delay} for the next run, of up to {limit}"));
     }
-    for warning in &shown.warnings {
+    for warning in &timer_view.warnings {
         explanation.fact("warning", warning.clone());
     }
     workers(&mut explanation, state, name, &timer.spec);
+
     explanation.hint(format!("leaseward timer history {name} -o wide"), "show its attempts and their output");
-    if timer.run.is_none() && !timer.paused && shown.waiting_for.is_none() {
+    if timer.run.is_none() && !timer.paused && timer_view.waiting_for.is_none() {
         explanation.hint(format!("leaseward timer run {name}"), "start a run now");
     }
     match &timer.run {
@@ -87,6 +91,7 @@ fn workers(explanation: &mut Explanation, state: &State, name: &TimerName, spec:
         }
         return;
     }
+
     let eligible: BTreeSet<_> = state.workers_for(name, spec).filter_map(|id| state.session_machine(id)).collect();
     let candidates: Vec<&MachineName> = match spec.candidates.is_empty() {
         true => state.machines().map(|(name, _)| name).collect(),

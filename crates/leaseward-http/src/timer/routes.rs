@@ -68,7 +68,8 @@ async fn get(
     reader: Reader,
     fresh: Freshness,
 ) -> Result<At<Response>, Fault> {
-    let (timer, state) = (name(&timer)?, api.read(&fresh).await?);
+    let timer = name(&timer)?;
+    let state = api.read(&fresh).await?;
     let found = state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
     Ok(At(state.revision(), tagged(StatusCode::OK, found.version, redact(&reader, view::timer(&state, &timer, found)))))
 }
@@ -85,7 +86,8 @@ async fn history(
     reader: Reader,
     fresh: Freshness,
 ) -> Result<At<Json<TimerHistory>>, Fault> {
-    let (timer, state) = (name(&timer)?, api.read(&fresh).await?);
+    let timer = name(&timer)?;
+    let state = api.read(&fresh).await?;
     state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
     let shows_output = reader.check_logs().is_ok();
     let items = state.timer_history(&timer).map(|entry| view::entry(&state, &timer, entry, shows_output)).collect();
@@ -109,11 +111,11 @@ async fn put(
     if file.name.as_ref().is_some_and(|name| *name != timer) {
         return Err(problem::of(Code::Invalid, format!("`name` must match the name in the URL, {timer}")).into());
     }
-    let state = api.read_now().await?;
-    let (spec, added) = stored(&state, &name(&timer)?, &file)?;
+    let state = api.read_linearizable().await?;
+    let (spec, extension) = stored(&state, &name(&timer)?, &file)?;
     let put = |timer| {
         let stored = state.timer_extension(&timer);
-        Command::from(TimerCommand::Put(timer, spec.into(), write.version())).extended(added, stored)
+        Command::from(TimerCommand::Put(timer, spec.into(), write.version())).extended(extension, stored)
     };
     change(&api, &write, &timer, put).await
 }
@@ -125,13 +127,13 @@ pub(crate) fn stored(
     file: &TimerFile,
 ) -> Result<(TimerSpec, TimerExtension), Fault> {
     let refused = |refusal| Fault::from(problem::of_refusal(&refusal, state));
-    let (mut spec, added) = file.to_stored().map_err(refused)?;
+    let (mut spec, extension) = file.to_stored().map_err(refused)?;
     check_zone(&spec.schedule, state.timer(timer).map(|current| &current.spec.schedule)).map_err(refused)?;
     // A new cluster sets its level just before its first write.
     if state.feature_level() < TEMPLATE_INPUTS && state.revision().0 > 0 {
         make_portable(&mut spec.schedule);
     }
-    Ok((spec, added))
+    Ok((spec, extension))
 }
 
 /// Removes a timer and its history, and stops an attempt in progress.
@@ -146,7 +148,7 @@ async fn remove(
     write: Write,
 ) -> Result<At<StatusCode>, Fault> {
     let command = TimerCommand::Remove(name(&timer)?, write.version());
-    Ok(At(api.commit(&write, 0, Vec::new(), command.into()).await?.0, StatusCode::NO_CONTENT))
+    Ok(At(api.commit_single(&write, command.into()).await?.0, StatusCode::NO_CONTENT))
 }
 
 /// Requests a run outside the schedule.
@@ -164,7 +166,7 @@ async fn run(
 ) -> Result<At<Json<RequestedRun>>, Fault> {
     write.without_version()?;
     let timer: TimerName = name(&timer)?;
-    let (revision, reply) = api.commit(&write, 0, Vec::new(), TimerCommand::Trigger(timer.clone()).into()).await?;
+    let (revision, reply) = api.commit_single(&write, TimerCommand::Trigger(timer.clone()).into()).await?;
     let request = if let Reply::Version(request) = reply { Revision(request) } else { revision };
     Ok(At(revision, Json(RequestedRun { run_id: run_id(&timer, Occurrence::Manual(request)) })))
 }
@@ -185,8 +187,9 @@ pub(crate) fn occurrence(timer: &TimerName, id: &str) -> Result<Occurrence, Faul
         None => Some(Occurrence::Scheduled(serde_json::from_value::<Time>(rest.into()).ok()?.into())),
     };
     id.strip_prefix(&format!("{timer}@")).and_then(parse).ok_or_else(|| {
-        let why = format!("`{id}` is not a run ID of timer/{timer}: copy one from `leaseward timer history {timer}`");
-        problem::of(Code::Invalid, why).into()
+        let reason =
+            format!("`{id}` is not a run ID of timer/{timer}: copy one from `leaseward timer history {timer}`");
+        problem::of(Code::Invalid, reason).into()
     })
 }
 
@@ -207,9 +210,9 @@ async fn stop(
     write.without_version()?;
     let timer: TimerName = name(&timer)?;
     let run = params.run.map(|id| occurrence(&timer, &id)).transpose()?;
-    let (revision, reply) = api.commit(&write, 0, Vec::new(), StopRun { timer: timer.clone(), run }.into()).await?;
+    let (revision, reply) = api.commit_single(&write, StopRun { timer: timer.clone(), run }.into()).await?;
     let Reply::Version(began) = reply else { return Ok(At(revision, Json(StoppedRun { run_id: None }))) };
-    let state = api.after(revision, "the stop")?;
+    let state = api.state_after(revision, "the stop")?;
     Ok(At(revision, Json(StoppedRun { run_id: Some(view::run_at(&state, &timer, Revision(began))) })))
 }
 
@@ -253,8 +256,8 @@ async fn change<C: Into<Command>>(
     command: impl FnOnce(TimerName) -> C,
 ) -> Result<At<Response>, Fault> {
     let timer: TimerName = name(timer)?;
-    let (revision, _) = api.commit(write, 0, Vec::new(), command(timer.clone()).into()).await?;
-    let state = api.after(revision, "the change")?;
+    let (revision, _) = api.commit_single(write, command(timer.clone()).into()).await?;
+    let state = api.state_after(revision, "the change")?;
     let found = state.timer(&timer).ok_or_else(|| not_found("timer", &timer))?;
     let status = if found.created == revision { StatusCode::CREATED } else { StatusCode::OK };
     Ok(At(state.revision(), tagged(status, found.version, view::timer(&state, &timer, found))))

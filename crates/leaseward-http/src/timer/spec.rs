@@ -95,22 +95,22 @@ impl TimerFile {
     /// A [`Problem`] that names the line.
     pub fn from_toml(text: &str) -> Result<Self, Box<Problem>> {
         read_spec(text, |file: &Self| match file.to_stored() {
-            Err(Refusal::Invalid(why)) => Err(invalid(why)),
+            Err(Refusal::Invalid(reason)) => Err(invalid(reason)),
             _ => Ok(()),
         })
     }
 
     /// Returns the stored spec and its extension. Convert a new key here and in `from_stored`.
     pub(crate) fn to_stored(&self) -> Result<(TimerSpec, TimerExtension), Refusal> {
-        let mut added = TimerExtension::default();
-        added.random_delay_ms = self.random_delay.map_or(0, Duration::millis);
-        added.check().map_err(Refusal::Invalid)?;
-        Ok((self.clone().into_spec()?, added))
+        let mut extension = TimerExtension::default();
+        extension.random_delay_ms = self.random_delay.map_or(0, Duration::millis);
+        extension.check().map_err(Refusal::Invalid)?;
+        Ok((self.clone().into_spec()?, extension))
     }
 
     /// Returns the written form of a stored spec and its extension.
-    pub(crate) fn from_stored(spec: &TimerSpec, added: Option<&TimerExtension>) -> Self {
-        let delay_ms = added.map(|added| added.random_delay_ms).filter(|delay| *delay > 0);
+    pub(crate) fn from_stored(spec: &TimerSpec, extension: Option<&TimerExtension>) -> Self {
+        let delay_ms = extension.map(|extension| extension.random_delay_ms).filter(|delay| *delay > 0);
         Self { random_delay: delay_ms.map(Duration::from_millis), ..spec.clone().into() }
     }
 
@@ -136,7 +136,9 @@ impl TimerFile {
         spec.retry_delay_ms = self.retry_delay.map_or(spec.retry_delay_ms, Duration::millis);
         spec.requires_fence = self.requires_fence.map_or(spec.requires_fence, Into::into);
         spec.grace_ms = self.grace.map(Duration::millis);
+
         spec.check().map_err(Refusal::Invalid)?;
+        // Built only to validate the schedule.
         Calendar::new(&spec.schedule)?;
         Ok(spec)
     }
@@ -146,12 +148,12 @@ impl TimerFile {
 #[must_use]
 pub fn timer_warnings(schedule: &Schedule, random_delay: Option<Duration>) -> Vec<String> {
     /// The number of due times that are compared with the delay.
-    const COMPARED: usize = 10;
+    const DUE_TIMES_COMPARED: usize = 10;
     let mut warnings = schedule_warnings(schedule);
     if let Some(delay) = random_delay
         && let Ok(calendar) = Calendar::new(schedule)
     {
-        let times: Vec<_> = calendar.after(UnixMillis(wall_millis())).take(COMPARED).collect();
+        let times: Vec<_> = calendar.after(UnixMillis(wall_millis())).take(DUE_TIMES_COMPARED).collect();
         let gap = times.windows(2).map(|pair| pair[1].0 - pair[0].0).min().filter(|gap| *gap < delay.millis());
         warnings.extend(gap.map(Duration::from_millis).map(|gap| {
             format!("`random_delay` {delay} exceeds the time between runs, so runs can be missed: use at most {gap}")

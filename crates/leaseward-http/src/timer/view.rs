@@ -14,6 +14,7 @@ use crate::model::Duration;
 pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Timer {
     let (now, calendar) = (UnixMillis(wall_millis()), Calendar::new(&timer.spec.schedule));
     let workers = state.workers_for(name, &timer.spec).count();
+
     let waiting_for = match &calendar {
         _ if timer.running().is_some() => None,
         Err(error) => Some(format!("a valid schedule: {error}")),
@@ -31,6 +32,7 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
         }
         _ => None,
     };
+
     let phase = match &timer.run {
         Some(run) if state.is_attempt_stopped(name, run.attempt.token) => "stopping",
         Some(run) if run.ended.is_none() => "running",
@@ -39,10 +41,12 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
         Some(_) => "retrying",
         None => "scheduled",
     };
+
     let calendar = calendar.iter().filter(|_| !timer.paused);
     // A run stays the next one during its random delay.
     let delayed = timer.next.filter(|next| *next <= now && now.0 - next.0 < state.timer_delay_ms(name, timer));
     let from = delayed.map_or(now, |due| UnixMillis(due.0.saturating_sub(1)));
+
     let last = state.timer_history(name).rfind(|entry| matches!(entry, HistoryEntry::Attempt { .. }));
     let spec = TimerFile::from_stored(&timer.spec, state.timer_extension(name));
     model::Timer {
@@ -61,7 +65,7 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
     }
 }
 
-fn of_run(name: &TimerName, occurrence: Occurrence, result: &str) -> TimerAttempt {
+fn base_attempt(name: &TimerName, occurrence: Occurrence, result: &str) -> TimerAttempt {
     let due = if let Occurrence::Scheduled(due) = occurrence { Some(due.into()) } else { None };
     TimerAttempt { run_id: run_id(name, occurrence), due, result: result.to_owned(), ..TimerAttempt::default() }
 }
@@ -72,7 +76,7 @@ fn running(name: &TimerName, attempt: &Attempt) -> TimerAttempt {
         worker: Some(attempt.worker.clone()),
         token: Some(attempt.token.into()),
         started: Some(attempt.started.into()),
-        ..of_run(name, attempt.occurrence, "running")
+        ..base_attempt(name, attempt.occurrence, "running")
     }
 }
 
@@ -100,7 +104,7 @@ pub(crate) fn entry(state: &State, name: &TimerName, entry: &HistoryEntry, shows
         HistoryEntry::Skipped(skipped) => TimerAttempt {
             skipped_until: Some(skipped.last.into()),
             skipped: skipped.count,
-            ..of_run(name, Occurrence::Scheduled(skipped.first), "skipped")
+            ..base_attempt(name, Occurrence::Scheduled(skipped.first), "skipped")
         },
         HistoryEntry::Attempt { attempt, result, retried } => TimerAttempt {
             result: result_name(state, name, attempt, result.outcome).to_owned(),

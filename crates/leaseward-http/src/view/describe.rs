@@ -13,9 +13,11 @@ use crate::{config, server, service, timer, view};
 #[must_use]
 pub fn describe(recorded: &RecordedEvent) -> EventRecord {
     let (text, data) = match &recorded.event {
-        Event::SessionOpened { .. } | Event::SessionEnded { .. } => of_session(&recorded.event),
+        Event::SessionOpened { .. } | Event::SessionEnded { .. } => describe_session(&recorded.event),
         Event::Timer(name, event) => timer::events::describe(name, *event),
-        Event::LeaseGranted { .. } | Event::LeaseEnded { .. } | Event::LeaseQueued { .. } => of_lease(&recorded.event),
+        Event::LeaseGranted { .. } | Event::LeaseEnded { .. } | Event::LeaseQueued { .. } => {
+            describe_lease(&recorded.event)
+        }
         Event::SetPublished { .. }
         | Event::SetRemoved { .. }
         | Event::SyncReported { .. }
@@ -27,7 +29,7 @@ pub fn describe(recorded: &RecordedEvent) -> EventRecord {
         | Event::MachineRemoved { .. }
         | Event::MachineConfirmedDead { .. }
         | Event::NetworkChanged { .. }
-        | Event::MachineSuspected { .. } => of_machine(&recorded.event),
+        | Event::MachineSuspected { .. } => describe_machine(&recorded.event),
         Event::PolicyChanged { version } => {
             (format!("cluster policy updated to v{version}"), json!({ "event": "policy_changed", "version": version }))
         }
@@ -103,13 +105,13 @@ fn owner(owner: &Owner) -> String {
     }
 }
 
-fn of_machine(event: &Event) -> (String, Value) {
+fn describe_machine(event: &Event) -> (String, Value) {
     match event {
         Event::MachineCordoned { machine, cordon: None } => {
             (format!("{machine} accepts servers again"), json!({ "event": "cordoned", "reason": null }))
         }
         Event::MachineCordoned { machine, cordon: Some(cordon) } => {
-            let word = match (cordon.drains, cordon.quarantine) {
+            let label = match (cordon.drains, cordon.quarantine) {
                 (true, _) => "draining",
                 (false, true) => "quarantined",
                 (false, false) => "cordoned",
@@ -117,7 +119,7 @@ fn of_machine(event: &Event) -> (String, Value) {
             let until = cordon.until.map(Time::from);
             let end = until.map_or_else(String::new, |until| format!(", until {until}"));
             (
-                format!("{machine} {word}: {}{end}", cordon.why),
+                format!("{machine} {label}: {}{end}", cordon.why),
                 json!({
                     "event": "cordoned", "reason": cordon.why, "drains": cordon.drains, "quarantine": cordon.quarantine,
                     "until": until,
@@ -142,27 +144,27 @@ fn of_machine(event: &Event) -> (String, Value) {
     }
 }
 
-fn of_session(event: &Event) -> (String, Value) {
+fn describe_session(event: &Event) -> (String, Value) {
     match event {
-        Event::SessionOpened { session, owner: whose } => (
-            format!("session {session} of {} opened", owner(whose)),
-            json!({ "event": "opened", "owner": whose.name() }),
+        Event::SessionOpened { session, owner: session_owner } => (
+            format!("session {session} of {} opened", owner(session_owner)),
+            json!({ "event": "opened", "owner": session_owner.name() }),
         ),
-        Event::SessionEnded { session, owner: whose, why } => {
-            let (word, text) = match why {
+        Event::SessionEnded { session, owner: session_owner, why } => {
+            let (label, text) = match why {
                 SessionEnd::Ended => ("ended", "ended by its owner"),
                 SessionEnd::Expired => ("expired", "not renewed in time"),
                 SessionEnd::Idle => ("idle", "closed after its last lease ended"),
                 SessionEnd::Superseded => ("superseded", "superseded after its agent restarted"),
             };
-            let text = format!("session {session} of {}: {text}", owner(whose));
-            (text, json!({ "event": "ended", "owner": whose.name(), "why": word }))
+            let text = format!("session {session} of {}: {text}", owner(session_owner));
+            (text, json!({ "event": "ended", "owner": session_owner.name(), "why": label }))
         }
         _ => Default::default(),
     }
 }
 
-fn of_lease(event: &Event) -> (String, Value) {
+fn describe_lease(event: &Event) -> (String, Value) {
     match event {
         Event::LeaseGranted { lease, token, session, holder } => (
             format!("{lease} granted to {holder}, token {token}"),

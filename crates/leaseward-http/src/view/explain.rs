@@ -4,7 +4,7 @@
 //! Invariants:
 //! - An explanation states only what those inputs show. It does not guess values that only the leader's clock knows,
 //!   such as the remaining grace period, or anything that a machine never reported.
-//! - Any reader may ask, so an explanation contains no environment variable and no timer output. A hook's output keeps
+//! - Any reader may get an explanation, so it has no environment variable and no timer output. A hook's output keeps
 //!   its marker, at which a restricted reader's copy is cut.
 
 mod lease;

@@ -34,18 +34,22 @@ pub(crate) fn missing(labels: &Labels, required: &Labels) -> Option<String> {
 pub(crate) fn effects(state: &State, name: &MachineName, change: &LabelChange) -> Vec<String> {
     let sources = state.label_sources(name).unwrap_or_default();
     let (old, new) = (sources.effective(), sources.changed(change).effective());
+    // Whether the machine has the required labels, before and after the change.
     let matches = |required: &Labels| (missing(&old, required).is_none(), missing(&new, required).is_none());
+
     let mut effects = Vec::new();
     for (server, found) in state.servers() {
         let sets = found.spec.needs_sets.iter().filter_map(|set| state.set(&set.parse().ok()?));
         let mut selectors = sets.map(|set| &set.spec.members);
+        let (_, still_matches) = matches(&found.spec.labels);
         if found.assignment().is_some_and(|at| at.machine == *name)
-            && matches(&found.spec.labels).1
+            && still_matches
             && selectors.any(|required| matches(required) == (true, false))
         {
             effects.push(format!("server/{server} keeps running on {name}, but cannot be placed there again"));
         }
     }
+
     for (server, found) in state.per_machine_servers() {
         if matches(&found.spec.labels) == (true, false)
             && let Some(instance) = state.instance_on(server, name)
@@ -53,6 +57,7 @@ pub(crate) fn effects(state: &State, name: &MachineName, change: &LabelChange) -
             effects.push(format!("server/{instance} is stopped and removed"));
         }
     }
+
     for (set, found) in state.sets() {
         effects.push(match matches(&found.spec.members) {
             (false, true) => format!("{name} joins config/{set}"),
@@ -65,6 +70,7 @@ pub(crate) fn effects(state: &State, name: &MachineName, change: &LabelChange) -
             _ => continue,
         });
     }
+
     for (timer, found) in state.timers() {
         let is_candidate = found.spec.candidates.is_empty() || found.spec.candidates.contains(name);
         effects.push(match matches(&found.spec.labels) {
@@ -81,9 +87,9 @@ pub(crate) fn moves(state: &State, command: &Command) -> Vec<String> {
     if state.servers().all(|(_, server)| server.spec.labels.is_empty()) {
         return Vec::new();
     }
-    let mut foreseen = foresee(state, command).unwrap_or_default();
-    foreseen.retain(|it| it.from.is_some() && (it.to != it.from || it.why_not.is_some()));
-    prediction(state, String::new(), &foreseen).servers.into_iter().map(|it| it.sentence).collect()
+    let mut predictions = foresee(state, command).unwrap_or_default();
+    predictions.retain(|it| it.from.is_some() && (it.to != it.from || it.why_not.is_some()));
+    prediction(state, String::new(), &predictions).servers.into_iter().map(|it| it.sentence).collect()
 }
 
 pub(crate) fn event(name: &MachineName, change: &LabelChange) -> (String, Value) {

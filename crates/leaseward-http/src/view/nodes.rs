@@ -34,7 +34,7 @@ pub(crate) fn nodes(survey: &Survey) -> Vec<Node> {
             lacks_content: response.lacks_content,
             peer_address: info.peer_address.clone(),
             api_address: info.api_address.clone(),
-            answered_in: response.status.as_ref().map(|(_, took)| (*took).into()),
+            answered_in: response.status.as_ref().map(|(_, latency)| (*latency).into()),
         }
     };
     survey.nodes.iter().map(node).collect()

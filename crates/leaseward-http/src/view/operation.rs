@@ -31,7 +31,7 @@ enum Action<'a> {
 type Completion = (OperationPhase, String);
 
 impl<'a> Action<'a> {
-    fn of(event: &'a Event) -> Option<Self> {
+    fn from_event(event: &'a Event) -> Option<Self> {
         match event {
             Event::ServerWanted { server, wanted: Wanted::Running } => Some(Self::Start(server)),
             Event::ServerWanted { server, wanted: Wanted::Stopped } => Some(Self::Stop(server)),
@@ -81,9 +81,9 @@ pub(crate) fn all(state: &State, ids: impl IntoIterator<Item = Revision>) -> Vec
 }
 
 /// Returns the blocked servers among those that a running operation waits for.
-fn waits(state: &State, obstacles: &Obstacles<'_>, asked: Action<'_>, pending: &[ServerName]) -> Vec<OperationWait> {
-    let mut names: BTreeSet<_> = pending.iter().chain(asked.server()).collect();
-    if let Action::Drain(machine) = asked {
+fn waits(state: &State, obstacles: &Obstacles<'_>, action: Action<'_>, pending: &[ServerName]) -> Vec<OperationWait> {
+    let mut names: BTreeSet<_> = pending.iter().chain(action.server()).collect();
+    if let Action::Drain(machine) = action {
         names.extend(awaited_servers(state, machine).map(|(name, _)| name));
     }
     names
@@ -99,27 +99,31 @@ fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Optio
     }
     let before = Revision(id.0.checked_sub(1)?);
     let mut events = state.events_after(before)?.take_while(|recorded| recorded.revision == id);
-    let (request, asked) = events.find_map(|recorded| Some((recorded, Action::of(&recorded.event)?)))?;
-    track(state, request, asked, obstacles)
+    let (request, action) = events.find_map(|recorded| Some((recorded, Action::from_event(&recorded.event)?)))?;
+    track(state, request, action, obstacles)
 }
 
 /// Returns the progress of one request.
 fn track(
     state: &State,
     request: &RecordedEvent,
-    asked: Action<'_>,
+    action: Action<'_>,
     obstacles: Option<&Obstacles<'_>>,
 ) -> Option<Operation> {
-    let (id, before) = (request.revision, Revision(request.revision.0.checked_sub(1)?));
+    let id = request.revision;
+    let before = Revision(request.revision.0.checked_sub(1)?);
     let mut progress = Progress { steps: vec![step(request)], ..Progress::default() };
+
     // Later events say nothing about a request that changed nothing.
-    let held_before = match asked {
+    let held_before = match action {
         Action::Start(server) | Action::Move(server, _) => Position::after(state, server, id).is_settled(),
         Action::Stop(server) => Position::after(state, server, id).machine.is_none(),
         Action::Restart(..) | Action::Drain(_) => false,
     };
     progress.end = held_before.then(|| (OperationPhase::Done, String::new()));
-    if let Action::Move(server, _) = asked {
+
+    // A move also waits for the rest of the server's group, which moves under the same revision.
+    if let Action::Move(server, _) = action {
         let own_entry = state.events_after(before)?.take_while(|recorded| recorded.revision == id);
         progress.pending = own_entry
             .filter_map(|recorded| match &recorded.event {
@@ -130,80 +134,92 @@ fn track(
             })
             .collect();
     }
-    let outcome = match asked {
+
+    let outcome = match action {
         Action::Drain(machine) => state.drain_outcome(machine, id),
         _ => None,
     };
+    // Replay the later events. A drain with a recorded outcome ignores those from its end onward.
     for recorded in state.events_after(id)?.take_while(|it| outcome.is_none_or(|(ended, _)| it.revision < ended)) {
         if progress.end.as_ref().is_some_and(|(phase, _)| *phase != OperationPhase::Done || progress.pending.is_empty())
         {
             break;
         }
-        progress.of_pending(recorded);
-        match asked.server() {
+        progress.track_pending(recorded);
+        match action.server() {
             _ if progress.end.is_some() => {}
-            Some(server) => progress.of_server(state, asked, server, id, recorded),
-            None => progress.of_drain(state, asked, recorded),
+            Some(server) => progress.track_server(state, action, server, id, recorded),
+            None => progress.track_drain(state, action, recorded),
         }
     }
+
     if let Some((ended, outcome)) = outcome.filter(|_| progress.end.is_none()) {
         progress.pending.clear();
         progress.end = Some((OperationPhase::Done, String::new()));
         if let Some((obstacles, cordoned)) =
             outcome.obstacles.as_ref().zip(state.events_after(Revision(ended.0 - 1))?.next())
         {
-            progress
-                .ends(cordoned, (OperationPhase::Failed, format!("the deadline passed while waiting for {obstacles}")));
+            progress.finish(
+                cordoned,
+                (OperationPhase::Failed, format!("the deadline passed while waiting for {obstacles}")),
+            );
         }
     }
+
     // The goal may have held all along, or been reached without an event of its own.
-    if progress.end.is_none() && goal_holds(state, asked) {
+    if progress.end.is_none() && goal_holds(state, action) {
         progress.end = Some((OperationPhase::Done, String::new()));
     }
+    // The operation is not done while it still waits for a server that it moved.
     if progress.pending.iter().any(|server| is_awaited(state, server)) {
         progress.end.take_if(|(phase, _)| *phase == OperationPhase::Done);
         progress.end_at = progress.end_at.filter(|_| progress.end.is_some());
     }
-    let (phase, why) = progress.end.unwrap_or((OperationPhase::Running, String::new()));
+
+    let (phase, reason) = progress.end.unwrap_or((OperationPhase::Running, String::new()));
     let ended = (phase != OperationPhase::Running).then_some(progress.end_at.unwrap_or(request.at));
-    let mut goals = vec![asked.goal(state)];
-    if let Action::Drain(machine) = asked {
+    let mut goals = vec![action.goal(state)];
+    if let Action::Drain(machine) = action {
         goals.extend(running_timers(state, machine).map(|(timer, _)| format!("timer {timer} has finished")));
     }
     Some(Operation {
         id: id.into(),
-        verb: asked.verb().to_owned(),
+        verb: action.verb().to_owned(),
         subject: format!("{}/{}", request.event.kind(), request.event.subject()),
-        to: match asked {
+        to: match action {
             Action::Move(_, to) => Some(to.to_string()),
             _ => None,
         },
         phase,
         sentence: match phase {
             OperationPhase::Running => format!("waiting until {}", goals.join(" and ")),
-            OperationPhase::Done => asked.goal(state),
+            OperationPhase::Done => action.goal(state),
             OperationPhase::Failed | OperationPhase::Superseded => {
-                format!("goal not reached ({}): {why}", asked.goal(state))
+                format!("goal not reached ({}): {reason}", action.goal(state))
             }
         },
         asked: request.at.into(),
         ended: ended.map(Into::into),
-        out_of_service: between(progress.break_began, progress.worked_at),
+        out_of_service: between(progress.outage_began, progress.recovered_at),
         steps: progress.steps,
         waits: obstacles
             .filter(|_| ended.is_none())
-            .map_or_else(Vec::new, |it| waits(state, it, asked, &progress.pending)),
+            .map_or_else(Vec::new, |it| waits(state, it, action, &progress.pending)),
     })
 }
 
 /// Returns whether an operation is still running. If its goal holds now, its events are not examined.
-pub(crate) fn runs(state: &State, id: Revision) -> bool {
+pub(crate) fn is_in_progress(state: &State, id: Revision) -> bool {
     if let Some(operation) = instances::find(state, id, None) {
         return operation.phase == OperationPhase::Running;
     }
-    let Some(kept) = id.0.checked_sub(1).and_then(|before| state.events_after(Revision(before))) else { return false };
-    let asked = kept.take_while(|recorded| recorded.revision == id).find_map(|recorded| Action::of(&recorded.event));
-    asked.is_some_and(|asked| matches!(asked, Action::Drain(_)) || !goal_holds(state, asked))
+    let Some(retained) = id.0.checked_sub(1).and_then(|before| state.events_after(Revision(before))) else {
+        return false;
+    };
+    let action = retained
+        .take_while(|recorded| recorded.revision == id)
+        .find_map(|recorded| Action::from_event(&recorded.event));
+    action.is_some_and(|action| matches!(action, Action::Drain(_)) || !goal_holds(state, action))
         && find(state, id, None).is_some_and(|operation| operation.phase == OperationPhase::Running)
 }
 
@@ -212,7 +228,7 @@ pub(crate) fn ids(state: &State) -> impl Iterator<Item = Revision> {
     let mut last = Revision(0);
     state
         .ledger()
-        .filter(|it| Action::of(&it.event).is_some() || instances::request(state, &it.event).is_some())
+        .filter(|it| Action::from_event(&it.event).is_some() || instances::request(state, &it.event).is_some())
         .filter_map(move |recorded| {
             let is_new = recorded.revision != last;
             last = recorded.revision;
@@ -226,34 +242,36 @@ struct Progress {
     steps: Vec<OperationStep>,
     end: Option<Completion>,
     end_at: Option<UnixMillis>,
-    break_began: Option<UnixMillis>,
-    worked_at: Option<UnixMillis>,
+    outage_began: Option<UnixMillis>,
+    recovered_at: Option<UnixMillis>,
     leaving: Vec<ServerName>,
     /// The other servers that the operation has moved, and that do not run again yet.
     pending: Vec<ServerName>,
 }
 
 impl Progress {
-    fn ends(&mut self, recorded: &RecordedEvent, end: Completion) {
+    fn finish(&mut self, recorded: &RecordedEvent, end: Completion) {
         (self.end, self.end_at) = (Some(end), Some(recorded.at));
     }
 
-    fn of_pending(&mut self, recorded: &RecordedEvent) {
+    fn track_pending(&mut self, recorded: &RecordedEvent) {
         let event = &recorded.event;
         let is_subject = |server: &ServerName| event.kind() == "server" && event.subject() == server.as_str();
         let Some(place) = self.pending.iter().position(is_subject) else { return };
         if let Event::ServerFailed { server, why } = event {
-            self.ends(recorded, (OperationPhase::Failed, format!("{server} failed: {why}")));
-        } else if works(event).is_some() || Action::of(event).is_some() || matches!(event, Event::ServerRemoved { .. })
+            self.finish(recorded, (OperationPhase::Failed, format!("{server} failed: {why}")));
+        } else if running_instance(event).is_some()
+            || Action::from_event(event).is_some()
+            || matches!(event, Event::ServerRemoved { .. })
         {
             self.pending.remove(place);
         }
     }
 
-    fn of_server(
+    fn track_server(
         &mut self,
         state: &State,
-        asked: Action<'_>,
+        action: Action<'_>,
         server: &ServerName,
         id: Revision,
         recorded: &RecordedEvent,
@@ -262,32 +280,33 @@ impl Progress {
         if event.kind() != "server" || event.subject() != server.as_str() {
             return;
         }
-        if let Some(other) = Action::of(event) {
-            if other != asked {
-                self.ends(recorded, (OperationPhase::Superseded, format!("superseded by op/{}", recorded.revision)));
+        if let Some(other) = Action::from_event(event) {
+            if other != action {
+                self.finish(recorded, (OperationPhase::Superseded, format!("superseded by op/{}", recorded.revision)));
             }
             return;
         }
+
         self.steps.push(step(recorded));
         let at = steady_time(state, id, recorded);
-        if begins_break(event) && self.break_began.is_none() {
+        if begins_outage(event) && self.outage_began.is_none() {
             let silent_ms = if let Event::ServerExpired { silent_ms, .. } = event { *silent_ms } else { 0 };
-            self.break_began = Some(UnixMillis(at.0.saturating_sub(silent_ms)));
+            self.outage_began = Some(UnixMillis(at.0.saturating_sub(silent_ms)));
         }
-        if let Some(end) = ended(asked, id, event) {
-            self.ends(recorded, end);
-            self.worked_at = works(event).map(|_| at);
+        if let Some(end) = completion(action, id, event) {
+            self.finish(recorded, end);
+            self.recovered_at = running_instance(event).map(|_| at);
         }
     }
 
     /// Tracks the servers that the leader moves off the machine, whatever their outcome.
-    fn of_drain(&mut self, state: &State, asked: Action<'_>, recorded: &RecordedEvent) {
-        let Action::Drain(machine) = asked else { return };
+    fn track_drain(&mut self, state: &State, action: Action<'_>, recorded: &RecordedEvent) {
+        let Action::Drain(machine) = action else { return };
         match &recorded.event {
             Event::MachineCordoned { machine: other, .. }
-                if other == machine && Action::of(&recorded.event) != Some(asked) =>
+                if other == machine && Action::from_event(&recorded.event) != Some(action) =>
             {
-                self.ends(
+                self.finish(
                     recorded,
                     (OperationPhase::Superseded, "the machine was resumed, or a cordon replaced the drain".into()),
                 );
@@ -317,14 +336,16 @@ impl Progress {
     }
 }
 
-fn ended(asked: Action<'_>, id: Revision, event: &Event) -> Option<Completion> {
+fn completion(action: Action<'_>, id: Revision, event: &Event) -> Option<Completion> {
     let done = || Some((OperationPhase::Done, String::new()));
     let failed = |why: String| Some((OperationPhase::Failed, why));
-    match (asked, event) {
+    match (action, event) {
         (Action::Stop(_), Event::ServerStopped { .. } | Event::ServerRemoved { .. }) => done(),
-        (Action::Start(_), event) if works(event).is_some() => done(),
-        (Action::Move(_, to) | Action::Restart(_, to), event) if works(event).is_some_and(|at| at.1 > id) => {
-            match works(event) {
+        (Action::Start(_), event) if running_instance(event).is_some() => done(),
+        (Action::Move(_, to) | Action::Restart(_, to), event)
+            if running_instance(event).is_some_and(|at| at.1 > id) =>
+        {
+            match running_instance(event) {
                 Some((machine, _)) if machine != to => failed(format!("the server runs on {machine} instead")),
                 _ => done(),
             }
@@ -337,7 +358,7 @@ fn ended(asked: Action<'_>, id: Revision, event: &Event) -> Option<Completion> {
 }
 
 /// If the event reports a running server, returns its machine and the revision of its grant.
-fn works(event: &Event) -> Option<(&MachineName, Revision)> {
+fn running_instance(event: &Event) -> Option<(&MachineName, Revision)> {
     match event {
         Event::ServerReported { machine, token, status: ServerStatus::Running { .. }, .. } => {
             Some((machine, token.revision()))
@@ -347,7 +368,7 @@ fn works(event: &Event) -> Option<(&MachineName, Revision)> {
 }
 
 /// Whether clients can no longer rely on a server from here on.
-fn begins_break(event: &Event) -> bool {
+fn begins_outage(event: &Event) -> bool {
     matches!(
         event,
         Event::ServerReported { status: ServerStatus::Stopping | ServerStatus::Restarting { .. }, .. }
@@ -367,7 +388,7 @@ fn is_off(server: &Server) -> bool {
     server.wanted == Wanted::Stopped || matches!(server.placement, Placement::Failed { .. })
 }
 
-fn goal_holds(state: &State, asked: Action<'_>) -> bool {
+fn goal_holds(state: &State, action: Action<'_>) -> bool {
     let placement = |server: &ServerName| state.server(server).map(|found| &found.placement);
     let runs = |server: &ServerName| match placement(server) {
         Some(Placement::Assigned(at)) if matches!(at.status, ServerStatus::Running { .. }) && at.moving.is_none() => {
@@ -375,7 +396,7 @@ fn goal_holds(state: &State, asked: Action<'_>) -> bool {
         }
         _ => None,
     };
-    match asked {
+    match action {
         Action::Start(server) => runs(server).is_some(),
         Action::Stop(server) => {
             matches!(placement(server), None | Some(Placement::Unplaced { .. } | Placement::Failed { .. }))

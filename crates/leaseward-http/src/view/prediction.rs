@@ -7,48 +7,52 @@ use leaseward_state::internal::timed_spec;
 use crate::model::{Duration, Predicted, Prediction};
 
 /// Returns a prediction as the API shows it.
-pub(crate) fn prediction(state: &State, event: String, foreseen: &[Foreseen]) -> Prediction {
-    let servers: Vec<Predicted> = foreseen.iter().map(|one| predicted(state, one)).collect();
-    let out = foreseen.iter().filter(|one| one.to.is_none() && one.why_not.is_some()).count();
-    let moved = foreseen.iter().filter(|one| one.from.is_some() && one.to.is_some() && one.from != one.to).count();
-    let longest = foreseen
+pub(crate) fn prediction(state: &State, event: String, predictions: &[Foreseen]) -> Prediction {
+    let servers: Vec<Predicted> = predictions.iter().map(|change| predicted(state, change)).collect();
+    let unplaced = predictions.iter().filter(|change| change.to.is_none() && change.why_not.is_some()).count();
+    let moved = predictions
         .iter()
-        .filter(|one| one.to.is_some())
-        .filter_map(|one| Some((one.gap_ms()?, one)))
+        .filter(|change| change.from.is_some() && change.to.is_some() && change.from != change.to)
+        .count();
+    let longest = predictions
+        .iter()
+        .filter(|change| change.to.is_some())
+        .filter_map(|change| Some((change.gap_ms()?, change)))
         .max_by_key(|(ms, _)| *ms);
-    let kept = foreseen.iter().filter(|one| is_kept(one)).count();
-    let sentence = match (servers.len() - kept, longest) {
+    let stuck = predictions.iter().filter(|change| is_stuck(change)).count();
+
+    let sentence = match (servers.len() - stuck, longest) {
         (0, _) => "no server would change".to_owned(),
-        (all, longest) => {
-            let gap = longest.map_or_else(String::new, |(ms, one)| {
-                let bound = if is_stop_unknown(state, one) { "unknown, up to " } else { "" };
+        (changed, longest) => {
+            let gap = longest.map_or_else(String::new, |(ms, change)| {
+                let bound = if is_stop_unknown(state, change) { "unknown, up to " } else { "" };
                 format!("; longest downtime {bound}{}", Duration::from_millis(ms))
             });
-            let noun = if all == 1 { "server" } else { "servers" };
-            format!("{all} {noun} would change: {moved} would move, {out} would be unplaced{gap}")
+            let noun = if changed == 1 { "server" } else { "servers" };
+            format!("{changed} {noun} would change: {moved} would move, {unplaced} would be unplaced{gap}")
         }
     };
-    let sentence = if kept == 0 { sentence } else { format!("{sentence}; {kept} could not move") };
+    let sentence = if stuck == 0 { sentence } else { format!("{sentence}; {stuck} could not move") };
     Prediction { revision: state.revision().into(), event, sentence, servers }
 }
 
 /// Whether a server would stay on a machine that it should leave.
-fn is_kept(foreseen: &Foreseen) -> bool {
-    foreseen.to.is_some() && foreseen.why_not.is_some()
+fn is_stuck(change: &Foreseen) -> bool {
+    change.to.is_some() && change.why_not.is_some()
 }
 
 /// Returns whether the wait is only the time limit of a stop, because the server's history has none.
-fn is_stop_unknown(state: &State, foreseen: &Foreseen) -> bool {
-    let name = &foreseen.server;
+fn is_stop_unknown(state: &State, change: &Foreseen) -> bool {
+    let name = &change.server;
     let limit = state.server(name).map(|server| timed_spec(state, name, server).stop_grace_ms).filter(|ms| *ms > 0);
-    limit.is_some() && foreseen.wait_ms == limit && last_stop_ms(state, name).is_none()
+    limit.is_some() && change.wait_ms == limit && last_stop_ms(state, name).is_none()
 }
 
-fn predicted(state: &State, foreseen: &Foreseen) -> Predicted {
-    let Foreseen { server, from, to, wait_ms, start_ms, why_not } = foreseen;
+fn predicted(state: &State, change: &Foreseen) -> Predicted {
+    let Foreseen { server, from, to, wait_ms, start_ms, why_not } = change;
     let (wait, start) = (wait_ms.map(Duration::from_millis), start_ms.map(Duration::from_millis));
-    let way = match (from, to) {
-        (_, Some(to)) if is_kept(foreseen) => format!("{server} stays on {to}"),
+    let transition = match (from, to) {
+        (_, Some(to)) if is_stuck(change) => format!("{server} stays on {to}"),
         (Some(from), Some(to)) if from == to => format!("{server} restarts on {to}"),
         (Some(from), Some(to)) => format!("{server} moves from {from} to {to}"),
         (None, Some(to)) => format!("{server} starts on {to}"),
@@ -56,22 +60,22 @@ fn predicted(state: &State, foreseen: &Foreseen) -> Predicted {
         (None, None) => format!("{server} does not start"),
     };
     let time = match (to, wait, start) {
-        _ if is_kept(foreseen) => String::new(),
+        _ if is_stuck(change) => String::new(),
         (None, ..) => String::new(),
         (Some(_), None, _) => ", once an operator confirms that its machine is dead".to_owned(),
         (Some(_), Some(wait), start) if wait.millis() == 0 => {
             start.map_or_else(String::new, |start| format!(", and needs about {start} to start"))
         }
-        (Some(_), Some(wait), start) if is_stop_unknown(state, foreseen) => {
+        (Some(_), Some(wait), start) if is_stop_unknown(state, change) => {
             let start = start.map_or("an unknown start time".to_owned(), |start| format!("{start} to start"));
             format!(", out of service for an unknown stop time of at most {wait}, plus {start}")
         }
         (Some(_), Some(wait), Some(start)) => format!(", out of service for about {wait}, plus {start} to start"),
         (Some(_), Some(wait), None) => format!(", out of service for about {wait}, plus an unknown start time"),
     };
-    let why = match why_not {
-        Some(why) if is_kept(foreseen) => format!(": {why}"),
-        Some(why) => format!(" and stays unplaced: {why}"),
+    let reason = match why_not {
+        Some(reason) if is_stuck(change) => format!(": {reason}"),
+        Some(reason) => format!(" and stays unplaced: {reason}"),
         None => String::new(),
     };
     Predicted {
@@ -81,6 +85,6 @@ fn predicted(state: &State, foreseen: &Foreseen) -> Predicted {
         wait,
         start,
         why_not: why_not.clone(),
-        sentence: format!("{way}{time}{why}"),
+        sentence: format!("{transition}{time}{reason}"),
     }
 }

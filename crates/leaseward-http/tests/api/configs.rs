@@ -18,30 +18,30 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::harness::{Cluster, WAIT_MAX, ask};
+use crate::harness::{Cluster, WAIT_MAX, execute};
 
 fn tree(content: &[u8]) -> (Manifest, Vec<Vec<u8>>) {
-    let pieces: Vec<Vec<u8>> = content.chunks(4).map(<[u8]>::to_vec).collect();
-    let chunks = pieces.iter().map(|piece| Chunk { digest: digest_of(piece), size: piece.len() as u32 }).collect();
+    let blobs: Vec<Vec<u8>> = content.chunks(4).map(<[u8]>::to_vec).collect();
+    let chunks = blobs.iter().map(|blob| Chunk { digest: digest_of(blob), size: blob.len() as u32 }).collect();
     let file = ManifestNode::File { mode: 0o644, size: content.len() as u64, digest: digest_of(content), chunks };
     let entries = vec![
         ManifestEntry { path: "conf.d".into(), node: ManifestNode::Directory { mode: 0o755 } },
         ManifestEntry { path: "conf.d/app.toml".into(), node: file },
         ManifestEntry { path: "current".into(), node: ManifestNode::Symlink { target: "conf.d/app.toml".into() } },
     ];
-    (Manifest { entries, ..Manifest::default() }, pieces)
+    (Manifest { entries, ..Manifest::default() }, blobs)
 }
 
 async fn put_blob(cluster: &Cluster, bytes: Vec<u8>) -> Digest {
     let digest = digest_of(&bytes);
-    ask(cluster.request("PUT", &format!("/v1/blobs/{digest}")).body(bytes)).await.ok(204);
+    execute(cluster.request("PUT", &format!("/v1/blobs/{digest}")).body(bytes)).await.ok(204);
     digest
 }
 
 pub(crate) async fn publish(cluster: &Cluster, content: &[u8], message: &str) -> u64 {
-    let (tree, pieces) = tree(content);
-    for piece in pieces {
-        put_blob(cluster, piece).await;
+    let (tree, blobs) = tree(content);
+    for blob in blobs {
+        put_blob(cluster, blob).await;
     }
     let manifest = put_blob(cluster, manifest::encode(&tree)).await.to_string();
     let body = json!({ "manifest": manifest, "author": "ops", "message": message });
@@ -49,9 +49,9 @@ pub(crate) async fn publish(cluster: &Cluster, content: &[u8], message: &str) ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_version_is_committed_only_when_all_of_it_is_durable() {
-    let cluster = Cluster::of(1).await;
-    let (tree, pieces) = tree(b"sessions = 800\n");
+async fn version_commits_only_when_its_content_is_durable() {
+    let cluster = Cluster::start(1).await;
+    let (tree, blobs) = tree(b"sessions = 800\n");
     let encoded = manifest::encode(&tree);
     let digest = digest_of(&encoded);
     let body = json!({ "manifest": digest.to_string(), "author": "ops", "message": "raise" });
@@ -60,21 +60,21 @@ async fn a_version_is_committed_only_when_all_of_it_is_durable() {
     let short = cluster.post("/v1/configs/app/publish", body.clone()).await.problem(422, "LW0801");
     assert!(short["detail"].as_str().unwrap().starts_with("4 of 4 blobs"), "{short}");
 
-    let names: Vec<_> = pieces.iter().map(|piece| digest_of(piece).to_string()).collect();
+    let names: Vec<_> = blobs.iter().map(|blob| digest_of(blob).to_string()).collect();
     let missing = cluster.post("/v1/blobs/missing", json!({ "digests": names })).await.ok(200);
     assert_eq!(missing["digests"].as_array().unwrap().len(), 4);
     let wrong = cluster.request("PUT", &format!("/v1/blobs/{}", names[0])).body("something else");
-    ask(wrong).await.problem(422, "LW0802");
-    ask(cluster.request("PUT", "/v1/blobs/abc").body("x")).await.problem(422, "LW0101");
+    execute(wrong).await.problem(422, "LW0802");
+    execute(cluster.request("PUT", "/v1/blobs/abc").body("x")).await.problem(422, "LW0101");
     let cut =
         leaseward_sync::format::frame::join(&[(digest_of(b"x"), leaseward_sync::format::frame::pack(b"x").unwrap())]);
-    ask(cluster.request("POST", "/v1/blobs").body(cut[..9].to_vec())).await.problem(400, "LW0104");
-    let lie =
+    execute(cluster.request("POST", "/v1/blobs").body(cut[..9].to_vec())).await.problem(400, "LW0104");
+    let mismatched =
         leaseward_sync::format::frame::join(&[(digest_of(b"y"), leaseward_sync::format::frame::pack(b"x").unwrap())]);
-    ask(cluster.request("POST", "/v1/blobs").body(lie)).await.problem(422, "LW0802");
+    execute(cluster.request("POST", "/v1/blobs").body(mismatched)).await.problem(422, "LW0802");
     let frames: Vec<_> =
-        pieces.iter().map(|piece| (digest_of(piece), leaseward_sync::format::frame::pack(piece).unwrap())).collect();
-    ask(cluster.request("POST", "/v1/blobs").body(leaseward_sync::format::frame::join(&frames))).await.ok(204);
+        blobs.iter().map(|blob| (digest_of(blob), leaseward_sync::format::frame::pack(blob).unwrap())).collect();
+    execute(cluster.request("POST", "/v1/blobs").body(leaseward_sync::format::frame::join(&frames))).await.ok(204);
     assert_eq!(cluster.get(&format!("/v1/blobs/{}", names[0])).await.text, "sess");
     cluster.get(&format!("/v1/blobs/{}", digest_of(b"nobody has it"))).await.problem(404, "LW0404");
     let published = cluster.post("/v1/configs/app/publish", body).await;
@@ -87,17 +87,17 @@ async fn a_version_is_committed_only_when_all_of_it_is_durable() {
     cluster.post("/v1/configs/app/publish", body).await.problem(422, "LW0806");
     let large = vec![7; (16 << 20) + 1];
     let path = format!("/v1/blobs/{}", digest_of(&large));
-    ask(cluster.request("PUT", &path).body(large)).await.problem(413, "LW0110");
+    execute(cluster.request("PUT", &path).body(large)).await.problem(413, "LW0110");
     let large = vec![7; 3 << 20];
     put_blob(&cluster, large).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_plain_is_committed_in_a_set_whose_files_are_encrypted() {
-    let cluster = Cluster::of(1).await;
+async fn encrypted_set_refuses_plaintext() {
+    let cluster = Cluster::start(1).await;
     assert_eq!(publish(&cluster, b"password\n", "before it had a key").await, 1);
     let manifest = cluster.get("/v1/configs/app/versions/1").await.ok(200)["version"]["manifest"].clone();
-    ask(cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "key": "0123456789abcdef" }))).await.ok(200);
+    execute(cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "key": "0123456789abcdef" }))).await.ok(200);
     let publish = json!({ "do": "publish", "set": "app", "manifest": manifest });
     for (path, body) in [
         ("/v1/configs/app/publish", json!({ "manifest": manifest })),
@@ -114,7 +114,7 @@ async fn nothing_plain_is_committed_in_a_set_whose_files_are_encrypted() {
     assert_eq!(cluster.get("/v1/configs/app").await.ok(200)["version"], 1);
     cluster.get(&format!("/v1/blobs/{}", digest_of(b"password"))).await.problem(404, "LW0404");
     // Refused content is not replicated beyond the node that received it.
-    assert_eq!(cluster.content.readied.load(Ordering::Relaxed), 1, "for the version before it had a key");
+    assert_eq!(cluster.content.prepared.load(Ordering::Relaxed), 1, "for the version before it had a key");
 
     // The reverse: members of a set without a key could not read encrypted files.
     let dir = tempfile::tempdir().unwrap();
@@ -125,7 +125,7 @@ async fn nothing_plain_is_committed_in_a_set_whose_files_are_encrypted() {
 
     // A key cannot be removed while a version needs it.
     let keep = async |set: &str, policy: serde_json::Value| {
-        ask(cluster.request("PUT", &format!("/v1/configs/{set}/policy")).json(&policy)).await
+        execute(cluster.request("PUT", &format!("/v1/configs/{set}/policy")).json(&policy)).await
     };
     keep("secret", json!({ "key": "0123456789abcdef" })).await.ok(200);
     cluster.post("/v1/configs/secret/changes", json!({ "changes": [change] })).await.ok(201);
@@ -140,35 +140,37 @@ async fn nothing_plain_is_committed_in_a_set_whose_files_are_encrypted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blobs_are_forwarded_on_request_and_never_for_a_set_with_a_key() {
-    let cluster = Cluster::of(1).await;
-    ask(cluster.request("PUT", "/v1/configs/secret/policy").json(&json!({ "key": "0123456789abcdef" }))).await.ok(200);
+    let cluster = Cluster::start(1).await;
+    execute(cluster.request("PUT", "/v1/configs/secret/policy").json(&json!({ "key": "0123456789abcdef" })))
+        .await
+        .ok(200);
     let body =
         leaseward_sync::format::frame::join(&[(digest_of(b"x"), leaseward_sync::format::frame::pack(b"x").unwrap())]);
-    for (wish, blobs) in [("wait=1", 0), ("forward", 0), ("forward=secret", 0), ("wait=1, forward=app", 1)] {
-        ask(cluster.request("POST", "/v1/blobs").header("Prefer", wish).body(body.clone())).await.ok(204);
-        assert_eq!(cluster.content.forwarded.lock().unwrap().len(), blobs, "{wish}");
+    for (preference, blobs) in [("wait=1", 0), ("forward", 0), ("forward=secret", 0), ("wait=1, forward=app", 1)] {
+        execute(cluster.request("POST", "/v1/blobs").header("Prefer", preference).body(body.clone())).await.ok(204);
+        assert_eq!(cluster.content.forwarded.lock().unwrap().len(), blobs, "{preference}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_check_that_could_only_see_the_old_files_is_refused_where_it_is_asked_for() {
-    let cluster = Cluster::of(1).await;
-    let ask = async |layout: &str, command: &[&str]| {
+async fn files_layout_refuses_a_check_without_the_tree_placeholder() {
+    let cluster = Cluster::start(1).await;
+    let put_policy = async |layout: &str, command: &[&str]| {
         let policy = json!({ "layout": layout, "check": { "command": command } });
-        ask(cluster.request("PUT", "/v1/configs/app/policy").json(&policy)).await
+        execute(cluster.request("PUT", "/v1/configs/app/policy").json(&policy)).await
     };
-    let refused = ask("files", &["nginx", "-t"]).await.problem(422, "LW0101");
+    let refused = put_policy("files", &["nginx", "-t"]).await.problem(422, "LW0101");
     assert!(refused["detail"].as_str().unwrap().contains("{tree}"), "{refused}");
-    ask("files", &["nginx", "-t", "-c", "{tree}/nginx.conf"]).await.ok(200);
-    ask("tree", &["nginx", "-t"]).await.ok(200);
+    put_policy("files", &["nginx", "-t", "-c", "{tree}/nginx.conf"]).await.ok(200);
+    put_policy("tree", &["nginx", "-t"]).await.ok(200);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_policy_bounds_what_all_sets_have_together() {
-    let cluster = Cluster::of(1).await;
+async fn policy_limits_the_total_size_of_all_sets() {
+    let cluster = Cluster::start(1).await;
     assert_eq!(publish(&cluster, b"max = 500\n", "first").await, 1);
     let manifest = cluster.get("/v1/configs/app/versions/1").await.ok(200)["version"]["manifest"].clone();
-    ask(cluster.request("PUT", "/v1/policy").json(&json!({ "config_bytes_max": 25 }))).await.ok(200);
+    execute(cluster.request("PUT", "/v1/policy").json(&json!({ "config_bytes_max": 25 }))).await.ok(200);
     assert_eq!(cluster.get("/v1/policy").await.ok(200)["config_bytes_max"], 25);
 
     let body = json!({ "manifest": manifest, "author": "ops" });
@@ -192,7 +194,7 @@ async fn the_policy_bounds_what_all_sets_have_together() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versions_are_listed_read_and_rolled_back() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     assert_eq!(publish(&cluster, b"max = 500\n", "first").await, 1);
     assert_eq!(publish(&cluster, b"max = 800\n", "raise the limit").await, 2);
     let set = cluster.get("/v1/configs/app").await;
@@ -230,38 +232,43 @@ async fn versions_are_listed_read_and_rolled_back() {
     assert_eq!(stale["current_version"], 2);
     assert!(stale["detail"].as_str().unwrap().contains("ops published v2 (\"raise the limit\")"), "{stale}");
     assert!(stale["do"].as_str().unwrap().contains("leaseward config diff app 1 2"), "{stale}");
-    let gone = json!({ "changes": [{ "path": "no/such", "remove": true }] });
-    let gone = cluster.post("/v1/configs/app/changes", gone).await.problem(404, "LW0404");
-    assert_eq!(gone["detail"], "cannot remove no/such: config/app has no such path");
-    let hook = ask(cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "check": "nginx -t" }))).await;
+    let not_found = json!({ "changes": [{ "path": "no/such", "remove": true }] });
+    let not_found = cluster.post("/v1/configs/app/changes", not_found).await.problem(404, "LW0404");
+    assert_eq!(not_found["detail"], "cannot remove no/such: config/app has no such path");
+    let hook = execute(cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "check": "nginx -t" }))).await;
     let hook = hook.json();
     assert!(hook["detail"].as_str().unwrap().contains("expected a program as { command = ["), "{hook}");
     let new = cluster.request("POST", "/v1/configs/app/publish").header("if-none-match", "*");
-    ask(new.json(&json!({ "manifest": manifest }))).await.problem(412, "LW0412");
+    execute(new.json(&json!({ "manifest": manifest }))).await.problem(412, "LW0412");
     let twice = cluster.request("POST", "/v1/configs/app/publish").header("if-match", "\"v2\"");
-    ask(twice.json(&json!({ "manifest": manifest, "parent": 1 }))).await.problem(422, "LW0101");
+    execute(twice.json(&json!({ "manifest": manifest, "parent": 1 }))).await.problem(422, "LW0101");
     let twice = cluster.request("POST", "/v1/configs/app/changes").header("if-match", "\"v2\"");
-    ask(twice.json(&json!({ "changes": [{ "path": "a", "content": "" }], "parent": 1 }))).await.problem(422, "LW0101");
+    execute(twice.json(&json!({ "changes": [{ "path": "a", "content": "" }], "parent": 1 })))
+        .await
+        .problem(422, "LW0101");
     let both = json!({ "changes": [{ "path": "conf.d/app.toml", "content": "", "remove": true }] });
     cluster.post("/v1/configs/app/changes", both).await.problem(422, "LW0101");
 
     cluster.post("/v1/configs/app/rollback", json!({ "to": 9 })).await.problem(404, "LW0404");
     let stale = cluster.request("POST", "/v1/configs/app/rollback").header("if-match", "\"v1\"");
-    ask(stale.json(&json!({ "to": 1 }))).await.problem(412, "LW0412");
-    let back = cluster.post("/v1/configs/app/rollback", json!({ "to": 1, "author": "ops" })).await.ok(201);
-    assert_eq!((&back["version"], &back["manifest"], &back["message"]), (&3.into(), &manifest, &"back to v1".into()));
+    execute(stale.json(&json!({ "to": 1 }))).await.problem(412, "LW0412");
+    let rolled_back = cluster.post("/v1/configs/app/rollback", json!({ "to": 1, "author": "ops" })).await.ok(201);
+    assert_eq!(
+        (&rolled_back["version"], &rolled_back["manifest"], &rolled_back["message"]),
+        (&3.into(), &manifest, &"back to v1".into())
+    );
 
-    cluster.content.forget(digest_of(b"max "));
-    let gone = cluster.get("/v1/configs/app/versions/1/files/conf.d/app.toml").await;
-    gone.problem(422, "LW0801");
-    ask(cluster.request("DELETE", "/v1/configs/app").header("if-match", "\"v1\"")).await.problem(412, "LW0412");
+    cluster.content.remove(digest_of(b"max "));
+    let not_found = cluster.get("/v1/configs/app/versions/1/files/conf.d/app.toml").await;
+    not_found.problem(422, "LW0801");
+    execute(cluster.request("DELETE", "/v1/configs/app").header("if-match", "\"v1\"")).await.problem(412, "LW0412");
     cluster.delete("/v1/configs/app").await.ok(204);
     cluster.get("/v1/configs/app").await.problem(404, "LW0404");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_monitor_shows_every_member() {
-    let cluster = Cluster::of(1).await;
+async fn member_list_shows_every_member() {
+    let cluster = Cluster::start(1).await;
     for machine in ["m1", "m2", "m3"] {
         cluster.machine(machine).await;
     }
@@ -279,8 +286,8 @@ async fn the_monitor_shows_every_member() {
     let Reply::Session(session) = opened.unwrap().reply else { panic!("no session") };
     let rejected = Some(RejectedVersion { version: 1, why: "max is no number".into() });
     let report = ProgramReport { set: set.clone(), file: "app.toml".into(), applied: 0, rejected };
-    let said = Command::ReportProgram { session, step: 1, report };
-    cluster.nodes[0].propose(said.into()).await.unwrap();
+    let command = Command::ReportProgram { session, step: 1, report };
+    cluster.nodes[0].propose(command.into()).await.unwrap();
     let members = cluster.get("/v1/configs/app/members?limit=2").await.ok(200);
     let program = &members["programs"][0];
     assert_eq!((&program["name"], &program["file"]), (&"limiter".into(), &"app.toml".into()));
@@ -296,8 +303,8 @@ async fn the_monitor_shows_every_member() {
         (1, &json!(null)),
         "on the first page only"
     );
-    let why = cluster.get("/v1/explain/config/app").await.ok(200).to_string();
-    assert!(why.contains("program using v0; rejected v1: max is no number"), "{why}");
+    let reason = cluster.get("/v1/explain/config/app").await.ok(200).to_string();
+    assert!(reason.contains("program using v0; rejected v1: max is no number"), "{reason}");
     let events = cluster.get("/v1/events?kinds=config&prefix=app").await.ok(200).to_string();
     assert!(events.contains("app: program limiter uses v0 of app.toml, rejected v1: max is no number"), "{events}");
 
@@ -312,19 +319,19 @@ async fn the_monitor_shows_every_member() {
         let line = format!("leaseward_config_members{{set=\"app\",state=\"{state}\"}} {count}");
         assert!(metrics.contains(&line), "{line}: {metrics}");
     }
-    let took = |metrics: &str| {
+    let sync_time = |metrics: &str| {
         let line = metrics.lines().find_map(|line| line.strip_prefix("leaseward_config_sync_seconds{set=\"app\"} "))?;
         line.parse::<f64>().ok()
     };
-    assert!(took(&metrics).is_some_and(|took| (0.0..60.0).contains(&took)), "{metrics}");
+    assert!(sync_time(&metrics).is_some_and(|sync_time| (0.0..60.0).contains(&sync_time)), "{metrics}");
     let status = cluster.get("/v1/cluster").await.ok(200);
     assert_eq!(status["warnings"].as_array().unwrap().len(), 1, "{status}");
     assert_eq!((&status["health"], &status["in_sync"]), (&"degraded".into(), &json!({ "of": 1, "all": 2 })));
     assert!(status["warnings"][0].as_str().unwrap().contains("rejected by m2: exit 1"), "{status}");
     publish(&cluster, b"max = 800\n", "second").await;
     let members = cluster.get("/v1/configs/app/members?prefix=m1").await.ok(200);
-    assert_eq!(members["items"][0]["phase"], "behind", "it has not heard of the newest version yet");
-    assert_eq!(took(&cluster.get("/metrics").await.text), None, "nobody has the newest version");
+    assert_eq!(members["items"][0]["phase"], "behind", "the member has not received the newest version");
+    assert_eq!(sync_time(&cluster.get("/metrics").await.text), None, "no member has the newest version");
     let end = Command::EndSession { session };
     cluster.nodes[0].propose(end.into()).await.unwrap();
     let members = cluster.get("/v1/configs/app/members?consistency=linearizable").await.ok(200);
@@ -337,26 +344,26 @@ async fn the_monitor_shows_every_member() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn resyncing_member_is_behind_for_waits_but_stays_in_its_load_balancer() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     cluster.machine("m1").await;
     publish(&cluster, b"max = 1\n", "").await;
     let (machine, set) = (MachineName::new("m1").unwrap(), SetName::new("app").unwrap());
     let state = cluster.nodes[0].read().await.unwrap().state;
     let found = state.set(&set).unwrap();
     let terms = Box::new(RenderInputs::of(found.attempt_of(&machine), &found.spec, &Default::default()));
-    let says = Command::ReportSyncUnder { machine, set: set.clone(), applied: 1, state: SyncState::Applied, terms };
-    for (command, phase) in [(says, "applied"), (Command::Resync { set, machines: Vec::new() }, "behind")] {
+    let report = Command::ReportSyncUnder { machine, set: set.clone(), applied: 1, state: SyncState::Applied, terms };
+    for (command, phase) in [(report, "applied"), (Command::Resync { set, machines: Vec::new() }, "behind")] {
         cluster.nodes[0].propose(command.into()).await.unwrap();
         assert_eq!(cluster.get("/v1/configs/app/members/m1").await.ok(200)["phase"], phase);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attributes_are_a_difference_and_stay_with_files_that_stay() {
-    let cluster = Cluster::of(1).await;
-    let (plain, pieces) = tree(b"max = 500\n");
-    for piece in pieces {
-        put_blob(&cluster, piece).await;
+async fn xattrs_show_in_diffs_and_survive_changes() {
+    let cluster = Cluster::start(1).await;
+    let (plain, blobs) = tree(b"max = 500\n");
+    for blob in blobs {
+        put_blob(&cluster, blob).await;
     }
     let mut number = 0;
     for value in [b"one", b"two"] {
@@ -370,20 +377,20 @@ async fn attributes_are_a_difference_and_stay_with_files_that_stay() {
     let diff = cluster.get("/v1/configs/app/diff?from=1&to=2").await.ok(200);
     assert_eq!((&diff["files"][0]["path"], &diff["files"][0]["kind"]), (&"conf.d/app.toml".into(), &"changed".into()));
 
-    let kept = async |number: u64| {
+    let stored = async |number: u64| {
         let listing = cluster.get(&format!("/v1/configs/app/versions/{number}")).await.ok(200);
         let name = listing["version"]["manifest"].as_str().unwrap().to_owned();
-        let bytes = ask(cluster.request("GET", &format!("/v1/blobs/{name}"))).await.text;
+        let bytes = execute(cluster.request("GET", &format!("/v1/blobs/{name}"))).await.text;
         manifest::decode(bytes.as_bytes()).unwrap().xattrs.unwrap()
     };
-    let before = kept(number).await;
+    let before = stored(number).await;
     assert_eq!(before.len(), 1);
     for (change, expected) in [
         (json!({ "path": "conf.d/app.toml", "content": "max = 600\n" }), before),
         (json!({ "path": "conf.d/app.toml", "remove": true }), BTreeMap::new()),
     ] {
-        let made = cluster.post("/v1/configs/app/changes", json!({ "changes": [change] })).await.ok(201);
-        assert_eq!(kept(made["version"].as_u64().unwrap()).await, expected);
+        let created = cluster.post("/v1/configs/app/changes", json!({ "changes": [change] })).await.ok(201);
+        assert_eq!(stored(created["version"].as_u64().unwrap()).await, expected);
         if expected.is_empty() {
             break;
         }
@@ -393,13 +400,13 @@ async fn attributes_are_a_difference_and_stay_with_files_that_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_of_single_files_are_one_version_upon_the_one_they_were_made_for() {
-    let cluster = Cluster::of(1).await;
+async fn file_changes_make_one_version_on_their_parent() {
+    let cluster = Cluster::start(1).await;
     let change = async |body| cluster.post("/v1/configs/app/changes", body).await;
     let put = |path: &str, content: &str| json!({ "path": path, "content": content });
-    let made =
+    let created =
         change(json!({ "parent": 0, "changes": [put("a/b", "1"), put("c", "2")], "author": "ann" })).await.ok(201);
-    assert_eq!((&made["version"], &made["files"]), (&1.into(), &2.into()));
+    assert_eq!((&created["version"], &created["files"]), (&1.into(), &2.into()));
     change(json!({ "parent": 0, "changes": [put("c", "3")] })).await.problem(412, "LW0412");
     let blob = put_blob(&cluster, b"bytes".to_vec()).await.to_string();
     let changes = json!([
@@ -428,52 +435,56 @@ async fn changes_of_single_files_are_one_version_upon_the_one_they_were_made_for
         (json!({ "path": "x", "base64": "?" }), "LW0101"),
         (json!({ "path": "x", "target": "../../out" }), "LW0804"),
     ] {
-        let (status, answer) = (422, change(json!({ "changes": [bad] })).await);
-        answer.problem(status, code);
+        let (status, response) = (422, change(json!({ "changes": [bad] })).await);
+        response.problem(status, code);
     }
     change(json!({ "changes": [{ "path": "nothing", "remove": true }] })).await.problem(404, "LW0404");
     change(json!({ "changes": [] })).await.problem(422, "LW0101");
-    assert_eq!(cluster.get("/v1/configs/app").await.ok(200)["version"], 2, "what was refused changed nothing");
+    assert_eq!(cluster.get("/v1/configs/app").await.ok(200)["version"], 2, "refused requests changed nothing");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_set_keeps_fewer_versions_only_from_the_one_on_for_which_that_was_found_safe() {
-    let cluster = Cluster::of(1).await;
+async fn lower_retention_is_rechecked_after_a_concurrent_publish() {
+    let cluster = Cluster::start(1).await;
     for text in [&b"one\n"[..], b"two\n", b"three\n"] {
         publish(&cluster, text, "").await;
     }
     let put = async |keep: u32| {
-        ask(cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "keep_versions": keep }))).await
+        execute(cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "keep_versions": keep }))).await
     };
-    let asked = || std::mem::take(&mut *cluster.content.keeps.lock().unwrap());
+    let take_checked = || std::mem::take(&mut *cluster.content.checked_retentions.lock().unwrap());
     put(120).await.ok(200);
-    assert_eq!(asked(), Vec::<u32>::new(), "nothing is forgotten");
+    assert_eq!(take_checked(), Vec::<u32>::new(), "no version is deleted");
     // The check was made for version 2, and version 3 was published in between.
     *cluster.content.newest.lock().unwrap() = vec![2, 3];
     assert_eq!(put(2).await.ok(200)["keep_versions"], 2);
-    assert_eq!(asked(), [2, 2]);
+    assert_eq!(take_checked(), [2, 2]);
     assert_eq!(cluster.get("/v1/configs/app").await.ok(200)["policy"]["keep_versions"], 2);
     put(3).await.ok(200);
     *cluster.content.newest.lock().unwrap() = vec![2];
     put(2).await.problem(412, "LW0412");
-    assert_eq!(cluster.get("/v1/configs/app").await.ok(200)["policy"]["keep_versions"], 3, "it was never safe");
+    assert_eq!(
+        cluster.get("/v1/configs/app").await.ok(200)["policy"]["keep_versions"],
+        3,
+        "the retention check never passed"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn policies_pins_and_rollouts_are_kept_and_shown() {
-    let cluster = Cluster::of(1).await;
+async fn policies_pins_and_rollouts_are_stored_and_shown() {
+    let cluster = Cluster::start(1).await;
     cluster.machine("m1").await;
     let policy = json!({ "drift": "repair", "rollout": { "canaries": 1, "bake": "10s" } });
     let put = cluster.request("PUT", "/v1/configs/app/policy").header("if-none-match", "*").json(&policy);
-    let kept = ask(put).await;
-    assert_eq!(kept.header("etag"), "\"v1\"");
-    assert_eq!(kept.ok(200)["rollout"]["bake"], "10s");
+    let stored = execute(put).await;
+    assert_eq!(stored.header("etag"), "\"v1\"");
+    assert_eq!(stored.ok(200)["rollout"]["bake"], "10s");
     let again = cluster.request("PUT", "/v1/configs/app/policy").header("if-none-match", "*").json(&policy);
-    ask(again).await.problem(412, "LW0412");
+    execute(again).await.problem(412, "LW0412");
     let typo = cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "drifft": "repair" }));
-    ask(typo).await.problem(422, "LW0103");
+    execute(typo).await.problem(422, "LW0103");
     let bad = cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "ignore": ["a["] }));
-    ask(bad).await.problem(422, "LW0101");
+    execute(bad).await.problem(422, "LW0101");
     let set = cluster.get("/v1/configs/app").await.ok(200);
     assert_eq!((&set["version"], &set["newest"], &set["policy"]["drift"]), (&0.into(), &json!(null), &"repair".into()));
 
@@ -488,9 +499,9 @@ async fn policies_pins_and_rollouts_are_kept_and_shown() {
     assert_eq!(rolling().await[0]["name"], "app");
     let halted = cluster.post("/v1/configs/app/rollout", json!({ "action": "halt", "by": "ann" })).await.ok(200);
     assert_eq!(halted["rollout"]["halted"], "halted by ann");
-    let back = cluster.post("/v1/configs/app/rollout", json!({ "action": "abort", "by": "ann" })).await.ok(200);
+    let rolled_back = cluster.post("/v1/configs/app/rollout", json!({ "action": "abort", "by": "ann" })).await.ok(200);
     assert_eq!(
-        (&back["version"], &back["rollout"], &back["newest"]["author"]),
+        (&rolled_back["version"], &rolled_back["rollout"], &rolled_back["newest"]["author"]),
         (&3.into(), &json!(null), &"ann".into())
     );
     assert_eq!(rolling().await, json!([]));
@@ -509,13 +520,13 @@ async fn policies_pins_and_rollouts_are_kept_and_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_patch_makes_blobs_of_those_that_are_here_and_of_no_more_than_memory_holds() {
-    let cluster = Cluster::of(1).await;
+async fn patch_builds_on_stored_blobs_within_the_size_limit() {
+    let cluster = Cluster::start(1).await;
     let old = "sessions = 800\n".repeat(100_000);
     let new = format!("# a head\n{old}");
     let outline = Outline { old: vec![digest_of(old.as_bytes())], sizes: vec![new.len() as u32] };
     let patch = outline.patch(outline.signature(old.as_bytes()), new.as_bytes()).unwrap();
-    let post = |path, body: Vec<u8>| ask(cluster.request("POST", path).body(body));
+    let post = |path, body: Vec<u8>| execute(cluster.request("POST", path).body(body));
     post("/v1/blobs/patch", patch.clone()).await.problem(422, "LW0801");
     put_blob(&cluster, old.into_bytes()).await;
     post("/v1/blobs/patch", patch[..patch.len() - 1].to_vec()).await.problem(422, "LW0810");
@@ -526,20 +537,20 @@ async fn a_patch_makes_blobs_of_those_that_are_here_and_of_no_more_than_memory_h
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_plain_blob_that_comes_during_the_request_is_not_committed_in_an_encrypted_set() {
-    let cluster = Cluster::of(1).await;
-    ask(cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "key": "0123456789abcdef" }))).await.ok(200);
-    let (tree, pieces) = tree(b"password");
-    for piece in &pieces {
-        put_blob(&cluster, piece.clone()).await;
+async fn encrypted_set_refuses_plaintext_uploaded_during_publish() {
+    let cluster = Cluster::start(1).await;
+    execute(cluster.request("PUT", "/v1/configs/app/policy").json(&json!({ "key": "0123456789abcdef" }))).await.ok(200);
+    let (tree, blobs) = tree(b"password");
+    for blob in &blobs {
+        put_blob(&cluster, blob.clone()).await;
     }
     let manifest = put_blob(&cluster, manifest::encode(&tree)).await.to_string();
     for (path, body) in [
         ("/v1/configs/app/publish", json!({ "manifest": manifest })),
         ("/v1/transaction", json!({ "operations": [{ "do": "publish", "set": "app", "manifest": manifest }] })),
     ] {
-        cluster.content.forget(digest_of(&pieces[0]));
-        *cluster.content.late.lock().unwrap() = Some(pieces[0].clone());
+        cluster.content.remove(digest_of(&blobs[0]));
+        *cluster.content.late.lock().unwrap() = Some(blobs[0].clone());
         cluster.post(path, body).await.problem(422, "LW0101");
     }
 }

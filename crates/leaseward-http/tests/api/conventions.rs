@@ -5,108 +5,108 @@ use std::collections::BTreeSet;
 use reqwest::header::HeaderValue;
 use serde_json::{Value, json};
 
-use crate::harness::{Answer, Cluster, ask};
+use crate::harness::{Cluster, Response, execute};
 
 /// A valid write: its method, path and body.
 type ValidWrite = (&'static str, String, Option<Value>);
 
-/// Every route that writes, each with a request that makes sense after [`furnished`].
-fn writes(Furniture { session, token, manifest }: &Furniture) -> Vec<ValidWrite> {
+/// Every route that writes, each with a request that makes sense after [`cluster_with_fixture`].
+fn writes(Fixture { session, token, manifest }: &Fixture) -> Vec<ValidWrite> {
     let spec = json!({ "command": ["/bin/true"] });
     let digest = "0".repeat(64);
-    let ask = |method, path: &str, body| (method, path.to_owned(), body);
+    let write = |method, path: &str, body| (method, path.to_owned(), body);
     vec![
-        ask("PUT", "/v1/leases/new", Some(json!({ "session": session, "holder": "h" }))),
-        ask("DELETE", &format!("/v1/leases/held?token={token}"), None),
-        ask("POST", "/v1/leases:keepalive", Some(json!({ "name": "held", "token": token }))),
-        ask("POST", "/v1/leases:revoke", Some(json!({ "name": "held" }))),
-        ask("POST", "/v1/leases:resume", None),
-        ask("PUT", "/v1/policy/keys", Some(json!({ "key_history_revisions": 5000 }))),
-        ask("PUT", "/v1/policy/leases", Some(json!({ "max_ttl": "2h" }))),
-        ask("POST", "/v1/leases:renew", Some(json!({ "sessions": [{ "session": session }] }))),
-        ask("POST", "/v1/sessions", Some(json!({ "name": "x" }))),
-        ask("DELETE", &format!("/v1/sessions/{session}"), None),
-        ask("PUT", "/v1/servers/pay", Some(spec)),
-        ask("POST", "/v1/servers/pay/start", None),
-        ask("POST", "/v1/servers/pay/stop", None),
-        ask("POST", "/v1/servers/pay/move?to=m1", None),
-        ask("POST", "/v1/servers/pay/restart", None),
-        ask("POST", "/v1/servers/pay/failback", None),
-        ask("POST", "/v1/servers/pay/pause", Some(json!({ "reason": "r" }))),
-        ask("POST", "/v1/servers/pay/resume", None),
-        ask("POST", "/v1/servers/pay/exec", Some(json!({ "command": ["true"] }))),
-        ask("POST", "/v1/servers/pay/reload", None),
-        ask("POST", "/v1/servers/pay/kill", None),
-        ask("POST", "/v1/servers/pay/suspend", Some(json!({ "reason": "r" }))),
-        ask("DELETE", "/v1/servers/pay", None),
-        ask("PUT", "/v1/services/queue", Some(service())),
-        ask("POST", "/v1/services/queue/move?to=host", None),
-        ask("DELETE", "/v1/services/queue", None),
-        ask("PUT", "/v1/timers/job", Some(timer())),
-        ask("POST", "/v1/timers/job/run", None),
-        ask("POST", "/v1/timers/job/stop", None),
-        ask("POST", "/v1/timers/job/pause", None),
-        ask("POST", "/v1/timers/job/resume", None),
-        ask("DELETE", "/v1/timers/job", None),
-        ask("PUT", "/v1/receivers/ops", Some(json!({ "command": ["true"] }))),
-        ask("POST", "/v1/receivers/ops/test", None),
-        ask("DELETE", "/v1/receivers/ops", None),
-        ask("PUT", "/v1/kv/key?key=a", Some(json!({ "value": "1" }))),
-        ask("DELETE", "/v1/kv/key?key=a", None),
-        ask("DELETE", "/v1/kv/keys?prefix=a", None),
-        ask("PUT", "/v1/kv/quota", Some(json!({ "bytes": 1_000_000 }))),
-        ask("POST", "/v1/kv/imports", None),
-        ask("POST", "/v1/kv/imports/1/extend", Some(json!({}))),
-        ask("POST", "/v1/kv/imports/1/finish", Some(json!({ "revision": "1" }))),
-        ask("DELETE", "/v1/kv/imports/1", None),
-        ask("POST", "/v1/machines/m1/labels", Some(json!({ "set": { "zone": "a" } }))),
-        ask("POST", "/v1/machines/m1/cordon", Some(json!({ "reason": "r" }))),
-        ask("POST", "/v1/machines/m1/resume", None),
-        ask("POST", "/v1/machines/m1/drain", Some(json!({ "reason": "r" }))),
-        ask("POST", "/v1/machines/m1/confirm-dead", Some(json!({ "confirm": "m1", "by": "ann" }))),
-        ask("DELETE", "/v1/machines/m1", None),
-        ask("PUT", "/v1/policy", Some(policy())),
-        ask("POST", "/v1/maintenance", Some(json!({ "reason": "r" }))),
-        ask("DELETE", "/v1/maintenance", None),
-        ask("POST", "/v1/nodes/1/promote", None),
-        ask("POST", "/v1/nodes/1/demote", None),
-        ask("POST", "/v1/nodes/1/replace", Some(json!({ "with": 2 }))),
-        ask("DELETE", "/v1/nodes/1", None),
-        ask("POST", "/v1/cluster/transfer-leader", None),
-        ask("POST", "/v1/cluster/finish-upgrade", None),
-        ask("POST", "/v1/configs/app/publish", Some(json!({ "manifest": manifest, "author": "a", "message": "m" }))),
-        ask("POST", "/v1/configs/app/rollback", Some(json!({ "to": 1, "author": "a" }))),
-        ask("PUT", "/v1/configs/app/policy", Some(json!({ "drift": "repair" }))),
-        ask("POST", "/v1/configs/app/pin", Some(json!({ "version": 1, "by": "ann" }))),
-        ask("POST", "/v1/configs/app/unpin", Some(json!({}))),
-        ask("POST", "/v1/configs/app/sync", Some(json!({}))),
-        ask("POST", "/v1/configs/app/rollout", Some(json!({ "action": "finish" }))),
-        ask("POST", "/v1/configs/app/changes", Some(json!({ "changes": [{ "path": "a", "content": "x" }] }))),
-        ask("POST", "/v1/configs/app/adopt", Some(json!({ "machine": "m1" }))),
-        ask("DELETE", "/v1/configs/app", None),
+        write("PUT", "/v1/leases/new", Some(json!({ "session": session, "holder": "h" }))),
+        write("DELETE", &format!("/v1/leases/held?token={token}"), None),
+        write("POST", "/v1/leases:keepalive", Some(json!({ "name": "held", "token": token }))),
+        write("POST", "/v1/leases:revoke", Some(json!({ "name": "held" }))),
+        write("POST", "/v1/leases:resume", None),
+        write("PUT", "/v1/policy/keys", Some(json!({ "key_history_revisions": 5000 }))),
+        write("PUT", "/v1/policy/leases", Some(json!({ "max_ttl": "2h" }))),
+        write("POST", "/v1/leases:renew", Some(json!({ "sessions": [{ "session": session }] }))),
+        write("POST", "/v1/sessions", Some(json!({ "name": "x" }))),
+        write("DELETE", &format!("/v1/sessions/{session}"), None),
+        write("PUT", "/v1/servers/pay", Some(spec)),
+        write("POST", "/v1/servers/pay/start", None),
+        write("POST", "/v1/servers/pay/stop", None),
+        write("POST", "/v1/servers/pay/move?to=m1", None),
+        write("POST", "/v1/servers/pay/restart", None),
+        write("POST", "/v1/servers/pay/failback", None),
+        write("POST", "/v1/servers/pay/pause", Some(json!({ "reason": "r" }))),
+        write("POST", "/v1/servers/pay/resume", None),
+        write("POST", "/v1/servers/pay/exec", Some(json!({ "command": ["true"] }))),
+        write("POST", "/v1/servers/pay/reload", None),
+        write("POST", "/v1/servers/pay/kill", None),
+        write("POST", "/v1/servers/pay/suspend", Some(json!({ "reason": "r" }))),
+        write("DELETE", "/v1/servers/pay", None),
+        write("PUT", "/v1/services/queue", Some(service())),
+        write("POST", "/v1/services/queue/move?to=host", None),
+        write("DELETE", "/v1/services/queue", None),
+        write("PUT", "/v1/timers/job", Some(timer())),
+        write("POST", "/v1/timers/job/run", None),
+        write("POST", "/v1/timers/job/stop", None),
+        write("POST", "/v1/timers/job/pause", None),
+        write("POST", "/v1/timers/job/resume", None),
+        write("DELETE", "/v1/timers/job", None),
+        write("PUT", "/v1/receivers/ops", Some(json!({ "command": ["true"] }))),
+        write("POST", "/v1/receivers/ops/test", None),
+        write("DELETE", "/v1/receivers/ops", None),
+        write("PUT", "/v1/kv/key?key=a", Some(json!({ "value": "1" }))),
+        write("DELETE", "/v1/kv/key?key=a", None),
+        write("DELETE", "/v1/kv/keys?prefix=a", None),
+        write("PUT", "/v1/kv/quota", Some(json!({ "bytes": 1_000_000 }))),
+        write("POST", "/v1/kv/imports", None),
+        write("POST", "/v1/kv/imports/1/extend", Some(json!({}))),
+        write("POST", "/v1/kv/imports/1/finish", Some(json!({ "revision": "1" }))),
+        write("DELETE", "/v1/kv/imports/1", None),
+        write("POST", "/v1/machines/m1/labels", Some(json!({ "set": { "zone": "a" } }))),
+        write("POST", "/v1/machines/m1/cordon", Some(json!({ "reason": "r" }))),
+        write("POST", "/v1/machines/m1/resume", None),
+        write("POST", "/v1/machines/m1/drain", Some(json!({ "reason": "r" }))),
+        write("POST", "/v1/machines/m1/confirm-dead", Some(json!({ "confirm": "m1", "by": "ann" }))),
+        write("DELETE", "/v1/machines/m1", None),
+        write("PUT", "/v1/policy", Some(policy())),
+        write("POST", "/v1/maintenance", Some(json!({ "reason": "r" }))),
+        write("DELETE", "/v1/maintenance", None),
+        write("POST", "/v1/nodes/1/promote", None),
+        write("POST", "/v1/nodes/1/demote", None),
+        write("POST", "/v1/nodes/1/replace", Some(json!({ "with": 2 }))),
+        write("DELETE", "/v1/nodes/1", None),
+        write("POST", "/v1/cluster/transfer-leader", None),
+        write("POST", "/v1/cluster/finish-upgrade", None),
+        write("POST", "/v1/configs/app/publish", Some(json!({ "manifest": manifest, "author": "a", "message": "m" }))),
+        write("POST", "/v1/configs/app/rollback", Some(json!({ "to": 1, "author": "a" }))),
+        write("PUT", "/v1/configs/app/policy", Some(json!({ "drift": "repair" }))),
+        write("POST", "/v1/configs/app/pin", Some(json!({ "version": 1, "by": "ann" }))),
+        write("POST", "/v1/configs/app/unpin", Some(json!({}))),
+        write("POST", "/v1/configs/app/sync", Some(json!({}))),
+        write("POST", "/v1/configs/app/rollout", Some(json!({ "action": "finish" }))),
+        write("POST", "/v1/configs/app/changes", Some(json!({ "changes": [{ "path": "a", "content": "x" }] }))),
+        write("POST", "/v1/configs/app/adopt", Some(json!({ "machine": "m1" }))),
+        write("DELETE", "/v1/configs/app", None),
         // Refused, because the first token must be an administrator's. All other requests here have no token.
-        ask("PUT", "/v1/tokens/eye", Some(json!({ "secret_hash": digest.to_string(), "roles": ["viewer"] }))),
-        ask("DELETE", "/v1/tokens/eye", None),
-        ask("PUT", "/v1/join-tokens/n", Some(json!({ "secret_hash": digest.to_string(), "role": "member" }))),
-        ask("DELETE", "/v1/join-tokens/n", None),
-        ask("POST", "/v1/console/links", Some(json!({ "secret_hash": digest.to_string() }))),
-        ask("POST", "/v1/console/sign-in", Some(json!({ "code": "00.eye" }))),
-        ask("POST", "/v1/console/sign-out", None),
-        ask("POST", "/v1/apply", Some(folder())),
-        ask("POST", "/v1/apply/plan", Some(folder())),
-        ask("POST", "/v1/apply/compare", Some(json!({ "specs": {} }))),
-        ask("POST", "/v1/tls/init", None),
-        ask("POST", "/v1/tls/require", None),
-        ask("POST", "/v1/tls/renew", None),
-        ask("POST", "/v1/tls/revoke", Some(json!({ "name": "m1" }))),
-        ask("POST", "/v1/tls/rotate", None),
-        ask("POST", "/v1/blobs/missing", Some(json!({ "digests": [] }))),
-        ask("PUT", &format!("/v1/blobs/{digest}"), None),
-        ask("POST", "/v1/blobs", None),
-        ask("POST", &format!("/v1/blobs/parts?base={digest}&next={digest}"), None),
-        ask("POST", "/v1/blobs/signature", None),
-        ask("POST", "/v1/blobs/patch", None),
-        ask(
+        write("PUT", "/v1/tokens/eye", Some(json!({ "secret_hash": digest.to_string(), "roles": ["viewer"] }))),
+        write("DELETE", "/v1/tokens/eye", None),
+        write("PUT", "/v1/join-tokens/n", Some(json!({ "secret_hash": digest.to_string(), "role": "member" }))),
+        write("DELETE", "/v1/join-tokens/n", None),
+        write("POST", "/v1/console/links", Some(json!({ "secret_hash": digest.to_string() }))),
+        write("POST", "/v1/console/sign-in", Some(json!({ "code": "00.eye" }))),
+        write("POST", "/v1/console/sign-out", None),
+        write("POST", "/v1/apply", Some(folder())),
+        write("POST", "/v1/apply/plan", Some(folder())),
+        write("POST", "/v1/apply/compare", Some(json!({ "specs": {} }))),
+        write("POST", "/v1/tls/init", None),
+        write("POST", "/v1/tls/require", None),
+        write("POST", "/v1/tls/renew", None),
+        write("POST", "/v1/tls/revoke", Some(json!({ "name": "m1" }))),
+        write("POST", "/v1/tls/rotate", None),
+        write("POST", "/v1/blobs/missing", Some(json!({ "digests": [] }))),
+        write("PUT", &format!("/v1/blobs/{digest}"), None),
+        write("POST", "/v1/blobs", None),
+        write("POST", &format!("/v1/blobs/parts?base={digest}&next={digest}"), None),
+        write("POST", "/v1/blobs/signature", None),
+        write("POST", "/v1/blobs/patch", None),
+        write(
             "POST",
             "/v1/transaction",
             Some(json!({ "operations": [{ "do": "set_wanted", "server": "pay", "wanted": "stopped" }] })),
@@ -135,28 +135,32 @@ fn policy() -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_write_supports_dry_run_or_refuses_the_parameter() {
-    let (cluster, furniture) = furnished().await;
+    let (cluster, fixture) = cluster_with_fixture().await;
     let before = cluster.get("/v1/cluster").await.ok(200)["revision"].clone();
-    let mut tried = BTreeSet::new();
-    for (method, path, body) in writes(&furniture) {
-        let with = |words: &str| format!("{path}{}{words}", if path.contains('?') { '&' } else { '?' });
-        for unclear in ["dry_run", "dry_run=", "dry_run=true&dry_run=false", "dry_run=false&dry_run", "dry%5Frun=true"]
+    let mut supported = BTreeSet::new();
+    for (method, path, body) in writes(&fixture) {
+        let with = |query: &str| format!("{path}{}{query}", if path.contains('?') { '&' } else { '?' });
+        for ambiguous in
+            ["dry_run", "dry_run=", "dry_run=true&dry_run=false", "dry_run=false&dry_run", "dry%5Frun=true"]
         {
-            let answer = send(&cluster, &(method, with(unclear), body.clone()), &[]).await;
-            assert!(matches!(code(&answer).as_deref(), Some("LW0101" | "LW0103")), "{path}: {unclear}: {answer:?}");
+            let response = send(&cluster, &(method, with(ambiguous), body.clone()), &[]).await;
+            assert!(
+                matches!(code(&response).as_deref(), Some("LW0101" | "LW0103")),
+                "{path}: {ambiguous}: {response:?}"
+            );
         }
-        let answer = send(&cluster, &(method, with("dry_run=true"), body), &[]).await;
-        match answer.status.as_u16() {
+        let response = send(&cluster, &(method, with("dry_run=true"), body), &[]).await;
+        match response.status.as_u16() {
             200 => {
-                let prediction = answer.ok(200);
+                let prediction = response.ok(200);
                 assert!(prediction["servers"].is_array() && prediction["event"].is_string(), "{path}: {prediction}");
-                tried.insert(path);
+                supported.insert(path);
             }
             // What would be refused is refused the same way.
             _ => {
                 assert!(
-                    matches!(code(&answer).as_deref(), Some("LW0101" | "LW0103" | "LW0413" | "LW0206")),
-                    "{path}: {answer:?}"
+                    matches!(code(&response).as_deref(), Some("LW0101" | "LW0103" | "LW0413" | "LW0206")),
+                    "{path}: {response:?}"
                 );
             }
         }
@@ -174,20 +178,20 @@ async fn every_write_supports_dry_run_or_refuses_the_parameter() {
         "/v1/configs/app/rollback",
         "/v1/timers/job/run",
     ] {
-        assert!(tried.contains(path), "{path} can be tried: {tried:?}");
+        assert!(supported.contains(path), "{path} supports dry runs: {supported:?}");
     }
 }
 
 /// The objects that requests can name: one of each kind.
-struct Furniture {
+struct Fixture {
     session: String,
     /// Of the lease `held`.
     token: String,
     manifest: String,
 }
 
-async fn furnished() -> (Cluster, Furniture) {
-    let cluster = Cluster::of(1).await;
+async fn cluster_with_fixture() -> (Cluster, Fixture) {
+    let cluster = Cluster::start(1).await;
     cluster.machine("m1").await;
     let session = cluster.session("job").await;
     let held = cluster.put("/v1/leases/held", json!({ "session": session, "holder": "h" })).await.ok(200);
@@ -200,80 +204,80 @@ async fn furnished() -> (Cluster, Furniture) {
     let set = cluster.get("/v1/configs/app").await.ok(200);
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     let (token, manifest) = (text(&held["token"]), text(&set["newest"]["manifest"]));
-    (cluster, Furniture { session, token, manifest })
+    (cluster, Fixture { session, token, manifest })
 }
 
-async fn send(cluster: &Cluster, (method, path, body): &ValidWrite, headers: &[(&'static str, &str)]) -> Answer {
+async fn send(cluster: &Cluster, (method, path, body): &ValidWrite, headers: &[(&'static str, &str)]) -> Response {
     let mut request = cluster.request(method, path);
     for (name, value) in headers {
         request = request.header(*name, *value);
     }
-    ask(match body {
+    execute(match body {
         Some(body) => request.json(body),
         None => request,
     })
     .await
 }
 
-fn code(answer: &Answer) -> Option<String> {
-    serde_json::from_str::<Value>(&answer.text).ok()?["code"].as_str().map(ToOwned::to_owned)
+fn code(response: &Response) -> Option<String> {
+    serde_json::from_str::<Value>(&response.text).ok()?["code"].as_str().map(ToOwned::to_owned)
 }
 
 #[test]
-fn no_write_is_left_out_here() {
+fn every_write_route_is_covered() {
     let document = leaseward_http::document();
     let is_value = |part: &str| part.starts_with('{');
-    let named = || "1".to_owned();
-    let asked = writes(&Furniture { session: named(), token: named(), manifest: named() });
+    let placeholder = || "1".to_owned();
+    let covered = writes(&Fixture { session: placeholder(), token: placeholder(), manifest: placeholder() });
     for (path, item) in document["paths"].as_object().unwrap() {
         for method in item.as_object().unwrap().keys().filter(|method| *method != "get") {
-            let matches = |(asked, url, _): &&ValidWrite| {
+            let matches = |(write_method, url, _): &&ValidWrite| {
                 let url = url.split('?').next().unwrap_or_default();
-                asked.to_lowercase() == **method
+                write_method.to_lowercase() == **method
                     && url.split('/').count() == path.split('/').count()
                     && url.split('/').zip(path.split('/')).all(|(part, name)| is_value(name) || part == name)
             };
-            assert!(asked.iter().any(|write| matches(&write)), "{method} {path}");
+            assert!(covered.iter().any(|write| matches(&write)), "{method} {path}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_write_heeds_a_fence_or_says_that_it_does_not() {
-    let (cluster, furniture) = furnished().await;
-    let mut heeded = BTreeSet::new();
-    for write in writes(&furniture) {
-        let answer = send(&cluster, &write, &[("leaseward-fence", "other;7")]).await;
-        let code = code(&answer);
-        assert!(matches!(code.as_deref(), Some("LW0203" | "LW0107")), "{write:?}: {answer:?}");
+async fn every_write_enforces_or_refuses_a_fence() {
+    let (cluster, fixture) = cluster_with_fixture().await;
+    let mut enforced = BTreeSet::new();
+    for write in writes(&fixture) {
+        let response = send(&cluster, &write, &[("leaseward-fence", "other;7")]).await;
+        let code = code(&response);
+        assert!(matches!(code.as_deref(), Some("LW0203" | "LW0107")), "{write:?}: {response:?}");
         if code.as_deref() == Some("LW0203") {
-            heeded.insert(write.1);
+            enforced.insert(write.1);
         }
     }
     for path in ["/v1/leases/new", "/v1/servers/pay", "/v1/configs/app", "/v1/configs/app/publish", "/v1/transaction"] {
-        assert!(heeded.contains(path), "{path} is guarded by a fence: {heeded:?}");
+        assert!(enforced.contains(path), "{path} is guarded by a fence: {enforced:?}");
     }
-    let right = format!("held;{}", furniture.token);
-    for write in writes(&furniture).iter().filter(|write| write.1.starts_with("/v1/servers/pay/st")) {
-        send(&cluster, write, &[("leaseward-fence", &right)]).await.ok(202);
+    let valid_fence = format!("held;{}", fixture.token);
+    for write in writes(&fixture).iter().filter(|write| write.1.starts_with("/v1/servers/pay/st")) {
+        send(&cluster, write, &[("leaseward-fence", &valid_fence)]).await.ok(202);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_write_heeds_a_version_or_says_that_it_does_not() {
-    let (cluster, furniture) = furnished().await;
-    let mut heeded = BTreeSet::new();
-    for write in writes(&furniture) {
-        let answer = send(&cluster, &write, &[("if-match", "\"v999999\"")]).await;
-        match code(&answer).as_deref() {
+async fn every_write_enforces_or_refuses_if_match() {
+    let (cluster, fixture) = cluster_with_fixture().await;
+    let mut enforced = BTreeSet::new();
+    for write in writes(&fixture) {
+        let response = send(&cluster, &write, &[("if-match", "\"v999999\"")]).await;
+        match code(&response).as_deref() {
             Some("LW0412") => {
-                assert_eq!(answer.status, 412, "{write:?}");
-                let problem = answer.json();
+                assert_eq!(response.status, 412, "{write:?}");
+                let problem = response.json();
                 let current = problem["current_version"].as_u64().unwrap_or_else(|| panic!("{write:?}: {problem}"));
-                assert_eq!(answer.header("etag"), format!("\"v{current}\""), "{write:?}: the tag to try again with");
-                heeded.insert(write.1.clone());
+                assert_eq!(response.header("etag"), format!("\"v{current}\""), "{write:?}: the tag to try again with");
+                enforced.insert(write.1.clone());
             }
-            other => assert!(other == Some("LW0107"), "{write:?}: {answer:?}"),
+            other => assert!(other == Some("LW0107"), "{write:?}: {response:?}"),
         }
         let both = send(&cluster, &write, &[("if-match", "\"v1\""), ("if-none-match", "*")]).await;
         assert_eq!(code(&both).as_deref(), Some("LW0101"), "{write:?}: {both:?}");
@@ -290,17 +294,17 @@ async fn every_write_heeds_a_version_or_says_that_it_does_not() {
         "/v1/configs/app/rollback",
     ];
     for path in expected {
-        assert!(heeded.contains(path), "{path} is guarded by a version: {heeded:?}");
+        assert!(enforced.contains(path), "{path} is guarded by a version: {enforced:?}");
     }
-    let made = cluster.request("PUT", "/v1/servers/new").header("if-none-match", "*");
-    ask(made.json(&json!({ "command": ["/bin/true"] }))).await.ok(201);
-    let again = cluster.request("PUT", "/v1/servers/new").header("if-none-match", "*");
-    ask(again.json(&json!({ "command": ["/bin/true"] }))).await.problem(412, "LW0409");
+    let create = cluster.request("PUT", "/v1/servers/new").header("if-none-match", "*");
+    execute(create.json(&json!({ "command": ["/bin/true"] }))).await.ok(201);
+    let retry = cluster.request("PUT", "/v1/servers/new").header("if-none-match", "*");
+    execute(retry.json(&json!({ "command": ["/bin/true"] }))).await.problem(412, "LW0409");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_post_that_is_sent_again_under_its_key_is_one_entry() {
-    let (cluster, furniture) = furnished().await;
+async fn retried_post_with_an_idempotency_key_applies_once() {
+    let (cluster, fixture) = cluster_with_fixture().await;
     let revision = || cluster.nodes[0].published().borrow().state.revision();
     let posts = [
         "/v1/sessions",
@@ -314,18 +318,18 @@ async fn a_post_that_is_sent_again_under_its_key_is_one_entry() {
         "/v1/transaction",
     ];
     for path in posts {
-        let all = writes(&furniture);
+        let all = writes(&fixture);
         let write = all.iter().find(|write| write.0 == "POST" && write.1 == path).expect(path);
         let first = send(&cluster, write, &[("idempotency-key", "k")]).await;
         assert!(first.status.is_success(), "{path}: {first:?}");
         let state = std::sync::Arc::clone(&cluster.nodes[0].published().borrow().state);
-        let again = send(&cluster, write, &[("idempotency-key", "k")]).await;
-        assert_eq!(again.status, first.status, "{path}: {again:?}");
-        let same = |answer: &Answer| {
-            let object: Value = serde_json::from_str(&answer.text).unwrap_or_default();
+        let retry = send(&cluster, write, &[("idempotency-key", "k")]).await;
+        assert_eq!(retry.status, first.status, "{path}: {retry:?}");
+        let same = |response: &Response| {
+            let object: Value = serde_json::from_str(&response.text).unwrap_or_default();
             (object["id"].clone(), object["version"].clone(), object["outcomes"].clone())
         };
-        assert_eq!(same(&again), same(&first), "{path}");
+        assert_eq!(same(&retry), same(&first), "{path}");
         let now = std::sync::Arc::clone(&cluster.nodes[0].published().borrow().state);
         let since: Vec<_> = now.events_after(state.revision()).unwrap().collect();
         assert!(since.is_empty(), "{path}: nothing happened the second time: {since:?}");
@@ -350,9 +354,9 @@ async fn a_post_that_is_sent_again_under_its_key_is_one_entry() {
             // No candidate could take it now.
             cluster.post("/v1/machines/m1/cordon", json!({ "reason": "r" })).await;
         }
-        let again = send(&cluster, &write, &[("idempotency-key", key)]).await;
-        let shown = |answer: &Answer| (answer.json()["version"].clone(), answer.json()["id"].clone());
-        assert_eq!((again.status, shown(&again)), (first.status, shown(&first)), "{key}");
+        let retry = send(&cluster, &write, &[("idempotency-key", key)]).await;
+        let shown = |response: &Response| (response.json()["version"].clone(), response.json()["id"].clone());
+        assert_eq!((retry.status, shown(&retry)), (first.status, shown(&first)), "{key}");
         assert_eq!(newest().await, before, "{key}");
     }
     let long = "x".repeat(257);
@@ -365,8 +369,8 @@ async fn a_post_that_is_sent_again_under_its_key_is_one_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_object_has_a_version_that_is_its_tag() {
-    let (cluster, Furniture { session, .. }) = furnished().await;
+async fn etag_is_the_object_version() {
+    let (cluster, Fixture { session, .. }) = cluster_with_fixture().await;
     let objects = [
         "/v1/leases/held".to_owned(),
         format!("/v1/sessions/{session}"),
@@ -379,9 +383,9 @@ async fn every_object_has_a_version_that_is_its_tag() {
         "/v1/configs/app/versions/1".into(),
     ];
     for path in &objects {
-        let answer = cluster.get(path).await;
-        let tag = answer.header("etag").to_owned();
-        let object = answer.ok(200);
+        let response = cluster.get(path).await;
+        let tag = response.header("etag").to_owned();
+        let object = response.ok(200);
         let version = object.pointer("/version/version").unwrap_or(&object["version"]);
         assert!(version.is_u64(), "{path}: {object}");
         assert_eq!(tag, format!("\"v{version}\""), "{path}");
@@ -389,8 +393,8 @@ async fn every_object_has_a_version_that_is_its_tag() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_list_has_pages() {
-    let (cluster, Furniture { session, .. }) = furnished().await;
+async fn every_list_is_paginated() {
+    let (cluster, Fixture { session, .. }) = cluster_with_fixture().await;
     cluster.machine("m2").await;
     cluster.session("other").await;
     cluster.put("/v1/services/queue-2", service()).await.ok(201);
@@ -401,7 +405,7 @@ async fn every_list_has_pages() {
     }
     cluster.put("/v1/servers/pay-2", json!({ "command": ["/bin/true"] })).await.ok(201);
     for verb in ["stop", "start"] {
-        ask(cluster.request("POST", &format!("/v1/servers/pay-2/{verb}"))).await.ok(202);
+        execute(cluster.request("POST", &format!("/v1/servers/pay-2/{verb}"))).await.ok(202);
     }
     cluster.put("/v1/leases/held-2", json!({ "session": session, "holder": "h" })).await.ok(200);
     let rollback = json!({ "to": 1, "author": "a" });
@@ -420,20 +424,20 @@ async fn every_list_has_pages() {
     assert!(lists.len() >= 8, "{lists:?}");
     for path in lists {
         let path = path.replace("{set}", "app");
-        let whole = cluster.get(&path).await.ok(200);
-        assert!(whole["revision"].is_string() && whole["next_page"].is_null(), "{path}: {whole}");
+        let unpaged = cluster.get(&path).await.ok(200);
+        assert!(unpaged["revision"].is_string() && unpaged["next_page"].is_null(), "{path}: {unpaged}");
         let (mut seen, mut next) = (Vec::new(), None::<String>);
         loop {
             let page = next.map_or_else(String::new, |next| format!("&page={next}"));
             let part = cluster.get(&format!("{path}?limit=1{page}")).await.ok(200);
-            assert_eq!(part["revision"], whole["revision"], "{path}: one revision");
+            assert_eq!(part["revision"], unpaged["revision"], "{path}: one revision");
             seen.extend(part["items"].as_array().unwrap().iter().cloned());
             next = part["next_page"].as_str().map(ToOwned::to_owned);
             if next.is_none() {
                 break;
             }
         }
-        assert_eq!(seen.len(), whole["items"].as_array().unwrap().len(), "{path}");
+        assert_eq!(seen.len(), unpaged["items"].as_array().unwrap().len(), "{path}");
         assert!(
             ["/v1/nodes", "/v1/configs", "/v1/tokens", "/v1/join-tokens", "/v1/incidents"].contains(&path.as_str())
                 || seen.len() > 1,
@@ -446,35 +450,35 @@ async fn every_list_has_pages() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_route_reads_its_deadline() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     let document = leaseward_http::document();
     for (path, item) in document["paths"].as_object().unwrap() {
         let parts = path.split('/').map(|part| if part.starts_with('{') { "0" } else { part });
         let url = parts.collect::<Vec<_>>().join("/");
         for method in item.as_object().unwrap().keys() {
             let request = cluster.request(&method.to_uppercase(), &url).header("leaseward-timeout-ms", "soon");
-            ask(request).await.problem(422, "LW0101");
+            execute(request).await.problem(422, "LW0101");
         }
     }
     let waits = cluster.request("GET", "/v1/events?kinds=lease&after=0&wait=20s").header("leaseward-timeout-ms", "50");
-    ask(waits).await.problem(503, "LW0501");
+    execute(waits).await.problem(503, "LW0501");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_router_refuses_is_a_problem_too() {
-    let cluster = Cluster::of(1).await;
+async fn router_errors_are_problem_documents() {
+    let cluster = Cluster::start(1).await;
     for path in ["/v1/leases/%ff", "/v1/servers/%ff", "/v1/configs/app/versions/%ff"] {
         let problem = cluster.get(path).await.problem(400, "LW0104");
         assert!(!problem["detail"].as_str().unwrap().is_empty() && problem["leader"] == "n1", "{problem}");
     }
     let mut request = cluster.request("GET", "/v1/leases").build().unwrap();
     request.headers_mut().insert("leaseward-timeout-ms", HeaderValue::from_bytes(b"\xff").unwrap());
-    let answer = cluster.client.execute(request).await.unwrap();
+    let response = cluster.client.execute(request).await.unwrap();
     assert_eq!(
-        (answer.status().as_u16(), &answer.headers()["content-type"]),
+        (response.status().as_u16(), &response.headers()["content-type"]),
         (422, &"application/problem+json".parse().unwrap())
     );
-    let wrong = ask(cluster.request("PATCH", "/v1/leases")).await;
+    let wrong = execute(cluster.request("PATCH", "/v1/leases")).await;
     assert!(wrong.header("allow").contains("GET"), "{wrong:?}");
     wrong.problem(405, "LW0108");
 }

@@ -6,27 +6,27 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use crate::harness::{Cluster, ask};
+use crate::harness::{Cluster, execute};
 
 const METHODS: [&str; 5] = ["get", "put", "post", "delete", "patch"];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_route_is_in_the_document_and_every_one_there_is_served() {
-    let cluster = Cluster::of(1).await;
+async fn served_routes_match_the_document() {
+    let cluster = Cluster::start(1).await;
     let document = cluster.get("/v1/openapi.json").await.ok(200);
     assert_eq!(document, leaseward_http::document());
     assert!(document["openapi"].as_str().unwrap().starts_with("3.1"), "{}", document["openapi"]);
     let paths = document["paths"].as_object().unwrap();
     for (path, item) in paths {
-        let known: BTreeSet<&str> = item.as_object().unwrap().keys().map(String::as_str).collect();
+        let documented: BTreeSet<&str> = item.as_object().unwrap().keys().map(String::as_str).collect();
         let url = fill(path);
         for method in METHODS {
-            let answer = ask(cluster.request(&method.to_uppercase(), &url)).await;
-            let code = serde_json::from_str::<Value>(&answer.text).ok().map(|problem| problem["code"].clone());
-            if known.contains(method) {
+            let response = execute(cluster.request(&method.to_uppercase(), &url)).await;
+            let code = serde_json::from_str::<Value>(&response.text).ok().map(|problem| problem["code"].clone());
+            if documented.contains(method) {
                 assert!(
                     code != Some("LW0108".into()) && code != Some("LW0109".into()),
-                    "{method} {path} is in the document and not served: {answer:?}"
+                    "{method} {path} is in the document and not served: {response:?}"
                 );
             } else {
                 assert_eq!(code, Some("LW0108".into()), "{method} {path} is served and not in the document");
@@ -36,22 +36,23 @@ async fn every_route_is_in_the_document_and_every_one_there_is_served() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_console_is_served_at_the_top_and_may_do_nothing_but_ask_its_voter() {
-    let cluster = Cluster::of(1).await;
-    let top = ask(cluster.request("GET", "/")).await;
+async fn console_is_served_with_a_same_origin_policy() {
+    let cluster = Cluster::start(1).await;
+    let top = execute(cluster.request("GET", "/")).await;
     assert!(top.status == 200 && top.text.contains("console.js"), "{top:?}");
     assert!(top.header("content-type").starts_with("text/html"), "{top:?}");
     for file in ["console.js", "config.js", "voter.js", "words.js", "console.css", "icon.svg"] {
-        let answer = ask(cluster.request("GET", &format!("/console/{file}"))).await;
-        assert!(answer.status == 200 && !answer.header("leaseward-served-by").is_empty(), "{answer:?}");
-        let policy = answer.header("content-security-policy");
+        let response = execute(cluster.request("GET", &format!("/console/{file}"))).await;
+        assert!(response.status == 200 && !response.header("leaseward-served-by").is_empty(), "{response:?}");
+        let policy = response.header("content-security-policy");
         assert!(policy.contains("default-src 'none'") && !policy.contains("unsafe"), "{policy}");
-        let again = cluster.request("GET", &format!("/console/{file}")).header("if-none-match", answer.header("etag"));
-        let again = ask(again).await;
+        let again =
+            cluster.request("GET", &format!("/console/{file}")).header("if-none-match", response.header("etag"));
+        let again = execute(again).await;
         assert!(again.status == 304 && again.text.is_empty(), "{again:?}");
     }
-    ask(cluster.request("GET", "/console/other.js")).await.problem(404, "LW0109");
-    ask(cluster.request("POST", "/console/console.js")).await.problem(405, "LW0108");
+    execute(cluster.request("GET", "/console/other.js")).await.problem(404, "LW0109");
+    execute(cluster.request("POST", "/console/console.js")).await.problem(405, "LW0108");
 }
 
 /// Routes that differ in a parameter are never the same object here.
@@ -61,7 +62,7 @@ fn fill(path: &str) -> String {
 }
 
 #[test]
-fn routes_are_made_in_one_way_only() {
+fn routes_are_registered_only_through_openapi() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
     let mut files = vec![source.clone()];
     while let Some(path) = files.pop() {
@@ -91,7 +92,7 @@ fn routes_are_made_in_one_way_only() {
 }
 
 #[test]
-fn the_document_says_what_all_routes_share() {
+fn document_lists_the_common_parameters() {
     let document = leaseward_http::document();
     let put = &document["paths"]["/v1/leases/{name}"]["put"];
     let names: Vec<_> = put["parameters"].as_array().unwrap().iter().map(|parameter| &parameter["name"]).collect();

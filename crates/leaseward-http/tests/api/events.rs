@@ -4,11 +4,11 @@ use leaseward_http::limits::STREAM_LOOK_EACH;
 use serde_json::{Value, json};
 use tokio::time::{Instant, timeout};
 
-use crate::harness::{Cluster, WAIT_MAX, ask};
+use crate::harness::{Cluster, WAIT_MAX, execute};
 
 /// A stream, read event by event.
 struct Stream {
-    answer: reqwest::Response,
+    response: reqwest::Response,
     read: String,
 }
 
@@ -26,9 +26,9 @@ impl Stream {
         if let Some(last) = last {
             request = request.header("last-event-id", last);
         }
-        let answer = timeout(WAIT_MAX, request.send()).await.expect("in time").unwrap();
-        assert_eq!(answer.headers()["content-type"], "text/event-stream");
-        Self { answer, read: String::new() }
+        let response = timeout(WAIT_MAX, request.send()).await.expect("in time").unwrap();
+        assert_eq!(response.headers()["content-type"], "text/event-stream");
+        Self { response, read: String::new() }
     }
 
     async fn next(&mut self) -> Line {
@@ -50,22 +50,24 @@ impl Stream {
                 }
                 continue;
             }
-            let more = self.answer.chunk().await.unwrap().expect("it goes on");
+            let more = self.response.chunk().await.unwrap().expect("the stream stays open");
             self.read.push_str(std::str::from_utf8(&more).unwrap());
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_goes_on_after_the_id_where_it_broke() {
-    let cluster = Cluster::of(1).await;
+async fn stream_resumes_after_the_last_event_id() {
+    let cluster = Cluster::start(1).await;
     let session = cluster.session("job").await;
     let mut stream = Stream::open(&cluster, "?kinds=lease&prefix=batch/", None).await;
     let snapshot = stream.next().await;
     assert_eq!((snapshot.event.as_str(), snapshot.id.as_deref()), ("snapshot", snapshot.data["revision"].as_str()));
 
     let acquire = |name: &str| {
-        ask(cluster.request("PUT", &format!("/v1/leases/{name}")).json(&json!({ "session": session, "holder": "h" })))
+        execute(
+            cluster.request("PUT", &format!("/v1/leases/{name}")).json(&json!({ "session": session, "holder": "h" })),
+        )
     };
     let mut tokens = Vec::new();
     for name in ["other/x", "batch/a", "batch/b", "batch/c"] {
@@ -95,14 +97,14 @@ async fn a_stream_goes_on_after_the_id_where_it_broke() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reader_from_before_a_restore_starts_over() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     let mut stream = Stream::open(&cluster, "?kinds=session", Some("1000000")).await;
     let compacted = stream.next().await;
     assert_eq!((compacted.event.as_str(), &compacted.data["after"]), ("compacted", &"1000000".into()));
     let snapshot = stream.next().await;
     assert_eq!((snapshot.event.as_str(), snapshot.id.as_deref()), ("snapshot", snapshot.data["revision"].as_str()));
     let session = cluster.session("job").await;
-    assert_eq!(stream.next().await.data["subject"], session, "and hears what comes");
+    assert_eq!(stream.next().await.data["subject"], session, "later events arrive");
 
     let refused = cluster.get("/v1/events?after=1000000&wait=20s").await.problem(410, "LW0207");
     assert!(refused["detail"].as_str().unwrap().contains("before a restore"), "{refused}");
@@ -111,19 +113,19 @@ async fn reader_from_before_a_restore_starts_over() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_of_revisions_tells_of_entries_that_are_no_events() {
-    let cluster = Cluster::of(1).await;
+async fn revision_stream_reports_entries_without_events() {
+    let cluster = Cluster::start(1).await;
     let mut stream = Stream::open(&cluster, "?revisions=100ms", Some("1000000")).await;
     let number = |line: &Line| line.data["revision"].as_str().and_then(|text| text.parse::<u64>().ok()).unwrap();
     let first = stream.next().await;
     assert_eq!((first.event.as_str(), first.id.clone()), ("revision", Some(number(&first).to_string())));
 
-    let (one, other) = (cluster.session("one").await, cluster.session("other").await);
-    cluster.put("/v1/leases/a", json!({ "session": one, "holder": "h" })).await.ok(200);
+    let (holder, contender) = (cluster.session("one").await, cluster.session("other").await);
+    cluster.put("/v1/leases/a", json!({ "session": holder, "holder": "h" })).await.ok(200);
     let before: u64 = cluster.get("/v1/events").await.ok(200)["revision"].as_str().unwrap().parse().unwrap();
     // The lease is held: an entry that changes nothing, and nothing happened.
-    let held = cluster.request("PUT", "/v1/leases/a").json(&json!({ "session": other, "holder": "h" }));
-    assert!(ask(held).await.status.is_client_error());
+    let held = cluster.request("PUT", "/v1/leases/a").json(&json!({ "session": contender, "holder": "h" }));
+    assert!(execute(held).await.status.is_client_error());
     while number(&stream.next().await) <= before {}
     let events = cluster.get(&format!("/v1/events?after={before}")).await.ok(200);
     assert_eq!(events["items"], json!([]));
@@ -132,11 +134,11 @@ async fn a_stream_of_revisions_tells_of_entries_that_are_no_events() {
         ["?revisions=1s&kinds=lease", "?revisions=1s&prefix=a", "?revisions=1s&after=1", "?revisions=1s&limit=1"]
     {
         let stream = cluster.request("GET", &format!("/v1/events{wrong}")).header("accept", "text/event-stream");
-        ask(stream).await.problem(422, "LW0101");
+        execute(stream).await.problem(422, "LW0101");
     }
     for wrong in ["?before=9", "?since=2026-01-01T00:00:00Z", "?until=2026-01-01T00:00:00Z"] {
         let stream = cluster.request("GET", &format!("/v1/events{wrong}")).header("accept", "text/event-stream");
-        ask(stream).await.problem(422, "LW0101");
+        execute(stream).await.problem(422, "LW0101");
     }
     cluster.get("/v1/events?before=9&after=1").await.problem(422, "LW0101");
     cluster.get("/v1/events?since=yesterday").await.problem(422, "LW0101");
@@ -147,7 +149,7 @@ async fn a_stream_of_revisions_tells_of_entries_that_are_no_events() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_poll_waits_for_an_event() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     let session = cluster.session("job").await;
     let newest = cluster.get("/v1/events?limit=1").await.ok(200);
     assert_eq!(newest["items"][0]["kind"], "session");
@@ -156,7 +158,7 @@ async fn long_poll_waits_for_an_event() {
     assert_eq!(empty["items"], json!([]));
 
     let path = format!("/v1/events?kinds=lease&after={revision}&wait=20s");
-    let waiting = tokio::spawn(ask(cluster.request("GET", &path)));
+    let waiting = tokio::spawn(execute(cluster.request("GET", &path)));
     cluster.put("/v1/leases/a", json!({ "session": session, "holder": "h" })).await.ok(200);
     let found = timeout(WAIT_MAX, waiting).await.expect("in time").unwrap().ok(200);
     assert_eq!(found["items"][0]["subject"], "a");
@@ -165,12 +167,12 @@ async fn long_poll_waits_for_an_event() {
     assert!(unknown["detail"].as_str().unwrap().contains("did you mean `lease`?"), "{unknown}");
     cluster.get("/v1/events?wait=2h").await.problem(422, "LW0101");
     let stream = cluster.request("GET", "/v1/events").header("accept", "text/event-stream");
-    ask(stream.header("last-event-id", "x")).await.problem(422, "LW0101");
+    execute(stream.header("last-event-id", "x")).await.problem(422, "LW0101");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_cut_off_does_not_pass_for_a_cluster_in_which_nothing_happens() {
-    let cluster = Cluster::of(3).await;
+async fn isolated_node_does_not_appear_idle() {
+    let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let at = |path: &str| cluster.request_at(leader, "GET", path);
     let mut streams = Vec::new();
@@ -184,16 +186,16 @@ async fn a_node_that_is_cut_off_does_not_pass_for_a_cluster_in_which_nothing_hap
         }
         began.elapsed().as_secs() < 2
     };
-    let [short, long] = ["2s", "5m"].map(|wait| ask(at(&format!("/v1/events?kinds=lease&wait={wait}"))));
+    let [short, long] = ["2s", "5m"].map(|wait| execute(at(&format!("/v1/events?kinds=lease&wait={wait}"))));
     let (short, long, was_in_time) = tokio::join!(short, long, cut);
     assert!(long.status == 503 && (short.status == 503 || !was_in_time), "{short:?} {long:?}");
 
-    let whatever_it_knows = streams.pop().unwrap();
+    let unbounded = streams.pop().unwrap();
     for stream in streams {
         assert_eq!(stream.status(), 200);
-        timeout(WAIT_MAX, stream.text()).await.expect("it ends").unwrap();
+        timeout(WAIT_MAX, stream.text()).await.expect("the stream ends").unwrap();
     }
-    timeout(2 * STREAM_LOOK_EACH, whatever_it_knows.text()).await.expect_err("it goes on");
+    timeout(2 * STREAM_LOOK_EACH, unbounded.text()).await.expect_err("the stream stays open");
     let metrics = at("/metrics").send().await.unwrap().text().await.unwrap();
     assert!(metrics.contains("_is_leader 0\n") && metrics.contains("_has_leader 0\n"), "{metrics}");
 }

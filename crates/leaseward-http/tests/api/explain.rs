@@ -7,19 +7,19 @@ use leaseward_state::server::{Cause, ServerStatus};
 use leaseward_state::{MachineName, ServerName, SetName};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, ask};
+use crate::harness::{Cluster, execute};
 
 fn texts(explained: &Value, key: &str) -> Vec<String> {
-    let say = |one: &Value| match one.as_str() {
+    let render = |item: &Value| match item.as_str() {
         Some(text) => text.to_owned(),
-        None => format!("{}: {}", one["subject"].as_str().unwrap(), one["text"].as_str().unwrap()),
+        None => format!("{}: {}", item["subject"].as_str().unwrap(), item["text"].as_str().unwrap()),
     };
-    explained[key].as_array().unwrap().iter().map(say).collect()
+    explained[key].as_array().unwrap().iter().map(render).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_says_why_it_does_not_run_and_where_it_runs() {
-    let cluster = Cluster::of(1).await;
+async fn server_explanation_shows_obstacles_and_placement() {
+    let cluster = Cluster::start(1).await;
     let explain = || async { cluster.get("/v1/explain/server/pay").await.ok(200) };
     cluster.get("/v1/explain/server/pay").await.problem(404, "LW0404");
     cluster.put("/v1/servers/pay", json!({ "command": ["/bin/true"], "candidates": ["m1", "m9"] })).await.ok(201);
@@ -50,8 +50,8 @@ async fn a_server_says_why_it_does_not_run_and_where_it_runs() {
     let assign =
         Assign { server: server.clone(), machine, session, after: None, fence: None, cause: Cause::Started, term };
     node.propose_internal(Command::Assign(assign).into()).await.unwrap();
-    let given = explain().await;
-    assert!(given["sentence"].as_str().unwrap().ends_with("m1 has not reported yet."), "{given}");
+    let assigned = explain().await;
+    assert!(assigned["sentence"].as_str().unwrap().ends_with("m1 has not reported yet."), "{assigned}");
     let token = node.published().borrow().state.server(&server).unwrap().last_token.unwrap();
     let status = ServerStatus::Unhealthy { pid: 7, why: "503 from /health".into() };
     let report = ServerReport::Status { status, restarts: 2 };
@@ -87,17 +87,17 @@ async fn a_server_says_why_it_does_not_run_and_where_it_runs() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_says_who_has_it_and_who_waits() {
-    let cluster = Cluster::of(1).await;
+async fn lease_explanation_shows_holder_and_waiters() {
+    let cluster = Cluster::start(1).await;
     let explain = || async { cluster.get("/v1/explain/lease/batch/nightly").await.ok(200) };
     assert_eq!(explain().await["sentence"], "batch/nightly is free.");
     let (first, second) = (cluster.session("first").await, cluster.session("second").await);
     let body = json!({ "session": first, "holder": "one" });
     let held = cluster.put("/v1/leases/batch/nightly", body).await.ok(200);
     let wait = json!({ "session": second, "holder": "two", "wait": "20s" });
-    let waiting = tokio::spawn(ask(cluster.request("PUT", "/v1/leases/batch/nightly").json(&wait)));
+    let waiting = tokio::spawn(execute(cluster.request("PUT", "/v1/leases/batch/nightly").json(&wait)));
     let name = leaseward_state::LeaseName::new("batch/nightly").unwrap();
-    crate::harness::eventually("it waits", || {
+    crate::harness::eventually("the waiter is queued", || {
         cluster.nodes[0].published().borrow().state.lease(&name).is_some_and(|lease| !lease.waiters.is_empty())
     })
     .await;
@@ -118,16 +118,16 @@ async fn a_lease_says_who_has_it_and_who_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_and_a_set_say_who_lacks_what() {
-    let cluster = Cluster::of(3).await;
+async fn node_and_set_explanations_show_lagging_members() {
+    let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
-    let (gone, asked) = ((leader + 1) % 3, (leader + 2) % 3);
-    let at = |path: &str| ask(cluster.request_at(asked, "GET", path));
-    let name = format!("n{}", gone + 1);
+    let (stopped, queried) = ((leader + 1) % 3, (leader + 2) % 3);
+    let at = |path: &str| execute(cluster.request_at(queried, "GET", path));
+    let name = format!("n{}", stopped + 1);
     let up = at(&format!("/v1/explain/node/{name}")).await.ok(200);
     assert_eq!(up["sentence"], format!("{name} is up and is a voter."));
     assert!(texts(&up, "because").contains(&"3 of 3 voters are up; a quorum needs 2".into()), "{up}");
-    cluster.nodes[gone].stop().await;
+    cluster.nodes[stopped].stop().await;
     let down = at(&format!("/v1/explain/node/{name}")).await.ok(200);
     assert_eq!(down["sentence"], format!("{name} is UNREACHABLE."), "{down}");
     assert!(texts(&down, "because").contains(&"2 of 3 voters are up; a quorum needs 2".into()));
@@ -137,7 +137,7 @@ async fn a_node_and_a_set_say_who_lacks_what() {
     assert!(unknown["detail"].as_str().unwrap().contains("did you mean `server`?"), "{unknown}");
 
     at("/v1/explain/config/app").await.problem(404, "LW0404");
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     crate::configs::publish(&cluster, b"max = 1\n", "first").await;
     cluster.machine("m1").await;
     let behind = cluster.get("/v1/explain/config/app").await.ok(200);
@@ -147,13 +147,13 @@ async fn a_node_and_a_set_say_who_lacks_what() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_advised_to_go_back_to_was_accepted() {
-    let cluster = Cluster::of(1).await;
+async fn rollback_hint_names_an_accepted_version() {
+    let cluster = Cluster::start(1).await;
     cluster.machine("m1").await;
     for version in 1..=5 {
         assert_eq!(crate::configs::publish(&cluster, format!("max = {version}\n").as_bytes(), "").await, version);
     }
-    let says = async |applied, version| {
+    let report_sync = async |applied, version| {
         let state = SyncState::Rejected { version, why: "exit 1".into() };
         let (machine, set) = (MachineName::new("m1").unwrap(), SetName::new("app").unwrap());
         let report = Command::ReportSync { machine, sets: vec![(set, applied, state)] };
@@ -162,7 +162,7 @@ async fn what_is_advised_to_go_back_to_was_accepted() {
         explained["do"].as_array().unwrap().iter().map(|hint| hint["command"].to_string()).collect::<Vec<_>>()
     };
     // The versions between were refused, too.
-    assert!(says(1, 5).await.contains(&"\"leaseward config rollback app --to 1\"".to_owned()));
+    assert!(report_sync(1, 5).await.contains(&"\"leaseward config rollback app --to 1\"".to_owned()));
     // Nothing was ever live, so there is nothing to go back to.
-    assert!(!says(0, 5).await.iter().any(|command| command.contains("rollback")));
+    assert!(!report_sync(0, 5).await.iter().any(|command| command.contains("rollback")));
 }

@@ -29,36 +29,37 @@ pub(crate) const WAIT_MAX: Duration = leaseward_test_support::wait::TIMEOUT;
 
 /// A content store in memory that counts as a quorum.
 #[derive(Default)]
-pub(crate) struct Memory {
+pub(crate) struct MemoryContent {
     blobs: Mutex<BTreeMap<Digest, Vec<u8>>>,
     /// The newest versions to report when a set's retention is lowered. The last one repeats.
     pub(crate) newest: Mutex<Vec<u64>>,
     /// How often a version was prepared for commit on a quorum.
-    pub(crate) readied: AtomicU64,
+    pub(crate) prepared: AtomicU64,
     /// A blob that arrives just as a version is prepared.
     pub(crate) late: Mutex<Option<Vec<u8>>>,
     /// The retention counts that were checked.
-    pub(crate) keeps: Mutex<Vec<u32>>,
+    pub(crate) checked_retentions: Mutex<Vec<u32>>,
     /// The blobs that were to be forwarded to other voters.
     pub(crate) forwarded: Mutex<Vec<Digest>>,
 }
 
-impl Memory {
-    pub(crate) fn forget(&self, digest: Digest) {
+impl MemoryContent {
+    pub(crate) fn remove(&self, digest: Digest) {
         self.blobs.lock().unwrap().remove(&digest);
     }
 }
 
-fn failed(code: &str, why: String) -> ContentError {
+fn content_error(code: &str, why: String) -> ContentError {
     ContentError { code: code.to_owned(), why }
 }
 
-impl Content for Memory {
+impl Content for MemoryContent {
     fn adopt(&self, set: SetName, machine: MachineName) -> BoxedFuture<'_, Result<Digest, ContentError>> {
         // The machines of these tests have no disks, so any stored manifest serves as their content.
-        let known = self.blobs.lock().unwrap();
-        let found = known.iter().find(|(_, bytes)| leaseward_sync::format::manifest::decode(bytes).is_ok());
-        let found = found.map(|(digest, _)| *digest).ok_or_else(|| failed("LW0404", format!("{set} on {machine}")));
+        let blobs = self.blobs.lock().unwrap();
+        let found = blobs.iter().find(|(_, bytes)| leaseward_sync::format::manifest::decode(bytes).is_ok());
+        let found =
+            found.map(|(digest, _)| *digest).ok_or_else(|| content_error("LW0404", format!("{set} on {machine}")));
         Box::pin(async move { found })
     }
 
@@ -67,15 +68,15 @@ impl Content for Memory {
     }
 
     fn may_keep(&self, _: SetName, keep: u32) -> BoxedFuture<'_, Result<u64, ContentError>> {
-        self.keeps.lock().unwrap().push(keep);
+        self.checked_retentions.lock().unwrap().push(keep);
         let mut newest = self.newest.lock().unwrap();
-        let said = if newest.len() > 1 { newest.remove(0) } else { newest.first().copied().unwrap_or_default() };
-        Box::pin(async move { Ok(said) })
+        let version = if newest.len() > 1 { newest.remove(0) } else { newest.first().copied().unwrap_or_default() };
+        Box::pin(async move { Ok(version) })
     }
 
     fn lacking(&self, digests: Vec<Digest>) -> BoxedFuture<'_, Result<Vec<Digest>, ContentError>> {
-        let known = self.blobs.lock().unwrap();
-        let missing = digests.into_iter().filter(|digest| !known.contains_key(digest)).collect();
+        let blobs = self.blobs.lock().unwrap();
+        let missing = digests.into_iter().filter(|digest| !blobs.contains_key(digest)).collect();
         Box::pin(async move { Ok(missing) })
     }
 
@@ -90,7 +91,7 @@ impl Content for Memory {
     ) -> BoxedFuture<'_, Result<Option<Arc<leaseward_sync::EncodedManifest>>, ContentError>> {
         Box::pin(async move {
             let read = self.get(digest).await?.map(|text| leaseward_sync::EncodedManifest::read(text).map(Arc::new));
-            read.transpose().map_err(|error| failed(error.code(), error.to_string()))
+            read.transpose().map_err(|error| content_error(error.code(), error.to_string()))
         })
     }
 
@@ -98,7 +99,7 @@ impl Content for Memory {
         Box::pin(async move {
             for (digest, frame) in frames {
                 let plain = leaseward_sync::format::frame::unpack(digest, &frame, Path::new("given frame"))
-                    .map_err(|error| failed(error.code(), error.to_string()))?;
+                    .map_err(|error| content_error(error.code(), error.to_string()))?;
                 self.blobs.lock().unwrap().insert(digest, plain);
             }
             Ok(())
@@ -106,17 +107,19 @@ impl Content for Memory {
     }
 
     fn ready(&self, base: Base, manifest: Digest) -> BoxedFuture<'_, Result<Ready, ContentError>> {
-        self.readied.fetch_add(1, Ordering::Relaxed);
+        self.prepared.fetch_add(1, Ordering::Relaxed);
         let late = self.late.lock().unwrap().take();
         self.blobs.lock().unwrap().extend(late.map(|bytes| (leaseward_sync::digest_of(&bytes), bytes)));
         Box::pin(async move {
-            let known = self.blobs.lock().unwrap();
-            let bytes = known.get(&manifest).ok_or_else(|| failed("LW0801", format!("{manifest} is not here")))?;
-            let tree = leaseward_sync::format::manifest::decode(bytes).map_err(|e| failed(e.code(), e.to_string()))?;
+            let blobs = self.blobs.lock().unwrap();
+            let bytes =
+                blobs.get(&manifest).ok_or_else(|| content_error("LW0801", format!("{manifest} is not here")))?;
+            let tree =
+                leaseward_sync::format::manifest::decode(bytes).map_err(|e| content_error(e.code(), e.to_string()))?;
             let fresh = leaseward_sync::format::delta::only_in(&tree, &Manifest::default());
-            let missing = fresh.iter().filter(|chunk| !known.contains_key(&chunk.digest)).count();
+            let missing = fresh.iter().filter(|chunk| !blobs.contains_key(&chunk.digest)).count();
             if missing > 0 {
-                return Err(failed("LW0801", format!("{missing} of {} blobs are nowhere", fresh.len())));
+                return Err(content_error("LW0801", format!("{missing} of {} blobs are nowhere", fresh.len())));
             }
             let (files, bytes) = tree.totals();
             let delta = match base {
@@ -130,7 +133,7 @@ impl Content for Memory {
 
 pub(crate) struct Cluster {
     pub(crate) nodes: Vec<Replica>,
-    pub(crate) content: Arc<Memory>,
+    pub(crate) content: Arc<MemoryContent>,
     addresses: Vec<SocketAddr>,
     pub(crate) client: reqwest::Client,
     _dir: TempDir,
@@ -138,13 +141,13 @@ pub(crate) struct Cluster {
 
 /// A response, read to its end.
 #[derive(Debug)]
-pub(crate) struct Answer {
+pub(crate) struct Response {
     pub(crate) status: StatusCode,
     pub(crate) headers: reqwest::header::HeaderMap,
     pub(crate) text: String,
 }
 
-impl Answer {
+impl Response {
     pub(crate) fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or_else(|_| panic!("no JSON: {self:?}"))
     }
@@ -176,22 +179,22 @@ impl Answer {
 }
 
 impl Cluster {
-    pub(crate) async fn of(count: usize) -> Self {
-        Self::of_level(count, leaseward_state::feature::FEATURE_LEVEL).await
+    pub(crate) async fn start(count: usize) -> Self {
+        Self::start_at_level(count, leaseward_state::feature::FEATURE_LEVEL).await
     }
 
     /// Returns a cluster of a release that knows this feature level.
-    pub(crate) async fn of_level(count: usize, feature_level: u32) -> Self {
+    pub(crate) async fn start_at_level(count: usize, feature_level: u32) -> Self {
         let dir = TempDir::new().unwrap();
         let peers: Vec<_> = (0..count).map(|_| free_address()).collect();
-        let content = Arc::new(Memory::default());
+        let content = Arc::new(MemoryContent::default());
         let (mut nodes, mut addresses) = (Vec::new(), Vec::new());
         for (i, peer) in peers.iter().enumerate() {
             let settings = Settings {
                 feature_level,
                 segment_bytes: 256 << 10,
                 free_bytes_min: 0,
-                fatal: Arc::new(|why| panic!("{why}")),
+                fatal: Arc::new(|reason| panic!("{reason}")),
                 ..Settings::new(format!("n{}", i + 1), dir.path().join(format!("n{i}")), *peer)
             };
             let start = match i {
@@ -206,11 +209,11 @@ impl Cluster {
         }
         let client = reqwest::Client::builder().no_proxy().build().unwrap();
         let cluster = Self { nodes, content, addresses, client, _dir: dir };
-        let odd = if count.is_multiple_of(2) { count - 1 } else { count };
-        let all_in = |node: &Replica| voters(node) == odd && node.status().membership.nodes.len() == count;
-        eventually("an odd number votes", || cluster.nodes.iter().all(all_in)).await;
+        let voter_count = if count.is_multiple_of(2) { count - 1 } else { count };
+        let has_joined = |node: &Replica| voters(node) == voter_count && node.status().membership.nodes.len() == count;
+        eventually("the number of voters is odd", || cluster.nodes.iter().all(has_joined)).await;
         for node in &cluster.nodes {
-            timeout(WAIT_MAX, node.ready()).await.expect("it takes part");
+            timeout(WAIT_MAX, node.ready()).await.expect("the node becomes ready");
         }
         cluster.leader().await;
         cluster
@@ -218,8 +221,8 @@ impl Cluster {
 
     /// Returns the leader, once there is one.
     pub(crate) async fn leader(&self) -> usize {
-        eventually("somebody leads", || self.nodes.iter().any(|node| node.leading().is_some())).await;
-        self.nodes.iter().position(|node| node.leading().is_some()).expect("it led just now")
+        eventually("a leader is elected", || self.nodes.iter().any(|node| node.leading().is_some())).await;
+        self.nodes.iter().position(|node| node.leading().is_some()).expect("the leader is unchanged")
     }
 
     pub(crate) fn url(&self, node: usize, path: &str) -> String {
@@ -238,20 +241,20 @@ impl Cluster {
         self.client.request(Method::from_bytes(method.as_bytes()).unwrap(), self.url(node, path))
     }
 
-    pub(crate) async fn get(&self, path: &str) -> Answer {
-        ask(self.request("GET", path)).await
+    pub(crate) async fn get(&self, path: &str) -> Response {
+        execute(self.request("GET", path)).await
     }
 
-    pub(crate) async fn delete(&self, path: &str) -> Answer {
-        ask(self.request("DELETE", path)).await
+    pub(crate) async fn delete(&self, path: &str) -> Response {
+        execute(self.request("DELETE", path)).await
     }
 
-    pub(crate) async fn put(&self, path: &str, body: Value) -> Answer {
-        ask(self.request("PUT", path).json(&body)).await
+    pub(crate) async fn put(&self, path: &str, body: Value) -> Response {
+        execute(self.request("PUT", path).json(&body)).await
     }
 
-    pub(crate) async fn post(&self, path: &str, body: Value) -> Answer {
-        ask(self.request("POST", path).json(&body)).await
+    pub(crate) async fn post(&self, path: &str, body: Value) -> Response {
+        execute(self.request("POST", path).json(&body)).await
     }
 
     /// Opens a session that outlives any test.
@@ -263,16 +266,16 @@ impl Cluster {
     /// Commits a command that only the leader proposes, such as an expiry, so that a test need not wait for its time.
     pub(crate) async fn as_leader(&self, command: impl FnOnce(Term) -> Command) {
         let leader = &self.nodes[self.leader().await];
-        leader.propose_internal(command(leader.leading().expect("it leads")).into()).await.unwrap();
+        leader.propose_internal(command(leader.leading().expect("the node is the leader")).into()).await.unwrap();
     }
 
     /// Registers a machine's agent, with a session that outlives any test.
     pub(crate) async fn machine(&self, name: &str) -> SessionId {
-        self.machine_for(name, 3_600_000).await
+        self.machine_with_ttl(name, 3_600_000).await
     }
 
     /// Registers a machine's agent, with a session of this TTL.
-    pub(crate) async fn machine_for(&self, name: &str, ttl_ms: u64) -> SessionId {
+    pub(crate) async fn machine_with_ttl(&self, name: &str, ttl_ms: u64) -> SessionId {
         let open = OpenMachine {
             machine: MachineName::new(name).unwrap(),
             incarnation: Incarnation { boot_id: "b".into(), instance: 1 },
@@ -295,15 +298,15 @@ impl Cluster {
     }
 }
 
-pub(crate) async fn ask(request: RequestBuilder) -> Answer {
-    let answer = timeout(WAIT_MAX, request.send()).await.expect("in time").expect("an answer");
-    let (status, headers) = (answer.status(), answer.headers().clone());
+pub(crate) async fn execute(request: RequestBuilder) -> Response {
+    let response = timeout(WAIT_MAX, request.send()).await.expect("in time").expect("a response");
+    let (status, headers) = (response.status(), response.headers().clone());
     assert!(headers.contains_key("leaseward-revision"), "{headers:?}");
     assert!(headers.contains_key("leaseward-leader"), "{headers:?}");
     assert!(headers.contains_key("leaseward-staleness-ms"), "{headers:?}");
     assert!(headers.contains_key("leaseward-served-by"), "{headers:?}");
-    let text = timeout(WAIT_MAX, answer.text()).await.expect("in time").expect("a body");
-    Answer { status, headers, text }
+    let text = timeout(WAIT_MAX, response.text()).await.expect("in time").expect("a body");
+    Response { status, headers, text }
 }
 
 fn voters(node: &Replica) -> usize {

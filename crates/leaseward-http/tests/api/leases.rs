@@ -8,18 +8,18 @@ use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::timeout;
 
-use crate::harness::{Cluster, WAIT_MAX, ask, eventually};
+use crate::harness::{Cluster, WAIT_MAX, eventually, execute};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lease_is_taken_seen_renewed_and_given_back() {
-    let cluster = Cluster::of(1).await;
+async fn lease_is_acquired_read_renewed_and_released() {
+    let cluster = Cluster::start(1).await;
     let session = cluster.session("job").await;
     let body = json!({ "session": session, "holder": "job", "meta": { "pid": "4711" } });
-    let answer = cluster.put("/v1/leases/batch/nightly", body.clone()).await;
-    assert_eq!(answer.header("leaseward-served-by"), "n1");
-    assert_eq!(answer.header("leaseward-leader"), "n1");
-    let tag = answer.header("etag").to_owned();
-    let lease = answer.ok(200);
+    let response = cluster.put("/v1/leases/batch/nightly", body.clone()).await;
+    assert_eq!(response.header("leaseward-served-by"), "n1");
+    assert_eq!(response.header("leaseward-leader"), "n1");
+    let tag = response.header("etag").to_owned();
+    let lease = response.ok(200);
     assert_eq!(
         (&lease["name"], &lease["state"], &lease["holder"]),
         (&"batch/nightly".into(), &"held".into(), &"job".into())
@@ -30,7 +30,11 @@ async fn a_lease_is_taken_seen_renewed_and_given_back() {
     assert!(lease["remaining"].is_string(), "this node leads: {lease}");
     assert!(lease["held_since"].as_str().unwrap().ends_with('Z'));
 
-    assert_eq!(cluster.put("/v1/leases/batch/nightly", body).await.ok(200)["token"], token, "asking again is harmless");
+    assert_eq!(
+        cluster.put("/v1/leases/batch/nightly", body).await.ok(200)["token"],
+        token,
+        "a repeated acquire is idempotent"
+    );
     assert_eq!(cluster.get("/v1/leases/batch/nightly").await.ok(200)["token"], token);
     let list = cluster.get("/v1/leases?prefix=batch/").await.ok(200);
     assert_eq!(list["items"].as_array().unwrap().len(), 1);
@@ -42,8 +46,8 @@ async fn a_lease_is_taken_seen_renewed_and_given_back() {
     assert_eq!(renewed["sessions"][0]["alive"], true);
     assert_eq!(renewed["sessions"][0]["leases"], json!([{ "name": "batch/nightly", "token": token }]));
     assert_eq!(renewed["sessions"][1]["alive"], false);
-    let known = renewed["sessions"][0]["leases_revision"].clone();
-    let body = json!({ "sessions": [{ "session": session, "known": known }] });
+    let leases_revision = renewed["sessions"][0]["leases_revision"].clone();
+    let body = json!({ "sessions": [{ "session": session, "known": leases_revision }] });
     assert!(cluster.post("/v1/leases:renew", body).await.ok(200)["sessions"][0]["leases"].is_null());
 
     let sessions = cluster.get("/v1/sessions").await.ok(200);
@@ -59,47 +63,47 @@ async fn a_lease_is_taken_seen_renewed_and_given_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_session_that_is_opened_for_a_lease_costs_no_entry_of_its_own() {
-    let cluster = Cluster::of(1).await;
+async fn acquire_opens_its_session_in_the_same_entry() {
+    let cluster = Cluster::start(1).await;
     let revision = || cluster.nodes[0].published().borrow().state.revision().0;
     // A cluster's first command is preceded by one that sets the feature level.
     cluster.session("job").await;
     let before = revision();
-    let answer = cluster.put("/v1/leases/a", json!({ "holder": "h", "ttl": "1h", "meta": { "k": "v" } })).await;
-    assert_eq!(answer.header("leaseward-revision"), (before + 1).to_string());
-    let lease = answer.ok(200);
+    let response = cluster.put("/v1/leases/a", json!({ "holder": "h", "ttl": "1h", "meta": { "k": "v" } })).await;
+    assert_eq!(response.header("leaseward-revision"), (before + 1).to_string());
+    let lease = response.ok(200);
     assert_eq!(revision(), before + 1, "one entry opens the session and grants the lease");
     assert_eq!((&lease["holder"], &lease["ttl"], &lease["meta"]["k"]), (&"h".into(), &"1h".into(), &"v".into()));
     let session = cluster.get(&format!("/v1/sessions/{}", lease["session"].as_str().unwrap())).await.ok(200);
     assert_eq!((&session["name"], &session["leases"][0]["name"]), (&"h".into(), &"a".into()));
 
     cluster.put("/v1/leases/a", json!({ "holder": "other" })).await.problem(409, "LW0202");
-    assert_eq!(revision(), before + 2, "a refused one is one entry, too");
+    assert_eq!(revision(), before + 2, "a refused acquire is also one entry");
     assert_eq!(cluster.get("/v1/sessions").await.ok(200)["items"].as_array().unwrap().len(), 2);
 
     let fenced = cluster.request("PUT", "/v1/leases/b").header("leaseward-fence", "a;1");
-    ask(fenced.json(&json!({ "holder": "h" }))).await.problem(422, "LW0107");
-    assert_eq!(revision(), before + 2, "nothing was asked of the log");
+    execute(fenced.json(&json!({ "holder": "h" }))).await.problem(422, "LW0107");
+    assert_eq!(revision(), before + 2, "nothing was proposed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn among_nodes_of_an_older_release_it_costs_two_entries() {
-    let cluster = Cluster::of_level(1, 0).await;
+async fn acquire_takes_two_entries_at_an_older_feature_level() {
+    let cluster = Cluster::start_at_level(1, 0).await;
     let revision = || cluster.nodes[0].published().borrow().state.revision().0;
     // A cluster's first command is preceded by one that sets the feature level.
     cluster.session("job").await;
     let before = revision();
     let lease = cluster.put("/v1/leases/a", json!({ "holder": "h", "ttl": "1h" })).await.ok(200);
-    assert_eq!(revision(), before + 2, "the older ones cannot read the entry that does both");
+    assert_eq!(revision(), before + 2, "older nodes cannot decode the combined entry");
     cluster.get(&format!("/v1/sessions/{}", lease["session"].as_str().unwrap())).await.ok(200);
     cluster.put("/v1/leases/a", json!({ "holder": "other" })).await.problem(409, "LW0202");
     let sessions = cluster.get("/v1/sessions").await.ok(200);
-    assert_eq!(sessions["items"].as_array().unwrap().len(), 2, "the session of the refused one is over");
+    assert_eq!(sessions["items"].as_array().unwrap().len(), 2, "the refused acquire's session has ended");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_carry_their_codes() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     let too_short = cluster.put("/v1/leases/a", json!({ "holder": "h", "ttl": "100ms" })).await.problem(422, "LW0102");
     assert!(too_short["detail"].as_str().unwrap().contains("200"), "{too_short}");
     let unknown = cluster.put("/v1/leases/a", json!({ "hodler": "h" })).await.problem(422, "LW0103");
@@ -117,16 +121,16 @@ async fn errors_carry_their_codes() {
     cluster.put("/v1/leases/server/x", json!({ "holder": "h" })).await.problem(409, "LW0413");
     cluster.put("/v1/leases/a", json!({ "holder": "h", "session": "999" })).await.problem(410, "LW0204");
     cluster.get("/v1/nothing").await.problem(404, "LW0109");
-    ask(cluster.request("PATCH", "/v1/leases")).await.problem(405, "LW0108");
-    ask(cluster.request("POST", "/v1/sessions").body("{}")).await.problem(415, "LW0111");
+    execute(cluster.request("PATCH", "/v1/leases")).await.problem(405, "LW0108");
+    execute(cluster.request("POST", "/v1/sessions").body("{}")).await.problem(415, "LW0111");
     let cut = cluster.request("POST", "/v1/sessions").header("content-type", "application/json").body("{\"name\":");
-    ask(cut).await.problem(400, "LW0104");
+    execute(cut).await.problem(400, "LW0104");
     let long = json!({ "name": "x".repeat(300 << 10) });
     cluster.post("/v1/sessions", long).await.problem(413, "LW0110");
     let late = cluster.request("GET", "/v1/leases").header("leaseward-timeout-ms", "soon");
-    ask(late).await.problem(422, "LW0101");
+    execute(late).await.problem(422, "LW0101");
     let versioned = cluster.request("POST", "/v1/sessions").header("if-match", "\"v1\"").json(&json!({ "name": "x" }));
-    ask(versioned).await.problem(422, "LW0107");
+    execute(versioned).await.problem(422, "LW0107");
     assert_eq!(cluster.get("/v1/sessions").await.ok(200)["items"], json!([]), "no refused acquire left a session");
 
     // HTTP clients would resolve `..` before sending the request.
@@ -138,8 +142,8 @@ async fn errors_carry_their_codes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_stops_waiting_leaves_the_queue() {
-    let cluster = Cluster::of(1).await;
+async fn cancelled_waiter_leaves_the_queue() {
+    let cluster = Cluster::start(1).await;
     let (first, second) = (cluster.session("first").await, cluster.session("second").await);
     cluster.put("/v1/leases/a", json!({ "session": first, "holder": "first" })).await.ok(200);
     let name = LeaseName::new("a").unwrap();
@@ -149,33 +153,33 @@ async fn who_stops_waiting_leaves_the_queue() {
     let late = cluster.put("/v1/leases/a", body).await.problem(409, "LW0202");
     assert_eq!(late["holder"], "first");
     assert!(late["waited"].is_string(), "{late}");
-    assert_eq!(waiters(), 0, "it left before it was answered");
+    assert_eq!(waiters(), 0, "the waiter left before the response");
 
     let body = json!({ "session": second, "holder": "second", "wait": "1m" });
-    let hung_up = tokio::spawn(ask(cluster.request("PUT", "/v1/leases/a").json(&body)));
-    eventually("it waits", || waiters() == 1).await;
-    hung_up.abort();
-    eventually("whoever hangs up leaves the queue", || waiters() == 0).await;
+    let disconnected = tokio::spawn(execute(cluster.request("PUT", "/v1/leases/a").json(&body)));
+    eventually("the waiter is queued", || waiters() == 1).await;
+    disconnected.abort();
+    eventually("a disconnected waiter leaves the queue", || waiters() == 0).await;
 
     let slow = cluster.request("PUT", "/v1/leases/a").json(&body).header("leaseward-timeout-ms", "200");
-    ask(slow).await.problem(504, "LW0502");
-    eventually("and who runs out of time", || waiters() == 0).await;
+    execute(slow).await.problem(504, "LW0502");
+    eventually("a timed-out waiter leaves the queue", || waiters() == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grant_under_an_idempotency_key_survives_a_disconnect() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     let body = json!({ "holder": "person", "ttl": "1m" });
     let put = |i: u64| {
         let request = cluster.request("PUT", &format!("/v1/leases/a{i}")).json(&body);
         request.header("idempotency-key", format!("key-{i}"))
     };
     for i in 0..40 {
-        // At some moment while it is under way.
-        let hung_up = tokio::spawn(ask(put(i)));
+        // Disconnect while the request is in flight.
+        let disconnected = tokio::spawn(execute(put(i)));
         tokio::time::sleep(Duration::from_micros(i * 100)).await;
-        hung_up.abort();
-        ask(put(i)).await.ok(200);
+        disconnected.abort();
+        execute(put(i)).await.ok(200);
     }
     // The cleanup after the disconnected clients has finished by now.
     cluster.session("last").await;
@@ -189,7 +193,7 @@ async fn grant_under_an_idempotency_key_survives_a_disconnect() {
 /// caller disconnect, and may not know of the grant yet.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grant_that_one_node_reported_is_not_withdrawn_by_another() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::start(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let first = cluster.session("first").await;
@@ -199,18 +203,18 @@ async fn grant_that_one_node_reported_is_not_withdrawn_by_another() {
         let body = json!({ "holder": "person", "ttl": "1m", "wait": "1m" });
         let put =
             |node| cluster.request_at(node, "PUT", &path).json(&body).header("idempotency-key", format!("key-{i}"));
-        let told = tokio::spawn(ask(put(leader)));
-        let hung_up = tokio::spawn(ask(put(follower)));
+        let connected = tokio::spawn(execute(put(leader)));
+        let disconnected = tokio::spawn(execute(put(follower)));
         let name = LeaseName::new(format!("a{i}")).unwrap();
         let waits = |node: usize| {
             let state = Arc::clone(&cluster.nodes[node].published().borrow().state);
             state.lease(&name).is_some_and(|lease| lease.waiters.len() == 1)
         };
-        eventually("it waits", || waits(leader) && waits(follower)).await;
+        eventually("the waiter is queued", || waits(leader) && waits(follower)).await;
         let release = format!("{path}?token={}", held["token"].as_str().expect("a token"));
-        let release = tokio::spawn(ask(cluster.request_at(leader, "DELETE", &release)));
-        told.await.expect("no panic").ok(200);
-        hung_up.abort();
+        let release = tokio::spawn(execute(cluster.request_at(leader, "DELETE", &release)));
+        connected.await.expect("no panic").ok(200);
+        disconnected.abort();
         release.await.expect("no panic").ok(204);
     }
     // The cleanup after the disconnected clients has finished by now.
@@ -223,7 +227,7 @@ async fn grant_that_one_node_reported_is_not_withdrawn_by_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn revoked_lease_waits_until_its_holders_validity_ends() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     let session = cluster.session("job").await;
     let held = cluster.put("/v1/leases/a", json!({ "session": session, "holder": "job" })).await.ok(200);
     cluster.post("/v1/leases:revoke", json!({ "name": "a", "token": "1" })).await.problem(409, "LW0203");
@@ -238,19 +242,19 @@ async fn revoked_lease_waits_until_its_holders_validity_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_key_is_the_same_request() {
-    let cluster = Cluster::of(1).await;
+async fn idempotency_key_deduplicates_requests() {
+    let cluster = Cluster::start(1).await;
     let open = |key: &str| {
         let request = cluster.request("POST", "/v1/sessions").header("idempotency-key", key);
-        ask(request.json(&json!({ "name": "x", "ttl": "1h" })))
+        execute(request.json(&json!({ "name": "x", "ttl": "1h" })))
     };
     let (first, again, other) = (open("k1").await.ok(201), open("k1").await.ok(201), open("k2").await.ok(201));
-    assert_eq!(first["id"], again["id"], "the answer was lost, not the request");
+    assert_eq!(first["id"], again["id"], "a retry returns the same session");
     assert_ne!(first["id"], other["id"]);
 
     let acquire = || {
         let request = cluster.request("PUT", "/v1/leases/a").header("idempotency-key", "k1");
-        ask(request.json(&json!({ "holder": "h", "ttl": "1h" })))
+        execute(request.json(&json!({ "holder": "h", "ttl": "1h" })))
     };
     let (first, again) = (acquire().await.ok(200), acquire().await.ok(200));
     assert_eq!((&first["session"], &first["token"]), (&again["session"], &again["token"]));
@@ -258,15 +262,17 @@ async fn the_same_key_is_the_same_request() {
 
     // Another holder that uses the same key gets its own response, and does not take the lease.
     let theirs = cluster.request("PUT", "/v1/leases/a").header("idempotency-key", "k1");
-    ask(theirs.json(&json!({ "holder": "other", "ttl": "1h" }))).await.problem(409, "LW0202");
+    execute(theirs.json(&json!({ "holder": "other", "ttl": "1h" }))).await.problem(409, "LW0202");
     let held = cluster.get("/v1/leases/a").await.ok(200);
     assert_eq!((&held["holder"], &held["token"]), (&json!("h"), &first["token"]), "it lost its lease: {held}");
 
     // The query is part of the request's identity.
     let release = |token: &serde_json::Value| {
-        ask(cluster
-            .request("DELETE", &format!("/v1/leases/a?token={}", token.as_str().expect("a number as text")))
-            .header("idempotency-key", "k1"))
+        execute(
+            cluster
+                .request("DELETE", &format!("/v1/leases/a?token={}", token.as_str().expect("a number as text")))
+                .header("idempotency-key", "k1"),
+        )
     };
     release(&first["token"]).await.ok(204);
     let second = cluster.put("/v1/leases/a", json!({ "holder": "h", "ttl": "1h" })).await.ok(200);
@@ -277,8 +283,8 @@ async fn the_same_key_is_the_same_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_pages_of_a_list_are_of_one_revision() {
-    let cluster = Cluster::of(1).await;
+async fn list_pages_share_one_revision() {
+    let cluster = Cluster::start(1).await;
     let session = cluster.session("job").await;
     for i in 0..5 {
         cluster.put(&format!("/v1/leases/l{i}"), json!({ "session": session, "holder": "h" })).await.ok(200);
@@ -300,25 +306,25 @@ async fn all_pages_of_a_list_are_of_one_revision() {
         assert_eq!(page["revision"], first["revision"]);
         seen.extend(names(&page));
     }
-    assert_eq!(seen, ["l0", "l1", "l2", "l3", "l4"], "what came later is not in it");
+    assert_eq!(seen, ["l0", "l1", "l2", "l3", "l4"], "later writes are not listed");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn follower_does_not_ask_an_older_leader_for_the_remaining_time() {
-    let cluster = Cluster::of_level(3, 20).await;
+async fn follower_does_not_query_an_older_leader_for_remaining_time() {
+    let cluster = Cluster::start_at_level(3, 20).await;
     cluster.put("/v1/leases/job", json!({ "holder": "a", "ttl": "1h" })).await.ok(200);
     let follower = (cluster.leader().await + 1) % 3;
-    let response = ask(cluster.request_at(follower, "GET", "/v1/leases/job")).await;
-    let leads = response.header("leaseward-leader") == response.header("leaseward-served-by");
-    assert_eq!(response.ok(200)["remaining"].is_string(), leads);
+    let response = execute(cluster.request_at(follower, "GET", "/v1/leases/job")).await;
+    let is_leader = response.header("leaseward-leader") == response.header("leaseward-served-by");
+    assert_eq!(response.ok(200)["remaining"].is_string(), is_leader);
 }
 
 mod timed {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_waiter_gets_the_lease_the_moment_it_is_released() {
-        let cluster = Cluster::of(3).await;
+    async fn waiter_is_granted_on_release() {
+        let cluster = Cluster::start(3).await;
         let follower = (cluster.leader().await + 1) % 3;
         let first = cluster.session("first").await;
         let held = cluster.put("/v1/leases/a", json!({ "session": first, "holder": "first" })).await.ok(200);
@@ -327,14 +333,14 @@ mod timed {
 
         // The session that is opened for the waiter is shorter than its wait: it must be kept alive meanwhile.
         let body = json!({ "holder": "second", "ttl": "3s", "wait": "1m" });
-        let waiting = tokio::spawn(ask(cluster.request_at(follower, "PUT", "/v1/leases/a").json(&body)));
+        let waiting = tokio::spawn(execute(cluster.request_at(follower, "PUT", "/v1/leases/a").json(&body)));
         let name = LeaseName::new("a").unwrap();
         let waiters =
             || cluster.nodes[0].published().borrow().state.lease(&name).map_or(0, |lease| lease.waiters.len());
-        eventually("it waits", || waiters() == 1).await;
+        eventually("the waiter is queued", || waiters() == 1).await;
         assert_eq!(cluster.get("/v1/leases/a").await.ok(200)["waiting"][0]["holder"], "second");
         tokio::time::sleep(Duration::from_secs(4)).await;
-        assert_eq!(waiters(), 1, "its session lives, though it is longer than its time to live");
+        assert_eq!(waiters(), 1, "the waiter's session outlives its TTL");
 
         let token = held["token"].as_str().unwrap();
         cluster.delete(&format!("/v1/leases/a?token={token}")).await.ok(204);
@@ -348,7 +354,7 @@ mod timed {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn released_session_can_be_reused_and_then_expires_with_its_new_lease() {
-        let cluster = Cluster::of(1).await;
+        let cluster = Cluster::start(1).await;
         let first = cluster.put("/v1/leases/first", json!({ "holder": "a", "ttl": "3s" })).await.ok(200);
         cluster.delete(&format!("/v1/leases/first?token={}", first["token"].as_str().unwrap())).await.ok(204);
         cluster.put("/v1/leases/second", json!({ "holder": "a", "session": first["session"] })).await.ok(200);

@@ -7,26 +7,26 @@ use leaseward_state::server::{Cause, Certificate, Destination, Exit, FenceProof,
 use leaseward_state::{Command, FencingToken, MachineName, Reply, Revision, ServerName, SessionId};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, ask};
+use crate::harness::{Cluster, execute};
 
-/// Plays the leader and the machines.
-struct Play {
+/// Simulates the leader and the machines.
+struct Fixture {
     cluster: Cluster,
     server: ServerName,
 }
 
-impl Play {
+impl Fixture {
     async fn new() -> Self {
-        let cluster = Cluster::of(1).await;
+        let cluster = Cluster::start(1).await;
         cluster.put("/v1/servers/pay", json!({ "command": ["/usr/bin/pay"] })).await.ok(201);
         Self { cluster, server: ServerName::new("pay").unwrap() }
     }
 
-    async fn asks(&self, verb: &str) -> Value {
-        let answer = ask(self.cluster.request("POST", &format!("/v1/servers/pay/{verb}"))).await;
-        let place = answer.header("location").to_owned();
-        let operation = answer.ok(202);
-        assert_eq!(place, format!("/v1/operations/{}", operation["id"].as_str().unwrap()));
+    async fn request(&self, verb: &str) -> Value {
+        let response = execute(self.cluster.request("POST", &format!("/v1/servers/pay/{verb}"))).await;
+        let location = response.header("location").to_owned();
+        let operation = response.ok(202);
+        assert_eq!(location, format!("/v1/operations/{}", operation["id"].as_str().unwrap()));
         operation
     }
 
@@ -47,7 +47,7 @@ impl Play {
             after,
             fence: None::<FenceProof>,
             cause: Cause::Started,
-            term: node.leading().expect("it leads"),
+            term: node.leading().expect("the node is the leader"),
         };
         match node.propose_internal(Command::Assign(assign).into()).await.unwrap().reply {
             Reply::Granted { grant, .. } => grant.token,
@@ -61,11 +61,11 @@ impl Play {
         assert_eq!(reply, Reply::Done);
     }
 
-    async fn runs(&self, token: FencingToken) {
+    async fn report_running(&self, token: FencingToken) {
         self.report(token, ServerReport::Status { status: ServerStatus::Running { pid: 7 }, restarts: 0 }).await;
     }
 
-    async fn dies(&self, token: FencingToken) {
+    async fn report_dead(&self, token: FencingToken) {
         let certificate = Certificate { token, boot_id: "b".into(), proven_at_boottime_ns: 1, exit: Exit::Signal(15) };
         self.report(token, ServerReport::Dead { certificate, failure: None }).await;
     }
@@ -76,32 +76,32 @@ fn texts(operation: &Value) -> Vec<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_move_is_followed_from_the_request_to_the_first_good_check() {
-    let play = Play::new().await;
-    let (first, second) = (play.cluster.machine("m1").await, play.cluster.machine("m2").await);
-    let start = play.asks("start").await;
+async fn move_is_tracked_until_the_first_passed_check() {
+    let fixture = Fixture::new().await;
+    let (first, second) = (fixture.cluster.machine("m1").await, fixture.cluster.machine("m2").await);
+    let start = fixture.request("start").await;
     assert_eq!((&start["phase"], &start["sentence"]), (&"running".into(), &"waiting until pay runs".into()));
-    let token = play.assign("m1", first, None).await;
-    assert_eq!(play.phase(&start).await, "running");
-    play.runs(token).await;
-    let started = play.follow(&start).await;
+    let token = fixture.assign("m1", first, None).await;
+    assert_eq!(fixture.phase(&start).await, "running");
+    fixture.report_running(token).await;
+    let started = fixture.follow(&start).await;
     assert_eq!((&started["phase"], &started["sentence"]), (&"done".into(), &"pay runs".into()));
     assert!(started["out_of_service"].is_null(), "nothing was interrupted: {started}");
-    let again = play.asks("start").await;
-    assert_eq!(again["phase"], "done", "what is so already is done at once");
+    let again = fixture.request("start").await;
+    assert_eq!(again["phase"], "done", "a no-op completes at once");
     assert_ne!(again["id"], start["id"]);
 
-    let moving = play.asks("move?to=m2").await;
+    let moving = fixture.request("move?to=m2").await;
     assert_eq!((&moving["verb"], &moving["to"], &moving["phase"]), (&"move".into(), &"m2".into(), &"running".into()));
-    play.report(token, ServerReport::Status { status: ServerStatus::Stopping, restarts: 0 }).await;
-    play.dies(token).await;
-    let next = play.assign("m2", second, Some(token)).await;
-    assert_eq!(play.phase(&moving).await, "running");
-    play.runs(next).await;
-    let moved = play.follow(&moving).await;
+    fixture.report(token, ServerReport::Status { status: ServerStatus::Stopping, restarts: 0 }).await;
+    fixture.report_dead(token).await;
+    let next = fixture.assign("m2", second, Some(token)).await;
+    assert_eq!(fixture.phase(&moving).await, "running");
+    fixture.report_running(next).await;
+    let moved = fixture.follow(&moving).await;
     assert_eq!((&moved["phase"], &moved["sentence"]), (&"done".into(), &"pay runs on m2".into()));
     let steps = texts(&moved);
-    let told = [
+    let expected = [
         "pay is moving to m2",
         "pay on m1: stopping",
         "pay stopped on m1: signal 15",
@@ -109,93 +109,93 @@ async fn a_move_is_followed_from_the_request_to_the_first_good_check() {
         "pay on m2",
     ];
     assert!(
-        steps.len() == told.len() && steps.iter().zip(told).all(|(step, told)| step.starts_with(told)),
+        steps.len() == expected.len() && steps.iter().zip(expected).all(|(step, expected)| step.starts_with(expected)),
         "{steps:?}"
     );
     assert!(moved["out_of_service"].is_string() && moved["ended"].is_string(), "{moved}");
 
-    let stop = play.asks("stop").await;
-    let running = async || play.cluster.get("/v1/operations?running=true").await.ok(200)["items"].clone();
-    assert_eq!(running().await[0]["id"], stop["id"], "and nothing else goes on");
-    play.dies(next).await;
+    let stop = fixture.request("stop").await;
+    let running = async || fixture.cluster.get("/v1/operations?running=true").await.ok(200)["items"].clone();
+    assert_eq!(running().await[0]["id"], stop["id"], "no other operation is running");
+    fixture.report_dead(next).await;
     assert_eq!(running().await, json!([]));
-    let stopped = play.follow(&stop).await;
+    let stopped = fixture.follow(&stop).await;
     assert_eq!((&stopped["phase"], &stopped["sentence"]), (&"done".into(), &"pay is stopped".into()));
-    let all = play.cluster.get("/v1/operations").await.ok(200);
+    let all = fixture.cluster.get("/v1/operations").await.ok(200);
     let verbs: Vec<_> = all["items"].as_array().unwrap().iter().map(|item| item["verb"].as_str().unwrap()).collect();
     assert_eq!(verbs, ["start", "start", "move", "stop"]);
-    let page = play.cluster.get("/v1/operations?limit=3").await.ok(200);
+    let page = fixture.cluster.get("/v1/operations?limit=3").await.ok(200);
     let next = format!("/v1/operations?page={}", page["next_page"].as_str().unwrap());
-    assert_eq!(play.cluster.get(&next).await.ok(200)["items"][0]["id"], stop["id"]);
+    assert_eq!(fixture.cluster.get(&next).await.ok(200)["items"][0]["id"], stop["id"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operation_that_comes_to_nothing_says_so() {
-    let play = Play::new().await;
-    let (first, _) = (play.cluster.machine("m1").await, play.cluster.machine("m2").await);
-    let start = play.asks("start").await;
-    let stop = play.asks("stop").await;
-    assert_eq!(play.phase(&stop).await, "done", "it runs nowhere");
-    let start = play.follow(&start).await;
+async fn failed_and_superseded_operations_are_reported() {
+    let fixture = Fixture::new().await;
+    let (first, _) = (fixture.cluster.machine("m1").await, fixture.cluster.machine("m2").await);
+    let start = fixture.request("start").await;
+    let stop = fixture.request("stop").await;
+    assert_eq!(fixture.phase(&stop).await, "done", "it runs nowhere");
+    let start = fixture.follow(&start).await;
     assert_eq!(start["phase"], "superseded");
     let by = format!("superseded by op/{}", stop["id"].as_str().unwrap());
     assert!(start["sentence"].as_str().unwrap().ends_with(&by), "{start}");
 
-    let start = play.asks("start").await;
-    let token = play.assign("m1", first, None).await;
-    play.runs(token).await;
-    let moving = play.asks("move?to=m2").await;
-    play.dies(token).await;
+    let start = fixture.request("start").await;
+    let token = fixture.assign("m1", first, None).await;
+    fixture.report_running(token).await;
+    let moving = fixture.request("move?to=m2").await;
+    fixture.report_dead(token).await;
     // It cannot be started on the other one.
-    let back = play.assign("m1", first, Some(token)).await;
-    play.runs(back).await;
-    let moved = play.follow(&moving).await;
+    let back = fixture.assign("m1", first, Some(token)).await;
+    fixture.report_running(back).await;
+    let moved = fixture.follow(&moving).await;
     assert_eq!(
         (&moved["phase"], &moved["sentence"]),
         (&"failed".into(), &"goal not reached (pay runs on m2): the server runs on m1 instead".into())
     );
-    assert_eq!(play.phase(&start).await, "done", "what came after it is another story");
+    assert_eq!(fixture.phase(&start).await, "done", "later events do not change the outcome");
 
     for unknown in ["1", "0", "99999", "x", "18446744073709551615"] {
-        play.cluster.get(&format!("/v1/operations/{unknown}")).await.problem(404, "LW0404");
+        fixture.cluster.get(&format!("/v1/operations/{unknown}")).await.problem(404, "LW0404");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retry_is_the_same_operation() {
-    let play = Play::new().await;
-    let once = || ask(play.cluster.request("POST", "/v1/servers/pay/stop").header("idempotency-key", "k"));
+    let fixture = Fixture::new().await;
+    let once = || execute(fixture.cluster.request("POST", "/v1/servers/pay/stop").header("idempotency-key", "k"));
     let (first, second) = (once().await.ok(202), once().await.ok(202));
     assert_eq!(first["id"], second["id"]);
-    assert_eq!(play.cluster.get("/v1/operations").await.ok(200)["items"].as_array().unwrap().len(), 1);
+    assert_eq!(fixture.cluster.get("/v1/operations").await.ok(200)["items"].as_array().unwrap().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_fails_if_a_server_does_not_survive_it() {
-    let play = Play::new().await;
-    let (node, server) = (&play.cluster.nodes[0], play.server.clone());
-    let (m1, _) = (play.cluster.machine("m1").await, play.cluster.machine("m2").await);
-    let token = play.assign("m1", m1, None).await;
-    play.runs(token).await;
-    let drain = play.cluster.post("/v1/machines/m1/drain", json!({ "reason": "r" })).await.ok(202);
-    play.cluster.machine("m3").await;
-    let other = play.cluster.post("/v1/machines/m3/drain", json!({ "reason": "r" })).await.ok(202);
+    let fixture = Fixture::new().await;
+    let (node, server) = (&fixture.cluster.nodes[0], fixture.server.clone());
+    let (m1, _) = (fixture.cluster.machine("m1").await, fixture.cluster.machine("m2").await);
+    let token = fixture.assign("m1", m1, None).await;
+    fixture.report_running(token).await;
+    let drain = fixture.cluster.post("/v1/machines/m1/drain", json!({ "reason": "r" })).await.ok(202);
+    fixture.cluster.machine("m3").await;
+    let other = fixture.cluster.post("/v1/machines/m3/drain", json!({ "reason": "r" })).await.ok(202);
     let to = Destination { machine: "m2".parse().unwrap(), cause: Cause::Drained, back_to: None };
-    let term = node.leading().expect("it leads");
+    let term = node.leading().expect("the node is the leader");
     node.propose_internal(Command::Relocate { server: server.clone(), token, to, term }.into()).await.unwrap();
-    play.dies(token).await;
-    assert_eq!(play.phase(&drain).await, "running");
-    assert_eq!(play.phase(&other).await, "done");
+    fixture.report_dead(token).await;
+    assert_eq!(fixture.phase(&drain).await, "running");
+    assert_eq!(fixture.phase(&other).await, "done");
     node.propose_internal(Command::GiveUp { server, why: "it crashes".into(), term }.into()).await.unwrap();
-    assert_eq!(play.phase(&drain).await, "failed");
-    assert_eq!(play.phase(&other).await, "done");
+    assert_eq!(fixture.phase(&drain).await, "failed");
+    assert_eq!(fixture.phase(&other).await, "done");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missed_deadline_stays_a_failure_and_warns_until_the_machine_is_resumed() {
-    let play = Play::new().await;
-    let (cluster, node) = (&play.cluster, &play.cluster.nodes[0]);
-    play.runs(play.assign("m1", cluster.machine("m1").await, None).await).await;
+    let fixture = Fixture::new().await;
+    let (cluster, node) = (&fixture.cluster, &fixture.cluster.nodes[0]);
+    fixture.report_running(fixture.assign("m1", cluster.machine("m1").await, None).await).await;
     let begin = |deadline: &str| cluster.post("/v1/machines/m1/drain", json!({ "reason": "r", "deadline": deadline }));
     begin("0s").await.problem(422, "LW0101");
     let (first, second) = (begin("1h").await.ok(202), begin("1ms").await.ok(202));
@@ -208,14 +208,14 @@ async fn missed_deadline_stays_a_failure_and_warns_until_the_machine_is_resumed(
     assert!(!warns().await);
     for drain in [first, second] {
         let expected = "goal not reached (m1 runs no server): the deadline passed while waiting for server pay";
-        assert_eq!(play.follow(&drain).await["sentence"], expected);
-        assert_eq!(play.phase(&drain).await, "failed");
+        assert_eq!(fixture.follow(&drain).await["sentence"], expected);
+        assert_eq!(fixture.phase(&drain).await, "failed");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_works_without_a_deadline_until_the_upgrade_is_finished() {
-    let cluster = Cluster::of_level(1, 21).await;
+    let cluster = Cluster::start_at_level(1, 21).await;
     cluster.machine("m1").await;
     cluster.post("/v1/machines/m1/drain", json!({ "reason": "r" })).await.ok(202);
     let refused = cluster.post("/v1/machines/m1/drain", json!({ "reason": "r", "deadline": "1h" })).await;

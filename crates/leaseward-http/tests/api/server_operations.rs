@@ -7,7 +7,7 @@ use leaseward_state::{Command, FencingToken, MachineName, Reply, ServerName, Ses
 use leaseward_test_support::wait;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, ask};
+use crate::harness::{Cluster, execute};
 
 async fn assign(
     cluster: &Cluster,
@@ -24,7 +24,7 @@ async fn assign(
         after: after.map(FencingToken),
         cause: if fence.is_some() { Cause::MachineLost } else { Cause::Started },
         fence,
-        term: node.leading().expect("it leads"),
+        term: node.leading().expect("the node is the leader"),
     };
     match node.propose_internal(Command::Assign(assign).into()).await.unwrap().reply {
         Reply::Granted { grant, .. } => grant.token,
@@ -38,23 +38,23 @@ async fn report(cluster: &Cluster, server: &str, token: FencingToken, report: Se
     assert_eq!(reply, Reply::Done);
 }
 
-async fn says(cluster: &Cluster, token: FencingToken, status: ServerStatus) {
+async fn report_status(cluster: &Cluster, token: FencingToken, status: ServerStatus) {
     report(cluster, "pay", token, ServerReport::Status { status, restarts: 0 }).await;
 }
 
 /// `pay` runs on m1, and m2 is connected.
 async fn running() -> (Cluster, SessionId, SessionId, FencingToken) {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     let (first, second) = (cluster.machine("m1").await, cluster.machine("m2").await);
     let spec = json!({ "command": ["/usr/bin/pay"], "candidates": ["m1", "m2"] });
     cluster.put("/v1/servers/pay", spec).await.ok(201);
     let token = assign(&cluster, "pay", ("m1", first), None, None).await;
-    says(&cluster, token, ServerStatus::Running { pid: 7 }).await;
+    report_status(&cluster, token, ServerStatus::Running { pid: 7 }).await;
     (cluster, first, second, token)
 }
 
-fn texts<'a>(of: &'a Value, list: &str, key: &str) -> Vec<&'a str> {
-    of[list].as_array().unwrap().iter().map(|item| item[key].as_str().unwrap()).collect()
+fn texts<'a>(object: &'a Value, list: &str, key: &str) -> Vec<&'a str> {
+    object[list].as_array().unwrap().iter().map(|item| item[key].as_str().unwrap()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -81,15 +81,15 @@ async fn prediction_shows_what_would_move_and_how_long_it_would_take() {
     cluster.get("/v1/whatif?down=m9").await.problem(404, "LW0404");
     cluster.get("/v1/whatif").await.problem(422, "LW0101");
 
-    let stop = ask(cluster.request("POST", "/v1/servers/pay/stop?dry_run=true")).await.ok(200);
+    let stop = execute(cluster.request("POST", "/v1/servers/pay/stop?dry_run=true")).await.ok(200);
     assert_eq!(stop["servers"][0]["sentence"], "pay stops on m1");
-    let restart = ask(cluster.request("POST", "/v1/servers/pay/restart?dry_run=true")).await.ok(200);
+    let restart = execute(cluster.request("POST", "/v1/servers/pay/restart?dry_run=true")).await.ok(200);
     assert_eq!((&restart["servers"][0]["from"], &restart["servers"][0]["to"]), (&"m1".into(), &"m1".into()));
     // The server has never stopped, so the prediction assumes its whole grace period.
     assert_eq!(restart["servers"][0]["wait"], "30s");
     let drain = cluster.post("/v1/machines/m1/drain?dry_run=true", json!({ "reason": "r" })).await.ok(200);
     assert_eq!(texts(&drain, "servers", "to"), ["m2"]);
-    ask(cluster.request("POST", "/v1/servers/pay/stop?dry_run=perhaps")).await.problem(422, "LW0101");
+    execute(cluster.request("POST", "/v1/servers/pay/stop?dry_run=perhaps")).await.problem(422, "LW0101");
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["phase"], "running", "nothing was done");
 }
 
@@ -98,7 +98,7 @@ async fn failover_is_reported_phase_by_phase_against_its_bound() {
     let (cluster, first, second, token) = running().await;
     assert_eq!(cluster.get("/v1/servers/pay/history").await.ok(200)["items"], json!([]));
     let node = &cluster.nodes[0];
-    let term = node.leading().expect("it leads");
+    let term = node.leading().expect("the node is the leader");
     let (server, machine) = (ServerName::new("pay").unwrap(), |name: &str| MachineName::new(name).unwrap());
     let suspect = |suspected| Command::Suspect { machine: machine("m1"), session: first, suspected, term };
     let prepare = Command::Prepare { server: server.clone(), token, machine: machine("m2"), term };
@@ -112,9 +112,9 @@ async fn failover_is_reported_phase_by_phase_against_its_bound() {
     let open = cluster.get("/v1/servers/pay/history").await.ok(200);
     assert_eq!(open["items"][0]["ended"], Value::Null);
     let next = assign(&cluster, "pay", ("m2", second), Some(token.0), Some(FenceProof::Grace(100))).await;
-    says(&cluster, next, ServerStatus::Preparing { step: "mount".into() }).await;
-    says(&cluster, next, ServerStatus::Starting { pid: 8 }).await;
-    says(&cluster, next, ServerStatus::Running { pid: 8 }).await;
+    report_status(&cluster, next, ServerStatus::Preparing { step: "mount".into() }).await;
+    report_status(&cluster, next, ServerStatus::Starting { pid: 8 }).await;
+    report_status(&cluster, next, ServerStatus::Running { pid: 8 }).await;
     let history = cluster.get("/v1/servers/pay/history").await.ok(200);
     let incident = &history["items"][0];
     assert_eq!(
@@ -132,11 +132,11 @@ async fn failover_is_reported_phase_by_phase_against_its_bound() {
 
     // A crash and its restart in place.
     report(&cluster, "pay", next, ServerReport::Crashed { restarts: 1, why: "exit 1".into() }).await;
-    says(&cluster, next, ServerStatus::Running { pid: 9 }).await;
+    report_status(&cluster, next, ServerStatus::Running { pid: 9 }).await;
     let history = cluster.get("/v1/servers/pay/history").await.ok(200);
     assert_eq!(texts(&history, "items", "cause"), ["machine_lost", "crashed"]);
     // Stopped by an operator, it is not interrupted.
-    ask(cluster.request("POST", "/v1/servers/pay/stop")).await.ok(202);
+    execute(cluster.request("POST", "/v1/servers/pay/stop")).await.ok(202);
     let certificate = Certificate { token: next, boot_id: "b".into(), proven_at_boottime_ns: 1, exit: Exit::Code(0) };
     report(&cluster, "pay", next, ServerReport::Dead { certificate, failure: None }).await;
     let history = cluster.get("/v1/servers/pay/history").await.ok(200);
@@ -148,11 +148,12 @@ async fn failover_is_reported_phase_by_phase_against_its_bound() {
 async fn outage_without_a_quorum_has_an_unknown_length() {
     let (cluster, first, second, token) = running().await;
     let node = &cluster.nodes[0];
-    let close = Command::CloseSessions { sessions: vec![first, second], term: node.leading().expect("it leads") };
+    let close =
+        Command::CloseSessions { sessions: vec![first, second], term: node.leading().expect("the node is the leader") };
     assert_eq!(node.propose_internal(close.into()).await.unwrap().reply, Reply::Done);
     let back = cluster.machine("m2").await;
     let next = assign(&cluster, "pay", ("m2", back), Some(token.0), Some(FenceProof::Grace(100))).await;
-    says(&cluster, next, ServerStatus::Running { pid: 8 }).await;
+    report_status(&cluster, next, ServerStatus::Running { pid: 8 }).await;
     let history = cluster.get("/v1/servers/pay/history").await.ok(200);
     let sentence = history["items"][0]["sentence"].as_str().unwrap();
     assert!(
@@ -162,7 +163,7 @@ async fn outage_without_a_quorum_has_an_unknown_length() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_is_an_operation_that_ends_when_nothing_runs_there() {
+async fn drain_completes_when_the_machine_is_empty() {
     let (cluster, _, second, token) = running().await;
     let drain = cluster.post("/v1/machines/m1/drain", json!({ "reason": "firmware", "for": "2h" })).await.ok(202);
     assert_eq!(
@@ -188,7 +189,7 @@ async fn a_drain_is_an_operation_that_ends_when_nothing_runs_there() {
     report(&cluster, "pay", token, ServerReport::Dead { certificate, failure: None }).await;
     assert_eq!(follow().await["phase"], "running", "it is not up elsewhere yet");
     let next = assign(&cluster, "pay", ("m2", second), Some(token.0), None).await;
-    says(&cluster, next, ServerStatus::Running { pid: 8 }).await;
+    report_status(&cluster, next, ServerStatus::Running { pid: 8 }).await;
     let done = follow().await;
     assert_eq!((&done["phase"], &done["sentence"]), (&"done".into(), &"m1 runs no server".into()));
     assert!(
@@ -199,28 +200,28 @@ async fn a_drain_is_an_operation_that_ends_when_nothing_runs_there() {
     let marked = cluster.post("/v1/machines/m1/cordon", mark).await.ok(200);
     assert_eq!(marked["cordon"]["until"], machine["cordon"]["until"], "the drain ends no sooner");
     assert_eq!((&marked["cordon"]["quarantine"], &marked["cordon"]["drains"]), (&true.into(), &true.into()));
-    ask(cluster.request("POST", "/v1/machines/m1/resume")).await.ok(200);
+    execute(cluster.request("POST", "/v1/machines/m1/resume")).await.ok(200);
     assert_eq!(follow().await["phase"], "superseded");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_drain_says_which_servers_stay_and_why() {
+async fn drain_reports_servers_that_cannot_move() {
     let (cluster, ..) = running().await;
     cluster.post("/v1/machines/m2/cordon", json!({ "reason": "new disk" })).await.ok(200);
-    let why = "m2: cordoned: new disk";
-    let foreseen = cluster.post("/v1/machines/m1/drain?dry_run=true", json!({ "reason": "r" })).await.ok(200);
-    assert_eq!(foreseen["sentence"], "no server would change; 1 could not move");
-    assert_eq!(foreseen["servers"][0]["sentence"], format!("pay stays on m1: {why}"));
+    let reason = "m2: cordoned: new disk";
+    let prediction = cluster.post("/v1/machines/m1/drain?dry_run=true", json!({ "reason": "r" })).await.ok(200);
+    assert_eq!(prediction["sentence"], "no server would change; 1 could not move");
+    assert_eq!(prediction["servers"][0]["sentence"], format!("pay stays on m1: {reason}"));
 
     let drain = cluster.post("/v1/machines/m1/drain", json!({ "reason": "r" })).await.ok(202);
-    assert_eq!(drain["waits"], json!([{ "server": "pay", "why": why }]));
-    let says = cluster.get("/v1/explain/server/pay").await.ok(200);
-    let because = says["because"].as_array().unwrap();
-    assert!(because.contains(&format!("m1 is draining, but the server cannot move: {why}").into()), "{says}");
+    assert_eq!(drain["waits"], json!([{ "server": "pay", "why": reason }]));
+    let explanation = cluster.get("/v1/explain/server/pay").await.ok(200);
+    let because = explanation["because"].as_array().unwrap();
+    assert!(because.contains(&format!("m1 is draining, but the server cannot move: {reason}").into()), "{explanation}");
     let again = cluster.get("/v1/whatif?down=m2").await.ok(200);
     assert_eq!(again["servers"], json!([]), "it stays either way");
 
-    ask(cluster.request("POST", "/v1/machines/m2/resume")).await.ok(200);
+    execute(cluster.request("POST", "/v1/machines/m2/resume")).await.ok(200);
     let id = drain["id"].as_str().unwrap();
     assert_eq!(cluster.get(&format!("/v1/operations/{id}")).await.ok(200)["waits"], json!([]));
 }
@@ -231,17 +232,17 @@ async fn pauses_maintenance_and_policies_are_set_and_shown() {
     let paused = cluster.post("/v1/servers/pay/pause", json!({ "reason": "surgery", "for": "1h" })).await.ok(200);
     assert_eq!(paused["paused"]["reason"], "surgery");
     assert!(paused["paused"]["until"].is_string(), "{paused}");
-    assert!(ask(cluster.request("POST", "/v1/servers/pay/resume")).await.ok(200)["paused"].is_null());
+    assert!(execute(cluster.request("POST", "/v1/servers/pay/resume")).await.ok(200)["paused"].is_null());
 
-    let usual = cluster.get("/v1/policy").await;
-    assert_eq!(usual.header("etag"), "\"v0\"");
-    let mut policy = usual.ok(200);
+    let defaults = cluster.get("/v1/policy").await;
+    assert_eq!(defaults.header("etag"), "\"v0\"");
+    let mut policy = defaults.ok(200);
     assert_eq!((&policy["concurrent_starts"], &policy["brake"]), (&8.into(), &"3s".into()));
     policy["concurrent_starts"] = json!(2);
     let first = cluster.request("PUT", "/v1/policy").header("if-none-match", "*").json(&policy);
-    assert_eq!(ask(first).await.ok(200)["version"], 1);
+    assert_eq!(execute(first).await.ok(200)["version"], 1);
     let stale = cluster.request("PUT", "/v1/policy").header("if-match", "\"v7\"").json(&policy);
-    ask(stale).await.problem(412, "LW0412");
+    execute(stale).await.problem(412, "LW0412");
     policy["brake_percent"] = json!(101);
     cluster.put("/v1/policy", policy).await.problem(422, "LW0101");
 
@@ -252,16 +253,16 @@ async fn pauses_maintenance_and_policies_are_set_and_shown() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_death_is_vouched_for_by_name_and_only_of_a_machine_that_is_gone() {
+async fn confirm_dead_needs_the_name_of_a_lost_machine() {
     let (cluster, first, ..) = running().await;
-    let word = json!({ "confirm": "m1", "by": "ann@host" });
+    let confirmation = json!({ "confirm": "m1", "by": "ann@host" });
     cluster.post("/v1/machines/m1/confirm-dead", json!({ "confirm": "m2", "by": "ann" })).await.problem(422, "LW0101");
-    cluster.post("/v1/machines/m1/confirm-dead", word.clone()).await.problem(409, "LW0413");
+    cluster.post("/v1/machines/m1/confirm-dead", confirmation.clone()).await.problem(409, "LW0413");
     let node = &cluster.nodes[0];
-    let term = node.leading().expect("it leads");
+    let term = node.leading().expect("the node is the leader");
     node.propose_internal(Command::CloseSessions { sessions: vec![first], term }.into()).await.unwrap();
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["phase"], "fencing");
-    cluster.post("/v1/machines/m1/confirm-dead", word).await.ok(200);
+    cluster.post("/v1/machines/m1/confirm-dead", confirmation).await.ok(200);
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["phase"], "fenced");
     let events = cluster.get("/v1/events?kinds=machine,server").await.ok(200);
     let texts = texts(&events, "items", "text");
@@ -269,21 +270,21 @@ async fn a_death_is_vouched_for_by_name_and_only_of_a_machine_that_is_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_goes_back_to_the_first_of_its_candidates() {
+async fn failback_moves_to_the_first_candidate() {
     let (cluster, ..) = running().await;
-    let there = ask(cluster.request("POST", "/v1/servers/pay/failback")).await.ok(202);
-    assert_eq!((&there["phase"], &there["to"]), (&"done".into(), &"m1".into()), "it is there");
+    let no_op = execute(cluster.request("POST", "/v1/servers/pay/failback")).await.ok(202);
+    assert_eq!((&no_op["phase"], &no_op["to"]), (&"done".into(), &"m1".into()), "the server is already on m1");
     let spec = json!({ "command": ["/usr/bin/pay"], "candidates": ["m2", "m1"] });
     cluster.put("/v1/servers/pay", spec).await.ok(200);
-    let back = ask(cluster.request("POST", "/v1/servers/pay/failback")).await.ok(202);
+    let back = execute(cluster.request("POST", "/v1/servers/pay/failback")).await.ok(202);
     assert_eq!((&back["phase"], &back["to"]), (&"running".into(), &"m2".into()));
     cluster.put("/v1/servers/any", json!({ "command": ["/bin/true"] })).await.ok(201);
-    ask(cluster.request("POST", "/v1/servers/any/failback")).await.problem(409, "LW0413");
-    ask(cluster.request("POST", "/v1/servers/any/restart")).await.problem(409, "LW0413");
+    execute(cluster.request("POST", "/v1/servers/any/failback")).await.problem(409, "LW0413");
+    execute(cluster.request("POST", "/v1/servers/any/restart")).await.problem(409, "LW0413");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_not_as_usual_is_a_warning() {
+async fn abnormal_states_are_warnings() {
     let (cluster, _, _, token) = running().await;
     let warnings = async || cluster.get("/v1/cluster").await.ok(200)["warnings"].to_string();
     assert_eq!(warnings().await, "[]");
@@ -293,12 +294,12 @@ async fn what_is_not_as_usual_is_a_warning() {
     let cordon = json!({ "reason": "flapping", "quarantine": true });
     cluster.post("/v1/machines/m2/cordon", cordon).await.ok(200);
     assert!(warnings().await.contains("machine m2 is quarantined: flapping"));
-    says(&cluster, token, ServerStatus::Unhealthy { pid: 0, why: "suspended".into() }).await;
+    report_status(&cluster, token, ServerStatus::Unhealthy { pid: 0, why: "suspended".into() }).await;
     assert!(warnings().await.contains("server pay is suspended") && !warnings().await.contains("health"));
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["suspended"], true);
     cluster.get("/v1/health/server/pay").await.ok(503);
-    says(&cluster, token, ServerStatus::Stuck { step: "unmount".into(), why: "/srv is busy".into() }).await;
-    says(&cluster, token, ServerStatus::Stopping).await;
+    report_status(&cluster, token, ServerStatus::Stuck { step: "unmount".into(), why: "/srv is busy".into() }).await;
+    report_status(&cluster, token, ServerStatus::Stopping).await;
     assert!(warnings().await.contains("server pay: exited; cleanup is stuck at unmount: /srv is busy"));
     assert_eq!(cluster.get("/v1/servers/pay").await.ok(200)["phase"], "stuck");
 }
@@ -307,13 +308,13 @@ async fn what_is_not_as_usual_is_a_warning() {
 async fn request_that_interrupts_nothing_does_not_claim_the_next_failover() {
     for request in ["move?to=m1", "failback", "start", "move?to=m2"] {
         let (cluster, first, second, token) = running().await;
-        let operation = ask(cluster.request("POST", &format!("/v1/servers/pay/{request}"))).await.ok(202);
+        let operation = execute(cluster.request("POST", &format!("/v1/servers/pay/{request}"))).await.ok(202);
         let pending = cluster.get("/v1/servers/pay/history").await.ok(200);
         assert_eq!(texts(&pending, "items", "cause").len(), usize::from(request == "move?to=m2"), "{request}");
         let close = Command::CloseSessions { sessions: vec![first], term: cluster.nodes[0].leading().unwrap() };
         cluster.nodes[0].propose_internal(close.into()).await.unwrap();
         let next = assign(&cluster, "pay", ("m2", second), Some(token.0), Some(FenceProof::Grace(100))).await;
-        says(&cluster, next, ServerStatus::Running { pid: 8 }).await;
+        report_status(&cluster, next, ServerStatus::Running { pid: 8 }).await;
         let history = cluster.get("/v1/servers/pay/history").await.ok(200);
         assert_eq!(texts(&history, "items", "cause"), ["machine_lost"], "{request}");
         let later = cluster.get(&format!("/v1/operations/{}", operation["id"].as_str().unwrap())).await.ok(200);
@@ -345,7 +346,7 @@ async fn status_explain_and_history_begin_with_the_same_obstacle() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn machine_with_a_server_is_removed_or_revoked_only_by_force() {
-    let cluster = Cluster::of(2).await;
+    let cluster = Cluster::start(2).await;
     for name in ["n2", "m1"] {
         let session = cluster.machine(name).await;
         cluster.put(&format!("/v1/servers/on-{name}"), json!({ "command": ["/usr/bin/pay"] })).await.ok(201);
@@ -360,7 +361,7 @@ async fn machine_with_a_server_is_removed_or_revoked_only_by_force() {
         assert!(refused.problem(409, "LW0413")["detail"].to_string().contains("it runs server/on-"));
     }
     // The node forwards the change to the leader, which must not check again.
-    ask(cluster.request_at(1, "DELETE", &format!("{node}?force=true"))).await.ok(204);
+    execute(cluster.request_at(1, "DELETE", &format!("{node}?force=true"))).await.ok(204);
 }
 
 mod timed {
@@ -368,9 +369,9 @@ mod timed {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn without_a_quorum_no_server_counts_as_healthy_for_longer_than_it_may_run() {
-        let cluster = Cluster::of(3).await;
+        let cluster = Cluster::start(3).await;
         let leader = cluster.leader().await;
-        let session = cluster.machine_for("m1", 8_000).await;
+        let session = cluster.machine_with_ttl("m1", 8_000).await;
         cluster.put("/v1/servers/pay", json!({ "command": ["/usr/bin/pay"] })).await.ok(201);
         let assign = Assign {
             server: ServerName::new("pay").unwrap(),
@@ -379,7 +380,7 @@ mod timed {
             after: None,
             cause: Cause::Started,
             fence: None,
-            term: cluster.nodes[leader].leading().expect("it leads"),
+            term: cluster.nodes[leader].leading().expect("the node is the leader"),
         };
         let Reply::Granted { grant, .. } =
             cluster.nodes[leader].propose_internal(Command::Assign(assign).into()).await.unwrap().reply
@@ -391,13 +392,13 @@ mod timed {
         let report = Command::ReportServer { server, token: grant.token, report: running };
         cluster.nodes[leader].propose_internal(report.into()).await.unwrap();
         let witness = (leader + 1) % 3;
-        let health = async || ask(cluster.request_at(witness, "GET", "/v1/health/server/pay")).await;
+        let health = async || execute(cluster.request_at(witness, "GET", "/v1/health/server/pay")).await;
         wait::eventually("the witness knows that it runs", async || health().await.status == 200).await;
         cluster.nodes[leader].stop().await;
         cluster.nodes[(leader + 2) % 3].stop().await;
-        wait::eventually("load balancers are sent away", async || health().await.status == 503).await;
+        wait::eventually("the health check fails", async || health().await.status == 503).await;
         health().await.problem(503, "LW0505");
-        let status = ask(cluster.request_at(witness, "GET", "/v1/cluster")).await.ok(200);
+        let status = execute(cluster.request_at(witness, "GET", "/v1/cluster")).await.ok(200);
         assert!(status["warnings"][0].as_str().unwrap().contains("as of the last contact with a leader"), "{status}");
     }
 }

@@ -8,28 +8,35 @@ use leaseward_state::server::{Cause, ServerStatus};
 use leaseward_state::{Code, Command, FencingToken, MachineName, Reply, ServerName};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, ask};
+use crate::harness::{Cluster, execute};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_is_defined_changed_and_removed_by_version() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     let file = json!({ "command": ["/usr/bin/pay"], "requires_fence": "F2", "check": { "type": "tcp", "address": "127.0.0.1:80" } });
-    let made = cluster.put("/v1/servers/pay-1", file.clone()).await;
-    assert_eq!(made.header("etag"), "\"v1\"");
-    let made = made.ok(201);
-    assert_eq!((&made["phase"], &made["wanted"], &made["version"]), (&"unplaced".into(), &"running".into(), &1.into()));
-    assert_eq!((&made["spec"]["start_timeout"], &made["spec"]["stop_grace"]), (&"1m".into(), &"30s".into()));
-    assert_eq!(cluster.put("/v1/servers/pay-1", file.clone()).await.ok(200)["version"], 1, "the same is not a version");
+    let created = cluster.put("/v1/servers/pay-1", file.clone()).await;
+    assert_eq!(created.header("etag"), "\"v1\"");
+    let created = created.ok(201);
+    assert_eq!(
+        (&created["phase"], &created["wanted"], &created["version"]),
+        (&"unplaced".into(), &"running".into(), &1.into())
+    );
+    assert_eq!((&created["spec"]["start_timeout"], &created["spec"]["stop_grace"]), (&"1m".into(), &"30s".into()));
+    assert_eq!(
+        cluster.put("/v1/servers/pay-1", file.clone()).await.ok(200)["version"],
+        1,
+        "an identical spec keeps its version"
+    );
 
     let changed = json!({ "name": "pay-1", "command": ["/usr/bin/pay", "-v"] });
     let stale = cluster.request("PUT", "/v1/servers/pay-1").header("if-match", "\"v7\"").json(&changed);
-    let stale = ask(stale).await;
+    let stale = execute(stale).await;
     assert_eq!(stale.header("etag"), "\"v1\"");
     assert_eq!(stale.problem(412, "LW0412")["current_version"], 1);
     let exists = cluster.request("PUT", "/v1/servers/pay-1").header("if-none-match", "*").json(&changed);
-    assert_eq!(ask(exists).await.problem(412, "LW0409")["current_version"], 1);
-    let right = cluster.request("PUT", "/v1/servers/pay-1").header("if-match", "\"v1\"").json(&changed);
-    assert_eq!(ask(right).await.ok(200)["version"], 2);
+    assert_eq!(execute(exists).await.problem(412, "LW0409")["current_version"], 1);
+    let matching = cluster.request("PUT", "/v1/servers/pay-1").header("if-match", "\"v1\"").json(&changed);
+    assert_eq!(execute(matching).await.ok(200)["version"], 2);
 
     let other = json!({ "name": "pay-2", "command": ["/usr/bin/pay"] });
     cluster.put("/v1/servers/pay-1", other).await.problem(422, "LW0101");
@@ -38,13 +45,13 @@ async fn server_is_defined_changed_and_removed_by_version() {
     assert!(unknown["detail"].as_str().unwrap().contains("did you mean `check`?"), "{unknown}");
 
     let stop = cluster.request("POST", "/v1/servers/pay-1/stop").header("if-match", "\"v1\"");
-    ask(stop).await.problem(412, "LW0412");
-    ask(cluster.request("POST", "/v1/servers/pay-1/stop")).await.ok(202);
+    execute(stop).await.problem(412, "LW0412");
+    execute(cluster.request("POST", "/v1/servers/pay-1/stop")).await.ok(202);
     assert_eq!(cluster.get("/v1/servers/pay-1").await.ok(200)["phase"], "stopped");
-    ask(cluster.request("POST", "/v1/servers/pay-1/start")).await.ok(202);
+    execute(cluster.request("POST", "/v1/servers/pay-1/start")).await.ok(202);
     assert_eq!(cluster.get("/v1/servers/pay-1").await.ok(200)["wanted"], "running");
     assert_eq!(cluster.get("/v1/servers?prefix=pay").await.ok(200)["items"][0]["name"], "pay-1");
-    ask(cluster.request("DELETE", "/v1/servers/pay-1").header("if-match", "\"v1\"")).await.problem(412, "LW0412");
+    execute(cluster.request("DELETE", "/v1/servers/pay-1").header("if-match", "\"v1\"")).await.problem(412, "LW0412");
     cluster.delete("/v1/servers/pay-1").await.ok(204);
     cluster.get("/v1/servers/pay-1").await.problem(404, "LW0404");
     cluster.delete("/v1/servers/pay-1").await.problem(404, "LW0404");
@@ -52,7 +59,7 @@ async fn server_is_defined_changed_and_removed_by_version() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_server_is_shown_checked_counted_and_moved() {
-    let cluster = Cluster::of(1).await;
+    let cluster = Cluster::start(1).await;
     let session = cluster.machine("m1").await;
     cluster.put("/v1/servers/pay-1", json!({ "command": ["/usr/bin/pay"] })).await.ok(201);
     cluster.get("/v1/health/server/pay-1").await.ok(503);
@@ -60,7 +67,7 @@ async fn a_running_server_is_shown_checked_counted_and_moved() {
 
     let (server, machine) = (ServerName::new("pay-1").unwrap(), MachineName::new("m1").unwrap());
     let node = &cluster.nodes[0];
-    let term = node.leading().expect("it leads");
+    let term = node.leading().expect("the node is the leader");
     let assign =
         Assign { server: server.clone(), machine, session, after: None, fence: None, cause: Cause::Started, term };
     let reply = node.propose_internal(Command::Assign(assign).into()).await.unwrap().reply;
@@ -82,10 +89,10 @@ async fn a_running_server_is_shown_checked_counted_and_moved() {
     assert_eq!((&machine["connected"], &machine["fence"]), (&true.into(), &"F2".into()));
     assert_eq!(machine["servers"], json!(["pay-1"]));
     assert_eq!(cluster.get("/v1/machines").await.ok(200)["items"][0]["labels"]["rack"], "a");
-    ask(cluster.request("POST", "/v1/servers/pay-1/move?to=m9")).await.problem(404, "LW0404");
-    ask(cluster.request("POST", "/v1/servers/pay-1/move")).await.problem(422, "LW0101");
+    execute(cluster.request("POST", "/v1/servers/pay-1/move?to=m9")).await.problem(404, "LW0404");
+    execute(cluster.request("POST", "/v1/servers/pay-1/move")).await.problem(422, "LW0101");
     cluster.machine("m2").await;
-    ask(cluster.request("POST", "/v1/servers/pay-1/move?to=m2")).await.ok(202);
+    execute(cluster.request("POST", "/v1/servers/pay-1/move?to=m2")).await.ok(202);
     let moving = cluster.get("/v1/servers/pay-1").await.ok(200);
     assert_eq!((&moving["phase"], &moving["moving_to"]), (&"moving".into(), &"m2".into()));
     cluster.delete("/v1/servers/pay-1").await.problem(409, "LW0413");
@@ -112,17 +119,17 @@ async fn a_running_server_is_shown_checked_counted_and_moved() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_machine_is_cordoned_and_let_go() {
-    let cluster = Cluster::of(1).await;
+async fn machine_is_cordoned_and_resumed() {
+    let cluster = Cluster::start(1).await;
     let session = cluster.machine("m1").await;
     let cordon = json!({ "reason": "firmware" });
     cluster.post("/v1/machines/m9/cordon", cordon.clone()).await.problem(404, "LW0404");
     let stale = cluster.request("POST", "/v1/machines/m1/cordon").header("if-match", "\"v999\"").json(&cordon);
-    ask(stale).await.problem(412, "LW0412");
+    execute(stale).await.problem(412, "LW0412");
     let tag = cluster.get("/v1/machines/m1").await.header("etag").to_owned();
-    let right = cluster.request("POST", "/v1/machines/m1/cordon").header("if-match", tag).json(&cordon);
-    assert_eq!(ask(right).await.ok(200)["cordoned"], "firmware");
-    assert!(ask(cluster.request("POST", "/v1/machines/m1/resume")).await.ok(200)["cordoned"].is_null());
+    let matching = cluster.request("POST", "/v1/machines/m1/cordon").header("if-match", tag).json(&cordon);
+    assert_eq!(execute(matching).await.ok(200)["cordoned"], "firmware");
+    assert!(execute(cluster.request("POST", "/v1/machines/m1/resume")).await.ok(200)["cordoned"].is_null());
     cluster.delete(&format!("/v1/sessions/{session}")).await.ok(204);
     let status = cluster.get("/v1/cluster").await.ok(200);
     assert_eq!(status["health"], "degraded", "{status}");
@@ -132,14 +139,14 @@ async fn a_machine_is_cordoned_and_let_go() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fenced_write_counts_only_under_its_grant() {
-    let cluster = Cluster::of(1).await;
+async fn fenced_write_needs_the_current_token() {
+    let cluster = Cluster::start(1).await;
     let session = cluster.session("deploy").await;
     let lease = cluster.put("/v1/leases/deploy", json!({ "session": session, "holder": "d" })).await.ok(200);
     let token = lease["token"].as_str().unwrap();
     let put = |fence: String| {
         let request = cluster.request("PUT", "/v1/servers/pay-1").header("leaseward-fence", fence);
-        ask(request.json(&json!({ "command": ["a"] })))
+        execute(request.json(&json!({ "command": ["a"] })))
     };
     assert_eq!(put("deploy;1".into()).await.problem(409, "LW0203")["current_token"], token);
     cluster.get("/v1/servers/pay-1").await.problem(404, "LW0404");
@@ -147,14 +154,14 @@ async fn a_fenced_write_counts_only_under_its_grant() {
     assert_eq!(put(format!("deploy;{token}")).await.ok(201)["version"], 1);
     let guarded = cluster.request("PUT", "/v1/servers/pay-1").header("leaseward-fence", format!("deploy;{token}"));
     let guarded = guarded.header("if-match", "\"v9\"").json(&json!({ "command": ["b"] }));
-    ask(guarded).await.problem(412, "LW0412");
+    execute(guarded).await.problem(412, "LW0412");
     cluster.delete(&format!("/v1/leases/deploy?token={token}")).await.ok(204);
     put(format!("deploy;{token}")).await.problem(409, "LW0203");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transaction_does_all_or_nothing() {
-    let cluster = Cluster::of(1).await;
+async fn transaction_is_atomic() {
+    let cluster = Cluster::start(1).await;
     let session = cluster.session("deploy").await;
     let body = |version: u64| {
         json!({
@@ -195,13 +202,13 @@ async fn a_transaction_does_all_or_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_cannot_work_is_refused_when_it_is_applied_with_the_key_and_the_fix() {
-    let cluster = Cluster::of(1).await;
+async fn unsatisfiable_spec_is_refused_with_key_and_fix() {
+    let cluster = Cluster::start(1).await;
     let put = async |name: &str, body: Value| cluster.put(&format!("/v1/servers/{name}"), body).await;
     let vip = |name: &str| json!({ "command": [name], "vips": [{ "ip": "10.9.9.9" }] });
     put("one", vip("a")).await.ok(201);
-    let twice = put("two", vip("b")).await.problem(409, "LW0413");
-    assert!(twice["detail"].as_str().unwrap().contains("server/one already uses it"), "{twice}");
+    let duplicate = put("two", vip("b")).await.problem(409, "LW0413");
+    assert!(duplicate["detail"].as_str().unwrap().contains("server/one already uses it"), "{duplicate}");
     put("one", vip("c")).await.ok(200);
     let both = json!({ "command": ["a"], "vips": [{ "ip": "10.9.9.8" }, { "ip": "10.9.9.8" }] });
     put("two", both).await.problem(422, "LW0101");
@@ -223,17 +230,17 @@ async fn what_cannot_work_is_refused_when_it_is_applied_with_the_key_and_the_fix
         let file = json!({ "command": ["a"], "candidates": ["m1"] });
         cluster.request("PUT", "/v1/servers/near").json(&file).header("idempotency-key", "near")
     };
-    let made = ask(near()).await.ok(201);
+    let created = execute(near()).await.ok(201);
     let far = json!({ "command": ["a"], "candidates": ["m9"] });
     let nowhere = put("five", far.clone()).await.problem(422, "LW0344");
     assert!(nowhere["detail"].as_str().unwrap().contains("m9: unknown machine"), "{nowhere}");
-    ask(cluster.request("PUT", "/v1/servers/five?force=true").json(&far)).await.ok(201);
+    execute(cluster.request("PUT", "/v1/servers/five?force=true").json(&far)).await.ok(201);
 
     // A retry of a successful request succeeds, although a new request would now be refused.
     cluster.delete(&format!("/v1/sessions/{}", session.0)).await.ok(204);
     cluster.machine("m2").await;
     cluster.delete("/v1/machines/m1").await.ok(204);
-    assert_eq!(ask(near()).await.ok(201)["version"], made["version"]);
+    assert_eq!(execute(near()).await.ok(201)["version"], created["version"]);
 }
 
 fn with_probe(probe: bool) -> Value {
@@ -242,7 +249,7 @@ fn with_probe(probe: bool) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn added_key_is_stored_shown_and_removed() {
-    let (cluster, path) = (Cluster::of(1).await, "/v1/servers/web");
+    let (cluster, path) = (Cluster::start(1).await, "/v1/servers/web");
     cluster.put(path, with_probe(false)).await.ok(201);
     let shown = cluster.get(path).await.ok(200)["spec"].take();
     assert_eq!((shown["vips"][0].get("probe"), &shown["vips"][1]["probe"]), (None, &json!(false)));
@@ -267,7 +274,7 @@ async fn added_key_is_stored_shown_and_removed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn added_key_needs_its_feature_level_unless_it_has_its_default() {
-    let cluster = Cluster::of_level(1, QUERIES - 1).await;
+    let cluster = Cluster::start_at_level(1, QUERIES - 1).await;
     cluster.put("/v1/servers/web", with_probe(true)).await.ok(201);
     cluster.put("/v1/servers/web", with_probe(false)).await.problem(409, Code::FeatureLevelTooLow.as_str());
 }

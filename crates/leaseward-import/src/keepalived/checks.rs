@@ -45,9 +45,9 @@ impl Test {
     }
 }
 
-pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Directives) {
-    let mut lists: Vec<_> = views.iter().map(|view| tests(view, views, ledger)).collect();
-    report_differences(&lists, |test| (test.id, test.behaviour()), ledger);
+pub(super) fn add(views: &[View<'_>], server: &mut Server, directives: &mut Directives) {
+    let mut lists: Vec<_> = views.iter().map(|view| tests(view, views, directives)).collect();
+    report_differences(&lists, |test| (test.id, test.behaviour()), directives);
 
     // The spec follows the preferred machine. The instances of a sync group often repeat a test.
     let (mut tests, mut bytes): (Vec<Test>, _) = (Vec::new(), 0);
@@ -57,25 +57,30 @@ pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Directiv
         }
         bytes += test.for_shell().len();
         if bytes > TEXT_BYTES_MAX / 2 {
-            ledger.needs_work(test.id, gaps::TOO_LONG);
+            directives.needs_work(test.id, gaps::TOO_LONG);
         } else {
             tests.push(test);
         }
     }
-    combine(&tests, server, ledger);
+    combine(&tests, server, directives);
 }
 
 /// Returns the tests of one machine.
-fn tests(view: &View<'_>, views: &[View<'_>], ledger: &mut Directives) -> Vec<Test> {
+fn tests(view: &View<'_>, views: &[View<'_>], directives: &mut Directives) -> Vec<Test> {
     // The agent already watches the links of the addresses.
     let is_watched = |name: &str| {
-        view.instances.iter().flat_map(|it| &it.addresses).any(|address| address.interface.as_deref() == Some(name))
+        view.instances
+            .iter()
+            .flat_map(|instance| &instance.addresses)
+            .any(|address| address.interface.as_deref() == Some(name))
     };
     let mut tests = Vec::new();
 
-    let own_links = view.instances.iter().filter(|it| it.tracks_interface);
-    for (id, name) in own_links.filter_map(|it| it.interface.as_ref()).filter(|(_, name)| !is_watched(name)) {
-        ledger.translated(*id, "checks of the link's state");
+    let link_trackers = view.instances.iter().filter(|instance| instance.tracks_interface);
+    for (id, name) in
+        link_trackers.filter_map(|instance| instance.interface.as_ref()).filter(|(_, name)| !is_watched(name))
+    {
+        directives.translated(*id, "checks of the link's state");
         tests.push(Test {
             id: *id,
             kind: TrackerKind::Interface,
@@ -89,31 +94,31 @@ fn tests(view: &View<'_>, views: &[View<'_>], ledger: &mut Directives) -> Vec<Te
         let mut tracker = match view.config.trackers.get(&(tracked.kind, tracked.name.clone())) {
             Some(tracker) => Tracker { user: view.user(tracker.user.as_ref()), ..tracker.clone() },
             None if tracked.kind != TrackerKind::Interface => {
-                ledger.needs_work(id, gaps::UNDEFINED);
+                directives.needs_work(id, gaps::UNDEFINED);
                 continue;
             }
             None if is_watched(&tracked.name) => {
-                ledger.not_needed(id, "the agent watches the links of the addresses itself");
+                directives.not_needed(id, "the agent watches the links of the addresses itself");
                 continue;
             }
             None => Tracker { command: Some(link_check(&tracked.name)), ..Tracker::new(id) },
         };
 
-        ledger.translated(id, "`check` and `standby_check`");
-        ledger.translated(tracker.id, "`check` and `standby_check`");
+        directives.translated(id, "`check` and `standby_check`");
+        directives.translated(tracker.id, "`check` and `standby_check`");
         tracker.weight = tracked.weight.unwrap_or(tracker.weight);
         if tracker.stops_keepalived {
-            ledger.needs_work(id, gaps::USES_KEEPALIVED);
+            directives.needs_work(id, gaps::USES_KEEPALIVED);
         }
         match tracker.command.clone() {
-            None => ledger.needs_work(id, gaps::NO_PROGRAM),
-            Some(command) if judge_weight(id, tracker.weight, view, views, ledger) => {
+            None => directives.needs_work(id, gaps::NO_PROGRAM),
+            Some(command) if classify_weight(id, tracker.weight, view, views, directives) => {
                 tests.push(Test { id, kind: tracked.kind, command, tracker });
             }
             Some(_) => {}
         }
         if tracked.kind == TrackerKind::Script {
-            ledger.note(
+            directives.note(
                 "run each check on each machine before you stop keepalived, which skips a script that it cannot run. A \
                  check must exit with 1 to give up the address, and it runs as root unless the file names a user",
             );
@@ -123,9 +128,9 @@ fn tests(view: &View<'_>, views: &[View<'_>], ledger: &mut Directives) -> Vec<Te
 }
 
 /// Reports how a weight differs from a check, which always moves the address. Returns whether to keep the test.
-fn judge_weight(id: Id, weight: Weight, view: &View<'_>, views: &[View<'_>], ledger: &mut Directives) -> bool {
+fn classify_weight(id: Id, weight: Weight, view: &View<'_>, views: &[View<'_>], directives: &mut Directives) -> bool {
     if weight.is_reversed {
-        ledger.needs_work(id, gaps::REVERSE_WEIGHT);
+        directives.needs_work(id, gaps::REVERSE_WEIGHT);
         return false;
     }
     if weight.amount == 0 {
@@ -142,9 +147,9 @@ fn judge_weight(id: Id, weight: Weight, view: &View<'_>, views: &[View<'_>], led
         _ => views.array_windows().all(is_overtaken),
     };
     if is_ignored || !moves {
-        ledger.needs_work(id, gaps::WEAK_WEIGHT);
+        directives.needs_work(id, gaps::WEAK_WEIGHT);
     }
-    ledger.needs_work(id, gaps::WEIGHT);
+    directives.needs_work(id, gaps::WEIGHT);
     true
 }
 
@@ -154,7 +159,7 @@ fn link_check(interface: &str) -> Vec<String> {
 }
 
 /// Returns a command that passes if all tests do.
-fn joined<'a>(tests: impl Iterator<Item = &'a Test>) -> Option<Vec<String>> {
+fn combined_command<'a>(tests: impl Iterator<Item = &'a Test>) -> Option<Vec<String>> {
     match &tests.collect::<Vec<_>>()[..] {
         [] => None,
         [only] => Some(only.command.clone()),
@@ -166,30 +171,30 @@ fn joined<'a>(tests: impl Iterator<Item = &'a Test>) -> Option<Vec<String>> {
 }
 
 /// Writes one check for all tests, and one standby check for those without a weight.
-fn combine(tests: &[Test], server: &mut Server, ledger: &mut Directives) {
-    let Some(command) = joined(tests.iter()) else { return };
+fn combine(tests: &[Test], server: &mut Server, directives: &mut Directives) {
+    let Some(command) = combined_command(tests.iter()) else { return };
     for test in tests.iter().filter(|test| tests.len() > 1 && searches_command_lines(&test.command)) {
-        ledger.needs_work(test.id, gaps::MATCHES_SHELL);
+        directives.needs_work(test.id, gaps::MATCHES_SHELL);
     }
 
     // Any user can test a link, so only a script that names one decides.
     let user = tests.iter().find_map(|test| test.tracker.user.clone());
     for test in tests.iter().filter(|test| test.tracker.user != user && test.kind != TrackerKind::Interface) {
-        ledger.needs_work(test.id, gaps::ACCOUNT);
+        directives.needs_work(test.id, gaps::ACCOUNT);
     }
 
     // The check runs as often as the most frequent test, and is as tolerant as the most tolerant one.
     let trackers = || tests.iter().map(|test| &test.tracker);
-    let interval = trackers().map(|it| it.interval_ms).min().unwrap_or(1000).max(100);
+    let interval = trackers().map(|tracker| tracker.interval_ms).min().unwrap_or(Tracker::DEFAULT_INTERVAL_MS).max(100);
     let runs = |count: fn(&Tracker) -> u64| {
-        trackers().map(|it| (count(it) * it.interval_ms).div_ceil(interval)).max().unwrap_or(1)
+        trackers().map(|tracker| (count(tracker) * tracker.interval_ms).div_ceil(interval)).max().unwrap_or(1)
     };
-    let (rise, fall) = (runs(|it| it.rise), runs(|it| it.fall));
+    let (rise, fall) = (runs(|tracker| tracker.rise), runs(|tracker| tracker.fall));
     let timeout = tests.iter().map(Test::timeout_ms).sum::<u64>().min(3_600_000);
     for Test { id, tracker, .. } in tests {
-        let is_late = |runs, own| runs * interval > own * tracker.interval_ms + LATENESS_MS_MAX;
+        let is_late = |runs, tracker_runs| runs * interval > tracker_runs * tracker.interval_ms + LATENESS_MS_MAX;
         if is_late(fall, tracker.fall) || is_late(rise, tracker.rise) {
-            ledger.needs_work(*id, gaps::MIXED_TIMING);
+            directives.needs_work(*id, gaps::MIXED_TIMING);
         }
     }
 
@@ -201,17 +206,13 @@ fn combine(tests: &[Test], server: &mut Server, ledger: &mut Directives) {
     // A failed check prevents failback for `cluster_per`. A machine that the server has just left counts as fit, so
     // that must last until the standby check has failed too, or has passed `rise` times.
     let window = Some(Millis((fall * (interval + timeout)).max(rise * interval).div_ceil(1000) * 1000 + 2000));
+
     let has_command = server.command.is_some();
-    let (interval, timeout, none) = (Millis(interval), Millis(timeout), has_command.then_some(0));
-    server.restart = Some(Restart { in_place: none, per: window, cluster: none, cluster_per: window });
-    server.standby_check = joined(tests.iter().filter(|test| !test.is_weighted())).map(|command| StandbyCheck {
-        command,
-        user: user.clone(),
-        interval,
-        timeout,
-        rise,
-        fall,
-    });
+    let (interval, timeout) = (Millis(interval), Millis(timeout));
+    let zero = has_command.then_some(0);
+    server.restart = Some(Restart { in_place: zero, per: window, cluster: zero, cluster_per: window });
+    server.standby_check = combined_command(tests.iter().filter(|test| !test.is_weighted()))
+        .map(|command| StandbyCheck { command, user: user.clone(), interval, timeout, rise, fall });
     let context = has_command.then_some("host");
     server.check = Some(Check { kind: "command", command, context, interval, timeout, misses: fall });
     server.user = user;
@@ -227,11 +228,13 @@ fn searches_command_lines(argv: &[String]) -> bool {
 }
 
 /// Settles the trackers that no instance uses.
-pub(super) fn report_unused(config: &Config, ledger: &mut Directives) {
-    let blocks = config.instances.iter().map(|it| &it.block).chain(config.groups.iter().map(|it| &it.block));
-    let used: std::collections::BTreeSet<_> = blocks.flat_map(|it| &it.tracked).map(|it| (it.kind, &it.name)).collect();
+pub(super) fn report_unused(config: &Config, directives: &mut Directives) {
+    let blocks =
+        config.instances.iter().map(|instance| &instance.block).chain(config.groups.iter().map(|group| &group.block));
+    let used: std::collections::BTreeSet<_> =
+        blocks.flat_map(|block| &block.tracked).map(|tracked| (tracked.kind, &tracked.name)).collect();
     for (_, tracker) in config.trackers.iter().filter(|((kind, name), _)| !used.contains(&(*kind, name))) {
-        ledger.not_needed(tracker.id, "no instance tracks it, so keepalived does not run it");
-        ledger.cover(tracker.id);
+        directives.not_needed(tracker.id, "no instance tracks it, so keepalived does not run it");
+        directives.cover(tracker.id);
     }
 }

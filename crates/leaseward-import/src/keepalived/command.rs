@@ -8,7 +8,7 @@ use super::tree::Directive;
 use crate::report::Directives;
 
 /// Returns the arguments of a directive's command, and the words after the command. The program has an absolute path.
-pub(super) fn read(directive: &Directive, ledger: &mut Directives) -> (Option<Vec<String>>, Vec<String>) {
+pub(super) fn read(directive: &Directive, directives: &mut Directives) -> (Option<Vec<String>>, Vec<String>) {
     let mut words = split(&directive.text, false).unwrap_or_default().into_iter().skip(1);
     let argv = words.next().and_then(|command| split(&command, true)).unwrap_or_default();
     let rest = words.collect();
@@ -24,19 +24,19 @@ pub(super) fn read(directive: &Directive, ledger: &mut Directives) -> (Option<Ve
         None => is_plain(program) && !program.starts_with('-') && !program.contains(['/', ':']),
     };
     if !argv.first().is_some_and(is_program) || joined.contains(['\0', char::REPLACEMENT_CHARACTER]) {
-        ledger.needs_work(directive.id, gaps::NO_PROGRAM);
+        directives.needs_work(directive.id, gaps::NO_PROGRAM);
         return (None, Vec::new());
     }
 
     if argv.iter().any(|word| is_shell_operator(word)) {
-        ledger.needs_work(directive.id, gaps::SHELL_SYNTAX);
+        directives.needs_work(directive.id, gaps::SHELL_SYNTAX);
     }
     if argv[1..]
         .iter()
         .flat_map(|word| word.split([' ', ';']))
         .any(|word| word.trim_end_matches(".service") == "keepalived")
     {
-        ledger.needs_work(directive.id, gaps::USES_KEEPALIVED);
+        directives.needs_work(directive.id, gaps::USES_KEEPALIVED);
     }
 
     // keepalived searches PATH, but hooks and standby checks need an absolute path.
@@ -52,7 +52,7 @@ pub(super) fn is_copied(word: &str) -> bool {
 /// Returns whether a script's text seems to stop keepalived, which is a common way to give up the address.
 pub(super) fn stops_keepalived(script: &[u8]) -> bool {
     let is_name =
-        |word: &str| ["keepalived", "keepalived.service", "keepalived.pid"].iter().any(|it| word.ends_with(it));
+        |word: &str| ["keepalived", "keepalived.service", "keepalived.pid"].iter().any(|name| word.ends_with(name));
     String::from_utf8_lossy(script).lines().filter(|line| !line.trim_start().starts_with('#')).any(|line| {
         let mut words = line.split(|c: char| c.is_whitespace() || ";&|)>`'\"".contains(c));
         ["stop", "kill", "restart"].iter().any(|verb| line.contains(verb)) && words.any(is_name)
@@ -81,10 +81,10 @@ pub(super) fn for_shell(argv: &[String]) -> String {
 fn split(text: &str, unescapes: bool) -> Option<Vec<String>> {
     let (mut words, mut word, mut quote) = (Vec::new(), None::<String>, None);
     let mut rest = text;
-    while let Some(character) = take(&mut rest) {
+    while let Some(character) = pop_char(&mut rest) {
         match character {
             '\\' if unescapes => word.get_or_insert_default().push(unescape(&mut rest)?),
-            '\\' => word.get_or_insert_default().extend(['\\', take(&mut rest)?]),
+            '\\' => word.get_or_insert_default().extend(['\\', pop_char(&mut rest)?]),
             _ if quote == Some(character) => quote = None,
             '"' | '\'' if quote.is_none() => {
                 quote = Some(character);
@@ -98,7 +98,7 @@ fn split(text: &str, unescapes: bool) -> Option<Vec<String>> {
     quote.is_none().then_some(words)
 }
 
-fn take(text: &mut &str) -> Option<char> {
+fn pop_char(text: &mut &str) -> Option<char> {
     let first = text.chars().next()?;
     *text = &text[first.len_utf8()..];
     Some(first)
@@ -112,10 +112,10 @@ fn unescape(rest: &mut &str) -> Option<char> {
         *rest = &digits[length..];
         return Some(char::from_u32(code).filter(char::is_ascii).unwrap_or(char::REPLACEMENT_CHARACTER));
     }
-    Some(match take(rest)? {
+    Some(match pop_char(rest)? {
         'a' => '\x07',
         'b' => '\x08',
-        'c' => char::from_u32(u32::from(take(rest)?) & 0x1f)?,
+        'c' => char::from_u32(u32::from(pop_char(rest)?) & 0x1f)?,
         'E' => '\x1b',
         'f' => '\x0c',
         'n' => '\n',

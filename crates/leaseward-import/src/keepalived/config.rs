@@ -6,12 +6,16 @@ use std::ops::RangeInclusive;
 
 use super::tree::Directive;
 use super::{command, gaps, keywords};
-use crate::input::{CORRECT, ImportError, RENDER, is_placeholder};
+use crate::input::{FIX_CORRECT, FIX_RENDER, ImportError, is_placeholder};
 use crate::report::{Directives, Id};
 use crate::spec::{floating_ip, is_interface};
 
 /// The priority of a machine that owns the addresses. It always preempts, and keepalived ignores its weights.
 pub(super) const OWNER: u8 = 255;
+
+const DEFAULT_PRIORITY: u8 = 100;
+const DEFAULT_ADVERT_MS: u64 = 1000;
+const HOUR_MS: u64 = 3_600_000;
 
 /// One machine's configuration.
 #[derive(Default)]
@@ -36,7 +40,7 @@ pub(super) enum TrackerKind {
 #[derive(Clone)]
 pub(super) struct Tracker {
     pub(super) id: Id,
-    /// It is missing if it cannot be translated, which is already reported.
+    /// `None` if the command cannot be translated. The report already says so.
     pub(super) command: Option<Vec<String>>,
     pub(super) user: Option<String>,
     pub(super) interval_ms: u64,
@@ -48,12 +52,14 @@ pub(super) struct Tracker {
 }
 
 impl Tracker {
+    pub(super) const DEFAULT_INTERVAL_MS: u64 = 1000;
+
     pub(super) fn new(id: Id) -> Self {
         Self {
             id,
             command: None,
             user: None,
-            interval_ms: 1000,
+            interval_ms: Self::DEFAULT_INTERVAL_MS,
             timeout_ms: None,
             rise: 1,
             fall: 1,
@@ -134,11 +140,12 @@ pub(super) struct Group {
     pub(super) uses_weights: bool,
 }
 
-pub(super) fn read(machine: String, directives: &[Directive], ledger: &mut Directives) -> Result<Config, ImportError> {
-    let has_mail_server = directives.iter().flat_map(|it| &it.children).any(|it| it.keyword() == "smtp_server");
-    let mut reader = Reader { ledger, has_mail_server, config: Config { machine, ..Config::default() } };
+pub(super) fn read(machine: String, parsed: &[Directive], directives: &mut Directives) -> Result<Config, ImportError> {
+    let has_mail_server = parsed.iter().flat_map(|block| &block.children).any(|child| child.keyword() == "smtp_server");
+    let mut reader = Reader { directives, has_mail_server, config: Config { machine, ..Config::default() } };
     // A sync group usually comes before its instances.
-    let (groups, others): (Vec<_>, Vec<_>) = directives.iter().partition(|it| it.keyword() == "vrrp_sync_group");
+    let (groups, others): (Vec<_>, Vec<_>) =
+        parsed.iter().partition(|directive| directive.keyword() == "vrrp_sync_group");
     for directive in others.into_iter().chain(groups) {
         match directive.keyword() {
             "global_defs" => reader.globals(directive)?,
@@ -146,42 +153,46 @@ pub(super) fn read(machine: String, directives: &[Directive], ledger: &mut Direc
             "vrrp_track_process" => reader.tracker(directive, TrackerKind::Process)?,
             "vrrp_instance" => reader.instance(directive)?,
             "vrrp_sync_group" => reader.group(directive)?,
-            _ => keywords::judge(directive, reader.ledger),
+            _ => keywords::classify(directive, reader.directives),
         }
     }
 
-    let security = directives.iter().flat_map(|it| &it.children).find(|it| it.keyword() == "enable_script_security");
+    let security =
+        parsed.iter().flat_map(|block| &block.children).find(|child| child.keyword() == "enable_script_security");
     if let Some(security) = security.filter(|_| has_script_without_user(&reader.config)) {
-        reader.ledger.needs_work(security.id, gaps::DEFAULT_USER);
+        reader.directives.needs_work(security.id, gaps::DEFAULT_USER);
     }
     Ok(reader.config)
 }
 
 fn has_script_without_user(config: &Config) -> bool {
-    let blocks = config.instances.iter().map(|it| &it.block).chain(config.groups.iter().map(|it| &it.block));
+    let blocks =
+        config.instances.iter().map(|instance| &instance.block).chain(config.groups.iter().map(|group| &group.block));
     let scripts = config.trackers.iter().filter(|((kind, _), _)| *kind == TrackerKind::Script);
-    let mut users = scripts.map(|(_, it)| &it.user).chain(blocks.flat_map(|it| &it.notify).map(|it| &it.user));
+    let mut users = scripts
+        .map(|(_, tracker)| &tracker.user)
+        .chain(blocks.flat_map(|block| &block.notify).map(|notify| &notify.user));
     config.script_user.is_none() && users.any(Option::is_none)
 }
 
 struct Reader<'a> {
-    ledger: &'a mut Directives,
+    directives: &'a mut Directives,
     has_mail_server: bool,
     config: Config,
 }
 
 impl Reader<'_> {
     fn globals(&mut self, block: &Directive) -> Result<(), ImportError> {
-        self.ledger.container(block.id);
+        self.directives.container(block.id);
         for directive in &block.children {
             match directive.keyword() {
                 "script_user" => self.config.script_user = self.account(directive, &directive.words[1..]),
                 "smtp_alert" | "smtp_alert_vrrp" => self.mail(directive),
                 "vrrp_startup_delay" | "vrrp_delay_after_boot" => {
-                    let delay = self.number(directive, 1000, 0..=3_600_000, "the delay of `failback`")?;
+                    let delay = self.number(directive, 1000, 0..=HOUR_MS, "the delay of `failback`")?;
                     self.config.startup_delay_ms = self.config.startup_delay_ms.max(delay.unwrap_or(0));
                 }
-                _ => keywords::judge(directive, self.ledger),
+                _ => keywords::classify(directive, self.directives),
             }
         }
         Ok(())
@@ -189,16 +200,15 @@ impl Reader<'_> {
 
     fn mail(&mut self, directive: &Directive) {
         match directive.value() {
-            Some("false" | "off" | "no") => self.ledger.not_needed(directive.id, "it is off"),
+            Some("false" | "off" | "no") => self.directives.not_needed(directive.id, "it is off"),
             _ if !self.has_mail_server => {
-                self.ledger.not_needed(directive.id, "without smtp_server, keepalived sends no mail");
+                self.directives.not_needed(directive.id, "without smtp_server, keepalived sends no mail");
             }
-            _ => self.ledger.needs_work(directive.id, gaps::MAIL),
+            _ => self.directives.needs_work(directive.id, gaps::MAIL),
         }
     }
 
     fn tracker(&mut self, block: &Directive, kind: TrackerKind) -> Result<(), ImportError> {
-        const HOUR_MS: u64 = 3_600_000;
         let key = (kind, self.name(block)?);
         let mut tracker = Tracker::new(block.id);
 
@@ -206,16 +216,17 @@ impl Reader<'_> {
             match (kind, directive.keyword()) {
                 (_, "weight") => {
                     tracker.weight = self.weight(directive, &directive.words)?.unwrap_or_default();
-                    self.ledger.translated(directive.id, "decides whether a failure moves the address");
+                    self.directives.translated(directive.id, "decides whether a failure moves the address");
                 }
                 (TrackerKind::Script, "script") => {
-                    let (command, rest) = command::read(directive, self.ledger);
+                    let (command, rest) = command::read(directive, self.directives);
                     tracker.command = command;
                     self.translated(directive, "`check.command` and `standby_check.command`", rest.is_empty());
                 }
                 (TrackerKind::Script, "interval") => {
                     let interval = self.number(directive, 1000, 0..=HOUR_MS, "`interval` of the checks")?;
-                    tracker.interval_ms = interval.filter(|interval| *interval > 0).unwrap_or(1000);
+                    tracker.interval_ms =
+                        interval.filter(|interval| *interval > 0).unwrap_or(Tracker::DEFAULT_INTERVAL_MS);
                 }
                 (TrackerKind::Script, "timeout") => {
                     let timeout = self.number(directive, 1000, 0..=HOUR_MS, "`timeout` of the checks")?;
@@ -230,22 +241,24 @@ impl Reader<'_> {
                 (TrackerKind::Script, "user") => tracker.user = self.account(directive, &directive.words[1..]),
                 (TrackerKind::Process, "process") => {
                     tracker.command = Some(process_check(directive, block)).filter(|_| directive.value().is_some());
-                    self.ledger.translated(directive.id, "checks that run pgrep");
+                    self.directives.translated(directive.id, "checks that run pgrep");
                 }
                 (TrackerKind::Process, "param_match" | "full_command") => {
-                    self.ledger.translated(directive.id, "pgrep's pattern");
+                    self.directives.translated(directive.id, "pgrep's pattern");
                 }
                 (TrackerKind::Process, "quorum") if directive.value() == Some("1") => {
-                    self.ledger.not_needed(directive.id, "one process is the default");
+                    self.directives.not_needed(directive.id, "one process is the default");
                 }
-                (TrackerKind::Process, "quorum" | "quorum_max") => self.ledger.needs_work(directive.id, gaps::TRACKER),
+                (TrackerKind::Process, "quorum" | "quorum_max") => {
+                    self.directives.needs_work(directive.id, gaps::TRACKER);
+                }
                 (TrackerKind::Process, keyword @ ("delay" | "terminate_delay" | "fork_delay")) => {
                     let delay = self.number(directive, 1000, 0..=HOUR_MS, "repeated checks")?.unwrap_or(0);
                     let runs = delay.div_ceil(tracker.interval_ms) + 1;
                     tracker.fall = if keyword == "fork_delay" { tracker.fall } else { runs };
                     tracker.rise = if keyword == "terminate_delay" { tracker.rise } else { runs };
                 }
-                _ => keywords::judge(directive, self.ledger),
+                _ => keywords::classify(directive, self.directives),
             }
         }
 
@@ -273,7 +286,11 @@ impl Reader<'_> {
             return Ok(());
         }
 
-        let (mut priority, mut preempts, mut delay_ms, mut advert_ms, mut peers) = (None, true, 0, 1000, Vec::new());
+        let mut priority = None;
+        let mut preempts = true;
+        let mut delay_ms = 0;
+        let mut advert_ms = DEFAULT_ADVERT_MS;
+        let mut peers = Vec::new();
         for directive in &block.children {
             let id = directive.id;
             match directive.keyword() {
@@ -289,10 +306,10 @@ impl Reader<'_> {
                 }
                 "advert_int" => {
                     let detail = "the delay of `failback`; a failover waits for the machine's `timing.lease_ttl`";
-                    advert_ms = self.number(directive, 1000, 1..=255_000, detail)?.unwrap_or(1000);
+                    advert_ms = self.number(directive, 1000, 1..=255_000, detail)?.unwrap_or(DEFAULT_ADVERT_MS);
                     // Three intervals of a second are the default TTL.
                     if advert_ms < 1000 {
-                        self.ledger.needs_work(id, gaps::FAILOVER_TIME);
+                        self.directives.needs_work(id, gaps::FAILOVER_TIME);
                     }
                 }
                 "interface" => {
@@ -301,7 +318,8 @@ impl Reader<'_> {
                 }
                 "dont_track_primary" => {
                     instance.tracks_interface = false;
-                    self.ledger.not_needed(id, "only the link of an address counts, and only if a standby's is better");
+                    self.directives
+                        .not_needed(id, "only the link of an address counts, and only if a standby's is better");
                 }
                 keyword @ ("preempt" | "nopreempt") => {
                     preempts = keyword == "preempt";
@@ -320,19 +338,20 @@ impl Reader<'_> {
                 }
                 "unicast_src_ip" | "mcast_src_ip" => {
                     instance.source = directive.value().and_then(floating_ip);
-                    keywords::judge(directive, self.ledger);
+                    keywords::classify(directive, self.directives);
                 }
                 "unicast_peer" => {
                     peers = directive.children.iter().map(|peer| floating_ip(peer.keyword())).collect();
                     instance.peers = Some((id, 0));
-                    keywords::judge(directive, self.ledger);
+                    keywords::classify(directive, self.directives);
                 }
                 _ => self.common(directive, &mut instance.block)?,
             }
         }
 
         // The directives may come in any order, so keepalived's rules between them apply only now.
-        instance.priority = priority.map_or(if instance.is_master { OWNER } else { 100 }, |it| it as u8);
+        instance.priority =
+            priority.map_or(if instance.is_master { OWNER } else { DEFAULT_PRIORITY }, |value| value as u8);
         let must_preempt = instance.is_master || instance.priority == OWNER;
         let delay_ms = if must_preempt { 0 } else { delay_ms };
         // A backup takes over after it has missed three advertisements.
@@ -354,25 +373,25 @@ impl Reader<'_> {
                 "group" => {
                     self.list(directive);
                     for (line, name) in
-                        directive.children.iter().flat_map(|line| line.words.iter().map(move |it| (line, it)))
+                        directive.children.iter().flat_map(|line| line.words.iter().map(move |word| (line, word)))
                     {
                         match self.config.instances.iter().position(|instance| instance.block.name == *name) {
                             Some(index) => group.members.push(index),
-                            None => self.ledger.needs_work(line.id, gaps::UNDEFINED),
+                            None => self.directives.needs_work(line.id, gaps::UNDEFINED),
                         }
-                        self.ledger.translated(line.id, "its addresses are in the group's server");
+                        self.directives.translated(line.id, "its addresses are in the group's server");
                     }
                 }
                 "sync_group_tracking_weight" | "global_tracking" => {
                     group.uses_weights = true;
-                    self.ledger.translated(directive.id, "decides whether a failure moves the address");
+                    self.directives.translated(directive.id, "decides whether a failure moves the address");
                 }
                 _ => self.common(directive, &mut group.block)?,
             }
         }
 
         if group.members.is_empty() {
-            self.ledger.needs_work(block.id, gaps::UNDEFINED);
+            self.directives.needs_work(block.id, gaps::UNDEFINED);
         } else {
             self.config.groups.push(group);
         }
@@ -395,14 +414,14 @@ impl Reader<'_> {
                 return Ok(());
             }
             _ => {
-                keywords::judge(directive, self.ledger);
+                keywords::classify(directive, self.directives);
                 return Ok(());
             }
         };
 
         if block.notify.iter().any(|earlier| earlier.event == event) {
             self.duplicate(directive);
-        } else if let (Some(command), account) = command::read(directive, self.ledger) {
+        } else if let (Some(command), account) = command::read(directive, self.directives) {
             let user = if account.is_empty() { None } else { self.account(directive, &account) };
             block.notify.push(Notify { id: directive.id, event, command, user });
         }
@@ -424,16 +443,17 @@ impl Reader<'_> {
 
     /// Reads `ADDRESS[/PREFIX] [dev NAME] [OPTION...]`.
     fn address(&mut self, line: &Directive) -> Result<Address, ImportError> {
-        let (ip, prefix) = line.keyword().split_once('/').map_or((line.keyword(), None), |(ip, it)| (ip, Some(it)));
+        let (ip, prefix) =
+            line.keyword().split_once('/').map_or((line.keyword(), None), |(ip, prefix)| (ip, Some(prefix)));
         self.refuse_placeholder(line, ip)?;
-        let invalid = || self.ledger.place(line.id).error("this is not an address that can float", CORRECT);
+        let invalid = || self.directives.position(line.id).error("this is not an address that can float", FIX_CORRECT);
         let ip = floating_ip(ip).ok_or_else(invalid)?;
         let bits = if ip.is_ipv4() { 32 } else { 128 };
         let is_prefix = |prefix: &u8| *prefix <= bits;
         let prefix = prefix.map(|text| text.parse().ok().filter(is_prefix).ok_or_else(invalid)).transpose()?;
 
         let mut address =
-            Address { id: line.id, ip, prefix: prefix.filter(|it| (1..bits).contains(it)), interface: None };
+            Address { id: line.id, ip, prefix: prefix.filter(|length| (1..bits).contains(length)), interface: None };
         let mut options = line.words[1..].iter().map(String::as_str);
         while let Some(option) = options.next() {
             match option {
@@ -443,7 +463,7 @@ impl Reader<'_> {
                 // These have no effect on who answers for the address.
                 "label" | "brd" | "broadcast" | "preferred_lft" => _ = options.next(),
                 "no_track" | "-nodad" | "nodad" => {}
-                _ => self.ledger.needs_work(line.id, gaps::ADDRESS_OPTION),
+                _ => self.directives.needs_work(line.id, gaps::ADDRESS_OPTION),
             }
         }
         Ok(address)
@@ -454,7 +474,8 @@ impl Reader<'_> {
     }
 
     fn name(&mut self, block: &Directive) -> Result<String, ImportError> {
-        let missing = || self.ledger.place(block.id).error(format!("{} needs a name", block.keyword()), CORRECT);
+        let missing =
+            || self.directives.position(block.id).error(format!("{} needs a name", block.keyword()), FIX_CORRECT);
         let name = block.value().ok_or_else(missing)?;
         self.refuse_placeholder(block, name)?;
         Ok(name.to_owned())
@@ -462,29 +483,30 @@ impl Reader<'_> {
 
     /// Registers a block whose lines are its values.
     fn list(&mut self, block: &Directive) {
-        self.ledger.container(block.id);
+        self.directives.container(block.id);
         if block.words.len() > 1 {
-            self.ledger.needs_work(block.id, gaps::EXTRA_WORDS);
+            self.directives.needs_work(block.id, gaps::EXTRA_WORDS);
         }
     }
 
     fn duplicate(&mut self, directive: &Directive) {
-        self.ledger.needs_work(directive.id, gaps::DUPLICATE);
-        self.ledger.cover(directive.id);
+        self.directives.needs_work(directive.id, gaps::DUPLICATE);
+        self.directives.cover(directive.id);
     }
 
-    fn translated(&mut self, directive: &Directive, detail: &'static str, is_whole: bool) {
-        self.ledger.translated(directive.id, detail);
-        if !is_whole {
-            self.ledger.needs_work(directive.id, gaps::EXTRA_WORDS);
+    fn translated(&mut self, directive: &Directive, detail: &'static str, is_complete: bool) {
+        self.directives.translated(directive.id, detail);
+        if !is_complete {
+            self.directives.needs_work(directive.id, gaps::EXTRA_WORDS);
         }
     }
 
     fn refuse_placeholder(&self, directive: &Directive, word: &str) -> Result<(), ImportError> {
         match is_placeholder(word) {
-            true => {
-                Err(self.ledger.place(directive.id).error("the value is a placeholder that was not replaced", RENDER))
-            }
+            true => Err(self
+                .directives
+                .position(directive.id)
+                .error("the value is a placeholder that was not replaced", FIX_RENDER)),
             false => Ok(()),
         }
     }
@@ -493,7 +515,10 @@ impl Reader<'_> {
         let name = name.unwrap_or_default();
         self.refuse_placeholder(directive, name)?;
         if !is_interface(name) {
-            return Err(self.ledger.place(directive.id).error("an interface's name needs 1 to 15 characters", CORRECT));
+            return Err(self
+                .directives
+                .position(directive.id)
+                .error("an interface's name needs 1 to 15 characters", FIX_CORRECT));
         }
         Ok(name.to_owned())
     }
@@ -510,14 +535,15 @@ impl Reader<'_> {
         self.refuse_placeholder(directive, text)?;
         if text.starts_with(char::is_alphabetic) {
             let cause = format!("{} needs a number", directive.keyword());
-            return Err(self.ledger.place(directive.id).error(cause, CORRECT));
+            return Err(self.directives.position(directive.id).error(cause, FIX_CORRECT));
         }
 
         let number = text.parse::<f64>().ok().filter(|number| *number >= 0.0);
-        let number = number.map(|number| (number * f64::from(scale)).round() as u64).filter(|it| range.contains(it));
+        let number =
+            number.map(|number| (number * f64::from(scale)).round() as u64).filter(|scaled| range.contains(scaled));
         self.translated(directive, detail, directive.words.len() <= 2);
         if number.is_none() {
-            self.ledger.needs_work(directive.id, gaps::BAD_VALUE);
+            self.directives.needs_work(directive.id, gaps::BAD_VALUE);
         }
         Ok(number)
     }
@@ -529,14 +555,14 @@ impl Reader<'_> {
             ["weight", amount] | ["weight", amount, "noreverse"] => (amount, false),
             ["weight", amount, "reverse"] => (amount, true),
             _ => {
-                self.ledger.needs_work(directive.id, gaps::EXTRA_WORDS);
+                self.directives.needs_work(directive.id, gaps::EXTRA_WORDS);
                 return Ok(None);
             }
         };
         self.refuse_placeholder(directive, amount)?;
         let amount = amount.trim_start_matches('-').parse().ok();
         if amount.is_none() {
-            self.ledger.needs_work(directive.id, gaps::BAD_VALUE);
+            self.directives.needs_work(directive.id, gaps::BAD_VALUE);
         }
         Ok(amount.map(|amount| Weight { amount, is_reversed }))
     }
@@ -548,9 +574,9 @@ impl Reader<'_> {
                 && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
         };
         let user = words.first().filter(is_user);
-        self.ledger.translated(directive.id, "`user` of checks and hooks");
+        self.directives.translated(directive.id, "`user` of checks and hooks");
         if user.is_none() || words.iter().any(|group| Some(group) != user) {
-            self.ledger.needs_work(directive.id, gaps::ACCOUNT);
+            self.directives.needs_work(directive.id, gaps::ACCOUNT);
         }
         user.cloned()
     }
@@ -558,7 +584,7 @@ impl Reader<'_> {
 
 /// Returns the pgrep command for `process PATH [ARGUMENT...]` in this `vrrp_track_process` block.
 fn process_check(process: &Directive, block: &Directive) -> Vec<String> {
-    let option = |keyword| block.children.iter().find(|it| it.keyword() == keyword);
+    let option = |keyword| block.children.iter().find(|child| child.keyword() == keyword);
     let escape = |c: char| if r"\.[(){}*+?|^$".contains(c) { format!("\\{c}") } else { c.to_string() };
     let (words, matching) = (&process.words[1..], option("param_match"));
 

@@ -17,47 +17,52 @@ struct Call<'a> {
     user: Option<String>,
 }
 
-pub(super) fn add(views: &[View<'_>], server: &mut Server, ledger: &mut Directives) {
+pub(super) fn add(views: &[View<'_>], server: &mut Server, directives: &mut Directives) {
     for (step, is_start) in [("post_start", true), ("post_stop", false)] {
-        let lists: Vec<_> = views.iter().map(|view| calls(view, is_start, ledger)).collect();
-        report_differences(&lists, |call| (call.notify.id, (call.notify.command.clone(), call.user.clone())), ledger);
+        let lists: Vec<_> = views.iter().map(|view| calls(view, is_start, directives)).collect();
+        report_differences(
+            &lists,
+            |call| (call.notify.id, (call.notify.command.clone(), call.user.clone())),
+            directives,
+        );
 
         for Call { notify, .. } in lists.iter().flatten() {
             // keepalived also runs these on a machine that starts as a backup, which is how a database learns that it
             // is no longer the primary. A command line does not tell such a script from one that sends a message.
             if !is_start {
-                ledger.hold(notify.id, gaps::MAY_SET_ROLE, server);
+                directives.mark_unsafe(notify.id, gaps::MAY_SET_ROLE, server);
             } else if delegate(&notify.command).is_some() {
-                ledger.needs_work(notify.id, gaps::ESCAPES);
+                directives.needs_work(notify.id, gaps::ESCAPES);
             }
         }
-        server.hooks.extend(hook(&lists[0], ledger).map(|hook| (step, hook)));
+        server.hooks.extend(hook(&lists[0], directives).map(|hook| (step, hook)));
     }
 }
 
 /// Returns the scripts that one machine runs when it takes the addresses, or else when it gives them up.
-fn calls<'a>(view: &View<'a>, is_start: bool, ledger: &mut Directives) -> Vec<Call<'a>> {
+fn calls<'a>(view: &View<'a>, is_start: bool, directives: &mut Directives) -> Vec<Call<'a>> {
     let mut calls = Vec::new();
     for (index, block) in view.blocks().enumerate() {
         let call = |notify: &'a Notify, added| Call { notify, added, user: view.user(notify.user.as_ref()) };
 
         // keepalived has three scripts for giving up an address, and Leaseward has one hook.
         let events = if is_start { Event::Master..=Event::Master } else { Event::Backup..=Event::Stop };
-        let own = || block.notify.iter().filter(|notify| events.contains(&notify.event));
-        if let Some(chosen) = own().min_by_key(|notify| notify.event) {
-            for notify in own() {
-                ledger.translated(notify.id, if is_start { "`hooks.post_start`" } else { "`hooks.post_stop`" });
+        let scripts = || block.notify.iter().filter(|notify| events.contains(&notify.event));
+        if let Some(chosen) = scripts().min_by_key(|notify| notify.event) {
+            for notify in scripts() {
+                directives.translated(notify.id, if is_start { "`hooks.post_start`" } else { "`hooks.post_stop`" });
                 if notify.command != chosen.command {
-                    ledger.needs_work(notify.id, gaps::ONE_STOP_HOOK);
+                    directives.needs_work(notify.id, gaps::ONE_STOP_HOOK);
                 }
             }
             calls.push(call(chosen, Vec::new()));
         }
 
         if let Some(notify) = block.notify.iter().find(|notify| notify.event == Event::Any) {
-            let (kind, priority) = view.instances.get(index).map_or(("GROUP", 0), |it| ("INSTANCE", it.priority));
+            let (kind, priority) =
+                view.instances.get(index).map_or(("GROUP", 0), |instance| ("INSTANCE", instance.priority));
             let state = if is_start { "MASTER" } else { "BACKUP" };
-            ledger.translated(notify.id, "`hooks.post_start` and `hooks.post_stop`");
+            directives.translated(notify.id, "`hooks.post_start` and `hooks.post_stop`");
             calls.push(call(notify, [kind, &block.name, state, &priority.to_string()].map(String::from).into()));
         }
     }
@@ -68,16 +73,16 @@ fn calls<'a>(view: &View<'a>, is_start: bool, ledger: &mut Directives) -> Vec<Ca
 ///
 /// keepalived neither waits for a script, nor kills it, nor reads its exit code, whereas a slow or failed `post_stop`
 /// would keep the address from moving. The shell also drops the step's name, which a hook gets as its last argument.
-fn hook(calls: &[Call<'_>], ledger: &mut Directives) -> Option<Hook> {
+fn hook(calls: &[Call<'_>], directives: &mut Directives) -> Option<Hook> {
     let user = calls.first()?.user.clone();
     let mut script = String::new();
-    for Call { notify, added, user: own } in calls {
+    for Call { notify, added, user: call_user } in calls {
         let line = command::for_shell(&[&notify.command[..], added].concat());
-        if *own != user {
-            ledger.needs_work(notify.id, gaps::ACCOUNT);
+        if *call_user != user {
+            directives.needs_work(notify.id, gaps::ACCOUNT);
         }
         if script.len() + line.len() > TEXT_BYTES_MAX / 4 {
-            ledger.needs_work(notify.id, gaps::TOO_LONG);
+            directives.needs_work(notify.id, gaps::TOO_LONG);
         } else {
             script = format!("{script}{line} & ");
         }

@@ -1,4 +1,4 @@
-//! Judges the keywords that add nothing to a spec.
+//! Classifies the keywords that add nothing to a spec.
 
 use super::gaps;
 use super::tree::Directive;
@@ -69,22 +69,22 @@ fn find<T: Copy>(table: Table<T>, keyword: &str) -> Option<T> {
     table.iter().find(|(patterns, _)| patterns.split(' ').any(matches)).map(|(_, value)| *value)
 }
 
-/// Judges a directive and its block. An unknown keyword is left to the ledger, which reports it.
-pub(super) fn judge(directive: &Directive, ledger: &mut Directives) {
+/// Classifies a directive and its block. An unknown keyword stays unclassified, so the report lists it.
+pub(super) fn classify(directive: &Directive, directives: &mut Directives) {
     let (id, keyword) = (directive.id, directive.keyword());
     if let Some(gap) = find(GAPS, keyword) {
-        match why_harmless(directive, gap) {
-            Some(why) => ledger.not_needed(id, why),
-            None => ledger.needs_work(id, gap),
+        match harmless_reason(directive, gap) {
+            Some(reason) => directives.not_needed(id, reason),
+            None => directives.needs_work(id, gap),
         }
-    } else if let Some(why) = find(NOT_NEEDED, keyword) {
-        ledger.not_needed(id, why);
+    } else if let Some(reason) = find(NOT_NEEDED, keyword) {
+        directives.not_needed(id, reason);
     }
-    ledger.cover(id);
+    directives.cover(id);
 }
 
 /// Returns why a keyword of [`GAPS`] needs no work with this value, if it needs none.
-fn why_harmless(directive: &Directive, gap: Gap) -> Option<&'static str> {
+fn harmless_reason(directive: &Directive, gap: Gap) -> Option<&'static str> {
     match (gap, directive.value()) {
         (gaps::ROUTES | gaps::STATIC, None) if directive.children.is_empty() => Some("the block is empty"),
         (gaps::STRICT, Some("false" | "off" | "no")) | (gaps::FAILOVER_TIME, Some("3")) => Some("this is the default"),

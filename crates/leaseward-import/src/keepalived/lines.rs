@@ -8,17 +8,17 @@ use std::ops::Range;
 use leaseward_state::text::counted;
 
 use super::{Includes, Machine, gaps};
-use crate::input::{CORRECT, ImportError, RENDER, SPLIT, Source, has_template_markup};
+use crate::input::{FIX_CORRECT, FIX_RENDER, FIX_SPLIT, ImportError, Source, has_template_markup};
 use crate::limits::{DEPTH_MAX, INCLUDES_MAX, INPUT_BYTES_MAX, LINE_BYTES_MAX, LINES_MAX};
-use crate::report::{Directives, Place};
+use crate::report::{Directives, Position};
 
 /// A line that has directives or braces.
 pub(super) struct Line {
     pub(super) text: String,
-    pub(super) place: Place,
+    pub(super) position: Position,
 }
 
-impl Place {
+impl Position {
     pub(super) fn error(&self, cause: impl Into<String>, fix: &'static str) -> ImportError {
         ImportError::new(&self.file, Some(self.line), cause, fix)
     }
@@ -34,13 +34,13 @@ pub(super) fn read(
     machine: &Machine,
     machines: &BTreeSet<&str>,
     includes: &mut dyn Includes,
-    ledger: &mut Directives,
+    directives: &mut Directives,
 ) -> Result<Vec<Line>, ImportError> {
     let name = machine.name.clone().unwrap_or_default();
     let definitions =
         BTreeMap::from([("_INSTANCE".to_owned(), name), ("_PWD".to_owned(), "/etc/keepalived".to_owned())]);
     let mut reader =
-        Reader { machine, machines, includes, ledger, definitions, lines: Vec::new(), used: Used::default() };
+        Reader { machine, machines, includes, directives, definitions, lines: Vec::new(), used: Used::default() };
     reader.file(&machine.source, 0)?;
     Ok(reader.lines)
 }
@@ -49,7 +49,7 @@ struct Reader<'a> {
     machine: &'a Machine,
     machines: &'a BTreeSet<&'a str>,
     includes: &'a mut dyn Includes,
-    ledger: &'a mut Directives,
+    directives: &'a mut Directives,
     /// A value of several lines has newlines.
     definitions: BTreeMap<String, String>,
     lines: Vec<Line>,
@@ -66,13 +66,14 @@ struct Used {
 
 impl Reader<'_> {
     fn file(&mut self, source: &Source, depth: usize) -> Result<(), ImportError> {
-        let (text, file) = (source.text()?, source.path.as_str().into());
+        let text = source.text()?;
+        let file = source.path.as_str().into();
         let mut lines = (1..).zip(text.lines());
-        let place = |line| Place { file: std::rc::Rc::clone(&file), line };
-        self.spend(&place(1), source.bytes.len(), depth)?;
+        let position = |line| Position { file: std::rc::Rc::clone(&file), line };
+        self.charge(&position(1), source.bytes.len(), depth)?;
 
         while let Some((number, raw)) = lines.next() {
-            let mut text = without_comment(raw, &place(number))?;
+            let mut text = without_comment(raw, &position(number))?;
             // Only a definition continues after a backslash.
             let condition = if text.starts_with('@') { text.find('$').unwrap_or(0) } else { 0 };
             let is_definition = definition(&text[condition..]).is_some();
@@ -80,68 +81,68 @@ impl Reader<'_> {
                 text.pop();
                 let Some((number, raw)) = lines.next() else { break };
                 text.push('\n');
-                text += &without_comment(raw, &place(number))?;
+                text += &without_comment(raw, &position(number))?;
             }
-            self.line(text, &place(number), depth)?;
+            self.line(text, &position(number), depth)?;
         }
         Ok(())
     }
 
     /// Counts a line or a substitution against the limits.
-    fn spend(&mut self, place: &Place, bytes: usize, depth: usize) -> Result<(), ImportError> {
+    fn charge(&mut self, position: &Position, bytes: usize, depth: usize) -> Result<(), ImportError> {
         self.used.lines += 1;
         self.used.bytes += bytes;
         if depth > DEPTH_MAX {
             let cause = format!("includes or definitions are nested more than {DEPTH_MAX} deep");
-            return Err(place.error(cause, "check whether a file or a definition refers to itself"));
+            return Err(position.error(cause, "check whether a file or a definition refers to itself"));
         }
         if self.used.lines > LINES_MAX || self.used.bytes > INPUT_BYTES_MAX {
             let cause =
                 format!("the configuration expands to more than {LINES_MAX} lines or {} MiB", INPUT_BYTES_MAX >> 20);
-            return Err(place.error(cause, SPLIT));
+            return Err(position.error(cause, FIX_SPLIT));
         }
         Ok(())
     }
 
-    fn line(&mut self, text: String, place: &Place, depth: usize) -> Result<(), ImportError> {
+    fn line(&mut self, text: String, position: &Position, depth: usize) -> Result<(), ImportError> {
         let mut text = text.as_str().trim().to_owned();
         // A substitution can produce any kind of line, so each one starts the analysis again.
         while !text.is_empty() {
-            self.spend(place, text.len(), depth)?;
+            self.charge(position, text.len(), depth)?;
             if let Some(condition) = text.strip_prefix('@') {
-                text = self.conditional(condition, place).to_owned();
+                text = self.conditional(condition, position).to_owned();
             } else if let Some((name, value)) = definition(&text) {
-                let id = self.ledger.add(place, &format!("${name}"), None);
-                self.ledger.translated(id, "substituted where it is used");
+                let id = self.directives.add(position, &format!("${name}"), None);
+                self.directives.translated(id, "substituted where it is used");
                 self.definitions.insert(name.to_owned(), value.trim().to_owned());
                 break;
             } else if text.contains('\n') {
-                return text.lines().try_for_each(|line| self.line(line.to_owned(), place, depth + 1));
+                return text.lines().try_for_each(|line| self.line(line.to_owned(), position, depth + 1));
             } else if text.len() > LINE_BYTES_MAX {
-                return Err(place.error(format!("the line is longer than {LINE_BYTES_MAX} bytes"), CORRECT));
+                return Err(position.error(format!("the line is longer than {LINE_BYTES_MAX} bytes"), FIX_CORRECT));
             } else if text.starts_with('~') {
-                return self.repeat(&text, place, depth);
+                return self.repeat(&text, position, depth);
             } else if let Some((range, value)) = self.first_reference(&text) {
                 text.replace_range(range, value);
                 text = text.trim().to_owned();
             } else {
-                return self.plain(text, place, depth);
+                return self.plain(text, position, depth);
             }
         }
         Ok(())
     }
 
     /// Returns the rest of a line that begins with `@NAME` or `@^NAME`, or nothing if it is for other machines.
-    fn conditional<'t>(&mut self, text: &'t str, place: &Place) -> &'t str {
+    fn conditional<'t>(&mut self, text: &'t str, position: &Position) -> &'t str {
         let (condition, rest) = text.split_once([' ', '\t']).unwrap_or((text, ""));
         let name = condition.trim_start_matches('^');
         let applies = (self.machine.name.as_deref() == Some(name)) != condition.starts_with('^');
 
-        let id = self.ledger.add(place, &format!("@{condition}"), None);
+        let id = self.directives.add(position, &format!("@{condition}"), None);
         if self.machines.contains(name) {
-            self.ledger.translated(id, "applied to the machines that match");
+            self.directives.translated(id, "applied to the machines that match");
         } else {
-            self.ledger.needs_work(id, gaps::OTHER_MACHINE);
+            self.directives.needs_work(id, gaps::OTHER_MACHINE);
         }
         if applies { rest.trim() } else { "" }
     }
@@ -159,14 +160,14 @@ impl Reader<'_> {
     }
 
     /// Expands `~SEQ(NAME, START, STEP, END) TEXT` or `~LST(NAME, VALUE, ...) TEXT`.
-    fn repeat(&mut self, text: &str, place: &Place, depth: usize) -> Result<(), ImportError> {
-        let invalid = || place.error("this is not a valid ~SEQ or ~LST loop", CORRECT);
+    fn repeat(&mut self, text: &str, position: &Position, depth: usize) -> Result<(), ImportError> {
+        let invalid = || position.error("this is not a valid ~SEQ or ~LST loop", FIX_CORRECT);
         let (keyword, rest) = text.split_once('(').ok_or_else(invalid)?;
         let (header, body) = rest.split_once(')').ok_or_else(invalid)?;
         let mut header = header.to_owned();
         while let Some((range, value)) = self.first_reference(&header) {
             header.replace_range(range, value);
-            self.spend(place, header.len(), depth)?;
+            self.charge(position, header.len(), depth)?;
         }
 
         let (names, rounds) = match keyword.trim() {
@@ -177,53 +178,53 @@ impl Reader<'_> {
         }
         .ok_or_else(invalid)?;
         for values in rounds {
-            self.spend(place, header.len(), depth)?;
+            self.charge(position, header.len(), depth)?;
             let values = values.into_iter().chain(std::iter::repeat(String::new()));
             self.definitions.extend(names.iter().cloned().zip(values));
-            self.line(body.to_owned(), place, depth + 1)?;
+            self.line(body.to_owned(), position, depth + 1)?;
         }
         Ok(())
     }
 
     /// Handles a line in which nothing is left to substitute.
-    fn plain(&mut self, text: String, place: &Place, depth: usize) -> Result<(), ImportError> {
+    fn plain(&mut self, text: String, position: &Position, depth: usize) -> Result<(), ImportError> {
         // Inside quotes, `${NAME}` may be meant for a shell.
         if text.split(['"', '\'']).step_by(2).any(|unquoted| unquoted.contains("${")) {
-            return Err(place.error("the line uses a ${NAME} that the file does not define", RENDER));
+            return Err(position.error("the line uses a ${NAME} that the file does not define", FIX_RENDER));
         }
         if text.contains(char::REPLACEMENT_CHARACTER) && !has_password(&text) {
-            return Err(place.error("the line is not valid UTF-8", "convert the file with iconv, then import again"));
+            return Err(position.error("the line is not valid UTF-8", "convert the file with iconv, then import again"));
         }
 
         match text.split_once([' ', '\t']) {
             Some(("include" | "includer" | "includem" | "includew" | "includeb" | "includea", pattern)) => {
-                self.include(pattern.trim().trim_matches('"'), place, depth)
+                self.include(pattern.trim().trim_matches('"'), position, depth)
             }
             _ => {
-                self.lines.push(Line { text, place: place.clone() });
+                self.lines.push(Line { text, position: position.clone() });
                 Ok(())
             }
         }
     }
 
-    fn include(&mut self, pattern: &str, place: &Place, depth: usize) -> Result<(), ImportError> {
+    fn include(&mut self, pattern: &str, position: &Position, depth: usize) -> Result<(), ImportError> {
         self.used.includes += 1;
         if self.used.includes > INCLUDES_MAX {
-            return Err(place.error(format!("there are more than {INCLUDES_MAX} includes"), SPLIT));
+            return Err(position.error(format!("there are more than {INCLUDES_MAX} includes"), FIX_SPLIT));
         }
 
-        let id = self.ledger.add(place, &format!("include {pattern}"), None);
-        let Ok(sources) = self.includes.read(&self.machine.source.path, &place.file, pattern) else {
-            self.ledger.needs_work(id, gaps::NOT_INCLUDED);
+        let id = self.directives.add(position, &format!("include {pattern}"), None);
+        let Ok(sources) = self.includes.read(&self.machine.source.path, &position.file, pattern) else {
+            self.directives.needs_work(id, gaps::NOT_INCLUDED);
             return Ok(());
         };
-        self.ledger.translated(id, format!("read {}", counted(sources.len(), "file")));
+        self.directives.translated(id, format!("read {}", counted(sources.len(), "file")));
         sources.iter().try_for_each(|source| self.file(source, depth + 1))
     }
 }
 
 /// Removes a `#` or `!` comment outside double quotes. A backslash makes either character plain.
-fn without_comment(raw: &str, place: &Place) -> Result<String, ImportError> {
+fn without_comment(raw: &str, position: &Position) -> Result<String, ImportError> {
     let (mut text, mut is_quoted) = (String::new(), false);
     let mut characters = raw.chars();
     while let Some(character) = characters.next() {
@@ -244,10 +245,10 @@ fn without_comment(raw: &str, place: &Place) -> Result<String, ImportError> {
     let takes_template = ["docker", "podman", "kubectl"].iter().any(|program| text.contains(program));
     let has_markup = has_template_markup(&text) && !(takes_template && text.contains(['"', '\'']));
     if has_markup || raw.trim_start().starts_with("{#") {
-        return Err(place.error("this is a template that was not rendered", RENDER));
+        return Err(position.error("this is a template that was not rendered", FIX_RENDER));
     }
     if is_quoted && !has_password(&text) {
-        return Err(place.error("a double quote is not closed", CORRECT));
+        return Err(position.error("a double quote is not closed", FIX_CORRECT));
     }
     Ok(text.trim().to_owned())
 }

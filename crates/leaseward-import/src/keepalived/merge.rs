@@ -12,36 +12,38 @@ use super::{checks, gaps, hooks};
 use crate::report::Directives;
 use crate::spec::{Millis, Names, Server, Vip};
 
-pub(super) fn servers(configs: &[Config], ledger: &mut Directives) -> Vec<Server> {
+pub(super) fn servers(configs: &[Config], directives: &mut Directives) -> Vec<Server> {
     let mut names = Names::default();
     let mut servers = Vec::new();
-    for views in joined(configs) {
+    for views in views_by_server(configs) {
         let blocks = || views.iter().flat_map(View::blocks);
-        let named =
-            views.iter().find_map(|view| view.groups.first()).map_or(&views[0].instances[0].block, |it| &it.block);
-        let mut server = Server { name: names.claim(&named.name), ..Server::default() };
-        blocks().for_each(|block| ledger.translated(block.id, format!("servers/{}.toml", server.name)));
+        let name_block = views
+            .iter()
+            .find_map(|view| view.groups.first())
+            .map_or(&views[0].instances[0].block, |group| &group.block);
+        let mut server = Server { name: names.claim(&name_block.name), ..Server::default() };
+        blocks().for_each(|block| directives.translated(block.id, format!("servers/{}.toml", server.name)));
 
         if configs.len() > 1 {
-            place(&views, &mut server, ledger);
+            place(&views, &mut server, directives);
         }
-        add_addresses(&views, &mut server, ledger);
+        add_addresses(&views, &mut server, directives);
         if server.vips.is_empty() {
             // The instance only elects the machine on which the notify scripts run, and a server needs something to
             // run.
             server.command = Some(vec!["/bin/sleep".to_owned(), "infinity".to_owned()]);
         }
-        checks::add(&views, &mut server, ledger);
-        hooks::add(&views, &mut server, ledger);
+        checks::add(&views, &mut server, directives);
+        hooks::add(&views, &mut server, directives);
         servers.push(server);
     }
 
-    configs.iter().for_each(|config| checks::report_unused(config, ledger));
+    configs.iter().for_each(|config| checks::report_unused(config, directives));
     servers
 }
 
 /// Returns the views of each server, with the preferred machine first.
-fn joined(configs: &[Config]) -> Vec<Vec<View<'_>>> {
+fn views_by_server(configs: &[Config]) -> Vec<Vec<View<'_>>> {
     #[derive(PartialEq, Eq, PartialOrd, Ord)]
     enum Shared<'a> {
         Identity(&'a str, Option<u64>),
@@ -53,8 +55,8 @@ fn joined(configs: &[Config]) -> Vec<Vec<View<'_>>> {
     // shared address also joins two.
     let (mut numbers, mut first_with) = (Vec::new(), BTreeMap::new());
     for (machine, config) in configs.iter().enumerate() {
-        for (own, instance) in config.instances.iter().enumerate() {
-            let groups = config.groups.iter().enumerate().filter(|(_, group)| group.members.contains(&own));
+        for (instance_index, instance) in config.instances.iter().enumerate() {
+            let groups = config.groups.iter().enumerate().filter(|(_, group)| group.members.contains(&instance_index));
             let shared = groups
                 .map(|(index, _)| Shared::Group { machine, index })
                 .chain([Shared::Identity(&instance.block.name, instance.router_id)])
@@ -62,9 +64,12 @@ fn joined(configs: &[Config]) -> Vec<Vec<View<'_>>> {
             let at = numbers.len();
             numbers.push(at);
             for key in shared {
-                let (other, own) = (numbers[*first_with.entry(key).or_insert(at)], numbers[at]);
-                if other != own {
-                    numbers.iter_mut().filter(|it| **it == other.max(own)).for_each(|it| *it = other.min(own));
+                let (other, current) = (numbers[*first_with.entry(key).or_insert(at)], numbers[at]);
+                if other != current {
+                    numbers
+                        .iter_mut()
+                        .filter(|number| **number == other.max(current))
+                        .for_each(|number| *number = other.min(current));
                 }
             }
         }
@@ -73,14 +78,14 @@ fn joined(configs: &[Config]) -> Vec<Vec<View<'_>>> {
     let mut servers: BTreeMap<usize, Vec<View<'_>>> = BTreeMap::new();
     let mut numbers = numbers.into_iter();
     for config in configs {
-        for ((own, instance), number) in config.instances.iter().enumerate().zip(&mut numbers) {
+        for ((instance_index, instance), number) in config.instances.iter().enumerate().zip(&mut numbers) {
             let views = servers.entry(number).or_default();
             if !views.last().is_some_and(|view| std::ptr::eq(view.config, config)) {
                 views.push(View { config, instances: Vec::new(), groups: Vec::new() });
             }
             let view = views.last_mut().expect("one was just added");
             view.instances.push(instance);
-            view.groups.extend(config.groups.iter().filter(|group| group.members[0] == own));
+            view.groups.extend(config.groups.iter().filter(|group| group.members[0] == instance_index));
         }
     }
 
@@ -91,10 +96,10 @@ fn joined(configs: &[Config]) -> Vec<Vec<View<'_>>> {
 }
 
 /// Sets `candidates` and `failback`.
-fn place(views: &[View<'_>], server: &mut Server, ledger: &mut Directives) {
+fn place(views: &[View<'_>], server: &mut Server, directives: &mut Directives) {
     server.candidates = views.iter().map(|view| view.config.machine.clone()).collect();
     match views {
-        [only] => ledger.needs_work(only.instances[0].block.id, gaps::ALONE),
+        [only] => directives.needs_work(only.instances[0].block.id, gaps::ALONE),
         // A machine preempts only one of lower priority.
         [first, second, ..] if first.priority() > second.priority() => {
             server.failback = first.preempts_after_ms().map(|delay| format!("auto-after {}", Millis(delay)));
@@ -102,35 +107,38 @@ fn place(views: &[View<'_>], server: &mut Server, ledger: &mut Directives) {
         _ => {}
     }
     if views.len() > 2 && views[1].preempts_after_ms().is_some() {
-        ledger.note("an address returns only to its first candidate: the second does not take it from the third");
+        directives.note("an address returns only to its first candidate: the second does not take it from the third");
     }
 
     for (id, peers) in views.iter().flat_map(|view| &view.instances).filter_map(|instance| instance.peers) {
         if peers >= views.len() {
-            ledger.needs_work(id, gaps::MISSING_PEER);
+            directives.needs_work(id, gaps::MISSING_PEER);
         }
     }
     for [better, worse] in views.array_windows() {
-        let outranks =
-            |it: &Instance, other: &Instance| it.router_id == other.router_id && it.priority > other.priority;
-        for instance in worse.instances.iter().filter(|it| better.instances.iter().any(|other| outranks(it, other))) {
-            ledger.needs_work(instance.block.id, gaps::MIXED_PRIORITIES);
+        let outranks = |instance: &Instance, other: &Instance| {
+            instance.router_id == other.router_id && instance.priority > other.priority
+        };
+        for instance in
+            worse.instances.iter().filter(|instance| better.instances.iter().any(|other| outranks(instance, other)))
+        {
+            directives.needs_work(instance.block.id, gaps::MIXED_PRIORITIES);
         }
     }
 }
 
-fn add_addresses(views: &[View<'_>], server: &mut Server, ledger: &mut Directives) {
+fn add_addresses(views: &[View<'_>], server: &mut Server, directives: &mut Directives) {
     let mut positions = BTreeMap::new();
     for view in views {
         if view.instances.len() > view.groups.first().map_or(1, |group| group.members.len()) {
-            view.instances.iter().for_each(|instance| ledger.needs_work(instance.block.id, gaps::JOINED));
+            view.instances.iter().for_each(|instance| directives.needs_work(instance.block.id, gaps::JOINED));
         }
-        for address in view.instances.iter().flat_map(|it| &it.addresses) {
+        for address in view.instances.iter().flat_map(|instance| &instance.addresses) {
             let position = *positions.entry(address.ip).or_insert(server.vips.len());
             match server.vips.get_mut(position) {
                 Some(vip) if vip.interface != address.interface => {
                     vip.interface = None;
-                    ledger.needs_work(address.id, gaps::MIXED_INTERFACES);
+                    directives.needs_work(address.id, gaps::MIXED_INTERFACES);
                 }
                 Some(_) => {}
                 None => server.vips.push(Vip { ip: address.ip, interface: address.interface.clone() }),
@@ -138,12 +146,16 @@ fn add_addresses(views: &[View<'_>], server: &mut Server, ledger: &mut Directive
             if let Some(prefix) = address.prefix {
                 server.prefixes.entry(address.ip).or_insert(prefix);
             }
-            ledger.translated(address.id, "`vips`, without a label");
+            directives.translated(address.id, "`vips`, without a label");
         }
     }
 
     let addresses = |view: &View<'_>| {
-        view.instances.iter().flat_map(|it| &it.addresses).map(|it| (it.id, (it.ip, it.prefix))).collect()
+        view.instances
+            .iter()
+            .flat_map(|instance| &instance.addresses)
+            .map(|address| (address.id, (address.ip, address.prefix)))
+            .collect()
     };
-    report_differences(&views.iter().map(addresses).collect::<Vec<Vec<_>>>(), |address| *address, ledger);
+    report_differences(&views.iter().map(addresses).collect::<Vec<Vec<_>>>(), |address| *address, directives);
 }

@@ -74,55 +74,63 @@ impl Agent<'_> {
 }
 
 /// The addresses and units that servers already have.
-pub(super) type Taken = BTreeSet<String>;
+pub(super) type ClaimedResources = BTreeSet<String>;
 
 pub(super) fn translate(
     cib: &mut Cib<'_>,
     agent: Agent<'_>,
     parameters: &Pairs<'_>,
     draft: &mut Draft,
-    taken: &mut Taken,
+    claimed: &mut ClaimedResources,
 ) {
     // Which disk or address a conditional parameter names is unknown.
-    parameters.conditional.iter().for_each(|id| cib.ledger.hold(*id, gaps::CONDITIONAL, &mut draft.server));
-    if parameters.all.iter().map(|(name, pair)| name.len() + pair.value.len() + 8).sum::<usize>() > TEXT_BYTES_MAX {
-        cib.ledger.cover(draft.id);
+    parameters.conditional.iter().for_each(|id| cib.directives.mark_unsafe(*id, gaps::CONDITIONAL, &mut draft.server));
+    if parameters.by_name.iter().map(|(name, pair)| name.len() + pair.value.len() + 8).sum::<usize>() > TEXT_BYTES_MAX {
+        cib.directives.cover(draft.id);
         return draft.placeholder(cib, gaps::TOO_LONG);
     }
 
     let translated = match (agent.class, agent.provider, agent.kind) {
-        ("ocf", "heartbeat", "IPaddr" | "IPaddr2" | "IPv6addr") => address(cib, parameters, draft, taken),
+        ("ocf", "heartbeat", "IPaddr" | "IPaddr2" | "IPv6addr") => address(cib, parameters, draft, claimed),
         ("ocf", "heartbeat", "Filesystem") => mount(cib, parameters, draft),
         ("ocf", ..) => ocf(cib, agent, parameters, draft),
-        ("systemd" | "service" | "lsb", ..) => unit(cib, agent, parameters, draft, taken),
+        ("systemd" | "service" | "lsb", ..) => unit(cib, agent, parameters, draft, claimed),
         _ => Err(gaps::CLASS),
     };
     if let Err(gap) = translated {
-        parameters.all.values().for_each(|pair| cib.ledger.not_needed(pair.id, "the spec is only a placeholder"));
+        parameters
+            .by_name
+            .values()
+            .for_each(|pair| cib.directives.not_needed(pair.id, "the spec is only a placeholder"));
         draft.placeholder(cib, gap);
     }
 }
 
-/// Judges each parameter by the lists of its name, which are separated by spaces.
-fn judge(
+/// Classifies each parameter by the lists of its name, which are separated by spaces.
+fn classify(
     cib: &mut Cib<'_>,
     parameters: &Pairs<'_>,
     (used, key): (&str, &'static str),
-    (unused, why): (&str, &'static str),
+    (unused, reason): (&str, &'static str),
 ) {
-    for (name, pair) in &parameters.all {
+    for (name, pair) in &parameters.by_name {
         let is_in = |list: &str| list.split(' ').any(|known| known == name);
         if is_in(used) {
-            cib.ledger.translated(pair.id, key);
+            cib.directives.translated(pair.id, key);
         } else if is_in(unused) {
-            cib.ledger.not_needed(pair.id, why);
+            cib.directives.not_needed(pair.id, reason);
         } else {
-            cib.ledger.needs_work(pair.id, gaps::PARAMETER);
+            cib.directives.needs_work(pair.id, gaps::PARAMETER);
         }
     }
 }
 
-fn address(cib: &mut Cib<'_>, parameters: &Pairs<'_>, draft: &mut Draft, taken: &mut Taken) -> Result<(), Gap> {
+fn address(
+    cib: &mut Cib<'_>,
+    parameters: &Pairs<'_>,
+    draft: &mut Draft,
+    claimed: &mut ClaimedResources,
+) -> Result<(), Gap> {
     let text = parameters.value("ip").or(parameters.value("ipv6addr")).unwrap_or_default();
     let ip = text.trim().split('/').next().and_then(floating_ip).ok_or(gaps::INCOMPLETE)?;
     // `eth0:1` is an interface with a label.
@@ -136,8 +144,8 @@ fn address(cib: &mut Cib<'_>, parameters: &Pairs<'_>, draft: &mut Draft, taken: 
     if draft.server.per_machine {
         return Err(gaps::CLONED_ADDRESS);
     }
-    if !taken.insert(ip.to_string()) {
-        return Err(gaps::TAKEN);
+    if !claimed.insert(ip.to_string()) {
+        return Err(gaps::DUPLICATE_RESOURCE);
     }
 
     draft.server.vips.push(Vip { ip, interface: interface.map(str::to_owned) });
@@ -146,8 +154,8 @@ fn address(cib: &mut Cib<'_>, parameters: &Pairs<'_>, draft: &mut Draft, taken: 
     }
     let unused = "broadcast iflabel arp_interval arp_count arp_count_refresh arp_bg arp_mac arp_sender \
                   send_arp_opts flush_routes run_arping nodad preferred_lft monitor_retries";
-    let why = "the agent adds the address without a label, and announces it";
-    judge(cib, parameters, ("ip ipv6addr nic cidr_netmask netmask noprefixroute", "`vips`"), (unused, why));
+    let reason = "the agent adds the address without a label, and announces it";
+    classify(cib, parameters, ("ip ipv6addr nic cidr_netmask netmask noprefixroute", "`vips`"), (unused, reason));
 
     // These are needless only with their default values.
     for (name, default, gap) in [
@@ -157,8 +165,8 @@ fn address(cib: &mut Cib<'_>, parameters: &Pairs<'_>, draft: &mut Draft, taken: 
         ("arp_mac", "ffffffffffff", gaps::ANNOUNCEMENT),
         ("preferred_lft", "forever", gaps::PARAMETER),
     ] {
-        if let Some(pair) = parameters.all.get(name).filter(|pair| !["", default].contains(&pair.value)) {
-            cib.ledger.needs_work(pair.id, gap);
+        if let Some(pair) = parameters.by_name.get(name).filter(|pair| !["", default].contains(&pair.value)) {
+            cib.directives.needs_work(pair.id, gap);
         }
     }
     Ok(())
@@ -175,7 +183,9 @@ fn prefix_length(ip: IpAddr, mask: &str) -> Option<u8> {
 
 fn mount(cib: &mut Cib<'_>, parameters: &Pairs<'_>, draft: &mut Draft) -> Result<(), Gap> {
     let value = |name| parameters.value(name).map(str::trim).filter(|value| !value.is_empty()).ok_or(gaps::INCOMPLETE);
-    let (device, at, kind) = (value("device")?, value("directory")?.trim_end_matches('/'), value("fstype")?);
+    let device = value("device")?;
+    let at = value("directory")?.trim_end_matches('/');
+    let kind = value("fstype")?;
     if !at.starts_with('/') || at.split('/').any(|part| part == "..") {
         return Err(gaps::INCOMPLETE);
     }
@@ -198,15 +208,15 @@ fn mount(cib: &mut Cib<'_>, parameters: &Pairs<'_>, draft: &mut Draft) -> Result
         // F4 keeps the spec safe even if the user only deletes its `todo`.
         draft.server.requires_fence = Some("F4");
         let gap = if draft.server.per_machine { gaps::CLUSTER_FILE_SYSTEM } else { gaps::SHARED_DISK };
-        cib.ledger.hold(draft.id, gap, &mut draft.server);
+        cib.directives.mark_unsafe(draft.id, gap, &mut draft.server);
     }
 
     draft.server.mounts.push(mount);
     let unused = "force_unmount fast_stop signal_delay term_signals kill_signals statusfile_prefix";
-    let why = "the agent ends the server's processes, unmounts, and verifies that";
-    judge(cib, parameters, ("device directory fstype options", "`mounts`"), (unused, why));
+    let reason = "the agent ends the server's processes, unmounts, and verifies that";
+    classify(cib, parameters, ("device directory fstype options", "`mounts`"), (unused, reason));
     if parameters.flag("force_unmount") != Some(false) {
-        cib.ledger.needs_work(draft.id, gaps::BUSY_MOUNT);
+        cib.directives.needs_work(draft.id, gaps::BUSY_MOUNT);
     }
     Ok(())
 }
@@ -216,28 +226,29 @@ fn unit(
     agent: Agent<'_>,
     parameters: &Pairs<'_>,
     draft: &mut Draft,
-    taken: &mut Taken,
+    claimed: &mut ClaimedResources,
 ) -> Result<(), Gap> {
-    let has_type =
-        [".service", ".socket", ".target", ".mount", ".timer", ".path"].iter().any(|it| agent.kind.ends_with(it));
+    let has_type = [".service", ".socket", ".target", ".mount", ".timer", ".path"]
+        .iter()
+        .any(|suffix| agent.kind.ends_with(suffix));
     let unit = if has_type { agent.kind.to_owned() } else { format!("{}.service", agent.kind) };
     check_unit_name(&unit).map_err(|_| gaps::CLASS)?;
-    if !taken.insert(unit.clone()) {
-        return Err(gaps::TAKEN);
+    if !claimed.insert(unit.clone()) {
+        return Err(gaps::DUPLICATE_RESOURCE);
     }
 
     if agent.class == "lsb" {
-        cib.ledger.needs_work(draft.id, gaps::INIT_SCRIPT);
+        cib.directives.needs_work(draft.id, gaps::INIT_SCRIPT);
     }
     // The work of these units is done by the kernel or by another daemon, so killing their processes stops nothing.
     let outlives =
         ["nfs-server", "nfs-kernel-server", "nfsserver", "nfs", "drbd", "target", "iscsi", "libvirtd", "docker"];
     if unit.strip_suffix(".service").is_some_and(|name| outlives.contains(&name)) && !draft.server.per_machine {
         draft.server.requires_fence = Some("F4");
-        cib.ledger.hold(draft.id, gaps::OUTLIVES, &mut draft.server);
+        cib.directives.mark_unsafe(draft.id, gaps::OUTLIVES, &mut draft.server);
     }
     draft.server.unit = Some(unit);
-    parameters.all.values().for_each(|pair| cib.ledger.needs_work(pair.id, gaps::PARAMETER));
+    parameters.by_name.values().for_each(|pair| cib.directives.needs_work(pair.id, gaps::PARAMETER));
     Ok(())
 }
 
@@ -252,23 +263,23 @@ fn ocf(cib: &mut Cib<'_>, agent: Agent<'_>, parameters: &Pairs<'_>, draft: &mut 
     }
 
     let mut ocf = Ocf { agent: format!("{}:{}", agent.provider, agent.kind), ..Ocf::default() };
-    for (name, pair) in &parameters.all {
+    for (name, pair) in &parameters.by_name {
         if is_word(name) {
             ocf.params.insert(name.clone(), pair.value.to_owned());
-            cib.ledger.translated(pair.id, "`ocf.params`");
+            cib.directives.translated(pair.id, "`ocf.params`");
         }
         // `lrm://` stands for a secret that Pacemaker keeps outside the CIB.
         if !is_word(name) || pair.value == "lrm://" {
-            cib.ledger.hold(pair.id, gaps::BAD_VALUE, &mut draft.server);
+            cib.directives.mark_unsafe(pair.id, gaps::BAD_VALUE, &mut draft.server);
         }
     }
     draft.server.ocf = Some(ocf);
 
     // An agent of another provider, such as Lustre's, shows by its parameters that it manages a disk.
-    let has_disk = parameters.all.values().any(|pair| pair.value.starts_with("/dev/") && pair.value != "/dev/null");
+    let has_disk = parameters.by_name.values().any(|pair| pair.value.starts_with("/dev/") && pair.value != "/dev/null");
     if let Some(gap) = agent.find(UNSAFE).or(has_disk.then_some(gaps::OUTLIVES)) {
         draft.server.requires_fence = (gap == gaps::OUTLIVES).then_some("F4");
-        cib.ledger.hold(draft.id, gap, &mut draft.server);
+        cib.directives.mark_unsafe(draft.id, gap, &mut draft.server);
     }
     Ok(())
 }

@@ -2,7 +2,7 @@
 
 use super::cib::{Cib, Element, Pair, Pairs};
 use super::{gaps, values};
-use crate::input::{ImportError, SPLIT};
+use crate::input::{FIX_SPLIT, ImportError};
 use crate::limits::{MACHINE_NAME_BYTES_MAX, MACHINES_MAX};
 use crate::spec::valid_name;
 
@@ -22,7 +22,8 @@ pub(super) struct ClusterNode<'a> {
 }
 
 /// Properties that tune or describe Pacemaker itself, or that matter only with a fence device.
-const OWN_PROPERTIES: &str = "dc-version dc-deadtime cluster-infrastructure cluster-name last-lrm-refresh cluster-delay \
+const PACEMAKER_PROPERTIES: &str = "dc-version dc-deadtime cluster-infrastructure cluster-name \
+    last-lrm-refresh cluster-delay \
     pe-input-series-max pe-error-series-max pe-warn-series-max shutdown-escalation batch-limit node-action-limit \
     migration-limit load-threshold cluster-recheck-interval cluster-ipc-limit election-timeout transition-delay \
     transition-idle-timeout transition-timeout crmd-transition-delay crmd-integration-timeout crmd-finalization-timeout \
@@ -35,14 +36,14 @@ const OWN_PROPERTIES: &str = "dc-version dc-deadtime cluster-infrastructure clus
 
 pub(super) fn read<'a>(cib: &mut Cib<'a>) -> Result<Cluster<'a>, ImportError> {
     let properties = cib.pairs(&cib.sections("crm_config"), "cluster_property_set");
-    properties.all.iter().for_each(|(name, pair)| judge_property(cib, name, *pair));
+    properties.by_name.iter().for_each(|(name, pair)| classify_property(cib, name, *pair));
 
     let mut resource_defaults = cib.pairs(&cib.sections("rsc_defaults"), "meta_attributes");
     let mut operation_defaults = cib.pairs(&cib.sections("op_defaults"), "meta_attributes");
     // Before Pacemaker 2, properties held these defaults.
     let inherit = |defaults: &mut Pairs<'a>, name: &str, property| {
-        if let Some(pair) = properties.all.get(property) {
-            defaults.all.entry(name.to_owned()).or_insert(*pair);
+        if let Some(pair) = properties.by_name.get(property) {
+            defaults.by_name.entry(name.to_owned()).or_insert(*pair);
         }
     };
     inherit(&mut resource_defaults, "resource-stickiness", "default-resource-stickiness");
@@ -57,29 +58,31 @@ pub(super) fn read<'a>(cib: &mut Cib<'a>) -> Result<Cluster<'a>, ImportError> {
     let nodes = nodes(cib, &properties)?;
     // Corosync's `two_node` lets one node of a pair go on, and is not in the CIB.
     if nodes.len() == 2 {
-        cib.ledger.note("two machines survive the loss of one only with a witness or PostgreSQL (see how-to/two-machines.md in the manual)");
+        cib.directives.note("two machines survive the loss of one only with a witness or PostgreSQL (see how-to/two-machines.md in the manual)");
     }
     Ok(Cluster { nodes, properties, resource_defaults, operation_defaults })
 }
 
-fn judge_property(cib: &mut Cib<'_>, name: &str, Pair { id, value }: Pair<'_>) {
+fn classify_property(cib: &mut Cib<'_>, name: &str, Pair { id, value }: Pair<'_>) {
     let is_on = values::boolean(value) == Some(true);
-    let ledger = &mut cib.ledger;
+    let directives = &mut cib.directives;
     match name {
-        "symmetric-cluster" => ledger.translated(id, "decides which machines are `candidates`"),
-        "no-quorum-policy" if ["ignore", "freeze", "demote"].contains(&value) => ledger.needs_work(id, gaps::QUORUM),
-        "no-quorum-policy" => ledger.not_needed(id, "without a quorum, Leaseward always stops every server"),
-        "start-failure-is-fatal" => ledger.not_needed(id, "a failed start is retried, and then the server moves"),
-        "maintenance-mode" if is_on => ledger.needs_work(id, gaps::MAINTENANCE),
-        "have-watchdog" if is_on => ledger.needs_work(id, gaps::WATCHDOG),
-        "shutdown-lock" if is_on => ledger.needs_work(id, gaps::MAINTENANCE),
-        "stonith-watchdog-timeout" | "fencing-watchdog-timeout"
-            if values::duration(value).is_none_or(|it| it.0 > 0) =>
-        {
-            ledger.needs_work(id, gaps::WATCHDOG);
+        "symmetric-cluster" => directives.translated(id, "decides which machines are `candidates`"),
+        "no-quorum-policy" if ["ignore", "freeze", "demote"].contains(&value) => {
+            directives.needs_work(id, gaps::QUORUM);
         }
-        "placement-strategy" if value != "default" => ledger.needs_work(id, gaps::CAPACITY),
-        "node-health-strategy" if value != "none" => ledger.needs_work(id, gaps::HEALTH),
+        "no-quorum-policy" => directives.not_needed(id, "without a quorum, Leaseward always stops every server"),
+        "start-failure-is-fatal" => directives.not_needed(id, "a failed start is retried, and then the server moves"),
+        "maintenance-mode" if is_on => directives.needs_work(id, gaps::MAINTENANCE),
+        "have-watchdog" if is_on => directives.needs_work(id, gaps::WATCHDOG),
+        "shutdown-lock" if is_on => directives.needs_work(id, gaps::MAINTENANCE),
+        "stonith-watchdog-timeout" | "fencing-watchdog-timeout"
+            if values::duration(value).is_none_or(|timeout| timeout.0 > 0) =>
+        {
+            directives.needs_work(id, gaps::WATCHDOG);
+        }
+        "placement-strategy" if value != "default" => directives.needs_work(id, gaps::CAPACITY),
+        "node-health-strategy" if value != "none" => directives.needs_work(id, gaps::HEALTH),
         "maintenance-mode"
         | "have-watchdog"
         | "shutdown-lock"
@@ -87,16 +90,16 @@ fn judge_property(cib: &mut Cib<'_>, name: &str, Pair { id, value }: Pair<'_>) {
         | "fencing-watchdog-timeout"
         | "placement-strategy"
         | "node-health-strategy"
-        | "stop-all-resources" => ledger.not_needed(id, "it is off"),
-        // The resources that inherit these judge them.
+        | "stop-all-resources" => directives.not_needed(id, "it is off"),
+        // The resources that inherit these classify them.
         "default-resource-stickiness"
         | "default-migration-threshold"
         | "is-managed-default"
         | "default-action-timeout" => {}
-        _ if OWN_PROPERTIES.split(' ').any(|own| own == name) => {
-            ledger.not_needed(id, "it configures Pacemaker itself, or its fence devices");
+        _ if PACEMAKER_PROPERTIES.split(' ').any(|property| property == name) => {
+            directives.not_needed(id, "it configures Pacemaker itself, or its fence devices");
         }
-        _ => ledger.needs_work(id, gaps::UNKNOWN),
+        _ => directives.needs_work(id, gaps::UNKNOWN),
     }
 }
 
@@ -110,27 +113,27 @@ fn nodes<'a>(cib: &mut Cib<'a>, properties: &Pairs<'a>) -> Result<Vec<ClusterNod
             continue;
         }
         if nodes.len() == MACHINES_MAX {
-            return Err(cib.error(element, format!("there are more than {MACHINES_MAX} nodes"), SPLIT));
+            return Err(cib.error(element, format!("there are more than {MACHINES_MAX} nodes"), FIX_SPLIT));
         }
 
-        cib.ledger.translated(id, format!("the machine {machine} in `candidates`"));
+        cib.directives.translated(id, format!("the machine {machine} in `candidates`"));
         let is_repeated = nodes.iter().any(|other| other.machine == machine);
         if machine != uname || is_repeated {
-            cib.ledger.needs_work(id, gaps::NODE_NAME);
+            cib.directives.needs_work(id, gaps::NODE_NAME);
         }
         if element.attribute("type") == Some("remote") {
-            cib.ledger.needs_work(id, gaps::REMOTE_NODE);
+            cib.directives.needs_work(id, gaps::REMOTE_NODE);
         }
         if !Cib::has_only(element, "uname type") {
-            cib.ledger.needs_work(id, gaps::UNKNOWN);
+            cib.directives.needs_work(id, gaps::UNKNOWN);
         }
 
         let attributes = cib.pairs(&[element], "instance_attributes");
-        for (name, Pair { id, value }) in &attributes.all {
+        for (name, Pair { id, value }) in &attributes.by_name {
             if ["standby", "maintenance"].contains(&name.as_str()) && values::boolean(value) == Some(true) {
-                cib.ledger.needs_work(*id, gaps::MAINTENANCE);
+                cib.directives.needs_work(*id, gaps::MAINTENANCE);
             } else {
-                cib.ledger.not_needed(*id, "location rules are evaluated with its present value");
+                cib.directives.not_needed(*id, "location rules are evaluated with its present value");
             }
         }
         utilization(cib, element, properties);
@@ -153,7 +156,7 @@ fn natural_order(name: &str) -> Vec<String> {
     runs.map(|run| if run[0].is_ascii_digit() { format!("{:0>20}", text(run)) } else { text(run) }).collect()
 }
 
-/// Judges the capacities of a node or a resource.
+/// Classifies the capacities of a node or a resource.
 pub(super) fn utilization<'a>(cib: &mut Cib<'a>, owner: Element<'a>, properties: &Pairs<'a>) {
     for set in cib.named(owner, "utilization") {
         match properties.value("placement-strategy").unwrap_or("default") {

@@ -3,7 +3,7 @@
 //! In Pacemaker, the *primary* of a colocation (`with-rsc`, or an earlier member of a group) runs even if its
 //! *dependent* cannot. `with` and `anti_affinity` bind both sides.
 //!
-//! Invariant: either a dependent gives way to its primary, or the report says that it does not.
+//! Invariant: either a primary displaces its dependent, or the report says that it does not.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,26 +15,26 @@ use super::{gaps, values};
 use crate::spec::{Millis, Server};
 
 /// Returns a server and all that `next` leads to from it.
-fn reach<I: Iterator<Item = usize>>(cib: &Cib<'_>, start: usize, next: impl Fn(usize) -> I) -> BTreeSet<usize> {
+fn reachable<I: Iterator<Item = usize>>(cib: &Cib<'_>, start: usize, next: impl Fn(usize) -> I) -> BTreeSet<usize> {
     let (mut open, mut seen) = (vec![start], BTreeSet::from([start]));
     while let Some(at) = open.pop() {
-        open.extend(next(at).take_while(|_| cib.spend(1)).filter(|other| seen.insert(*other)));
+        open.extend(next(at).take_while(|_| cib.charge(1)).filter(|other| seen.insert(*other)));
     }
     seen
 }
 
 /// Returns a server and those on whose machine it must run.
 fn primaries(cib: &Cib<'_>, plan: &Plan<'_>, at: usize) -> BTreeSet<usize> {
-    reach(cib, at, |at| plan.drafts[at].primaries.iter().copied())
+    reachable(cib, at, |at| plan.drafts[at].primaries.iter().copied())
 }
 
 /// Returns a server and those without which Pacemaker does not run it.
-fn needs(cib: &Cib<'_>, plan: &Plan<'_>, at: usize) -> BTreeSet<usize> {
-    reach(cib, at, |at| plan.drafts[at].primaries.union(&plan.drafts[at].after).copied())
+fn prerequisites(cib: &Cib<'_>, plan: &Plan<'_>, at: usize) -> BTreeSet<usize> {
+    reachable(cib, at, |at| plan.drafts[at].primaries.union(&plan.drafts[at].after).copied())
 }
 
 /// Lets the primary of each negative colocation displace its dependent.
-pub(super) fn give_way(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
+pub(super) fn add_displacement(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
     let groups = plan.groups();
 
     // For each group, the groups whose priority must exceed its own, and by how much. The planner gives a prerequisite
@@ -46,40 +46,44 @@ pub(super) fn give_way(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
         draft.after.iter().for_each(|first| followers[*first].push(at));
     }
 
-    let mut yielding: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    let mut displaceable: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
     for &Link { id, dependent, primary } in &plan.separations {
-        yielding.entry((plan.root(dependent), plan.root(primary))).or_default().insert(dependent, id);
+        displaceable.entry((plan.root(dependent), plan.root(primary))).or_default().insert(dependent, id);
     }
-    for ((own, other), dependents) in yielding {
+    for ((group, other), dependents) in displaceable {
         // A group is displaced as a whole, which is right only if Pacemaker would stop all of it.
-        let stops = |at: &usize| needs(cib, plan, *at).iter().any(|it| dependents.contains_key(it));
-        let is_circular = reach(cib, other, |at| above[at].keys().copied()).contains(&own);
+        let stops =
+            |at: &usize| prerequisites(cib, plan, *at).iter().any(|prerequisite| dependents.contains_key(prerequisite));
+        let is_circular = reachable(cib, other, |at| above[at].keys().copied()).contains(&group);
         // What starts after it must be `preemptible` too, and a per-machine server cannot be.
         let stopped: BTreeSet<_> =
-            groups[&own].iter().flat_map(|at| reach(cib, *at, |at| followers[at].iter().copied())).collect();
-        if is_circular || stopped.iter().any(|at| plan.is_clone(*at)) || !groups[&own].iter().all(stops) {
-            dependents.values().for_each(|id| cib.ledger.needs_work(*id, gaps::CANNOT_YIELD));
+            groups[&group].iter().flat_map(|at| reachable(cib, *at, |at| followers[at].iter().copied())).collect();
+        if is_circular || stopped.iter().any(|at| plan.is_clone(*at)) || !groups[&group].iter().all(stops) {
+            dependents.values().for_each(|id| cib.directives.needs_work(*id, gaps::CANNOT_YIELD));
             continue;
         }
 
         // While it waits for a prerequisite, a server keeps its machine from the later members of a group.
-        let awaits = |at: &usize| needs(cib, plan, *at).iter().any(|it| plan.root(*it) == other);
-        if groups[&other].len() > 1 && groups[&own].iter().any(awaits) {
-            dependents.values().for_each(|id| cib.ledger.needs_work(*id, gaps::WAITS_IN_THE_WAY));
+        let awaits =
+            |at: &usize| prerequisites(cib, plan, *at).iter().any(|prerequisite| plan.root(*prerequisite) == other);
+        if groups[&other].len() > 1 && groups[&group].iter().any(awaits) {
+            dependents.values().for_each(|id| cib.directives.needs_work(*id, gaps::ORDERED_ANTI_AFFINITY));
         }
 
-        above[own].insert(other, 1);
+        above[group].insert(other, 1);
         for at in stopped {
             plan.drafts[at].server.preemptible = true;
         }
     }
 
+    // Raise priorities until every requirement in `above` holds.
     let highest = |members: &[usize]| members.iter().map(|at| plan.drafts[*at].server.priority.unwrap_or(0)).max();
-    let mut ranks: BTreeMap<_, _> = groups.iter().map(|(root, all)| (*root, highest(all).unwrap_or(0))).collect();
+    let mut ranks: BTreeMap<_, _> =
+        groups.iter().map(|(root, servers)| (*root, highest(servers).unwrap_or(0))).collect();
     let mut open: BTreeSet<_> = groups.into_keys().collect();
-    while let Some(own) = open.pop_last().filter(|own| cib.spend(above[*own].len())) {
-        for (&other, &step) in &above[own] {
-            let least = ranks[&own] + step;
+    while let Some(group) = open.pop_last().filter(|group| cib.charge(above[*group].len())) {
+        for (&other, &step) in &above[group] {
+            let least = ranks[&group] + step;
             if ranks[&other] < least {
                 ranks.insert(other, least);
                 open.insert(other);
@@ -95,18 +99,18 @@ pub(super) fn give_way(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
 /// that the location constraints leave to each server.
 pub(super) fn check_machines(cib: &mut Cib<'_>, plan: &Plan<'_>, allowed: &[BTreeSet<usize>]) {
     let nodes = |servers: &BTreeSet<usize>| {
-        servers.iter().map(|at| allowed[*at].clone()).reduce(|all, own| &all & &own).unwrap_or_default()
+        servers.iter().map(|at| allowed[*at].clone()).reduce(|common, next| &common & &next).unwrap_or_default()
     };
     for members in plan.groups().values().filter(|members| members.len() > 1) {
         for &at in members {
-            let own = primaries(cib, plan, at);
-            let usable = nodes(&own);
+            let required = primaries(cib, plan, at);
+            let usable = nodes(&required);
 
-            for other in members.iter().filter(|other| !own.contains(other)) {
+            for other in members.iter().filter(|other| !required.contains(other)) {
                 let draft = &plan.drafts[*other];
-                let needs_clone = draft.after.iter().any(|it| plan.is_clone(*it) && !own.contains(it));
+                let needs_clone = draft.after.iter().any(|first| plan.is_clone(*first) && !required.contains(first));
                 if needs_clone || !usable.is_subset(&allowed[*other]) {
-                    cib.ledger.needs_work(draft.id, gaps::NARROWS_GROUP);
+                    cib.directives.needs_work(draft.id, gaps::NARROWS_GROUP);
                 }
             }
         }
@@ -119,18 +123,18 @@ pub(super) fn check_machines(cib: &mut Cib<'_>, plan: &Plan<'_>, allowed: &[BTre
         avoided.entry(link.dependent).or_default().insert(plan.root(link.primary), link.id);
     }
     for (at, others) in avoided {
-        let own = nodes(&primaries(cib, plan, at));
-        let has_choice = others.len() > 1 || others.keys().any(|other| !allowed[*other].is_subset(&own));
-        let rivals = others.keys().filter(|other| !allowed[**other].is_disjoint(&own)).count();
-        if has_choice && rivals > 0 && own.len() <= rivals + 1 {
-            others.values().for_each(|id| cib.ledger.needs_work(*id, gaps::NO_ROOM));
+        let usable = nodes(&primaries(cib, plan, at));
+        let has_choice = others.len() > 1 || others.keys().any(|other| !allowed[*other].is_subset(&usable));
+        let competitors = others.keys().filter(|other| !allowed[**other].is_disjoint(&usable)).count();
+        if has_choice && competitors > 0 && usable.len() <= competitors + 1 {
+            others.values().for_each(|id| cib.directives.needs_work(*id, gaps::NO_FREE_MACHINE));
         }
     }
 
     // Any instance satisfies an order in Pacemaker, unless the dependent is tied to the local one.
     for &Link { id, dependent, primary } in &plan.clone_orders {
         if !plan.drafts[dependent].is_interleaved && !primaries(cib, plan, dependent).contains(&primary) {
-            cib.ledger.needs_work(id, gaps::LOCAL_ORDER);
+            cib.directives.needs_work(id, gaps::LOCAL_ORDER);
         }
     }
 }
@@ -145,8 +149,9 @@ pub(super) fn limit_retries(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
         let displaces = members.iter().any(|at| !plan.drafts[*at].apart.is_empty());
         let spared = members.iter().filter(|at| members.len() > 1 && (displaces || !plan.drafts[**at].is_passive()));
         // Only `after` stops a member when another one fails.
-        let stops_with = |at| reach(cib, at, |at| plan.drafts[at].after.iter().copied());
-        let needed: Vec<_> = spared.map(|at| if displaces { stops_with(*at) } else { needs(cib, plan, *at) }).collect();
+        let stops_with = |at| reachable(cib, at, |at| plan.drafts[at].after.iter().copied());
+        let needed: Vec<_> =
+            spared.map(|at| if displaces { stops_with(*at) } else { prerequisites(cib, plan, *at) }).collect();
 
         for at in members {
             let draft = &mut plan.drafts[*at];
@@ -156,7 +161,7 @@ pub(super) fn limit_retries(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
                 restart.cluster = Some(RestartPolicy::default().cluster);
                 // An address or a mount that keeps failing does so in its start, which Pacemaker does not repeat.
                 if restart.per.is_some() || restart.in_place.is_none() && !is_passive {
-                    cib.ledger.needs_work(draft.id, gaps::GIVEN_UP);
+                    cib.directives.needs_work(draft.id, gaps::RETRY_LIMIT);
                 }
             } else if !is_passive {
                 // It is the default for a server without a program.
@@ -172,13 +177,14 @@ pub(super) fn limit_retries(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
 /// Until now it holds `failure-timeout`, which Pacemaker counts from the last failure, not from the first.
 fn widen_window(server: &mut Server) {
     let Some(restart) = &mut server.restart else { return };
-    let usual = ServerSpec::new([""]);
-    let millis = |own: Option<Millis>, default| own.map_or(default, |it| it.0);
+    let default_spec = ServerSpec::new([""]);
+    let millis = |configured: Option<Millis>, default| configured.map_or(default, |duration| duration.0);
 
-    let attempt = millis(server.start_timeout, usual.start_timeout_ms) + millis(server.stop_grace, usual.stop_grace_ms);
-    let attempts = u64::from(restart.in_place.unwrap_or(usual.restart.in_place)) + 1;
+    let attempt = millis(server.start_timeout, default_spec.start_timeout_ms)
+        + millis(server.stop_grace, default_spec.stop_grace_ms);
+    let attempts = u64::from(restart.in_place.unwrap_or(default_spec.restart.in_place)) + 1;
     let window = attempts * attempt.max(millis(restart.per, 0));
-    if restart.per.is_some() || window > usual.restart.per_ms {
+    if restart.per.is_some() || window > default_spec.restart.per_ms {
         restart.per = Some(Millis(window.min(values::DURATION_MAX.0)));
     }
 }

@@ -35,7 +35,7 @@ crate::report::gaps! {
         "repeat it with `leaseward machine drain` or `leaseward maintenance on`",
         "how-to/maintenance.md";
     NODE_NAME:
-        "this is no valid machine name, so the specs use a similar one",
+        "this is not a valid machine name, so the specs use a similar one",
         "give the machine the name that `candidates` has",
         "reference/server-spec.md#keys";
     REMOTE_NODE:
@@ -117,7 +117,7 @@ crate::report::gaps! {
         "the address or the file system is incomplete or invalid, and the spec is only a placeholder",
         "replace `command` with `vips` or `mounts`",
         "reference/server-spec.md#floating-addresses";
-    TAKEN:
+    DUPLICATE_RESOURCE:
         "another resource has the same address or unit, and the spec is only a placeholder",
         "remove one of them, or give them separate `candidates` by hand",
         "reference/server-spec.md#validation";
@@ -146,14 +146,14 @@ crate::report::gaps! {
         "how-to/maintenance.md";
     ON_FAIL:
         "after a failure, a server is restarted and then moves",
-        "set `restart` and `auto_migrate` to come closer",
+        "set `restart` and `auto_migrate` to approximate Pacemaker's behaviour",
         "reference/server-spec.md#restart-policy";
     FAILED_STOP:
         "a failed stop is retried and fences no machine, so the server stays down until the stop succeeds",
         "alert on stuck servers, and power their machine off by hand",
         "reference/hooks.md#free-a-stuck-server";
-    GIVEN_UP:
-        "Pacemaker keeps retrying this resource; here it takes its group to each machine, and then stays failed",
+    RETRY_LIMIT:
+        "Pacemaker keeps retrying this resource; Leaseward tries its group on each candidate, and then it stays failed",
         "alert on failed servers, or set `restart.cluster = 0` if the group may keep moving",
         "how-to/from-pacemaker.md#repeated-failures";
     MULTIPLE_ACTIVE:
@@ -191,8 +191,8 @@ crate::report::gaps! {
         "delete the constraint if it has expired, then import again",
         "how-to/from-pacemaker.md#differences";
     NARROWS_GROUP:
-        "a ban or a clone can keep this resource from a machine; Pacemaker runs those colocated with it there, but \
-         here they stay down too",
+        "a ban or a clone can keep this resource from a machine; Pacemaker still runs the resources colocated \
+         with it on that machine, but in Leaseward they stay down too",
         "let the whole group run on the same machines, or stop this server when only such a machine is left",
         "how-to/from-pacemaker.md#colocations";
     CANNOT_YIELD:
@@ -200,11 +200,11 @@ crate::report::gaps! {
          stays down if no other machine is left",
         "keep a spare machine, or choose the side that stops with `priority` and `preemptible`",
         "how-to/from-pacemaker.md#colocations";
-    WAITS_IN_THE_WAY:
+    ORDERED_ANTI_AFFINITY:
         "`rsc` also waits for the group that it avoids, and can meanwhile keep part of that group from starting",
         "give them separate `candidates`, or replace `after` with a wait in a `pre_start` hook",
         "how-to/from-pacemaker.md#colocations";
-    NO_ROOM:
+    NO_FREE_MACHINE:
         "Pacemaker can move `with-rsc` to leave a node to `rsc`; here it stays, and `rsc` may find no machine",
         "add `candidates` to that server, or make room with `leaseward server move` after a failure",
         "how-to/from-pacemaker.md#colocations";
@@ -225,7 +225,7 @@ crate::report::gaps! {
         "this location depends on the time, a role or an attribute that changes, so `candidates` ignores it",
         "check `candidates`, and test the condition in `check` and `standby_check`",
         "reference/placement.md#standby-checks";
-    NOWHERE:
+    NO_CANDIDATES:
         "the constraints allow no machine, so Pacemaker does not run this resource",
         "set `candidates`, or delete the spec",
         "reference/placement.md";

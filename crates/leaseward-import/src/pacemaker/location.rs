@@ -13,16 +13,16 @@ pub(super) fn read<'a>(cib: &mut Cib<'a>, cluster: &Cluster<'a>, plan: &mut Plan
         let id = cib.id(element);
         cib.ignore(element, "it concerns no server, or no node");
         let Some(targets) = targets(cib, plan, element) else {
-            cib.ledger.needs_work(id, gaps::UNDEFINED);
+            cib.directives.needs_work(id, gaps::UNDEFINED);
             continue;
         };
         let servers: Vec<_> = targets.iter().flat_map(|target| target.servers.clone()).collect();
-        if servers.is_empty() || !cib.spend(servers.len() * cluster.nodes.len() / 8) {
+        if servers.is_empty() || !cib.charge(servers.len() * cluster.nodes.len() / 8) {
             continue;
         }
 
         if !cib.named(element, "lifetime").is_empty() {
-            cib.ledger.needs_work(id, gaps::LIFETIME);
+            cib.directives.needs_work(id, gaps::LIFETIME);
         }
 
         // The constraint names a node itself, or each of its rules gives scores.
@@ -32,13 +32,13 @@ pub(super) fn read<'a>(cib: &mut Cib<'a>, cluster: &Cluster<'a>, plan: &mut Plan
                 Some(scores) if scores.is_empty() => {}
                 Some(scores) => {
                     targets.iter().for_each(|target| add(plan, target, &scores));
-                    cib.ledger.translated(id, "`candidates`");
+                    cib.directives.translated(id, "`candidates`");
                 }
                 // Without a preference, the server is only placed worse. Without a ban, it runs where it must not.
                 None if part.attribute("score").and_then(values::score).is_some_and(|score| score >= 0) => {
-                    cib.ledger.needs_work(id, gaps::LOST_RULE);
+                    cib.directives.needs_work(id, gaps::LOST_RULE);
                 }
-                None => plan.hold(cib, id, gaps::LOST_RULE, &servers),
+                None => plan.mark_unsafe(cib, id, gaps::LOST_RULE, &servers),
             }
         }
     }
@@ -47,18 +47,21 @@ pub(super) fn read<'a>(cib: &mut Cib<'a>, cluster: &Cluster<'a>, plan: &mut Plan
 /// Returns the resources of a constraint, or nothing if one does not exist.
 fn targets<'a>(cib: &Cib<'a>, plan: &Plan<'a>, constraint: Element<'a>) -> Option<Vec<Target>> {
     let references = cib.named(constraint, "resource_set").into_iter().flat_map(|set| cib.named(set, "resource_ref"));
-    let mut names: Vec<_> = references.filter_map(|it| it.attribute("id")).chain(constraint.attribute("rsc")).collect();
-    if let Some(pattern) = constraint.attribute("rsc-pattern").filter(|_| cib.spend(10_000)) {
+    let mut names: Vec<_> =
+        references.filter_map(|reference| reference.attribute("id")).chain(constraint.attribute("rsc")).collect();
+    if let Some(pattern) = constraint.attribute("rsc-pattern").filter(|_| cib.charge(10_000)) {
         let (is_wanted, pattern) = pattern.strip_prefix('!').map_or((true, pattern), |rest| (false, rest));
         let regex = fancy_regex::RegexBuilder::new(pattern).backtrack_limit(1000).build().ok()?;
-        names.extend(plan.top_level.iter().filter(|name| regex.is_match(**name).is_ok_and(|found| found == is_wanted)));
+        names.extend(
+            plan.top_level.iter().filter(|name| regex.is_match(**name).is_ok_and(|is_match| is_match == is_wanted)),
+        );
     }
 
     let mut targets = Vec::new();
     for name in names {
-        let found = plan.resolve(name)?;
-        if cib.spend(found.len()) {
-            targets.extend(found);
+        let resolved = plan.resolve(name)?;
+        if cib.charge(resolved.len()) {
+            targets.extend(resolved);
         }
     }
     Some(targets)
@@ -67,7 +70,7 @@ fn targets<'a>(cib: &Cib<'a>, plan: &Plan<'a>, constraint: Element<'a>) -> Optio
 /// A group's score counts once. It still allows or bans each member.
 fn add(plan: &mut Plan<'_>, target: &Target, scores: &[(usize, i64)]) {
     for at in &target.servers {
-        let is_counted = target.servers.iter().find(|it| plan.root(**it) == plan.root(*at)) == Some(at);
+        let is_counted = target.servers.iter().find(|server| plan.root(**server) == plan.root(*at)) == Some(at);
         for &(node, score) in scores {
             let total = plan.drafts[*at].scores.entry(node).or_insert(0);
             *total = values::add(*total, if is_counted || score == -values::INFINITY { score } else { 0 });
@@ -82,9 +85,10 @@ fn scores<'a>(
     constraint: Element<'a>,
     part: Element<'a>,
 ) -> Option<Vec<(usize, i64)>> {
-    let mut roles = constraint.descendants().take_while(|_| cib.spend(1)).filter_map(|it| it.attribute("role"));
-    let known = "rsc rsc-pattern node score role resource-discovery";
-    if !roles.all(|role| role.eq_ignore_ascii_case("started")) || !Cib::has_only(constraint, known) {
+    let mut roles =
+        constraint.descendants().take_while(|_| cib.charge(1)).filter_map(|element| element.attribute("role"));
+    let supported = "rsc rsc-pattern node score role resource-discovery";
+    if !roles.all(|role| role.eq_ignore_ascii_case("started")) || !Cib::has_only(constraint, supported) {
         return None;
     }
 
@@ -121,7 +125,7 @@ fn holds<'a>(
         let is_or = element.attribute("boolean-op").or(element.attribute("boolean_op")) == Some("or");
         return Some(if is_or { results.contains(&true) } else { !results.contains(&false) });
     }
-    if !element.has_tag_name("expression") || !cib.spend(cluster.nodes.len() / 8) {
+    if !element.has_tag_name("expression") || !cib.charge(cluster.nodes.len() / 8) {
         return None;
     }
     if element.attribute("value-source").is_some_and(|source| source != "literal") {
@@ -130,7 +134,7 @@ fn holds<'a>(
 
     let actual = attribute(cluster, node, element.attribute("attribute")?)?;
     let operation = element.attribute("operation")?;
-    let (Some(actual), Some(wanted)) = (actual, element.attribute("value")) else {
+    let (Some(actual), Some(expected)) = (actual, element.attribute("value")) else {
         return Some(match operation {
             "defined" => actual.is_some(),
             "not_defined" => actual.is_none(),
@@ -140,8 +144,8 @@ fn holds<'a>(
 
     let is_equality = ["eq", "ne", "defined", "not_defined"].contains(&operation);
     let order = match element.attribute("type").unwrap_or(if is_equality { "string" } else { "number" }) {
-        "string" => actual.to_lowercase().cmp(&wanted.to_lowercase()),
-        "number" | "integer" => actual.parse::<f64>().ok()?.partial_cmp(&wanted.parse().ok()?)?,
+        "string" => actual.to_lowercase().cmp(&expected.to_lowercase()),
+        "number" | "integer" => actual.parse::<f64>().ok()?.partial_cmp(&expected.parse().ok()?)?,
         _ => return None,
     };
     Some(match operation {
@@ -167,6 +171,10 @@ fn attribute<'a>(cluster: &Cluster<'a>, node: &ClusterNode<'a>, name: &str) -> O
         "#cluster-name" => Some(cluster.properties.value("cluster-name")),
         "#site-name" => Some(node.attributes.value("site-name").or(cluster.properties.value("cluster-name"))),
         _ if !node.attributes.conditional.is_empty() => None,
-        _ => cluster.nodes.iter().any(|it| it.attributes.value(name).is_some()).then(|| node.attributes.value(name)),
+        _ => cluster
+            .nodes
+            .iter()
+            .any(|other| other.attributes.value(name).is_some())
+            .then(|| node.attributes.value(name)),
     }
 }

@@ -28,7 +28,7 @@ pub(super) fn choose(cib: &mut Cib<'_>, cluster: &Cluster<'_>, plan: &mut Plan<'
 
     // The number of primitives on each node so far, and the first choice for each server.
     let mut load = vec![0; cluster.nodes.len()];
-    let mut homes = BTreeMap::new();
+    let mut preferred_nodes = BTreeMap::new();
     for (root, members) in groups {
         let drafts = || members.iter().map(|at| &plan.drafts[*at]);
         let score = |node: usize| drafts().filter_map(|draft| draft.scores.get(&node).copied()).fold(0, values::add);
@@ -38,7 +38,7 @@ pub(super) fn choose(cib: &mut Cib<'_>, cluster: &Cluster<'_>, plan: &mut Plan<'
         let needed: Vec<_> = members.iter().chain(clones).map(|at| &allowed[*at]).collect();
         let is_usable = |node: usize| needed.iter().all(|nodes| nodes.contains(&node));
         let avoided: BTreeSet<usize> =
-            drafts().flat_map(|draft| &draft.apart).filter_map(|at| homes.get(at).copied()).collect();
+            drafts().flat_map(|draft| &draft.apart).filter_map(|at| preferred_nodes.get(at).copied()).collect();
 
         let mut nodes: Vec<_> = (0..cluster.nodes.len()).collect();
         let is_clone = plan.is_clone(root);
@@ -49,7 +49,7 @@ pub(super) fn choose(cib: &mut Cib<'_>, cluster: &Cluster<'_>, plan: &mut Plan<'
 
         // A resource returns to a better node if the difference in scores outweighs its stickiness.
         let stickiness = drafts().map(|draft| draft.stickiness).fold(0, values::add);
-        let returns = matches!(usable[..], [best, next, ..] if score(best) > values::add(score(next), stickiness));
+        let fails_back = matches!(usable[..], [best, next, ..] if score(best) > values::add(score(next), stickiness));
         let size: usize = drafts().map(|draft| draft.primitives).sum();
         usable.iter().take(if is_clone { usize::MAX } else { 1 }).for_each(|node| load[*node] += size);
 
@@ -57,15 +57,15 @@ pub(super) fn choose(cib: &mut Cib<'_>, cluster: &Cluster<'_>, plan: &mut Plan<'
             let draft = &mut plan.drafts[at];
             let candidates = nodes.iter().filter(|node| allowed[at].contains(node));
             draft.server.candidates = candidates.map(|node| cluster.nodes[*node].machine.clone()).collect();
-            draft.server.failback = (returns && at == root && !is_clone).then(|| FAILBACK.to_owned());
-            homes.extend(usable.first().map(|node| (at, *node)));
+            draft.server.failback = (fails_back && at == root && !is_clone).then(|| FAILBACK.to_owned());
+            preferred_nodes.extend(usable.first().map(|node| (at, *node)));
 
             // Without `candidates`, a server could run on any machine.
             if usable.is_empty() {
-                cib.ledger.hold(draft.id, gaps::NOWHERE, &mut draft.server);
+                cib.directives.mark_unsafe(draft.id, gaps::NO_CANDIDATES, &mut draft.server);
             }
             if let Some((id, _)) = draft.instances_max.filter(|(_, max)| *max < usable.len()) {
-                cib.ledger.hold(id, gaps::CLONE_COUNT, &mut draft.server);
+                cib.directives.mark_unsafe(id, gaps::CLONE_COUNT, &mut draft.server);
             }
         }
     }

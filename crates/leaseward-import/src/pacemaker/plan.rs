@@ -59,7 +59,7 @@ impl Draft {
     /// Makes it a valid spec that does nothing, so that other specs can refer to it.
     pub(super) fn placeholder(&mut self, cib: &mut Cib<'_>, gap: Gap) {
         self.server.command = Some(vec!["/bin/false".to_owned()]);
-        cib.ledger.hold(self.id, gap, &mut self.server);
+        cib.directives.mark_unsafe(self.id, gap, &mut self.server);
     }
 }
 
@@ -113,9 +113,9 @@ impl Plan<'_> {
         Some(expanded.filter_map(|id| self.targets.get(id).cloned()).collect())
     }
 
-    pub(super) fn hold(&mut self, cib: &mut Cib<'_>, id: Id, gap: Gap, servers: &[usize]) {
-        cib.ledger.needs_work(id, gap);
-        servers.iter().for_each(|at| cib.ledger.hold(id, gap, &mut self.drafts[*at].server));
+    pub(super) fn mark_unsafe(&mut self, cib: &mut Cib<'_>, id: Id, gap: Gap, servers: &[usize]) {
+        cib.directives.needs_work(id, gap);
+        servers.iter().for_each(|at| cib.directives.mark_unsafe(id, gap, &mut self.drafts[*at].server));
     }
 
     pub(super) fn is_clone(&self, at: usize) -> bool {
@@ -142,7 +142,7 @@ impl Plan<'_> {
     pub(super) fn order(&mut self, cib: &Cib<'_>, then: usize, first: usize) -> bool {
         let (mut stack, mut seen) = (vec![first], BTreeSet::new());
         while let Some(at) = stack.pop() {
-            if at == then || !cib.spend(1) {
+            if at == then || !cib.charge(1) {
                 return false;
             }
             stack.extend(self.drafts[at].after.iter().filter(|earlier| seen.insert(**earlier)));
@@ -158,26 +158,26 @@ impl Plan<'_> {
     /// Runs `dependent` only where `primary` runs.
     pub(super) fn colocate(&mut self, cib: &Cib<'_>, dependent: usize, primary: usize) -> bool {
         self.drafts[dependent].primaries.insert(primary);
-        let (own, other) = (self.root(dependent), self.root(primary));
-        if own == other {
+        let (dependent_root, primary_root) = (self.root(dependent), self.root(primary));
+        if dependent_root == primary_root {
             return true;
         }
         // `after` on a per-machine server means its local instance. An instance cannot follow a server that moves.
         if self.is_clone(primary) {
             return self.order(cib, dependent, primary);
         }
-        if self.is_clone(dependent) || !cib.spend(self.drafts.len() / 8) {
+        if self.is_clone(dependent) || !cib.charge(self.drafts.len() / 8) {
             return false;
         }
 
-        let (members, others) = (self.group(own), self.group(other));
-        let is_split = members.iter().any(|at| others.iter().any(|it| self.drafts[*at].apart.contains(it)));
+        let (members, others) = (self.group(dependent_root), self.group(primary_root));
+        let is_split = members.iter().any(|at| others.iter().any(|other| self.drafts[*at].apart.contains(other)));
         if is_split || members.len() + others.len() > GROUP_MEMBERS_MAX {
             return false;
         }
         // A server has one `with`, so the root joins for its whole group.
-        self.drafts[own].with = Some(primary);
-        self.drafts[own].server.with = Some(self.drafts[primary].server.name.clone());
+        self.drafts[dependent_root].with = Some(primary);
+        self.drafts[dependent_root].server.with = Some(self.drafts[primary].server.name.clone());
         true
     }
 

@@ -12,18 +12,18 @@ pub(super) fn read<'a>(cib: &mut Cib<'a>, plan: &mut Plan<'a>) {
     for tag in ["rsc_order", "rsc_colocation", "rsc_ticket"] {
         for element in cib.section("constraints").into_iter().filter(|element| element.has_tag_name(tag)) {
             let id = cib.id(element);
-            cib.ledger.cover(id);
-            cib.ledger.not_needed(id, "it concerns no server");
+            cib.directives.cover(id);
+            cib.directives.not_needed(id, "it concerns no server");
 
             if !cib.named(element, "lifetime").is_empty() {
-                cib.ledger.needs_work(id, gaps::LIFETIME);
+                cib.directives.needs_work(id, gaps::LIFETIME);
             }
 
             let sets = sets(cib, plan, element);
             match tag {
                 "rsc_order" => order(cib, plan, element, &sets),
                 "rsc_colocation" => colocation(cib, plan, element, &sets),
-                _ => plan.hold(cib, id, gaps::TICKET, &servers(&sets)),
+                _ => plan.mark_unsafe(cib, id, gaps::TICKET, &servers(&sets)),
             }
         }
     }
@@ -48,13 +48,13 @@ fn sets<'a>(cib: &mut Cib<'a>, plan: &Plan<'a>, constraint: Element<'a>) -> Vec<
     let is_started = |role: Option<&str>| role.is_none_or(|role| role.eq_ignore_ascii_case("started"));
     let resolve = |cib: &mut Cib<'a>, names: &[&str]| {
         let mut resources = Vec::new();
-        for name in names.iter().take_while(|_| cib.spend(1)).collect::<Vec<_>>() {
-            let found = plan.resolve(name).unwrap_or_else(|| {
-                cib.ledger.needs_work(cib.id(constraint), gaps::UNDEFINED);
+        for name in names.iter().take_while(|_| cib.charge(1)).collect::<Vec<_>>() {
+            let targets = plan.resolve(name).unwrap_or_else(|| {
+                cib.directives.needs_work(cib.id(constraint), gaps::UNDEFINED);
                 Vec::new()
             });
-            if cib.spend(found.iter().map(|target| 1 + target.servers.len()).sum()) {
-                resources.extend(found.into_iter().filter(|target| !target.is_fence_device));
+            if cib.charge(targets.iter().map(|target| 1 + target.servers.len()).sum()) {
+                resources.extend(targets.into_iter().filter(|target| !target.is_fence_device));
             }
         }
         resources
@@ -63,9 +63,10 @@ fn sets<'a>(cib: &mut Cib<'a>, plan: &Plan<'a>, constraint: Element<'a>) -> Vec<
     let mut sets = Vec::new();
     for set in cib.named(constraint, "resource_set") {
         let flag = |name| set.attribute(name).and_then(values::boolean).unwrap_or(true);
-        let names: Vec<_> = cib.named(set, "resource_ref").iter().filter_map(|it| it.attribute("id")).collect();
+        let names: Vec<_> =
+            cib.named(set, "resource_ref").iter().filter_map(|reference| reference.attribute("id")).collect();
         let is_known = Cib::has_only(set, "sequential require-all action role ordering")
-            && set.attribute("ordering").is_none_or(|it| it == "group");
+            && set.attribute("ordering").is_none_or(|ordering| ordering == "group");
         sets.push(Set {
             resources: resolve(cib, &names),
             is_sequential: flag("sequential"),
@@ -95,8 +96,9 @@ fn sets<'a>(cib: &mut Cib<'a>, plan: &Plan<'a>, constraint: Element<'a>) -> Vec<
 
 /// Returns each resource of a set with each resource of the next one.
 fn between<'s>(sets: &'s [Set<'_>]) -> impl Iterator<Item = (&'s Target, &'s Target)> {
-    let pairs =
-        |[one, next]: &'s [Set<'_>; 2]| one.resources.iter().flat_map(|a| next.resources.iter().map(move |b| (a, b)));
+    let pairs = |[previous, next]: &'s [Set<'_>; 2]| {
+        previous.resources.iter().flat_map(|a| next.resources.iter().map(move |b| (a, b)))
+    };
     sets.array_windows().flat_map(pairs)
 }
 
@@ -109,12 +111,13 @@ fn order<'a>(cib: &mut Cib<'a>, plan: &mut Plan<'a>, element: Element<'a>, sets:
     let id = cib.id(element);
     let attribute = |name| element.attribute(name);
     let is_optional =
-        attribute("kind").map_or(attribute("score").and_then(values::score) == Some(0), |it| it == "Optional");
+        attribute("kind").map_or(attribute("score").and_then(values::score) == Some(0), |kind| kind == "Optional");
     let is_symmetrical = attribute("symmetrical").and_then(values::boolean).unwrap_or(true);
     let all_are = |action| sets.iter().all(|set| set.action == action);
 
-    let known = "first then first-action then-action kind score symmetrical require-all from to type action to_action";
-    let is_expressible = Cib::has_only(element, known)
+    let supported =
+        "first then first-action then-action kind score symmetrical require-all from to type action to_action";
+    let is_expressible = Cib::has_only(element, supported)
         && attribute("kind") != Some("Serialize")
         && attribute("require-all").and_then(values::boolean) != Some(false)
         && sets.iter().all(|set| set.is_plain)
@@ -123,57 +126,57 @@ fn order<'a>(cib: &mut Cib<'a>, plan: &mut Plan<'a>, element: Element<'a>, sets:
         // What must wait is the second side of a plain start order. In other cases it may be any resource.
         let is_directed = attribute("then").is_some() && attribute("kind") != Some("Serialize");
         let waits = is_directed && matches!(sets, [_, then] if then.action != "stop");
-        return plan.hold(cib, id, gaps::LOST_ORDER, &servers(&sets[usize::from(waits)..]));
+        return plan.mark_unsafe(cib, id, gaps::LOST_ORDER, &servers(&sets[usize::from(waits)..]));
     }
 
-    for (one, next) in within(sets).chain(between(sets)) {
-        if !cib.spend(1) {
+    for (previous, next) in within(sets).chain(between(sets)) {
+        if !cib.charge(1) {
             return;
         }
         // What stops first is what starts last.
-        let (first, then) = if all_are("stop") { (next, one) } else { (one, next) };
+        let (first, then) = if all_are("stop") { (next, previous) } else { (previous, next) };
         link_order(cib, plan, id, first, then);
         if (is_optional || !is_symmetrical) && !then.servers.is_empty() {
-            cib.ledger.needs_work(id, gaps::STRICTER_ORDER);
+            cib.directives.needs_work(id, gaps::STRICTER_ORDER);
         }
     }
 }
 
 fn link_order(cib: &mut Cib<'_>, plan: &mut Plan<'_>, id: Id, first: &Target, then: &Target) {
     if first.servers.is_empty() {
-        return plan.hold(cib, id, gaps::LOST_ORDER, then.heads());
+        return plan.mark_unsafe(cib, id, gaps::LOST_ORDER, then.heads());
     }
     for &dependent in then.heads() {
         for &prerequisite in first.tails() {
             if !plan.order(cib, dependent, prerequisite) {
-                plan.hold(cib, id, gaps::LOST_ORDER, &[dependent]);
+                plan.mark_unsafe(cib, id, gaps::LOST_ORDER, &[dependent]);
             } else if plan.is_clone(prerequisite) {
                 plan.clone_orders.push(Link { id, dependent, primary: prerequisite });
             }
         }
-        cib.ledger.translated(id, "`after`");
+        cib.directives.translated(id, "`after`");
     }
 }
 
 fn colocation<'a>(cib: &mut Cib<'a>, plan: &mut Plan<'a>, element: Element<'a>, sets: &[Set<'a>]) {
     let (id, score) = (cib.id(element), element.attribute("score").and_then(values::score));
     match score {
-        Some(0) => return cib.ledger.not_needed(id, "a score of 0 has no effect"),
-        Some(score) if score.abs() < values::INFINITY => return cib.ledger.needs_work(id, gaps::PREFERENCE),
+        Some(0) => return cib.directives.not_needed(id, "a score of 0 has no effect"),
+        Some(score) if score.abs() < values::INFINITY => return cib.directives.needs_work(id, gaps::PREFERENCE),
         _ => {}
     }
 
-    let known = "score rsc with-rsc rsc-role with-rsc-role node-attribute influence from to from_role to_role";
+    let supported = "score rsc with-rsc rsc-role with-rsc-role node-attribute influence from to from_role to_role";
     let is_expressible = score.is_some()
-        && Cib::has_only(element, known)
+        && Cib::has_only(element, supported)
         && element.attribute("node-attribute").is_none_or(|name| name == "#uname")
         && sets.iter().all(|set| set.is_plain);
     if !is_expressible {
         let dependents = if element.has_attribute("rsc") { sets.get(..1).unwrap_or_default() } else { sets };
-        return plan.hold(cib, id, gaps::LOST_COLOCATION, &servers(dependents));
+        return plan.mark_unsafe(cib, id, gaps::LOST_COLOCATION, &servers(dependents));
     }
     if element.attribute("influence").and_then(values::boolean) == Some(false) {
-        cib.ledger.needs_work(id, gaps::ON_FAIL);
+        cib.directives.needs_work(id, gaps::ON_FAIL);
     }
 
     // Within a set, a resource depends on the ones before it. Between sets, it depends on the next set.
@@ -184,25 +187,27 @@ fn colocation<'a>(cib: &mut Cib<'a>, plan: &mut Plan<'a>, element: Element<'a>, 
             .iter()
             .enumerate()
             .skip(1)
-            .flat_map(move |(at, it)| earlier(at).iter().map(move |other| (it, other)))
+            .flat_map(move |(at, resource)| earlier(at).iter().map(move |other| (resource, other)))
     });
     for (dependent, primary) in inner.chain(between(sets)) {
-        if !cib.spend(1 + dependent.servers.len() * primary.servers.len()) {
+        if !cib.charge(1 + dependent.servers.len() * primary.servers.len()) {
             return;
         }
         if primary.servers.is_empty() {
-            plan.hold(cib, id, gaps::LOST_COLOCATION, &dependent.servers);
+            plan.mark_unsafe(cib, id, gaps::LOST_COLOCATION, &dependent.servers);
         }
         let others = if is_apart { &primary.servers[..] } else { primary.tails() };
-        for (&own, &other) in dependent.servers.iter().flat_map(|own| others.iter().map(move |other| (own, other))) {
+        for (&server, &other) in
+            dependent.servers.iter().flat_map(|server| others.iter().map(move |other| (server, other)))
+        {
             // The later members of an ordered group follow its first.
-            let is_implied = !is_apart && plan.is_clone(other) && !dependent.heads().contains(&own);
-            let is_linked =
-                is_implied || if is_apart { plan.separate(id, own, other) } else { plan.colocate(cib, own, other) };
+            let is_implied = !is_apart && plan.is_clone(other) && !dependent.heads().contains(&server);
+            let is_linked = is_implied
+                || if is_apart { plan.separate(id, server, other) } else { plan.colocate(cib, server, other) };
             if !is_linked {
-                plan.hold(cib, id, gaps::LOST_COLOCATION, &[own]);
+                plan.mark_unsafe(cib, id, gaps::LOST_COLOCATION, &[server]);
             }
-            cib.ledger.translated(
+            cib.directives.translated(
                 id,
                 if is_apart {
                     "`anti_affinity`, `priority` and `preemptible`"

@@ -14,7 +14,7 @@ use super::neighbours::Listener;
 use super::{Addresses, nft, read_links, wire};
 
 /// How long an alert stays visible after its cause was last seen.
-const ALERT_LASTS: Duration = Duration::from_secs(60);
+const ALERT_TTL: Duration = Duration::from_secs(60);
 
 /// Interval at which alerts expire and the fence's rules are read.
 const REVIEW_EVERY: Duration = Duration::from_secs(5);
@@ -34,9 +34,9 @@ pub(super) struct Alert {
 
 impl Addresses {
     fn raise(&self, subject: Subject, text: String) {
-        let until = Instant::now() + ALERT_LASTS;
+        let until = Instant::now() + ALERT_TTL;
         let mut state = self.state();
-        // A router with proxy ARP cannot be told from a host that has the address.
+        // A router with proxy ARP cannot be distinguished from a host that has the address.
         if matches!(subject, Subject::Conflict(ip) if state.unprobed.contains(&ip)) {
             return;
         }
@@ -48,11 +48,11 @@ impl Addresses {
     }
 
     fn relies_on_fence(&self) -> bool {
-        self.state().holdings.values().any(|held| held.record.network_fence)
+        self.state().held.values().any(|held| held.record.network_fence)
     }
 
     /// Raises an alert if the fence had to be set up although an address relied on it.
-    pub(super) fn note_fence(&self, was_missing: bool) {
+    pub(super) fn alert_if_fence_missing(&self, was_missing: bool) {
         if was_missing && self.relies_on_fence() {
             let text = "the network fence was flushed and has been restored; make the firewall keep the nftables \
                         tables named leaseward";
@@ -65,9 +65,11 @@ impl Addresses {
         let listener = Listener::open(link, is_ipv4)?;
         loop {
             let (ip, mac) = listener.next().await?;
-            let is_held = self.state().holdings.get(&ip).is_some_and(|held| held.record.interface == link.name);
+            let is_held = self.state().held.get(&ip).is_some_and(|held| held.record.interface == link.name);
             // Linux answers for an address on each of its interfaces.
-            if is_held && read_links().await.is_ok_and(|links| !links.has_mac(mac) && !links.with(ip).is_empty()) {
+            if is_held
+                && read_links().await.is_ok_and(|links| !links.has_mac(mac) && !links.with_address(ip).is_empty())
+            {
                 let text =
                     format!("address conflict: {mac} also claims {ip} on {}; remove it from that host", link.name);
                 self.raise(Subject::Conflict(ip), text);
@@ -82,15 +84,17 @@ impl Addresses {
             // A renewal notices a deleted table, but not an emptied one.
             if self.relies_on_fence() && nft::lacks_rules().await {
                 match nft::check().await {
-                    Ok(()) => self.note_fence(true),
+                    Ok(()) => self.alert_if_fence_missing(true),
                     Err(error) => warn!(%error, "cannot restore the network fence"),
                 }
             }
+
+            // A conflicting host may just have been quiet, so probe before clearing its alert.
             let is_due = |(subject, alert): (&Subject, &Alert)| (alert.until <= Instant::now()).then_some(*subject);
             let due: Vec<_> = self.state().alerts.iter().filter_map(is_due).collect();
             for subject in due {
                 if matches!(subject, Subject::Conflict(ip) if is_contested(ip).await) {
-                    self.state().alerts.entry(subject).and_modify(|alert| alert.until = Instant::now() + ALERT_LASTS);
+                    self.state().alerts.entry(subject).and_modify(|alert| alert.until = Instant::now() + ALERT_TTL);
                 } else {
                     self.state().alerts.remove(&subject);
                     self.inner.changed.notify_one();

@@ -48,30 +48,30 @@ pub(super) fn start(owner: &Arc<Inner>, ip: IpAddr, gate: Arc<AnnounceGate>) -> 
         let start = Instant::now();
         for after in ADDRESS_BURST {
             sleep_until(start + after).await;
-            tell(&owner, ip, &gate, true).await;
+            announce(&owner, ip, &gate, true).await;
         }
         while owner.strong_count() > 0 {
             sleep(ADDRESS_REFRESH).await;
-            tell(&owner, ip, &gate, false).await;
+            announce(&owner, ip, &gate, false).await;
         }
     })
     .abort_handle()
 }
 
-async fn tell(owner: &Weak<Inner>, ip: IpAddr, gate: &Arc<AnnounceGate>, wake: bool) {
+async fn announce(owner: &Weak<Inner>, ip: IpAddr, gate: &Arc<AnnounceGate>, should_tickle: bool) {
     let Some(owner) = owner.upgrade() else { return };
     let gate = Arc::clone(gate);
-    let tell = move || {
+    let announce = move || {
         let links = Links::read()?;
         for link in links.with_host_prefix(ip) {
             wire::announce(link, ip)?;
-            if wake {
+            if should_tickle {
                 wire::tickle(&owner.connections_to_tickle(ip))?;
             }
         }
         Ok(())
     };
-    if let Err(error) = blocking(move || gate.pass(tell)).await {
+    if let Err(error) = blocking(move || gate.pass(announce)).await {
         tracing::warn!(%ip, %error, "failed to announce the address");
     }
 }

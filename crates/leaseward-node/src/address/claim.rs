@@ -45,19 +45,19 @@ impl Addresses {
     ) -> Result<(), AddressError> {
         let ip = parse(address)?;
         let releases = self.releases(server);
-        let turn = self.turn(ip);
-        let _turn = turn.lock().await;
+        let address_lock = self.address_lock(ip);
+        let _guard = address_lock.lock().await;
 
         // Probe, unless this server already has the address. An address that another host holds is never added.
-        let former = self.inner.records.of(ip);
-        let here = match &former {
+        let previous = self.inner.records.get(ip);
+        let assigned_link = match &previous {
             Some(record) if record.server == *server => {
                 read_links().await?.with_host_prefix(ip).first().copied().cloned()
             }
             _ => None,
         };
-        let is_new = here.is_none();
-        let link = match here {
+        let is_new = assigned_link.is_none();
+        let link = match assigned_link {
             Some(link) => link,
             None => self.probe_until_free(address, ip, until, time_limit).await?,
         };
@@ -70,7 +70,7 @@ impl Addresses {
             token,
             tickle: address.tickle,
             // A fenced address stays fenced until it is released.
-            network_fence: address.network_fence || former.is_some_and(|record| record.network_fence),
+            network_fence: address.network_fence || previous.is_some_and(|record| record.network_fence),
         };
         let _fencing = if record.network_fence { Some(self.inner.fencing.lock().await) } else { None };
         self.record(&record, releases)?;
@@ -112,13 +112,13 @@ impl Addresses {
     pub async fn extend(&self, server: &ServerName, until: BootInstant) -> Result<(), AddressError> {
         let mut result = Ok(());
         // The locks are taken in ascending order, so that two callers cannot deadlock.
-        let mut turns = BTreeMap::new();
-        for HeldAddress { record, .. } in self.holdings_of(server) {
-            turns.insert(record.ip, self.turn(record.ip).lock_owned().await);
+        let mut locks = BTreeMap::new();
+        for HeldAddress { record, .. } in self.held_addresses(server) {
+            locks.insert(record.ip, self.address_lock(record.ip).lock_owned().await);
         }
         // Some addresses may have been released meanwhile. One that was claimed meanwhile has a fresh lifetime.
-        let mut held = self.holdings_of(server);
-        held.retain(|holding| turns.contains_key(&holding.record.ip));
+        let mut held = self.held_addresses(server);
+        held.retain(|held_address| locks.contains_key(&held_address.record.ip));
         if held.is_empty() {
             return Ok(());
         }
@@ -126,8 +126,9 @@ impl Addresses {
         let links = read_links().await?;
         let (mut assignments, mut fenced) = (Vec::new(), Vec::new());
         for batch in held.chunks(ADDRESSES_PROBED_MAX) {
-            let found = join_all(batch.iter().map(|holding| self.assignment(&holding.record, &links))).await;
-            for (HeldAddress { record, .. }, entry) in batch.iter().zip(found) {
+            let lookups =
+                join_all(batch.iter().map(|held_address| self.assignment(&held_address.record, &links))).await;
+            for (HeldAddress { record, .. }, entry) in batch.iter().zip(lookups) {
                 match entry {
                     Ok(entry) => {
                         assignments.push(entry);
@@ -142,9 +143,11 @@ impl Addresses {
         set_lifetimes(self, &assignments, &fenced, until).await?;
 
         for entry in &assignments {
-            let Some(holding) = held.iter().find(|holding| holding.record.ip == entry.ip) else { continue };
-            holding.gate.open_until(until);
-            if entry.is_new && holding.announcer_task.is_some() {
+            let Some(held_address) = held.iter().find(|held_address| held_address.record.ip == entry.ip) else {
+                continue;
+            };
+            held_address.gate.open_until(until);
+            if entry.is_new && held_address.announcer_task.is_some() {
                 self.announce_one(entry.ip);
             }
         }
@@ -157,7 +160,7 @@ impl Addresses {
         if let Some(link) = links.with_host_prefix(ip).first() {
             return Ok(AddressAssignment { ip, interface: link.index, is_new: false });
         }
-        Ok(AddressAssignment { ip, interface: self.look(&as_claimed(record), ip).await?.index, is_new: true })
+        Ok(AddressAssignment { ip, interface: self.probe_conflict(&as_claimed(record), ip).await?.index, is_new: true })
     }
 
     async fn probe_until_free(
@@ -170,13 +173,13 @@ impl Addresses {
         let retry_until = until.min(BootInstant::now() + time_limit);
         loop {
             if self.was_free(ip) {
-                return self.place(address, ip).await;
+                return self.choose_link(address, ip).await;
             }
-            match self.look(address, ip).await {
+            match self.probe_conflict(address, ip).await {
                 Err(AddressError::Conflict { .. }) if BootInstant::now() < retry_until => {
                     sleep(ADDRESS_CONFLICT_PAUSE).await;
                 }
-                seen => return seen,
+                result => return result,
             }
         }
     }
@@ -204,7 +207,7 @@ impl Addresses {
             }
             if record.network_fence {
                 // The claim may have failed because `nft` does not work, and then there is nothing to remove.
-                let _ = nft::forget(ip).await;
+                let _ = nft::unguard(ip).await;
             }
             self.inner.records.remove(ip)
         };
@@ -239,40 +242,40 @@ async fn set_lifetimes(
     );
     let (mut assignments, mut allowance) = (assignments.to_vec(), ADDRESS_HANDOVER_MAX);
     while let Some(first) = assignments.first() {
-        let asked = BootInstant::now();
-        let left = until.saturating_since(asked).saturating_sub(allowance);
-        if left.is_zero() {
+        let requested_at = BootInstant::now();
+        let remaining = until.saturating_since(requested_at).saturating_sub(allowance);
+        if remaining.is_zero() {
             return Err(AddressError::Late { ip: first.ip });
         }
 
         // The fence comes first, so that a new address is never assigned without its guard.
         if !fenced.is_empty() {
-            owner.note_fence(nft::allow(fenced, left).await?);
+            owner.alert_if_fence_missing(nft::allow(fenced, remaining).await?);
         }
         let round = assignments.clone();
-        let assigned = blocking(move || assign_all(&round, left)).await;
+        let assigned = blocking(move || assign_all(&round, remaining)).await;
         assigned.map_err(failed(format!("set the lifetime of {}", names(&assignments))))?;
-        let taken = BootInstant::now().saturating_since(asked);
-        if taken <= allowance {
+        let elapsed = BootInstant::now().saturating_since(requested_at);
+        if elapsed <= allowance {
             break;
         }
-        allowance = taken + ADDRESS_HANDOVER_MAX;
+        allowance = elapsed + ADDRESS_HANDOVER_MAX;
         assignments.iter_mut().for_each(|entry| entry.is_new = false);
     }
     Ok(())
 }
 
 /// Sets the lifetime of every address, and returns the first failure.
-fn assign_all(assignments: &[AddressAssignment], left: Duration) -> io::Result<()> {
+fn assign_all(assignments: &[AddressAssignment], remaining: Duration) -> io::Result<()> {
     let mut result = Ok(());
     for entry in assignments {
-        result = result.and(assign(entry, left));
+        result = result.and(assign(entry, remaining));
     }
     result
 }
 
-fn assign(entry: &AddressAssignment, left: Duration) -> io::Result<()> {
-    let seconds = u32::try_from(left.as_secs().max(1)).unwrap_or(u32::MAX - 1);
+fn assign(entry: &AddressAssignment, remaining: Duration) -> io::Result<()> {
+    let seconds = u32::try_from(remaining.as_secs().max(1)).unwrap_or(u32::MAX - 1);
     let assign = if entry.is_new { netlink::add } else { netlink::extend };
     assign(entry.ip, entry.interface, seconds)
 }

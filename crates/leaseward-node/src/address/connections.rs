@@ -14,16 +14,18 @@ pub type Connection = (SocketAddr, SocketAddr);
 /// `/proc` is not mounted.
 pub fn connections(ip: IpAddr) -> io::Result<Vec<Connection>> {
     // A server that listens for both families has its IPv4 connections in the second list.
-    let mut found = Vec::new();
+    let mut established = Vec::new();
     for path in ["/proc/net/tcp", "/proc/net/tcp6"] {
         match std::fs::read_to_string(path) {
-            Ok(text) => found.extend(text.lines().skip(1).filter_map(parse).filter(|(local, _)| local.ip() == ip)),
+            Ok(text) => {
+                established.extend(text.lines().skip(1).filter_map(parse).filter(|(local, _)| local.ip() == ip));
+            }
             Err(error) if error.kind() == io::ErrorKind::NotFound && path.ends_with('6') => {}
             Err(error) => return Err(error),
         }
     }
-    found.truncate(TICKLES_MAX);
-    Ok(found)
+    established.truncate(TICKLES_MAX);
+    Ok(established)
 }
 
 pub(crate) fn parse(line: &str) -> Option<Connection> {
@@ -36,7 +38,7 @@ pub(crate) fn parse(line: &str) -> Option<Connection> {
 /// Parses `address:port` from `/proc/net/tcp`. The address consists of hexadecimal 32-bit words in native byte order.
 fn socket_address(text: &str) -> Option<SocketAddr> {
     let (ip, port) = text.split_once(':')?;
-    let word = |at: usize| Some(u32::from_str_radix(ip.get(at..at + 8)?, 16).ok()?.to_ne_bytes());
+    let word = |offset: usize| Some(u32::from_str_radix(ip.get(offset..offset + 8)?, 16).ok()?.to_ne_bytes());
     let ip = match ip.len() {
         8 => IpAddr::V4(Ipv4Addr::from(word(0)?)),
         32 => {
@@ -55,23 +57,23 @@ mod tests {
 
     #[test]
     #[cfg(target_endian = "little")]
-    fn the_kernels_lists_are_read() {
+    fn proc_net_tcp_is_parsed() {
         let line = "   0: 6400090A:0050 0100090A:9C40 01 00000000:00000000 00:00000000 00000000     0        0 1 1";
         let expected = ("10.9.0.100:80".parse().unwrap(), "10.9.0.1:40000".parse().unwrap());
         assert_eq!(parse(line), Some(expected));
         let mapped = "0: 0000000000000000FFFF00006400090A:0050 0000000000000000FFFF00000100090A:9C40 01 0:0";
         assert_eq!(parse(mapped), Some(expected));
-        let six = "0: 000009FD000000000000000000010000:0050 000009FD000000000000000001000000:9C40 01 0:0";
-        assert_eq!(parse(six).unwrap().0, "[fd09::100]:80".parse().unwrap());
-        assert_eq!(parse(&line.replace(" 01 ", " 0A ")), None, "a listener is no connection");
+        let v6 = "0: 000009FD000000000000000000010000:0050 000009FD000000000000000001000000:9C40 01 0:0";
+        assert_eq!(parse(v6).unwrap().0, "[fd09::100]:80".parse().unwrap());
+        assert_eq!(parse(&line.replace(" 01 ", " 0A ")), None, "a listening socket is not a connection");
         assert_eq!(parse("a line of another kind"), None);
     }
 
     #[test]
-    fn our_own_connection_is_found() {
+    fn established_connection_is_listed() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let client = std::net::TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-        let ends = (listener.local_addr().unwrap(), client.local_addr().unwrap());
-        assert!(connections(ends.0.ip()).unwrap().contains(&ends));
+        let endpoints = (listener.local_addr().unwrap(), client.local_addr().unwrap());
+        assert!(connections(endpoints.0.ip()).unwrap().contains(&endpoints));
     }
 }

@@ -14,9 +14,9 @@ pub enum AddressError {
     /// The address is in use and was not claimed. A local MAC means that this machine has it without a matching claim.
     #[error("cannot claim {ip}: the address is held by {mac} on {interface}")]
     Conflict {
-        /// The address.
+        /// The floating address.
         ip: IpAddr,
-        /// Its holder.
+        /// The hardware address of the host that holds it.
         mac: Mac,
         /// Where the holder was seen.
         interface: String,
@@ -24,7 +24,7 @@ pub enum AddressError {
     /// No interface matches the address. Not retryable.
     #[error("no interface for {ip}: {why}")]
     NoInterface {
-        /// The address.
+        /// The floating address.
         ip: IpAddr,
         /// Why none matches.
         why: String,
@@ -49,19 +49,19 @@ pub enum AddressError {
     /// `nft` rejected the rules or timed out.
     #[error("nft failed: {why}")]
     Nft {
-        /// The reason given.
+        /// The first line of the error output of `nft`, or the timeout.
         why: String,
     },
     /// The deadline passed, or the server's addresses were released, before the address was assigned.
     #[error("cannot assign {ip}: the server's deadline passed, or its addresses were released")]
     Late {
-        /// The address.
+        /// The floating address.
         ip: IpAddr,
     },
     /// The text is not a unicast IP address. Not retryable.
     #[error("`{ip}` is not a valid unicast IP address")]
     NotAnAddress {
-        /// The text.
+        /// The text that was given as an address.
         ip: String,
     },
 }

@@ -12,6 +12,9 @@ const IPV6: u16 = 0x86dd;
 const BROADCAST: Mac = Mac([0xff; 6]);
 const ZERO_MAC: Mac = Mac([0; 6]);
 
+const ARP_REQUEST: u16 = 1;
+const ARP_REPLY: u16 = 2;
+
 const ICMPV6: u8 = 58;
 const SOLICITATION: u8 = 135;
 const ADVERTISEMENT: u8 = 136;
@@ -35,18 +38,18 @@ impl fmt::Display for Mac {
 }
 
 /// Returns a probe that asks whether any host has `ip`.
-pub(super) fn probe(own: Mac, ip: IpAddr) -> Vec<u8> {
+pub(super) fn probe(local_mac: Mac, ip: IpAddr) -> Vec<u8> {
     match ip {
-        IpAddr::V4(ip) => arp(own, 1, Ipv4Addr::UNSPECIFIED, ZERO_MAC, ip),
-        IpAddr::V6(ip) => solicitation(own, Ipv6Addr::UNSPECIFIED, ip),
+        IpAddr::V4(ip) => arp(local_mac, ARP_REQUEST, Ipv4Addr::UNSPECIFIED, ZERO_MAC, ip),
+        IpAddr::V6(ip) => solicitation(local_mac, Ipv6Addr::UNSPECIFIED, ip),
     }
 }
 
 /// Returns an ordinary request for the hardware address of `ip`; none if the families differ.
-pub(super) fn query(own: Mac, source: IpAddr, ip: IpAddr) -> Option<Vec<u8>> {
+pub(super) fn query(local_mac: Mac, source: IpAddr, ip: IpAddr) -> Option<Vec<u8>> {
     match (source, ip) {
-        (IpAddr::V4(source), IpAddr::V4(ip)) => Some(arp(own, 1, source, ZERO_MAC, ip)),
-        (IpAddr::V6(source), IpAddr::V6(ip)) => Some(solicitation(own, source, ip)),
+        (IpAddr::V4(source), IpAddr::V4(ip)) => Some(arp(local_mac, ARP_REQUEST, source, ZERO_MAC, ip)),
+        (IpAddr::V6(source), IpAddr::V6(ip)) => Some(solicitation(local_mac, source, ip)),
         _ => None,
     }
 }
@@ -60,17 +63,20 @@ pub(crate) fn arp_claim(frame: &[u8]) -> Option<(IpAddr, Mac)> {
 /// Returns the target of an ICMPv6 message that is a neighbour advertisement with a hardware address.
 pub(crate) fn advertised_claim(message: &[u8]) -> Option<(IpAddr, Mac)> {
     let ip: [u8; 16] = message.get(8..NEIGHBOUR)?.try_into().ok()?;
-    let is_one = message[0] == ADVERTISEMENT && message.get(NEIGHBOUR..NEIGHBOUR + 2)? == [TARGET_LINK_ADDRESS, 1];
-    is_one.then_some((ip.into(), mac_at(message, NEIGHBOUR + 2)?))
+    let is_advertisement =
+        message[0] == ADVERTISEMENT && message.get(NEIGHBOUR..NEIGHBOUR + 2)? == [TARGET_LINK_ADDRESS, 1];
+    is_advertisement.then_some((ip.into(), mac_at(message, NEIGHBOUR + 2)?))
 }
 
-/// Returns the frames that announce that `own` now has `ip`.
-pub(crate) fn announcements(own: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
+/// Returns the frames that announce that `local_mac` now has `ip`.
+pub(crate) fn announcements(local_mac: Mac, ip: IpAddr) -> Vec<Vec<u8>> {
     match ip {
         // Send a request and a reply, because some hosts accept only one form. Linux treats a reply as gratuitous only
         // if its target is its sender.
-        IpAddr::V4(ip) => vec![arp(own, 1, ip, ZERO_MAC, ip), arp(own, 2, ip, own, ip)],
-        IpAddr::V6(ip) => vec![advertisement(own, ip)],
+        IpAddr::V4(ip) => {
+            vec![arp(local_mac, ARP_REQUEST, ip, ZERO_MAC, ip), arp(local_mac, ARP_REPLY, ip, local_mac, ip)]
+        }
+        IpAddr::V6(ip) => vec![advertisement(local_mac, ip)],
     }
 }
 
@@ -86,11 +92,13 @@ fn ethernet(to: Mac, from: Mac, kind: u16) -> Vec<u8> {
     [&to.0[..], &from.0, &kind.to_be_bytes()].concat()
 }
 
-fn arp(own: Mac, operation: u16, sender: Ipv4Addr, target_mac: Mac, target: Ipv4Addr) -> Vec<u8> {
-    let mut frame = ethernet(BROADCAST, own, ARP);
+fn arp(local_mac: Mac, operation: u16, sender: Ipv4Addr, target_mac: Mac, target: Ipv4Addr) -> Vec<u8> {
+    let mut frame = ethernet(BROADCAST, local_mac, ARP);
+
+    // Hardware type Ethernet, protocol type IPv4, and the lengths of their addresses.
     frame.extend([0, 1, 8, 0, 6, 4]);
     frame.extend(operation.to_be_bytes());
-    frame.extend(own.0);
+    frame.extend(local_mac.0);
     frame.extend(sender.octets());
     frame.extend(target_mac.0);
     frame.extend(target.octets());
@@ -98,40 +106,40 @@ fn arp(own: Mac, operation: u16, sender: Ipv4Addr, target_mac: Mac, target: Ipv4
 }
 
 fn arp_sender(frame: &[u8], ip: Ipv4Addr) -> Option<Mac> {
-    let of_ethernet = frame.get(12..20)? == [0x08, 0x06, 0, 1, 8, 0, 6, 4];
-    (of_ethernet && frame.get(28..32)? == ip.octets()).then_some(mac_at(frame, 22)?)
+    let is_ethernet = frame.get(12..20)? == [0x08, 0x06, 0, 1, 8, 0, 6, 4];
+    (is_ethernet && frame.get(28..32)? == ip.octets()).then_some(mac_at(frame, 22)?)
 }
 
 /// With an unspecified source, as in duplicate address detection, the holder answers to all nodes.
-fn solicitation(own: Mac, source: Ipv6Addr, ip: Ipv6Addr) -> Vec<u8> {
+fn solicitation(local_mac: Mac, source: Ipv6Addr, ip: Ipv6Addr) -> Vec<u8> {
     let [.., a, b, c] = ip.octets();
     let group = Ipv6Addr::from([0xff, 2, 0, 0, 0, 0, 0, 0, 0, 0, 0, 1, 0xff, a, b, c]);
     let mut message = vec![SOLICITATION, 0, 0, 0, 0, 0, 0, 0];
     message.extend(ip.octets());
     if !source.is_unspecified() {
         message.extend([SOURCE_LINK_ADDRESS, 1]);
-        message.extend(own.0);
+        message.extend(local_mac.0);
     }
-    neighbour(own, Mac([0x33, 0x33, 0xff, a, b, c]), source, group, message)
+    neighbour(local_mac, Mac([0x33, 0x33, 0xff, a, b, c]), source, group, message)
 }
 
-fn advertisement(own: Mac, ip: Ipv6Addr) -> Vec<u8> {
+fn advertisement(local_mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
     const OVERRIDE: u8 = 0x20;
     let all_nodes = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
     let mut message = vec![ADVERTISEMENT, 0, 0, 0, OVERRIDE, 0, 0, 0];
     message.extend(ip.octets());
     message.extend([TARGET_LINK_ADDRESS, 1]);
-    message.extend(own.0);
-    neighbour(own, Mac([0x33, 0x33, 0, 0, 0, 1]), ip, all_nodes, message)
+    message.extend(local_mac.0);
+    neighbour(local_mac, Mac([0x33, 0x33, 0, 0, 0, 1]), ip, all_nodes, message)
 }
 
-fn neighbour(own: Mac, to: Mac, source: Ipv6Addr, destination: Ipv6Addr, mut message: Vec<u8>) -> Vec<u8> {
+fn neighbour(local_mac: Mac, to: Mac, source: Ipv6Addr, destination: Ipv6Addr, mut message: Vec<u8>) -> Vec<u8> {
     // Neighbours drop a message that a router may have forwarded, so the hop limit must be 255.
     const HOPS: u8 = 255;
     let length = u16::try_from(message.len()).expect("a neighbour discovery message is shorter than 64 KiB");
     let sum = checksum(&[&pseudo_header(source, destination, ICMPV6, length), &message]);
     message[2..4].copy_from_slice(&sum.to_be_bytes());
-    let mut frame = ethernet(to, own, IPV6);
+    let mut frame = ethernet(to, local_mac, IPV6);
     frame.extend(ipv6_header(source, destination, ICMPV6, HOPS, length));
     frame.extend(message);
     frame
@@ -140,16 +148,17 @@ fn neighbour(own: Mac, to: Mac, source: Ipv6Addr, destination: Ipv6Addr, mut mes
 fn advertiser(frame: &[u8], ip: Ipv6Addr) -> Option<Mac> {
     let header = frame.get(ETHERNET..ETHERNET + IPV6_HEADER)?;
     let message = frame.get(ETHERNET + IPV6_HEADER..)?;
-    let is_one = frame[12..14] == IPV6.to_be_bytes() && header[6] == ICMPV6 && *message.first()? == ADVERTISEMENT;
-    if !is_one || message.get(8..NEIGHBOUR)? != ip.octets() {
+    let is_advertisement =
+        frame[12..14] == IPV6.to_be_bytes() && header[6] == ICMPV6 && *message.first()? == ADVERTISEMENT;
+    if !is_advertisement || message.get(8..NEIGHBOUR)? != ip.octets() {
         return None;
     }
     let named = message.get(NEIGHBOUR..NEIGHBOUR + 2) == Some(&[TARGET_LINK_ADDRESS, 1]);
     if named { mac_at(message, NEIGHBOUR + 2) } else { mac_at(frame, 6) }
 }
 
-fn mac_at(frame: &[u8], at: usize) -> Option<Mac> {
-    Some(Mac(frame.get(at..at + 6)?.try_into().ok()?))
+fn mac_at(frame: &[u8], offset: usize) -> Option<Mac> {
+    Some(Mac(frame.get(offset..offset + 6)?.try_into().ok()?))
 }
 
 /// Returns the IPv6 header for a payload of `length` bytes.
@@ -201,16 +210,16 @@ mod tests {
     fn neighbour_discovery_byte_for_byte() {
         let group = "ff0200000000000000000001ff010100";
         let address = "fd090000000000000000000000010100";
-        let (nobody, all) = ("0".repeat(32), "ff020000000000000000000000000001");
+        let (unspecified, all_nodes) = ("0".repeat(32), "ff020000000000000000000000000001");
         // The expected checksums were computed by an independent program.
         assert_eq!(
             hex(&probe(OWN, ip("fd09::1:100"))),
-            format!("3333ff01010002000000000a86dd6000000000183aff{nobody}{group}87007b9c00000000{address}")
+            format!("3333ff01010002000000000a86dd6000000000183aff{unspecified}{group}87007b9c00000000{address}")
         );
         assert_eq!(
             hex(&announcements(OWN, ip("fd09::1:100"))[0]),
             format!(
-                "33330000000102000000000a86dd6000000000203aff{address}{all}8800588020000000{address}020102000000000a"
+                "33330000000102000000000a86dd6000000000203aff{address}{all_nodes}8800588020000000{address}020102000000000a"
             )
         );
     }
@@ -224,13 +233,13 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_is_found_in_its_answer_and_nowhere_else() {
-        let (four, six) = (ip("10.9.0.100"), ip("fd09::100"));
-        for address in [four, six] {
+    fn holder_is_parsed_only_from_a_reply() {
+        let (v4, v6) = (ip("10.9.0.100"), ip("fd09::100"));
+        for address in [v4, v6] {
             assert_eq!(holder(&probe(OWN, address), address), None, "a probe claims nothing");
             for announced in announcements(OWN, address) {
                 assert_eq!(holder(&announced, address), Some(OWN));
-                assert_eq!(holder(&announced, if address == four { ip("10.9.0.101") } else { ip("fd09::101") }), None);
+                assert_eq!(holder(&announced, if address == v4 { ip("10.9.0.101") } else { ip("fd09::101") }), None);
                 for length in 0..announced.len() - 14 {
                     // A truncated frame may name no holder, but must not cause a panic.
                     let _ = holder(&announced[..length], address);
@@ -238,6 +247,6 @@ mod tests {
             }
         }
         // Without the link-layer option, the holder is the frame's sender.
-        assert_eq!(holder(&announcements(OWN, six)[0][..78], six), Some(OWN));
+        assert_eq!(holder(&announcements(OWN, v6)[0][..78], v6), Some(OWN));
     }
 }

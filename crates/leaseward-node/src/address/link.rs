@@ -16,13 +16,13 @@ use super::error::AddressError;
 use super::frame::Mac;
 use super::link_health::Observation;
 
-/// An interface.
+/// A network interface as the kernel last reported it.
 #[derive(Debug, Clone)]
 pub(super) struct Link {
     pub(super) name: String,
     pub(super) index: u32,
     /// The link-layer address that packet sockets bind to.
-    pub(super) place: LinkAddr,
+    pub(super) link_addr: LinkAddr,
     /// `None` for an interface without neighbours: the loopback, and any without ARP.
     pub(super) mac: Option<Mac>,
     /// `None` if the interface is up and has a carrier.
@@ -44,6 +44,13 @@ struct Assigned {
     interface: String,
 }
 
+impl Assigned {
+    /// Returns whether this is a /32 or /128, as every floating address is. Such an address implies no subnet.
+    fn is_host_prefix(&self) -> bool {
+        self.prefix == host_prefix_len(self.ip)
+    }
+}
+
 /// A snapshot of this machine's interfaces and addresses.
 #[derive(Debug, Default)]
 pub(super) struct Links {
@@ -58,19 +65,20 @@ impl Links {
         for entry in getifaddrs()? {
             // Strip an address label, as in `eth0:1`.
             let interface = entry.interface_name.split(':').next().unwrap_or_default().to_owned();
-            if let Some(place) = entry.address.as_ref().and_then(SockaddrStorage::as_link_addr) {
-                let quiet = entry.flags.intersects(InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_NOARP);
-                let mac = place.addr().filter(|_| !quiet && place.halen() == 6).map(Mac);
-                let index = u32::try_from(place.ifindex()).unwrap_or_default();
+            if let Some(link_addr) = entry.address.as_ref().and_then(SockaddrStorage::as_link_addr) {
+                let is_noarp = entry.flags.intersects(InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_NOARP);
+                let mac = link_addr.addr().filter(|_| !is_noarp && link_addr.halen() == 6).map(Mac);
+                let index = u32::try_from(link_addr.ifindex()).unwrap_or_default();
                 // The kernel may take a second to clear IFF_RUNNING after IFF_LOWER_UP.
                 let has_carrier = entry.flags.contains(InterfaceFlags::IFF_RUNNING | InterfaceFlags::IFF_LOWER_UP);
                 let fault = match entry.flags.contains(InterfaceFlags::IFF_UP) {
                     true => (!has_carrier).then_some(LinkFault::NoCarrier),
                     false => Some(LinkFault::Down),
                 };
-                read.links.insert(interface.clone(), Link { name: interface, index, place: *place, mac, fault });
+                read.links
+                    .insert(interface.clone(), Link { name: interface, index, link_addr: *link_addr, mac, fault });
             } else if let Some(ip) = entry.address.as_ref().and_then(ip_of) {
-                let prefix = entry.netmask.as_ref().and_then(ip_of).map_or(128, ones);
+                let prefix = entry.netmask.as_ref().and_then(ip_of).map_or(128, prefix_len);
                 read.assigned.push(Assigned { ip, prefix, interface });
             }
         }
@@ -87,56 +95,65 @@ impl Links {
 
     /// Returns the address from which an interface reaches a neighbour. It is never a floating address.
     pub(super) fn source(&self, interface: &str, to: IpAddr) -> Option<IpAddr> {
-        let own = self.assigned.iter().filter(|own| own.interface == interface && own.prefix < bits(own.ip));
-        Some(own.filter(|own| own.ip.is_ipv4() == to.is_ipv4()).min_by_key(|own| !Subnet::of(own).contains(to))?.ip)
+        let candidates =
+            self.assigned.iter().filter(|assigned| assigned.interface == interface && !assigned.is_host_prefix());
+        Some(
+            candidates
+                .filter(|assigned| assigned.ip.is_ipv4() == to.is_ipv4())
+                .min_by_key(|assigned| !Subnet::from_assigned(assigned).contains(to))?
+                .ip,
+        )
     }
 
     /// Returns each interface's state and subnets, without the link-local one that they all share.
     pub(super) fn observe(&self) -> BTreeMap<String, Observation> {
         let observe = |link: &Link| Observation { index: link.index, fault: link.fault, ..Observation::default() };
-        let mut all: BTreeMap<_, _> = self.links.iter().map(|(name, link)| (name.clone(), observe(link))).collect();
-        for own in self.assigned.iter().filter(|own| own.prefix < bits(own.ip)) {
-            if !matches!(own.ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
-                && let Some(link) = all.get_mut(&own.interface)
+        let mut observations: BTreeMap<_, _> =
+            self.links.iter().map(|(name, link)| (name.clone(), observe(link))).collect();
+        for assigned in self.assigned.iter().filter(|assigned| !assigned.is_host_prefix()) {
+            if !matches!(assigned.ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
+                && let Some(link) = observations.get_mut(&assigned.interface)
             {
-                link.subnets.push(Subnet::of(own).route());
+                link.subnets.push(Subnet::from_assigned(assigned).route());
             }
         }
-        all
+        observations
     }
 
     /// Returns the interfaces that have `ip`, whatever its prefix.
-    pub(super) fn with(&self, ip: IpAddr) -> Vec<&Link> {
-        self.found(|assigned| assigned.ip == ip)
+    pub(super) fn with_address(&self, ip: IpAddr) -> Vec<&Link> {
+        self.links_where(|assigned| assigned.ip == ip)
     }
 
     /// Returns the interfaces that have `ip` as /32 or /128, which is how Leaseward adds it.
     pub(super) fn with_host_prefix(&self, ip: IpAddr) -> Vec<&Link> {
-        self.found(|assigned| assigned.ip == ip && assigned.prefix == bits(ip))
+        self.links_where(|assigned| assigned.ip == ip && assigned.is_host_prefix())
     }
 
-    fn found(&self, is_meant: impl Fn(&Assigned) -> bool) -> Vec<&Link> {
-        let names = self.assigned.iter().filter(|assigned| is_meant(assigned)).map(|assigned| &assigned.interface);
+    fn links_where(&self, predicate: impl Fn(&Assigned) -> bool) -> Vec<&Link> {
+        let names = self.assigned.iter().filter(|assigned| predicate(assigned)).map(|assigned| &assigned.interface);
         names.filter_map(|name| self.links.get(name)).collect()
     }
 
     /// Returns whether a subnet of `interface` contains `ip`.
     pub(super) fn in_subnet(&self, interface: &str, ip: IpAddr) -> bool {
-        self.covers(interface, ip, bits(ip) - 1)
+        // The shorter prefix keeps a floating address from counting as its own subnet.
+        self.covers(interface, ip, host_prefix_len(ip) - 1)
     }
 
     /// Returns whether a subnet of `interface` contains all of the subnet `ip/prefix`.
     pub(super) fn covers(&self, interface: &str, ip: IpAddr, prefix: u8) -> bool {
-        let containing = self.found(|assigned| assigned.prefix <= prefix && Subnet::of(assigned).contains(ip));
+        let containing =
+            self.links_where(|assigned| assigned.prefix <= prefix && Subnet::from_assigned(assigned).contains(ip));
         containing.iter().any(|link| link.name == interface)
     }
 
     /// Chooses the interface for `ip`.
     pub(super) fn choose(&self, ip: IpAddr, named: Option<&str>, settings: &[Subnet]) -> Result<&Link, AddressError> {
-        let name = named.map(str::to_owned).or_else(|| longest(settings, ip)).or_else(|| {
-            let neighbours = self.assigned.iter().filter(|assigned| assigned.prefix < bits(assigned.ip));
-            let subnets: Vec<Subnet> = neighbours.map(Subnet::of).collect();
-            longest(&subnets, ip)
+        let name = named.map(str::to_owned).or_else(|| longest_prefix_interface(settings, ip)).or_else(|| {
+            let subnet_addresses = self.assigned.iter().filter(|assigned| !assigned.is_host_prefix());
+            let subnets: Vec<Subnet> = subnet_addresses.map(Subnet::from_assigned).collect();
+            longest_prefix_interface(&subnets, ip)
         });
         let Some(name) = name else {
             let why = "no local subnet contains the address; set `interface` or `machine.interfaces`".to_owned();
@@ -161,46 +178,46 @@ impl Subnet {
     pub(crate) fn parse(text: &str, interface: &str) -> Option<Self> {
         let (network, prefix) = text.split_once('/')?;
         let (network, prefix): (IpAddr, u8) = (network.parse().ok()?, prefix.parse().ok()?);
-        (prefix <= bits(network)).then(|| Self { network, prefix, interface: interface.to_owned() })
+        (prefix <= host_prefix_len(network)).then(|| Self { network, prefix, interface: interface.to_owned() })
     }
 
     pub(super) fn route(&self) -> Route {
         Route { network: self.network, prefix: self.prefix, interface: self.interface.clone(), lost: false }
     }
 
-    fn of(assigned: &Assigned) -> Self {
+    fn from_assigned(assigned: &Assigned) -> Self {
         Self { network: assigned.ip, prefix: assigned.prefix, interface: assigned.interface.clone() }
     }
 
     pub(crate) fn contains(&self, ip: IpAddr) -> bool {
-        let head = |ip| number(ip).checked_shr(u32::from(bits(ip) - self.prefix)).unwrap_or(0);
+        let head = |ip| to_u128(ip).checked_shr(u32::from(host_prefix_len(ip) - self.prefix)).unwrap_or(0);
         self.network.is_ipv4() == ip.is_ipv4() && head(self.network) == head(ip)
     }
 }
 
 /// Returns the interface of the longest prefix that contains `ip`. Among equal prefixes the first in `subnets` wins.
-fn longest(subnets: &[Subnet], ip: IpAddr) -> Option<String> {
+fn longest_prefix_interface(subnets: &[Subnet], ip: IpAddr) -> Option<String> {
     let containing = subnets.iter().filter(|subnet| subnet.contains(ip));
     Some(containing.rev().max_by_key(|subnet| subnet.prefix)?.interface.clone())
 }
 
 fn ip_of(address: &SockaddrStorage) -> Option<IpAddr> {
-    let four = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
-    four.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
+    let v4 = address.as_sockaddr_in().map(|address| IpAddr::V4(address.ip()));
+    v4.or_else(|| address.as_sockaddr_in6().map(|address| IpAddr::V6(address.ip())))
 }
 
-fn number(ip: IpAddr) -> u128 {
+fn to_u128(ip: IpAddr) -> u128 {
     match ip {
         IpAddr::V4(ip) => u128::from(ip.to_bits()),
         IpAddr::V6(ip) => ip.to_bits(),
     }
 }
 
-fn ones(mask: IpAddr) -> u8 {
-    number(mask).count_ones() as u8
+fn prefix_len(mask: IpAddr) -> u8 {
+    to_u128(mask).count_ones() as u8
 }
 
-pub(super) fn bits(ip: IpAddr) -> u8 {
+pub(super) fn host_prefix_len(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { 32 } else { 128 }
 }
 
@@ -213,7 +230,7 @@ mod tests {
     /// Builds a snapshot in which every interface has the loopback's link-layer address.
     fn machine(addresses: &[(&str, &str)]) -> Links {
         let lo = Links::read().unwrap().links.remove("lo").unwrap();
-        assert!(lo.place.len() > 0 && lo.mac.is_none());
+        assert!(lo.link_addr.len() > 0 && lo.mac.is_none());
         let mut machine = Links::default();
         for (interface, address) in addresses {
             let Subnet { network: ip, prefix, interface } = Subnet::parse(address, interface).unwrap();
@@ -229,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn name_then_settings_then_subnet() {
+    fn interface_is_chosen_by_name_then_settings_then_subnet() {
         let machine = machine(&[("eth0", "10.0.0.5/8"), ("eth1", "10.9.0.5/24"), ("eth2", "fd09::5/64")]);
         assert_eq!(chosen(&machine, "10.9.0.100", None, &[]), "eth1");
         assert_eq!(chosen(&machine, "10.8.0.100", None, &[]), "eth0");

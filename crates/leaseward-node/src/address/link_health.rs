@@ -21,8 +21,8 @@ const HOLD_DOWN: Duration = Duration::from_secs(5);
 /// A link is flapping after this many failures without a full hold-down between them.
 const FLAPS_MAX: u32 = 4;
 
-/// A deleted interface that was never needed is forgotten after this time.
-const FORGET_AFTER: Duration = Duration::from_secs(600);
+/// A deleted interface that was never needed is evicted after this time.
+const EVICT_AFTER: Duration = Duration::from_secs(600);
 
 /// One interface at one moment.
 #[derive(Debug, Clone, Default)]
@@ -42,7 +42,7 @@ impl Observation {
 
 #[derive(Default)]
 struct Tracked {
-    seen: Observation,
+    observation: Observation,
     /// When it last failed or recovered.
     since: Duration,
     failures: u32,
@@ -50,18 +50,22 @@ struct Tracked {
 }
 
 impl Tracked {
-    fn update(&mut self, mut seen: Observation, now: Duration) {
-        if seen.fault.is_some() != self.seen.fault.is_some() {
+    fn update(&mut self, mut observation: Observation, now: Duration) {
+        if observation.fault.is_some() != self.observation.fault.is_some() {
             self.since = now;
-            self.failures = self.failures.saturating_add(seen.fault.is_some().into());
+            self.failures = self.failures.saturating_add(observation.fault.is_some().into());
         }
+
         // A new subnet of the same family is a renumbering, not a loss.
-        self.seen.subnets.retain(|old| seen.subnets.iter().all(|new| new.network.is_ipv4() != old.network.is_ipv4()));
-        seen.subnets.extend(self.seen.subnets.drain(..).map(|old| Route { lost: true, ..old }));
-        seen.needed |= self.seen.needed;
-        self.seen = seen;
+        self.observation
+            .subnets
+            .retain(|old| observation.subnets.iter().all(|new| new.network.is_ipv4() != old.network.is_ipv4()));
+        observation.subnets.extend(self.observation.subnets.drain(..).map(|old| Route { lost: true, ..old }));
+        observation.needed |= self.observation.needed;
+        self.observation = observation;
+
         let (age, is_flapping) = (now.saturating_sub(self.since), self.failures >= FLAPS_MAX);
-        match self.seen.fault {
+        match self.observation.fault {
             None if age >= HOLD_DOWN => (self.reported, self.failures) = (None, 0),
             _ if is_flapping && age < HOLD_DOWN => self.reported = Some(LinkFault::Flapping),
             None => self.reported = self.reported.and(Some(LinkFault::Recovering)),
@@ -79,15 +83,18 @@ pub(super) struct LinkHealth {
 }
 
 impl LinkHealth {
-    pub(super) fn update(&mut self, mut all: BTreeMap<String, Observation>, now: Duration) {
+    pub(super) fn update(&mut self, mut observations: BTreeMap<String, Observation>, now: Duration) {
         self.links.retain(|name, link| {
-            link.update(all.remove(name).unwrap_or_else(Observation::missing), now);
-            let is_remembered = !link.seen.subnets.is_empty() && now < link.since + FORGET_AFTER;
-            link.seen.fault != Some(LinkFault::Missing) || link.seen.needed || is_remembered
+            link.update(observations.remove(name).unwrap_or_else(Observation::missing), now);
+            let is_retained = !link.observation.subnets.is_empty() && now < link.since + EVICT_AFTER;
+            link.observation.fault != Some(LinkFault::Missing) || link.observation.needed || is_retained
         });
-        for (name, seen) in all {
-            if seen.needed || !seen.subnets.is_empty() || (!self.started && seen.fault != Some(LinkFault::Down)) {
-                self.links.insert(name, Tracked { reported: seen.fault, seen, since: now, failures: 0 });
+        for (name, observation) in observations {
+            if observation.needed
+                || !observation.subnets.is_empty()
+                || (!self.started && observation.fault != Some(LinkFault::Down))
+            {
+                self.links.insert(name, Tracked { reported: observation.fault, observation, since: now, failures: 0 });
             }
         }
         self.started = true;
@@ -96,23 +103,26 @@ impl LinkHealth {
     /// Returns when the report may next change without a new observation.
     pub(super) fn next_change(&self, now: Duration) -> Option<Duration> {
         let unsettled = self.links.values().filter(|link| link.failures > 0 || link.reported.is_some());
-        let times = unsettled.flat_map(|link| [DEBOUNCE, HOLD_DOWN, FORGET_AFTER].map(|after| link.since + after));
+        let times = unsettled.flat_map(|link| [DEBOUNCE, HOLD_DOWN, EVICT_AFTER].map(|after| link.since + after));
         times.filter(|at| *at > now).min()
     }
 
-    /// Returns the report. The routes in `fixed` take precedence over the interfaces' own subnets.
-    pub(super) fn report(&self, fixed: Vec<Route>) -> NetworkReport {
+    /// Returns the report. The routes in `explicit_routes` take precedence over the interfaces' own subnets.
+    pub(super) fn report(&self, explicit_routes: Vec<Route>) -> NetworkReport {
         let mut links: Vec<_> = self.links.iter().collect();
-        links.sort_by_key(|(_, link)| link.seen.index);
-        let mut own: Vec<_> = links.iter().flat_map(|(_, link)| link.seen.subnets.clone()).collect();
-        own.sort_by_key(|route| (Reverse(route.prefix), route.lost));
+        links.sort_by_key(|(_, link)| link.observation.index);
+        let mut subnet_routes: Vec<_> = links.iter().flat_map(|(_, link)| link.observation.subnets.clone()).collect();
+        subnet_routes.sort_by_key(|route| (Reverse(route.prefix), route.lost));
+
         let faults = links.iter().filter_map(|(name, link)| Some(((*name).clone(), link.reported?)));
         let faults: BTreeMap<_, _> = faults.take(NETWORK_ENTRIES_MAX).collect();
-        let all = [fixed, own].concat();
-        let faulty: Vec<_> = all.iter().filter(|route| route.lost || faults.contains_key(&route.interface)).collect();
-        let matters =
+
+        let all_routes = [explicit_routes, subnet_routes].concat();
+        let faulty: Vec<_> =
+            all_routes.iter().filter(|route| route.lost || faults.contains_key(&route.interface)).collect();
+        let is_affected =
             |route: &&Route| faulty.iter().any(|bad| bad.contains(route.network) || route.contains(bad.network));
-        let routes = all.iter().filter(matters).take(NETWORK_ENTRIES_MAX).cloned().collect();
+        let routes = all_routes.iter().filter(is_affected).take(NETWORK_ENTRIES_MAX).cloned().collect();
         NetworkReport { faults, routes, alerts: Vec::new() }
     }
 }
@@ -150,8 +160,8 @@ mod tests {
     #[test]
     fn flapping_link_is_reported_once() {
         let health = &mut LinkHealth::default();
-        let all: Vec<_> = (0..100).map(|step| reported(health, step * 150, step % 4 < 2)).collect();
-        assert!(all[14..].iter().all(|fault| *fault == Some(Flapping)), "{all:?}");
+        let reports: Vec<_> = (0..100).map(|step| reported(health, step * 150, step % 4 < 2)).collect();
+        assert!(reports[14..].iter().all(|fault| *fault == Some(Flapping)), "{reports:?}");
         assert_eq!(reported(health, 30_000, false), Some(NoCarrier));
     }
 

@@ -16,7 +16,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{info, warn};
 
-use super::link::{Link, Links, Subnet, bits};
+use super::link::{Link, Links, Subnet, host_prefix_len};
 use super::link_health::{LinkHealth, Observation};
 use super::netlink::Changes;
 use super::{Addresses, neighbours, read_links};
@@ -25,7 +25,7 @@ use super::{Addresses, neighbours, read_links};
 const READ_PAUSE: Duration = Duration::from_millis(20);
 
 /// Delay before a failed reading is repeated.
-const READ_AGAIN: Duration = Duration::from_secs(1);
+const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A background task on one interface.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,13 +34,20 @@ enum Job {
     Gateway { source: Option<IpAddr>, gateway: IpAddr },
 }
 
+/// Identifies a running job. A new interface index or hardware address restarts the job.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct JobKey {
+    index: u32,
+    mac: [u8; 6],
+    job: Job,
+}
+
 struct Monitor<'a> {
     addresses: &'a Addresses,
     gateways: &'a BTreeMap<String, IpAddr>,
     health: LinkHealth,
     tasks: TaskSet<()>,
-    /// By the interface's index and hardware address.
-    jobs: BTreeMap<(u32, [u8; 6], Job), AbortHandle>,
+    jobs: BTreeMap<JobKey, AbortHandle>,
     /// The faults of the needed interfaces at the previous reading.
     faults: BTreeMap<String, LinkFault>,
 }
@@ -56,22 +63,31 @@ impl Addresses {
         gateways: &BTreeMap<String, IpAddr>,
         publish: &watch::Sender<Option<NetworkReport>>,
     ) -> io::Result<()> {
-        let (changes, started) = (Changes::subscribe()?, Instant::now());
-        let (health, tasks, jobs, faults) = Default::default();
-        let mut monitor = Monitor { addresses: self, gateways, health, tasks, jobs, faults };
+        let changes = Changes::subscribe()?;
+        let started = Instant::now();
+        let mut monitor = Monitor {
+            addresses: self,
+            gateways,
+            health: LinkHealth::default(),
+            tasks: TaskSet::new(),
+            jobs: BTreeMap::new(),
+            faults: BTreeMap::new(),
+        };
         monitor.tasks.spawn(self.clone().review_alerts());
+
         loop {
             let links = match read_links().await {
                 Ok(links) => links,
                 Err(error) => {
                     warn!(%error, "cannot read the link state; retrying");
-                    sleep(READ_AGAIN).await;
+                    sleep(READ_RETRY_DELAY).await;
                     continue;
                 }
             };
             let now = started.elapsed();
             let report = monitor.update(&links, now);
-            publish.send_if_modified(|known| known.replace(report.clone()) != Some(report));
+            publish.send_if_modified(|published| published.replace(report.clone()) != Some(report));
+
             sleep(READ_PAUSE).await;
             let due = monitor.health.next_change(now);
             tokio::select! {
@@ -82,7 +98,7 @@ impl Addresses {
         }
     }
 
-    fn note_gateway(&self, interface: &str, is_reachable: bool) {
+    fn record_gateway(&self, interface: &str, is_reachable: bool) {
         let silent = &mut self.state().silent_gateways;
         let has_changed = if is_reachable { silent.remove(interface) } else { silent.insert(interface.to_owned()) };
         if has_changed {
@@ -99,7 +115,7 @@ impl Addresses {
                 }
             }
             Job::Gateway { source, gateway } => {
-                let report = |is_reachable| self.note_gateway(interface, is_reachable);
+                let report = |is_reachable| self.record_gateway(interface, is_reachable);
                 if let Err(error) = neighbours::probe_gateway(&link, source, gateway, report).await {
                     warn!(interface, %gateway, %error, "cannot probe the gateway; only the link state counts");
                     report(true);
@@ -111,11 +127,12 @@ impl Addresses {
 
 impl Monitor<'_> {
     fn update(&mut self, links: &Links, now: Duration) -> NetworkReport {
+        // Copy all three under one lock, and release it: `record_change` locks the state again.
         let (held, silent, alerts): (Vec<_>, _, _) = {
             let state = self.addresses.state();
-            let held = state.holdings.iter().map(|(ip, held)| Route {
+            let held = state.held.iter().map(|(ip, held)| Route {
                 network: *ip,
-                prefix: bits(*ip),
+                prefix: host_prefix_len(*ip),
                 interface: held.record.interface.clone(),
                 lost: false,
             });
@@ -124,23 +141,24 @@ impl Monitor<'_> {
         };
         self.reconcile_jobs(links, &held);
 
-        let mut fixed: Vec<_> =
+        let mut explicit_routes: Vec<_> =
             held.into_iter().chain(self.addresses.inner.subnets.iter().map(Subnet::route)).collect();
-        fixed.sort_by_key(|route| Reverse(route.prefix));
-        let needed: BTreeSet<_> = fixed.iter().map(|route| &route.interface).chain(self.gateways.keys()).collect();
-        let mut seen = links.observe();
+        explicit_routes.sort_by_key(|route| Reverse(route.prefix));
+        let needed: BTreeSet<_> =
+            explicit_routes.iter().map(|route| &route.interface).chain(self.gateways.keys()).collect();
+        let mut observations = links.observe();
         for name in needed {
-            let link = seen.entry(name.clone()).or_insert_with(Observation::missing);
+            let link = observations.entry(name.clone()).or_insert_with(Observation::missing);
             link.needed = true;
             link.fault = link.fault.or(silent.contains(name).then_some(LinkFault::NoGateway));
-            self.note_change(name, link.fault);
+            self.record_change(name, link.fault);
         }
 
-        self.health.update(seen, now);
-        NetworkReport { alerts, ..self.health.report(fixed) }
+        self.health.update(observations, now);
+        NetworkReport { alerts, ..self.health.report(explicit_routes) }
     }
 
-    fn note_change(&mut self, interface: &str, fault: Option<LinkFault>) {
+    fn record_change(&mut self, interface: &str, fault: Option<LinkFault>) {
         if let Some(fault) = fault {
             if self.faults.insert(interface.to_owned(), fault) != Some(fault) {
                 warn!("{}", FaultyLink { interface, fault });
@@ -148,7 +166,7 @@ impl Monitor<'_> {
         } else if self.faults.remove(interface).is_some() {
             info!(interface, "link recovered");
             // Neighbours may have given up on the addresses meanwhile.
-            let held: Vec<_> = self.addresses.state().holdings.values().cloned().collect();
+            let held: Vec<_> = self.addresses.state().held.values().cloned().collect();
             for held in held.iter().filter(|held| held.record.interface == interface && held.announcer_task.is_some()) {
                 self.addresses.announce_one(held.record.ip);
             }
@@ -163,15 +181,16 @@ impl Monitor<'_> {
         let probes = self.gateways.iter().filter_map(|(name, &gateway)| {
             Some((links.get(name)?, Job::Gateway { source: links.source(name, gateway), gateway }))
         });
-        let wanted = conflicts.chain(probes).filter(|(link, _)| link.fault.is_none());
-        let wanted: BTreeMap<_, _> =
-            wanted.map(|(link, job)| ((link.index, link.mac_or_zero().0, job), link)).collect();
-        self.jobs.extract_if(.., |key, _| !wanted.contains_key(key)).for_each(|(_, task)| task.abort());
+        let desired = conflicts.chain(probes).filter(|(link, _)| link.fault.is_none());
+        let desired: BTreeMap<_, _> =
+            desired.map(|(link, job)| (JobKey { index: link.index, mac: link.mac_or_zero().0, job }, link)).collect();
+
+        self.jobs.extract_if(.., |key, _| !desired.contains_key(key)).for_each(|(_, task)| task.abort());
         while self.tasks.try_join_next().is_some() {}
-        for (key, link) in wanted {
+        for (key, link) in desired {
             self.jobs
                 .entry(key)
-                .or_insert_with(|| self.tasks.spawn(self.addresses.clone().run_job(link.clone(), key.2)));
+                .or_insert_with(|| self.tasks.spawn(self.addresses.clone().run_job(link.clone(), key.job)));
         }
     }
 }

@@ -76,7 +76,9 @@ pub(super) async fn probe_gateway(
 ) -> io::Result<()> {
     let query = link.mac.zip(source).and_then(|(mac, source)| frame::query(mac, source, gateway));
     let query = query.ok_or_else(|| io::Error::other("the interface needs Ethernet and an address of that family"))?;
-    let (listener, sender) = (Listener::open(link, gateway.is_ipv4())?, wire::open(link, None)?);
+    let listener = Listener::open(link, gateway.is_ipv4())?;
+    let sender = wire::open(link, None)?;
+
     let mut misses = 0_u32;
     loop {
         // A probe that cannot be sent counts as unanswered.

@@ -60,17 +60,17 @@ impl Changes {
 /// # Errors
 /// `EEXIST` if the interface has it already.
 pub(super) fn add(ip: IpAddr, interface: u32, seconds: u32) -> io::Result<()> {
-    ask(&request(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_EXCL, ip, interface, seconds))
+    send_request(&request(libc::RTM_NEWADDR, libc::NLM_F_CREATE | libc::NLM_F_EXCL, ip, interface, seconds))
 }
 
 /// Sets the lifetime of an assigned address to `seconds` from now.
 pub(super) fn extend(ip: IpAddr, interface: u32, seconds: u32) -> io::Result<()> {
-    ask(&request(libc::RTM_NEWADDR, libc::NLM_F_REPLACE, ip, interface, seconds))
+    send_request(&request(libc::RTM_NEWADDR, libc::NLM_F_REPLACE, ip, interface, seconds))
 }
 
 /// Removes an address, if it is there.
 pub(super) fn remove(ip: IpAddr, interface: u32) -> io::Result<()> {
-    match ask(&request(libc::RTM_DELADDR, 0, ip, interface, 0)) {
+    match send_request(&request(libc::RTM_DELADDR, 0, ip, interface, 0)) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EADDRNOTAVAIL | libc::ENODEV)) => Ok(()),
         done => done,
     }
@@ -93,7 +93,7 @@ pub(super) fn add_route(ip: IpAddr, prefix: u8, interface: u32, seconds: u32) ->
     });
 
     // With `EEXIST` the kernel has renewed the route. A link that is down is reported by the monitor.
-    match ask(&message(libc::RTM_NEWROUTE, libc::NLM_F_CREATE | libc::NLM_F_APPEND, body)) {
+    match send_request(&message(libc::RTM_NEWROUTE, libc::NLM_F_CREATE | libc::NLM_F_APPEND, body)) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENETDOWN)) => Ok(()),
         done => done,
     }
@@ -139,19 +139,19 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     [&length.to_ne_bytes(), &kind.to_ne_bytes(), value].concat()
 }
 
-fn ask(request: &[u8]) -> io::Result<()> {
+fn send_request(request: &[u8]) -> io::Result<()> {
     let flags = SockFlag::SOCK_CLOEXEC;
     let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkRoute)?;
     sendto(socket.as_raw_fd(), request, &NetlinkAddr::new(0, 0), MsgFlags::empty())?;
-    let mut answer = [0; 512];
+    let mut response = [0; 512];
     // The kernel queues its response before `sendto` returns.
-    let length = recv(socket.as_raw_fd(), &mut answer, MsgFlags::MSG_DONTWAIT)?;
-    verdict(&answer[..length])
+    let length = recv(socket.as_raw_fd(), &mut response, MsgFlags::MSG_DONTWAIT)?;
+    parse_ack(&response[..length])
 }
 
-pub(crate) fn verdict(answer: &[u8]) -> io::Result<()> {
-    let kind = answer.get(4..6).map(|bytes| u16::from_ne_bytes([bytes[0], bytes[1]]));
-    let errno = answer.get(HEADER..HEADER + 4).and_then(|bytes| bytes.try_into().ok()).map(i32::from_ne_bytes);
+pub(crate) fn parse_ack(response: &[u8]) -> io::Result<()> {
+    let kind = response.get(4..6).map(|bytes| u16::from_ne_bytes([bytes[0], bytes[1]]));
+    let errno = response.get(HEADER..HEADER + 4).and_then(|bytes| bytes.try_into().ok()).map(i32::from_ne_bytes);
     match (kind.map(i32::from), errno) {
         (Some(libc::NLMSG_ERROR), Some(0)) => Ok(()),
         (Some(libc::NLMSG_ERROR), Some(errno)) => Err(Errno::from_raw(errno.saturating_neg()).into()),
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_carries_a_host_prefix_and_a_lifetime() {
+    fn request_carries_a_host_prefix_and_a_lifetime() {
         let request = request(libc::RTM_NEWADDR, libc::NLM_F_REPLACE, "10.9.0.100".parse().unwrap(), 7, 3);
         assert_eq!(request.len(), 60);
         assert_eq!(request[..4], 60_u32.to_ne_bytes());
@@ -176,15 +176,15 @@ mod tests {
 
     #[test]
     fn netlink_acknowledgement_is_parsed() {
-        let answer = |errno: i32| {
-            let mut answer = vec![0; HEADER + 4];
-            answer[4..6].copy_from_slice(&2_u16.to_ne_bytes());
-            answer[HEADER..].copy_from_slice(&errno.to_ne_bytes());
-            answer
+        let response = |errno: i32| {
+            let mut response = vec![0; HEADER + 4];
+            response[4..6].copy_from_slice(&2_u16.to_ne_bytes());
+            response[HEADER..].copy_from_slice(&errno.to_ne_bytes());
+            response
         };
-        assert!(verdict(&answer(0)).is_ok());
-        assert_eq!(verdict(&answer(-libc::EEXIST)).unwrap_err().raw_os_error(), Some(libc::EEXIST));
-        assert!(verdict(&[]).is_err());
-        assert!(verdict(&answer(i32::MIN)).is_err());
+        assert!(parse_ack(&response(0)).is_ok());
+        assert_eq!(parse_ack(&response(-libc::EEXIST)).unwrap_err().raw_os_error(), Some(libc::EEXIST));
+        assert!(parse_ack(&[]).is_err());
+        assert!(parse_ack(&response(i32::MIN)).is_err());
     }
 }

@@ -61,24 +61,24 @@ pub(super) async fn lacks_rules() -> bool {
 
 /// Guards addresses and lets their packets through for `lifetime` from now. Returns whether the fence was missing.
 pub(super) async fn allow(ips: &[IpAddr], lifetime: Duration) -> Result<bool, AddressError> {
-    apply(&ips.iter().map(|ip| allowed(*ip, lifetime)).collect::<String>()).await
+    apply(&ips.iter().map(|ip| allow_batch(*ip, lifetime)).collect::<String>()).await
 }
 
 /// Stops the packets of a guarded address at once. Returns whether the fence was missing.
 pub(super) async fn close(ip: IpAddr) -> Result<bool, AddressError> {
-    apply(&closed(ip)).await
+    apply(&close_batch(ip)).await
 }
 
 /// Stops guarding an address. Call it only when the address is not assigned on this machine.
-pub(super) async fn forget(ip: IpAddr) -> Result<(), AddressError> {
-    apply(&forgotten(ip)).await.map(drop)
+pub(super) async fn unguard(ip: IpAddr) -> Result<(), AddressError> {
+    apply(&unguard_batch(ip)).await.map(drop)
 }
 
-fn allowed(ip: IpAddr, lifetime: Duration) -> String {
+fn allow_batch(ip: IpAddr, lifetime: Duration) -> String {
     // Older kernels do not update the timeout of an existing element, so the batch deletes it and adds it again.
     // Deleting a missing element would fail the batch, so the element is added first.
     let element = format!("{{ {ip} timeout {}ms }}", lifetime.as_millis().max(1));
-    on_each(ip, |family, version| {
+    for_each_family(ip, |family, version| {
         format!(
             "add element {family} leaseward guarded{version} {{ {ip} }}\n\
              add element {family} leaseward allowed{version} {element}\n\
@@ -88,8 +88,8 @@ fn allowed(ip: IpAddr, lifetime: Duration) -> String {
     })
 }
 
-fn closed(ip: IpAddr) -> String {
-    on_each(ip, |family, version| {
+fn close_batch(ip: IpAddr) -> String {
+    for_each_family(ip, |family, version| {
         format!(
             "add element {family} leaseward allowed{version} {{ {ip} timeout 1s }}\n\
              delete element {family} leaseward allowed{version} {{ {ip} }}\n"
@@ -97,8 +97,8 @@ fn closed(ip: IpAddr) -> String {
     })
 }
 
-fn forgotten(ip: IpAddr) -> String {
-    on_each(ip, |family, version| {
+fn unguard_batch(ip: IpAddr) -> String {
+    for_each_family(ip, |family, version| {
         format!(
             "add element {family} leaseward guarded{version} {{ {ip} }}\n\
              delete element {family} leaseward guarded{version} {{ {ip} }}\n"
@@ -106,7 +106,7 @@ fn forgotten(ip: IpAddr) -> String {
     })
 }
 
-fn on_each(ip: IpAddr, lines: impl Fn(&str, u8) -> String) -> String {
+fn for_each_family(ip: IpAddr, lines: impl Fn(&str, u8) -> String) -> String {
     match ip {
         IpAddr::V4(_) => lines("inet", 4) + &lines("arp", 4),
         IpAddr::V6(_) => lines("inet", 6),
@@ -124,7 +124,7 @@ async fn apply(batch: &str) -> Result<bool, AddressError> {
 
 async fn run(batch: &str) -> Result<String, AddressError> {
     let program = PROGRAMS.into_iter().find(|path| Path::new(path).exists()).ok_or(AddressError::NoNft)?;
-    let talk = async {
+    let exchange = async {
         let mut command = Command::new(program);
         command.args(["-f", "-"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.kill_on_drop(true).spawn()?;
@@ -137,15 +137,15 @@ async fn run(batch: &str) -> Result<String, AddressError> {
         child.wait_with_output().await
     };
 
-    let Ok(output) = timeout(NFT_WAIT, talk).await else {
+    let Ok(output) = timeout(NFT_WAIT, exchange).await else {
         return Err(AddressError::Nft { why: format!("timed out after {NFT_WAIT:?}") });
     };
     let output = output.map_err(failed("run nft"))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
-    let words = String::from_utf8_lossy(&output.stderr);
-    let why = words.lines().next().unwrap_or("no reason given").to_owned();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let why = stderr.lines().next().unwrap_or("no reason given").to_owned();
     if why.contains("Operation not permitted") {
         return Err(AddressError::NotAllowed { doing: "set the network fence".to_owned() });
     }
@@ -157,8 +157,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_allowance_is_renewed_in_one_batch() {
-        let batch = allowed("fd09::100".parse().unwrap(), Duration::from_micros(2_500_900));
+    fn allowance_is_renewed_in_one_batch() {
+        let batch = allow_batch("fd09::100".parse().unwrap(), Duration::from_micros(2_500_900));
         let lines: Vec<&str> = batch.lines().collect();
         assert_eq!(
             lines,
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn ipv4_fence_also_guards_arp_replies() {
-        let batch = closed("10.9.0.100".parse().unwrap());
+        let batch = close_batch("10.9.0.100".parse().unwrap());
         assert_eq!(batch.lines().filter(|line| line.contains(" arp leaseward allowed4 ")).count(), 2);
     }
 }

@@ -46,12 +46,12 @@ impl Records {
         written.and_then(|()| files::write(&self.path(record.ip), record)).map_err(failed("record an address"))
     }
 
-    pub(super) fn of(&self, ip: IpAddr) -> Option<Record> {
+    pub(super) fn get(&self, ip: IpAddr) -> Option<Record> {
         files::read(&self.path(ip)).ok()
     }
 
     /// Returns all records, sorted by address. An unreadable record is logged and skipped.
-    pub(super) fn all(&self) -> Result<Vec<Record>, AddressError> {
+    pub(super) fn list(&self) -> Result<Vec<Record>, AddressError> {
         let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries.map_err(failed("list the recorded addresses"))?,
@@ -103,7 +103,7 @@ mod tests {
     fn records_are_written_listed_and_removed() {
         let dir = tempfile::tempdir().unwrap();
         let records = Records::new(dir.path().join("addresses"));
-        assert_eq!(records.all().unwrap(), []);
+        assert_eq!(records.list().unwrap(), []);
         let record = |ip: &str| Record {
             ip: ip.parse().unwrap(),
             interface: "eth0".to_owned(),
@@ -112,13 +112,13 @@ mod tests {
             tickle: true,
             network_fence: false,
         };
-        let (four, six) = (record("10.9.0.100"), record("fd09::100"));
-        records.write(&six).unwrap();
-        records.write(&four).unwrap();
+        let (v4, v6) = (record("10.9.0.100"), record("fd09::100"));
+        records.write(&v6).unwrap();
+        records.write(&v4).unwrap();
         fs::write(dir.path().join("addresses/10.9.0.101.address"), "{").unwrap();
-        assert_eq!(records.all().unwrap(), [four.clone(), six.clone()]);
-        records.remove(four.ip).unwrap();
-        records.remove(four.ip).unwrap();
-        assert_eq!((records.of(four.ip), records.of(six.ip)), (None, Some(six)));
+        assert_eq!(records.list().unwrap(), [v4.clone(), v6.clone()]);
+        records.remove(v4.ip).unwrap();
+        records.remove(v4.ip).unwrap();
+        assert_eq!((records.get(v4.ip), records.get(v6.ip)), (None, Some(v6)));
     }
 }

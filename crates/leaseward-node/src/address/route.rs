@@ -19,17 +19,18 @@ impl Addresses {
 
     /// Adds or renews the routes of assigned addresses. A link that goes down loses them, so every renewal calls this.
     pub(super) async fn route(&self, ips: Vec<IpAddr>, until: BootInstant) -> Result<(), AddressError> {
-        let wanted: Vec<_> = ips.into_iter().filter_map(|ip| Some((ip, *self.state().prefixes.get(&ip)?))).collect();
-        if wanted.is_empty() {
+        let prefixes: Vec<_> = ips.into_iter().filter_map(|ip| Some((ip, *self.state().prefixes.get(&ip)?))).collect();
+        if prefixes.is_empty() {
             return Ok(());
         }
         let seconds = u32::try_from(until.saturating_since(BootInstant::now()).as_secs() + 1).unwrap_or(u32::MAX - 1);
         let add_all = move || {
-            let (links, mut result) = (Links::read()?, Ok(()));
-            for (ip, prefix) in wanted {
-                let lacking =
+            let links = Links::read()?;
+            let mut result = Ok(());
+            for (ip, prefix) in prefixes {
+                let unrouted =
                     links.with_host_prefix(ip).into_iter().filter(|link| !links.covers(&link.name, ip, prefix));
-                for link in lacking {
+                for link in unrouted {
                     result = result.and(netlink::add_route(ip, prefix, link.index, seconds));
                 }
             }

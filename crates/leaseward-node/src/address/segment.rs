@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tickle_byte_for_byte() {
+    fn tickle_byte_for_byte() {
         let packet = tickle("10.9.0.100:80".parse().unwrap(), "10.9.0.1:40000".parse().unwrap()).unwrap();
         let hex: String = packet.iter().map(|byte| format!("{byte:02x}")).collect();
         let (header, segment) = hex.split_at(40);

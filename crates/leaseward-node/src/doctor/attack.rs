@@ -15,14 +15,14 @@
 
 mod agent;
 pub(crate) mod cgroup;
+mod descendants;
 pub(crate) mod namespace;
-mod offspring;
 mod round;
 pub mod suspend;
+pub(crate) mod test_network;
 pub(crate) mod unit;
 mod verdict;
 mod victim;
-pub(crate) mod wires;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -168,7 +168,7 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
     let arguments: Option<Vec<String>> = arguments.into_iter().map(|each| each.into_string().ok()).collect();
     let arguments = arguments.unwrap_or_default();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-    let played = match arguments.as_slice() {
+    let result = match arguments.as_slice() {
         ["victim", stamps] => victim::main(stamps, victim::FULL),
         ["victim", stamps, kind] => victim::main(stamps, kind),
         ["part", stamps, part] => victim::part(stamps, part),
@@ -177,11 +177,11 @@ pub fn main(arguments: Vec<OsString>) -> ExitCode {
         }
         other => Err(format!("unknown attack role {other:?}")),
     };
-    match played {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
+        Err(reason) => {
             // The parent process reads this line in place of `ready`.
-            println!("{why}");
+            println!("{reason}");
             ExitCode::FAILURE
         }
     }

@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward_state::server::FenceLevel;
-use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::signal::{SigEvent, SigevNotify};
 use nix::sys::time::TimeValLike;
 use nix::sys::timer::Timer;
 use nix::time::{ClockId, clock_gettime};
 use rustix::fs::{CWD, RenameFlags, renameat_with};
+use rustix::process::{Resource, getrlimit};
 
 use crate::doctor::attack::{self, Cgroup};
 pub use crate::doctor::finding::{Finding, State, bad, ok};
@@ -32,14 +32,15 @@ use crate::os::watchdog::{self, WatchdogInfo};
 #[must_use]
 pub fn look(data: &Path, watchdog: Option<&Path>) -> Vec<Finding> {
     let privileges = fence::privileges(true);
-    let mut found = vec![clocks(), host::clock_sync(), host::system_calls(true)];
-    found.extend(disk(data));
-    found.extend([namespaces(privileges), real_time(privileges), memory(privileges), cgroup(), open_files()]);
-    let (network, dog) = (network_fence(), watchdog_at(watchdog));
-    let level = most(privileges.level(), &network, watchdog.map(|_| &dog));
-    found.extend([network, dog]);
-    found.push(ok("fence", format!("this user can reach {level} at most; --fence measures up to F3")));
-    found
+    let mut findings = vec![clocks(), host::clock_sync(), host::system_calls(true)];
+    findings.extend(disk(data));
+    findings.extend([namespaces(privileges), real_time(privileges), memory(privileges), cgroup(), open_files()]);
+    let network = network_fence();
+    let watchdog_finding = watchdog_at(watchdog);
+    let level = max_level(privileges.level(), &network, watchdog.map(|_| &watchdog_finding));
+    findings.extend([network, watchdog_finding]);
+    findings.push(ok("fence", format!("this user can reach {level} at most; --fence measures up to F3")));
+    findings
 }
 
 /// Checks the clocks and timers that deadlines rely on.
@@ -52,14 +53,15 @@ pub fn clocks() -> Finding {
     };
     // A clock may be readable, and yet have no timers.
     let timer = || Timer::new(ClockId::CLOCK_BOOTTIME, SigEvent::new(SigevNotify::SigevNone)).map(drop);
-    let looked = (|| {
+    let measured = (|| {
         timer()?;
         let before = read()?;
         std::thread::sleep(Duration::from_millis(2));
         Ok::<_, nix::errno::Errno>((before, read()?))
     })();
-    match looked {
-        Ok((before, after)) if after.0 > before.0 && after.1 > before.1 => {
+
+    match measured {
+        Ok(((boot, raw), (later_boot, later_raw))) if later_boot > boot && later_raw > raw => {
             ok(NAME, "BOOTTIME and MONOTONIC_RAW advance; BOOTTIME supports timers")
         }
         Ok(_) => bad(
@@ -78,7 +80,7 @@ pub fn clocks() -> Finding {
 pub(super) struct ScratchDir(pub(super) PathBuf);
 
 impl ScratchDir {
-    pub(super) fn of(data: &Path) -> io::Result<Self> {
+    pub(super) fn create(data: &Path) -> io::Result<Self> {
         let path = data.join(format!(".leaseward-doctor-{}", crate::os::random_suffix()));
         fs::create_dir(&path)?;
         Ok(Self(path))
@@ -92,22 +94,22 @@ impl Drop for ScratchDir {
 }
 
 fn disk(data: &Path) -> Vec<Finding> {
-    let corner = match ScratchDir::of(data) {
-        Ok(corner) => corner,
+    let scratch = match ScratchDir::create(data) {
+        Ok(scratch) => scratch,
         Err(error) => {
             let fact = format!("{}: {error}", data.display());
             return vec![bad("data", State::Failed, fact, "pass a writable directory with --data DIR")];
         }
     };
-    vec![ok("data", format!("{} is writable", data.display())), sync(&corner.0), space(data), exchange(&corner.0)]
+    vec![ok("data", format!("{} is writable", data.display())), sync(&scratch.0), space(data), exchange(&scratch.0)]
 }
 
-fn sync(corner: &Path) -> Finding {
+fn sync(scratch: &Path) -> Finding {
     const NAME: &str = "fdatasync";
     let measure = || -> io::Result<Vec<Duration>> {
-        let file = File::create(corner.join("sync"))?;
-        let (begun, mut times) = (BootInstant::now(), Vec::new());
-        while times.len() < CHECK_SYNCS && BootInstant::now().saturating_since(begun) < CHECK_SYNC_TIME {
+        let file = File::create(scratch.join("sync"))?;
+        let (started_at, mut times) = (BootInstant::now(), Vec::new());
+        while times.len() < CHECK_SYNCS && BootInstant::now().saturating_since(started_at) < CHECK_SYNC_TIME {
             file.write_all_at(&[1; 4096], times.len() as u64 * 4096)?;
             let before = BootInstant::now();
             file.sync_data()?;
@@ -120,9 +122,10 @@ fn sync(corner: &Path) -> Finding {
         Ok(times) => times,
         Err(error) => return bad(NAME, State::Failed, error.to_string(), "repair or replace the disk"),
     };
-    let at = |part: usize| times[(times.len() * part / 100).min(times.len() - 1)];
+
+    let percentile = |percent: usize| times[(times.len() * percent / 100).min(times.len() - 1)];
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
-    let (median, p99) = (at(50), at(99));
+    let (median, p99) = (percentile(50), percentile(99));
     let fact = format!("median {:.2} ms, p99 {:.2} ms of {} writes of 4 KiB", ms(median), ms(p99), times.len());
     if p99 > CHECK_SYNC_SLOW {
         let advice = "every commit waits for fdatasync: use a faster or dedicated disk";
@@ -134,10 +137,10 @@ fn sync(corner: &Path) -> Finding {
 pub(super) fn space(data: &Path) -> Finding {
     const NAME: &str = "space";
     let free = match rustix::fs::statvfs(data) {
-        Ok(found) if found.f_files > 0 && found.f_favail == 0 => {
+        Ok(stats) if stats.f_files > 0 && stats.f_favail == 0 => {
             return bad(NAME, State::Failed, "no free inodes".to_owned(), "delete files to free inodes");
         }
-        Ok(found) => found.f_bavail.saturating_mul(found.f_frsize),
+        Ok(stats) => stats.f_bavail.saturating_mul(stats.f_frsize),
         Err(errno) => return bad(NAME, State::Failed, errno.to_string(), "repair or replace the disk"),
     };
     let fact = format!("{} MiB free", free >> 20);
@@ -149,12 +152,12 @@ pub(super) fn space(data: &Path) -> Finding {
     }
 }
 
-pub(super) fn exchange(corner: &Path) -> Finding {
+pub(super) fn exchange(scratch: &Path) -> Finding {
     const NAME: &str = "exchange";
-    let (a, b) = (corner.join("a"), corner.join("b"));
+    let (a, b) = (scratch.join("a"), scratch.join("b"));
     let done = fs::create_dir(&a).and_then(|()| fs::create_dir(&b)).and_then(|()| {
         renameat_with(CWD, &a, CWD, &b, RenameFlags::EXCHANGE)?;
-        renameat_with(CWD, &a, CWD, corner.join("c"), RenameFlags::NOREPLACE)?;
+        renameat_with(CWD, &a, CWD, scratch.join("c"), RenameFlags::NOREPLACE)?;
         Ok(())
     });
     match done {
@@ -209,16 +212,16 @@ fn memory(privileges: Privileges) -> Finding {
 
 fn cgroup() -> Finding {
     match Cgroup::make() {
-        Ok(_made) => ok("cgroup", "v2, writable"),
-        Err(why) => bad("cgroup", State::Warning, why, "run as root, or set Delegate=yes in the systemd unit"),
+        Ok(_cgroup) => ok("cgroup", "v2, writable"),
+        Err(reason) => bad("cgroup", State::Warning, reason, "run as root, or set Delegate=yes in the systemd unit"),
     }
 }
 
 fn network_fence() -> Finding {
     const NAME: &str = "network fence";
-    match attack::wires::try_fence() {
+    match attack::test_network::try_fence() {
         Ok(()) => ok(NAME, "nft accepted the rules in a test namespace; --fence measures them"),
-        Err(why) => bad(NAME, State::Warning, why, "run as root and install nftables for fence level F3"),
+        Err(reason) => bad(NAME, State::Warning, reason, "run as root and install nftables for fence level F3"),
     }
 }
 
@@ -231,34 +234,36 @@ pub fn watchdog_at(device: Option<&Path>) -> Finding {
     };
     let advice = "load a watchdog driver and give this user exclusive write access to the device; see LW0343";
     match watchdog::look(device) {
-        Ok(seen) if seen.is_taken || !seen.is_device => {
-            bad(NAME, State::Warning, watchdog_words(device, &seen), advice)
+        Ok(info) if info.is_taken || !info.is_device => {
+            bad(NAME, State::Warning, watchdog_words(device, &info), advice)
         }
-        Ok(seen) => ok(NAME, watchdog_words(device, &seen)),
+        Ok(info) => ok(NAME, watchdog_words(device, &info)),
         Err(error) => bad(NAME, State::Failed, format!("{}: {error}", device.display()), advice),
     }
 }
 
-/// Returns what is known of a watchdog without opening it, and why that is not more.
+/// Returns what is known of a watchdog without opening it, and why it was not measured.
 #[must_use]
-pub fn watchdog_words(device: &Path, seen: &WatchdogInfo) -> String {
+pub fn watchdog_words(device: &Path, info: &WatchdogInfo) -> String {
     let device = device.display();
-    if !seen.is_device {
+    if !info.is_device {
         return format!("{device} is a file, not a device, and cannot reset the machine; not measured");
     }
-    let name = if seen.identity.is_empty() { String::new() } else { format!(" ({})", seen.identity) };
-    if seen.is_taken {
+    let name = if info.identity.is_empty() { String::new() } else { format!(" ({})", info.identity) };
+    if info.is_taken {
         return format!("{device}{name} is already armed: in use by another program");
     }
-    let timeout = seen.timeout.map_or("timeout unknown".to_owned(), |time| format!("timeout {time:?}"));
+    let timeout = info.timeout.map_or("timeout unknown".to_owned(), |time| format!("timeout {time:?}"));
     format!("{device}{name} is writable, {timeout}; not measured: opening arms it, which could reset this machine")
 }
 
 /// Returns the highest fence level that this user could reach, given its privileges and the other findings.
-fn most(level: FenceLevel, network: &Finding, watchdog: Option<&Finding>) -> FenceLevel {
+fn max_level(level: FenceLevel, network: &Finding, watchdog: Option<&Finding>) -> FenceLevel {
     match level {
         FenceLevel::F2 if network.state != State::Ok => FenceLevel::F2,
-        FenceLevel::F2 if watchdog.is_some_and(|dog| dog.state == State::Ok) => FenceLevel::F4,
+        FenceLevel::F2 if watchdog.is_some_and(|watchdog_finding| watchdog_finding.state == State::Ok) => {
+            FenceLevel::F4
+        }
         FenceLevel::F2 => FenceLevel::F3,
         level => level,
     }
@@ -266,10 +271,8 @@ fn most(level: FenceLevel, network: &Finding, watchdog: Option<&Finding>) -> Fen
 
 fn open_files() -> Finding {
     const NAME: &str = "open files";
-    let (soft, hard) = match getrlimit(Resource::RLIMIT_NOFILE) {
-        Ok(limits) => limits,
-        Err(errno) => return bad(NAME, State::Warning, errno.desc(), "check `ulimit -n`"),
-    };
+    let limit = getrlimit(Resource::Nofile);
+    let [soft, hard] = [limit.current, limit.maximum].map(|files| files.unwrap_or(u64::MAX));
     let fact = if hard == soft { format!("at most {soft}") } else { format!("at most {soft}, up to {hard} if raised") };
     let advice = "raise the limit: LimitNOFILE=65536 in the unit, or `ulimit -n 65536`";
     match soft {
@@ -284,13 +287,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_is_not_there_is_a_failure_with_advice_and_nothing_stays() {
+    fn missing_directory_fails_and_checkup_leaves_no_files() {
         let dir = tempfile::tempdir().unwrap();
-        let found = look(&dir.path().join("none"), None);
-        let data = found.iter().find(|finding| finding.name == "data").unwrap();
+        let findings = look(&dir.path().join("none"), None);
+        let data = findings.iter().find(|finding| finding.name == "data").unwrap();
         assert!(data.state == State::Failed && data.advice.contains("--data"), "{data:?}");
-        assert!(!found.iter().any(|finding| finding.name == "fdatasync"));
-        let found = look(dir.path(), None);
+        assert!(!findings.iter().any(|finding| finding.name == "fdatasync"));
+        let findings = look(dir.path(), None);
         for name in [
             "clocks",
             "data",
@@ -304,9 +307,12 @@ mod tests {
             "network fence",
             "watchdog",
         ] {
-            assert!(found.iter().any(|finding| finding.name == name), "{name}: {found:?}");
+            assert!(findings.iter().any(|finding| finding.name == name), "{name}: {findings:?}");
         }
-        assert!(found.iter().all(|finding| (finding.state == State::Ok) == finding.advice.is_empty()), "{found:?}");
+        assert!(
+            findings.iter().all(|finding| (finding.state == State::Ok) == finding.advice.is_empty()),
+            "{findings:?}"
+        );
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0, "something stayed");
     }
 
@@ -315,12 +321,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("dog");
         fs::write(&file, b"").unwrap();
-        let found = watchdog_at(Some(&file));
-        assert!(found.state == State::Warning && found.fact.contains("not measured"), "{found:?}");
-        assert_eq!(fs::read(&file).unwrap(), b"", "it was petted");
+        let finding = watchdog_at(Some(&file));
+        assert!(finding.state == State::Warning && finding.fact.contains("not measured"), "{finding:?}");
+        assert_eq!(fs::read(&file).unwrap(), b"", "the watchdog received a keepalive");
         for none in [&dir.path().join("none"), Path::new("/dev/null")] {
-            let found = watchdog_at(Some(none));
-            assert!(found.state == State::Failed && found.advice.contains("LW0343"), "{found:?}");
+            let finding = watchdog_at(Some(none));
+            assert!(finding.state == State::Failed && finding.advice.contains("LW0343"), "{finding:?}");
         }
         assert!(watchdog_at(None).fact.starts_with("not measured"));
         let device = |is_taken| WatchdogInfo { is_device: true, timeout: None, identity: "Dog".into(), is_taken };
@@ -332,8 +338,11 @@ mod tests {
     fn each_level_needs_the_one_below() {
         use FenceLevel::{F1, F2, F3, F4};
         let (good, poor) = (ok("x", "y"), bad("x", State::Warning, "y", "z"));
-        assert_eq!(most(F2, &poor, Some(&good)), F2);
-        assert_eq!((most(F2, &good, None), most(F2, &good, Some(&poor)), most(F2, &good, Some(&good))), (F3, F3, F4));
-        assert_eq!(most(F1, &good, Some(&good)), F1);
+        assert_eq!(max_level(F2, &poor, Some(&good)), F2);
+        assert_eq!(
+            (max_level(F2, &good, None), max_level(F2, &good, Some(&poor)), max_level(F2, &good, Some(&good))),
+            (F3, F3, F4)
+        );
+        assert_eq!(max_level(F1, &good, Some(&good)), F1);
     }
 }

@@ -37,7 +37,7 @@ pub fn writable(name: &'static str, path: &Path, setting: &str) -> Finding {
 #[must_use]
 pub fn data(path: &Path) -> Vec<Finding> {
     let existing = nearest_existing(path);
-    match ScratchDir::of(&existing) {
+    match ScratchDir::create(&existing) {
         Ok(scratch) => {
             vec![ok("data", format!("{} is writable", path.display())), space(&existing), exchange(&scratch.0)]
         }
@@ -55,8 +55,8 @@ pub fn run_dir(path: &Path) -> Finding {
 #[must_use]
 pub fn tree_target(target: &Path) -> Finding {
     const NAME: &str = "config target";
-    let place = mount::place(&target.to_string_lossy());
-    if mount::table().is_ok_and(|table| table.iter().any(|mounted| mounted.point == place)) {
+    let mount_point = mount::resolve_point(&target.to_string_lossy());
+    if mount::table().is_ok_and(|table| table.iter().any(|mounted| mounted.point == mount_point)) {
         let fact = format!("{} is a mount point, which cannot be exchanged", target.display());
         return bad(
             NAME,
@@ -70,7 +70,7 @@ pub fn tree_target(target: &Path) -> Finding {
         return bad(NAME, State::Failed, fact, "move the file away, or change machine.targets");
     }
     let parent = target.parent().unwrap_or(target);
-    match ScratchDir::of(&nearest_existing(parent)) {
+    match ScratchDir::create(&nearest_existing(parent)) {
         Ok(scratch) => Finding { name: NAME, ..exchange(&scratch.0) }.about(target.display()),
         Err(error) => unwritable(NAME, parent, &error, "machine.targets or machine.config_dir"),
     }

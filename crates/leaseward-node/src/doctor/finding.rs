@@ -19,7 +19,7 @@ pub enum State {
 pub struct Finding {
     /// The name of the check.
     pub name: &'static str,
-    /// The result.
+    /// Whether the check passed, warned or failed.
     pub state: State,
     /// What the check observed.
     pub fact: String,

@@ -34,6 +34,7 @@ pub fn system_calls(runs_servers: bool) -> Finding {
         calls.push(("pidfd_open", process.err().map(io::Error::from)));
         calls.push(("close_range", kernel::probe_close_range().err()));
     }
+
     let refused: Vec<_> =
         calls.iter().filter_map(|(call, error)| Some(format!("{call}: {}", error.as_ref()?))).collect();
     if refused.is_empty() {

@@ -47,6 +47,8 @@ impl Lookup<'_> {
             let advice = "install it on this machine, or correct its path";
             return bad(name, State::Failed, format!("{program} not found{searched}"), advice);
         };
+
+        // An executable script still fails to start if its interpreter is missing.
         let is_missing = |program: &String| {
             self.find(program).is_none() && !self.candidates(program).iter().any(|path| self.is_on_mount(path))
         };

@@ -25,26 +25,26 @@ use crate::supervisor::prepare;
 /// fence hook is left out, because it runs on the leader. Blocks if a file system or the user database hangs.
 #[must_use]
 pub fn check(spec: &ServerSpec, interfaces: &BTreeMap<String, String>) -> Vec<Finding> {
-    let mut found = Vec::new();
-    let user = spec.user.as_deref().and_then(|name| user(name, &mut found));
-    found.extend(programs(spec, user.as_ref()));
+    let mut findings = Vec::new();
+    let user = spec.user.as_deref().and_then(|name| user(name, &mut findings));
+    findings.extend(programs(spec, user.as_ref()));
     // A hook replaces the built-in step, and may work in any way.
     if !spec.addresses.is_empty() && !spec.hooks.contains_key(&HookStep::AddressAdd) {
-        found.extend(spec.addresses.iter().map(|each| address(each, interfaces)));
-        found.push(privileges("a floating address", CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW));
+        findings.extend(spec.addresses.iter().map(|each| address(each, interfaces)));
+        findings.push(privileges("a floating address", CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW));
         if spec.requires_fence >= FenceLevel::F3 || spec.addresses.iter().any(|address| address.network_fence) {
-            found.push(nftables());
+            findings.push(nftables());
         }
     }
     if !spec.mounts.is_empty() && !spec.hooks.contains_key(&HookStep::Mount) {
         let fstab = fstab::read();
-        found.extend(spec.mounts.iter().map(|each| storage(each, &fstab)));
-        found
+        findings.extend(spec.mounts.iter().map(|each| storage(each, &fstab)));
+        findings
             .extend(spec.mounts.iter().filter(|each| is_exclusive_disk(each)).filter_map(|each| misplaced(each, spec)));
-        found.extend(["mount", "umount"].map(|tool| program::check("command", &[tool.to_owned()])));
-        found.push(privileges("mounting", CapabilitySet::SYS_ADMIN));
+        findings.extend(["mount", "umount"].map(|tool| program::check("command", &[tool.to_owned()])));
+        findings.push(privileges("mounting", CapabilitySet::SYS_ADMIN));
     }
-    found
+    findings
 }
 
 /// Checks that a machine of fence level `level` may run the server.
@@ -64,11 +64,14 @@ pub fn fence(spec: &ServerSpec, level: FenceLevel) -> Finding {
     bad("fence level", State::Failed, fact, advice)
 }
 
-fn user(name: &str, found: &mut Vec<Finding>) -> Option<User> {
+fn user(name: &str, findings: &mut Vec<Finding>) -> Option<User> {
     const NAME: &str = "user";
-    let (user, own) = (find_user(name), nix::unistd::geteuid());
-    found.push(match &user {
-        Ok(Some(user)) if own.is_root() || user.uid == own => ok(NAME, format!("{name} has UID {}", user.uid)),
+    let user = find_user(name);
+    let current_uid = rustix::process::geteuid();
+    findings.push(match &user {
+        Ok(Some(user)) if current_uid.is_root() || user.uid.as_raw() == current_uid.as_raw() => {
+            ok(NAME, format!("{name} has UID {}", user.uid))
+        }
         Ok(Some(_)) => bad(
             NAME,
             State::Failed,
@@ -94,21 +97,23 @@ fn user(name: &str, found: &mut Vec<Finding>) -> Option<User> {
 fn programs(spec: &ServerSpec, user: Option<&User>) -> Vec<Finding> {
     let path = spec.environment.get("PATH").map_or(DEFAULT_PATH, String::as_str);
     let lookup = Lookup { path, directory: spec.directory.as_deref().unwrap_or("/"), mounts: &spec.mounts, user };
-    let mut found = Vec::from_iter(prepare::program(spec).map(|program| lookup.check("command", &[program])));
+    let mut findings = Vec::from_iter(prepare::program(spec).map(|program| lookup.check("command", &[program])));
     let options = spec.options();
     if let Some(Reload::Command(argv)) = &options.reload {
-        found.push(lookup.check("command", argv).about("reload command"));
+        findings.push(lookup.check("command", argv).about("reload command"));
     }
+
+    // Paths on the server's own mounts are skipped, because they may not be mounted here.
     if let Some(path) = options.env_file.filter(|path| !lookup.is_on_mount(Path::new(path))) {
         // The hook may create the file.
         let state = if spec.hooks.contains_key(&HookStep::PreStart) { State::Warning } else { State::Failed };
-        found.push(match env_file::read(Some(&path)) {
+        findings.push(match env_file::read(Some(&path)) {
             Ok(_) => ok("env file", path),
-            Err(why) => bad("env file", state, why, "create or correct the file on this machine"),
+            Err(reason) => bad("env file", state, reason, "create or correct the file on this machine"),
         });
     }
     if let Some(directory) = spec.directory.as_deref().map(Path::new).filter(|path| !lookup.is_on_mount(path)) {
-        found.push(match directory.is_dir() {
+        findings.push(match directory.is_dir() {
             true => lookup.check_access("directory", directory),
             false => bad(
                 "directory",
@@ -118,34 +123,36 @@ fn programs(spec: &ServerSpec, user: Option<&User>) -> Vec<Finding> {
             ),
         });
     }
+
     if !spec.stop_command.is_empty() {
-        found.push(lookup.check("command", &spec.stop_command).about("stop command"));
+        findings.push(lookup.check("command", &spec.stop_command).about("stop command"));
     }
     if let Some(Probe::Command(argv)) = spec.check.as_ref().map(|check| &check.probe) {
-        found.push(lookup.check("command", CheckContext::split(argv).1).about("health check"));
+        findings.push(lookup.check("command", CheckContext::split(argv).1).about("health check"));
     }
+
     for (step, hook) in spec.hooks.iter().filter(|(step, _)| **step != HookStep::Fence) {
-        let user = hook.user().and_then(|name| self::user(name, &mut found));
+        let user = hook.user().and_then(|name| self::user(name, &mut findings));
         let is_mounted = !matches!(step, HookStep::Prepare | HookStep::Mount | HookStep::Unmount);
         let lookup = Lookup { mounts: if is_mounted { lookup.mounts } else { &[] }, user: user.as_ref(), ..lookup };
-        found.push(lookup.check("hook", hook.argv()).about(step.name()));
+        findings.push(lookup.check("hook", hook.argv()).about(step.name()));
     }
-    found
+    findings
 }
 
 fn address(address: &FloatingAddress, interfaces: &BTreeMap<String, String>) -> Finding {
-    let seen = match inspect::address(address, interfaces) {
-        Ok(seen) => seen,
+    let inspection = match inspect::address(address, interfaces) {
+        Ok(inspection) => inspection,
         Err(error) => {
             let advice = "connect this machine to the address's subnet, or name an interface that `ip link` lists";
             return bad("subnet", State::Failed, error.to_string(), advice);
         }
     };
-    let (ip, interface) = (&address.ip, &seen.interface);
-    if !seen.running {
+    let (ip, interface) = (&address.ip, &inspection.interface);
+    if !inspection.running {
         let advice = format!("run `ip link set {interface} up`, and check the cable");
         bad("interface", State::Failed, format!("{interface}, for {ip}, is down"), &advice)
-    } else if !seen.in_subnet {
+    } else if !inspection.in_subnet {
         let advice = "make sure that `vips.ip` has its subnet's prefix, or that routers send the address to this link";
         bad("subnet", State::Warning, format!("{ip} is outside the subnets of {interface}"), advice)
     } else {
@@ -155,49 +162,60 @@ fn address(address: &FloatingAddress, interfaces: &BTreeMap<String, String>) -> 
 
 /// Returns a warning if a disk is mounted here, but not as its server would mount it.
 fn misplaced(disk: &Mount, spec: &ServerSpec) -> Option<Finding> {
-    let points = spec.mounts.iter().map(|each| mount::place(&each.at)).collect();
-    let found = stray::find_mounted(&disk.device, &points).ok()?.filter(|found| !found.is_adoptable)?;
-    let fact = format!("{} is mounted {}", disk.device, found.place);
-    Some(bad("storage", State::Warning, fact, &format!("if other machines share the disk, run `{}`", found.command)))
+    let points = spec.mounts.iter().map(|each| mount::resolve_point(&each.at)).collect();
+    let stray_mount =
+        stray::find_mounted(&disk.device, &points).ok()?.filter(|stray_mount| !stray_mount.is_adoptable)?;
+    let fact = format!("{} is mounted {}", disk.device, stray_mount.place);
+    Some(bad(
+        "storage",
+        State::Warning,
+        fact,
+        &format!("if other machines share the disk, run `{}`", stray_mount.command),
+    ))
 }
 
-fn storage(wanted: &Mount, fstab: &[fstab::Entry]) -> Finding {
-    let (source, at) = (&wanted.device, &wanted.at);
+fn storage(configured: &Mount, fstab: &[fstab::Entry]) -> Finding {
+    let (source, at) = (&configured.device, &configured.at);
     let advice = "remove the entry: only the machine that holds the lease may mount it";
-    let entries: Vec<_> = fstab.iter().filter(|entry| entry.overlaps(wanted)).collect();
+    let entries: Vec<_> = fstab.iter().filter(|entry| entry.overlaps(configured)).collect();
     if entries.iter().any(|entry| entry.is_mounted_at_boot() || entry.has_option("x-systemd.automount")) {
         return bad("storage", State::Failed, format!("/etc/fstab mounts {source} or {at} by itself"), advice);
     }
-    match presence(wanted) {
-        found if found.state == State::Ok && !entries.is_empty() && is_exclusive_disk(wanted) => {
+    match presence(configured) {
+        finding if finding.state == State::Ok && !entries.is_empty() && is_exclusive_disk(configured) => {
             let fact =
                 format!("/etc/fstab lists {source} or {at}; despite noauto, a unit that needs the path mounts it");
             bad("storage", State::Warning, fact, advice)
         }
-        found => found,
+        finding => finding,
     }
 }
 
 /// Checks that the device exists, and that nothing else is at the mount point.
-fn presence(wanted: &Mount) -> Finding {
+fn presence(configured: &Mount) -> Finding {
     const NAME: &str = "storage";
     let failed = |fact: String, advice: &str| bad(NAME, State::Failed, fact, advice);
-    let (source, at) = (&wanted.device, &wanted.at);
+    let (source, at) = (&configured.device, &configured.at);
     let table = match mount::table() {
         Ok(table) => table,
         Err(error) => return failed(format!("cannot read the mount table: {error}"), "mount /proc"),
     };
-    let place = mount::place(at);
-    match table.iter().rfind(|mounted| mounted.point == place) {
-        Some(mounted) if mount::is_from(mounted, wanted) => return ok(NAME, format!("{source} is mounted at {at}")),
+
+    let mount_point = mount::resolve_point(at);
+    match table.iter().rfind(|mounted| mounted.point == mount_point) {
+        Some(mounted) if mount::is_from(mounted, configured) => {
+            return ok(NAME, format!("{source} is mounted at {at}"));
+        }
         Some(other) => {
             return failed(format!("{} is already mounted at {at}", other.source), "unmount it, or change `at`");
         }
-        None if place.exists() && !place.is_dir() => {
+        None if mount_point.exists() && !mount_point.is_dir() => {
             return failed(format!("{at} is not a directory"), "move the file away, or change `at`");
         }
         None => {}
     }
+
+    // A local device must exist. A source that starts with `//` is a CIFS share.
     let device = mount::device(source);
     if device.is_absolute() && !source.starts_with("//") {
         return match device.metadata() {
@@ -208,10 +226,12 @@ fn presence(wanted: &Mount) -> Finding {
             ),
         };
     }
-    let helper = match wanted.fs_type.as_str() {
+
+    // The check sends no packet, so for a network file system it only looks for the mount helper.
+    let helper = match configured.fs_type.as_str() {
         "" if source.starts_with("//") => Some("cifs"),
         "" if source.contains(":/") => Some("nfs"),
-        known @ ("nfs" | "nfs4" | "cifs" | "glusterfs") => Some(known),
+        fs_type @ ("nfs" | "nfs4" | "cifs" | "glusterfs") => Some(fs_type),
         _ => None,
     };
     match helper.map(|kind| format!("mount.{kind}")).filter(|helper| Lookup::DEFAULT.find(helper).is_none()) {
@@ -228,7 +248,7 @@ mod tests {
 
     #[test]
     fn storage_in_fstab_is_never_ok() {
-        let wanted = Mount {
+        let configured = Mount {
             device: "/dev/null".into(),
             at: "/nonexistent/pay".into(),
             fs_type: String::new(),
@@ -241,7 +261,7 @@ mod tests {
             ("/dev/null /mnt ext4 noauto,x-systemd.automount", State::Failed),
             ("#/dev/null /nonexistent/pay ext4 defaults\n/dev/zero / ext4 defaults", State::Ok),
         ] {
-            assert_eq!(storage(&wanted, &fstab::parse(fstab)).state, state, "{fstab}");
+            assert_eq!(storage(&configured, &fstab::parse(fstab)).state, state, "{fstab}");
         }
     }
 }

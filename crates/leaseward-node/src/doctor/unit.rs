@@ -12,24 +12,24 @@ const NAME: &str = "unit";
 /// Checks that the unit can run here, inside the fence. Blocks while systemd does not respond.
 #[must_use]
 pub fn check(unit: &str, spec: &ServerSpec, inherited: InheritedTimeouts) -> Vec<Finding> {
-    let found = inspect_unit(unit);
-    let mut findings = vec![match &found.fault {
+    let inspection = inspect_unit(unit);
+    let mut findings = vec![match &inspection.fault {
         Some(fault) => finding(State::Failed, fault),
         None => ok(NAME, format!("{unit} is installed")),
     }];
-    if found.is_stray {
+    if inspection.is_stray {
         let advice = format!("run `systemctl stop {unit}` on all machines but one, where a new server adopts it");
         findings.push(bad(NAME, State::Warning, format!("{unit} runs here without the lease"), &advice));
     }
-    if let Some(program) = found.delegate {
+    if let Some(program) = inspection.delegate {
         let fact =
             format!("{unit} uses {program}, whose work runs outside the fence, and can run on two machines at once");
         findings.push(bad(NAME, State::Warning, fact, "run a container with `podman run --cgroups=split`"));
     }
 
-    // Without systemd, the fault above says it all.
+    // Without systemd, the fault above is the only finding.
     let setup = inspect_setup(unit, &spec.mounts).unwrap_or_default();
-    let overruled = setup.timeouts.map(|own| own.overruled_by(unit, spec, inherited)).unwrap_or_default();
+    let overruled = setup.timeouts.map(|timeouts| timeouts.overruled_by(unit, spec, inherited)).unwrap_or_default();
     findings.extend(setup.hazards.iter().map(|text| finding(State::Failed, text)));
     findings.extend(setup.warnings.iter().chain(&overruled).map(|text| finding(State::Warning, text)));
     findings

@@ -21,7 +21,7 @@ use crate::os::clock::BootInstant;
 use crate::shim::launch::Program;
 
 /// The shim's first argument for the role of a timeout guard.
-pub(crate) const GUARDS_A_HOOK: &str = "--hook";
+pub(crate) const HOOK_GUARD_ROLE: &str = "--hook";
 
 /// The process tree and deadline sent to a guard, as one JSON line.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -62,7 +62,7 @@ impl Guard {
         // Send the deadline before the guard starts, so that the guard has it even if the agent is killed in between.
         send_update(&ours, &update)?;
         let mut command = Command::new(&program.exe);
-        command.args(&program.arguments).arg(GUARDS_A_HOOK).env_clear().current_dir("/");
+        command.args(&program.arguments).arg(HOOK_GUARD_ROLE).env_clear().current_dir("/");
         command.stdin(Stdio::from(OwnedFd::from(theirs))).stdout(Stdio::null()).stderr(Stdio::from(log.try_clone()?));
         Ok(Self { process: command.spawn()?, socket: ours, update, program, log })
     }
@@ -70,19 +70,19 @@ impl Guard {
     /// Sends the guard the hook's leader process.
     pub(super) fn set_tree(&mut self, tree: &Tree) {
         self.update.tree = tree.clone();
-        self.retell();
+        self.resend_update();
     }
 
     /// Sends the guard a new deadline.
-    pub(super) fn moves(&mut self, ends: BootInstant) {
+    pub(super) fn set_deadline(&mut self, ends: BootInstant) {
         if self.update.ends != ends {
             self.update.ends = ends;
-            self.retell();
+            self.resend_update();
         }
     }
 
     /// Waits until the guard process has exited. Cancel safe.
-    pub(super) async fn over(&mut self) {
+    pub(super) async fn exited(&mut self) {
         let _ = self.process.wait().await;
     }
 
@@ -92,12 +92,12 @@ impl Guard {
     }
 
     /// Kills the guard, after its hook has ended.
-    pub(super) fn dismiss(mut self) {
+    pub(super) fn kill(mut self) {
         // Reaped by the runtime.
         let _ = self.process.start_kill();
     }
 
-    fn retell(&mut self) {
+    fn resend_update(&mut self) {
         // A failure means that the guard has died. It is replaced, and the new one gets the update.
         if let Err(error) = send_update(&self.socket, &self.update) {
             tracing::debug!(%error, "failed to update the hook's timeout guard");
@@ -114,9 +114,9 @@ fn send_update(mut socket: &UnixStream, update: &GuardUpdate) -> io::Result<()> 
 /// The main function of a guard process, which must have one thread and no open files. Guards one hook.
 pub(crate) fn serve() -> Result<(), String> {
     // Signals for the agent's process group must not reach the guard.
-    let _ = nix::unistd::setsid();
+    let _ = rustix::process::setsid();
     let stdin = io::stdin().as_fd().try_clone_to_owned().map_err(|e| format!("use standard input: {e}"))?;
-    let mut guard = GuardLoop::at(stdin.into()).map_err(|e| format!("create a timer: {e}"))?;
+    let mut guard = GuardLoop::new(stdin.into()).map_err(|e| format!("create a timer: {e}"))?;
     let Some(update) = guard.wait_for_deadline().map_err(|e| format!("wait for the hook's deadline: {e}"))? else {
         return Ok(());
     };
@@ -137,7 +137,7 @@ struct GuardLoop {
 }
 
 impl GuardLoop {
-    fn at(agent: UnixStream) -> io::Result<Self> {
+    fn new(agent: UnixStream) -> io::Result<Self> {
         agent.set_nonblocking(true)?;
         let timer = rustix::time::timerfd_create(TimerfdClockId::Boottime, TimerfdFlags::CLOEXEC)?;
         Ok(Self { agent, is_connected: true, pending: Vec::new(), timer, update: None })
@@ -149,21 +149,24 @@ impl GuardLoop {
             if self.is_connected {
                 self.read_updates()?;
             }
-            let is_time = self.update.as_ref().is_some_and(|update| update.ends <= BootInstant::now());
+            let has_expired = self.update.as_ref().is_some_and(|update| update.ends <= BootInstant::now());
             // A live agent dismisses the guard when the hook ends, so the guard checks only at the deadline or without
             // one.
-            if (is_time || !self.is_connected) && self.update.as_ref().is_none_or(|update| !update.tree.may_run()) {
+            if (has_expired || !self.is_connected) && self.update.as_ref().is_none_or(|update| !update.tree.may_run()) {
                 return Ok(None);
             }
-            if is_time {
+            if has_expired {
                 return Ok(self.update.take());
             }
+
+            // Without an agent, the guard watches for the hook's exit itself.
             let hook =
                 self.update.as_ref().and_then(|update| update.tree.leader?.open().ok()?).filter(|_| !self.is_connected);
             let agent = self.is_connected.then(|| self.agent.as_fd());
-            let all = [Some(self.timer.as_fd()), agent, hook.as_ref().map(AsFd::as_fd)];
-            let mut look: Vec<_> = all.into_iter().flatten().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
-            match poll(&mut look, PollTimeout::NONE) {
+            let sources = [Some(self.timer.as_fd()), agent, hook.as_ref().map(AsFd::as_fd)];
+            let mut poll_fds: Vec<_> =
+                sources.into_iter().flatten().map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
+            match poll(&mut poll_fds, PollTimeout::NONE) {
                 Ok(_) | Err(nix::errno::Errno::EINTR) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -171,12 +174,12 @@ impl GuardLoop {
     }
 
     fn read_updates(&mut self) -> io::Result<()> {
-        let mut some = [0; LINE_BYTES_MAX];
+        let mut buffer = [0; LINE_BYTES_MAX];
         loop {
-            match self.agent.read(&mut some) {
+            match self.agent.read(&mut buffer) {
                 Ok(0) => self.is_connected = false,
                 Ok(n) => {
-                    self.pending.extend_from_slice(&some[..n]);
+                    self.pending.extend_from_slice(&buffer[..n]);
                     continue;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
@@ -185,6 +188,7 @@ impl GuardLoop {
             }
             break;
         }
+
         let Some(update) = GuardUpdate::take_last(&mut self.pending)? else { return Ok(()) };
         self.arm(update.ends)?;
         self.update = Some(update);

@@ -15,7 +15,8 @@ use crate::shim::launch::Program;
 
 /// Returns a pipe whose content is appended to `log`.
 pub(super) fn connect(log: &File, shim: Option<&Program>) -> io::Result<File> {
-    let (log, (reader, output)) = (log.try_clone()?, log_pipe::open()?);
+    let log = log.try_clone()?;
+    let (reader, output) = log_pipe::open()?;
     let writer = shim.and_then(|shim| spawn(shim, &reader, &log).ok());
     leaseward_os::internal::spawn(async move {
         if let Some(mut writer) = writer
@@ -33,6 +34,6 @@ pub(super) fn connect(log: &File, shim: Option<&Program>) -> io::Result<File> {
 
 fn spawn(shim: &Program, reader: &File, log: &File) -> io::Result<Child> {
     let mut command = Command::new(&shim.exe);
-    command.args(&shim.arguments).arg(log_pipe::WRITES_A_LOG).env_clear().current_dir("/").process_group(0);
+    command.args(&shim.arguments).arg(log_pipe::LOG_WRITER_ROLE).env_clear().current_dir("/").process_group(0);
     command.stdin(reader.try_clone()?).stdout(log.try_clone()?).stderr(Stdio::null()).spawn()
 }

@@ -22,7 +22,7 @@ pub(super) struct HookDeadline {
 
 impl HookDeadline {
     /// Returns the deadline of a program that starts now.
-    pub(super) fn of(limit: Duration, until: Option<watch::Receiver<BootInstant>>) -> Self {
+    pub(super) fn new(limit: Duration, until: Option<watch::Receiver<BootInstant>>) -> Self {
         Self { limit: BootInstant::now() + limit, until, guard: None, lost: 0 }
     }
 
@@ -31,12 +31,12 @@ impl HookDeadline {
         self.until.as_ref().map_or(self.limit, |until| self.limit.min(*until.borrow()))
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn has_expired(&self) -> bool {
         self.end() <= BootInstant::now()
     }
 
     /// Describes why a program was killed at its deadline.
-    pub(super) fn verdict(&self) -> &'static str {
+    pub(super) fn kill_reason(&self) -> &'static str {
         match self.end() < self.limit {
             true => "killed: the server's deadline passed or the step was cancelled",
             false => "timed out and was killed",
@@ -44,16 +44,16 @@ impl HookDeadline {
     }
 
     /// Kills the guard, after the program has ended.
-    pub(super) fn dismiss_guard(&mut self) {
+    pub(super) fn kill_guard(&mut self) {
         if let Some(guard) = self.guard.take() {
-            guard.dismiss();
+            guard.kill();
         }
     }
 
     /// Replaces a guard that was killed. The replacements are limited, because a guard that cannot work, such as one of
     /// another release, would exit at once each time.
     fn replace_guard(&mut self) {
-        let Some(guard) = self.guard.take().filter(|_| !self.is_over()) else { return };
+        let Some(guard) = self.guard.take().filter(|_| !self.has_expired()) else { return };
         self.lost += 1;
         if self.lost >= GUARDS_MAX {
             return warn!("the hook's timeout guard keeps exiting; continuing without a guard");
@@ -65,19 +65,21 @@ impl HookDeadline {
     }
 
     /// Waits until the deadline has passed. Cancel safe.
-    pub(super) async fn over(&mut self) {
+    pub(super) async fn expired(&mut self) {
         loop {
+            // Mark the deadline as seen before reading it, so that no later change is missed.
             if let Some(until) = &mut self.until {
                 until.mark_unchanged();
             }
             let end = self.end();
             if let Some(guard) = &mut self.guard {
-                guard.moves(end);
+                guard.set_deadline(end);
             }
-            let left = end.saturating_since(BootInstant::now());
-            if left.is_zero() {
+            let remaining = end.saturating_since(BootInstant::now());
+            if remaining.is_zero() {
                 return;
             }
+
             let Self { until, guard, .. } = self;
             let moved = async {
                 match until {
@@ -87,14 +89,15 @@ impl HookDeadline {
             };
             let unguarded = async {
                 match guard {
-                    Some(guard) => guard.over().await,
+                    Some(guard) => guard.exited().await,
                     None => pending().await,
                 }
             };
+
             tokio::select! {
-                () = sleep(left) => {}
+                () = sleep(remaining) => {}
                 // The sender is gone, so the deadline can no longer be extended.
-                goes_on = moved => if !goes_on { (self.limit, self.until) = (end, None) },
+                is_open = moved => if !is_open { (self.limit, self.until) = (end, None) },
                 () = unguarded => self.replace_guard(),
             }
         }

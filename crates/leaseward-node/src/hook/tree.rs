@@ -41,7 +41,7 @@ impl Tree {
     }
 
     /// Opens the file through which the leader enters the cgroup.
-    pub(super) fn entrance(&self) -> Option<OwnedFd> {
+    pub(super) fn cgroup_procs(&self) -> Option<OwnedFd> {
         let procs = self.cgroup.as_ref()?.join("cgroup.procs");
         File::options().write(true).open(procs).ok().map(Into::into)
     }
@@ -73,17 +73,19 @@ impl Tree {
             if let Some(cgroup) = &self.cgroup {
                 let _ = fs::write(cgroup.join("cgroup.kill"), "1");
             }
-            let living = self.living().map_err(|error| format!("may still run: cannot list its processes: {error}"))?;
-            if living.is_empty() {
+            let live_members =
+                self.live_members().map_err(|error| format!("may still run: cannot list its processes: {error}"))?;
+            if live_members.is_empty() {
                 return Ok(());
             }
-            for process in &living {
+
+            for process in &live_members {
                 if let Ok(Some(process)) = process.open() {
                     process.kill();
                 }
             }
             if BootInstant::now() > until {
-                let pids: Vec<_> = living.iter().map(|process| process.pid.to_string()).collect();
+                let pids: Vec<_> = live_members.iter().map(|process| process.pid.to_string()).collect();
                 return Err(format!("may still run: timed out killing processes {}", pids.join(", ")));
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -96,52 +98,53 @@ impl Tree {
         self.survived_kill
             || self
                 .leader
-                .is_none_or(|leader| leader.open().map_or(true, |found| found.is_some_and(|fd| !fd.is_over())))
+                .is_none_or(|leader| leader.open().map_or(true, |pidfd| pidfd.is_some_and(|fd| !fd.has_exited())))
     }
 
     /// Returns the processes that remain after the leader has exited, as far as they can be found.
     pub(super) fn leftovers(&self) -> Vec<u32> {
         self.remove_cgroup();
 
-        self.living().unwrap_or_default().iter().map(|process| process.pid).collect()
+        self.live_members().unwrap_or_default().iter().map(|process| process.pid).collect()
     }
 
     /// Scans all processes, and returns the live members of the tree.
-    fn living(&self) -> io::Result<Vec<ProcessId>> {
+    fn live_members(&self) -> io::Result<Vec<ProcessId>> {
         let in_cgroup = self.cgroup.as_deref().map(cgroup::members).transpose()?.unwrap_or_default();
         // A session's ID is not reused while the session has a member.
         let session = match self.leader {
             Some(leader) => leader.open()?.map(|_| leader),
             None => None,
         };
-        let mut found = BTreeSet::new();
-        let mut all = read_each(processes()?, ProcessStat::look)?;
-        all.retain(|seen| !seen.zombie);
+        let mut members = BTreeSet::new();
+        let mut stats = read_each(processes()?, ProcessStat::read)?;
+        stats.retain(|process| !process.zombie);
+
         // A child may be listed before its parent, so repeat until no member is added.
         loop {
-            let before = found.len();
-            for seen in &all {
-                let member = in_cgroup.contains(&seen.pid)
-                    || session.is_some_and(|leader| seen.session == leader.pid || seen.parent == leader.pid)
-                    || found.contains(&seen.parent)
-                    || is_marked(seen.pid, &self.mark);
-                if member && seen.pid != std::process::id() {
-                    found.insert(seen.pid);
+            let before = members.len();
+            for process in &stats {
+                let member = in_cgroup.contains(&process.pid)
+                    || session.is_some_and(|leader| process.session == leader.pid || process.parent == leader.pid)
+                    || members.contains(&process.parent)
+                    || is_marked(process.pid, &self.mark);
+                if member && process.pid != std::process::id() {
+                    members.insert(process.pid);
                 }
             }
-            if found.len() == before {
+            if members.len() == before {
                 break;
             }
         }
-        read_each(found, ProcessId::of)
+        read_each(members, ProcessId::from_pid)
     }
 }
 
-/// Kills what an earlier agent left running under this record, if its leader still lives.
+/// Kills what an earlier agent left running under this record, if its leader is still alive.
 ///
 /// # Errors
 /// The processes that cannot be killed. The record stays.
-pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
+pub(crate) async fn kill_leftovers(record: PathBuf) -> Result<(), String> {
     let tree = match files::read::<Tree>(&record) {
         Ok(tree) => tree,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -156,7 +159,7 @@ pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
         if !tree
             .cgroup
             .as_ref()
-            .is_some_and(|path| path.exists() && cgroup::members(path).is_ok_and(|all| all.is_empty()))
+            .is_some_and(|path| path.exists() && cgroup::members(path).is_ok_and(|pids| pids.is_empty()))
         {
             break;
         }
@@ -167,7 +170,7 @@ pub(crate) async fn end_left_over(record: PathBuf) -> Result<(), String> {
     Ok(())
 }
 
-/// Reads something of each process that still exists.
+/// Applies `read` to each process that still exists.
 fn read_each<T>(pids: impl IntoIterator<Item = u32>, read: fn(u32) -> io::Result<T>) -> io::Result<Vec<T>> {
     pids.into_iter()
         .map(read)
@@ -184,7 +187,7 @@ pub(crate) struct ProcessStat {
 }
 
 impl ProcessStat {
-    fn look(pid: u32) -> io::Result<Self> {
+    fn read(pid: u32) -> io::Result<Self> {
         Self::parse(pid, &process::stat(pid)?)
     }
 
@@ -230,8 +233,8 @@ mod tests {
     async fn unreadable_record_does_not_prove_that_a_hook_ended() {
         let dir = tempfile::tempdir().unwrap();
         let record = dir.path().join("db.hook");
-        assert_eq!(end_left_over(record.clone()).await, Ok(()));
+        assert_eq!(kill_leftovers(record.clone()).await, Ok(()));
         fs::write(&record, "{").unwrap();
-        assert!(end_left_over(record).await.unwrap_err().contains("may still run"));
+        assert!(kill_leftovers(record).await.unwrap_err().contains("may still run"));
     }
 }

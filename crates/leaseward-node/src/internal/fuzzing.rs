@@ -29,7 +29,7 @@ pub fn packets(bytes: &[u8]) -> bool {
         assert!(frame::announcements(mac, ip).iter().all(|sent| frame::holder(sent, ip) == Some(mac)));
     }
     let holders = ADDRESSES.map(|ip| frame::holder(bytes, ip));
-    netlink::verdict(bytes).is_ok() || claims.iter().any(Option::is_some) || holders.iter().any(Option::is_some)
+    netlink::parse_ack(bytes).is_ok() || claims.iter().any(Option::is_some) || holders.iter().any(Option::is_some)
 }
 
 /// Returns valid input for [`packets`].
@@ -50,7 +50,7 @@ pub fn kernel_tables(bytes: &[u8]) -> bool {
         | connections::parse(&text).is_some()
         | process::started(&text).is_some()
         | cgroup::mounted(&text).is_some()
-        | cgroup::own(&text).is_some()
+        | cgroup::unified_path(&text).is_some()
 }
 
 /// Parses an `env_file`.
@@ -88,16 +88,16 @@ pub fn shim_messages(bytes: &[u8]) -> bool {
 fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     let Ok(message) = serde_json::from_slice::<T>(bytes) else { return false };
     let written = serde_json::to_string(&message).expect("a parsed message serializes");
-    let again: T = serde_json::from_str(&written).expect("a serialized message parses");
-    assert_eq!(serde_json::to_string(&again).ok(), Some(written));
+    let reparsed: T = serde_json::from_str(&written).expect("a serialized message parses");
+    assert_eq!(serde_json::to_string(&reparsed).ok(), Some(written));
     true
 }
 
 /// Parses the arguments of a shim, separated by spaces.
 pub fn shim_arguments(text: &str) -> bool {
     let Ok((_, command)) = entry::parse(text.split(' ').map(OsString::from).collect()) else { return false };
-    let given = text.split(' ').skip_while(|word| *word != COMMAND_FOLLOWS).skip(1);
-    assert!(command.iter().map(CString::as_bytes).eq(given.map(str::as_bytes)), "the command is altered");
+    let expected = text.split(' ').skip_while(|word| *word != COMMAND_FOLLOWS).skip(1);
+    assert!(command.iter().map(CString::as_bytes).eq(expected.map(str::as_bytes)), "the command is altered");
     true
 }
 

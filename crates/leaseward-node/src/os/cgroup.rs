@@ -22,25 +22,25 @@ use tracing::warn;
 /// The period over which the kernel counts processor time, in microseconds: its own default.
 const CPU_PERIOD_US: u64 = 100_000;
 
-/// How the name of a hook's cgroup begins; its agent's number follows.
+/// The name prefix of a hook's cgroup. The agent's process ID follows it.
 const HOOK: &str = "leaseward-hook-";
 
 /// Returns the controller, file and value of each setting that enforces the limits.
 fn settings(limits: &ResourceLimits) -> Vec<(&'static str, &'static str, String)> {
-    let mut all = Vec::new();
+    let mut entries = Vec::new();
     if let Some(bytes) = limits.memory_bytes {
-        all.push(("memory", "memory.max", bytes.to_string()));
+        entries.push(("memory", "memory.max", bytes.to_string()));
         // The OOM killer must kill the whole server, because a partial one is worse than none.
-        all.push(("memory", "memory.oom.group", "1".to_owned()));
+        entries.push(("memory", "memory.oom.group", "1".to_owned()));
     }
     if let Some(percent) = limits.cpu_percent {
         let quota = u64::from(percent) * CPU_PERIOD_US / 100;
-        all.push(("cpu", "cpu.max", format!("{quota} {CPU_PERIOD_US}")));
+        entries.push(("cpu", "cpu.max", format!("{quota} {CPU_PERIOD_US}")));
     }
     if let Some(processes) = limits.processes {
-        all.push(("pids", "pids.max", processes.to_string()));
+        entries.push(("pids", "pids.max", processes.to_string()));
     }
-    all
+    entries
 }
 
 /// Creates a server's cgroup, or updates its limits. Returns `None` if the server has no limits.
@@ -55,7 +55,7 @@ pub(crate) fn limit(server: &str, limits: &ResourceLimits) -> Result<Option<Path
     let needed: Vec<&str> = settings.iter().map(|(controller, ..)| *controller).collect();
     let parent = parent(&needed)?;
     let path = parent.join(format!("leaseward-server-{server}"));
-    make(&path).map_err(|e| format!("create the cgroup {}: {e}", path.display()))?;
+    create(&path).map_err(|e| format!("create the cgroup {}: {e}", path.display()))?;
     for (_, file, value) in settings {
         let file = path.join(file);
         fs::write(&file, &value).map_err(|e| format!("write `{value}` to {}: {e}", file.display()))?;
@@ -65,8 +65,8 @@ pub(crate) fn limit(server: &str, limits: &ResourceLimits) -> Result<Option<Path
 
 /// Removes a server's cgroup, if it has one. Its last process may be about to be reaped.
 pub(crate) async fn remove(server: &str) {
-    let Ok((root, own)) = here() else { return };
-    for parent in [servers_unit(&root, &own), Some(enclosing(&root, &own))].into_iter().flatten() {
+    let Ok((root, own_cgroup)) = current() else { return };
+    for parent in [servers_unit(&root, &own_cgroup), Some(enclosing(&root, &own_cgroup))].into_iter().flatten() {
         let path = parent.join(format!("leaseward-server-{server}"));
         for _ in 0..50 {
             match fs::remove_dir(&path) {
@@ -82,8 +82,9 @@ pub(crate) async fn remove(server: &str) {
 /// Makes a cgroup for one hook. Needs no controller.
 pub(crate) fn make_for_hook() -> Result<PathBuf, String> {
     let n = crate::os::random_suffix();
-    let path = here()?.1.join(format!("{HOOK}{}-{n}", std::process::id()));
-    make(&path).map_err(|e| format!("create the cgroup {}: {e}", path.display()))?;
+    let (_, own_cgroup) = current()?;
+    let path = own_cgroup.join(format!("{HOOK}{}-{n}", std::process::id()));
+    create(&path).map_err(|e| format!("create the cgroup {}: {e}", path.display()))?;
     if path.join("cgroup.kill").exists() {
         return Ok(path);
     }
@@ -92,9 +93,9 @@ pub(crate) fn make_for_hook() -> Result<PathBuf, String> {
 }
 
 /// Removes the empty cgroups of hooks whose agents have exited.
-pub(crate) fn remove_left_ones() {
-    let Ok((_, own)) = here() else { return };
-    for entry in fs::read_dir(own).into_iter().flatten().flatten() {
+pub(crate) fn remove_orphaned() {
+    let Ok((_, own_cgroup)) = current() else { return };
+    for entry in fs::read_dir(own_cgroup).into_iter().flatten().flatten() {
         let name = entry.file_name();
         let agent = name.to_str().and_then(|name| name.strip_prefix(HOOK)?.split('-').next());
         if agent.is_some_and(|agent| !Path::new("/proc").join(agent).exists()) {
@@ -114,54 +115,54 @@ pub(crate) fn members(path: &Path) -> io::Result<Vec<u32>> {
     }
 }
 
-fn make(path: &Path) -> io::Result<()> {
+fn create(path: &Path) -> io::Result<()> {
     match fs::create_dir(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        made => made,
+        result => result,
     }
 }
 
-/// Returns the root of the unified hierarchy, and where in it this process is.
-fn here() -> Result<(PathBuf, PathBuf), String> {
+/// Returns the root of the unified hierarchy, and this process's cgroup.
+fn current() -> Result<(PathBuf, PathBuf), String> {
     let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("read {path}: {e}"));
     let root = mounted(&read("/proc/self/mounts")?).ok_or("no cgroup v2 hierarchy is mounted")?;
     let cgroups = read("/proc/self/cgroup")?;
-    let own = own(&cgroups).ok_or("this process is not in a v2 cgroup")?;
-    let own = root.join(own.trim_start_matches('/'));
-    Ok((root, own))
+    let own_cgroup = unified_path(&cgroups).ok_or("this process is not in a v2 cgroup")?;
+    let own_cgroup = root.join(own_cgroup.trim_start_matches('/'));
+    Ok((root, own_cgroup))
 }
 
 /// Returns the cgroup of the unit that is delegated for servers, if that unit is running.
-fn servers_unit(root: &Path, own: &Path) -> Option<PathBuf> {
-    let unit = own.ancestors().take_while(|path| *path != root).find_map(|path| {
+fn servers_unit(root: &Path, own_cgroup: &Path) -> Option<PathBuf> {
+    let unit = own_cgroup.ancestors().take_while(|path| *path != root).find_map(|path| {
         let name = path.file_name()?.to_str()?.strip_suffix(".service")?;
         Some(path.with_file_name(format!("{name}-servers.service")))
     });
     unit.filter(|unit| unit.is_dir())
 }
 
-/// Returns the cgroup above `own`, or the root if there is none.
-fn enclosing(root: &Path, own: &Path) -> PathBuf {
-    own.parent().filter(|above| above.starts_with(root)).unwrap_or(root).to_owned()
+/// Returns the cgroup above `own_cgroup`, or the root if there is none.
+fn enclosing(root: &Path, own_cgroup: &Path) -> PathBuf {
+    own_cgroup.parent().filter(|above| above.starts_with(root)).unwrap_or(root).to_owned()
 }
 
 /// Moves a cgroup's processes into a leaf, so that it can enable controllers.
-fn vacate(path: &Path) -> io::Result<()> {
+fn move_to_leaf(path: &Path) -> io::Result<()> {
     let leaf = path.join("placeholder");
-    make(&leaf)?;
+    create(&leaf)?;
     members(path)?.iter().try_for_each(|pid| fs::write(leaf.join("cgroup.procs"), pid.to_string()))
 }
 
 /// Returns the parent of servers' cgroups, with the controllers enabled.
 fn parent(needed: &[&str]) -> Result<PathBuf, String> {
     let advice = "run the agent as root, with the packaged unit leaseward-servers.service (Delegate=yes)";
-    let cannot = |why| format!("this machine cannot enforce resource limits: {why}; {advice}");
-    let (root, own) = here()?;
-    let unit = servers_unit(&root, &own);
+    let cannot = |reason| format!("this machine cannot enforce resource limits: {reason}; {advice}");
+    let (root, own_cgroup) = current()?;
+    let unit = servers_unit(&root, &own_cgroup);
     if let Some(unit) = &unit {
-        vacate(unit).map_err(|e| cannot(format!("move the processes of {}: {e}", unit.display())))?;
+        move_to_leaf(unit).map_err(|e| cannot(format!("move the processes of {}: {e}", unit.display())))?;
     }
-    let parent = unit.unwrap_or_else(|| enclosing(&root, &own));
+    let parent = unit.unwrap_or_else(|| enclosing(&root, &own_cgroup));
     enable(&parent, needed).map_err(cannot)?;
     if parent.extension().is_some_and(|extension| extension == "slice") {
         // Refusing would stop the servers of an installation that still has only the agent's unit.
@@ -171,20 +172,21 @@ fn parent(needed: &[&str]) -> Result<PathBuf, String> {
 }
 
 fn enable(parent: &Path, needed: &[&str]) -> Result<(), String> {
-    let words = |file: &str| {
+    let read_words = |file: &str| {
         let text = fs::read_to_string(parent.join(file)).unwrap_or_default();
         text.split_ascii_whitespace().map(str::to_owned).collect::<Vec<_>>()
     };
-    let (there, enabled) = (words("cgroup.controllers"), words("cgroup.subtree_control"));
+    let available = read_words("cgroup.controllers");
+    let enabled = read_words("cgroup.subtree_control");
     for controller in needed {
         if enabled.iter().any(|enabled| enabled == controller) {
             continue;
         }
-        if !there.iter().any(|there| there == controller) {
+        if !available.iter().any(|name| name == controller) {
             return Err(format!("{} has no controller `{controller}`", parent.display()));
         }
         // Only the machine's root cgroup has no type, and it is exempt from the rule.
-        if !words("cgroup.type").is_empty() && !words("cgroup.procs").is_empty() {
+        if !read_words("cgroup.type").is_empty() && !read_words("cgroup.procs").is_empty() {
             return Err(format!("{} has processes of its own", parent.display()));
         }
         fs::write(parent.join("cgroup.subtree_control"), format!("+{controller}"))
@@ -202,8 +204,8 @@ pub(crate) fn mounted(mounts: &str) -> Option<PathBuf> {
     })
 }
 
-/// Returns where in it this process is.
-pub(crate) fn own(cgroups: &str) -> Option<&str> {
+/// Returns a process's path in the unified hierarchy, given the text of its `/proc/<pid>/cgroup`.
+pub(crate) fn unified_path(cgroups: &str) -> Option<&str> {
     cgroups.lines().find_map(|line| line.strip_prefix("0::"))
 }
 
@@ -212,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_are_written_as_the_kernel_reads_them() {
+    fn limits_use_the_kernel_format() {
         let limits = ResourceLimits { memory_bytes: Some(1 << 20), cpu_percent: Some(150), processes: Some(7) };
         let written: Vec<_> = settings(&limits).into_iter().map(|(_, file, value)| format!("{file}={value}")).collect();
         assert_eq!(written, ["memory.max=1048576", "memory.oom.group=1", "cpu.max=150000 100000", "pids.max=7"]);
@@ -220,13 +222,13 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_that_is_not_there_is_named() {
+    fn missing_controller_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("cgroup.controllers"), "cpu memory\n").unwrap();
         fs::write(dir.path().join("cgroup.subtree_control"), "memory\n").unwrap();
         assert_eq!(enable(dir.path(), &["memory"]), Ok(()));
-        let why = enable(dir.path(), &["memory", "pids"]).unwrap_err();
-        assert!(why.contains("no controller `pids`"), "{why}");
+        let reason = enable(dir.path(), &["memory", "pids"]).unwrap_err();
+        assert!(reason.contains("no controller `pids`"), "{reason}");
     }
 
     #[test]
@@ -243,18 +245,18 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let unit = root.path().join("system.slice/leaseward-servers.service");
         fs::create_dir_all(&unit).unwrap();
-        let of = |own: &str| servers_unit(root.path(), &root.path().join(own));
-        assert_eq!(of("system.slice/leaseward.service"), Some(unit.clone()));
-        assert_eq!(of("system.slice/leaseward.service/agent"), Some(unit));
-        assert_eq!(of("system.slice/other.service"), None);
+        let unit_for = |own: &str| servers_unit(root.path(), &root.path().join(own));
+        assert_eq!(unit_for("system.slice/leaseward.service"), Some(unit.clone()));
+        assert_eq!(unit_for("system.slice/leaseward.service/agent"), Some(unit));
+        assert_eq!(unit_for("system.slice/other.service"), None);
     }
 
     #[test]
-    fn the_unified_hierarchy_is_found_among_others() {
+    fn unified_hierarchy_is_found_in_the_mount_table() {
         let mounts = "tmpfs /sys/fs/cgroup tmpfs rw 0 0\ncgroup /sys/fs/cgroup/cpu cgroup rw 0 0\n\
                       cgroup2 /sys/fs/cgroup/unified cgroup2 rw 0 0\n";
         assert_eq!(mounted(mounts), Some(PathBuf::from("/sys/fs/cgroup/unified")));
-        assert_eq!(own("4:memory:/x\n0::/user.slice\n"), Some("/user.slice"));
-        assert_eq!(own("4:memory:/x\n"), None);
+        assert_eq!(unified_path("4:memory:/x\n0::/user.slice\n"), Some("/user.slice"));
+        assert_eq!(unified_path("4:memory:/x\n"), None);
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn read(setting: Option<&str>) -> Result<BTreeMap<String, String>, St
         Ok(length) if length > ENV_FILE_BYTES_MAX => Err(format!("larger than {ENV_FILE_BYTES_MAX} bytes")),
         Ok(_) => parse(&String::from_utf8_lossy(&bytes)),
     }
-    .map_err(|why| format!("read env_file {path}: {why}"))
+    .map_err(|reason| format!("read env_file {path}: {reason}"))
 }
 
 /// Refuses a FIFO, with which the owner of the directory could block the caller.
@@ -38,12 +38,14 @@ pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
             rest = rest.split_once('\n').map_or("", |(_, rest)| rest.trim_start());
             continue;
         }
-        let invalid = |why| format!("line {}: {why}", text[..text.len() - rest.len()].matches('\n').count() + 1);
+
+        let invalid = |reason| format!("line {}: {reason}", text[..text.len() - rest.len()].matches('\n').count() + 1);
         let (name, tail) = rest.strip_prefix("export ").unwrap_or(rest).split_once('=').unwrap_or_default();
         let name = name.trim_matches([' ', '\t']);
         if name.is_empty() || !name.chars().all(|c| c.is_ascii_alphanumeric() || c == '_') {
             return Err(invalid("expected NAME=value; the file is not run as a shell script"));
         }
+
         let mut chars = tail.chars();
         let value = value(&mut chars).ok_or_else(|| invalid("a quote or an escape is not closed"))?;
         if value.contains(['\0', char::REPLACEMENT_CHARACTER]) {
@@ -59,7 +61,7 @@ pub(crate) fn parse(text: &str) -> Result<BTreeMap<String, String>, String> {
 fn value(chars: &mut Chars<'_>) -> Option<String> {
     let (mut value, mut quote, mut is_bare) = (String::new(), None, false);
     // The length without trailing unquoted white space.
-    let mut kept = 0;
+    let mut value_len = 0;
     while let Some(c) = chars.next() {
         match (quote, c) {
             (None, '\n') => break,
@@ -79,9 +81,9 @@ fn value(chars: &mut Chars<'_>) -> Option<String> {
                 value.push(c);
             }
         }
-        kept = value.len();
+        value_len = value.len();
     }
-    value.truncate(kept);
+    value.truncate(value_len);
     quote.is_none().then_some(value)
 }
 
@@ -90,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_read_as_people_write_them() {
+    fn values_are_parsed() {
         for (text, expected) in [
             ("\u{feff}# it's a comment\r\n; another\r\n\r\nA=1\r\n", "1"),
             ("  export A = two words  \n", "two words"),
@@ -107,8 +109,8 @@ mod tests {
     #[test]
     fn errors_name_the_line_but_not_its_content() {
         for text in ["A=1\nsecret\nB=2", "\nB='secret", "#\nB=secret\0"] {
-            let why = parse(text).unwrap_err();
-            assert!(why.starts_with("line 2:") && !why.contains("secret"), "{why}");
+            let reason = parse(text).unwrap_err();
+            assert!(reason.starts_with("line 2:") && !reason.contains("secret"), "{reason}");
         }
     }
 

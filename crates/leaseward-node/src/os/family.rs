@@ -23,15 +23,15 @@ pub(crate) fn own_id() -> Option<u32> {
 pub(crate) fn descendants(ancestor: u32) -> Vec<Descendant> {
     let Some(depth) = read(ancestor).and_then(|(_, ids)| ids.len().checked_sub(1)) else { return Vec::new() };
     let mut others: Vec<_> = processes().into_iter().flatten().filter_map(|id| Some((id, read(id)?))).collect();
-    let (mut found, mut parents) = (Vec::new(), vec![ancestor]);
+    let (mut result, mut parents) = (Vec::new(), vec![ancestor]);
     while let Some(parent) = parents.pop() {
-        for (listed, (_, ids)) in others.extract_if(.., |(_, (its_parent, _))| *its_parent == parent) {
+        for (listed, (_, ids)) in others.extract_if(.., |(_, (parent_id, _))| *parent_id == parent) {
             parents.push(listed);
             let pid = ids.get(depth).filter(|id| **id > 0).map(|id| Pid::from_raw(*id));
-            found.extend(pid.map(|pid| Descendant { listed, pid, is_child: parent == ancestor }));
+            result.extend(pid.map(|pid| Descendant { listed, pid, is_child: parent == ancestor }));
         }
     }
-    found
+    result
 }
 
 /// Returns the parent of a live process, and its IDs from the outermost namespace to the innermost.

@@ -101,16 +101,16 @@ fn schedule(policy: i32, priority: i32) -> io::Result<()> {
 pub(crate) fn signal_at_hangup(reader: BorrowedFd<'_>, signal: Signal) -> io::Result<()> {
     /// The same on every architecture that is supported; `libc` lacks it.
     const F_SETSIG: i32 = 10;
-    let own = std::process::id().cast_signed();
-    for (command, value) in [(libc::F_SETOWN, own), (F_SETSIG, signal as i32), (libc::F_SETFL, libc::O_ASYNC)] {
+    let pid = std::process::id().cast_signed();
+    for (command, value) in [(libc::F_SETOWN, pid), (F_SETSIG, signal as i32), (libc::F_SETFL, libc::O_ASYNC)] {
         // SAFETY: each of these commands takes an integer.
         nix::errno::Errno::result(unsafe { libc::fcntl(reader.as_raw_fd(), command, value) })?;
     }
     Ok(())
 }
 
-/// Returns the owner of a descriptor that was just received over a socket.
-pub(crate) fn own(received: RawFd) -> OwnedFd {
+/// Takes ownership of a descriptor that was just received over a socket.
+pub(crate) fn adopt_fd(received: RawFd) -> OwnedFd {
     // SAFETY: `recvmsg` has just created the descriptor, so it has no other owner.
     unsafe { OwnedFd::from_raw_fd(received) }
 }
@@ -126,22 +126,22 @@ pub(crate) fn watch(owned: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 ///
 /// The directory comes last, because it may hang. The child can then be killed through its cgroup, and holds no socket
 /// or lock that the next agent needs.
-pub(crate) fn lead_a_session(
+pub(crate) fn set_session_leader(
     command: &mut tokio::process::Command,
     procs: Option<OwnedFd>,
     user: Option<Credentials>,
     directory: &str,
 ) -> io::Result<()> {
     let directory = CString::new(directory)?;
-    let ours = last_descriptor()?;
+    let last_fd = last_descriptor()?;
     let before_exec = move || {
         rustix::process::setsid()?;
         if let Some(procs) = &procs {
             // Writing `0` names the writer. If that fails, the process is found by its session or mark.
             let _ = rustix::io::write(procs, b"0");
         }
-        for descriptor in 3..=ours {
-            leave(descriptor);
+        for descriptor in 3..=last_fd {
+            close_if_held(descriptor);
         }
         if let Some(user) = &user {
             user.assume()?;
@@ -155,23 +155,24 @@ pub(crate) fn lead_a_session(
 }
 
 /// Has a command fail instead of starting later than `until`.
-pub(crate) fn begin_before(command: &mut tokio::process::Command, until: BootInstant) {
-    let is_time = move || match BootInstant::now() < until {
+pub(crate) fn set_start_deadline(command: &mut tokio::process::Command, until: BootInstant) {
+    let is_in_time = move || match BootInstant::now() < until {
         true => Ok(()),
         false => Err(io::Error::from_raw_os_error(libc::ETIME)),
     };
     // SAFETY: reads a clock.
-    unsafe { command.pre_exec(is_time) };
+    unsafe { command.pre_exec(is_in_time) };
 }
 
-/// Simulates a hung directory: blocks a command after the steps of [`lead_a_session`], until `until` is readable, for
-/// at most twenty seconds.
+/// Simulates a hung directory: blocks a command after the steps of [`set_session_leader`], until `until` is readable,
+/// for at most twenty seconds.
 #[cfg(test)]
-pub(crate) fn hold_up(command: &mut tokio::process::Command, until: std::io::PipeReader) {
+pub(crate) fn block_before_exec(command: &mut tokio::process::Command, until: std::io::PipeReader) {
     let wait = move || {
-        let mut about = libc::pollfd { fd: std::os::fd::AsRawFd::as_raw_fd(&until), events: libc::POLLIN, revents: 0 };
+        let mut poll_fd =
+            libc::pollfd { fd: std::os::fd::AsRawFd::as_raw_fd(&until), events: libc::POLLIN, revents: 0 };
         // SAFETY: one system call, on a local variable.
-        let _ = unsafe { libc::poll(&raw mut about, 1, 20_000) };
+        let _ = unsafe { libc::poll(&raw mut poll_fd, 1, 20_000) };
         Ok(())
     };
     // SAFETY: as above.
@@ -186,16 +187,16 @@ fn last_descriptor() -> io::Result<RawFd> {
 /// Closes an inherited descriptor if it is a file, a device or a listening socket. Otherwise the child would hold it
 /// until exec, which could keep a lock taken or a watchdog from being disarmed. Other sockets stay open, because one of
 /// them reports the result of exec to the parent.
-fn leave(descriptor: RawFd) {
+fn close_if_held(descriptor: RawFd) {
     // SAFETY: the system calls write only to local variables. The child never uses the descriptor, and runs no
     // destructor for it.
     unsafe {
-        let mut about = std::mem::zeroed::<libc::stat>();
-        let is_known = libc::fstat(descriptor, &raw mut about) == 0;
-        let is_file = is_known && matches!(about.st_mode & libc::S_IFMT, libc::S_IFREG | libc::S_IFCHR);
+        let mut stat = std::mem::zeroed::<libc::stat>();
+        let has_stat = libc::fstat(descriptor, &raw mut stat) == 0;
+        let is_file = has_stat && matches!(stat.st_mode & libc::S_IFMT, libc::S_IFREG | libc::S_IFCHR);
         let (mut listens, mut length) = (0_i32, size_of::<i32>() as libc::socklen_t);
-        let place = (&raw mut listens).cast();
-        libc::getsockopt(descriptor, libc::SOL_SOCKET, libc::SO_ACCEPTCONN, place, &raw mut length);
+        let value_ptr = (&raw mut listens).cast();
+        libc::getsockopt(descriptor, libc::SOL_SOCKET, libc::SO_ACCEPTCONN, value_ptr, &raw mut length);
         if is_file || listens != 0 {
             libc::close(descriptor);
         }
@@ -215,20 +216,20 @@ pub(crate) fn loop_inode(device: &std::fs::File) -> nix::Result<u64> {
 }
 
 mod watchdog_call {
-    nix::ioctl_readwrite!(set_timeout, b'W', 6, nix::libc::c_int);
-    nix::ioctl_read!(get_timeout, b'W', 7, nix::libc::c_int);
+    nix::ioctl_readwrite!(set_timeout, b'W', 6, libc::c_int);
+    nix::ioctl_read!(get_timeout, b'W', 7, libc::c_int);
     // `struct watchdog_info`: the options, the firmware version, and a name of 32 bytes.
     nix::ioctl_read!(get_support, b'W', 0, [u32; 10]);
 }
 
 /// Sets the timeout of a watchdog device, and overwrites `seconds` with the value that the driver accepted.
-pub(crate) fn set_watchdog_timeout(device: &std::fs::File, seconds: &mut nix::libc::c_int) -> nix::Result<()> {
+pub(crate) fn set_watchdog_timeout(device: &std::fs::File, seconds: &mut libc::c_int) -> nix::Result<()> {
     // SAFETY: the descriptor is open, and the kernel writes one integer to the place that it is given.
     unsafe { watchdog_call::set_timeout(std::os::fd::AsRawFd::as_raw_fd(device), seconds) }.map(drop)
 }
 
 /// Returns the timeout of a watchdog device, in seconds.
-pub(crate) fn watchdog_timeout(device: &std::fs::File) -> nix::Result<nix::libc::c_int> {
+pub(crate) fn watchdog_timeout(device: &std::fs::File) -> nix::Result<libc::c_int> {
     let mut seconds = 0;
     // SAFETY: the descriptor is open, and the kernel writes one integer.
     unsafe { watchdog_call::get_timeout(std::os::fd::AsRawFd::as_raw_fd(device), &raw mut seconds) }?;

@@ -22,7 +22,7 @@ use crate::limits::{LOG_BYTES_MAX, LOG_CHUNK_BYTES, LOG_FLUSH_POLL, LOG_FLUSH_WA
 use crate::os::clock::BootInstant;
 
 /// The shim's first argument for the role of [`serve`].
-pub(crate) const WRITES_A_LOG: &str = "--log";
+pub(crate) const LOG_WRITER_ROLE: &str = "--log";
 
 /// Returns the reading and the writing end.
 pub(crate) fn open() -> io::Result<(File, File)> {
@@ -34,7 +34,7 @@ pub(crate) fn open() -> io::Result<(File, File)> {
 
 /// Runs a log writer process, which has the pipe as standard input. Without a path, the log is its standard output.
 pub(crate) fn serve(path: Option<&Path>) -> io::Result<()> {
-    let _ = nix::sys::prctl::set_name(c"leaseward-log");
+    let _ = rustix::thread::set_name(c"leaseward-log");
     let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
     let pipe = io::stdin().as_fd().try_clone_to_owned()?.into();
     match path.map(Path::to_owned) {
@@ -56,6 +56,8 @@ fn copy(mut pipe: File, open: impl Fn() -> io::Result<File> + Sync) -> io::Resul
         let writer = std::thread::Builder::new().spawn_scoped(scope, || backlog.write_all(Log::open(&open)));
         // At the limit on threads, a stalled disk is the smaller risk.
         let mut direct = writer.is_err().then(|| Log::open(&open));
+
+        // Peek with `tee` and consume afterwards, so that `flush` can treat an empty pipe as a complete log.
         let mut read = || loop {
             let (length, is_peeked) = match tee(&pipe, &peek, buffer.len(), SpliceFlags::empty()) {
                 Ok(length) => (peeked.read_exact(&mut buffer[..length]).map(|()| length)?, true),
@@ -73,6 +75,7 @@ fn copy(mut pipe: File, open: impl Fn() -> io::Result<File> + Sync) -> io::Resul
                 pipe.read_exact(&mut buffer[..length])?;
             }
         };
+
         let outcome = read();
         backlog.close();
         outcome
@@ -104,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn stalled_log_drops_output_and_says_how_much() {
+    fn stalled_log_drops_output_and_reports_the_amount() {
         let ((reader, mut output), (mut stalled, log)) = (open().unwrap(), open().unwrap());
         let writer = std::thread::spawn(|| copy_to(reader, log));
         output.write_all(&vec![b'x'; 3 * LOG_BUFFER_BYTES]).unwrap();
@@ -113,8 +116,8 @@ mod tests {
         let mut text = String::new();
         stalled.read_to_string(&mut text).unwrap();
         writer.join().unwrap().unwrap();
-        let notes = text.lines().filter_map(|line| line.strip_prefix("leaseward: dropped ")?.split(' ').next());
-        let dropped: usize = notes.map(|bytes| bytes.parse::<usize>().unwrap()).sum();
+        let drop_counts = text.lines().filter_map(|line| line.strip_prefix("leaseward: dropped ")?.split(' ').next());
+        let dropped: usize = drop_counts.map(|bytes| bytes.parse::<usize>().unwrap()).sum();
         assert!(dropped > LOG_BUFFER_BYTES, "{dropped}");
         assert_eq!(text.matches('x').count() + dropped, 3 * LOG_BUFFER_BYTES);
     }

@@ -6,6 +6,6 @@ use leaseward_state::internal::join_hook_output;
 use crate::limits::HOOK_TAIL_BYTES;
 
 /// Appends the end of a program's output to a reason, on one line.
-pub(crate) fn with_output(why: String, output: &[u8]) -> String {
-    join_hook_output(why, &one_line(&output[output.len().saturating_sub(HOOK_TAIL_BYTES)..]))
+pub(crate) fn with_output(reason: String, output: &[u8]) -> String {
+    join_hook_output(reason, &one_line(&output[output.len().saturating_sub(HOOK_TAIL_BYTES)..]))
 }

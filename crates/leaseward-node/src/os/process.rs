@@ -23,7 +23,7 @@ pub(crate) struct ProcessId {
 
 impl ProcessId {
     /// Returns the identity of the process that has this ID now.
-    pub(crate) fn of(pid: u32) -> io::Result<Self> {
+    pub(crate) fn from_pid(pid: u32) -> io::Result<Self> {
         let text = stat(pid)?;
         let started = started(&text).ok_or_else(|| io::Error::other("cannot parse /proc/<pid>/stat"))?;
         Ok(Self { pid, started })
@@ -37,12 +37,12 @@ impl ProcessId {
             Ok(fd) => fd,
             Err(rustix::io::Errno::SRCH) => return Ok(None),
             // The ID now belongs to a thread, which cannot be opened. That is common after a container restart.
-            Err(_) if Self::of(self.pid).is_ok_and(|found| found != self) => return Ok(None),
+            Err(_) if Self::from_pid(self.pid).is_ok_and(|current| current != self) => return Ok(None),
             Err(error) => return Err(io::Error::new(error.kind(), format!("pidfd_open: {error}"))),
         };
         // The start time is read after the open, so a match proves that the opened process is the right one.
-        match Self::of(self.pid) {
-            Ok(found) if found == self => Ok(Some(Pidfd { fd, subreaper: false })),
+        match Self::from_pid(self.pid) {
+            Ok(current) if current == self => Ok(Some(Pidfd { fd, subreaper: false })),
             Ok(_) => Ok(None),
             Err(error) if is_gone(&error) => Ok(None),
             Err(error) => Err(error),
@@ -52,11 +52,11 @@ impl ProcessId {
 
 /// Returns the IDs of all processes.
 pub(crate) fn processes() -> io::Result<Vec<u32>> {
-    let mut all = Vec::new();
+    let mut pids = Vec::new();
     for entry in std::fs::read_dir("/proc")? {
-        all.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok()));
+        pids.extend(entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok()));
     }
-    if all.is_empty() { Err(io::Error::other("/proc is not mounted")) } else { Ok(all) }
+    if pids.is_empty() { Err(io::Error::other("/proc is not mounted")) } else { Ok(pids) }
 }
 
 /// Reads `/proc/<pid>/stat`. The name of a process need not be UTF-8.
@@ -103,9 +103,9 @@ impl Pidfd {
     }
 
     /// Returns whether the process has exited, without waiting.
-    pub(crate) fn is_over(&self) -> bool {
-        let mut look = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];
-        poll(&mut look, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
+    pub(crate) fn has_exited(&self) -> bool {
+        let mut poll_fds = [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)];
+        poll(&mut poll_fds, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
     }
 
     /// Waits until the process has exited. Cancel safe.
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_full_of_brackets_does_not_shift_the_fields() {
+    fn parentheses_in_a_name_do_not_shift_stat_fields() {
         let stat = "7 (a) b (c)) S 1 7 7 0 -1 4194560 1 0 0 0 0 0 0 0 20 0 1 0 4242 1 2 3";
         assert_eq!(started(stat), Some(4242));
         assert_eq!(started("nonsense"), None);
@@ -136,14 +136,14 @@ mod tests {
 
     #[test]
     fn process_whose_id_was_reused_by_a_thread_is_gone() {
-        let open = || ProcessId { pid: nix::unistd::gettid().as_raw().cast_unsigned(), started: 0 }.open();
+        let open = || ProcessId { pid: rustix::thread::gettid().as_raw_pid().cast_unsigned(), started: 0 }.open();
         assert!(std::thread::spawn(open).join().unwrap().unwrap().is_none());
     }
 
     #[test]
-    fn another_process_under_the_same_number_is_not_taken_for_it() {
-        let me = ProcessId::of(std::process::id()).unwrap();
-        assert!(me.open().unwrap().is_some_and(|fd| !fd.is_over()));
-        assert!(ProcessId { started: me.started + 1, ..me }.open().unwrap().is_none());
+    fn reused_pid_is_not_opened() {
+        let own = ProcessId::from_pid(std::process::id()).unwrap();
+        assert!(own.open().unwrap().is_some_and(|fd| !fd.has_exited()));
+        assert!(ProcessId { started: own.started + 1, ..own }.open().unwrap().is_none());
     }
 }

@@ -39,12 +39,12 @@ pub(crate) async fn spawn(
     let runtime = Handle::current();
     std::thread::Builder::new().name("start".to_owned()).spawn(move || {
         let _entered = runtime.enter();
-        let begun = make().and_then(|mut command| command.spawn()).map(|child| UnclaimedChild(Some(child)));
+        let spawned = make().and_then(|mut command| command.spawn()).map(|child| UnclaimedChild(Some(child)));
         drop(held);
-        let _ = sender.send(begun);
+        let _ = sender.send(spawned);
     })?;
-    let mut newborn = receiver.await.map_err(io::Error::other)??;
-    newborn.0.take().ok_or_else(|| io::ErrorKind::NotFound.into())
+    let mut unclaimed = receiver.await.map_err(io::Error::other)??;
+    unclaimed.0.take().ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
 #[cfg(test)]
@@ -64,7 +64,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let gate = dir.path().join("gate");
         rustix::fs::mknodat(rustix::fs::CWD, &gate, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
-        let (mut lives, held) = std::io::pipe().unwrap();
+        let (mut liveness_pipe, held) = std::io::pipe().unwrap();
         // The open blocks until the other end is opened, like an access to hung storage.
         let path = gate.clone();
         let starting = spawn((), move || {
@@ -73,36 +73,36 @@ mod tests {
             command.arg("60").process_group(0).stdout(held);
             Ok(command)
         });
-        let began = BootInstant::now();
+        let started_at = BootInstant::now();
         assert!(timeout(Duration::from_millis(50), starting).await.is_err());
         drop(File::options().write(true).open(&gate).unwrap());
         // Read until every process has closed the other end.
-        lives.read_to_end(&mut Vec::new()).unwrap();
-        assert!(BootInstant::now().saturating_since(began) < Duration::from_secs(30), "it lived on");
+        liveness_pipe.read_to_end(&mut Vec::new()).unwrap();
+        assert!(BootInstant::now().saturating_since(started_at) < Duration::from_secs(30), "the child was not killed");
     }
 
     #[tokio::test]
-    async fn blocked_spawn_keeps_no_socket_from_the_next_agent() {
+    async fn blocked_spawn_holds_no_listening_socket() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
-        let (held_up, mut goes_on) = std::io::pipe().unwrap();
+        let (gate, mut unblock) = std::io::pipe().unwrap();
         let starting = spawn((), move || {
             let mut command = Command::new("sleep");
             command.arg("0");
-            kernel::lead_a_session(&mut command, None, None, "/")?;
-            kernel::hold_up(&mut command, held_up);
+            kernel::set_session_leader(&mut command, None, None, "/")?;
+            kernel::block_before_exec(&mut command, gate);
             Ok(command)
         });
         tokio::pin!(starting);
-        assert!(timeout(Duration::from_millis(300), &mut starting).await.is_err(), "it is not held up");
+        assert!(timeout(Duration::from_millis(300), &mut starting).await.is_err(), "the spawn is not blocked");
         drop(listener);
         // The children of other tests hold the descriptor until their `exec`.
         let until = BootInstant::now() + Duration::from_secs(10);
         while std::net::TcpListener::bind(address).is_err() {
-            assert!(BootInstant::now() < until, "it is taken");
+            assert!(BootInstant::now() < until, "the address is still in use");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        goes_on.write_all(b"!").unwrap();
+        unblock.write_all(b"!").unwrap();
         assert!(starting.await.unwrap().wait().await.unwrap().success());
     }
 }

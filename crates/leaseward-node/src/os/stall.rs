@@ -16,7 +16,7 @@ pub(crate) fn may_block<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Removes a file. It looks first, because even a failing removal waits for a frozen file system.
+/// Removes a file. It checks for the file first, because even a failing removal waits for a frozen file system.
 pub(crate) fn remove_file(path: impl AsRef<Path>) -> io::Result<()> {
     let path = path.as_ref();
     path.symlink_metadata()?;

@@ -12,19 +12,22 @@ use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use nix::libc::c_int;
+use libc::c_int;
 use rustix::fs::{Access, AtFlags, CWD, accessat};
 
 use crate::os::kernel;
 
 /// Written before the device is closed, this disarms the watchdog.
-const SLEEP: &[u8] = b"V";
+const DISARM: &[u8] = b"V";
 
 /// Any other byte is a keepalive.
-const PET: &[u8] = b"\0";
+const KEEPALIVE: &[u8] = b"\0";
 
-/// `WDIOF_MAGICCLOSE`: the driver keeps counting after a close without [`SLEEP`].
+/// `WDIOF_MAGICCLOSE`: the driver keeps counting after a close without [`DISARM`].
 const MAGIC_CLOSE: u32 = 0x100;
+
+/// The major and minor number of `/dev/watchdog`, the legacy name of the first watchdog.
+const LEGACY_DEVICE: (u32, u32) = (10, 130);
 
 /// An open watchdog.
 #[derive(Debug)]
@@ -57,26 +60,28 @@ pub use WatchdogInfo as Seen;
 /// # Errors
 /// Why an agent run by this user could not use it; [`io::ErrorKind::InvalidInput`] if it is no watchdog.
 pub fn look(path: &Path) -> io::Result<WatchdogInfo> {
-    let found = std::fs::metadata(path)?;
-    if !found.file_type().is_char_device() {
+    let metadata = std::fs::metadata(path)?;
+    if !metadata.file_type().is_char_device() {
         OpenOptions::new().append(true).open(path)?;
         return Ok(WatchdogInfo { is_device: false, timeout: None, identity: String::new(), is_taken: false });
     }
+
     accessat(CWD, path, Access::WRITE_OK, AtFlags::EACCESS)?;
-    let (major, minor) = (nix::sys::stat::major(found.rdev()), nix::sys::stat::minor(found.rdev()));
-    let about = match (major, minor) {
-        // The legacy device number of the first watchdog.
-        (10, 130) => PathBuf::from("/sys/class/watchdog/watchdog0"),
+    let (major, minor) = (rustix::fs::major(metadata.rdev()), rustix::fs::minor(metadata.rdev()));
+    let sysfs_dir = match (major, minor) {
+        LEGACY_DEVICE => PathBuf::from("/sys/class/watchdog/watchdog0"),
         _ => PathBuf::from(format!("/sys/dev/char/{major}:{minor}")),
     };
-    let tells = |what: &str| std::fs::read_to_string(about.join(what)).map(|text| text.trim().to_owned());
-    let is_watchdog = (major, minor) == (10, 130) || tells("identity").is_ok() || tells("timeout").is_ok();
+    let read_attribute = |name: &str| std::fs::read_to_string(sysfs_dir.join(name)).map(|text| text.trim().to_owned());
+    let is_watchdog =
+        (major, minor) == LEGACY_DEVICE || read_attribute("identity").is_ok() || read_attribute("timeout").is_ok();
     if !is_watchdog {
         return Err(io::Error::new(io::ErrorKind::InvalidInput, "the device is not a watchdog"));
     }
-    let timeout = tells("timeout").ok().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
-    let is_taken = tells("state").is_ok_and(|state| state == "active");
-    Ok(WatchdogInfo { is_device: true, timeout, identity: tells("identity").unwrap_or_default(), is_taken })
+
+    let timeout = read_attribute("timeout").ok().and_then(|seconds| seconds.parse().ok()).map(Duration::from_secs);
+    let is_taken = read_attribute("state").is_ok_and(|state| state == "active");
+    Ok(WatchdogInfo { is_device: true, timeout, identity: read_attribute("identity").unwrap_or_default(), is_taken })
 }
 
 /// Returns whether a watchdog may be counting, so that opening it would delay a reset. An unknown state counts.
@@ -89,7 +94,7 @@ pub fn may_be_counting(path: &Path) -> bool {
 /// `watchdog0`.
 fn attribute(device: &Path, name: &str) -> Option<String> {
     let number = std::fs::metadata(device).ok()?.rdev();
-    let (major, minor) = (nix::sys::stat::major(number), nix::sys::stat::minor(number));
+    let (major, minor) = (rustix::fs::major(number), rustix::fs::minor(number));
     Some(std::fs::read_to_string(format!("/sys/dev/char/{major}:{minor}/{name}")).ok()?.trim().to_owned())
 }
 
@@ -104,9 +109,9 @@ fn effective_timeout(device: &mut File, mut seconds: c_int, was_counting: bool) 
     if let Ok(seconds @ 1..) = set.or_else(|_| kernel::watchdog_timeout(device)) {
         return Ok(seconds);
     }
-    // Opening it armed it, and no agent is going to pet it.
+    // Opening the device armed it, and no agent will send keepalives.
     if !was_counting {
-        device.write_all(SLEEP)?;
+        device.write_all(DISARM)?;
     }
     Err(io::Error::new(io::ErrorKind::InvalidInput, "cannot set or read the watchdog timeout"))
 }
@@ -116,10 +121,11 @@ impl Watchdog {
     /// timeout keeps its own.
     ///
     /// # Errors
-    /// Those of the device; [`io::ErrorKind::InvalidInput`] if it is no watchdog, or its timeout is unknown.
+    /// The device's I/O errors; [`io::ErrorKind::InvalidInput`] if it is no watchdog, or its timeout is unknown.
     pub fn open(path: &Path, timeout: Duration) -> io::Result<Self> {
         let was_counting = may_be_counting(path);
         let mut device = OpenOptions::new().append(true).open(path)?;
+
         let mut seconds = c_int::try_from(timeout.as_secs().max(1)).unwrap_or(c_int::MAX);
         let mut weakness = Some("the path is not a device, so it cannot reset the machine");
         let kind = device.metadata()?.file_type();
@@ -130,12 +136,13 @@ impl Watchdog {
             weakness = driver_weakness(options, attribute(path, "nowayout").as_deref());
             seconds = effective_timeout(&mut device, seconds, was_counting)?;
         }
-        device.write_all(PET)?;
+
+        device.write_all(KEEPALIVE)?;
         let timeout = Duration::from_secs(u64::try_from(seconds).unwrap_or(1));
         Ok(Self { device, path: path.to_owned(), timeout, weakness })
     }
 
-    /// Returns why it may fail to reset the machine, if so. It does not earn fence level F4 then.
+    /// Returns why the watchdog may fail to reset the machine, if so. It does not earn fence level F4 then.
     #[must_use]
     pub fn weakness(&self) -> Option<&'static str> {
         self.weakness
@@ -147,20 +154,20 @@ impl Watchdog {
         self.timeout
     }
 
-    /// Returns the device.
+    /// Returns the path of the device.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
     /// Sends a keepalive.
-    pub(crate) fn pet(&mut self) -> io::Result<()> {
-        self.device.write_all(PET)
+    pub(crate) fn feed(&mut self) -> io::Result<()> {
+        self.device.write_all(KEEPALIVE)
     }
 
     /// Disarms the watchdog, so that the machine is not reset when the keepalives stop.
-    pub(crate) fn sleep(mut self) -> io::Result<()> {
-        self.device.write_all(SLEEP)
+    pub(crate) fn disarm(mut self) -> io::Result<()> {
+        self.device.write_all(DISARM)
     }
 }
 
@@ -181,7 +188,7 @@ mod tests {
 
     #[test]
     fn refused_timeout_disarms_only_a_watchdog_that_we_armed() {
-        for (was_counting, written) in [(false, SLEEP), (true, b"")] {
+        for (was_counting, written) in [(false, DISARM), (true, b"")] {
             // A file refuses both requests.
             let mut file = tempfile::NamedTempFile::new().unwrap();
             effective_timeout(file.as_file_mut(), 5, was_counting).unwrap_err();

@@ -21,21 +21,21 @@ impl ServerResources {
             return Ok(());
         }
         let Some(server) = self.server() else { return Ok(()) };
-        let begun = *until.borrow();
+        let initial_deadline = *until.borrow();
         for batch in self.spec.addresses.chunks(ADDRESSES_PROBED_MAX) {
             // A failure cancels no other claim, which could then add its address after the teardown.
             let claims = join_all(batch.iter().map(|address| self.claim_address(&server, address, until))).await;
             claims.into_iter().collect::<Result<(), _>>()?;
         }
         let deadline = *until.borrow();
-        if deadline == begun {
+        if deadline == initial_deadline {
             return Ok(());
         }
         // The deadline was extended meanwhile, and some of the addresses still have the old one.
         self.addresses
             .extend(&server, deadline)
             .await
-            .map_err(|error| Failure::of(HookStep::AddressAdd, HookOutcome::Transient, error.to_string()))
+            .map_err(|error| Failure::new(HookStep::AddressAdd, HookOutcome::Transient, error.to_string()))
     }
 
     /// Claims one address. If the deadline passes during the wait for a former owner, but has been extended meanwhile,
@@ -47,24 +47,24 @@ impl ServerResources {
         until: &DeadlineWatch,
     ) -> Result<(), Failure> {
         let address = fenced(address, self.spec.requires_fence);
-        let patient_until = BootInstant::now() + ADDRESS_PATIENCE;
+        let retry_until = BootInstant::now() + ADDRESS_PATIENCE;
         loop {
             let deadline = *until.borrow();
-            let time_limit = patient_until.saturating_since(BootInstant::now());
+            let time_limit = retry_until.saturating_since(BootInstant::now());
             let claim = self.addresses.claim(server, self.order.token, &address, deadline, time_limit);
             let mut until = until.clone();
             let cancelled = until.wait_for(|at| *at == BootInstant(0));
             let claimed = tokio::select! {
                 claimed = claim => claimed,
-                _ = cancelled => return Err(Failure::of(HookStep::AddressAdd, HookOutcome::TryLater, "cancelled")),
+                _ = cancelled => return Err(Failure::new(HookStep::AddressAdd, HookOutcome::TryLater, "cancelled")),
             };
             let Err(error) = claimed else { return Ok(()) };
-            let is_patient = deadline < *until.borrow() && BootInstant::now() < patient_until;
-            if is_patient && matches!(error, AddressError::Conflict { .. } | AddressError::Late { .. }) {
+            let may_retry = deadline < *until.borrow() && BootInstant::now() < retry_until;
+            if may_retry && matches!(error, AddressError::Conflict { .. } | AddressError::Late { .. }) {
                 continue;
             }
             let outcome = if error.is_retryable() { HookOutcome::Transient } else { HookOutcome::WrongHere };
-            return Err(Failure::of(HookStep::AddressAdd, outcome, format!("{}: {error}", error.code())));
+            return Err(Failure::new(HookStep::AddressAdd, outcome, format!("{}: {error}", error.code())));
         }
     }
 
@@ -74,11 +74,11 @@ impl ServerResources {
             return Ok(());
         }
         let Some(server) = self.server() else { return Ok(()) };
-        let unsure = |error: AddressError| {
-            Failure::of(HookStep::AddressDel, HookOutcome::Transient, format!("{}: {error}", error.code()))
+        let to_failure = |error: AddressError| {
+            Failure::new(HookStep::AddressDel, HookOutcome::Transient, format!("{}: {error}", error.code()))
         };
-        self.addresses.release(&server).await.map_err(unsure)?;
-        self.addresses.check_released(&server, &self.spec.addresses).map_err(unsure)
+        self.addresses.release(&server).await.map_err(to_failure)?;
+        self.addresses.check_released(&server, &self.spec.addresses).map_err(to_failure)
     }
 
     fn server(&self) -> Option<ServerName> {

@@ -11,26 +11,26 @@ use crate::hook::outcome::HookOutcome;
 
 /// Returns the spec with which to retry the `stuck` step. `failed_setup` is the step at which the start failed, if any.
 pub(crate) fn corrected(
-    own: &ServerSpec,
+    current: &ServerSpec,
     newer: &ServerSpec,
     stuck: &Failure,
     failed_setup: Option<HookStep>,
 ) -> ServerSpec {
-    let mut spec = own.clone();
+    let mut spec = current.clone();
     let (step, setup) = match stuck.step {
         Some(step @ HookStep::PostStop) => (step, HookStep::PreStart),
         Some(step @ HookStep::Unmount) => (step, HookStep::Mount),
         // Nothing verifies this hook, so it must not replace the built-in release.
-        Some(step @ HookStep::AddressDel) if own.hooks.contains_key(&step) => (step, HookStep::AddressAdd),
+        Some(step @ HookStep::AddressDel) if current.hooks.contains_key(&step) => (step, HookStep::AddressAdd),
         _ => return spec,
     };
     let hook = newer.hooks.get(&step);
-    let is_same_setup = own.hooks.get(&setup) == newer.hooks.get(&setup);
+    let is_same_setup = current.hooks.get(&setup) == newer.hooks.get(&setup);
     let undoes_setup = match step {
         // A running server would have taken it too.
-        HookStep::PostStop => is_same_setup || own.runs_alike(newer),
+        HookStep::PostStop => is_same_setup || current.runs_alike(newer),
         // The built-in release knows nothing of what a hook has added.
-        HookStep::AddressDel => is_same_setup && (hook.is_some() || !own.hooks.contains_key(&setup)),
+        HookStep::AddressDel => is_same_setup && (hook.is_some() || !current.hooks.contains_key(&setup)),
         _ => is_same_setup,
     };
     if undoes_setup || failed_setup == Some(setup) {
@@ -71,9 +71,9 @@ mod tests {
                 let hooks = hooks.map(|(step, program)| (step, Hook { command: vec![program.into()], timeout_ms: 1 }));
                 ServerSpec { hooks: hooks.collect(), directory: Some(command.into()), ..ServerSpec::new([command]) }
             };
-            let stuck = Failure::of(steps[1], HookOutcome::Transient, "");
-            let found = corrected(&spec("old", own), &spec("new", newer), &stuck, has_failed.then_some(steps[0]));
-            assert_eq!(found, spec("old", expected), "{steps:?} {own} {newer}");
+            let stuck = Failure::new(steps[1], HookOutcome::Transient, "");
+            let actual = corrected(&spec("old", own), &spec("new", newer), &stuck, has_failed.then_some(steps[0]));
+            assert_eq!(actual, spec("old", expected), "{steps:?} {own} {newer}");
         }
     }
 }

@@ -81,18 +81,18 @@ impl Mounted {
     }
 
     /// Returns whether this is the recorded mount, at whatever path it is now.
-    pub(crate) fn is_still(&self, seen: &Identity) -> bool {
-        self.has_number_of(seen) && seen.mount.as_ref() == Some(&self.mount)
+    pub(crate) fn is_same_mount(&self, recorded: &Identity) -> bool {
+        self.has_number_of(recorded) && recorded.mount.as_ref() == Some(&self.mount)
     }
 
     /// Returns whether this may be the recorded file system. A match of the number or the source suffices, because
     /// btrfs changes its source when another path to its disk comes up.
-    pub(crate) fn may_be(&self, seen: &Identity) -> bool {
-        self.has_number_of(seen) || self.source == seen.source
+    pub(crate) fn may_be(&self, recorded: &Identity) -> bool {
+        self.has_number_of(recorded) || self.source == recorded.source
     }
 
-    fn has_number_of(&self, seen: &Identity) -> bool {
-        self.number == seen.number
+    fn has_number_of(&self, recorded: &Identity) -> bool {
+        self.number == recorded.number
     }
 }
 
@@ -126,26 +126,26 @@ pub(crate) fn parse(table: &[u8]) -> io::Result<Vec<Mounted>> {
 
 /// The kernel writes a space, a tab, a newline and a backslash as three octal digits.
 fn unescape(bytes: &[u8]) -> OsString {
-    let mut plain = Vec::new();
+    let mut unescaped = Vec::new();
     let mut at = 0;
     while at < bytes.len() {
         let code = bytes.get(at + 1..at + 4).filter(|_| bytes[at] == b'\\');
         match code.and_then(|code| u8::from_str_radix(str::from_utf8(code).ok()?, 8).ok()) {
             Some(byte) => {
-                plain.push(byte);
+                unescaped.push(byte);
                 at += 4;
             }
             None => {
-                plain.push(bytes[at]);
+                unescaped.push(bytes[at]);
                 at += 1;
             }
         }
     }
-    OsString::from_vec(plain)
+    OsString::from_vec(unescaped)
 }
 
 /// Returns a path as the mount table names it, with symbolic links resolved. Does not touch what is mounted there.
-pub(crate) fn place(at: &str) -> PathBuf {
+pub(crate) fn resolve_point(at: &str) -> PathBuf {
     let table = table().unwrap_or_default();
     let mut at = PathBuf::from(at);
     for _ in 0..LINKS_FOLLOWED_MAX {
@@ -154,7 +154,7 @@ pub(crate) fn place(at: &str) -> PathBuf {
             None => at.canonicalize(),
         };
         at = resolved.unwrap_or(at);
-        if table.iter().any(|found| found.point == at) {
+        if table.iter().any(|mounted| mounted.point == at) {
             break;
         }
         let Ok(target) = fs::read_link(&at) else { break };
@@ -169,18 +169,18 @@ fn is_bind(mount: &Mount) -> bool {
 }
 
 /// Returns whether a mount table entry has the source that `mount` names.
-pub(crate) fn is_from(found: &Mounted, mount: &Mount) -> bool {
+pub(crate) fn is_from(mounted: &Mounted, mount: &Mount) -> bool {
     if is_bind(mount) {
         let inode = |path: &Path| fs::metadata(path).ok().map(|meta| (meta.dev(), meta.ino()));
-        return inode(Path::new(&mount.device)).is_some_and(|wanted| inode(&found.point) == Some(wanted));
+        return inode(Path::new(&mount.device)).is_some_and(|expected| inode(&mounted.point) == Some(expected));
     }
-    if found.source == mount.device || found.source.trim_end_matches('/') == mount.device.trim_end_matches('/') {
+    if mounted.source == mount.device || mounted.source.trim_end_matches('/') == mount.device.trim_end_matches('/') {
         return true;
     }
-    let Ok(wanted) = device(&mount.device).canonicalize() else { return false };
-    let source = Path::new(&found.source);
-    source.canonicalize().is_ok_and(|source| source == wanted)
-        || backing_file(source).is_some_and(|file| file == wanted)
+    let Ok(expected) = device(&mount.device).canonicalize() else { return false };
+    let source = Path::new(&mounted.source);
+    source.canonicalize().is_ok_and(|source| source == expected)
+        || backing_file(source).is_some_and(|file| file == expected)
 }
 
 /// Returns the path of a device that is named by a label or an id.
@@ -206,15 +206,15 @@ fn backing_file(source: &Path) -> Option<PathBuf> {
 /// remaining copy would keep the device in use. systemd makes all mounts shared; otherwise this shares the mount that
 /// contains `point`.
 pub(crate) fn propagate_unmounts(table: &[Mounted], point: &Path) {
-    let around = table.iter().filter(|found| point.starts_with(&found.point));
-    let Some(around) = around.max_by_key(|found| found.point.as_os_str().len()) else { return };
-    if around.shared {
+    let enclosing = table.iter().filter(|mounted| point.starts_with(&mounted.point));
+    let Some(enclosing) = enclosing.max_by_key(|mounted| mounted.point.as_os_str().len()) else { return };
+    if enclosing.shared {
         return;
     }
     let none = None::<&str>;
-    match nix::mount::mount(none, &around.point, none, MsFlags::MS_SHARED, none) {
-        Ok(()) => info!(at = %around.point.display(), "made the mount shared, so unmounts propagate to servers"),
-        Err(errno) => warn!(at = %around.point.display(), why = errno.desc(), "cannot make the mount shared"),
+    match nix::mount::mount(none, &enclosing.point, none, MsFlags::MS_SHARED, none) {
+        Ok(()) => info!(at = %enclosing.point.display(), "made the mount shared, so unmounts propagate to servers"),
+        Err(errno) => warn!(at = %enclosing.point.display(), why = errno.desc(), "cannot make the mount shared"),
     }
 }
 
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_read_with_its_escapes_and_tags() {
+    fn table_is_read_with_its_escapes_and_tags() {
         let text = "27 1 254:0 / / rw,relatime shared:1 - ext4 /dev/vda rw\n\
                     30 27 0:30 /x /a\\040b rw - tmpfs none rw\n\
                     31 27 0:31 / /c rw shared:2 master:1 - nfs host:/e rw\n";
@@ -256,42 +256,42 @@ mod tests {
     }
 
     #[test]
-    fn a_mount_is_known_wherever_it_is_moved_and_its_id_alone_is_no_proof() {
-        let one = |line: &str| parse(line).remove(0);
-        let seen = one("30 27 8:1 / /a/data rw - ext4 /dev/sdb1 rw").identity();
-        assert!(one("30 27 8:1 / /b/data ro - ext4 /dev/sdb1 rw").is_still(&seen));
+    fn mount_identity_survives_a_move_and_needs_more_than_the_id() {
+        let parse_one = |line: &str| parse(line).remove(0);
+        let recorded = parse_one("30 27 8:1 / /a/data rw - ext4 /dev/sdb1 rw").identity();
+        assert!(parse_one("30 27 8:1 / /b/data ro - ext4 /dev/sdb1 rw").is_same_mount(&recorded));
         for other in [
             "31 27 8:1 / /b/data rw - ext4 /dev/sdb1 rw",
             "30 27 8:2 / /b/data rw - ext4 /dev/sdb1 rw",
             "30 27 8:1 /part /b/data rw - ext4 /dev/sdb1 rw",
         ] {
-            assert!(!one(other).is_still(&seen), "{other}");
+            assert!(!parse_one(other).is_same_mount(&recorded), "{other}");
         }
         // A record of an earlier release.
         let old: Identity = serde_json::from_str(r#"{"number":"8:1","source":"/dev/sdb1"}"#).unwrap();
-        let found = one("30 27 8:1 / /a/data rw - ext4 /dev/sdb1 rw");
-        assert!(found.may_be(&old) && !found.is_still(&old));
-        let noted = serde_json::to_string(&seen).unwrap();
-        assert_eq!(serde_json::from_str::<Identity>(&noted).unwrap(), seen);
+        let mounted = parse_one("30 27 8:1 / /a/data rw - ext4 /dev/sdb1 rw");
+        assert!(mounted.may_be(&old) && !mounted.is_same_mount(&old));
+        let json = serde_json::to_string(&recorded).unwrap();
+        assert_eq!(serde_json::from_str::<Identity>(&json).unwrap(), recorded);
     }
 
     #[test]
-    fn a_device_is_known_by_each_of_its_names() {
+    fn device_matches_each_of_its_names() {
         let dir = tempfile::tempdir().unwrap();
         let (disk, link) = (dir.path().join("disk"), dir.path().join("link"));
         fs::write(&disk, "").unwrap();
         std::os::unix::fs::symlink(&disk, &link).unwrap();
-        let found = |source: &str| parse(&format!("30 27 8:1 / /x rw - ext4 {source} rw")).remove(0);
+        let mounted = |source: &str| parse(&format!("30 27 8:1 / /x rw - ext4 {source} rw")).remove(0);
         let mount = |device: &str| Mount {
             device: device.into(),
             at: "/x".into(),
             fs_type: "ext4".into(),
             options: Vec::new(),
         };
-        assert!(is_from(&found(disk.to_str().unwrap()), &mount(link.to_str().unwrap())));
-        assert!(is_from(&found("host:/export"), &mount("host:/export/")));
-        assert!(!is_from(&found("host:/export"), &mount("host:/other")));
-        assert!(!is_from(&found("/dev/sdb1"), &mount(disk.to_str().unwrap())));
+        assert!(is_from(&mounted(disk.to_str().unwrap()), &mount(link.to_str().unwrap())));
+        assert!(is_from(&mounted("host:/export"), &mount("host:/export/")));
+        assert!(!is_from(&mounted("host:/export"), &mount("host:/other")));
+        assert!(!is_from(&mounted("/dev/sdb1"), &mount(disk.to_str().unwrap())));
         assert_eq!(device("LABEL=\"data\""), Path::new("/dev/disk/by-label/data"));
     }
 }

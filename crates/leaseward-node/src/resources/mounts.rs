@@ -18,7 +18,8 @@ use super::{DeadlineWatch, Failure, Record, ServerResources, transient};
 use crate::hook::outcome::HookOutcome;
 use crate::limits::MOUNTS_STACKED_MAX;
 use crate::resources::mount::{
-    ExpectedMount, Identity, Mounted, Progress, holders, is_from, place, propagate_unmounts, prove_released, table,
+    ExpectedMount, Identity, Mounted, Progress, holders, is_from, propagate_unmounts, prove_released, resolve_point,
+    table,
 };
 
 /// A mount that may exist. Its identity is unknown while the mount command runs, or if the agent died meanwhile.
@@ -47,29 +48,30 @@ struct UnmountTarget<'a> {
 
 impl<'a> UnmountTarget<'a> {
     /// `record` holds the recorded mounts of the server.
-    fn of(mount: &'a Mount, record: &'a Record, any: bool) -> Self {
-        let begun = record.mounts.as_ref().map(|all| all.iter().rfind(|begun| begun.at == mount.at));
-        let (point, progress) = match begun {
+    fn new(mount: &'a Mount, record: &'a Record, any: bool) -> Self {
+        let mount_record =
+            record.mounts.as_ref().map(|records| records.iter().rfind(|mount_record| mount_record.at == mount.at));
+        let (point, progress) = match mount_record {
             Some(Some(MountRecord { seen: Some((point, seen)), .. })) => (point.clone(), Progress::Seen(seen.clone())),
-            Some(Some(MountRecord { misplaced: true, .. })) => (place(&mount.at), Progress::Misplaced),
-            Some(Some(_)) | None => (place(&mount.at), Progress::Started),
-            Some(None) => (place(&mount.at), Progress::NotStarted),
+            Some(Some(MountRecord { misplaced: true, .. })) => (resolve_point(&mount.at), Progress::Misplaced),
+            Some(Some(_)) | None => (resolve_point(&mount.at), Progress::Started),
+            Some(None) => (resolve_point(&mount.at), Progress::NotStarted),
         };
         Self { mount, point, progress, any }
     }
 
     /// Returns whether an unknown file system at its path may be ours.
-    fn is_unsure(&self) -> bool {
+    fn is_ambiguous(&self) -> bool {
         matches!(self.progress, Progress::Started | Progress::Misplaced)
     }
 
-    fn is_ours(&self, found: &Mounted) -> bool {
+    fn is_ours(&self, entry: &Mounted) -> bool {
         let seen = if let Progress::Seen(seen) = &self.progress { Some(seen) } else { None };
-        let is_here = || {
-            found.point == self.point
-                && (self.any || seen.is_some_and(|seen| found.may_be(seen)) || is_from(found, self.mount))
+        let matches_by_path = || {
+            entry.point == self.point
+                && (self.any || seen.is_some_and(|seen| entry.may_be(seen)) || is_from(entry, self.mount))
         };
-        seen.is_some_and(|seen| found.is_still(seen)) || is_here()
+        seen.is_some_and(|seen| entry.is_same_mount(seen)) || matches_by_path()
     }
 }
 
@@ -79,14 +81,14 @@ impl ServerResources {
     pub(super) async fn mount_all(&self, record: &mut Record, until: &DeadlineWatch) -> Result<(), Failure> {
         if self.hook(HookStep::Mount).is_some() {
             for mount in &self.spec.mounts {
-                self.note_mount(record, mount, None)?;
+                self.record_mount(record, mount, None)?;
             }
             self.hook_if_any(HookStep::Mount, Some(until)).await?;
             let table = table().map_err(|e| transient(HookStep::Mount, format!("read the mount table: {e}")))?;
             for mount in &self.spec.mounts {
-                let at = place(&mount.at);
-                if let Some(found) = table.iter().rfind(|found| found.point == at) {
-                    self.note_mount(record, mount, Some(found))?;
+                let at = resolve_point(&mount.at);
+                if let Some(entry) = table.iter().rfind(|entry| entry.point == at) {
+                    self.record_mount(record, mount, Some(entry))?;
                 }
             }
             return Ok(());
@@ -98,42 +100,46 @@ impl ServerResources {
     }
 
     async fn mount(&self, record: &mut Record, mount: &Mount, until: &DeadlineWatch) -> Result<(), Failure> {
-        let failed = |outcome, why: String| Failure::of(HookStep::Mount, outcome, format!("{}: {why}", mount.at));
-        let transient = |why: String| failed(HookOutcome::Transient, why);
+        let failed =
+            |outcome, reason: String| Failure::new(HookStep::Mount, outcome, format!("{}: {reason}", mount.at));
+        let transient = |reason: String| failed(HookOutcome::Transient, reason);
         let read = || table().map_err(|e| transient(format!("read the mount table: {e}")));
-        let at = place(&mount.at);
-        if !read()?.iter().any(|found| found.point == at) {
+        let at = resolve_point(&mount.at);
+        if !read()?.iter().any(|entry| entry.point == at) {
             tokio::fs::create_dir_all(&at).await.map_err(|e| transient(format!("create the mount point: {e}")))?;
         }
+
         // Resolve the path again, because its parent directories may just have been created.
-        let at = place(&mount.at);
+        let at = resolve_point(&mount.at);
         let before = read()?;
-        if let Some(found) = before.iter().rfind(|found| found.point == at) {
-            if is_from(found, mount) {
-                return self.note_mount(record, mount, Some(found));
+        if let Some(entry) = before.iter().rfind(|entry| entry.point == at) {
+            if is_from(entry, mount) {
+                return self.record_mount(record, mount, Some(entry));
             }
-            return Err(failed(HookOutcome::WrongHere, format!("{} is mounted there", found.source)));
+            return Err(failed(HookOutcome::WrongHere, format!("{} is mounted there", entry.source)));
         }
+
         propagate_unmounts(&before, &at);
-        self.note_mount(record, mount, None)?;
+        self.record_mount(record, mount, None)?;
         self.run_builtin(HookStep::Mount, mount_command(mount), Some(until)).await?;
-        if let Some(found) = read()?.iter().rfind(|found| found.point == at) {
-            return self.note_mount(record, mount, Some(found));
+        if let Some(entry) = read()?.iter().rfind(|entry| entry.point == at) {
+            return self.record_mount(record, mount, Some(entry));
         }
-        if let Some(begun) = record.mounts.as_mut().and_then(|all| all.last_mut()) {
-            begun.misplaced = true;
+
+        if let Some(mount_record) = record.mounts.as_mut().and_then(|records| records.last_mut()) {
+            mount_record.misplaced = true;
         }
         self.write(record).map_err(transient)?;
         Err(failed(HookOutcome::Unknown, format!("mounted, but {} is not in the mount table", at.display())))
     }
 
-    fn note_mount(&self, record: &mut Record, mount: &Mount, found: Option<&Mounted>) -> Result<(), Failure> {
+    fn record_mount(&self, record: &mut Record, mount: &Mount, entry: Option<&Mounted>) -> Result<(), Failure> {
         if let Some(mounts) = &mut record.mounts {
-            mounts.retain(|begun| begun.at != mount.at);
-            let seen = found.map(|found| (found.point.clone(), found.identity()));
+            mounts.retain(|mount_record| mount_record.at != mount.at);
+            let seen = entry.map(|entry| (entry.point.clone(), entry.identity()));
             mounts.push(MountRecord { at: mount.at.clone(), seen, misplaced: false, expected: None });
         }
-        self.write(record).map_err(|why| transient(HookStep::Mount, format!("{}: {why}", mount.at)))
+        self.write(record).map_err(|reason| transient(HookStep::Mount, format!("{}: {reason}", mount.at)))
     }
 
     /// Records the mounts with which the server starts.
@@ -141,8 +147,8 @@ impl ServerResources {
         let Some(mounts) = record.mounts.as_mut().filter(|mounts| !mounts.is_empty()) else { return Ok(()) };
         let table = table().map_err(|e| Failure::launch(format!("read the mount table: {e}")))?;
         for mount in mounts {
-            let top = mount.seen.as_ref().and_then(|(point, _)| table.iter().rfind(|found| found.point == *point));
-            mount.expected = top.map(ExpectedMount::of);
+            let top = mount.seen.as_ref().and_then(|(point, _)| table.iter().rfind(|entry| entry.point == *point));
+            mount.expected = top.map(ExpectedMount::from_mounted);
         }
         self.write(record).map_err(Failure::launch)
     }
@@ -165,49 +171,57 @@ impl ServerResources {
         let any = by_hook || self.hook(HookStep::Mount).is_some();
         let mut unmounted = Vec::new();
         for mount in self.spec.mounts.iter().rev() {
-            let leaving = UnmountTarget::of(mount, record, any);
-            unmounted.push((self.unmount(&leaving, by_hook).await?, leaving));
+            let target = UnmountTarget::new(mount, record, any);
+            unmounted.push((self.unmount(&target, by_hook).await?, target));
         }
+
         // Only now, because several of the mounts may be of one disk.
         for (points, UnmountTarget { mount, point, progress, .. }) in unmounted {
             let mount = mount.clone();
             let proof = spawn_blocking(move || prove_released(&mount, &progress, &points)).await;
-            proof.unwrap_or_else(|error| Err(error.to_string())).map_err(|why| stuck_at(&point, why))?;
+            proof.unwrap_or_else(|error| Err(error.to_string())).map_err(|reason| stuck_at(&point, reason))?;
         }
         Ok(())
     }
 
-    /// Returns the paths at which it was mounted.
-    async fn unmount(&self, leaving: &UnmountTarget<'_>, by_hook: bool) -> Result<Vec<PathBuf>, Failure> {
-        let stuck = |why: String| stuck_at(&leaving.point, why);
-        let mut points = vec![leaving.point.clone()];
-        let mut left = MOUNTS_STACKED_MAX;
+    /// Unmounts one file system, or with `by_hook` only checks that it is gone. Returns the paths at which it was
+    /// mounted.
+    async fn unmount(&self, target: &UnmountTarget<'_>, by_hook: bool) -> Result<Vec<PathBuf>, Failure> {
+        let stuck = |reason: String| stuck_at(&target.point, reason);
+        let mut points = vec![target.point.clone()];
+        let mut remaining = MOUNTS_STACKED_MAX;
+
+        // The file system may be mounted several times, so read the table again after each unmount.
         loop {
-            let found = table().map_err(|e| stuck(format!("read the mount table: {e}")))?;
-            let top_at = |at: &Path| found.iter().rfind(|found| found.point == at);
-            let Some(mounted) = found.iter().rfind(|found| leaving.is_ours(found)) else {
-                let Some(top) = top_at(&leaving.point).filter(|_| leaving.is_unsure()) else { break };
-                let why =
-                    format!("{} is mounted there and may be {}; unmount it manually", top.source, leaving.mount.device);
-                return Err(stuck(why));
+            let entries = table().map_err(|e| stuck(format!("read the mount table: {e}")))?;
+            let top_at = |at: &Path| entries.iter().rfind(|entry| entry.point == at);
+            let Some(mounted) = entries.iter().rfind(|entry| target.is_ours(entry)) else {
+                let Some(top) = top_at(&target.point).filter(|_| target.is_ambiguous()) else { break };
+                let reason =
+                    format!("{} is mounted there and may be {}; unmount it manually", top.source, target.mount.device);
+                return Err(stuck(reason));
             };
+
             let at = &mounted.point;
-            let stuck = |why: String| stuck_at(at, why);
+            let stuck = |reason: String| stuck_at(at, reason);
             if !points.contains(at) {
                 warn!(
-                    server = %self.order.server, at = %at.display(), was = %leaving.point.display(),
+                    server = %self.order.server, at = %at.display(), was = %target.point.display(),
                     "the server's mount was moved"
                 );
                 points.push(at.clone());
             }
+
+            // `umount` removes the top mount at a path, which must be the server's.
             let top = top_at(at).unwrap_or(mounted);
             if top != mounted {
                 return Err(stuck(format!("{} is mounted over the server's file system", top.source)));
             }
-            if by_hook || left == 0 {
+            if by_hook || remaining == 0 {
                 return Err(stuck(format!("{} is still mounted; {}", mounted.source, holders_of(at).await)));
             }
-            left -= 1;
+
+            remaining -= 1;
             let command = vec!["umount".to_owned(), at.to_string_lossy().into_owned()];
             if let Err(failure) = self.run_builtin(HookStep::Unmount, command, None).await {
                 return Err(stuck(format!("{}; {}", failure.why, holders_of(at).await)));
@@ -217,8 +231,8 @@ impl ServerResources {
     }
 }
 
-fn stuck_at(at: &Path, why: String) -> Failure {
-    Failure::of(HookStep::Unmount, HookOutcome::NeedsFence, format!("{}: {why}", at.display()))
+fn stuck_at(at: &Path, reason: String) -> Failure {
+    Failure::new(HookStep::Unmount, HookOutcome::NeedsFence, format!("{}: {reason}", at.display()))
 }
 
 async fn holders_of(point: &Path) -> String {

@@ -87,8 +87,8 @@ pub struct ExecOutput {
 
 impl ExecOutput {
     /// Appends the end of the output to a reason.
-    pub(crate) fn explain(&self, why: String) -> String {
-        files::with_output(why, &[&self.stdout[..], b"\n", &self.stderr].concat())
+    pub(crate) fn explain(&self, reason: String) -> String {
+        files::with_output(reason, &[&self.stdout[..], b"\n", &self.stderr].concat())
     }
 
     /// Fails unless `program` exited with 0.

@@ -18,9 +18,9 @@ pub(super) fn foreground(reaper: &mut Reaper<'_>, main: Pid) -> Result<Exit, Kil
     reaper.is_started = true;
     let exit = wait_for(reaper, main)?;
     if exit == Exit::Code(0) && reaper.server.files.is_some() && !reaper.is_stopping && !reaper.children().is_empty() {
-        let why = "the command exited and left processes in the background; for a daemon, set `type = \"forking\"` or \
+        let reason = "the command exited and left processes in the background; for a daemon, set `type = \"forking\"` or \
                    keep it in the foreground";
-        reaper.explain(why.to_owned(), false);
+        reaper.explain(reason.to_owned(), false);
     }
     Ok(exit)
 }
@@ -63,8 +63,8 @@ pub(super) fn forking(reaper: &mut Reaper<'_>, launcher: Pid, pid_file: Option<S
     }
 
     if !reaper.is_started {
-        let why = "the command left no daemon running; the daemon failed, or runs outside the fence";
-        reaper.explain(why.to_owned(), false);
+        let reason = "the command left no daemon running; the daemon failed, or runs outside the fence";
+        reaper.explain(reason.to_owned(), false);
     }
     Ok(exit)
 }
@@ -100,9 +100,14 @@ fn request_stop(reaper: &Reaper<'_>) {
     let named = spec.and_then(|spec| spec.options().stop_signal?.to_string().parse().ok());
     let mut signal = Some(named.unwrap_or(Signal::SIGTERM));
     if let Some(spec) = spec.filter(|spec| !spec.stop_command.is_empty()) {
-        match reaper.server.job.with(&spec.stop_command, main_variables(&main)).and_then(|job| Ok(job.start(|| ())?)) {
+        match reaper
+            .server
+            .job
+            .with_command(&spec.stop_command, main_variables(&main))
+            .and_then(|job| Ok(job.start(|| ())?))
+        {
             Ok(_) => signal = None,
-            Err(why) => in_child(|| eprintln!("stop command: {why}; sending the stop signal")),
+            Err(reason) => in_child(|| eprintln!("stop command: {reason}; sending the stop signal")),
         }
     }
     main.extend(reaper.main.filter(|old| !main.contains(old)));

@@ -25,8 +25,8 @@ const MUTANT: &str = "--mutant-without-kernel-timer";
 pub fn main(arguments: Vec<OsString>) -> ExitCode {
     match run(arguments) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("shim: {why}");
+        Err(reason) => {
+            eprintln!("shim: {reason}");
             ExitCode::FAILURE
         }
     }
@@ -47,19 +47,19 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))?;
 
     // The same executable serves several helper roles. None of them reads an order.
-    if arguments.first().is_some_and(|first| first == hook::GUARDS_A_HOOK) {
+    if arguments.first().is_some_and(|first| first == hook::HOOK_GUARD_ROLE) {
         return hook::guard();
     }
-    if arguments.first().is_some_and(|first| first == log_pipe::WRITES_A_LOG) {
+    if arguments.first().is_some_and(|first| first == log_pipe::LOG_WRITER_ROLE) {
         return log_pipe::serve(None).map_err(|e| format!("copy output to the log: {e}"));
     }
     if let [role, record, options @ ..] = &arguments[..]
-        && role == ocf::CLEANS_UP
+        && role == ocf::CLEANUP_ROLE
     {
         return ocf::clean_up(record.as_ref(), options);
     }
     if let [role, lease] = &arguments[..]
-        && role == unit::fence::HOLDS_A_LEASE
+        && role == unit::fence::LEASE_HOLDER_ROLE
     {
         return unit::fence::hold(&lease.to_string_lossy());
     }
@@ -68,13 +68,13 @@ fn run(arguments: Vec<OsString>) -> Result<(), String> {
     let mut channel = Channel::open()?;
     let order = channel.order()?;
     if let Work::Server { .. } | Work::Captured { .. } = &order.work {
-        let _ = label::show(&order.server);
+        let _ = label::set_process_label(&order.server);
     }
     match serve::Shim::start(order, &mut channel, command_line, options) {
         Ok(shim) => shim.serve(channel),
-        Err(why) => {
-            channel.tell(&Reply::Failed(why.clone().into()));
-            Err(why)
+        Err(reason) => {
+            channel.send(&Reply::Failed(reason.clone().into()));
+            Err(reason)
         }
     }
 }

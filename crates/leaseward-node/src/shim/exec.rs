@@ -16,10 +16,10 @@ use std::rc::Rc;
 
 use leaseward_os::internal::{Account, Credentials, DEFAULT_PATH};
 use leaseward_state::server::ServerSpec;
-use nix::fcntl::OFlag;
 use nix::sys::signal::{SigSet, SigmaskHow};
 use nix::unistd::Pid;
 use rustix::fs::{Mode, OFlags};
+use rustix::pipe::{PipeFlags, pipe_with};
 
 use crate::os::env_file;
 use crate::os::file_limit;
@@ -38,14 +38,14 @@ pub(super) struct Job {
     /// Whether the program leads a new session.
     own_session: bool,
     /// The `cgroup.procs` file of the cgroup that enforces the server's limits.
-    pub(super) entrance: Option<CString>,
+    pub(super) cgroup_procs: Option<CString>,
     /// The limit on open files. `None` inherits the shim's.
     files_open: Option<u64>,
 }
 
 impl Job {
     /// Returns the server's program, or the guarded command.
-    pub(super) fn of(order: &Order, command_line: Vec<CString>) -> Result<Self, String> {
+    pub(super) fn from_order(order: &Order, command_line: Vec<CString>) -> Result<Self, String> {
         let (spec, cgroup, files_open) = match &order.work {
             Work::Command => {
                 return Ok(Self { argv: command_line, environment: std::env::vars_os().collect(), ..Self::default() });
@@ -53,25 +53,25 @@ impl Job {
             Work::Server { spec, cgroup, files_open, .. } => (spec, cgroup, files_open),
             Work::Captured { spec, files_open } => (spec, &None, files_open),
         };
-        let account = Account::of(spec.user.as_deref())?;
+        let account = Account::lookup(spec.user.as_deref())?;
         let variables = environment(order, spec, &account)?;
         let log = io::stderr().as_fd().try_clone_to_owned().map_err(|e| format!("redirect output: {e}"))?;
         let log = Rc::new(File::from(log));
-        let entrance = cgroup.as_ref().map(|path| path.join("cgroup.procs").into_os_string().into_encoded_bytes());
+        let cgroup_procs = cgroup.as_ref().map(|path| path.join("cgroup.procs").into_os_string().into_encoded_bytes());
         let job = Self {
             directory: Some(c_string(spec.directory.as_deref().unwrap_or("/"))?),
             user: account.credentials,
             output: Some([Rc::clone(&log), log]),
             own_session: true,
-            entrance: entrance.map(c_string).transpose()?,
+            cgroup_procs: cgroup_procs.map(c_string).transpose()?,
             files_open: *files_open,
             ..Self::default()
         };
-        job.with(&spec.command, variables)
+        job.with_command(&spec.command, variables)
     }
 
     /// Returns another program in the same context, with additional variables.
-    pub(super) fn with(
+    pub(super) fn with_command(
         &self,
         argv: &[String],
         variables: impl IntoIterator<Item = (String, String)>,
@@ -89,7 +89,7 @@ impl Job {
 
     /// Forks and executes the program. `announce` runs in the child first.
     pub(super) fn start(&self, announce: impl FnOnce()) -> Result<Pid, StartFailure> {
-        let (read, write) = nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(|e| format!("pipe: {e}"))?;
+        let (read, write) = pipe_with(PipeFlags::CLOEXEC).map_err(|e| format!("pipe: {e}"))?;
         let child = kernel::fork(|| {
             announce();
             let Err(failure) = self.exec();
@@ -126,21 +126,21 @@ impl Job {
     }
 
     fn prepare(&self) -> Result<(), String> {
-        let step = |what: &'static str| move |e: nix::errno::Errno| format!("{what}: {}", e.desc());
+        let step = |operation: &'static str| move |e: nix::errno::Errno| format!("{operation}: {}", e.desc());
         if self.own_session {
-            nix::unistd::setsid().map_err(step("start a session"))?;
+            rustix::process::setsid().map_err(|e| format!("start a session: {e}"))?;
             // The server must not inherit the agent's umask.
-            nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
+            rustix::process::umask(Mode::from_bits_truncate(0o022));
         }
 
         if let Some(files) = self.files_open {
-            file_limit::lower_to(files).map_err(|e| format!("limit its open files: {e}"))?;
+            file_limit::lower_to(files).map_err(|e| format!("set the open file limit: {e}"))?;
         }
 
         if let Some([stdout, stderr]) = &self.output {
             if let Some(user) = &self.user {
                 // Opening `/dev/stdout` opens the pipe again, with the user's permissions.
-                let _ = [stdout, stderr].map(|stream| nix::unistd::fchown(stream, Some(user.uid), None));
+                let _ = [stdout, stderr].map(|stream| std::os::unix::fs::fchown(stream, Some(user.uid.as_raw()), None));
             }
             silence_stdin().map_err(|e| format!("open /dev/null: {e}"))?;
             nix::unistd::dup2_stdout(stdout).map_err(step("redirect output"))?;
@@ -148,8 +148,8 @@ impl Job {
         }
 
         // Enter the cgroup and reset the shim's protections before dropping the privileges that these steps may need.
-        if let Some(entrance) = &self.entrance {
-            enter(entrance).map_err(|e| format!("enter {}: {e}", entrance.to_string_lossy()))?;
+        if let Some(cgroup_procs) = &self.cgroup_procs {
+            enter(cgroup_procs).map_err(|e| format!("enter {}: {e}", cgroup_procs.to_string_lossy()))?;
         }
         let _ = std::fs::write("/proc/self/oom_score_adj", "0");
         kernel::schedule_ordinary().map_err(|e| format!("leave the real-time class: {e}"))?;
@@ -161,8 +161,8 @@ impl Job {
         let _ = nix::sys::prctl::set_pdeathsig(Some(nix::sys::signal::Signal::SIGKILL));
 
         if let Some(directory) = &self.directory {
-            nix::unistd::chdir(directory.as_c_str())
-                .map_err(|e| format!("change to its directory {}: {}", directory.to_string_lossy(), e.desc()))?;
+            rustix::process::chdir(directory.as_c_str())
+                .map_err(|e| format!("change to the working directory {}: {e}", directory.to_string_lossy()))?;
         }
 
         kernel::default_signals();
@@ -172,8 +172,8 @@ impl Job {
 }
 
 /// Moves this process into a cgroup. Writing `0` names the writer itself.
-fn enter(entrance: &CString) -> io::Result<()> {
-    let file = rustix::fs::open(entrance.as_c_str(), OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
+fn enter(cgroup_procs: &CString) -> io::Result<()> {
+    let file = rustix::fs::open(cgroup_procs.as_c_str(), OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty())?;
     rustix::io::write(&file, b"0")?;
     Ok(())
 }
@@ -201,13 +201,13 @@ pub(crate) fn environment(
     spec: &ServerSpec,
     account: &Account,
 ) -> Result<BTreeMap<String, String>, String> {
-    let mut all = account.variables.clone();
-    all.insert("PATH".to_owned(), DEFAULT_PATH.to_owned());
-    all.extend(spec.variables());
-    all.extend(env_file::read(spec.options().env_file.as_deref())?);
+    let mut merged = account.variables.clone();
+    merged.insert("PATH".to_owned(), DEFAULT_PATH.to_owned());
+    merged.extend(spec.variables());
+    merged.extend(env_file::read(spec.options().env_file.as_deref())?);
     // Last, so that a spec cannot claim another token.
-    all.extend(marks(order).map(|(key, value)| (key.to_owned(), value)));
-    Ok(all)
+    merged.extend(lease_variables(order).map(|(key, value)| (key.to_owned(), value)));
+    Ok(merged)
 }
 
 /// Returns the variables that name the server's main process, if it has exactly one.
@@ -217,7 +217,7 @@ pub(super) fn main_variables(main: &[Pid]) -> Vec<(String, String)> {
 }
 
 /// Returns the variables that every process under a lease gets.
-pub(crate) fn marks(order: &Order) -> [(&'static str, String); 4] {
+pub(crate) fn lease_variables(order: &Order) -> [(&'static str, String); 4] {
     [
         ("LEASEWARD_TOKEN", order.token.to_string()),
         ("LEASEWARD_SERVER", order.server.clone()),
@@ -227,5 +227,5 @@ pub(crate) fn marks(order: &Order) -> [(&'static str, String); 4] {
 }
 
 fn c_string(text: impl Into<Vec<u8>>) -> Result<CString, String> {
-    CString::new(text).map_err(|_| "a text holds a NUL".to_owned())
+    CString::new(text).map_err(|_| "an argument, variable or path contains a NUL byte".to_owned())
 }

@@ -42,7 +42,7 @@ pub(super) enum Report {
 
 /// Runs init; returns its exit code.
 pub(super) fn run(link: &OwnedFd, server: &Workload<'_>, lock_memory: bool) -> i32 {
-    let _ = prctl::set_name(c"leaseward-init");
+    let _ = rustix::thread::set_name(c"leaseward-init");
     // A change of credentials would clear the parent-death signal, so it is set after the last one. The shim may have
     // died before this call; the wait for its permission detects that.
     if prctl::set_pdeathsig(Some(Signal::SIGKILL)).is_err() || !wait_for_go(link) {
@@ -58,14 +58,14 @@ pub(super) fn run(link: &OwnedFd, server: &Workload<'_>, lock_memory: bool) -> i
         eprintln!("cannot mount a private /proc; the server sees the host's: {error}");
     }
     if let (None, Some(id)) = (server.spec(), host_id) {
-        isolate::number_from(id);
+        isolate::set_next_pid(id);
     }
     supervise(link, server, &SigSet::from(Signal::SIGCHLD))
 }
 
 /// Runs init without a PID namespace; returns its exit code once it has no descendants.
 pub(super) fn run_unfenced(link: &OwnedFd, server: &Workload<'_>) -> i32 {
-    let _ = prctl::set_name(c"leaseward-init");
+    let _ = rustix::thread::set_name(c"leaseward-init");
     // The closed link reports the shim's death. SIGCONT lets a stopped init see it.
     let prepared = prctl::set_child_subreaper(true).and_then(|()| prctl::set_pdeathsig(Some(Signal::SIGCONT)));
     let code = match prepared.is_ok() && wait_for_go(link) {
@@ -78,7 +78,7 @@ pub(super) fn run_unfenced(link: &OwnedFd, server: &Workload<'_>) -> i32 {
 
 /// Runs the init of a systemd unit, whose descendants are fenced by a cgroup; returns its exit code.
 pub(super) fn run_unit(link: &OwnedFd, server: &Workload<'_>) -> i32 {
-    let _ = prctl::set_name(c"leaseward-init");
+    let _ = rustix::thread::set_name(c"leaseward-init");
     let prepared = prctl::set_child_subreaper(true).and_then(|()| prctl::set_pdeathsig(Some(Signal::SIGKILL)));
     // On a machine of fence level F0, the agent kills init with SIGUSR1.
     if prepared.is_ok() && wait_for_go(link) {
@@ -102,8 +102,8 @@ fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
     };
     let first = match first {
         Ok(pid) => pid,
-        Err(why) => {
-            report(link, &Report::Failed(why));
+        Err(reason) => {
+            report(link, &Report::Failed(reason));
             return 127;
         }
     };
@@ -140,24 +140,24 @@ fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
 fn follow_job(link: &OwnedFd, reaper: &mut Reaper<'_>, main: Pid, grace: Duration) -> Result<Exit, Killed> {
     let exit = job::wait(reaper, main)?;
     report(link, &Report::Exited(exit));
-    // The command's result stands, even if the rest is killed.
-    let _ = job::end_background(reaper, grace, |which| report(link, &Report::Leftovers(which)));
+    // The command's result is kept, even if the rest is killed.
+    let _ = job::end_background(reaper, grace, |leftovers| report(link, &Report::Leftovers(leftovers)));
     Ok(exit)
 }
 
 /// Waits for the shim's permission to start the server. Returns false if the shim has died.
 fn wait_for_go(link: &OwnedFd) -> bool {
-    let mut word = [0];
+    let mut byte = [0];
     loop {
-        match recv(link.as_raw_fd(), &mut word, MsgFlags::empty()) {
-            Ok(1) if word[0] == GO => break,
+        match recv(link.as_raw_fd(), &mut byte, MsgFlags::empty()) {
+            Ok(1) if byte[0] == GO => break,
             Err(Errno::EINTR) => {}
             _ => return false,
         }
     }
     // The shim may have died after it sent the byte, and before the parent-death signal was set.
-    let mut look = [PollFd::new(link.as_fd(), PollFlags::empty())];
-    poll(&mut look, PollTimeout::ZERO) == Ok(0)
+    let mut poll_fds = [PollFd::new(link.as_fd(), PollFlags::empty())];
+    poll(&mut poll_fds, PollTimeout::ZERO) == Ok(0)
 }
 
 fn report(link: &OwnedFd, report: &Report) {

@@ -31,8 +31,8 @@ pub(crate) struct Maps {
 
 impl Maps {
     /// Returns maps that contain only the caller's own IDs, unchanged.
-    pub(crate) fn of_this_process() -> Self {
-        let (uid, gid) = (nix::unistd::geteuid(), nix::unistd::getegid());
+    pub(crate) fn current() -> Self {
+        let (uid, gid) = (rustix::process::geteuid().as_raw(), rustix::process::getegid().as_raw());
         Self { uid: format!("{uid} {uid} 1\n"), gid: format!("{gid} {gid} 1\n") }
     }
 }
@@ -46,13 +46,13 @@ pub(crate) fn enter(maps: &Maps) -> Result<Isolation, Errno> {
         Err(other) => return Err(other),
     }
     unshare(namespaces | CloneFlags::CLONE_NEWUSER)?;
-    put(c"/proc/self/setgroups", b"deny")?;
-    put(c"/proc/self/uid_map", maps.uid.as_bytes())?;
-    put(c"/proc/self/gid_map", maps.gid.as_bytes())?;
+    write_file(c"/proc/self/setgroups", b"deny")?;
+    write_file(c"/proc/self/uid_map", maps.uid.as_bytes())?;
+    write_file(c"/proc/self/gid_map", maps.gid.as_bytes())?;
     Ok(Isolation::User)
 }
 
-fn put(path: &CStr, text: &[u8]) -> Result<(), Errno> {
+fn write_file(path: &CStr, text: &[u8]) -> Result<(), Errno> {
     let errno = |error: rustix::io::Errno| Errno::from_raw(error.raw_os_error());
     let file = open(path, OFlags::WRONLY | OFlags::CLOEXEC, Mode::empty()).map_err(errno)?;
     rustix::io::write(&file, text).map_err(errno)?;
@@ -73,8 +73,8 @@ pub(super) fn mount_proc() -> Result<(), Errno> {
 
 /// Gives init's next child the ID that init has on the host. Otherwise every run would be process 2, and would take
 /// a stale PID file for a live one. On the host, the file then names a process that lives as long as the run.
-pub(super) fn number_from(host_id: u32) {
-    if put(c"/proc/sys/kernel/ns_last_pid", host_id.saturating_sub(1).to_string().as_bytes()).is_ok() {
+pub(super) fn set_next_pid(host_id: u32) {
+    if write_file(c"/proc/sys/kernel/ns_last_pid", host_id.saturating_sub(1).to_string().as_bytes()).is_ok() {
         return;
     }
     // A container may forbid the write. Skipping some IDs still makes most runs differ.

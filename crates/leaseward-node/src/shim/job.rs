@@ -10,7 +10,7 @@ use nix::unistd::Pid;
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 
 use super::reaper::{Event, Killed, Reaper};
-use crate::limits::{BACKGROUND_NAMED_MAX, BACKGROUND_WITHIN};
+use crate::limits::{BACKGROUND_NAMED_MAX, BACKGROUND_TIMEOUT};
 use crate::os::clock::BootInstant;
 
 /// Waits for the main process. After a stop request it waits for all processes, until the shim ends the grace period.
@@ -35,7 +35,7 @@ pub(super) fn end_background(
     grace: Duration,
     report: impl FnOnce(String),
 ) -> Result<(), Killed> {
-    reap(reaper, BACKGROUND_WITHIN.min(grace), |reaper| reaper.is_stopping)?;
+    reap(reaper, BACKGROUND_TIMEOUT.min(grace), |reaper| reaper.is_stopping)?;
     if !has_children() {
         return Ok(());
     }
@@ -51,10 +51,10 @@ pub(super) fn end_background(
     reap(reaper, grace, |_| false)
 }
 
-/// Reaps children until none is left, the time is over, or `gives_up` returns true.
-fn reap(reaper: &mut Reaper<'_>, within: Duration, gives_up: impl Fn(&Reaper<'_>) -> bool) -> Result<(), Killed> {
-    let until = BootInstant::now() + within;
-    while has_children() && !gives_up(reaper) && BootInstant::now() < until {
+/// Reaps children until none is left, the time is over, or `should_stop` returns true.
+fn reap(reaper: &mut Reaper<'_>, timeout: Duration, should_stop: impl Fn(&Reaper<'_>) -> bool) -> Result<(), Killed> {
+    let until = BootInstant::now() + timeout;
+    while has_children() && !should_stop(reaper) && BootInstant::now() < until {
         // `poll` rounds down to milliseconds.
         reaper.next(Some(until.saturating_since(BootInstant::now()) + Duration::from_millis(1)))?;
     }

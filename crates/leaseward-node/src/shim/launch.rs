@@ -30,7 +30,7 @@ use crate::shim::link::{Lines, Link};
 use crate::shim::protocol::{
     COMMAND_FOLLOWS, KEEP_DESCRIPTORS, Order, PassedFd, Reply, Request, StartFailure, Status, Work,
 };
-use crate::shim::{marks, unfenced};
+use crate::shim::{lease_variables, unfenced};
 
 /// How a shim is started.
 #[derive(Debug, Clone)]
@@ -46,22 +46,22 @@ pub(crate) struct Program {
 pub(crate) struct Running {
     pub(crate) status: Status,
     pub(crate) link: Link,
-    pub(crate) over: oneshot::Receiver<Exit>,
+    pub(crate) exit_rx: oneshot::Receiver<Exit>,
     /// `None` if the process has already exited.
     pub(crate) init: Option<Arc<Pidfd>>,
     pub(crate) shim: Option<Arc<Pidfd>>,
 }
 
 impl Running {
-    fn take(status: Status, lines: Lines, unfenced: bool) -> Result<Self, String> {
+    fn new(status: Status, lines: Lines, unfenced: bool) -> Result<Self, String> {
         let open = |process: ProcessId, opened: std::io::Result<Option<Pidfd>>| match opened {
-            Ok(found) => Ok(found.map(Arc::new)),
+            Ok(pidfd) => Ok(pidfd.map(Arc::new)),
             Err(error) => Err(format!("open process {}: {error}", process.pid)),
         };
         let init = open(status.init, unfenced::open_init(status.init, unfenced))?;
         let shim = open(status.shim, status.shim.open())?;
-        let (link, over) = Link::over(&status.server, lines);
-        Ok(Self { status, link, over, init, shim })
+        let (link, exit_rx) = Link::spawn(&status.server, lines);
+        Ok(Self { status, link, exit_rx, init, shim })
     }
 }
 
@@ -83,7 +83,7 @@ pub(crate) struct IdleShim {
 
 impl IdleShim {
     /// Starts a shim that can run any server.
-    pub(crate) fn for_a_server(program: &Program) -> Result<Self, String> {
+    pub(crate) fn for_server(program: &Program) -> Result<Self, String> {
         let label = format!("{:<width$}", "(waits for an order)", width = NAME_BYTES_MAX);
         Self::start(program, |command| {
             command
@@ -95,10 +95,14 @@ impl IdleShim {
         })
     }
 
-    fn for_a_command(program: &Program, order: &Order, lent: &CommandInputs) -> Result<Self, String> {
-        let variables = lent.environment.iter().map(|(key, value)| (key, value));
+    fn for_command(program: &Program, order: &Order, inputs: &CommandInputs) -> Result<Self, String> {
+        let variables = inputs.environment.iter().map(|(key, value)| (key, value));
         Self::start(program, |command| {
-            command.args([KEEP_DESCRIPTORS, COMMAND_FOLLOWS]).args(&lent.command).envs(variables).envs(marks(order));
+            command
+                .args([KEEP_DESCRIPTORS, COMMAND_FOLLOWS])
+                .args(&inputs.command)
+                .envs(variables)
+                .envs(lease_variables(order));
         })
     }
 
@@ -114,35 +118,36 @@ impl IdleShim {
     }
 
     /// Returns whether the shim is still alive.
-    pub(crate) fn lives(&mut self) -> bool {
+    pub(crate) fn is_alive(&mut self) -> bool {
         matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Sends the shim its order, and waits until the program has started. `lent` is passed as the descriptor that
-    /// `lends` names.
-    async fn send_order(self, order: &Order, lends: PassedFd, lent: &OwnedFd) -> Result<Running, LaunchFailure> {
+    /// Sends the shim its order, and waits until the program has started. `fd` is passed as the descriptor that
+    /// `fd_kind` names.
+    async fn send_order(self, order: &Order, fd_kind: PassedFd, fd: &OwnedFd) -> Result<Running, LaunchFailure> {
         let Self { child, socket, unfenced } = self;
-        let rights = [lent.as_raw_fd()];
-        let word = [lends as u8];
-        let lend = [ControlMessage::ScmRights(&rights)];
-        let handshake = sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&word)], &lend, MsgFlags::MSG_NOSIGNAL, None);
+        let rights = [fd.as_raw_fd()];
+        let tag = [fd_kind as u8];
+        let control = [ControlMessage::ScmRights(&rights)];
+        let handshake =
+            sendmsg::<()>(socket.as_raw_fd(), &[IoSlice::new(&tag)], &control, MsgFlags::MSG_NOSIGNAL, None);
 
-        let begun = match handshake {
+        let started = match handshake {
             Ok(_) => {
-                let late = || Err(LaunchFailure::Failed("timed out waiting for the shim".to_owned().into()));
-                timeout(LAUNCH_WAIT, begin(socket, order, unfenced)).await.unwrap_or_else(|_| late())
+                let timed_out = || Err(LaunchFailure::Failed("timed out waiting for the shim".to_owned().into()));
+                timeout(LAUNCH_WAIT, await_start(socket, order, unfenced)).await.unwrap_or_else(|_| timed_out())
             }
             Err(error) => Err(LaunchFailure::Gone(format!("send the handshake to the shim: {error}"))),
         };
 
-        match begun {
+        match started {
             Ok(running) => {
                 reap(child);
                 Ok(running)
             }
-            Err(why) => {
+            Err(reason) => {
                 prove_unlaunched(child, order).await;
-                Err(why)
+                Err(reason)
             }
         }
     }
@@ -160,7 +165,7 @@ pub(crate) enum LaunchFailure {
 impl From<LaunchFailure> for StartFailure {
     fn from(failure: LaunchFailure) -> Self {
         match failure {
-            LaunchFailure::Gone(why) => why.into(),
+            LaunchFailure::Gone(reason) => reason.into(),
             LaunchFailure::Failed(failure) => failure,
         }
     }
@@ -189,17 +194,21 @@ pub(crate) async fn server(spares: &Spares, order: &Order, log: std::fs::File) -
 ///
 /// # Errors
 /// Why the command did not start. None of its processes is alive then.
-pub(crate) async fn command(program: &Program, order: &Order, lent: &CommandInputs) -> Result<Running, StartFailure> {
-    Ok(IdleShim::for_a_command(program, order, lent)?.send_order(order, PassedFd::Stdin, &lent.stdin).await?)
+pub(crate) async fn command(program: &Program, order: &Order, inputs: &CommandInputs) -> Result<Running, StartFailure> {
+    Ok(IdleShim::for_command(program, order, inputs)?.send_order(order, PassedFd::Stdin, &inputs.stdin).await?)
 }
 
 /// Starts a shim for a command whose output is captured, and waits until the command executes.
 pub(crate) async fn captured(program: &Program, order: &Order, output: OwnedFd) -> Result<Running, StartFailure> {
-    Ok(IdleShim::for_a_server(program)?.send_order(order, PassedFd::Log, &output).await?)
+    Ok(IdleShim::for_server(program)?.send_order(order, PassedFd::Log, &output).await?)
 }
 
-async fn begin(ours: std::os::unix::net::UnixStream, order: &Order, unfenced: bool) -> Result<Running, LaunchFailure> {
-    let failed = |what: &str, error: std::io::Error| LaunchFailure::Failed(format!("{what}: {error}").into());
+async fn await_start(
+    ours: std::os::unix::net::UnixStream,
+    order: &Order,
+    unfenced: bool,
+) -> Result<Running, LaunchFailure> {
+    let failed = |operation: &str, error: std::io::Error| LaunchFailure::Failed(format!("{operation}: {error}").into());
     let stream = ours.set_nonblocking(true).and_then(|()| UnixStream::from_std(ours));
     let mut lines = Lines::new(stream.map_err(|error| failed("set up the shim socket", error))?);
     lines
@@ -208,9 +217,9 @@ async fn begin(ours: std::os::unix::net::UnixStream, order: &Order, unfenced: bo
         .map_err(|error| LaunchFailure::Gone(format!("send the start request to the shim: {error}")))?;
     match lines.read().await {
         Ok(Reply::Started(status)) => {
-            Running::take(status, lines, unfenced).map_err(|why| LaunchFailure::Failed(why.into()))
+            Running::new(status, lines, unfenced).map_err(|reason| LaunchFailure::Failed(reason.into()))
         }
-        Ok(Reply::Failed(why)) => Err(LaunchFailure::Failed(why)),
+        Ok(Reply::Failed(reason)) => Err(LaunchFailure::Failed(reason)),
         Ok(other) => Err(LaunchFailure::Failed(format!("unexpected response from the shim: {other:?}").into())),
         Err(error) => Err(LaunchFailure::Gone(format!("the shim exited before starting the server: {error}"))),
     }
@@ -233,7 +242,7 @@ async fn prove_unlaunched(mut child: Child, order: &Order) {
     let Work::Server { run_dir, .. } = &order.work else {
         return;
     };
-    let files = Files::of(run_dir, &order.server);
+    let files = Files::new(run_dir, &order.server);
     while let Err(error) = end_init(&files, pid, order).await {
         tracing::error!(server = order.server, %error, "cannot check that a failed start left no process; retrying");
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -256,7 +265,7 @@ async fn end_init(files: &Files, shim: Option<u32>, order: &Order) -> std::io::R
         if unfenced::may_run(files) {
             return Err(std::io::Error::other(unfenced::advice(files)));
         }
-        files.forget_live();
+        files.remove_live();
     }
     Ok(())
 }
@@ -266,20 +275,20 @@ async fn end_init(files: &Files, shim: Option<u32>, order: &Order) -> std::io::R
 /// # Errors
 /// The shim is missing, does not respond, or belongs to another boot.
 pub(crate) async fn find(files: &Files, boot_id: &str) -> Result<Running, String> {
-    let look = async {
+    let query = async {
         let path = SocketPath::new(&files.socket()).map_err(|e| format!("connect: {e}"))?;
         let stream = UnixStream::connect(path.address()).await.map_err(|e| format!("connect: {e}"))?;
         let mut lines = Lines::new(stream);
         lines.write(&Request::Status).await.map_err(|e| format!("request the shim's status: {e}"))?;
         match lines.read().await {
             Ok(Reply::Status(status)) if status.boot_id == boot_id => {
-                Running::take(status, lines, unfenced::may_run(files))
+                Running::new(status, lines, unfenced::may_run(files))
             }
             Ok(other) => Err(format!("unexpected response from the shim: {other:?}")),
             Err(error) => Err(format!("read the shim's status: {error}")),
         }
     };
-    timeout(ADOPT_WAIT, look).await.unwrap_or_else(|_| Err("timed out waiting for the shim's status".to_owned()))
+    timeout(ADOPT_WAIT, query).await.unwrap_or_else(|_| Err("timed out waiting for the shim's status".to_owned()))
 }
 
 /// Waits for the proof that a run has ended, and then for the shim's exit report or its death. Afterwards the shim no
@@ -291,7 +300,7 @@ pub(crate) async fn wait_for_exit(
     status: &Status,
     init: Option<&Pidfd>,
     shim: Option<&Pidfd>,
-    over: oneshot::Receiver<Exit>,
+    exit_rx: oneshot::Receiver<Exit>,
 ) -> (crate::BootInstant, Exit) {
     if let Some(init) = init {
         proven_end(init).await;
@@ -302,7 +311,7 @@ pub(crate) async fn wait_for_exit(
     let proven = crate::BootInstant::now();
 
     // The proof is complete. The shim is awaited only for the exit status, and to free the server's lock.
-    let reported = timeout(SHIM_LINGER, over).await.ok().and_then(Result::ok);
+    let reported = timeout(SHIM_LINGER, exit_rx).await.ok().and_then(Result::ok);
     if reported.is_none()
         && let Some(shim) = shim
         && timeout(SHIM_LINGER, shim.ended()).await.is_err()
@@ -315,7 +324,7 @@ pub(crate) async fn wait_for_exit(
     let recorded = || files.and_then(|files| files.exit_of(status.init, &status.boot_id)).map(|record| record.exit);
     let exit = reported.or_else(recorded).unwrap_or(Exit::Unseen);
     if let Some(files) = files {
-        files.forget_live();
+        files.remove_live();
     }
     (proven, exit)
 }
@@ -325,7 +334,7 @@ pub(crate) async fn proven_end(process: &Pidfd) {
     while let Err(error) = process.ended().await {
         // If the runtime cannot watch the pidfd, poll it directly. Nothing else proves the exit.
         tracing::error!(%error, "cannot watch a process descriptor");
-        if process.is_over() {
+        if process.has_exited() {
             break;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;

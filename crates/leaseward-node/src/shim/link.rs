@@ -22,24 +22,24 @@ use crate::shim::protocol::{Reply, Request};
 /// A request and the channel for its response.
 struct PendingRequest {
     request: Request,
-    answer: oneshot::Sender<Reply>,
+    reply_tx: oneshot::Sender<Reply>,
 }
 
 /// A handle of the connection. Dropping the last handle closes it.
 #[derive(Debug, Clone)]
 pub(crate) struct Link {
     server: String,
-    asks: mpsc::Sender<PendingRequest>,
+    requests: mpsc::Sender<PendingRequest>,
 }
 
 impl Link {
     /// Takes over a connection with its buffered input, because the exit of a short command may arrive together with
     /// the response to its start. The receiver gets the server's exit status, unless the shim dies first.
-    pub(crate) fn over(server: &str, lines: Lines) -> (Self, oneshot::Receiver<Exit>) {
-        let (asks, asked) = mpsc::channel(REQUESTS_WAITING_MAX);
-        let (over, when_over) = oneshot::channel();
-        spawn(carry(lines, asked, over));
-        (Self { server: server.to_owned(), asks }, when_over)
+    pub(crate) fn spawn(server: &str, lines: Lines) -> (Self, oneshot::Receiver<Exit>) {
+        let (requests, request_rx) = mpsc::channel(REQUESTS_WAITING_MAX);
+        let (exit_tx, exit_rx) = oneshot::channel();
+        spawn(run_connection(lines, request_rx, exit_tx));
+        (Self { server: server.to_owned(), requests }, exit_rx)
     }
 
     /// Sends a request, and waits a bounded time for the response. If the call is cancelled, the request may still be
@@ -47,11 +47,11 @@ impl Link {
     ///
     /// # Errors
     /// [`Error::Unacked`] after a timeout; the request may have been carried out nevertheless. [`Error::Refused`].
-    pub(crate) async fn ask(&self, request: Request) -> Result<Reply> {
+    pub(crate) async fn request(&self, request: Request) -> Result<Reply> {
         let unacked = || Error::Unacked { server: self.server.clone() };
-        let (answer, answered) = oneshot::channel();
-        self.asks.try_send(PendingRequest { request, answer }).map_err(|_| unacked())?;
-        match timeout(ACK_WAIT, answered).await {
+        let (reply_tx, reply_rx) = oneshot::channel();
+        self.requests.try_send(PendingRequest { request, reply_tx }).map_err(|_| unacked())?;
+        match timeout(ACK_WAIT, reply_rx).await {
             Ok(Ok(Reply::Refused { why })) => Err(Error::Refused { server: self.server.clone(), why }),
             Ok(Ok(reply)) => Ok(reply),
             Ok(Err(_)) | Err(_) => Err(unacked()),
@@ -59,35 +59,42 @@ impl Link {
     }
 }
 
-async fn carry(mut lines: Lines, mut asked: mpsc::Receiver<PendingRequest>, over: oneshot::Sender<Exit>) {
+async fn run_connection(
+    mut lines: Lines,
+    mut request_rx: mpsc::Receiver<PendingRequest>,
+    exit_tx: oneshot::Sender<Exit>,
+) {
+    // The shim responds in request order, so each response belongs to the oldest waiter.
     let mut waiting: VecDeque<oneshot::Sender<Reply>> = VecDeque::new();
-    let mut over = Some(over);
+    let mut exit_tx = Some(exit_tx);
     loop {
         tokio::select! {
-            ask = asked.recv() => {
-                let Some(PendingRequest { request, answer }) = ask else { return };
+            next = request_rx.recv() => {
+                let Some(PendingRequest { request, reply_tx }) = next else { return };
                 if waiting.len() >= REQUESTS_WAITING_MAX || lines.write(&request).await.is_err() {
-                    // The shim no longer reads, so the connection is given up. Dropping `answer` notifies the caller. A
+                    // The shim no longer reads, so the connection is closed. Dropping `reply_tx` notifies the caller. A
                     // shim that exited during the write has already sent its server's exit status, so read that first.
-                    drop(answer);
+                    drop(reply_tx);
                     while let Ok(Ok(reply)) = timeout(ACK_WAIT, lines.read()).await {
                         let Reply::Over { exit } = reply else { continue };
-                        let _ = over.take().map(|over| over.send(exit));
+                        let _ = exit_tx.take().map(|exit_tx| exit_tx.send(exit));
                         return;
                     }
                     return;
                 }
-                waiting.push_back(answer);
+                waiting.push_back(reply_tx);
             }
+
             reply = lines.read() => match reply {
+                // The exit notification is unsolicited, so it must not consume a waiter.
                 Ok(Reply::Over { exit }) => {
-                    if let Some(over) = over.take() {
-                        let _ = over.send(exit);
+                    if let Some(exit_tx) = exit_tx.take() {
+                        let _ = exit_tx.send(exit);
                     }
                 }
                 Ok(reply) => {
-                    if let Some(answer) = waiting.pop_front() {
-                        let _ = answer.send(reply);
+                    if let Some(reply_tx) = waiting.pop_front() {
+                        let _ = reply_tx.send(reply);
                     }
                 }
                 Err(_) => return,

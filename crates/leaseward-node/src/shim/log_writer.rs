@@ -29,7 +29,8 @@ pub(super) struct LogWriter {
 impl LogWriter {
     /// Forks the keeper. Returns it with the server's output.
     pub(super) fn start(log: &Path) -> io::Result<(Self, File)> {
-        let (log_start, (reader, output)) = (files::log_start(log, LOG_BYTES_MAX), log_pipe::open()?);
+        let log_start = files::log_start(log, LOG_BYTES_MAX);
+        let (reader, output) = log_pipe::open()?;
         let pid = kernel::fork(|| {
             if dup2_stdin(&reader).is_err() || silence_stdout().is_err() {
                 return 1;
@@ -53,7 +54,7 @@ impl LogWriter {
 
 /// Runs writers, one after another, until one has read the pipe to its end.
 fn keep_writing(log: &Path) {
-    let _ = nix::sys::prctl::set_name(c"leaseward-keep");
+    let _ = rustix::thread::set_name(c"leaseward-keep");
     let _ = std::fs::write("/proc/self/oom_score_adj", "-1000");
     let write = || i32::from(log_pipe::serve(Some(log)).is_err());
     loop {

@@ -27,7 +27,7 @@ use crate::files;
 use crate::os::kernel;
 
 /// The shim's first argument for the role of [`clean_up`].
-pub(super) const CLEANS_UP: &str = "--ocf-stop";
+pub(super) const CLEANUP_ROLE: &str = "--ocf-stop";
 
 /// The option for [`Cleanup::AfterReboot`].
 const PROBE_FIRST: &str = "--probe-first";
@@ -115,7 +115,7 @@ fn spawn(order: &Order, job: &Job, name: &str) -> Result<Pid, String> {
     let timeout = Duration::from_millis(if name == "start" { spec.start_timeout_ms } else { spec.stop_grace_ms });
     let mut command = action(&order.server, spec, name, timeout).ok_or("not an OCF resource")?;
     command.variables.insert("OCF_RESKEY_CRM_meta_interval".to_owned(), "0".to_owned());
-    Ok(job.with(&command.argv, command.variables)?.start(|| ())?)
+    Ok(job.with_command(&command.argv, command.variables)?.start(|| ())?)
 }
 
 /// Runs `start`, waits for the stop request, and runs `stop`. The supervisor and the shim enforce the timeouts.
@@ -127,9 +127,9 @@ pub(super) fn supervise(reaper: &mut Reaper<'_>) -> Result<Exit, Killed> {
         reaper.explain(format!("write {}: {error}", record.display()), false);
         return Ok(Exit::Code(1));
     }
-    let forget = || in_child(|| _ = std::fs::remove_file(&record));
+    let remove_record = || in_child(|| _ = std::fs::remove_file(&record));
     let Some(started) = run(reaper, "start")? else {
-        forget();
+        remove_record();
         return Ok(NOT_INSTALLED);
     };
 
@@ -142,9 +142,9 @@ pub(super) fn supervise(reaper: &mut Reaper<'_>) -> Result<Exit, Killed> {
     // An agent that rejects its parameters in every action has done nothing, and could never succeed in stopping.
     let is_rejected = is_permanent(started)
         && stopped.is_some_and(is_permanent)
-        && run(reaper, "monitor")?.is_some_and(|found| found == NOT_RUNNING || found == started);
+        && run(reaper, "monitor")?.is_some_and(|exit| exit == NOT_RUNNING || exit == started);
     if stopped.is_some_and(is_stopped) || is_rejected {
-        forget();
+        remove_record();
     }
     Ok(if is_running(started) { stopped.unwrap_or(NOT_INSTALLED) } else { started })
 }
@@ -154,8 +154,8 @@ fn run(reaper: &mut Reaper<'_>, name: &str) -> Result<Option<Exit>, Killed> {
     let is_start = name == "start";
     let action = match spawn(reaper.server.order, reaper.server.job, name) {
         Ok(pid) => pid,
-        Err(why) => {
-            reaper.explain(format!("cannot run the OCF agent: {why}"), true);
+        Err(reason) => {
+            reaper.explain(format!("cannot run the OCF agent: {reason}"), true);
             return Ok(None);
         }
     };
@@ -174,11 +174,11 @@ fn run(reaper: &mut Reaper<'_>, name: &str) -> Result<Option<Exit>, Killed> {
 }
 
 /// Returns the command line that runs [`clean_up`].
-pub(crate) fn cleanup_command(shim: &launch::Program, record: &Path, when: Cleanup) -> Vec<String> {
+pub(crate) fn cleanup_command(shim: &launch::Program, record: &Path, cleanup: Cleanup) -> Vec<String> {
     let mut argv = vec![shim.exe.display().to_string()];
     argv.extend(shim.arguments.iter().map(|argument| argument.display().to_string()));
-    argv.extend([CLEANS_UP.to_owned(), record.display().to_string()]);
-    argv.extend((when == Cleanup::AfterReboot).then(|| PROBE_FIRST.to_owned()));
+    argv.extend([CLEANUP_ROLE.to_owned(), record.display().to_string()]);
+    argv.extend((cleanup == Cleanup::AfterReboot).then(|| PROBE_FIRST.to_owned()));
     argv.extend(shim.unfenced.then(|| unfenced::OPTION.to_owned()));
     argv
 }
@@ -188,10 +188,10 @@ pub(super) fn clean_up(record: &Path, options: &[OsString]) -> Result<(), String
     let [unfenced, probe_first] =
         [unfenced::OPTION, PROBE_FIRST].map(|name| options.iter().any(|option| option == name));
     let order: Order = files::read(record).map_err(|e| format!("read {}: {e}", record.display()))?;
-    let mut job = Job::of(&order, Vec::new())?;
-    job.entrance = None;
+    let mut job = Job::from_order(&order, Vec::new())?;
+    job.cgroup_procs = None;
     if !unfenced {
-        isolate::enter(&Maps::of_this_process()).map_err(|e| format!("make a PID namespace: {e}"))?;
+        isolate::enter(&Maps::current()).map_err(|e| format!("make a PID namespace: {e}"))?;
     }
 
     let init = kernel::fork(|| {
@@ -207,7 +207,7 @@ pub(super) fn clean_up(record: &Path, options: &[OsString]) -> Result<(), String
         match spawn(&order, &job, "stop").map(reap_until) {
             Ok(exit) if is_stopped(exit) => return 0,
             Ok(exit) => eprintln!("{}", describe("stop", exit)),
-            Err(why) => eprintln!("{why}"),
+            Err(reason) => eprintln!("{reason}"),
         }
         1
     });

@@ -110,16 +110,16 @@ impl<'a> Reaper<'a> {
         let mut sources: Vec<_> = sources.map(|fd| PollFd::new(fd, PollFlags::POLLIN)).collect();
         let _ = poll(&mut sources, timeout.and_then(|time| time.try_into().ok()).unwrap_or(PollTimeout::NONE));
         let is_ready = |index: usize| sources.get(index).is_some_and(|source| source.any().unwrap_or(true));
-        let [asked, signalled, called] = [0, 1, 2].map(is_ready);
+        let [has_request, signalled, has_call] = [0, 1, 2].map(is_ready);
         if signalled && matches!(self.signals.read_signal(), Ok(Some(got)) if got.ssi_signo == Signal::SIGUSR1 as u32) {
             return Err(Killed);
         }
-        if let Some(calls) = calls.filter(|_| called) {
+        if let Some(calls) = calls.filter(|_| has_call) {
             self.accept(calls);
         }
 
         let mut request = [0];
-        match asked.then(|| recv(self.link.as_raw_fd(), &mut request, MsgFlags::MSG_DONTWAIT)) {
+        match has_request.then(|| recv(self.link.as_raw_fd(), &mut request, MsgFlags::MSG_DONTWAIT)) {
             Some(Ok(0) | Err(Errno::ECONNRESET)) => Err(Killed),
             Some(Ok(_)) if request[0] == STOP => {
                 self.is_stopping = true;

@@ -39,6 +39,17 @@ struct Client {
     starter: bool,
 }
 
+/// Which of the shim's descriptors are ready.
+#[derive(Default)]
+struct Readiness {
+    signal: bool,
+    init_report: bool,
+    init_exit: bool,
+    connection: bool,
+    /// One flag for each client, in order. Empty if the poll failed.
+    clients: Vec<bool>,
+}
+
 /// The state of a shim that has released its init.
 pub(super) struct Shim {
     pub(super) order: Order,
@@ -76,34 +87,30 @@ impl Shim {
     /// Serves until every process of the server is gone.
     pub(super) fn serve(mut self, channel: Channel) -> Result<(), String> {
         self.plan_stop();
-        let (mut clients, mut is_unrenewed) = (Vec::new(), false);
+        let mut clients = Vec::new();
+        let mut is_unrenewed = false;
         if let Some(stream) = channel.stream {
             set_nonblocking(&stream)?;
             clients.push(Client { stream, pending: Vec::new(), starter: true });
         }
         loop {
             let ready = self.wait(&clients);
-            let mut ready = ready.into_iter();
-            let mut next = || ready.next().unwrap_or(false);
-            let (signalled, reported, ended, has_connection) = (next(), next(), next(), next());
 
             // Read init's reports before handling its exit, because the last ones carry the exit status or the start
             // failure.
-            if reported || ended {
+            if ready.init_report || ready.init_exit {
                 self.read_init_reports(&clients);
             }
-            if ended {
+            if ready.init_exit {
                 return self.finish(&clients, is_unrenewed);
             }
-            if signalled && matches!(self.signals.read_signal(), Ok(Some(_))) && self.files.is_some() {
+            if ready.signal && matches!(self.signals.read_signal(), Ok(Some(_))) && self.is_server() {
                 self.stop(self.stop_grace);
             }
 
-            // The remaining flags are in the order of `clients`.
-            let heard: Vec<bool> = clients.iter().map(|_| next()).collect();
-            let mut heard = heard.into_iter();
-            clients.retain_mut(|client| !heard.next().unwrap_or(false) || self.serve_client(client));
-            if has_connection {
+            let mut readable = ready.clients.into_iter();
+            clients.retain_mut(|client| !readable.next().unwrap_or(false) || self.serve_client(client));
+            if ready.connection {
                 self.accept(&mut clients)?;
             }
 
@@ -123,30 +130,37 @@ impl Shim {
         }
     }
 
-    /// Waits for input or the next timeout. Returns what is ready, in this order: the signals, init's link, init's
-    /// pidfd, the listener, and each client.
-    fn wait(&self, clients: &[Client]) -> Vec<bool> {
+    /// Waits for input or the next timeout.
+    fn wait(&self, clients: &[Client]) -> Readiness {
         let read = |fd| PollFd::new(fd, PollFlags::POLLIN);
         // A closed link would always be ready, and the loop would spin at real-time priority. So the signalfd takes the
         // place of a missing descriptor.
         let nothing = self.signals.as_fd();
         let listener = self.listener.as_ref().map_or(nothing, AsFd::as_fd);
         let init_link = if self.init_link_is_open { self.init_link.as_fd() } else { nothing };
-        let mut look = vec![read(self.signals.as_fd()), read(init_link), read(self.init_fd.as_fd()), read(listener)];
-        look.extend(clients.iter().map(|client| read(client.stream.as_fd())));
+        let mut poll_fds =
+            vec![read(self.signals.as_fd()), read(init_link), read(self.init_fd.as_fd()), read(listener)];
+        poll_fds.extend(clients.iter().map(|client| read(client.stream.as_fd())));
         let until = self.kill_at.into_iter().chain(self.stop_at).chain(self.timer.unarmed_deadline()).min();
         let timeout = until.map_or(PollTimeout::NONE, |at| {
             let millis = at.saturating_since(BootInstant::now()).as_millis() + 1;
             PollTimeout::try_from(millis).unwrap_or(PollTimeout::MAX)
         });
 
-        if poll(&mut look, timeout).is_err() {
-            return Vec::new();
+        if poll(&mut poll_fds, timeout).is_err() {
+            return Readiness::default();
         }
-        let mut ready: Vec<bool> = look.iter().map(|each| each.any().unwrap_or(true)).collect();
-        ready[1] &= self.init_link_is_open;
-        ready[3] &= self.listener.is_some();
-        ready
+        let is_ready = |fd: &PollFd<'_>| fd.any().unwrap_or(true);
+        let [signals, init_link, init_fd, listener, clients @ ..] = poll_fds.as_slice() else {
+            unreachable!("four descriptors precede those of the clients");
+        };
+        Readiness {
+            signal: is_ready(signals),
+            init_report: is_ready(init_link) && self.init_link_is_open,
+            init_exit: is_ready(init_fd),
+            connection: is_ready(listener) && self.listener.is_some(),
+            clients: clients.iter().map(is_ready).collect(),
+        }
     }
 
     /// Reads all pending reports from init.
@@ -159,7 +173,7 @@ impl Shim {
                     return;
                 }
                 None => return,
-                Some(heard) => heard,
+                Some(received) => received,
             };
             match serde_json::from_slice(&packet[..length]) {
                 Ok(Report::Here) => self.status.server_pid = sender,
@@ -167,9 +181,9 @@ impl Shim {
                     self.started = true;
                     reply_to_starter(clients, &Reply::Started(self.status()));
                 }
-                Ok(Report::Failed(why)) => self.failed = Some(why),
+                Ok(Report::Failed(reason)) => self.failed = Some(reason),
                 Ok(Report::Exited(exit)) => self.exit = Some(exit),
-                Ok(Report::Leftovers(which)) => self.leftovers = Some(which),
+                Ok(Report::Leftovers(leftovers)) => self.leftovers = Some(leftovers),
                 Err(_) => {}
             }
         }
@@ -180,12 +194,13 @@ impl Shim {
             return Ok(());
         };
         let peer: Result<UnixCredentials, _> = getsockopt(&stream, sockopt::PeerCredentials);
-        let ours = nix::unistd::geteuid().as_raw();
+        let ours = rustix::process::geteuid().as_raw();
         if !peer.is_ok_and(|peer| peer.uid() == ours || peer.uid() == 0) {
             return Ok(());
         }
         set_nonblocking(&stream)?;
         if clients.len() >= CLIENTS_MAX {
+            // Drop the oldest connection, even the starter's, so that idle clients cannot lock out a new agent.
             clients.remove(0);
         }
         clients.push(Client { stream, pending: Vec::new(), starter: false });
@@ -194,47 +209,49 @@ impl Shim {
 
     /// Reads a client's requests and responds to them. Returns whether to keep the connection.
     fn serve_client(&mut self, client: &mut Client) -> bool {
-        let mut some = [0; LINE_BYTES_MAX];
-        let mut on = match client.stream.read(&mut some) {
+        let mut buffer = [0; LINE_BYTES_MAX];
+        let mut is_open = match client.stream.read(&mut buffer) {
             Ok(0) => false,
             Ok(n) => {
-                client.pending.extend_from_slice(&some[..n]);
+                client.pending.extend_from_slice(&buffer[..n]);
                 true
             }
             Err(error) => matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::Interrupted),
         };
+
         while let Some(end) = client.pending.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = client.pending.drain(..=end).collect();
             let reply = match serde_json::from_slice(&line) {
-                Ok(request) => self.answer(request),
-                Err(error) => Reply::Refused { why: format!("not understood: {error}") },
+                Ok(request) => self.handle_request(request),
+                Err(error) => Reply::Refused { why: format!("cannot parse the request: {error}") },
             };
             if !send_reply(&client.stream, &reply) {
-                on = false;
+                is_open = false;
                 break;
             }
         }
 
-        on &= client.pending.len() <= LINE_BYTES_MAX;
-        if !on && client.starter && self.files.is_none() {
+        is_open &= client.pending.len() <= LINE_BYTES_MAX;
+        if !is_open && client.starter && !self.is_server() {
             // Only its starter can extend a command's deadline or receive its exit status.
             self.stop(self.stop_grace);
         }
-        on
+        is_open
     }
 
-    fn answer(&mut self, request: Request) -> Reply {
+    fn handle_request(&mut self, request: Request) -> Reply {
         let refuse = |why: String| Reply::Refused { why };
-        let wrong = |token: FencingToken| {
-            (token != self.status.token).then(|| format!("it runs under token {}, not {token}", self.status.token))
+        let wrong_token = |token: FencingToken| {
+            (token != self.status.token)
+                .then(|| format!("the server runs under token {}, not {token}", self.status.token))
         };
         match request {
             Request::Extend { token, deadline, boot_id } => {
-                if let Some(why) = wrong(token) {
+                if let Some(why) = wrong_token(token) {
                     return refuse(why);
                 }
                 if boot_id != self.status.boot_id {
-                    return refuse(format!("the deadline is of another boot, {boot_id}"));
+                    return refuse(format!("the deadline belongs to another boot, {boot_id}"));
                 }
                 if deadline > BootInstant::now() + DEADLINE_AHEAD_MAX {
                     return refuse(format!("the deadline {deadline} is more than a day ahead"));
@@ -245,17 +262,17 @@ impl Shim {
                 self.unit_fence.iter_mut().for_each(UnitFence::repair);
                 match extended {
                     Ok(deadline) => Reply::Extended { deadline },
-                    Err(error) => refuse(format!("arm the timer: {error}")),
+                    Err(error) => refuse(format!("cannot arm the kill timer: {error}")),
                 }
             }
-            Request::Stop { token, grace_ms } => wrong(token).map_or_else(
+            Request::Stop { token, grace_ms } => wrong_token(token).map_or_else(
                 || {
                     self.stop(Duration::from_millis(grace_ms));
                     Reply::Done
                 },
                 refuse,
             ),
-            Request::Kill { token } => wrong(token).map_or_else(
+            Request::Kill { token } => wrong_token(token).map_or_else(
                 || {
                     self.init_fd.kill();
                     Reply::Done
@@ -270,12 +287,18 @@ impl Shim {
     fn plan_stop(&mut self) {
         if let Work::Server { stop_lead_ms: lead @ 1.., .. } = self.order.work {
             let at = BootInstant(self.timer.deadline().0.saturating_sub(lead.saturating_mul(1_000_000)));
-            // If the time has passed, the agent was alive a moment ago and stops the server itself.
             let now = BootInstant::now();
-            // The lead suits the TTL at the server's start. A shorter TTL needs half of its time for renewals.
             let half = now + self.timer.deadline().saturating_since(now) / 2;
+
+            // If the time has passed, the agent was alive a moment ago and stops the server itself. Otherwise never
+            // stop before half of the remaining time, in case the TTL was shortened since the server's start.
             self.stop_at = Some(at).filter(|at| *at > now).map(|at| at.max(half));
         }
+    }
+
+    /// Returns whether this shim runs a server, which outlives its starter, rather than a guarded command.
+    fn is_server(&self) -> bool {
+        self.files.is_some()
     }
 
     fn status(&self) -> Status {
@@ -322,14 +345,14 @@ impl Shim {
             }
             let record = ExitRecord { order: self.order, init: status.init, at, exit };
             match files::write(&files.exit(), &record) {
-                Ok(()) => files.forget_live(),
+                Ok(()) => files.remove_live(),
                 Err(error) => eprintln!("write {}: {error}", files.exit().display()),
             }
         }
 
-        if let Some(which) = &self.leftovers {
+        if let Some(leftovers) = &self.leftovers {
             // Only now, so that this is the last line, and a full pipe delays no kill.
-            let _ = writeln!(std::io::stderr(), "\nleaseward: killed {which}; make the command wait for its work");
+            let _ = writeln!(std::io::stderr(), "\nleaseward: killed {leftovers}; make the command wait for its work");
         }
         if let (false, Some(why)) = (self.started, self.failed) {
             reply_to_starter(clients, &Reply::Failed(why));
@@ -347,7 +370,7 @@ impl Shim {
 }
 
 fn set_nonblocking(stream: &UnixStream) -> Result<(), String> {
-    stream.set_nonblocking(true).map_err(|e| format!("use a connection: {e}"))
+    stream.set_nonblocking(true).map_err(|e| format!("cannot make the client socket non-blocking: {e}"))
 }
 
 /// Sends one line without blocking. Returns false unless all of it was sent.

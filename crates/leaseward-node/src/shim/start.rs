@@ -52,22 +52,23 @@ impl Shim {
         // Arm the timer first. From here on the kernel kills the shim at the deadline, even if a later step hangs.
         let boot = boot_id().map_err(|e| format!("read the boot id: {e}"))?;
         check(&order, &boot, BootInstant::now())?;
-        let timer = KillTimer::arm(order.deadline, options.kernel_timer).map_err(|e| format!("arm the timer: {e}"))?;
+        let timer = KillTimer::arm(order.deadline, options.kernel_timer)
+            .map_err(|e| format!("cannot arm the kill timer: {e}"))?;
 
         // Fork the log writer before the namespace is created, so that it stays outside and survives the server.
-        let mut job = Job::of(&order, command_line)?;
+        let mut job = Job::from_order(&order, command_line)?;
         let mut log_writer = None;
         let (files, stop_grace) = match &order.work {
             Work::Server { run_dir, spec, log, .. } => {
-                let _ = nix::unistd::setsid();
+                let _ = rustix::process::setsid();
                 let (writer, output) = LogWriter::start(log).map_err(|e| format!("start the log writer: {e}"))?;
                 let output = Rc::new(output);
                 (log_writer, job.output) = (Some(writer), Some([Rc::clone(&output), output]));
-                (Some(Files::of(run_dir, &order.server)), Duration::from_millis(spec.stop_grace_ms))
+                (Some(Files::new(run_dir, &order.server)), Duration::from_millis(spec.stop_grace_ms))
             }
             Work::Command => (None, DEADLINE_AHEAD_MAX),
             Work::Captured { .. } => {
-                let _ = nix::unistd::setsid();
+                let _ = rustix::process::setsid();
                 (None, DEADLINE_AHEAD_MAX)
             }
         };
@@ -83,8 +84,7 @@ impl Shim {
             nix::sys::prctl::set_child_subreaper(true).map_err(|e| format!("become a subreaper: {e}"))?;
             false
         } else {
-            let isolation =
-                isolate::enter(&Maps::of_this_process()).map_err(|e| format!("make a PID namespace: {e}"))?;
+            let isolation = isolate::enter(&Maps::current()).map_err(|e| format!("make a PID namespace: {e}"))?;
             isolation == Isolation::Privileged
         };
         let real_time = order.real_time && kernel::schedule_real_time().is_ok();
@@ -102,8 +102,8 @@ impl Shim {
 
         // Fork init. It starts nothing until it receives `GO`, and `PendingInit` kills it if a later step fails.
         let (ours, theirs) = socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)
-            .map_err(|e| format!("make a socket: {e}"))?;
-        setsockopt(&ours, sockopt::PassCred, &true).map_err(|e| format!("make a socket: {e}"))?;
+            .map_err(|e| format!("cannot set up the socket to init: {e}"))?;
+        setsockopt(&ours, sockopt::PassCred, &true).map_err(|e| format!("cannot set up the socket to init: {e}"))?;
         let mut ours = Some(ours);
         let mut signals = Some(signals);
         let pid = kernel::fork(|| {
@@ -119,7 +119,7 @@ impl Shim {
             }
         })
         .map_err(|e| format!("fork: {e}"))?;
-        let pending_init = PendingInit(Some(Pid::from_raw(pid)), files.clone());
+        let pending_init = PendingInit { pid: Some(Pid::from_raw(pid)), files: files.clone() };
         drop(theirs);
         let (Some(init_link), Some(signals)) = (ours, signals) else {
             return Err("fork returned twice".to_owned());
@@ -128,11 +128,11 @@ impl Shim {
         channel.stdin = None;
 
         // Record the run before releasing init, so that any later agent can find the server and prove its death.
-        let identify = |pid: u32| ProcessId::of(pid).map_err(|e| format!("read /proc/{pid}/stat: {e}"));
+        let identify = |pid: u32| ProcessId::from_pid(pid).map_err(|e| format!("read /proc/{pid}/stat: {e}"));
         let init = identify(u32::try_from(pid).unwrap_or(0))?;
         let init_fd = unfenced::open_init(init, options.unfenced)
             .map_err(|e| format!("open init: {e}"))?
-            .ok_or("init is gone")?;
+            .ok_or("init exited before the server started")?;
 
         let status = Status {
             server: order.server.clone(),
@@ -163,7 +163,8 @@ impl Shim {
         // The fence is armed after the fork, so that init has no copy of it. It comes last, so that a refused start
         // kills no running unit.
         let unit_fence = order.unit_run().map(|run| UnitFence::arm(run, real_time)).transpose()?;
-        send(init_link.as_raw_fd(), &[GO], MsgFlags::MSG_NOSIGNAL).map_err(|e| format!("let init go: {e}"))?;
+        send(init_link.as_raw_fd(), &[GO], MsgFlags::MSG_NOSIGNAL)
+            .map_err(|e| format!("cannot tell init to start the server: {e}"))?;
         pending_init.mark_released();
 
         Ok(Self {
@@ -193,21 +194,24 @@ impl Shim {
 
 /// An init that has not been released yet. Dropping this kills and reaps it: init shares the server's lock, and could
 /// otherwise outlive the shim long enough to block the next start.
-struct PendingInit(Option<Pid>, Option<Files>);
+struct PendingInit {
+    pid: Option<Pid>,
+    files: Option<Files>,
+}
 
 impl PendingInit {
     fn mark_released(mut self) {
-        self.0 = None;
+        self.pid = None;
     }
 }
 
 impl Drop for PendingInit {
     fn drop(&mut self) {
         // Init is an unreaped child, so its PID cannot have been reused.
-        if let Some(init) = self.0 {
+        if let Some(init) = self.pid {
             let _ = kill(init, Signal::SIGKILL);
             let _ = waitpid(init, None);
-            let _ = self.1.as_ref().map(unfenced::clear);
+            let _ = self.files.as_ref().map(unfenced::clear);
         }
     }
 }
@@ -215,7 +219,7 @@ impl Drop for PendingInit {
 /// Rejects an order from another boot, or one whose deadline has passed or is too far ahead.
 fn check(order: &Order, boot_id: &str, now: BootInstant) -> Result<(), String> {
     if order.boot_id != boot_id {
-        return Err(format!("the order is of another boot, {}", order.boot_id));
+        return Err(format!("the start request belongs to another boot, {}", order.boot_id));
     }
     if order.deadline <= now {
         return Err(format!("the deadline {} has passed", order.deadline));
@@ -229,14 +233,15 @@ fn check(order: &Order, boot_id: &str, now: BootInstant) -> Result<(), String> {
 /// Takes the server's lock for as long as the shim or its init lives.
 fn lock(files: &Files) -> Result<OwnedFd, String> {
     let path = files.lock();
-    files::lock(&path).map_err(|e| format!("another shim of this server lives: lock {}: {e}", path.display()))
+    files::lock(&path)
+        .map_err(|e| format!("another shim of this server may be running: cannot lock {}: {e}", path.display()))
 }
 
 /// Listens on one of the server's sockets. The caller holds the lock, so an existing socket is a dead shim's.
 fn listen(path: PathBuf) -> Result<UnixListener, String> {
-    let step = |doing: &'static str| {
+    let step = |operation: &'static str| {
         let path = path.display().to_string();
-        move |e: std::io::Error| format!("{doing} {path}: {e}")
+        move |e: std::io::Error| format!("{operation} {path}: {e}")
     };
     let _ = std::fs::remove_file(&path);
     let listener =

@@ -49,8 +49,8 @@ pub(super) fn kill_descendants(files: Option<&Files>) {
 /// Lists this process's children. One that is missed is found in the next round.
 fn children() -> impl Iterator<Item = Pid> {
     let parent = |pid| process::stat(pid).ok()?.rsplit_once(')')?.1.split_ascii_whitespace().nth(1)?.parse().ok();
-    let all = process::processes().unwrap_or_default().into_iter();
-    all.filter(move |pid| parent(*pid) == Some(std::process::id())).map(|pid| Pid::from_raw(pid.cast_signed()))
+    let pids = process::processes().unwrap_or_default().into_iter();
+    pids.filter(move |pid| parent(*pid) == Some(std::process::id())).map(|pid| Pid::from_raw(pid.cast_signed()))
 }
 
 /// Removes the marker, if there is one. The caller holds the server's lock.
@@ -66,7 +66,7 @@ pub(crate) fn may_run(files: &Files) -> bool {
     match files::read::<ProcessId>(&files.unfenced()) {
         // A restarted container keeps its boot ID, but the kernel killed all its processes with the old PID 1.
         Ok(init) => {
-            let restarted = ProcessId::of(1).is_ok_and(|first| first.started > init.started);
+            let restarted = ProcessId::from_pid(1).is_ok_and(|first| first.started > init.started);
             !(restarted && files.prove_unlocked().is_ok())
         }
         // Checked again without a file descriptor, whose lack must not make a fenced run look unfenced.

@@ -21,7 +21,7 @@ use leaseward_state::server::{Exit, ServerSpec};
 use nix::unistd::Pid;
 
 use self::wait::Down;
-use super::exec::marks;
+use super::exec::lease_variables;
 use super::reaper::{Event, Killed, Reaper};
 use crate::os::clock::BootInstant;
 use crate::os::kernel;
@@ -29,7 +29,7 @@ use crate::os::process::{Pidfd, ProcessId};
 use crate::unit::dependents::{self, Dependent};
 use crate::unit::downtime::Downtime;
 use crate::unit::run::UnitRun;
-use crate::unit::systemd::{self, Properties, RESPONDS_WITHIN};
+use crate::unit::systemd::{self, Properties, RESPONSE_TIMEOUT};
 
 /// How often a unit is polled while it changes its state, and how long its last output may take to reach the log.
 const CHANGE_POLL: Duration = Duration::from_millis(100);
@@ -87,11 +87,13 @@ pub(super) fn supervise<'b>(reaper: &mut Reaper<'b>, run: &'b UnitRun) -> Result
     let (why, is_permanent, exit) = match end {
         End::Killed => return Err(Killed),
         End::Stop => return unit.stop(),
-        End::Down(Down { shown, .. }) => match shown.get("Result") {
-            "success" => {
-                (format!("{} has stopped: it exited, or was stopped outside Leaseward", run.unit), false, shown.exit())
-            }
-            result => (format!("{} failed ({result})", run.unit), false, shown.exit()),
+        End::Down(Down { properties, .. }) => match properties.get("Result") {
+            "success" => (
+                format!("{} has stopped: it exited, or was stopped outside Leaseward", run.unit),
+                false,
+                properties.exit(),
+            ),
+            result => (format!("{} failed ({result})", run.unit), false, properties.exit()),
         },
         End::Failed { why, exit } => (why, false, exit),
         End::Unfit(why) => (why, true, Exit::Code(1)),
@@ -114,12 +116,12 @@ fn journal_time() -> SystemTime {
 
 impl Unit<'_, '_> {
     fn start(&mut self) -> Result<(), End> {
-        let began = journal_time();
+        let started_at = journal_time();
         self.start_lease_unit()?;
         self.run.context.enter()?;
         self.write_variables()?;
         self.downtime.write(&self.run.lease())?;
-        self.copy_journal(began);
+        self.copy_journal(started_at);
         self.start_unit()
     }
 
@@ -128,10 +130,13 @@ impl Unit<'_, '_> {
         // A connection on a standby leaves a socket failed.
         let (sockets, others): (Vec<_>, Vec<_>) =
             dependents::recorded(&self.run.lease()).into_iter().partition(Dependent::is_socket);
-        let has_failed = |it: &Dependent| systemd::show(&it.unit).is_ok_and(|it| it.get("ActiveState") == "failed");
-        let sockets: Vec<_> = sockets.iter().filter(|it| it.is_enabled || has_failed(it)).collect();
-        dependents::tell(&["reset-failed"], sockets.iter().copied());
-        dependents::tell(&["start"], sockets);
+        let has_failed = |dependent: &Dependent| {
+            systemd::show(&dependent.unit).is_ok_and(|properties| properties.get("ActiveState") == "failed")
+        };
+        let sockets: Vec<_> =
+            sockets.iter().filter(|dependent| dependent.is_enabled || has_failed(dependent)).collect();
+        dependents::systemctl_all(&["reset-failed"], sockets.iter().copied());
+        dependents::systemctl_all(&["start"], sockets);
 
         // This does nothing to a unit that already runs, which is thereby adopted.
         let start = self.spawn("systemctl", &["start", "--", &self.run.unit])?;
@@ -143,16 +148,17 @@ impl Unit<'_, '_> {
             }
         };
 
-        let (unit, shown) = (&self.run.unit, systemd::show(&self.run.unit)?);
-        if exit != Exit::Code(0) || shown.is_down() {
-            let why = match shown.get("Result") {
+        let unit = &self.run.unit;
+        let properties = systemd::show(&self.run.unit)?;
+        if exit != Exit::Code(0) || properties.is_down() {
+            let why = match properties.get("Result") {
                 "success" => format!("{unit} did not start, or ended at once: see `systemctl status {unit}`"),
                 result => format!("{unit} failed to start ({result})"),
             };
-            return Err(End::Failed { why, exit: shown.exit() });
+            return Err(End::Failed { why, exit: properties.exit() });
         }
-        self.track(shown)?;
-        dependents::tell(&["start", "--no-block"], others.iter().filter(|it| it.is_enabled));
+        self.track(properties)?;
+        dependents::systemctl_all(&["start", "--no-block"], others.iter().filter(|dependent| dependent.is_enabled));
         self.reaper.is_started = true;
         Ok(())
     }
@@ -161,7 +167,7 @@ impl Unit<'_, '_> {
     fn start_lease_unit(&self) -> Result<(), String> {
         let (lease, systemctl) = (self.run.lease(), systemd::tool("systemctl"));
         let dependents = self.run.dependents_to_stop();
-        let units = [&self.run.unit].into_iter().chain(dependents.iter().map(|it| &it.unit));
+        let units = [&self.run.unit].into_iter().chain(dependents.iter().map(|dependent| &dependent.unit));
         let units = units.map(|unit| unit.replace('\\', "\\\\")).collect::<Vec<_>>().join(" ");
         let properties = [
             format!("Description=Leaseward lease of server {}", self.reaper.server.order.server),
@@ -184,10 +190,10 @@ impl Unit<'_, '_> {
         let exe = exe.to_string_lossy();
         arguments.extend(["--", exe.strip_suffix(" (deleted)").unwrap_or(&exe)]);
         arguments.extend(self.run.shim_arguments.iter().map(String::as_str));
-        arguments.extend([fence::HOLDS_A_LEASE, &lease.stem]);
-        systemd::call("systemd-run", &arguments, RESPONDS_WITHIN)?;
+        arguments.extend([fence::LEASE_HOLDER_ROLE, &lease.stem]);
+        systemd::call("systemd-run", &arguments, RESPONSE_TIMEOUT)?;
 
-        let until = BootInstant::now() + RESPONDS_WITHIN;
+        let until = BootInstant::now() + RESPONSE_TIMEOUT;
         while !lease.marker().exists() {
             if !lease.directory().exists() || until < BootInstant::now() {
                 return Err(format!("{name} did not start: see `journalctl --unit {name}`"));
@@ -199,9 +205,9 @@ impl Unit<'_, '_> {
 
     /// Writes the file that the guard names as `EnvironmentFile=`.
     fn write_variables(&self) -> Result<(), String> {
-        let own = marks(self.reaper.server.order).map(|(name, value)| (name.to_owned(), value));
-        let (path, text) =
-            (self.run.lease().variables(), environment_file(self.spec.variables().into_iter().chain(own)));
+        let from_lease = lease_variables(self.reaper.server.order).map(|(name, value)| (name.to_owned(), value));
+        let path = self.run.lease().variables();
+        let text = environment_file(self.spec.variables().into_iter().chain(from_lease));
         let file = std::fs::File::options().write(true).create_new(true).mode(0o600).open(&path);
         let written = file.and_then(|mut file| std::io::Write::write_all(&mut file, text.as_bytes()));
         written.map_err(|e| format!("write {}: {e}", path.display()))
@@ -232,62 +238,66 @@ impl Unit<'_, '_> {
     /// systemd meanwhile, so that a stuck systemd does not stop a healthy unit.
     fn wait_for_change(&mut self) -> Result<(), End> {
         loop {
-            let began = BootInstant::now();
+            let started_at = BootInstant::now();
             if let Event::Stop = self.next(Some(IDLE_POLL))? {
                 return Err(End::Stop);
             }
-            if self.journal.is_none() && began + IDLE_POLL / 2 < BootInstant::now() {
+            if self.journal.is_none() && started_at + IDLE_POLL / 2 < BootInstant::now() {
                 self.copy_journal(journal_time() - IDLE_POLL);
             }
-            if self.reaper.watched.as_ref().map_or_else(|| self.run.cgroup.is_empty(), Pidfd::is_over) {
+            if self.reaper.watched.as_ref().map_or_else(|| self.run.cgroup.is_empty(), Pidfd::has_exited) {
                 return Ok(());
             }
         }
     }
 
     /// Waits until the unit is active, checks that the fence reaches it, and begins to watch its main process.
-    fn track(&mut self, mut shown: Properties) -> Result<(), End> {
-        let (unit, began) = (&self.run.unit, BootInstant::now());
+    fn track(&mut self, mut properties: Properties) -> Result<(), End> {
+        let (unit, started_at) = (&self.run.unit, BootInstant::now());
         (self.reaper.main, self.reaper.watched) = (None, None);
         let mut had_job = false;
         loop {
-            had_job |= shown.has_job();
-            if shown.is_down() {
-                return Err(End::Down(Down { shown, had_job }));
+            had_job |= properties.has_job();
+            if properties.is_down() {
+                return Err(End::Down(Down { properties, had_job }));
             }
             // systemd may not have noticed the exit of the main process yet.
-            let has_waited = began + IDLE_POLL < BootInstant::now();
-            if shown.is_active() && self.watch_main(&shown, has_waited)? {
+            let has_waited = started_at + IDLE_POLL < BootInstant::now();
+            if properties.is_active() && self.watch_main(&properties, has_waited)? {
                 return Ok(());
             }
 
-            let is_starting = shown.has_job() || shown.get("ActiveState") != "deactivating";
+            let is_starting = properties.has_job() || properties.get("ActiveState") != "deactivating";
             let limit =
                 self.spec.stop_grace_ms.saturating_add(if is_starting { self.spec.start_timeout_ms } else { 0 });
-            let is_timed_by_unit = self.run.inherits_start_timeout && shown.get("ActiveState") != "deactivating";
-            if !is_timed_by_unit && began + Duration::from_millis(limit) < BootInstant::now() {
-                return Err(format!("{unit} is still {} after {limit} ms", shown.get("ActiveState")).into());
+            let is_timed_by_unit = self.run.inherits_start_timeout && properties.get("ActiveState") != "deactivating";
+            if !is_timed_by_unit && started_at + Duration::from_millis(limit) < BootInstant::now() {
+                return Err(format!("{unit} is still {} after {limit} ms", properties.get("ActiveState")).into());
             }
             if let Event::Stop = self.next(Some(CHANGE_POLL))? {
                 return Err(End::Stop);
             }
-            shown = systemd::show(unit)?;
+            properties = systemd::show(unit)?;
         }
     }
 
     /// Returns whether an active unit has a process to watch, or needs none.
-    fn watch_main(&mut self, shown: &Properties, has_waited: bool) -> Result<bool, End> {
+    fn watch_main(&mut self, properties: &Properties, has_waited: bool) -> Result<bool, End> {
         let UnitRun { unit, cgroup, delegates, .. } = self.run;
-        let found = shown.get("ControlGroup");
-        if !found.is_empty() && found != cgroup.name {
-            return Err(format!("{unit} runs in the cgroup {found}, but its fence is on {}", cgroup.name).into());
+        let actual_cgroup = properties.get("ControlGroup");
+        if !actual_cgroup.is_empty() && actual_cgroup != cgroup.name {
+            return Err(
+                format!("{unit} runs in the cgroup {actual_cgroup}, but its fence is on {}", cgroup.name).into()
+            );
         }
-        let Some(pid) = shown.main_pid() else {
+        let Some(pid) = properties.main_pid() else {
             return match cgroup.is_empty() && !delegates {
-                true if has_waited && !shown.has_job() && !self.reaper.is_started => {
+                true if has_waited && !properties.has_job() && !self.reaper.is_started => {
                     Err(End::Unfit(format!("{unit} is active, but has no process that the fence could kill")))
                 }
-                true if has_waited && !shown.has_job() => Err(format!("the last process of {unit} has exited").into()),
+                true if has_waited && !properties.has_job() => {
+                    Err(format!("the last process of {unit} has exited").into())
+                }
                 is_empty => Ok(!is_empty),
             };
         };
@@ -295,7 +305,7 @@ impl Unit<'_, '_> {
             let fix = "remove PAMName=, or start it with User= instead of su";
             return Err(End::Unfit(format!("the main process of {unit} has left its cgroup, and so the fence: {fix}")));
         }
-        let main = ProcessId::of(pid).and_then(ProcessId::open).ok().flatten().filter(|main| !main.is_over());
+        let main = ProcessId::from_pid(pid).and_then(ProcessId::open).ok().flatten().filter(|main| !main.has_exited());
         self.reaper.main = main.is_some().then(|| Pid::from_raw(pid.cast_signed()));
         self.reaper.watched = main;
         Ok(self.reaper.watched.is_some())
@@ -309,8 +319,9 @@ impl Unit<'_, '_> {
 
     /// Starts one of systemd's tools, with its output in the server's log.
     fn spawn(&self, tool: &str, arguments: &[&str]) -> Result<Pid, String> {
-        let argv: Vec<_> = [systemd::tool(tool)].into_iter().chain(arguments.iter().map(|&it| it.to_owned())).collect();
-        Ok(self.reaper.server.job.without_variables().with(&argv, [])?.start(|| ())?)
+        let argv: Vec<_> =
+            [systemd::tool(tool)].into_iter().chain(arguments.iter().map(|&argument| argument.to_owned())).collect();
+        Ok(self.reaper.server.job.without_variables().with_command(&argv, [])?.start(|| ())?)
     }
 }
 
@@ -331,7 +342,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_cannot_set_another_variable() {
+    fn value_cannot_set_another_variable() {
         let variables = [("A", "x\"\nLEASEWARD_TOKEN=9 $B `c` \\"), ("B\nLEASEWARD_TOKEN", "9"), ("C", "")];
         let text = environment_file(variables.into_iter().map(|(name, value)| (name.to_owned(), value.to_owned())));
         assert_eq!(text, "A=\"x\\\"\nLEASEWARD_TOKEN=9 \\$B \\`c\\` \\\\\"\nC=\"\"\n");

@@ -30,9 +30,9 @@ use crate::{Result, files};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Verdict {
     /// The first success, or the first after failures.
-    Good,
+    Healthy,
     /// No change.
-    Same,
+    Unchanged,
     /// The first failure after a success.
     FirstFailure(String),
     /// The server must be stopped. Repeated for each later failure.
@@ -42,7 +42,7 @@ pub(crate) enum Verdict {
     /// As [`Self::Hung`], and the stop must not be left to a unit that has no timeout.
     HungUnit(String),
     /// The server is out of service, but must not be stopped for that.
-    Excused(String),
+    Unavailable(String),
 }
 
 /// A background task's message to the event loop, about one run.
@@ -91,7 +91,7 @@ pub(super) struct Entry {
     /// Set once a caller has requested a stop. The server is not restarted then.
     pub(super) stop: Option<StopMode>,
     /// Why the supervisor stopped this run, or why the run failed.
-    pub(super) hung: Option<String>,
+    pub(super) failure_reason: Option<String>,
     /// Whether the server is hung but paused, and that has been reported.
     pub(super) hang_reported: bool,
     /// Whether a retry can succeed, after a start step or a health check has failed.
@@ -99,13 +99,13 @@ pub(super) struct Entry {
     /// The deadline for this run's setup and hooks. Zero cancels them.
     pub(super) until: watch::Sender<BootInstant>,
     /// Makes the server's hooks run one at a time.
-    pub(super) turn: Arc<Mutex<()>>,
+    pub(super) hook_lock: Arc<Mutex<()>>,
     /// Makes a stuck teardown start again at once.
     pub(super) corrected: Arc<Notify>,
     /// Whether `pre_stop` was run, or is running.
-    pub(super) pre_stop_begun: bool,
+    pub(super) pre_stop_started: bool,
     /// Whether `post_start` was begun for this run.
-    pub(super) post_start_begun: bool,
+    pub(super) post_start_started: bool,
     /// Whether the server has been ready during this run.
     pub(super) has_been_ready: bool,
     /// The ID of the current run's init.
@@ -124,7 +124,7 @@ pub(super) struct Entry {
     /// The same callers, while the new process is starting.
     pub(super) restarted: Vec<oneshot::Sender<Result<(), String>>>,
     pub(super) stopped: Vec<oneshot::Sender<Certificate>>,
-    pub(super) starters: Vec<oneshot::Sender<Result<Started>>>,
+    pub(super) start_waiters: Vec<oneshot::Sender<Result<Started>>>,
 }
 
 /// The lifecycle state of an entry.
@@ -142,7 +142,7 @@ pub(super) enum State {
     Dying,
     /// Proven dead. The server's resources are being torn down.
     Ending {
-        conclusion: Conclusion,
+        exit_report: ExitReport,
         /// The last failure of the teardown.
         stuck: Option<Failure>,
         backoff: Backoff,
@@ -152,12 +152,12 @@ pub(super) enum State {
 }
 
 /// What to report once a server's teardown is complete.
-pub(super) struct Conclusion {
+pub(super) struct ExitReport {
     /// The events to emit, in this order.
-    pub(super) tell: Vec<NodeEventKind>,
+    pub(super) events: Vec<NodeEventKind>,
     /// Creates the error for the callers that wait for the server's start.
     pub(super) refuse: Box<dyn Fn() -> Error + Send + Sync>,
-    pub(super) word: Option<NodeManagerState>,
+    pub(super) manager_state: Option<NodeManagerState>,
 }
 
 impl Entry {
@@ -175,14 +175,14 @@ impl Entry {
             last_check: None,
             certificate: None,
             stop: None,
-            hung: None,
+            failure_reason: None,
             hang_reported: false,
             outcome: None,
             until: watch::channel(deadline).0,
-            turn: Arc::default(),
+            hook_lock: Arc::default(),
             corrected: Arc::default(),
-            pre_stop_begun: false,
-            post_start_begun: false,
+            pre_stop_started: false,
+            post_start_started: false,
             has_been_ready: false,
             init_pid: 0,
             stop_lead: Duration::ZERO,
@@ -193,24 +193,24 @@ impl Entry {
             restarting: Vec::new(),
             restarted: Vec::new(),
             stopped: Vec::new(),
-            starters: Vec::new(),
+            start_waiters: Vec::new(),
         }
     }
 
     /// Returns whether the deadline passed a while ago, and a process or resource of the server may remain.
     pub(super) fn is_overdue(&self, now: BootInstant) -> bool {
-        let gone = match &self.state {
+        let is_released = match &self.state {
             State::Over(_) => true,
             // No process runs between two attempts, but the resources stay set up.
             State::Waiting => !resources::has_resources(&self.spec, self.unit.as_deref()),
             State::Launching | State::Running { .. } | State::Dying | State::Ending { .. } => false,
         };
-        !gone && now.saturating_since(self.deadline) > WATCHDOG_PATIENCE
+        !is_released && now.saturating_since(self.deadline) > WATCHDOG_PATIENCE
     }
 
     /// Returns whether the current run is being stopped, for any reason.
     pub(super) fn is_stopping(&self) -> bool {
-        self.stop.is_some() || self.hung.is_some() || !self.restarting.is_empty()
+        self.stop.is_some() || self.failure_reason.is_some() || !self.restarting.is_empty()
     }
 
     /// Returns the stop that the spec asks for.
@@ -218,7 +218,7 @@ impl Entry {
         StopMode::Graceful { grace: Duration::from_millis(self.spec.stop_grace_ms) }
     }
 
-    pub(super) fn answer_stopped(&mut self, certificate: &Certificate) {
+    pub(super) fn notify_stopped(&mut self, certificate: &Certificate) {
         for stopped in self.stopped.drain(..) {
             let _ = stopped.send(certificate.clone());
         }
@@ -231,31 +231,34 @@ impl Entry {
 
     /// Returns the line for the server's state file, or `None` if the state is unknown.
     pub(super) fn line(&self) -> Option<Line> {
-        let died =
-            || Line { word: NodeManagerState::Failed, started: self.has_been_ready, failed: !self.has_been_ready };
-        let asked = match self.stop {
+        let failed_line = || Line {
+            manager_state: NodeManagerState::Failed,
+            started: self.has_been_ready,
+            failed: !self.has_been_ready,
+        };
+        let stop_state = match self.stop {
             None => None,
             Some(StopMode::Graceful { .. } | StopMode::InTime { .. }) => Some(NodeManagerState::ShuttingDown),
             Some(StopMode::Force) => Some(NodeManagerState::ForceShuttingDown),
         };
-        let plain = |word| Line { word, started: self.has_been_ready, failed: false };
-        Some(match (&self.state, asked) {
-            (State::Over(Some(NodeManagerState::Shutdown)), _) => plain(NodeManagerState::Shutdown),
-            (State::Over(word), _) => Line { word: (*word)?, ..died() },
-            (_, Some(word)) => plain(word),
-            (State::Launching, None) => plain(NodeManagerState::Starting),
-            (State::Running { .. }, None) if self.hung.is_some() => died(),
-            (State::Running { ready: true, .. }, None) => plain(NodeManagerState::Running),
-            (State::Running { .. }, None) => plain(NodeManagerState::Starting),
-            (State::Waiting, None) => Line { word: NodeManagerState::FailedRestarting, ..died() },
-            (State::Dying | State::Ending { .. }, None) => died(),
+        let normal_line = |manager_state| Line { manager_state, started: self.has_been_ready, failed: false };
+        Some(match (&self.state, stop_state) {
+            (State::Over(Some(NodeManagerState::Shutdown)), _) => normal_line(NodeManagerState::Shutdown),
+            (State::Over(manager_state), _) => Line { manager_state: (*manager_state)?, ..failed_line() },
+            (_, Some(manager_state)) => normal_line(manager_state),
+            (State::Launching, None) => normal_line(NodeManagerState::Starting),
+            (State::Running { .. }, None) if self.failure_reason.is_some() => failed_line(),
+            (State::Running { ready: true, .. }, None) => normal_line(NodeManagerState::Running),
+            (State::Running { .. }, None) => normal_line(NodeManagerState::Starting),
+            (State::Waiting, None) => Line { manager_state: NodeManagerState::FailedRestarting, ..failed_line() },
+            (State::Dying | State::Ending { .. }, None) => failed_line(),
         })
     }
 
     /// Returns why the teardown of a dead server is failing, if it is.
     pub(super) fn stuck(&self) -> Option<String> {
         match &self.state {
-            State::Ending { stuck, .. } => stuck.as_ref().map(Failure::told),
+            State::Ending { stuck, .. } => stuck.as_ref().map(Failure::describe),
             _ => None,
         }
     }

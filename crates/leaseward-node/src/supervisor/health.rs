@@ -13,7 +13,7 @@ use leaseward_state::server::{HealthCheck, Probe, ServerKind, ServerSpec};
 use tokio::time::{Instant, sleep, timeout};
 
 use self::unit::{Condition, TimedUnit};
-use crate::limits::{MOUNT_CHECK_EACH, STARTING_PAUSE};
+use crate::limits::{MOUNT_CHECK_INTERVAL, STARTING_PAUSE};
 use crate::resources::ServerResources;
 use crate::supervisor::entry::{Notice, Verdict};
 use crate::supervisor::probe::Prober;
@@ -34,30 +34,32 @@ impl HealthTracker {
     }
 
     /// Records the result of one check, made at `age` after the server's start.
-    pub(crate) fn record(&mut self, look: Result<(), String>, age: Duration) -> Verdict {
-        match look {
+    pub(crate) fn record(&mut self, check_result: Result<(), String>, age: Duration) -> Verdict {
+        match check_result {
             Ok(()) => {
-                let news = !self.ready || self.misses > 0;
+                let has_changed = !self.ready || self.misses > 0;
                 (self.ready, self.misses) = (true, 0);
-                if news { Verdict::Good } else { Verdict::Same }
+                if has_changed { Verdict::Healthy } else { Verdict::Unchanged }
             }
-            Err(why) if !self.ready && self.start_timeout.is_some() => {
+            Err(reason) if !self.ready && self.start_timeout.is_some() => {
                 let limit = self.start_timeout.unwrap_or_default();
                 if age < limit {
-                    return Verdict::Same;
+                    return Verdict::Unchanged;
                 }
                 Verdict::Hung(format!(
-                    "timed out after {} ms waiting for the server to become ready: {why}",
+                    "timed out after {} ms waiting for the server to become ready: {reason}",
                     limit.as_millis()
                 ))
             }
-            Err(why) => {
+            Err(reason) => {
                 self.misses += 1;
                 match self.misses {
-                    1 if self.misses_max == 1 => Verdict::Hung(format!("health check failed: {why}")),
-                    n if n >= self.misses_max => Verdict::Hung(format!("{n} consecutive health checks failed: {why}")),
-                    1 => Verdict::FirstFailure(why),
-                    _ => Verdict::Same,
+                    1 if self.misses_max == 1 => Verdict::Hung(format!("health check failed: {reason}")),
+                    n if n >= self.misses_max => {
+                        Verdict::Hung(format!("{n} consecutive health checks failed: {reason}"))
+                    }
+                    1 => Verdict::FirstFailure(reason),
+                    _ => Verdict::Unchanged,
                 }
             }
         }
@@ -77,10 +79,12 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Returns `None` if a live process is a healthy one.
-    pub(super) fn of(spec: &ServerSpec, unit: Option<TimedUnit>, is_ready: bool) -> Option<Self> {
+    pub(super) fn from_spec(spec: &ServerSpec, unit: Option<TimedUnit>, is_ready: bool) -> Option<Self> {
         let (kind, mut check) = (spec.options().kind, spec.check.clone());
         let awaited = match &kind {
-            ServerKind::Simple | ServerKind::ResourcesOnly => unit.as_ref().map(|it| format!("{} to start", it.name)),
+            ServerKind::Simple | ServerKind::ResourcesOnly => {
+                unit.as_ref().map(|unit| format!("{} to start", unit.name))
+            }
             ServerKind::Forking { pid_file: None } => {
                 Some("the command to exit, as `type = \"forking\"` expects".to_owned())
             }
@@ -101,7 +105,7 @@ impl Plan {
 
 /// Checks a server until it is cancelled. A paused server that has failed is still checked, because it may recover.
 pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl AsyncFnMut(Notice)) {
-    let mut began = Instant::now();
+    let mut started_at = Instant::now();
     while let Some(awaited) = &plan.awaited {
         if let Ok(pid) = timeout(plan.start_timeout.max(STARTING_PAUSE), prober.started()).await {
             notify(Notice::MainProcess(pid)).await;
@@ -110,11 +114,11 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
         if plan.unit.as_ref().is_some_and(|unit| unit.inherited().start) {
             continue;
         }
-        let why = format!("timed out after {} ms waiting for {awaited}", plan.start_timeout.as_millis());
-        notify(Notice::Checked(Err(why.clone()), Verdict::Hung(why))).await;
+        let reason = format!("timed out after {} ms waiting for {awaited}", plan.start_timeout.as_millis());
+        notify(Notice::Checked(Err(reason.clone()), Verdict::Hung(reason))).await;
     }
     let Some(check) = plan.check else {
-        notify(Notice::Checked(Ok(()), Verdict::Good)).await;
+        notify(Notice::Checked(Ok(()), Verdict::Healthy)).await;
         loop {
             notify(Notice::MainProcess(prober.main_replaced().await)).await;
         }
@@ -122,9 +126,9 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
 
     let mut warm_up = plan.start_timeout;
     if let Some(unit) = &plan.unit
-        && let Some(own) = unit.warm_up().await
+        && let Some(unit_warm_up) = unit.warm_up().await
     {
-        (began, warm_up) = (Instant::now(), warm_up.max(own));
+        (started_at, warm_up) = (Instant::now(), warm_up.max(unit_warm_up));
     }
     let mut tracker = HealthTracker::new(&check, plan.is_warming_up.then_some(warm_up));
     let interval = Duration::from_millis(check.interval_ms.max(1));
@@ -132,16 +136,16 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
     let mut backoff = Backoff::new((STARTING_PAUSE * 2).min(interval), interval);
     loop {
         let result = prober.probe(&check).await;
-        let verdict = match (tracker.record(result.clone(), began.elapsed()), &plan.unit) {
-            (Verdict::Hung(why), _) if prober.failed_permanently => Verdict::Unfit(why),
-            (Verdict::Hung(why), Some(unit)) => match unit.condition().await {
+        let verdict = match (tracker.record(result.clone(), started_at.elapsed()), &plan.unit) {
+            (Verdict::Hung(reason), _) if prober.failed_permanently => Verdict::Unfit(reason),
+            (Verdict::Hung(reason), Some(unit)) => match unit.condition().await {
                 // The daemon that systemd starts next needs its time too.
                 Condition::InTransition => {
-                    (began, tracker) = (Instant::now(), HealthTracker::new(&check, Some(warm_up)));
-                    Verdict::Excused(why)
+                    (started_at, tracker) = (Instant::now(), HealthTracker::new(&check, Some(warm_up)));
+                    Verdict::Unavailable(reason)
                 }
-                Condition::HungWithEndlessStop => Verdict::HungUnit(why),
-                Condition::Hung => Verdict::Hung(why),
+                Condition::HungWithEndlessStop => Verdict::HungUnit(reason),
+                Condition::Hung => Verdict::Hung(reason),
             },
             (verdict, _) => verdict,
         };
@@ -157,11 +161,11 @@ pub(super) async fn watch(plan: Plan, mut prober: Prober, mut notify: impl Async
 pub(super) async fn watch_mounts(resources: ServerResources, mut notify: impl AsyncFnMut(Notice)) {
     let (resources, mut had_fault) = (Arc::new(resources), false);
     loop {
-        sleep(MOUNT_CHECK_EACH).await;
+        sleep(MOUNT_CHECK_INTERVAL).await;
         let resources = Arc::clone(&resources);
         let fault = spawn_blocking(move || resources.mount_fault()).await.unwrap_or_default();
         match (std::mem::replace(&mut had_fault, fault.is_some()), fault) {
-            (_, Some(why)) => notify(Notice::Checked(Err(why.clone()), Verdict::Unfit(why))).await,
+            (_, Some(reason)) => notify(Notice::Checked(Err(reason.clone()), Verdict::Unfit(reason))).await,
             (true, None) => notify(Notice::MountsRestored).await,
             (false, None) => {}
         }
@@ -176,19 +180,19 @@ mod tests {
     #[test]
     fn server_is_ready_once_unhealthy_at_the_first_miss_and_hung_at_the_last() {
         let check = HealthCheck { probe: Probe::Process, interval_ms: 1, timeout_ms: 1, misses: 3 };
-        let mut patient = HealthTracker::new(&check, Some(Duration::from_secs(1)));
+        let mut starting = HealthTracker::new(&check, Some(Duration::from_secs(1)));
         let bad = || Err("no".to_owned());
         let early = Duration::ZERO;
-        assert_eq!(patient.record(bad(), early), Verdict::Same);
-        assert_eq!(patient.record(Ok(()), early), Verdict::Good);
-        assert_eq!(patient.record(Ok(()), early), Verdict::Same);
-        assert_eq!(patient.record(bad(), early), Verdict::FirstFailure("no".to_owned()));
-        assert_eq!(patient.record(bad(), early), Verdict::Same);
-        assert_eq!(patient.record(Ok(()), early), Verdict::Good);
-        assert_eq!(patient.record(bad(), early), Verdict::FirstFailure("no".to_owned()));
-        assert_eq!(patient.record(bad(), early), Verdict::Same);
-        assert!(matches!(patient.record(bad(), early), Verdict::Hung(_)));
-        let mut late = HealthTracker::new(&check, Some(Duration::from_secs(1)));
-        assert!(matches!(late.record(bad(), Duration::from_secs(1)), Verdict::Hung(_)));
+        assert_eq!(starting.record(bad(), early), Verdict::Unchanged);
+        assert_eq!(starting.record(Ok(()), early), Verdict::Healthy);
+        assert_eq!(starting.record(Ok(()), early), Verdict::Unchanged);
+        assert_eq!(starting.record(bad(), early), Verdict::FirstFailure("no".to_owned()));
+        assert_eq!(starting.record(bad(), early), Verdict::Unchanged);
+        assert_eq!(starting.record(Ok(()), early), Verdict::Healthy);
+        assert_eq!(starting.record(bad(), early), Verdict::FirstFailure("no".to_owned()));
+        assert_eq!(starting.record(bad(), early), Verdict::Unchanged);
+        assert!(matches!(starting.record(bad(), early), Verdict::Hung(_)));
+        let mut timed_out = HealthTracker::new(&check, Some(Duration::from_secs(1)));
+        assert!(matches!(timed_out.record(bad(), Duration::from_secs(1)), Verdict::Hung(_)));
     }
 }

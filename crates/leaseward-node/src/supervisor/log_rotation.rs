@@ -19,7 +19,7 @@ use crate::limits::{LOG_BYTES_MAX, LOG_LOOK_EACH};
 const BLOCK: u64 = 4096;
 
 /// Trims every log in a directory periodically, until it is cancelled.
-pub(crate) async fn keep(dir: PathBuf) {
+pub(crate) async fn run(dir: PathBuf) {
     loop {
         sleep(LOG_LOOK_EACH).await;
         let dir = dir.clone();
@@ -49,9 +49,12 @@ fn trim(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
+
+    // Count the allocated 512-byte blocks, because a file with a hole keeps its length.
     if meta.blocks() * 512 <= LOG_BYTES_MAX {
         return Ok(());
     }
+
     let log = File::options().write(true).open(path)?;
     let keep_from = (meta.len().saturating_sub(LOG_BYTES_MAX / 2)) / BLOCK * BLOCK;
     let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -71,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_lines_go_and_the_newest_stay() {
+    fn trim_drops_the_oldest_lines() {
         let dir = tempfile::tempdir().unwrap();
         let (long, short) = (dir.path().join("long.log"), dir.path().join("short.log"));
         let mut log = File::create(&long).unwrap();

@@ -30,15 +30,15 @@ use tracing::{error, info, warn};
 use self::actions::Action;
 use self::leftovers::Leftovers;
 use self::setup::launch_in;
-use self::tokens::{Tokens, Writing};
-use super::entry::{Conclusion, Entry, Notice, State, check, order};
+use self::tokens::{PendingWrite, Tokens};
+use super::entry::{Entry, ExitReport, Notice, State, check, order};
 use super::health::unit::Inherited;
 use super::{NodeConfig, NodeEvent, NodeEventKind, ServerReport, StartOrder, Started, StopMode};
 use crate::Result;
 use crate::address::Addresses;
 use crate::error::Error;
 use crate::files::{Files, TokenRecord};
-use crate::limits::{FORMER_SERVER_KEPT_MIN, NOTICES_WAITING_MAX, STOP_MARGIN, WATCHDOG_NONE, WATCHDOG_PETS};
+use crate::limits::{FORMER_SERVER_RETENTION_MIN, NOTICES_WAITING_MAX, STOP_MARGIN, WATCHDOG_NONE, WATCHDOG_PETS};
 use crate::os::clock::BootInstant;
 use crate::os::watchdog::Watchdog;
 use crate::resources::ServerResources;
@@ -47,7 +47,7 @@ use crate::shim::launch::spares::Spares;
 use crate::shim::protocol::Request;
 use crate::supervisor::state_file::{NodeManagerState, StateFile};
 use crate::unit::downtime::Downtime;
-use crate::unit::run::help_earlier_init;
+use crate::unit::run::stop_for_legacy_init;
 
 /// The subdirectory of the run directory that holds the address records.
 pub(super) const ADDRESSES: &str = "addresses";
@@ -57,26 +57,26 @@ type Extended = Vec<(ServerName, Result<()>)>;
 /// A request from a handle to the event loop.
 pub(super) enum Command {
     /// Checks an order, and records its token. [`Command::Start`] may follow once that is written.
-    Admit(Box<StartOrder>, oneshot::Sender<Result<(Box<StartOrder>, Writing)>>),
+    Admit(Box<StartOrder>, oneshot::Sender<Result<(Box<StartOrder>, PendingWrite)>>),
     /// The string is the systemd unit to run, if any.
     Start(Box<StartOrder>, Option<String>, oneshot::Sender<Result<Started>>),
     Extend {
-        which: ExtendTarget,
+        target: ExtendTarget,
         deadline: BootInstant,
-        answer: oneshot::Sender<oneshot::Receiver<Extended>>,
+        reply: oneshot::Sender<oneshot::Receiver<Extended>>,
     },
     Stop {
         server: ServerName,
         token: FencingToken,
         mode: StopMode,
-        answer: oneshot::Sender<Result<oneshot::Receiver<Certificate>>>,
+        reply: oneshot::Sender<Result<oneshot::Receiver<Certificate>>>,
     },
     Retire {
         server: ServerName,
         token: FencingToken,
         /// Whether to skip the retirement while a run under this token is in progress.
-        if_over: bool,
-        answer: oneshot::Sender<Result<Option<Writing>>>,
+        only_if_ended: bool,
+        reply: oneshot::Sender<Result<Option<PendingWrite>>>,
     },
     Revise {
         server: ServerName,
@@ -93,7 +93,7 @@ pub(super) enum Command {
     Act(ServerName, FencingToken, Action),
     Hold {
         servers: BTreeSet<ServerName>,
-        answer: oneshot::Sender<()>,
+        reply: oneshot::Sender<()>,
     },
 }
 
@@ -105,7 +105,7 @@ pub(super) enum ExtendTarget {
 }
 
 impl ExtendTarget {
-    fn names(&self, server: &ServerName, token: FencingToken) -> bool {
+    fn matches(&self, server: &ServerName, token: FencingToken) -> bool {
         match self {
             Self::One(name, only) => (name, *only) == (server, token),
             Self::All(held) => held.get(server) == Some(&token),
@@ -113,8 +113,8 @@ impl ExtendTarget {
     }
 }
 
-fn ticks(each: Duration) -> Interval {
-    let mut ticks = interval(each);
+fn ticks(period: Duration) -> Interval {
+    let mut ticks = interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }
@@ -125,7 +125,7 @@ pub(super) struct Owner {
     pub(super) boot_id: String,
     pub(super) entries: BTreeMap<ServerName, Entry>,
     tokens: Tokens,
-    /// The paused servers, which are neither restarted when they exit nor stopped when they hang. `None` until the agent
+    /// Paused servers, which are neither restarted when they exit nor stopped when they hang. `None` until the agent
     /// has its orders.
     held: watch::Sender<Option<BTreeSet<ServerName>>>,
     pub(super) inherited: watch::Sender<Inherited>,
@@ -138,7 +138,7 @@ pub(super) struct Owner {
     stop_lead: Duration,
     events: mpsc::Sender<NodeEvent>,
     pub(super) notices: mpsc::Sender<(ServerName, u64, Notice)>,
-    noticed: mpsc::Receiver<(ServerName, u64, Notice)>,
+    notice_rx: mpsc::Receiver<(ServerName, u64, Notice)>,
     pub(super) tasks: TaskSet<()>,
     pub(super) state_files: BTreeMap<ServerName, StateFile>,
     pub(super) leftovers: Leftovers,
@@ -156,11 +156,11 @@ impl Owner {
         lock: File,
         unfenced: bool,
     ) -> Self {
-        let (notices, noticed) = mpsc::channel(NOTICES_WAITING_MAX);
+        let (notices, notice_rx) = mpsc::channel(NOTICES_WAITING_MAX);
         let addresses = Addresses::new(config.run_dir.join(ADDRESSES), config.interfaces.clone());
         let program = Program { exe: config.shim_exe.clone(), arguments: config.shim_arguments.clone(), unfenced };
         Self {
-            spares: Arc::new(Spares::of(program)),
+            spares: Arc::new(Spares::new(program)),
             tokens: Tokens::new(config.run_dir.clone()),
             held: watch::Sender::default(),
             inherited: watch::Sender::default(),
@@ -173,7 +173,7 @@ impl Owner {
             stop_lead: Duration::ZERO,
             events,
             notices,
-            noticed,
+            notice_rx,
             tasks: TaskSet::new(),
             state_files: BTreeMap::new(),
             leftovers: Leftovers::default(),
@@ -183,28 +183,28 @@ impl Owner {
     }
 
     /// Runs until the last handle is dropped. The servers keep running.
-    pub(super) async fn run(mut self, mut ordered: mpsc::Receiver<Command>) {
-        let (mut watchdog, mut pets) = (None, ticks(WATCHDOG_NONE));
-        let (mut scans, mut scanning) = (ticks(FORMER_SERVER_KEPT_MIN), TaskSet::new());
+    pub(super) async fn run(mut self, mut command_rx: mpsc::Receiver<Command>) {
+        let (mut watchdog, mut keepalives) = (None, ticks(WATCHDOG_NONE));
+        let (mut scans, mut scanning) = (ticks(FORMER_SERVER_RETENTION_MIN), TaskSet::new());
         let spares = Arc::clone(&self.spares);
         self.tasks.spawn(async move { spares.refill_soon().await });
         loop {
             self.write_state_files();
             tokio::select! {
-                command = ordered.recv() => match command {
-                    Some(Command::Guard(dog)) => {
-                        pets = ticks(dog.timeout() / WATCHDOG_PETS);
-                        watchdog = Some(dog);
+                command = command_rx.recv() => match command {
+                    Some(Command::Guard(device)) => {
+                        keepalives = ticks(device.timeout() / WATCHDOG_PETS);
+                        watchdog = Some(device);
                     }
                     Some(command) => self.handle_command(command),
                     None => break,
                 },
-                _ = pets.tick(), if watchdog.is_some() => self.pet(watchdog.as_mut()),
+                _ = keepalives.tick(), if watchdog.is_some() => self.feed(watchdog.as_mut()),
                 _ = scans.tick(), if scanning.is_empty() => {
                     scanning.spawn_blocking(self.scan_former());
                 }
-                Some(found) = scanning.join_next() => self.remove_former(found.unwrap_or_default()),
-                Some((server, run, notice)) = self.noticed.recv() => self.handle_notice(&server, run, notice),
+                Some(former) = scanning.join_next() => self.remove_former(former.unwrap_or_default()),
+                Some((server, run, notice)) = self.notice_rx.recv() => self.handle_notice(&server, run, notice),
                 Some(ended) = self.tasks.join_next() => if let Err(error) = ended
                     && !error.is_cancelled()
                 {
@@ -215,21 +215,21 @@ impl Owner {
 
         // Disarm the watchdog only if no server remains. Otherwise it must still reset the machine if no agent returns.
         let armed = self.entries.values().any(|entry| !matches!(entry.state, State::Over(_)));
-        if let Some(Err(error)) = watchdog.take().filter(|_| !armed).map(Watchdog::sleep) {
+        if let Some(Err(error)) = watchdog.take().filter(|_| !armed).map(Watchdog::disarm) {
             error!(%error, "failed to disarm the watchdog; the machine will be reset");
         }
     }
 
     /// Returns a server that is past its deadline, but whose processes or resources may remain.
-    fn late(&self) -> Option<ServerName> {
-        let late = self.entries.iter().find(|(_, entry)| entry.is_overdue(BootInstant::now()));
-        late.map(|(server, _)| server.clone())
+    fn first_overdue(&self) -> Option<ServerName> {
+        let first_overdue = self.entries.iter().find(|(_, entry)| entry.is_overdue(BootInstant::now()));
+        first_overdue.map(|(server, _)| server.clone())
     }
 
     /// Sends a watchdog keepalive, unless a server is overdue.
-    fn pet(&mut self, watchdog: Option<&mut Watchdog>) {
+    fn feed(&mut self, watchdog: Option<&mut Watchdog>) {
         let Some(watchdog) = watchdog else { return };
-        let overdue = self.late();
+        let overdue = self.first_overdue();
         if self.overdue != overdue {
             match &overdue {
                 Some(server) => error!(
@@ -241,7 +241,7 @@ impl Owner {
             self.overdue.clone_from(&overdue);
         }
         if overdue.is_none()
-            && let Err(error) = watchdog.pet()
+            && let Err(error) = watchdog.feed()
         {
             error!(%error, "failed to send a watchdog keepalive; the machine will be reset");
         }
@@ -249,76 +249,81 @@ impl Owner {
 
     fn handle_command(&mut self, command: Command) {
         match command {
-            Command::Admit(order, answer) => {
+            Command::Admit(order, reply) => {
                 let record = TokenRecord { token: order.token, retired: false };
                 let writing = self.may_start(&order).and_then(|()| self.tokens.raise(&order.server, record));
-                let _ = answer.send(writing.map(|writing| (order, writing)));
+                let _ = reply.send(writing.map(|writing| (order, writing)));
             }
-            Command::Start(order, unit, answer) => self.start(*order, unit, answer),
-            Command::Extend { which, deadline, answer } => {
-                let _ = answer.send(self.extend(&which, deadline));
+            Command::Start(order, unit, reply) => self.start(*order, unit, reply),
+            Command::Extend { target, deadline, reply } => {
+                let _ = reply.send(self.extend(&target, deadline));
             }
-            Command::Retire { server, token, if_over, answer } => {
-                let lives = |entry: &Entry| entry.token == token && !matches!(entry.state, State::Over(_));
-                let spares = if_over && self.entries.get(&server).is_some_and(lives);
+
+            Command::Retire { server, token, only_if_ended, reply } => {
+                let is_active = |entry: &Entry| entry.token == token && !matches!(entry.state, State::Over(_));
+                let should_skip = only_if_ended && self.entries.get(&server).is_some_and(is_active);
                 let retire = || self.tokens.raise(&server, TokenRecord { token, retired: true });
-                let _ = answer.send((!spares).then(retire).transpose());
+                let _ = reply.send((!should_skip).then(retire).transpose());
             }
-            Command::Stop { server, token, mode, answer } => {
-                let _ = answer.send(self.stop(&server, token, mode));
+            Command::Stop { server, token, mode, reply } => {
+                let _ = reply.send(self.stop(&server, token, mode));
             }
-            Command::Hold { servers, answer } => {
+
+            Command::Hold { servers, reply } => {
                 self.held.send_replace(Some(servers));
                 self.entries.values_mut().for_each(|entry| entry.pause_unknown_until = BootInstant(0));
                 self.resume_unpaused();
-                let _ = answer.send(());
+                let _ = reply.send(());
             }
             Command::Revise { server, token, spec } => self.revise(&server, token, *spec),
             Command::Correct(server, token, spec) => self.correct(&server, token, &spec),
-            Command::AllStuck(answer) => {
+
+            Command::AllStuck(reply) => {
                 let stuck = self.entries.iter().filter(|(_, entry)| entry.stuck().is_some());
-                let _ = answer.send(stuck.map(|(server, entry)| (server.clone(), entry.token)).collect());
+                let _ = reply.send(stuck.map(|(server, entry)| (server.clone(), entry.token)).collect());
             }
-            Command::Overdue(answer) => {
-                let _ = answer.send(self.late());
+            Command::Overdue(reply) => {
+                let _ = reply.send(self.first_overdue());
             }
+
             Command::StopLead(lead) => self.stop_lead = lead,
             Command::Act(server, token, action) => self.act(&server, token, action),
             Command::Guard(_) => unreachable!("the run loop handles Command::Guard"),
-            Command::Stuck(server, answer) => {
-                let _ = answer.send(self.entries.get(&server).and_then(Entry::stuck));
+
+            Command::Stuck(server, reply) => {
+                let _ = reply.send(self.entries.get(&server).and_then(Entry::stuck));
             }
-            Command::Status(answer) => {
-                let _ = answer.send(self.entries.iter().map(|(server, entry)| entry.report(server)).collect());
+            Command::Status(reply) => {
+                let _ = reply.send(self.entries.iter().map(|(server, entry)| entry.report(server)).collect());
             }
         }
     }
 
-    fn start(&mut self, order: StartOrder, unit: Option<String>, answer: oneshot::Sender<Result<Started>>) {
+    fn start(&mut self, order: StartOrder, unit: Option<String>, reply: oneshot::Sender<Result<Started>>) {
         // The order was checked at its admission, but the token or the deadline may have become stale since.
         if let Err(error) = self.may_start(&order) {
-            let _ = answer.send(Err(error));
+            let _ = reply.send(Err(error));
             return;
         }
 
         let StartOrder { server, spec, token, deadline, clients } = order;
         if !clients.is_empty() {
-            let known = clients.iter().map(|client| (client.local, client.peer)).collect();
-            self.addresses.set_connections(&server, known);
+            let connections = clients.iter().map(|client| (client.local, client.peer)).collect();
+            self.addresses.set_connections(&server, connections);
         }
 
         let attempt = match self.entries.get_mut(&server) {
             Some(entry) if entry.token == token => match &entry.state {
                 State::Running { pid, .. } => {
-                    let _ = answer.send(Ok(Started { pid: *pid, attempt: entry.attempt, already: true }));
+                    let _ = reply.send(Ok(Started { pid: *pid, attempt: entry.attempt, already: true }));
                     return;
                 }
                 State::Launching | State::Waiting => {
-                    entry.starters.push(answer);
+                    entry.start_waiters.push(reply);
                     return;
                 }
                 State::Dying | State::Ending { .. } => {
-                    let _ = answer.send(Err(Error::Stopping { server: server.to_string() }));
+                    let _ = reply.send(Err(Error::Stopping { server: server.to_string() }));
                     return;
                 }
                 State::Over(_) => entry.attempt + 1,
@@ -331,7 +336,7 @@ impl Owner {
             "only an entry whose teardown is complete is replaced"
         );
         let mut entry = Entry { unit, ..Entry::new(token, spec, deadline, attempt) };
-        entry.starters.push(answer);
+        entry.start_waiters.push(reply);
         self.entries.insert(server.clone(), entry);
         self.launch(&server);
     }
@@ -343,7 +348,7 @@ impl Owner {
         check(spec).map_err(|why| Error::BadOrder { server: name(), why })?;
 
         // The token and the deadline show whether the lease behind the order can still be valid.
-        let seen = self.tokens.seen(server)?;
+        let seen = self.tokens.highest(server)?;
         if let Some(TokenRecord { token: seen, .. }) = seen.filter(|seen| *token < seen.token) {
             return Err(Error::StaleToken { server: name(), token: *token, seen });
         }
@@ -367,7 +372,7 @@ impl Owner {
             return Err(Error::Retired { server: name(), token: *token });
         }
 
-        if let Some(why) = self.leftovers.borrow().get(&Files::of(&self.config.run_dir, server.as_str()).ocf()) {
+        if let Some(why) = self.leftovers.borrow().get(&Files::new(&self.config.run_dir, server.as_str()).ocf()) {
             return Err(Error::Launch { server: name(), why: why.clone() });
         }
         Ok(())
@@ -383,8 +388,8 @@ impl Owner {
         entry.run = self.runs;
         entry.state = State::Launching;
         (entry.stop_lead, entry.downtime) = (self.stop_lead, Downtime::default());
-        (entry.last_check, entry.hung, entry.outcome) = (None, None, None);
-        (entry.hang_reported, entry.pre_stop_begun, entry.post_start_begun, entry.has_been_ready) =
+        (entry.last_check, entry.failure_reason, entry.outcome) = (None, None, None);
+        (entry.hang_reported, entry.pre_stop_started, entry.post_start_started, entry.has_been_ready) =
             (false, false, false, false);
 
         entry.until = watch::channel(entry.deadline).0;
@@ -392,12 +397,13 @@ impl Owner {
         let spares = Arc::clone(&self.spares);
         let order = order(&self.config, &self.boot_id, server, entry);
         let log = self.config.log_dir.join(format!("{server}.shim"));
-        let (run, turn) = (entry.run, entry.turn.clone());
+        let (run, hook_lock) = (entry.run, entry.hook_lock.clone());
         let inherited =
             entry.unit.as_ref().and_then(|unit| self.inherited.borrow().get(unit).copied()).unwrap_or_default();
-        let around = ServerResources::of(order.clone(), turn, self.addresses.clone(), self.spares.program.clone());
+        let resources =
+            ServerResources::new(order.clone(), hook_lock, self.addresses.clone(), self.spares.program.clone());
         self.send_later(server, run, async move {
-            Notice::Launched(launch_in(&spares, order, &log, around, &until, inherited).await)
+            Notice::Launched(launch_in(&spares, order, &log, resources, &until, inherited).await)
         });
     }
 
@@ -430,21 +436,22 @@ impl Owner {
         self.held.borrow().as_ref().is_some_and(|held| held.contains(server))
     }
 
-    fn extend(&mut self, which: &ExtendTarget, deadline: BootInstant) -> oneshot::Receiver<Extended> {
-        let (answer, answered) = oneshot::channel();
+    fn extend(&mut self, target: &ExtendTarget, deadline: BootInstant) -> oneshot::Receiver<Extended> {
+        let (reply, reply_rx) = oneshot::channel();
         let mut results = Extended::new();
-        let mut asks = TaskSet::new();
-        let lives = |entry: &Entry| !matches!(entry.state, State::Over(_));
-        let found = self.entries.iter_mut().filter(|(server, entry)| lives(entry) && which.names(server, entry.token));
+        let mut requests = TaskSet::new();
+        let is_active = |entry: &Entry| !matches!(entry.state, State::Over(_));
+        let matching =
+            self.entries.iter_mut().filter(|(server, entry)| is_active(entry) && target.matches(server, entry.token));
         let mut any = false;
-        for (server, entry) in found {
+        for (server, entry) in matching {
             any = true;
             // The deadline is recorded before it is sent, because an unacknowledged extension may be in force.
             entry.deadline = entry.deadline.max(deadline);
             entry.until.send_if_modified(|at| {
-                let moves = *at > BootInstant(0) && *at < deadline;
-                *at = if moves { deadline } else { *at };
-                moves
+                let advances = *at > BootInstant(0) && *at < deadline;
+                *at = if advances { deadline } else { *at };
+                advances
             });
 
             let (token, boot_id, server) = (entry.token, self.boot_id.clone(), server.clone());
@@ -459,8 +466,8 @@ impl Owner {
             match &entry.state {
                 State::Running { link, .. } => {
                     let link = link.clone();
-                    asks.spawn(async move {
-                        let extended = link.ask(Request::Extend { token, deadline, boot_id }).await;
+                    requests.spawn(async move {
+                        let extended = link.request(Request::Extend { token, deadline, boot_id }).await;
                         (server, extended.map(drop))
                     });
                 }
@@ -468,18 +475,18 @@ impl Owner {
             }
         }
 
-        if let (false, ExtendTarget::One(server, _)) = (any, which) {
+        if let (false, ExtendTarget::One(server, _)) = (any, target) {
             results.push((server.clone(), Err(Error::NotHere { server: server.to_string() })));
         }
 
         self.tasks.spawn(async move {
-            while let Some(asked) = asks.join_next().await {
-                results.extend(asked);
+            while let Some(joined) = requests.join_next().await {
+                results.extend(joined);
             }
             results.sort_by(|(a, _), (b, _)| a.cmp(b));
-            let _ = answer.send(results);
+            let _ = reply.send(results);
         });
-        answered
+        reply_rx
     }
 
     fn stop(
@@ -490,22 +497,25 @@ impl Owner {
     ) -> Result<oneshot::Receiver<Certificate>> {
         let not_here = || Error::NotHere { server: server.to_string() };
         let entry = self.entries.get_mut(server).filter(|entry| entry.token == token).ok_or_else(not_here)?;
-        let (answer, answered) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         entry.stop = Some(mode);
-        entry.stopped.push(answer);
+        entry.stopped.push(reply);
         match (&entry.state, entry.certificate.clone()) {
-            (State::Over(_), Some(certificate)) => entry.answer_stopped(&certificate),
+            (State::Over(_), Some(certificate)) => entry.notify_stopped(&certificate),
             (State::Waiting, _) => {
                 let name = server.to_string();
                 let refuse = Box::new(move || Error::Stopping { server: name.clone() });
-                self.settle(server, Conclusion { tell: Vec::new(), refuse, word: Some(NodeManagerState::Shutdown) });
+                self.tear_down(
+                    server,
+                    ExitReport { events: Vec::new(), refuse, manager_state: Some(NodeManagerState::Shutdown) },
+                );
             }
             (State::Running { .. }, _) => self.end(server, mode),
             // Cancel the launch. If the server starts nevertheless, `launched` stops it.
             (State::Launching, _) => entry.cancel_work(),
             _ => {}
         }
-        Ok(answered)
+        Ok(reply_rx)
     }
 
     /// Asks a running server to stop, and kills it if it does not.
@@ -540,9 +550,9 @@ impl Owner {
                 }
                 let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
                 // An unresponsive shim cannot pass the request on, so the server is then killed at once.
-                if link.ask(Request::Stop { token, grace_ms }).await.is_ok() {
+                if link.request(Request::Stop { token, grace_ms }).await.is_ok() {
                     if let Some(unit) = unit {
-                        spawn_blocking(move || help_earlier_init(&unit));
+                        spawn_blocking(move || stop_for_legacy_init(&unit));
                     }
                     // A grace period can be very long, and must not outlast its server.
                     let ended = async { init.as_ref()?.ended().await.ok() };

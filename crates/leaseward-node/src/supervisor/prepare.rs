@@ -15,7 +15,7 @@ use leaseward_state::token::FencingToken;
 
 use super::{NodeConfig, Supervisor};
 use crate::files::{self, Files};
-use crate::hook::{StandaloneHook, end_left_over};
+use crate::hook::{StandaloneHook, kill_leftovers};
 use crate::shim::{DEFAULT_PATH, ocf};
 
 impl Supervisor {
@@ -35,21 +35,23 @@ impl Supervisor {
         for address in &spec.addresses {
             self.addresses.interface_of(address).await.map_err(|error| error.to_string())?;
         }
+
         let Some(hook) = spec.hooks.get(&HookStep::Prepare) else { return Ok(()) };
-        let words = |all: Vec<&str>| all.join(" ");
-        let ours = [
+        let join = |items: Vec<&str>| items.join(" ");
+        let step_variables = [
             ("LEASEWARD_SERVER", server.to_string()),
             ("LEASEWARD_MACHINE", config.machine.to_string()),
             ("LEASEWARD_TOKEN", token.to_string()),
             ("LEASEWARD_STEP", HookStep::Prepare.name().to_owned()),
             ("LEASEWARD_OPERATION_ID", format!("{server}:{token}:prepare")),
-            ("LEASEWARD_ADDRESSES", words(spec.addresses.iter().map(|each| each.ip.as_str()).collect())),
-            ("LEASEWARD_MOUNTS", words(spec.mounts.iter().map(|each| each.at.as_str()).collect())),
+            ("LEASEWARD_ADDRESSES", join(spec.addresses.iter().map(|each| each.ip.as_str()).collect())),
+            ("LEASEWARD_MOUNTS", join(spec.mounts.iter().map(|each| each.at.as_str()).collect())),
         ];
         let mut environment: BTreeMap<String, String> = spec.variables();
-        environment.extend(ours.map(|(key, value)| (key.to_owned(), value)));
+        environment.extend(step_variables.map(|(key, value)| (key.to_owned(), value)));
+
         let log = files::log_path(&config.log_dir, server);
-        let record = Files::of(&config.run_dir, server.as_str()).preparation();
+        let record = Files::new(&config.run_dir, server.as_str()).preparation();
         StandaloneHook { step: HookStep::Prepare, hook, environment, log, record }.run().await
     }
 
@@ -69,7 +71,7 @@ impl Supervisor {
     /// # Errors
     /// Why some of those processes may still be alive.
     pub async fn end_preparation(&self, server: &ServerName) -> Result<(), String> {
-        end_left_over(Files::of(&self.config.run_dir, server.as_str()).preparation()).await
+        kill_leftovers(Files::new(&self.config.run_dir, server.as_str()).preparation()).await
     }
 }
 
@@ -102,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_on_the_servers_own_file_system_is_there_once_that_is_mounted() {
+    fn program_on_the_servers_mount_may_be_missing_before_mounting() {
         let mut spec = ServerSpec::new(["/nonexistent/pay/bin/pay"]);
         assert!(!is_executable(&spec.command[0], &spec));
         let (device, at) = ("/dev/sdb1".to_owned(), "/nonexistent/pay".to_owned());

@@ -50,15 +50,15 @@ struct HostContext {
     /// The server's user and variables. They are looked up once, because that may block.
     login: OnceLock<Account>,
     /// A permit is held while a command is being spawned.
-    beginning: Arc<Semaphore>,
+    spawn_permits: Arc<Semaphore>,
 }
 
 impl HostContext {
     fn login(&self) -> Result<&Account, String> {
-        if let Some(known) = self.login.get() {
-            return Ok(known);
+        if let Some(cached) = self.login.get() {
+            return Ok(cached);
         }
-        let account = Account::of(self.spec.user.as_deref())?;
+        let account = Account::lookup(self.spec.user.as_deref())?;
         let variables = environment(&self.order, &self.spec, &account)?;
         Ok(self.login.get_or_init(|| Account { variables, ..account }))
     }
@@ -83,7 +83,7 @@ impl Prober {
             ServerKind::ResourcesOnly => Some(CheckContext::Host),
         };
         let host =
-            HostContext { order, spec, login: OnceLock::new(), beginning: Arc::new(Semaphore::new(BEGINNING_MAX)) };
+            HostContext { order, spec, login: OnceLock::new(), spawn_permits: Arc::new(Semaphore::new(BEGINNING_MAX)) };
         Self {
             server,
             host: Arc::new(host),
@@ -110,9 +110,11 @@ impl Prober {
             self.pid = main.first().map_or(init, |pid| pid.cast_unsigned());
             return self.pid;
         }
-        let all = spawn_blocking(move || family::descendants(init)).await.unwrap_or_default();
-        self.pid =
-            all.iter().find(|process| main.contains(&process.pid.as_raw())).map_or(init, |process| process.listed);
+        let descendants = spawn_blocking(move || family::descendants(init)).await.unwrap_or_default();
+        self.pid = descendants
+            .iter()
+            .find(|process| main.contains(&process.pid.as_raw()))
+            .map_or(init, |process| process.listed);
         self.pid
     }
 
@@ -121,7 +123,7 @@ impl Prober {
         if self.host.order.unit().is_none() || self.pid == self.init_pid {
             return std::future::pending().await;
         }
-        if let Ok(Some(old)) = ProcessId::of(self.pid).and_then(ProcessId::open) {
+        if let Ok(Some(old)) = ProcessId::from_pid(self.pid).and_then(ProcessId::open) {
             let _ = old.ended().await;
         }
         loop {
@@ -178,13 +180,13 @@ impl Prober {
     /// Runs a command in the server's context. Until it has passed there once, a failure is repeated on the host, where
     /// the baseline release ran it.
     async fn choose_context(&mut self, argv: &[String], limit: Duration) -> Result<(), String> {
-        let Err(why) = self.command(CheckContext::Server, argv, limit).await else {
+        let Err(reason) = self.command(CheckContext::Server, argv, limit).await else {
             self.context = Some(CheckContext::Server);
             return Ok(());
         };
         self.command(CheckContext::Host, argv, limit)
             .await
-            .map_err(|on_host| if self.host_passes > 0 { on_host } else { why })?;
+            .map_err(|on_host| if self.host_passes > 0 { on_host } else { reason })?;
         self.host_passes += 1;
         // The first time, the server may have become ready between the two.
         if self.host_passes == 2 {
@@ -200,7 +202,7 @@ impl Prober {
                 let command = Exec { is_check: true, ..Exec::new(argv.to_vec(), limit) };
                 match self.server.call::<ExecOutput>(Call::Exec(command)).await {
                     Ok(output) => return output.require_success(program),
-                    Err(CallError::Failed(why)) => return Err(why),
+                    Err(CallError::Failed(reason)) => return Err(reason),
                     // The baseline release started the server.
                     Err(CallError::NoListener) => {}
                 }
@@ -212,8 +214,8 @@ impl Prober {
 }
 
 async fn within(limit: Duration, check: impl Future<Output = Result<(), String>>) -> Result<(), String> {
-    let late = |_| Err(format!("health check timed out after {} ms", limit.as_millis()));
-    tokio::time::timeout(limit, check).await.unwrap_or_else(late)
+    let timed_out = |_| Err(format!("health check timed out after {} ms", limit.as_millis()));
+    tokio::time::timeout(limit, check).await.unwrap_or_else(timed_out)
 }
 
 /// Returns why a probe can never succeed as it is written.
@@ -232,11 +234,11 @@ pub(crate) fn check(probe: &Probe) -> Result<(), String> {
 
 /// Returns host with port as sent, the address to connect to, and the path.
 pub(crate) fn split_url(url: &str) -> Result<(&str, String, &str), String> {
-    let wrong = || format!("check.http `{url}` is not http://host[:port][/path]");
-    let rest = url.strip_prefix("http://").ok_or_else(wrong)?;
+    let invalid = || format!("check.http `{url}` is not http://host[:port][/path]");
+    let rest = url.strip_prefix("http://").ok_or_else(invalid)?;
     let (host, path) = rest.find('/').map_or((rest, "/"), |at| rest.split_at(at));
     if host.is_empty() || url.contains(|c: char| c.is_ascii_control() || c == ' ') {
-        return Err(wrong());
+        return Err(invalid());
     }
     let has_port = host.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     Ok((host, if has_port { host.to_owned() } else { format!("{host}:80") }, path))
@@ -247,13 +249,15 @@ async fn get(url: &str) -> Result<(), String> {
     let mut stream = TcpStream::connect(address).await.map_err(|e| format!("connect: {e}"))?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nUser-Agent: leaseward\r\nConnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await.map_err(|e| format!("send: {e}"))?;
-    let mut answer = Vec::new();
-    while !answer.contains(&b'\n') && answer.len() < STATUS_LINE_BYTES_MAX {
-        if stream.read_buf(&mut answer).await.map_err(|e| format!("read: {e}"))? == 0 {
+
+    let mut response = Vec::new();
+    while !response.contains(&b'\n') && response.len() < STATUS_LINE_BYTES_MAX {
+        if stream.read_buf(&mut response).await.map_err(|e| format!("read: {e}"))? == 0 {
             break;
         }
     }
-    let line = String::from_utf8_lossy(answer.split(|byte| *byte == b'\n').next().unwrap_or_default());
+
+    let line = String::from_utf8_lossy(response.split(|byte| *byte == b'\n').next().unwrap_or_default());
     match status(&line) {
         Some(200..=399) => Ok(()),
         Some(other) => Err(format!("HTTP status {other}")),
@@ -276,20 +280,22 @@ impl Drop for Group {
     }
 }
 
-async fn run_on_host(command: &[String], scene: &Arc<HostContext>, pid: u32) -> Result<(), String> {
+async fn run_on_host(command: &[String], host: &Arc<HostContext>, pid: u32) -> Result<(), String> {
     let program = command.first().ok_or("the command is empty")?.clone();
-    let Ok(turn) = Arc::clone(&scene.beginning).try_acquire_owned() else {
-        return Err(format!("{program}: earlier checks are blocked on the executable or on {}", scene.directory()));
+    let Ok(permit) = Arc::clone(&host.spawn_permits).try_acquire_owned() else {
+        return Err(format!("{program}: earlier checks are blocked on the executable or on {}", host.directory()));
     };
-    let (argv, scene) = (command.to_vec(), Arc::clone(scene));
-    let begun = spawn(turn, move || {
-        let login = scene.login().map_err(io::Error::other)?;
+
+    let (argv, host) = (command.to_vec(), Arc::clone(host));
+    let spawned = spawn(permit, move || {
+        let login = host.login().map_err(io::Error::other)?;
         let mut command = Command::from(clean_command(&argv, login)?);
         command.env("LEASEWARD_PID", pid.to_string()).stdout(Stdio::null()).stderr(Stdio::null());
-        kernel::lead_a_session(&mut command, None, login.credentials.clone(), scene.directory())?;
+        kernel::set_session_leader(&mut command, None, login.credentials.clone(), host.directory())?;
         Ok(command)
     });
-    let mut child = begun.await.map_err(|e| format!("run {program}: {e}"))?;
+
+    let mut child = spawned.await.map_err(|e| format!("run {program}: {e}"))?;
     let group = Group(child.id());
     let ended = child.wait().await;
     drop(group);
@@ -305,11 +311,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_and_status_lines_are_read_as_they_are_written() {
+    fn urls_and_status_lines_are_parsed() {
         assert_eq!(split_url("http://h:8/a?b").unwrap(), ("h:8", "h:8".to_owned(), "/a?b"));
         assert_eq!(split_url("http://h").unwrap(), ("h", "h:80".to_owned(), "/"));
-        for wrong in ["https://h/", "h:8", "http://", "http://h/a b", "http://h/\r\nX: y"] {
-            assert!(split_url(wrong).is_err(), "{wrong:?}");
+        for invalid in ["https://h/", "h:8", "http://", "http://h/a b", "http://h/\r\nX: y"] {
+            assert!(split_url(invalid).is_err(), "{invalid:?}");
         }
         assert_eq!(status("HTTP/1.1 204 No Content\r"), Some(204));
         assert_eq!(status("HTTP/1.0 503\r"), Some(503));

@@ -35,12 +35,13 @@ impl Supervisor {
         let StandbyOrder { server, check, .. } = order;
         let mut environment = order.variables.clone();
         environment.entry("PATH".to_owned()).or_insert_with(|| DEFAULT_PATH.to_owned());
-        let own = [
+        let step_variables = [
             ("LEASEWARD_SERVER", server.as_str()),
             ("LEASEWARD_MACHINE", self.config.machine.as_str()),
             ("LEASEWARD_STEP", "standby_check"),
         ];
-        environment.extend(own.map(|(name, value)| (name.to_owned(), value.to_owned())));
+        environment.extend(step_variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
+
         // Only the latest run is kept, so that the output cannot displace the server's own log.
         let log = self.config.log_dir.join(format!("{server}.standby.out"));
         let program = Program {
@@ -55,10 +56,13 @@ impl Supervisor {
             reports_leftovers: false,
             timeout: Duration::from_millis(check.timeout_ms),
             log: log.clone(),
-            record: Files::of(&self.config.run_dir, server.as_str()).standby(),
+            record: Files::new(&self.config.run_dir, server.as_str()).standby(),
             guard: None,
         };
         let _ = spawn_blocking(move || std::fs::remove_file(log)).await;
+
+        // The check runs in its own task, which outlives a cancelled call. Dropping `cancel` makes that task kill the
+        // process tree.
         let cancel = Cancel(watch::Sender::new(BootInstant(u64::MAX)));
         let ended = spawn(program.run(Some(cancel.0.subscribe()))).await;
         ended.map_err(|error| error.to_string())?.map_err(|failure| failure.why)

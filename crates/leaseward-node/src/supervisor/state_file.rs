@@ -34,7 +34,7 @@ pub(crate) enum NodeManagerState {
 /// One line of the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Line {
-    pub(crate) word: NodeManagerState,
+    pub(crate) manager_state: NodeManagerState,
     /// Whether the server has been ready since it was started.
     pub(crate) started: bool,
     /// Whether the server failed before it became ready.
@@ -43,7 +43,7 @@ pub(crate) struct Line {
 
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let word = match self.word {
+        let name = match self.manager_state {
             NodeManagerState::Starting => "STARTING",
             NodeManagerState::Running => "RUNNING",
             NodeManagerState::ShuttingDown => "SHUTTING_DOWN",
@@ -55,7 +55,7 @@ impl fmt::Display for Line {
             NodeManagerState::FailedMigratable => "FAILED_MIGRATABLE",
         };
         let letter = |yes| if yes { 'Y' } else { 'N' };
-        writeln!(f, "{word}:{}:{}", letter(self.started), letter(self.failed))
+        writeln!(f, "{name}:{}:{}", letter(self.started), letter(self.failed))
     }
 }
 
@@ -69,10 +69,10 @@ type StateUpdate = (PathBuf, Vec<PathBuf>, Line);
 impl StateFile {
     /// Must be called inside the runtime.
     pub(crate) fn new() -> Self {
-        let (update, mut wanted) = watch::channel(None::<StateUpdate>);
+        let (update, mut update_rx) = watch::channel(None::<StateUpdate>);
         spawn(async move {
-            while wanted.changed().await.is_ok() {
-                let Some((path, mounts, line)) = wanted.borrow_and_update().clone() else { continue };
+            while update_rx.changed().await.is_ok() {
+                let Some((path, mounts, line)) = update_rx.borrow_and_update().clone() else { continue };
                 let written = spawn_blocking(move || write(&path, &mounts, line).map_err(|error| (path, error)));
                 if let Ok(Err((path, error))) = written.await {
                     warn!(path = %path.display(), %error, "cannot write a state file");
@@ -83,16 +83,16 @@ impl StateFile {
     }
 
     /// Queues a line for writing, unless it equals the previous one.
-    pub(crate) fn tell(&self, spec: &ServerSpec, line: Line) {
+    pub(crate) fn set(&self, spec: &ServerSpec, line: Line) {
         let Some(path) = &spec.state_file else { return };
         let path = PathBuf::from(path);
         let mounts: Vec<_> = spec.mounts.iter().map(|mount| PathBuf::from(&mount.at)).collect();
         let mounts = mounts.into_iter().filter(|at| path.starts_with(at)).collect();
         let update = Some((path, mounts, line));
         self.0.send_if_modified(|last| {
-            let news = *last != update;
+            let has_changed = *last != update;
             *last = update;
-            news
+            has_changed
         });
     }
 }
@@ -100,11 +100,11 @@ impl StateFile {
 fn write(path: &Path, mounts: &[PathBuf], line: Line) -> io::Result<()> {
     if !mounts.is_empty() {
         let table = mount::table()?;
-        let here = |at: &PathBuf| {
-            let place = mount::place(&at.to_string_lossy());
-            table.iter().any(|found| found.point == place)
+        let is_mounted = |at: &PathBuf| {
+            let mount_point = mount::resolve_point(&at.to_string_lossy());
+            table.iter().any(|mounted| mounted.point == mount_point)
         };
-        if !mounts.iter().all(here) {
+        if !mounts.iter().all(is_mounted) {
             return Ok(());
         }
     }
@@ -118,8 +118,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_are_those_of_the_node_manager() {
-        let line = |word, started, failed| Line { word, started, failed }.to_string();
+    fn lines_match_the_node_manager_format() {
+        let line = |manager_state, started, failed| Line { manager_state, started, failed }.to_string();
         assert_eq!(line(NodeManagerState::Running, true, false), "RUNNING:Y:N\n");
         assert_eq!(line(NodeManagerState::FailedNotRestartable, false, true), "FAILED_NOT_RESTARTABLE:N:Y\n");
         assert_eq!(line(NodeManagerState::ShuttingDown, true, false), "SHUTTING_DOWN:Y:N\n");
@@ -132,15 +132,15 @@ mod tests {
         let mut spec = ServerSpec::new(["x"]);
         spec.state_file = path.to_str().map(str::to_owned);
         let file = StateFile::new();
-        for word in [NodeManagerState::Starting, NodeManagerState::Running, NodeManagerState::Shutdown] {
-            file.tell(&spec, Line { word, started: true, failed: false });
+        for manager_state in [NodeManagerState::Starting, NodeManagerState::Running, NodeManagerState::Shutdown] {
+            file.set(&spec, Line { manager_state, started: true, failed: false });
         }
         drop(file);
         while fs::read_to_string(&path).unwrap_or_default() != "SHUTDOWN:Y:N\n" {
             tokio::task::yield_now().await;
         }
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
-        let line = Line { word: NodeManagerState::Running, started: true, failed: false };
+        let line = Line { manager_state: NodeManagerState::Running, started: true, failed: false };
         write(&path, &[dir.path().to_owned()], line).unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "SHUTDOWN:Y:N\n");
     }

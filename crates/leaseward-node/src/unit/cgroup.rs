@@ -26,12 +26,13 @@ pub(crate) struct Cgroup {
 
 impl Cgroup {
     /// Returns the cgroup that systemd will give a unit in a slice. It must be known before the unit starts.
-    pub(crate) fn of(unit: &str, slice: &str) -> Result<Self, String> {
+    pub(crate) fn for_unit(unit: &str, slice: &str) -> Result<Self, String> {
         let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("read {path}: {e}"));
         let legacy = "systemd does not use cgroup v2: boot with systemd.unified_cgroup_hierarchy=1";
         let mount = cgroup::mounted(&read("/proc/self/mounts")?).ok_or(legacy)?;
-        let of_init = read("/proc/1/cgroup")?;
-        let root = cgroup::own(&of_init).and_then(|own| own.strip_suffix("/init.scope")).ok_or(legacy)?;
+        let init_cgroups = read("/proc/1/cgroup")?;
+        let root =
+            cgroup::unified_path(&init_cgroups).and_then(|path| path.strip_suffix("/init.scope")).ok_or(legacy)?;
         Ok(Self { mount, name: name_of(root, slice, unit) })
     }
 
@@ -47,19 +48,19 @@ impl Cgroup {
         Self { name: format!("{}/{name}", self.name), ..self }
     }
 
-    /// Creates it, and moves this process into it.
+    /// Creates the cgroup, and moves this process into it.
     pub(crate) fn enter(&self) -> Result<(), String> {
         fs::create_dir(self.path())
             .and_then(|()| self.write("cgroup.procs", "0"))
             .map_err(|e| format!("enter the cgroup {}: {e}", self.name))
     }
 
-    /// Returns whether a process is in it; `None` if the process is gone.
+    /// Returns whether a process is in the cgroup; `None` if the process is gone.
     pub(crate) fn contains(&self, pid: u32) -> Option<bool> {
-        let all = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
+        let cgroups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
         // A zombie is shown in a deleted cgroup.
-        let own = cgroup::own(&all).filter(|own| !own.ends_with(" (deleted)"))?;
-        Some(Path::new(own).starts_with(&self.name))
+        let path = cgroup::unified_path(&cgroups).filter(|path| !path.ends_with(" (deleted)"))?;
+        Some(Path::new(path).starts_with(&self.name))
     }
 
     /// Returns whether the kernel reports that no process is left. An error proves nothing.
@@ -100,7 +101,12 @@ impl Cgroup {
                     let _ = kill(Pid::from_raw(pid.cast_signed()), Signal::SIGKILL);
                 }
                 open.extend(
-                    fs::read_dir(path).into_iter().flatten().flatten().map(|it| it.path()).filter(|it| it.is_dir()),
+                    fs::read_dir(path)
+                        .into_iter()
+                        .flatten()
+                        .flatten()
+                        .map(|entry| entry.path())
+                        .filter(|path| path.is_dir()),
                 );
             }
             if killed.len() == before {
@@ -134,7 +140,7 @@ mod tests {
     use crate::os::clock::BootInstant;
 
     #[test]
-    fn the_cgroup_of_a_unit_follows_from_its_slice() {
+    fn cgroup_of_a_unit_follows_from_its_slice() {
         for (root, slice, unit, expected) in [
             ("", "system.slice", "nginx.service", "/system.slice/nginx.service"),
             ("", "system-pg.slice", "pg@15-main.service", "/system.slice/system-pg.slice/pg@15-main.service"),
@@ -156,9 +162,9 @@ mod tests {
         fs::create_dir(path.join("inner")).unwrap();
         let script = "echo 0 >\"$0/inner/cgroup.procs\"; for _ in $(seq 2000); do setsid sleep 60 & done; wait";
         let mut shell = std::process::Command::new("sh").args(["-c", script]).arg(&path).spawn().unwrap();
-        let wait = |is_met: &dyn Fn() -> bool| {
+        let wait = |condition: &dyn Fn() -> bool| {
             let until = BootInstant::now() + Duration::from_secs(30);
-            while !is_met() {
+            while !condition() {
                 assert!(BootInstant::now() < until, "timed out");
                 std::thread::sleep(Duration::from_millis(1));
             }

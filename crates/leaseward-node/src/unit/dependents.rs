@@ -17,7 +17,7 @@ use super::systemd::{self, Properties};
 const DEPENDED_ON_BY: [&str; 5] = ["RequiredBy", "RequisiteOf", "BoundBy", "ConsistsOf", "PropagatesStopTo"];
 
 /// How long a command for dependents may delay a start or a failover.
-const TELL_WITHIN: Duration = Duration::from_secs(2);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A unit that belongs to a server's unit. It is recorded, so its encoding stays compatible.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,41 +45,42 @@ impl Dependent {
 /// Returns the dependents of a unit with their properties, also indirect ones, nearest first. Blocks.
 ///
 /// systemd lists only the units that it has loaded, which include the enabled and the running ones.
-pub(super) fn find(unit: &str, shown: &Properties) -> Result<Vec<(Dependent, Properties)>, String> {
-    let (mut seen, mut found) = (BTreeSet::from([unit.to_owned()]), Vec::new());
-    seen.extend(shown.list("Conflicts").into_iter().chain(shown.list("ConflictedBy")));
-    let mut open = direct(shown);
+pub(super) fn find(unit: &str, properties: &Properties) -> Result<Vec<(Dependent, Properties)>, String> {
+    let (mut visited, mut discovered) = (BTreeSet::from([unit.to_owned()]), Vec::new());
+    visited.extend(properties.list("Conflicts").into_iter().chain(properties.list("ConflictedBy")));
+    let mut open = direct(properties);
     while !open.is_empty() {
-        open.retain(|name| seen.insert(name.clone()));
+        open.retain(|name| visited.insert(name.clone()));
         // Another server has a lease of its own.
-        let next: Vec<_> = systemd::show_all(&open)?.into_iter().filter(|it| !it.is_server()).collect();
+        let next: Vec<_> = systemd::show_all(&open)?.into_iter().filter(|candidate| !candidate.is_server()).collect();
         open = next.iter().flat_map(direct).collect();
-        found.extend(next);
+        discovered.extend(next);
     }
 
-    let targets = |it: &Properties| it.pulled_in_by().into_iter().filter(|name| name.ends_with(".target"));
-    let reached = systemd::show_all(&Vec::from_iter(found.iter().flat_map(targets).collect::<BTreeSet<_>>()))?;
+    let targets =
+        |candidate: &Properties| candidate.pulled_in_by().into_iter().filter(|name| name.ends_with(".target"));
+    let reached = systemd::show_all(&Vec::from_iter(discovered.iter().flat_map(targets).collect::<BTreeSet<_>>()))?;
     // During a boot, the targets still have their start jobs.
-    let is_reached = |name: String| reached.iter().any(|it| it.get("Id") == name && !it.is_down());
-    let dependents = found.into_iter().map(|it| {
-        let unit = it.get("Id").to_owned();
-        let cgroup = unit.ends_with(".service").then(|| Cgroup::of(&unit, it.get("Slice"))).transpose()?;
-        let (is_enabled, stops_last) = (targets(&it).any(is_reached), shown.list("After").contains(&unit));
-        Ok((Dependent { unit, cgroup, is_enabled, stops_last }, it))
+    let is_reached = |name: String| reached.iter().any(|target| target.get("Id") == name && !target.is_down());
+    let dependents = discovered.into_iter().map(|candidate| {
+        let unit = candidate.get("Id").to_owned();
+        let cgroup = unit.ends_with(".service").then(|| Cgroup::for_unit(&unit, candidate.get("Slice"))).transpose()?;
+        let (is_enabled, stops_last) = (targets(&candidate).any(is_reached), properties.list("After").contains(&unit));
+        Ok((Dependent { unit, cgroup, is_enabled, stops_last }, candidate))
     });
     dependents.collect()
 }
 
-fn direct(shown: &Properties) -> Vec<String> {
-    let sockets = shown.list("TriggeredBy").into_iter().filter(|name| name.ends_with(".socket"));
+fn direct(properties: &Properties) -> Vec<String> {
+    let sockets = properties.list("TriggeredBy").into_iter().filter(|name| name.ends_with(".socket"));
     let is_guardable = |name: &String| {
         [".socket", ".timer", ".path"].iter().any(|suffix| name.ends_with(suffix)) || check_unit_name(name).is_ok()
     };
-    depending_on(shown).chain(sockets).filter(is_guardable).collect()
+    depending_on(properties).chain(sockets).filter(is_guardable).collect()
 }
 
-pub(super) fn depending_on(shown: &Properties) -> impl Iterator<Item = String> {
-    DEPENDED_ON_BY.into_iter().flat_map(|property| shown.list(property))
+pub(super) fn depending_on(properties: &Properties) -> impl Iterator<Item = String> {
+    DEPENDED_ON_BY.into_iter().flat_map(|property| properties.list(property))
 }
 
 /// Returns the dependents that the agent has found last. It needs neither systemd nor a disk.
@@ -98,9 +99,9 @@ pub(super) fn record(lease: &Lease, dependents: &[Dependent]) -> Result<(), Stri
 }
 
 /// Sends one `systemctl` command for several units, and ignores its result. Blocks.
-pub(crate) fn tell<'a>(command: &[&str], dependents: impl IntoIterator<Item = &'a Dependent>) {
-    let units: Vec<_> = dependents.into_iter().map(|it| it.unit.as_str()).collect();
+pub(crate) fn systemctl_all<'a>(command: &[&str], dependents: impl IntoIterator<Item = &'a Dependent>) {
+    let units: Vec<_> = dependents.into_iter().map(|dependent| dependent.unit.as_str()).collect();
     if !units.is_empty() {
-        let _ = systemd::call("systemctl", &[command, &["--"], &units].concat(), TELL_WITHIN);
+        let _ = systemd::call("systemctl", &[command, &["--"], &units].concat(), COMMAND_TIMEOUT);
     }
 }

@@ -48,15 +48,15 @@ pub(crate) fn is_paused(lease: &Lease) -> bool {
 }
 
 /// Tells init whether the server is paused. It fails silently before the run has begun, so repeat it.
-pub(crate) fn set_paused(lease: &Lease, wanted: bool) {
+pub(crate) fn set_paused(lease: &Lease, paused: bool) {
     let path = lease.directory().join("paused");
-    if is_paused(lease) != wanted {
-        let _ = if wanted { fs::write(path, "") } else { fs::remove_file(path) };
+    if is_paused(lease) != paused {
+        let _ = if paused { fs::write(path, "") } else { fs::remove_file(path) };
     }
 }
 
 /// Returns whether dpkg or rpm is at work. It takes no lock, but blocks if the disk does.
 pub(crate) fn is_package_manager_running() -> bool {
-    let is_locked = |file: File| fcntl_getlk(file, &Flock::from(FlockType::ReadLock)).is_ok_and(|it| it.is_some());
+    let is_locked = |file: File| fcntl_getlk(file, &Flock::from(FlockType::ReadLock)).is_ok_and(|lock| lock.is_some());
     PACKAGE_LOCKS.into_iter().any(|path| File::open(path).is_ok_and(is_locked))
 }

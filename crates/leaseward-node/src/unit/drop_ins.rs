@@ -59,12 +59,12 @@ impl DropIns {
     }
 }
 
-fn failed(doing: &str, path: &Path) -> impl FnOnce(io::Error) -> String {
-    move |error| format!("{doing} {}: {error}", path.display())
+fn failed(operation: &str, path: &Path) -> impl FnOnce(io::Error) -> String {
+    move |error| format!("{operation} {}: {error}", path.display())
 }
 
 /// Returns the guard of a server's unit.
-pub(crate) fn of_unit(unit: &str) -> String {
+pub(crate) fn unit_guard(unit: &str) -> String {
     let lease = Lease::on(unit);
     let (marker, variables) = (lease.marker(), lease.variables());
     let (marker, variables) = (marker.display(), variables.display());
@@ -94,7 +94,7 @@ pub(super) fn file_for(unit: &str) -> String {
 }
 
 /// Returns the guard of a dependent. A condition skips the start, whereas an assertion could fail a boot.
-pub(super) fn of_dependent(unit: &str) -> String {
+pub(super) fn dependent_guard(unit: &str) -> String {
     format!(
         "# Written by Leaseward. This unit belongs to {unit}, and starts only where that holds its lease.
 [Unit]
@@ -105,7 +105,7 @@ ConditionPathExists={}
 }
 
 /// Returns the guard of a unit that would mount or write to the server's disk.
-pub(super) fn of_disk_unit(unit: &str) -> String {
+pub(super) fn disk_unit_guard(unit: &str) -> String {
     let lease = Lease::on(unit);
     format!(
         "# Written by Leaseward. This unit uses the disk of {unit}, and starts only where that holds its lease.

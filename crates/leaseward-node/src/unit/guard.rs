@@ -46,13 +46,13 @@ pub struct UnitGuards {
 /// A unit after an attempt to guard it.
 pub(super) struct Guarded {
     /// Its `needs_guard` is left only if the attempt failed.
-    pub(super) found: UnitInspection,
+    pub(super) inspection: UnitInspection,
     pub(super) properties: Option<Properties>,
     setup: UnitSetup,
 }
 
 impl UnitGuards {
-    pub(crate) fn of(run_dir: &Path) -> Self {
+    pub(crate) fn new(run_dir: &Path) -> Self {
         let run_dir = fs::canonicalize(run_dir).unwrap_or_else(|_| run_dir.to_owned());
         Self { run_dir, drop_ins: DropIns(UNITS.into()) }
     }
@@ -62,14 +62,14 @@ impl UnitGuards {
     pub fn check(&self, unit: &str, server: Option<&UnitServer>) -> UnitStatus {
         let is_leased = || Lease::on(unit).directory().exists();
         let was_leased = is_leased();
-        let Guarded { found, properties, setup } = self.guard(unit, server);
+        let Guarded { inspection, properties, setup } = self.guard(unit, server);
 
         let mut status = UnitStatus::default();
-        let is_installed = properties.is_some_and(|it| it.get("LoadState") == "loaded");
-        status.is_unguarded = found.needs_guard && is_installed;
-        (status.fault, status.is_stray) = (found.fault, found.is_stray);
+        let is_installed = properties.is_some_and(|properties| properties.get("LoadState") == "loaded");
+        status.is_unguarded = inspection.needs_guard && is_installed;
+        (status.fault, status.is_stray) = (inspection.fault, inspection.is_stray);
         (status.hazard, status.timeouts) = (setup.hazards.into_iter().next(), setup.timeouts);
-        if !was_leased && !is_leased() && !found.is_stray {
+        if !was_leased && !is_leased() && !inspection.is_stray {
             status.stray_dependents = setup.running;
         }
         status
@@ -77,14 +77,15 @@ impl UnitGuards {
 
     /// Guards a unit. Without `server`, the guard keeps the name that it has, and covers the same disks.
     pub(super) fn guard(&self, unit: &str, server: Option<&UnitServer>) -> Guarded {
-        let _alone = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
-        let (found, properties) = inspect(unit);
-        let mut guarded = Guarded { found, properties, setup: UnitSetup::default() };
-        if guarded.found.needs_guard && nix::unistd::geteuid().is_root() {
+        let _lock = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+        let (inspection, properties) = inspect(unit);
+        let mut guarded = Guarded { inspection, properties, setup: UnitSetup::default() };
+        if guarded.inspection.needs_guard && rustix::process::geteuid().is_root() {
             match self.install(unit, server, &mut guarded) {
-                Ok(()) => guarded.found.needs_guard = false,
-                Err(why) => {
-                    guarded.found.fault = Some(format!("cannot keep {unit} from starting without the lease: {why}"));
+                Ok(()) => guarded.inspection.needs_guard = false,
+                Err(reason) => {
+                    guarded.inspection.fault =
+                        Some(format!("cannot keep {unit} from starting without the lease: {reason}"));
                 }
             }
         }
@@ -92,14 +93,14 @@ impl UnitGuards {
     }
 
     fn install(&self, unit: &str, server: Option<&UnitServer>, guarded: &mut Guarded) -> Result<(), String> {
-        let shown = guarded.properties.as_ref().ok_or("systemd did not respond")?;
-        let has_changed = self.write(unit, server.map(|it| it.name.as_str()))?;
+        let properties = guarded.properties.as_ref().ok_or("systemd did not respond")?;
+        let has_changed = self.write(unit, server.map(|server| server.name.as_str()))?;
         guarded.setup = match server {
-            Some(server) => UnitSetup::of(unit, shown, &server.mounts, &server.own_devices)?,
+            Some(server) => UnitSetup::new(unit, properties, &server.mounts, &server.own_devices)?,
             None => {
                 let mut disk_units = self.drop_ins.units_with(&drop_ins::file_for(unit));
                 disk_units.retain(|name| is_disk_unit(name));
-                UnitSetup { disk_units, ..UnitSetup::of(unit, shown, &[], &BTreeSet::new())? }
+                UnitSetup { disk_units, ..UnitSetup::new(unit, properties, &[], &BTreeSet::new())? }
             }
         };
         let has_changed = self.write_others(unit, &guarded.setup)? || has_changed;
@@ -107,8 +108,8 @@ impl UnitGuards {
         dependents::record(&Lease::on(unit), &guarded.setup.dependents)?;
 
         // A missing or masked unit loads its drop-ins when it appears.
-        let is_in_force = |shown: &Properties| shown.get("LoadState") != "loaded" || shown.is_server();
-        if !IS_RELOAD_DUE.load(Ordering::Relaxed) && is_in_force(shown) {
+        let is_in_force = |properties: &Properties| properties.get("LoadState") != "loaded" || properties.is_server();
+        if !IS_RELOAD_DUE.load(Ordering::Relaxed) && is_in_force(properties) {
             return Ok(());
         }
         let path = self.drop_ins.path(unit, GUARD_FILE);
@@ -117,7 +118,7 @@ impl UnitGuards {
         IS_RELOAD_DUE.store(false, Ordering::Relaxed);
 
         // The unit may have started before the guard took effect.
-        (guarded.found, guarded.properties) = inspect(unit);
+        (guarded.inspection, guarded.properties) = inspect(unit);
         match guarded.properties.as_ref().is_none_or(is_in_force) {
             true => Ok(()),
             false => Err(format!("systemd does not load {}", path.display())),
@@ -126,12 +127,12 @@ impl UnitGuards {
 
     /// Removes the guards that no server needs. Returns false if one has to stay until its run has ended.
     ///
-    /// A former candidate keeps its guard, or its next boot would start an enabled unit beside the server.
+    /// A former candidate keeps its guard, or its next boot would start an enabled unit in addition to the server.
     ///
     /// # Errors
     /// Why a guard could not be removed.
     pub fn remove_surplus(&self, orders: &UnitOrders) -> Result<bool, String> {
-        let _alone = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _lock = CHANGING.lock().unwrap_or_else(PoisonError::into_inner);
         let (leased, free): (Vec<_>, Vec<_>) =
             self.surplus(orders).into_iter().partition(|unit| Lease::on(unit).directory().exists());
         for unit in &free {
@@ -150,7 +151,8 @@ impl UnitGuards {
                 return false;
             };
             let mut servers = orders.others.iter().filter(|(_, other)| *other == unit).map(|(name, _)| name.as_str());
-            !orders.units.contains(unit) && !servers.any(|name| server_of(&text).is_none_or(|own| own == name))
+            !orders.units.contains(unit)
+                && !servers.any(|name| server_of(&text).is_none_or(|guarded_for| guarded_for == name))
         };
         self.drop_ins.units_with(GUARD_FILE).into_iter().filter(is_surplus).collect()
     }
@@ -162,7 +164,7 @@ impl UnitGuards {
     /// The run directory may have been moved behind a symbolic link since the guard was written.
     fn is_own(&self, text: &str) -> bool {
         let named =
-            text.lines().next().and_then(|it| it.strip_prefix(AGENT_LINE)?.strip_prefix('"')?.strip_suffix("\"."));
+            text.lines().next().and_then(|line| line.strip_prefix(AGENT_LINE)?.strip_prefix('"')?.strip_suffix("\"."));
         text.starts_with(&self.agent_line())
             || named.is_some_and(|path| fs::canonicalize(path).is_ok_and(|path| path == self.run_dir))
     }
@@ -175,20 +177,20 @@ impl UnitGuards {
             return Err(format!("{} is another agent's; delete it if that agent is gone", path.display()));
         }
         let server = server.or(server_of(&old)).map(|name| format!("{SERVER_LINE}{name}\n")).unwrap_or_default();
-        self.drop_ins.write(unit, GUARD_FILE, &[self.agent_line(), server, drop_ins::of_unit(unit)].concat())
+        self.drop_ins.write(unit, GUARD_FILE, &[self.agent_line(), server, drop_ins::unit_guard(unit)].concat())
     }
 
     /// Guards exactly the other units of a setup, and returns whether anything has changed.
     fn write_others(&self, unit: &str, setup: &UnitSetup) -> Result<bool, String> {
-        let dependents = setup.dependents.iter().map(|it| (&it.unit, drop_ins::of_dependent(unit)));
-        let disk_units = setup.disk_units.iter().map(|name| (name, drop_ins::of_disk_unit(unit)));
-        let (wanted, file): (BTreeMap<_, _>, _) = (dependents.chain(disk_units).collect(), drop_ins::file_for(unit));
+        let dependents = setup.dependents.iter().map(|dependent| (&dependent.unit, drop_ins::dependent_guard(unit)));
+        let disk_units = setup.disk_units.iter().map(|name| (name, drop_ins::disk_unit_guard(unit)));
+        let (desired, file): (BTreeMap<_, _>, _) = (dependents.chain(disk_units).collect(), drop_ins::file_for(unit));
 
         let mut has_changed = false;
-        for (other, text) in &wanted {
+        for (other, text) in &desired {
             has_changed |= self.drop_ins.write(other, &file, text)?;
         }
-        for other in self.drop_ins.units_with(&file).iter().filter(|other| !wanted.contains_key(other)) {
+        for other in self.drop_ins.units_with(&file).iter().filter(|other| !desired.contains_key(other)) {
             self.drop_ins.remove(other, &file)?;
             has_changed = true;
         }
@@ -212,11 +214,11 @@ mod tests {
     use super::*;
 
     fn agent(units: &Path, run_dir: impl AsRef<Path>) -> UnitGuards {
-        UnitGuards { drop_ins: DropIns(units.into()), ..UnitGuards::of(run_dir.as_ref()) }
+        UnitGuards { drop_ins: DropIns(units.into()), ..UnitGuards::new(run_dir.as_ref()) }
     }
 
     #[test]
-    fn an_agent_changes_only_its_own_guards() {
+    fn agent_changes_only_its_own_guards() {
         let dir = tempfile::tempdir().unwrap();
         let (ours, demo) = (agent(dir.path(), "/nowhere/agent"), agent(dir.path(), "/nowhere/agent\nRestart=always"));
         let (own_file, none) = (dir.path().join("b.service.d/override.conf"), UnitOrders::default());
@@ -236,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guard_is_still_its_agents_after_the_directory_has_moved_behind_a_link() {
+    fn guard_keeps_its_owner_when_the_directory_becomes_a_symlink() {
         let (units, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let (old, new) = (data.path().join("old"), data.path().join("new"));
         fs::create_dir(&old).unwrap();
@@ -246,7 +248,7 @@ mod tests {
     }
 
     #[test]
-    fn a_former_candidate_keeps_the_guard_while_its_own_server_exists() {
+    fn former_candidate_keeps_the_guard_while_its_own_server_exists() {
         let dir = tempfile::tempdir().unwrap();
         let ours = agent(dir.path(), "/nowhere/agent");
         ours.write("a.service", Some("web")).unwrap();

@@ -30,7 +30,7 @@ pub fn inspect_unit(unit: &str) -> UnitInspection {
 
 /// Also returns the unit's properties, if systemd gave them.
 pub(super) fn inspect(unit: &str) -> (UnitInspection, Option<Properties>) {
-    let failed = |why: String| (UnitInspection { fault: Some(why), ..UnitInspection::default() }, None);
+    let failed = |reason: String| (UnitInspection { fault: Some(reason), ..UnitInspection::default() }, None);
     if !systemd::is_booted() {
         return failed(format!("{unit} needs systemd, which is not this machine's init: leave it out of `candidates`"));
     }
@@ -38,21 +38,21 @@ pub(super) fn inspect(unit: &str) -> (UnitInspection, Option<Properties>) {
     // The lease may begin or end during the call.
     let is_leased = || Lease::on(unit).directory().exists();
     let was_leased = is_leased();
-    let shown = systemd::show(unit);
+    let queried = systemd::show(unit);
     let is_unleased = !was_leased && !is_leased();
 
-    let not_root = (!nix::unistd::geteuid().is_root()).then(|| format!("{unit} needs root: run the agent as root"));
-    let properties = match shown {
+    let not_root = (!rustix::process::geteuid().is_root()).then(|| format!("{unit} needs root: run the agent as root"));
+    let properties = match queried {
         Ok(properties) => properties,
-        Err(why) => return failed(not_root.unwrap_or(why)),
+        Err(reason) => return failed(not_root.unwrap_or(reason)),
     };
-    let mut found = judge(unit, &properties);
-    found.is_stray &= is_unleased;
-    found.fault = not_root.or(found.fault).or_else(|| Cgroup::of(unit, properties.get("Slice")).err());
-    (found, Some(properties))
+    let mut inspection = evaluate(unit, &properties);
+    inspection.is_stray &= is_unleased;
+    inspection.fault = not_root.or(inspection.fault).or_else(|| Cgroup::for_unit(unit, properties.get("Slice")).err());
+    (inspection, Some(properties))
 }
 
-fn judge(unit: &str, properties: &Properties) -> UnitInspection {
+fn evaluate(unit: &str, properties: &Properties) -> UnitInspection {
     let delegate = properties.commands().iter().find_map(|argv| unit_delegate(argv));
     let is_stray = properties.is_active() || properties.get("ActiveState") == "activating";
     let fault = match properties.get("LoadState") {
@@ -60,7 +60,7 @@ fn judge(unit: &str, properties: &Properties) -> UnitInspection {
         "masked" => Some(format!("{unit} is masked: run `systemctl unmask {unit}`")),
         "loaded" => match misuse(unit, properties) {
             // A guard would stop a unit that can never be this server.
-            Some(why) => return UnitInspection { fault: Some(why), ..UnitInspection::default() },
+            Some(reason) => return UnitInspection { fault: Some(reason), ..UnitInspection::default() },
             None => None,
         },
         _ => Some(format!("{unit} cannot be loaded: run `systemd-analyze verify {unit}`")),
@@ -76,7 +76,7 @@ fn misuse(unit: &str, properties: &Properties) -> Option<String> {
     }
 
     let does_nothing = |argv: &Vec<String>| {
-        argv.first().and_then(|program| program.rsplit('/').next()).is_none_or(|it| EMPTY_PROGRAMS.contains(&it))
+        argv.first().and_then(|program| program.rsplit('/').next()).is_none_or(|name| EMPTY_PROGRAMS.contains(&name))
     };
     if properties.commands().iter().all(does_nothing) {
         let parts: Vec<_> = properties.get("ConsistsOf").split_whitespace().collect();
@@ -99,16 +99,16 @@ mod tests {
     use super::*;
 
     /// Earlier lines win, so `changes` override a plain daemon.
-    fn judged(command: &str, changes: &str) -> UnitInspection {
+    fn evaluated(command: &str, changes: &str) -> UnitInspection {
         let exec = format!("ExecStart={{ path=/x ; argv[]={command} ; ignore_errors=no ; start_time=[n/a] ; pid=0 }}");
         let usual = "Id=a.service\nLoadState=loaded\nActiveState=inactive\nType=forking\nRemainAfterExit=no";
-        judge("a.service", &Properties(format!("{}\n{exec}\n{usual}", changes.replace(", ", "\n"))))
+        evaluate("a.service", &Properties(format!("{}\n{exec}\n{usual}", changes.replace(", ", "\n"))))
     }
 
     #[test]
-    fn a_unit_that_cannot_be_a_server_is_explained() {
+    fn unsuitable_unit_is_rejected_with_a_reason() {
         let nginx = "/usr/sbin/nginx -g daemon on; master_process on;";
-        assert_eq!(judged(nginx, ""), UnitInspection { needs_guard: true, ..UnitInspection::default() });
+        assert_eq!(evaluated(nginx, ""), UnitInspection { needs_guard: true, ..UnitInspection::default() });
         for (command, changes, expected, needs_guard) in [
             ("", "LoadState=not-found", "is not installed", true),
             ("", "LoadState=masked", "systemctl unmask a.service", true),
@@ -119,14 +119,17 @@ mod tests {
             ("/usr/bin/backup", "Type=oneshot", "with a timer", false),
             (nginx, "RefuseManualStop=yes", "RefuseManualStop=yes", false),
         ] {
-            let found = judged(command, changes);
-            assert!(found.fault.as_ref().is_some_and(|why| why.contains(expected)), "{changes}: {found:?}");
-            assert_eq!(found.needs_guard, needs_guard, "{changes}");
+            let inspection = evaluated(command, changes);
+            assert!(
+                inspection.fault.as_ref().is_some_and(|reason| reason.contains(expected)),
+                "{changes}: {inspection:?}"
+            );
+            assert_eq!(inspection.needs_guard, needs_guard, "{changes}");
         }
     }
 
     #[test]
-    fn a_running_unit_is_a_stray_even_if_it_was_masked_since() {
+    fn running_unit_is_a_stray_even_if_it_was_masked_since() {
         for (changes, expected) in [
             ("ActiveState=active", true),
             ("ActiveState=activating", true),
@@ -134,12 +137,12 @@ mod tests {
             ("ActiveState=deactivating", false),
             ("ActiveState=failed", false),
         ] {
-            assert_eq!(judged("/usr/bin/a", changes).is_stray, expected, "{changes}");
+            assert_eq!(evaluated("/usr/bin/a", changes).is_stray, expected, "{changes}");
         }
     }
 
     #[test]
-    fn a_container_outside_the_units_cgroup_is_noticed() {
+    fn container_outside_the_units_cgroup_is_detected() {
         for (command, expected) in [
             ("/usr/bin/docker run --rm web", Some("docker")),
             ("/bin/sh -c exec virsh start vm", Some("virsh")),
@@ -148,7 +151,7 @@ mod tests {
             ("/usr/bin/podman run --cgroups split web", None),
             ("/usr/bin/docker run web --cgroups=split", Some("docker")),
         ] {
-            assert_eq!(judged(command, "").delegate, expected, "{command}");
+            assert_eq!(evaluated(command, "").delegate, expected, "{command}");
         }
     }
 }

@@ -131,7 +131,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_path_is_escaped_as_systemd_does_it() {
+    fn path_is_escaped_as_systemd_does_it() {
         let escaped = ["/", "/srv//db/", "/.a/b.c-d é"].map(|path| escape_path(Path::new(path)));
         assert_eq!(escaped, ["-", "srv-db", r"\x2ea-b.c\x2dd\x20\xc3\xa9"]);
     }

@@ -15,7 +15,7 @@ use crate::os::clock::BootInstant;
 use crate::os::lock::lock;
 
 /// How long the agent waits for killed processes, and for systemd, before it reports them or goes on without it.
-const ENDS_WITHIN: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 const POLL: Duration = Duration::from_millis(5);
 
@@ -41,8 +41,8 @@ impl UnitRun {
     ///
     /// With `may_adopt`, a unit that already runs is accepted. The shim then puts it under the lease.
     pub(crate) fn prepare(unit: &str, run_dir: &Path, may_adopt: bool) -> Result<Self, String> {
-        // Its last commands would kill the new run.
-        let (lease, until) = (Lease::on(unit), BootInstant::now() + systemd::RESPONDS_WITHIN);
+        // The cleanup commands of the previous lease unit would kill the new run.
+        let (lease, until) = (Lease::on(unit), BootInstant::now() + systemd::RESPONSE_TIMEOUT);
         while lease.directory().exists() || lease.lock().exists() && !is_released(&lease)? {
             if BootInstant::now() > until {
                 return Err(format!(
@@ -53,17 +53,17 @@ impl UnitRun {
             std::thread::sleep(POLL * 4);
         }
 
-        let Guarded { found, properties, .. } = UnitGuards::of(run_dir).guard(unit, None);
-        found.fault.map_or(Ok(()), Err)?;
-        if found.is_stray && !may_adopt {
+        let Guarded { inspection, properties, .. } = UnitGuards::new(run_dir).guard(unit, None);
+        inspection.fault.map_or(Ok(()), Err)?;
+        if inspection.is_stray && !may_adopt {
             return Err(format!("{unit} already runs without its mounts: run `systemctl stop {unit}`"));
         }
-        let slice = properties.as_ref().map_or("", |it| it.get("Slice"));
+        let slice = properties.as_ref().map_or("", |properties| properties.get("Slice"));
         Ok(Self {
             unit: unit.to_owned(),
-            cgroup: Cgroup::of(unit, slice)?,
-            context: Cgroup::of(&lease.unit(), "system.slice")?.child("context"),
-            delegates: found.delegate.is_some(),
+            cgroup: Cgroup::for_unit(unit, slice)?,
+            context: Cgroup::for_unit(&lease.unit(), "system.slice")?.child("context"),
+            delegates: inspection.delegate.is_some(),
             shim_arguments: Vec::new(),
             inherits_start_timeout: false,
         })
@@ -81,7 +81,7 @@ impl UnitRun {
     pub(crate) fn kill(&self) {
         self.cgroup.kill();
         self.context.kill();
-        dependents::recorded(&self.lease()).iter().flat_map(|it| &it.cgroup).for_each(Cgroup::kill);
+        dependents::recorded(&self.lease()).iter().flat_map(|dependent| &dependent.cgroup).for_each(Cgroup::kill);
     }
 
     /// Kills what is left, and returns once the kernel reports that it is gone. Blocks.
@@ -91,12 +91,14 @@ impl UnitRun {
 
         // A start job that is under way could spawn its next command. If systemd is stuck, it cannot; once it
         // continues, it runs the lease unit's cleanup.
-        let ask = |verb| systemd::call("systemctl", &[verb, systemd::STOP_AT_ONCE, "--", &self.unit], ENDS_WITHIN);
-        let (has_stopped, dependents) = (ask("stop").is_ok(), self.dependents_to_stop());
-        dependents::tell(&["stop", systemd::STOP_AT_ONCE], &dependents);
+        let systemctl =
+            |verb| systemd::call("systemctl", &[verb, systemd::STOP_AT_ONCE, "--", &self.unit], STOP_TIMEOUT);
+        let has_stopped = systemctl("stop").is_ok();
+        let dependents = self.dependents_to_stop();
+        dependents::systemctl_all(&["stop", systemd::STOP_AT_ONCE], &dependents);
 
-        let until = BootInstant::now() + ENDS_WITHIN;
-        let cgroups = dependents.iter().flat_map(|it| &it.cgroup).chain([&self.cgroup, &self.context]);
+        let until = BootInstant::now() + STOP_TIMEOUT;
+        let cgroups = dependents.iter().flat_map(|dependent| &dependent.cgroup).chain([&self.cgroup, &self.context]);
         while !cgroups.clone().all(Cgroup::is_empty) {
             if BootInstant::now() > until {
                 return Err(format!(
@@ -110,18 +112,20 @@ impl UnitRun {
 
         // Otherwise the machine would count as degraded, and systemd's start limit would overrule the restart policy.
         if has_stopped {
-            let _ = ask("reset-failed");
-            dependents::tell(&["reset-failed"], &dependents);
+            let _ = systemctl("reset-failed");
+            dependents::systemctl_all(&["reset-failed"], &dependents);
         }
         Ok(())
     }
 }
 
 /// Stops a unit during a hand-over, if its init is from a release that would wait for the hand-over instead. Blocks.
-pub(crate) fn help_earlier_init(unit: &str) {
+pub(crate) fn stop_for_legacy_init(unit: &str) {
     let lease = Lease::on(unit);
     if Downtime::read(&lease).is_none() && systemd::is_handing_over() {
-        for dependent in dependents::recorded(&lease).iter().filter(|it| it.cgroup.is_some() && !it.stops_last) {
+        for dependent in
+            dependents::recorded(&lease).iter().filter(|dependent| dependent.cgroup.is_some() && !dependent.stops_last)
+        {
             let _ = systemd::systemctl(&["stop", systemd::STOP_IN_ORDER, "--", &dependent.unit]);
         }
         let _ = systemd::systemctl(&["stop", "--no-block", systemd::STOP_AT_ONCE, "--", unit]);

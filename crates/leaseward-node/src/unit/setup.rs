@@ -13,7 +13,7 @@ use super::dependents::{self, Dependent};
 use super::names::escape_path;
 use super::systemd::{self, Properties};
 use crate::resources::mount::fstab::{self, is_same_disk};
-use crate::resources::mount::{device, place};
+use crate::resources::mount::{device, resolve_point};
 
 /// The templates that write to a disk before systemd mounts it.
 const DISK_SERVICES: [&str; 2] = ["systemd-fsck@", "systemd-makefs@"];
@@ -21,7 +21,7 @@ const DISK_SERVICES: [&str; 2] = ["systemd-fsck@", "systemd-makefs@"];
 /// The longest name that a unit can have.
 const NAME_BYTES_MAX: usize = 253;
 
-/// The surroundings of a unit on this machine. Each text ends with its fix.
+/// The dependents, disk units and hazards of a unit on this machine. Each text ends with its fix.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct UnitSetup {
     /// What the guard cannot make safe.
@@ -37,62 +37,64 @@ pub struct UnitSetup {
     pub(super) disk_units: BTreeSet<String>,
 }
 
-/// Inspects the surroundings of a unit whose server has these mounts. Blocks, but not indefinitely.
+/// Inspects the dependents and disk units of a unit whose server has these mounts. Blocks, but not indefinitely.
 ///
 /// # Errors
-/// Why systemd gave no answer.
+/// Why systemd did not respond.
 pub fn inspect_setup(unit: &str, mounts: &[Mount]) -> Result<UnitSetup, String> {
-    let shown = systemd::show(unit)?;
-    let mut setup = UnitSetup::of(unit, &shown, mounts, &BTreeSet::new())?;
-    setup.warnings.extend(loose_helpers(unit, &shown, &setup.dependents)?);
+    let properties = systemd::show(unit)?;
+    let mut setup = UnitSetup::new(unit, &properties, mounts, &BTreeSet::new())?;
+    setup.warnings.extend(unbound_helpers(unit, &properties, &setup.dependents)?);
     Ok(setup)
 }
 
 impl UnitSetup {
     /// One of `own_devices` is left to `/etc/fstab` if that mounts it at boot: other programs may use it on a standby.
-    pub(super) fn of(
+    pub(super) fn new(
         unit: &str,
-        shown: &Properties,
+        properties: &Properties,
         mounts: &[Mount],
         own_devices: &BTreeSet<String>,
     ) -> Result<Self, String> {
-        let timeouts = (shown.get("LoadState") == "loaded").then(|| shown.timeouts());
+        let timeouts = (properties.get("LoadState") == "loaded").then(|| properties.timeouts());
         let mut setup = Self { timeouts, ..Self::default() };
-        let dependents = dependents::find(unit, shown)?;
-        setup.add_dependents(unit, shown, &dependents);
+        let dependents = dependents::find(unit, properties)?;
+        setup.add_dependents(unit, properties, &dependents);
 
         let fstab = fstab::read();
-        let is_left = |disk: &Mount| {
-            own_devices.contains(&disk.device) && fstab.iter().any(|it| it.is_mounted_at_boot() && it.overlaps(disk))
+        let is_left_to_fstab = |disk: &Mount| {
+            own_devices.contains(&disk.device)
+                && fstab.iter().any(|entry| entry.is_mounted_at_boot() && entry.overlaps(disk))
         };
-        let disks: Vec<_> = mounts.iter().filter(|mount| is_exclusive_disk(mount) && !is_left(mount)).collect();
+        let disks: Vec<_> =
+            mounts.iter().filter(|mount| is_exclusive_disk(mount) && !is_left_to_fstab(mount)).collect();
         if !disks.is_empty() {
-            let all = [shown].into_iter().chain(dependents.iter().map(|(_, shown)| shown));
+            let all_properties = [properties].into_iter().chain(dependents.iter().map(|(_, properties)| properties));
             let pulled_in: BTreeSet<_> =
-                all.flat_map(Properties::pulls_in).filter(|name| name.ends_with("mount")).collect();
+                all_properties.flat_map(Properties::pulls_in).filter(|name| name.ends_with("mount")).collect();
             setup.add_disks(unit, &disks, &fstab, &systemd::show_all(&Vec::from_iter(pulled_in))?);
         }
         Ok(setup)
     }
 
-    fn add_dependents(&mut self, unit: &str, shown: &Properties, dependents: &[(Dependent, Properties)]) {
-        let all = [shown].into_iter().chain(dependents.iter().map(|(_, shown)| shown));
-        if all.flat_map(dependents::depending_on).any(|name| name == "leaseward.service") {
+    fn add_dependents(&mut self, unit: &str, properties: &Properties, dependents: &[(Dependent, Properties)]) {
+        let all_properties = [properties].into_iter().chain(dependents.iter().map(|(_, properties)| properties));
+        if all_properties.flat_map(dependents::depending_on).any(|name| name == "leaseward.service") {
             self.hazards.push(format!("leaseward.service stops when {unit} does: remove that dependency"));
         }
-        for (dependent, shown) in dependents {
+        for (dependent, properties) in dependents {
             let name = &dependent.unit;
-            if shown.get("RefuseManualStop") == "yes" {
+            if properties.get("RefuseManualStop") == "yes" {
                 let fix = format!("override that with `systemctl edit {name}`");
                 self.hazards.push(format!("{name} must stop with {unit}, but has RefuseManualStop=yes: {fix}"));
             }
-            if let Some(program) = shown.commands().iter().find_map(|argv| unit_delegate(argv)) {
+            if let Some(program) = properties.commands().iter().find_map(|argv| unit_delegate(argv)) {
                 self.warnings.push(format!(
                     "{name} depends on {unit} and uses {program}, whose work runs outside the fence: run a container \
                      with `podman run --cgroups=split`"
                 ));
             }
-            if dependent.cgroup.as_ref().is_some_and(|cgroup| !cgroup.is_empty()) && shown.is_active() {
+            if dependent.cgroup.as_ref().is_some_and(|cgroup| !cgroup.is_empty()) && properties.is_active() {
                 self.running.push(name.clone());
             }
             self.dependents.push(dependent.clone());
@@ -103,7 +105,7 @@ impl UnitSetup {
         let mount_unit = |at: &Path| format!("{}.mount", escape_path(at));
         for disk in disks {
             // These are guarded by name, so that a later entry in fstab is covered from the start.
-            let point = place(&disk.at);
+            let point = resolve_point(&disk.at);
             self.disk_units.extend([&point, Path::new(&disk.at)].map(mount_unit));
 
             for entry in fstab.iter().filter(|entry| entry.overlaps(disk)) {
@@ -120,14 +122,19 @@ impl UnitSetup {
                 }
             }
 
-            for shown in pulled_in {
-                let (name, at) = (shown.get("Id"), Path::new(shown.get("Where")));
-                let is_in_place = disks.iter().any(|disk| place(&disk.at) == at);
-                if at != point && (is_in_place || !is_same_disk(shown.get("What"), &disk.device)) {
+            for properties in pulled_in {
+                let (name, at) = (properties.get("Id"), Path::new(properties.get("Where")));
+                let is_in_place = disks.iter().any(|disk| resolve_point(&disk.at) == at);
+                if at != point && (is_in_place || !is_same_disk(properties.get("What"), &disk.device)) {
                     continue;
                 }
-                self.disk_units
-                    .extend(shown.pulls_in().into_iter().filter(|it| is_disk_service(it)).chain([name.to_owned()]));
+                self.disk_units.extend(
+                    properties
+                        .pulls_in()
+                        .into_iter()
+                        .filter(|service| is_disk_service(service))
+                        .chain([name.to_owned()]),
+                );
                 if name.ends_with(".automount") {
                     self.hazards.push(format!("{unit} needs {name}, which mounts on every access: remove that unit"));
                 } else if !is_in_place {
@@ -154,23 +161,23 @@ pub(super) fn is_disk_unit(name: &str) -> bool {
 }
 
 /// Warns of the services, timers and paths that only this unit starts, and that nothing stops with it.
-fn loose_helpers(unit: &str, shown: &Properties, dependents: &[Dependent]) -> Result<Vec<String>, String> {
-    let mut services = shown.pulls_in();
+fn unbound_helpers(unit: &str, properties: &Properties, dependents: &[Dependent]) -> Result<Vec<String>, String> {
+    let mut services = properties.pulls_in();
     services.retain(|name| {
-        [".service", ".timer", ".path"].iter().any(|it| name.ends_with(it))
-            && dependents.iter().all(|it| it.unit != *name)
+        [".service", ".timer", ".path"].iter().any(|suffix| name.ends_with(suffix))
+            && dependents.iter().all(|dependent| dependent.unit != *name)
     });
-    let is_loose = |it: &&Properties| {
-        it.get("LoadState") == "loaded"
-            && it.get("Type") != "oneshot"
-            && it.pulled_in_by().iter().all(|name| name == unit)
-            && !it.is_server()
+    let is_unbound = |helper: &&Properties| {
+        helper.get("LoadState") == "loaded"
+            && helper.get("Type") != "oneshot"
+            && helper.pulled_in_by().iter().all(|name| name == unit)
+            && !helper.is_server()
     };
-    let warning = |it: &Properties| {
-        let name = it.get("Id");
+    let warning = |helper: &Properties| {
+        let name = helper.get("Id");
         format!("{unit} starts {name}, which can then run on two machines: add PartOf={unit} to it")
     };
-    Ok(systemd::show_all(&services)?.iter().filter(is_loose).map(warning).collect())
+    Ok(systemd::show_all(&services)?.iter().filter(is_unbound).map(warning).collect())
 }
 
 #[cfg(test)]
@@ -199,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn an_automount_and_a_second_mount_cannot_be_made_safe() {
+    fn automount_and_a_second_mount_cannot_be_made_safe() {
         for (fstab, pulled_in, hazard, warning) in [
             ("/dev/no-db /no/db ext4 noauto", "Id=no-db.mount, Where=/no/db, What=/dev/no-db", "", ""),
             ("/dev/no-db /no/db ext4 defaults", "", "", "mount -a"),
@@ -208,8 +215,8 @@ mod tests {
             ("", "Id=mnt.mount, Where=/mnt, What=/dev/no-db", "a second mount", ""),
         ] {
             let setup = with_disk(fstab, &[pulled_in]);
-            for (found, expected) in [(setup.hazards.concat(), hazard), (setup.warnings.concat(), warning)] {
-                assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{fstab}: {found}");
+            for (actual, expected) in [(setup.hazards.concat(), hazard), (setup.warnings.concat(), warning)] {
+                assert!(actual.contains(expected) && actual.is_empty() == expected.is_empty(), "{fstab}: {actual}");
             }
         }
     }

@@ -17,7 +17,7 @@ use super::names::GUARD_FILE;
 use crate::os::output::with_output;
 
 /// How long systemd may take to respond. A `daemon-reload` on a busy machine delays it by seconds.
-pub(crate) const RESPONDS_WITHIN: Duration = Duration::from_secs(20);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const PROPERTIES: &str = "Id,LoadState,ActiveState,Result,Job,Type,RemainAfterExit,ExecStart,Slice,ControlGroup,MainPID,\
                           ExecMainCode,ExecMainStatus,DropInPaths,ConsistsOf,RefuseManualStart,RefuseManualStop,\
@@ -70,7 +70,7 @@ pub(crate) fn call(name: &str, arguments: &[&str], timeout: Duration) -> Result<
 
 /// Runs `systemctl`.
 pub(crate) fn systemctl(arguments: &[&str]) -> Result<String, String> {
-    call("systemctl", arguments, RESPONDS_WITHIN)
+    call("systemctl", arguments, RESPONSE_TIMEOUT)
 }
 
 /// Returns the properties of a unit, also of one that does not exist.
@@ -89,7 +89,7 @@ pub(crate) fn show_all(units: &[String]) -> Result<Vec<Properties>, String> {
 
 /// Returns whether systemd is stopping the unit that runs the hand-over.
 pub(crate) fn is_handing_over() -> bool {
-    show("leaseward-shutdown.service").is_ok_and(|shown| shown.has_job())
+    show("leaseward-shutdown.service").is_ok_and(|properties| properties.has_job())
 }
 
 /// Reads a time such as `1min 30s`. Anything else, such as `infinity`, is no limit.
@@ -117,22 +117,22 @@ fn millis(text: &str) -> u64 {
 pub(crate) struct Properties(pub(super) String);
 
 impl Properties {
-    fn all(&self, name: &str) -> impl Iterator<Item = &str> {
+    fn values(&self, name: &str) -> impl Iterator<Item = &str> {
         self.0.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix('='))
     }
 
     /// Returns a property, or nothing if systemd omitted it.
     pub(crate) fn get(&self, name: &str) -> &str {
-        self.all(name).next().unwrap_or_default()
+        self.values(name).next().unwrap_or_default()
     }
 
     /// Returns the units in a property. systemctl quotes a name that has a backslash.
     pub(crate) fn list(&self, name: &str) -> Vec<String> {
-        let plain = |word: &str| match word.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
+        let unquote = |word: &str| match word.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')) {
             Some(quoted) => quoted.replace(r"\\", r"\"),
             None => word.to_owned(),
         };
-        self.get(name).split_whitespace().map(plain).collect()
+        self.get(name).split_whitespace().map(unquote).collect()
     }
 
     /// Returns the units that systemd starts together with this one.
@@ -156,7 +156,7 @@ impl Properties {
     /// Returns the words of each `ExecStart=` line. systemd does not show their quoting.
     pub(crate) fn commands(&self) -> Vec<Vec<String>> {
         let lines =
-            self.all("ExecStart").filter_map(|line| line.split_once("argv[]=")?.1.split(" ; ignore_errors=").next());
+            self.values("ExecStart").filter_map(|line| line.split_once("argv[]=")?.1.split(" ; ignore_errors=").next());
         lines.map(|line| line.split_whitespace().map(str::to_owned).collect()).collect()
     }
 

@@ -22,49 +22,51 @@ pub(crate) const LINK: &str = "eth0";
 /// Namespaces with a bridge between them, removed when dropped, whatever happened.
 pub(crate) struct Net {
     name: String,
-    spaces: Vec<String>,
+    namespaces: Vec<String>,
 }
 
 impl Net {
     /// Makes the machines `a` (10.9.0.1, fd09::1), `b` (…2) and `c` (…3) and a bridge between them.
     pub(crate) fn new() -> Self {
-        static MADE: AtomicU32 = AtomicU32::new(0);
-        let name = format!("lw{}-{}", std::process::id(), MADE.fetch_add(1, Ordering::Relaxed));
-        let mut net = Self { name, spaces: Vec::new() };
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        let name = format!("lw{}-{}", std::process::id(), NEXT_ID.fetch_add(1, Ordering::Relaxed));
+        let mut net = Self { name, namespaces: Vec::new() };
         let hub = net.add("hub");
         ip(&["-n", &hub, "link", "add", "br0", "type", "bridge", "mcast_snooping", "0"]);
         ip(&["-n", &hub, "link", "set", "br0", "up"]);
         for (machine, number) in [("a", 1), ("b", 2), ("c", 3)] {
-            let space = net.add(machine);
-            ip(&["-n", &hub, "link", "add", "name", machine, "type", "veth", "peer", "name", LINK, "netns", &space]);
+            let namespace = net.add(machine);
+            ip(&[
+                "-n", &hub, "link", "add", "name", machine, "type", "veth", "peer", "name", LINK, "netns", &namespace,
+            ]);
             ip(&["-n", &hub, "link", "set", "dev", machine, "master", "br0", "up"]);
-            ip(&["-n", &space, "link", "set", "lo", "up"]);
-            ip(&["-n", &space, "link", "set", LINK, "up"]);
-            ip(&["-n", &space, "addr", "add", &format!("10.9.0.{number}/24"), "dev", LINK]);
-            ip(&["-n", &space, "addr", "add", &format!("fd09::{number}/64"), "dev", LINK, "nodad"]);
+            ip(&["-n", &namespace, "link", "set", "lo", "up"]);
+            ip(&["-n", &namespace, "link", "set", LINK, "up"]);
+            ip(&["-n", &namespace, "addr", "add", &format!("10.9.0.{number}/24"), "dev", LINK]);
+            ip(&["-n", &namespace, "addr", "add", &format!("fd09::{number}/64"), "dev", LINK, "nodad"]);
         }
         net
     }
 
     fn add(&mut self, machine: &str) -> String {
-        let space = self.space(machine);
-        ip(&["netns", "add", &space]);
-        self.spaces.push(space.clone());
-        space
+        let namespace = self.namespace(machine);
+        ip(&["netns", "add", &namespace]);
+        self.namespaces.push(namespace.clone());
+        namespace
     }
 
-    pub(crate) fn space(&self, machine: &str) -> String {
+    pub(crate) fn namespace(&self, machine: &str) -> String {
         format!("{}-{machine}", self.name)
     }
 
     /// Changes a machine's addresses by hand.
     pub(crate) fn ip(&self, machine: &str, arguments: &[&str]) -> String {
-        ip(&[&["-n", &self.space(machine)], arguments].concat())
+        ip(&[&["-n", &self.namespace(machine)], arguments].concat())
     }
 
     /// Runs a command on a machine.
     pub(crate) fn run(&self, machine: &str, command: &[&str]) {
-        ip(&[&["netns", "exec", &self.space(machine)], command].concat());
+        ip(&[&["netns", "exec", &self.namespace(machine)], command].concat());
     }
 
     /// Disconnects a machine. It keeps its addresses, just as one without power stays in its neighbours' caches.
@@ -73,39 +75,39 @@ impl Net {
     }
 
     /// Returns a machine's line about an address: its prefix and its interface.
-    pub(crate) fn shown(&self, machine: &str, address: &str) -> Option<String> {
-        let shown = self.ip(machine, &["-o", "addr", "show"]);
-        shown.lines().find(|line| line.contains(&format!(" {address}/"))).map(str::to_owned)
+    pub(crate) fn address_line(&self, machine: &str, address: &str) -> Option<String> {
+        let output = self.ip(machine, &["-o", "addr", "show"]);
+        output.lines().find(|line| line.contains(&format!(" {address}/"))).map(str::to_owned)
     }
 
     /// Returns for how many seconds a machine still has an address.
     pub(crate) fn lifetime(&self, machine: &str, address: &str) -> u32 {
-        let shown = self.shown(machine, address).unwrap();
-        shown.split_once(" valid_lft ").unwrap().1.split_once("sec").unwrap().0.parse().unwrap()
+        let output = self.address_line(machine, address).unwrap();
+        output.split_once(" valid_lft ").unwrap().1.split_once("sec").unwrap().0.parse().unwrap()
     }
 
     pub(crate) fn mac(&self, machine: &str) -> String {
-        let shown = self.ip(machine, &["-o", "link", "show", LINK]);
-        shown.split_once("link/ether ").unwrap().1[..17].to_owned()
+        let output = self.ip(machine, &["-o", "link", "show", LINK]);
+        output.split_once("link/ether ").unwrap().1[..17].to_owned()
     }
 
     /// Starts a lab process on a machine.
-    pub(crate) fn play(&self, machine: &str, arguments: &[&str]) -> Player {
+    pub(crate) fn spawn_lab(&self, machine: &str, arguments: &[&str]) -> LabProcess {
         let lab = env!("CARGO_BIN_EXE_leaseward-node-lab");
         let mut command = system_command("ip");
-        command.args(["netns", "exec", &self.space(machine), lab]).args(arguments);
+        command.args(["netns", "exec", &self.namespace(machine), lab]).args(arguments);
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-        let (said, lines) = channel();
+        let (line_tx, lines) = channel();
         let output = BufReader::new(child.stdout.take().unwrap());
-        std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| said.send(line)));
-        Player { input: child.stdin.take().unwrap(), child, lines }
+        std::thread::spawn(move || output.lines().map_while(Result::ok).try_for_each(|line| line_tx.send(line)));
+        LabProcess { input: child.stdin.take().unwrap(), child, lines }
     }
 
     /// Starts an echo on a machine. Returns when it listens.
-    pub(crate) fn echo(&self, machine: &str, address: &str) -> Player {
-        let player = self.play(machine, &["echo", address, "7"]);
-        assert_eq!(player.hear(), "ready");
-        player
+    pub(crate) fn echo(&self, machine: &str, address: &str) -> LabProcess {
+        let lab_process = self.spawn_lab(machine, &["echo", address, "7"]);
+        assert_eq!(lab_process.read_line(), "ready");
+        lab_process
     }
 
     /// Starts a client on machine `c` that sends to an echo server every two milliseconds.
@@ -118,9 +120,9 @@ impl Net {
 
     /// Runs `work` in a machine's network. What it opens stays there.
     pub(crate) fn within<T: Send>(&self, machine: &str, work: impl FnOnce() -> T + Send) -> T {
-        let space = File::open(format!("/run/netns/{}", self.space(machine))).unwrap();
+        let namespace = File::open(format!("/run/netns/{}", self.namespace(machine))).unwrap();
         let enter = || {
-            setns(space, CloneFlags::CLONE_NEWNET).unwrap();
+            setns(namespace, CloneFlags::CLONE_NEWNET).unwrap();
             work()
         };
         std::thread::scope(|scope| scope.spawn(enter).join().unwrap())
@@ -129,41 +131,41 @@ impl Net {
 
 impl Drop for Net {
     fn drop(&mut self) {
-        for space in &self.spaces {
-            let _ = system_command("ip").args(["netns", "del", space]).status();
+        for namespace in &self.namespaces {
+            let _ = system_command("ip").args(["netns", "del", namespace]).status();
         }
     }
 }
 
 fn ip(arguments: &[&str]) -> String {
     let output = system_command("ip").args(arguments).output().unwrap();
-    let words = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "ip {}: {words}", arguments.join(" "));
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "ip {}: {stderr}", arguments.join(" "));
     String::from_utf8(output.stdout).unwrap()
 }
 
 /// A lab process, killed when dropped.
-pub(crate) struct Player {
+pub(crate) struct LabProcess {
     child: Child,
     input: ChildStdin,
     lines: Receiver<String>,
 }
 
-impl Player {
+impl LabProcess {
     /// Sends a command, and returns the response.
-    pub(crate) fn ask(&mut self, question: &str) -> String {
-        writeln!(self.input, "{question}").unwrap();
-        self.hear()
+    pub(crate) fn request(&mut self, command: &str) -> String {
+        writeln!(self.input, "{command}").unwrap();
+        self.read_line()
     }
 
     /// Sends a command that must succeed. Returns the rest of the response.
-    pub(crate) fn must(&mut self, question: &str) -> String {
-        let answer = self.ask(question);
-        answer.strip_prefix("ok").unwrap_or_else(|| panic!("{question}: {answer}")).trim().to_owned()
+    pub(crate) fn request_ok(&mut self, command: &str) -> String {
+        let response = self.request(command);
+        response.strip_prefix("ok").unwrap_or_else(|| panic!("{command}: {response}")).trim().to_owned()
     }
 
-    pub(crate) fn hear(&self) -> String {
-        self.lines.recv_timeout(WAIT_MAX).expect("an answer in time")
+    pub(crate) fn read_line(&self) -> String {
+        self.lines.recv_timeout(WAIT_MAX).expect("a response in time")
     }
 
     pub(crate) fn signal(&self, signal: Signal) {
@@ -171,7 +173,7 @@ impl Player {
     }
 }
 
-impl Drop for Player {
+impl Drop for LabProcess {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -180,24 +182,24 @@ impl Drop for Player {
 
 /// The times at which a client got responses from an echo server.
 pub(crate) struct Client {
-    answers: Arc<Mutex<Vec<BootInstant>>>,
-    is_over: Arc<AtomicBool>,
+    responses: Arc<Mutex<Vec<BootInstant>>>,
+    should_stop: Arc<AtomicBool>,
 }
 
 impl Client {
     fn start(socket: UdpSocket, to: SocketAddr) -> Self {
-        let client = Self { answers: Arc::default(), is_over: Arc::default() };
-        let (answers, is_over) = (Arc::clone(&client.answers), Arc::clone(&client.is_over));
+        let client = Self { responses: Arc::default(), should_stop: Arc::default() };
+        let (responses, should_stop) = (Arc::clone(&client.responses), Arc::clone(&client.should_stop));
         socket.set_read_timeout(Some(Duration::from_millis(2))).unwrap();
         std::thread::spawn(move || {
             let mut bytes = [0; 64];
-            while !is_over.load(Ordering::Relaxed) {
-                let asked = BootInstant::now().0.to_le_bytes();
-                let _ = socket.send_to(&asked, to);
+            while !should_stop.load(Ordering::Relaxed) {
+                let sent_at = BootInstant::now().0.to_le_bytes();
+                let _ = socket.send_to(&sent_at, to);
                 while socket.recv(&mut bytes).is_ok() {
-                    answers.lock().unwrap().push(BootInstant::now());
+                    responses.lock().unwrap().push(BootInstant::now());
                     // The next request is due in two milliseconds, not at once.
-                    if bytes[..8] == asked {
+                    if bytes[..8] == sent_at {
                         std::thread::sleep(Duration::from_millis(2));
                         break;
                     }
@@ -208,21 +210,21 @@ impl Client {
     }
 
     /// Returns the time of the first response after `start`.
-    pub(crate) fn answered_since(&self, start: BootInstant) -> Option<BootInstant> {
-        self.answers.lock().unwrap().iter().copied().find(|at| *at > start)
+    pub(crate) fn first_response_since(&self, start: BootInstant) -> Option<BootInstant> {
+        self.responses.lock().unwrap().iter().copied().find(|at| *at > start)
     }
 
-    pub(crate) fn wait_for_answer(&self, since: BootInstant) -> BootInstant {
-        wait_for("an answer", WAIT_MAX, || self.answered_since(since))
+    pub(crate) fn wait_for_response(&self, since: BootInstant) -> BootInstant {
+        wait_for("a response", WAIT_MAX, || self.first_response_since(since))
     }
 
     pub(crate) fn last_before(&self, end: BootInstant) -> BootInstant {
-        self.answers.lock().unwrap().iter().copied().rfind(|at| *at < end).unwrap()
+        self.responses.lock().unwrap().iter().copied().rfind(|at| *at < end).unwrap()
     }
 }
 
 impl Drop for Client {
     fn drop(&mut self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
     }
 }

@@ -8,8 +8,8 @@ use leaseward_node::{BootInstant, Error, Exec, StartOrder, StopMode};
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
 
-use crate::support::node::{TOKEN, log_line, order, pay, shell, supervise, words};
-use crate::support::{Stage, WAIT_MAX, wait_for};
+use crate::support::node::{TOKEN, event_summaries, log_line, order, server_name, shell, supervise};
+use crate::support::{Fixture, WAIT_MAX, wait_for};
 
 fn script(text: &str, timeout: Duration) -> Exec {
     Exec::new(["sh", "-c", text].map(str::to_owned).into(), timeout)
@@ -17,10 +17,10 @@ fn script(text: &str, timeout: Duration) -> Exec {
 
 #[tokio::test]
 async fn exec_is_bounded_in_time_and_output() {
-    let stage = Stage::new(None);
-    let (supervisor, _, _events) = supervise(&stage).await;
+    let fixture = Fixture::new(None);
+    let (supervisor, _, _events) = supervise(&fixture).await;
     supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
-    let run = async |text, timeout| supervisor.exec(&pay(), TOKEN, script(text, timeout)).await.unwrap();
+    let run = async |text, timeout| supervisor.exec(&server_name(), TOKEN, script(text, timeout)).await.unwrap();
 
     let output = run("seq 200000; echo $COLOUR $MAINPID >/dev/stderr; exit 3", WAIT_MAX).await;
     assert_eq!((output.exit, &output.stderr[..]), (Some(Exit::Code(3)), &b"blue 2\n"[..]));
@@ -32,40 +32,43 @@ async fn exec_is_bounded_in_time_and_output() {
         Some(Exit::Code(0))
     );
     log_line(&supervisor, "later").await;
-    let stale = supervisor.exec(&pay(), FencingToken(6), script("true", WAIT_MAX)).await;
+    let stale = supervisor.exec(&server_name(), FencingToken(6), script("true", WAIT_MAX)).await;
     assert!(matches!(stale, Err(Error::NotHere { .. })), "{stale:?}");
-    supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
+    supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
 }
 
 #[tokio::test]
 async fn requested_restarts_do_not_use_the_restart_budget() {
-    let stage = Stage::new(None);
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let fixture = Fixture::new(None);
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(shell("exec sleep 60"))).await.unwrap();
     for attempt in 0..4 {
-        assert_eq!(words(&mut events, "ready").await, [format!("{attempt}: started"), format!("{attempt}: ready")]);
-        supervisor.restart_in_place(&pay(), TOKEN).await.unwrap();
+        assert_eq!(
+            event_summaries(&mut events, "ready").await,
+            [format!("{attempt}: started"), format!("{attempt}: ready")]
+        );
+        supervisor.restart_in_place(&server_name(), TOKEN).await.unwrap();
     }
-    supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
+    supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_agent_resumes_a_suspended_server_when_its_pause_ends() {
-    let stage = Stage::new(None);
-    let (supervisor, _, _events) = supervise(&stage).await;
+async fn next_agent_resumes_a_suspended_server_when_its_pause_ends() {
+    let fixture = Fixture::new(None);
+    let (supervisor, _, _events) = supervise(&fixture).await;
     let pid = supervisor.start(order(shell("exec sleep 60"))).await.unwrap().pid;
     let is_stopped = || std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap().contains(") T ");
-    supervisor.hold([pay()].into()).await.unwrap();
-    supervisor.suspend(&pay(), TOKEN).await.unwrap();
+    supervisor.hold([server_name()].into()).await.unwrap();
+    supervisor.suspend(&server_name(), TOKEN).await.unwrap();
     wait_for("SIGSTOP", WAIT_MAX, || is_stopped().then_some(()));
     drop(supervisor);
 
-    let (supervisor, _, mut events) = supervise(&stage).await;
-    assert_eq!(words(&mut events, "unhealthy").await, ["0: started", "0: unhealthy"]);
+    let (supervisor, _, mut events) = supervise(&fixture).await;
+    assert_eq!(event_summaries(&mut events, "unhealthy").await, ["0: started", "0: unhealthy"]);
     supervisor.hold([].into()).await.unwrap();
     wait_for("SIGCONT", WAIT_MAX, || (!is_stopped()).then_some(()));
-    assert_eq!(words(&mut events, "ready").await, ["0: ready"]);
-    supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
+    assert_eq!(event_summaries(&mut events, "ready").await, ["0: ready"]);
+    supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
 }
 
 mod timed {
@@ -73,14 +76,15 @@ mod timed {
 
     #[tokio::test]
     async fn exec_dies_at_the_servers_deadline() {
-        let stage = Stage::new(None);
-        let (supervisor, _, mut events) = supervise(&stage).await;
+        let fixture = Fixture::new(None);
+        let (supervisor, _, mut events) = supervise(&fixture).await;
         let deadline = BootInstant::now() + Duration::from_secs(3);
         supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
-        let victim = format!("setsid {} attack victim {}/stamps-0 &", stage.lab().display(), stage.path().display());
-        supervisor.exec(&pay(), TOKEN, script(&victim, WAIT_MAX)).await.unwrap();
-        stage.stamps_of_all(0);
-        words(&mut events, "deadline passed").await;
-        assert_eq!(stage.survivors(0), 0);
+        let victim =
+            format!("setsid {} attack victim {}/stamps-0 &", fixture.lab().display(), fixture.path().display());
+        supervisor.exec(&server_name(), TOKEN, script(&victim, WAIT_MAX)).await.unwrap();
+        fixture.stamps_of_all(0);
+        event_summaries(&mut events, "deadline passed").await;
+        assert_eq!(fixture.survivors(0), 0);
     }
 }

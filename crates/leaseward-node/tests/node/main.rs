@@ -5,10 +5,10 @@ mod support;
 
 mod actions;
 mod alone;
+mod crash_recovery;
 mod guarded;
 mod mounts;
 mod resources;
 mod restart;
 mod strays;
 mod supervise;
-mod wrong_moment;

@@ -12,21 +12,21 @@ use rustix::process::Signal;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-use crate::support::around::{Ground, at_steps, hook, lines, mounted, run, tmpfs};
-use crate::support::node::{TOKEN, next, order, pay, shell, supervise, words};
-use crate::support::{Stage, WAIT_MAX, is_root, lives, open, signal, wait_for, wait_for_end};
+use crate::support::node::{TOKEN, event_summaries, next, order, server_name, shell, supervise};
+use crate::support::resources::{ScratchFs, add_hooks, hook, lines, mounted, run, tmpfs};
+use crate::support::{Fixture, WAIT_MAX, is_alive, is_root, open, signal, wait_for, wait_for_exit};
 
 /// A process whose working directory keeps a mount busy. Killed when dropped.
-struct Squatter(Child);
+struct MountHolder(Child);
 
-impl Squatter {
+impl MountHolder {
     fn at(dir: &str) -> Self {
-        let squatter = Command::new("sleep").arg("60").current_dir(dir).stdin(Stdio::null()).spawn().unwrap();
-        Self(squatter)
+        let holder = Command::new("sleep").arg("60").current_dir(dir).stdin(Stdio::null()).spawn().unwrap();
+        Self(holder)
     }
 }
 
-impl Drop for Squatter {
+impl Drop for MountHolder {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -37,8 +37,8 @@ impl Drop for Squatter {
 pub(crate) struct Loop(pub(crate) String);
 
 impl Loop {
-    pub(crate) fn new(stage: &Stage) -> Option<Self> {
-        let image = stage.path().join("image");
+    pub(crate) fn new(fixture: &Fixture) -> Option<Self> {
+        let image = fixture.path().join("image");
         std::fs::File::create(&image).unwrap().set_len(4 << 20).unwrap();
         let image = image.to_str().unwrap();
         run("mkfs.ext4", &["-q", "-F", image]);
@@ -81,34 +81,34 @@ async fn exited(events: &mut Receiver<NodeEvent>) -> Exit {
 }
 
 #[tokio::test]
-async fn a_busy_mount_keeps_the_stop_waiting_and_its_holder_is_named() {
+async fn busy_mount_blocks_the_stop_and_reports_its_holder() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    let at = ground.at("data");
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    let at = scratch.at("data");
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(sleeper(&at))).await.unwrap();
-    words(&mut events, "ready").await;
-    let squatter = Squatter::at(&at);
-    let name = pay();
+    event_summaries(&mut events, "ready").await;
+    let holder = MountHolder::at(&at);
+    let name = server_name();
     let stop = supervisor.stop(&name, TOKEN, StopMode::Force);
     tokio::pin!(stop);
-    assert!(timeout(Duration::from_millis(700), &mut stop).await.is_err(), "told while it was mounted");
+    assert!(timeout(Duration::from_millis(700), &mut stop).await.is_err(), "the stop completed before the unmount");
     let (_, NodeEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
         panic!("not stuck")
     };
-    assert!(why.contains(&format!("{} (sleep)", squatter.0.id())) && why.contains(&at), "{why}");
+    assert!(why.contains(&format!("{} (sleep)", holder.0.id())) && why.contains(&at), "{why}");
     let [status] = supervisor.status().await.unwrap().try_into().unwrap();
     assert!(status.certificate.is_none() && mounted(&at).len() == 1, "{status:?}");
     // A corrected hook does not replace the proof.
     let mut spec = shell("exec sleep 60");
-    at_steps(&mut spec, &[HookStep::Unmount], "true");
-    supervisor.correct(pay(), TOKEN, spec).await;
+    add_hooks(&mut spec, &[HookStep::Unmount], "true");
+    supervisor.correct(server_name(), TOKEN, spec).await;
     while !matches!(next(&mut events).await.1, NodeEventKind::Stuck { why, .. } if why.contains("still mounted")) {}
-    supervisor.correct(pay(), TOKEN, sleeper(&at)).await;
-    drop(squatter);
+    supervisor.correct(server_name(), TOKEN, sleeper(&at)).await;
+    drop(holder);
     timeout(WAIT_MAX, stop).await.unwrap().unwrap();
     assert_eq!(mounted(&at), Vec::<String>::new());
     assert_eq!(exited(&mut events).await, Exit::Signal(9));
@@ -119,30 +119,30 @@ async fn deadline_leads_to_the_same_teardown() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    let at = ground.at("data");
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    let at = scratch.at("data");
     let mut spec = sleeper(&at);
-    let steps = stage.path().join("steps");
-    at_steps(&mut spec, &[HookStep::PreStop, HookStep::PostStop], &format!("echo $1 >> {}", steps.display()));
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let steps = fixture.path().join("steps");
+    add_hooks(&mut spec, &[HookStep::PreStop, HookStep::PostStop], &format!("echo $1 >> {}", steps.display()));
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     let deadline = BootInstant::now() + Duration::from_secs(3);
     supervisor.start(StartOrder { deadline, ..order(spec) }).await.unwrap();
-    words(&mut events, "ready").await;
+    event_summaries(&mut events, "ready").await;
     // The kernel ended its shim with it.
     assert_eq!(exited(&mut events).await, Exit::Unseen);
     assert_eq!((mounted(&at), lines(&steps)), (vec![], vec!["post_stop".to_owned()]));
-    assert_eq!(words(&mut events, "deadline passed").await.len(), 1);
+    assert_eq!(event_summaries(&mut events, "deadline passed").await.len(), 1);
 }
 
 #[tokio::test]
-async fn a_disk_goes_with_its_server_although_later_servers_copied_its_mount() {
+async fn disk_is_released_despite_mount_copies_in_later_servers() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    let (at, image) = (ground.at("made/data"), stage.path().join("disk"));
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    let (at, image) = (scratch.at("made/data"), fixture.path().join("disk"));
     let image = image.to_str().unwrap();
     std::fs::File::create(image).unwrap().set_len(4 << 20).unwrap();
     run("mkfs.ext4", &["-q", "-F", image]);
@@ -152,19 +152,19 @@ async fn a_disk_goes_with_its_server_although_later_servers_copied_its_mount() {
     }
     let disk = Mount { device: image.into(), at: at.clone(), fs_type: "ext4".into(), options: vec!["loop".into()] };
     let script = |script: &str| ServerSpec { mounts: vec![disk.clone()], ..shell(script) };
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(script(&format!("echo kept > {at}/file; echo up; exec sleep 60")))).await.unwrap();
-    words(&mut events, "ready").await;
-    wait_for("its file", WAIT_MAX, || (lines(format!("{at}/file").as_ref()) == ["kept"]).then_some(()));
+    event_summaries(&mut events, "ready").await;
+    wait_for("the file", WAIT_MAX, || (lines(format!("{at}/file").as_ref()) == ["kept"]).then_some(()));
     // Its mount namespace is a copy that is made now.
     let other = ServerName::new("other").unwrap();
     supervisor.start(StartOrder { server: other.clone(), ..order(shell("exec sleep 60")) }).await.unwrap();
-    timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
+    timeout(WAIT_MAX, supervisor.stop(&server_name(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
     let table = |pid: u32| std::fs::read_to_string(format!("/proc/{pid}/mountinfo")).unwrap();
     let status = supervisor.status().await.unwrap();
     let pid = status.iter().find(|status| status.server == other).unwrap().pid.unwrap();
-    assert!(lives(pid) && !table(pid).contains(&at) && mounted(&at).is_empty(), "{}", table(pid));
-    wait_for("its loop device", WAIT_MAX, || {
+    assert!(is_alive(pid) && !table(pid).contains(&at) && mounted(&at).is_empty(), "{}", table(pid));
+    wait_for("the loop device", WAIT_MAX, || {
         let attached = run("losetup", &["-j", image]);
         attached.is_empty().then_some(())
     });
@@ -174,7 +174,7 @@ async fn a_disk_goes_with_its_server_although_later_servers_copied_its_mount() {
     let read = format!("[ $(cat {at}/file) = kept ] || exit 9; exec sleep 60");
     supervisor.start(order(script(&read))).await.unwrap();
     assert_eq!(mounted(&at).len(), 1);
-    supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
+    supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
     run("mount", &["-t", "tmpfs", "foreign", &at]);
     let error = supervisor.start(order(script(&read))).await.unwrap_err();
     let Error::Hook { step: HookStep::Mount, outcome: HookOutcome::WrongHere, why, .. } = &error else {
@@ -186,15 +186,15 @@ async fn a_disk_goes_with_its_server_although_later_servers_copied_its_mount() {
 }
 
 #[tokio::test]
-async fn a_mount_whose_device_lost_its_name_is_unmounted_all_the_same() {
+async fn mount_is_unmounted_after_its_device_path_is_lost() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    std::fs::create_dir(stage.path().join("ground/origin")).unwrap();
-    let (at, origin, moved) = (ground.at("data"), ground.at("origin"), ground.at("moved"));
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    std::fs::create_dir(fixture.path().join("ground/origin")).unwrap();
+    let (at, origin, moved) = (scratch.at("data"), scratch.at("origin"), scratch.at("moved"));
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     let mut scenario = async |device: &str, options: &[&str], lose: &dyn Fn()| {
         let options = options.iter().map(|&option| option.to_owned()).collect();
         let mount = Mount { device: device.to_owned(), at: at.clone(), fs_type: String::new(), options };
@@ -202,13 +202,13 @@ async fn a_mount_whose_device_lost_its_name_is_unmounted_all_the_same() {
         supervisor.start(order(spec)).await.unwrap();
         assert_eq!(mounted(&at).len(), 1);
         lose();
-        timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
+        timeout(WAIT_MAX, supervisor.stop(&server_name(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
         assert_eq!((mounted(&at), exited(&mut events).await), (vec![], Exit::Signal(9)), "{device}");
     };
     scenario(&origin, &["bind"], &|| std::fs::rename(&origin, &moved).unwrap()).await;
 
-    let Some(disk) = Loop::new(&stage) else { return };
-    let link = stage.path().join("by-id");
+    let Some(disk) = Loop::new(&fixture) else { return };
+    let link = fixture.path().join("by-id");
     let device = link.to_str().unwrap();
     std::os::unix::fs::symlink(&disk.0, &link).unwrap();
     scenario(device, &[], &|| std::fs::remove_file(&link).unwrap()).await;
@@ -221,34 +221,34 @@ async fn a_mount_whose_device_lost_its_name_is_unmounted_all_the_same() {
 }
 
 #[tokio::test]
-async fn a_mount_that_was_moved_with_its_directory_is_unmounted_where_it_stands() {
+async fn moved_mount_is_unmounted_at_its_new_path() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    let (above, at, moved) = (ground.at("above"), ground.at("above/data"), ground.at("moved"));
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    let (above, at, moved) = (scratch.at("above"), scratch.at("above/data"), scratch.at("moved"));
     let now_at = format!("{moved}/data");
-    let (supervisor, _, mut events) = supervise(&stage).await;
-    let name = pay();
+    let (supervisor, _, mut events) = supervise(&fixture).await;
+    let name = server_name();
     for foreign in [false, true] {
         supervisor.start(order(sleeper(&at))).await.unwrap();
-        words(&mut events, "ready").await;
+        event_summaries(&mut events, "ready").await;
         std::fs::rename(&above, &moved).unwrap();
         if foreign {
             std::fs::create_dir_all(&at).unwrap();
             run("mount", &["-t", "tmpfs", "foreign", &at]);
         }
         assert_eq!(mounted(&now_at).len(), 1);
-        let squatter = Squatter::at(&now_at);
+        let holder = MountHolder::at(&now_at);
         let stop = supervisor.stop(&name, TOKEN, StopMode::Force);
         tokio::pin!(stop);
-        assert!(timeout(Duration::from_millis(700), &mut stop).await.is_err(), "told while it was mounted");
+        assert!(timeout(Duration::from_millis(700), &mut stop).await.is_err(), "the stop completed before the unmount");
         let (_, NodeEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
             panic!("not stuck")
         };
         assert!(why.contains(&now_at), "{why}");
-        drop(squatter);
+        drop(holder);
         timeout(WAIT_MAX, stop).await.unwrap().unwrap();
         assert_eq!((mounted(&now_at), mounted(&at).len()), (vec![], usize::from(foreign)));
         exited(&mut events).await;
@@ -261,28 +261,28 @@ async fn unrecorded_mount_that_may_be_the_servers_keeps_the_stop_waiting() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    let (at, origin, moved) = (ground.at("data"), ground.at("origin"), ground.at("moved"));
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    let (at, origin, moved) = (scratch.at("data"), scratch.at("origin"), scratch.at("moved"));
     let mount =
         Mount { device: origin.clone(), at: at.clone(), fs_type: String::new(), options: vec!["bind".to_owned()] };
-    let (supervisor, _, mut events) = supervise(&stage).await;
-    let record = stage.path().join("run/pay-0.around");
+    let (supervisor, _, mut events) = supervise(&fixture).await;
+    let record = fixture.path().join("run/pay-0.around");
     // The record as an earlier release left it, and as an agent left it that died during the mount.
     let old = |record: &mut serde_json::Value| drop(record.as_object_mut().unwrap().remove("mounts").unwrap());
-    let died = |record: &mut serde_json::Value| record["mounts"][0]["seen"] = serde_json::Value::Null;
-    for forget in [&old as &dyn Fn(&mut serde_json::Value), &died] {
+    let interrupted = |record: &mut serde_json::Value| record["mounts"][0]["seen"] = serde_json::Value::Null;
+    for strip_record in [&old as &dyn Fn(&mut serde_json::Value), &interrupted] {
         std::fs::create_dir(&origin).unwrap();
         supervisor.start(order(ServerSpec { mounts: vec![mount.clone()], ..shell("exec sleep 60") })).await.unwrap();
-        words(&mut events, "ready").await;
-        let mut noted = serde_json::from_slice(&std::fs::read(&record).unwrap()).unwrap();
-        forget(&mut noted);
-        std::fs::write(&record, serde_json::to_vec(&noted).unwrap()).unwrap();
+        event_summaries(&mut events, "ready").await;
+        let mut json = serde_json::from_slice(&std::fs::read(&record).unwrap()).unwrap();
+        strip_record(&mut json);
+        std::fs::write(&record, serde_json::to_vec(&json).unwrap()).unwrap();
         std::fs::rename(&origin, &moved).unwrap();
-        let name = pay();
+        let name = server_name();
         let stop = supervisor.stop(&name, TOKEN, StopMode::Force);
         tokio::pin!(stop);
-        assert!(timeout(Duration::from_millis(400), &mut stop).await.is_err(), "told while it was mounted");
+        assert!(timeout(Duration::from_millis(400), &mut stop).await.is_err(), "the stop completed before the unmount");
         let (_, NodeEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
             panic!("not stuck")
         };
@@ -299,24 +299,24 @@ async fn mount_hooks_are_verified_against_the_mount_table() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    let (at, lazy) = (ground.at("data"), stage.path().join("lazy"));
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    let (at, lazy) = (scratch.at("data"), fixture.path().join("lazy"));
     let mut spec = sleeper(&at);
     // From inside the mount it could not be unmounted.
     spec.directory = Some(at.clone());
-    at_steps(&mut spec, &[HookStep::Mount], "mkdir $LEASEWARD_MOUNTS; mount -t tmpfs mine $LEASEWARD_MOUNTS");
+    add_hooks(&mut spec, &[HookStep::Mount], "mkdir $LEASEWARD_MOUNTS; mount -t tmpfs mine $LEASEWARD_MOUNTS");
     std::fs::write(&lazy, "").unwrap();
     let unmount = format!("[ -e {} ] || umount $LEASEWARD_MOUNTS", lazy.display());
-    at_steps(&mut spec, &[HookStep::Unmount], &unmount);
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    add_hooks(&mut spec, &[HookStep::Unmount], &unmount);
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(spec)).await.unwrap();
     assert_eq!(mounted(&at).len(), 1);
-    let name = pay();
+    let name = server_name();
     let stop = supervisor.stop(&name, TOKEN, StopMode::Force);
     tokio::pin!(stop);
-    assert!(timeout(Duration::from_millis(400), &mut stop).await.is_err(), "the hook was believed");
-    assert_eq!(words(&mut events, "stuck at unmount").await.len(), 3);
+    assert!(timeout(Duration::from_millis(400), &mut stop).await.is_err(), "the hook's result was not verified");
+    assert_eq!(event_summaries(&mut events, "stuck at unmount").await.len(), 3);
     std::fs::remove_file(&lazy).unwrap();
     timeout(WAIT_MAX, stop).await.unwrap().unwrap();
     assert_eq!(mounted(&at), Vec::<String>::new());
@@ -327,49 +327,49 @@ async fn successor_of_an_agent_killed_at_any_time_completes_the_teardown() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    let at = ground.at("data");
-    let (steps, pids) = (stage.path().join("steps"), stage.path().join("pids"));
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    let at = scratch.at("data");
+    let (steps, pids) = (fixture.path().join("steps"), fixture.path().join("pids"));
     let mut spec = sleeper(&at);
-    at_steps(&mut spec, &[HookStep::PostStart, HookStep::PostStop], &format!("echo $1 >> {}", steps.display()));
-    let play = |spec: &ServerSpec| {
-        std::fs::write(stage.path().join("spec.json"), serde_json::to_vec(spec).unwrap()).unwrap();
-        stage.play(&["serve", stage.path().to_str().unwrap()])
+    add_hooks(&mut spec, &[HookStep::PostStart, HookStep::PostStop], &format!("echo $1 >> {}", steps.display()));
+    let spawn_lab = |spec: &ServerSpec| {
+        std::fs::write(fixture.path().join("spec.json"), serde_json::to_vec(spec).unwrap()).unwrap();
+        fixture.spawn_lab(&["serve", fixture.path().to_str().unwrap()])
     };
     let count = |step: &str| lines(&steps).iter().filter(|line| *line == step).count();
 
     // The agent dies while the server runs. The server is adopted with its resources, and `post_start` is not repeated.
-    let mut agent = play(&spec);
+    let mut agent = spawn_lab(&spec);
     agent.wait_until_ready();
     wait_for("post_start to be on record", WAIT_MAX, || {
-        let record = std::fs::read(stage.path().join("run/pay-0.around")).ok()?;
+        let record = std::fs::read(fixture.path().join("run/pay-0.around")).ok()?;
         (serde_json::from_slice::<serde_json::Value>(&record).ok()?["greeted"] == true).then_some(())
     });
     agent.kill();
-    let (supervisor, adopted, mut events) = supervise(&stage).await;
+    let (supervisor, adopted, mut events) = supervise(&fixture).await;
     assert!(adopted.len() == 1 && mounted(&at).len() == 1);
-    words(&mut events, "ready").await;
-    supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
+    event_summaries(&mut events, "ready").await;
+    supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
     assert_eq!((mounted(&at), count("post_start"), count("post_stop")), (vec![], 1, 1));
     drop(supervisor);
     // Wait until the supervisor has released its directory.
     while events.recv().await.is_some() {}
 
     // No agent saw the server exit. The exit is reported after the teardown, and not before.
-    let mut agent = play(&spec);
+    let mut agent = spawn_lab(&spec);
     agent.wait_until_ready();
-    let shim = stage.shim_status("pay-0");
+    let shim = fixture.shim_status("pay-0");
     let init = open(shim.init);
     agent.kill();
     signal(shim.shim, Signal::KILL);
-    wait_for_end(&init, WAIT_MAX).expect("its end");
-    let squatter = Squatter::at(&at);
-    let (supervisor, adopted, mut events) = supervise(&stage).await;
+    wait_for_exit(&init, WAIT_MAX).expect("the process exits");
+    let holder = MountHolder::at(&at);
+    let (supervisor, adopted, mut events) = supervise(&fixture).await;
     assert!(adopted.is_empty());
-    assert_eq!(words(&mut events, "stuck at unmount").await, ["1: stuck at unmount"]);
+    assert_eq!(event_summaries(&mut events, "stuck at unmount").await, ["1: stuck at unmount"]);
     assert!(supervisor.leftovers().borrow().values().any(|warning| warning.contains("stuck at unmount")));
-    drop(squatter);
+    drop(holder);
     assert_eq!(exited(&mut events).await, Exit::Unseen);
     assert_eq!((mounted(&at), count("post_stop")), (vec![], 2));
     drop(supervisor);
@@ -384,26 +384,33 @@ async fn successor_of_an_agent_killed_at_any_time_completes_the_teardown() {
     ] {
         let _ = std::fs::remove_file(&pids);
         spec.hooks.insert(step, hook(&script, 60_000));
-        let mut agent = play(&spec);
+        let mut agent = spawn_lab(&spec);
         let pid = wait_for("the hook", WAIT_MAX, || lines(&pids).first().map(|pid| pid.parse().unwrap()));
-        wait_for("its record", WAIT_MAX, || stage.path().join("run/pay-0.hook").exists().then_some(()));
+        wait_for("the record", WAIT_MAX, || fixture.path().join("run/pay-0.hook").exists().then_some(()));
         agent.kill();
-        assert!(lives(pid) && mounted(&at).len() == 1);
-        let (supervisor, adopted, mut events) = supervise(&stage).await;
+        assert!(is_alive(pid) && mounted(&at).len() == 1);
+        let (supervisor, adopted, mut events) = supervise(&fixture).await;
         assert!(adopted.is_empty());
-        let told = loop {
+        let event_kind = loop {
             match next(&mut events).await.1 {
                 NodeEventKind::Stuck { .. } => {}
                 other => break other,
             }
         };
-        assert!(matches!(told, NodeEventKind::NeverBegan { .. }), "its agent failed, not the server: {told:?}");
-        assert!(!lives(pid) && mounted(&at).is_empty() && count("post_stop") == post_stops, "{step:?}");
+        assert!(
+            matches!(event_kind, NodeEventKind::NeverBegan { .. }),
+            "its agent failed, not the server: {event_kind:?}"
+        );
+        assert!(!is_alive(pid) && mounted(&at).is_empty() && count("post_stop") == post_stops, "{step:?}");
         drop(supervisor);
         while events.recv().await.is_some() {}
     }
-    let left: Vec<_> = std::fs::read_dir(stage.path().join("run")).unwrap().flatten().map(|f| f.file_name()).collect();
-    assert!(!left.iter().any(|name| ["pay-0.around", "pay-0.hook"].contains(&name.to_str().unwrap())), "{left:?}");
+    let remaining: Vec<_> =
+        std::fs::read_dir(fixture.path().join("run")).unwrap().flatten().map(|f| f.file_name()).collect();
+    assert!(
+        !remaining.iter().any(|name| ["pay-0.around", "pay-0.hook"].contains(&name.to_str().unwrap())),
+        "{remaining:?}"
+    );
 }
 
 /// Starts a server with a disk, has `keep` use the disk by other means, and stops the server. The stop must wait until
@@ -412,17 +419,17 @@ async fn stop_waits_for<F: FnOnce()>(reason: &str, keep: impl FnOnce(&str, Strin
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let Some(disk) = Loop::new(&stage) else { return };
-    let ground = Ground::new(stage.path());
-    let (at, other) = (ground.at("data"), ground.at("other"));
+    let fixture = Fixture::new(None);
+    let Some(disk) = Loop::new(&fixture) else { return };
+    let scratch = ScratchFs::new(fixture.path());
+    let (at, other) = (scratch.at("data"), scratch.at("other"));
     std::fs::create_dir(&other).unwrap();
     let mount = Mount { device: disk.0.clone(), at: at.clone(), fs_type: "ext4".into(), options: Vec::new() };
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(ServerSpec { mounts: vec![mount], ..sleeper(&at) })).await.unwrap();
-    words(&mut events, "ready").await;
+    event_summaries(&mut events, "ready").await;
     let release = keep(&at, other);
-    let stop = tokio::spawn(async move { supervisor.stop(&pay(), TOKEN, StopMode::Force).await });
+    let stop = tokio::spawn(async move { supervisor.stop(&server_name(), TOKEN, StopMode::Force).await });
     let (_, NodeEventKind::Stuck { step: HookStep::Unmount, why }) = next(&mut events).await else {
         panic!("not stuck")
     };
@@ -455,17 +462,17 @@ async fn mount_point_behind_symbolic_links_is_mounted_and_unmounted() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    std::os::unix::fs::symlink("second", ground.at("first")).unwrap();
-    std::os::unix::fs::symlink(ground.at("real"), ground.at("second")).unwrap();
-    let (supervisor, _, _events) = supervise(&stage).await;
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    std::os::unix::fs::symlink("second", scratch.at("first")).unwrap();
+    std::os::unix::fs::symlink(scratch.at("real"), scratch.at("second")).unwrap();
+    let (supervisor, _, _events) = supervise(&fixture).await;
     // The first start creates the target.
     for at in ["first", "first/"] {
-        supervisor.start(order(sleeper(&ground.at(at)))).await.unwrap();
-        assert_eq!(mounted(&ground.at("real")).len(), 1);
-        timeout(WAIT_MAX, supervisor.stop(&pay(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
-        assert_eq!(mounted(&ground.at("real")).len(), 0);
+        supervisor.start(order(sleeper(&scratch.at(at)))).await.unwrap();
+        assert_eq!(mounted(&scratch.at("real")).len(), 1);
+        timeout(WAIT_MAX, supervisor.stop(&server_name(), TOKEN, StopMode::Force)).await.unwrap().unwrap();
+        assert_eq!(mounted(&scratch.at("real")).len(), 0);
     }
 }
 
@@ -474,30 +481,30 @@ async fn faulty_mount_ends_the_server_unless_it_is_paused() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    let at = ground.at("data");
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    let at = scratch.at("data");
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(sleeper(&at))).await.unwrap();
-    words(&mut events, "ready").await;
-    supervisor.hold([pay()].into()).await.unwrap();
+    event_summaries(&mut events, "ready").await;
+    supervisor.hold([server_name()].into()).await.unwrap();
     for (options, event) in [("remount,ro", "unhealthy"), ("remount,rw", "ready")] {
         run("mount", &["-o", options, &at]);
-        assert_eq!(words(&mut events, event).await.len(), 1);
+        assert_eq!(event_summaries(&mut events, event).await.len(), 1);
     }
     run("umount", &[&at]);
-    words(&mut events, "unhealthy").await;
+    event_summaries(&mut events, "unhealthy").await;
     // A restart in place would run on the bare directory.
-    let error = supervisor.restart_in_place(&pay(), TOKEN).await.unwrap_err();
+    let error = supervisor.restart_in_place(&server_name(), TOKEN).await.unwrap_err();
     assert!(error.to_string().contains("no longer mounted"), "{error}");
-    words(&mut events, "gave up").await;
+    event_summaries(&mut events, "gave up").await;
 
     supervisor.start(order(sleeper(&at))).await.unwrap();
     drop(supervisor);
     while events.recv().await.is_some() {}
     run("mount", &["-o", "remount,ro", &at]);
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.hold([].into()).await.unwrap();
-    words(&mut events, "gave up").await;
+    event_summaries(&mut events, "gave up").await;
     assert_eq!(mounted(&at), Vec::<String>::new());
 }

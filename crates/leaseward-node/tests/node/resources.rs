@@ -9,9 +9,9 @@ use leaseward_test_support::left_out;
 use leaseward_test_support::wait::until;
 use tokio::time::timeout;
 
-use crate::support::around::{Ground, at_steps, hook, lines, mounted, tmpfs};
-use crate::support::node::{TOKEN, log_line, next, order, pay, shell, supervise, words};
-use crate::support::{Stage, WAIT_MAX, is_root, lives, wait_for};
+use crate::support::node::{TOKEN, event_summaries, log_line, next, order, server_name, shell, supervise};
+use crate::support::resources::{ScratchFs, add_hooks, hook, lines, mounted, tmpfs};
+use crate::support::{Fixture, WAIT_MAX, is_alive, is_root, wait_for};
 
 const GRACEFUL: StopMode = StopMode::Graceful { grace: WAIT_MAX };
 
@@ -21,27 +21,27 @@ async fn steps_run_in_order_and_a_restart_keeps_the_resources() {
         left_out!("mounts need root");
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    let (outer, inner) = (ground.at("outer"), ground.at("outer/inner"));
-    let steps = stage.path().join("steps");
-    let state = stage.path().join("pay-0.state");
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    let (outer, inner) = (scratch.at("outer"), scratch.at("outer/inner"));
+    let steps = fixture.path().join("steps");
+    let state = fixture.path().join("pay-0.state");
     // Each hook records its step, the mounts, and whether the server is alive.
-    let note = format!(
+    let record_step = format!(
         "note() {{ echo $1 $(grep -c ' {outer}' /proc/self/mountinfo) \
          $(grep -qs . /proc/$(cat {dir}/pid || echo 0)/cmdline && echo alive || echo none) >> {steps}; }};",
-        dir = stage.path().display(),
+        dir = fixture.path().display(),
         steps = steps.display(),
     );
     let mut spec = shell(&format!(
-        "{note} echo run $(grep -c ' {outer}' /proc/self/mountinfo) >> {steps}
+        "{record_step} echo run $(grep -c ' {outer}' /proc/self/mountinfo) >> {steps}
          until [ -e {inner}/crash ]; do sleep 0.01; done
          rm {inner}/crash; exit 3",
         steps = steps.display(),
     ));
     spec.mounts = vec![tmpfs("first", &outer), tmpfs("second", &inner)];
     spec.state_file = state.to_str().map(str::to_owned);
-    let all = [
+    let all_steps = [
         HookStep::AddressAdd,
         HookStep::PreStart,
         HookStep::PostStart,
@@ -49,30 +49,30 @@ async fn steps_run_in_order_and_a_restart_keeps_the_resources() {
         HookStep::PostStop,
         HookStep::AddressDel,
     ];
-    at_steps(&mut spec, &all, &format!("{note} note $1"));
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    add_hooks(&mut spec, &all_steps, &format!("{record_step} note $1"));
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     let started = supervisor.start(order(spec)).await.unwrap();
-    std::fs::write(stage.path().join("pid"), started.pid.to_string()).unwrap();
-    assert_eq!(words(&mut events, "ready").await, ["0: started", "0: ready"]);
-    let says = |line: &str| wait_for(line, WAIT_MAX, || (lines(&state) == [line]).then_some(()));
-    says("RUNNING:Y:N");
+    std::fs::write(fixture.path().join("pid"), started.pid.to_string()).unwrap();
+    assert_eq!(event_summaries(&mut events, "ready").await, ["0: started", "0: ready"]);
+    let wait_for_state = |line: &str| wait_for(line, WAIT_MAX, || (lines(&state) == [line]).then_some(()));
+    wait_for_state("RUNNING:Y:N");
     wait_for("the server", WAIT_MAX, || lines(&steps).iter().any(|line| line == "run 2").then_some(()));
     // The mounts survive the restart: nothing is mounted again.
     std::fs::write(format!("{inner}/kept"), "").unwrap();
     std::fs::write(format!("{inner}/crash"), "").unwrap();
-    assert_eq!(words(&mut events, "ready").await, ["0: exit 3, again in 0", "1: started", "1: ready"]);
+    assert_eq!(event_summaries(&mut events, "ready").await, ["0: exit 3, again in 0", "1: started", "1: ready"]);
     assert!(std::fs::exists(format!("{inner}/kept")).unwrap());
     let pid = supervisor.status().await.unwrap()[0].pid.unwrap();
-    std::fs::write(stage.path().join("pid"), pid.to_string()).unwrap();
+    std::fs::write(fixture.path().join("pid"), pid.to_string()).unwrap();
     wait_for("the server", WAIT_MAX, || {
         (lines(&steps).iter().filter(|line| *line == "run 2").count() == 2).then_some(())
     });
-    supervisor.stop(&pay(), TOKEN, GRACEFUL).await.unwrap();
+    supervisor.stop(&server_name(), TOKEN, GRACEFUL).await.unwrap();
     assert_eq!((mounted(&outer), mounted(&inner)), (vec![], vec![]));
-    let mut seen = lines(&steps);
+    let mut actual = lines(&steps);
     // The server and `post_start` begin at the same time.
     for pair in [2, 5] {
-        seen[pair..pair + 2].sort();
+        actual[pair..pair + 2].sort();
     }
     let expected = [
         "address_add 2 none",
@@ -86,19 +86,22 @@ async fn steps_run_in_order_and_a_restart_keeps_the_resources() {
         "post_stop 2 none",
         "address_del 2 none",
     ];
-    let seen: Vec<_> = seen.iter().map(String::as_str).collect();
-    let unsure = |line: &str| line.starts_with("post_start");
-    for (seen, expected) in seen.iter().zip(expected) {
-        assert!(*seen == expected || unsure(seen) && unsure(expected), "{seen:?} is not {expected:?}: {seen:?}");
+    let actual: Vec<_> = actual.iter().map(String::as_str).collect();
+    let is_racy = |line: &str| line.starts_with("post_start");
+    for (actual, expected) in actual.iter().zip(expected) {
+        assert!(
+            *actual == expected || is_racy(actual) && is_racy(expected),
+            "{actual:?} is not {expected:?}: {actual:?}"
+        );
     }
-    assert_eq!(seen.len(), expected.len(), "{seen:?}");
-    says("SHUTDOWN:Y:N");
+    assert_eq!(actual.len(), expected.len(), "{actual:?}");
+    wait_for_state("SHUTDOWN:Y:N");
 }
 
 #[tokio::test]
-async fn hook_gets_everything_in_its_contract() {
-    let stage = Stage::new(None);
-    let told = stage.path().join("told");
+async fn hook_gets_its_documented_environment() {
+    let fixture = Fixture::new(None);
+    let env_dump = fixture.path().join("hook-output");
     let mut spec = shell("exec sleep 60");
     spec.directory = Some("/tmp".to_owned());
     spec.addresses = ["192.0.2.7", "2001:db8::7"]
@@ -113,16 +116,16 @@ async fn hook_gets_everything_in_its_contract() {
     let script = format!(
         "{{ env | grep -e COLOUR -e LEASEWARD -e SERVER -e INTERFACE -e DOMAIN | grep -v HOOK_RUN | sort -u
             pwd; wc -c; cut -d ' ' -f 6 /proc/$$/stat | sed s/^$$'$'/leader/; }} > {}; echo heard",
-        told.display()
+        env_dump.display()
     );
-    at_steps(&mut spec, &[HookStep::AddressAdd, HookStep::AddressDel], "true");
-    at_steps(&mut spec, &[HookStep::PreStart], &script);
-    let (supervisor, _, _events) = supervise(&stage).await;
+    add_hooks(&mut spec, &[HookStep::AddressAdd, HookStep::AddressDel], "true");
+    add_hooks(&mut spec, &[HookStep::PreStart], &script);
+    let (supervisor, _, _events) = supervise(&fixture).await;
     supervisor.start(order(spec)).await.unwrap();
-    let mut seen = lines(&told);
-    let left = seen.iter().position(|line| line.starts_with("LEASEWARD_DEADLINE_MS=")).unwrap();
-    let left: u64 = seen.remove(left).split_once('=').unwrap().1.parse().unwrap();
-    assert!((1..=60_000).contains(&left), "{left}");
+    let mut actual = lines(&env_dump);
+    let index = actual.iter().position(|line| line.starts_with("LEASEWARD_DEADLINE_MS=")).unwrap();
+    let remaining: u64 = actual.remove(index).split_once('=').unwrap().1.parse().unwrap();
+    assert!((1..=60_000).contains(&remaining), "{remaining}");
     let expected = [
         "COLOUR=blue",
         "DOMAIN_DIR=/tmp",
@@ -142,29 +145,29 @@ async fn hook_gets_everything_in_its_contract() {
         "0",
         "leader",
     ];
-    assert_eq!(seen, expected);
+    assert_eq!(actual, expected);
     log_line(&supervisor, "heard").await;
-    supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
+    supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_start_that_fails_half_way_is_undone_and_says_why() {
+async fn failed_start_is_rolled_back_and_reports_the_cause() {
     if !is_root() {
         left_out!("mounts need root");
         return;
     }
-    let stage = Stage::new(None);
-    let ground = Ground::new(stage.path());
-    let at = ground.at("data");
-    let steps = stage.path().join("steps");
-    let state = stage.path().join("pay-0.state");
+    let fixture = Fixture::new(None);
+    let scratch = ScratchFs::new(fixture.path());
+    let at = scratch.at("data");
+    let steps = fixture.path().join("steps");
+    let state = fixture.path().join("pay-0.state");
     let mut spec = shell(&format!("echo run >> {}; exec sleep 60", steps.display()));
     spec.mounts = vec![tmpfs("data", &at)];
     spec.state_file = state.to_str().map(str::to_owned);
     let fails = format!("echo $1 >> {}; echo this disk is not mine; exit 2", steps.display());
-    at_steps(&mut spec, &[HookStep::PreStart], &fails);
-    at_steps(&mut spec, &[HookStep::PostStop], &format!("echo $1 >> {}", steps.display()));
-    let (supervisor, _, _events) = supervise(&stage).await;
+    add_hooks(&mut spec, &[HookStep::PreStart], &fails);
+    add_hooks(&mut spec, &[HookStep::PostStop], &format!("echo $1 >> {}", steps.display()));
+    let (supervisor, _, _events) = supervise(&fixture).await;
     let error = supervisor.start(order(spec.clone())).await.unwrap_err();
     let Error::Hook { step: HookStep::PreStart, outcome: HookOutcome::WrongHere, why, .. } = &error else {
         panic!("{error:?}")
@@ -177,7 +180,7 @@ async fn a_start_that_fails_half_way_is_undone_and_says_why() {
 
     // A failed mount also rolls back the earlier ones.
     spec.hooks.clear();
-    spec.mounts.push(tmpfs("no", &ground.at("no")));
+    spec.mounts.push(tmpfs("no", &scratch.at("no")));
     spec.mounts[1].fs_type = "nosuchfs".to_owned();
     let error = supervisor.start(order(spec.clone())).await.unwrap_err();
     assert!(matches!(error, Error::Hook { step: HookStep::Mount, .. }), "{error:?}");
@@ -192,9 +195,9 @@ async fn a_start_that_fails_half_way_is_undone_and_says_why() {
 }
 
 #[tokio::test]
-async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
-    let stage = Stage::new(None);
-    let pids = stage.path().join("pids");
+async fn hung_hook_is_killed_with_its_process_tree() {
+    let fixture = Fixture::new(None);
+    let pids = fixture.path().join("pids");
     // A stubborn leader, a stubborn child, and a daemon that shed session, parent and environment.
     if !is_root() {
         left_out!("a daemon that sheds everything is held by a cgroup only, which needs root");
@@ -209,28 +212,28 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
     );
     let mut spec = shell("exec sleep 60");
     spec.hooks.insert(HookStep::PreStart, hook(&script, 5_000));
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     let error = supervisor.start(order(spec.clone())).await.unwrap_err();
     let Error::Hook { outcome: HookOutcome::Transient, why, .. } = &error else { panic!("{error:?}") };
     assert!(why.contains("timed out"), "{why}");
-    let all: Vec<u32> = lines(&pids).iter().map(|pid| pid.parse().unwrap()).collect();
-    assert_eq!(all.len(), 3, "{all:?}");
-    assert!(all.iter().all(|pid| !lives(*pid)), "{all:?}");
+    let hook_pids: Vec<u32> = lines(&pids).iter().map(|pid| pid.parse().unwrap()).collect();
+    assert_eq!(hook_pids.len(), 3, "{hook_pids:?}");
+    assert!(hook_pids.iter().all(|pid| !is_alive(*pid)), "{hook_pids:?}");
 
     // The lease's deadline also kills the hook, and an extension gives it more time.
-    let (began, go) = (stage.path().join("began"), stage.path().join("go"));
-    let gated = format!("touch {}; until [ -e {} ]; do sleep 0.05; done", began.display(), go.display());
+    let (started_marker, go) = (fixture.path().join("started"), fixture.path().join("go"));
+    let gated = format!("touch {}; until [ -e {} ]; do sleep 0.05; done", started_marker.display(), go.display());
     spec.hooks.insert(HookStep::PreStart, hook(&gated, 600_000));
     let soon = || BootInstant::now() + Duration::from_secs(5);
     let starting = supervisor.start(StartOrder { deadline: soon(), ..order(spec.clone()) });
     let error = timeout(WAIT_MAX, starting).await.unwrap().unwrap_err();
     assert!(matches!(error, Error::Hook { .. }), "{error:?}");
-    std::fs::remove_file(&began).unwrap();
+    std::fs::remove_file(&started_marker).unwrap();
     let deadline = soon();
     let starting = supervisor.start(StartOrder { deadline, ..order(spec.clone()) });
-    let (extender, name) = (supervisor.clone(), pay());
+    let (extender, name) = (supervisor.clone(), server_name());
     let extend = async {
-        until("the hook runs", || began.exists()).await;
+        until("the hook runs", || started_marker.exists()).await;
         let extended = extender.extend(&name, TOKEN, crate::support::node::later()).await;
         until("the first deadline is long past", || BootInstant::now() > deadline + Duration::from_secs(1)).await;
         std::fs::write(&go, "").unwrap();
@@ -238,9 +241,9 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
     };
     let (started, extended) = tokio::join!(starting, extend);
     assert!(started.is_ok() && extended.is_ok(), "{started:?} {extended:?}");
-    assert!(stage.shim_status("pay-0").deadline > BootInstant::now() + Duration::from_secs(30));
-    supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
-    words(&mut events, "signal 9").await;
+    assert!(fixture.shim_status("pay-0").deadline > BootInstant::now() + Duration::from_secs(30));
+    supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
+    event_summaries(&mut events, "signal 9").await;
 
     // A stop does not wait for a start's hook.
     spec.hooks.insert(HookStep::PreStart, hook("exec sleep 60", 60_000));
@@ -251,43 +254,46 @@ async fn a_hook_that_hangs_is_killed_with_all_that_it_started() {
         while !launching().await {
             tokio::task::yield_now().await;
         }
-        supervisor.stop(&pay(), TOKEN, GRACEFUL).await
+        supervisor.stop(&server_name(), TOKEN, GRACEFUL).await
     };
     let (started, stopped) = timeout(WAIT_MAX, async { tokio::join!(starting, stop) }).await.unwrap();
     assert!(matches!(started, Err(Error::Stopping { .. })) && stopped.is_ok(), "{started:?} {stopped:?}");
 }
 
 #[tokio::test]
-async fn a_stop_is_not_over_before_its_hook_is_done() {
-    let stage = Stage::new(None);
-    let (mended, done) = (stage.path().join("mended"), stage.path().join("done"));
+async fn stop_waits_for_its_hook_to_succeed() {
+    let fixture = Fixture::new(None);
+    let (fixed_marker, done) = (fixture.path().join("fixed"), fixture.path().join("done"));
     let mut spec = shell("exec sleep 60");
-    at_steps(&mut spec, &[HookStep::PreStop], "echo cannot drain; exit 1");
+    add_hooks(&mut spec, &[HookStep::PreStop], "echo cannot drain; exit 1");
     let script =
-        format!("[ -e {} ] || {{ echo still locked; exit 1; }}; echo x >> {}", mended.display(), done.display());
-    at_steps(&mut spec, &[HookStep::PostStop], &script);
-    let (supervisor, _, mut events) = supervise(&stage).await;
+        format!("[ -e {} ] || {{ echo still locked; exit 1; }}; echo x >> {}", fixed_marker.display(), done.display());
+    add_hooks(&mut spec, &[HookStep::PostStop], &script);
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(spec.clone())).await.unwrap();
-    let name = pay();
+    let name = server_name();
     let stop = supervisor.stop(&name, TOKEN, GRACEFUL);
     tokio::pin!(stop);
-    assert!(timeout(Duration::from_millis(500), &mut stop).await.is_err(), "told too early");
+    assert!(
+        timeout(Duration::from_millis(500), &mut stop).await.is_err(),
+        "the stop completed before its hook succeeded"
+    );
     let expected = ["0: started", "0: ready", "0: stuck at pre_stop", "0: stuck at post_stop"];
-    assert_eq!(words(&mut events, "stuck at post_stop").await, expected);
+    assert_eq!(event_summaries(&mut events, "stuck at post_stop").await, expected);
     let [status] = supervisor.status().await.unwrap().try_into().unwrap();
     assert_eq!((status.certificate, status.pid), (None, None));
     let again = supervisor.start(order(spec)).await;
     assert!(matches!(again, Err(Error::Stopping { .. })), "{again:?}");
-    std::fs::write(&mended, "").unwrap();
+    std::fs::write(&fixed_marker, "").unwrap();
     let certificate = timeout(WAIT_MAX, stop).await.unwrap().unwrap();
     assert_eq!((certificate.exit, lines(&done).len()), (Exit::Signal(15), 1));
-    assert_eq!(words(&mut events, "signal 15").await, ["0: signal 15"]);
+    assert_eq!(event_summaries(&mut events, "signal 15").await, ["0: signal 15"]);
 }
 
 #[tokio::test]
 async fn outcome_of_a_failed_hook_decides_the_retry() {
-    let stage = Stage::new(None);
-    let tries = stage.path().join("tries");
+    let fixture = Fixture::new(None);
+    let tries = fixture.path().join("tries");
     let mut spec = shell("sleep 0.1; exit 1");
     spec.restart = RestartPolicy { in_place: 1, backoff_ms: vec![0], ..RestartPolicy::default() };
     // At the restart, the hook first asks for a later retry, and then rules out this machine.
@@ -295,8 +301,8 @@ async fn outcome_of_a_failed_hook_decides_the_retry() {
         "echo x >> {tries}; case $(wc -l < {tries}) in 1) exit 0 ;; 2) exit 75 ;; *) exit 3 ;; esac",
         tries = tries.display()
     );
-    at_steps(&mut spec, &[HookStep::PreStart], &script);
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    add_hooks(&mut spec, &[HookStep::PreStart], &script);
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(spec)).await.unwrap();
     let expected = [
         "0: started",
@@ -308,22 +314,22 @@ async fn outcome_of_a_failed_hook_decides_the_retry() {
         "2: exit 127",
         "2: gave up",
     ];
-    assert_eq!(words(&mut events, "gave up").await, expected);
+    assert_eq!(event_summaries(&mut events, "gave up").await, expected);
 
     // A `post_start` that fails ends a server that runs.
     let mut spec = shell("exec sleep 60");
-    at_steps(&mut spec, &[HookStep::PostStart], "echo not registered; exit 2");
+    add_hooks(&mut spec, &[HookStep::PostStart], "echo not registered; exit 2");
     supervisor.start(order(spec)).await.unwrap();
     let expected = ["3: started", "3: post_start cannot succeed on this machine", "3: signal 15"];
-    assert_eq!(words(&mut events, "signal 15").await, expected);
+    assert_eq!(event_summaries(&mut events, "signal 15").await, expected);
     let (_, NodeEventKind::GaveUp { why, .. }) = next(&mut events).await else { panic!("not given up") };
     assert!(why.contains("post_start") && why.contains("not registered"), "{why}");
 }
 
 #[tokio::test]
 async fn limits_are_enforced_or_the_server_is_not_started() {
-    let stage = Stage::new(None);
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let fixture = Fixture::new(None);
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     let mut spec = shell("for i in $(seq 20); do sleep 60 & done; echo forked all; exec sleep 60");
     spec.limits.processes = Some(5);
     spec.restart.in_place = 0;
@@ -337,17 +343,18 @@ async fn limits_are_enforced_or_the_server_is_not_started() {
         left_out!("limits in force: {why}");
         return;
     }
-    let fork =
-        || supervisor.logs(&pay(), 100).unwrap_or_default().iter().any(|line| line.contains("fork")).then_some(());
+    let fork = || {
+        supervisor.logs(&server_name(), 100).unwrap_or_default().iter().any(|line| line.contains("fork")).then_some(())
+    };
     wait_for("the fork that is refused", WAIT_MAX, fork);
-    assert!(!supervisor.logs(&pay(), 100).unwrap().contains(&"forked all".to_owned()));
+    assert!(!supervisor.logs(&server_name(), 100).unwrap().contains(&"forked all".to_owned()));
     // A shell that cannot fork ends.
-    words(&mut events, "exit 2").await;
+    event_summaries(&mut events, "exit 2").await;
     let mut spec = shell("exec tail /dev/zero");
     spec.limits.memory_bytes = Some(32 << 20);
     spec.restart.in_place = 0;
     supervisor.start(order(spec)).await.unwrap();
-    words(&mut events, "signal 9").await;
+    event_summaries(&mut events, "signal 9").await;
 }
 
 #[tokio::test]
@@ -358,20 +365,20 @@ async fn only_listed_exit_codes_prove_a_fence() {
     for (exit, codes, proves) in cases {
         let plain = hook(&format!("exit {exit}"), 5_000);
         let fence = codes.map_or(plain.clone(), |codes| plain.with_success_codes(codes));
-        let outcome = leaseward_node::hook::run_fence(&pay(), &fence, Default::default(), dir.path()).await;
+        let outcome = leaseward_node::hook::run_fence(&server_name(), &fence, Default::default(), dir.path()).await;
         assert_eq!(outcome.is_ok(), proves, "exit {exit} with {codes:?}");
     }
 }
 
 #[tokio::test]
 async fn unlisted_exit_code_of_a_stop_hook_keeps_the_server_stuck() {
-    let stage = Stage::new(None);
+    let fixture = Fixture::new(None);
     let mut spec = shell("exec sleep 60");
     spec.hooks.insert(HookStep::PostStop, hook("exit 4", 5_000).with_success_codes(&[0]));
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(spec)).await.unwrap();
-    words(&mut events, "ready").await;
-    tokio::spawn(async move { supervisor.stop(&pay(), TOKEN, StopMode::Force).await });
+    event_summaries(&mut events, "ready").await;
+    tokio::spawn(async move { supervisor.stop(&server_name(), TOKEN, StopMode::Force).await });
     let (_, NodeEventKind::Stuck { why, .. }) = next(&mut events).await else { panic!("not stuck") };
     assert!(why.contains("exit 4"), "{why}");
 }
@@ -379,8 +386,8 @@ async fn unlisted_exit_code_of_a_stop_hook_keeps_the_server_stuck() {
 #[tokio::test]
 async fn unreadable_record_does_not_prove_that_a_server_is_gone() {
     for record in ["db.around", "db.live"] {
-        let stage = Stage::new(None);
-        let config = crate::support::node::config(&stage);
+        let fixture = Fixture::new(None);
+        let config = crate::support::node::config(&fixture);
         std::fs::create_dir_all(&config.run_dir).unwrap();
         std::fs::write(config.run_dir.join("boot"), leaseward_node::boot_id().unwrap()).unwrap();
         std::fs::write(config.run_dir.join(record), "{").unwrap();
@@ -394,55 +401,58 @@ async fn unreadable_record_does_not_prove_that_a_server_is_gone() {
 
 #[tokio::test]
 async fn reopening_standard_output_keeps_the_log() {
-    let stage = Stage::new(None);
-    let print = |who| format!("echo {who} 1; echo {who} 2 >/dev/stderr; echo {who} 3 >/dev/stdout");
+    let fixture = Fixture::new(None);
+    let print = |source| format!("echo {source} 1; echo {source} 2 >/dev/stderr; echo {source} 3 >/dev/stdout");
     let mut spec = shell(&format!("{}; exec sleep 60", print("server")));
     spec.user = is_root().then(|| "nobody".to_owned());
     let before = hook(&print("hook"), 20_000);
     spec.hooks.insert(HookStep::PreStart, if is_root() { before.with_user("nobody") } else { before });
-    let (supervisor, _, _events) = supervise(&stage).await;
+    let (supervisor, _, _events) = supervise(&fixture).await;
     supervisor.start(order(spec)).await.unwrap();
     log_line(&supervisor, "server 3").await;
-    assert_eq!(supervisor.logs(&pay(), 9).unwrap(), ["hook 1", "hook 2", "hook 3", "server 1", "server 2", "server 3"]);
-    supervisor.stop(&pay(), TOKEN, StopMode::Force).await.unwrap();
+    assert_eq!(
+        supervisor.logs(&server_name(), 9).unwrap(),
+        ["hook 1", "hook 2", "hook 3", "server 1", "server 2", "server 3"]
+    );
+    supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
 }
 
 #[tokio::test]
 async fn output_needs_no_agent() {
-    let stage = Stage::new(None);
-    let dir = stage.path().to_str().unwrap();
-    let print = |who| format!("while [ -e {dir}/spec.json ]; do sleep 0.05; done; seq 100000 && echo {who} done");
+    let fixture = Fixture::new(None);
+    let dir = fixture.path().to_str().unwrap();
+    let print = |source| format!("while [ -e {dir}/spec.json ]; do sleep 0.05; done; seq 100000 && echo {source} done");
     let mut spec = shell(&print("server"));
-    at_steps(&mut spec, &[HookStep::PreStart], &format!("({}) &", print("daemon")));
-    std::fs::write(stage.path().join("spec.json"), serde_json::to_vec(&spec).unwrap()).unwrap();
-    let mut agent = stage.play(&["serve", dir]);
+    add_hooks(&mut spec, &[HookStep::PreStart], &format!("({}) &", print("daemon")));
+    std::fs::write(fixture.path().join("spec.json"), serde_json::to_vec(&spec).unwrap()).unwrap();
+    let mut agent = fixture.spawn_lab(&["serve", dir]);
     agent.wait_until_ready();
     agent.kill();
-    std::fs::remove_file(stage.path().join("spec.json")).unwrap();
+    std::fs::remove_file(fixture.path().join("spec.json")).unwrap();
     wait_for("the output", WAIT_MAX, || {
-        let log = std::fs::read_to_string(stage.path().join("log/pay-0.log")).ok()?;
+        let log = std::fs::read_to_string(fixture.path().join("log/pay-0.log")).ok()?;
         (log.contains("server done") && log.contains("daemon done")).then_some(())
     });
 }
 
 #[tokio::test]
 async fn correction_interrupts_a_hanging_teardown_hook() {
-    let stage = Stage::new(None);
+    let fixture = Fixture::new(None);
     let with = |script: &str, directory: &str| {
         let mut spec = shell("exec sleep 60");
         spec.hooks.insert(HookStep::PostStop, hook(script, 600_000));
         spec.directory = Some(directory.into());
         spec
     };
-    let (supervisor, _, mut events) = supervise(&stage).await;
+    let (supervisor, _, mut events) = supervise(&fixture).await;
     let hangs = "echo pid $$; exec sleep 60";
     let operator = async {
-        words(&mut events, "stuck at post_stop").await;
-        supervisor.correct(pay(), TOKEN, with(hangs, "/")).await;
+        event_summaries(&mut events, "stuck at post_stop").await;
+        supervisor.correct(server_name(), TOKEN, with(hangs, "/")).await;
         let pid = log_line(&supervisor, "pid ").await[4..].parse().unwrap();
-        supervisor.correct(pay(), TOKEN, with("true", "/")).await;
+        supervisor.correct(server_name(), TOKEN, with("true", "/")).await;
         pid
     };
     let (started, pid) = tokio::join!(timeout(WAIT_MAX, supervisor.start(order(with(hangs, "/missing")))), operator);
-    assert!(started.unwrap().is_err() && !lives(pid) && supervisor.stuck().await.is_empty());
+    assert!(started.unwrap().is_err() && !is_alive(pid) && supervisor.stuck().await.is_empty());
 }

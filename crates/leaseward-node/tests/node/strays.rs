@@ -4,23 +4,23 @@ use leaseward_node::internal::MountScanner;
 use leaseward_state::internal::{MountOrder, MountStatus};
 
 use crate::mounts::{Loop, needs_root};
-use crate::support::Stage;
-use crate::support::around::{Ground, run};
+use crate::support::Fixture;
+use crate::support::resources::{ScratchFs, run};
 
 fn scan(device: &str, order: &MountOrder) -> MountStatus {
     let statuses = MountScanner::default().scan(&[(device.to_owned(), order.clone())].into());
-    statuses.expect("the tables are read").remove(device).expect("it has a status")
+    statuses.expect("the tables are read").remove(device).expect("the device has a status")
 }
 
 #[test]
-fn a_mount_is_found_at_any_path_but_is_adoptable_only_in_place() {
+fn mount_is_found_at_any_path_but_is_adoptable_only_in_place() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let Some(disk) = Loop::new(&stage) else { return };
-    let ground = Ground::new(stage.path());
-    let (at, other) = (ground.at("data"), ground.at("a copy"));
+    let fixture = Fixture::new(None);
+    let Some(disk) = Loop::new(&fixture) else { return };
+    let scratch = ScratchFs::new(fixture.path());
+    let (at, other) = (scratch.at("data"), scratch.at("a copy"));
     let order = MountOrder { points: [at.clone()].into(), ..MountOrder::default() };
     assert_eq!(scan(&disk.0, &order), MountStatus::default(), "the disk is not read without a reason");
 
@@ -29,23 +29,23 @@ fn a_mount_is_found_at_any_path_but_is_adoptable_only_in_place() {
     {
         std::fs::create_dir_all(point).expect("created");
         run("mount", &[&disk.0, point]);
-        let found = scan(&disk.0, &order).mount.expect("it is mounted");
-        assert_eq!((found.command, found.is_adoptable), (command, is_adoptable));
+        let mount = scan(&disk.0, &order).mount.expect("the disk is mounted");
+        assert_eq!((mount.command, mount.is_adoptable), (command, is_adoptable));
     }
-    let image = stage.path().join("image");
+    let image = fixture.path().join("image");
     assert!(scan(&image.to_string_lossy(), &order).mount.is_some(), "an image is found through its loop device");
     assert_eq!(scan(&disk.0, &MountOrder { is_leased: true, ..order }).mount, None);
     run("umount", &[&other, &at]);
 }
 
 #[test]
-fn a_disk_has_one_identity_under_each_name_and_its_clone_has_other_hardware() {
+fn disk_has_one_identity_under_each_name_and_its_clone_has_other_hardware() {
     if needs_root() {
         return;
     }
-    let stage = Stage::new(None);
-    let Some(disk) = Loop::new(&stage) else { return };
-    let [image, copy] = ["image", "copy"].map(|name| stage.path().join(name).to_string_lossy().into_owned());
+    let fixture = Fixture::new(None);
+    let Some(disk) = Loop::new(&fixture) else { return };
+    let [image, copy] = ["image", "copy"].map(|name| fixture.path().join(name).to_string_lossy().into_owned());
     std::fs::copy(&image, &copy).expect("copied");
     let Some(clone) = Loop::attach(&copy) else { return };
 
@@ -53,7 +53,7 @@ fn a_disk_has_one_identity_under_each_name_and_its_clone_has_other_hardware() {
     let order = MountOrder { needs_identity: true, ..MountOrder::default() };
     let identity = |device: &str| {
         let mut tries = (0..10).filter_map(|_| scan(device, &order).identity);
-        tries.find(|it| !it.uuid.is_empty()).expect("it is identified")
+        tries.find(|it| !it.uuid.is_empty()).expect("the disk is identified")
     };
     let (own, cloned) = (identity(&disk.0), identity(&clone.0));
     assert_eq!(identity(&image), own);

@@ -2,8 +2,8 @@
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
-pub(crate) mod around;
 pub(crate) mod node;
+pub(crate) mod resources;
 
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{AsFd, OwnedFd};
@@ -27,21 +27,21 @@ pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
 pub(crate) const NOBODY: u32 = 65_534;
 
 pub(crate) fn is_root() -> bool {
-    nix::unistd::geteuid().is_root()
+    rustix::process::geteuid().is_root()
 }
 
-/// Polls `found` every millisecond, until it returns a value.
-pub(crate) fn wait_for<T>(what: &str, bound: Duration, found: impl FnMut() -> Option<T>) -> T {
-    Wait::within(bound).every(Duration::from_millis(1)).block_for(what, found)
+/// Polls `probe` every millisecond, until it returns a value.
+pub(crate) fn wait_for<T>(description: &str, timeout: Duration, probe: impl FnMut() -> Option<T>) -> T {
+    Wait::within(timeout).every(Duration::from_millis(1)).block_for(description, probe)
 }
 
 /// The directory of one test, and the user that its processes run as.
-pub(crate) struct Stage {
+pub(crate) struct Fixture {
     dir: tempfile::TempDir,
     user: Option<u32>,
 }
 
-impl Stage {
+impl Fixture {
     pub(crate) fn new(user: Option<u32>) -> Self {
         let dir = tempfile::Builder::new().prefix("lw").tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
@@ -61,7 +61,7 @@ impl Stage {
     }
 
     /// Starts one of the lab's processes.
-    pub(crate) fn play(&self, arguments: &[&str]) -> Player {
+    pub(crate) fn spawn_lab(&self, arguments: &[&str]) -> LabProcess {
         let mut command = Command::new(self.lab());
         command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped());
         if let Some(user) = self.user {
@@ -69,7 +69,7 @@ impl Stage {
         }
         let mut child = command.spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap());
-        Player { child, lines }
+        LabProcess { child, lines }
     }
 
     /// Returns the timestamps of a victim's parts, once each has written one.
@@ -123,12 +123,12 @@ pub(crate) struct ShimStatus {
 }
 
 /// A process of the lab; killed when dropped.
-pub(crate) struct Player {
+pub(crate) struct LabProcess {
     child: Child,
     lines: BufReader<ChildStdout>,
 }
 
-impl Player {
+impl LabProcess {
     pub(crate) fn pid(&self) -> u32 {
         self.child.id()
     }
@@ -157,7 +157,7 @@ impl Player {
     }
 }
 
-impl Drop for Player {
+impl Drop for LabProcess {
     fn drop(&mut self) {
         self.kill();
     }
@@ -173,12 +173,12 @@ pub(crate) fn open(pid: u32) -> OwnedFd {
 }
 
 /// Waits until the kernel reports that the process has exited, and returns the time.
-pub(crate) fn wait_for_end(process: &OwnedFd, bound: Duration) -> Option<BootInstant> {
-    let until = BootInstant::now() + bound;
+pub(crate) fn wait_for_exit(process: &OwnedFd, timeout: Duration) -> Option<BootInstant> {
+    let until = BootInstant::now() + timeout;
     loop {
-        let left = until.saturating_since(BootInstant::now());
-        let mut look = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
-        match poll(&mut look, PollTimeout::try_from(left.as_millis()).unwrap()) {
+        let remaining = until.saturating_since(BootInstant::now());
+        let mut poll_fds = [PollFd::new(process.as_fd(), PollFlags::POLLIN)];
+        match poll(&mut poll_fds, PollTimeout::try_from(remaining.as_millis()).unwrap()) {
             // The runtime's own signals.
             Err(Errno::EINTR) => {}
             ready => return (ready.unwrap() > 0).then(BootInstant::now),
@@ -186,8 +186,8 @@ pub(crate) fn wait_for_end(process: &OwnedFd, bound: Duration) -> Option<BootIns
     }
 }
 
-/// Returns whether a process exists that is no zombie.
-pub(crate) fn lives(pid: u32) -> bool {
+/// Returns whether a process exists that is not a zombie.
+pub(crate) fn is_alive(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z') && !rest.starts_with('X'))
 }

@@ -9,11 +9,11 @@ use leaseward_state::token::FencingToken;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-use super::{Stage, WAIT_MAX};
+use super::{Fixture, WAIT_MAX};
 
 pub(crate) const TOKEN: FencingToken = FencingToken(7);
 
-pub(crate) fn pay() -> ServerName {
+pub(crate) fn server_name() -> ServerName {
     ServerName::new("pay-0").unwrap()
 }
 
@@ -21,11 +21,11 @@ pub(crate) fn later() -> BootInstant {
     BootInstant::now() + Duration::from_secs(60)
 }
 
-pub(crate) fn config(stage: &Stage) -> NodeConfig {
+pub(crate) fn config(fixture: &Fixture) -> NodeConfig {
     NodeConfig {
-        run_dir: stage.path().join("run"),
-        log_dir: stage.path().join("log"),
-        shim_exe: stage.lab(),
+        run_dir: fixture.path().join("run"),
+        log_dir: fixture.path().join("log"),
+        shim_exe: fixture.lab(),
         shim_arguments: vec!["shim".into()],
         machine: MachineName::new("m1").unwrap(),
         real_time: true,
@@ -48,13 +48,13 @@ pub(crate) fn shell(script: &str) -> ServerSpec {
 }
 
 pub(crate) fn order(spec: ServerSpec) -> StartOrder {
-    StartOrder { server: pay(), spec, token: TOKEN, deadline: later(), clients: Vec::new() }
+    StartOrder { server: server_name(), spec, token: TOKEN, deadline: later(), clients: Vec::new() }
 }
 
-pub(crate) async fn supervise(stage: &Stage) -> (Supervisor, Vec<Adopted>, Receiver<NodeEvent>) {
+pub(crate) async fn supervise(fixture: &Fixture) -> (Supervisor, Vec<Adopted>, Receiver<NodeEvent>) {
     // The previous supervisor of this test may still hold the directory's lock.
     for _ in 0..1_000 {
-        match Supervisor::open(config(stage)).await {
+        match Supervisor::open(config(fixture)).await {
             Err(Error::Busy { .. }) => tokio::time::sleep(Duration::from_millis(1)).await,
             opened => return opened.unwrap(),
         }
@@ -64,16 +64,16 @@ pub(crate) async fn supervise(stage: &Stage) -> (Supervisor, Vec<Adopted>, Recei
 
 pub(crate) async fn next(events: &mut Receiver<NodeEvent>) -> (u32, NodeEventKind) {
     let event = timeout(WAIT_MAX, events.recv()).await.expect("an event in time").expect("a supervisor");
-    assert_eq!((&event.server, event.token), (&pay(), TOKEN));
+    assert_eq!((&event.server, event.token), (&server_name(), TOKEN));
     (event.attempt, event.what)
 }
 
-/// Returns the events as short words, up to and with the first that `last` accepts.
-pub(crate) async fn words(events: &mut Receiver<NodeEvent>, last: &str) -> Vec<String> {
-    let mut words = Vec::new();
+/// Returns the events as short summaries, up to and including the first that `last` accepts.
+pub(crate) async fn event_summaries(events: &mut Receiver<NodeEvent>, last: &str) -> Vec<String> {
+    let mut summaries = Vec::new();
     loop {
-        let (attempt, what) = next(events).await;
-        let word = match what {
+        let (attempt, kind) = next(events).await;
+        let summary = match kind {
             NodeEventKind::Started { .. } => "started".to_owned(),
             NodeEventKind::Ready { .. } => "ready".to_owned(),
             NodeEventKind::Unhealthy { .. } => "unhealthy".to_owned(),
@@ -88,9 +88,9 @@ pub(crate) async fn words(events: &mut Receiver<NodeEvent>, last: &str) -> Vec<S
             NodeEventKind::Stuck { step, .. } => format!("stuck at {}", step.name()),
             other => panic!("{other:?}"),
         };
-        words.push(format!("{attempt}: {word}"));
-        if word == last {
-            return words;
+        summaries.push(format!("{attempt}: {summary}"));
+        if summary == last {
+            return summaries;
         }
     }
 }
@@ -98,7 +98,7 @@ pub(crate) async fn words(events: &mut Receiver<NodeEvent>, last: &str) -> Vec<S
 pub(crate) async fn log_line(supervisor: &Supervisor, start: &str) -> String {
     let find = async {
         loop {
-            let lines = supervisor.logs(&pay(), 100).unwrap_or_default();
+            let lines = supervisor.logs(&server_name(), 100).unwrap_or_default();
             match lines.into_iter().find(|line| line.starts_with(start)) {
                 Some(line) => return line,
                 None => tokio::time::sleep(Duration::from_millis(1)).await,

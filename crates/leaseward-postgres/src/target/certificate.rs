@@ -18,7 +18,7 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    pub(super) fn of(certificate: &X509Certificate<'_>) -> Self {
+    pub(super) fn from_certificate(certificate: &X509Certificate<'_>) -> Self {
         let validity = certificate.validity();
         let [from, at] = [validity.not_before, validity.not_after].map(|time| time.timestamp().max(0).cast_unsigned());
         let warn_from = at - (at.saturating_sub(from) / 6).min(WARN_SECONDS);
@@ -37,18 +37,20 @@ pub(super) fn parse<'a>(der: &'a CertificateDer<'_>) -> Option<X509Certificate<'
     x509_parser::parse_x509_certificate(der).ok().map(|(_, parsed)| parsed)
 }
 
-/// Returns the first expiry on the path from `own` to a trusted CA. Of a renewed CA, the newest certificate counts.
+/// Returns the first expiry on the path from `end_entity` to a trusted CA. Of a renewed CA, the newest certificate
+/// counts.
 pub(super) fn first_expiry<'a>(
-    own: &X509Certificate<'a>,
+    end_entity: &X509Certificate<'a>,
     sent: &[X509Certificate<'a>],
     trusted: &[X509Certificate<'a>],
 ) -> Expiry {
-    let (mut first, mut last) = (Expiry::of(own), own);
+    let (mut first, mut last) = (Expiry::from_certificate(end_entity), end_entity);
     for _ in 0..=sent.len() {
-        let [root, intermediate] = [trusted, sent]
-            .map(|all| all.iter().filter(|ca| ca.subject() == last.issuer()).max_by_key(|ca| Expiry::of(ca)));
+        let [root, intermediate] = [trusted, sent].map(|cas| {
+            cas.iter().filter(|ca| ca.subject() == last.issuer()).max_by_key(|ca| Expiry::from_certificate(ca))
+        });
         let Some(issuer) = root.or(intermediate) else { break };
-        (first, last) = (first.min(Expiry::of(issuer)), issuer);
+        (first, last) = (first.min(Expiry::from_certificate(issuer)), issuer);
         if root.is_some() {
             break;
         }
@@ -71,7 +73,7 @@ pub(super) fn has_name_constraints<'a>(
 pub(super) fn names<'a>(certificate: &'a X509Certificate<'_>, host: &str) -> Vec<&'a str> {
     let Ok(alternatives) = certificate.subject_alternative_name() else { return Vec::new() };
     let (mut names, mut has_address) = (Vec::new(), false);
-    for name in alternatives.into_iter().flat_map(|found| &found.value.general_names) {
+    for name in alternatives.into_iter().flat_map(|extension| &extension.value.general_names) {
         match name {
             GeneralName::DNSName(name) => names.push(*name),
             GeneralName::IPAddress(_) => has_address = true,

@@ -1,7 +1,7 @@
 //! libpq's defaults for options that a URL leaves out: the `PG*` variables and the files in `~/.postgresql`.
 //!
-//! Invariant: `init` and `join` take all of them. A running node whose URL names a host and a user takes only those that
-//! require protection. Its environment may be meant for another database, and must not redirect it.
+//! Invariant: `init` and `join` take all of them. A running node whose URL names a host and a user takes only those
+//! that require protection. Its environment may be meant for another database, and must not redirect it.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -59,7 +59,7 @@ pub(crate) struct DefaultOption {
 }
 
 impl Environment {
-    pub(super) fn of_process() -> Self {
+    pub(super) fn from_process() -> Self {
         let names = VARIABLES.iter().map(|(name, _)| *name).chain(["PGREQUIRESSL"]);
         let variables = names.filter_map(|name| Some((name.to_owned(), env::var(name).ok()?))).collect();
         Self { variables, home: env::home_dir() }
@@ -68,21 +68,23 @@ impl Environment {
     /// Adds the defaults that apply to `options`, and returns all defaults.
     pub(super) fn complete(&self, options: &mut Options, takes_all: bool) -> Result<Vec<DefaultOption>, DatabaseError> {
         let takes_all = takes_all || options.get("host").is_none() || options.get("user").is_none();
-        let (mut defaults, all) = self.defaults(options);
+        let (mut defaults, effective) = self.defaults(options);
         // Without a file, `require` and `verify-full` in a URL have a meaning of their own.
         let needs_root = matches!(options.get("sslmode"), None | Some("verify-ca"));
         for DefaultOption { source, option, value, applies } in &mut defaults {
             *applies = takes_all
                 || match *option {
-                    "sslmode" => requires_tls(&all),
-                    "sslrootcert" => requires_tls(&all) && (needs_root || self.variables.contains_key(source.as_str())),
+                    "sslmode" => requires_tls(&effective),
+                    "sslrootcert" => {
+                        requires_tls(&effective) && (needs_root || self.variables.contains_key(source.as_str()))
+                    }
                     "channel_binding" | "gssencmode" => value == "require",
                     "ssl_min_protocol_version" => true,
                     _ => false,
                 };
             if *applies {
-                if let Some(why) = unsupported(option, value) {
-                    return Err(DatabaseError::Setup(format!("cannot use {source} for the database: {why}")));
+                if let Some(reason) = unsupported(option, value) {
+                    return Err(DatabaseError::Setup(format!("cannot use {source} for the database: {reason}")));
                 }
                 options.set_default(option, value);
             }
@@ -90,12 +92,13 @@ impl Environment {
         Ok(defaults)
     }
 
-    /// Also returns the options that libpq would use.
-    fn defaults(&self, given: &Options) -> (Vec<DefaultOption>, Options) {
-        let (mut defaults, mut all) = (Vec::new(), given.clone());
-        let mut add = |all: &mut Options, source: &str, option: &'static str, value: &str| {
-            let is_usual = [("port", "5432"), ("sslmode", "prefer"), ("dbname", all.user())].contains(&(option, value));
-            if !value.is_empty() && all.set_default(option, value) && !is_usual {
+    /// Returns the defaults for what `explicit` leaves out, and the complete options that libpq would use.
+    fn defaults(&self, explicit: &Options) -> (Vec<DefaultOption>, Options) {
+        let (mut defaults, mut effective) = (Vec::new(), explicit.clone());
+        let mut add = |effective: &mut Options, source: &str, option: &'static str, value: &str| {
+            let is_usual =
+                [("port", "5432"), ("sslmode", "prefer"), ("dbname", effective.user())].contains(&(option, value));
+            if !value.is_empty() && effective.set_default(option, value) && !is_usual {
                 defaults.push(DefaultOption {
                     source: source.to_owned(),
                     option,
@@ -104,25 +107,28 @@ impl Environment {
                 });
             }
         };
+
         for &(name, option) in VARIABLES {
-            add(&mut all, name, option, self.variables.get(name).map_or("", String::as_str));
+            add(&mut effective, name, option, self.variables.get(name).map_or("", String::as_str));
         }
         if self.variables.get("PGREQUIRESSL").is_some_and(|value| value.starts_with('1')) {
-            add(&mut all, "PGREQUIRESSL", "sslmode", "require");
+            add(&mut effective, "PGREQUIRESSL", "sslmode", "require");
         }
+
         for (name, option) in FILES {
-            let matters = match option {
-                "sslrootcert" => requires_tls(&all),
-                "sslcrl" => requires_tls(&all) && all.get("sslrootcert").is_some(),
-                "sslcert" => all.get("sslmode") != Some("disable"),
-                _ => all.get("sslcert").is_some(),
+            let is_relevant = match option {
+                "sslrootcert" => requires_tls(&effective),
+                "sslcrl" => requires_tls(&effective) && effective.get("sslrootcert").is_some(),
+                "sslcert" => effective.get("sslmode") != Some("disable"),
+                _ => effective.get("sslcert").is_some(),
             };
             let file = self.home.as_ref().map(|home| home.join(".postgresql").join(name));
-            if let Some(file) = file.as_ref().filter(|file| matters && file.exists()).and_then(|file| file.to_str()) {
-                add(&mut all, file, option, file);
+            if let Some(file) = file.as_ref().filter(|file| is_relevant && file.exists()).and_then(|file| file.to_str())
+            {
+                add(&mut effective, file, option, file);
             }
         }
-        (defaults, all)
+        (defaults, effective)
     }
 }
 
@@ -160,12 +166,12 @@ mod tests {
                 variables: pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(),
                 home: Some(home.path().to_owned()),
             };
-            let taken = [true, false].map(|takes_all| {
+            let applied = [true, false].map(|takes_all| {
                 let mut options = Options::parse(&format!("postgres://{url}")).unwrap();
-                let Ok(all) = environment.complete(&mut options, takes_all) else { return "refused".to_owned() };
-                all.iter().filter(|it| it.applies).map(|it| it.option).collect::<Vec<_>>().join(" ")
+                let Ok(effective) = environment.complete(&mut options, takes_all) else { return "refused".to_owned() };
+                effective.iter().filter(|it| it.applies).map(|it| it.option).collect::<Vec<_>>().join(" ")
             });
-            assert_eq!(taken, [by_setup, by_node], "{url} {variables}");
+            assert_eq!(applied, [by_setup, by_node], "{url} {variables}");
         }
     }
 }

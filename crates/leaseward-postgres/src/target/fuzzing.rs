@@ -11,14 +11,16 @@ use super::url::with_option;
 
 /// Returns whether `text` is a connection string. Panics if printing or extending it changes its meaning.
 pub fn fuzz_connection_string(text: &str) -> bool {
-    const AWKWARD: &str = r"a '\&?@%";
+    const SPECIAL_CHARACTERS: &str = r"a '\&?@%";
     let parse = |text: &str| Target::parse_in(text, &Environment::default());
     let Ok(target) = parse(text) else { return false };
     let printed = parse(&target.to_string()).expect("a printed URL is valid");
     assert_eq!(printed.to_string(), target.to_string());
     assert_eq!(printed.option("password"), None, "the password is printed");
-    let extended = parse(&with_option(text, "application_name", AWKWARD)).expect("an extended URL is valid");
-    assert!(target.option("application_name").is_some() || extended.option("application_name") == Some(AWKWARD));
+    let extended = parse(&with_option(text, "application_name", SPECIAL_CHARACTERS)).expect("an extended URL is valid");
+    assert!(
+        target.option("application_name").is_some() || extended.option("application_name") == Some(SPECIAL_CHARACTERS)
+    );
     for key in ["host", "port", "user", "dbname", "password", "sslmode"] {
         assert_eq!(extended.option(key), target.option(key), "adding an option changes {key}");
     }
@@ -40,14 +42,14 @@ pub fn fuzz_host_names(text: &str) -> bool {
 }
 
 /// Reads the names and the expiry of a database's certificate, with a trusted `ca`. Both are DER.
-pub fn fuzz_database_certificate(own: &[u8], ca: &[u8]) {
-    let (own, ca) = (CertificateDer::from(own), CertificateDer::from(ca));
-    let (Some(own), Some(ca)) = (certificate::parse(&own), certificate::parse(&ca)) else { return };
-    let (sent, trusted) = (std::slice::from_ref(&own), std::slice::from_ref(&ca));
-    let first = certificate::first_expiry(&own, sent, trusted);
-    assert!(first <= Expiry::of(&own) && first.warning(first.at).is_some());
-    certificate::has_name_constraints(&own, sent, trusted);
+pub fn fuzz_database_certificate(leaf: &[u8], ca: &[u8]) {
+    let (leaf, ca) = (CertificateDer::from(leaf), CertificateDer::from(ca));
+    let (Some(leaf), Some(ca)) = (certificate::parse(&leaf), certificate::parse(&ca)) else { return };
+    let (sent, trusted) = (std::slice::from_ref(&leaf), std::slice::from_ref(&ca));
+    let first = certificate::first_expiry(&leaf, sent, trusted);
+    assert!(first <= Expiry::from_certificate(&leaf) && first.warning(first.at).is_some());
+    certificate::has_name_constraints(&leaf, sent, trusted);
     for host in ["db.example.org", "192.0.2.1"] {
-        assert!(certificate::names(&own, host).iter().all(|name| certificate::is_match(name, name)));
+        assert!(certificate::names(&leaf, host).iter().all(|name| certificate::is_match(name, name)));
     }
 }

@@ -20,15 +20,18 @@ pub(super) fn find(
     if let Some(password) = options.get("password").map(str::to_owned).or_else(|| variable("PGPASSWORD")) {
         return Ok(Some(password));
     }
-    let named = options.get("passfile").map(PathBuf::from).or_else(|| variable("PGPASSFILE").map(PathBuf::from));
+
+    let configured = options.get("passfile").map(PathBuf::from).or_else(|| variable("PGPASSFILE").map(PathBuf::from));
     // Like libpq, ignore a default file that others can read.
-    let is_private = |file: &PathBuf| file.metadata().is_ok_and(|found| found.permissions().mode() & 0o077 == 0);
-    let Some(file) = named.or_else(|| Some(env::home_dir()?.join(".pgpass")).filter(is_private)) else {
+    let is_private = |file: &PathBuf| file.metadata().is_ok_and(|metadata| metadata.permissions().mode() & 0o077 == 0);
+    let Some(file) = configured.or_else(|| Some(env::home_dir()?.join(".pgpass")).filter(is_private)) else {
         return Ok(None);
     };
-    let (text, port) = (read(&file)?, port.to_string());
-    let of = |host| look_up(&text, [host, &port, options.database(), options.user()]);
-    Ok(of(host).or_else(|| of("localhost").filter(|_| host.starts_with('/'))))
+
+    let text = read(&file)?;
+    let port = port.to_string();
+    let password_for = |host| look_up(&text, [host, &port, options.database(), options.user()]);
+    Ok(password_for(host).or_else(|| password_for("localhost").filter(|_| host.starts_with('/'))))
 }
 
 fn read(file: &Path) -> Result<String, DatabaseError> {
@@ -38,7 +41,7 @@ fn read(file: &Path) -> Result<String, DatabaseError> {
 }
 
 /// Returns the password of the first line that matches the host, port, database and user.
-pub(super) fn look_up(pgpass: &str, wanted: [&str; 4]) -> Option<String> {
+pub(super) fn look_up(pgpass: &str, key: [&str; 4]) -> Option<String> {
     pgpass.lines().filter(|line| !line.starts_with('#')).find_map(|line| {
         let (mut fields, mut characters) = (vec![String::new()], line.chars());
         while let Some(character) = characters.next() {
@@ -48,7 +51,7 @@ pub(super) fn look_up(pgpass: &str, wanted: [&str; 4]) -> Option<String> {
                 other => fields.last_mut()?.push(other),
             }
         }
-        let matches = fields.iter().zip(wanted).all(|(field, wanted)| field == "*" || field == wanted);
+        let matches = fields.iter().zip(key).all(|(field, key)| field == "*" || field == key);
         fields.into_iter().nth(4).filter(|_| matches)
     })
 }

@@ -15,14 +15,14 @@ use tokio::time::timeout;
 use crate::error::DatabaseError;
 
 /// How long a connection waits for a lookup before it uses the known addresses.
-const FRESH_WITHIN: Duration = Duration::from_millis(200);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 
-type LookUp = fn(&str) -> io::Result<Vec<IpAddr>>;
+type Lookup = fn(&str) -> io::Result<Vec<IpAddr>>;
 
 pub(crate) struct Resolver {
     names: BTreeMap<String, CachedName<IpAddr>>,
     file: Mutex<Option<PathBuf>>,
-    look_up: LookUp,
+    look_up: Lookup,
 }
 
 pub(super) fn system(name: &str) -> io::Result<Vec<IpAddr>> {
@@ -32,7 +32,7 @@ pub(super) fn system(name: &str) -> io::Result<Vec<IpAddr>> {
 }
 
 impl Resolver {
-    pub(super) fn new(names: impl IntoIterator<Item = String>, look_up: LookUp) -> Arc<Self> {
+    pub(super) fn new(names: impl IntoIterator<Item = String>, look_up: Lookup) -> Arc<Self> {
         let names = names.into_iter().map(|name| (name, CachedName::default())).collect();
         Arc::new(Self { names, file: Mutex::default(), look_up })
     }
@@ -40,20 +40,21 @@ impl Resolver {
     /// Starts to look up every name, so that a standby's address is known before it is needed.
     pub(super) fn refresh(self: &Arc<Self>) {
         for (name, cached) in &self.names {
-            let this = Arc::clone(self);
-            cached.refresh(name, self.look_up, move |_| this.save());
+            let resolver = Arc::clone(self);
+            cached.refresh(name, self.look_up, move |_| resolver.save());
         }
     }
 
-    /// Returns the addresses of one of the names, after [`Resolver::refresh`]. `within` applies if none is known yet.
-    pub(super) async fn addresses(&self, name: &str, within: Duration) -> Result<Vec<IpAddr>, DatabaseError> {
+    /// Returns the addresses of one of the names, after [`Resolver::refresh`]. `time_limit` applies if none is known
+    /// yet.
+    pub(super) async fn addresses(&self, name: &str, time_limit: Duration) -> Result<Vec<IpAddr>, DatabaseError> {
         let cached = &self.names[name];
-        let why = match (timeout(within, cached.addresses(FRESH_WITHIN)).await, cached.known()) {
-            (_, known) if !known.is_empty() => return Ok(known),
+        let reason = match (timeout(time_limit, cached.addresses(REFRESH_TIMEOUT)).await, cached.last_known()) {
+            (_, cached_addresses) if !cached_addresses.is_empty() => return Ok(cached_addresses),
             (Ok(Err(error)), _) => error.to_string(),
             _ => "the DNS lookup timed out".to_owned(),
         };
-        Err(DatabaseError::Unavailable(format!("cannot resolve the host name: {why}")))
+        Err(DatabaseError::Unavailable(format!("cannot resolve the host name: {reason}")))
     }
 
     /// Loads the addresses that an earlier process saved in `file`, and keeps that file current.
@@ -90,18 +91,18 @@ mod tests {
     #[tokio::test]
     async fn known_addresses_outlast_an_outage_and_a_restart_until_a_lookup_replaces_them() {
         let dir = tempfile::tempdir().unwrap();
-        let start = |look_up: LookUp| {
+        let start = |look_up: Lookup| {
             let resolver = Resolver::new(["db".to_owned()], look_up);
             resolver.keep_in(dir.path().join("addresses"));
             resolver.refresh();
             resolver
         };
-        let (first, known) = (start(|_| Ok(after(2 * FRESH_WITHIN, 1))), Ok(after(Duration::ZERO, 1)));
-        assert_eq!(first.addresses("db", LONG).await, known);
+        let (first, cached_addresses) = (start(|_| Ok(after(2 * REFRESH_TIMEOUT, 1))), Ok(after(Duration::ZERO, 1)));
+        assert_eq!(first.addresses("db", LONG).await, cached_addresses);
         first.save();
-        assert_eq!(start(|_| Err(io::ErrorKind::NotFound.into())).addresses("db", LONG).await, known);
-        assert_eq!(start(|_| Ok(after(LONG / 2, 3))).addresses("db", LONG).await, known);
-        let moved = start(|_| Ok(after(2 * FRESH_WITHIN, 2)));
+        assert_eq!(start(|_| Err(io::ErrorKind::NotFound.into())).addresses("db", LONG).await, cached_addresses);
+        assert_eq!(start(|_| Ok(after(LONG / 2, 3))).addresses("db", LONG).await, cached_addresses);
+        let moved = start(|_| Ok(after(2 * REFRESH_TIMEOUT, 2)));
         moved.names["db"].addresses(LONG).await.unwrap();
         assert_eq!(moved.addresses("db", LONG).await, Ok(after(Duration::ZERO, 2)));
     }

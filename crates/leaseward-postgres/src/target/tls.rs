@@ -48,8 +48,9 @@ pub(super) fn mode(options: &Options) -> Result<SslMode, DatabaseError> {
 fn versions(options: &Options) -> Result<Vec<&'static SupportedProtocolVersion>, DatabaseError> {
     let minor = |key: &str, default: &str| {
         let value = options.get(key).unwrap_or(default);
-        let found = ["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"].iter().position(|name| name.eq_ignore_ascii_case(value));
-        found.ok_or_else(|| invalid(format_args!("{key} must be TLSv1.2 or TLSv1.3")))
+        let position =
+            ["TLSv1", "TLSv1.1", "TLSv1.2", "TLSv1.3"].iter().position(|name| name.eq_ignore_ascii_case(value));
+        position.ok_or_else(|| invalid(format_args!("{key} must be TLSv1.2 or TLSv1.3")))
     };
     match (minor("ssl_min_protocol_version", "TLSv1.2")?, minor("ssl_max_protocol_version", "TLSv1.3")?) {
         (..=2, 2) => Ok(vec![&TLS12]),
@@ -59,12 +60,12 @@ fn versions(options: &Options) -> Result<Vec<&'static SupportedProtocolVersion>,
     }
 }
 
-fn unusable(file: &str, why: impl Display) -> DatabaseError {
-    DatabaseError::Setup(format!("cannot use {file} for TLS: {why}"))
+fn unusable(file: &str, reason: impl Display) -> DatabaseError {
+    DatabaseError::Setup(format!("cannot use {file} for TLS: {reason}"))
 }
 
 fn certificates(file: &str) -> Result<Vec<CertificateDer<'static>>, DatabaseError> {
-    read_certificates(file.as_ref()).map_err(|why| unusable(file, why))
+    read_certificates(file.as_ref()).map_err(|reason| unusable(file, reason))
 }
 
 /// Reads no file unless the connection `may_use_tls`.
@@ -76,20 +77,28 @@ pub(super) fn connector(
     #[allow(deprecated, reason = "the alternative to ring, aws-lc, is not in the build")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let option = |key: &str| options.get(key).filter(|_| may_use_tls);
-    let (root, chain) = (option("sslrootcert"), option("sslcert").map(certificates).transpose()?);
+    let root = option("sslrootcert");
+    let chain = option("sslcert").map(certificates).transpose()?;
     let checks_name = option("sslmode") == Some("verify-full") || root == Some("system");
     let trusted = match root.filter(|file| *file != "system") {
         Some(file) => Some(Trust::new(Some(certificates(file)?))),
         None => checks_name.then(|| Trust::new(None)),
     };
+
     let verifier = Verifier {
         checks_key: trusted.is_some() || options.get("channel_binding") == Some("require"),
         trusted,
         checks_name,
-        client_expiry: chain.iter().flatten().filter_map(certificate::parse).map(|own| Expiry::of(&own)).min(),
+        client_expiry: chain
+            .iter()
+            .flatten()
+            .filter_map(certificate::parse)
+            .map(|parsed| Expiry::from_certificate(&parsed))
+            .min(),
         expiry,
         algorithms: provider.signature_verification_algorithms,
     };
+
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_protocol_versions(&versions(options)?)
         .expect("ring supports both versions")
@@ -100,12 +109,12 @@ pub(super) fn connector(
             let expected = "expected an unencrypted key in PEM format, which `openssl pkey` writes";
             let key = PrivateKeyDer::from_pem_file(file).map_err(|why| unusable(file, format!("{why}; {expected}")))?;
             let key = provider.key_provider.load_private_key(key).map_err(|why| unusable(file, why))?;
-            let own = CertifiedKey::new(chain, key);
+            let client_key = CertifiedKey::new(chain, key);
             // Any other error is for the server to judge. It accepts X.509 version 1.
-            if own.keys_match() == Err(rustls::InconsistentKeys::KeyMismatch.into()) {
+            if client_key.keys_match() == Err(rustls::InconsistentKeys::KeyMismatch.into()) {
                 return Err(unusable(file, "it is not the key of sslcert"));
             }
-            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own)))
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(client_key)))
         }
         None => builder.with_no_client_auth(),
     };
@@ -113,8 +122,8 @@ pub(super) fn connector(
     Ok(MakeRustlsConnect::new(config))
 }
 
-fn refused(why: impl Display) -> rustls::Error {
-    rustls::Error::General(format!("cannot verify the server's TLS certificate: {why}"))
+fn refused(reason: impl Display) -> rustls::Error {
+    rustls::Error::General(format!("cannot verify the server's TLS certificate: {reason}"))
 }
 
 #[derive(Debug)]
@@ -138,20 +147,22 @@ impl Verifier {
     /// Returns the chain's first expiry, if it is verified.
     fn verify(
         &self,
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         issuers: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<Option<Expiry>, rustls::Error> {
-        let fields = certificate::parse(own);
-        if self.checks_key && fields.as_ref().is_some_and(|own| own.version().0 < 2) {
+        let fields = certificate::parse(end_entity);
+        // X.509 encodes version 3 as 2.
+        if self.checks_key && fields.as_ref().is_some_and(|fields| fields.version().0 < 2) {
             return Err(refused("X.509 version 1 is not supported; reissue it with a subjectAltName extension"));
         }
         let Some(trusted) = &self.trusted else { return Ok(None) };
-        let parsed = ParsedCertificate::try_from(own)?;
+        let parsed = ParsedCertificate::try_from(end_entity)?;
         let fields = fields.ok_or(CertificateError::BadEncoding)?;
+
         // A self-signed certificate is pinned by naming it as the root.
-        if !trusted.pins(own) {
+        if !trusted.pins(end_entity) {
             if fields.is_ca() {
                 return Err(refused(
                     "it has CA:TRUE; put this certificate itself in sslrootcert, or reissue it with CA:FALSE",
@@ -167,8 +178,9 @@ impl Verifier {
                 verified => verified?,
             }
         }
-        let [sent, cas] =
-            [issuers, trusted.certificates()].map(|all| all.iter().filter_map(certificate::parse).collect::<Vec<_>>());
+
+        let [sent, cas] = [issuers, trusted.certificates()]
+            .map(|chain| chain.iter().filter_map(certificate::parse).collect::<Vec<_>>());
         if self.checks_name && verify_server_name(&parsed, name).is_err() {
             let host = name.to_str();
             let names = certificate::names(&fields, &host);
@@ -191,13 +203,13 @@ impl Verifier {
 impl ServerCertVerifier for Verifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
+        end_entity: &CertificateDer<'_>,
         issuers: &[CertificateDer<'_>],
         name: &ServerName<'_>,
         _: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let first = self.verify(own, issuers, name, now)?.into_iter().chain(self.client_expiry.clone()).min();
+        let first = self.verify(end_entity, issuers, name, now)?.into_iter().chain(self.client_expiry.clone()).min();
         *self.expiry.lock().expect("lock is not poisoned") = first;
         Ok(ServerCertVerified::assertion())
     }

@@ -14,7 +14,7 @@ use crate::error::DatabaseError;
 const MAIN: [&str; 6] = ["host", "port", "user", "dbname", "password", "target_session_attrs"];
 
 /// Options that this crate interprets.
-const OWN: [&str; 10] = [
+const CRATE_OPTIONS: [&str; 10] = [
     "fallback_application_name",
     "hostaddr",
     "passfile",
@@ -28,7 +28,7 @@ const OWN: [&str; 10] = [
 ];
 
 /// Options that tokio-postgres interprets.
-const PASSED_ON: [&str; 9] = [
+const DRIVER_OPTIONS: [&str; 9] = [
     "application_name",
     "channel_binding",
     "connect_timeout",
@@ -68,6 +68,8 @@ const NO_CRL: &str = "revocation lists are not checked; sslrootcert can name the
 const KEEPALIVES: [(&str, &str); 3] =
     [("keepalives_idle", "30"), ("keepalives_interval", "5"), ("keepalives_count", "6")];
 
+const DEFAULT_PORT: u16 = 5432;
+
 const SCHEMES: [&str; 3] = ["postgres://", "postgresql://", "jdbc:postgresql://"];
 
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
@@ -78,16 +80,17 @@ pub(super) fn encode(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }
 
-pub(super) fn invalid(why: impl Display) -> DatabaseError {
-    DatabaseError::Setup(format!("invalid database URL: {why}"))
+pub(super) fn invalid(reason: impl Display) -> DatabaseError {
+    DatabaseError::Setup(format!("invalid database URL: {reason}"))
 }
 
 /// Returns why an option of libpq cannot have this value.
 pub(super) fn unsupported(option: &str, value: &str) -> Option<String> {
-    let (_, values, why) = LIMITED.iter().find(|(name, ..)| *name == option)?;
+    let (_, values, reason) = LIMITED.iter().find(|(name, ..)| *name == option)?;
     let rule =
         if values.is_empty() { "is not supported".to_owned() } else { format!("must be {}", values.join(" or ")) };
-    (!values.iter().any(|known| known.eq_ignore_ascii_case(value))).then(|| format!("{option} {rule}: {why}"))
+    (!values.iter().any(|supported| supported.eq_ignore_ascii_case(value)))
+        .then(|| format!("{option} {rule}: {reason}"))
 }
 
 /// Adds an option to a connection string of either form.
@@ -133,16 +136,18 @@ impl Options {
         if let Some(value) = options.0.remove("requiressl") {
             options.set_default("sslmode", if value.starts_with('1') { "require" } else { "prefer" });
         }
-        let known = [&MAIN[..], &OWN, &PASSED_ON].concat();
-        let is_known = |key: &str| known.contains(&key) || LIMITED.iter().any(|(name, ..)| *name == key);
+
+        let supported = [&MAIN[..], &CRATE_OPTIONS, &DRIVER_OPTIONS].concat();
+        let is_known = |key: &str| supported.contains(&key) || LIMITED.iter().any(|(name, ..)| *name == key);
         if let Some(key) = options.0.keys().find(|key| !is_known(key)) {
             // It may be the rest of a password that was not quoted.
             let key = if text.contains("password") { String::new() } else { format!(" {key:?}") };
-            return Err(invalid(format_args!("unsupported option{key}; the options are {}", known.join(", "))));
+            return Err(invalid(format_args!("unsupported option{key}; the options are {}", supported.join(", "))));
         }
-        if let Some(why) = options.0.iter().find_map(|(key, value)| unsupported(key, value)) {
-            return Err(invalid(why));
+        if let Some(reason) = options.0.iter().find_map(|(key, value)| unsupported(key, value)) {
+            return Err(invalid(reason));
         }
+
         // A mistyped separator moves the password into another value, which would be printed.
         if options.0.iter().any(|(key, value)| key != "password" && value.contains("password=")) {
             return Err(invalid(
@@ -179,6 +184,7 @@ impl Options {
         if addresses != [""] && addresses.len() != names.len() {
             return Err(invalid("give one hostaddr for each host"));
         }
+
         let host = |((name, address), port): ((&str, &str), &str)| {
             let name = if !address.is_empty() && (name.is_empty() || name.starts_with('/')) { address } else { name };
             if name.is_empty() || name.contains(':') && name.parse::<Ipv6Addr>().is_err() {
@@ -187,17 +193,20 @@ impl Options {
             if name.starts_with('@') {
                 return Err(invalid("abstract sockets are not supported; name a socket directory as the host"));
             }
+
             let address = match address {
                 "" => name.parse().ok(),
-                given => Some(given.parse().map_err(|_| invalid("a hostaddr is not an IP address"))?),
+                literal => Some(literal.parse().map_err(|_| invalid("a hostaddr is not an IP address"))?),
             };
-            let port = if port.is_empty() { Ok(5432) } else { port.parse() };
+            let port = if port.is_empty() { Ok(DEFAULT_PORT) } else { port.parse() };
             Ok(Host {
                 name: name.to_owned(),
                 address,
                 port: port.map_err(|_| invalid("a port is not a number up to 65535"))?,
             })
         };
+
+        // A single port applies to every host, and so does the absence of `hostaddr`.
         names.into_iter().zip(addresses.into_iter().cycle()).zip(ports.into_iter().cycle()).map(host).collect()
     }
 
@@ -208,8 +217,8 @@ impl Options {
         }
         let name = encode(self.get("fallback_application_name").unwrap_or("leaseward"));
         let (mut url, mut config) = (format!("postgres://?application_name={name}"), Config::new());
-        let given = PASSED_ON.into_iter().filter_map(|key| Some((key, self.get(key)?)));
-        for (key, value) in KEEPALIVES.into_iter().filter(|(key, _)| self.get(key).is_none()).chain(given) {
+        let driver_options = DRIVER_OPTIONS.into_iter().filter_map(|key| Some((key, self.get(key)?)));
+        for (key, value) in KEEPALIVES.into_iter().filter(|(key, _)| self.get(key).is_none()).chain(driver_options) {
             let name = match key {
                 // The system's default.
                 "keepalives_count" if value.parse::<u32>() == Ok(0) => continue,

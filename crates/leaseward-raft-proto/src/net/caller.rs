@@ -60,13 +60,15 @@ pub(crate) async fn accept(accepted: Accepted, slot: &Slot, tls: Option<Tls>) ->
     if !is_tls {
         return Ok((Box::new(stream), Caller { origin, credential: Credential::Plaintext }));
     }
-    let Some(own) = tls.and_then(|tls| tls.credentials()) else {
+
+    let Some(credentials) = tls.and_then(|tls| tls.credentials()) else {
         // Any text tells the client that this is not TLS. Closing with unread bytes would reset the connection instead.
         stream.write_all(b"this node has no certificate\n").await?;
         stream.take(1 << 16).read_to_end(&mut Vec::new()).await?;
         return Err(io::Error::other("a caller tried TLS, but this node has no certificate"));
     };
-    let (stream, presented) = own.accept(Port::Peer, stream).await?;
+
+    let (stream, presented) = credentials.accept(Port::Peer, stream).await?;
     let credential = match presented {
         None => Credential::Anonymous,
         Some(Ok(certificate)) => Credential::Machine(Box::new(certificate)),

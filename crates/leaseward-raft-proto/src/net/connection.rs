@@ -42,7 +42,7 @@ pub enum CallError {
     Refused {
         /// The stable code.
         code: String,
-        /// The reason.
+        /// Why the node refused, for people to read.
         why: String,
     },
 }
@@ -77,7 +77,7 @@ struct Shared {
     closed: watch::Sender<bool>,
     retired: watch::Sender<bool>,
     address: String,
-    heard: BytesReceived,
+    received: BytesReceived,
     tasks: Vec<AbortHandle>,
     kind: crate::codec::Kind,
     node: NodeId,
@@ -139,17 +139,17 @@ impl Connection {
         let close = watch::Sender::new(false);
         let waiting: Waiting = Arc::new(Mutex::new(Some(BTreeMap::new())));
 
-        let heard = BytesReceived::default();
-        let read = CountingReader::to(read, heard.clone());
+        let received = BytesReceived::default();
+        let read = CountingReader::to(read, received.clone());
         let (pending, close_reader) = (Arc::clone(&waiting), close.clone());
         // A larger response bypasses the buffer.
         let capacity = if hello.node.is_some() { 64 << 10 } else { 8 << 10 };
         let reader = spawn(async move {
             let mut read = BufReader::with_capacity(capacity, read);
-            while let Ok((id, answer)) = frame::read::<(u64, RpcResponse)>(&mut read, kind).await {
+            while let Ok((id, response)) = frame::read::<(u64, RpcResponse)>(&mut read, kind).await {
                 let waiter = pending.lock().expect("lock is not poisoned").as_mut().and_then(|map| map.remove(&id));
                 if let Some(waiter) = waiter {
-                    waiter.send(answer).ok();
+                    waiter.send(response).ok();
                 }
             }
             close_reader.send_replace(true);
@@ -175,7 +175,7 @@ impl Connection {
             closed: close,
             retired,
             address,
-            heard,
+            received,
             tasks,
             kind,
             node,
@@ -228,7 +228,7 @@ impl Connection {
     /// Returns the number of bytes received so far, for all requests together.
     #[must_use]
     pub fn bytes_heard(&self) -> u64 {
-        self.shared.heard.bytes()
+        self.shared.received.bytes()
     }
 
     /// Sends a request and returns the response. Dropping the future abandons the request, which the node may still
@@ -236,9 +236,9 @@ impl Connection {
     ///
     /// # Errors
     /// [`CallError::Broken`] or [`CallError::Timeout`]. The node may have received the request.
-    pub async fn call(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
-        retry_while_busy(within, |left| async move {
-            let (id, bytes) = self.encode_request(ask)?;
+    pub async fn call(&self, request: &RpcRequest, time_limit: Duration) -> Result<RpcResponse, CallError> {
+        retry_while_busy(time_limit, |left| async move {
+            let (id, bytes) = self.encode_request(request)?;
             self.exchange(id, bytes, left).await
         })
         .await
@@ -249,30 +249,31 @@ impl Connection {
     ///
     /// # Errors
     /// As [`Connection::call`], and [`CallError::Silent`].
-    pub async fn call_heard(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
-        retry_while_busy(within, |left| self.call_responsive_once(ask, left)).await
+    pub async fn call_heard(&self, request: &RpcRequest, time_limit: Duration) -> Result<RpcResponse, CallError> {
+        retry_while_busy(time_limit, |left| self.call_responsive_once(request, left)).await
     }
 
-    async fn call_responsive_once(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
-        let (id, bytes) = self.encode_request(ask)?;
+    async fn call_responsive_once(&self, request: &RpcRequest, time_limit: Duration) -> Result<RpcResponse, CallError> {
+        let (id, bytes) = self.encode_request(request)?;
         let sent = bytes.len();
         // The ping's result does not matter: any received byte shows that the peer is alive.
-        let ping = |time_limit| async move { drop(self.call(&RpcRequest::Ping, time_limit).await) };
+        let ping = |ping_timeout| async move { drop(self.call(&RpcRequest::Ping, ping_timeout).await) };
         tokio::select! {
             biased;
-            answer = self.exchange(id, bytes, within) => answer,
-            () = self.shared.heard.silence(sent, ping) => Err(CallError::Silent),
+            response = self.exchange(id, bytes, time_limit) => response,
+            () = self.shared.received.silence(sent, ping) => Err(CallError::Silent),
         }
     }
 
-    fn encode_request(&self, ask: &RpcRequest) -> Result<(u64, Vec<u8>), CallError> {
+    fn encode_request(&self, request: &RpcRequest) -> Result<(u64, Vec<u8>), CallError> {
         let id = self.shared.next.fetch_add(1, Ordering::Relaxed);
-        let bytes = frame::bytes(self.shared.kind, &(id, ask)).map_err(|error| CallError::Broken(error.to_string()))?;
+        let bytes =
+            frame::bytes(self.shared.kind, &(id, request)).map_err(|error| CallError::Broken(error.to_string()))?;
         Ok((id, bytes))
     }
 
-    async fn exchange(&self, id: u64, bytes: Vec<u8>, within: Duration) -> Result<RpcResponse, CallError> {
-        let (send, answer) = oneshot::channel();
+    async fn exchange(&self, id: u64, bytes: Vec<u8>, time_limit: Duration) -> Result<RpcResponse, CallError> {
+        let (send, response) = oneshot::channel();
         {
             let mut waiting = self.shared.waiting.lock().expect("lock is not poisoned");
             let Some(waiting) = waiting.as_mut() else { return Err(closed()) };
@@ -282,9 +283,9 @@ impl Connection {
         let _forget = PendingRequestGuard { waiting: &self.shared.waiting, id };
         let exchange = async {
             self.shared.frames.send(bytes).await.map_err(|_| closed())?;
-            answer.await.map_err(|_| closed())
+            response.await.map_err(|_| closed())
         };
-        timeout(within, exchange).await.map_err(|_| CallError::Timeout)?
+        timeout(time_limit, exchange).await.map_err(|_| CallError::Timeout)?
     }
 
     /// Returns whether it is closed.
@@ -311,11 +312,11 @@ impl Connection {
 
 /// Repeats a refused request after one to two times the node's hint, so that refused clients do not return together.
 async fn retry_while_busy<F: Future<Output = Result<RpcResponse, CallError>>>(
-    within: Duration,
+    time_limit: Duration,
     attempt: impl Fn(Duration) -> F,
 ) -> Result<RpcResponse, CallError> {
     let began = Instant::now();
-    let left = || within.saturating_sub(began.elapsed());
+    let left = || time_limit.saturating_sub(began.elapsed());
     loop {
         let hint = match attempt(left()).await? {
             RpcResponse::Busy(millis) => Duration::from_millis(millis.into()),
@@ -371,10 +372,10 @@ const IGNORED_RESPONSE_ID: u64 = 0;
 /// Sends periodic pings, which show the peer that this process is alive.
 async fn send_pings(frames: Outbox, kind: crate::codec::Kind) {
     let ping = frame::bytes(kind, &(IGNORED_RESPONSE_ID, RpcRequest::Ping)).expect("a ping fits in a frame");
-    let mut each = interval(SPEAK_EACH);
-    each.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut ticker = interval(SPEAK_EACH);
+    ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        each.tick().await;
+        ticker.tick().await;
         if frames.send(ping.clone()).await.is_err() {
             return;
         }
@@ -407,16 +408,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn refused_request_is_repeated_with_jitter_until_its_deadline() {
-        let (within, attempts) = (Duration::from_secs(60), Mutex::new(Vec::new()));
+        let (time_limit, attempts) = (Duration::from_secs(60), Mutex::new(Vec::new()));
         let refuse = |left| {
             attempts.lock().unwrap().push(left);
             ready(Ok(RpcResponse::Busy(1_000)))
         };
-        assert!(matches!(retry_while_busy(within, refuse).await, Err(CallError::Broken(_))));
+        assert!(matches!(retry_while_busy(time_limit, refuse).await, Err(CallError::Broken(_))));
         let attempts: Vec<Duration> = attempts.into_inner().unwrap();
         let pauses: BTreeSet<_> = attempts.windows(2).map(|pair| (pair[0] - pair[1]).as_millis()).collect();
         assert!(pauses.len() > 1 && pauses.iter().all(|pause| (1_000..=2_001).contains(pause)), "{pauses:?}");
-        let once = |left| ready(Ok(if left == within { RpcResponse::Busy(1) } else { RpcResponse::Done }));
-        assert_eq!(retry_while_busy(within, once).await.unwrap(), RpcResponse::Done);
+        let once = |left| ready(Ok(if left == time_limit { RpcResponse::Busy(1) } else { RpcResponse::Done }));
+        assert_eq!(retry_while_busy(time_limit, once).await.unwrap(), RpcResponse::Done);
     }
 }

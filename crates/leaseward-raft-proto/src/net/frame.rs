@@ -108,6 +108,7 @@ pub async fn body<T: DeserializeOwned>(
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
         }
     }
+
     codec::open_body(kind, &head.bytes, &payload)?;
     Ok(codec::decode(kind.name, &payload)?)
 }

@@ -12,8 +12,9 @@ use crate::tls::FROM_MACHINE;
 pub async fn is_from_a_cluster(mut stream: TcpStream) -> bool {
     let mut first = [0];
     if stream.peek(&mut first).await.is_ok() && first == [HANDSHAKE] {
-        let begun = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await;
-        return begun.is_ok_and(|it| it.client_hello().alpn().into_iter().flatten().any(|name| name == FROM_MACHINE));
+        let handshake = LazyConfigAcceptor::new(rustls::server::Acceptor::default(), stream).await;
+        return handshake
+            .is_ok_and(|start| start.client_hello().alpn().into_iter().flatten().any(|name| name == FROM_MACHINE));
     }
     frame::read::<Hello>(&mut stream, frame::HELLO).await.is_ok_and(|hello| hello.node.is_some())
 }

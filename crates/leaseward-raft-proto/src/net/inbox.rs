@@ -21,7 +21,7 @@ use crate::net::throttle::Throttle;
 /// The budget shared by all clients of a node. Clones share it.
 #[derive(Debug, Clone)]
 pub(crate) struct ClientBudget {
-    seats: Arc<Semaphore>,
+    connections: Arc<Semaphore>,
     small: Arc<Semaphore>,
     large: Arc<Semaphore>,
     pub(crate) reads: Arc<Semaphore>,
@@ -30,15 +30,15 @@ pub(crate) struct ClientBudget {
 
 impl Default for ClientBudget {
     fn default() -> Self {
-        Self::of(CLIENTS_MAX)
+        Self::new(CLIENTS_MAX)
     }
 }
 
 impl ClientBudget {
     /// Returns a budget that admits this many clients.
-    pub(crate) fn of(clients: usize) -> Self {
+    pub(crate) fn new(clients: usize) -> Self {
         Self {
-            seats: Arc::new(Semaphore::new(clients)),
+            connections: Arc::new(Semaphore::new(clients)),
             small: Arc::new(Semaphore::new(CLIENTS_SMALL_QUESTIONS_BYTES_MAX)),
             large: Arc::new(Semaphore::new(CLIENTS_LARGE_QUESTIONS_BYTES_MAX)),
             reads: Arc::new(Semaphore::new(CLIENT_READS_MAX)),
@@ -47,13 +47,13 @@ impl ClientBudget {
     }
 
     /// Returns a permit for one more client, or `None` if there are too many.
-    pub(crate) fn seat(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.seats).try_acquire_owned().ok()
+    pub(crate) fn try_client_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.connections).try_acquire_owned().ok()
     }
 
     /// Waits for a permit for one more client.
-    pub(crate) async fn next_seat(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.seats).acquire_owned().await.ok()
+    pub(crate) async fn acquire_client_permit(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.connections).acquire_owned().await.ok()
     }
 }
 
@@ -74,17 +74,17 @@ pub(crate) struct RequestPermit {
 
 impl Inbox {
     /// Returns the budget of a client's connection.
-    pub(crate) fn of_client(common: ClientBudget) -> Self {
-        Self { common: Some(common), ..Self::of_node() }
+    pub(crate) fn for_client(common: ClientBudget) -> Self {
+        Self { common: Some(common), ..Self::for_node() }
     }
 
     /// Returns the budget of a node's connection.
-    pub(crate) fn of_node() -> Self {
+    pub(crate) fn for_node() -> Self {
         Self { own: Arc::new(Semaphore::new(QUESTIONS_BYTES_MAX)), common: None }
     }
 
     /// Waits until the budget admits a request of this size. A request larger than the whole budget runs alone.
-    pub(crate) async fn room(&self, bytes: usize) -> RequestPermit {
+    pub(crate) async fn reserve(&self, bytes: usize) -> RequestPermit {
         let own = take(&self.own, bytes, QUESTIONS_BYTES_MAX).await;
         // Take the shared budget last, so that no connection holds it while waiting for its own.
         let common = match &self.common {
@@ -103,9 +103,9 @@ impl Inbox {
     }
 }
 
-async fn take(room: &Arc<Semaphore>, bytes: usize, max: usize) -> OwnedSemaphorePermit {
-    let wanted = bytes.min(max) as u32;
-    Arc::clone(room).acquire_many_owned(wanted).await.expect("the semaphore is never closed")
+async fn take(semaphore: &Arc<Semaphore>, bytes: usize, max: usize) -> OwnedSemaphorePermit {
+    let permits = bytes.min(max) as u32;
+    Arc::clone(semaphore).acquire_many_owned(permits).await.expect("the semaphore is never closed")
 }
 
 #[cfg(test)]
@@ -118,35 +118,35 @@ mod tests {
 
     /// Takes the whole budget with requests of one size.
     fn fill(inbox: &Inbox, bytes: usize) -> Vec<RequestPermit> {
-        std::iter::from_fn(|| inbox.room(bytes).now_or_never()).collect()
+        std::iter::from_fn(|| inbox.reserve(bytes).now_or_never()).collect()
     }
 
     #[test]
-    fn one_connection_has_a_bound_and_all_clients_have_one_and_neither_holds_up_nodes_or_what_is_small() {
+    fn client_budgets_block_neither_nodes_nor_small_requests() {
         let common = ClientBudget::default();
-        let first = Inbox::of_client(common.clone());
+        let first = Inbox::for_client(common.clone());
         let mut held = vec![fill(&first, LARGE)];
         assert_eq!(held[0].len(), QUESTIONS_BYTES_MAX / LARGE);
-        assert!(first.room(1).now_or_never().is_none(), "its own room is taken, whatever it asks");
+        assert!(first.reserve(1).now_or_never().is_none(), "the connection's own budget is exhausted");
         // More clients than the shared budget admits.
-        held.extend((0..4).map(|_| fill(&Inbox::of_client(common.clone()), LARGE)));
+        held.extend((0..4).map(|_| fill(&Inbox::for_client(common.clone()), LARGE)));
         assert_eq!(held.iter().map(Vec::len).sum::<usize>(), CLIENTS_LARGE_QUESTIONS_BYTES_MAX / LARGE);
-        let late = Inbox::of_client(common.clone());
-        assert!(late.room(SMALL_QUESTION_BYTES_MAX).now_or_never().is_some(), "a renewal waits for uploads");
-        assert_eq!(fill(&Inbox::of_node(), LARGE).len(), QUESTIONS_BYTES_MAX / LARGE, "a node waits for clients");
+        let late = Inbox::for_client(common.clone());
+        assert!(late.reserve(SMALL_QUESTION_BYTES_MAX).now_or_never().is_some(), "a renewal waits for uploads");
+        assert_eq!(fill(&Inbox::for_node(), LARGE).len(), QUESTIONS_BYTES_MAX / LARGE, "a node waits for clients");
         held.swap_remove(0);
-        assert!(late.room(LARGE).now_or_never().is_some(), "room comes back");
+        assert!(late.reserve(LARGE).now_or_never().is_some(), "the budget is released");
         // A request larger than the whole budget runs alone, and does not wait forever.
         drop(held);
-        assert!(late.room(QUESTIONS_BYTES_MAX + 1).now_or_never().is_some());
+        assert!(late.reserve(QUESTIONS_BYTES_MAX + 1).now_or_never().is_some());
     }
 
     #[test]
     fn small_requests_of_all_clients_are_bounded_too() {
         let common = ClientBudget::default();
         // More clients than the shared budget admits.
-        let of_each = |_| fill(&Inbox::of_client(common.clone()), SMALL_QUESTION_BYTES_MAX);
-        let held: Vec<_> = (0..4).flat_map(of_each).collect();
+        let fill_client = |_| fill(&Inbox::for_client(common.clone()), SMALL_QUESTION_BYTES_MAX);
+        let held: Vec<_> = (0..4).flat_map(fill_client).collect();
         assert_eq!(held.len(), CLIENTS_SMALL_QUESTIONS_BYTES_MAX / SMALL_QUESTION_BYTES_MAX);
     }
 }

@@ -118,8 +118,8 @@ impl Links {
     }
 
     fn announced(&self, node: NodeId) -> Option<String> {
-        let all = self.shared.announced.lock().expect("lock is not poisoned");
-        all.get(&node).filter(|(_, until)| Instant::now() < *until).map(|(address, _)| address.clone())
+        let announced = self.shared.announced.lock().expect("lock is not poisoned");
+        announced.get(&node).filter(|(_, until)| Instant::now() < *until).map(|(address, _)| address.clone())
     }
 
     /// Returns the connection to a node, opened if need be.
@@ -131,6 +131,7 @@ impl Links {
             let mut links = self.shared.links.lock().expect("lock is not poisoned");
             Arc::clone(links.entry((node, purpose)).or_default())
         };
+
         let opened_by_another = async {
             let mut changes = link.current.subscribe();
             loop {
@@ -145,6 +146,8 @@ impl Links {
             connection = opened_by_another => return Ok(connection),
             slot = link.open.lock() => slot,
         };
+
+        // The address or the connection may have changed during the wait for the lock.
         let announced = self.announced(node);
         let address = announced.as_deref().unwrap_or(address);
         if slot.address != address {
@@ -154,6 +157,7 @@ impl Links {
             return Ok(connection);
         }
         link.current.send_if_modified(|current| current.take().is_some());
+
         if self.shared.opened.is_closed() {
             return Err(CallError::Broken("this node has stopped".into()));
         }
@@ -164,6 +168,7 @@ impl Links {
                 None => CallError::Broken(format!("a recent attempt to connect to {address} failed")),
             });
         }
+
         let hello = Hello {
             protocol: PROTOCOL,
             cluster: Some(self.shared.cluster),
@@ -183,6 +188,7 @@ impl Links {
             }
             Err(CallError::Broken(format!("{address} is node {}, not {node}", connection.node())))
         });
+
         match opened {
             Ok(connection) => {
                 self.shared.opened.add(&connection);
@@ -207,8 +213,8 @@ impl Links {
     /// that lost power closes none.
     pub fn retire(&self, node: NodeId, instance: u128) {
         let links = self.shared.links.lock().expect("lock is not poisoned");
-        let of_node: Vec<_> = links.range((node, Purpose::Control)..=(node, Purpose::Client)).collect();
-        for link in of_node.into_iter().map(|(_, link)| Arc::clone(link)) {
+        let node_links: Vec<_> = links.range((node, Purpose::Control)..=(node, Purpose::Client)).collect();
+        for link in node_links.into_iter().map(|(_, link)| Arc::clone(link)) {
             spawn(async move { link.close_if(|connection| connection.instance() == instance).await });
         }
     }
@@ -240,16 +246,16 @@ impl Links {
         node: NodeId,
         address: &str,
         purpose: Purpose,
-        ask: &RpcRequest,
-        within: Duration,
+        request: &RpcRequest,
+        time_limit: Duration,
     ) -> Result<RpcResponse, CallError> {
         let exchange = async {
             let connection = self.connection(node, address, purpose).await?;
-            match ask {
-                RpcRequest::GetFrames(_) | RpcRequest::Delta { .. } => connection.call_heard(ask, within).await,
-                _ => connection.call(ask, within).await,
+            match request {
+                RpcRequest::GetFrames(_) | RpcRequest::Delta { .. } => connection.call_heard(request, time_limit).await,
+                _ => connection.call(request, time_limit).await,
             }
         };
-        tokio::time::timeout(within, exchange).await.map_err(|_| CallError::Timeout)?
+        tokio::time::timeout(time_limit, exchange).await.map_err(|_| CallError::Timeout)?
     }
 }

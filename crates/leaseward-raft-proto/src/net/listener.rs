@@ -37,11 +37,11 @@ pub trait Serve: Send + Sync + 'static {
     fn welcome(&self, hello: &Hello) -> Welcome;
 
     /// Returns the response to a request. The future is dropped when the connection closes.
-    fn answer(self: Arc<Self>, from: Arc<Hello>, ask: RpcRequest) -> impl Future<Output = RpcResponse> + Send;
+    fn answer(self: Arc<Self>, from: Arc<Hello>, request: RpcRequest) -> impl Future<Output = RpcResponse> + Send;
 
     /// Returns why a connection from `origin` may not send this hello, or this request.
-    fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&RpcRequest>) -> Option<String> {
-        let _ = (origin, hello, ask);
+    fn forbids(&self, origin: &Origin, hello: &Hello, request: Option<&RpcRequest>) -> Option<String> {
+        let _ = (origin, hello, request);
         None
     }
 
@@ -72,7 +72,7 @@ pub trait Serve: Send + Sync + 'static {
     /// Decides whether to accept a caller: after its hello, and again after it presents an access token.
     fn admit(&self, caller: &Caller, hello: &Hello) -> impl Future<Output = Result<(), TlsError>> + Send {
         let refusal = self.forbids(&caller.origin, hello, None);
-        async { refusal.map_or(Ok(()), |why| Err(TlsError::new(Code::PermissionDenied, why))) }
+        async { refusal.map_or(Ok(()), |reason| Err(TlsError::new(Code::PermissionDenied, reason))) }
     }
 
     /// Returns whether an admitted caller's credentials are still accepted. If not, its connection is closed.
@@ -86,12 +86,12 @@ pub trait Serve: Send + Sync + 'static {
         self: Arc<Self>,
         caller: Arc<Caller>,
         from: Arc<Hello>,
-        ask: RpcRequest,
+        request: RpcRequest,
     ) -> impl Future<Output = RpcResponse> + Send {
         async move {
-            match self.forbids(&caller.origin, &from, Some(&ask)) {
+            match self.forbids(&caller.origin, &from, Some(&request)) {
                 Some(why) => RpcResponse::Failed { code: Code::PermissionDenied.into(), why },
-                None => self.answer(from, ask).await,
+                None => self.answer(from, request).await,
             }
         }
     }
@@ -108,7 +108,7 @@ pub async fn run<S: Serve>(listener: impl Into<Listener>, serve: Arc<S>) {
     let mut listener = listener.into();
     let slots = Slots::new(CONNECTIONS_MAX);
     // The rest is reserved for nodes.
-    let common = ClientBudget::of(slots.capacity() * CLIENTS_MAX / CONNECTIONS_MAX);
+    let common = ClientBudget::new(slots.capacity() * CLIENTS_MAX / CONNECTIONS_MAX);
     let mut connections = TaskSet::new();
     let mut failed_at: Option<Instant> = None;
     loop {
@@ -153,26 +153,33 @@ async fn connection<S: Serve>(
     // Boxed, so that an open connection does not keep the memory of its handshake.
     let (mut stream, mut caller, hello) =
         timeout(HELLO_TIMEOUT, Box::pin(greeted)).await.map_err(std::io::Error::from)??;
-    let seat = if hello.node.is_none() { client_seat(&common, slot).await } else { None };
-    if hello.node.is_none() && seat.is_none() {
+
+    // Only clients need a permit, so that they cannot use up the connections that are reserved for nodes.
+    let client_permit = if hello.node.is_none() { admit_client(&common, slot).await } else { None };
+    if hello.node.is_none() && client_permit.is_none() {
         return Ok(());
     }
+
     let welcome = match serve.admit(&caller, &hello).await {
         Ok(()) => serve.welcome(&hello),
         Err(TlsError { code, why }) => Welcome::Refused { code: code.into(), why },
     };
     let hello = Arc::new(hello);
     // `welcome` has counted the connection, so create the guard before anything can fail.
-    let _guest =
+    let _guard =
         matches!(welcome, Welcome::Welcome { .. }).then(|| ConnectionGuard(Arc::clone(&serve), Arc::clone(&hello)));
     frame::write(&mut stream, frame::HELLO, &welcome).await?;
     if let Welcome::Refused { .. } = welcome {
         return Ok(());
     }
+
     if matches!(caller.credential, Credential::Anonymous) {
-        let Some(known) = Box::pin(first_request(&mut stream, &serve, caller, &hello)).await? else { return Ok(()) };
-        caller = known;
+        let Some(identified) = Box::pin(first_request(&mut stream, &serve, caller, &hello)).await? else {
+            return Ok(());
+        };
+        caller = identified;
     }
+
     if hello.node.is_some() {
         slot.protect();
     }
@@ -206,10 +213,10 @@ async fn first_request<S: Serve>(
 }
 
 /// Returns a free client slot, or that of an idle client.
-async fn client_seat(common: &ClientBudget, slot: &Slot) -> Option<OwnedSemaphorePermit> {
-    match common.seat() {
-        None if slot.evict_another() => timeout(HELLO_TIMEOUT / 2, common.next_seat()).await.ok()?,
-        seat => seat,
+async fn admit_client(common: &ClientBudget, slot: &Slot) -> Option<OwnedSemaphorePermit> {
+    match common.try_client_permit() {
+        None if slot.evict_another() => timeout(HELLO_TIMEOUT / 2, common.acquire_client_permit()).await.ok()?,
+        client_permit => client_permit,
     }
 }
 
@@ -218,7 +225,8 @@ struct ConnectionGuard<S: Serve>(Arc<S>, Arc<Hello>);
 
 impl<S: Serve> Drop for ConnectionGuard<S> {
     fn drop(&mut self) {
-        self.0.gone(&self.1);
+        let Self(serve, hello) = self;
+        serve.gone(hello);
     }
 }
 
@@ -233,27 +241,30 @@ async fn exchange<S: Serve>(
 ) -> Result<(), FrameError> {
     let kind = frame::message(hello.purpose);
     let admission = Arc::new(Admission::new(hello.node.is_some(), common.requests.clone(), common.reads.clone()));
-    let inbox = if hello.node.is_some() { Inbox::of_node() } else { Inbox::of_client(common) };
+    let inbox = if hello.node.is_some() { Inbox::for_node() } else { Inbox::for_client(common) };
     let (read, write) = split(stream);
     // There may be thousands of clients, whose requests are mostly small. A larger one bypasses the buffer.
     let capacity = if hello.node.is_some() { 64 << 10 } else { 2 << 10 };
     let mut read = BufReader::with_capacity(capacity, CountingReader::to(read, serve.counter(&hello)));
-    let (answers, queue) = outbox();
+
+    let (responses, queue) = outbox();
     let mut tasks = TaskSet::new();
     let writer = Arc::clone(&admission);
     tasks.spawn(async move { writer.write(pin!(queue.write_to(write))).await });
-    let room = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
+
+    let request_slots = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
     let content = Arc::new(Semaphore::new(CONTENT_ANSWERS_MAX));
     loop {
         // Backpressure: a caller that sends faster than this node responds waits in its own socket.
-        let permit = Arc::clone(&room).acquire_owned().await.expect("the semaphore is never closed");
+        let permit = Arc::clone(&request_slots).acquire_owned().await.expect("the semaphore is never closed");
         let head = frame::head(&mut read, kind).await?;
         let in_progress = slot.request();
-        let room = inbox.room(head.size).await;
-        let (id, ask): (u64, RpcRequest) = frame::body(&mut read, kind, head, inbox.stall_timeout()).await?;
+        let reservation = inbox.reserve(head.size).await;
+        let (id, request): (u64, RpcRequest) = frame::body(&mut read, kind, head, inbox.stall_timeout()).await?;
+
         if !serve.still_admits(&caller) {
             // A node that forwarded its own removal still waits for the result.
-            drop(answers);
+            drop(responses);
             let stall_timeout = if hello.node.is_some() { HELLO_TIMEOUT } else { Duration::ZERO };
             timeout(stall_timeout, async { while tasks.join_next().await.is_some() {} }).await.ok();
             return Ok(());
@@ -261,14 +272,17 @@ async fn exchange<S: Serve>(
         if !serve.hears(&hello) {
             return Ok(());
         }
+
         while tasks.try_join_next().is_some() {}
-        let (serve, hello, answers) = (Arc::clone(&serve), Arc::clone(&hello), answers.clone());
-        let (verdict, admission, caller) = (admission.judge(&slot, &ask), Arc::clone(&admission), Arc::clone(&caller));
-        let content = ask.is_for_content().then(|| Arc::clone(&content));
-        let stays = is_consensus(&ask);
+        let (serve, hello, responses) = (Arc::clone(&serve), Arc::clone(&hello), responses.clone());
+        let verdict = admission.classify(&slot, &request);
+        let (admission, caller) = (Arc::clone(&admission), Arc::clone(&caller));
+        let content = request.is_for_content().then(|| Arc::clone(&content));
+        let on_consensus_runtime = is_consensus(&request);
+
         // Boxed, because spawning would copy this large future several times.
         let respond = Box::pin(async move {
-            if !stays {
+            if !on_consensus_runtime {
                 Executor::scheduled().await;
             }
             // Held until the response is in the send queue. A request that has not started uses no memory for content.
@@ -276,12 +290,12 @@ async fn exchange<S: Serve>(
                 Some(content) => Some(content.acquire_owned().await.expect("the semaphore is never closed")),
                 None => None,
             };
-            let handler = pin!(async move { encode(kind, id, &serve.answer_to(caller, hello, ask).await) });
+            let handler = pin!(async move { encode(kind, id, &serve.answer_to(caller, hello, request).await) });
             let bytes = admission.run(verdict, handler).await.unwrap_or_else(|refusal| encode(kind, id, &refusal));
-            answers.send(bytes).await.ok();
-            drop((permit, room, in_progress));
+            responses.send(bytes).await.ok();
+            drop((permit, reservation, in_progress));
         });
-        if stays {
+        if on_consensus_runtime {
             tasks.spawn(respond)
         } else {
             general.enter(|| tasks.spawn(respond))
@@ -317,7 +331,7 @@ mod tests {
 
     const BLOB: usize = 4 << 20;
 
-    const ASKED: u64 = 40;
+    const REQUESTS: u64 = 40;
 
     /// More requests than one connection's budget admits.
     const PUT: u64 = 12;
@@ -325,7 +339,7 @@ mod tests {
     /// Responds to every request with a blob, and counts the requests.
     #[derive(Default)]
     struct Blobs {
-        begun: AtomicUsize,
+        started: AtomicUsize,
         gone: AtomicUsize,
     }
 
@@ -334,11 +348,11 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-            if !ask.is_for_content() {
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+            if !request.is_for_content() {
                 return RpcResponse::Done;
             }
-            self.begun.fetch_add(1, Ordering::Relaxed);
+            self.started.fetch_add(1, Ordering::Relaxed);
             RpcResponse::Delta(Some(vec![7; BLOB].into()))
         }
 
@@ -353,8 +367,8 @@ mod tests {
 
     /// Starts every request, and finishes none until the test allows it.
     struct Slow {
-        begun: AtomicUsize,
-        may: Semaphore,
+        started: AtomicUsize,
+        gate: Semaphore,
     }
 
     impl Serve for Slow {
@@ -362,10 +376,10 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 1, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-            if let RpcRequest::PutBlobs(_) = ask {
-                self.begun.fetch_add(1, Ordering::Relaxed);
-                self.may.acquire().await.expect("never closed").forget();
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+            if let RpcRequest::PutBlobs(_) = request {
+                self.started.fetch_add(1, Ordering::Relaxed);
+                self.gate.acquire().await.expect("never closed").forget();
             }
             RpcResponse::Done
         }
@@ -384,96 +398,96 @@ mod tests {
         serve: &Arc<S>,
         common: &ClientBudget,
     ) -> (DuplexStream, JoinHandle<Result<(), FrameError>>) {
-        let (mut ours, theirs) = duplex(64 << 10);
-        let served = tokio::spawn(connection(Box::new(theirs), Arc::clone(serve), common.clone()));
-        frame::write(&mut ours, frame::HELLO, &HELLO).await.expect("sent");
-        frame::read::<Welcome>(&mut ours, frame::HELLO).await.expect("welcome");
-        (ours, served)
+        let (mut client_end, server_end) = duplex(64 << 10);
+        let served = tokio::spawn(connection(Box::new(server_end), Arc::clone(serve), common.clone()));
+        frame::write(&mut client_end, frame::HELLO, &HELLO).await.expect("sent");
+        frame::read::<Welcome>(&mut client_end, frame::HELLO).await.expect("welcome");
+        (client_end, served)
     }
 
     #[tokio::test(start_paused = true)]
     async fn clients_leave_connections_for_nodes() {
-        let (serve, common) = (Arc::new(Blobs::default()), ClientBudget::of(1));
+        let (serve, common) = (Arc::new(Blobs::default()), ClientBudget::new(1));
         let (_first, served) = client(&serve, &common).await;
-        let visit = async |hello: &Hello| {
-            let (mut ours, theirs) = duplex(64 << 10);
-            let served = tokio::spawn(connection(Box::new(theirs), Arc::clone(&serve), common.clone()));
-            frame::write(&mut ours, frame::HELLO, hello).await.expect("sent");
-            let welcome = frame::read::<Welcome>(&mut ours, frame::HELLO).await;
-            drop(ours);
+        let connect = async |hello: &Hello| {
+            let (mut client_end, server_end) = duplex(64 << 10);
+            let served = tokio::spawn(connection(Box::new(server_end), Arc::clone(&serve), common.clone()));
+            frame::write(&mut client_end, frame::HELLO, hello).await.expect("sent");
+            let welcome = frame::read::<Welcome>(&mut client_end, frame::HELLO).await;
+            drop(client_end);
             served.await.expect("it does not panic").ok();
             welcome
         };
-        visit(&HELLO).await.expect_err("one too many");
-        visit(&Hello { node: Some(2), ..HELLO }).await.expect("a node is always welcome");
+        connect(&HELLO).await.expect_err("one too many");
+        connect(&Hello { node: Some(2), ..HELLO }).await.expect("a node is always admitted");
         served.abort();
         served.await.expect_err("ended");
-        visit(&HELLO).await.expect("there is room again");
+        connect(&HELLO).await.expect("a slot is free again");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn client_that_leaves_before_its_welcome_is_reported_gone() {
+    async fn disconnect_during_handshake_is_reported() {
         let serve = Arc::new(Blobs::default());
         // The hello gets through, but the welcome does not fit: the client disconnects instead of reading it.
-        let (mut ours, theirs) = duplex(1);
-        let served = tokio::spawn(connection(Box::new(theirs), Arc::clone(&serve), ClientBudget::default()));
-        frame::write(&mut ours, frame::HELLO, &HELLO).await.expect("sent");
-        drop(ours);
-        served.await.expect("it does not panic").expect_err("nobody hears the welcome");
+        let (mut client_end, server_end) = duplex(1);
+        let served = tokio::spawn(connection(Box::new(server_end), Arc::clone(&serve), ClientBudget::default()));
+        frame::write(&mut client_end, frame::HELLO, &HELLO).await.expect("sent");
+        drop(client_end);
+        served.await.expect("it does not panic").expect_err("the client has disconnected");
         assert_eq!(serve.gone.load(Ordering::Relaxed), 1);
     }
 
     #[tokio::test(start_paused = true)]
     async fn backpressure_slows_only_the_client_that_causes_it() {
-        let serve = Arc::new(Slow { begun: AtomicUsize::new(0), may: Semaphore::new(0) });
+        let serve = Arc::new(Slow { started: AtomicUsize::new(0), gate: Semaphore::new(0) });
         let (kind, common) = (frame::message(HELLO.purpose), ClientBudget::default());
-        let (asks, _served) = client(&serve, &common).await;
-        let (mut answers, mut questions) = split(asks);
-        let asking = tokio::spawn(async move {
+        let (stream, _served) = client(&serve, &common).await;
+        let (mut responses, mut requests) = split(stream);
+        let sender = tokio::spawn(async move {
             for id in 0..PUT {
-                frame::write(&mut questions, kind, &(id, RpcRequest::PutBlobs(vec![(Digest([1; 32]), vec![7; BLOB])])))
+                frame::write(&mut requests, kind, &(id, RpcRequest::PutBlobs(vec![(Digest([1; 32]), vec![7; BLOB])])))
                     .await
                     .expect("sent");
             }
         });
         sleep(Duration::from_secs(1)).await;
-        let begun = serve.begun.load(Ordering::Relaxed);
-        assert!((1..=QUESTIONS_BYTES_MAX / BLOB).contains(&begun), "{begun} questions of {BLOB} bytes are held");
+        let started = serve.started.load(Ordering::Relaxed);
+        assert!((1..=QUESTIONS_BYTES_MAX / BLOB).contains(&started), "{started} requests of {BLOB} bytes are held");
         let (mut other, _also) = client(&serve, &common).await;
         frame::write(&mut other, kind, &(1_u64, RpcRequest::Ping)).await.expect("sent");
         assert_eq!(
-            frame::read::<(u64, RpcResponse)>(&mut other, kind).await.expect("an answer"),
+            frame::read::<(u64, RpcResponse)>(&mut other, kind).await.expect("a response"),
             (1, RpcResponse::Done)
         );
-        serve.may.add_permits(PUT as usize);
+        serve.gate.add_permits(PUT as usize);
         for _ in 0..PUT {
-            frame::read::<(u64, RpcResponse)>(&mut answers, kind).await.expect("all are answered once there is room");
+            frame::read::<(u64, RpcResponse)>(&mut responses, kind).await.expect("a response once the budget is free");
         }
-        asking.await.expect("all was asked");
+        sender.await.expect("all requests were sent");
     }
 
     #[tokio::test(start_paused = true)]
     async fn stalled_request_is_disconnected_and_a_slow_one_is_not() {
-        let serve = Arc::new(Slow { begun: AtomicUsize::new(0), may: Semaphore::new(1) });
+        let serve = Arc::new(Slow { started: AtomicUsize::new(0), gate: Semaphore::new(1) });
         let (kind, common) = (frame::message(HELLO.purpose), ClientBudget::default());
-        let question =
+        let request =
             frame::bytes(kind, &(1_u64, RpcRequest::PutBlobs(vec![(Digest([1; 32]), vec![7; 100])]))).expect("small");
         let (mut slow, _served) = client(&serve, &common).await;
-        for byte in &question {
+        for byte in &request {
             sleep(QUESTION_STALLED_MAX / 2).await;
             slow.write_all(&[*byte]).await.expect("read");
         }
         assert_eq!(
-            frame::read::<(u64, RpcResponse)>(&mut slow, kind).await.expect("an answer"),
+            frame::read::<(u64, RpcResponse)>(&mut slow, kind).await.expect("a response"),
             (1, RpcResponse::Done)
         );
         let (mut silent, cut_off) = client(&serve, &common).await;
         // Before it starts a request, a client may be silent for any length of time.
         sleep(QUESTION_STALLED_MAX * 3).await;
-        silent.write_all(&question[..question.len() - 1]).await.expect("read");
+        silent.write_all(&request[..request.len() - 1]).await.expect("read");
         sleep(QUESTION_STALLED_MAX * 2).await;
-        assert!(cut_off.is_finished(), "it keeps its room");
-        cut_off.await.expect("it does not panic").expect_err("in the middle of a question");
+        assert!(cut_off.is_finished(), "the stalled request still holds its budget");
+        cut_off.await.expect("it does not panic").expect_err("in the middle of a request");
     }
 
     /// The paused clock advances only when every task is idle.
@@ -481,43 +495,44 @@ mod tests {
     async fn unread_responses_are_bounded_in_bytes() {
         let serve = Arc::new(Blobs::default());
         let kind = frame::message(HELLO.purpose);
-        let (mut ours, served) = client(&serve, &ClientBudget::default()).await;
-        for id in 0..ASKED {
-            frame::write(&mut ours, kind, &(id, RpcRequest::GetBlob(Digest([1; 32])))).await.expect("sent");
+        let (mut client_end, served) = client(&serve, &ClientBudget::default()).await;
+        for id in 0..REQUESTS {
+            frame::write(&mut client_end, kind, &(id, RpcRequest::GetBlob(Digest([1; 32])))).await.expect("sent");
         }
         sleep(Duration::from_secs(1)).await;
-        let begun = serve.begun.load(Ordering::Relaxed);
+        let started = serve.started.load(Ordering::Relaxed);
         let bound = FRAMES_WAITING_BYTES_MAX / BLOB + CONTENT_ANSWERS_MAX;
         assert!(
-            (1..=bound).contains(&begun),
-            "{begun} answers of {BLOB} bytes are held for somebody who does not read"
+            (1..=bound).contains(&started),
+            "{started} responses of {BLOB} bytes are held for a client that does not read"
         );
         // Once the client reads, it gets every response. A small request does not wait for content that was not
         // started.
-        frame::write(&mut ours, kind, &(ASKED, RpcRequest::Ping)).await.expect("sent");
+        frame::write(&mut client_end, kind, &(REQUESTS, RpcRequest::Ping)).await.expect("sent");
         let mut blobs = 0;
-        let mut before_word = None;
-        while blobs < ASKED {
-            match frame::read(&mut ours, kind).await.expect("an answer") {
+        let mut blobs_before_ping = None;
+        while blobs < REQUESTS {
+            match frame::read(&mut client_end, kind).await.expect("a response") {
                 (_, RpcResponse::Delta(Some(blob))) if blob.as_slice().len() == BLOB => blobs += 1,
-                (ASKED, RpcResponse::Done) => before_word = Some(blobs),
-                (id, answer) => panic!("{id}: {answer:?}"),
+                (REQUESTS, RpcResponse::Done) => blobs_before_ping = Some(blobs),
+                (id, response) => panic!("{id}: {response:?}"),
             }
         }
-        assert!(before_word.is_some_and(|blobs| blobs <= 2 * bound as u64), "{before_word:?}");
-        drop(ours);
+        assert!(blobs_before_ping.is_some_and(|blobs| blobs <= 2 * bound as u64), "{blobs_before_ping:?}");
+        drop(client_end);
         served.await.expect("it does not panic").expect_err("the connection ended");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn excess_reads_are_refused_with_a_hint_except_beside_renewals() {
+    async fn excess_reads_are_refused_unless_the_connection_renews() {
         let (serve, common) = (Arc::new(Blobs::default()), ClientBudget::default());
         let (kind, read) = (frame::message(HELLO.purpose), RpcRequest::GetBlob(Digest([1; 32])));
         common.reads.forget_permits(usize::MAX);
-        let (mut ours, _served) = client(&serve, &common).await;
+        let (mut client_end, _served) = client(&serve, &common).await;
         let mut call = async |request: &RpcRequest| {
-            frame::write(&mut ours, kind, &(1_u64, request)).await.expect("sent");
-            let response = timeout(Duration::from_secs(60), frame::read::<(u64, RpcResponse)>(&mut ours, kind)).await;
+            frame::write(&mut client_end, kind, &(1_u64, request)).await.expect("sent");
+            let response =
+                timeout(Duration::from_secs(60), frame::read::<(u64, RpcResponse)>(&mut client_end, kind)).await;
             response.ok().map(|response| response.expect("a frame").1)
         };
         let renewal = RpcRequest::Renew(Vec::new());

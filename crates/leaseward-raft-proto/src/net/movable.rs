@@ -19,7 +19,7 @@ impl Movable {
         Self { stream: Some(stream), runtime: Handle::current().id() }
     }
 
-    fn here(&mut self) -> io::Result<Pin<&mut TcpStream>> {
+    fn on_current_runtime(&mut self) -> io::Result<Pin<&mut TcpStream>> {
         let current = Handle::current().id();
         if let Some(stream) = self.stream.take_if(|_| self.runtime != current) {
             *self = Self::new(TcpStream::from_std(stream.into_std()?)?);
@@ -29,14 +29,14 @@ impl Movable {
 }
 
 impl AsyncRead for Movable {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, into: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        self.here()?.poll_read(cx, into)
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        self.on_current_runtime()?.poll_read(cx, buffer)
     }
 }
 
 impl AsyncWrite for Movable {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        self.here()?.poll_write(cx, bytes)
+        self.on_current_runtime()?.poll_write(cx, bytes)
     }
 
     fn poll_write_vectored(
@@ -44,7 +44,7 @@ impl AsyncWrite for Movable {
         cx: &mut Context<'_>,
         parts: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        self.here()?.poll_write_vectored(cx, parts)
+        self.on_current_runtime()?.poll_write_vectored(cx, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -56,6 +56,6 @@ impl AsyncWrite for Movable {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.here()?.poll_shutdown(cx)
+        self.on_current_runtime()?.poll_shutdown(cx)
     }
 }

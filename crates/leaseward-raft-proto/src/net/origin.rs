@@ -70,8 +70,8 @@ impl Origin {
         }
         let (client, server) = self.ends?;
         // Some kernels and sandboxes have no sock_diag. The tables in /proc are much slower.
-        let slowly = || owner_by_proc(client, server);
-        let user = owner_by_netlink(client, server).unwrap_or_else(|_| client.ip().is_loopback().then(slowly)?)?;
+        let from_proc = || owner_by_proc(client, server);
+        let user = owner_by_netlink(client, server).unwrap_or_else(|_| client.ip().is_loopback().then(from_proc)?)?;
         Some(*self.user.get_or_init(|| user))
     }
 }
@@ -85,6 +85,10 @@ fn owner_by_netlink(client: SocketAddr, server: SocketAddr) -> io::Result<Option
     const SOCK_DIAG_BY_FAMILY: u16 = 20;
     const NLM_F_REQUEST: u16 = 1;
     const IPPROTO_TCP: u8 = 6;
+    // Offsets in the response.
+    const UID_OFFSET: usize = 80;
+    const INODE_OFFSET: usize = 84;
+
     let octets = |address: SocketAddr| match address.ip() {
         IpAddr::V4(ip) => (u128::from(ip.to_bits()) << 96).to_be_bytes(),
         IpAddr::V6(ip) => ip.octets(),
@@ -107,6 +111,7 @@ fn owner_by_netlink(client: SocketAddr, server: SocketAddr) -> io::Result<Option
         &[0; 4],
         &[0xff; 8],
     ];
+
     let socket =
         socket_with(AddressFamily::NETLINK, SocketType::DGRAM, SocketFlags::CLOEXEC, Some(netlink::SOCK_DIAG))?;
     send(&socket, &request.concat(), SendFlags::empty())?;
@@ -116,8 +121,9 @@ fn owner_by_netlink(client: SocketAddr, server: SocketAddr) -> io::Result<Option
     if response[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
         return Err(io::ErrorKind::NotFound.into());
     }
-    let word = |at: usize| u32::from_ne_bytes(response[at..at + 4].try_into().expect("four bytes"));
-    let (user, inode) = (word(80), word(84));
+
+    let read_u32 = |at: usize| u32::from_ne_bytes(response[at..at + 4].try_into().expect("four bytes"));
+    let (user, inode) = (read_u32(UID_OFFSET), read_u32(INODE_OFFSET));
     // Without a connected socket, the kernel responds with a listener on the client's port, if there is one.
     Ok((inode != 0 && response[20..24] == ports).then_some(user))
 }
@@ -169,11 +175,11 @@ mod tests {
             let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
             let (accepted, _) = listener.accept().await.unwrap();
             let (client, server) = Origin::of(&accepted).ends.unwrap();
-            let me = Some(rustix::process::geteuid().as_raw());
+            let own_uid = Some(rustix::process::geteuid().as_raw());
             // The table may skip a line while other sockets close.
-            assert_eq!((0..10).find_map(|_| owner_by_proc(client, server)), me, "{host}");
+            assert_eq!((0..10).find_map(|_| owner_by_proc(client, server)), own_uid, "{host}");
             match owner_by_netlink(client, server) {
-                Ok(owner) => assert_eq!(owner, me, "{host}"),
+                Ok(owner) => assert_eq!(owner, own_uid, "{host}"),
                 Err(error) => leaseward_test_support::left_out!("this kernel has no sock_diag: {error}"),
             }
             drop(stream);

@@ -15,7 +15,7 @@ use crate::limits::{FRAMES_WAITING_BYTES_MAX, FRAMES_WAITING_MAX};
 #[derive(Debug, Clone)]
 pub(crate) struct Outbox {
     frames: mpsc::Sender<Frame>,
-    room: Arc<Semaphore>,
+    capacity: Arc<Semaphore>,
 }
 
 /// The receiving end of the queue.
@@ -26,7 +26,7 @@ pub(crate) struct Outgoing(mpsc::Receiver<Frame>);
 #[derive(Debug)]
 struct Frame {
     bytes: Vec<u8>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// The writer has ended: the connection is closed.
@@ -36,15 +36,15 @@ pub(crate) struct Closed;
 /// Returns both ends for one connection.
 pub(crate) fn outbox() -> (Outbox, Outgoing) {
     let (frames, queue) = mpsc::channel(FRAMES_WAITING_MAX);
-    (Outbox { frames, room: Arc::new(Semaphore::new(FRAMES_WAITING_BYTES_MAX)) }, Outgoing(queue))
+    (Outbox { frames, capacity: Arc::new(Semaphore::new(FRAMES_WAITING_BYTES_MAX)) }, Outgoing(queue))
 }
 
 impl Outbox {
     /// Waits for space in the queue, and queues a frame. Cancel safe: dropping the future queues nothing.
     pub(crate) async fn send(&self, bytes: Vec<u8>) -> Result<(), Closed> {
-        let wanted = bytes.len().min(FRAMES_WAITING_BYTES_MAX) as u32;
-        let room = Arc::clone(&self.room).acquire_many_owned(wanted).await.map_err(|_| Closed)?;
-        self.frames.send(Frame { bytes, _room: room }).await.map_err(|_| Closed)
+        let permits = bytes.len().min(FRAMES_WAITING_BYTES_MAX) as u32;
+        let permit = Arc::clone(&self.capacity).acquire_many_owned(permits).await.map_err(|_| Closed)?;
+        self.frames.send(Frame { bytes, _permit: permit }).await.map_err(|_| Closed)
     }
 }
 
@@ -72,26 +72,26 @@ mod tests {
     #[tokio::test]
     async fn unwritten_frames_are_bounded_and_a_cancelled_send_queues_nothing() {
         let (outbox, outgoing) = outbox();
-        let mut taken = 0;
+        let mut queued = 0;
         while outbox.send(vec![0; FRAME]).now_or_never().is_some() {
-            taken += 1;
+            queued += 1;
         }
-        assert_eq!(taken, FRAMES_WAITING_BYTES_MAX / FRAME);
+        assert_eq!(queued, FRAMES_WAITING_BYTES_MAX / FRAME);
         // The last frame was not queued, and even a small one must wait.
         assert!(outbox.send(vec![0; 1]).now_or_never().is_none());
         let (mut reads, writes) = duplex(FRAME / 2);
         let writing = tokio::spawn(outgoing.write_to(writes));
         let larger_than_all = outbox.send(vec![1; FRAMES_WAITING_BYTES_MAX + 1]);
         let reading = async {
-            let mut all = vec![0; taken * FRAME + FRAMES_WAITING_BYTES_MAX + 1];
+            let mut all = vec![0; queued * FRAME + FRAMES_WAITING_BYTES_MAX + 1];
             reads.read_exact(&mut all).await.expect("all of it");
             assert!(
-                all[..taken * FRAME].iter().all(|byte| *byte == 0)
-                    && all[taken * FRAME..].iter().all(|byte| *byte == 1)
+                all[..queued * FRAME].iter().all(|byte| *byte == 0)
+                    && all[queued * FRAME..].iter().all(|byte| *byte == 1)
             );
         };
         let (sent, ()) = tokio::join!(larger_than_all, reading);
-        sent.expect("alone, and not never");
+        sent.expect("an oversized frame is sent alone");
         // A sender that waits for space fails when the writer ends.
         writing.abort();
         writing.await.expect_err("it was aborted");

@@ -51,12 +51,12 @@ impl BytesReceived {
 /// A stream that counts what it reads.
 pub(crate) struct CountingReader<R> {
     stream: R,
-    heard: BytesReceived,
+    received: BytesReceived,
 }
 
 impl<R> CountingReader<R> {
-    pub(crate) fn to(stream: R, heard: BytesReceived) -> Self {
-        Self { stream, heard }
+    pub(crate) fn to(stream: R, received: BytesReceived) -> Self {
+        Self { stream, received }
     }
 }
 
@@ -68,7 +68,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for CountingReader<R> {
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
         ready!(Pin::new(&mut self.stream).poll_read(context, buffer))?;
-        self.heard.0.fetch_add((buffer.filled().len() - before) as u64, Ordering::Relaxed);
+        self.received.0.fetch_add((buffer.filled().len() - before) as u64, Ordering::Relaxed);
         Poll::Ready(Ok(()))
     }
 }
@@ -84,74 +84,74 @@ mod tests {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
         let (mut near, far) = tokio::io::duplex(64);
-        let heard = BytesReceived::default();
-        let mut listening = CountingReader::to(far, heard.clone());
+        let received = BytesReceived::default();
+        let mut reader = CountingReader::to(far, received.clone());
         let mut buffer = [0; 3];
-        for (some, all) in [(1, 1), (2, 3), (3, 6)] {
-            near.write_all(&buffer[..some]).await.unwrap();
-            listening.read_exact(&mut buffer[..some]).await.unwrap();
-            assert_eq!(heard.bytes(), all);
+        for (chunk_bytes, total) in [(1, 1), (2, 3), (3, 6)] {
+            near.write_all(&buffer[..chunk_bytes]).await.unwrap();
+            reader.read_exact(&mut buffer[..chunk_bytes]).await.unwrap();
+            assert_eq!(received.bytes(), total);
         }
         drop(near);
-        assert_eq!((listening.read(&mut buffer).await.unwrap(), heard.bytes()), (0, 6));
+        assert_eq!((reader.read(&mut buffer).await.unwrap(), received.bytes()), (0, 6));
     }
 
     const LONG: Duration = Duration::from_secs(60);
 
-    /// Returns after how long silence is detected, while `say` supplies traffic and `ping` handles the pings.
-    async fn found<F: Future<Output = ()>>(
+    /// Returns the time until silence is detected, while `traffic` supplies bytes and `ping` handles the pings.
+    async fn time_to_silence<F: Future<Output = ()>>(
         sent: usize,
-        say: impl AsyncFnOnce(&BytesReceived),
+        traffic: impl AsyncFnOnce(&BytesReceived),
         ping: impl Fn(BytesReceived, Duration) -> F,
     ) -> Option<Duration> {
-        let (heard, began) = (BytesReceived::default(), Instant::now());
-        let silence = timeout(LONG, heard.silence(sent, |time_limit| ping(heard.clone(), time_limit)));
-        let speaking = async {
-            say(&heard).await;
+        let (received, began) = (BytesReceived::default(), Instant::now());
+        let silence = timeout(LONG, received.silence(sent, |time_limit| ping(received.clone(), time_limit)));
+        let sending = async {
+            traffic(&received).await;
             std::future::pending::<()>().await;
         };
         tokio::select! {
             ended = silence => ended.ok().map(|()| began.elapsed()),
-            () = speaking => None,
+            () = sending => None,
         }
     }
 
-    async fn nothing(_: BytesReceived, time_limit: Duration) {
+    async fn ignore_ping(_: BytesReceived, time_limit: Duration) {
         sleep(time_limit).await;
     }
 
     #[tokio::test(start_paused = true)]
     async fn unresponsive_peer_is_silent_after_a_second() {
-        let after = found(0, async |_| (), nothing).await.unwrap();
+        let after = time_to_silence(0, async |_| (), ignore_ping).await.unwrap();
         assert_eq!(after, QUIET_BEFORE_ASKING + SILENT_AFTER);
         assert!(after <= Duration::from_secs(1));
-        let after_long_question = found(1 << 20, async |_| (), nothing).await.unwrap();
-        assert!(after_long_question > after + Duration::from_secs(8), "it was not sent before that");
+        let after_large_request = time_to_silence(1 << 20, async |_| (), ignore_ping).await.unwrap();
+        assert!(after_large_request > after + Duration::from_secs(8), "it was not sent before that");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_moves_a_byte_now_and_then_is_slow_and_not_silent() {
-        let trickle = async |heard: &BytesReceived| loop {
+    async fn slow_peer_is_not_silent() {
+        let trickle = async |received: &BytesReceived| loop {
             sleep(Duration::from_millis(900)).await;
-            heard.0.fetch_add(1, Ordering::Relaxed);
+            received.0.fetch_add(1, Ordering::Relaxed);
         };
-        assert_eq!(found(0, trickle, nothing).await, None);
-        let until_it_stops = async |heard: &BytesReceived| {
+        assert_eq!(time_to_silence(0, trickle, ignore_ping).await, None);
+        let until_it_stops = async |received: &BytesReceived| {
             for _ in 0..10 {
                 sleep(Duration::from_millis(900)).await;
-                heard.0.fetch_add(1, Ordering::Relaxed);
+                received.0.fetch_add(1, Ordering::Relaxed);
             }
         };
-        let after = found(0, until_it_stops, nothing).await.unwrap();
+        let after = time_to_silence(0, until_it_stops, ignore_ping).await.unwrap();
         assert!((9_000..11_000).contains(&after.as_millis()), "{after:?}");
     }
 
     #[tokio::test(start_paused = true)]
     async fn peer_that_responds_to_pings_is_not_silent() {
-        let ping = async |heard: BytesReceived, _: Duration| {
+        let ping = async |received: BytesReceived, _: Duration| {
             sleep(Duration::from_millis(600)).await;
-            heard.0.fetch_add(30, Ordering::Relaxed);
+            received.0.fetch_add(30, Ordering::Relaxed);
         };
-        assert_eq!(found(0, async |_| (), ping).await, None);
+        assert_eq!(time_to_silence(0, async |_| (), ping).await, None);
     }
 }

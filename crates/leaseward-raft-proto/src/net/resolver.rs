@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::debug;
 
-use crate::limits::{HOST_NAMES_MAX, PREFETCH_EACH, RESOLVE_WITHIN};
+use crate::limits::{HOST_NAMES_MAX, PREFETCH_INTERVAL, RESOLVE_TIMEOUT};
 
 /// Shared by the whole process, as the system's resolver is.
 static NAMES: Mutex<BTreeMap<String, CachedName<SocketAddr>>> = Mutex::new(BTreeMap::new());
@@ -43,7 +43,7 @@ pub fn keep_addresses_in(file: PathBuf) -> impl Future<Output = ()> + Send + 'st
                     Ok(Ok(())) => saved = text,
                     failed => {
                         debug!(?failed, "cannot save the addresses of the peers; retrying");
-                        sleep(PREFETCH_EACH).await;
+                        sleep(PREFETCH_INTERVAL).await;
                         continue;
                     }
                 }
@@ -60,18 +60,21 @@ pub(super) async fn resolve(address: &str) -> io::Result<Vec<SocketAddr>> {
     }
     let name = cached(address);
     refresh(&name, address);
-    name.addresses(RESOLVE_WITHIN).await
+    name.addresses(RESOLVE_TIMEOUT).await
 }
 
 /// Returns the last known IP address of `host:port`, without blocking. Without one, starts a lookup in the background.
 pub fn last_known(address: &str) -> Option<SocketAddr> {
     address.parse().ok().or_else(|| {
         let name = cached(address);
-        let known = name.known().first().copied();
-        if name.began().is_none_or(|began| known.is_none() && began.elapsed() >= PREFETCH_EACH) {
+        let cached_address = name.last_known().first().copied();
+        if name
+            .started_at()
+            .is_none_or(|started_at| cached_address.is_none() && started_at.elapsed() >= PREFETCH_INTERVAL)
+        {
             refresh(&name, address);
         }
-        known
+        cached_address
     })
 }
 
@@ -84,8 +87,8 @@ fn refresh(name: &CachedName<SocketAddr>, address: &str) {
 fn cached(address: &str) -> CachedName<SocketAddr> {
     let mut names = NAMES.lock().unwrap_or_else(PoisonError::into_inner);
     if names.len() >= HOST_NAMES_MAX && !names.contains_key(address) {
-        let oldest = names.values().map(CachedName::began).min().flatten();
-        names.retain(|_, name| name.began() > oldest);
+        let oldest = names.values().map(CachedName::started_at).min().flatten();
+        names.retain(|_, name| name.started_at() > oldest);
     }
     names.entry(address.to_owned()).or_default().clone()
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariants: a port uses at most three eighths of the process's file descriptors, so two full ports leave a quarter
 //! for disks and servers. At the limit a new connection replaces an idle one, and last of all one that renews. A
-//! request in progress is cut off only to make room for renewals.
+//! request in progress is cut off only to free a slot for renewals.
 
 pub(super) mod lending;
 pub(super) mod shares;
@@ -68,10 +68,11 @@ impl Table {
 }
 
 /// Returns the oldest idle connections, each with the time from which it counts as idle.
-fn idle(all: &BTreeMap<u64, Activity>) -> impl Iterator<Item = (Instant, u64)> {
-    let all = all.iter().map(|(id, activity)| (*id, *lock(&activity.usage)));
+fn idle(activities: &BTreeMap<u64, Activity>) -> impl Iterator<Item = (Instant, u64)> {
+    let activities = activities.iter().map(|(id, activity)| (*id, *lock(&activity.usage)));
     // A client between two requests outranks a flood of new connections that send nothing.
-    all.filter(|(_, usage)| usage.requests == 0)
+    activities
+        .filter(|(_, usage)| usage.requests == 0)
         .map(|(id, usage)| (if usage.was_used { usage.last + RECENTLY_USED } else { usage.last }, id))
         .take(CANDIDATES_MAX)
 }
@@ -109,10 +110,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Slots {
-    /// Returns slots for `most` connections, or fewer if the limit on open files is low.
+    /// Returns slots for `max_connections` connections, or fewer if the limit on open files is low.
     #[must_use]
-    pub fn new(most: usize) -> Self {
-        Self::with_capacity(most.min(open_files_max() / 8 * 3))
+    pub fn new(max_connections: usize) -> Self {
+        Self::with_capacity(max_connections.min(open_files_max() / 8 * 3))
     }
 
     fn with_capacity(capacity: usize) -> Self {
@@ -231,7 +232,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Tracked<S> {
 }
 
 impl<S> Tracked<S> {
-    fn note(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    fn record_write(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if written.is_ready() {
             lock(&self.usage).last = Instant::now();
         }
@@ -242,7 +243,7 @@ impl<S> Tracked<S> {
 impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.note(written)
+        self.record_write(written)
     }
 
     fn poll_write_vectored(
@@ -251,7 +252,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Tracked<S> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
-        self.note(written)
+        self.record_write(written)
     }
 
     fn is_write_vectored(&self) -> bool {

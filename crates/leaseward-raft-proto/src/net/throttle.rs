@@ -1,9 +1,9 @@
 //! Gives a class of tasks a bounded share of the runtime, which has no priorities of its own.
 //!
 //! Invariants:
-//! - A throttled task is polled only while it holds a turn. Thousands of ready tasks therefore wait here, in order,
+//! - A throttled task is polled only while it holds a permit. Thousands of ready tasks therefore wait here, in order,
 //!   and not in the run queue ahead of consensus and renewals.
-//! - A task holds no turn while it waits for anything else.
+//! - A task holds no permit while it waits for anything else.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -17,32 +17,33 @@ use tokio::time::Instant;
 /// After this many microseconds of throttled work, all other ready tasks run first.
 const SLICE_MICROS: u64 = 1_000;
 
-/// The turns of one class of tasks: one for every two worker threads.
+/// The permits of one class of tasks: one for every two worker threads.
 #[derive(Debug)]
 pub struct Throttle {
-    turns: Semaphore,
+    permits: Semaphore,
     spent_micros: AtomicU64,
 }
 
 impl Default for Throttle {
     fn default() -> Self {
         let workers = Handle::try_current().map_or(1, |runtime| runtime.metrics().num_workers());
-        Self { turns: Semaphore::new((workers / 2).max(1)), spent_micros: AtomicU64::new(0) }
+        Self { permits: Semaphore::new((workers / 2).max(1)), spent_micros: AtomicU64::new(0) }
     }
 }
 
 impl Throttle {
-    /// Runs `work` in turns. The caller must poll or drop the result whenever it is woken, because it may hold a turn.
+    /// Runs `work` under the throttle. The caller must poll or drop the result whenever it is woken, because it may
+    /// hold a permit.
     pub async fn run<T>(&self, work: Pin<&mut impl Future<Output = T>>) -> T {
         self.run_if(|| true, work).await
     }
 
-    /// As [`Throttle::run`], but takes turns only while `applies`.
+    /// As [`Throttle::run`], but takes permits only while `applies`.
     pub async fn run_if<T>(&self, applies: impl Fn() -> bool, mut work: Pin<&mut impl Future<Output = T>>) -> T {
         loop {
-            let turn = if applies() { Some((self.turn().await, Instant::now())) } else { None };
+            let permit = if applies() { Some((self.acquire().await, Instant::now())) } else { None };
             let polled = poll_fn(|cx| Poll::Ready(work.as_mut().poll(cx))).await;
-            if let Some((_turn, began)) = turn {
+            if let Some((_permit, began)) = permit {
                 self.spent_micros.fetch_add(began.elapsed().as_micros() as u64, Ordering::Relaxed);
             }
             match polled {
@@ -52,10 +53,10 @@ impl Throttle {
         }
     }
 
-    async fn turn(&self) -> SemaphorePermit<'_> {
-        let turn = match self.turns.try_acquire() {
-            Ok(turn) => turn,
-            Err(_) => self.turns.acquire().await.expect("the semaphore is never closed"),
+    async fn acquire(&self) -> SemaphorePermit<'_> {
+        let permit = match self.permits.try_acquire() {
+            Ok(permit) => permit,
+            Err(_) => self.permits.acquire().await.expect("the semaphore is never closed"),
         };
         if self.spent_micros.load(Ordering::Relaxed) >= SLICE_MICROS {
             // Unlike `yield_now`, this lets another worker take the task, should this one block.
@@ -63,7 +64,7 @@ impl Throttle {
             woken().await;
             self.spent_micros.store(0, Ordering::Relaxed);
         }
-        turn
+        permit
     }
 }
 
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn waiting_task_holds_no_turn() {
+    async fn waiting_task_holds_no_permit() {
         let (throttle, began, wait) = (Throttle::default(), Instant::now(), Duration::from_secs(1));
         let work = async || throttle.run(pin!(async { tokio::time::sleep(wait).await })).await;
         tokio::join!(work(), work());

@@ -38,6 +38,7 @@ impl Transport {
         if let Some(host) = simulation::host() {
             return timeout(CONNECT_TIMEOUT, host.connect(address)).await?;
         }
+
         let connect = async {
             let mut last =
                 io::Error::new(io::ErrorKind::NotFound, format!("{address} does not resolve to an IP address"));

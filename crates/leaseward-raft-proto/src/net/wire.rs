@@ -73,7 +73,7 @@ pub struct Hello {
 pub enum Welcome {
     /// The connection is accepted.
     Welcome {
-        /// The cluster.
+        /// The ID of the responding node's cluster.
         cluster: u128,
         /// The ID of the responding node.
         node: NodeId,
@@ -84,7 +84,7 @@ pub enum Welcome {
     Refused {
         /// The stable code of the reason.
         code: String,
-        /// The reason.
+        /// Why the connection is refused, for people to read.
         why: String,
     },
 }
@@ -92,7 +92,7 @@ pub enum Welcome {
 /// A renewal of one session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Renewal {
-    /// The session.
+    /// The session to renew.
     pub session: SessionId,
     /// The revision of its leases that the holder knows.
     pub known: Revision,
@@ -103,7 +103,7 @@ pub struct Renewal {
 pub enum Renewed {
     /// The session is valid for another full TTL. The holder must count from when it sent the renewal (rule R1).
     Alive {
-        /// Its leases, if they changed since the revision that the holder knows.
+        /// The session's leases, if they changed since the revision that the holder knows.
         leases: Option<HeldLeases>,
         /// The revision of the machine's orders, if it is a machine's session.
         orders: Revision,
@@ -124,13 +124,13 @@ pub struct HeldLeases {
 /// A node's own view of its status.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// The node.
+    /// The ID of the reporting node.
     pub node: NodeId,
     /// The node's name.
     pub name: String,
     /// The Leaseward release that it runs.
     pub version: String,
-    /// Its term.
+    /// The node's current term.
     pub term: u64,
     /// The leader it follows, if it knows one.
     pub leader: Option<NodeId>,
@@ -168,7 +168,7 @@ pub enum RpcRequest {
         vote: Vote,
         /// The entry that precedes `entries` in the leader's log.
         previous: Option<LogPosition>,
-        /// The entries.
+        /// The entries that follow `previous`. A heartbeat has none.
         entries: Vec<Entry>,
         /// The leader's commit position.
         committed: Option<LogPosition>,
@@ -178,7 +178,7 @@ pub enum RpcRequest {
     Vote {
         /// The candidate's vote.
         vote: Vote,
-        /// Its last entry.
+        /// The last entry in the candidate's log.
         last: Option<LogPosition>,
     },
     /// Checks whether the sender could win an election, without changing any term or vote. The receiver agrees only if
@@ -187,7 +187,7 @@ pub enum RpcRequest {
     PreVote {
         /// The term it would campaign in.
         term: u64,
-        /// Its last entry.
+        /// The last entry in the candidate's log.
         last: Option<LogPosition>,
     },
     /// Confirms that the sender is still the leader, before it serves renewals or reads (rule R2). The receiver agrees
@@ -218,7 +218,7 @@ pub enum RpcRequest {
         vote: Vote,
         /// The transfer ID. It becomes part of a file name: under 100 ASCII letters, digits, `-` and `_`.
         transfer: String,
-        /// Its size in bytes.
+        /// The snapshot's size in bytes.
         size: u64,
     },
     /// Sends one chunk of a snapshot. The chunk is durable before the response, so a transfer survives a restart.
@@ -227,7 +227,7 @@ pub enum RpcRequest {
         transfer: String,
         /// The offset of the chunk in the snapshot, in bytes.
         offset: u64,
-        /// The chunk.
+        /// The snapshot's bytes at `offset`.
         #[serde(with = "block")]
         bytes: Vec<u8>,
     },
@@ -262,7 +262,7 @@ pub enum RpcRequest {
     /// Long-polls for a machine's desired state. Returns when it is newer than `known`, or after ten seconds. With
     /// `known` at 0 the read is linearizable, so a restarted agent never gets older orders from a lagging node.
     View {
-        /// The machine.
+        /// The machine whose orders are requested.
         machine: MachineName,
         /// The revision of the view that the agent has, or 0 for none.
         known: Revision,
@@ -291,24 +291,24 @@ pub enum RpcRequest {
     PutBlobs(Vec<(Digest, Vec<u8>)>),
     /// Shows that the sender is alive, and checks that the receiver is. It proves nothing about leadership.
     Ping,
-    /// Long-polls for a query to a machine's agent. A query is delivered repeatedly until it is answered or times out.
+    /// Long-polls for a query to a machine's agent. A query is delivered repeatedly until it has a result or times out.
     Questions {
-        /// The machine.
+        /// The machine that the polling agent runs on.
         machine: MachineName,
     },
     /// Delivers an agent's result for a query. The result is ignored if the query is no longer pending.
     Answered {
         /// The query ID.
         id: u128,
-        /// The result.
+        /// The agent's result for that query.
         told: AgentQueryResult,
     },
     /// Queries a machine's agent through the receiver. It yields a result only if the agent polls that node, so the
     /// sender tries all nodes. Nothing is written to the log.
     Told {
-        /// The machine.
+        /// The machine whose agent is queried.
         machine: MachineName,
-        /// The query.
+        /// What the agent must report.
         about: AgentQueryKind,
     },
     /// Requests blobs in their stored form. The node returns as many of the first ones as fit in one response.
@@ -318,7 +318,7 @@ pub enum RpcRequest {
     PutFrames(Vec<(Digest, SharedBytes)>),
     /// Requests a delta that builds one manifest of a set, and its chunks, from another. The node may have none.
     Delta {
-        /// The set.
+        /// The config set that both manifests belong to.
         set: SetName,
         /// The manifest that the sender has.
         base: Digest,
@@ -329,7 +329,7 @@ pub enum RpcRequest {
     /// after ten seconds. "No change" is reported only after a linearizable read, so a stalled node cannot hide a new
     /// version.
     Set {
-        /// The set.
+        /// The config set to watch.
         set: SetName,
         /// The revision that the client has. `None` requests an immediate, linearizable read.
         known: Option<Revision>,
@@ -338,7 +338,7 @@ pub enum RpcRequest {
     /// `known`, or after ten seconds. The read is always linearizable, because a stale one could send traffic back to a
     /// drained machine.
     Drained {
-        /// The machine.
+        /// The machine to watch.
         machine: MachineName,
         /// The value that the client has.
         known: bool,
@@ -380,13 +380,13 @@ pub enum RpcRequest {
     ServiceOrder {
         /// The machine that holds the service's lease.
         machine: MachineName,
-        /// The service.
+        /// The service whose order is requested.
         service: leaseward_state::ServiceName,
     },
     /// Long-polls for the holder of a lease. Returns when a later revision has another grant, or after ten seconds. "No
     /// change" is reported only after a linearizable read. Only for nodes that can read feature level 19.
     Lease {
-        /// The lease.
+        /// The lease to watch.
         lease: LeaseName,
         /// The revision and token that the client has. `None` requests an immediate, linearizable read.
         known: Option<(Revision, Option<FencingToken>)>,
@@ -463,7 +463,7 @@ pub enum RpcResponse {
     Voted {
         /// The voter's vote.
         vote: Vote,
-        /// Its last entry.
+        /// The last entry in the voter's log.
         last: Option<LogPosition>,
         /// Whether the vote was granted.
         granted: bool,
@@ -499,7 +499,7 @@ pub enum RpcResponse {
     View(Box<MachineView>),
     /// To [`RpcRequest::Join`].
     Joined {
-        /// The cluster.
+        /// The ID of the cluster that the node has joined.
         cluster: u128,
         /// The new node.
         node: NodeId,
@@ -514,7 +514,7 @@ pub enum RpcResponse {
     Failed {
         /// The stable code of the reason.
         code: String,
-        /// The reason.
+        /// Why the request failed, for people to read.
         why: String,
     },
     /// To [`RpcRequest::Questions`]; `None` if no query is pending.
@@ -560,8 +560,8 @@ pub enum RpcResponse {
     /// The encoded response to a poll.
     #[doc(hidden)]
     Polled(SharedBytes),
-    /// The node has no room for a watch or a transfer; retry after so many milliseconds. An earlier release closes the
-    /// connection instead, and retries too. It is therefore never sent on a connection that has carried a renewal.
+    /// The node has no capacity for a watch or a transfer; retry after so many milliseconds. An earlier release closes
+    /// the connection instead, and retries too. It is therefore never sent on a connection that has carried a renewal.
     #[doc(hidden)]
     Busy(u32),
 }
@@ -571,7 +571,7 @@ pub enum RpcResponse {
 pub enum Outcome {
     /// The command is committed and applied.
     Committed {
-        /// Its revision.
+        /// The revision at which the command was applied.
         revision: Revision,
         /// The state machine's reply, which may be a refusal.
         reply: Reply,
@@ -603,7 +603,7 @@ impl From<Result<Committed, NotCommitted>> for Outcome {
             Ok(committed) => Self::Committed { revision: committed.revision, reply: committed.reply },
             Err(NotCommitted::NoLeader) => Self::NotLeader,
             Err(NotCommitted::Unknown) => Self::Unknown,
-            Err(NotCommitted::Overloaded(why)) => Self::Overloaded(why),
+            Err(NotCommitted::Overloaded(reason)) => Self::Overloaded(reason),
         }
     }
 }
@@ -614,7 +614,7 @@ impl From<Outcome> for Result<Committed, NotCommitted> {
             Outcome::Committed { revision, reply } => Ok(Committed { revision, reply }),
             Outcome::NotLeader => Err(NotCommitted::NoLeader),
             Outcome::Unknown => Err(NotCommitted::Unknown),
-            Outcome::Overloaded(why) => Err(NotCommitted::Overloaded(why)),
+            Outcome::Overloaded(reason) => Err(NotCommitted::Overloaded(reason)),
         }
     }
 }

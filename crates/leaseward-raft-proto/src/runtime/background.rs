@@ -7,9 +7,9 @@ use tracing::debug;
 
 /// The niceness above the process's, which gives half of an ordinary thread's weight.
 ///
-/// It must stay small. The last thread of a process that ends frees all of its memory, and on a busy machine that is the
-/// slowest thread. The next agent cannot start until then, while its servers' leases run out.
-const NICER: i32 = 3;
+/// It must stay small. The last thread of a process that ends frees all of its memory, and on a busy machine that is
+/// the slowest thread. The next agent cannot start until then, while its servers' leases run out.
+const NICE_INCREMENT: i32 = 3;
 
 /// Runs `work`, which may block, and returns its result. A simulated host runs it inline.
 ///
@@ -57,8 +57,8 @@ pub fn may_block<T>(work: impl FnOnce() -> T) -> T {
 
 /// Lowers the scheduling priority of this thread, and of the threads that it starts later. Calls do not add up.
 pub fn yield_to_commits() {
-    let lowered =
-        getpriority_process(Some(getpid())).and_then(|niceness| setpriority_process(None, (niceness + NICER).min(19)));
+    let lowered = getpriority_process(Some(getpid()))
+        .and_then(|niceness| setpriority_process(None, (niceness + NICE_INCREMENT).min(19)));
     if let Err(error) = lowered {
         debug!(%error, "cannot lower the priority of a background thread");
     }
@@ -69,12 +69,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_background_thread_that_another_one_starts_keeps_half_its_weight() {
+    fn nested_background_thread_keeps_half_its_weight() {
         let lowered = || {
             yield_to_commits();
             getpriority_process(None).unwrap()
         };
-        let both = std::thread::spawn(move || [lowered(), std::thread::spawn(lowered).join().unwrap()]);
-        assert_eq!(both.join().unwrap(), [(getpriority_process(None).unwrap() + 3).min(19); 2]);
+        let nice_values = std::thread::spawn(move || [lowered(), std::thread::spawn(lowered).join().unwrap()]);
+        assert_eq!(nice_values.join().unwrap(), [(getpriority_process(None).unwrap() + 3).min(19); 2]);
     }
 }

@@ -82,12 +82,12 @@ impl GrantClock for KernelClock {
 
 /// Reads a clock of this machine. Takes some tens of nanoseconds.
 #[must_use]
-pub fn read(which: ClockKind) -> Duration {
+pub fn read(kind: ClockKind) -> Duration {
     #[cfg(feature = "simulation")]
     if let Some(host) = crate::runtime::simulation::host() {
-        return host.clock(which);
+        return host.clock(kind);
     }
-    let time = clock_gettime(match which {
+    let time = clock_gettime(match kind {
         ClockKind::Raw => ClockId::MonotonicRaw,
         ClockKind::Monotonic => ClockId::Monotonic,
         ClockKind::Boot => ClockId::Boottime,

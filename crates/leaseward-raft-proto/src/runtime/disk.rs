@@ -56,7 +56,7 @@ pub trait Disk: Send + Sync + 'static {
     fn free_bytes(&self) -> io::Result<u64>;
 }
 
-/// A file.
+/// An open file on a [`Disk`].
 pub trait DiskFile: Send + Sync {
     /// Returns its size in bytes.
     ///

@@ -16,50 +16,55 @@ const STICKY: u32 = 0o1000;
 /// another user's, a sticky one, and one like `/run`.
 ///
 /// # Errors
-/// Those of the file system.
+/// If the directory cannot be created or inspected, or its mode cannot be changed.
 pub fn restrict_dir(path: &Path, mode: u32) -> io::Result<()> {
     // Even the attempt to create a directory waits for a frozen file system.
     if !path.is_dir() {
         fs::create_dir_all(path)?;
     }
-    let found = fs::metadata(path)?;
+    let metadata = fs::metadata(path)?;
+    let is_top_level = |path: &Path| path.ancestors().count() < 3;
     let is_shared =
-        found.uid() != geteuid().as_raw() || found.mode() & STICKY != 0 || path.canonicalize()?.ancestors().count() < 3;
-    if is_shared || found.mode() & 0o777 & !mode == 0 {
+        metadata.uid() != geteuid().as_raw() || metadata.mode() & STICKY != 0 || is_top_level(&path.canonicalize()?);
+    if is_shared || metadata.mode() & 0o777 & !mode == 0 {
         return Ok(());
     }
-    fs::set_permissions(path, Permissions::from_mode(found.mode() & (0o7000 | mode)))
+    fs::set_permissions(path, Permissions::from_mode(metadata.mode() & (0o7000 | mode)))
 }
 
 /// Opens or creates a lock file that only this user can open. It does not take the lock.
 ///
 /// # Errors
-/// Those of the file system.
+/// If the file cannot be opened, or an exposed one cannot be replaced.
 pub fn open_lock(path: &Path) -> io::Result<File> {
     reclaim_lock(path)?;
     open(path)
 }
 
-/// Replaces a lock file that other users can open, because they may already have. A missing file is no error.
+/// Replaces a lock file that other users can open, because they may already have it open. A missing file is no
+/// error.
 ///
 /// # Errors
-/// Those of the file system.
+/// If the file or its replacement cannot be opened, or the rename fails.
 pub fn reclaim_lock(path: &Path) -> io::Result<()> {
-    let is_exposed = || fs::metadata(path).is_ok_and(|found| found.mode() & 0o077 != 0);
+    let is_exposed = || fs::metadata(path).is_ok_and(|metadata| metadata.mode() & 0o077 != 0);
     if !is_exposed() {
         return Ok(());
     }
-    // Its lock keeps two agents from replacing the file at once.
+
+    // The temporary file's lock keeps two agents from replacing the file at once.
     let temporary = path.with_added_extension("new");
-    let (new, old) = (open(&temporary)?, File::open(path)?);
+    let new = open(&temporary)?;
+    let old = File::open(path)?;
     let try_lock = |file: &File| flock(file, FlockOperation::NonBlockingLockExclusive).is_ok();
     if !try_lock(&new) {
         return Ok(());
     }
+
     if is_exposed() && (try_lock(&old) || is_held_by_other_users(&old)) {
-        let found = old.metadata()?;
+        let metadata = old.metadata()?;
         // Root may be running an offline command on the directory of another user.
-        std::os::unix::fs::fchown(&new, Some(found.uid()), None).ok();
+        std::os::unix::fs::fchown(&new, Some(metadata.uid()), None).ok();
         fs::rename(&temporary, path)?;
         return Ok(flock(&new, FlockOperation::Unlock)?);
     }
@@ -72,16 +77,16 @@ fn open(path: &Path) -> io::Result<File> {
 
 /// Returns whether every holder of a lock is known to be neither root, nor this user, nor the file's owner.
 fn is_held_by_other_users(file: &File) -> bool {
-    let (Ok(found), Ok(locks)) = (file.metadata(), fs::read_to_string("/proc/locks")) else { return false };
-    let inode = format!(":{}", found.ino());
+    let (Ok(metadata), Ok(locks)) = (file.metadata(), fs::read_to_string("/proc/locks")) else { return false };
+    let inode = format!(":{}", metadata.ino());
     // As in `1: FLOCK ADVISORY WRITE 4711 08:01:1234 0 EOF`.
     let holder = |line: &str| match line.split_ascii_whitespace().collect::<Vec<_>>()[..] {
         [_, "FLOCK", _, _, pid, file, ..] if file.ends_with(&inode) => Some(fs::metadata(format!("/proc/{pid}"))),
         _ => None,
     };
-    let trusted = [0, geteuid().as_raw(), found.uid()];
+    let trusted = [0, geteuid().as_raw(), metadata.uid()];
     let mut holders = locks.lines().filter_map(holder).peekable();
-    holders.peek().is_some() && holders.all(|process| process.is_ok_and(|it| !trusted.contains(&it.uid())))
+    holders.peek().is_some() && holders.all(|process| process.is_ok_and(|owner| !trusted.contains(&owner.uid())))
 }
 
 #[cfg(test)]

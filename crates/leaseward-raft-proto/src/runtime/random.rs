@@ -32,9 +32,9 @@ impl RngCore for Source {
     }
 
     fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        for piece in bytes.chunks_mut(8) {
+        for chunk in bytes.chunks_mut(8) {
             let word = self.next_u64().to_le_bytes();
-            piece.copy_from_slice(&word[..piece.len()]);
+            chunk.copy_from_slice(&word[..chunk.len()]);
         }
     }
 

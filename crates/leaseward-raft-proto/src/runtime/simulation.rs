@@ -27,7 +27,7 @@ pub use disk::SimDisk;
 /// A machine that a node runs on.
 pub trait Host: Send + Sync {
     /// Reads one of its clocks.
-    fn clock(&self, which: ClockKind) -> Duration;
+    fn clock(&self, kind: ClockKind) -> Duration;
 
     /// Opens a stream to `address` (`host:port`).
     fn connect(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Duplex>>>;
@@ -59,7 +59,7 @@ pub trait Host: Send + Sync {
     fn sync_names(&self, dir: &Path) -> io::Result<()>;
 }
 
-/// Accepts connections.
+/// A listener on the simulated network.
 pub trait Accept: Send {
     /// Returns the next connection. Cancel safe.
     fn accept(&mut self) -> BoxedFuture<'_, io::Result<(Box<dyn Duplex>, SocketAddr)>>;

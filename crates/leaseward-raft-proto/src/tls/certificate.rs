@@ -45,6 +45,7 @@ impl Certificate {
                 _ => {}
             }
         }
+
         let Identity { cluster, role, name } = Identity::from_uris(uris)?;
         let public_key = parsed.public_key().raw.to_vec();
         let millis = |seconds: i64| UnixMillis(u64::try_from(seconds).unwrap_or(0) * 1_000);

@@ -13,7 +13,7 @@ use super::client::from_pem;
 pub struct CaValidity {
     /// The end of its validity.
     pub expires: UnixMillis,
-    /// Its distinguished name.
+    /// The CA's distinguished name.
     pub subject: String,
 }
 
@@ -29,16 +29,17 @@ pub fn validity_of(der: &[u8]) -> Option<CaValidity> {
 }
 
 /// Compares the names, and the key identifiers if both certificates have them.
-fn has_issued(ca: &X509Certificate<'_>, below: &X509Certificate<'_>) -> bool {
-    let own = ca.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+fn has_issued(ca: &X509Certificate<'_>, child: &X509Certificate<'_>) -> bool {
+    let key_id = ca.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::SubjectKeyIdentifier(id) => Some(id.0),
         _ => None,
     });
-    let wanted = below.extensions().iter().find_map(|extension| match extension.parsed_extension() {
+    let issuer_key_id = child.extensions().iter().find_map(|extension| match extension.parsed_extension() {
         ParsedExtension::AuthorityKeyIdentifier(id) => id.key_identifier.as_ref().map(|id| id.0),
         _ => None,
     });
-    ca.subject().as_raw() == below.issuer().as_raw() && own.zip(wanted).is_none_or(|(own, wanted)| own == wanted)
+    ca.subject().as_raw() == child.issuer().as_raw()
+        && key_id.zip(issuer_key_id).is_none_or(|(key_id, issuer_key_id)| key_id == issuer_key_id)
 }
 
 /// Returns the path from the issuer of `own` towards a root. Of a renewed CA, the newest certificate counts.
@@ -58,14 +59,14 @@ pub(super) fn issuers<'a>(own: &'a [u8], candidates: impl Iterator<Item = &'a [u
 /// Returns a CA of the cluster and its issuers, without the earlier CAs that its chain also leads to.
 #[must_use]
 pub fn authority_chain(ca: &Authority) -> Vec<CaValidity> {
-    let own = x509(&ca.certificate).map(|own| validity(&own));
-    own.into_iter().chain(issuers(&ca.certificate, ca.chain.iter().map(Vec::as_slice))).collect()
+    let first = x509(&ca.certificate).map(|first| validity(&first));
+    first.into_iter().chain(issuers(&ca.certificate, ca.chain.iter().map(Vec::as_slice))).collect()
 }
 
 /// Returns whether a PEM text holds a certificate without its issuer.
 #[must_use]
 pub fn lacks_root(pem: &str) -> bool {
-    let all = from_pem(pem.as_bytes()).unwrap_or_default();
-    let all: Vec<_> = all.iter().flat_map(|der| x509(der)).collect();
-    all.iter().any(|below| !all.iter().any(|ca| has_issued(ca, below)))
+    let chain = from_pem(pem.as_bytes()).unwrap_or_default();
+    let chain: Vec<_> = chain.iter().flat_map(|der| x509(der)).collect();
+    chain.iter().any(|child| !chain.iter().any(|ca| has_issued(ca, child)))
 }

@@ -78,6 +78,7 @@ impl ClientTls {
         if matches!(port, Port::Peer) && self.0.client_auth_cert_resolver.has_certs() {
             protocols.push(FROM_MACHINE.to_vec());
         }
+
         connector.with_alpn(protocols).connect(name, stream).await.map_err(|error| {
             match error.downcast::<rustls::Error>() {
                 Ok(cause) => io::Error::other(TlsError::from(cause).about(format!("cannot verify {address}"))),
@@ -113,8 +114,11 @@ fn roots_in(path: &Path) -> Result<Arc<RootCertStore>, TlsError> {
 
 /// Returns the certificates in a PEM text: at least one.
 pub(super) fn from_pem(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
-    all.ok().filter(|all| !all.is_empty()).ok_or_else(|| TlsError::unusable("expected a certificate in PEM format"))
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text).collect();
+    chain
+        .ok()
+        .filter(|chain| !chain.is_empty())
+        .ok_or_else(|| TlsError::unusable("expected a certificate in PEM format"))
 }
 
 /// The certificates that a server presented.
@@ -142,7 +146,8 @@ struct CaFile(Arc<RootCertStore>, PathBuf);
 
 impl TrustedCas for CaFile {
     fn verify(&self, server: &ServerChain<'_>, now: UnixTime) -> Result<(), rustls::Error> {
-        server.verify(&self.0, now).or_else(|_| server.verify(&*roots_in(&self.1)?, now))
+        let Self(roots, file) = self;
+        server.verify(roots, now).or_else(|_| server.verify(&*roots_in(file)?, now))
     }
 }
 

@@ -49,7 +49,7 @@ pub struct Credentials {
 /// cluster's state does not hold them.
 pub fn presented_chain(own: &Credentials, machine: &MachineName, fingerprint: Digest) -> Option<Vec<CaValidity>> {
     let chains = own.chains.lock().expect("lock is not poisoned");
-    chains.get(machine).filter(|(seen, _)| *seen == fingerprint).map(|(_, chain)| chain.clone())
+    chains.get(machine).filter(|(recorded, _)| *recorded == fingerprint).map(|(_, chain)| chain.clone())
 }
 
 impl Credentials {
@@ -63,6 +63,7 @@ impl Credentials {
             .map_err(|error| TlsError::unusable(format!("the private key does not fit the certificate: {error}")))?;
         let own = Arc::new(SingleCertAndKey::from(own));
         let roots = roots(from_pem(&source.ca).map_err(|error| error.about("the CA file"))?)?;
+
         let server = |port: Port, clients: Arc<dyn ClientCertVerifier>| {
             let mut config = ServerConfig::builder_with_provider(PROVIDER.clone())
                 .with_protocol_versions(&[&TLS13])
@@ -75,6 +76,7 @@ impl Credentials {
         };
         let mut client = client_config(ClusterCas(roots.clone(), certificate.cluster.clone()));
         client.client_auth_cert_resolver = own.clone();
+
         let credentials = Self {
             chains: Mutex::default(),
             client: ClientTls(Arc::new(client)),
@@ -179,8 +181,9 @@ struct ClusterCas(Arc<RootCertStore>, String);
 
 impl TrustedCas for ClusterCas {
     fn verify(&self, server: &ServerChain<'_>, now: UnixTime) -> Result<(), rustls::Error> {
-        server.verify(&self.0, now)?;
-        Ok(check_cluster(&Certificate::parse(server.own)?, &self.1)?)
+        let Self(roots, cluster) = self;
+        server.verify(roots, now)?;
+        Ok(check_cluster(&Certificate::parse(server.own)?, cluster)?)
     }
 }
 

@@ -25,23 +25,26 @@ pub struct TlsError {
 
 impl TlsError {
     /// Creates an error.
-    pub fn new(code: Code, why: impl Display) -> Self {
-        Self { code, why: why.to_string() }
+    pub fn new(code: Code, reason: impl Display) -> Self {
+        Self { code, why: reason.to_string() }
     }
 
     /// Creates an error from a code that travelled as text.
-    pub fn with_code(code: &str, why: impl Display) -> Self {
-        Self::new(Code::parse(code).unwrap_or(Code::Internal), CodedError::lift(&why.to_string(), Code::Internal).why)
+    pub fn with_code(code: &str, reason: impl Display) -> Self {
+        Self::new(
+            Code::parse(code).unwrap_or(Code::Internal),
+            CodedError::lift(&reason.to_string(), Code::Internal).why,
+        )
     }
 
-    pub(crate) fn unusable(why: impl Display) -> Self {
-        Self::new(Code::BadCertificate, why)
+    pub(crate) fn unusable(reason: impl Display) -> Self {
+        Self::new(Code::BadCertificate, reason)
     }
 
     /// Names the file or the machine that the error is about.
     #[must_use]
-    pub fn about(self, what: impl Display) -> Self {
-        Self { why: format!("{what}: {}", self.why), ..self }
+    pub fn about(self, object: impl Display) -> Self {
+        Self { why: format!("{object}: {}", self.why), ..self }
     }
 
     /// Returns the TLS error that made a connection fail, if that was the cause.
@@ -68,11 +71,12 @@ impl From<rustls::Error> for TlsError {
                 return Self::new(Code::TlsUnavailable, "the server does not accept TLS");
             }
             rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol) => {
-                let why = "wrong port: a node serves its API on `node.listen`, and peers on `node.peer_listen`";
-                return Self::new(Code::MalformedMessage, why);
+                let reason = "wrong port: a node serves its API on `node.listen`, and peers on `node.peer_listen`";
+                return Self::new(Code::MalformedMessage, reason);
             }
             other => return Self::unusable(plain_tls_error(&other.to_string())),
         };
+
         match invalid {
             CertificateError::UnknownIssuer | CertificateError::BadSignature => Self::new(
                 Code::WrongCa,

@@ -46,7 +46,8 @@ fn key_hash(public_key: &[u8]) -> Digest {
 /// # Errors
 /// If the system has no randomness.
 pub fn client_certificate(name: &TokenName) -> Result<(Secret, Digest), TlsError> {
-    let (key, mut params) = (Key::generate()?, params(common_name(name.as_str()), wall_millis(), LIFETIME));
+    let key = Key::generate()?;
+    let mut params = params(common_name(name.as_str()), wall_millis(), LIFETIME);
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
@@ -60,7 +61,7 @@ pub fn client_certificate(name: &TokenName) -> Result<(Secret, Digest), TlsError
 /// # Errors
 /// If the handshake fails.
 pub async fn accept_etcd_client<S: AsyncRead + AsyncWrite + Unpin>(
-    own: &Credentials,
+    credentials: &Credentials,
     stream: S,
     allows_tls12: bool,
 ) -> io::Result<(server::TlsStream<S>, Option<Bearer>)> {
@@ -69,7 +70,7 @@ pub async fn accept_etcd_client<S: AsyncRead + AsyncWrite + Unpin>(
         .with_protocol_versions(if allows_tls12 { &versions } else { &versions[..1] })
         .map_err(io::Error::other)?
         .with_client_cert_verifier(proof.clone())
-        .with_cert_resolver(Arc::clone(&own.api.cert_resolver));
+        .with_cert_resolver(Arc::clone(&credentials.api.cert_resolver));
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
     (config.send_tls13_tickets, config.session_storage) = (0, Arc::new(NoServerSessionStorage {}));
 

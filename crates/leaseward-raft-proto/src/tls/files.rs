@@ -158,7 +158,10 @@ fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<(), TlsError> {
         let dir = path.parent().unwrap_or(&path);
         let created = dir.ancestors().take_while(|dir| !dir.exists()).count();
         fs::create_dir_all(dir)?;
-        Replacement::new(&path, Durability::Whole).through(path.with_extension("tmp")).mode(mode).write(bytes)?;
+        Replacement::new(&path, Durability::Atomic)
+            .temporary_path(path.with_extension("tmp"))
+            .mode(mode)
+            .write(bytes)?;
         dir.ancestors().take(created + 1).try_for_each(sync_names)
     };
     replace().map_err(|error| failed("write", path, &error))

@@ -152,8 +152,9 @@ impl Signer {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         params.extended_key_usages.extend(subject.role.is_node().then_some(ExtendedKeyUsagePurpose::ServerAuth));
-        let own = params.signed_by(&SubjectPublicKeyInfo::from_der(public_key)?, &self.issuer()?)?.der().to_vec();
-        Ok(to_pem([&own].into_iter().chain(&self.authority.chain)))
+
+        let leaf = params.signed_by(&SubjectPublicKeyInfo::from_der(public_key)?, &self.issuer()?)?.der().to_vec();
+        Ok(to_pem([&leaf].into_iter().chain(&self.authority.chain)))
     }
 
     /// Has `old` certify this CA, so that clients that trust only `old` accept its certificates.
@@ -188,6 +189,7 @@ impl Signer {
             }
             name.push(DnType::from_oid(&oid), value);
         }
+
         let mut params = ca_params(name);
         for extension in parsed.extensions() {
             if let ParsedExtension::SubjectKeyIdentifier(id) = extension.parsed_extension() {

@@ -43,7 +43,7 @@ impl Tls {
     /// Runs `work` on a thread that may block, and then loads the files if they have changed.
     ///
     /// # Errors
-    /// That of `work`, or why the files cannot be used. The credentials in use are kept then.
+    /// The error of `work`, or why the files cannot be used. The credentials in use are kept then.
     pub async fn with_files<T: Send + 'static>(
         &self,
         work: impl FnOnce(&TlsFiles) -> Result<T, TlsError> + Send + 'static,
@@ -66,10 +66,12 @@ impl Tls {
     /// # Errors
     /// As [`Tls::with_files`].
     pub async fn adopt(&self, trust: Arc<Trust>) -> Result<(), TlsError> {
-        let Some(own) = self.credentials().filter(|own| own.trust.revision < trust.revision) else { return Ok(()) };
+        let Some(current) = self.credentials().filter(|current| current.trust.revision < trust.revision) else {
+            return Ok(());
+        };
         self.with_files(move |files| {
             files.save_trust(&trust)?;
-            let mut dropped = own.trust.authorities().filter(|old| trust.authorities().all(|new| new.id != old.id));
+            let mut dropped = current.trust.authorities().filter(|old| trust.authorities().all(|new| new.id != old.id));
             dropped.try_for_each(|old| files.remove_signer(old))
         })
         .await

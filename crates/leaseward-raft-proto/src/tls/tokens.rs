@@ -80,12 +80,12 @@ impl Bearer {
     /// [`Code::Unauthenticated`] if the token is unknown, revoked or expired.
     pub fn verify<'a>(&self, access: &'a Access, now: UnixMillis) -> Result<&'a AccessToken, TlsError> {
         // The comparison takes constant time, and an unknown name reveals no more than a wrong secret.
-        let why = match access.tokens.get(&self.name).filter(|found| self.hash == found.hash.0) {
+        let reason = match access.tokens.get(&self.name).filter(|stored| self.hash == stored.hash.0) {
             None => "the access token is unknown or revoked".to_owned(),
-            Some(found) if found.is_over(now) => format!("access token {} has expired", self.name),
-            Some(found) => return Ok(found),
+            Some(stored) if stored.is_over(now) => format!("access token {} has expired", self.name),
+            Some(stored) => return Ok(stored),
         };
-        Err(TlsError::new(Code::Unauthenticated, why))
+        Err(TlsError::new(Code::Unauthenticated, reason))
     }
 }
 
@@ -94,7 +94,7 @@ impl Bearer {
 pub struct Invitation {
     /// The token's name.
     pub name: TokenName,
-    /// Its secret.
+    /// The token's secret.
     pub secret: Secret,
     /// The hash of the CA's public key.
     pub pin: Digest,
@@ -123,7 +123,7 @@ impl FromStr for Invitation {
             let (name, secret) = rest.rsplit_once('.')?;
             Some(Self { name: TokenName::new(name).ok()?, secret: Secret(secret.to_owned()), pin: Digest::parse(pin)? })
         };
-        let why = "the join token is incomplete or is not a join token: expected lw1.NAME.SECRET.PIN";
-        parse().ok_or_else(|| TlsError::new(Code::JoinTokenInvalid, why))
+        let reason = "the join token is incomplete or is not a join token: expected lw1.NAME.SECRET.PIN";
+        parse().ok_or_else(|| TlsError::new(Code::JoinTokenInvalid, reason))
     }
 }

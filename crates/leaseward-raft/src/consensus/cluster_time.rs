@@ -13,7 +13,7 @@ use leaseward_state::{ClusterMillis, Term};
 use tokio::sync::watch;
 
 use crate::consensus::state_machine::Published;
-use crate::limits::CLUSTER_TIME_EACH;
+use crate::limits::CLUSTER_TIME_INTERVAL;
 use crate::rules::{Rule, broken};
 use crate::runtime::clock::{self, ClockKind};
 
@@ -33,9 +33,9 @@ struct Anchor {
 
 impl Anchor {
     /// Advances to `now`, or to the state's cluster time if that is later. Returns the cluster time.
-    fn advance(&mut self, now: Duration, known: Duration) -> Duration {
-        let gone_on = self.elapsed + now.saturating_sub(self.at);
-        *self = Self { at: now.max(self.at), elapsed: gone_on.max(known) };
+    fn advance(&mut self, now: Duration, logged: Duration) -> Duration {
+        let advanced = self.elapsed + now.saturating_sub(self.at);
+        *self = Self { at: now.max(self.at), elapsed: advanced.max(logged) };
         self.elapsed
     }
 }
@@ -43,24 +43,24 @@ impl Anchor {
 impl ClusterTime {
     /// Returns a clock that continues from the state's cluster time.
     pub(crate) fn new(published: watch::Receiver<Published>) -> Self {
-        let known = Duration::from_millis(published.borrow().state.elapsed().0);
-        let anchor = Anchor { at: clock::read(ClockKind::Boot), elapsed: known };
+        let logged = Duration::from_millis(published.borrow().state.elapsed().0);
+        let anchor = Anchor { at: clock::read(ClockKind::Boot), elapsed: logged };
         Self { published, anchor: Arc::new(Mutex::new(anchor)) }
     }
 
     /// Restarts the count from each stamp of another leader, until the node stops. Otherwise this node would add the
     /// time that such a leader has missed when it takes over, and cut short every period that began meanwhile.
     pub(crate) async fn follow(mut self, leadership: watch::Receiver<Option<Term>>) {
-        let (mut led, mut seen) = (None, self.published.borrow().state.elapsed());
+        let (mut previous_term, mut previous_logged) = (None, self.published.borrow().state.elapsed());
         while self.published.changed().await.is_ok() {
-            let known = self.published.borrow_and_update().state.elapsed();
-            let leads = *leadership.borrow();
-            if known != seen && (leads.is_none() || leads != led) {
-                let anchor = Anchor { at: clock::read(ClockKind::Boot), elapsed: Duration::from_millis(known.0) };
+            let logged = self.published.borrow_and_update().state.elapsed();
+            let term = *leadership.borrow();
+            if logged != previous_logged && (term.is_none() || term != previous_term) {
+                let anchor = Anchor { at: clock::read(ClockKind::Boot), elapsed: Duration::from_millis(logged.0) };
                 *self.anchor.lock().expect("lock is not poisoned") = anchor;
             }
-            (led, seen) = (leads, known);
-            tokio::time::sleep(CLUSTER_TIME_EACH).await;
+            (previous_term, previous_logged) = (term, logged);
+            tokio::time::sleep(CLUSTER_TIME_INTERVAL).await;
         }
     }
 
@@ -69,9 +69,9 @@ impl ClusterTime {
         if broken(Rule::ClusterTime) {
             return ClusterMillis(clock::wall_millis());
         }
-        let known = Duration::from_millis(self.published.borrow().state.elapsed().0);
+        let logged = Duration::from_millis(self.published.borrow().state.elapsed().0);
         let mut anchor = self.anchor.lock().expect("lock is not poisoned");
-        ClusterMillis(anchor.advance(clock::read(ClockKind::Boot), known).as_millis() as u64)
+        ClusterMillis(anchor.advance(clock::read(ClockKind::Boot), logged).as_millis() as u64)
     }
 }
 
@@ -79,12 +79,12 @@ impl ClusterTime {
 mod tests {
     use super::*;
 
-    fn ms(of: u64) -> Duration {
-        Duration::from_millis(of)
+    fn ms(millis: u64) -> Duration {
+        Duration::from_millis(millis)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_follower_does_not_make_up_for_the_time_that_its_leader_missed() {
+    async fn follower_does_not_add_time_that_its_leader_missed() {
         use leaseward_state::{Command, Entry, Revision, UnixMillis};
 
         const DAY: u64 = 86_400_000;

@@ -50,7 +50,7 @@ pub(crate) struct Rounds {
     /// A disk that stalls for longer than this counts as failed.
     pub(crate) time_limit: Duration,
     pub(crate) links: Links,
-    pub(crate) memory: Arc<PeerTracker>,
+    pub(crate) peer_acks: Arc<PeerTracker>,
 }
 
 impl Confirmer {
@@ -84,7 +84,7 @@ impl Confirmer {
 #[cfg(test)]
 impl Confirmer {
     /// Returns a confirmer whose rounds the test completes.
-    pub(crate) fn by_hand() -> (Self, mpsc::Receiver<Waiter>) {
+    pub(crate) fn manual() -> (Self, mpsc::Receiver<Waiter>) {
         let (waiters, rounds) = mpsc::channel(16);
         (Self { waiters }, rounds)
     }
@@ -119,7 +119,7 @@ impl Rounds {
 
         // Ask the other voters whether they have promised a newer vote. The first quorum is enough.
         let (vote, before) = self.own_vote()?;
-        let acknowledged = self.memory.as_leader(&self.raft);
+        let acknowledged = self.peer_acks.as_leader(&self.raft);
         let request = RpcRequest::Confirm { vote, acknowledged, renewed: renewed.clone() };
         let others: BTreeSet<NodeId> = before.voters.iter().flatten().copied().filter(|id| *id != self.node).collect();
         let mut responses: FuturesUnordered<_> = others
@@ -134,11 +134,11 @@ impl Rounds {
             })
             .collect();
 
-        let mut yes = BTreeSet::from([self.node]);
-        while !is_quorum(&before, &yes) {
+        let mut acks = BTreeSet::from([self.node]);
+        while !is_quorum(&before, &acks) {
             let (id, agreed) = responses.next().await?;
             if agreed {
-                yes.insert(id);
+                acks.insert(id);
             }
         }
         // Let the remaining requests finish, so that no response is cut off partway on its connection.
@@ -148,7 +148,7 @@ impl Rounds {
         let (now, after) = self.own_vote()?;
         // The leader records its own acknowledgement too: the next election may share no other voter with this round.
         let confirmed = now == vote
-            && is_quorum(&after, &yes)
+            && is_quorum(&after, &acks)
             && self.log.promise().confirms(&vote, self.log.word(), renewed.as_deref());
         confirmed.then_some(Term(vote.term))
     }
@@ -164,11 +164,11 @@ impl Rounds {
     }
 }
 
-/// Returns whether `yes` holds a majority of each set of voters.
+/// Returns whether `acks` holds a majority of each set of voters.
 #[must_use]
-pub fn is_quorum(membership: &Membership, yes: &BTreeSet<NodeId>) -> bool {
+pub fn is_quorum(membership: &Membership, acks: &BTreeSet<NodeId>) -> bool {
     !membership.voters.is_empty()
-        && membership.voters.iter().all(|voters| voters.intersection(yes).count() * 2 > voters.len())
+        && membership.voters.iter().all(|voters| voters.intersection(acks).count() * 2 > voters.len())
 }
 
 /// How long a round takes at most.
@@ -182,11 +182,11 @@ mod tests {
 
     #[test]
     fn a_quorum_is_a_majority_of_every_set_of_voters() {
-        let of = |voters: &[&[u64]]| Membership {
+        let membership = |voters: &[&[u64]]| Membership {
             voters: voters.iter().map(|set| set.iter().copied().collect()).collect(),
             nodes: BTreeMap::new(),
         };
-        let check = |voters: &[&[u64]], yes: &[u64]| is_quorum(&of(voters), &yes.iter().copied().collect());
+        let check = |voters: &[&[u64]], acks: &[u64]| is_quorum(&membership(voters), &acks.iter().copied().collect());
         assert!(check(&[&[1]], &[1]));
         assert!(!check(&[&[1, 2]], &[1]), "half is no majority");
         assert!(check(&[&[1, 2, 3]], &[1, 3]));

@@ -37,17 +37,17 @@ use crate::types::{Metrics, NodeId, Raft};
 pub use LeaderContact as Heard;
 
 /// The timeout of a pre-vote, unless the election timeout is longer: voters may be distant and not yet connected.
-const PRE_VOTE_WITHIN: Duration = Duration::from_millis(200);
+const PRE_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// After granting a pre-vote, this node waits this long so that the other node campaigns first.
-const LET_OTHERS_TRY: Duration = Duration::from_millis(150);
+const CAMPAIGN_DELAY: Duration = Duration::from_millis(150);
 
 /// How many times in a row the delay between attempts doubles.
-const TRIES_LONGER_MAX: u32 = 5;
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 
 /// The silence after which an unreachable leader is replaced, as a divisor of the heartbeat. In that time its last
 /// append completes, and the other voters also notice the broken connection.
-const SETTLE_SHARE: u32 = 5;
+const SETTLE_DIVISOR: u32 = 5;
 
 /// Tracks this node's contact with its leader.
 #[derive(Debug, Default)]
@@ -64,7 +64,7 @@ struct LeaderContactState {
     lost: bool,
     /// The leader that does not respond to this node, whether or not its own messages arrive.
     unreachable: Option<NodeId>,
-    yes_to_other: Option<Instant>,
+    pre_vote_granted_at: Option<Instant>,
     /// The term and ID of the newest leader that contacted this node. The core may not know it yet, because it handles
     /// no messages while the disk is stalled.
     newest: Option<(u64, NodeId)>,
@@ -116,7 +116,7 @@ impl LeaderContact {
 
     /// Records that this node granted a pre-vote.
     fn record_pre_vote(&self) {
-        self.lock().yes_to_other = Some(Instant::now());
+        self.lock().pre_vote_granted_at = Some(Instant::now());
     }
 
     /// Marks the leader as lost, so that this node does not wait for the election timeout.
@@ -152,8 +152,8 @@ impl LeaderContact {
         inner.lost || inner.unreachable.is_some()
     }
 
-    fn holds_back(&self) -> bool {
-        self.lock().yes_to_other.is_some_and(|at| at.elapsed() < LET_OTHERS_TRY)
+    fn defers_campaign(&self) -> bool {
+        self.lock().pre_vote_granted_at.is_some_and(|at| at.elapsed() < CAMPAIGN_DELAY)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, LeaderContactState> {
@@ -162,7 +162,7 @@ impl LeaderContact {
 }
 
 /// Returns whether a node is one of several voters. A sole voter needs no pre-vote, and a non-voter cannot campaign.
-pub(crate) fn has_rivals(node: NodeId, membership: &Membership) -> bool {
+pub(crate) fn has_other_voters(node: NodeId, membership: &Membership) -> bool {
     let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
     voters.contains(&node) && voters.len() > 1
 }
@@ -174,7 +174,7 @@ pub(crate) struct Elections {
     pub(crate) raft: Raft,
     pub(crate) log: LogStore,
     pub(crate) links: Links,
-    pub(crate) heard: Arc<LeaderContact>,
+    pub(crate) leader_contact: Arc<LeaderContact>,
     pub(crate) timing: Timing,
     pub(crate) started: Instant,
     pub(crate) workers: Workers,
@@ -185,13 +185,13 @@ impl Elections {
     pub(crate) fn would_vote(&self, candidate: Option<NodeId>, term: u64, last: Option<LogPosition>) -> bool {
         // A vote needs the disk. A grant without it would let the other voters depose each other, each without asking
         // the other.
-        let waited = self.log.waits_for_disk().max(self.log.vote_waits());
+        let waited = self.log.waits_for_disk().max(self.log.vote_wait_time());
         if waited >= self.timing.election_min / 2 && !SafetyRule::StalledPreVote.is_disabled() {
             return false;
         }
         // A leader that cannot be called must not win the election that replaces it, unless no other node does.
-        let is_unreachable = candidate.is_some() && candidate == self.heard.unreachable();
-        if is_unreachable && self.heard.silence(self.started) < 2 * self.timing.election_max {
+        let is_unreachable = candidate.is_some() && candidate == self.leader_contact.unreachable();
+        if is_unreachable && self.leader_contact.silence(self.started) < 2 * self.timing.election_max {
             return false;
         }
 
@@ -210,13 +210,13 @@ impl Elections {
         }
         let up_to_date = last >= self.log.last();
         if up_to_date {
-            self.heard.record_pre_vote();
+            self.leader_contact.record_pre_vote();
         }
         up_to_date
     }
 
     fn has_lost_leader(&self) -> bool {
-        self.heard.is_lost() || self.heard.silence(self.started) >= self.timing.election_min
+        self.leader_contact.is_lost() || self.leader_contact.silence(self.started) >= self.timing.election_min
     }
 
     /// Campaigns when the leader is gone. Ends with openraft's core.
@@ -224,29 +224,34 @@ impl Elections {
         let (mut tries, mut needs_longer) = (0, false);
         loop {
             let time_limit = random::between(self.timing.election_min, self.timing.election_max);
-            let Some((votes, membership)) = self.standing() else { return };
-            if !votes {
+            let Some((may_campaign, membership)) = self.candidacy() else { return };
+            if !may_campaign {
                 tries = 0;
                 // This node is a leader, a learner, or not yet a member.
                 self.wait(self.timing.heartbeat).await;
                 continue;
             }
-            let left = time_limit.saturating_sub(self.heard.silence(self.started));
-            if !self.heard.is_lost() && !left.is_zero() {
+
+            let left = time_limit.saturating_sub(self.leader_contact.silence(self.started));
+            if !self.leader_contact.is_lost() && !left.is_zero() {
                 tries = 0;
                 self.wait(left).await;
                 continue;
             }
+
             // The jitter keeps the voters from campaigning together.
-            let early = (self.timing.heartbeat / SETTLE_SHARE).saturating_sub(self.heard.silence(self.started));
+            let early =
+                (self.timing.heartbeat / SETTLE_DIVISOR).saturating_sub(self.leader_contact.silence(self.started));
             sleep(early + random::between(Duration::ZERO, Duration::from_millis(15))).await;
             self.workers.responsive().await;
-            if self.heard.holds_back() || !self.has_lost_leader() {
+            if self.leader_contact.defers_campaign() || !self.has_lost_leader() {
                 self.wait(Duration::from_millis(20)).await;
                 continue;
             }
+
             // Distant votes for the previous attempt can arrive during the pre-vote, and make this node the leader.
-            let has_no_leader = || self.has_lost_leader() && self.standing().is_some_and(|(votes, _)| votes);
+            let has_no_leader =
+                || self.has_lost_leader() && self.candidacy().is_some_and(|(may_campaign, _)| may_campaign);
             if self.quorum_would_vote(&membership, &mut needs_longer).await && has_no_leader() {
                 info!("starting an election: a quorum has no leader");
                 let term = self.raft.metrics().borrow().current_term;
@@ -254,11 +259,13 @@ impl Elections {
                     return;
                 }
                 // The core reports the lost leader until its own vote is durable.
-                let begun = |metrics: &Metrics| metrics.current_term > term || metrics.state == ServerState::Leader;
-                self.raft.wait(Some(VOTE_WITHIN)).metrics(begun, "its own vote").await.ok();
+                let has_started =
+                    |metrics: &Metrics| metrics.current_term > term || metrics.state == ServerState::Leader;
+                self.raft.wait(Some(VOTE_WITHIN)).metrics(has_started, "its own vote").await.ok();
+
                 // Each attempt invalidates the previous one's votes, so back off for slow disks and distant voters.
                 let wait = random::between(Duration::from_millis(60), Duration::from_millis(180)) * (1 << tries);
-                tries = (tries + 1).min(TRIES_LONGER_MAX);
+                tries = (tries + 1).min(BACKOFF_DOUBLINGS_MAX);
                 let leads = |metrics: &Metrics| metrics.current_term > term && metrics.current_leader.is_some();
                 self.raft.wait(Some(wait)).metrics(leads, "a leader").await.ok();
             } else {
@@ -267,50 +274,52 @@ impl Elections {
         }
     }
 
-    async fn wait(&self, at_most: Duration) {
-        timeout(at_most, self.heard.changed.notified()).await.ok();
+    async fn wait(&self, time_limit: Duration) {
+        timeout(time_limit, self.leader_contact.changed.notified()).await.ok();
     }
 
     /// Returns whether this node may campaign, and the members; `None` if the core is gone.
-    fn standing(&self) -> Option<(bool, Membership)> {
+    fn candidacy(&self) -> Option<(bool, Membership)> {
         let metrics = self.raft.metrics();
         metrics.has_changed().ok()?;
         let metrics = metrics.borrow();
         metrics.running_state.as_ref().ok()?;
         let membership = metrics.membership_config.membership();
-        let votes = metrics.state != ServerState::Leader && membership.voter_ids().any(|id| id == self.node);
-        Some((votes, membership.into()))
+        let may_campaign = metrics.state != ServerState::Leader && membership.voter_ids().any(|id| id == self.node);
+        Some((may_campaign, membership.into()))
     }
 
     /// A timeout cancels a connection that is being opened, which takes three round trips with TLS. So it sets
     /// `needs_longer`, which gives the next pre-vote twice the time.
     async fn quorum_would_vote(&self, membership: &Membership, needs_longer: &mut bool) -> bool {
         let term = self.raft.metrics().borrow().current_term + 1;
-        let ask = RpcRequest::PreVote { term, last: self.log.last() };
+        let request = RpcRequest::PreVote { term, last: self.log.last() };
         let voters: BTreeSet<NodeId> =
             membership.voters.iter().flatten().copied().filter(|id| *id != self.node).collect();
         let is_long = std::mem::take(needs_longer);
-        let within = PRE_VOTE_WITHIN.max(self.timing.election_min) * if is_long { 2 } else { 1 };
-        let mut may = &voters | &BTreeSet::from([self.node]);
-        let mut answers: FuturesUnordered<_> = voters
+        let time_limit = PRE_VOTE_TIMEOUT.max(self.timing.election_min) * if is_long { 2 } else { 1 };
+        let mut possible = &voters | &BTreeSet::from([self.node]);
+
+        let mut responses: FuturesUnordered<_> = voters
             .into_iter()
             .filter_map(|id| Some((id, membership.nodes.get(&id)?.peer_address.clone())))
             .map(|(id, address)| {
-                let (links, ask) = (self.links.clone(), &ask);
-                async move { (id, links.call(id, &address, Purpose::Control, ask, within).await) }
+                let (links, request) = (self.links.clone(), &request);
+                async move { (id, links.call(id, &address, Purpose::Control, request, time_limit).await) }
             })
             .collect();
-        let mut yes = BTreeSet::from([self.node]);
-        while !is_quorum(membership, &yes) {
-            match answers.next().await {
+
+        let mut granted = BTreeSet::from([self.node]);
+        while !is_quorum(membership, &granted) {
+            match responses.next().await {
                 Some((id, Ok(RpcResponse::Yes(true)))) => {
-                    yes.insert(id);
+                    granted.insert(id);
                 }
-                Some((id, answer)) => {
-                    debug!(id, ?answer, "pre-vote not granted");
-                    *needs_longer |= !is_long && matches!(answer, Err(CallError::Timeout));
-                    may.remove(&id);
-                    if !is_quorum(membership, &may) {
+                Some((id, response)) => {
+                    debug!(id, answer = ?response, "pre-vote not granted");
+                    *needs_longer |= !is_long && matches!(response, Err(CallError::Timeout));
+                    possible.remove(&id);
+                    if !is_quorum(membership, &possible) {
                         // Do not wait for voters that may be dead.
                         return false;
                     }

@@ -21,26 +21,26 @@ struct FreshnessState {
 
 impl Freshness {
     /// Records the commit position from a leader's message that was received `at`.
-    pub(crate) fn heard(&self, committed: u64, at: Instant, applied: u64) {
-        let mut known = self.known(applied);
+    pub(crate) fn record_commit(&self, committed: u64, at: Instant, applied: u64) {
+        let mut state = self.refresh(applied);
         if committed <= applied {
-            known.as_of = known.as_of.max(Some(at));
+            state.as_of = state.as_of.max(Some(at));
         } else {
-            known.awaited.get_or_insert((committed, at));
+            state.awaited.get_or_insert((committed, at));
         }
     }
 
     /// Returns the time as of which the state is current; `None` if it never was in this process.
     pub(crate) fn as_of(&self, applied: u64) -> Option<Instant> {
-        self.known(applied).as_of
+        self.refresh(applied).as_of
     }
 
-    fn known(&self, applied: u64) -> MutexGuard<'_, FreshnessState> {
-        let mut known = self.0.lock().expect("lock is not poisoned");
-        if let Some((_, at)) = known.awaited.take_if(|(index, _)| *index <= applied) {
-            known.as_of = known.as_of.max(Some(at));
+    fn refresh(&self, applied: u64) -> MutexGuard<'_, FreshnessState> {
+        let mut state = self.0.lock().expect("lock is not poisoned");
+        if let Some((_, at)) = state.awaited.take_if(|(index, _)| *index <= applied) {
+            state.as_of = state.as_of.max(Some(at));
         }
-        known
+        state
     }
 }
 
@@ -56,15 +56,15 @@ mod tests {
         let second = |nth| Instant::now() + Duration::from_secs(nth);
         let (first, next, last) = (second(1), second(2), second(3));
         assert_eq!(fresh.as_of(0), None);
-        fresh.heard(10, first, 10);
+        fresh.record_commit(10, first, 10);
         assert_eq!(fresh.as_of(10), Some(first));
         // Two messages arrive while the disk is stalled.
-        fresh.heard(12, next, 10);
-        fresh.heard(20, last, 10);
+        fresh.record_commit(12, next, 10);
+        fresh.record_commit(20, last, 10);
         assert_eq!(fresh.as_of(11), Some(first));
         assert_eq!(fresh.as_of(12), Some(next));
         assert_eq!(fresh.as_of(20), Some(next), "the last message was not recorded; another follows soon");
-        fresh.heard(20, last, 20);
+        fresh.record_commit(20, last, 20);
         assert_eq!(fresh.as_of(20), Some(last));
     }
 }

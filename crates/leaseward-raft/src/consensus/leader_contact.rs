@@ -32,63 +32,63 @@ pub use self::{AckTimes as Words, LastLeaderAck as LastWord};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct AckTimes {
     others: Reading,
-    named: BTreeMap<SessionId, Reading>,
+    sessions: BTreeMap<SessionId, Reading>,
 }
 
 impl AckTimes {
     /// Returns the same acknowledgement time for all sessions.
     #[must_use]
     pub fn at(others: Reading) -> Self {
-        Self { others, named: BTreeMap::new() }
+        Self { others, sessions: BTreeMap::new() }
     }
 
     /// Returns a session's acknowledgement time.
     #[must_use]
     pub fn of(&self, session: SessionId) -> Reading {
-        self.named.get(&session).copied().unwrap_or(self.others)
+        self.sessions.get(&session).copied().unwrap_or(self.others)
     }
 
     /// Returns the latest time of any session.
     #[must_use]
     pub fn newest(&self) -> Reading {
-        self.named.values().copied().fold(self.others, Reading::max)
+        self.sessions.values().copied().fold(self.others, Reading::max)
     }
 
-    pub(crate) fn give(&mut self, renewed: &[SessionId], now: Reading) {
+    pub(crate) fn record(&mut self, renewed: &[SessionId], now: Reading) {
         for session in renewed {
-            let at = self.named.entry(*session).or_insert(self.others);
+            let at = self.sessions.entry(*session).or_insert(self.others);
             *at = at.max(now);
         }
-        if self.named.len() > WORDS_NAMED_MAX {
+        if self.sessions.len() > WORDS_NAMED_MAX {
             self.untrack_older_half();
         }
     }
 
     /// Stops tracking the older half individually. The time for untracked sessions rises to the latest of theirs.
     fn untrack_older_half(&mut self) {
-        let mut moments: Vec<Duration> = self.named.values().map(|at| at.raw).collect();
-        let half = moments.len() / 2;
-        let middle = *moments.select_nth_unstable(half).1;
+        let mut times: Vec<Duration> = self.sessions.values().map(|at| at.raw).collect();
+        let half = times.len() / 2;
+        let (_, &mut middle, _) = times.select_nth_unstable(half);
         let others = &mut self.others;
-        self.named.retain(|_, at| {
-            let stays = at.raw > middle;
-            if !stays {
+        self.sessions.retain(|_, at| {
+            let is_retained = at.raw > middle;
+            if !is_retained {
                 *others = others.max(*at);
             }
-            stays
+            is_retained
         });
     }
 
     /// Merges `other`, keeping the later time for each session.
     fn join(&mut self, other: &Self) {
-        let only_there = other.named.iter().filter(|(session, _)| !self.named.contains_key(session));
-        let both: BTreeMap<_, _> = self
-            .named
+        let only_in_other = other.sessions.iter().filter(|(session, _)| !self.sessions.contains_key(session));
+        let merged: BTreeMap<_, _> = self
+            .sessions
             .iter()
-            .chain(only_there)
+            .chain(only_in_other)
             .map(|(session, _)| (*session, self.of(*session).max(other.of(*session))))
             .collect();
-        self.named = both;
+        self.sessions = merged;
         self.others = self.others.max(other.others);
     }
 }
@@ -123,7 +123,7 @@ impl LastLeaderAck {
         }
         let mut acks = self.lock();
         let now = self.clock.now();
-        acks.give(renewed, now);
+        acks.record(renewed, now);
     }
 
     /// Records the acknowledgement of entries before it is sent. A client that opens a session may consider it valid.
@@ -160,7 +160,7 @@ impl LastLeaderAck {
         let ago = |at: Reading| now.since(at).as_millis() as u64;
         LeaderAckAges {
             others_ms: ago(acks.others),
-            named_ms: acks.named.iter().map(|(session, at)| (*session, ago(*at))).collect(),
+            named_ms: acks.sessions.iter().map(|(session, at)| (*session, ago(*at))).collect(),
         }
     }
 
@@ -195,7 +195,7 @@ impl Ballots {
     /// later. Must be called after this node has promised its own vote.
     pub fn count(&self, term: Term, reported: &LeaderAckAges) {
         let mut counted = self.lock();
-        if term <= counted.used || counted.newest.as_ref().is_some_and(|(of, _)| *of > term) {
+        if term <= counted.used || counted.newest.as_ref().is_some_and(|(tally_term, _)| *tally_term > term) {
             return;
         }
 
@@ -204,13 +204,13 @@ impl Ballots {
         let before = |ago: u64| now.before(Duration::from_millis(ago));
         let reported = AckTimes {
             others: before(reported.others_ms),
-            named: reported.named_ms.iter().map(|(session, ago)| (*session, before(*ago))).collect(),
+            sessions: reported.named_ms.iter().map(|(session, ago)| (*session, before(*ago))).collect(),
         };
 
         // Keep the latest time of any voter of this term: a single voter may be all that this quorum shares with the
         // one that confirmed a renewal.
         let mut newest = match counted.newest.take() {
-            Some((of, newest)) if of == term => newest,
+            Some((tally_term, newest)) if tally_term == term => newest,
             _ => AckTimes::default(),
         };
         newest.join(&self.own.lock());
@@ -223,10 +223,10 @@ impl Ballots {
     #[must_use]
     pub fn take(&self, term: Term) -> Option<AckTimes> {
         let mut counted = self.lock();
-        let newest = counted.newest.take_if(|(of, _)| *of <= term);
+        let newest = counted.newest.take_if(|(tally_term, _)| *tally_term <= term);
         let unused = term > counted.used;
         counted.used = counted.used.max(term);
-        newest.filter(|(of, _)| *of == term && unused).map(|(_, newest)| newest)
+        newest.filter(|(tally_term, _)| *tally_term == term && unused).map(|(_, newest)| newest)
     }
 
     fn lock(&self) -> MutexGuard<'_, BallotTally> {
@@ -247,15 +247,15 @@ mod tests {
     const TWO: SessionId = SessionId(2);
 
     #[derive(Debug, Clone, Default)]
-    struct HandClock(Arc<AtomicU64>);
+    struct ManualClock(Arc<AtomicU64>);
 
-    impl GrantClock for HandClock {
+    impl GrantClock for ManualClock {
         fn now(&self) -> Reading {
             at(self.0.load(Ordering::SeqCst))
         }
     }
 
-    impl HandClock {
+    impl ManualClock {
         fn set(&self, millis: u64) {
             self.0.store(millis, Ordering::SeqCst);
         }
@@ -265,21 +265,21 @@ mod tests {
         Reading { raw: Duration::from_millis(millis), monotonic: Duration::from_millis(millis) }
     }
 
-    /// A voter's report, with individual ages for the `named` sessions and one age for the rest.
-    fn ago(others_ms: u64, named: &[(SessionId, u64)]) -> LeaderAckAges {
-        LeaderAckAges { others_ms, named_ms: named.to_vec() }
+    /// A voter's report, with individual ages for `sessions` and one age for the rest.
+    fn ago(others_ms: u64, sessions: &[(SessionId, u64)]) -> LeaderAckAges {
+        LeaderAckAges { others_ms, named_ms: sessions.to_vec() }
     }
 
     /// A process that began at 100.
-    fn process() -> (HandClock, LastLeaderAck) {
-        let clock = HandClock::default();
+    fn process() -> (ManualClock, LastLeaderAck) {
+        let clock = ManualClock::default();
         clock.set(100);
         let last_ack = LastLeaderAck::on(Arc::new(clock.clone()));
         (clock, last_ack)
     }
 
     /// A candidate that last acknowledged all sessions at `own`.
-    fn candidate(own: u64) -> (HandClock, Ballots) {
+    fn candidate(own: u64) -> (ManualClock, Ballots) {
         let (clock, last_ack) = process();
         clock.set(own);
         last_ack.give_to_all();
@@ -345,8 +345,8 @@ mod tests {
         clock.set(1_200);
         assert_eq!(last_ack.ago(), ago(100, &[(ONE, 900), (TWO, 800)]), "a new session is not tracked yet");
 
-        for give_to_all in [LastLeaderAck::give_to_all, |last_ack: &LastLeaderAck| last_ack.give(None)] {
-            give_to_all(&last_ack);
+        for record_for_all in [LastLeaderAck::give_to_all, |last_ack: &LastLeaderAck| last_ack.give(None)] {
+            record_for_all(&last_ack);
             assert_eq!(last_ack.ago(), ago(0, &[]));
             last_ack.give(Some(&[ONE]));
         }
@@ -361,22 +361,22 @@ mod tests {
         };
         let open = || Command::OpenSession { name: "a".into(), ttl_ms: 1_000 };
         let end = || Command::EndSession { session: ONE };
-        let both = Command::Atomic { conditions: Vec::new(), commands: vec![end(), open()] };
+        let atomic = Command::Atomic { conditions: Vec::new(), commands: vec![end(), open()] };
         let members = entry(Payload::Membership(Membership::default()));
 
         let cases = [
             (vec![entry(Payload::Blank), commands(vec![end()])], ago(900, &[(ONE, 500)]), "nothing"),
             (vec![commands(vec![end(), open()])], ago(0, &[(ONE, 500)]), "a new session is not tracked yet"),
-            (vec![commands(vec![both])], ago(0, &[(ONE, 500)]), "nor is this one"),
+            (vec![commands(vec![atomic])], ago(0, &[(ONE, 500)]), "nor is this one"),
             (vec![commands(vec![open()]), members], ago(0, &[]), "others may confirm from now on"),
         ];
-        for (entries, reported, why) in cases {
+        for (entries, reported, case) in cases {
             let (clock, last_ack) = process();
             clock.set(500);
             last_ack.give(Some(&[ONE]));
             clock.set(1_000);
             last_ack.give_for(&entries);
-            assert_eq!(last_ack.ago(), reported, "{why}");
+            assert_eq!(last_ack.ago(), reported, "{case}");
         }
     }
 
@@ -406,7 +406,7 @@ mod tests {
             last_ack.give(Some(&[*session]));
         }
         let acks = last_ack.lock().clone();
-        assert!(acks.named.len() <= WORDS_NAMED_MAX / 2 + 1, "{}", acks.named.len());
+        assert!(acks.sessions.len() <= WORDS_NAMED_MAX / 2 + 1, "{}", acks.sessions.len());
         for session in &all {
             assert!(acks.of(*session).raw >= at(1_000 + session.0).raw, "{session}");
         }

@@ -53,11 +53,11 @@ impl LeaderProbe {
         }
     }
 
-    /// Waits until the leader or its address differs from `known`. Returns `None` if the log has stopped.
+    /// Waits until the leader or its address differs from `current`. Returns `None` if the log has stopped.
     async fn next_leader(
         &self,
         metrics: &mut watch::Receiver<Metrics>,
-        known: Option<&Leader>,
+        current: Option<&Leader>,
     ) -> Option<Option<Leader>> {
         loop {
             // Created before the check, so that no notification is missed.
@@ -65,7 +65,7 @@ impl LeaderProbe {
             let leader = self.leader(&metrics.borrow_and_update());
             // The mark must outlast an election that fails, or the next one would wait for the election timeout.
             let is_electing = leader.is_none() && self.contact.unreachable().is_some();
-            if leader.as_ref() != known && !is_electing {
+            if leader.as_ref() != current && !is_electing {
                 return Some(leader);
             }
             tokio::select! {
@@ -108,18 +108,18 @@ impl LeaderProbe {
     /// Marks the leader as unreachable while it does not respond. With the default timing, the pause and the timeout
     /// together stay below the longest election timeout, so this fault costs no more than a lost leader.
     async fn watch_responses(&self, leader: &Leader) {
-        let usual = self.timing.election_min.max(SILENT_AFTER);
+        let default_timeout = self.timing.election_min.max(SILENT_AFTER);
         // The first ping may need a new connection, which takes three more round trips with TLS.
-        let mut within = usual * 3;
+        let mut time_limit = default_timeout * 3;
         while !SafetyRule::LeaderProbe.is_disabled() {
             let mut response = pin!(self.response(leader));
-            if timeout(within, &mut response).await.is_err() {
+            if timeout(time_limit, &mut response).await.is_err() {
                 debug!(leader = leader.0, "the leader does not respond");
                 self.contact.set_unreachable(Some(leader.0));
                 response.await;
                 self.contact.set_unreachable(None);
             }
-            within = usual;
+            time_limit = default_timeout;
             sleep(self.timing.election_min / 3).await;
         }
     }

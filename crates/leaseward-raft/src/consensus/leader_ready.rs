@@ -22,7 +22,7 @@ pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Option<Term>>) 
                 let term = metrics.current_term;
                 let last = metrics.last_log_index.unwrap_or_default();
                 // Fix the barrier once per term. If it moved with the log, a busy leader might never reach it.
-                if barrier.is_none_or(|(of, _)| of != term) {
+                if barrier.is_none_or(|(barrier_term, _)| barrier_term != term) {
                     barrier = Some((term, last));
                 }
                 let index = barrier.map_or(last, |(_, index)| index);
@@ -34,7 +34,8 @@ pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Option<Term>>) 
                 None
             }
         };
-        leadership.send_if_modified(|known| std::mem::replace(known, now) != now);
+
+        leadership.send_if_modified(|current| std::mem::replace(current, now) != now);
         if metrics.changed().await.is_err() {
             leadership.send_replace(None);
             return;

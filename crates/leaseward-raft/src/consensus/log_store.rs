@@ -68,14 +68,14 @@ impl Promise {
 
     pub(crate) fn raise(&self, vote: Vote) {
         let mut promised = self.0.lock().expect("lock is not poisoned");
-        if promised.is_none_or(|given| (given.term, given.node) < (vote.term, vote.node)) {
+        if promised.is_none_or(|promise| (promise.term, promise.node) < (vote.term, vote.node)) {
             *promised = Some(vote);
         }
     }
 }
 
 fn is_allowed(promised: Option<Vote>, vote: &Vote) -> bool {
-    promised.is_none_or(|given| (given.term, given.node) <= (vote.term, vote.node))
+    promised.is_none_or(|promise| (promise.term, promise.node) <= (vote.term, vote.node))
 }
 
 #[derive(Clone)]
@@ -86,13 +86,15 @@ struct Slot {
     bytes: Option<Arc<Vec<u8>>>,
     /// Kept for the newest entries, which are about to be read for each follower and for the state machine.
     decoded: Option<Arc<Entry>>,
-    place: Option<EntryLocation>,
+    location: Option<EntryLocation>,
 }
 
 impl Slot {
     /// Returns the length of its encoded entry, in bytes.
     fn size(&self) -> usize {
-        self.bytes.as_ref().map_or_else(|| self.place.map_or(0, |place| place.length as usize), |bytes| bytes.len())
+        self.bytes
+            .as_ref()
+            .map_or_else(|| self.location.map_or(0, |location| location.length as usize), |bytes| bytes.len())
     }
 }
 
@@ -127,11 +129,12 @@ impl LogStore {
         if let Some(vote) = recovered.vote {
             promise.raise(vote);
         }
+
         let slots = recovered
             .entries
             .into_iter()
-            .map(|(index, (position, place))| {
-                (index, Slot { position, stamp: 0, bytes: None, decoded: None, place: Some(place) })
+            .map(|(index, (position, location))| {
+                (index, Slot { position, stamp: 0, bytes: None, decoded: None, location: Some(location) })
             })
             .collect();
         let index = Index {
@@ -184,7 +187,7 @@ impl LogStore {
     }
 
     /// Returns for how long a vote has been waiting for the disk.
-    pub(crate) fn vote_waits(&self) -> Duration {
+    pub(crate) fn vote_wait_time(&self) -> Duration {
         self.lock().voting_since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
@@ -208,10 +211,10 @@ impl LogStore {
     #[must_use]
     pub fn index_before(&self, bytes: u64) -> Option<u64> {
         let index = self.lock();
-        let mut kept = 0;
+        let mut retained = 0;
         for (at, slot) in index.slots.iter().rev() {
-            kept += slot.size() as u64;
-            if kept > bytes {
+            retained += slot.size() as u64;
+            if retained > bytes {
                 return Some(*at);
             }
         }
@@ -237,13 +240,13 @@ impl LogStore {
     /// # Errors
     /// The log cannot be written.
     pub async fn begin_after(&self, position: LogPosition) -> Result<(), Failure> {
-        let (holds, last) = {
+        let (has_entry, last) = {
             let index = self.lock();
-            let holds = index.slots.get(&position.index).is_some_and(|slot| slot.position == position);
+            let has_entry = index.slots.get(&position.index).is_some_and(|slot| slot.position == position);
             let covered = index.purged.is_some_and(|purged| purged.index >= position.index);
-            (holds || covered, index.slots.last_key_value().map(|(last, _)| *last))
+            (has_entry || covered, index.slots.last_key_value().map(|(last, _)| *last))
         };
-        if holds {
+        if has_entry {
             return Ok(());
         }
         let mut log = self.clone();
@@ -258,11 +261,11 @@ impl LogStore {
     pub(crate) fn contradiction(
         &self,
         applied: Option<LogPosition>,
-        theirs: impl Iterator<Item = LogPosition>,
+        leader_positions: impl Iterator<Item = LogPosition>,
     ) -> Option<LogPosition> {
         let index = self.lock();
         let committed = index.committed.max(applied)?;
-        theirs.take_while(|at| at.index <= committed.index).find(|at| match index.slots.get(&at.index) {
+        leader_positions.take_while(|at| at.index <= committed.index).find(|at| match index.slots.get(&at.index) {
             Some(slot) => slot.position != *at,
             // Ours was purged, but terms never decrease along a log.
             None => *at > committed,
@@ -302,40 +305,42 @@ impl LogStore {
     }
 
     fn find(&self, range: (Bound<u64>, Bound<u64>), max_bytes: usize) -> Vec<Slot> {
-        let (mut found, mut total) = (Vec::new(), 0);
+        let (mut slots, mut total) = (Vec::new(), 0);
         for (_, slot) in self.lock().slots.range(range) {
             total += slot.size();
-            if total > max_bytes && !found.is_empty() {
+            if total > max_bytes && !slots.is_empty() {
                 break;
             }
-            found.push(slot.clone());
+            slots.push(slot.clone());
         }
-        found
+        slots
     }
 
     fn load_all(&self, slots: Vec<Slot>) -> Result<Vec<RaftEntry>, Failure> {
         slots.into_iter().map(|slot| self.load(slot)).collect()
     }
 
-    fn load(&self, Slot { bytes, decoded, place, .. }: Slot) -> Result<RaftEntry, Failure> {
+    fn load(&self, Slot { bytes, decoded, location, .. }: Slot) -> Result<RaftEntry, Failure> {
         if let Some(entry) = decoded {
             return Ok(Entry::clone(&entry).into());
         }
+
         let read_failed = |error: io::Error| failure(ErrorSubject::Logs, ErrorVerb::Read, &error);
-        let bytes = match (bytes, place) {
+        let bytes = match (bytes, location) {
             (Some(bytes), _) => bytes,
-            (None, Some(place)) => {
-                let file = self.writer.file(place.segment).ok_or_else(|| {
-                    read_failed(io::Error::other(format!("log segment {} is missing", place.segment)))
+            (None, Some(location)) => {
+                let file = self.writer.file(location.segment).ok_or_else(|| {
+                    read_failed(io::Error::other(format!("log segment {} is missing", location.segment)))
                 })?;
-                let bytes = read_entry(&*file, place.offset, place.length as usize);
-                let named = |error: io::Error| {
-                    io::Error::new(error.kind(), format!("{error}, in log segment {}", place.segment))
+                let bytes = read_entry(&*file, location.offset, location.length as usize);
+                let with_context = |error: io::Error| {
+                    io::Error::new(error.kind(), format!("{error}, in log segment {}", location.segment))
                 };
-                Arc::new(bytes.map_err(named).map_err(read_failed)?)
+                Arc::new(bytes.map_err(with_context).map_err(read_failed)?)
             }
             (None, None) => return Err(read_failed(io::Error::other("a log entry is neither in memory nor on disk"))),
         };
+
         let entry: Entry =
             codec::decode("entry", &bytes).map_err(|error| read_failed(io::Error::other(error.to_string())))?;
         Ok(entry.into())
@@ -353,18 +358,19 @@ impl Index {
         self.cached += bytes.len();
         self.appended += bytes.len() as u64;
         let decoded = (bytes.len() <= BATCH_BYTES_MAX).then(|| Arc::new(entry));
-        self.slots.insert(position.index, Slot { position, stamp, bytes: Some(Arc::new(bytes)), decoded, place: None });
+        self.slots
+            .insert(position.index, Slot { position, stamp, bytes: Some(Arc::new(bytes)), decoded, location: None });
         if let Some(older) = position.index.checked_sub(DECODED_ENTRIES).and_then(|index| self.slots.get_mut(&index)) {
             older.decoded = None;
         }
         (position.index, stamp)
     }
 
-    fn placed(&mut self, index: u64, stamp: u64, place: EntryLocation) {
+    fn set_location(&mut self, index: u64, stamp: u64, location: EntryLocation) {
         if let Some(slot) = self.slots.get_mut(&index)
             && slot.stamp == stamp
         {
-            slot.place = Some(place);
+            slot.location = Some(location);
         }
     }
 
@@ -377,7 +383,7 @@ impl Index {
             if self.cached <= ENTRY_CACHE_BYTES / 2 {
                 break;
             }
-            if slot.place.is_some()
+            if slot.location.is_some()
                 && let Some(bytes) = slot.bytes.take()
             {
                 self.cached -= bytes.len();
@@ -485,14 +491,14 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             callback.log_io_completed(Ok(()));
         }
 
-        // The writer thread calls `then` after the sync. An entry can be evicted from memory once it has a location.
-        // `sync.end` precedes the report, so that the core's next append does not wait for this one.
+        // The writer thread calls `on_written` after the sync. An entry can be evicted from memory once it has a
+        // location. `sync.end` precedes the report, so that the core's next append does not wait for this one.
         let (shared, sync) = (Arc::clone(&self.index), self.sync.clone());
-        let then = move |outcome: io::Result<Vec<EntryLocation>>| {
+        let on_written = move |outcome: io::Result<Vec<EntryLocation>>| {
             let mut index = shared.lock().expect("lock is not poisoned");
-            let outcome = outcome.map(|places| {
-                for ((at, stamp), place) in stamps.into_iter().zip(places) {
-                    index.placed(at, stamp, place);
+            let outcome = outcome.map(|locations| {
+                for ((at, stamp), location) in stamps.into_iter().zip(locations) {
+                    index.set_location(at, stamp, location);
                 }
             });
             drop(index);
@@ -501,7 +507,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 callback.log_io_completed(outcome);
             }
         };
-        self.writer.write(records, Box::new(then));
+        self.writer.write(records, Box::new(on_written));
         Ok(())
     }
 
@@ -531,8 +537,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let position = LogPosition::from(log_id);
         {
             let mut index = self.lock();
-            let kept = index.slots.split_off(&(position.index + 1));
-            let removed = std::mem::replace(&mut index.slots, kept);
+            let retained = index.slots.split_off(&(position.index + 1));
+            let removed = std::mem::replace(&mut index.slots, retained);
             index.removed(&removed);
             index.purged = Some(position);
         }

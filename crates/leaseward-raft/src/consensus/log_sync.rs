@@ -111,8 +111,8 @@ fn may_overlap(core: &Metrics, entry: LogPosition, barrier: Option<LogPosition>)
     let is_own = core.state == ServerState::Leader && (entry.term, entry.node) == (core.current_term, core.id);
     let members = &core.membership_config;
     let is_settled = core.last_applied >= *members.log_id() && core.last_applied.map(LogPosition::from) >= barrier;
-    let has_rivals = members.voter_ids().any(|id| id == core.id) && members.voter_ids().any(|id| id != core.id);
-    is_own && is_settled && (has_rivals || SafetyRule::SoleVoterSync.is_disabled())
+    let has_other_voters = members.voter_ids().any(|id| id == core.id) && members.voter_ids().any(|id| id != core.id);
+    is_own && is_settled && (has_other_voters || SafetyRule::SoleVoterSync.is_disabled())
 }
 
 #[cfg(test)]

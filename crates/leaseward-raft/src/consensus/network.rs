@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep};
 
 use self::commit_notice::{Burst, Readers};
 use self::snapshot::{SnapshotSender, UnexpectedResponse};
-use crate::consensus::disk_pace::DiskPace;
+use crate::consensus::disk_speed::DiskSpeed;
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::log_store::Promise;
 use crate::consensus::log_sync::{CoreMetrics, LogSync};
@@ -47,7 +47,7 @@ use crate::types::{NodeId, NodeInfo, TypeConfig};
 const HEARTBEATS_FRESH: u32 = 5;
 
 /// How often per heartbeat interval to check whether a withheld entry may be sent.
-const HELD_BACK_TRIES: u32 = 8;
+const WITHHELD_CHECKS: u32 = 8;
 
 /// Makes connections for openraft.
 #[derive(Clone)]
@@ -61,7 +61,7 @@ pub(crate) struct Network {
     pub(crate) readers: Readers,
     pub(crate) general: Executor,
     pub(crate) workers: Workers,
-    pub(crate) pace: DiskPace,
+    pub(crate) disk_speed: DiskSpeed,
 }
 
 /// openraft's connection to one node.
@@ -71,7 +71,7 @@ pub(crate) struct Peer {
     node: NodeId,
     address: String,
     /// The append that has no response yet.
-    underway: Option<InFlightAppend>,
+    in_flight: Option<InFlightAppend>,
     /// The position up to which the follower's log is known to match this leader's.
     agreed: Option<(Vote, LogPosition)>,
 }
@@ -84,30 +84,30 @@ struct InFlightAppend {
     vote: Vote,
     previous: Option<LogPosition>,
     last: Option<LogPosition>,
-    asked: JoinHandle<Outcome>,
-    answer: Option<Outcome>,
+    task: JoinHandle<Outcome>,
+    response: Option<Outcome>,
 }
 
 impl InFlightAppend {
     /// Returns whether this append's entries are a prefix of those requested now.
-    fn begins(&self, vote: Vote, previous: Option<LogPosition>, last: Option<LogPosition>) -> bool {
+    fn is_prefix_of(&self, vote: Vote, previous: Option<LogPosition>, last: Option<LogPosition>) -> bool {
         (self.vote, self.previous) == (vote, previous) && self.last <= last
     }
 
     /// Waits for the response and stores it, because the caller may be cancelled at any time.
-    async fn answered(&mut self) -> &Outcome {
-        if self.answer.is_none() {
-            let answer = (&mut self.asked).await;
+    async fn wait(&mut self) -> &Outcome {
+        if self.response.is_none() {
+            let response = (&mut self.task).await;
             let broken = |error: JoinError| (Err(CallError::Broken(error.to_string())), Instant::now());
-            self.answer = Some(answer.unwrap_or_else(broken));
+            self.response = Some(response.unwrap_or_else(broken));
         }
-        self.answer.get_or_insert_with(|| (Err(CallError::Timeout), Instant::now()))
+        self.response.get_or_insert_with(|| (Err(CallError::Timeout), Instant::now()))
     }
 }
 
 impl Drop for InFlightAppend {
     fn drop(&mut self) {
-        self.asked.abort();
+        self.task.abort();
     }
 }
 
@@ -116,13 +116,13 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: NodeId, node: &NodeInfo) -> Peer {
         let (network, address) = (self.clone(), node.peer_address.clone());
-        Peer { network, burst: Burst::default(), node: target, address, underway: None, agreed: None }
+        Peer { network, burst: Burst::default(), node: target, address, in_flight: None, agreed: None }
     }
 }
 
 impl Peer {
-    async fn call(&self, ask: &RpcRequest, within: Duration) -> Result<RpcResponse, CallError> {
-        self.network.links.call(self.node, &self.address, Purpose::Control, ask, within).await
+    async fn call(&self, request: &RpcRequest, time_limit: Duration) -> Result<RpcResponse, CallError> {
+        self.network.links.call(self.node, &self.address, Purpose::Control, request, time_limit).await
     }
 
     /// Sends entries, or keeps waiting for those in flight. Returns the response and the last entry that it covers.
@@ -132,75 +132,79 @@ impl Peer {
         previous: Option<LogPosition>,
         entries: Vec<Entry>,
         committed: Option<LogPosition>,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<(RpcResponse, Option<LogPosition>), CallError> {
         let last = entries.last().map(|entry| entry.position);
         let (links, node, address) = (self.network.links.clone(), self.node, self.address.clone());
-        let is_known = self.underway.as_ref().is_some_and(|underway| underway.begins(vote, previous, last));
-        if is_known {
+        let is_in_flight =
+            self.in_flight.as_ref().is_some_and(|in_flight| in_flight.is_prefix_of(vote, previous, last));
+        if is_in_flight {
             // The follower still needs heartbeats meanwhile.
-            let beat = RpcRequest::Append { vote, previous: None, entries: Vec::new(), committed: None };
-            spawn(async move { links.call(node, &address, Purpose::Control, &beat, within).await.ok() });
+            let heartbeat = RpcRequest::Append { vote, previous: None, entries: Vec::new(), committed: None };
+            spawn(async move { links.call(node, &address, Purpose::Control, &heartbeat, time_limit).await.ok() });
         } else {
             let is_search = previous.is_some() && self.agreed != previous.map(|previous| (vote, previous));
-            let way = FollowerRoute { links, node, address, time_limit: within.max(APPENDED_WITHIN) };
-            let (sync, pace) = (self.network.sync.clone(), self.network.pace.clone());
-            let asked = spawn(async move {
+            let route = FollowerRoute { links, node, address, time_limit: time_limit.max(APPENDED_WITHIN) };
+            let (sync, disk_speed) = (self.network.sync.clone(), self.network.disk_speed.clone());
+            let task = spawn(async move {
                 let sent = Instant::now();
-                let found = if is_search { way.search(vote, previous, &entries).await } else { Ok(None) };
-                let answer = match found {
+                let search_result = if is_search { route.search(vote, previous, &entries).await } else { Ok(None) };
+                let response = match search_result {
                     Ok(None) => {
-                        let sent = way.call(&RpcRequest::Append { vote, previous, entries, committed }).await;
-                        sent.map(|answer| (answer, last))
+                        let sent = route.call(&RpcRequest::Append { vote, previous, entries, committed }).await;
+                        sent.map(|response| (response, last))
                     }
-                    Ok(Some(found)) => Ok(found),
+                    Ok(Some(search_result)) => Ok(search_result),
                     Err(error) => Err(error),
                 };
                 let received = Instant::now();
+                // openraft may see the acknowledgement only once the leader's own disk has the entries.
                 sync.synced(last).await;
                 let synced = sent.elapsed();
-                pace.observe(vote.term, node, if answer.is_ok() { received - sent } else { synced }, synced);
-                (answer, received)
+                disk_speed.observe(vote.term, node, if response.is_ok() { received - sent } else { synced }, synced);
+                (response, received)
             });
-            self.underway = Some(InFlightAppend { vote, previous, last, asked, answer: None });
+            self.in_flight = Some(InFlightAppend { vote, previous, last, task, response: None });
         }
-        let Some(underway) = self.underway.as_mut() else { return Err(CallError::Timeout) };
-        let vote = underway.vote;
-        if let (Ok((RpcResponse::Appended(Appended::Success), last)), at) = underway.answered().await
-            && at.elapsed() > within * HEARTBEATS_FRESH
+
+        let Some(in_flight) = self.in_flight.as_mut() else { return Err(CallError::Timeout) };
+        let vote = in_flight.vote;
+        if let (Ok((RpcResponse::Appended(Appended::Success), last)), at) = in_flight.wait().await
+            && at.elapsed() > time_limit * HEARTBEATS_FRESH
         {
             let last = *last;
             // openraft would treat a stale response as fresh, so check that the node still follows. Doing so every time
             // would, for a distant node, take as long again as openraft's timeout.
-            let ask = RpcRequest::Append { vote, previous: last, entries: Vec::new(), committed };
-            (self.underway, self.agreed) = (None, None);
-            let answer = self.call(&ask, within).await?;
-            return match answer {
+            let request = RpcRequest::Append { vote, previous: last, entries: Vec::new(), committed };
+            (self.in_flight, self.agreed) = (None, None);
+            let response = self.call(&request, time_limit).await?;
+            return match response {
                 RpcResponse::Appended(Appended::Success) => {
-                    self.has(vote, last);
-                    Ok((answer, last))
+                    self.record_match(vote, last);
+                    Ok((response, last))
                 }
-                RpcResponse::Appended(Appended::HigherVote(_)) => Ok((answer, last)),
+                RpcResponse::Appended(Appended::HigherVote(_)) => Ok((response, last)),
                 other => Err(CallError::Broken(format!(
                     "unexpected response from a follower that had acknowledged the entries: {other:?}"
                 ))),
             };
         }
-        let answer = self.underway.take().and_then(|mut underway| underway.answer.take());
-        let answer = answer.map_or(Err(CallError::Timeout), |(answer, _)| answer);
-        if let Ok((RpcResponse::Appended(Appended::Success), last)) = &answer {
-            self.has(vote, *last);
+
+        let response = self.in_flight.take().and_then(|mut in_flight| in_flight.response.take());
+        let response = response.map_or(Err(CallError::Timeout), |(response, _)| response);
+        if let Ok((RpcResponse::Appended(Appended::Success), last)) = &response {
+            self.record_match(vote, *last);
         }
-        answer
+        response
     }
 
     /// Returns whether an uncommitted entry would remove the node's vote. With that entry, the node would neither
     /// campaign nor vote for a shorter log, so if the leader died, the nodes without it could elect no leader.
     /// Committing the entry does not need the node, unless an earlier leader wrote it and a later one has restored the
     /// vote.
-    fn comes_too_early(&self, entry: &Entry, vote: Vote, committed: Option<LogPosition>) -> bool {
+    fn must_withhold(&self, entry: &Entry, vote: Vote, committed: Option<LogPosition>) -> bool {
         let (Payload::Membership(members), at) = (&entry.payload, entry.position) else { return false };
-        let takes_its_vote = !members.voters.iter().any(|voters| voters.contains(&self.node));
+        let removes_vote = !members.voters.iter().any(|voters| voters.contains(&self.node));
         // The core's metrics may not yet show the entry that it has just written.
         let is_own = (at.term, at.node) == (vote.term, vote.node);
         let votes_now = || {
@@ -209,12 +213,12 @@ impl Peer {
             };
             self.network.metrics.get().is_some_and(votes)
         };
-        takes_its_vote && Some(at) > committed && (is_own || !votes_now()) && !broken(Rule::HeldBack)
+        removes_vote && Some(at) > committed && (is_own || !votes_now()) && !broken(Rule::HeldBack)
     }
 
-    fn has(&mut self, vote: Vote, last: Option<LogPosition>) {
+    fn record_match(&mut self, vote: Vote, last: Option<LogPosition>) {
         self.agreed = last.map(|last| (vote, last));
-        self.network.outgoing.follows(self.node);
+        self.network.outgoing.record_append(self.node);
     }
 }
 
@@ -227,8 +231,8 @@ struct FollowerRoute {
 }
 
 impl FollowerRoute {
-    async fn call(&self, ask: &RpcRequest) -> Result<RpcResponse, CallError> {
-        self.links.call(self.node, &self.address, Purpose::Control, ask, self.time_limit).await
+    async fn call(&self, request: &RpcRequest) -> Result<RpcResponse, CallError> {
+        self.links.call(self.node, &self.address, Purpose::Control, request, self.time_limit).await
     }
 
     /// Probes whether the follower already has these entries or would reject them. Returns the response if they need
@@ -241,12 +245,12 @@ impl FollowerRoute {
     ) -> Result<Option<(RpcResponse, Option<LogPosition>)>, CallError> {
         let [.., nearly_last, _] = entries else { return Ok(None) };
         for at in [Some(nearly_last.position), previous] {
-            let answer =
+            let response =
                 self.call(&RpcRequest::Append { vote, previous: at, entries: Vec::new(), committed: None }).await?;
-            match answer {
+            match response {
                 RpcResponse::Appended(Appended::Success) if at == previous => {}
                 RpcResponse::Appended(Appended::Conflict) if at != previous => {}
-                answer => return Ok(Some((answer, at))),
+                response => return Ok(Some((response, at))),
             }
         }
         Ok(None)
@@ -272,27 +276,33 @@ impl RaftNetwork<TypeConfig> for Peer {
         if !self.network.promise.allows(&vote) {
             return Err(unreachable(&CallError::Broken("this node is no longer the leader".to_owned())));
         }
+
         let mut entries: Vec<Entry> = request.entries.into_iter().map(Into::into).collect();
         let committed = request.leader_commit.map(Into::into);
-        let wanted = entries.last().map(|entry| entry.position);
-        if let Some(held_back) = entries.iter().position(|entry| self.comes_too_early(entry, vote, committed)) {
-            entries.truncate(held_back);
+        let last_requested = entries.last().map(|entry| entry.position);
+        if let Some(withheld) = entries.iter().position(|entry| self.must_withhold(entry, vote, committed)) {
+            entries.truncate(withheld);
             if entries.is_empty() {
                 // openraft retries at once.
-                sleep(option.hard_ttl() / HELD_BACK_TRIES).await;
+                sleep(option.hard_ttl() / WITHHELD_CHECKS).await;
             }
         }
+
+        // A stalled leader sends nothing, so that its followers replace it.
         let Network { sync, readers, workers, .. } = &self.network;
         workers.unless_stuck(option.hard_ttl()).await;
         sync.unless_stalled(option.hard_ttl()).await;
-        let (answer, last) = if entries.is_empty() {
-            if wanted.is_none() && !readers.contains(self.node) && self.burst.replaces_notice(sync, previous).await {
+        let (response, last) = if entries.is_empty() {
+            if last_requested.is_none()
+                && !readers.contains(self.node)
+                && self.burst.replaces_notice(sync, previous).await
+            {
                 return Ok(AppendEntriesResponse::Success);
             }
             // A success acknowledges the entries up to `previous`.
             sync.synced(previous).await;
-            let ask = RpcRequest::Append { vote, previous, entries, committed };
-            (self.call(&ask, option.hard_ttl()).await.map_err(|error| unreachable(&error))?, previous)
+            let rpc = RpcRequest::Append { vote, previous, entries, committed };
+            (self.call(&rpc, option.hard_ttl()).await.map_err(|error| unreachable(&error))?, previous)
         } else {
             self.burst.sending(sync);
             let sent = Instant::now();
@@ -302,8 +312,9 @@ impl RaftNetwork<TypeConfig> for Peer {
             }
             appended.map_err(|error| unreachable(&error))?
         };
-        match answer {
-            RpcResponse::Appended(Appended::Success) if last < wanted => {
+
+        match response {
+            RpcResponse::Appended(Appended::Success) if last < last_requested => {
                 Ok(AppendEntriesResponse::PartialSuccess(last.map(Into::into)))
             }
             RpcResponse::Appended(Appended::Success) => Ok(AppendEntriesResponse::Success),
@@ -321,9 +332,9 @@ impl RaftNetwork<TypeConfig> for Peer {
         request: VoteRequest<NodeId>,
         option: RPCOption,
     ) -> Result<VoteResponse<NodeId>, Rpc<openraft::error::Infallible>> {
-        let ask = RpcRequest::Vote { vote: request.vote.into(), last: request.last_log_id.map(Into::into) };
-        let within = option.hard_ttl().max(VOTE_WITHIN);
-        match self.call(&ask, within).await.map_err(|error| unreachable(&error))? {
+        let rpc = RpcRequest::Vote { vote: request.vote.into(), last: request.last_log_id.map(Into::into) };
+        let time_limit = option.hard_ttl().max(VOTE_WITHIN);
+        match self.call(&rpc, time_limit).await.map_err(|error| unreachable(&error))? {
             RpcResponse::Voted { vote, last, granted, heard_ago } => {
                 if granted {
                     // Before the core counts the vote, and after it has promised our own.
@@ -375,7 +386,7 @@ mod tests {
     #[derive(Default)]
     struct Busy {
         appends: AtomicUsize,
-        beats: AtomicUsize,
+        heartbeats: AtomicUsize,
     }
 
     impl Serve for Busy {
@@ -383,10 +394,10 @@ mod tests {
             Welcome::Welcome { cluster: 1, node: 2, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-            let RpcRequest::Append { entries, .. } = ask else { return RpcResponse::Done };
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+            let RpcRequest::Append { entries, .. } = request else { return RpcResponse::Done };
             if entries.is_empty() {
-                self.beats.fetch_add(1, Ordering::Relaxed);
+                self.heartbeats.fetch_add(1, Ordering::Relaxed);
             } else {
                 self.appends.fetch_add(1, Ordering::Relaxed);
                 sleep(Duration::from_millis(300)).await;
@@ -414,7 +425,7 @@ mod tests {
             readers: Readers::default(),
             general: Executor::default(),
             workers: Workers::default(),
-            pace: DiskPace::default(),
+            disk_speed: DiskSpeed::default(),
         }
         .new_client(2, &node)
         .await
@@ -438,23 +449,23 @@ mod tests {
         let at = |index| LogPosition { term: 3, node: 1, index };
         let heartbeat = Duration::from_millis(50);
         let (mut tries, mut last) = (0, 7);
-        let (answer, upto) = loop {
+        let (response, last_index) = loop {
             tries += 1;
             // As openraft does. More may be written meanwhile.
             let entries = (7..=last).map(|index| Entry { position: at(index), payload: Payload::Blank }).collect();
-            let asked = timeout(heartbeat, peer.append(vote, Some(at(6)), entries, None, heartbeat)).await;
-            match asked {
-                Ok(answered) => break answered.expect("a response"),
+            let attempt = timeout(heartbeat, peer.append(vote, Some(at(6)), entries, None, heartbeat)).await;
+            match attempt {
+                Ok(result) => break result.expect("a response"),
                 Err(_) => last += 1,
             }
             // openraft does other work between attempts. Most responses arrive then, and some become stale.
             sleep(pause).await;
             assert!(tries < 100, "replication makes no progress");
         };
-        assert_eq!((answer, upto), (RpcResponse::Appended(Appended::Success), Some(at(7))));
+        assert_eq!((response, last_index), (RpcResponse::Appended(Appended::Success), Some(at(7))));
         assert!(tries > 1, "the follower was not slow");
         assert_eq!(busy.appends.load(Ordering::Relaxed), 1);
-        assert!(!pause.is_zero() || busy.beats.load(Ordering::Relaxed) > 0);
+        assert!(!pause.is_zero() || busy.heartbeats.load(Ordering::Relaxed) > 0);
         // Entries under another leader's vote are sent again.
         let entries = vec![Entry { position: at(8), payload: Payload::Blank }];
         let newer = Vote::from(openraft::Vote::new_committed(4, 1));
@@ -472,27 +483,27 @@ mod tests {
             peer.network.promise.raise(openraft::Vote::new(promised.0, promised.1).into());
             let vote = openraft::Vote::new_committed(3, 1);
             let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-            let answer = peer.append_entries(request, RPCOption::new(Duration::from_secs(20))).await;
-            assert_eq!(answer.is_ok(), is_sent, "{answer:?}");
+            let response = peer.append_entries(request, RPCOption::new(Duration::from_secs(20))).await;
+            assert_eq!(response.is_ok(), is_sent, "{response:?}");
         }
     }
 
     /// A follower that has the log up to an entry.
-    struct Has {
-        upto: u64,
+    struct Follower {
+        last_index: u64,
         entries: AtomicUsize,
     }
 
-    impl Serve for Has {
+    impl Serve for Follower {
         fn welcome(&self, _: &Hello) -> Welcome {
             Welcome::Welcome { cluster: 1, node: 2, instance: 1 }
         }
 
-        async fn answer(self: Arc<Self>, _: Arc<Hello>, ask: RpcRequest) -> RpcResponse {
-            let RpcRequest::Append { previous, entries, .. } = ask else { return RpcResponse::Done };
+        async fn answer(self: Arc<Self>, _: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+            let RpcRequest::Append { previous, entries, .. } = request else { return RpcResponse::Done };
             self.entries.fetch_add(entries.len(), Ordering::Relaxed);
-            let fits = previous.is_none_or(|previous| previous.index <= self.upto);
-            RpcResponse::Appended(if fits { Appended::Success } else { Appended::Conflict })
+            let matches = previous.is_none_or(|previous| previous.index <= self.last_index);
+            RpcResponse::Appended(if matches { Appended::Success } else { Appended::Conflict })
         }
 
         fn hears(&self, _: &Hello) -> bool {
@@ -503,31 +514,33 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_leader_sends_no_entries_to_find_out_what_a_follower_has() {
+    async fn new_leader_probes_a_follower_without_entries() {
         let at = |index| LogPosition { term: 3, node: 1, index };
-        for (upto, answer, about, sent) in [
+        for (last_index, expected, expected_last, sent) in [
             (2_000, Appended::Success, 999, 0),
             (100, Appended::Conflict, 500, 0),
             (700, Appended::Success, 1_000, 500),
         ] {
             let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
             let address = listener.local_addr().expect("bound").to_string();
-            let has = Arc::new(Has { upto, entries: AtomicUsize::default() });
-            tokio::spawn(listener::run(listener, Arc::clone(&has)));
+            let follower = Arc::new(Follower { last_index, entries: AtomicUsize::default() });
+            tokio::spawn(listener::run(listener, Arc::clone(&follower)));
             let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
             let vote = Vote::from(openraft::Vote::new_committed(3, 1));
-            let within = Duration::from_secs(10);
+            let time_limit = Duration::from_secs(10);
             let entries = |indices: std::ops::RangeInclusive<u64>| {
                 indices.map(|index| Entry { position: at(index), payload: Payload::Blank }).collect()
             };
             let reported =
-                peer.append(vote, Some(at(500)), entries(501..=1_000), None, within).await.expect("a response");
-            assert_eq!(reported, (RpcResponse::Appended(answer), Some(at(about))), "up to {upto}");
-            assert_eq!(has.entries.load(Ordering::Relaxed), sent, "up to {upto}");
+                peer.append(vote, Some(at(500)), entries(501..=1_000), None, time_limit).await.expect("a response");
+            assert_eq!(reported, (RpcResponse::Appended(expected), Some(at(expected_last))), "up to {last_index}");
+            assert_eq!(follower.entries.load(Ordering::Relaxed), sent, "up to {last_index}");
             // Entries that follow a known match are sent without a probe.
-            if about > 500 {
-                peer.append(vote, Some(at(about)), entries(about + 1..=1_100), None, within).await.expect("a response");
-                assert_eq!(has.entries.load(Ordering::Relaxed) as u64, sent as u64 + 1_100 - about);
+            if expected_last > 500 {
+                peer.append(vote, Some(at(expected_last)), entries(expected_last + 1..=1_100), None, time_limit)
+                    .await
+                    .expect("a response");
+                assert_eq!(follower.entries.load(Ordering::Relaxed) as u64, sent as u64 + 1_100 - expected_last);
             }
         }
     }
@@ -536,19 +549,19 @@ mod tests {
     async fn entry_that_removes_a_vote_is_sent_only_once_committed() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
-        tokio::spawn(listener::run(listener, Arc::new(Has { upto: 9, entries: AtomicUsize::default() })));
+        tokio::spawn(listener::run(listener, Arc::new(Follower { last_index: 9, entries: AtomicUsize::default() })));
         let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
         let at = |index| LogPosition { term: 3, node: 1, index };
-        let upto = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
+        let partial_success = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
         let (core, reported) = watch::channel(RaftMetrics::new_initial(1));
         peer.network.metrics.get_or_init(|| reported);
         // The follower is node 2. Entry 8 sets `voters`, and the leader's core reports `now` as the current voters.
-        for (voters, now, term, first, committed, answer) in [
-            ([1, 3, 4], 2, 3, 7, 7, upto(7)),
-            ([1, 3, 4], 2, 3, 8, 7, upto(7)),
+        for (voters, now, term, first, committed, expected) in [
+            ([1, 3, 4], 2, 3, 7, 7, partial_success(7)),
+            ([1, 3, 4], 2, 3, 8, 7, partial_success(7)),
             ([1, 3, 4], 3, 3, 8, 8, AppendEntriesResponse::Success),
             ([1, 2, 4], 2, 3, 8, 7, AppendEntriesResponse::Success),
-            ([1, 3, 4], 3, 4, 8, 7, upto(7)),
+            ([1, 3, 4], 3, 4, 8, 7, partial_success(7)),
             ([1, 3, 4], 2, 4, 8, 7, AppendEntriesResponse::Success),
         ] {
             let now = openraft::Membership::new(vec![[1, now, 4].into()], ());
@@ -565,7 +578,7 @@ mod tests {
                 leader_commit: Some(at(committed).into()),
             };
             let reported = peer.append_entries(request, RPCOption::new(Duration::from_secs(8))).await;
-            assert_eq!(reported.expect("a response"), answer, "{voters:?} {term} {first} {committed}");
+            assert_eq!(reported.expect("a response"), expected, "{voters:?} {term} {first} {committed}");
         }
     }
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::types::NodeId;
 
 /// A receiver that has accepted nothing for this long may need another snapshot.
-const TAKES_WITHIN: Duration = Duration::from_secs(60);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The receivers of snapshots, each with the snapshot's last index and the time of the last chunk.
 #[derive(Clone, Default)]
@@ -24,12 +24,12 @@ pub(crate) struct Outgoing {
 
 impl Outgoing {
     /// Records that a node was sent some of a snapshot that covers the log up to `index`.
-    pub(crate) fn goes_on(&self, to: NodeId, index: u64) {
+    pub(crate) fn record_chunk(&self, to: NodeId, index: u64) {
         self.lock().insert(to, (index, Instant::now()));
     }
 
     /// Records that a node accepted entries. Ignores nodes that were sent no snapshot.
-    pub(crate) fn follows(&self, node: NodeId) {
+    pub(crate) fn record_append(&self, node: NodeId) {
         if let Some((_, at)) = self.lock().get_mut(&node) {
             *at = Instant::now();
         }
@@ -37,9 +37,9 @@ impl Outgoing {
 
     /// Returns the index after which the log must be retained for receivers that have not caught up. `positions` is
     /// their progress as openraft knows it: if later entries were purged, it would send another snapshot.
-    pub(crate) fn needs_after(&self, caught_up: &BTreeSet<NodeId>, positions: &BTreeMap<NodeId, u64>) -> Option<u64> {
+    pub(crate) fn retain_after(&self, caught_up: &BTreeSet<NodeId>, positions: &BTreeMap<NodeId, u64>) -> Option<u64> {
         let mut sent = self.lock();
-        sent.retain(|to, (_, at)| at.elapsed() < TAKES_WITHIN && !caught_up.contains(to));
+        sent.retain(|to, (_, at)| at.elapsed() < PROGRESS_TIMEOUT && !caught_up.contains(to));
         sent.iter().map(|(to, (index, _))| positions.get(to).copied().unwrap_or(0).max(*index)).min()
     }
 
@@ -66,22 +66,22 @@ mod tests {
     async fn log_is_retained_until_the_slowest_receiver_catches_up_or_stalls() {
         let outgoing = Outgoing::default();
         let needed =
-            |caught_up: &[NodeId]| outgoing.needs_after(&caught_up.iter().copied().collect(), &BTreeMap::new());
+            |caught_up: &[NodeId]| outgoing.retain_after(&caught_up.iter().copied().collect(), &BTreeMap::new());
         assert_eq!(needed(&[]), None);
-        outgoing.goes_on(2, 70);
-        outgoing.goes_on(3, 50);
+        outgoing.record_chunk(2, 70);
+        outgoing.record_chunk(3, 50);
         assert_eq!(needed(&[]), Some(50));
         assert_eq!(needed(&[3]), Some(70));
-        tokio::time::sleep(TAKES_WITHIN / 2).await;
-        outgoing.goes_on(3, 60);
-        tokio::time::sleep(TAKES_WITHIN / 2).await;
+        tokio::time::sleep(PROGRESS_TIMEOUT / 2).await;
+        outgoing.record_chunk(3, 60);
+        tokio::time::sleep(PROGRESS_TIMEOUT / 2).await;
         assert_eq!(needed(&[]), Some(60));
         // The snapshot has arrived, and the receiver is slow to catch up on the later entries.
         for index in 61..70 {
-            tokio::time::sleep(TAKES_WITHIN / 2).await;
-            outgoing.follows(3);
-            outgoing.follows(4);
-            assert_eq!(outgoing.needs_after(&BTreeSet::new(), &BTreeMap::from([(3, index)])), Some(index));
+            tokio::time::sleep(PROGRESS_TIMEOUT / 2).await;
+            outgoing.record_append(3);
+            outgoing.record_append(4);
+            assert_eq!(outgoing.retain_after(&BTreeSet::new(), &BTreeMap::from([(3, index)])), Some(index));
         }
     }
 }

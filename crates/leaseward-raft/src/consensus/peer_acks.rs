@@ -30,7 +30,7 @@ use crate::types::{NodeId, Raft};
 #[doc(hidden)]
 pub use self::{PeerTracker as Memory, StoredPeerAcks as Remembered};
 
-const RECALL: Kind = Kind { name: "recall", code: 0x11, version: 1, max: RECALL_BYTES_MAX };
+const PEER_ACKS: Kind = Kind { name: "recall", code: 0x11, version: 1, max: RECALL_BYTES_MAX };
 
 /// The file in the data directory.
 const FILE: &str = "recall";
@@ -51,7 +51,7 @@ impl StoredPeerAcks {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
-        let read = codec::open(RECALL, &bytes).and_then(|bytes| codec::decode(RECALL.name, bytes));
+        let read = codec::open(PEER_ACKS, &bytes).and_then(|bytes| codec::decode(PEER_ACKS.name, bytes));
         read.map(Some).map_err(|error: CodecError| io::Error::other(error.to_string()))
     }
 }
@@ -82,7 +82,7 @@ pub enum Arrival {
 struct PeerProcess {
     instance: u128,
     connections: usize,
-    heard: Instant,
+    last_message: Instant,
     /// Another process's claim to the same ID.
     challenge: Option<Challenge>,
 }
@@ -92,34 +92,34 @@ struct Challenge {
     by: u128,
     since: Instant,
     /// The time of the current process's first message that cannot have been in flight before the challenge.
-    answered: Option<Instant>,
+    responded: Option<Instant>,
 }
 
 impl PeerProcess {
     fn new(instance: u128, now: Instant) -> Self {
-        Self { instance, connections: 0, heard: now, challenge: None }
+        Self { instance, connections: 0, last_message: now, challenge: None }
     }
 
-    fn hear(&mut self, now: Instant) {
-        self.heard = now;
+    fn record_message(&mut self, now: Instant) {
+        self.last_message = now;
         if let Some(challenge) = &mut self.challenge
             && now >= challenge.since + ON_ITS_WAY_MAX
         {
-            challenge.answered.get_or_insert(now);
+            challenge.responded.get_or_insert(now);
         }
     }
 
     /// Returns whether this process is alive alongside `other`, if known. That takes two messages some time apart,
     /// because a burst may be an unread backlog.
-    fn lives_beside(&mut self, other: u128, now: Instant) -> Option<bool> {
-        if self.connections == 0 || now.saturating_duration_since(self.heard) >= SILENT_MAX {
+    fn is_alive_despite(&mut self, other: u128, now: Instant) -> Option<bool> {
+        if self.connections == 0 || now.saturating_duration_since(self.last_message) >= SILENT_MAX {
             return Some(false);
         }
         if self.challenge.as_ref().is_none_or(|challenge| challenge.by != other) {
-            self.challenge = Some(Challenge { by: other, since: now, answered: None });
+            self.challenge = Some(Challenge { by: other, since: now, responded: None });
         }
-        let answered = self.challenge.as_ref().and_then(|challenge| challenge.answered);
-        answered.filter(|first| self.heard >= *first + SPEAK_EACH / 2).map(|_| true)
+        let responded = self.challenge.as_ref().and_then(|challenge| challenge.responded);
+        responded.filter(|first| self.last_message >= *first + SPEAK_EACH / 2).map(|_| true)
     }
 }
 
@@ -127,28 +127,28 @@ impl PeerProcess {
 #[derive(Debug, Default)]
 pub struct PeerTracker {
     acknowledged: Mutex<BTreeMap<NodeId, u64>>,
-    speakers: Mutex<BTreeMap<NodeId, PeerProcess>>,
+    processes: Mutex<BTreeMap<NodeId, PeerProcess>>,
     /// `None` if nothing is persisted, or after closing, when another process may own the directory.
-    kept: Mutex<Option<PeerAckFile>>,
+    file: Mutex<Option<PeerAckFile>>,
 }
 
 impl PeerTracker {
     /// Loads the tracker from a data directory, which this process may use until [`PeerTracker::close`].
     #[must_use]
     pub fn open(dir: &Path, cluster: u128) -> Self {
-        let nothing = StoredPeerAcks { cluster, acknowledged: BTreeMap::new() };
+        let empty = StoredPeerAcks { cluster, acknowledged: BTreeMap::new() };
         let last = match StoredPeerAcks::read(dir) {
             Ok(Some(last)) if last.cluster == cluster => last,
-            Ok(_) => nothing,
+            Ok(_) => empty,
             Err(error) => {
                 warn!(%error, "cannot read the peers' acknowledged log indexes; continuing without them");
-                nothing
+                empty
             }
         };
         Self {
             acknowledged: Mutex::new(last.acknowledged.clone()),
-            speakers: Mutex::default(),
-            kept: Mutex::new(Some(PeerAckFile { dir: dir.to_owned(), last })),
+            processes: Mutex::default(),
+            file: Mutex::new(Some(PeerAckFile { dir: dir.to_owned(), last })),
         }
     }
 
@@ -157,13 +157,13 @@ impl PeerTracker {
     /// # Errors
     /// An I/O error. The call may be retried.
     pub fn keep(&self) -> io::Result<()> {
-        let mut kept = self.kept.lock().expect("lock is not poisoned");
-        let Some(kept) = kept.as_mut() else { return Ok(()) };
+        let mut file = self.file.lock().expect("lock is not poisoned");
+        let Some(file) = file.as_mut() else { return Ok(()) };
         let acknowledged = self.acknowledged.lock().expect("lock is not poisoned").clone();
-        if acknowledged != kept.last.acknowledged {
-            let now = StoredPeerAcks { cluster: kept.last.cluster, acknowledged };
-            write_durably(&kept.dir, FILE, &codec::seal(RECALL, &codec::encode(&now)))?;
-            kept.last = now;
+        if acknowledged != file.last.acknowledged {
+            let now = StoredPeerAcks { cluster: file.last.cluster, acknowledged };
+            write_durably(&file.dir, FILE, &codec::seal(PEER_ACKS, &codec::encode(&now)))?;
+            file.last = now;
         }
         Ok(())
     }
@@ -173,14 +173,14 @@ impl PeerTracker {
         if let Err(error) = self.keep() {
             warn!(%error, "cannot persist the peers' acknowledged log indexes");
         }
-        self.kept.lock().expect("lock is not poisoned").take();
+        self.file.lock().expect("lock is not poisoned").take();
     }
 
     /// Merges the acknowledged indexes that the leader sent.
     pub fn learn(&self, acknowledged: &[(NodeId, u64)]) {
-        let mut known = self.acknowledged.lock().expect("lock is not poisoned");
+        let mut indexes = self.acknowledged.lock().expect("lock is not poisoned");
         for (node, index) in acknowledged {
-            let entry = known.entry(*node).or_default();
+            let entry = indexes.entry(*node).or_default();
             *entry = (*entry).max(*index);
         }
     }
@@ -203,33 +203,33 @@ impl PeerTracker {
 
     /// Handles a process's claim to a node ID. If the process is accepted, counts its new connection.
     pub fn arrive(&self, node: NodeId, instance: u128, now: Instant) -> Arrival {
-        let mut speakers = self.speakers.lock().expect("lock is not poisoned");
-        let speaker = speakers.entry(node).or_insert_with(|| PeerProcess::new(instance, now));
+        let mut processes = self.processes.lock().expect("lock is not poisoned");
+        let process = processes.entry(node).or_insert_with(|| PeerProcess::new(instance, now));
         let mut after = None;
-        if speaker.instance != instance {
-            match speaker.lives_beside(instance, now) {
+        if process.instance != instance {
+            match process.is_alive_despite(instance, now) {
                 Some(true) => return Arrival::Clone,
                 None => return Arrival::Unclear,
-                Some(false) => after = Some(std::mem::replace(speaker, PeerProcess::new(instance, now)).instance),
+                Some(false) => after = Some(std::mem::replace(process, PeerProcess::new(instance, now)).instance),
             }
         }
-        speaker.connections += 1;
-        speaker.hear(now);
+        process.connections += 1;
+        process.record_message(now);
         Arrival::Welcome { after }
     }
 
     /// Records a message from a process. Returns false if another process has replaced it.
     pub fn hear(&self, node: NodeId, instance: u128, now: Instant) -> bool {
-        let mut speakers = self.speakers.lock().expect("lock is not poisoned");
-        let speaker = speakers.get_mut(&node).filter(|speaker| speaker.instance == instance);
-        speaker.map(|speaker| speaker.hear(now)).is_some()
+        let mut processes = self.processes.lock().expect("lock is not poisoned");
+        let process = processes.get_mut(&node).filter(|process| process.instance == instance);
+        process.map(|process| process.record_message(now)).is_some()
     }
 
     /// Records that a connection of the process has closed.
     pub fn leave(&self, node: NodeId, instance: u128) {
-        let mut speakers = self.speakers.lock().expect("lock is not poisoned");
-        if let Some(speaker) = speakers.get_mut(&node).filter(|speaker| speaker.instance == instance) {
-            speaker.connections = speaker.connections.saturating_sub(1);
+        let mut processes = self.processes.lock().expect("lock is not poisoned");
+        if let Some(process) = processes.get_mut(&node).filter(|process| process.instance == instance) {
+            process.connections = process.connections.saturating_sub(1);
         }
     }
 }
@@ -254,20 +254,20 @@ mod tests {
 
     #[test]
     fn second_process_with_the_same_id_is_a_clone_if_the_first_keeps_sending() {
-        let (memory, start) = (PeerTracker::default(), Instant::now());
-        let arrive = |instance, millis| memory.arrive(3, instance, at(start, millis));
+        let (tracker, start) = (PeerTracker::default(), Instant::now());
+        let arrive = |instance, millis| tracker.arrive(3, instance, at(start, millis));
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None });
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None }, "its second connection");
         assert_eq!(arrive(222, 10), Arrival::Unclear);
-        assert!(memory.hear(3, 111, at(start, 500)), "this may have been in flight");
+        assert!(tracker.hear(3, 111, at(start, 500)), "this may have been in flight");
         assert_eq!(arrive(222, 510), Arrival::Unclear);
-        assert!(memory.hear(3, 111, at(start, 1_020)) && memory.hear(3, 111, at(start, 1_021)), "a burst, read late");
+        assert!(tracker.hear(3, 111, at(start, 1_020)) && tracker.hear(3, 111, at(start, 1_021)), "a burst, read late");
         assert_eq!(arrive(222, 1_030), Arrival::Unclear);
-        assert!(memory.hear(3, 111, at(start, 1_520)));
+        assert!(tracker.hear(3, 111, at(start, 1_520)));
         assert_eq!(arrive(222, 1_530), Arrival::Clone);
         assert_eq!(arrive(333, 1_540), Arrival::Unclear, "a third process gets its own check");
-        memory.leave(3, 111);
-        memory.leave(3, 111);
+        tracker.leave(3, 111);
+        tracker.leave(3, 111);
         assert_eq!(
             arrive(222, 1_600),
             Arrival::Welcome { after: Some(111) },
@@ -277,25 +277,25 @@ mod tests {
 
     #[test]
     fn silent_process_is_replaced() {
-        let (memory, start) = (PeerTracker::default(), Instant::now());
-        let arrive = |instance, millis| memory.arrive(3, instance, at(start, millis));
+        let (tracker, start) = (PeerTracker::default(), Instant::now());
+        let arrive = |instance, millis| tracker.arrive(3, instance, at(start, millis));
         assert_eq!(arrive(111, 0), Arrival::Welcome { after: None });
         assert_eq!(arrive(222, 2_000), Arrival::Unclear);
         assert_eq!(arrive(222, 2_999), Arrival::Unclear);
         assert_eq!(arrive(222, 3_000), Arrival::Welcome { after: Some(111) });
-        assert!(!memory.hear(3, 111, at(start, 3_001)), "the replaced process is rejected");
-        memory.leave(3, 111);
+        assert!(!tracker.hear(3, 111, at(start, 3_001)), "the replaced process is rejected");
+        tracker.leave(3, 111);
         assert_eq!(arrive(111, 3_002), Arrival::Unclear, "now this one would be the clone");
-        assert!(memory.hear(3, 222, at(start, 4_100)) && memory.hear(3, 222, at(start, 4_600)));
+        assert!(tracker.hear(3, 222, at(start, 4_100)) && tracker.hear(3, 222, at(start, 4_600)));
         assert_eq!(arrive(111, 4_601), Arrival::Clone);
     }
 
     #[test]
     fn acknowledged_index_never_decreases() {
-        let memory = PeerTracker::default();
-        memory.learn(&[(2, 10), (3, 4)]);
-        memory.learn(&[(2, 7)]);
-        assert_eq!(memory.acknowledged(2), Some(10));
+        let tracker = PeerTracker::default();
+        tracker.learn(&[(2, 10), (3, 4)]);
+        tracker.learn(&[(2, 7)]);
+        assert_eq!(tracker.acknowledged(2), Some(10));
     }
 
     #[test]
@@ -308,14 +308,14 @@ mod tests {
     #[test]
     fn indexes_survive_a_restart_and_a_corrupt_file_is_ignored() {
         let dir = tempfile::tempdir().expect("a directory");
-        let memory = PeerTracker::open(dir.path(), 0xc);
-        memory.learn(&[(2, 10), (3, 4)]);
-        memory.close();
-        memory.learn(&[(2, 99)]);
-        memory.keep().expect("nothing is written any more");
+        let tracker = PeerTracker::open(dir.path(), 0xc);
+        tracker.learn(&[(2, 10), (3, 4)]);
+        tracker.close();
+        tracker.learn(&[(2, 99)]);
+        tracker.keep().expect("nothing is written any more");
 
-        let again = PeerTracker::open(dir.path(), 0xc);
-        assert_eq!((again.acknowledged(2), again.acknowledged(3)), (Some(10), Some(4)));
+        let reopened = PeerTracker::open(dir.path(), 0xc);
+        assert_eq!((reopened.acknowledged(2), reopened.acknowledged(3)), (Some(10), Some(4)));
         assert_eq!(PeerTracker::open(dir.path(), 0xd).acknowledged(2), None, "another cluster's nodes");
 
         let path = dir.path().join(FILE);

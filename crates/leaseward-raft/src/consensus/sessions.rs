@@ -40,25 +40,25 @@ use self::suspicion::{Checks, Suspicion};
 use crate::consensus::confirm::Confirmer;
 use crate::consensus::leader_contact::{AckTimes, Ballots};
 use crate::consensus::state_machine::Published;
-use crate::limits::{DEAF_AFTER, STALL_WARNED_EACH};
+use crate::limits::{DEAF_AFTER, STALL_WARNING_INTERVAL};
 use crate::net::wire::{HeldLeases, Renewal, Renewed};
 use crate::rules::{Rule, broken};
 use crate::runtime::clock::{GrantClock, Reading};
 use crate::timings::{RenewalTimes, Timer};
 
 /// The interval of the timekeeper's tick: short enough to detect a stall, and long enough to be cheap.
-const AWAKE_TICK: Duration = Duration::from_millis(25);
+const TICK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// After a failed proposal to close sessions, the next attempt waits this long.
 const CLOSE_RETRY: Duration = Duration::from_millis(50);
 
 /// A new leader expires no session before its TTL divided by this, whatever the voters reported. A live client renews
 /// twice in that time.
-const LISTEN_SHARE: u32 = 2;
+const RENEWAL_WINDOW_DIVISOR: u32 = 2;
 
 /// The minimum of that wait, however short the TTL. A client that searches for the leader may first try two powered-off
 /// nodes, at 100 ms each.
-const LISTEN_MIN: Duration = Duration::from_millis(250);
+const RENEWAL_WINDOW_MIN: Duration = Duration::from_millis(250);
 
 /// Identifies a lease's delay by its name and token.
 type Delay = (LeaseName, FencingToken);
@@ -94,7 +94,7 @@ struct Table {
     began: Option<Reading>,
     earlier: Option<InheritedRenewals>,
     /// The state that the timers were last updated from.
-    seen: Arc<State>,
+    last_state: Arc<State>,
     sessions: BTreeMap<SessionId, (Reading, Duration)>,
     delays: BTreeMap<Delay, Reading>,
     /// Ordered by the raw clock. The other clock is checked when an item comes due.
@@ -152,7 +152,7 @@ impl Sessions {
             #[cfg(test)]
             lock_attempts: Default::default(),
         });
-        spawn(keep_time(Arc::clone(&shared), propose));
+        spawn(run_timekeeper(Arc::clone(&shared), propose));
         Self { shared }
     }
 
@@ -180,8 +180,8 @@ impl Sessions {
             (*self.shared.leadership.borrow())?
         } else {
             // R4: a quorum records the acknowledgement for each of these sessions.
-            let named = if broken(Rule::R4Names) { &[] } else { renewals };
-            self.shared.confirmer.confirm_for(named.iter().map(|renewal| renewal.session).collect()).await?
+            let listed = if broken(Rule::R4Names) { &[] } else { renewals };
+            self.shared.confirmer.confirm_for(listed.iter().map(|renewal| renewal.session).collect()).await?
         };
         // R2: an elected leader may not yet have applied an inherited entry that ends one of these sessions.
         if *self.shared.leadership.borrow() != Some(confirmed) {
@@ -306,8 +306,12 @@ impl Table {
         match &self.earlier {
             Some(earlier) if self.is_earlier(id, earlier) || broken(Rule::R4Own) => {
                 let last_ack = if broken(Rule::R4Word) { Reading::default() } else { earlier.acks.of(id) };
-                let listen = if broken(Rule::R4Listen) { Duration::ZERO } else { (ttl / LISTEN_SHARE).max(LISTEN_MIN) };
-                last_ack.after(ttl).max(now.after(listen))
+                let renewal_window = if broken(Rule::R4Listen) {
+                    Duration::ZERO
+                } else {
+                    (ttl / RENEWAL_WINDOW_DIVISOR).max(RENEWAL_WINDOW_MIN)
+                };
+                last_ack.after(ttl).max(now.after(renewal_window))
             }
             _ => now.after(ttl),
         }
@@ -346,8 +350,8 @@ impl Table {
 
     fn remove_delays(&mut self, lease: &LeaseName) {
         let later = self.delays.range((lease.clone(), FencingToken(0))..).map(|(delay, _)| delay);
-        let known: Vec<Delay> = later.take_while(|(name, _)| name == lease).cloned().collect();
-        for delay in known {
+        let delays: Vec<Delay> = later.take_while(|(name, _)| name == lease).cloned().collect();
+        for delay in delays {
             if let Some(deadline) = self.delays.remove(&delay) {
                 self.due.remove(&(deadline.raw, Due::Delay(delay)));
             }
@@ -366,7 +370,7 @@ impl Table {
     /// Takes over the deadlines of `before`, if that is the term just before this one.
     fn resume(&mut self, before: Self, gap: Duration) {
         if before.term.map(|term| Term(term.0 + 1)) == self.term {
-            (self.sessions, self.delays, self.seen) = (before.sessions, before.delays, before.seen);
+            (self.sessions, self.delays, self.last_state) = (before.sessions, before.delays, before.last_state);
             self.checks = before.checks;
             self.shift(gap);
         }
@@ -375,13 +379,13 @@ impl Table {
     /// Updates the timers to match the state. `now` must be read after `state`, so that a new timer starts after its
     /// entry was applied.
     fn follow(&mut self, state: &Arc<State>, now: Reading) {
-        let changes = self.seen.timed_changes(state);
+        let changes = self.last_state.timed_changes(state);
         for (id, ttl_ms) in changes.opened {
             let ttl = Duration::from_millis(ttl_ms);
             // The client of a key lease may have tried to renew all through the outage. And after a restore, the voters
             // know nothing of its renewals.
-            let is_of_keys = state.kv().lease_of(id).is_some();
-            let deadline = if is_of_keys { now.after(ttl) } else { self.first_deadline(id, now, ttl) };
+            let is_for_keys = state.kv().lease_of(id).is_some();
+            let deadline = if is_for_keys { now.after(ttl) } else { self.first_deadline(id, now, ttl) };
             self.set_deadline(id, deadline, ttl);
             if state.session(id).is_some_and(|session| matches!(session.owner, Owner::Machine(_))) {
                 self.checks.schedule(id, now.raw);
@@ -399,7 +403,7 @@ impl Table {
         for (lease, token, delay_ms) in changes.delayed {
             self.set_delay((lease, token), now.after(Duration::from_millis(delay_ms)));
         }
-        self.seen = Arc::clone(state);
+        self.last_state = Arc::clone(state);
     }
 
     /// R6: extends all deadlines by the length of a stall, during which no renewal could be received.
@@ -422,8 +426,8 @@ impl Table {
     fn log_stall(&mut self, gap: Duration, now: Reading) {
         const MESSAGE: &str = "the leader stalled; extending all deadlines by the length of the stall";
         let gap_ms = gap.as_millis() as u64;
-        let is_news = self.stall_warned.is_none_or(|at| now.since(at) > STALL_WARNED_EACH);
-        if is_news && self.sessions.values().any(|(_, ttl)| gap > *ttl / 4) {
+        let should_warn = self.stall_warned.is_none_or(|at| now.since(at) > STALL_WARNING_INTERVAL);
+        if should_warn && self.sessions.values().any(|(_, ttl)| gap > *ttl / 4) {
             self.stall_warned = Some(now);
             warn!(gap_ms, "{MESSAGE}");
         } else {
@@ -486,12 +490,12 @@ impl Table {
 }
 
 // The timekeeper: each pass updates the table under its lock, then proposes what is due without the lock.
-async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
+async fn run_timekeeper(shared: Arc<Shared>, propose: impl Propose) {
     let mut published = shared.published.clone();
     let mut leadership = shared.leadership.clone();
-    let mut awake = shared.clock.now();
+    let mut last_tick = shared.clock.now();
     // The table of the last term that this node led, and when it last ran.
-    let (mut ended, mut led_at) = (None, awake);
+    let (mut ended, mut led_at) = (None, last_tick);
 
     loop {
         // Read the term first, so that the state includes the log that this leadership inherited. Read the clock last,
@@ -510,7 +514,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
             if table.term != term {
                 let earlier = term.and_then(|term| {
                     let acks = shared.ballots.take(term)?;
-                    let (_, upto) = began.filter(|(of, _)| *of == term)?;
+                    let (_, upto) = began.filter(|(began_term, _)| *began_term == term)?;
                     Some(InheritedRenewals { acks, upto })
                 });
                 let last_ack_age = earlier.as_ref().map(|earlier| now.since(earlier.acks.newest()));
@@ -522,16 +526,16 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                     table.resume(before, now.since(led_at) + slack);
                 }
                 // The time before the takeover is not a stall.
-                awake = now;
+                last_tick = now;
                 if let Some(term) = term {
-                    let heard_ms = last_ack_age.map(|age| age.as_millis() as u64);
-                    info!(%term, sessions = state.sessions().count(), ?heard_ms, "tracking session deadlines");
+                    let age_ms = last_ack_age.map(|age| age.as_millis() as u64);
+                    info!(%term, sessions = state.sessions().count(), heard_ms = ?age_ms, "tracking session deadlines");
                 }
             }
 
             // R6: extend the deadlines before anything expires. Do it before `follow` too, because the timers that
             // start now have not run during the stall.
-            let gap = now.since(awake);
+            let gap = now.since(last_tick);
             if term.is_some() {
                 if gap > DEAF_AFTER {
                     table.log_stall(gap, now);
@@ -548,7 +552,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                 }
                 led_at = now;
             }
-            awake = now;
+            last_tick = now;
 
             // R5: renewals take the same lock. So each one either has moved its deadline by now, or will find its
             // session marked as closing.
@@ -558,7 +562,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                 broken(Rule::R5) || sessions.iter().all(|id| table.closing.contains(id)),
                 "a session is marked as closing before its end is proposed"
             );
-            let suspicions = if term.is_some() { table.judge(now) } else { Vec::new() };
+            let suspicions = if term.is_some() { table.update_suspicions(now) } else { Vec::new() };
             let rivals = std::mem::take(&mut table.rivals.due);
             // A delayed expiry is checked again at the next tick.
             (table.next(now).filter(|wait| !wait.is_zero()), sessions, delays, suspicions, rivals)
@@ -578,8 +582,8 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
 
         // Wake at the next deadline. A leader also wakes at every tick, to detect stalls.
         let next = match (term, wait) {
-            (Some(_), Some(wait)) => Instant::now() + wait.min(AWAKE_TICK),
-            (Some(_), None) => Instant::now() + AWAKE_TICK,
+            (Some(_), Some(wait)) => Instant::now() + wait.min(TICK_INTERVAL),
+            (Some(_), None) => Instant::now() + TICK_INTERVAL,
             (None, _) => Instant::now() + Duration::from_secs(3600),
         };
         tokio::select! {
@@ -589,7 +593,7 @@ async fn keep_time(shared: Arc<Shared>, propose: impl Propose) {
                 if changed.is_err() {
                     return;
                 }
-                awake = shared.clock.now();
+                last_tick = shared.clock.now();
             }
             () = sleep_until(next) => {}
             () = shared.changed.notified() => {}

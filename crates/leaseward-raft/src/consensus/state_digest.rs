@@ -21,10 +21,11 @@ use crate::stored::LogPosition;
 pub(crate) struct StateDigest(u64);
 
 impl StateDigest {
-    pub(crate) fn of(state: &State) -> Self {
+    pub(crate) fn compute(state: &State) -> Self {
         // The policy counts whether or not it was ever stored.
         let keys = || state.keys().filter(|key| *key != RecordKey::Policy).chain([RecordKey::Policy]);
-        let half = |first| keys().skip(first).step_by(2).map(|key| of_record(state, &key)).fold(0, u64::wrapping_add);
+        let half =
+            |first| keys().skip(first).step_by(2).map(|key| record_checksum(state, &key)).fold(0, u64::wrapping_add);
 
         // A starting node waits for this, so a second thread takes every other record.
         thread::scope(|scope| {
@@ -37,7 +38,7 @@ impl StateDigest {
 
     pub(crate) fn update(&mut self, before: &State, after: &State, touched: &BTreeSet<RecordKey>) {
         for key in touched {
-            self.0 = self.0.wrapping_sub(of_record(before, key)).wrapping_add(of_record(after, key));
+            self.0 = self.0.wrapping_sub(record_checksum(before, key)).wrapping_add(record_checksum(after, key));
         }
     }
 }
@@ -46,7 +47,7 @@ fn checksum(value: &impl Serialize) -> u64 {
     crc32c::crc32c(&codec::encode(value)).into()
 }
 
-fn of_record(state: &State, key: &RecordKey) -> u64 {
+fn record_checksum(state: &State, key: &RecordKey) -> u64 {
     let Some(record) = state.record(key) else { return 0 };
     match &record {
         Record::Meta(meta) => checksum(&(meta.revision, meta.generation, meta.feature_level)),
@@ -87,15 +88,17 @@ pub(crate) struct DigestHistory(Arc<Mutex<VecDeque<(u64, u64)>>>);
 
 impl DigestHistory {
     pub(crate) fn push(&self, position: LogPosition, digest: &StateDigest) {
-        let mut all = self.0.lock().expect("lock is not poisoned");
-        if all.len() == DIGESTS_KEPT {
-            all.pop_front();
+        let mut history = self.0.lock().expect("lock is not poisoned");
+        if history.len() == DIGESTS_KEPT {
+            history.pop_front();
         }
-        all.push_back((position.index, digest.0.wrapping_add(checksum(&position))));
+        history.push_back((position.index, digest.0.wrapping_add(checksum(&position))));
     }
 
     pub(crate) fn at(&self, index: u64) -> Option<u64> {
-        let all = self.0.lock().expect("lock is not poisoned");
-        all.binary_search_by_key(&index, |(index, _)| *index).ok().map(|found| all[found].1)
+        let history = self.0.lock().expect("lock is not poisoned");
+        let position = history.binary_search_by_key(&index, |(index, _)| *index).ok()?;
+        let (_, digest) = history[position];
+        Some(digest)
     }
 }

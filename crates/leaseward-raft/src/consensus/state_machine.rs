@@ -53,7 +53,7 @@ impl Current {
     /// Ignores an older snapshot, because the log may not continue from it.
     fn advance(&self, applied: AppliedTo, file: SnapshotFile) {
         let mut current = self.0.lock().expect("lock is not poisoned");
-        if current.as_ref().is_none_or(|(known, _)| known.position <= applied.position) {
+        if current.as_ref().is_none_or(|(existing, _)| existing.position <= applied.position) {
             *current = Some((applied, file));
         }
     }
@@ -92,8 +92,10 @@ impl StateMachine {
         let (publish, published) =
             watch::channel(Published { state: Arc::clone(&state), applied: applied.clone(), began: None });
         let (store, store_thread) = StoreWriter::start(store, Arc::clone(&published.borrow().state));
+
         let current = Current(Arc::new(Mutex::new(current)));
-        let (digest, digests) = (StateDigest::of(&state), DigestHistory::default());
+        let digest = StateDigest::compute(&state);
+        let digests = DigestHistory::default();
         let machine = Self {
             state,
             applied,
@@ -134,7 +136,7 @@ impl StateMachine {
     /// Continues from the state of a snapshot. Cancel safe.
     pub(crate) async fn replace(&mut self, state: State, applied: AppliedTo) {
         let copy = state.clone();
-        self.digest = off_thread(move || StateDigest::of(&copy)).await;
+        self.digest = off_thread(move || StateDigest::compute(&copy)).await;
         (self.state, self.applied, self.began) = (Arc::new(state), applied, None);
         self.record_digest();
         self.publish();
@@ -390,6 +392,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Builder {
                 Err(error) => return Err(failure(ErrorVerb::Write, &error)),
             }
         };
+
         info!(revision = %self.state.revision(), bytes = file.size, "wrote a snapshot");
         self.current.advance(self.applied.clone(), file.clone());
         Ok(Snapshot { meta: meta(&self.applied), snapshot: Box::new(file) })
@@ -412,7 +415,7 @@ mod tests {
         };
         let built = builder.build_snapshot().await.expect("built once there is space");
         assert_eq!(built.meta.last_log_id.map(|at| at.index), Some(3));
-        assert_eq!(snapshots.newest().expect("readable").expect("there").1.applied, at(3));
+        assert_eq!(snapshots.newest().expect("readable").expect("present").1.applied, at(3));
     }
 
     #[test]

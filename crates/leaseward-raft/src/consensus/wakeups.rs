@@ -16,7 +16,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use crate::consensus::published::Published;
-use crate::limits::LEASE_CHANGES_EACH;
+use crate::limits::LEASE_CHANGES_INTERVAL;
 
 /// The subscriptions of one node. Clones share them.
 #[derive(Clone, Default)]
@@ -40,15 +40,15 @@ impl Subscribers {
 
     /// Returns the subscribed prefixes of a key, longest first. Each step skips all others up to a shorter prefix.
     fn prefixes_of(&self, key: &Bytes) -> Vec<&Bytes> {
-        let (mut found, mut below) = (Vec::new(), Included(Topic::KeysUnder(key.clone())));
+        let (mut prefixes, mut below) = (Vec::new(), Included(Topic::KeysUnder(key.clone())));
         while let Some((Topic::KeysUnder(nearest), _)) = self.all.range((Unbounded, below)).next_back() {
             let common = nearest.iter().zip(key.iter()).take_while(|(a, b)| a == b).count();
             let is_prefix = common == nearest.len();
-            found.extend(is_prefix.then_some(nearest));
+            prefixes.extend(is_prefix.then_some(nearest));
             let shorter = Topic::KeysUnder(Bytes::from(&key[..common]));
             below = if is_prefix { Excluded(shorter) } else { Included(shorter) };
         }
-        found
+        prefixes
     }
 }
 
@@ -129,7 +129,7 @@ impl Subscription {
         if self.published.clone().changed().await.is_err() {
             return false;
         }
-        timeout(LEASE_CHANGES_EACH, self.signal.notified()).await.ok();
+        timeout(LEASE_CHANGES_INTERVAL, self.signal.notified()).await.ok();
         true
     }
 
@@ -207,7 +207,7 @@ mod tests {
         let ((publish, published), waker) = (watch::channel(Published::default()), Waker::default());
         let mut objects = waker.0.subscribe(published, vec![Topic::Objects]);
         for (key, delay) in
-            [(RecordKey::Policy, Duration::ZERO), (RecordKey::Session(SessionId(1)), LEASE_CHANGES_EACH)]
+            [(RecordKey::Policy, Duration::ZERO), (RecordKey::Session(SessionId(1)), LEASE_CHANGES_INTERVAL)]
         {
             let began = Instant::now();
             publish.send_replace(Published::default());

@@ -29,7 +29,7 @@ struct Probe {
 }
 
 impl Workers {
-    pub(crate) fn of(general: Executor) -> Self {
+    pub(crate) fn new(general: Executor) -> Self {
         Self { general, probe: watch::Sender::default() }
     }
 
@@ -60,11 +60,11 @@ impl Workers {
         });
         if is_due {
             let probe = self.probe.clone();
-            let answer = async move {
+            let respond = async move {
                 Executor::scheduled().await;
                 probe.send_modify(|probe| probe.is_pending = false);
             };
-            self.general.enter(|| spawn(answer));
+            self.general.enter(|| spawn(respond));
         }
     }
 
@@ -83,7 +83,7 @@ mod tests {
     #[tokio::test]
     async fn blocked_runtime_is_stuck_until_it_runs_again() {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
-        let workers = Workers::of(Executors::new(runtime.handle().clone()).consensus);
+        let workers = Workers::new(Executors::new(runtime.handle().clone()).consensus);
         let (release, released) = std::sync::mpsc::channel::<()>();
         runtime.spawn(async move { released.recv() });
         let (limit, time_limit) = (Duration::from_millis(10), Duration::from_secs(60));

@@ -66,7 +66,7 @@ impl Applier {
         self.applied().map_or(0, |at| at.index)
     }
 
-    pub(super) fn known(&self) -> Option<LogPosition> {
+    pub(super) fn last_committed(&self) -> Option<LogPosition> {
         *self.mark.borrow()
     }
 
@@ -96,16 +96,17 @@ impl Applier {
     ) -> Vec<BatchReplies> {
         let mut machine = self.machine.lock().await;
         let (Some(machine), Some(mut last)) = (machine.as_mut(), self.applied()) else { return Vec::new() };
-        let (known, mut next) = (self.known(), Vec::new());
+        let (last_committed, mut next) = (self.last_committed(), Vec::new());
         for entry in entries {
             let at = entry.position;
             // Going past the mark on another branch would destroy the evidence of a loss.
-            let contradicts = known.is_some_and(|known| known.index == at.index && known != at);
+            let contradicts = last_committed.is_some_and(|committed| committed.index == at.index && committed != at);
             if previous.replace(at) == Some(last) && at.index == last.index + 1 && !contradicts {
-                self.remember(std::mem::replace(&mut last, at), &entry);
+                self.cache(std::mem::replace(&mut last, at), &entry);
                 next.push(entry.into());
             }
         }
+
         if next.is_empty() {
             return Vec::new();
         }
@@ -125,7 +126,7 @@ impl Applier {
         }
     }
 
-    fn remember(&self, previous: LogPosition, entry: &Entry) {
+    fn cache(&self, previous: LogPosition, entry: &Entry) {
         let mut recent = self.recent.lock().expect("lock is not poisoned");
         while recent.bytes > RECENT_BYTES
             && let Some((_, _, size)) = recent.entries.pop_front()
@@ -154,7 +155,7 @@ impl Applier {
     fn report(&self) {
         let AppliedTo { position, membership } = self.published.borrow().applied.clone();
         let index = position.map(|at| at.index);
-        if index > self.known().map(|at| at.index) {
+        if index > self.last_committed().map(|at| at.index) {
             self.mark.send_replace(position);
         }
         self.metrics.send_modify(|metrics| {

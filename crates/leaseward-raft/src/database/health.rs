@@ -10,14 +10,14 @@ use tokio::time::{Instant, sleep};
 use tracing::{error, info, warn};
 
 /// How often a node checks for standbys and other risks.
-const SURVEY_EACH: Duration = Duration::from_secs(10);
+const SURVEY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often a node that relies on certificates opens a connection, to see those that were replaced.
-const HANDSHAKE_EACH: Duration = Duration::from_secs(600);
+const HANDSHAKE_INTERVAL: Duration = Duration::from_secs(600);
 
 pub(super) async fn watch_certificates(database: &Database) {
     loop {
-        sleep(HANDSHAKE_EACH).await;
+        sleep(HANDSHAKE_INTERVAL).await;
         if certificate_expiry(database).is_some() {
             Tables::new(database.clone(), BULK_WITHIN).head().await.ok();
         }
@@ -25,10 +25,10 @@ pub(super) async fn watch_certificates(database: &Database) {
 }
 
 #[derive(Default)]
-pub(crate) struct Health(Mutex<Known>);
+pub(crate) struct Health(Mutex<HealthState>);
 
 #[derive(Default)]
-struct Known {
+struct HealthState {
     outage: Option<DatabaseError>,
     stopped: Option<(Code, String)>,
     warnings: Vec<&'static str>,
@@ -38,69 +38,70 @@ struct Known {
 }
 
 impl Health {
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn lock(&self) -> MutexGuard<'_, HealthState> {
         self.0.lock().expect("lock is not poisoned")
     }
 
     /// Returns why the node refuses to use the database.
     pub(crate) fn stopped(&self) -> Option<(Code, String)> {
-        self.known().stopped.clone()
+        self.lock().stopped.clone()
     }
 
     pub(crate) fn problem(&self) -> Option<(Code, String)> {
-        self.stopped().or_else(|| self.known().outage.as_ref().map(|error| (error.code(), error.to_string())))
+        self.stopped().or_else(|| self.lock().outage.as_ref().map(|error| (error.code(), error.to_string())))
     }
 
     pub(crate) fn warnings(&self) -> Vec<String> {
-        let known = self.known();
-        known.warnings.iter().map(|&warning| warning.to_owned()).chain(known.risks.iter().cloned()).collect()
+        let state = self.lock();
+        state.warnings.iter().map(|&warning| warning.to_owned()).chain(state.risks.iter().cloned()).collect()
     }
 
     /// Updates the risks, unless it was tried recently.
     pub(crate) async fn survey(&self, tables: &mut Tables) -> Result<(), DatabaseError> {
-        if self.known().surveyed.is_none_or(|at| at.elapsed() >= SURVEY_EACH) {
-            self.known().surveyed = Some(Instant::now());
+        if self.lock().surveyed.is_none_or(|at| at.elapsed() >= SURVEY_INTERVAL) {
+            self.lock().surveyed = Some(Instant::now());
             let risks = survey(tables).await?;
-            self.known().risks = risks;
+            self.lock().risks = risks;
         }
         Ok(())
     }
 
     pub(super) fn failed(&self, error: &DatabaseError) {
-        if self.known().outage.replace(error.clone()).is_none_or(|before| before.code() != error.code()) {
+        if self.lock().outage.replace(error.clone()).is_none_or(|before| before.code() != error.code()) {
             warn!(why = error.to_string(), "{}: cannot use the leasing database; retrying", error.code());
         }
     }
 
     /// Records that a write succeeded, here or on the leader. A read does not show that an outage is over.
-    pub(super) fn works(&self) {
-        if self.known().outage.take().is_some() {
+    pub(super) fn record_success(&self) {
+        if self.lock().outage.take().is_some() {
             info!("the leasing database is available again");
         }
     }
 
     pub(super) fn stop(&self, code: Code, why: String) {
-        if self.known().stopped.replace((code, why.clone())).is_none_or(|(_, before)| before != why) {
+        if self.lock().stopped.replace((code, why.clone())).is_none_or(|(_, before)| before != why) {
             error!(why, "{code}: this node has stopped serving; see `leaseward explain {code}`");
         }
     }
 
     pub(crate) fn verified(&self, database: &Database, head: &Head) {
-        let mut known = self.known();
-        if known.stopped.take().is_some() {
+        let mut state = self.lock();
+        if state.stopped.take().is_some() {
             info!("the leasing database has this cluster's log again");
         }
-        known.warnings.clear();
+
+        state.warnings.clear();
         if database.recovery_wait() < head.recovery_wait {
-            known
+            state
                 .warnings
                 .push("leasing.max_ttl and max_grace are lower than a leader's were; set them alike on all nodes");
         }
         if !head.has_fsync {
-            known.warnings.push("the database runs with fsync = off, so it can lose commits in a power failure");
+            state.warnings.push("the database runs with fsync = off, so it can lose commits in a power failure");
         }
         if database.lossless_failover && !head.has_synchronous_standby {
-            known.warnings.push("leasing.lossless_failover is set, but the database has no synchronous_standby_names");
+            state.warnings.push("leasing.lossless_failover is set, but the database has no synchronous_standby_names");
         }
     }
 }

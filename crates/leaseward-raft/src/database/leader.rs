@@ -29,17 +29,17 @@ use crate::stored::{Entry, LogPosition, Payload};
 use crate::types::{Batch, BatchReplies};
 
 /// A session whose TTL is shorter than this many beats cannot wait for the next one.
-const PATIENT_BEATS: u128 = 20;
+const SHORT_TTL_BEATS: u128 = 20;
 
 /// A term in which this node leads. Dropping it ends the term.
 struct Leader<'a> {
     log: &'a DatabaseLog,
     tables: &'a mut Tables,
-    reign: Reign,
+    leadership: Reign,
     last: LogPosition,
     jobs: mpsc::UnboundedReceiver<Job>,
-    /// Jobs that renewals have overtaken. They precede those in `jobs`.
-    overtaken: VecDeque<Job>,
+    /// Jobs that were deferred behind renewals. They precede those in `jobs`.
+    deferred: VecDeque<Job>,
     /// The callers that the next statement confirms.
     waiting: Vec<Waiter>,
 }
@@ -48,34 +48,37 @@ struct Leader<'a> {
 pub(super) async fn lead(
     log: &Arc<DatabaseLog>,
     tables: &mut Tables,
-    reign: Reign,
+    leadership: Reign,
     last_index: u64,
 ) -> Result<(), Fault> {
     // The takeover's commit has made the rest of the log durable.
     while log.applier.index() < last_index {
         catch_up(log, tables, last_index).await?;
     }
-    let is_voter = log.metrics.borrow().membership_config.membership().voter_ids().any(|id| id == reign.leader);
+    let is_voter = log.metrics.borrow().membership_config.membership().voter_ids().any(|id| id == leadership.leader);
     let Some(last) = log.applier.applied().filter(|_| is_voter) else { return Ok(()) };
+
     let (queue, jobs) = mpsc::unbounded_channel();
     // A statement that lost against the takeover holds the row until it has committed too.
     set_attempt_timeout(tables, log.statement_timeout(2));
-    let mut leader = Leader { log, tables, reign, last, jobs, overtaken: VecDeque::new(), waiting: Vec::new() };
+    let mut leader = Leader { log, tables, leadership, last, jobs, deferred: VecDeque::new(), waiting: Vec::new() };
     if leader.append(Payload::Blank).await?.is_none() {
         return Ok(());
     }
+
     *log.jobs.lock().expect("lock is not poisoned") = Some(queue);
-    log.health.works();
+    log.health.record_success();
     log.metrics.send_modify(|metrics| {
-        (metrics.current_term, metrics.current_leader) = (reign.term, Some(reign.leader));
+        (metrics.current_term, metrics.current_leader) = (leadership.term, Some(leadership.leader));
         (metrics.state, metrics.replication) = (ServerState::Leader, Some(BTreeMap::new()));
         metrics.millis_since_quorum_ack = Some(0);
     });
-    log.node.reign.send_replace(Some(Term(reign.term)));
-    info!(term = reign.term, "this node is the leader");
+    log.node.leadership.send_replace(Some(Term(leadership.term)));
+    info!(term = leadership.term, "this node is the leader");
+
     let mut tasks = TaskSet::new();
-    tasks.spawn(push::run(Arc::clone(log), reign));
-    tasks.spawn(snapshots::compact(Arc::clone(log), reign, leader.last.index));
+    tasks.spawn(push::run(Arc::clone(log), leadership));
+    tasks.spawn(snapshots::compact(Arc::clone(log), leadership, leader.last.index));
     Ok(leader.serve().await?)
 }
 
@@ -86,8 +89,9 @@ impl Leader<'_> {
             set_attempt_timeout(self.tables, self.log.statement_timeout(1));
             let due = Instant::now() + beat(self.log.node.settings.timing);
             let (mut write, mut is_urgent) = (None, false);
+            // Collect callers until a write arrives, an urgent caller is waiting, or the next beat is due.
             while write.is_none() && !(is_urgent && self.jobs.is_empty()) {
-                let job = match self.overtaken.pop_front() {
+                let job = match self.deferred.pop_front() {
                     None => timeout_at(due, self.jobs.recv()).await.ok().flatten(),
                     job => job,
                 };
@@ -98,26 +102,29 @@ impl Leader<'_> {
                     }
                     Some(Job::Write(content, done)) => match self.payload(content) {
                         Ok(payload) => write = Some((payload, done)),
-                        Err(why) => drop(done.send(Err(NotCommitted::Overloaded(why)))),
+                        Err(reason) => drop(done.send(Err(NotCommitted::Overloaded(reason)))),
                     },
-                    Some(Job::Snapshot(seen, index, pieces)) => {
-                        self.tables.switch_snapshot(&seen, index, pieces).await?;
+                    Some(Job::Snapshot(observed, index, chunk_count)) => {
+                        self.tables.switch_snapshot(&observed, index, chunk_count).await?;
                     }
                     None => break,
                 }
             }
+
+            // Only a statement that starts after a call may confirm it (R2), so gather the callers first.
             self.gather_waiters();
             let sent = Instant::now();
             if let Some((payload, done)) = write {
                 let Some(replies) = self.append(payload).await? else { return Ok(()) };
                 done.send(Ok((self.last.index, replies))).ok();
-            } else if !self.tables.confirm(self.reign, self.last.index).await? {
+            } else if !self.tables.confirm(self.leadership, self.last.index).await? {
                 return Ok(());
             }
+
             was_slow = sent.elapsed() > beat(self.log.node.settings.timing);
-            self.log.node.heard.leader();
-            self.log.node.fresh.heard(self.last.index, sent, self.last.index);
-            self.waiting.drain(..).for_each(|waiter| _ = waiter.done.send(Some(Term(self.reign.term))));
+            self.log.node.leader_contact.leader();
+            self.log.node.fresh.record_commit(self.last.index, sent, self.last.index);
+            self.waiting.drain(..).for_each(|waiter| _ = waiter.done.send(Some(Term(self.leadership.term))));
         }
     }
 
@@ -125,7 +132,7 @@ impl Leader<'_> {
         for _ in 0..self.jobs.len() {
             match self.jobs.try_recv() {
                 Ok(Job::Confirm(waiter)) => self.waiting.push(waiter),
-                other => self.overtaken.extend(other.ok()),
+                other => self.deferred.extend(other.ok()),
             }
         }
     }
@@ -133,7 +140,7 @@ impl Leader<'_> {
     /// Returns whether the caller reads, or renews a session with a short TTL.
     fn is_urgent(&self, waiter: &Waiter) -> bool {
         let published = self.log.node.published.borrow();
-        let short_ms = PATIENT_BEATS * beat(self.log.node.settings.timing).as_millis();
+        let short_ms = SHORT_TTL_BEATS * beat(self.log.node.settings.timing).as_millis();
         let mut sessions = waiter.renewed.iter().filter_map(|id| published.state.session(*id));
         waiter.renewed.is_empty() || sessions.any(|session| u128::from(session.ttl_ms) < short_ms)
     }
@@ -150,9 +157,10 @@ impl Leader<'_> {
 
     /// Commits and applies an entry. Returns `None` if another node has taken over.
     async fn append(&mut self, payload: Payload) -> Result<Option<BatchReplies>, DatabaseError> {
-        let position = LogPosition { term: self.reign.term, node: self.reign.leader, index: self.last.index + 1 };
+        let position =
+            LogPosition { term: self.leadership.term, node: self.leadership.leader, index: self.last.index + 1 };
         let entry = Entry { position, payload };
-        if !self.tables.append(self.reign, self.last.index, &encode(&entry)).await? {
+        if !self.tables.append(self.leadership, self.last.index, &encode(&entry)).await? {
             return Ok(None);
         }
         let previous = std::mem::replace(&mut self.last, position);
@@ -163,12 +171,12 @@ impl Leader<'_> {
                 return Ok(replies.pop());
             }
             self.gather_waiters();
-            if !self.tables.confirm(self.reign, self.last.index).await? {
+            if !self.tables.confirm(self.leadership, self.last.index).await? {
                 return Ok(None);
             }
-            log.node.heard.leader();
+            log.node.leader_contact.leader();
             for renewal in self.waiting.extract_if(.., |waiter| !waiter.renewed.is_empty()) {
-                renewal.done.send(Some(Term(self.reign.term))).ok();
+                renewal.done.send(Some(Term(self.leadership.term))).ok();
             }
         }
     }
@@ -176,13 +184,13 @@ impl Leader<'_> {
 
 impl Drop for Leader<'_> {
     fn drop(&mut self) {
-        self.log.node.reign.send_if_modified(|term| term.take().is_some());
+        self.log.node.leadership.send_if_modified(|term| term.take().is_some());
         self.log.metrics.send_modify(|metrics| {
             (metrics.state, metrics.current_leader) = (ServerState::Follower, None);
             (metrics.replication, metrics.millis_since_quorum_ack) = (None, None);
         });
         self.jobs.close();
-        while let Some(job) = self.overtaken.pop_front().or_else(|| self.jobs.try_recv().ok()) {
+        while let Some(job) = self.deferred.pop_front().or_else(|| self.jobs.try_recv().ok()) {
             if let Job::Write(_, done) = job {
                 done.send(Err(NotCommitted::NoLeader)).ok();
             }

@@ -21,6 +21,7 @@ pub(super) fn changed(before: Membership, change: ChangeMembers<NodeId, NodeInfo
         ChangeMembers::RemoveNodes(ids) => nodes.retain(|id, _| !ids.contains(id)),
         ChangeMembers::ReplaceAllNodes(all) => nodes = all,
     }
+
     match voters.iter().find(|id| !nodes.contains_key(id)) {
         Some(id) => Err(format!("voter {id} would not be a node of the cluster")),
         None if voters.is_empty() => Err("the cluster would have no voter".to_owned()),

@@ -10,7 +10,7 @@ use leaseward_state::{State, Term};
 
 use super::applier::decode;
 use super::snapshots::{download, upload};
-use super::verify::{Objection, verify};
+use super::verify::{VerifyError, verify};
 use crate::consensus::state_machine::apply_batch;
 use crate::storage::snapshot::Snapshots;
 use crate::storage::store::AppliedTo;
@@ -38,23 +38,25 @@ impl Image {
 pub(crate) enum Verdict {
     Intact,
     /// Every node can see this fault.
-    Evident(String),
+    VisibleToAll(String),
     /// Other nodes may continue despite this fault, until the tables are halted.
-    Witnessed(String),
+    VisibleLocally(String),
 }
 
-/// Checks the tables for a node that has applied the entry `known`.
+/// Checks the tables for a node that has applied the entry `last_committed`.
 pub(crate) async fn check(
     tables: &mut Tables,
     cluster: u128,
-    known: Option<LogPosition>,
+    last_committed: Option<LogPosition>,
     lossless_failover: bool,
 ) -> Result<Verdict, DatabaseError> {
-    let poll = tables.poll(known.map_or(0, |at| at.index), None).await?;
-    match verify(poll, cluster, known, lossless_failover) {
+    let poll = tables.poll(last_committed.map_or(0, |at| at.index), None).await?;
+    match verify(poll, cluster, last_committed, lossless_failover) {
         Ok(_) => Ok(Verdict::Intact),
-        Err(Objection::Evident(why)) => Ok(Verdict::Evident(why)),
-        Err(Objection::Witnessed(_, why) | Objection::Behind(_, why)) => Ok(Verdict::Witnessed(why)),
+        Err(VerifyError::VisibleToAll(reason)) => Ok(Verdict::VisibleToAll(reason)),
+        Err(VerifyError::VisibleLocally(_, reason) | VerifyError::Behind(_, reason)) => {
+            Ok(Verdict::VisibleLocally(reason))
+        }
         Err(_) => Err(DatabaseError::Unavailable("the tables were replaced while they were read".into())),
     }
 }
@@ -66,8 +68,9 @@ fn scratch(data: &Path, cluster: u128) -> Result<Snapshots, DatabaseError> {
     let dir = data.join(SCRATCH);
     std::fs::remove_dir_all(&dir).ok();
     // The state may hold secrets.
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-    made.and_then(|()| Snapshots::open(&dir, cluster))
+    let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+    created
+        .and_then(|()| Snapshots::open(&dir, cluster))
         .map_err(|error| DatabaseError::Setup(format!("{}: {error}", dir.display())))
 }
 
@@ -79,6 +82,7 @@ pub(crate) async fn load(tables: &mut Tables, head: &Head, data: &Path) -> Resul
     std::fs::remove_dir_all(data.join(SCRATCH)).ok();
     let Some((state, applied)) = snapshot? else { return Ok(None) };
     let mut image = Image { cluster, index: head.snapshot_index, state, membership: applied.membership.membership };
+
     loop {
         let from = image.index;
         let poll = tables.poll(0, Some(from)).await?.filter(|poll| poll.head.reign.cluster == cluster);
@@ -97,6 +101,7 @@ pub(crate) async fn load(tables: &mut Tables, head: &Head, data: &Path) -> Resul
                 }
             }
         }
+
         if image.index == from || image.index >= head.last_index {
             return Ok(Some(image));
         }
@@ -113,7 +118,7 @@ pub(crate) async fn store(
 ) -> Result<bool, DatabaseError> {
     let applied = image.as_start();
     let Image { cluster, index, state, .. } = image;
-    let pieces = upload(tables, &scratch(data, cluster)?, Arc::new(state), applied).await;
+    let chunk_count = upload(tables, &scratch(data, cluster)?, Arc::new(state), applied).await;
     std::fs::remove_dir_all(data.join(SCRATCH)).ok();
-    tables.install(cluster, index, pieces?, replaces).await
+    tables.install(cluster, index, chunk_count?, replaces).await
 }

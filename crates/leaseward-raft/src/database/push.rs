@@ -15,14 +15,14 @@ use crate::stored::{Entry, LogPosition, Vote};
 use crate::types::NodeId;
 
 /// Serves every other node until it is cancelled.
-pub(super) async fn run(log: Arc<DatabaseLog>, reign: Reign) {
+pub(super) async fn run(log: Arc<DatabaseLog>, leadership: Reign) {
     let mut published = log.node.published.clone();
     loop {
         let members = published.borrow().applied.membership.clone();
         let nodes = &members.membership.nodes;
         positions(&log, |positions| positions.retain(|id, _| nodes.contains_key(id)));
-        let others = nodes.iter().filter(|(id, _)| **id != reign.leader);
-        let feeds = join_all(others.map(|(id, node)| feed(&log, reign, *id, &node.peer_address)));
+        let others = nodes.iter().filter(|(id, _)| **id != leadership.leader);
+        let feeds = join_all(others.map(|(id, node)| feed(&log, leadership, *id, &node.peer_address)));
         tokio::select! {
             _ = feeds, if nodes.len() > 1 => return,
             changed = published.wait_for(|now| now.applied.membership.at != members.at) => if changed.is_err() { return },
@@ -38,9 +38,9 @@ fn positions(log: &DatabaseLog, update: impl FnOnce(&mut BTreeMap<NodeId, Option
     });
 }
 
-async fn feed(log: &DatabaseLog, reign: Reign, node: NodeId, address: &str) {
+async fn feed(log: &DatabaseLog, leadership: Reign, node: NodeId, address: &str) {
     let (mut published, timing) = (log.node.published.clone(), log.node.settings.timing);
-    let (vote, mut previous) = (Vote { term: reign.term, node: reign.leader, committed: true }, None);
+    let (vote, mut previous) = (Vote { term: leadership.term, node: leadership.leader, committed: true }, None);
     loop {
         let committed = log.applier.applied();
         let entries = previous.map(|at| log.applier.after(at)).unwrap_or_default();

@@ -14,16 +14,16 @@ use tracing::{debug, info, warn};
 
 use super::{DatabaseLog, Job};
 use crate::consensus::state_machine::Published;
-use crate::limits::SNAPSHOT_VERIFY_EACH;
+use crate::limits::SNAPSHOT_VERIFY_INTERVAL;
 use crate::runtime::background;
 use crate::storage::snapshot::{SnapshotError, Snapshots};
 use crate::storage::store::AppliedTo;
 
 /// How often the leader checks the size of the log, and that the tables are complete.
-const CHECK_EACH: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How often, per piece, the leader verifies the stored snapshot while some node may need it.
-const VERIFY_PIECE_EACH: Duration = Duration::from_secs(5);
+/// How often, per chunk, the leader verifies the stored snapshot while some node may need it.
+const VERIFY_INTERVAL_PER_CHUNK: Duration = Duration::from_secs(5);
 
 fn file_error(error: impl Display) -> DatabaseError {
     DatabaseError::Setup(format!("cannot copy a snapshot between the database and the data directory: {error}"))
@@ -34,7 +34,7 @@ async fn file_io<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send 
     background::blocking(work).await.map_err(file_error)?.map_err(file_error)
 }
 
-/// Writes a snapshot file, and stores it in the database. Returns the number of pieces.
+/// Writes a snapshot file, and stores it in the database. Returns the number of chunks.
 pub(super) async fn upload(
     tables: &mut Tables,
     snapshots: &Snapshots,
@@ -45,16 +45,16 @@ pub(super) async fn upload(
     let written = background::blocking(move || writer.write(&state, &applied)).await;
     let written = written.map_err(file_error)?.map_err(file_error)?;
     let file = Arc::new(file_io(move || File::open(written.path)).await?);
-    let pieces = written.size.div_ceil(PIECE_BYTES as u64);
-    for piece in 0..pieces {
+    let chunk_count = written.size.div_ceil(PIECE_BYTES as u64);
+    for chunk in 0..chunk_count {
         let (file, mut bytes) = (Arc::clone(&file), Vec::with_capacity(PIECE_BYTES));
         let bytes = file_io(move || file.take(PIECE_BYTES as u64).read_to_end(&mut bytes).map(|_| bytes)).await?;
-        tables.put_piece(snapshots.cluster(), index, piece, &bytes).await?;
+        tables.put_piece(snapshots.cluster(), index, chunk, &bytes).await?;
     }
-    Ok(pieces)
+    Ok(chunk_count)
 }
 
-/// Reads the snapshot that `head` names, through a temporary file. Returns `None` if a piece is gone.
+/// Reads the snapshot that `head` names, through a temporary file. Returns `None` if a chunk is gone.
 pub(super) async fn download(
     tables: &mut Tables,
     snapshots: &Snapshots,
@@ -72,8 +72,8 @@ async fn fetch(
     let (snapshots, path) = (snapshots.clone(), snapshots.incoming("database"));
     let created = path.clone();
     let mut file = file_io(move || File::create(created)).await?;
-    for piece in 0..head.snapshot_pieces {
-        let Some(bytes) = tables.piece(head, piece).await? else { return Ok(None) };
+    for chunk in 0..head.snapshot_pieces {
+        let Some(bytes) = tables.piece(head, chunk).await? else { return Ok(None) };
         file = file_io(move || file.write_all(&bytes).map(|()| file)).await?;
     }
     let read = background::blocking(move || (snapshots.read(&path), std::fs::remove_file(path)).0).await;
@@ -94,30 +94,32 @@ pub(super) async fn install(log: &DatabaseLog, head: &Head) -> Result<(), Databa
 }
 
 /// Runs while this node leads, in the term that `began` at this index.
-pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
+pub(super) async fn compact(log: Arc<DatabaseLog>, leadership: Reign, began: u64) {
     let mut tables = Tables::new(log.node.database.clone(), BULK_WITHIN);
     let (mut purged, mut has_failed) = (None, false);
     // A retry stores the same snapshot, so failed uploads do not pile up.
     let mut pending = None;
     let mut verified = Instant::now();
     loop {
-        sleep(CHECK_EACH).await;
+        sleep(CHECK_INTERVAL).await;
         let round = async {
             let Some(head) = tables.head().await?.filter(|head| !head.lacks_rows) else {
                 // No other node may be there to notice.
-                return tables.halt(reign.cluster, "rows of the log or the snapshot were deleted").await.map(drop);
+                return tables.halt(leadership.cluster, "rows of the log or the snapshot were deleted").await.map(drop);
             };
-            if head.reign != reign {
+            if head.reign != leadership {
                 return Ok(());
             }
             log.health.verified(&log.node.database, &head);
             log.health.survey(&mut tables).await?;
+
             if purged != Some(head.snapshot_index) {
-                tables.purge(reign, began).await?;
+                tables.purge(leadership, began).await?;
                 (purged, pending) = (Some(head.snapshot_index), None);
             }
-            let each = VERIFY_PIECE_EACH * u32::try_from(head.snapshot_pieces).unwrap_or(u32::MAX);
-            if verified.elapsed() > if is_needed(&log, &head) { each } else { SNAPSHOT_VERIFY_EACH } {
+
+            let verify_interval = VERIFY_INTERVAL_PER_CHUNK * u32::try_from(head.snapshot_pieces).unwrap_or(u32::MAX);
+            if verified.elapsed() > if is_needed(&log, &head) { verify_interval } else { SNAPSHOT_VERIFY_INTERVAL } {
                 verified = Instant::now();
                 if let Some(Err(error)) = fetch(&mut tables, &log.node.snapshots, &head).await? {
                     warn!(%error, "{}: replacing the snapshot in the database from memory", Code::CorruptData);
@@ -126,6 +128,7 @@ pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
                     return snapshot(&log, &mut tables, head, now).await;
                 }
             }
+
             // Writing a large state must not cost more than the log does.
             let half = head.snapshot_pieces.saturating_sub(1) * PIECE_BYTES as u64 / 2;
             if log.applier.index() > head.snapshot_index
@@ -136,6 +139,7 @@ pub(super) async fn compact(log: Arc<DatabaseLog>, reign: Reign, began: u64) {
             }
             Ok(())
         };
+
         match round.await {
             Ok(()) => has_failed = false,
             Err(error) if std::mem::replace(&mut has_failed, true) => debug!(%error, "cannot compact the log"),
@@ -154,9 +158,9 @@ fn is_needed(log: &DatabaseLog, head: &Head) -> bool {
 
 async fn snapshot(log: &DatabaseLog, tables: &mut Tables, head: Head, now: Published) -> Result<(), DatabaseError> {
     let Some(at) = now.applied.position else { return Ok(()) };
-    let pieces = upload(tables, &log.node.snapshots, now.state, now.applied).await?;
-    log.submit(Job::Snapshot(head, at.index, pieces));
+    let chunk_count = upload(tables, &log.node.snapshots, now.state, now.applied).await?;
+    log.submit(Job::Snapshot(head, at.index, chunk_count));
     log.metrics.send_modify(|metrics| metrics.snapshot = Some(at.into()));
-    info!(index = at.index, pieces, "wrote a snapshot to the database");
+    info!(index = at.index, pieces = chunk_count, "wrote a snapshot to the database");
     Ok(())
 }

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 const COMMITS_PER_TTL: u32 = 10;
 
 /// The shortest interval between two scans of the sessions.
-const SCAN_EACH: Duration = Duration::from_millis(250);
+const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns how long a commit may take. Without a TTL, it allows for the session that is opened next.
 pub(crate) fn allowance(database: &Database, ttl: Option<Duration>) -> Duration {
@@ -27,19 +27,21 @@ pub(crate) fn allowance(database: &Database, ttl: Option<Duration>) -> Duration 
 pub(super) struct ShortestTtl(Mutex<Option<(Revision, Instant, Option<Duration>)>>);
 
 impl ShortestTtl {
-    pub(super) fn of(&self, state: &State) -> Option<Duration> {
+    pub(super) fn get(&self, state: &State) -> Option<Duration> {
         let mut last = self.0.lock().expect("lock is not poisoned");
         last.take_if(|(revision, at, ttl)| {
-            *revision != state.revision() && (ttl.is_none() || at.elapsed() >= SCAN_EACH)
+            *revision != state.revision() && (ttl.is_none() || at.elapsed() >= SCAN_INTERVAL)
         });
-        last.get_or_insert_with(|| (state.revision(), Instant::now(), scan(state).map(Duration::from_millis))).2
+        let (_, _, ttl) =
+            last.get_or_insert_with(|| (state.revision(), Instant::now(), scan(state).map(Duration::from_millis)));
+        *ttl
     }
 }
 
 fn scan(state: &State) -> Option<u64> {
     if state.machines().next().is_none() {
-        let of_keys = state.kv().leases().filter_map(|id| Some(state.kv().lease(id)?.ttl.cast_unsigned() * 1_000));
-        return state.sessions().map(|(_, session)| session.ttl_ms).chain(of_keys).min();
+        let key_ttls = state.kv().leases().filter_map(|id| Some(state.kv().lease(id)?.ttl.cast_unsigned() * 1_000));
+        return state.sessions().map(|(_, session)| session.ttl_ms).chain(key_ttls).min();
     }
     state.machines().filter_map(|(_, machine)| Some(state.session(machine.session?)?.ttl_ms)).min()
 }

@@ -7,12 +7,12 @@ use crate::stored::LogPosition;
 
 /// Why a node must not use the tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Objection {
+pub(crate) enum VerifyError {
     /// Commits may be lost, and every node can see that.
-    Evident(String),
+    VisibleToAll(String),
     /// Commits are lost, and only this node may know. It must halt the cluster of this row.
-    Witnessed(Box<Head>, String),
-    /// As `Witnessed`, unless this host is the old primary of a lossless failover. That one can no longer commit.
+    VisibleLocally(Box<Head>, String),
+    /// As `VisibleLocally`, unless this host is the old primary of a lossless failover. That one can no longer commit.
     Behind(Box<Head>, String),
     /// The tables hold a later generation of the cluster.
     Recovered,
@@ -20,60 +20,69 @@ pub(crate) enum Objection {
     Newer(u64),
 }
 
-/// Checks a poll that started after this node had applied the entry `known`.
+/// Checks a poll that started after this node had applied the entry `last_committed`.
 pub(crate) fn verify(
     poll: Option<Poll>,
     cluster: u128,
-    known: Option<LogPosition>,
+    last_committed: Option<LogPosition>,
     lossless_failover: bool,
-) -> Result<Poll, Objection> {
-    let evident = |why: &str| Err(Objection::Evident(why.to_owned()));
+) -> Result<Poll, VerifyError> {
+    let visible_to_all = |reason: &str| Err(VerifyError::VisibleToAll(reason.to_owned()));
     let Some(poll) = poll else {
-        return evident("the cluster's tables are missing or empty: they were reset, or this is another database");
+        return visible_to_all(
+            "the cluster's tables are missing or empty: they were reset, or this is another database",
+        );
     };
     let head = &poll.head;
-    let witnessed = |why: String| Err(Objection::Witnessed(Box::new(head.clone()), why));
-    let (own, found) = (ClusterId::of(cluster), ClusterId::of(head.reign.cluster));
+    let visible_locally = |reason: String| Err(VerifyError::VisibleLocally(Box::new(head.clone()), reason));
+    let (own_cluster, stored) = (ClusterId::of(cluster), ClusterId::of(head.reign.cluster));
+
     if head.version > SCHEMA_VERSION {
-        return Err(Objection::Newer(head.version));
+        return Err(VerifyError::Newer(head.version));
     }
-    if own.lineage() != found.lineage() {
-        return evident("the tables belong to another cluster");
+    if own_cluster.lineage() != stored.lineage() {
+        return visible_to_all("the tables belong to another cluster");
     }
-    if let Some(why) = &head.halted {
-        return evident(why);
+    if let Some(reason) = &head.halted {
+        return visible_to_all(reason);
     }
     if head.is_copy {
-        return evident("the tables were restored from a dump, or edited");
+        return visible_to_all("the tables were restored from a dump, or edited");
     }
     if head.lacks_rows {
-        return witnessed("rows of the log or the snapshot were deleted".to_owned());
+        return visible_locally("rows of the log or the snapshot were deleted".to_owned());
     }
-    match own.meets(found) {
+
+    match own_cluster.meets(stored) {
         ClusterRelation::Same => {}
-        ClusterRelation::Later => return Err(Objection::Recovered),
+        ClusterRelation::Later => return Err(VerifyError::Recovered),
         ClusterRelation::Earlier | ClusterRelation::Foreign => {
-            return witnessed(format!("the database has lost the recovery to generation {}", own.generation().0));
+            return visible_locally(format!(
+                "the database has lost the recovery to generation {}",
+                own_cluster.generation().0
+            ));
         }
     }
+
     // An entry that was purged cannot be compared. The node then starts again from the snapshot.
-    if let Some(LogPosition { term, node, index }) = known.filter(|known| known.index >= head.first_index)
+    if let Some(LogPosition { term, node, index }) = last_committed.filter(|at| at.index >= head.first_index)
         && (poll.verified != Some(Position { index, term, leader: node }) || index > head.last_index)
     {
-        let how = if head.is_promoted {
+        let cause = if head.is_promoted {
             "a promotion or a pg_upgrade of the database has lost"
         } else {
             "the database has lost"
         };
-        let why = format!("{how} the committed log entry {index}");
+        let reason = format!("{cause} the committed log entry {index}");
         // A leader on the promoted standby pushes its entries to followers that may still poll the old primary.
         if lossless_failover && !head.is_promoted && term > head.reign.term {
-            return Err(Objection::Behind(Box::new(head.clone()), why));
+            return Err(VerifyError::Behind(Box::new(head.clone()), reason));
         }
-        return witnessed(why);
+        return visible_locally(reason);
     }
+
     if head.is_promoted && !lossless_failover {
-        return evident(
+        return visible_to_all(
             "the database's timeline has changed, because a standby was promoted or pg_upgrade has run; it may lack \
              commits, and leasing.lossless_failover is not set",
         );
@@ -91,7 +100,7 @@ mod tests {
         ClusterId::first(7 << 64).restored(Generation(number), salt).id()
     }
 
-    fn objection(lossless_failover: bool, change: impl FnOnce(&mut Poll)) -> Option<Objection> {
+    fn error_after(lossless_failover: bool, change: impl FnOnce(&mut Poll)) -> Option<VerifyError> {
         let mut poll = Poll::default();
         (poll.head.reign.cluster, poll.head.first_index, poll.head.last_index) = (generation(1, 0), 1, 20);
         poll.verified = Some(Position { index: 10, term: 3, leader: 1 });
@@ -101,42 +110,44 @@ mod tests {
 
     #[test]
     fn a_log_that_continues_or_was_compacted_is_accepted() {
-        assert_eq!(objection(false, |_| ()), None);
-        assert_eq!(objection(false, |poll| (poll.verified, poll.head.first_index) = (None, 11)), None);
+        assert_eq!(error_after(false, |_| ()), None);
+        assert_eq!(error_after(false, |poll| (poll.verified, poll.head.first_index) = (None, 11)), None);
     }
 
     #[test]
     fn a_lost_entry_halts_the_cluster_whatever_is_declared() {
         let other = |term, leader| Some(Position { index: 10, term, leader });
-        for found in [None, other(4, 1), other(3, 2)] {
-            let objection = objection(true, |poll| (poll.verified, poll.head.is_promoted) = (found, true));
-            assert!(matches!(objection, Some(Objection::Witnessed(..))), "{found:?}");
+        for stored in [None, other(4, 1), other(3, 2)] {
+            let verify_error = error_after(true, |poll| (poll.verified, poll.head.is_promoted) = (stored, true));
+            assert!(matches!(verify_error, Some(VerifyError::VisibleLocally(..))), "{stored:?}");
         }
     }
 
     #[test]
     fn only_a_host_that_lacks_a_whole_term_may_be_the_old_primary() {
         let lacking =
-            |is_lossless, term| objection(is_lossless, |poll| (poll.verified, poll.head.reign.term) = (None, term));
-        assert!(matches!(lacking(true, 2), Some(Objection::Behind(..))));
-        assert!(matches!(lacking(true, 3), Some(Objection::Witnessed(..))));
-        assert!(matches!(lacking(false, 2), Some(Objection::Witnessed(..))));
+            |is_lossless, term| error_after(is_lossless, |poll| (poll.verified, poll.head.reign.term) = (None, term));
+        assert!(matches!(lacking(true, 2), Some(VerifyError::Behind(..))));
+        assert!(matches!(lacking(true, 3), Some(VerifyError::VisibleLocally(..))));
+        assert!(matches!(lacking(false, 2), Some(VerifyError::VisibleLocally(..))));
     }
 
     #[test]
     fn only_a_promotion_can_be_declared_lossless() {
-        assert!(matches!(objection(false, |poll| poll.head.is_promoted = true), Some(Objection::Evident(_))));
-        assert_eq!(objection(true, |poll| poll.head.is_promoted = true), None);
-        assert!(matches!(objection(true, |poll| poll.head.is_copy = true), Some(Objection::Evident(_))));
+        assert!(matches!(error_after(false, |poll| poll.head.is_promoted = true), Some(VerifyError::VisibleToAll(_))));
+        assert_eq!(error_after(true, |poll| poll.head.is_promoted = true), None);
+        assert!(matches!(error_after(true, |poll| poll.head.is_copy = true), Some(VerifyError::VisibleToAll(_))));
     }
 
     #[test]
     fn only_a_later_generation_is_followed_and_a_foreign_cluster_is_left_alone() {
-        let meeting = |cluster| objection(false, |poll| poll.head.reign.cluster = cluster);
-        assert_eq!(meeting(generation(2, 0)), Some(Objection::Recovered));
+        let error_for_cluster = |cluster| error_after(false, |poll| poll.head.reign.cluster = cluster);
+        assert_eq!(error_for_cluster(generation(2, 0)), Some(VerifyError::Recovered));
         for rival in [generation(0, 0), generation(1, 5)] {
-            assert!(matches!(meeting(rival), Some(Objection::Witnessed(head, _)) if head.reign.cluster == rival));
+            assert!(
+                matches!(error_for_cluster(rival), Some(VerifyError::VisibleLocally(head, _)) if head.reign.cluster == rival)
+            );
         }
-        assert!(matches!(meeting(9 << 64), Some(Objection::Evident(_))));
+        assert!(matches!(error_for_cluster(9 << 64), Some(VerifyError::VisibleToAll(_))));
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! Invariants:
 //! - Queries and results never enter the log.
-//! - A query is redelivered until it is answered or times out, so it reaches an agent that reconnects or changes
+//! - A query is redelivered until it has a result or times out, so it reaches an agent that reconnects or changes
 //!   nodes. An action is delivered once, because the agent keeps polling while it runs; its sender repeats it.
 //! - Queries, results and waiting times are bounded.
 
@@ -32,15 +32,15 @@ pub(crate) struct AgentQueries {
 
 struct Waiting {
     machine: MachineName,
-    /// `None` once a query that is answered in the background has been delivered.
-    question: Option<AgentQuery>,
-    answer: Option<oneshot::Sender<AgentQueryResult>>,
+    /// `None` once a query that is handled in the background has been delivered.
+    query: Option<AgentQuery>,
+    result_sender: Option<oneshot::Sender<AgentQueryResult>>,
 }
 
 impl Waiting {
     fn deliver(&mut self) -> Option<AgentQuery> {
-        // The agent answers these in the background, and polls again meanwhile.
-        self.question
+        // The agent handles these in the background, and polls again meanwhile.
+        self.query
             .take_if(|query| {
                 matches!(
                     query.about,
@@ -50,7 +50,7 @@ impl Waiting {
                         | AgentQueryKind::BusyMounts(_)
                 )
             })
-            .or_else(|| self.question.clone())
+            .or_else(|| self.query.clone())
     }
 }
 
@@ -67,71 +67,71 @@ impl AgentQueries {
 
     /// Returns the result from a machine's agent, or `None` if the agent does not fetch the query or respond in time.
     /// Dropping the future withdraws the query.
-    pub(crate) async fn ask(&self, machine: MachineName, about: AgentQueryKind) -> Option<AgentQueryResult> {
+    pub(crate) async fn submit(&self, machine: MachineName, kind: AgentQueryKind) -> Option<AgentQueryResult> {
         let id = random::unique();
-        let (send, answer) = oneshot::channel();
+        let (send, receiver) = oneshot::channel();
         {
             let mut waiting = self.waiting();
             if waiting.len() >= QUESTIONS_WAITING_MAX {
                 let why = format!("too many agent queries are pending at this node (limit {QUESTIONS_WAITING_MAX})");
                 return Some(AgentQueryResult::Failed { code: FULL.into(), why });
             }
-            let question = Some(AgentQuery { id, about });
-            waiting.insert(id, Waiting { machine, question, answer: Some(send) });
+            let query = Some(AgentQuery { id, about: kind });
+            waiting.insert(id, Waiting { machine, query, result_sender: Some(send) });
         }
-        let _withdraw = Withdraw { questions: self, id };
+        let _withdraw = WithdrawGuard { queries: self, id };
         self.changed.send_replace(());
-        timeout(PRINTED_WITHIN, answer).await.ok()?.ok()
+        timeout(PRINTED_WITHIN, receiver).await.ok()?.ok()
     }
 
     /// Long-polls for a query to a machine. Returns `None` on timeout. Cancel safe.
     pub(crate) async fn next(&self, machine: &MachineName) -> Option<AgentQuery> {
         let mut changed = self.changed.subscribe();
-        let found = async {
+        let next_query = async {
             loop {
                 changed.borrow_and_update();
-                let found = self
+                let next_query = self
                     .waiting()
                     .values_mut()
                     .filter(|waiting| waiting.machine == *machine)
                     .find_map(Waiting::deliver);
-                if found.is_some() || changed.changed().await.is_err() {
-                    return found;
+                if next_query.is_some() || changed.changed().await.is_err() {
+                    return next_query;
                 }
             }
         };
-        timeout(ASKED_ABOUT_WITHIN, found).await.ok()?
+        timeout(ASKED_ABOUT_WITHIN, next_query).await.ok()?
     }
 
     /// Delivers a result to its caller, if the query is still pending.
-    pub(crate) fn answered(&self, id: u128, result: AgentQueryResult) {
+    pub(crate) fn complete(&self, id: u128, result: AgentQueryResult) {
         if let Some(waiting) = self.waiting().remove(&id)
-            && let Some(answer) = waiting.answer
+            && let Some(sender) = waiting.result_sender
         {
-            answer.send(result).ok();
+            sender.send(result).ok();
         }
     }
 }
 
-struct Withdraw<'a> {
-    questions: &'a AgentQueries,
+struct WithdrawGuard<'a> {
+    queries: &'a AgentQueries,
     id: u128,
 }
 
-impl Drop for Withdraw<'_> {
+impl Drop for WithdrawGuard<'_> {
     fn drop(&mut self) {
-        self.questions.waiting().remove(&self.id);
+        self.queries.waiting().remove(&self.id);
     }
 }
 
 /// Returns the agent's first result, even a failure. A node's overload error is returned only if no result arrives.
-pub(crate) async fn first(mut asked: TaskSet<Option<AgentQueryResult>>) -> Option<AgentQueryResult> {
+pub(crate) async fn first(mut tasks: TaskSet<Option<AgentQueryResult>>) -> Option<AgentQueryResult> {
     let until = Instant::now() + PRINTED_WITHIN;
     let mut full = None;
-    while let Ok(Some(answer)) = timeout_at(until, asked.join_next()).await {
-        match answer {
+    while let Ok(Some(received)) = timeout_at(until, tasks.join_next()).await {
+        match received {
             // Another node may not be overloaded.
-            Ok(Some(result)) if is_of_node(&result) => full = Some(result),
+            Ok(Some(result)) if is_from_node(&result) => full = Some(result),
             Ok(Some(result)) => return Some(result),
             Ok(None) | Err(_) => {}
         }
@@ -140,7 +140,7 @@ pub(crate) async fn first(mut asked: TaskSet<Option<AgentQueryResult>>) -> Optio
 }
 
 /// Returns whether a result is a node's own overload error, and so does not come from the agent.
-fn is_of_node(result: &AgentQueryResult) -> bool {
+fn is_from_node(result: &AgentQueryResult) -> bool {
     matches!(result, AgentQueryResult::Failed { code, .. } if *code == FULL)
 }
 
@@ -160,74 +160,74 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn query_is_redelivered_until_it_has_a_result() {
-        let questions = Arc::new(AgentQueries::default());
-        let (machine, about) = names();
-        let asking = Arc::clone(&questions);
-        let asked = tokio::spawn({
-            let (machine, about) = (machine.clone(), about.clone());
-            async move { asking.ask(machine, about).await }
+        let queries = Arc::new(AgentQueries::default());
+        let (machine, kind) = names();
+        let caller = Arc::clone(&queries);
+        let task = tokio::spawn({
+            let (machine, kind) = (machine.clone(), kind.clone());
+            async move { caller.submit(machine, kind).await }
         });
-        let first = questions.next(&machine).await.expect("a question");
-        assert_eq!(first.about, about);
+        let first = queries.next(&machine).await.expect("a query");
+        assert_eq!(first.about, kind);
         // The agent has disconnected, and polls again.
-        assert_eq!(questions.next(&machine).await.as_ref(), Some(&first));
-        assert_eq!(questions.next(&MachineName::new("m2").unwrap()).await, None, "it is no question to m2");
-        questions.answered(first.id + 1, AgentQueryResult::NotHere);
-        questions.answered(first.id, AgentQueryResult::Lines(vec!["hello".into()]));
-        assert_eq!(asked.await.unwrap(), Some(AgentQueryResult::Lines(vec!["hello".into()])));
-        assert!(questions.waiting().is_empty());
+        assert_eq!(queries.next(&machine).await.as_ref(), Some(&first));
+        assert_eq!(queries.next(&MachineName::new("m2").unwrap()).await, None, "the query is not for m2");
+        queries.complete(first.id + 1, AgentQueryResult::NotHere);
+        queries.complete(first.id, AgentQueryResult::Lines(vec!["hello".into()]));
+        assert_eq!(task.await.unwrap(), Some(AgentQueryResult::Lines(vec!["hello".into()])));
+        assert!(queries.waiting().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn queries_and_polls_time_out_and_leave_nothing() {
-        let questions = AgentQueries::default();
-        let (machine, about) = names();
-        assert_eq!(questions.ask(machine.clone(), about.clone()).await, None);
-        assert_eq!(questions.next(&machine).await, None, "its time is over");
-        let asks = (0..=QUESTIONS_WAITING_MAX).map(|_| questions.ask(machine.clone(), about.clone()));
-        let answers = futures_of(asks).await;
-        let refused = |answer: &Option<AgentQueryResult>| match answer {
+        let queries = AgentQueries::default();
+        let (machine, kind) = names();
+        assert_eq!(queries.submit(machine.clone(), kind.clone()).await, None);
+        assert_eq!(queries.next(&machine).await, None, "the query has timed out");
+        let submissions = (0..=QUESTIONS_WAITING_MAX).map(|_| queries.submit(machine.clone(), kind.clone()));
+        let results = futures_of(submissions).await;
+        let refused = |result: &Option<AgentQueryResult>| match result {
             Some(AgentQueryResult::Failed { code, .. }) => code == "LW0503",
             _ => false,
         };
-        assert_eq!(answers.iter().filter(|answer| refused(answer)).count(), 1);
-        assert!(questions.waiting().is_empty());
+        assert_eq!(results.iter().filter(|result| refused(result)).count(), 1);
+        assert!(queries.waiting().is_empty());
     }
 
     #[tokio::test(start_paused = true)]
     async fn agents_refusal_takes_precedence_over_a_nodes_overload() {
         let failed = |code: &str| Some(AgentQueryResult::Failed { code: code.into(), why: "w".into() });
-        let asked = |answers: Vec<Option<AgentQueryResult>>| {
-            let mut asked = TaskSet::new();
-            for (seconds, answer) in answers.into_iter().enumerate() {
-                asked.spawn(async move {
+        let tasks = |results: Vec<Option<AgentQueryResult>>| {
+            let mut tasks = TaskSet::new();
+            for (seconds, result) in results.into_iter().enumerate() {
+                tasks.spawn(async move {
                     sleep(Duration::from_secs(seconds as u64)).await;
-                    answer
+                    result
                 });
             }
             // A node that the agent does not poll.
-            asked.spawn(std::future::pending());
-            asked
+            tasks.spawn(std::future::pending());
+            tasks
         };
-        let begun = Instant::now();
-        assert_eq!(first(asked(vec![failed(FULL.as_str()), failed("LW0804")])).await, failed("LW0804"));
-        assert_eq!(begun.elapsed(), Duration::from_secs(1), "nobody else is waited for");
-        assert_eq!(first(asked(vec![failed(FULL.as_str()), None])).await, failed(FULL.as_str()));
-        assert_eq!(first(asked(vec![None])).await, None);
+        let started = Instant::now();
+        assert_eq!(first(tasks(vec![failed(FULL.as_str()), failed("LW0804")])).await, failed("LW0804"));
+        assert_eq!(started.elapsed(), Duration::from_secs(1), "the other nodes are not awaited");
+        assert_eq!(first(tasks(vec![failed(FULL.as_str()), None])).await, failed(FULL.as_str()));
+        assert_eq!(first(tasks(vec![None])).await, None);
     }
 
     async fn futures_of<F: Future>(all: impl Iterator<Item = F>) -> Vec<F::Output> {
         let mut all: Vec<_> = all.map(Box::pin).collect();
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         std::future::poll_fn(move |context| {
-            all.retain_mut(|one| match one.as_mut().poll(context) {
-                std::task::Poll::Ready(answer) => {
-                    answers.push(answer);
+            all.retain_mut(|future| match future.as_mut().poll(context) {
+                std::task::Poll::Ready(result) => {
+                    results.push(result);
                     false
                 }
                 std::task::Poll::Pending => true,
             });
-            if all.is_empty() { std::task::Poll::Ready(std::mem::take(&mut answers)) } else { std::task::Poll::Pending }
+            if all.is_empty() { std::task::Poll::Ready(std::mem::take(&mut results)) } else { std::task::Poll::Pending }
         })
         .await
     }

@@ -47,8 +47,8 @@ impl Content {
     /// Returns the peer that sends blobs on a connection, if it is a bulk connection.
     pub(crate) fn sender(&self, hello: &Hello) -> Option<BlobSender> {
         let node = hello.node.filter(|_| hello.purpose == Purpose::Bulk)?;
-        let mut all = self.received.lock().expect("lock is not poisoned");
-        Some(BlobSender { node, heard: all.entry(node).or_default().clone() })
+        let mut counters = self.received.lock().expect("lock is not poisoned");
+        Some(BlobSender { node, heard: counters.entry(node).or_default().clone() })
     }
 }
 

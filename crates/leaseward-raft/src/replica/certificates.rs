@@ -60,9 +60,9 @@ impl Replica {
         ca: Signer,
         trust: Trust,
         replace: bool,
-        who: Principal,
+        principal: Principal,
     ) -> BoxedFuture<'_, Result<(), TlsError>> {
-        self.init_ca_with(ca, trust, replace, who, None)
+        self.init_ca_with(ca, trust, replace, principal, None)
     }
 
     /// Like [`Replica::init_ca`], unless the credential is no longer valid when the CA is committed.
@@ -72,7 +72,7 @@ impl Replica {
         ca: Signer,
         trust: Trust,
         replace: bool,
-        who: Principal,
+        principal: Principal,
         credential: Option<Credential>,
     ) -> BoxedFuture<'_, Result<(), TlsError>> {
         Box::pin(async move {
@@ -81,6 +81,7 @@ impl Replica {
             if !replace && tls.credentials().is_some() {
                 return Err(TlsError::new(Code::WrongState, "TLS is already set up: see `leaseward cert ls`"));
             }
+
             let public = tls.with_files(|files| Ok(files.pending_key()?.public())).await?;
             let is_witness = certificates.node.settings().standing == VotingEligibility::Witness;
             let founder = Subject {
@@ -89,13 +90,15 @@ impl Replica {
                     .map_err(|bad| TlsError::new(Code::Invalid, bad))?,
                 role: if is_witness { MachineRole::Witness } else { MachineRole::Voter },
             };
+
             if replace || state.enrolment(&founder.key).is_none() {
                 let trust =
                     Box::new(Trust { cluster: self.cluster_name(), current: Some(ca.authority().clone()), ..trust });
                 tls.with_files(move |files| files.save_signer(&ca)).await?;
                 let init = Command::Tls(Box::new(TlsChange::Init { trust, founder: founder.clone(), replace }));
-                certificates.commit_tls(certificates.forwarder.authorized(init, credential, || who)).await?;
+                certificates.commit_tls(certificates.forwarder.authorized(init, credential, || principal)).await?;
             }
+
             let trust = Arc::clone(&self.read().await?.state.tls().trust);
             let certificate = certificates.issue(&trust, &founder, &public, &certificates.hosts()).await?;
             tls.with_files(move |files| files.install(&trust, &certificate)).await
@@ -120,7 +123,7 @@ impl Replica {
 pub(crate) struct Certificates {
     tls: Option<Tls>,
     plaintext: Mutex<PlaintextUse>,
-    /// The names of this node beside those in its settings.
+    /// The names of this node in addition to those in its settings.
     added_hosts: Mutex<BTreeSet<String>>,
     fetching_key: tokio::sync::Mutex<()>,
     forwarder: Arc<Forwarder>,
@@ -146,8 +149,8 @@ impl Certificates {
         self.tls.as_ref().ok_or_else(|| TlsError::new(Code::Unsupported, "this node was started without TLS support"))
     }
 
-    async fn change_tls(&self, change: TlsChange, who: Option<Principal>) -> Result<(), TlsError> {
-        self.commit_tls(who.into_iter().fold(Command::Tls(Box::new(change)), Command::by)).await
+    async fn change_tls(&self, change: TlsChange, principal: Option<Principal>) -> Result<(), TlsError> {
+        self.commit_tls(principal.into_iter().fold(Command::Tls(Box::new(change)), Command::by)).await
     }
 
     async fn commit_tls(&self, command: Command) -> Result<(), TlsError> {
@@ -159,8 +162,8 @@ impl Certificates {
 
     async fn signer(&self, authority: &Authority) -> Result<Signer, TlsError> {
         let authority = authority.clone();
-        let found = self.require_tls()?.with_files(move |files| files.signer(&authority)).await?;
-        found.ok_or_else(|| TlsError::new(Code::Unavailable, "this node does not have the CA key yet"))
+        let signer = self.require_tls()?.with_files(move |files| files.signer(&authority)).await?;
+        signer.ok_or_else(|| TlsError::new(Code::Unavailable, "this node does not have the CA key yet"))
     }
 
     async fn issue(
@@ -179,24 +182,26 @@ impl Certificates {
         let addresses = [&self.node.settings().advertise, &self.node.settings().api_address].into_iter();
         let advertised = addresses.filter_map(|address| Some(address.rsplit_once(':')?.0.trim_matches(['[', ']'])));
         let added = self.added_hosts.lock().expect("lock is not poisoned");
-        let all = advertised.chain(added.iter().map(String::as_str)).chain([
+        let hosts = advertised.chain(added.iter().map(String::as_str)).chain([
             self.node.settings().name.as_str(),
             "localhost",
             "127.0.0.1",
             "::1",
         ]);
         let canonical = |host: &str| host.parse::<std::net::IpAddr>().map_or(host.to_owned(), |ip| ip.to_string());
-        all.filter(|host| host.is_ascii()).map(canonical).collect()
+        hosts.filter(|host| host.is_ascii()).map(canonical).collect()
     }
 
     pub(super) async fn enrol(&self, request: EnrolRequest) -> Result<RpcResponse, TlsError> {
         let now = UnixMillis(wall_millis());
         let skew = now.0.abs_diff(request.now.0) / 1_000;
         if skew > ENROL_SKEW_MAX.as_secs() {
-            let (way, node) = (if request.now > now { "ahead of" } else { "behind" }, &self.node.settings().name);
-            let why = format!("this machine's clock is {skew}s {way} that of node {node}: synchronize the clocks");
-            return Err(TlsError::new(Code::ClockSkew, why));
+            let (direction, node) = (if request.now > now { "ahead of" } else { "behind" }, &self.node.settings().name);
+            let reason =
+                format!("this machine's clock is {skew}s {direction} that of node {node}: synchronize the clocks");
+            return Err(TlsError::new(Code::ClockSkew, reason));
         }
+
         let state = self.forwarder.read().await?.state;
         let granted = state.tls().join_tokens.get(&request.token).map(|token| token.role);
         let role = request.role.or(granted).unwrap_or(MachineRole::Member);
@@ -207,21 +212,25 @@ impl Certificates {
         let token = state.check_enrol(&enrol)?;
         let is_used = token.used_by.is_some();
         if token.replace && !is_used && self.is_running(&subject.name).await {
-            let why =
+            let reason =
                 format!("{} is still running, and would lose its certificate: stop its agent first", subject.name);
-            return Err(TlsError::new(Code::NodeNameTaken, why));
+            return Err(TlsError::new(Code::NodeNameTaken, reason));
         }
+
+        // Fail before the token is used up if this node lacks the CA key.
         self.signer(state.authority()?).await?;
+
         let (mut trust, mut certificate) = (Arc::clone(&state.tls().trust), None);
         if !request.dry_run {
             if !is_used {
-                let who = Principal::JoinToken(enrol.token.clone());
-                self.change_tls(TlsChange::Enrol(enrol), Some(who)).await?;
+                let principal = Principal::JoinToken(enrol.token.clone());
+                self.change_tls(TlsChange::Enrol(enrol), Some(principal)).await?;
             }
             // A rotation may have advanced. From here on it waits for this machine.
             trust = Arc::clone(&self.forwarder.read().await?.state.tls().trust);
             certificate = Some(self.issue(&trust, &subject, &request.public_key, &BTreeSet::new()).await?);
         }
+
         let nodes = self.view.membership().nodes.into_values().collect();
         Ok(RpcResponse::Issued(Box::new(Issued { role, trust: Some(trust), certificate, nodes })))
     }
@@ -229,53 +238,69 @@ impl Certificates {
     /// Returns whether an enrolled machine of this name takes part in the cluster.
     async fn is_running(&self, name: &MachineName) -> bool {
         let state = self.view.state();
-        let Some(known) = state.enrolments_of(name.as_str()).next() else { return false };
+        let Some(enrolment) = state.enrolments_of(name.as_str()).next() else { return false };
         for (id, node) in self.view.membership().nodes {
             if node.name == name.as_str() && self.view.is_healthy(id).await {
                 return true;
             }
         }
-        !known.subject.role.is_node() && state.machine(name).is_some_and(|machine| machine.session.is_some())
+        !enrolment.subject.role.is_node() && state.machine(name).is_some_and(|machine| machine.session.is_some())
     }
 
     pub(super) async fn check_in(
         &self,
-        own: &Certificate,
+        presented: &Certificate,
         status: CertificateStatus,
-        known: Revision,
+        known_revision: Revision,
     ) -> Result<RpcResponse, TlsError> {
         let state = self.view.state();
         let trust = &state.tls().trust;
-        if trust.revision < known || self.view.state_age().is_none_or(|age| age > self.node.settings().propose_within) {
+        if trust.revision < known_revision
+            || self.view.state_age().is_none_or(|age| age > self.node.settings().propose_within)
+        {
             return Err(TlsError::new(Code::Unavailable, "this node is behind the cluster"));
         }
 
         // A node checks in only while its voter is down. It fetches no CA key meanwhile, so a rotation must still wait
         // for it. Its API keeps responding under the same names.
         let (mut reported, mut hosts) = (status, BTreeSet::new());
-        if own.subject.role.is_node() {
-            reported.trusts = state.enrolment(&own.subject.key).and_then(|known| known.status?.trusts);
-            hosts.clone_from(&own.hosts);
+        if presented.subject.role.is_node() {
+            reported.trusts = state.enrolment(&presented.subject.key).and_then(|enrolment| enrolment.status?.trusts);
+            hosts.clone_from(&presented.hosts);
         }
-        self.report(&own.subject, reported).await?;
+        self.report(&presented.subject, reported).await?;
 
         let mut certificate = None;
-        if self.must_renew(trust, &own.subject, &status) {
-            self.check_enrolled(&own.subject).await?;
-            certificate = Some(self.issue(trust, &own.subject, &own.public_key, &hosts).await?);
+        if self.must_renew(trust, &presented.subject, &status) {
+            self.check_enrolled(&presented.subject).await?;
+            certificate = Some(self.issue(trust, &presented.subject, &presented.public_key, &hosts).await?);
         }
-        let trust = (trust.revision > known).then(|| Arc::clone(trust));
-        Ok(RpcResponse::Issued(Box::new(Issued { role: own.subject.role, trust, certificate, nodes: Vec::new() })))
+        let trust = (trust.revision > known_revision).then(|| Arc::clone(trust));
+        Ok(RpcResponse::Issued(Box::new(Issued {
+            role: presented.subject.role,
+            trust,
+            certificate,
+            nodes: Vec::new(),
+        })))
     }
 
     fn must_renew(&self, trust: &Trust, subject: &Subject, status: &CertificateStatus) -> bool {
-        let asked =
-            self.view.state().enrolment(&subject.key).filter(|known| known.renew).and_then(|known| known.status);
-        is_due(trust, status, wall_millis()) || asked.is_some_and(|asked| asked.fingerprint == status.fingerprint)
+        let flagged_status = self
+            .view
+            .state()
+            .enrolment(&subject.key)
+            .filter(|enrolment| enrolment.renew)
+            .and_then(|enrolment| enrolment.status);
+        is_due(trust, status, wall_millis())
+            || flagged_status.is_some_and(|flagged| flagged.fingerprint == status.fingerprint)
     }
 
     async fn report(&self, subject: &Subject, status: CertificateStatus) -> Result<(), TlsError> {
-        if self.view.state().enrolment(&subject.key).is_some_and(|known| known.revoked || known.status == Some(status))
+        if self
+            .view
+            .state()
+            .enrolment(&subject.key)
+            .is_some_and(|enrolment| enrolment.revoked || enrolment.status == Some(status))
         {
             return Ok(());
         }
@@ -284,10 +309,11 @@ impl Certificates {
 
     async fn check_enrolled(&self, subject: &Subject) -> Result<(), TlsError> {
         let state = self.forwarder.read().await?.state;
-        let known = state.enrolment(&subject.key).filter(|known| !known.revoked && known.subject == *subject);
+        let enrolment =
+            state.enrolment(&subject.key).filter(|enrolment| !enrolment.revoked && enrolment.subject == *subject);
         let refusal =
             || TlsError::new(Code::CertificateRevoked, format!("the key of {} is not enrolled", subject.name));
-        known.map(drop).ok_or_else(refusal)
+        enrolment.map(drop).ok_or_else(refusal)
     }
 
     pub(super) async fn share_authority_key(&self, node: &Subject, id: Digest) -> Result<RpcResponse, TlsError> {
@@ -302,8 +328,10 @@ impl Certificates {
     pub(super) async fn revoke_node(&self, id: NodeId) -> Result<(), TlsError> {
         let mut others = self.view.membership().nodes;
         let Some(node) = others.remove(&id) else { return Ok(()) };
-        let enrolled = self.view.state().enrolments_of(&node.name).next().map(|known| known.subject.clone());
-        match enrolled.filter(|known| known.role.is_node() && others.values().all(|other| other.name != node.name)) {
+        let enrolled = self.view.state().enrolments_of(&node.name).next().map(|enrolment| enrolment.subject.clone());
+        match enrolled
+            .filter(|enrolment| enrolment.role.is_node() && others.values().all(|other| other.name != node.name))
+        {
             Some(subject) => self.change_tls(TlsChange::Revoke(subject.name), None).await,
             None => Ok(()),
         }

@@ -27,7 +27,7 @@ pub enum StartError {
     Refused {
         /// The stable code.
         code: String,
-        /// The reason.
+        /// Why the start was refused, for people to read.
         why: String,
     },
     /// The consensus core failed to start.

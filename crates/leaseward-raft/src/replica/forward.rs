@@ -41,7 +41,7 @@ use crate::rules::{Rule, broken};
 use crate::types::{NodeId, NodeInfo};
 
 /// The timeout of one attempt. The request is then retried with the current leader.
-const ATTEMPT: Duration = Duration::from_millis(1_000);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
 /// On a database, a read or a renewal waits for the commit in progress and for the next one.
 const CONFIRM_COMMITS: u32 = 2;
@@ -50,7 +50,7 @@ const CONFIRM_COMMITS: u32 = 2;
 const PROPOSE_COMMITS: u32 = 3;
 
 /// An election nearly always ends within this time. A renewal waits for it, having no time to try other nodes.
-const ELECTED_WITHIN: Duration = Duration::from_millis(100);
+const ELECTION_WAIT: Duration = Duration::from_millis(100);
 
 /// The first pause before a retry with the same leader. Each pause doubles, up to [`PAUSE_LAST`].
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
@@ -134,8 +134,8 @@ impl Forwarder {
 
     /// Returns once a command of this level may be proposed here. The first command of a cluster sets its level.
     async fn check_level(&self, core: &Core, needs: u32) -> Result<(), NotCommitted> {
-        let brand_new = self.view.current().state.revision().0 == 0;
-        if brand_new && self.node.settings().feature_level > 0 {
+        let is_new_cluster = self.view.current().state.revision().0 == 0;
+        if is_new_cluster && self.node.settings().feature_level > 0 {
             let term = self.view.leading().ok_or(NotCommitted::NoLeader)?;
             let raise = Command::RaiseFeatureLevel { to: self.node.settings().feature_level, term };
             core.batcher.submit(raise.into()).await?;
@@ -144,10 +144,10 @@ impl Forwarder {
         if needs <= level {
             return Ok(());
         }
-        let why = format!(
+        let reason = format!(
             "the cluster is at feature level {level}, but this command needs {needs}: some node may run an older release"
         );
-        Err(CodedError::new(Code::FeatureLevelTooLow, why).into())
+        Err(CodedError::new(Code::FeatureLevelTooLow, reason).into())
     }
 
     /// Returns whether a command of this level may be sent to a leader, which may run an older release.
@@ -164,7 +164,7 @@ impl Forwarder {
     /// Fails at once on a quarantined node, where waiting for a leader is futile.
     fn check_not_quarantined(&self) -> Result<(), NotCommitted> {
         match self.health.quarantined() {
-            Some(why) => Err(CodedError::new(Code::Quarantined, why).into()),
+            Some(reason) => Err(CodedError::new(Code::Quarantined, reason).into()),
             None => Ok(()),
         }
     }
@@ -192,7 +192,7 @@ impl Forwarder {
             self.check_level(core, needs).await?;
             core.batcher.submit(request).await
         };
-        timeout(ATTEMPT + self.allowance(PROPOSE_COMMITS), submit).await.unwrap_or(Err(NotCommitted::Unknown))
+        timeout(ATTEMPT_TIMEOUT + self.allowance(PROPOSE_COMMITS), submit).await.unwrap_or(Err(NotCommitted::Unknown))
     }
 
     /// As [`Forwarder::propose_here`], but gives up once a newer leader is known, so that the caller retries there.
@@ -221,11 +221,11 @@ impl Forwarder {
             sleep(timing.election_min.min(left)).await;
 
             // The check may queue behind a round that times out too, so it gets no longer than a read.
-            let asked = Instant::now();
-            let confirmed = timeout(ATTEMPT + self.allowance(CONFIRM_COMMITS), core.confirmer.confirm()).await;
+            let requested_at = Instant::now();
+            let confirmed = timeout(ATTEMPT_TIMEOUT + self.allowance(CONFIRM_COMMITS), core.confirmer.confirm()).await;
             if confirmed.is_ok_and(|term| term.is_some()) {
                 since = None;
-            } else if since.get_or_insert(asked).elapsed() >= timing.election_max {
+            } else if since.get_or_insert(requested_at).elapsed() >= timing.election_max {
                 return;
             }
         }
@@ -233,15 +233,16 @@ impl Forwarder {
 
     pub(crate) async fn propose(&self, mut request: Request, may_forward: bool) -> Result<Committed, NotCommitted> {
         // Refuse before the first attempt, while the command is certainly not in the log.
-        let (size, is_of_keys) = (crate::codec::encoded_len(&request), is_key_traffic(&request.command));
-        let limit = if is_of_keys { KEY_COMMAND_BYTES_MAX } else { COMMAND_BYTES_MAX };
+        let size = crate::codec::encoded_len(&request);
+        let is_for_keys = is_key_traffic(&request.command);
+        let limit = if is_for_keys { KEY_COMMAND_BYTES_MAX } else { COMMAND_BYTES_MAX };
         if size > limit {
-            let why = format!("the command exceeds the limit of {limit} bytes");
-            return Err(CodedError::new(Code::LimitReached, why).into());
+            let reason = format!("the command exceeds the limit of {limit} bytes");
+            return Err(CodedError::new(Code::LimitReached, reason).into());
         }
         if !is_decodable(&request.command) {
-            let why = "the command is nested too deeply; a transaction cannot contain another one";
-            return Err(CodedError::new(Code::LimitReached, why).into());
+            let reason = "the command is nested too deeply; a transaction cannot contain another one";
+            return Err(CodedError::new(Code::LimitReached, reason).into());
         }
         if request.command.is_internal() {
             return Err(CodedError::new(Code::OutdatedView, "only the leader can propose an internal command").into());
@@ -257,9 +258,9 @@ impl Forwarder {
         }
         let (began, revision) = (Instant::now(), self.view.current().state.revision());
         let deadline = began + self.node.settings().propose_within;
-        let key_bytes = if is_of_keys { size.max(FORWARDED_KEY_BYTES_MIN) as u32 } else { 0 };
+        let key_bytes = if is_for_keys { size.max(FORWARDED_KEY_BYTES_MIN) as u32 } else { 0 };
         let is_limited = may_forward && self.view.leading().is_none() && !has_priority(&request.command);
-        let _turn = if is_limited { Some(self.forwarding_permits(key_bytes).await?) } else { None };
+        let _permits = if is_limited { Some(self.forwarding_permits(key_bytes).await?) } else { None };
 
         // Once an attempt may have reached the log, every later failure must be reported as an unknown outcome: the
         // entry can still commit.
@@ -268,13 +269,13 @@ impl Forwarder {
         tokio::pin!(unconfirmed);
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LAST);
         loop {
-            if let Err(why) = self.check_not_quarantined() {
+            if let Err(reason) = self.check_not_quarantined() {
                 // The node may have been removed since an earlier attempt.
-                return Err(if maybe_appended { NotCommitted::Unknown } else { why });
+                return Err(if maybe_appended { NotCommitted::Unknown } else { reason });
             }
 
             let leader = self.view.leader();
-            let asked = leader.as_ref().map(|(id, _)| *id);
+            let tried = leader.as_ref().map(|(id, _)| *id);
             let outcome = match leader {
                 Some((id, _)) if id == self.node.id() => tokio::select! {
                     biased;
@@ -286,9 +287,9 @@ impl Forwarder {
                     if self.may_forward_level(needs).await {
                         self.propose_at(id, &info, request.clone()).await
                     } else {
-                        let why =
+                        let reason =
                             format!("this command needs feature level {needs}, but the cluster is at a lower level");
-                        Err(CodedError::new(Code::FeatureLevelTooLow, why).into())
+                        Err(CodedError::new(Code::FeatureLevelTooLow, reason).into())
                     }
                 }
                 Some(_) => return Err(NotCommitted::NoLeader),
@@ -300,19 +301,21 @@ impl Forwarder {
                     self.catch_up(&committed, deadline + self.allowance(PROPOSE_COMMITS)).await;
                     return Ok(committed);
                 }
-                Err(NotCommitted::Overloaded(why)) if !maybe_appended => return Err(NotCommitted::Overloaded(why)),
+                Err(NotCommitted::Overloaded(reason)) if !maybe_appended => {
+                    return Err(NotCommitted::Overloaded(reason));
+                }
                 Err(NotCommitted::Unknown) => maybe_appended = true,
                 Err(_) => {}
             }
 
             // Only the node that received the request retries it, and only while the stored reply would stop a
             // duplicate.
-            if !may_forward || !self.next_try(asked, &mut backoff, deadline).await {
+            if !may_forward || !self.wait_before_retry(tried, &mut backoff, deadline).await {
                 return Err(if maybe_appended { NotCommitted::Unknown } else { NotCommitted::NoLeader });
             }
             if maybe_appended
-                && is_of_keys
-                && began.elapsed() >= ATTEMPT
+                && is_for_keys
+                && began.elapsed() >= ATTEMPT_TIMEOUT
                 && !self.keeps_replies(revision, deadline).await
             {
                 return Err(NotCommitted::Unknown);
@@ -329,11 +332,11 @@ impl Forwarder {
 
     /// Waits for a forwarding permit for at most half of a proposal's time, so that the proposal can still finish.
     async fn forwarding_permits(&self, key_bytes: u32) -> Result<[SemaphorePermit<'_>; 2], NotCommitted> {
-        let turn =
+        let permits =
             async { Some([self.key_bytes.acquire_many(key_bytes).await.ok()?, self.proposals.acquire().await.ok()?]) };
-        match timeout(self.node.settings().propose_within / 2, turn).await {
-            Ok(Some(turn)) => Ok(turn),
-            _ if self.view.heard_leader_ago().is_some_and(|ago| ago < ATTEMPT) => Err(overloaded()),
+        match timeout(self.node.settings().propose_within / 2, permits).await {
+            Ok(Some(permits)) => Ok(permits),
+            _ if self.view.leader_contact_age().is_some_and(|ago| ago < ATTEMPT_TIMEOUT) => Err(overloaded()),
             _ => Err(NotCommitted::NoLeader),
         }
     }
@@ -342,14 +345,14 @@ impl Forwarder {
         let Some(check) = self.content.publish_check() else { return Ok(()) };
         let key = request.key;
         for publish in request.command.publications_mut() {
-            let Err((code, why)) = check.upgrade().ok_or(NotCommitted::NoLeader)?.check(publish).await else {
+            let Err((code, reason)) = check.upgrade().ok_or(NotCommitted::NoLeader)?.check(publish).await else {
                 continue;
             };
             return match Code::parse(&code) {
                 // A retry gets the stored reply, and is not applied again.
                 _ if key.is_some_and(|key| self.view.current().state.answer(key).is_some()) => Ok(()),
                 Some(Code::Unavailable) => Err(NotCommitted::NoLeader),
-                _ => Err(CodedError::new(code, why).into()),
+                _ => Err(CodedError::new(code, reason).into()),
             };
         }
         Ok(())
@@ -369,24 +372,24 @@ impl Forwarder {
     ) -> Result<RpcResponse, CallError> {
         let allowance = self.allowance(commits);
         let replaced = async {
-            sleep(ATTEMPT).await;
+            sleep(ATTEMPT_TIMEOUT).await;
             if let Some(core) = self.view.core() {
                 self.view.leader_changed(core, Some(id)).await;
             }
         };
         tokio::select! {
             biased;
-            response = self.node.call(id, &info.peer_address, rpc, ATTEMPT + allowance) => response,
+            response = self.node.call(id, &info.peer_address, rpc, ATTEMPT_TIMEOUT + allowance) => response,
             () = replaced, if !allowance.is_zero() => Err(CallError::Timeout),
         }
     }
 
     /// On a database, the timeout grows with the longest TTL among the sessions.
     fn renewal_timeout(&self, renewals: &[Renewal]) -> Duration {
-        let Some(database) = self.node.database() else { return ATTEMPT };
+        let Some(database) = self.node.database() else { return ATTEMPT_TIMEOUT };
         let state = self.view.state();
         let ttl_ms = renewals.iter().filter_map(|renewal| Some(state.session(renewal.session)?.ttl_ms)).max();
-        ATTEMPT + CONFIRM_COMMITS * allowance(database, ttl_ms.map(Duration::from_millis))
+        ATTEMPT_TIMEOUT + CONFIRM_COMMITS * allowance(database, ttl_ms.map(Duration::from_millis))
     }
 
     async fn propose_at(&self, id: NodeId, info: &NodeInfo, request: Request) -> Result<Committed, NotCommitted> {
@@ -434,19 +437,21 @@ impl Forwarder {
 
     pub(crate) async fn renew(&self, renewals: Vec<Renewal>, may_forward: bool) -> Option<Vec<Renewed>> {
         let core = self.view.core().filter(|_| self.health.divergence().is_none())?;
-        let within = self.renewal_timeout(&renewals);
-        let asked = async {
+        let time_limit = self.renewal_timeout(&renewals);
+
+        // Each change of leader starts the loop again, within the one timeout.
+        let attempt = async {
             let mut waited = false;
             loop {
                 match self.view.leader() {
                     Some((id, _)) if id == self.node.id() => {
                         // A new leader first applies the entries of earlier terms.
                         let mut leadership = core.leadership.clone();
-                        let begun = async { leadership.wait_for(Option::is_some).await.is_ok() };
+                        let ready = async { leadership.wait_for(Option::is_some).await.is_ok() };
                         tokio::select! {
                             biased;
-                            begun = begun => {
-                                return if begun { core.sessions.renew(&renewals).await } else { None };
+                            ready = ready => {
+                                return if ready { core.sessions.renew(&renewals).await } else { None };
                             }
                             () = self.view.leader_changed(core, Some(id)) => {}
                         }
@@ -455,7 +460,7 @@ impl Forwarder {
                         let rpc = RpcRequest::Renew(renewals.clone());
                         tokio::select! {
                             biased;
-                            response = self.node.call(id, &info.peer_address, &rpc, within) => {
+                            response = self.node.call(id, &info.peer_address, &rpc, time_limit) => {
                                 return match response {
                                     Ok(RpcResponse::Renewed(renewed)) => renewed,
                                     Ok(_) | Err(_) => None,
@@ -467,30 +472,30 @@ impl Forwarder {
                     }
                     None if may_forward && !waited => {
                         waited = true;
-                        timeout(ELECTED_WITHIN, self.view.leader_changed(core, None)).await.ok();
+                        timeout(ELECTION_WAIT, self.view.leader_changed(core, None)).await.ok();
                     }
                     _ => return None,
                 }
             }
         };
-        timeout(within, asked).await.ok().flatten()
+        timeout(time_limit, attempt).await.ok().flatten()
     }
 
-    /// Waits before a retry, until the leader is no longer `asked`. If a leader was asked, waits at most `pause`.
+    /// Waits before a retry, until the leader is no longer `tried`. If there was one, waits at most the backoff.
     /// Otherwise it does not poll, because thousands of requests may wait while a node starts. Returns whether there is
     /// time for another attempt.
-    async fn next_try(&self, asked: Option<NodeId>, backoff: &mut Backoff, deadline: Instant) -> bool {
-        let another = async {
+    async fn wait_before_retry(&self, tried: Option<NodeId>, backoff: &mut Backoff, deadline: Instant) -> bool {
+        let leader_change = async {
             self.health.started_or_quarantined().await;
             if let Some(core) = self.view.core() {
-                self.view.leader_changed(core, asked).await;
+                self.view.leader_changed(core, tried).await;
             }
         };
-        let until = match asked {
+        let until = match tried {
             Some(_) => deadline.min(Instant::now() + backoff.delay()),
             None => deadline,
         };
-        timeout_at(until, another).await.ok();
+        timeout_at(until, leader_change).await.ok();
         backoff.fail();
         Instant::now() < deadline
     }
@@ -500,7 +505,7 @@ impl Forwarder {
         let core = self.view.core()?;
         match self.view.leader()? {
             (id, _) if id == self.node.id() => {
-                let asked = async {
+                let attempt = async {
                     let term = if broken(Rule::Read) { self.view.leading()? } else { core.confirmer.confirm().await? };
                     // A new leader does not know the commit index until it has applied its log. This check must come
                     // first: an index read earlier could be stale, even if the leader is ready by now.
@@ -512,14 +517,14 @@ impl Forwarder {
                 // The core does not respond while its disk stalls, but the next leader will.
                 tokio::select! {
                     biased;
-                    point = timeout(ATTEMPT + self.allowance(CONFIRM_COMMITS), asked) => point.ok().flatten(),
+                    index = timeout(ATTEMPT_TIMEOUT + self.allowance(CONFIRM_COMMITS), attempt) => index.ok().flatten(),
                     () = self.view.leader_changed(core, Some(id)) => None,
                 }
             }
             (id, info) if may_forward => {
-                let _turn = timeout(ATTEMPT, self.reads.acquire()).await.ok()?;
+                let _permit = timeout(ATTEMPT_TIMEOUT, self.reads.acquire()).await.ok()?;
                 match self.call_leader(id, &info, &RpcRequest::ReadPoint, CONFIRM_COMMITS).await {
-                    Ok(RpcResponse::ReadPoint(point)) => point,
+                    Ok(RpcResponse::ReadPoint(read_index)) => read_index,
                     Ok(_) | Err(_) => None,
                 }
             }
@@ -533,21 +538,22 @@ impl Forwarder {
         Box::pin(self.read_with_retries(self.node.settings().propose_within, self.allowance(CONFIRM_COMMITS))).await
     }
 
-    pub(crate) async fn read_within(&self, within: Duration) -> Result<Published, NotCommitted> {
-        Box::pin(self.read_with_retries(within, Duration::ZERO)).await
+    pub(crate) async fn read_within(&self, time_limit: Duration) -> Result<Published, NotCommitted> {
+        Box::pin(self.read_with_retries(time_limit, Duration::ZERO)).await
     }
 
-    /// The last attempt starts `within` this time, and may exceed it by `allowance`.
-    async fn read_with_retries(&self, within: Duration, allowance: Duration) -> Result<Published, NotCommitted> {
-        let deadline = Instant::now() + within;
+    /// The last attempt starts within `time_limit`, and may exceed it by `allowance`.
+    async fn read_with_retries(&self, time_limit: Duration, allowance: Duration) -> Result<Published, NotCommitted> {
+        let deadline = Instant::now() + time_limit;
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_LAST);
         loop {
             self.check_not_quarantined()?;
-            let asked = self.view.leader().map(|(id, _)| id);
-            if let Ok(Some(point)) = timeout_at(deadline + allowance, self.read_point(true)).await {
+            let tried = self.view.leader().map(|(id, _)| id);
+            if let Ok(Some(read_index)) = timeout_at(deadline + allowance, self.read_point(true)).await {
                 let mut published = self.view.published();
-                let reached = published
-                    .wait_for(|published| published.applied.position.map_or(0, |position| position.index) >= point);
+                let reached = published.wait_for(|published| {
+                    published.applied.position.map_or(0, |position| position.index) >= read_index
+                });
                 tokio::select! {
                     biased;
                     reached = timeout_at(deadline + allowance, reached) => {
@@ -556,10 +562,10 @@ impl Forwarder {
                         }
                     }
                     // The other nodes still apply entries, so the client should try one of them.
-                    () = self.disk_stalled(), if asked != Some(self.node.id()) => return Err(NotCommitted::NoLeader),
+                    () = self.disk_stalled(), if tried != Some(self.node.id()) => return Err(NotCommitted::NoLeader),
                 }
             }
-            if !self.next_try(asked, &mut backoff, deadline).await {
+            if !self.wait_before_retry(tried, &mut backoff, deadline).await {
                 return Err(NotCommitted::NoLeader);
             }
         }

@@ -71,6 +71,7 @@ impl Health {
             // A node without a content store lacks no content.
             content_complete: self.content.complete_to().unwrap_or_else(|| published.state.revision()),
         };
+
         if let Some(core) = self.view.core() {
             let metrics = core.log.metrics();
             let metrics = metrics.borrow();
@@ -117,13 +118,13 @@ impl Health {
     }
 
     /// Sets or clears the reason why this node refuses clients.
-    pub(crate) fn set_quarantined(&self, why: Option<String>) {
-        *self.quarantined.lock().expect("lock is not poisoned") = why;
+    pub(crate) fn set_quarantined(&self, reason: Option<String>) {
+        *self.quarantined.lock().expect("lock is not poisoned") = reason;
     }
 
     /// Returns why this node is quarantined or removed, if it is.
     pub(crate) fn quarantined(&self) -> Option<String> {
-        let stopped = || self.view.core()?.log.health()?.stopped().map(|(code, why)| format!("{why} ({code})"));
+        let stopped = || self.view.core()?.log.health()?.stopped().map(|(code, reason)| format!("{reason} ({code})"));
         self.divergence().or_else(stopped).or_else(|| self.quarantined.lock().expect("lock is not poisoned").clone())
     }
 
@@ -153,7 +154,7 @@ impl Health {
 
     pub(crate) fn stalled_disk(&self) -> Option<String> {
         let log = self.view.log_store();
-        let waited = self.disk.probe_waits().max(log.waits_for_disk()).max(log.vote_waits());
+        let waited = self.disk.probe_wait_time().max(log.waits_for_disk()).max(log.vote_wait_time());
         (waited >= DISK_STALLED_AFTER).then(|| format!("a write has waited for {} s", waited.as_secs()))
     }
 

@@ -9,10 +9,10 @@ use tokio::time::{Instant, interval};
 use tracing::warn;
 
 use crate::consensus::outgoing_snapshots::Outgoing;
-use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, SNAPSHOT_VERIFY_EACH};
+use crate::limits::{ENTRIES_KEPT, HELD_FOR_SNAPSHOTS, REMEMBER_EACH, SNAPSHOT_VERIFY_INTERVAL};
 use crate::net::internal::prefetch;
-use crate::replica::give_way::GiveWay;
 use crate::replica::health::Health;
+use crate::replica::leader_transfer::LeaderTransfer;
 use crate::replica::local::LocalNode;
 use crate::replica::log::RaftLog;
 use crate::replica::membership::Members;
@@ -26,9 +26,9 @@ pub(crate) async fn watchdog(raft: Raft, fatal: crate::settings::Fatal) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {
         ticks.tick().await;
-        if let Err(gone) = raft.with_raft_state(|_| ()).await {
-            if !matches!(gone, openraft::error::Fatal::Stopped) {
-                fatal(&format!("the consensus core failed: {gone}"));
+        if let Err(error) = raft.with_raft_state(|_| ()).await {
+            if !matches!(error, openraft::error::Fatal::Stopped) {
+                fatal(&format!("the consensus core failed: {error}"));
             }
             return;
         }
@@ -50,24 +50,27 @@ pub(crate) async fn run(
     // snapshots.
     let mut behind = 0;
     let mut counted = 0;
-    let mut last_bytes = 0;
+    let mut snapshot_bytes = 0;
     // The indexes up to which the log may be purged, and has been.
     let (mut purgeable, mut purged) = (0, 0);
     let mut persister = PeerAckPersister::default();
-    let mut give_way = GiveWay::default();
+    let mut leader_transfer = LeaderTransfer::default();
     // The start has read only the head of the snapshot, so the first verification is due soon.
     let (mut verified, mut is_verified) = (Instant::now(), false);
+
     loop {
         ticks.tick().await;
         let parts = (node.upgrade(), view.upgrade(), health.upgrade(), members.upgrade());
         let (Some(node), Some(view), Some(health), Some(members)) = parts else { return };
         let Some(core) = view.core().filter(|_| !health.is_halted()) else { return };
+
         health.disk().check().await;
         // Followers may first connect to each other when the leader is lost.
         for peer in view.published().borrow().applied.membership.membership.nodes.values() {
             prefetch(node.links().connector(), &peer.peer_address);
         }
-        give_way.check(&view, &health, &members);
+        leader_transfer.check(&view, &health, &members);
+
         // A database's log is compacted by its leader.
         let Some(RaftLog { raft, log, .. }) = core.log.raft() else { continue };
         let snapshot = raft.metrics().borrow().snapshot.map_or(0, |at| at.index);
@@ -79,30 +82,33 @@ pub(crate) async fn run(
             behind = log.bytes_after(snapshot);
             let files = snapshots.clone();
             let newest = background::blocking(move || files.newest_head().ok().flatten()).await;
-            last_bytes = newest.ok().flatten().map_or(0, |(file, _)| file.size);
+            snapshot_bytes = newest.ok().flatten().map_or(0, |(file, _)| file.size);
             let too_large = log.index_before(node.settings().log_bytes_kept).unwrap_or(0);
             purgeable = too_large.max(snapshot.saturating_sub(ENTRIES_KEPT)).min(snapshot);
         }
+
         if purgeable > purged {
             let positions = view.positions(core);
-            let needed = outgoing.needs_after(&view.caught_up(core), &positions);
+            let needed = outgoing.retain_after(&view.caught_up(core), &positions);
             let needed = needed.filter(|_| !health.is_disk_full()).map(|needed| {
                 // A follower that lags further needs a new snapshot, and must not fill the disk.
-                let most = HELD_FOR_SNAPSHOTS * last_bytes.max(node.settings().log_bytes_kept);
-                needed.max(log.index_before(most).unwrap_or(0))
+                let max_bytes = HELD_FOR_SNAPSHOTS * snapshot_bytes.max(node.settings().log_bytes_kept);
+                needed.max(log.index_before(max_bytes).unwrap_or(0))
             });
-            let upto = needed.unwrap_or(u64::MAX).min(purgeable);
-            if upto > purged {
-                purged = upto;
-                raft.trigger().purge_log(upto).await.ok();
+            let purge_index = needed.unwrap_or(u64::MAX).min(purgeable);
+            if purge_index > purged {
+                purged = purge_index;
+                raft.trigger().purge_log(purge_index).await.ok();
             }
         }
-        let least = node.settings().snapshot_after_bytes;
-        if is_due(behind, least, last_bytes, |more| health.disk().has_space_for(last_bytes + more)) {
+
+        let min_bytes = node.settings().snapshot_after_bytes;
+        if is_due(behind, min_bytes, snapshot_bytes, |more| health.disk().has_space_for(snapshot_bytes + more)) {
             behind = 0;
             raft.trigger().snapshot().await.ok();
         }
-        if verified.elapsed() > SNAPSHOT_VERIFY_EACH
+
+        if verified.elapsed() > SNAPSHOT_VERIFY_INTERVAL
             || verified.elapsed() > Duration::from_secs(1) && (!is_verified || outgoing.take_suspicion())
         {
             rebuild_if_damaged(snapshots.clone(), raft, snapshot).await;
@@ -124,10 +130,10 @@ async fn rebuild_if_damaged(snapshots: Snapshots, raft: &Raft, index: u64) {
 
 /// Returns whether a snapshot is due after `behind` bytes of log. A large state waits for more, because writing it must
 /// not cost more than the log, and loading it is slow too. But the log cannot shrink without a snapshot, so one is
-/// taken before space runs out. `has_room` says whether a snapshot and that many more bytes of log fit.
-fn is_due(behind: u64, least: u64, last_bytes: u64, has_room: impl Fn(u64) -> bool) -> bool {
-    let due = least.max(last_bytes / 2);
-    behind > least && has_room(0) && (behind > due || !has_room(due - behind))
+/// taken before space runs out. `has_space` says whether a snapshot and that many more bytes of log fit.
+fn is_due(behind: u64, min_bytes: u64, snapshot_bytes: u64, has_space: impl Fn(u64) -> bool) -> bool {
+    let due = min_bytes.max(snapshot_bytes / 2);
+    behind > min_bytes && has_space(0) && (behind > due || !has_space(due - behind))
 }
 
 /// Periodically persists the peers' acknowledged indexes and sends them to the voters, if they have changed.
@@ -149,8 +155,8 @@ impl PeerAckPersister {
             self.sent = acknowledged;
         }
         let peer_acks = Arc::clone(view.peer_acks());
-        let kept = background::blocking(move || peer_acks.keep()).await;
-        if let Ok(Err(error)) = kept {
+        let persisted = background::blocking(move || peer_acks.keep()).await;
+        if let Ok(Err(error)) = persisted {
             warn!(%error, "cannot persist the peers' acknowledged log indexes");
         }
     }
@@ -162,16 +168,16 @@ mod tests {
 
     #[test]
     fn a_large_state_is_written_less_often() {
-        for (last_bytes, due) in [(0, 16), (20, 16), (200, 100)] {
-            assert!(!is_due(due, 16, last_bytes, |_| true), "{last_bytes}");
-            assert!(is_due(due + 1, 16, last_bytes, |_| true), "{last_bytes}");
+        for (snapshot_bytes, due) in [(0, 16), (20, 16), (200, 100)] {
+            assert!(!is_due(due, 16, snapshot_bytes, |_| true), "{snapshot_bytes}");
+            assert!(is_due(due + 1, 16, snapshot_bytes, |_| true), "{snapshot_bytes}");
         }
     }
 
     #[test]
     fn snapshot_is_taken_early_on_low_space_but_never_without_space() {
         let free = |free| move |more| more <= free;
-        assert!(!is_due(40, 16, 200, free(60)), "there will be room when 100 are behind");
+        assert!(!is_due(40, 16, 200, free(60)), "there will be space when 100 are behind");
         assert!(is_due(40, 16, 200, free(59)));
         assert!(!is_due(16, 16, 200, free(59)), "hardly anything is behind");
         assert!(!is_due(1_000, 16, 200, |_| false));

@@ -7,7 +7,7 @@ use leaseward_postgres::internal::certificate_expiry;
 use leaseward_postgres::{BULK_WITHIN, Database, Tables};
 use leaseward_state::{Code, UnixMillis};
 
-use crate::database::verify::{Objection, verify};
+use crate::database::verify::{VerifyError, verify};
 use crate::database::{Health, allowance, mark, resumes_within};
 use crate::replica::Replica;
 use crate::replica::local::LocalNode;
@@ -39,7 +39,7 @@ pub struct LeasingStatus {
 }
 
 impl LeasingStatus {
-    fn of(
+    fn new(
         database: Option<&Database>,
         health: Option<&Health>,
         settings: &Settings,
@@ -58,7 +58,7 @@ impl LeasingStatus {
     }
 
     pub(super) fn current(node: &LocalNode, view: &NodeView) -> Self {
-        Self::of(
+        Self::new(
             node.database(),
             view.core().and_then(|core| core.log.health()),
             node.settings(),
@@ -75,30 +75,32 @@ impl LeasingStatus {
     pub async fn probe_for_ttl(database: &Database, settings: &Settings, ttl: Option<Duration>) -> Self {
         let health = Health::default();
         let problem = inspect(database, settings, &health).await.err();
-        Self { problem, ..Self::of(Some(database), Some(&health), settings, allowance(database, ttl)) }
+        Self { problem, ..Self::new(Some(database), Some(&health), settings, allowance(database, ttl)) }
     }
 }
 
 async fn inspect(database: &Database, settings: &Settings, health: &Health) -> Result<(), (Code, String)> {
     let data = &settings.data;
-    let cluster = Identity::read(data).ok().flatten().map(|own| own.cluster);
-    if cluster.is_some() && Backend::of(data).is_ok_and(|found| found == Backend::Raft) {
+    let cluster = Identity::read(data).ok().flatten().map(|identity| identity.cluster);
+    if cluster.is_some() && Backend::of(data).is_ok_and(|backend| backend == Backend::Raft) {
         return Err((Code::BackendMismatch, format!("{} belongs to a raft cluster", data.display())));
     }
-    let known = cluster.and_then(|cluster| mark::read(data, cluster));
+
+    let last_committed = cluster.and_then(|cluster| mark::read(data, cluster));
     let mut tables = Tables::new(database.clone(), BULK_WITHIN);
-    let poll = tables.poll(known.map_or(0, |at| at.index), None).await;
+    let poll = tables.poll(last_committed.map_or(0, |at| at.index), None).await;
     let poll = poll.map_err(|error| (error.code(), error.to_string()))?;
     health.survey(&mut tables).await.ok();
     if let Some(poll) = &poll {
         health.verified(database, &poll.head);
     }
-    match cluster.and_then(|cluster| verify(poll, cluster, known, database.lossless_failover).err()) {
-        None | Some(Objection::Recovered) => Ok(()),
-        Some(Objection::Evident(why) | Objection::Witnessed(_, why) | Objection::Behind(_, why)) => {
-            Err((Code::DatabaseLostCommits, why))
-        }
-        Some(Objection::Newer(version)) => {
+
+    match cluster.and_then(|cluster| verify(poll, cluster, last_committed, database.lossless_failover).err()) {
+        None | Some(VerifyError::Recovered) => Ok(()),
+        Some(
+            VerifyError::VisibleToAll(reason) | VerifyError::VisibleLocally(_, reason) | VerifyError::Behind(_, reason),
+        ) => Err((Code::DatabaseLostCommits, reason)),
+        Some(VerifyError::Newer(version)) => {
             Err((Code::NewerFormat, format!("the database has the newer schema version {version}")))
         }
     }
@@ -120,7 +122,7 @@ impl Replica {
     /// Returns whether enough voters agree on something. Those that are `silent` count against it only if commits need
     /// a majority too.
     #[must_use]
-    pub fn is_agreed(&self, yes: &BTreeSet<NodeId>, silent: &BTreeSet<NodeId>) -> bool {
-        self.parts.view.core().is_some_and(|core| core.log.is_agreed(&self.status().membership, yes, silent))
+    pub fn is_agreed(&self, agreeing: &BTreeSet<NodeId>, silent: &BTreeSet<NodeId>) -> bool {
+        self.parts.view.core().is_some_and(|core| core.log.is_agreed(&self.status().membership, agreeing, silent))
     }
 }

@@ -96,9 +96,9 @@ impl LocalNode {
         peer: NodeId,
         address: &str,
         request: &RpcRequest,
-        within: Duration,
+        time_limit: Duration,
     ) -> impl Future<Output = Result<RpcResponse, CallError>> {
-        self.links.call(peer, address, Purpose::Control, request, within)
+        self.links.call(peer, address, Purpose::Control, request, time_limit)
     }
 
     /// Returns whether a peer responds and is not quarantined.

@@ -14,7 +14,7 @@ use openraft::error::{ClientWriteError, RaftError};
 use tokio::sync::{oneshot, watch};
 
 use crate::consensus::confirm::is_quorum;
-use crate::consensus::disk_pace::DiskPace;
+use crate::consensus::disk_speed::DiskSpeed;
 use crate::consensus::election::Elections;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::network::commit_notice::Readers;
@@ -35,7 +35,7 @@ pub(crate) struct RaftLog {
     pub(crate) log: LogStore,
     pub(crate) elections: Elections,
     pub(crate) readers: Readers,
-    pub(crate) pace: DiskPace,
+    pub(crate) disk_speed: DiskSpeed,
 }
 
 impl Append for Log {
@@ -122,7 +122,7 @@ impl Log {
                     log.invite(term);
                     Ok(())
                 },
-                |(code, why)| Err(code.message(why)),
+                |(code, reason)| Err(code.message(reason)),
             ),
         }
     }
@@ -133,12 +133,17 @@ impl Log {
     }
 
     /// Returns whether enough voters agree on something. Those that are `silent` count only if commits need a majority.
-    pub(crate) fn is_agreed(&self, membership: &Membership, yes: &BTreeSet<NodeId>, silent: &BTreeSet<NodeId>) -> bool {
+    pub(crate) fn is_agreed(
+        &self,
+        membership: &Membership,
+        agreeing: &BTreeSet<NodeId>,
+        silent: &BTreeSet<NodeId>,
+    ) -> bool {
         if self.needs_majority() {
-            return is_quorum(membership, yes);
+            return is_quorum(membership, agreeing);
         }
         let voters = membership.voters.iter().map(|voters| voters - silent).collect();
-        is_quorum(&Membership { voters, ..Membership::default() }, yes)
+        is_quorum(&Membership { voters, ..Membership::default() }, agreeing)
     }
 
     pub(crate) async fn shut_down(&self) {

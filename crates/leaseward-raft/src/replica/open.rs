@@ -54,18 +54,18 @@ pub(crate) async fn stores(
     let (identity, snapshots) = (identity.clone(), snapshots.clone());
     let (segment_bytes, feature_level, fatal) =
         (settings.segment_bytes, settings.feature_level, settings.fatal.clone());
-    let own = settings.node_info();
+    let own_info = settings.node_info();
     let open = move || {
-        let io = |what: &str| {
-            let what = what.to_owned();
-            move |error| StartError::Io { what, error }
+        let io = |context: &str| {
+            let context = context.to_owned();
+            move |error| StartError::Io { what: context, error }
         };
         for dir in &private_dirs {
             private::restrict_dir(dir, 0o700).map_err(io("cannot protect the data directory"))?;
         }
         let disk = log_disk(&wal_dir).map_err(io("cannot open the log"))?;
-        let whose = WalIdentity { cluster: identity.cluster, node: identity.node };
-        let (wal, recovered) = Wal::open(Arc::clone(&disk), whose, segment_bytes)?;
+        let wal_identity = WalIdentity { cluster: identity.cluster, node: identity.node };
+        let (wal, recovered) = Wal::open(Arc::clone(&disk), wal_identity, segment_bytes)?;
         let purged = recovered.purged.map_or(0, |purged| purged.index);
         let in_log = recovered.memberships.last_key_value().map(|(index, membership)| (*index, membership.clone()));
         let writer = Writer::start(wal, disk, segment_bytes, fatal).map_err(io("cannot start the log writer"))?;
@@ -87,8 +87,9 @@ pub(crate) async fn stores(
             }
             (None, None) => (AppliedTo::default(), State::new(Generation(identity.generation))),
         };
-        let (applied, current) = fill_in_own_info(identity.node, &own, applied, &state, current, &snapshots)
+        let (applied, current) = fill_in_own_info(identity.node, &own_info, applied, &state, current, &snapshots)
             .map_err(|error| StartError::Core(error.to_string()))?;
+
         if state.feature_level() > feature_level {
             return Err(StartError::Refused {
                 code: Code::NewerFormat.into(),
@@ -98,6 +99,7 @@ pub(crate) async fn stores(
                 ),
             });
         }
+
         // The stored state may lag behind the log, and the log behind a snapshot.
         let in_log = in_log.filter(|(index, _)| applied.position.is_none_or(|at| at.index < *index));
         let (membership, membership_as_of) =
@@ -109,6 +111,7 @@ pub(crate) async fn stores(
         }
         Ok((Opened { log, machine, membership, membership_as_of }, in_log, installed, published, store_thread))
     };
+
     let opened = background::blocking(open).await.map_err(|error| StartError::Core(error.to_string()))?;
     let (mut opened, in_log, installed, published, store_thread) = opened?;
     if let Some(position) = installed {
@@ -163,8 +166,8 @@ fn fill_in_own_info(
     Ok((applied.clone(), Some((applied, file))))
 }
 
-/// Returns the stored state, the current snapshot, and the snapshot's state if that is newer. It reads only one of the two
-/// states, unless that one is damaged.
+/// Returns the stored state, the current snapshot, and the snapshot's state if that is newer. It reads only one of the
+/// two states, unless that one is damaged.
 fn load_states(
     store: &mut dyn StateStore,
     snapshots: &Snapshots,
@@ -208,12 +211,13 @@ fn is_newer(snapshot: &AppliedTo, stored: &AppliedTo) -> bool {
 /// Returns the stored state, if the log continues from it.
 fn load_store(store: &mut dyn StateStore, purged: u64) -> Loaded {
     let (applied, records) = match store.load() {
-        Ok(found) => found?,
+        Ok(loaded) => loaded?,
         Err(error) => {
             warn!(%error, "rebuilding the state");
             return None;
         }
     };
+
     let index = applied.position.map_or(0, |position| position.index);
     if index < purged && !broken(Rule::Stored) {
         tracing::info!(index, purged, "the stored state is older than the log; rebuilding it");

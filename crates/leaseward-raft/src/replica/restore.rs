@@ -61,33 +61,35 @@ fn occupied(dir: &Path) -> StartError {
 ///
 /// # Errors
 /// [`StartError`]; the directory must then be emptied before another attempt.
-pub fn lay_down(dir: &Path, life: ClusterId, state: &State) -> Result<(), StartError> {
+pub fn lay_down(dir: &Path, cluster: ClusterId, state: &State) -> Result<(), StartError> {
     let mut data = DataDir::open(dir)?;
     if data.identity().is_some() {
         return Err(occupied(dir));
     }
-    write_start(&mut data, life, state)
+    write_start(&mut data, cluster, state)
 }
 
-fn write_start(data: &mut DataDir, life: ClusterId, state: &State) -> Result<(), StartError> {
+fn write_start(data: &mut DataDir, cluster: ClusterId, state: &State) -> Result<(), StartError> {
     let io = |error| StartError::Io { what: "cannot write the snapshot".into(), error };
-    let snapshots = Snapshots::open(&data.join("snapshots"), life.id()).map_err(io)?;
+    let snapshots = Snapshots::open(&data.join("snapshots"), cluster.id()).map_err(io)?;
     // Term 0 precedes every election, so the first leader's entries follow this position.
     let position = LogPosition { term: 0, node: FIRST, index: 1 };
-    let nobody = NodeInfo {
+    let placeholder = NodeInfo {
         name: String::new(),
         peer_address: String::new(),
         api_address: String::new(),
         standing: VotingEligibility::Voter,
         replaces: None,
     };
-    let membership = Membership { voters: vec![BTreeSet::from([FIRST])], nodes: BTreeMap::from([(FIRST, nobody)]) };
+    let membership =
+        Membership { voters: vec![BTreeSet::from([FIRST])], nodes: BTreeMap::from([(FIRST, placeholder)]) };
     let applied =
         AppliedTo { position: Some(position), membership: StoredMembership { at: Some(position), membership } };
+
     snapshots.write(state, &applied).map_err(|error| match error {
         SnapshotError::Io(error) => io(error),
         other => StartError::Core(other.to_string()),
     })?;
-    data.claim(life.id(), FIRST, life.generation().0)?;
+    data.claim(cluster.id(), FIRST, cluster.generation().0)?;
     Ok(())
 }

@@ -46,7 +46,7 @@ use crate::storage::snapshot::Snapshots;
 use crate::tls::{Tls, TlsError};
 
 /// A long poll ends after this time even if nothing changed, so that a lost client is noticed.
-const VIEW_WITHIN: Duration = Duration::from_secs(10);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Authorizes the requests on the peer port, and passes each to the part that handles it.
 pub(crate) struct PeerServer {
@@ -66,8 +66,8 @@ pub(crate) struct PeerServer {
 /// Serves the listener without keeping the node alive.
 pub(crate) struct Server(pub(crate) Weak<PeerServer>);
 
-fn failed(code: Code, why: impl Into<String>) -> RpcResponse {
-    RpcResponse::Failed { code: code.into(), why: why.into() }
+fn failed(code: Code, reason: impl Into<String>) -> RpcResponse {
+    RpcResponse::Failed { code: code.into(), why: reason.into() }
 }
 
 fn refused(code: Code, why: String) -> Welcome {
@@ -85,13 +85,15 @@ impl Serve for Server {
                 format!("this node uses protocol version {PROTOCOL}, not {}", hello.protocol),
             );
         }
+
         let identity = server.node.identity();
         if hello.cluster.is_some_and(|cluster| cluster != identity.cluster) {
             return refused(Code::WrongCluster, legacy::wrong_cluster(identity.cluster));
         }
-        if let Some(later) = server.health.superseded_by().filter(|_| hello.node.is_some()) {
-            return refused(Code::WrongCluster, legacy::wrong_cluster(later));
+        if let Some(successor) = server.health.superseded_by().filter(|_| hello.node.is_some()) {
+            return refused(Code::WrongCluster, legacy::wrong_cluster(successor));
         }
+
         match hello.node {
             None if hello.purpose != Purpose::Client => {
                 return refused(
@@ -117,10 +119,10 @@ impl Serve for Server {
                     );
                 }
                 Arrival::Clone => {
-                    let why = "one of the two runs on a copied data directory";
+                    let reason = "one of the two runs on a copied data directory";
                     return refused(
                         Code::Quarantined,
-                        format!("another process is already running as node {node}: {why}"),
+                        format!("another process is already running as node {node}: {reason}"),
                     );
                 }
             },
@@ -141,7 +143,7 @@ impl Serve for Server {
             let code = if is_trusted { Code::MalformedMessage } else { Code::PermissionDenied };
             return failed(code, "only cluster nodes may send this request");
         }
-        server.answer_caller(&caller, &from, request).await.unwrap_or_else(Into::into)
+        server.handle_caller(&caller, &from, request).await.unwrap_or_else(Into::into)
     }
 
     fn tls(&self) -> Option<Tls> {
@@ -213,12 +215,12 @@ impl PeerServer {
 
     /// Refuses an administrative request from a plaintext client while access tokens exist.
     fn refuse_without_token(&self, request: &RpcRequest) -> Option<RpcResponse> {
-        let why = "access control is enabled: send this request to the HTTP API with an access token";
+        let reason = "access control is enabled: send this request to the HTTP API with an access token";
         let refusal = match request {
             RpcRequest::Propose(proposal) if !proposal.command.is_of_programs() => {
-                RpcResponse::Proposed(Err(NotCommitted::from(CodedError::new(Code::PermissionDenied, why))).into())
+                RpcResponse::Proposed(Err(NotCommitted::from(CodedError::new(Code::PermissionDenied, reason))).into())
             }
-            RpcRequest::Members(_) => failed(Code::PermissionDenied, why),
+            RpcRequest::Members(_) => failed(Code::PermissionDenied, reason),
             _ => return None,
         };
         self.view.state().access().is_on().then_some(refusal)

@@ -88,6 +88,7 @@ impl Replica {
                 (None, Some(tls)) => Connector::Migrating(settings.transport, tls.clone()),
                 (None, None) => settings.transport.into(),
             };
+
             let instance = random::unique();
             let is_new = data.identity().is_none();
             let mut identity = match data.identity() {
@@ -101,6 +102,7 @@ impl Replica {
             if !data.is_in_place() {
                 warn!(dir = %settings.data.display(), "this data directory was copied or moved; checking with the peers that it is current");
             }
+
             let listener = listen(&settings, &options).await?;
             let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster)
                 .map_err(|error| StartError::Io { what: "cannot open the snapshots".into(), error })?;
@@ -109,7 +111,8 @@ impl Replica {
             let (opened, published, writer) = open::stores(&settings, &data, &identity, &snapshots, last_ack).await?;
 
             let peer_acks = Arc::new(PeerTracker::open(data.path(), identity.cluster));
-            let (digests, diverged) = (opened.machine.digests(), Divergence::recorded(data.path()));
+            let digests = opened.machine.digests();
+            let diverged = Divergence::recorded(data.path());
             let consensus = options.consensus_runtime.filter(|_| options.database.is_none());
             let network = (connector, consensus.map(Executors::new).unwrap_or_default());
             let node = Arc::new(LocalNode::new(settings, identity, instance, network, options.database, writer, data));
@@ -144,6 +147,7 @@ impl Replica {
                 node.spawn(superseded::run(Arc::downgrade(&health), opened.membership.clone()));
             }
             node.spawn(addresses::run(Arc::downgrade(&members), opened.membership.clone(), join.clone()));
+
             let parts = Parts {
                 failure,
                 registry: prometheus::Registry::new(),
@@ -157,11 +161,12 @@ impl Replica {
                 node,
             };
             let parts = Arc::new(parts);
+
             let (weak, members) = (Arc::downgrade(&parts), Arc::downgrade(&parts.members));
             parts.node.spawn(async move {
                 // A node that has never run has acknowledged no entry.
-                let has_no_past = is_new || bootstrap && opened.membership.voters.is_empty();
-                let is_admitted = has_no_past || Members::check_rollback(&members, &opened, &join).await;
+                let has_no_history = is_new || bootstrap && opened.membership.voters.is_empty();
+                let is_admitted = has_no_history || Members::check_rollback(&members, &opened, &join).await;
                 let Some(parts) = weak.upgrade() else { return };
                 if is_admitted && !parts.health.is_halted() {
                     start_core(parts, opened, snapshots, clock, bootstrap).await;
@@ -196,21 +201,22 @@ async fn claim(
     instance: u128,
 ) -> Result<Identity, StartError> {
     // A certificate from a cluster's own CA proves that the cluster exists.
-    let enrolled = options.tls.as_ref().and_then(Tls::credentials).filter(|own| own.trust.current.is_some());
+    let enrolled =
+        options.tls.as_ref().and_then(Tls::credentials).filter(|credentials| credentials.trust.current.is_some());
     match (start, enrolled) {
         (Start::Bootstrap, None) => {}
-        (Start::Bootstrap, Some(own)) => {
+        (Start::Bootstrap, Some(credentials)) => {
             let why = format!(
                 "this node is enrolled in cluster {}, but has lost its data, and will not create a second cluster: {}",
-                own.trust.cluster,
+                credentials.trust.cluster,
                 settings.hosting().pick("run `leaseward join`", "use `Builder::peers` and `Builder::replace`")
             );
             return Err(StartError::Refused { code: Code::Quarantined.into(), why });
         }
         (Start::Join { addresses, replace }, enrolled) => {
             let founds = options.form_cluster && enrolled.is_none() && {
-                let (listener, is_voter) =
-                    (listen(settings, options).await?, settings.standing == VotingEligibility::Voter);
+                let listener = listen(settings, options).await?;
+                let is_voter = settings.standing == VotingEligibility::Voter;
                 formation::is_founder(listener, (connector, options.tls.clone()), addresses, is_voter, instance).await
             };
             if !founds {
@@ -218,11 +224,12 @@ async fn claim(
                     Some(database) => Some(attach::cluster_in(database, settings).await?),
                     None => None,
                 };
-                let joined = join::ask(settings, connector, addresses, *replace, cluster, instance).await?;
+                let joined = join::request_join(settings, connector, addresses, *replace, cluster, instance).await?;
                 return Ok(data.claim(joined.cluster, joined.node, ClusterId::of(joined.cluster).generation().0)?);
             }
         }
     }
+
     if let Some(database) = &options.database {
         attach::prepare(database).await?;
     }
@@ -238,14 +245,16 @@ async fn start_core(
     bootstrap: bool,
 ) {
     let Parts { node, view, health, forwarder, members, .. } = &*parts;
-    let (ballots, (announce, leadership)) = (Ballots::of(opened.log.word().clone()), watch::channel(None));
+    let ballots = Ballots::of(opened.log.word().clone());
+    let (announce, leadership) = watch::channel(None);
     let outgoing = Outgoing::default();
     let starter =
         LogStarter { node, view, health, snapshots: &snapshots, outgoing: &outgoing, ballots: &ballots, bootstrap };
     let (log, confirmer) = match starter.start(opened, announce).await {
         Ok(started) => started,
-        Err(why) => return (node.settings().fatal)(&why),
+        Err(reason) => return (node.settings().fatal)(&reason),
     };
+
     let time = ClusterTime::new(view.published());
     node.spawn(time.clone().follow(leadership.clone()));
     let batcher = node.executors().consensus.enter(|| Batcher::start(log.clone(), time.clone()));
@@ -256,6 +265,7 @@ async fn start_core(
     if node.database().is_some() {
         sessions.resume_after_own_term(crate::database::query_timeout(node.settings().timing));
     }
+
     if bootstrap {
         node.spawn(finish_bootstrap(Arc::downgrade(node), leadership.clone()));
     }
@@ -263,11 +273,13 @@ async fn start_core(
     health.spawn_until_halted(removal::run(Arc::downgrade(members)));
     node.spawn(divergence::run(Arc::downgrade(health)));
     forwarder.start_renewal_batches();
+
     if !view.set_core(Core { log, confirmer, batcher, time, sessions, leadership }) {
         return;
     }
     health.mark_started();
     info!(node = node.id(), "consensus started");
+
     let (node, view) = (Arc::downgrade(node), Arc::downgrade(view));
     let (health, members) = (Arc::downgrade(health), Arc::downgrade(members));
     drop(parts);

@@ -24,19 +24,19 @@ impl Replica {
         &self.parts.registry
     }
 
-    /// Replaces the results of this node's local checks, which its peers ask for.
+    /// Replaces the results of this node's local checks, which its peers request.
     #[doc(hidden)]
     pub fn set_problems(&self, problems: Vec<Problem>) {
         self.parts.health.reported().problems = Some(problems);
     }
 
-    /// Replaces the report on this node's scheduled backups, which its peers ask for.
+    /// Replaces the report on this node's scheduled backups, which its peers request.
     #[doc(hidden)]
     pub fn set_backups(&self, report: BackupReport) {
         self.parts.health.reported().backups = Some(report);
     }
 
-    /// Replaces the list of the etcd port's limits that are nearly reached, which its peers ask for.
+    /// Replaces the list of the etcd port's limits that are nearly reached, which its peers request.
     #[doc(hidden)]
     pub fn set_etcd_limits(&self, limits: Vec<String>) {
         self.parts.health.reported().etcd_limits = limits;
@@ -74,7 +74,7 @@ impl Replica {
     }
 }
 
-/// Replaces a node's latest period without a leader, which its peers ask for.
+/// Replaces a node's latest period without a leader, which its peers request.
 pub fn set_renewal_gap(replica: &Replica, gap: RenewalGap) {
     replica.parts.health.reported().renewal_gap = Some(gap);
 }

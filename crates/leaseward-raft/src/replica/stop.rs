@@ -20,9 +20,9 @@ pub(super) type Failure = watch::Receiver<Option<String>>;
 /// Makes `settings.fatal` record the first error, and ignore those that follow from it.
 pub(super) fn record_failure(settings: &mut Settings) -> Failure {
     let ((record, failure), report) = (watch::channel(None), Arc::clone(&settings.fatal));
-    settings.fatal = Arc::new(move |why| {
-        if record.send_if_modified(|first| first.is_none() && first.replace(why.to_owned()).is_none()) {
-            report(why);
+    settings.fatal = Arc::new(move |reason| {
+        if record.send_if_modified(|first| first.is_none() && first.replace(reason.to_owned()).is_none()) {
+            report(reason);
         }
     });
     failure
@@ -47,7 +47,7 @@ impl Replica {
     /// Waits for a fatal error, and returns its description. The node then stops itself. Cancel safe.
     pub async fn failed(&self) -> String {
         let mut failure = self.parts.failure.clone();
-        failure.wait_for(Option::is_some).await.ok().and_then(|why| why.clone()).unwrap_or_default()
+        failure.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone()).unwrap_or_default()
     }
 
     /// Transfers leadership to a voter that responds, if this node leads. Returns whether it did. Cancel safe.

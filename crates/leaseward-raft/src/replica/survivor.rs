@@ -54,16 +54,18 @@ impl Survivor {
         if !dir.join("identity").try_exists().map_err(io)? {
             return Err(not_a_node());
         }
+
         let data = DataDir::open(dir)?;
         let identity = data.identity().ok_or_else(not_a_node)?;
         let (Image { cluster, state, membership, .. }, _) = read_image(&data, identity).await?;
         let others = membership.nodes.into_iter().filter(|(id, _)| *id != identity.node);
         let (others, peers) = others.map(|(_, node)| (node.name.clone(), (node.peer_address, node.name))).unzip();
-        let (divergence, superseded_by) = Divergence::recorded(dir).map(|it| (it.why, it.superseded_by)).unzip();
+        let (divergence, superseded_by) =
+            Divergence::recorded(dir).map(|marker| (marker.why, marker.superseded_by)).unzip();
         Ok(Self { cluster, state, others, divergence, superseded_by: superseded_by.flatten(), peers, data })
     }
 
-    /// Returns the ID of the later generation for which the node has stood down, if it has.
+    /// Returns the ID of the later generation that superseded the node, if any.
     #[doc(hidden)]
     #[must_use]
     pub fn superseded_by(&self) -> Option<u128> {
@@ -89,14 +91,17 @@ pub(crate) async fn read_image(
     let dir = data.path();
     let io = |error| StartError::Io { what: format!("cannot read {}", dir.display()), error };
     let snapshots = Snapshots::open(&data.join("snapshots"), identity.cluster).map_err(io)?;
-    let nowhere = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-    let settings = Settings { advertise: String::new(), fatal: Arc::new(|_| ()), ..Settings::new("", dir, nowhere) };
+    let unspecified = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+    let settings =
+        Settings { advertise: String::new(), fatal: Arc::new(|_| ()), ..Settings::new("", dir, unspecified) };
     let (opened, published, store_thread) =
         open::stores(&settings, data, identity, &snapshots, LastLeaderAck::default()).await?;
+
     let applied = published.borrow().clone();
     let (position, membership) = (applied.applied.position, opened.membership.clone());
     let index = opened.log.last().map_or(0, |last| last.index).max(position.map_or(0, |at| at.index));
     let state = replay(applied, opened.log.clone()).await;
+
     let close = move || {
         opened.log.writer().close();
         drop(opened);
@@ -129,6 +134,7 @@ async fn replay(from: Published, log: LogStore) -> Result<State, StartError> {
                 why: "this node has not received any state: use another one".into(),
             });
         }
+
         for (index, entry) in (first..).zip(entries) {
             if entry.log_id.index != index {
                 return Err(unreadable(format!("the log lacks entry {index}")));

@@ -33,7 +33,7 @@ const CAUGHT_UP: u64 = APPEND_ENTRIES_MAX;
 const CAUGHT_UP_BYTES: u64 = 4 << 20;
 
 /// A working leader applies its log within this time of its election.
-const LEADER_READY_WITHIN: Duration = Duration::from_secs(2);
+const LEADER_READY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The handles of the running consensus core.
 pub(crate) struct Core {
@@ -113,7 +113,7 @@ impl NodeView {
         Arc::clone(&self.current().state)
     }
 
-    pub(crate) fn heard_leader_ago(&self) -> Option<Duration> {
+    pub(crate) fn leader_contact_age(&self) -> Option<Duration> {
         let core = self.core()?;
         let metrics = core.log.metrics();
         let metrics = metrics.borrow();
@@ -126,7 +126,7 @@ impl NodeView {
     pub(crate) fn state_age(&self) -> Option<Duration> {
         let leader = self.core()?.log.metrics().borrow().current_leader;
         // A new leader has no quorum acknowledgement yet, so its age as a follower applies.
-        let followed = self.heard_leader_ago().filter(|_| leader == Some(self.node.id()));
+        let followed = self.leader_contact_age().filter(|_| leader == Some(self.node.id()));
         if followed.is_some() {
             return followed;
         }
@@ -210,7 +210,7 @@ impl NodeView {
             && let Some(core) = self.core()
         {
             let mut leadership = core.leadership.clone();
-            timeout(LEADER_READY_WITHIN, leadership.wait_for(Option::is_some)).await.map(drop).ok();
+            timeout(LEADER_READY_TIMEOUT, leadership.wait_for(Option::is_some)).await.map(drop).ok();
         }
     }
 

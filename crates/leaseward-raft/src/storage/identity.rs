@@ -42,8 +42,8 @@ impl Backend {
     /// [`IdentityError::Io`].
     pub fn of(dir: &Path) -> Result<Self, IdentityError> {
         let path = dir.join("VERSION");
-        let found = fs::read_to_string(&path).map_err(|error| IdentityError::Io { path, error })?;
-        Ok(if found.trim() == Self::Postgres.format().trim() { Self::Postgres } else { Self::Raft })
+        let format = fs::read_to_string(&path).map_err(|error| IdentityError::Io { path, error })?;
+        Ok(if format.trim() == Self::Postgres.format().trim() { Self::Postgres } else { Self::Raft })
     }
 
     /// Returns the content of the `VERSION` file. A release without database leasing refuses format 2.
@@ -68,14 +68,14 @@ impl std::fmt::Display for Backend {
 const FILE: &str = "identity";
 
 /// The file that marks an unfinished bootstrap.
-const BEGINNING: &str = "beginning";
+const BOOTSTRAP_MARKER: &str = "beginning";
 
 const IDENTITY: Kind = Kind { name: "identity", code: 0x10, version: 1, max: 4 << 10 };
 
 /// The cluster and the node that a data directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identity {
-    /// The cluster.
+    /// The ID of the cluster that the directory belongs to.
     pub cluster: u128,
     /// The node ID. Each directory gets a new one.
     pub node: NodeId,
@@ -109,7 +109,7 @@ pub enum IdentityError {
     /// An I/O operation failed.
     #[error("{path}: {error}")]
     Io {
-        /// The file.
+        /// The path on which the operation failed.
         path: PathBuf,
         /// The I/O error.
         error: io::Error,
@@ -117,18 +117,18 @@ pub enum IdentityError {
     /// It was written by a newer version.
     #[error("{path} has format {found}; this version of leaseward reads formats up to {FORMAT}")]
     Newer {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
-        /// Its format.
+        /// The format that the directory declares.
         found: String,
     },
     /// Another process uses it.
     #[error("{0} is in use by another process")]
     Locked(PathBuf),
-    /// Its identity cannot be read.
+    /// The directory's identity cannot be read.
     #[error("{path} holds no readable identity: {error}")]
     Damaged {
-        /// The directory.
+        /// The data directory.
         path: PathBuf,
         /// The decoding error.
         error: CodecError,
@@ -234,15 +234,15 @@ impl DataDir {
     /// # Errors
     /// As [`DataDir::claim`].
     pub fn begin(&mut self, cluster: u128, node: NodeId) -> Result<Identity, IdentityError> {
-        let marked = File::create(self.path.join(BEGINNING)).and_then(|file| file.sync_all());
-        marked.map_err(|error| IdentityError::Io { path: self.path.join(BEGINNING), error })?;
+        let marked = File::create(self.path.join(BOOTSTRAP_MARKER)).and_then(|file| file.sync_all());
+        marked.map_err(|error| IdentityError::Io { path: self.path.join(BOOTSTRAP_MARKER), error })?;
         // This makes the marker's directory entry durable too.
         self.claim(cluster, node, 0)
     }
 
     fn write_claim(&self, cluster: u128, node: NodeId, generation: u16) -> io::Result<Identity> {
-        let why = b"Remembers its own place, so that a copy of this directory is noticed.\n";
-        write(&self.path, "anchor", why)?;
+        let reason = b"Remembers its own place, so that a copy of this directory is noticed.\n";
+        write(&self.path, "anchor", reason)?;
         let identity = Identity { cluster, node, generation, anchor: self.anchor()? };
         (self.sync_names)(&self.path)?;
         write(&self.path, FILE, &codec::seal(IDENTITY, &codec::encode(&identity)))?;
@@ -253,8 +253,9 @@ impl DataDir {
     /// Syncs the directory and its ancestors, because any of them may have been created along with it.
     fn sync_all_names(&self) -> io::Result<()> {
         (self.sync_names)(&self.path)?;
-        let (own, device) = (fs::canonicalize(&self.path)?, fs::metadata(&self.path)?.dev());
-        for above in own.ancestors().skip(1) {
+        let canonical = fs::canonicalize(&self.path)?;
+        let device = fs::metadata(&self.path)?.dev();
+        for above in canonical.ancestors().skip(1) {
             // Directories above a mount point belong to another file system.
             if fs::metadata(above).is_ok_and(|meta| meta.dev() != device) {
                 break;
@@ -271,7 +272,7 @@ impl DataDir {
     /// Returns whether the cluster's bootstrap is unfinished.
     #[must_use]
     pub fn is_beginning(&self) -> bool {
-        self.identity.is_some() && self.path.join(BEGINNING).exists()
+        self.identity.is_some() && self.path.join(BOOTSTRAP_MARKER).exists()
     }
 
     /// Records that the bootstrap is durable. A node that loses its log later must not bootstrap the cluster again.
@@ -279,7 +280,7 @@ impl DataDir {
     /// # Errors
     /// An I/O error; the next start repeats the call.
     pub fn has_begun(&self) -> io::Result<()> {
-        match fs::remove_file(self.path.join(BEGINNING)) {
+        match fs::remove_file(self.path.join(BOOTSTRAP_MARKER)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => (self.sync_names)(&self.path),
         }
@@ -288,8 +289,8 @@ impl DataDir {
     /// Returns whether the directory is the original: false after it was copied or restored.
     #[must_use]
     pub fn is_in_place(&self) -> bool {
-        let here = self.anchor().ok();
-        self.identity.as_ref().is_none_or(|identity| Some(identity.anchor) == here)
+        let current_anchor = self.anchor().ok();
+        self.identity.as_ref().is_none_or(|identity| Some(identity.anchor) == current_anchor)
     }
 
     fn anchor(&self) -> io::Result<(u64, u64)> {
@@ -314,8 +315,8 @@ fn check_format(path: &Path) -> Result<(), IdentityError> {
     let file = path.join("VERSION");
     let io_error = |error| IdentityError::Io { path: file.clone(), error };
     match fs::read_to_string(&file) {
-        Ok(found) if found.trim().parse::<u32>().is_ok_and(|found| found <= FORMAT) => Ok(()),
-        Ok(found) => Err(IdentityError::Newer { path: path.to_owned(), found: found.trim().to_owned() }),
+        Ok(format) if format.trim().parse::<u32>().is_ok_and(|format| format <= FORMAT) => Ok(()),
+        Ok(format) => Err(IdentityError::Newer { path: path.to_owned(), found: format.trim().to_owned() }),
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             write_durably(path, "VERSION", Backend::Raft.format().as_bytes()).map_err(io_error)
         }
@@ -331,7 +332,7 @@ pub(crate) fn write_durably(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<
 
 /// The same, but does not sync the directory.
 fn write(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    Replacement::new(&dir.join(name), Durability::Whole).write(bytes)
+    Replacement::new(&dir.join(name), Durability::Atomic).write(bytes)
 }
 
 #[cfg(test)]
@@ -355,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn an_identity_whose_name_is_not_durable_is_nobodys() {
+    fn identity_is_discarded_if_its_directory_sync_fails() {
         let base = tempfile::tempdir().unwrap();
         for good in 0.. {
             let dir = base.path().join(format!("{good}/above/data"));
@@ -364,10 +365,10 @@ mod tests {
             SYNCED.take();
             let claimed = opened.claim(1, 2, 0);
             drop(opened);
-            let found = DataDir::open(&dir).unwrap().identity().map(|identity| identity.node);
+            let stored_node = DataDir::open(&dir).unwrap().identity().map(|identity| identity.node);
             match claimed {
                 Ok(_) => {
-                    assert_eq!(found, Some(2));
+                    assert_eq!(stored_node, Some(2));
                     let synced = SYNCED.take();
                     let own = fs::canonicalize(&dir).unwrap();
                     assert!(
@@ -376,7 +377,7 @@ mod tests {
                     );
                     break;
                 }
-                Err(_) => assert_eq!(found, None, "sync {good} failed, and the next process believes it"),
+                Err(_) => assert_eq!(stored_node, None, "sync {good} failed, but the next process uses the identity"),
             }
         }
         GOOD.set(usize::MAX);
@@ -393,14 +394,14 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_is_to_begin_until_it_has_begun() {
+    fn bootstrap_marker_stays_until_bootstrap_finishes() {
         let dir = tempfile::tempdir().unwrap();
         DataDir::open(dir.path()).unwrap().begin(1, 1).unwrap();
-        let again = DataDir::open(dir.path()).unwrap();
-        assert!(again.is_beginning());
-        again.has_begun().unwrap();
-        again.has_begun().unwrap();
-        drop(again);
+        let reopened = DataDir::open(dir.path()).unwrap();
+        assert!(reopened.is_beginning());
+        reopened.has_begun().unwrap();
+        reopened.has_begun().unwrap();
+        drop(reopened);
         assert!(!DataDir::open(dir.path()).unwrap().is_beginning());
         // A node that joins a cluster does not bootstrap one.
         let other = tempfile::tempdir().unwrap();

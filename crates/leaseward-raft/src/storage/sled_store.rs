@@ -26,8 +26,8 @@ use tracing::{info, warn};
 
 use crate::codec::{self, Kind};
 use crate::limits::{
-    SLED_CACHE_BYTES, SLED_CLOSE_WITHIN, SLED_LOCK_RETRY, SLED_LOCK_WITHIN, SLED_PIECE_BYTES, SLED_VALUE_BYTES_MAX,
-    STORE_BATCH_BYTES, STORE_BATCH_RECORDS, STORE_MEASURE_EACH,
+    SLED_CACHE_BYTES, SLED_CHUNK_BYTES, SLED_CLOSE_WITHIN, SLED_LOCK_RETRY, SLED_LOCK_WITHIN, SLED_VALUE_BYTES_MAX,
+    STORE_BATCH_BYTES, STORE_BATCH_RECORDS, STORE_MEASURE_INTERVAL,
 };
 use crate::runtime::background;
 use crate::storage::sled_files::{self, Waste, remove_partial_snapshots, set_aside};
@@ -47,14 +47,14 @@ const BATCH_MANIFEST_PAGE: sled::PageId = sled::PageId::MAX - 666;
 /// The content of a record's values, once they are joined.
 type Stored = (RecordKey, Record);
 
-/// The store.
+/// A [`StateStore`] in a sled database.
 pub struct SledStore {
     dir: PathBuf,
     /// Taken only when the store is dropped.
     db: Option<sled::Db>,
     file: Option<FileId>,
-    /// How many values a record spans, where it is more than one: a lease with thousands of waiters.
-    long: BTreeMap<Vec<u8>, u8>,
+    /// How many chunks a record spans, where it is more than one: a lease with thousands of waiters.
+    chunk_counts: BTreeMap<Vec<u8>, u8>,
     /// The checksum of all pairs, or `None` if the marker's applies.
     sum: Option<Sum>,
     waste: Waste,
@@ -71,7 +71,7 @@ struct Sum {
 }
 
 impl Sum {
-    fn of(key: &[u8], value: &[u8]) -> Self {
+    fn for_entry(key: &[u8], value: &[u8]) -> Self {
         let mut hasher = blake3::Hasher::new();
         hasher.update(&(key.len() as u64).to_le_bytes()).update(key).update(value);
         let mut part = [0; size_of::<u128>()];
@@ -96,12 +96,12 @@ struct Changes {
 
 impl Changes {
     fn set(&mut self, db: &sled::Db, key: Vec<u8>, value: Option<&[u8]>) -> Result<(), Unusable> {
-        let new = value.map_or_else(Sum::default, |value| Sum::of(&key, value));
+        let new = value.map_or_else(Sum::default, |value| Sum::for_entry(&key, value));
         let old = match self.fresh.get(&key) {
             Some(old) => *old,
             None => {
                 let old = db.get(&key).map_err(|error| Unusable(error.to_string()))?;
-                old.map_or_else(Sum::default, |old| Sum::of(&key, &old))
+                old.map_or_else(Sum::default, |old| Sum::for_entry(&key, &old))
             }
         };
         self.sum.put(old, new);
@@ -130,16 +130,16 @@ impl SledStore {
         remove_partial_snapshots(dir)?;
         sled_files::remove_copies(dir);
         if let Some((_, db)) = file_id(dir).and_then(|file| parked().remove(&file)) {
-            return Ok(Self::with(dir, db));
+            return Ok(Self::from_db(dir, db));
         }
-        match open_patiently(dir) {
-            Ok(db) => Ok(Self::with(dir, db)),
+        match open_with_retries(dir) {
+            Ok(db) => Ok(Self::from_db(dir, db)),
             Err(error) if error.kind() == io::ErrorKind::StorageFull => Err(error),
             Err(why) => {
                 warn!(%why, "cannot open the state store; rebuilding it");
                 set_aside(dir)?;
                 let db = open_guarded(dir)?;
-                Ok(Self::with(dir, db))
+                Ok(Self::from_db(dir, db))
             }
         }
     }
@@ -168,9 +168,9 @@ impl SledStore {
         }
     }
 
-    fn with(dir: &Path, db: sled::Db) -> Self {
-        let (long, sum, waste, measured) = Default::default();
-        Self { dir: dir.to_owned(), db: Some(db), file: file_id(dir), long, sum, waste, measured }
+    fn from_db(dir: &Path, db: sled::Db) -> Self {
+        let (chunk_counts, sum, waste, measured) = Default::default();
+        Self { dir: dir.to_owned(), db: Some(db), file: file_id(dir), chunk_counts, sum, waste, measured }
     }
 
     fn db(&self) -> &sled::Db {
@@ -187,27 +187,27 @@ impl SledStore {
         Ok(Some((applied, Sum { hash: sum, bytes: 0 })))
     }
 
-    fn alone<T>(&self, change: impl FnOnce(&sled::Db) -> sled::Result<T>) -> Result<T, Unusable> {
-        let _alone = alone();
+    fn exclusive<T>(&self, change: impl FnOnce(&sled::Db) -> sled::Result<T>) -> Result<T, Unusable> {
+        let _guard = exclusive();
         change(self.db()).map_err(|error| Unusable(error.to_string()))
     }
 
     fn put(&mut self, changes: &mut Changes, key: &RecordKey, record: Option<&Record>) -> Result<(), Unusable> {
         let name = key_bytes(key);
         let value = record.map(|record| codec::seal(STORED, &codec::encode(&(key, record))));
-        let pieces: Vec<&[u8]> = value.iter().flat_map(|value| value.chunks(piece_bytes(value))).collect();
-        if pieces.len() > usize::from(PARTS_MAX) {
+        let chunks: Vec<&[u8]> = value.iter().flat_map(|value| value.chunks(chunk_bytes(value))).collect();
+        if chunks.len() > usize::from(PARTS_MAX) {
             return Err(Unusable(format!("{key:?} is too large")));
         }
-        for (part, piece) in (0..).zip(&pieces) {
-            changes.set(self.db(), part_key(&name, part), Some(piece))?;
+        for (part, chunk) in (0..).zip(&chunks) {
+            changes.set(self.db(), part_key(&name, part), Some(chunk))?;
         }
-        let before = self.long.remove(&name).unwrap_or(1);
-        for part in pieces.len() as u8..before {
+        let before = self.chunk_counts.remove(&name).unwrap_or(1);
+        for part in chunks.len() as u8..before {
             changes.set(self.db(), part_key(&name, part), None)?;
         }
-        if pieces.len() > 1 {
-            self.long.insert(name, pieces.len() as u8);
+        if chunks.len() > 1 {
+            self.chunk_counts.insert(name, chunks.len() as u8);
         }
         Ok(())
     }
@@ -216,7 +216,7 @@ impl SledStore {
 impl SledStore {
     /// Copies the store into new files if its own are mostly dead space.
     fn shrink(&mut self) -> Result<(), Unusable> {
-        if self.measured.is_some_and(|at| at.elapsed() < STORE_MEASURE_EACH) {
+        if self.measured.is_some_and(|at| at.elapsed() < STORE_MEASURE_INTERVAL) {
             return Ok(());
         }
         self.measured = Some(Instant::now());
@@ -252,10 +252,10 @@ impl SledStore {
 
     fn copy_to(&self, dir: &Path) -> io::Result<()> {
         crate::runtime::private::restrict_dir(dir, 0o700)?;
-        let mut copy = Self::with(dir, open_guarded(dir)?);
+        let mut copy = Self::from_db(dir, open_guarded(dir)?);
         for pair in self.db().iter() {
             let (key, value) = pair?;
-            copy.alone(|db| db.insert(key, value)).map_err(io::Error::other)?;
+            copy.exclusive(|db| db.insert(key, value)).map_err(io::Error::other)?;
         }
         copy.make_durable().map_err(io::Error::other)
     }
@@ -277,8 +277,8 @@ impl Drop for SledStore {
 type FileId = (u64, u64);
 
 fn file_id(dir: &Path) -> Option<FileId> {
-    let found = fs::metadata(dir.join("db")).ok()?;
-    Some((found.dev(), found.ino()))
+    let metadata = fs::metadata(dir.join("db")).ok()?;
+    Some((metadata.dev(), metadata.ino()))
 }
 
 /// Writes all of sled's buffers to its file, as `Db::flush` does, but without sled's process-wide lock.
@@ -310,20 +310,20 @@ fn parked() -> MutexGuard<'static, BTreeMap<FileId, (PathBuf, sled::Db)>> {
 }
 
 /// Serialises opening and changing the stores of this process, which share one lock inside sled. Never flush under it.
-fn alone() -> MutexGuard<'static, ()> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    ALONE.lock().unwrap_or_else(PoisonError::into_inner)
+fn exclusive() -> MutexGuard<'static, ()> {
+    static EXCLUSIVE: Mutex<()> = Mutex::new(());
+    EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Parts of one record. With a larger one the store is of no use, and the state is made from a snapshot and the log.
+/// The most parts of one record. A larger record makes the store unusable, so the state is loaded from a snapshot.
 const PARTS_MAX: u8 = 128;
 
-/// The maximum total size of those parts.
+/// The maximum total size of a record's parts.
 const STORED_BYTES_MAX: usize = PARTS_MAX as usize * SLED_VALUE_BYTES_MAX;
 
 /// Returns the size of the values into which a record is split. Only a very large record needs larger ones.
-fn piece_bytes(record: &[u8]) -> usize {
-    record.len().div_ceil(PARTS_MAX.into()).clamp(SLED_PIECE_BYTES, SLED_VALUE_BYTES_MAX)
+fn chunk_bytes(record: &[u8]) -> usize {
+    record.len().div_ceil(PARTS_MAX.into()).clamp(SLED_CHUNK_BYTES, SLED_VALUE_BYTES_MAX)
 }
 
 /// Takes the records of one batch, which is limited by their number and their size.
@@ -354,6 +354,8 @@ fn key_bytes(key: &RecordKey) -> Vec<u8> {
             out.push(0);
         }
     };
+
+    // The kind bytes are stored on disk, so they must not change. Kind 0 belongs to `APPLIED_KEY`.
     match key {
         RecordKey::Meta => text(1, &[]),
         RecordKey::Machine(name) => text(2, &[name.as_str()]),
@@ -420,56 +422,60 @@ impl SledStore {
     /// Starts with an empty database, and keeps the damaged one for inspection.
     fn start_empty(&mut self) -> io::Result<()> {
         set_aside(&self.dir)?;
-        let anew = Self::with(&self.dir, open_guarded(&self.dir)?);
+        let empty_store = Self::from_db(&self.dir, open_guarded(&self.dir)?);
         // The old database is parked: its threads keep running, on files that have been renamed.
-        drop(std::mem::replace(self, anew));
+        drop(std::mem::replace(self, empty_store));
         Ok(())
     }
 
     fn read(&mut self) -> Result<Loaded, Unusable> {
-        let unusable = |what: &dyn std::fmt::Display| Unusable(what.to_string());
-        let Some((applied, noted)) = self.marker()? else {
+        let unusable = |cause: &dyn std::fmt::Display| Unusable(cause.to_string());
+        let Some((applied, recorded_sum)) = self.marker()? else {
             // Remove what an interrupted large change or replacement left, so that it does not mix with later writes.
             if !self.db().is_empty() {
                 // The caller replaces an empty store anyway, and a full disk is not corruption.
-                if let Err(error) = self.alone(|db| db.clear()) {
+                if let Err(error) = self.exclusive(|db| db.clear()) {
                     warn!(%error, "cannot clear an incomplete write from the state store until it is rebuilt");
                 }
-                self.long.clear();
+                self.chunk_counts.clear();
             }
             return Ok(None);
         };
+
         let mut records = Vec::new();
-        let mut whole: Vec<u8> = Vec::new();
+        let mut assembled: Vec<u8> = Vec::new();
         let mut name: Vec<u8> = Vec::new();
         let mut sum = Sum::default();
-        self.long.clear();
-        let finish = |whole: &mut Vec<u8>, records: &mut Vec<_>| -> Result<(), Unusable> {
-            if !whole.is_empty() {
-                let stored: Stored = codec::open(STORED, whole)
+        self.chunk_counts.clear();
+        let finish = |assembled: &mut Vec<u8>, records: &mut Vec<_>| -> Result<(), Unusable> {
+            if !assembled.is_empty() {
+                let stored: Stored = codec::open(STORED, assembled)
                     .and_then(|bytes| codec::decode(STORED.name, bytes))
                     .map_err(|error| unusable(&error))?;
                 records.push(stored);
-                whole.clear();
+                assembled.clear();
             }
             Ok(())
         };
+
+        // The range skips the applied marker. A record's parts are adjacent: their keys differ only in the last byte.
         for pair in self.db().range::<&[u8], _>(&[1_u8][..]..) {
             let (key, value) = pair.map_err(|error| unusable(&error))?;
-            let (_, this) = key.split_last().ok_or_else(|| unusable(&"an empty key"))?;
-            if this != name {
-                finish(&mut whole, &mut records)?;
-                name = this.to_vec();
+            let (_, record_name) = key.split_last().ok_or_else(|| unusable(&"an empty key"))?;
+            if record_name != name {
+                finish(&mut assembled, &mut records)?;
+                name = record_name.to_vec();
             }
             let part = key[key.len() - 1];
             if part > 0 {
-                self.long.insert(this.to_vec(), part + 1);
+                self.chunk_counts.insert(record_name.to_vec(), part + 1);
             }
-            whole.extend_from_slice(&value);
-            sum.put(Sum::default(), Sum::of(&key, &value));
+            assembled.extend_from_slice(&value);
+            sum.put(Sum::default(), Sum::for_entry(&key, &value));
         }
-        finish(&mut whole, &mut records)?;
-        if noted.hash != sum.hash {
+        finish(&mut assembled, &mut records)?;
+
+        if recorded_sum.hash != sum.hash {
             return Err(unusable(&"the records do not match the store's checksum"));
         }
         self.sum = Some(sum);
@@ -486,13 +492,13 @@ impl StateStore for SledStore {
     fn load(&mut self) -> Result<Loaded, Unusable> {
         // sled may report a corrupt page by panicking, even long after opening.
         let read = catch_unwind(AssertUnwindSafe(|| self.read()));
-        let why = match read.unwrap_or_else(|_| Err(Unusable("sled panicked while reading".into()))) {
-            Err(why) => why,
-            found => return found,
+        let reason = match read.unwrap_or_else(|_| Err(Unusable("sled panicked while reading".into()))) {
+            Err(reason) => reason,
+            result => return result,
         };
         // A later write to this database would hit the same corruption.
-        self.start_empty().map_err(|error| Unusable(format!("{why}; cannot create a new store: {error}")))?;
-        Err(why)
+        self.start_empty().map_err(|error| Unusable(format!("{reason}; cannot create a new store: {error}")))?;
+        Err(reason)
     }
 
     fn write(&mut self, changes: &[Change], applied: &AppliedTo) -> Result<(), Unusable> {
@@ -505,24 +511,24 @@ impl StateStore for SledStore {
             None => self.marker()?.map_or_else(Sum::default, |(_, sum)| sum),
         };
         let mut changes = changes.peekable();
-        let mut piece = next_batch(&mut changes);
+        let mut pending = next_batch(&mut changes);
         if changes.peek().is_some() {
             // Without the marker the store counts as empty, so after a crash here the node loads a snapshot.
-            self.alone(|db| db.remove(APPLIED_KEY))?;
+            self.exclusive(|db| db.remove(APPLIED_KEY))?;
         }
 
         loop {
-            let mut some = Changes { sum, ..Changes::default() };
-            for (key, record) in &piece {
-                self.put(&mut some, key, record.as_ref())?;
+            let mut staged = Changes { sum, ..Changes::default() };
+            for (key, record) in &pending {
+                self.put(&mut staged, key, record.as_ref())?;
             }
-            piece = next_batch(&mut changes);
-            if piece.is_empty() {
-                some.mark(applied);
+            pending = next_batch(&mut changes);
+            if pending.is_empty() {
+                staged.mark(applied);
             }
-            sum = some.sum;
-            self.alone(|db| db.apply_batch(some.batch))?;
-            if piece.is_empty() {
+            sum = staged.sum;
+            self.exclusive(|db| db.apply_batch(staged.batch))?;
+            if pending.is_empty() {
                 break;
             }
         }
@@ -540,7 +546,7 @@ impl StateStore for SledStore {
         applied: &AppliedTo,
     ) -> Result<(), Unusable> {
         // Without the marker the store counts as empty, so a crash here exposes no partial state.
-        self.alone(|db| db.remove(APPLIED_KEY))?;
+        self.exclusive(|db| db.remove(APPLIED_KEY))?;
         self.make_durable()?;
         // Damage in the files of an earlier run can hide records from `clear`, and they would reappear later.
         if self.db().was_recovered()
@@ -548,24 +554,24 @@ impl StateStore for SledStore {
         {
             warn!(%error, "cannot replace the files of the state store; clearing them instead");
         }
-        self.alone(|db| db.clear())?;
-        self.long.clear();
+        self.exclusive(|db| db.clear())?;
+        self.chunk_counts.clear();
         self.sum = None;
 
         let (mut sum, mut records) = (Sum::default(), records.peekable());
         while records.peek().is_some() {
-            let mut some = Changes { sum, ..Changes::default() };
+            let mut staged = Changes { sum, ..Changes::default() };
             for (key, record) in &next_batch(&mut records) {
-                self.put(&mut some, key, Some(record))?;
+                self.put(&mut staged, key, Some(record))?;
             }
-            sum = some.sum;
-            self.alone(|db| db.apply_batch(some.batch))?;
+            sum = staged.sum;
+            self.exclusive(|db| db.apply_batch(staged.batch))?;
         }
 
         self.make_durable()?;
         let mut last = Changes { sum, ..Changes::default() };
         last.mark(applied);
-        self.alone(|db| db.apply_batch(last.batch))?;
+        self.exclusive(|db| db.apply_batch(last.batch))?;
         self.sum = Some(sum);
         self.make_durable()
     }
@@ -579,7 +585,7 @@ impl StateStore for SledStore {
 
 /// Retries until an earlier handle in this process releases sled's lock: its threads end shortly after the drop. No
 /// other process can hold that lock, because the whole data directory is locked.
-fn open_patiently(dir: &Path) -> io::Result<sled::Db> {
+fn open_with_retries(dir: &Path) -> io::Result<sled::Db> {
     let mut waited = Duration::ZERO;
     loop {
         match open_guarded(dir) {
@@ -602,7 +608,7 @@ fn open_guarded(dir: &Path) -> io::Result<sled::Db> {
     // panicking.
     let open = move || {
         background::yield_to_commits();
-        let _alone = alone();
+        let _guard = exclusive();
         config.open()
     };
     match std::thread::Builder::new().name("state-open".into()).spawn(open)?.join() {

@@ -63,8 +63,8 @@ impl SnapshotError {
     /// Returns whether the disk was full.
     #[must_use]
     pub fn is_for_room(&self) -> bool {
-        let no_room = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
-        matches!(self, Self::Io(error) if no_room.contains(&error.kind()))
+        let no_space = [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded];
+        matches!(self, Self::Io(error) if no_space.contains(&error.kind()))
     }
 }
 
@@ -117,20 +117,21 @@ impl Snapshots {
     /// # Errors
     /// [`SnapshotError::Io`]. The older snapshots then remain, and the partial file is deleted.
     pub fn write(&self, state: &State, applied: &AppliedTo) -> Result<SnapshotFile, SnapshotError> {
-        let written = self.write_whole(state, applied);
+        let written = self.write_file(state, applied);
         if written.is_err() {
             self.remove_partial().ok();
         }
         written
     }
 
-    fn write_whole(&self, state: &State, applied: &AppliedTo) -> Result<SnapshotFile, SnapshotError> {
+    fn write_file(&self, state: &State, applied: &AppliedTo) -> Result<SnapshotFile, SnapshotError> {
         let temporary = self.temporary();
         let file = File::create(&temporary)?;
         let mut out = BufWriter::with_capacity(1 << 20, file);
         let head =
             SnapshotHead { cluster: self.cluster, applied: applied.clone(), records: state.keys().count() as u64 };
         out.write_all(&codec::seal(HEAD, &codec::encode(&head)))?;
+
         let mut unsynced = 0;
         for record in state.records() {
             let sealed = codec::seal(RECORD, &codec::encode(&record));
@@ -141,6 +142,7 @@ impl Snapshots {
                 unsynced = 0;
             }
         }
+
         out.write_all(&codec::seal(END, &codec::encode(&head.records)))?;
         let file = out.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.sync_all()?;
@@ -294,6 +296,7 @@ impl Snapshots {
         if head.cluster != self.cluster {
             return Err(SnapshotError::Unfit(format!("it belongs to cluster {:032x}", head.cluster)));
         }
+
         for _ in 0..head.records {
             visit(&read_envelope(&mut from, RECORD)?)?;
         }
@@ -359,8 +362,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let at = |index| AppliedTo { position: Some(LogPosition { term: 1, node: 1, index }), ..AppliedTo::default() };
         let newest = |snapshots: &Snapshots| {
-            let found = snapshots.newest_head().unwrap();
-            found.and_then(|(_, head)| head.applied.position).map(|position| position.index)
+            let newest_head = snapshots.newest_head().unwrap();
+            newest_head.and_then(|(_, head)| head.applied.position).map(|position| position.index)
         };
         let snapshots = Snapshots::open(dir.path(), 5).unwrap();
         snapshots.write(&State::default(), &at(3)).unwrap();

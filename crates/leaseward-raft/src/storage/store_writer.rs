@@ -4,8 +4,8 @@
 //! - After each write, the store holds the state as of one log entry.
 //! - The more records have changed, the longer a write waits, so the store takes little CPU time from commits. It is
 //!   only a cache: after a crash, the snapshot and the log supply the rest.
-//! - A load that changes most of the state between two writes postpones them until it ends. Snapshots would outdate each
-//!   write within seconds, and the state as last written would be a second copy in memory.
+//! - A load that changes most of the state between two writes postpones them until it ends. Snapshots would outdate
+//!   each write within seconds, and the state as last written would be a second copy in memory.
 //! - Changes to credentials never wait longer than the minimum, because a restarted node authenticates callers from the
 //!   store until it has replayed its log.
 
@@ -15,7 +15,7 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use leaseward_state::State;
-use leaseward_state::internal::records_about;
+use leaseward_state::internal::estimated_records;
 use leaseward_state::record::RecordKey;
 use tokio::time::Instant;
 use tracing::error;
@@ -133,6 +133,7 @@ impl Shared {
                 }
             };
         }
+
         // A very large write would hold up a shutdown for longer than the replay holds up the next start.
         let is_last = inbox.is_closed;
         inbox.pending.take().filter(|pending| !is_last || pending.delay() < STORE_DELAY_MAX)
@@ -154,7 +155,7 @@ impl Pending {
             |key: &RecordKey| matches!(key, RecordKey::Access | RecordKey::Tls | RecordKey::Enrolment(_));
         let is_urgent = was_urgent || touched.iter().flatten().any(is_credential);
 
-        let records = records_about(&state);
+        let records = estimated_records(&state);
         let dirty = match (dirty, touched) {
             (_, None) if records > STORE_BACKLOG_RECORDS_MAX => Dirty::Outdated,
             (_, None) => Dirty::All,
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_came_and_went_is_not_written() {
+    fn record_created_and_deleted_is_not_written() {
         let mut state = State::default();
         apply(&mut state, open());
         apply(&mut state, Command::EndSession { session: SessionId(1) });

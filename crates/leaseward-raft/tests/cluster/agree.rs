@@ -14,19 +14,19 @@ use crate::nodes::{Cluster, WAIT_MAX, acquire, eventually, free_address, open, o
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn three_nodes_agree_and_a_follower_forwards() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::new(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let session = open_session(cluster.node(follower), 60_000).await;
     assert!(matches!(acquire(cluster.node(follower), session, "a").await, Reply::Granted { .. }));
     let read = cluster.node((leader + 2) % 3).read().await.expect("readable");
     assert!(read.state.token(&LeaseName::new("a").expect("a name")).is_some(), "a read anywhere sees the grant");
-    read.state.check_invariants().expect("whole");
+    read.state.check_invariants().expect("intact");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_request_in_flight_while_the_leader_dies_is_applied_exactly_once() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::new(3).await;
     for round in 0..3 {
         let leader = cluster.leader().await;
         let follower = (leader + 1) % 3;
@@ -42,19 +42,19 @@ async fn a_request_in_flight_while_the_leader_dies_is_applied_exactly_once() {
         cluster.stop(leader).await;
         let committed = timeout(WAIT_MAX, in_flight).await.expect("in time").expect("no panic").expect("committed");
         println!("answered {:?} after the leader's death", began.elapsed());
-        let again = node.propose(request).await.expect("committed");
-        assert_eq!(again, committed, "the same request is the same answer, under the same revision");
+        let retried = node.propose(request).await.expect("committed");
+        assert_eq!(retried, committed, "a retry gets the same reply and revision");
         let after = node.read().await.expect("readable").state.sessions().count();
         assert_eq!(after, before + 1, "applied once");
         cluster.start(leader).await;
-        let back = cluster.node(leader).clone();
-        timeout(WAIT_MAX, back.ready()).await.expect("it comes back");
+        let restarted = cluster.node(leader).clone();
+        timeout(WAIT_MAX, restarted.ready()).await.expect("it comes back");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_handed_over_while_others_write_without_a_pause() {
-    let cluster = Cluster::of(3).await;
+async fn leadership_transfers_under_continuous_writes() {
+    let cluster = Cluster::new(3).await;
     let leader = cluster.leader().await;
     let node = cluster.node(leader);
     let writer = async |_| {
@@ -66,28 +66,28 @@ async fn leadership_is_handed_over_while_others_write_without_a_pause() {
         node.ask_self(RpcRequest::Members(MemberChange::Transfer(None))).await
     };
     tokio::select! {
-        _ = writers => unreachable!("they write on"),
-        answer = timeout(WAIT_MAX, handed_over) => assert_eq!(answer.expect("in time"), RpcResponse::Done),
+        _ = writers => unreachable!("the writers never finish"),
+        response = timeout(WAIT_MAX, handed_over) => assert_eq!(response.expect("in time"), RpcResponse::Done),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_handed_over_and_a_voter_whose_disk_is_gone_is_replaced() {
-    let mut cluster = Cluster::of(3).await;
+async fn leadership_transfers_and_a_voter_with_a_lost_disk_is_replaced() {
+    let mut cluster = Cluster::new(3).await;
     let leader = cluster.leader().await;
     let began = Instant::now();
-    let answer = cluster.node(leader).ask_self(RpcRequest::Members(MemberChange::Transfer(None))).await;
-    println!("handed over in {:?}: {answer:?}", began.elapsed());
+    let response = cluster.node(leader).ask_self(RpcRequest::Members(MemberChange::Transfer(None))).await;
+    println!("handed over in {:?}: {response:?}", began.elapsed());
     eventually("another one leads", || cluster.live().any(|(i, node)| i != leader && node.leading().is_some())).await;
 
     let leader = cluster.leader().await;
     let lost = (leader + 1) % 3;
     let old_id = cluster.node(lost).node();
     // A copy of the node's settings: a healthy node must not be replaced by one with an empty disk.
-    let mut double = cluster.settings(lost);
-    (double.data, double.listen) = (cluster.dir.path().join("double"), free_address());
+    let mut duplicate = cluster.settings(lost);
+    (duplicate.data, duplicate.listen) = (cluster.dir.path().join("double"), free_address());
     let addresses = vec![cluster.addresses[leader].to_string()];
-    let refused = Replica::start(double, Start::Join { addresses, replace: true }).await.err().expect("refused");
+    let refused = Replica::start(duplicate, Start::Join { addresses, replace: true }).await.err().expect("refused");
     assert!(refused.code() == "LW0608" && refused.to_string().contains("is still running"), "{refused}");
     cluster.stop(lost).await;
     std::fs::remove_dir_all(cluster.settings(lost).data).expect("removed");
@@ -111,47 +111,48 @@ async fn leadership_is_handed_over_and_a_voter_whose_disk_is_gone_is_replaced() 
 /// Otherwise it would keep callers waiting for entries that never arrive, and serve an outdated state.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_detects_its_removal_and_refuses_clients() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::new(3).await;
     let leader = cluster.leader().await;
-    let (removed, stays) = ((leader + 1) % 3, (leader + 2) % 3);
-    let ask = RpcRequest::Members(MemberChange::Remove(cluster.node(removed).node()));
-    assert_eq!(cluster.node(leader).ask_self(ask).await, RpcResponse::Done);
-    let why = || cluster.node(removed).status().quarantined;
-    eventually("it learns that", || why().is_some_and(|why| why.contains("was removed"))).await;
+    let (removed, remaining) = ((leader + 1) % 3, (leader + 2) % 3);
+    let request = RpcRequest::Members(MemberChange::Remove(cluster.node(removed).node()));
+    assert_eq!(cluster.node(leader).ask_self(request).await, RpcResponse::Done);
+    let reason = || cluster.node(removed).status().quarantined;
+    eventually("it learns that", || reason().is_some_and(|reason| reason.contains("was removed"))).await;
     for code in [
-        cluster.node(removed).propose(open(60_000)).await.expect_err("it answers nobody").to_string(),
-        cluster.node(removed).read().await.expect_err("it answers nobody").to_string(),
+        cluster.node(removed).propose(open(60_000)).await.expect_err("a removed node refuses clients").to_string(),
+        cluster.node(removed).read().await.expect_err("a removed node refuses clients").to_string(),
     ] {
         assert!(code.contains("LW0603"), "{code}");
     }
-    let answer = cluster.node(removed).ask_self(RpcRequest::ReadPoint).await;
-    assert!(matches!(&answer, RpcResponse::Failed { code, .. } if code == "LW0603"), "{answer:?}");
-    for node in [leader, stays] {
+    let response = cluster.node(removed).ask_self(RpcRequest::ReadPoint).await;
+    assert!(matches!(&response, RpcResponse::Failed { code, .. } if code == "LW0603"), "{response:?}");
+    for node in [leader, remaining] {
         open_session(cluster.node(node), 60_000).await;
         assert_eq!(cluster.node(node).status().quarantined, None);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn entries_that_would_leave_a_hole_or_that_a_later_leader_wrote_are_refused() {
-    let cluster = Cluster::of(3).await;
+async fn append_with_a_gap_or_a_later_term_is_refused() {
+    let cluster = Cluster::new(3).await;
     let leader = cluster.node(cluster.leader().await).status();
     let follower = cluster.live().map(|(_, node)| node).find(|node| node.node() != leader.node).expect("two are");
     let (term, node) = (leader.term, leader.node);
     let at = |term, index| LogPosition { term, node, index };
-    for (previous, position, said) in
+    for (previous, position, expected) in
         [(None, at(term, 1_000), "do not follow"), (Some(at(term, 999)), at(term + 1, 1_000), "a later leader")]
     {
         let entries = vec![Entry { position, payload: Payload::Blank }];
-        let ask = RpcRequest::Append { vote: Vote { term, node, committed: true }, previous, entries, committed: None };
-        let answer = follower.ask_self(ask).await;
-        assert!(matches!(&answer, RpcResponse::Failed { why, .. } if why.contains(said)), "{answer:?}");
+        let request =
+            RpcRequest::Append { vote: Vote { term, node, committed: true }, previous, entries, committed: None };
+        let response = follower.ask_self(request).await;
+        assert!(matches!(&response, RpcResponse::Failed { why, .. } if why.contains(expected)), "{response:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_contact_alone_does_not_make_a_followers_state_fresh() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::new(3).await;
     let leader = cluster.leader().await;
     let (NodeStatus { term, node, .. }, follower) = (cluster.node(leader).status(), (leader + 1) % 3);
     eventually("it has heard its leader", || cluster.node(follower).state_age().is_some()).await;
@@ -161,9 +162,9 @@ async fn leader_contact_alone_does_not_make_a_followers_state_fresh() {
     let (follower, old) = (cluster.node(follower), Some(Duration::from_millis(200)));
     eventually("its state grows old", || follower.state_age() >= old).await;
     let vote = Vote { term, node, committed: true };
-    let answer =
+    let response =
         follower.ask_self(RpcRequest::Append { vote, previous: None, entries: Vec::new(), committed: None }).await;
-    assert_eq!(answer, RpcResponse::Appended(Appended::Success));
+    assert_eq!(response, RpcResponse::Appended(Appended::Success));
     assert!(follower.state_age() >= old, "{:?}", follower.state_age());
 }
 
@@ -171,9 +172,9 @@ mod timed {
     use super::*;
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_session_lives_while_it_is_renewed_and_ends_exactly_when_it_is_not() {
+    async fn session_expires_on_time_once_renewals_stop() {
         const TTL: Duration = Duration::from_secs(2);
-        let cluster = Cluster::of(3).await;
+        let cluster = Cluster::new(3).await;
         let leader = cluster.leader().await;
         let node = cluster.node(leader).clone();
         let session = open_session(&node, TTL.as_millis() as u64).await;
@@ -189,10 +190,10 @@ mod timed {
         timeout(WAIT_MAX, published.wait_for(|p| p.state.session(session).is_none()))
             .await
             .expect("it ends")
-            .expect("on");
-        let lived = sent.elapsed();
-        assert!(lived >= TTL, "it ended {lived:?} after its last renewal, before its time");
-        println!("overshoot {:?}", lived - TTL);
+            .expect("still running");
+        let lifetime = sent.elapsed();
+        assert!(lifetime >= TTL, "it ended {lifetime:?} after its last renewal, before its time");
+        println!("overshoot {:?}", lifetime - TTL);
         assert!(matches!(node.renew(vec![renewal]).await.expect("it leads")[0], Renewed::Over));
     }
 
@@ -201,16 +202,16 @@ mod timed {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn new_leader_expires_no_session_early() {
         const TTL: Duration = Duration::from_millis(1_000);
-        let mut cluster = Cluster::of(3).await;
+        let mut cluster = Cluster::new(3).await;
         for round in 0..5 {
             let leader = cluster.leader().await;
             // All voters have an older acknowledgement time, so what follows must be recorded too.
             cluster.node(leader).read().await.expect("readable");
             sleep(TTL * 4 / 10).await;
-            let asked = Instant::now();
+            let requested_at = Instant::now();
             let session = open_session(cluster.node(leader), TTL.as_millis() as u64).await;
             // The session is either only opened or also renewed, and its TTL has either just begun or nearly passed.
-            let mut sent = asked;
+            let mut sent = requested_at;
             if round % 2 == 1 {
                 sleep(TTL * 4 / 10).await;
                 let renewal = Renewal { session, known: Revision(0) };
@@ -221,20 +222,20 @@ mod timed {
             if round > 2 {
                 sleep(TTL * 7 / 10).await;
             }
-            let (led, died) = (cluster.node(leader).leading().is_some(), Instant::now());
+            let (was_leader, stopped_at) = (cluster.node(leader).leading().is_some(), Instant::now());
             cluster.stop(leader).await;
             let next = cluster.leader().await;
             let mut published = cluster.node(next).published();
-            let over = published.wait_for(|p| p.state.session(session).is_none());
-            timeout(WAIT_MAX, over).await.expect("it ends").expect("on");
-            let (lived, listened) = (sent.elapsed(), died.elapsed());
-            println!("round {round}: it ended {lived:?} after its renewal, {listened:?} after the leader's end");
+            let expired = published.wait_for(|p| p.state.session(session).is_none());
+            timeout(WAIT_MAX, expired).await.expect("it ends").expect("still running");
+            let (lifetime, since_stop) = (sent.elapsed(), stopped_at.elapsed());
+            println!("round {round}: it ended {lifetime:?} after its renewal, {since_stop:?} after the leader's end");
             // The holder's validity under rule R1.
-            assert!(lived >= TTL.mul_f64(0.999 / 1.001), "rule R4: it ended {lived:?} after its last renewal");
+            assert!(lifetime >= TTL.mul_f64(0.999 / 1.001), "rule R4: it ended {lifetime:?} after its last renewal");
             // On a busy machine, the leadership may have changed by then.
             assert!(
-                !led || listened >= TTL / 2,
-                "rule R4: it ended {listened:?} after the leader, before anybody could be heard"
+                !was_leader || since_stop >= TTL / 2,
+                "rule R4: it ended {since_stop:?} after the leader, before a client could renew"
             );
             cluster.start(leader).await;
             let new = cluster.node(next).node();
@@ -245,7 +246,7 @@ mod timed {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn command_that_no_node_could_decode_stays_out_of_the_log() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::new(3).await;
     let leader = cluster.node(cluster.leader().await);
     let mut command = open(60_000).command;
     for depth in 1..20 {

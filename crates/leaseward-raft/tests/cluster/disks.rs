@@ -12,7 +12,7 @@ use crate::nodes::{Cluster, WAIT_MAX, acquire, eventually, free_address, open, o
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn everything_survives_a_restart_of_all_nodes_and_logs_are_purged() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::new(3).await;
     let leader = cluster.leader().await;
     let session = open_session(cluster.node(leader), 3_600_000).await;
     for i in 0..400 {
@@ -31,11 +31,11 @@ async fn everything_survives_a_restart_of_all_nodes_and_logs_are_purged() {
     let state = cluster.node(leader).read().await.expect("readable").state;
     assert!(state.revision() >= before);
     assert_eq!(state.leases().count(), 400);
-    state.check_invariants().expect("whole");
+    state.check_invariants().expect("intact");
 }
 
 /// Long election timeouts, so that a slow disk causes no election.
-fn unhurried(settings: &mut Settings) {
+fn long_election_timeouts(settings: &mut Settings) {
     (settings.timing.election_min, settings.timing.election_max) = (WAIT_MAX / 5, WAIT_MAX / 4);
 }
 
@@ -50,12 +50,12 @@ const LOG_BYTES_AT_MOST: u64 = 3 << 20;
 
 /// Defines servers with long environments until so many bytes were written. Returns how many there are then.
 async fn fill(node: &Replica, from: usize, bytes: usize) -> usize {
-    const EACH: usize = 32 << 10;
-    let upto = from + bytes / EACH;
-    for i in from..upto {
-        put_server(node, &format!("s{i}"), EACH).await;
+    const ENTRY_BYTES: usize = 32 << 10;
+    let end = from + bytes / ENTRY_BYTES;
+    for i in from..end {
+        put_server(node, &format!("s{i}"), ENTRY_BYTES).await;
     }
-    upto
+    end
 }
 
 fn log_bytes(cluster: &Cluster, i: usize) -> u64 {
@@ -91,7 +91,7 @@ async fn a_log_is_purged_by_its_bytes_and_nothing_is_lost() {
         let state = cluster.node(i).read().await.expect("readable").state;
         assert!(state.revision() >= before);
         assert_eq!(state.servers().count(), servers, "n{i}");
-        state.check_invariants().expect("whole");
+        state.check_invariants().expect("intact");
     }
     let session = open_session(cluster.node(leader), 3_600_000).await;
     assert!(matches!(acquire(cluster.node(leader), session, "after").await, Reply::Granted { .. }));
@@ -99,7 +99,7 @@ async fn a_log_is_purged_by_its_bytes_and_nothing_is_lost() {
 
 /// A node takes snapshots even if no single run of it writes enough to trigger one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_log_is_purged_however_often_its_node_is_started_again() {
+async fn log_is_purged_despite_frequent_restarts() {
     let mut cluster = Cluster::with(1, purged_early).await;
     let mut servers = 0;
     for _ in 0..4 {
@@ -143,19 +143,19 @@ async fn a_damaged_or_deleted_snapshot_is_rebuilt_for_a_new_node() {
 }
 
 /// Copies another node's snapshots to a stopped node, as if it had just received them.
-fn give_snapshots(cluster: &Cluster, from: usize, to: usize) {
+fn copy_snapshots(cluster: &Cluster, from: usize, to: usize) {
     let snapshots = |i: usize| cluster.settings(i).data.join("snapshots");
     // The source may be writing its next snapshot, so a file may be deleted or renamed during the copy.
     let copy = |file: std::io::Result<std::fs::DirEntry>| {
         file.and_then(|file| std::fs::copy(file.path(), snapshots(to).join(file.file_name()))).is_ok()
     };
-    let whole = (0..100).any(|_| std::fs::read_dir(snapshots(from)).expect("readable").all(copy));
-    assert!(whole, "they cannot be copied");
+    let is_copied = (0..100).any(|_| std::fs::read_dir(snapshots(from)).expect("readable").all(copy));
+    assert!(is_copied, "they cannot be copied");
 }
 
 /// The power fails just after the leader's snapshot got its final name, before the rest of the installation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_snapshot_that_was_not_installed_to_its_end_is_installed_at_the_next_start() {
+async fn interrupted_snapshot_install_finishes_at_the_next_start() {
     let mut cluster = Cluster::with(3, purged_early).await;
     let leader = cluster.leader().await;
     let mut servers = fill(cluster.node(leader), 0, 128 << 10).await;
@@ -168,7 +168,7 @@ async fn a_snapshot_that_was_not_installed_to_its_end_is_installed_at_the_next_s
     }
     // More than the log keeps behind a snapshot, so the victim cannot catch up from the log alone.
     servers = fill(cluster.node(leader), servers, 512 << 10).await;
-    give_snapshots(&cluster, leader, victim);
+    copy_snapshots(&cluster, leader, victim);
     cluster.start(victim).await;
     let last = cluster.node(leader).status().last_index;
     eventually("it follows", || cluster.node(victim).status().applied_index >= last).await;
@@ -184,7 +184,7 @@ async fn a_snapshot_that_was_not_installed_to_its_end_is_installed_at_the_next_s
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restored_data_directory_is_detected_and_quarantined() {
-    let mut cluster = Cluster::of(3).await;
+    let mut cluster = Cluster::new(3).await;
     let leader = cluster.leader().await;
     let victim = (leader + 1) % 3;
     let data = cluster.settings(victim).data;
@@ -207,12 +207,12 @@ async fn restored_data_directory_is_detected_and_quarantined() {
     copy_tree(&backup, &data);
     cluster.start(victim).await;
     eventually("it is quarantined", || cluster.node(victim).status().quarantined.is_some()).await;
-    assert!(timeout(Duration::from_millis(500), cluster.node(victim).ready()).await.is_err(), "it takes no part");
+    assert!(timeout(Duration::from_millis(500), cluster.node(victim).ready()).await.is_err(), "it stays quarantined");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_only_voter_is_recognised_by_its_standby_when_it_is_restored() {
-    let mut cluster = Cluster::of(1).await;
+async fn standby_detects_a_rollback_of_the_sole_voter() {
+    let mut cluster = Cluster::new(1).await;
     cluster.addresses.push(free_address());
     cluster.nodes.push(None);
     cluster.start(1).await;
@@ -244,27 +244,27 @@ async fn the_only_voter_is_recognised_by_its_standby_when_it_is_restored() {
 
 /// Its log still has the entry that named five voters, though a snapshot has taken that entry's place.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_waits_for_no_voters_that_a_snapshot_says_are_gone() {
+async fn node_does_not_wait_for_voters_removed_in_a_snapshot() {
     let mut cluster = Cluster::with(5, purged_early).await;
     let leader = cluster.leader().await;
     let [victim, other, fourth, fifth] = [1, 2, 3, 4].map(|i| (leader + i) % 5);
     let behind = cluster.node(leader).status().last_index;
     eventually("it follows", || cluster.node(victim).status().applied_index >= behind).await;
     cluster.stop(victim).await;
-    for gone in [fourth, fifth] {
-        let (id, began) = (cluster.node(gone).node(), Instant::now());
+    for departed in [fourth, fifth] {
+        let (id, began) = (cluster.node(departed).node(), Instant::now());
         while cluster.node(leader).status().membership.nodes.contains_key(&id) {
-            let answer = cluster.node(leader).ask_self(RpcRequest::Members(MemberChange::Remove(id))).await;
-            assert!(began.elapsed() < WAIT_MAX, "{answer:?}");
+            let response = cluster.node(leader).ask_self(RpcRequest::Members(MemberChange::Remove(id))).await;
+            assert!(began.elapsed() < WAIT_MAX, "{response:?}");
         }
-        cluster.stop(gone).await;
+        cluster.stop(departed).await;
     }
     let (changed, mut servers) = (cluster.node(leader).status().last_index, 0);
     while cluster.node(leader).status().snapshot_index <= changed {
         servers = fill(cluster.node(leader), servers, 512 << 10).await;
     }
     cluster.stop(other).await;
-    give_snapshots(&cluster, leader, victim);
+    copy_snapshots(&cluster, leader, victim);
     for _ in 0..2 {
         cluster.start(victim).await;
         timeout(WAIT_MAX, cluster.node(victim).ready()).await.expect("two of three are a quorum");
@@ -280,59 +280,59 @@ async fn change(cluster: &Cluster, leader: usize, change: MemberChange, at: usiz
         assert!(began.elapsed() < WAIT_MAX, "never: {change:?}");
         sleep(Duration::from_millis(20)).await;
     }
-    let wanted = [voters.iter().copied().collect()];
-    eventually("they vote, and no others", || cluster.node(at).status().membership.voters == wanted).await;
+    let expected = [voters.iter().copied().collect()];
+    eventually("they vote, and no others", || cluster.node(at).status().membership.voters == expected).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn non_voter_starts_although_the_only_voter_that_it_knew_is_gone() {
-    let mut cluster = Cluster::with(3, unhurried).await;
+    let mut cluster = Cluster::with(3, long_election_timeouts).await;
     let leader = cluster.leader().await;
-    let [away, heir] = [1, 2].map(|i| (leader + i) % 3);
-    let [old, demoted, by] = [leader, away, heir].map(|i| cluster.node(i).node());
+    let [offline, replacement] = [1, 2].map(|i| (leader + i) % 3);
+    let [old, demoted, by] = [leader, offline, replacement].map(|i| cluster.node(i).node());
     let policy = Box::new(leaseward_state::policy::Policy { voters_min: 1, ..Default::default() });
     let allow_one = leaseward_state::Command::PutPolicy { policy, if_version: None };
     cluster.node(leader).propose(allow_one.into()).await.expect("committed");
-    change(&cluster, leader, MemberChange::Demote(demoted), away, &[old]).await;
-    cluster.stop(away).await;
+    change(&cluster, leader, MemberChange::Demote(demoted), offline, &[old]).await;
+    cluster.stop(offline).await;
     let term = cluster.node(leader).status().term;
-    change(&cluster, leader, MemberChange::Replace { old, by }, heir, &[by]).await;
-    assert!(cluster.node(heir).status().term > term, "the only voter took its own vote");
+    change(&cluster, leader, MemberChange::Replace { old, by }, replacement, &[by]).await;
+    assert!(cluster.node(replacement).status().term > term, "the only voter took its own vote");
     cluster.stop(leader).await;
-    cluster.start(away).await;
-    timeout(WAIT_MAX, cluster.node(away).ready()).await.expect("the current voters vouch for it");
+    cluster.start(offline).await;
+    timeout(WAIT_MAX, cluster.node(offline).ready()).await.expect("the current voters vouch for it");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_voter_that_was_away_makes_a_quorum_with_one_that_got_its_vote_meanwhile() {
-    let mut cluster = Cluster::of(3).await;
+async fn returning_voter_forms_a_quorum_with_a_newly_promoted_voter() {
+    let mut cluster = Cluster::new(3).await;
     cluster.addresses.push(free_address());
     cluster.nodes.push(None);
     cluster.start(3).await;
     let leader = cluster.leader().await;
-    let [away, replaced, heir] = [(leader + 1) % 3, (leader + 2) % 3, 3];
-    let [stays, back, old, by] = [leader, away, replaced, heir].map(|i| cluster.node(i).node());
+    let [offline, replaced, replacement] = [(leader + 1) % 3, (leader + 2) % 3, 3];
+    let [leader_id, offline_id, old, by] = [leader, offline, replaced, replacement].map(|i| cluster.node(i).node());
     let last = cluster.node(leader).status().last_index;
     eventually("all know the fourth", || cluster.live().all(|(_, node)| node.status().applied_index >= last)).await;
-    cluster.stop(away).await;
-    change(&cluster, leader, MemberChange::Replace { old, by }, heir, &[stays, back, by]).await;
-    for gone in [replaced, leader] {
-        cluster.stop(gone).await;
+    cluster.stop(offline).await;
+    change(&cluster, leader, MemberChange::Replace { old, by }, replacement, &[leader_id, offline_id, by]).await;
+    for departed in [replaced, leader] {
+        cluster.stop(departed).await;
     }
-    cluster.start(away).await;
-    assert_eq!(cluster.leader().await, heir);
+    cluster.start(offline).await;
+    assert_eq!(cluster.leader().await, replacement);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_is_replaced_hands_over_while_it_has_its_vote() {
-    let mut cluster = Cluster::with(3, unhurried).await;
+async fn replaced_leader_transfers_leadership_before_losing_its_vote() {
+    let mut cluster = Cluster::with(3, long_election_timeouts).await;
     cluster.addresses.push(free_address());
     cluster.nodes.push(None);
     cluster.start(3).await;
     let leader = cluster.leader().await;
-    let [old, one, other, by] = [leader, (leader + 1) % 3, (leader + 2) % 3, 3].map(|i| cluster.node(i).node());
+    let [old, first, other, by] = [leader, (leader + 1) % 3, (leader + 2) % 3, 3].map(|i| cluster.node(i).node());
     let term = cluster.node(leader).status().term;
-    change(&cluster, leader, MemberChange::Replace { old, by }, 3, &[one, other, by]).await;
+    change(&cluster, leader, MemberChange::Replace { old, by }, 3, &[first, other, by]).await;
     assert!(cluster.node(3).status().term > term, "it led through the change");
 }
 
@@ -341,7 +341,7 @@ async fn a_leader_that_is_replaced_hands_over_while_it_has_its_vote() {
 async fn voter_that_lost_all_but_its_identity_is_quarantined() {
     // The first node has no join address to query; the second one queries the first.
     for victim in [0, 1] {
-        let mut cluster = Cluster::with(3, unhurried).await;
+        let mut cluster = Cluster::with(3, long_election_timeouts).await;
         open_session(cluster.node(cluster.leader().await), 3_600_000).await;
         let last = cluster.node(0).status().last_index;
         eventually("all have it", || cluster.live().all(|(_, node)| node.status().applied_index >= last)).await;
@@ -357,23 +357,23 @@ async fn voter_that_lost_all_but_its_identity_is_quarantined() {
 /// No confirmation round may have run since, and the leader could not replicate to a follower that lost the entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leader_reports_a_followers_latest_acknowledgement() {
-    let cluster = Cluster::with(3, unhurried).await;
+    let cluster = Cluster::with(3, long_election_timeouts).await;
     let leader = cluster.leader().await;
     let (node, follower) = (cluster.node(leader), (leader + 1) % 3);
     for i in 0..5 {
         put_server(node, &format!("s{i}"), 1).await;
         let (id, last) = (cluster.node(follower).node(), node.status().applied_index);
-        let has = || node.replication().iter().any(|(of, at)| *of == id && *at >= Some(last));
-        eventually("it has acknowledged it", has).await;
+        let is_caught_up = || node.replication().iter().any(|(peer, at)| *peer == id && *at >= Some(last));
+        eventually("it has acknowledged it", is_caught_up).await;
         // The core reports the applied index slightly later.
-        assert!(remembered(&cluster, leader, follower).await >= Some(last - 1));
+        assert!(recorded_ack(&cluster, leader, follower).await >= Some(last - 1));
     }
 }
 
 /// Returns the acknowledged index that one node has recorded for another.
-async fn remembered(cluster: &Cluster, node: usize, of: usize) -> Option<u64> {
-    let ask = RpcRequest::Recall { node: cluster.node(of).node(), last_index: 0 };
-    match cluster.node(node).ask_self(ask).await {
+async fn recorded_ack(cluster: &Cluster, node: usize, peer: usize) -> Option<u64> {
+    let request = RpcRequest::Recall { node: cluster.node(peer).node(), last_index: 0 };
+    match cluster.node(node).ask_self(request).await {
         RpcResponse::Recalled { acknowledged } => acknowledged,
         other => panic!("{other:?}"),
     }
@@ -382,10 +382,10 @@ async fn remembered(cluster: &Cluster, node: usize, of: usize) -> Option<u64> {
 /// Peers record only committed entries, so the leader is not quarantined. In its old term it would write another entry
 /// at the same position, and the follower would mistake its own entry for that one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_lost_an_entry_which_a_follower_has_does_not_split_the_state() {
+async fn leader_that_lost_a_replicated_entry_causes_no_divergence() {
     let mut cluster = Cluster::with(5, |settings| {
         settings.snapshot_after_bytes = u64::MAX;
-        unhurried(settings);
+        long_election_timeouts(settings);
     })
     .await;
     let leader = cluster.leader().await;
@@ -416,16 +416,16 @@ async fn a_leader_that_lost_an_entry_which_a_follower_has_does_not_split_the_sta
     assert!(matches!(acquire(cluster.node(next), session, "after").await, Reply::Granted { .. }));
     let last = cluster.node(next).status().last_index;
     eventually("all have applied it", || cluster.live().all(|(_, node)| node.status().applied_index >= last)).await;
-    let known = |node: &Replica| {
+    let counts = |node: &Replica| {
         let state = std::sync::Arc::clone(&node.published().borrow().state);
         (state.sessions().count(), state.leases().count())
     };
-    assert_eq!(known(cluster.node(follower)), known(cluster.node(leader)));
+    assert_eq!(counts(cluster.node(follower)), counts(cluster.node(leader)));
     assert!(cluster.node(next).status().term > before.term);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_was_started_again_is_elected_without_an_election_timeout() {
+async fn restarted_leader_is_elected_without_an_election_timeout() {
     let mut cluster = Cluster::with(3, |settings| {
         (settings.timing.election_min, settings.timing.election_max) = (3 * WAIT_MAX, 4 * WAIT_MAX);
     })
@@ -445,7 +445,7 @@ async fn a_leader_that_was_started_again_is_elected_without_an_election_timeout(
 /// Followers learn a leader's index even without a confirmation round.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn follower_that_applied_an_entry_records_that_its_leader_had_it() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::new(3).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let session = open_session(cluster.node(leader), 3_600_000).await;
@@ -454,7 +454,7 @@ async fn follower_that_applied_an_entry_records_that_its_leader_had_it() {
         acquire(cluster.node(leader), session, &format!("lease/{i}")).await;
         let last = cluster.node(leader).status().last_index;
         eventually("it is applied", || cluster.node(follower).status().applied_index >= last).await;
-        assert!(remembered(&cluster, follower, leader).await >= Some(last));
+        assert!(recorded_ack(&cluster, follower, leader).await >= Some(last));
     }
 }
 
@@ -463,23 +463,23 @@ async fn lead(cluster: &Cluster, node: usize) {
     let began = Instant::now();
     while cluster.leader().await != node {
         assert!(began.elapsed() < WAIT_MAX, "it never leads");
-        let ask = RpcRequest::Members(MemberChange::Transfer(Some(cluster.node(node).node())));
-        cluster.node(cluster.leader().await).ask_self(ask).await;
+        let request = RpcRequest::Members(MemberChange::Transfer(Some(cluster.node(node).node())));
+        cluster.node(cluster.leader().await).ask_self(request).await;
     }
 }
 
 /// The acknowledged indexes survive a shutdown of the whole cluster, because they are on disk.
-async fn restored_while_all_were_stopped(follows: bool) {
-    let mut cluster = Cluster::of(3).await;
+async fn restored_while_all_were_stopped(is_follower: bool) {
+    let mut cluster = Cluster::new(3).await;
     let leader = cluster.leader().await;
-    let victim = if follows { (leader + 1) % 3 } else { leader };
+    let victim = if is_follower { (leader + 1) % 3 } else { leader };
     let data = cluster.settings(victim).data;
     cluster.stop(victim).await;
     let backup = cluster.dir.path().join("backup");
     copy_tree(&data, &backup);
     cluster.start(victim).await;
     timeout(WAIT_MAX, cluster.node(victim).ready()).await.expect("it comes back");
-    if !follows {
+    if !is_follower {
         lead(&cluster, victim).await;
     }
     let leader = cluster.leader().await;
@@ -488,16 +488,16 @@ async fn restored_while_all_were_stopped(follows: bool) {
         acquire(cluster.node(leader), session, &format!("after/{i}")).await;
     }
     let last = cluster.node(leader).status().last_index;
-    let has = |node: &Replica| node.status().applied_index >= last;
-    eventually("all acknowledged them", || cluster.live().all(|(_, node)| has(node))).await;
+    let is_caught_up = |node: &Replica| node.status().applied_index >= last;
+    eventually("all acknowledged them", || cluster.live().all(|(_, node)| is_caught_up(node))).await;
     // A confirmation round distributes the acknowledged indexes to all voters.
-    let told = async || {
+    let is_recorded = async || {
         cluster.node(leader).read().await.expect("readable");
-        remembered(&cluster, (victim + 1) % 3, victim).await >= Some(last)
+        recorded_ack(&cluster, (victim + 1) % 3, victim).await >= Some(last)
     };
     let began = Instant::now();
-    while !told().await {
-        assert!(began.elapsed() < WAIT_MAX, "the others never hear of it");
+    while !is_recorded().await {
+        assert!(began.elapsed() < WAIT_MAX, "the peers never record the acknowledgement");
     }
     for i in 0..3 {
         cluster.stop(i).await;
@@ -517,17 +517,17 @@ async fn restored_while_all_were_stopped(follows: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_follower_restored_while_all_were_stopped_is_recognised() {
+async fn follower_rollback_during_a_full_stop_is_detected() {
     restored_while_all_were_stopped(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_restored_while_all_were_stopped_is_recognised() {
+async fn leader_rollback_during_a_full_stop_is_detected() {
     restored_while_all_were_stopped(false).await;
 }
 
 fn copy_tree(from: &std::path::Path, to: &std::path::Path) {
-    std::fs::create_dir_all(to).expect("made");
+    std::fs::create_dir_all(to).expect("created");
     for entry in std::fs::read_dir(from).expect("readable") {
         let entry = entry.expect("readable");
         let target = to.join(entry.file_name());

@@ -34,11 +34,11 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    pub(crate) async fn of(count: usize) -> Self {
+    pub(crate) async fn new(count: usize) -> Self {
         Self::with(count, |_| {}).await
     }
 
-    /// As [`Cluster::of`], each node with changed settings.
+    /// As [`Cluster::new`], each node with changed settings.
     pub(crate) async fn with(count: usize, change: fn(&mut Settings)) -> Self {
         let dir = TempDir::new().expect("a directory");
         let addresses: Vec<_> = (0..count).map(|_| free_address()).collect();
@@ -56,7 +56,7 @@ impl Cluster {
             segment_bytes: 256 << 10,
             snapshot_after_bytes: 16 << 10,
             free_bytes_min: 0,
-            fatal: Arc::new(|why| panic!("{why}")),
+            fatal: Arc::new(|reason| panic!("{reason}")),
             ..Settings::new(format!("n{i}"), data, self.addresses[i])
         };
         (self.change)(&mut settings);
@@ -90,7 +90,7 @@ impl Cluster {
             if let Some((i, _)) = self.live().find(|(_, node)| node.leading().is_some()) {
                 return i;
             }
-            assert!(start.elapsed() < WAIT_MAX, "nobody leads");
+            assert!(start.elapsed() < WAIT_MAX, "no leader was elected");
             sleep(Duration::from_millis(5)).await;
         }
     }

@@ -10,32 +10,32 @@ use tokio::time::timeout;
 use crate::nodes::{Cluster, WAIT_MAX, acquire, eventually, free_address, open, open_session, voters};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restored_directory_begins_a_cluster_that_others_join() {
-    let old = Cluster::of(1).await;
+async fn restored_directory_starts_a_cluster_that_others_join() {
+    let old = Cluster::new(1).await;
     let session = open_session(old.node(0), 60_000).await;
     acquire(old.node(0), session, "a").await;
     let state = old.node(0).read().await.expect("readable").state;
     let token = state.token(&LeaseName::new("a").expect("a name")).expect("granted");
-    let life = ClusterId::of(old.node(0).cluster());
+    let old_id = ClusterId::of(old.node(0).cluster());
 
-    let mut new = Cluster::of(1).await;
+    let mut new = Cluster::new(1).await;
     new.stop(0).await;
     let data = new.settings(0).data;
     assert!(restore::claimable(&data).is_err(), "there is something in it");
     std::fs::remove_dir_all(&data).expect("removed");
     restore::claimable(&data).expect("now it is empty");
-    let later = life.restored(Generation(1), 77);
-    let anew = state.anew(UnixMillis(0)).expect("it was never restored");
-    restore::lay_down(&data, later, &anew).expect("written");
+    let new_id = old_id.restored(Generation(1), 77);
+    let restored_state = state.anew(UnixMillis(0)).expect("it was never restored");
+    restore::lay_down(&data, new_id, &restored_state).expect("written");
     for _ in 0..2 {
         // Once from the snapshot, once from what the first run left.
         new.start(0).await;
-        timeout(WAIT_MAX, new.node(0).ready()).await.expect("it takes part");
+        timeout(WAIT_MAX, new.node(0).ready()).await.expect("the core is running");
         let node = new.node(0).clone();
         let committed = node.propose(open(60_000)).await.expect("committed");
-        assert!(committed.revision > anew.revision());
-        assert_eq!(node.cluster(), later.id());
-        assert_eq!(life.meets(ClusterId::of(node.cluster())), ClusterRelation::Later);
+        assert!(committed.revision > restored_state.revision());
+        assert_eq!(node.cluster(), new_id.id());
+        assert_eq!(old_id.meets(ClusterId::of(node.cluster())), ClusterRelation::Later);
         new.stop(0).await;
     }
     new.start(0).await;
@@ -54,7 +54,7 @@ async fn a_restored_directory_begins_a_cluster_that_others_join() {
     eventually("all three vote", || voters(new.node(0)) == 3).await;
     let joined: &Replica = new.node(2);
     let read = joined.read().await.expect("readable");
-    read.state.check_invariants().expect("whole");
+    read.state.check_invariants().expect("intact");
     assert_eq!(read.state.generation(), Generation(1));
     assert_eq!(joined.status().membership.nodes[&1].peer_address, new.addresses[0].to_string());
 }

@@ -27,8 +27,8 @@ fn older(settings: &mut Settings) {
     settings.feature_level = 0;
 }
 
-fn refused(answer: &RpcResponse) -> &str {
-    match answer {
+fn refused(response: &RpcResponse) -> &str {
+    match response {
         RpcResponse::Failed { code, .. } => code,
         other => panic!("{other:?}"),
     }
@@ -36,14 +36,14 @@ fn refused(answer: &RpcResponse) -> &str {
 
 async fn refusal(node: &Replica, request: Request) -> String {
     match node.propose(request).await {
-        Err(NotCommitted::Overloaded(why)) => why,
+        Err(NotCommitted::Overloaded(reason)) => reason,
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_cluster_begins_at_its_first_nodes_level() {
-    let cluster = Cluster::of(3).await;
+    let cluster = Cluster::new(3).await;
     let follower = (cluster.leader().await + 1) % 3;
     let reply = cluster.node(follower).propose(newer("a")).await.expect("committed").reply;
     assert!(matches!(reply, Reply::Atomic(_)), "{reply:?}");
@@ -67,7 +67,7 @@ async fn finish(node: &Replica) {
 /// A rolling upgrade: the nodes move to the new release one by one, and only then can a command be proposed that the
 /// old release cannot read.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_an_older_node_cannot_read_is_proposed_only_after_the_upgrade_is_finished() {
+async fn newer_commands_are_refused_until_the_upgrade_is_finished() {
     let mut cluster = Cluster::with(3, older).await;
     let leader = cluster.leader().await;
     open_session(cluster.node(leader), 60_000).await;
@@ -75,10 +75,10 @@ async fn what_an_older_node_cannot_read_is_proposed_only_after_the_upgrade_is_fi
         for node in cluster.live().map(|(_, node)| node.clone()).collect::<Vec<_>>() {
             assert!(refusal(&node, newer("a")).await.starts_with("LW0612"), "refused everywhere");
         }
-        let answer = cluster.node(i).ask_self(RpcRequest::Members(MemberChange::FinishUpgrade)).await;
+        let response = cluster.node(i).ask_self(RpcRequest::Members(MemberChange::FinishUpgrade)).await;
         let upgraded = cluster.live().filter(|(_, node)| node.status().feature_level > 0).count();
         if upgraded > 0 {
-            assert_eq!(refused(&answer), "LW0612", "a node still runs the old release");
+            assert_eq!(refused(&response), "LW0612", "a node still runs the old release");
         }
         cluster.stop(i).await;
         let mut settings = cluster.settings(i);
@@ -88,22 +88,22 @@ async fn what_an_older_node_cannot_read_is_proposed_only_after_the_upgrade_is_fi
         cluster.leader().await;
     }
     let node = cluster.node(cluster.leader().await).clone();
-    assert!(refusal(&node, newer("a")).await.starts_with("LW0612"), "nobody has said that the upgrade is finished");
+    assert!(refusal(&node, newer("a")).await.starts_with("LW0612"), "the upgrade is not finished yet");
     finish(&node).await;
     assert!(matches!(node.propose(newer("a")).await.expect("committed").reply, Reply::Atomic(_)));
 
     // Now the old release cannot come back, neither with its data nor as a new node.
     let follower = (cluster.leader().await + 1) % 3;
-    let copy = cluster.node(follower).clone();
-    eventually("it knows", || copy.published().borrow().state.feature_level() == FEATURE_LEVEL).await;
+    let replica = cluster.node(follower).clone();
+    eventually("it knows", || replica.published().borrow().state.feature_level() == FEATURE_LEVEL).await;
     cluster.stop(follower).await;
     let refused = Replica::start(cluster.settings(follower), Start::Bootstrap).await.err().expect("refused");
     assert_eq!(refused.code(), "LW0601", "{refused}");
-    let mut stranger = cluster.settings(follower);
-    stranger.data = cluster.dir.path().join("stranger");
-    stranger.name = "stranger".into();
+    let mut joiner = cluster.settings(follower);
+    joiner.data = cluster.dir.path().join("stranger");
+    joiner.name = "stranger".into();
     let leader = cluster.leader().await;
     let addresses = vec![cluster.addresses[leader].to_string()];
-    let refused = Replica::start(stranger, Start::Join { addresses, replace: false }).await.err().expect("refused");
+    let refused = Replica::start(joiner, Start::Join { addresses, replace: false }).await.err().expect("refused");
     assert_eq!(refused.code(), "LW0612", "{refused}");
 }

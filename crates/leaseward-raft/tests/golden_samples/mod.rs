@@ -68,7 +68,7 @@ pub(crate) fn set() -> SetName {
 
 pub(crate) const TOKEN: FencingToken = FencingToken(0x0001_0000_0000_0005);
 
-pub(crate) fn one(key: &str, value: &str) -> BTreeMap<String, String> {
+pub(crate) fn single_entry(key: &str, value: &str) -> BTreeMap<String, String> {
     BTreeMap::from([(key.to_owned(), value.to_owned())])
 }
 
@@ -80,13 +80,13 @@ pub(crate) fn acquire() -> Acquire {
         wait: true,
         priority: -2,
         lock_delay_ms: 9,
-        meta: one("pid", "1"),
+        meta: single_entry("pid", "1"),
     }
 }
 
 pub(crate) fn profile() -> MachineProfile {
     MachineProfile {
-        labels: one("zone", "a"),
+        labels: single_entry("zone", "a"),
         fence: FenceLevel::F2,
         address: "10.0.0.2".into(),
         version: "0.1.0".into(),
@@ -237,7 +237,7 @@ pub(crate) fn grant() -> Grant {
         holder: "h".into(),
         token: TOKEN,
         at: UnixMillis(4),
-        meta: one("pid", "1"),
+        meta: single_entry("pid", "1"),
         lock_delay_ms: 5,
     }
 }

@@ -23,10 +23,16 @@ pub(super) fn commands() -> Vec<Command> {
         timeout_ms: 5,
         ..ReceiverSpec::default()
     };
-    let mut it = Notification::test("ops", UnixMillis(1));
-    (it.kind, it.from, it.to, it.detail) = (EventKind::Failover, text(), text(), "d".into());
-    (it.version, it.rolled_back, it.expires, it.revision) = (Some(2), true, Some(UnixMillis(3)), Revision(4));
-    let changes = vec![Observation::Began(it.clone()), Observation::Ended(it.clone()), Observation::Obsolete(it)];
+    let mut notification = Notification::test("ops", UnixMillis(1));
+    (notification.kind, notification.from, notification.to, notification.detail) =
+        (EventKind::Failover, text(), text(), "d".into());
+    (notification.version, notification.rolled_back, notification.expires, notification.revision) =
+        (Some(2), true, Some(UnixMillis(3)), Revision(4));
+    let changes = vec![
+        Observation::Began(notification.clone()),
+        Observation::Ended(notification.clone()),
+        Observation::Obsolete(notification),
+    ];
     let result = TestResult { requested: Revision(3), node: "n1".into(), error: text() };
     let all = [
         NotifyCommand::Put { name: name(), spec: spec.into(), if_version: Some(1) },

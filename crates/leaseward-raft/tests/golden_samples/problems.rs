@@ -20,12 +20,12 @@ pub(super) fn commands() -> Vec<Command> {
         next: "n".into(),
         ..Problem::default()
     };
-    let it = problem.notification(UnixMillis(1));
-    let mut later = it.clone();
-    (later.first, later.is_reminder, later.is_withdrawn, later.folded) = (Some(it.opening()), true, true, 2);
+    let notification = problem.notification(UnixMillis(1));
+    let mut later = notification.clone();
+    (later.first, later.is_reminder, later.is_withdrawn, later.folded) = (Some(notification.opening()), true, true, 2);
     // It is invalid, so nothing is ever sent.
     let spec = ReceiverSpec {
-        events: EventKind::OF_PROBLEMS.iter().copied().collect(),
+        events: EventKind::PROBLEM_KINDS.iter().copied().collect(),
         proxy: Some("p".into()),
         proxy_file: Some("f".into()),
         cluster_name: Some("c".into()),
@@ -33,7 +33,8 @@ pub(super) fn commands() -> Vec<Command> {
     };
     vec![
         NotifyCommand::Put { name: name(), spec: spec.into(), if_version: None }.into(),
-        NotifyCommand::Observed { changes: vec![Observation::Seen(it), Observation::Lasts(later)], term }.into(),
+        NotifyCommand::Observed { changes: vec![Observation::Seen(notification), Observation::Lasts(later)], term }
+            .into(),
         NotifyCommand::Refused { name: name(), modified: Revision(3), number: 4, term }.into(),
         ServerCommand::TolerateMiss { machine: machine(), server: server(), why: "w".into() }.into(),
         ServerCommand::StopForRemoval(server()).into(),

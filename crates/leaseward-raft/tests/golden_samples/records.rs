@@ -31,7 +31,7 @@ pub(crate) fn records() -> Vec<Record> {
         holder: "h".into(),
         priority: 1,
         queued: Revision(2),
-        meta: one("k", "v"),
+        meta: single_entry("k", "v"),
         lock_delay_ms: 4,
     };
     let failure = Failure {

@@ -10,7 +10,7 @@ pub(crate) fn spec() -> ServerSpec {
     ServerSpec {
         command: vec!["/bin/web".into(), "-v".into()],
         stop_command: vec!["stop".into()],
-        environment: one("K", "V"),
+        environment: single_entry("K", "V"),
         directory: Some("/srv".into()),
         user: Some("www".into()),
         candidates: vec![machine()],
@@ -37,7 +37,7 @@ pub(crate) fn spec() -> ServerSpec {
         hooks: BTreeMap::from([(HookStep::PreStart, Hook { command: vec!["/bin/true".into()], timeout_ms: 6 })]),
         limits: ResourceLimits { memory_bytes: Some(7), cpu_percent: Some(8), processes: Some(9) },
         state_file: Some("/run/web.state".into()),
-        labels: one("disk", "ssd"),
+        labels: single_entry("disk", "ssd"),
         apart_from: vec![server()],
         weight: 10,
         migrates: true,

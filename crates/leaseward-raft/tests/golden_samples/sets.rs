@@ -69,23 +69,23 @@ pub(crate) fn set_spec() -> SetSpec {
 }
 
 pub(crate) fn rollout_steps() -> Vec<RolloutStep> {
-    let why = || "w".to_owned();
+    let reason = || "w".to_owned();
     vec![
         RolloutStep::Release(vec![machine()]),
-        RolloutStep::Halt(why()),
-        RolloutStep::RollBack(why()),
+        RolloutStep::Halt(reason()),
+        RolloutStep::RollBack(reason()),
         RolloutStep::Finish,
     ]
 }
 
 pub(crate) fn rollout_changes() -> Vec<RolloutChange> {
-    let why = || "w".to_owned();
+    let reason = || "w".to_owned();
     vec![
         RolloutChange::Begun,
         RolloutChange::Released(vec![machine()]),
-        RolloutChange::Halted(why()),
-        RolloutChange::Resumed(why()),
-        RolloutChange::RolledBack(why()),
+        RolloutChange::Halted(reason()),
+        RolloutChange::Resumed(reason()),
+        RolloutChange::RolledBack(reason()),
         RolloutChange::Finished,
     ]
 }

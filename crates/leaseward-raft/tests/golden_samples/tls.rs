@@ -356,10 +356,10 @@ pub(crate) fn all_requests() -> Vec<RpcRequest> {
         RpcRequest::Poll(leaseward_state::internal::UnitsPoll(machine()).into()),
         RpcRequest::Poll(leaseward_state::internal::EarlierVersionPoll("app".parse().expect("a name"), 2).into()),
     ];
-    [super::asks(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
+    [super::rpc_requests(), own, timers::queries().into_iter().map(RpcRequest::Timers).collect(), leasing].concat()
 }
 
-pub(crate) fn all_answers() -> Vec<RpcResponse> {
+pub(crate) fn all_responses() -> Vec<RpcResponse> {
     let issued = Issued {
         role: MachineRole::Member,
         trust: Some(trust().into()),
@@ -377,7 +377,7 @@ pub(crate) fn all_answers() -> Vec<RpcResponse> {
     let stats = RpcResponse::Stats { wall_ms: 1, fsync_p99_us: Some(2) };
     let remaining = RpcResponse::Remaining(vec![(SessionId(1), std::time::Duration::from_millis(1_500))]);
     [
-        super::answers(),
+        super::rpc_responses(),
         own,
         vec![
             RpcResponse::Timers(timers::responses().remove(0)),

@@ -30,7 +30,7 @@ pub(crate) fn welcomes() -> Vec<Welcome> {
     ]
 }
 
-pub(crate) fn asks() -> Vec<RpcRequest> {
+pub(crate) fn rpc_requests() -> Vec<RpcRequest> {
     let vote = votes()[0];
     let transfer = || "t".to_owned();
     vec![
@@ -55,8 +55,8 @@ pub(crate) fn asks() -> Vec<RpcRequest> {
         RpcRequest::PutBlobs(vec![(Digest([3; 32]), vec![4])]),
         RpcRequest::Ping,
         RpcRequest::Questions { machine: machine() },
-        RpcRequest::Answered { id: 1 << 98, told: told().remove(0) },
-        RpcRequest::Told { machine: machine(), about: about().remove(0) },
+        RpcRequest::Answered { id: 1 << 98, told: agent_query_results().remove(0) },
+        RpcRequest::Told { machine: machine(), about: agent_query_kinds().remove(0) },
         RpcRequest::GetFrames(vec![Digest([2; 32])]),
         RpcRequest::PutFrames(vec![(Digest([3; 32]), vec![4].into())]),
         RpcRequest::Delta { set: set(), base: Digest([5; 32]), next: Digest([6; 32]) },
@@ -68,7 +68,7 @@ pub(crate) fn asks() -> Vec<RpcRequest> {
     ]
 }
 
-pub(crate) fn answers() -> Vec<RpcResponse> {
+pub(crate) fn rpc_responses() -> Vec<RpcResponse> {
     let vote = votes()[0];
     let view = MachineView {
         revision: Revision(1),
@@ -121,7 +121,7 @@ pub(crate) fn answers() -> Vec<RpcResponse> {
         RpcResponse::Missing(vec![Digest([6; 32])]),
         RpcResponse::Blob(Some(vec![7])),
         RpcResponse::Failed { code: "LW0501".into(), why: "w".into() },
-        RpcResponse::Question(Some(AgentQuery { id: 1 << 98, about: about().remove(0) })),
+        RpcResponse::Question(Some(AgentQuery { id: 1 << 98, about: agent_query_kinds().remove(0) })),
         RpcResponse::Told(Some(AgentQueryResult::NotHere)),
         RpcResponse::Frames { frames: vec![(Digest([3; 32]), vec![4].into())], lacking: vec![Digest([2; 32])] },
         RpcResponse::Delta(Some(vec![7].into())),
@@ -135,7 +135,7 @@ pub(crate) fn answers() -> Vec<RpcResponse> {
     ]
 }
 
-pub(crate) fn about() -> Vec<AgentQueryKind> {
+pub(crate) fn agent_query_kinds() -> Vec<AgentQueryKind> {
     use leaseward_raft::net::wire::{ActionRequest, ServerAction};
     let act = |action| {
         let (id, token) = (Revision(9), leaseward_state::FencingToken(7));
@@ -167,7 +167,7 @@ pub(crate) fn about() -> Vec<AgentQueryKind> {
     ]
 }
 
-pub(crate) fn told() -> Vec<AgentQueryResult> {
+pub(crate) fn agent_query_results() -> Vec<AgentQueryResult> {
     let failed = AgentQueryResult::Failed { code: "LW0320".into(), why: "w".into() };
     let pieces = AgentQueryResult::Pieces(vec![(Digest([6; 32]), vec![1].into())]);
     vec![

@@ -125,7 +125,7 @@ impl Cluster {
     }
 
     pub(super) fn caller(&self, name: &str) -> &Connector {
-        &self.callers.iter().find(|(known, _)| *known == name).expect("a known caller").1
+        &self.callers.iter().find(|(caller, _)| *caller == name).expect("a known caller").1
     }
 
     pub(super) fn state(&self) -> Arc<State> {

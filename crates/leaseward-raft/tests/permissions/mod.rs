@@ -95,7 +95,7 @@ async fn admitted(cluster: &Cluster, request: RpcRequest) -> String {
     let tries = cluster.callers.iter().map(|(name, connector)| async move {
         let response = cluster.call(connector, request).await;
         let is_internal =
-            matches!(&response, RpcResponse::Proposed(Outcome::Overloaded(why)) if why.starts_with("LW0206"));
+            matches!(&response, RpcResponse::Proposed(Outcome::Overloaded(reason)) if reason.starts_with("LW0206"));
         let is_denied =
             matches!(code(&response), Some(Code::PermissionDenied | Code::Unauthenticated | Code::TlsRequired));
         (!is_denied && !is_internal).then_some(*name)
@@ -197,7 +197,7 @@ async fn a_guessed_session_or_fencing_token_gives_no_rights() {
 }
 
 #[tokio::test]
-async fn a_member_cannot_speak_for_another_machine() {
+async fn member_cannot_act_for_another_machine() {
     let cluster = Cluster::start().await;
     let Command::OpenMachine(mut open) = samples::commands().remove(1) else { panic!("the sample moved") };
     open.ttl_ms = 600_000;

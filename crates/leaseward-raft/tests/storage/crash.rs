@@ -25,7 +25,7 @@ struct Model {
     purged: Option<LogPosition>,
 }
 
-enum Act {
+enum Operation {
     Append(Vec<Entry>),
     Vote(Vote),
     Committed(LogPosition),
@@ -39,38 +39,42 @@ impl Model {
         last.or(self.purged.map(|purged| purged.index)).map_or(1, |last| last + 1)
     }
 
-    fn act(&mut self, act: &Act) {
-        match act {
-            Act::Append(entries) => {
+    fn apply(&mut self, operation: &Operation) {
+        match operation {
+            Operation::Append(entries) => {
                 self.entries.extend(entries.iter().map(|entry| (entry.position.index, entry.clone())));
             }
-            Act::Vote(vote) => self.vote = Some(*vote),
-            Act::Committed(position) => self.committed = Some(*position),
-            Act::Truncate(from) => drop(self.entries.split_off(from)),
-            Act::Purge(position) => {
+            Operation::Vote(vote) => self.vote = Some(*vote),
+            Operation::Committed(position) => self.committed = Some(*position),
+            Operation::Truncate(from) => drop(self.entries.split_off(from)),
+            Operation::Purge(position) => {
                 self.purged = Some(*position);
                 self.entries = self.entries.split_off(&(position.index + 1));
             }
         }
     }
 
-    fn choose(&self, random: &mut SmallRng) -> Act {
+    fn choose(&self, random: &mut SmallRng) -> Operation {
         let term = self.vote.map_or(1, |vote| vote.term);
         match random.gen_range(0..12) {
-            0 => Act::Vote(Vote { term: term + 1, node: random.gen_range(1..4), committed: random.gen_bool(0.5) }),
+            0 => {
+                Operation::Vote(Vote { term: term + 1, node: random.gen_range(1..4), committed: random.gen_bool(0.5) })
+            }
             1 if self.entries.len() > 3 => {
                 let (first, last) = (self.entries.keys().next(), self.entries.keys().next_back());
-                Act::Truncate(random.gen_range(*first.expect("some") + 1..=*last.expect("some")))
+                Operation::Truncate(random.gen_range(*first.expect("some") + 1..=*last.expect("some")))
             }
             2 | 3 if self.entries.len() > 6 => {
                 let index = self.entries.keys().nth(random.gen_range(0..self.entries.len() / 2)).expect("some");
-                Act::Purge(self.entries[index].position)
+                Operation::Purge(self.entries[index].position)
             }
-            4 if !self.entries.is_empty() => Act::Committed(self.entries.values().next_back().expect("some").position),
+            4 if !self.entries.is_empty() => {
+                Operation::Committed(self.entries.values().next_back().expect("some").position)
+            }
             _ => {
                 let first = self.next();
                 let count = random.gen_range(1..4);
-                Act::Append((first..first + count).map(|index| entry(term, index, random)).collect())
+                Operation::Append((first..first + count).map(|index| entry(term, index, random)).collect())
             }
         }
     }
@@ -89,15 +93,15 @@ fn entry(term: u64, index: u64, random: &mut SmallRng) -> Entry {
     Entry { position: LogPosition { term, node: 1, index }, payload }
 }
 
-fn records(act: &Act) -> Vec<Record> {
-    match act {
-        Act::Append(entries) => {
+fn records(operation: &Operation) -> Vec<Record> {
+    match operation {
+        Operation::Append(entries) => {
             entries.iter().map(|entry| Record::new(RecordKind::Entry, codec::encode(entry))).collect()
         }
-        Act::Vote(vote) => vec![Record::new(RecordKind::Vote, codec::encode(vote))],
-        Act::Committed(position) => vec![Record::new(RecordKind::Committed, codec::encode(&Some(*position)))],
-        Act::Truncate(from) => vec![Record::new(RecordKind::TruncateFrom, codec::encode(from))],
-        Act::Purge(position) => vec![Record::new(RecordKind::PurgeTo, codec::encode(position))],
+        Operation::Vote(vote) => vec![Record::new(RecordKind::Vote, codec::encode(vote))],
+        Operation::Committed(position) => vec![Record::new(RecordKind::Committed, codec::encode(&Some(*position)))],
+        Operation::Truncate(from) => vec![Record::new(RecordKind::TruncateFrom, codec::encode(from))],
+        Operation::Purge(position) => vec![Record::new(RecordKind::PurgeTo, codec::encode(position))],
     }
 }
 
@@ -109,10 +113,10 @@ fn read(disk: &SimDisk, wal: &Wal, recovered: &Recovered) -> Model {
         committed: recovered.committed,
         purged: recovered.purged,
     };
-    for (index, (position, place)) in &recovered.entries {
-        let mut bytes = vec![0; place.length as usize];
-        files[&place.segment].read_at(&mut bytes, place.offset).expect("readable");
-        let entry: Entry = codec::decode("entry", &bytes).expect("whole");
+    for (index, (position, location)) in &recovered.entries {
+        let mut bytes = vec![0; location.length as usize];
+        files[&location.segment].read_at(&mut bytes, location.offset).expect("readable");
+        let entry: Entry = codec::decode("entry", &bytes).expect("intact");
         assert_eq!((entry.position, entry.position.index), (*position, *index));
         model.entries.insert(*index, entry);
     }
@@ -121,56 +125,57 @@ fn read(disk: &SimDisk, wal: &Wal, recovered: &Recovered) -> Model {
 }
 
 fn members(model: &Model) -> BTreeMap<u64, Membership> {
-    let named = model.entries.iter().filter_map(|(index, entry)| match &entry.payload {
+    let memberships = model.entries.iter().filter_map(|(index, entry)| match &entry.payload {
         Payload::Membership(membership) => Some((*index, membership.clone())),
         _ => None,
     });
-    named.collect()
+    memberships.collect()
 }
 
 /// One run: opens and checks the log, then writes until the power fails. Returns the states that may be on disk.
-fn live(disk: &SimDisk, allowed: &[Model], fuel: u64, random: &mut SmallRng) -> Vec<Model> {
+fn run_until_crash(disk: &SimDisk, allowed: &[Model], operations: u64, random: &mut SmallRng) -> Vec<Model> {
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let (mut wal, recovered) = Wal::open(Arc::clone(&handle), IDENTITY, SEGMENT).expect("a log always opens");
     let mut model = read(disk, &wal, &recovered);
     assert!(allowed.contains(&model), "after the crash: {model:#?}\nallowed: {allowed:#?}");
-    let kept: BTreeMap<_, _> = recovered.memberships.into_iter().filter(|(index, _)| *index >= 1).collect();
-    assert!(members(&model).iter().all(|(index, membership)| kept.get(index) == Some(membership)));
-    disk.fail_after(fuel);
+    let recovered_memberships: BTreeMap<_, _> =
+        recovered.memberships.into_iter().filter(|(index, _)| *index >= 1).collect();
+    assert!(members(&model).iter().all(|(index, membership)| recovered_memberships.get(index) == Some(membership)));
+    disk.fail_after(operations);
     loop {
-        let act = model.choose(random);
+        let operation = model.choose(random);
         let mut after = model.clone();
-        after.act(&act);
+        after.apply(&operation);
         if random.gen_bool(0.2) {
             Wal::prepare_segment(handle.as_ref(), SEGMENT);
         }
-        if wal.commit(&records(&act)).is_err() {
+        if wal.commit(&records(&operation)).is_err() {
             // The write was not acknowledged: it may be complete or absent.
             return vec![model, after];
         }
         model = after;
-        if matches!(act, Act::Purge(_)) && wal.remove_purged().is_err() {
+        if matches!(operation, Operation::Purge(_)) && wal.remove_purged().is_err() {
             return vec![model];
         }
     }
 }
 
 #[test]
-fn whatever_was_acknowledged_is_there_after_any_number_of_power_cuts() {
+fn acknowledged_writes_survive_repeated_power_cuts() {
     for seed in 0..150 {
         let mut random = SmallRng::seed_from_u64(seed);
         let mut disk = SimDisk::default();
         let mut allowed = vec![Model::default()];
-        for life in 0..12 {
-            let fuel = random.gen_range(0..120);
-            println!("seed {seed} life {life} fuel {fuel}");
+        for run in 0..12 {
+            let operations = random.gen_range(0..120);
+            println!("seed {seed} run {run} operations {operations}");
             // The power may fail while the log is opened, too.
             if random.gen_bool(0.3) {
                 disk.fail_after(random.gen_range(0..4));
                 Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).ok();
                 disk = disk.after_power_cut(random.r#gen());
             }
-            allowed = live(&disk, &allowed, fuel, &mut random);
+            allowed = run_until_crash(&disk, &allowed, operations, &mut random);
             disk = disk.after_power_cut(random.r#gen());
         }
     }
@@ -183,9 +188,9 @@ fn a_power_cut_at_each_single_operation_loses_nothing() {
             let mut random = SmallRng::seed_from_u64(99);
             let disk = SimDisk::default();
             Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
-            let allowed = live(&disk, &[Model::default()], cut, &mut random);
+            let allowed = run_until_crash(&disk, &[Model::default()], cut, &mut random);
             let disk = disk.after_power_cut(seed);
-            live(&disk, &allowed, 10, &mut random);
+            run_until_crash(&disk, &allowed, 10, &mut random);
         }
     }
 }
@@ -193,47 +198,47 @@ fn a_power_cut_at_each_single_operation_loses_nothing() {
 /// After a process crash, the next process sees the unsynced writes. It relies on them and acknowledges them.
 #[test]
 fn unsynced_writes_of_a_dead_process_are_synced_before_use() {
-    for death in 0..200 {
+    for crash_point in 0..200 {
         let mut random = SmallRng::seed_from_u64(99);
         let disk = SimDisk::default();
         Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
-        live(&disk, &[Model::default()], death, &mut random);
+        run_until_crash(&disk, &[Model::default()], crash_point, &mut random);
         disk.only_the_process_died();
         let (wal, recovered) = Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
-        let believed = read(&disk, &wal, &recovered);
+        let after_restart = read(&disk, &wal, &recovered);
         for seed in 0..8 {
             let disk = disk.after_power_cut(seed);
             let (wal, recovered) = Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
-            assert_eq!(read(&disk, &wal, &recovered), believed, "death {death}, seed {seed}");
+            assert_eq!(read(&disk, &wal, &recovered), after_restart, "crash at {crash_point}, seed {seed}");
         }
     }
 }
 
 #[test]
-fn segments_rotate_and_purged_ones_go() {
+fn segments_rotate_and_purged_ones_are_removed() {
     let disk = SimDisk::default();
     let handle: Arc<dyn Disk> = Arc::new(disk.clone());
     let (mut wal, _) = Wal::open(Arc::clone(&handle), IDENTITY, SEGMENT).expect("a log");
     let mut random = SmallRng::seed_from_u64(1);
     let mut model = Model::default();
-    let vote = Act::Vote(Vote { term: 5, node: 2, committed: true });
+    let vote = Operation::Vote(Vote { term: 5, node: 2, committed: true });
     wal.commit(&records(&vote)).expect("written");
-    model.act(&vote);
+    model.apply(&vote);
     while wal.segment_count() < 6 {
-        let act = Act::Append(vec![entry(5, model.next(), &mut random)]);
-        wal.commit(&records(&act)).expect("written");
-        model.act(&act);
+        let operation = Operation::Append(vec![entry(5, model.next(), &mut random)]);
+        wal.commit(&records(&operation)).expect("written");
+        model.apply(&operation);
     }
-    let act = Act::Purge(model.entries.values().nth_back(1).expect("some").position);
-    wal.commit(&records(&act)).expect("written");
-    model.act(&act);
+    let operation = Operation::Purge(model.entries.values().nth_back(1).expect("some").position);
+    wal.commit(&records(&operation)).expect("written");
+    model.apply(&operation);
     assert!(wal.remove_purged().expect("removed").len() >= 4);
     assert!(wal.segment_count() <= 2);
     let names = disk.list().expect("a list");
     assert!(names.iter().filter(|name| name.ends_with(".log")).count() <= 2, "{names:?}");
     drop(wal);
     let (wal, recovered) = Wal::open(handle, IDENTITY, SEGMENT).expect("a log");
-    assert_eq!(read(&disk, &wal, &recovered), model, "the vote stood in the first segment and is still known");
+    assert_eq!(read(&disk, &wal, &recovered), model, "the vote survives the purge of its segment");
 }
 
 #[test]
@@ -244,11 +249,11 @@ fn an_entry_larger_than_a_segment_has_a_segment_of_its_size() {
     let requests = vec![Request::from(Command::EndSession { session: SessionId(1) }); 1_000];
     let payload = Payload::Commands { at: UnixMillis(1), requests, elapsed: ClusterMillis(1) };
     let large = Entry { position: LogPosition { term: 1, node: 1, index: 1 }, payload };
-    let acts = [Act::Append(vec![large]), Act::Append(vec![entry(1, 2, &mut SmallRng::seed_from_u64(1))])];
+    let steps = [Operation::Append(vec![large]), Operation::Append(vec![entry(1, 2, &mut SmallRng::seed_from_u64(1))])];
     let mut model = Model::default();
-    for act in &acts {
-        wal.commit(&records(act)).expect("written");
-        model.act(act);
+    for operation in &steps {
+        wal.commit(&records(operation)).expect("written");
+        model.apply(operation);
     }
     drop(wal);
     let (wal, recovered) = Wal::open(handle, IDENTITY, SEGMENT).expect("a log");

@@ -50,7 +50,7 @@ fn starts(bytes: &[u8]) -> Vec<usize> {
 #[test]
 fn corruption_in_an_earlier_segment_is_located() {
     let (disk, count) = filled();
-    assert_eq!(open(&disk, IDENTITY).expect("whole"), count);
+    assert_eq!(open(&disk, IDENTITY).expect("intact"), count);
     let end = disk.bytes(FIRST).iter().rposition(|byte| *byte != 0).expect("not empty");
     for at in 0..end {
         disk.flip(FIRST, at, 0x10);
@@ -63,7 +63,7 @@ fn corruption_in_an_earlier_segment_is_located() {
         }
         disk.flip(FIRST, at, 0x10);
     }
-    assert_eq!(open(&disk, IDENTITY).expect("whole again"), count);
+    assert_eq!(open(&disk, IDENTITY).expect("intact again"), count);
 }
 
 #[test]
@@ -78,12 +78,12 @@ fn corruption_before_the_last_batch_is_not_taken_for_a_torn_tail() {
     assert_eq!(starts.len(), 6, "a head and five entries");
     for (number, start) in starts.iter().enumerate() {
         disk.flip(FIRST, start + HEAD_BYTES + 2, 1);
-        let found = open(&disk.after_power_cut(0), IDENTITY);
+        let result = open(&disk.after_power_cut(0), IDENTITY);
         if number < 5 {
-            assert!(matches!(found, Err(WalError::Rotten { .. })), "record {number}: {found:?}");
+            assert!(matches!(result, Err(WalError::Rotten { .. })), "record {number}: {result:?}");
         } else {
             // Nothing later is valid: the log cannot tell it from a write that was never acknowledged.
-            assert_eq!(found.expect("cut"), 4);
+            assert_eq!(result.expect("cut"), 4);
         }
         disk.flip(FIRST, start + HEAD_BYTES + 2, 1);
     }
@@ -141,11 +141,11 @@ fn refused_segment_with_a_torn_tail_is_left_unchanged() {
 #[test]
 fn records_and_segments_of_a_newer_version_stop_the_node() {
     let (disk, _) = filled();
-    let whole = disk.bytes(FIRST);
-    let entry = starts(&whole)[2];
+    let intact = disk.bytes(FIRST);
+    let entry = starts(&intact)[2];
     // An unknown record kind, record version and segment format.
     for (offset, value) in [(entry + 16, 77), (entry + 17, 2), (HEAD_BYTES, 2)] {
-        let mut bytes = whole.clone();
+        let mut bytes = intact.clone();
         bytes[offset] = value;
         reseal(&mut bytes, if offset == HEAD_BYTES { 0 } else { entry });
         disk.put(FIRST, bytes);
@@ -157,7 +157,7 @@ fn records_and_segments_of_a_newer_version_stop_the_node() {
 }
 
 #[test]
-fn a_whole_record_that_makes_no_sense_is_refused() {
+fn invalid_record_with_a_valid_checksum_is_refused() {
     let disk = SimDisk::default();
     let (mut wal, _) = Wal::open(Arc::new(disk.clone()), IDENTITY, SEGMENT).expect("a log");
     let vote = Vote { term: 1, node: 1, committed: true };

@@ -34,57 +34,57 @@ fn a_directory_in_use_is_locked() {
 }
 
 #[test]
-fn a_damaged_identity_is_named() {
+fn damaged_identity_is_reported() {
     let dir = tempfile::tempdir().expect("a directory");
     DataDir::open(dir.path()).expect("free").claim(1, 2, 0).expect("claimed");
     let path = dir.path().join("identity");
-    let whole = fs::read(&path).expect("readable");
-    for at in 0..whole.len() {
-        let mut bytes = whole.clone();
+    let intact = fs::read(&path).expect("readable");
+    for at in 0..intact.len() {
+        let mut bytes = intact.clone();
         bytes[at] ^= 1;
         fs::write(&path, &bytes).expect("written");
         assert_eq!(DataDir::open(dir.path()).expect_err("damaged").code(), "LW0604", "byte {at}");
     }
-    fs::write(&path, &whole[..5]).expect("written");
+    fs::write(&path, &intact[..5]).expect("written");
     assert_eq!(DataDir::open(dir.path()).expect_err("cut").code(), "LW0604");
 }
 
 #[test]
-fn a_copy_is_noticed() {
+fn copied_directory_is_detected() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (one, two) = (dir.path().join("one"), dir.path().join("two"));
-    DataDir::open(&one).expect("free").claim(1, 2, 0).expect("claimed");
-    assert!(DataDir::open(&one).expect("free").is_in_place());
-    fs::create_dir(&two).expect("made");
+    let (original_dir, copy_dir) = (dir.path().join("one"), dir.path().join("two"));
+    DataDir::open(&original_dir).expect("free").claim(1, 2, 0).expect("claimed");
+    assert!(DataDir::open(&original_dir).expect("free").is_in_place());
+    fs::create_dir(&copy_dir).expect("created");
     for name in ["VERSION", "anchor", "identity"] {
-        fs::copy(one.join(name), two.join(name)).expect("copied");
+        fs::copy(original_dir.join(name), copy_dir.join(name)).expect("copied");
     }
-    let copy = DataDir::open(&two).expect("free");
+    let copy = DataDir::open(&copy_dir).expect("free");
     assert_eq!(copy.identity().map(|identity| identity.node), Some(2));
     assert!(!copy.is_in_place());
 }
 
 /// If the first start fails or dies after claiming the directory, the next one must still bootstrap the cluster.
 #[tokio::test]
-async fn a_cluster_begins_though_its_first_start_did_not_come_to_it_and_begins_once() {
+async fn interrupted_bootstrap_resumes_and_runs_once() {
     let dir = tempfile::tempdir().expect("a directory");
-    let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let at = taken.local_addr().expect("bound");
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let at = occupied.local_addr().expect("bound");
     let settings = |at| Settings::new("n", dir.path(), at);
     let free = "127.0.0.1:0".parse().expect("an address");
-    let Err(refused) = Replica::start(settings(at), Start::Bootstrap).await else { panic!("two listen there") };
+    let Err(refused) = Replica::start(settings(at), Start::Bootstrap).await else { panic!("the port is in use") };
     assert_eq!(refused.code(), "LW0600");
     let claimed = DataDir::open(dir.path()).expect("free").identity().expect("it is a node's").clone();
 
     let leads = async |replica: &Replica| {
         replica.ready().await;
-        let mut reign = replica.reign().expect("it takes part");
-        let leads = reign.wait_for(Option::is_some);
+        let mut leadership = replica.reign().expect("the core is running");
+        let leads = leadership.wait_for(Option::is_some);
         tokio::time::timeout(WAIT_MAX, leads).await.is_ok_and(|leads| leads.is_ok())
     };
     for _ in 0..2 {
         let replica = Replica::start(settings(free), Start::Bootstrap).await.expect("it starts");
-        assert!(leads(&replica).await, "the cluster never began");
+        assert!(leads(&replica).await, "the bootstrap never finished");
         assert_eq!(replica.cluster(), claimed.cluster);
         replica.stop().await;
         drop(replica);
@@ -94,7 +94,7 @@ async fn a_cluster_begins_though_its_first_start_did_not_come_to_it_and_begins_o
 }
 
 #[tokio::test]
-async fn a_node_does_not_start_on_what_it_cannot_read() {
+async fn node_refuses_to_start_on_unreadable_data() {
     let dir = tempfile::tempdir().expect("a directory");
     let settings = || Settings::new("n", dir.path(), "127.0.0.1:0".parse().expect("an address"));
     let start = async || match Replica::start(settings(), Start::Bootstrap).await {
@@ -108,7 +108,7 @@ async fn a_node_does_not_start_on_what_it_cannot_read() {
     assert_eq!(start().await, "LW0606");
     drop(held);
     DataDir::open(dir.path()).expect("free").claim(1, 2, 0).expect("claimed");
-    fs::create_dir(dir.path().join("wal")).expect("made");
+    fs::create_dir(dir.path().join("wal")).expect("created");
     fs::write(dir.path().join("wal/wal-00000000000000000001.log"), [0x55; 4096]).expect("written");
     fs::write(dir.path().join("wal/wal-00000000000000000002.log"), [0; 4096]).expect("written");
     assert_eq!(start().await, "LW0604");

@@ -43,7 +43,7 @@ fn newest(dir: &Path) -> Option<u64> {
 
 /// The most waiters that a lease may have, each with the most metadata, in the smallest entries.
 #[test]
-fn the_largest_record_that_there_can_be_is_read_again() {
+fn largest_record_round_trips() {
     let letters = || (b'a'..=b'z').map(char::from);
     let pairs = letters().flat_map(|first| letters().map(move |second| format!("{first}{second}")));
     let mut meta: BTreeMap<String, String> =
@@ -67,11 +67,11 @@ fn the_largest_record_that_there_can_be_is_read_again() {
     };
     let name = LeaseName::new("l").expect("a name");
     let record = (RecordKey::Lease(name.clone()), Record::Lease(Arc::new(lease.clone())));
-    let state = State::restore(state(3).records().chain([record]).collect::<Vec<_>>()).expect("whole");
+    let state = State::restore(state(3).records().chain([record]).collect::<Vec<_>>()).expect("intact");
     let dir = tempfile::tempdir().expect("a directory");
     let snapshots = Snapshots::open(dir.path(), 5).expect("a directory");
     snapshots.write(&state, &applied(3)).expect("written");
-    let (.., read) = snapshots.newest().expect("readable").expect("it is whole");
+    let (.., read) = snapshots.newest().expect("readable").expect("it is intact");
     assert!(read.lease(&name) == Some(&lease), "another lease");
 }
 
@@ -85,25 +85,25 @@ fn two_are_kept_and_the_newest_intact_one_is_used() {
     assert!(!files[0].exists() && files[1].exists() && files[2].exists());
     assert_eq!(newest(dir.path()), Some(12));
 
-    let whole = std::fs::read(&files[2]).expect("readable");
-    let step = (whole.len() / 60).max(1);
-    for cut in (0..whole.len()).step_by(step) {
-        std::fs::write(&files[2], &whole[..cut]).expect("written");
+    let intact = std::fs::read(&files[2]).expect("readable");
+    let step = (intact.len() / 60).max(1);
+    for cut in (0..intact.len()).step_by(step) {
+        std::fs::write(&files[2], &intact[..cut]).expect("written");
         assert_eq!(newest(dir.path()), Some(9), "cut at {cut}");
     }
-    for at in (0..whole.len()).step_by(7) {
-        let mut bytes = whole.clone();
+    for at in (0..intact.len()).step_by(7) {
+        let mut bytes = intact.clone();
         bytes[at] ^= 0x04;
         std::fs::write(&files[2], &bytes).expect("written");
         assert_eq!(newest(dir.path()), Some(9), "byte {at}");
     }
-    let mut longer = whole.clone();
+    let mut longer = intact.clone();
     longer.push(0);
     std::fs::write(&files[2], &longer).expect("written");
     assert_eq!(newest(dir.path()), Some(9), "a byte too many");
     std::fs::write(&files[1], b"").expect("written");
-    assert_eq!(newest(dir.path()), None, "none is whole");
-    std::fs::write(&files[2], &whole).expect("written");
+    assert_eq!(newest(dir.path()), None, "no snapshot is intact");
+    std::fs::write(&files[2], &intact).expect("written");
     assert_eq!(newest(dir.path()), Some(12));
 }
 
@@ -111,26 +111,26 @@ fn two_are_kept_and_the_newest_intact_one_is_used() {
 fn a_snapshot_of_another_cluster_is_not_read() {
     let dir = tempfile::tempdir().expect("a directory");
     let file = Snapshots::open(dir.path(), 6).expect("a directory").write(&state(2), &applied(2)).expect("written");
-    let found = Snapshots::open(dir.path(), 5).expect("a directory").read(&file.path);
-    assert!(matches!(found, Err(SnapshotError::Unfit(_))));
+    let result = Snapshots::open(dir.path(), 5).expect("a directory").read(&file.path);
+    assert!(matches!(result, Err(SnapshotError::Unfit(_))));
     assert_eq!(newest(dir.path()), None);
 }
 
 #[test]
-fn a_crash_while_one_is_written_leaves_the_others() {
+fn crash_during_a_write_keeps_older_snapshots() {
     let dir = tempfile::tempdir().expect("a directory");
     let snapshots = Snapshots::open(dir.path(), 5).expect("a directory");
     snapshots.write(&state(4), &applied(4)).expect("written");
     std::fs::write(dir.path().join("writing.tmp"), b"half").expect("written");
     std::fs::write(snapshots.incoming("1-9"), b"half").expect("written");
     assert_eq!(newest(dir.path()), Some(4));
-    assert!(!dir.path().join("writing.tmp").exists(), "it keeps the room of one that was never whole");
+    assert!(!dir.path().join("writing.tmp").exists(), "a partial snapshot still takes space");
     // The next snapshot's name is already taken.
-    let taken = dir.path().join(format!("snapshot-{:020}-{:020}.lws", 5, 1));
-    std::fs::create_dir_all(taken.join("in-the-way")).expect("made");
+    let occupied = dir.path().join(format!("snapshot-{:020}-{:020}.lws", 5, 1));
+    std::fs::create_dir_all(occupied.join("in-the-way")).expect("created");
     snapshots.write(&state(5), &applied(5)).expect_err("there is no name for it");
-    assert!(!dir.path().join("writing.tmp").exists(), "it keeps the room of one that was refused");
-    std::fs::remove_dir_all(taken).expect("gone");
-    snapshots.forget_incoming("2-2").expect("forgotten");
+    assert!(!dir.path().join("writing.tmp").exists(), "a refused snapshot still takes space");
+    std::fs::remove_dir_all(occupied).expect("gone");
+    snapshots.forget_incoming("2-2").expect("removed");
     assert!(!snapshots.incoming("1-9").exists());
 }

@@ -67,8 +67,8 @@ fn record(random: &mut SmallRng) -> Record {
 }
 
 fn check(store: &mut dyn StateStore, model: &Model, index: u64) {
-    let (found, records) = store.load().expect("usable").expect("written before");
-    assert_eq!(found, applied(index));
+    let (loaded, records) = store.load().expect("usable").expect("written before");
+    assert_eq!(loaded, applied(index));
     assert!(records.into_iter().collect::<Model>() == *model, "other records");
 }
 
@@ -131,33 +131,33 @@ fn sled(dir: &Path) -> Box<dyn StateStore> {
 }
 
 #[test]
-fn sled_keeps_what_it_is_given() {
+fn sled_store_matches_the_model() {
     let dir = tempfile::tempdir().expect("a directory");
     random_changes(|| sled(&dir.path().join("state")));
 }
 
 #[test]
-fn memory_keeps_what_it_is_given() {
+fn memory_store_matches_the_model() {
     let store = MemoryStore::default();
     random_changes(|| Box::new(store.clone()));
 }
 
 /// The simulation rebuilds states from snapshots and logs only as often as this loses them.
 #[test]
-fn memory_goes_back_with_the_power_to_a_moment_since_it_was_durable_or_to_nothing() {
+fn power_cut_loses_unsynced_writes_or_the_entire_memory_store() {
     let mut store = MemoryStore::default();
     store.replace(&[], &applied(3)).expect("written");
     for index in 4..=6 {
         store.write(&events(index, 1), &applied(index)).expect("written");
     }
-    let mut found = BTreeMap::new();
+    let mut outcomes = BTreeMap::new();
     for seed in 0..64 {
         let state = store.after_power_cut(seed).load().expect("usable");
         let index = state.as_ref().and_then(|(applied, _)| applied.position).map_or(0, |at| at.index);
         assert_eq!(state.map_or(0, |(_, records)| records.len() as u64), index.saturating_sub(3), "all of it, or none");
-        *found.entry(index).or_insert(0) += 1;
+        *outcomes.entry(index).or_insert(0) += 1;
     }
-    assert_eq!(found.into_keys().collect::<Vec<_>>(), [0, 3, 4, 5, 6]);
+    assert_eq!(outcomes.into_keys().collect::<Vec<_>>(), [0, 3, 4, 5, 6]);
     store.make_durable().expect("durable");
     let left = (0..64).filter_map(|seed| store.after_power_cut(seed).load().expect("usable"));
     assert!(left.map(|(at, _)| at).all(|at| at == applied(6)));
@@ -179,14 +179,14 @@ fn events(from: u64, count: usize) -> Vec<Change> {
 }
 
 #[test]
-fn a_large_change_is_all_there_and_nothing_of_it_if_it_was_cut_short() {
+fn large_change_is_atomic() {
     let temp = tempfile::tempdir().expect("a directory");
     let mut store = SledStore::open(temp.path()).expect("it opens");
     let (few, many) = (3, 3 * STORE_BATCH_RECORDS + 1);
     store.write(&events(0, few), &applied(1)).expect("usable");
     store.write(&events(few as u64, many), &applied(2)).expect("usable");
-    let (found, records) = store.load().expect("usable").expect("written before");
-    assert_eq!((found, records.len()), (applied(2), few + many));
+    let (loaded, records) = store.load().expect("usable").expect("written before");
+    assert_eq!((loaded, records.len()), (applied(2), few + many));
     // An oversized record in the last batch interrupts the write, as a crash would.
     let mut cut = events(10_000, many);
     cut.push((RecordKey::Ledger(Revision(99_999), 0), Some(lease(200_000))));
@@ -195,12 +195,12 @@ fn a_large_change_is_all_there_and_nothing_of_it_if_it_was_cut_short() {
     let mut store = SledStore::open(temp.path()).expect("it opens");
     assert_eq!(store.load().expect("usable"), None, "half of a change");
     store.write(&events(0, few), &applied(4)).expect("usable");
-    let (found, records) = store.load().expect("usable").expect("written before");
-    assert_eq!((found, records.len()), (applied(4), few), "nothing of what was cut short");
+    let (loaded, records) = store.load().expect("usable").expect("written before");
+    assert_eq!((loaded, records.len()), (applied(4), few), "the interrupted change left no records");
 }
 
 #[test]
-fn a_record_beyond_all_bounds_is_refused_and_not_cut() {
+fn oversized_record_is_refused() {
     let dir = tempfile::tempdir().expect("a directory");
     let mut store = SledStore::open(&dir.path().join("state")).expect("it opens");
     let name = RecordKey::Lease(LeaseName::new("large").expect("a name"));
@@ -212,7 +212,7 @@ fn a_store_that_cannot_be_opened_is_set_aside() {
     let dir = tempfile::tempdir().expect("a directory");
     let state = dir.path().join("state");
     for (round, file) in ["db", "conf", "db"].into_iter().enumerate() {
-        std::fs::create_dir_all(&state).expect("made");
+        std::fs::create_dir_all(&state).expect("created");
         std::fs::write(state.join(file), b"this is no database at all, but it is long enough to look like one")
             .expect("written");
         let mut store = SledStore::open(&state).expect("a new one is made");
@@ -223,11 +223,11 @@ fn a_store_that_cannot_be_opened_is_set_aside() {
         assert!(aside <= round + 1);
         std::fs::remove_dir_all(&state).expect("removed");
     }
-    assert!(dir.path().join("state.bad-0").exists(), "what could not be opened is kept for a look");
+    assert!(dir.path().join("state.bad-0").exists(), "the damaged store is kept for inspection");
 }
 
 #[test]
-fn a_half_made_snapshot_of_sleds_own_is_removed() {
+fn partial_sled_snapshot_is_removed() {
     let dir = tempfile::tempdir().expect("a directory");
     let state = dir.path().join("state");
     let mut store = sled(&state);
@@ -247,8 +247,8 @@ fn a_half_made_snapshot_of_sleds_own_is_removed() {
 fn corrupt_store_is_never_served_and_can_be_used_again() {
     let mut random = SmallRng::seed_from_u64(23);
     let dir = tempfile::tempdir().expect("a directory");
-    let whole = dir.path().join("whole");
-    let mut store = sled(&whole);
+    let intact = dir.path().join("whole");
+    let mut store = sled(&intact);
     let (mut model, mut models) = (Model::new(), vec![Model::new()]);
     for index in 1..=20 {
         let changes: BTreeMap<RecordKey, Option<Record>> =
@@ -258,23 +258,23 @@ fn corrupt_store_is_never_served_and_can_be_used_again() {
         store.write(&changes.into_iter().collect::<Vec<_>>(), &applied(index)).expect("usable");
     }
     store.make_durable().expect("usable");
-    let db = std::fs::read(whole.join("db")).expect("read");
-    let (mut told, mut served) = (0, 0);
+    let db = std::fs::read(intact.join("db")).expect("read");
+    let (mut rejected, mut served) = (0, 0);
     let rounds = std::env::var("LEASEWARD_ROT_ROUNDS").map_or(40, |rounds| rounds.parse().expect("a number"));
     for round in 0..rounds {
         let state = dir.path().join(format!("state-{round}"));
-        std::fs::create_dir(&state).expect("made");
-        for entry in std::fs::read_dir(&whole).expect("a list").flatten().filter(|entry| entry.path().is_file()) {
+        std::fs::create_dir(&state).expect("created");
+        for entry in std::fs::read_dir(&intact).expect("a list").flatten().filter(|entry| entry.path().is_file()) {
             std::fs::copy(entry.path(), state.join(entry.file_name())).expect("copied");
         }
-        let mut rotten = db.clone();
+        let mut corrupt = db.clone();
         let written = db.iter().rposition(|byte| *byte != 0).expect("something is written");
-        rotten[random.gen_range(0..=written)] ^= 1 << random.gen_range(0..8);
-        std::fs::write(state.join("db"), rotten).expect("written");
+        corrupt[random.gen_range(0..=written)] ^= 1 << random.gen_range(0..8);
+        std::fs::write(state.join("db"), corrupt).expect("written");
 
         let mut store = SledStore::open(&state).expect("it opens");
         match store.load() {
-            Ok(None) | Err(_) => told += 1,
+            Ok(None) | Err(_) => rejected += 1,
             Ok(Some((at, records))) => {
                 let index = at.position.expect("an entry").index as usize;
                 assert!(
@@ -288,7 +288,7 @@ fn corrupt_store_is_never_served_and_can_be_used_again() {
         store.replace(&records, &applied(21)).expect("usable");
         check(&mut store, &model, 21);
     }
-    println!("{told} were told to be damaged or empty, {served} served a state that once was");
+    println!("{rejected} were reported damaged or empty, {served} served an earlier state");
 }
 
 #[test]

@@ -27,7 +27,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
         let segment_bytes = 64 << 10;
         let (wal, recovered) =
             Wal::open(Arc::clone(&disk), WalIdentity { cluster: 1, node: 0 }, segment_bytes).expect("a log");
-        let writer = Writer::start(wal, disk, segment_bytes, Arc::new(|why| panic!("{why}"))).expect("a thread");
+        let writer = Writer::start(wal, disk, segment_bytes, Arc::new(|reason| panic!("{reason}"))).expect("a thread");
         let store: Box<dyn StateStore> = if self.sled {
             Box::new(SledStore::open(&dir.path().join("state")).expect("a store"))
         } else {

@@ -35,13 +35,13 @@ fn start(disk: &SimDisk) -> (Writer, Recovered, Arc<AtomicUsize>) {
 fn write(writer: &Writer, index: u64) -> io::Result<Vec<EntryLocation>> {
     let entry = Entry { position: LogPosition { term: 1, node: 1, index }, payload: Payload::Blank };
     let (done, wait) = channel();
-    let then = move |outcome| done.send(outcome).expect("somebody waits");
-    writer.write(vec![Record::new(RecordKind::Entry, codec::encode(&entry))], Box::new(then));
-    wait.recv_timeout(WAIT_MAX).expect("every write is answered")
+    let callback = move |outcome| done.send(outcome).expect("the test waits");
+    writer.write(vec![Record::new(RecordKind::Entry, codec::encode(&entry))], Box::new(callback));
+    wait.recv_timeout(WAIT_MAX).expect("every write completes")
 }
 
 #[test]
-fn after_an_error_of_a_sync_nothing_is_acknowledged_ever_again() {
+fn failed_sync_stops_all_acknowledgements() {
     let disk = SimDisk::default();
     let (writer, _, fatal) = start(&disk);
     for index in 1..=5 {
@@ -55,7 +55,7 @@ fn after_an_error_of_a_sync_nothing_is_acknowledged_ever_again() {
     for index in 7..10 {
         assert!(write(&writer, index).is_err());
     }
-    assert_eq!(fatal.load(Ordering::SeqCst), 1, "told once");
+    assert_eq!(fatal.load(Ordering::SeqCst), 1, "reported once");
     drop(writer);
     let (_, recovered, _) = start(&disk.after_power_cut(1));
     assert!(recovered.entries.keys().copied().eq(1..=5), "{:?}", recovered.entries.keys());
@@ -71,8 +71,8 @@ fn batch_whose_sync_failed_is_made_durable_by_the_next_process() {
     write(&writer, 6).expect_err("not durable");
     disk.break_syncs(None);
     drop(writer);
-    let (writer, believed, _) = start(&disk);
-    assert_eq!(believed.entries.keys().next_back(), Some(&6), "it is whole, so it is believed");
+    let (writer, after_restart, _) = start(&disk);
+    assert_eq!(after_restart.entries.keys().next_back(), Some(&6), "an intact batch is recovered");
     drop(writer);
     for seed in 0..20 {
         let (_, recovered, _) = start(&disk.after_power_cut(seed));
@@ -82,7 +82,7 @@ fn batch_whose_sync_failed_is_made_durable_by_the_next_process() {
 
 /// A later sync does not make up for a failed directory sync, so records in a new segment are not acknowledged.
 #[test]
-fn after_an_error_of_a_directorys_sync_nothing_is_acknowledged_ever_again() {
+fn failed_directory_sync_stops_all_acknowledgements() {
     // The sync fails for a new segment's name, and for the names of deleted segments.
     for purges in [false, true] {
         let disk = SimDisk::default();
@@ -99,9 +99,9 @@ fn after_an_error_of_a_directorys_sync_nothing_is_acknowledged_ever_again() {
         if purges {
             let purged = LogPosition { term: 1, node: 1, index: 150 };
             let (done, wait) = channel();
-            let then = move |outcome| done.send(outcome).expect("somebody waits");
-            writer.write(vec![Record::new(RecordKind::PurgeTo, codec::encode(&purged))], Box::new(then));
-            wait.recv_timeout(WAIT_MAX).expect("answered").expect("a segment has room for it");
+            let callback = move |outcome| done.send(outcome).expect("the test waits");
+            writer.write(vec![Record::new(RecordKind::PurgeTo, codec::encode(&purged))], Box::new(callback));
+            wait.recv_timeout(WAIT_MAX).expect("a response").expect("a segment has space for it");
             writer.purged();
         }
         // The second of these writes is acknowledged only after the purge.
@@ -109,7 +109,7 @@ fn after_an_error_of_a_directorys_sync_nothing_is_acknowledged_ever_again() {
         disk.break_dir_syncs(None);
         write_on(&mut acknowledged, 10_000);
         assert!(acknowledged < 10_000, "purges: {purges}: names are lost, and it went on");
-        assert_eq!(fatal.load(Ordering::SeqCst), 1, "told once");
+        assert_eq!(fatal.load(Ordering::SeqCst), 1, "reported once");
         drop(writer);
         for seed in 0..20 {
             let (_, recovered, _) = start(&disk.after_power_cut(seed));
@@ -138,7 +138,7 @@ fn a_full_disk_is_an_error_and_loses_nothing() {
     let disk = disk.after_power_cut(2);
     let (writer, recovered, _) = start(&disk);
     assert!(recovered.entries.keys().copied().eq(1..=acknowledged), "all that was acknowledged");
-    write(&writer, acknowledged + 1).expect("with room it goes on");
+    write(&writer, acknowledged + 1).expect("writes resume once there is space");
 }
 
 fn log_id(term: u64, index: u64) -> LogId<u64> {
@@ -160,7 +160,7 @@ async fn openrafts_view_survives_a_restart_and_reads_from_disk() {
         log.blocking_append([blank(1, index)]).await.expect("durable");
     }
     log.truncate(log_id(1, 91)).await.expect("durable");
-    log.save_committed(Some(log_id(1, 80))).await.expect("noted");
+    log.save_committed(Some(log_id(1, 80))).await.expect("recorded");
     log.blocking_append((91..=95).map(|index| blank(2, index))).await.expect("durable");
     log.purge(log_id(1, 40)).await.expect("durable");
     drop(log);
@@ -179,7 +179,7 @@ async fn openrafts_view_survives_a_restart_and_reads_from_disk() {
 }
 
 #[tokio::test]
-async fn a_vote_that_is_not_durable_is_promised_all_the_same_and_not_acknowledged() {
+async fn unsynced_vote_is_promised_but_not_acknowledged() {
     let disk = SimDisk::default();
     let (writer, recovered, fatal) = start(&disk);
     let mut log = LogStore::new(writer, recovered);

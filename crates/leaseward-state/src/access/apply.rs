@@ -60,9 +60,9 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn role_names(&self, token: &TokenName, roles: &[Role]) -> Vec<String> {
-        let of_keys = self.access.keys.get(token).map(|roles| roles.names()).unwrap_or_default();
-        let others = roles.iter().filter(|role| of_keys.is_empty() || **role != Role::Viewer).map(Role::to_string);
-        [others.collect(), of_keys].concat()
+        let key_roles = self.access.keys.get(token).map(|roles| roles.names()).unwrap_or_default();
+        let others = roles.iter().filter(|role| key_roles.is_empty() || **role != Role::Viewer).map(Role::to_string);
+        [others.collect(), key_roles].concat()
     }
 }
 
@@ -86,10 +86,12 @@ pub(crate) fn create_key_token(state: &mut State, command: &CreateKeyToken, even
         let rule = format!("at most {NAME_BYTES_MAX} bytes, and no control character");
         return Err(Refusal::Invalid(format!("the prefix of a `{KEYS_ROLE}` role must have {rule}")));
     }
+
     if !token.may(&Permission::Look) {
         token.roles.push(Role::Viewer);
     }
     change_token(state, &name, Some(&token), &token.by, events)?;
+
     let roles = KeyRoles { prefixes, read_only };
     let granted = |role| Action { action: format!("role {role}"), object: format!("token/{name}") };
     events.extend(roles.names().into_iter().map(granted).map(Event::Requested));
@@ -106,6 +108,7 @@ pub(crate) fn change_token(
 ) -> Outcome {
     let token = token.map(|token| AccessToken { made: state.now(), ..token.clone() });
     *state.access.current.edit() = state.access().with(name, token.as_ref())?;
+
     state.access.keys.remove(name);
     state.access.sign_ins.remove(name);
     if token.is_none() {
@@ -114,6 +117,7 @@ pub(crate) fn change_token(
     if token.is_none() && state.feature_level() >= SAFEGUARDS && !SafetyRule::TokenSessions.is_disabled() {
         disown_sessions(state, name);
     }
+
     let roles = token.map(|token| token.roles).unwrap_or_default();
     events.push(Event::TokenChanged { token: name.clone(), roles, by: by.to_owned() });
     Ok(Reply::Done)
@@ -133,8 +137,9 @@ fn disown_sessions(state: &mut State, token: &TokenName) {
 #[must_use]
 pub fn signed_in(state: &State, name: &TokenName, secret: SignInSecret, now: UnixMillis) -> Option<AccessToken> {
     let token = state.access().tokens.get(name)?;
-    let found = state.access.sign_ins.get(name)?.all.iter().find(|it| it.secret == Some(secret))?;
-    let end = UnixMillis(now.0.saturating_add(found.lifetime_ms().saturating_sub(found.age_ms(now, state.elapsed()))));
+    let sign_in = state.access.sign_ins.get(name)?.all.iter().find(|sign_in| sign_in.secret == Some(secret))?;
+    let end =
+        UnixMillis(now.0.saturating_add(sign_in.lifetime_ms().saturating_sub(sign_in.age_ms(now, state.elapsed()))));
     let until = token.until.map_or(end, |own| own.min(end));
     (until > now).then(|| AccessToken { until: Some(until), ..token.clone() })
 }
@@ -142,6 +147,7 @@ pub fn signed_in(state: &State, name: &TokenName, secret: SignInSecret, now: Uni
 pub(crate) fn apply_sign_in(state: &mut State, command: &SignInCommand, events: &mut Vec<Event>) -> Outcome {
     /// No secret has this hash.
     const NO_SECRET: Digest = Digest([0; 32]);
+
     let (name, now, elapsed) = (&command.token, state.now(), state.elapsed());
     let hash = state.access().tokens.get(name).map(|token| token.hash);
     if matches!(command.step, SignInStep::LocalLink(_)) && hash != Some(NO_SECRET) {
@@ -152,30 +158,34 @@ pub(crate) fn apply_sign_in(state: &mut State, command: &SignInCommand, events: 
     } else if hash.is_none() {
         return Err(Refusal::NotFound { kind: "token".into(), name: name.to_string() });
     }
-    let mut all = state.access.sign_ins.get(name).map(|stored| stored.all.clone()).unwrap_or_default();
-    all.retain(|it| it.age_ms(now, elapsed) < it.lifetime_ms());
+
+    let mut sign_ins = state.access.sign_ins.get(name).map(|stored| stored.all.clone()).unwrap_or_default();
+    sign_ins.retain(|sign_in| sign_in.age_ms(now, elapsed) < sign_in.lifetime_ms());
     match command.step {
         SignInStep::Link(link) | SignInStep::LocalLink(link) => {
             let secret = Some(SignInSecret::Link(link));
-            if all.iter().any(|it| it.secret == secret) {
+            if sign_ins.iter().any(|sign_in| sign_in.secret == secret) {
                 return Err(Refusal::Exists { kind: "console link of token".into(), name: name.to_string() });
             }
-            if all.len() >= SIGN_INS_MAX && all.remove(0).age_ms(now, elapsed) < SIGN_IN_LINK_MS {
+
+            // The oldest sign-in is evicted, unless it is younger than the lifetime of a link.
+            if sign_ins.len() >= SIGN_INS_MAX && sign_ins.remove(0).age_ms(now, elapsed) < SIGN_IN_LINK_MS {
                 let what = format!("console links per token in {} minutes", SIGN_IN_LINK_MS / 60_000);
                 return Err(Refusal::TooMany { what, max: SIGN_INS_MAX as u64 });
             }
-            all.push(SignIn { secret, made: (now, elapsed) });
+            sign_ins.push(SignIn { secret, made: (now, elapsed) });
         }
         SignInStep::Redeem(link, browser) => {
-            find_sign_in(&mut all, SignInSecret::Link(link))?.secret = Some(SignInSecret::Browser(browser));
+            find_sign_in(&mut sign_ins, SignInSecret::Link(link))?.secret = Some(SignInSecret::Browser(browser));
         }
-        SignInStep::End(browser) => find_sign_in(&mut all, SignInSecret::Browser(browser))?.secret = None,
+        SignInStep::End(browser) => find_sign_in(&mut sign_ins, SignInSecret::Browser(browser))?.secret = None,
     }
-    state.access.sign_ins.set(name, SignIns { all });
+
+    state.access.sign_ins.set(name, SignIns { all: sign_ins });
     Ok(Reply::Done)
 }
 
-fn find_sign_in(all: &mut [SignIn], secret: SignInSecret) -> Result<&mut SignIn, Refusal> {
-    let why = "this sign-in was already used or has expired: run `leaseward console` again";
-    all.iter_mut().find(|it| it.secret == Some(secret)).ok_or_else(|| Refusal::Denied(why.into()))
+fn find_sign_in(sign_ins: &mut [SignIn], secret: SignInSecret) -> Result<&mut SignIn, Refusal> {
+    let reason = "this sign-in was already used or has expired: run `leaseward console` again";
+    sign_ins.iter_mut().find(|sign_in| sign_in.secret == Some(secret)).ok_or_else(|| Refusal::Denied(reason.into()))
 }

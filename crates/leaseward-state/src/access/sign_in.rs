@@ -24,7 +24,7 @@ pub struct SignInCommand {
     pub step: SignInStep,
 }
 
-/// A step in the life of a sign-in.
+/// A step in the lifecycle of a sign-in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SignInStep {
     /// Creates a link.

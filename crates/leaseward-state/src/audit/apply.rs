@@ -50,15 +50,15 @@ impl Command {
     /// Returns what the audit log says about the command. Sessions, leases and reports are not audited, and
     /// `key_actions` covers keys.
     pub(crate) fn actions(&self) -> Vec<Action> {
-        let one = |action: &str, object: String| vec![Action { action: action.to_owned(), object }];
+        let single_action = |action: &str, object: String| vec![Action { action: action.to_owned(), object }];
         match self {
             _ if self.is_of_programs() || is_key_traffic(self) => Vec::new(),
             Self::Atomic { commands, .. } => commands.iter().flat_map(Self::actions).collect(),
             Self::Note(action) => vec![action.clone()],
             Self::Publish { sets, .. } => {
-                sets.iter().flat_map(|it| one("publish", format!("config/{}", it.set))).collect()
+                sets.iter().flat_map(|publish| single_action("publish", format!("config/{}", publish.set))).collect()
             }
-            _ => one(
+            _ => single_action(
                 self.action(),
                 self.info().object.map_or("cluster".to_owned(), |(kind, name)| format!("{kind}/{name}")),
             ),

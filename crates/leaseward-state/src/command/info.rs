@@ -54,7 +54,7 @@ impl<'a> CommandInfo<'a> {
         Self { ttl_ms: Some(ttl_ms), ..self }
     }
 
-    pub(crate) fn delays(self, what: &'static str, ms: Option<u64>) -> Self {
-        Self { delay_ms: ms.map(|ms| (what, ms)), ..self }
+    pub(crate) fn delays(self, setting: &'static str, ms: Option<u64>) -> Self {
+        Self { delay_ms: ms.map(|ms| (setting, ms)), ..self }
     }
 }

@@ -109,7 +109,7 @@ impl ServerCommand {
     #[must_use]
     pub fn of(command: &Command) -> Option<&Self> {
         let Command::Named(named) = command else { return None };
-        if let Ok(NamedCommand::Server(own)) = named.get() { Some(own) } else { None }
+        if let Ok(NamedCommand::Server(inner)) = named.get() { Some(inner) } else { None }
     }
 }
 

@@ -16,7 +16,7 @@ pub struct OpenMachine {
     pub incarnation: Incarnation,
     /// The profile that the agent reports.
     pub profile: MachineProfile,
-    /// Whether the agent has proven that no server of an earlier run lives in this boot.
+    /// Whether the agent has proven that no server of an earlier run is alive in this boot.
     pub swept: bool,
     /// Time to live, in milliseconds.
     pub ttl_ms: u64,

@@ -15,7 +15,7 @@ use crate::config::inputs::rights::prune_rights;
 use crate::config::render_inputs::{RenderInputs, ReportContext};
 use crate::config::set::{ConfigSet, ForgottenSet, MemberReport};
 use crate::event::Event;
-use crate::feature::{NEW_SETS_GO_ON, NUMBERS_OUTLIVE_SETS, PINS_GO_WITH_MACHINES, REMOVALS_ARE_NOTIFIED};
+use crate::feature::{MACHINE_REMOVAL_UNPINS, NO_VERSION_REUSE, REMOVALS_ARE_NOTIFIED, RESTORE_OFFSETS_NEW_SETS};
 use crate::limits::{
     ANEW_VERSIONS, ATOMIC_COMMANDS_MAX, BAD_KEPT_MAX, DELTA_BYTES_MAX, FILES_MAX, FORGOTTEN_SETS_MAX, SET_BYTES_MAX,
     SETS_MAX, TEXT_BYTES_MAX,
@@ -65,8 +65,10 @@ pub(crate) fn publish_sets(
         }
         check_publish(state, set)?;
     }
+
+    // The quota is checked after old versions have been pruned. A refusal then undoes every set.
     let bytes_before = state.config_bytes();
-    state.all_or_nothing(events, |state, events| {
+    state.atomically(events, |state, events| {
         let versions = sets
             .iter()
             .map(|publish| (publish.set.clone(), add_version(state, publish, author, message, events)))
@@ -77,10 +79,10 @@ pub(crate) fn publish_sets(
 
 /// Refuses growth beyond the policy's byte quota. If usage already exceeds a quota that was set later, a change that
 /// adds nothing is still accepted. Pruned versions do not count.
-fn check_config_bytes(state: &State, has: u64) -> Result<(), Refusal> {
-    let (would, max) = (state.config_bytes(), state.policy().config_bytes_max);
-    if max > 0 && would > max && would > has {
-        return Err(Refusal::ConfigFull { has, would, max });
+fn check_config_bytes(state: &State, bytes_before: u64) -> Result<(), Refusal> {
+    let (bytes_after, max) = (state.config_bytes(), state.policy().config_bytes_max);
+    if max > 0 && bytes_after > max && bytes_after > bytes_before {
+        return Err(Refusal::ConfigFull { has: bytes_before, would: bytes_after, max });
     }
     Ok(())
 }
@@ -92,8 +94,9 @@ fn check_publish(state: &State, publish: &PublishSet) -> Result<(), Refusal> {
             publish.set, publish.files, publish.bytes
         )));
     }
-    let known = state.set(&publish.set);
-    if let Some(quota) = known.and_then(|set| set.spec.quota_bytes)
+
+    let existing = state.set(&publish.set);
+    if let Some(quota) = existing.and_then(|set| set.spec.quota_bytes)
         && publish.bytes > quota
     {
         return Err(Refusal::Invalid(format!(
@@ -101,17 +104,20 @@ fn check_publish(state: &State, publish: &PublishSet) -> Result<(), Refusal> {
             publish.set, publish.bytes
         )));
     }
-    let current = known.map_or(0, |set| set.head);
-    if known.is_none() && state.config.sets.all.len() >= SETS_MAX {
+
+    let current = existing.map_or(0, |set| set.head);
+    if existing.is_none() && state.config.sets.all.len() >= SETS_MAX {
         return Err(Refusal::TooMany { what: "config sets".into(), max: SETS_MAX as u64 });
     }
+
     if let Some(delta) = &publish.delta
         && delta.bytes.as_slice().len() > DELTA_BYTES_MAX
     {
         let size = delta.bytes.as_slice().len();
-        let why = format!("the delta of config/{} has {size} bytes; the limit is {DELTA_BYTES_MAX}", publish.set);
-        return Err(Refusal::Invalid(why));
+        let reason = format!("the delta of config/{} has {size} bytes; the limit is {DELTA_BYTES_MAX}", publish.set);
+        return Err(Refusal::Invalid(reason));
     }
+
     // A delta is usable only if its base is the newest version.
     let mut bases = publish.parent.into_iter().chain(publish.delta.iter().map(|delta| delta.base));
     match bases.find(|base| *base != current) {
@@ -138,6 +144,7 @@ fn add_version(state: &mut State, publish: &PublishSet, author: &str, message: &
         revision: state.revision(),
         delta: publish.delta.clone(),
     };
+
     let number = set.head;
     keep_version(state, &publish.set, &mut set, version);
     events.push(Event::SetPublished {
@@ -146,9 +153,11 @@ fn add_version(state: &mut State, publish: &PublishSet, author: &str, message: &
         author: author.to_owned(),
         message: message.to_owned(),
     });
+
     begin_rollout(state, &mut set, parent, events, &publish.set);
     prune_versions(state, &publish.set, &mut set);
     store_set(state, &publish.set, set);
+
     // The new publisher's rights replace those of an earlier one.
     state.config.rights.remove(&(publish.set.clone(), publish.manifest));
     prune_rights(state, &publish.set);
@@ -158,9 +167,9 @@ fn add_version(state: &mut State, publish: &PublishSet, author: &str, message: &
 /// Returns a set's first version number. It exceeds those of a removed set of the same name, and any that members may
 /// have received after the backup from which this cluster was restored.
 fn first_version_number(state: &mut State, name: &SetName) -> u64 {
-    let restores = if state.feature_level() >= NEW_SETS_GO_ON { u64::from(state.generation().0) } else { 0 };
-    let forgotten = state.config.removed.remove(name).map_or(0, |set| set.head);
-    (restores * ANEW_VERSIONS).max(forgotten) + 1
+    let restores = if state.feature_level() >= RESTORE_OFFSETS_NEW_SETS { u64::from(state.generation().0) } else { 0 };
+    let removed_head = state.config.removed.remove(name).map_or(0, |set| set.head);
+    (restores * ANEW_VERSIONS).max(removed_head) + 1
 }
 
 /// Records the last version number of a removed set.
@@ -186,8 +195,8 @@ fn prune_versions(state: &mut State, name: &SetName, set: &mut ConfigSet) {
     let surplus = set.versions.len().saturating_sub(set.spec.keep_versions as usize);
     let old: Vec<u64> = set.versions.keys().copied().take(surplus).filter(|number| !set.is_needed(*number)).collect();
     for number in old {
-        let forgotten = set.versions.remove(&number);
-        state.config.bytes -= forgotten.map_or(0, |version| version.bytes);
+        let removed = set.versions.remove(&number);
+        state.config.bytes -= removed.map_or(0, |version| version.bytes);
         state.config.sets.changed_versions.push((name.clone(), number));
     }
     while set.bad.len() > BAD_KEPT_MAX {
@@ -197,15 +206,17 @@ fn prune_versions(state: &mut State, name: &SetName, set: &mut ConfigSet) {
 
 pub(crate) fn remove_set(state: &mut State, name: &SetName, events: &mut Vec<Event>) -> Outcome {
     let set = state.config.sets.all.remove(name).ok_or_else(|| not_found("config", name))?;
+
     if state.feature_level() >= REMOVALS_ARE_NOTIFIED {
         let members: Vec<_> = state.members_of(name, &set).map(|(machine, _)| machine.clone()).collect();
         for machine in members {
             state.machines.orders_changed(&machine, state.revision());
         }
     }
-    if state.feature_level() >= NUMBERS_OUTLIVE_SETS && set.head > 0 {
+    if state.feature_level() >= NO_VERSION_REUSE && set.head > 0 {
         record_removed_set(state, name, set.head);
     }
+
     state.config.bytes -= set.bytes();
     state.config.sets.changed_versions.extend(set.versions.keys().map(|number| (name.clone(), *number)));
     state.config.extensions.remove(name);
@@ -220,27 +231,30 @@ pub(crate) fn report_sync(
     state: &mut State,
     machine: &MachineName,
     sets: &[(SetName, u64, SyncState)],
-    terms: Option<&RenderInputs>,
+    inputs: Option<&RenderInputs>,
     events: &mut Vec<Event>,
 ) -> Outcome {
     let session = state.machine(machine).ok_or_else(|| not_found("machine", machine))?.session;
-    let under = terms.map(|terms| Arc::new(ReportContext { terms: terms.clone(), session }));
+    let context = inputs.map(|inputs| Arc::new(ReportContext { terms: inputs.clone(), session }));
+
     for (set, applied, status) in sets {
         if state.set(set).is_none() {
             continue;
         }
+
         let key = (set.clone(), machine.clone());
-        let known = state.config.syncs.get(&key);
-        let same = known.filter(|known| known.sync.applied == *applied && known.sync.state == *status);
-        if same.is_some_and(|same| same.under == under) {
+        let existing = state.config.syncs.get(&key);
+        let unchanged = existing.filter(|existing| existing.sync.applied == *applied && existing.sync.state == *status);
+        if unchanged.is_some_and(|unchanged| unchanged.context == context) {
             continue;
         }
         // The received byte count is current status, not history.
-        let news = known.is_none_or(|known| {
-            known.sync.applied != *applied || !known.sync.state.is_like(status) || known.under != under
+        let has_changed = existing.is_none_or(|existing| {
+            existing.sync.applied != *applied || !existing.sync.state.is_like(status) || existing.context != context
         });
+
         // A repeated report keeps its age, so that the same drift is not adopted twice.
-        let sync = same.map_or_else(
+        let sync = unchanged.map_or_else(
             || {
                 Arc::new(MemberSync {
                     applied: *applied,
@@ -249,10 +263,11 @@ pub(crate) fn report_sync(
                     at: state.now(),
                 })
             },
-            |same| Arc::clone(&same.sync),
+            |unchanged| Arc::clone(&unchanged.sync),
         );
-        state.config.syncs.insert(key, MemberReport { sync, under: under.clone() });
-        if news {
+        state.config.syncs.insert(key, MemberReport { sync, context: context.clone() });
+
+        if has_changed {
             events.push(Event::SyncReported {
                 machine: machine.clone(),
                 set: set.clone(),
@@ -261,13 +276,14 @@ pub(crate) fn report_sync(
             });
         }
     }
+
     Ok(Reply::Done)
 }
 
 fn remove_member(state: &mut State, name: &MachineName, events: &mut Vec<Event>) {
     state.config.syncs.remove_where(|(_, machine), _| machine == name);
     // Otherwise the pins would apply to the next machine of this name.
-    if state.feature_level() >= PINS_GO_WITH_MACHINES {
+    if state.feature_level() >= MACHINE_REMOVAL_UNPINS {
         let pinning = state.sets().filter(|(_, set)| set.pins.contains_key(&Some(name.clone())));
         for set in pinning.map(|(set, _)| set.clone()).collect::<Vec<_>>() {
             // The set and the machine exist, so this is not refused.

@@ -26,11 +26,11 @@ impl SetExtension {
             return Err(Refusal::Invalid("`settle` must be at most 5m".into()));
         }
         if self.settle_ms > 0 && !spec.templates {
-            let why = "`settle` has no effect without templates: set `templates = true`, or remove `settle`";
-            return Err(Refusal::Invalid(why.into()));
+            let reason = "`settle` has no effect without templates: set `templates = true`, or remove `settle`";
+            return Err(Refusal::Invalid(reason.into()));
         }
         let is_bad = |it: &String| it.is_empty() || it.len() > NAME_BYTES_MAX || it.contains(char::is_control);
-        let why = if self.keys.len() > TEMPLATE_PREFIXES_MAX || self.keys.iter().any(is_bad) {
+        let reason = if self.keys.len() > TEMPLATE_PREFIXES_MAX || self.keys.iter().any(is_bad) {
             format!(
                 "takes up to {TEMPLATE_PREFIXES_MAX} prefixes of 1 to {NAME_BYTES_MAX} bytes, without control characters"
             )
@@ -41,6 +41,6 @@ impl SetExtension {
         } else {
             return Ok(());
         };
-        Err(Refusal::Invalid(format!("`keys` {why}")))
+        Err(Refusal::Invalid(format!("`keys` {reason}")))
     }
 }

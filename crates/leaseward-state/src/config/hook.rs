@@ -34,12 +34,12 @@ impl HookAction {
     /// The key that is wrong, and the fix.
     pub fn validate(&self, name: &str) -> Result<(), String> {
         let needs_server = self.signal.is_some() || self.restart;
-        let ways = [!self.argv.is_empty(), self.signal.is_some(), self.restart];
+        let actions = [!self.argv.is_empty(), self.signal.is_some(), self.restart];
         Err(if name != "reload" && (needs_server || self.server.is_some()) {
             format!("`{name}` takes no `server`, `signal` or `restart`: it runs on every member")
         } else if needs_server && self.server.is_none() {
             "`reload.signal` and `reload.restart` need `reload.server`".to_owned()
-        } else if ways.into_iter().filter(|is_set| *is_set).count() > 1 {
+        } else if actions.into_iter().filter(|is_set| *is_set).count() > 1 {
             "set only one of `reload.command`, `reload.signal` and `reload.restart`; `KEY=` removes a key".to_owned()
         } else if self.argv.first().map_or(self.server.is_none(), String::is_empty) {
             format!("`{name}.command` must name a program")

@@ -65,7 +65,7 @@ pub(crate) struct PublisherRights {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct MachineInput {
-    /// Its name.
+    /// The machine's name.
     pub name: String,
     /// Its address, without a port.
     pub address: String,
@@ -79,7 +79,7 @@ pub struct MachineInput {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PlacedInput {
-    /// Its name.
+    /// The name of the server or service.
     pub name: String,
     /// Its machine, if it has one.
     pub machine: Option<String>,
@@ -142,15 +142,15 @@ impl TemplateInputs {
     /// As [`TemplateInputs::key`].
     pub fn keys_under(&self, prefix: &str) -> Result<Vec<(&str, &str)>, String> {
         self.check(prefix, true)?;
-        let under = self.keys.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
-        under.map(|(name, value)| Ok((name.as_str(), text(value.as_deref())?))).collect()
+        let matching = self.keys.range(prefix.to_owned()..).take_while(|(name, _)| name.starts_with(prefix));
+        matching.map(|(name, value)| Ok((name.as_str(), text(value.as_deref())?))).collect()
     }
 
     /// Returns the disjoint prefixes of the keys that are both listed and readable.
     fn readable_parts<'a>(&'a self, listed: &'a BTreeSet<String>) -> Vec<&'a str> {
         let narrower = listed.iter().filter(|prefix| is_under(prefix, &self.prefixes));
-        let whole = self.prefixes.iter().filter(|own| listed.iter().any(|prefix| own.starts_with(prefix)));
-        let mut parts: Vec<_> = narrower.chain(whole).map(String::as_str).collect();
+        let covered = self.prefixes.iter().filter(|own| listed.iter().any(|prefix| own.starts_with(prefix)));
+        let mut parts: Vec<_> = narrower.chain(covered).map(String::as_str).collect();
         parts.sort_unstable();
         parts.dedup_by(|next, kept| next.starts_with(*kept));
         parts

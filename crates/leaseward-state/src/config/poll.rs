@@ -19,8 +19,8 @@ impl EarlierVersionPoll {
 }
 
 impl Poll for EarlierVersionPoll {
-    fn permits(&self, state: &State, who: &Principal) -> bool {
-        state.grants(who, &Permission::Look)
+    fn permits(&self, state: &State, principal: &Principal) -> bool {
+        state.grants(principal, &Permission::Look)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -36,9 +36,14 @@ impl Respond for EarlierVersionPoll {
     type Response = Option<VersionOrder>;
 
     fn respond(&self, state: &State) -> Self::Response {
-        let set = state.set(&self.0)?;
-        let below = self.1.min(set.for_programs()?.number);
-        let version = set.versions.values().rev().find(|it| it.number < below && !set.bad.contains_key(&it.number))?;
+        let Self(name, number) = self;
+        let set = state.set(name)?;
+        let below = set.for_programs()?.number.min(*number);
+        let version = set
+            .versions
+            .values()
+            .rev()
+            .find(|version| version.number < below && !set.bad.contains_key(&version.number))?;
         Some(VersionOrder { number: version.number, manifest: version.manifest })
     }
 }

@@ -25,7 +25,7 @@ pub struct ProgramReport {
 /// A version that a program rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejectedVersion {
-    /// Its number.
+    /// The version number within the set.
     pub version: u64,
     /// The reason, for the operator.
     pub why: String,

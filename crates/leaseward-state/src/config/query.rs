@@ -18,7 +18,7 @@ use crate::config::program::ProgramSync;
 use crate::config::render_inputs::{RenderInputs, StaleReason};
 use crate::config::rollout::{Rollout, WantedSet};
 use crate::config::set::ConfigSet;
-use crate::feature::{PINS_PROVE_NOTHING, SCRIPTS_KEEP_NO_SETS};
+use crate::feature::{PINS_HOLD_ROLLOUT, SETS_REQUIRE_AGENT};
 use crate::machine::Machine;
 use crate::name::{MachineName, SetName};
 use crate::state::State;
@@ -63,9 +63,9 @@ impl State {
     /// Returns the members that refused the version of a rollout, without those that were passed over.
     #[must_use]
     pub fn failed_members(&self, name: &SetName, rollout: &Rollout) -> BTreeSet<MachineName> {
-        let refused = |machine: &MachineName| self.has_refused(name, machine, rollout.version);
-        let all = self.machines().map(|(machine, _)| machine);
-        all.filter(|machine| !rollout.forgiven.contains(*machine) && refused(machine)).cloned().collect()
+        let is_rejected = |machine: &MachineName| self.has_rejected(name, machine, rollout.version);
+        let machines = self.machines().map(|(machine, _)| machine);
+        machines.filter(|machine| !rollout.forgiven.contains(*machine) && is_rejected(machine)).cloned().collect()
     }
 
     /// Returns what a member should have of a set; `None` if the set is not for it, or has no version for it.
@@ -80,61 +80,73 @@ impl State {
         if !set.spec.is_for(&machine.profile.labels) {
             return None;
         }
+
         let attempt = set.attempt_of(name);
         let wanted = |live, staged| Some(WantedSet { live, staged, attempt, spec: &set.spec });
         let version = |number: u64| set.versions.get(&number).map(|version| &**version);
+
         if let Some(pin) = set.pin_of(name) {
             return match pin.version {
                 None => wanted(None, None),
                 Some(number) => wanted(Some(version(number)?), None),
             };
         }
+
         let Some(rollout) = &set.rollout else { return wanted(Some(version(set.head)?), None) };
         if rollout.released.contains(name) {
             return wanted(Some(version(rollout.version)?), None);
         }
+
         // A member that rejected the version needs the order to keep reporting why.
-        let is_ordered = || rollout.halted.is_none() || self.has_refused(set_name, name, rollout.version);
-        let kept = rollout.kept.get(name).copied().unwrap_or(rollout.base);
+        let is_ordered = || rollout.halted.is_none() || self.has_rejected(set_name, name, rollout.version);
+        let retained = rollout.kept.get(name).copied().unwrap_or(rollout.base);
         // A member without a version must know that one is pending: its load balancer and servers wait for it.
-        let staged = version(rollout.version).filter(|_| kept == 0 || set.spec.rollout.staged && is_ordered());
-        match (version(kept), staged) {
+        let staged = version(rollout.version).filter(|_| retained == 0 || set.spec.rollout.staged && is_ordered());
+        match (version(retained), staged) {
             (None, None) => None,
             (live, staged) => wanted(live, staged),
         }
     }
 
     /// Returns whether a machine's latest report rejects this version of a set.
-    pub(crate) fn has_refused(&self, set: &SetName, machine: &MachineName, number: u64) -> bool {
-        let refused = |state: &SyncState| matches!(state, SyncState::Rejected { version, .. } if *version == number);
-        self.sync(set, machine).is_some_and(|sync| refused(&sync.state))
+    pub(crate) fn has_rejected(&self, set: &SetName, machine: &MachineName, number: u64) -> bool {
+        let is_rejected =
+            |state: &SyncState| matches!(state, SyncState::Rejected { version, .. } if *version == number);
+        self.sync(set, machine).is_some_and(|sync| is_rejected(&sync.state))
     }
 
-    /// Returns the version that most members have instead of a rejected one: one that is live nowhere, and that every
-    /// program and every connected, unpinned member rejects. `None` otherwise, or if their version was deleted or
+    /// Returns the version that most members have instead of `number`, if `number` is live nowhere, and every
+    /// program and every connected, unpinned member rejects it. `None` otherwise, or if their version was deleted or
     /// rolled back.
-    pub(crate) fn had_instead_of(&self, name: &SetName, set: &ConfigSet, number: u64) -> Option<u64> {
-        let mut had = BTreeMap::<u64, usize>::new();
+    pub(crate) fn fallback_version(&self, name: &SetName, set: &ConfigSet, number: u64) -> Option<u64> {
+        let mut members_by_version = BTreeMap::<u64, usize>::new();
         for (machine_name, machine) in self.members_of(name, set) {
             let applied = self.sync(name, machine_name).map_or(0, |sync| sync.applied);
-            let counts = machine.session.is_some() && set.pin_of(machine_name).is_none();
-            if applied == number || counts && !self.has_refused(name, machine_name, number) {
+            let is_counted = machine.session.is_some() && set.pin_of(machine_name).is_none();
+            if applied == number || is_counted && !self.has_rejected(name, machine_name, number) {
                 return None;
             }
-            if counts && applied < number && set.versions.contains_key(&applied) && !set.bad.contains_key(&applied) {
-                *had.entry(applied).or_default() += 1;
+            if is_counted && applied < number && set.versions.contains_key(&applied) && !set.bad.contains_key(&applied)
+            {
+                *members_by_version.entry(applied).or_default() += 1;
             }
         }
-        let refuses = |program: &ProgramSync| program.report.rejected.as_ref().is_some_and(|it| it.version == number);
+
+        let refuses =
+            |program: &ProgramSync| program.report.rejected.as_ref().is_some_and(|rejected| rejected.version == number);
         let is_in_use = self.programs_of(name).any(|(_, program)| !refuses(program));
-        had.into_iter().max_by_key(|(_, members)| *members).map(|(version, _)| version).filter(|_| !is_in_use)
+        members_by_version
+            .into_iter()
+            .max_by_key(|(_, members)| *members)
+            .map(|(version, _)| version)
+            .filter(|_| !is_in_use)
     }
 
     /// Returns whether a rollout only awaits the end of its observation period: it is neither rejected nor halted, and
     /// is live on every unpinned member except those disconnected at their step. Pinned members must be a minority that
     /// the rollout has not reached. False without members.
     pub(crate) fn is_live_everywhere(&self, name: &SetName, set: &ConfigSet, rollout: &Rollout) -> bool {
-        let is_there = |(machine_name, machine): (&MachineName, &Machine)| {
+        let is_live_on = |(machine_name, machine): (&MachineName, &Machine)| {
             if !rollout.released.contains(machine_name) {
                 return machine.session.is_none();
             }
@@ -147,11 +159,11 @@ impl State {
         let is_held_back =
             pinned.len() >= free.len() || pinned.iter().any(|(machine, _)| rollout.released.contains(*machine));
         rollout.halted.is_none()
-            && !(is_held_back && self.feature_level() >= PINS_PROVE_NOTHING)
+            && !(is_held_back && self.feature_level() >= PINS_HOLD_ROLLOUT)
             && rollout.forgiven.is_empty()
             && !rollout.released.is_empty()
             && self.failed_members(name, rollout).is_empty()
-            && free.into_iter().all(is_there)
+            && free.into_iter().all(is_live_on)
     }
 
     /// Returns the members of a set: machines that it is for, and that can keep one.
@@ -161,7 +173,7 @@ impl State {
         set: &'a ConfigSet,
     ) -> impl Iterator<Item = (&'a MachineName, &'a Machine)> {
         let keeps_sets = move |machine_name: &MachineName, machine: &Machine| {
-            self.feature_level() < SCRIPTS_KEEP_NO_SETS
+            self.feature_level() < SETS_REQUIRE_AGENT
                 || !machine.profile.may_have_control_script()
                 // A Leaseward agent without privileges.
                 || self.sync(name, machine_name).is_some()
@@ -191,7 +203,7 @@ impl State {
     #[must_use]
     pub fn stale(&self, set_name: &SetName, set: &ConfigSet, name: &MachineName) -> Option<StaleReason> {
         let machine = self.machine(name)?;
-        let reported = self.config.syncs.get(&(set_name.clone(), name.clone()))?.under.as_ref()?;
+        let reported = self.config.syncs.get(&(set_name.clone(), name.clone()))?.context.as_ref()?;
         let now = RenderInputs::of(set.attempt_of(name), &set.spec, &machine.profile.labels);
         if reported.terms.attempt != now.attempt {
             Some(StaleReason::Resync)

@@ -18,7 +18,7 @@ use crate::token::Revision;
 pub(crate) struct MemberReport {
     pub(crate) sync: Arc<MemberSync>,
     /// `None` if the report named no render inputs.
-    pub(crate) under: Option<Arc<ReportContext>>,
+    pub(crate) context: Option<Arc<ReportContext>>,
 }
 
 /// A config set.
@@ -131,11 +131,15 @@ impl ConfigSet {
     /// from the deltas stored with the versions.
     #[must_use]
     pub fn content_beyond_log(&self) -> Revision {
-        let is_made = |version: &&Arc<Version>| {
+        let is_derivable = |version: &&Arc<Version>| {
             let base = version.delta.as_ref().map(|delta| delta.base);
             base.is_some_and(|base| base == 0 || self.versions.contains_key(&base))
         };
-        self.versions.values().rev().find(|version| !is_made(version)).map_or(Revision(0), |version| version.revision)
+        self.versions
+            .values()
+            .rev()
+            .find(|version| !is_derivable(version))
+            .map_or(Revision(0), |version| version.revision)
     }
 }
 
@@ -158,7 +162,7 @@ mod tests {
     #[test]
     fn log_suffices_for_deltas_on_a_retained_version() {
         // `None`: a full version, whose content is not in the log.
-        let needed = |kept: &[(u64, Option<u64>)]| {
+        let needed = |retained: &[(u64, Option<u64>)]| {
             let version = |(number, base): &(u64, Option<u64>)| Version {
                 number: *number,
                 parent: number - 1,
@@ -171,7 +175,7 @@ mod tests {
                 revision: Revision(number * 10),
                 delta: base.map(|base| InlineDelta { base, bytes: Vec::new().into() }),
             };
-            let versions = kept.iter().map(|kept| (kept.0, Arc::new(version(kept)))).collect();
+            let versions = retained.iter().map(|retained| (retained.0, Arc::new(version(retained)))).collect();
             ConfigSet { versions, ..ConfigSet::new(Revision(1)) }.content_beyond_log().0
         };
         assert_eq!(needed(&[]), 0);

@@ -164,7 +164,7 @@ impl SetSpec {
 
     /// Validates the policy. A refusal names the key and the fix.
     pub(crate) fn check(&self) -> Result<(), Refusal> {
-        let refuse = |why: String| Err(Refusal::Invalid(why));
+        let refuse = |reason: String| Err(Refusal::Invalid(reason));
         for (name, hook) in [("check", &self.check), ("reload", &self.reload)] {
             let Some(hook) = hook else { continue };
             hook.action().validate(name).map_err(Refusal::Invalid)?;
@@ -175,6 +175,7 @@ impl SetSpec {
                 return refuse(format!("`{name}.command` has more than {TEXT_BYTES_MAX} bytes"));
             }
         }
+
         if self.scan_each_ms < SCAN_EACH_MS_MIN {
             return refuse(format!(
                 "`scan_each` must be at least {SCAN_EACH_MS_MIN} ms, because each scan checks every file"
@@ -196,18 +197,19 @@ impl SetSpec {
                 "`keep_versions` must be between 2 and {VERSIONS_KEPT_MAX}, so that a rollback is possible"
             ));
         }
-        let words = self.ignore.iter().map(String::len).sum::<usize>()
+
+        let text_bytes = self.ignore.iter().map(String::len).sum::<usize>()
             + self.members.iter().chain(&self.rollout.canary_labels).map(|(k, v)| k.len() + v.len()).sum::<usize>()
             + self.owner.as_ref().map_or(0, String::len)
             + self.key.as_ref().map_or(0, String::len);
-        if words > SPEC_BYTES_MAX {
+        if text_bytes > SPEC_BYTES_MAX {
             return refuse(format!("the policy has more than {SPEC_BYTES_MAX} bytes of text"));
         }
         Ok(())
     }
 }
 
-/// Returns whether `labels` has everything that `wanted` asks for.
-pub(crate) fn has_all(labels: &BTreeMap<String, String>, wanted: &BTreeMap<String, String>) -> bool {
-    wanted.iter().all(|(key, value)| labels.get(key) == Some(value))
+/// Returns whether `labels` contains all of `required`.
+pub(crate) fn has_all(labels: &BTreeMap<String, String>, required: &BTreeMap<String, String>) -> bool {
+    required.iter().all(|(key, value)| labels.get(key) == Some(value))
 }

@@ -42,11 +42,11 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn key_access(&self, token: &TokenName) -> KeyAccess<'_> {
-        let found = self.access().tokens.get_key_value(token);
+        let entry = self.access().tokens.get_key_value(token);
         KeyAccess {
             state: self,
-            token: found.map(|(name, _)| name),
-            is_operator: found.is_some_and(|(_, token)| token.may(&Permission::Operate)),
+            token: entry.map(|(name, _)| name),
+            is_operator: entry.is_some_and(|(_, token)| token.may(&Permission::Operate)),
             writable: self.key_prefixes(token),
             read_only: self.read_only_prefixes(token),
         }
@@ -55,9 +55,9 @@ impl State {
     /// Returns the keys that a principal reaches with its token. Without a token, there are none.
     #[doc(hidden)]
     #[must_use]
-    pub fn key_access_of(&self, who: &Principal) -> KeyAccess<'_> {
+    pub fn key_access_of(&self, principal: &Principal) -> KeyAccess<'_> {
         let none = KeyAccess { state: self, token: None, is_operator: false, writable: &[], read_only: &[] };
-        who.token().map_or(none, |token| self.key_access(token))
+        principal.token().map_or(none, |token| self.key_access(token))
     }
 
     /// Returns the token that granted a lease, unless it has been revoked. A later token of its name does not count.
@@ -169,7 +169,7 @@ impl<'a> KeyAccess<'a> {
 
     /// Returns whether the caller may propose a command, or `None` if it is not one for the store's clients.
     #[must_use]
-    pub fn judge(&self, command: &Command) -> Option<bool> {
+    pub fn permits_command(&self, command: &Command) -> Option<bool> {
         match KvCommand::of(command)? {
             KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn) => Some(self.writes_any() && self.permits(txn)),
             KvCommand::Grant { .. } => Some(self.writes_any()),

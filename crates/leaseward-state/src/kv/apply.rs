@@ -15,7 +15,7 @@ use super::txn::{Op, Put, Txn};
 use super::{ClientUrl, KvStore};
 use crate::command::Outcome;
 use crate::feature::{KEY_OWNERS, KEYS};
-use crate::limits::keys::{FEW_BYTES, QUOTA_BYTES_MAX, RESERVE_SHARE};
+use crate::limits::keys::{QUOTA_BYTES_MAX, RESERVE_SHARE, RESERVE_THRESHOLD_BYTES};
 use crate::limits::{ANEW_REVISIONS, TEXT_BYTES_MAX};
 use crate::name::TokenName;
 use crate::policy::query::history_limits;
@@ -103,20 +103,20 @@ fn transact(state: &mut State, txn: &Txn, token: Option<&TokenName>) -> Result<T
     let wrote = store.history.last().0 == revision;
     if wrote {
         store.head.edit().changes += 1;
-        compact::make_room(store, limits, written);
+        compact::sweep_after_write(store, limits, written);
     }
     Ok(TxnOutcome { revision: store.revision(), succeeded, wrote })
 }
 
 fn next_version(put: &Put, old: Option<&KeyValue>, revision: i64) -> Result<KeyValue, KvError> {
-    let kept = || old.ok_or(KvError::KeyNotFound);
+    let existing = || old.ok_or(KvError::KeyNotFound);
     Ok(KeyValue {
         key: old.map_or(&put.key, |old| &old.key).clone(),
-        value: if put.ignore_value { kept()?.value.clone() } else { put.value.clone() },
+        value: if put.ignore_value { existing()?.value.clone() } else { put.value.clone() },
         create_revision: old.map_or(revision, |old| old.create_revision),
         mod_revision: revision,
         version: old.map_or(1, |old| old.version.saturating_add(1)),
-        lease: if put.ignore_lease { kept()?.lease } else { put.lease },
+        lease: if put.ignore_lease { existing()?.lease } else { put.lease },
     })
 }
 
@@ -129,15 +129,15 @@ fn check_quota(store: &KvStore, growth: u64) -> Result<(), KvError> {
 /// Returns whether a token holds so little that it may write although others have filled the store.
 fn fits_reserve(state: &State, growth: u64, token: Option<&TokenName>) -> bool {
     let Some(token) = token.filter(|token| state.key_access(token).readable().is_some()) else { return false };
-    let (usage, mut own) = (state.kv.usage(), growth);
-    let few = FEW_BYTES.min(usage.quota / RESERVE_SHARE);
-    let holds_little = state.key_prefixes(token).iter().all(|prefix| {
+    let (usage, mut token_bytes) = (state.kv.usage(), growth);
+    let threshold = RESERVE_THRESHOLD_BYTES.min(usage.quota / RESERVE_SHARE);
+    let is_below_threshold = state.key_prefixes(token).iter().all(|prefix| {
         state.kv.history.scan(&KeyRange::prefix(prefix.as_str()), END).all(|kv| {
-            own += kv.size();
-            own <= few
+            token_bytes += kv.size();
+            token_bytes <= threshold
         })
     });
-    holds_little && growth <= few && usage.bytes + growth <= usage.quota + usage.quota / RESERVE_SHARE
+    is_below_threshold && growth <= threshold && usage.bytes + growth <= usage.quota + usage.quota / RESERVE_SHARE
 }
 
 /// Continues above every revision that clients may have seen, and makes watchers list the keys again.
@@ -169,6 +169,7 @@ fn check_store(state: &State) -> Result<(), String> {
     if let Some((id, _)) = store.leases.iter().find(|(_, lease)| state.session(lease.session).is_none()) {
         return Err(format!("key lease {id} has no session"));
     }
+
     if store.head.import.is_some() {
         return Ok(());
     }

@@ -32,7 +32,7 @@ fn action(op: &Op) -> Option<Action> {
         Op::Delete(delete) => ("delete_prefix", &delete.keys.key),
         Op::Range(_) | Op::Txn(_) => return None,
     };
-    let shown = String::from_utf8_lossy(&key[..key.len().min(KEY_BYTES_MAX)]);
+    let key_text = String::from_utf8_lossy(&key[..key.len().min(KEY_BYTES_MAX)]);
     let more = if key.len() > KEY_BYTES_MAX { "…" } else { "" };
-    Some(Action { action: action.to_owned(), object: format!("key/{shown}{more}") })
+    Some(Action { action: action.to_owned(), object: format!("key/{key_text}{more}") })
 }

@@ -7,14 +7,14 @@ use crate::command::Command;
 use crate::command::named::NamedCommand;
 
 /// Deleting this many keys or leases takes about 10 ms.
-const FEW: u64 = 1_024;
+const FAST_ITEMS_MAX: u64 = 1_024;
 
 impl KvStore {
     /// Returns whether applying a command may take time in proportion to a large store.
     #[must_use]
     pub fn may_take_long(&self, command: &Command) -> bool {
         let usage = self.usage();
-        usage.keys + usage.leases > FEW && visits_many(command)
+        usage.keys + usage.leases > FAST_ITEMS_MAX && visits_many(command)
     }
 }
 

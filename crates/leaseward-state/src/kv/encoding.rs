@@ -131,8 +131,8 @@ mod tests {
     /// Favours the numbers at which the width changes.
     fn number() -> impl Strategy<Value = i64> {
         let edges = prop::sample::select(&[0, 24, 1 << 8, 1 << 16, 1 << 32, i64::MAX][..]);
-        let near = (edges, 0..2_i64, -1..1_i64).prop_map(|(edge, less, sign)| (edge - less) ^ sign);
-        prop_oneof![3 => near, 1 => any::<i64>()]
+        let near_edges = (edges, 0..2_i64, -1..1_i64).prop_map(|(edge, less, sign)| (edge - less) ^ sign);
+        prop_oneof![3 => near_edges, 1 => any::<i64>()]
     }
 
     proptest! {

@@ -115,7 +115,7 @@ impl From<KvError> for Refusal {
 
 impl From<Refusal> for KvError {
     fn from(refusal: Refusal) -> Self {
-        let known = match &refusal {
+        let recognized = match &refusal {
             Refusal::NotFound { kind, name } => match kind.as_str() {
                 KEY => Some(Self::KeyNotFound),
                 LEASE => name.parse().ok().map(Self::LeaseNotFound),
@@ -131,6 +131,6 @@ impl From<Refusal> for KvError {
             Refusal::InUse { kind, .. } if kind == IMPORT => Some(Self::Importing),
             _ => None,
         };
-        known.unwrap_or(Self::Refused(refusal))
+        recognized.unwrap_or(Self::Refused(refusal))
     }
 }

@@ -31,7 +31,7 @@ pub(super) const END: Position = (i64::MAX, u32::MAX);
 type Version = (u32, Arc<KeyValue>);
 
 /// The versions of a key from one checkpoint to the next, which bounds the links that a read follows.
-const CHECKPOINT_EACH: i64 = if cfg!(test) { 3 } else { 16 };
+const CHECKPOINT_INTERVAL: i64 = if cfg!(test) { 3 } else { 16 };
 
 /// A put or a deletion.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,13 +44,13 @@ struct Change {
 impl Row for Change {
     type Key = Position;
 
-    fn to_key(at: Position) -> RecordKey {
-        RecordKey::Doc(KeyValue::TABLE.into(), encode_position(at).into())
+    fn to_key(position: Position) -> RecordKey {
+        RecordKey::Doc(KeyValue::TABLE.into(), encode_position(position).into())
     }
 
     fn from_key(key: &RecordKey) -> Option<Position> {
         match key {
-            RecordKey::Doc(table, at) if **table == *KeyValue::TABLE => decode_position(at),
+            RecordKey::Doc(table, position) if **table == *KeyValue::TABLE => decode_position(position),
             _ => None,
         }
     }
@@ -66,7 +66,7 @@ impl Row for Change {
 
 /// A tombstone has version 0.
 fn is_checkpoint(kv: &KeyValue) -> bool {
-    kv.version % CHECKPOINT_EACH == 0
+    kv.version % CHECKPOINT_INTERVAL == 0
 }
 
 impl Document for KeyValue {
@@ -110,13 +110,13 @@ pub(super) struct Index {
 
 impl Index {
     /// Returns the position of the version that this change replaces.
-    fn add(&mut self, at: Position, kv: &Arc<KeyValue>) -> Option<Position> {
+    fn add(&mut self, position: Position, kv: &Arc<KeyValue>) -> Option<Position> {
         let old = if kv.is_deleted() {
             self.old_bytes += kv.size();
             self.live.remove(&kv.key)
         } else {
             self.live_bytes += kv.size();
-            self.live.insert(kv.key.clone(), (at.1, Arc::clone(kv)))
+            self.live.insert(kv.key.clone(), (position.1, Arc::clone(kv)))
         };
         let replaced = old.as_ref().map(|(change, old)| (old.mod_revision, *change));
 
@@ -133,7 +133,7 @@ impl Index {
             self.live_bytes -= old.size();
             self.old_bytes += old.size();
             if is_checkpoint(kv) {
-                self.checkpoints.insert((kv.key.clone(), at), (change, old));
+                self.checkpoints.insert((kv.key.clone(), position), (change, old));
             }
         }
         replaced
@@ -152,64 +152,75 @@ impl History {
     /// Returns whether the indexes and the links are those that follow from the records.
     pub(super) fn is_consistent(&self) -> bool {
         let mut index = Index::default();
-        let link = |change: &Change| change.replaced.filter(|at| self.records.contains_key(at));
-        self.records.iter().all(|(at, change)| index.add(*at, &change.kv) == link(change)) && index == self.index
+        let link = |change: &Change| change.replaced.filter(|position| self.records.contains_key(position));
+        self.records.iter().all(|(position, change)| index.add(*position, &change.kv) == link(change))
+            && index == self.index
     }
 
     /// Derives the indexes and the links of the loaded records.
     pub(super) fn reindex(&mut self) {
-        let links = self.records.iter().filter_map(|(at, change)| Some((*at, self.index.add(*at, &change.kv)?)));
-        for (at, replaced) in links.collect::<Vec<_>>() {
-            self.records.loading()[&at].replaced = Some(replaced);
+        let links = self
+            .records
+            .iter()
+            .filter_map(|(position, change)| Some((*position, self.index.add(*position, &change.kv)?)));
+        for (position, replaced) in links.collect::<Vec<_>>() {
+            self.records.loading()[&position].replaced = Some(replaced);
         }
     }
 
     pub(super) fn last(&self) -> Position {
-        self.records.get_max().map_or((0, 0), |(at, _)| *at)
+        self.records.get_max().map_or((0, 0), |(position, _)| *position)
     }
 
-    pub(super) fn records_from(&self, at: Position) -> impl Iterator<Item = (&Position, &Arc<KeyValue>)> {
-        self.records.range(at..).map(|(at, change)| (at, &change.kv))
+    pub(super) fn records_from(&self, position: Position) -> impl Iterator<Item = (&Position, &Arc<KeyValue>)> {
+        self.records.range(position..).map(|(position, change)| (position, &change.kv))
     }
 
     /// Returns the version that the change at this position replaced.
-    pub(super) fn replaced_by(&self, key: &Bytes, at: Position) -> Option<&Arc<KeyValue>> {
-        let replaced = self.records.get(&at).filter(|change| change.kv.key == *key)?.replaced?;
+    pub(super) fn replaced_by(&self, key: &Bytes, position: Position) -> Option<&Arc<KeyValue>> {
+        let replaced = self.records.get(&position).filter(|change| change.kv.key == *key)?.replaced?;
         self.records.get(&replaced).map(|change| &change.kv)
     }
 
-    /// Follows the links from a version to the last one before `at`. Returns `None` if the key was created later.
-    fn rewind<'a>(&'a self, (number, kv): &'a Version, at: Position) -> Option<&'a Arc<KeyValue>> {
+    /// Follows the links from a version to the last one before `end`. Returns `None` if the key was created later.
+    fn rewind<'a>(&'a self, (number, kv): &'a Version, end: Position) -> Option<&'a Arc<KeyValue>> {
         let mut position = (kv.mod_revision, *number);
-        if position < at {
+        if position < end {
             return Some(kv);
         }
-        while position >= at {
+        while position >= end {
             position = self.records.get(&position)?.replaced?;
         }
         self.records.get(&position).map(|change| &change.kv)
     }
 
     /// Returns the keys of a range at a position, in ascending order.
-    pub(super) fn scan<'a>(&'a self, keys: &'a KeyRange, at: Position) -> impl Iterator<Item = &'a Arc<KeyValue>> {
+    pub(super) fn scan<'a>(
+        &'a self,
+        keys: &'a KeyRange,
+        position: Position,
+    ) -> impl Iterator<Item = &'a Arc<KeyValue>> {
         let Index { live, checkpoints, .. } = &self.index;
-        let next_checkpoint = move |key: &Bytes, at: Position| checkpoints.get_next(&(key.clone(), at));
-        let next_old_key = move |key: &Bytes, at: Position| {
-            next_checkpoint(key, at).map(|((key, _), _)| key).filter(|key| keys.contains(key))
+        let next_checkpoint = move |key: &Bytes, position: Position| checkpoints.get_next(&(key.clone(), position));
+        let next_old_key = move |key: &Bytes, position: Position| {
+            next_checkpoint(key, position).map(|((key, _), _)| key).filter(|key| keys.contains(key))
         };
+
         let mut live = live.range(keys.key.clone()..).take_while(move |(key, _)| keys.contains(key)).peekable();
-        let mut old_key = if at > self.last() { None } else { next_old_key(&keys.key, (0, 0)) };
+        let mut old_key = if position > self.last() { None } else { next_old_key(&keys.key, (0, 0)) };
+
+        // Merges two sorted sequences: the live keys, and the keys that have a checkpoint.
         std::iter::from_fn(move || {
             loop {
                 let current = live.next_if(|(key, _)| old_key.is_none_or(|old| *key <= old));
                 let key = current.map(|(key, _)| key).or(old_key)?;
                 let mut version = current.map(|(_, version)| version);
                 if old_key == Some(key) {
-                    let old = next_checkpoint(key, at).filter(|((of, _), _)| of == key);
+                    let old = next_checkpoint(key, position).filter(|((version_key, _), _)| version_key == key);
                     version = old.map(|(_, version)| version).or(version);
                     old_key = next_old_key(key, END);
                 }
-                if let Some(kv) = version.and_then(|version| self.rewind(version, at)) {
+                if let Some(kv) = version.and_then(|version| self.rewind(version, position)) {
                     return Some(kv);
                 }
             }
@@ -221,11 +232,11 @@ impl History {
         let (revision, mut last) = (kv.mod_revision, self.last());
         // Only an import adds revisions out of order.
         if last.0 > revision {
-            last = self.records.get_prev(&(revision, u32::MAX)).map_or((0, 0), |(at, _)| *at);
+            last = self.records.get_prev(&(revision, u32::MAX)).map_or((0, 0), |(position, _)| *position);
         }
-        let (at, kv) = ((revision, if last.0 == revision { last.1 + 1 } else { 0 }), Arc::new(kv));
-        let replaced = self.index.add(at, &kv);
-        self.records.insert(at, Change { kv, replaced });
+        let (position, kv) = ((revision, if last.0 == revision { last.1 + 1 } else { 0 }), Arc::new(kv));
+        let replaced = self.index.add(position, &kv);
+        self.records.insert(position, Change { kv, replaced });
     }
 
     pub(super) fn delete(&mut self, keys: Vec<Bytes>, revision: i64) {
@@ -237,19 +248,19 @@ impl History {
     /// Sweeps the first record from a position on, if it is before the revision `end`, and returns its position. That
     /// frees what only earlier reads need: the version that it replaced, and the record itself if it is a tombstone.
     pub(super) fn sweep(&mut self, from: Position, end: i64) -> Option<Position> {
-        let (&at, change) = self.records.get_next(&from).filter(|(at, _)| at.0 < end)?;
+        let (&position, change) = self.records.get_next(&from).filter(|(position, _)| position.0 < end)?;
         let Change { kv, replaced } = change.clone();
         if let Some(old) = replaced.and_then(|replaced| self.records.remove(&replaced)) {
             self.index.old_bytes -= old.kv.size();
         }
         if is_checkpoint(&kv) {
-            self.index.checkpoints.remove(&(kv.key.clone(), at));
+            self.index.checkpoints.remove(&(kv.key.clone(), position));
         }
         if kv.is_deleted() {
-            self.records.remove(&at);
+            self.records.remove(&position);
             self.index.old_bytes -= kv.size();
         }
-        Some(at)
+        Some(position)
     }
 
     pub(super) fn clear(&mut self) {
@@ -277,10 +288,10 @@ mod tests {
                 let old = keys.get(&key).cloned();
                 match action {
                     0 => history.delete(keys.remove(&key).map(|old| old.key).into_iter().collect(), revision),
-                    1..4 => swept = history.sweep(swept, revision).map_or(swept, |at| (at.0 + 1, 0)),
+                    1..4 => swept = history.sweep(swept, revision).map_or(swept, |position| (position.0 + 1, 0)),
                     4 => {
-                        for (at, change) in std::mem::take(&mut history).records.iter() {
-                            history.records.insert(*at, Change::from_record(change.clone().to_record()).unwrap());
+                        for (position, change) in std::mem::take(&mut history).records.iter() {
+                            history.records.insert(*position, Change::from_record(change.clone().to_record()).unwrap());
                         }
                         history.reindex();
                     }

@@ -41,8 +41,8 @@ pub struct KeyPage {
 }
 
 impl Poll for KeysPoll {
-    fn permits(&self, state: &State, who: &Principal) -> bool {
-        state.key_access_of(who).may_read(&self.keys)
+    fn permits(&self, state: &State, principal: &Principal) -> bool {
+        state.key_access_of(principal).may_read(&self.keys)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -89,13 +89,14 @@ impl KeyCursor {
 
     fn records(self, store: &KvStore) -> Result<impl Iterator<Item = (Self, &Arc<KeyValue>)>, KvError> {
         store.check_ready()?;
-        let at = (self.0, self.1);
+        let Self(revision, index) = self;
+        let position = (revision, index);
         // A cursor trails the changes of other keys. It survives their compaction while the records are not freed, but
         // not the jump of a restore.
-        if at < store.head.swept || self.0 < store.compacted() - CHANGES_SCANNED_MAX as i64 {
+        if position < store.head.swept || revision < store.compacted() - CHANGES_SCANNED_MAX as i64 {
             return Err(KvError::Compacted(store.compacted()));
         }
-        Ok(store.history.records_from(at).map(|(at, kv)| (Self(at.0, at.1), kv)))
+        Ok(store.history.records_from(position).map(|(&(revision, index), kv)| (Self(revision, index), kv)))
     }
 }
 
@@ -109,8 +110,8 @@ pub struct KeyChangesPoll {
 }
 
 impl Poll for KeyChangesPoll {
-    fn permits(&self, state: &State, who: &Principal) -> bool {
-        state.key_access_of(who).may_read(&self.keys)
+    fn permits(&self, state: &State, principal: &Principal) -> bool {
+        state.key_access_of(principal).may_read(&self.keys)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -130,7 +131,7 @@ impl Poll for KeyChangesPoll {
         vec![Topic::Keys]
     }
 
-    fn has_news(&self, state: &State) -> bool {
+    fn has_update(&self, state: &State) -> bool {
         let Ok(records) = self.from.records(state.kv()) else { return true };
         records.enumerate().any(|(scanned, (_, kv))| scanned >= UNRELATED_MAX || self.keys.contains(&kv.key))
     }
@@ -142,9 +143,9 @@ impl Respond for KeyChangesPoll {
 
     fn respond(&self, state: &State) -> Self::Response {
         let (mut changes, mut bytes) = (Vec::new(), 0);
-        for (scanned, (at, kv)) in self.from.records(state.kv())?.enumerate() {
+        for (scanned, (position, kv)) in self.from.records(state.kv())?.enumerate() {
             if bytes >= RESPONSE_BYTES || scanned >= CHANGES_SCANNED_MAX {
-                return Ok((changes, at));
+                return Ok((changes, position));
             }
             if self.keys.contains(&kv.key) {
                 bytes += kv.size();

@@ -246,13 +246,13 @@ impl KvStore {
     /// The events from revision `previous_from` on include the versions that they replaced.
     fn changes_from(&self, keys: &KeyRange, start: Position, previous_from: Option<i64>, max_bytes: usize) -> Changes {
         let (mut events, mut bytes) = (Vec::new(), 0);
-        for (scanned, (at, kv)) in self.history.records_from(start).enumerate() {
-            if at.1 == 0 && (bytes >= max_bytes.max(1) as u64 || scanned >= CHANGES_SCANNED_MAX) {
-                return Changes { events, next: at.0 };
+        for (scanned, (position, kv)) in self.history.records_from(start).enumerate() {
+            if position.1 == 0 && (bytes >= max_bytes.max(1) as u64 || scanned >= CHANGES_SCANNED_MAX) {
+                return Changes { events, next: position.0 };
             }
             if keys.contains(&kv.key) {
-                let has_previous = previous_from.is_some_and(|from| at.0 >= from);
-                let previous = if has_previous { self.history.replaced_by(&kv.key, *at).cloned() } else { None };
+                let has_previous = previous_from.is_some_and(|from| position.0 >= from);
+                let previous = if has_previous { self.history.replaced_by(&kv.key, *position).cloned() } else { None };
                 bytes += kv.size() + previous.as_deref().map_or(0, KeyValue::size);
                 events.push(KeyEvent { kv: Arc::clone(kv), previous });
             }
@@ -339,14 +339,14 @@ impl KvStore {
         Ok(())
     }
 
-    fn holds(&self, txn: &Txn, at: Position, compared: &mut usize) -> Result<bool, KvError> {
+    fn holds(&self, txn: &Txn, position: Position, compared: &mut usize) -> Result<bool, KvError> {
         for compare in &txn.compare {
-            let mut found = self.history.scan(&compare.keys, at).inspect(|_| *compared += 1);
-            let holds = match found.next() {
+            let mut matches = self.history.scan(&compare.keys, position).inspect(|_| *compared += 1);
+            let holds = match matches.next() {
                 None => compare.holds_for(&KeyValue::default()),
-                Some(first) => compare.holds_for(first) && found.all(|kv| compare.holds_for(kv)),
+                Some(first) => compare.holds_for(first) && matches.all(|kv| compare.holds_for(kv)),
             };
-            drop(found);
+            drop(matches);
             if *compared > COMPARED_KEYS_MAX {
                 return Err(KvError::TooManyOps);
             }
@@ -372,12 +372,14 @@ fn after(revision: i64) -> Option<Position> {
 }
 
 /// Counts, filters, sorts and limits the keys of a range.
-fn select<'a>(range: &Range, found: impl Iterator<Item = &'a Arc<KeyValue>>, revision: i64) -> RangeResult {
+fn select<'a>(range: &Range, matches: impl Iterator<Item = &'a Arc<KeyValue>>, revision: i64) -> RangeResult {
     let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
     let is_sorted = range.sort == SortBy::Key && !range.descending;
     let is_within = |revision: i64, min: i64, max: i64| revision >= min && (max == 0 || revision <= max);
+
+    // `count` ignores the revision filters and the limit. In key order, one key beyond the limit decides `more`.
     let (mut count, mut kvs) = (0, Vec::new());
-    for kv in found {
+    for kv in matches {
         count += 1;
         if !range.count_only
             && (!is_sorted || kvs.len() <= limit)
@@ -387,6 +389,7 @@ fn select<'a>(range: &Range, found: impl Iterator<Item = &'a Arc<KeyValue>>, rev
             kvs.push(kv);
         }
     }
+
     if !is_sorted {
         kvs.sort_by(|a, b| {
             let order = match range.sort {
@@ -399,11 +402,12 @@ fn select<'a>(range: &Range, found: impl Iterator<Item = &'a Arc<KeyValue>>, rev
             if range.descending { order.reverse() } else { order }
         });
     }
-    let shown = |kv: &Arc<KeyValue>| match range.keys_only {
+
+    let to_result = |kv: &Arc<KeyValue>| match range.keys_only {
         true => Arc::new(KeyValue { key: kv.key.clone(), value: Bytes::default(), ..**kv }),
         false => Arc::clone(kv),
     };
-    RangeResult { revision, count, more: kvs.len() > limit, kvs: kvs.into_iter().take(limit).map(shown).collect() }
+    RangeResult { revision, count, more: kvs.len() > limit, kvs: kvs.into_iter().take(limit).map(to_result).collect() }
 }
 
 /// Follows a transaction through the history.
@@ -426,20 +430,20 @@ impl Replay<'_> {
         let store = self.store;
         match op {
             Op::Range(range) => {
-                let at = self.kept(after(range.revision).unwrap_or(self.at))?;
-                let result = select(range, store.history.scan(&range.keys, at), self.revision());
+                let position = self.check_retained(after(range.revision).unwrap_or(self.at))?;
+                let result = select(range, store.history.scan(&range.keys, position), self.revision());
                 self.keys += result.kvs.len();
                 if self.keys > RESULT_KEYS_MAX { Err(KvError::ResponseTooLarge) } else { Ok(OpResult::Range(result)) }
             }
             Op::Put(put) => {
                 let previous =
-                    if put.prev_kv { store.history.replaced_by(&put.key, self.kept(self.at)?) } else { None };
+                    if put.prev_kv { store.history.replaced_by(&put.key, self.check_retained(self.at)?) } else { None };
                 self.at.1 += 1;
                 Ok(OpResult::Put { revision: self.revision(), previous: previous.cloned() })
             }
             Op::Delete(delete) => {
                 let (mut deleted, mut previous) = (0_u32, Vec::new());
-                for kv in store.history.scan(&delete.keys, self.kept(self.at)?) {
+                for kv in store.history.scan(&delete.keys, self.check_retained(self.at)?) {
                     deleted += 1;
                     previous.extend(delete.prev_kv.then(|| Arc::clone(kv)));
                 }
@@ -447,7 +451,7 @@ impl Replay<'_> {
                 Ok(OpResult::Delete { revision: self.revision(), deleted: deleted.into(), previous })
             }
             Op::Txn(nested) => {
-                let succeeded = store.holds(nested, self.kept((self.at.0, 0))?, &mut 0)?;
+                let succeeded = store.holds(nested, self.check_retained((self.at.0, 0))?, &mut 0)?;
                 self.txn(nested, succeeded).map(OpResult::Txn)
             }
         }
@@ -457,8 +461,8 @@ impl Replay<'_> {
         self.at.0 - i64::from(self.at.1 == 0)
     }
 
-    fn kept(&self, at: Position) -> Result<Position, KvError> {
-        let is_kept = self.is_applied && at >= self.store.head.swept && self.store.head.import.is_none();
-        if is_kept { Ok(at) } else { Err(KvError::ResultUnavailable) }
+    fn check_retained(&self, position: Position) -> Result<Position, KvError> {
+        let is_retained = self.is_applied && position >= self.store.head.swept && self.store.head.import.is_none();
+        if is_retained { Ok(position) } else { Err(KvError::ResultUnavailable) }
     }
 }

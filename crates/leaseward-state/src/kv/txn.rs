@@ -170,7 +170,7 @@ impl Txn {
         if let ([Op::Put(_)], []) = (&self.success[..], &self.failure[..]) {
             return Ok(());
         }
-        Writes::of_txn(self).map(drop)
+        Writes::from_txn(self).map(drop)
     }
 
     pub(super) fn ops(&self) -> impl Iterator<Item = &Op> {
@@ -211,30 +211,30 @@ struct Writes<'a> {
 }
 
 impl<'a> Writes<'a> {
-    fn of_txn(txn: &'a Txn) -> Result<Self, KvError> {
-        Ok(Self::of_list(&txn.success)?.with(Self::of_list(&txn.failure)?))
+    fn from_txn(txn: &'a Txn) -> Result<Self, KvError> {
+        Ok(Self::from_ops(&txn.success)?.merge(Self::from_ops(&txn.failure)?))
     }
 
-    fn of_list(ops: &'a [Op]) -> Result<Self, KvError> {
+    fn from_ops(ops: &'a [Op]) -> Result<Self, KvError> {
         ops.iter().try_fold(Self::default(), |earlier, op| {
             let next = match op {
                 Op::Range(_) => Self::default(),
                 Op::Put(put) => Self { puts: BTreeSet::from([&put.key]), deletes: Vec::new() },
                 Op::Delete(delete) => Self { puts: BTreeSet::new(), deletes: vec![&delete.keys] },
-                Op::Txn(nested) => Self::of_txn(nested)?,
+                Op::Txn(nested) => Self::from_txn(nested)?,
             };
-            if !earlier.puts.is_disjoint(&next.puts) || earlier.undoes(&next) || next.undoes(&earlier) {
+            if !earlier.puts.is_disjoint(&next.puts) || earlier.deletes_put_of(&next) || next.deletes_put_of(&earlier) {
                 return Err(KvError::DuplicateKey);
             }
-            Ok(earlier.with(next))
+            Ok(earlier.merge(next))
         })
     }
 
-    fn undoes(&self, other: &Self) -> bool {
+    fn deletes_put_of(&self, other: &Self) -> bool {
         self.deletes.iter().any(|range| other.puts.iter().any(|key| range.contains(key)))
     }
 
-    fn with(mut self, other: Self) -> Self {
+    fn merge(mut self, other: Self) -> Self {
         self.puts.extend(other.puts);
         self.deletes.extend(other.deletes);
         self

@@ -84,12 +84,12 @@ pub(crate) fn acquire_lease(state: &mut State, acquire: &Acquire, events: &mut V
 
     let mut lease = Lease::clone(lease);
     // Queue behind all waiters of the same or a higher priority.
-    let place = lease.waiters.partition_point(|other| other.priority >= acquire.priority);
-    lease.waiters.insert(place, waiter(acquire, state.revision()));
+    let index = lease.waiters.partition_point(|other| other.priority >= acquire.priority);
+    lease.waiters.insert(index, waiter(acquire, state.revision()));
     state.leases.waits.entry(acquire.session).or_default().insert(acquire.lease.clone());
     put_lease(state, &acquire.lease, lease);
     events.push(Event::LeaseQueued { lease: acquire.lease.clone(), holder: acquire.holder.clone() });
-    Ok(Reply::Queued { ahead: place as u32 })
+    Ok(Reply::Queued { ahead: index as u32 })
 }
 
 pub(crate) fn withdraw(state: &mut State, name: &LeaseName, session: SessionId, holder: &str) -> Reply {
@@ -141,8 +141,10 @@ pub(crate) fn end_delay(state: &mut State, name: &LeaseName, token: FencingToken
     check_not_of_service(state, name)?;
     let delayed = state.lease(name).map(|lease| &lease.state);
     match delayed {
-        Some(LeaseState::Delayed { token: over, .. }) if *over == token && name.server().is_none() => {
-            pass_on(state, name, events);
+        Some(LeaseState::Delayed { token: delayed_token, .. })
+            if *delayed_token == token && name.server().is_none() =>
+        {
+            grant_to_next_waiter(state, name, events);
             Ok(Reply::Done)
         }
         _ => Err(Refusal::Outdated(format!("lease/{name} is not delayed under token {token}"))),
@@ -170,7 +172,7 @@ pub(crate) fn end_grant(state: &mut State, name: &LeaseName, why: GrantEnd, ttl_
     };
 
     if delay_ms == 0 {
-        pass_on(state, name, events);
+        grant_to_next_waiter(state, name, events);
     } else {
         let mut lease = Lease::clone(state.lease(name).expect("a lease with a grant exists"));
         lease.state = LeaseState::Delayed { token: grant.token, delay_ms };
@@ -184,7 +186,7 @@ fn holder_ttl_ms(state: &State, name: &LeaseName) -> u64 {
 }
 
 /// Grants a free lease to its next waiter, or deletes it.
-fn pass_on(state: &mut State, name: &LeaseName, events: &mut Vec<Event>) {
+fn grant_to_next_waiter(state: &mut State, name: &LeaseName, events: &mut Vec<Event>) {
     let Some(lease) = state.lease(name) else { return };
     let mut waiters = lease.waiters.clone();
     if waiters.is_empty() {
@@ -247,8 +249,8 @@ fn unindex_waiter(state: &mut State, name: &LeaseName, session: SessionId, left:
 }
 
 /// Takes these sessions out of every queue.
-pub(crate) fn remove_waiters(state: &mut State, gone: &[SessionId]) {
-    let waited: BTreeSet<LeaseName> = gone.iter().filter_map(|id| state.leases.waits.remove(id)).flatten().collect();
+pub(crate) fn remove_waiters(state: &mut State, ended: &[SessionId]) {
+    let waited: BTreeSet<LeaseName> = ended.iter().filter_map(|id| state.leases.waits.remove(id)).flatten().collect();
     for name in waited {
         let mut lease = Lease::clone(state.lease(&name).expect("a lease in the waiter index exists"));
         lease.waiters.retain(|waiter| state.leases.waits.contains_key(&waiter.session));
@@ -313,8 +315,8 @@ fn waiter(acquire: &Acquire, queued: crate::token::Revision) -> Waiter {
 }
 
 fn position(waiters: &[Waiter], session: SessionId, holder: &str) -> Option<u32> {
-    let place = waiters.iter().position(|waiter| waiter.session == session && waiter.holder == holder)?;
-    Some(place as u32)
+    let index = waiters.iter().position(|waiter| waiter.session == session && waiter.holder == holder)?;
+    Some(index as u32)
 }
 
 pub(crate) fn apply_lease(state: &mut State, command: &LeaseCommand, events: &mut Vec<Event>) -> Outcome {
@@ -357,6 +359,8 @@ fn check_leases(state: &State) -> Result<(), String> {
                 }
             }
         }
+
+        // The highest priority comes first, and then the earliest arrival.
         for pair in lease.waiters.windows(2) {
             let ordered =
                 (-i64::from(pair[0].priority), pair[0].queued) <= (-i64::from(pair[1].priority), pair[1].queued);
@@ -371,6 +375,7 @@ fn check_leases(state: &State) -> Result<(), String> {
             return Err(format!("session {} is queued for lease/{name}, but has ended", waiter.session));
         }
     }
+
     if state.leases.index_waiters() != state.leases.waits {
         return Err("the waiter index does not match the lease queues".into());
     }

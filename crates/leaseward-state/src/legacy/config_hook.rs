@@ -19,8 +19,8 @@ impl HookAction {
     #[must_use]
     pub fn read(mut command: &[String]) -> Self {
         let rest = &mut command;
-        let (user, server, signal) = (take(rest, USER), take(rest, SERVER), take(rest, SIGNAL));
-        let restart = take(rest, RESTART).unwrap_or(false);
+        let (user, server, signal) = (take_option(rest, USER), take_option(rest, SERVER), take_option(rest, SIGNAL));
+        let restart = take_option(rest, RESTART).unwrap_or(false);
         Self { argv: command.to_vec(), user, server, signal, restart }
     }
 
@@ -39,7 +39,7 @@ impl HookAction {
 }
 
 /// Removes a leading key and its value. A value that cannot be read stays, so that the hook fails.
-fn take<T: FromStr>(command: &mut &[String], key: &str) -> Option<T> {
+fn take_option<T: FromStr>(command: &mut &[String], key: &str) -> Option<T> {
     let [first, value, rest @ ..] = *command else { return None };
     let value = value.parse().ok().filter(|_| first == key)?;
     *command = rest;

@@ -10,16 +10,16 @@ use crate::propose::NotCommitted;
 impl Code {
     /// Returns `LWnnnn: why`, the form in which a code travels where a format has room for a message only.
     #[must_use]
-    pub fn message(self, why: impl fmt::Display) -> String {
-        format!("{self}: {why}")
+    pub fn message(self, reason: impl fmt::Display) -> String {
+        format!("{self}: {reason}")
     }
 
     /// Splits what [`Code::message`] wrote into the code's text and the reason. The code may be unknown here.
     #[must_use]
     pub fn split(message: &str) -> Option<(&str, &str)> {
-        let (code, why) = message.split_once(": ")?;
+        let (code, reason) = message.split_once(": ")?;
         let digits = code.strip_prefix("LW")?;
-        (digits.len() == 4 && digits.bytes().all(|byte| byte.is_ascii_digit())).then_some((code, why))
+        (digits.len() == 4 && digits.bytes().all(|byte| byte.is_ascii_digit())).then_some((code, reason))
     }
 }
 
@@ -33,8 +33,8 @@ impl CodedError {
     /// Reads a released field. A text without a code gets `default`.
     #[must_use]
     pub fn lift(text: &str, default: Code) -> Self {
-        let (code, why) = Code::split(text).unwrap_or((default.as_str(), text));
-        Self::new(code, why)
+        let (code, reason) = Code::split(text).unwrap_or((default.as_str(), text));
+        Self::new(code, reason)
     }
 }
 
@@ -57,8 +57,8 @@ impl From<&NotCommitted> for CodedError {
 
 /// Returns the text of a hook's failure, with its output if there is any.
 #[must_use]
-pub fn join_hook_output(why: String, output: &str) -> String {
-    if output.is_empty() { why } else { format!("{why}{OUTPUT_FOLLOWS}{output}") }
+pub fn join_hook_output(reason: String, output: &str) -> String {
+    if output.is_empty() { reason } else { format!("{reason}{OUTPUT_FOLLOWS}{output}") }
 }
 
 /// Returns the reason and the output that [`join_hook_output`] joined.

@@ -60,7 +60,7 @@ impl Incarnation {
         format!("{}{machine}", Self::UNKNOWN_BOOT)
     }
 
-    pub(crate) fn knows_boot(&self) -> bool {
+    pub(crate) fn has_boot_id(&self) -> bool {
         !self.boot_id.is_empty() && !self.boot_id.starts_with(Self::UNKNOWN_BOOT)
     }
 }

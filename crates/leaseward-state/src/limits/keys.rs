@@ -23,18 +23,18 @@ pub(crate) const CHANGES_SCANNED_MAX: usize = 4_096;
 /// Leases of keys: half of the sessions, so that agents can always open theirs.
 pub const KEY_LEASES_MAX: usize = super::SESSIONS_MAX / 2;
 
-/// Further leases, for tokens that have fewer than [`FEW_LEASES`]. One token then cannot keep the others from locking.
+/// Further leases, for tokens with fewer than [`RESERVE_THRESHOLD_LEASES`], so that one token cannot starve the others.
 pub(crate) const RESERVED_LEASES: usize = 10_000;
-pub(crate) const FEW_LEASES: usize = 500;
+pub(crate) const RESERVE_THRESHOLD_LEASES: usize = 500;
 
-/// The TTLs of those leases, as in etcd. A shorter one is raised.
+/// The TTLs of key leases, as in etcd. A shorter TTL is raised.
 pub const KEY_TTL_SECONDS: RangeInclusive<i64> = 2..=9_000_000_000;
 
 /// The keys and values of one request, in bytes, as in etcd.
 pub const REQUEST_BYTES_MAX: usize = 1_536 << 10;
 
 /// A token whose prefixes hold at most this many bytes may exceed the quota, by the quota divided by [`RESERVE_SHARE`].
-pub(crate) const FEW_BYTES: u64 = 256 << 10;
+pub(crate) const RESERVE_THRESHOLD_BYTES: u64 = 256 << 10;
 pub(crate) const RESERVE_SHARE: u64 = 16;
 
 /// The memory that a record and its index entries take beside the key and the value, in bytes.

@@ -14,7 +14,7 @@ use super::command::MachineCommand;
 use super::{Cordon, Machine, Machines};
 use crate::command::{OpenMachine, Outcome, Reply};
 use crate::event::Event;
-use crate::feature::{INCARNATIONS_COUNTED, PROFILES_FOLLOW, REBOOTS_NEED_BOOT_IDS, SAFEGUARDS};
+use crate::feature::{INCARNATIONS_COUNTED, PROFILE_UPDATES, REBOOTS_NEED_BOOT_IDS, SAFEGUARDS};
 use crate::limits::{LOSSES_KEPT_MAX, MACHINES_MAX, META_BYTES_MAX, SESSIONS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::stored;
@@ -39,7 +39,11 @@ impl Capability for Machines {
             let has_times = |machine: &Machine| machine.cordoned.is_some() || !machine.losses.is_empty();
             state.machines.all.edit_where(has_times, |machine| {
                 machine.losses.retain_mut(|at| step.move_failure(at));
-                machine.cordoned.iter_mut().flat_map(|it| &mut it.until).for_each(|until| step.move_time(until));
+                machine
+                    .cordoned
+                    .iter_mut()
+                    .flat_map(|cordon| &mut cordon.until)
+                    .for_each(|until| step.move_time(until));
             });
         },
         applied: |state, events| drain::track_moves(state, events),
@@ -65,39 +69,39 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     }
     // Before the old session ends: a refusal changes nothing.
     check_ttl(open.ttl_ms)?;
-    let known = state.machines.all.get(&open.machine).cloned();
-    if known.is_none() && state.machines.all.len() >= MACHINES_MAX {
+    let existing = state.machines.all.get(&open.machine).cloned();
+    if existing.is_none() && state.machines.all.len() >= MACHINES_MAX {
         return Err(Refusal::TooMany { what: "machines".into(), max: MACHINES_MAX as u64 });
     }
 
     // The same run registers again: the reply was lost, or the next agent resumes its session. That agent may not know
     // whether a change of the TTL was committed.
     let has_changed_ttl = state.machines.ttl_changes.get(&open.machine).is_some();
-    if let Some(machine) = &known
+    if let Some(machine) = &existing
         && machine.incarnation == open.incarnation
         && let Some(session) = machine.session
         && state.session(session).is_some_and(|session| session.ttl_ms == open.ttl_ms || has_changed_ttl)
     {
         let profile = declare_profile(state, &open.machine, &open.profile);
-        if state.feature_level() >= PROFILES_FOLLOW && machine.profile != profile {
+        if state.feature_level() >= PROFILE_UPDATES && machine.profile != profile {
             update_profile(state, &open.machine, Machine { profile, ..Machine::clone(machine) });
         }
         return Ok(Reply::Session(session));
     }
 
     // Replacing a session does not add to their number.
-    let old = known.as_ref().and_then(|machine| machine.session);
+    let old = existing.as_ref().and_then(|machine| machine.session);
     if old.is_none() && state.sessions.len() >= SESSIONS_MAX {
         return Err(Refusal::TooMany { what: "open sessions".into(), max: SESSIONS_MAX as u64 });
     }
 
     // A rebooted machine is indistinguishable from a second one of the same name. The newcomer is refused while the
     // first renews its session. After a real reboot, that session expires.
-    let rebooted = known.as_ref().is_some_and(|machine| machine.incarnation.boot_id != open.incarnation.boot_id);
+    let rebooted = existing.as_ref().is_some_and(|machine| machine.incarnation.boot_id != open.incarnation.boot_id);
     let are_boot_ids_known =
-        open.incarnation.knows_boot() && known.as_ref().is_some_and(|machine| machine.incarnation.knows_boot());
+        open.incarnation.has_boot_id() && existing.as_ref().is_some_and(|machine| machine.incarnation.has_boot_id());
     // An agent knows nothing of the servers that a control script started.
-    let is_first_agent = rebooted && open.incarnation.knows_boot() && !are_boot_ids_known;
+    let is_first_agent = rebooted && open.incarnation.has_boot_id() && !are_boot_ids_known;
     if rebooted && old.is_some() {
         return Err(Refusal::InUse {
             kind: "machine".into(),
@@ -109,7 +113,7 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     }
 
     // Within one boot, only a successor of the last run knows which processes that run left behind.
-    let follows = known.as_ref().is_none_or(|machine| open.incarnation.follows(&machine.incarnation))
+    let follows = existing.as_ref().is_none_or(|machine| open.incarnation.follows(&machine.incarnation))
         || state.feature_level() < INCARNATIONS_COUNTED;
     if !follows && old.is_some() {
         return Err(Refusal::InUse {
@@ -121,9 +125,9 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
         });
     }
 
-    let is_successor = known.as_ref().is_some_and(|machine| open.incarnation.follows(&machine.incarnation));
-    if let Some(known) = &known {
-        host::check_host(state, known, open)?;
+    let is_successor = existing.as_ref().is_some_and(|machine| open.incarnation.follows(&machine.incarnation));
+    if let Some(existing) = &existing {
+        host::check_host(state, existing, open)?;
     }
 
     // This expires the old session's servers, so it must precede the proofs of death below.
@@ -134,14 +138,14 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
 
     // The cordon and the losses outlast the session, so that reconnecting does not end a quarantine.
     let machine = Machine {
-        created: known.as_ref().map_or(state.revision(), |machine| machine.created),
+        created: existing.as_ref().map_or(state.revision(), |machine| machine.created),
         modified: state.revision(),
         profile: declare_profile(state, &open.machine, &open.profile),
         incarnation: open.incarnation.clone(),
         session: Some(id),
         since: state.now(),
-        cordoned: known.as_ref().and_then(|machine| machine.cordoned.clone()),
-        losses: known.map(|machine| machine.losses.clone()).unwrap_or_default(),
+        cordoned: existing.as_ref().and_then(|machine| machine.cordoned.clone()),
+        losses: existing.map(|machine| machine.losses.clone()).unwrap_or_default(),
         suspected: None,
         confirmed_dead: false,
         orders_revision: state.revision(),
@@ -152,7 +156,7 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
     // A proof of death spares the expired servers their grace period. An unreadable boot ID proves no reboot, and a
     // sweep counts only if the agent knows what the last run started.
     if rebooted && (are_boot_ids_known || state.feature_level() < REBOOTS_NEED_BOOT_IDS) {
-        // An OCF resource can survive a reboot. The agent has checked, and says whether it found none.
+        // An OCF resource can survive a reboot. The agent has checked, and reports whether it found none.
         let covers_ocf = open.swept || state.feature_level() < SAFEGUARDS;
         prove_dead_on(state, &open.machine, &FenceProof::Rebooted, covers_ocf, events);
     } else if open.swept && follows && !(is_first_agent && state.feature_level() >= SAFEGUARDS) {
@@ -165,8 +169,9 @@ pub(crate) fn open_machine(state: &mut State, open: &OpenMachine, events: &mut V
 /// agents: the old agent's protection ends, and the new agent's does not cover them.
 fn update_profile(state: &mut State, name: &MachineName, machine: Machine) {
     let now = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
-    let there = |server: &Server| server.assignment().is_some_and(|assignment| assignment.machine == *name);
-    let servers: Vec<_> = state.servers().filter(|(_, server)| there(server)).map(|(name, _)| name.clone()).collect();
+    let is_on_machine = |server: &Server| server.assignment().is_some_and(|assignment| assignment.machine == *name);
+    let servers: Vec<_> =
+        state.servers().filter(|(_, server)| is_on_machine(server)).map(|(name, _)| name.clone()).collect();
     for server_name in servers {
         let Some(Placement::Assigned(mut assignment)) =
             state.server(&server_name).map(|server| server.placement.clone())
@@ -181,11 +186,11 @@ fn update_profile(state: &mut State, name: &MachineName, machine: Machine) {
     }
 
     state.machines.all.insert(name.clone(), Arc::new(Machine { modified: state.revision(), ..machine }));
-    // Its labels say which config sets are for it.
+    // Its labels select its config sets.
     state.machines.orders_changed(name, state.revision());
 }
 
-fn machine_lost_session(state: &mut State, session: &Session, why: SessionEnd) {
+fn machine_lost_session(state: &mut State, session: &Session, reason: SessionEnd) {
     let Owner::Machine(name) = &session.owner else { return };
     if state.machine(name).is_none_or(|machine| machine.session != Some(session.id)) {
         return;
@@ -198,7 +203,7 @@ fn machine_lost_session(state: &mut State, session: &Session, why: SessionEnd) {
     machine.since = now;
 
     // Only an expiry counts towards a quarantine. A clean stop or a restart of the agent does not.
-    if why == SessionEnd::Expired {
+    if reason == SessionEnd::Expired {
         machine.losses.push(now);
         let surplus = machine.losses.len().saturating_sub(LOSSES_KEPT_MAX);
         machine.losses.drain(..surplus);
@@ -249,8 +254,9 @@ pub(crate) fn set_cordon(
     let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
     let is_drain = cordon.is_some_and(|cordon| cordon.drains);
     let clears_losses = cordon.is_none() && !machine.losses.is_empty();
-    let known = machine.cordoned.as_ref().and_then(|known| known.until);
-    let cordon = cordon.map(|given| Cordon { until: state.rewritten_deadline(given.until, known), ..given.clone() });
+    let current = machine.cordoned.as_ref().and_then(|current| current.until);
+    let cordon = cordon
+        .map(|requested| Cordon { until: state.rewritten_deadline(requested.until, current), ..requested.clone() });
     let cordon = cordon.as_ref();
 
     if machine.cordoned.as_ref() != cordon || clears_losses {
@@ -266,7 +272,7 @@ pub(crate) fn set_cordon(
         events.push(Event::MachineCordoned { machine: name.clone(), cordon: cordon.cloned() });
     }
 
-    // A repeated drain keeps the progress of one that is under way, but not of one that has failed.
+    // A repeated drain keeps the progress of one that is in progress, but not of one that has failed.
     if !is_drain || state.drain(name).is_some_and(|drain| drain.has_failed) {
         state.machines.drains.remove(name);
     }

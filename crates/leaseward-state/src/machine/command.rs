@@ -35,7 +35,7 @@ pub enum MachineCommand {
     SetTtl {
         /// The machine.
         machine: MachineName,
-        /// Its session.
+        /// The session of the machine's agent.
         session: SessionId,
         /// Grows within a session, so that a delayed command cannot undo a later one.
         sequence: u64,

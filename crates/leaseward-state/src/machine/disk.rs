@@ -41,7 +41,7 @@ document! {
 pub struct ReportDisks {
     /// The machine.
     pub machine: MachineName,
-    /// Its session.
+    /// The session of the machine's agent.
     pub session: SessionId,
     /// Grows within a session, so that a delayed report cannot replace a later one.
     pub sequence: u64,

@@ -39,7 +39,7 @@ pub enum DrainCommand {
     Begin {
         /// The machine.
         machine: MachineName,
-        /// Its cordon.
+        /// The cordon to set on the machine.
         cordon: Cordon,
         /// The time until the deadline, in milliseconds of cluster time.
         within_ms: u64,

@@ -13,11 +13,11 @@ use crate::token::{Revision, UnixMillis};
 
 document! {
     pub(crate) struct HostRecord {
-        /// The host that opened the latest session. Empty if its agent did not say.
+        /// The host that opened the latest session. Empty if its agent did not report it.
         pub(super) host: String = since ENDURANCE,
         /// The latest claim of each other boot or host, oldest first.
         pub(super) claims: Vec<Claim> = since ENDURANCE,
-        /// When a host that had run beside the machine got its name.
+        /// When a host that had run concurrently with the machine got its name.
         pub(super) taken_over: Option<(UnixMillis, Revision)> = since ENDURANCE,
     }
 }
@@ -54,6 +54,6 @@ pub enum HostConflict {
     Waiting(UnixMillis, Revision),
     /// Another host claimed the name while the machine ran, and has not got it.
     Claimed(UnixMillis, Revision),
-    /// A host that ran beside the machine got the name after the machine was lost.
+    /// A host that ran concurrently with the machine got the name after the machine was lost.
     TakenOver(UnixMillis, Revision),
 }

@@ -1,4 +1,5 @@
-//! The poll with which an agent follows its machine's servers and config sets.
+//! Polls about one machine: [`MachinePoll`], with which an agent follows its servers and config sets, and
+//! [`NodeHealthPoll`], with which a node requests another node's health.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ use crate::token::Revision;
 pub struct MachineView {
     /// The latest revision that changed the machine's orders or any config set.
     pub revision: Revision,
-    /// Its servers.
+    /// The orders for the machine's servers.
     pub orders: Vec<Order>,
     /// Its config sets.
     pub sets: BTreeMap<SetName, SetOrder>,
@@ -47,7 +48,7 @@ pub struct SetOrder {
 /// A reference to a config version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VersionOrder {
-    /// Its number.
+    /// The version number within the set.
     pub number: u64,
     /// The digest of its manifest.
     pub manifest: Digest,
@@ -58,8 +59,9 @@ pub struct VersionOrder {
 pub struct MachinePoll(pub MachineName, pub Revision);
 
 impl Poll for MachinePoll {
-    fn permits(&self, _: &State, who: &Principal) -> bool {
-        matches!(who, Principal::Member(own) if *own == self.0)
+    fn permits(&self, _: &State, principal: &Principal) -> bool {
+        let Self(machine, _) = self;
+        matches!(principal, Principal::Member(member) if member == machine)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -68,15 +70,18 @@ impl Poll for MachinePoll {
 
     /// A restarted agent may have seen a newer state than a lagging voter has.
     fn is_linearizable(&self) -> bool {
-        self.1 == Revision(0)
+        let Self(_, seen) = self;
+        *seen == Revision(0)
     }
 
     fn topics(&self) -> Vec<Topic> {
-        vec![Topic::Machine(self.0.clone()), Topic::Sets]
+        let Self(machine, _) = self;
+        vec![Topic::Machine(machine.clone()), Topic::Sets]
     }
 
-    fn has_news(&self, state: &State) -> bool {
-        view_revision(state, &self.0) > self.1
+    fn has_update(&self, state: &State) -> bool {
+        let Self(machine, seen) = self;
+        view_revision(state, machine) > *seen
     }
 }
 
@@ -84,7 +89,7 @@ impl Respond for MachinePoll {
     type Response = Extended<MachineView>;
 
     fn respond(&self, state: &State) -> Self::Response {
-        let machine = &self.0;
+        let Self(machine, _) = self;
         let version = |version: &Version| VersionOrder { number: version.number, manifest: version.manifest };
         let order = |wanted: WantedSet<'_>| SetOrder {
             live: wanted.live.map(version),
@@ -139,7 +144,7 @@ impl NodeHealth {
     }
 }
 
-/// Asks a node for its [`NodeHealth`], which is not part of the state. Only for nodes.
+/// Requests a node's [`NodeHealth`], which is not part of the state. Only for nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHealthPoll;
 
@@ -161,6 +166,7 @@ impl Respond for NodeHealthPoll {
     type Response = NodeHealth;
 
     fn respond(&self, _: &State) -> NodeHealth {
+        // The state holds no health report. The node's RPC dispatcher intercepts this poll and responds itself.
         NodeHealth::default()
     }
 }

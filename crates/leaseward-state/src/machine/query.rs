@@ -34,8 +34,8 @@ impl State {
     /// [`Refusal::InUse`], which names the servers.
     #[doc(hidden)]
     pub fn check_vacant(&self, name: &str) -> Result<(), Refusal> {
-        let here = self.servers().filter(|(_, it)| it.assignment().is_some_and(|at| at.machine.as_str() == name));
-        let servers: Vec<_> = here.map(|(server, _)| format!("server/{server}")).collect();
+        let assigned = self.servers().filter(|(_, it)| it.assignment().is_some_and(|at| at.machine.as_str() == name));
+        let servers: Vec<_> = assigned.map(|(server, _)| format!("server/{server}")).collect();
         if servers.is_empty() {
             return Ok(());
         }
@@ -124,6 +124,7 @@ impl State {
         if report.faults.is_empty() && report.routes.is_empty() {
             return BTreeMap::new();
         }
+
         let label = |key| self.machine(machine).and_then(|machine| machine.profile.labels.get(key));
         let servers = self.servers().map(|(_, server)| server).filter(|server| {
             let spec = &server.spec;

@@ -76,6 +76,7 @@ pub(crate) fn apply_notify(state: &mut State, command: &NotifyCommand, events: &
     let requested = |name: &ReceiverName| {
         Event::Requested(Action { action: command.info().name.into(), object: format!("receiver/{name}") })
     };
+
     match command {
         NotifyCommand::Put { name, spec, if_version } => {
             let before = state.receiver(name).map(|receiver| receiver.version);
@@ -112,7 +113,7 @@ pub(crate) fn apply_notify(state: &mut State, command: &NotifyCommand, events: &
                 .ok_or_else(|| Refusal::Outdated(format!("receiver/{name} or its backlog has changed")))?;
         }
         NotifyCommand::Refused { name, modified, number, .. } => {
-            let is_current = state.receiver(name).is_some_and(|it| it.modified == *modified);
+            let is_current = state.receiver(name).is_some_and(|receiver| receiver.modified == *modified);
             if let Some(next) = state.next_delivery(name).filter(|next| is_current && next.number == *number) {
                 state.receivers.pop(name, next.notification.kind);
             }
@@ -128,11 +129,11 @@ fn record_quorum_loss(state: &mut State, loss: &QuorumLoss, notification: &Notif
     if !is_new_loss(state, loss) {
         return;
     }
-    let (revision, all) = (state.revision(), &mut state.receivers.quorum_losses);
-    all.insert(revision, Arc::new(loss.clone()));
-    let oldest = all.keys().next().copied();
-    if let Some(oldest) = oldest.filter(|_| all.len() > QUORUM_LOSSES_KEPT) {
-        all.remove(&oldest);
+    let (revision, losses) = (state.revision(), &mut state.receivers.quorum_losses);
+    losses.insert(revision, Arc::new(loss.clone()));
+    let oldest = losses.keys().next().copied();
+    if let Some(oldest) = oldest.filter(|_| losses.len() > QUORUM_LOSSES_KEPT) {
+        losses.remove(&oldest);
     }
     notify(state, notification.clone());
 }
@@ -177,15 +178,20 @@ fn record_attempt(
     number: u64,
     error: Option<&str>,
 ) -> Option<()> {
-    let (next, now) = (state.next_delivery(name)?, state.now());
+    let next = state.next_delivery(name)?;
+    let now = state.now();
     // A number below the next one was dropped during its attempt.
-    state.receiver(name).filter(|it| it.modified == modified && it.cursor < number && number <= next.number)?;
+    state
+        .receiver(name)
+        .filter(|receiver| receiver.modified == modified && receiver.cursor < number && number <= next.number)?;
+
     let receiver = edit_receiver(state, name).ok()?;
     if let Some(error) = error.filter(|_| !SafetyRule::NotifyRetry.is_disabled()) {
         let since = receiver.failure.as_ref().map_or(now, |failure| failure.since);
         receiver.failure = Some(DeliveryFailure { since, error: shorten(error) });
         return Some(());
     }
+
     receiver.delivered += 1;
     (receiver.cursor, receiver.delivered_at, receiver.failure) = (number, Some(now), None);
     if number == next.number {
@@ -197,7 +203,7 @@ fn record_attempt(
 /// A reason that is copied from an event becomes part of a document, so it must be the same in every release.
 fn follow(state: &mut State, event: &Event) {
     let lost = |machine: &MachineName| Notification::new(EventKind::MachineLost, "machine", machine.as_str());
-    let of = |kind| Notification::new(kind, event.kind(), &event.subject());
+    let from_event = |kind| Notification::new(kind, event.kind(), &event.subject());
     match event {
         Event::SessionEnded { owner: Owner::Machine(machine), why: SessionEnd::Expired, .. } => {
             if state.feature_level() >= PROBLEMS {
@@ -214,17 +220,20 @@ fn follow(state: &mut State, event: &Event) {
         }
         Event::MachineRemoved { machine } => observe(state, &Observation::Obsolete(lost(machine))),
         Event::ServerFailed { why, .. } => {
-            raise(state, of(EventKind::ServerFailed).because(split_hook_output(why).0));
+            raise(state, from_event(EventKind::ServerFailed).with_reason(split_hook_output(why).0));
         }
-        Event::Timer(_, TimerEvent::Recovered) => notify(state, of(EventKind::TimerRecovered)),
+        Event::Timer(_, TimerEvent::Recovered) => notify(state, from_event(EventKind::TimerRecovered)),
         Event::RolloutChanged {
             version,
             change: change @ (RolloutChange::Halted(why) | RolloutChange::RolledBack(why)),
             ..
         } => {
             let (version, rolled_back) = (Some(*version), matches!(change, RolloutChange::RolledBack(_)));
-            let stopped =
-                Notification { version, rolled_back, ..of(EventKind::RolloutHalted).because(split_hook_output(why).0) };
+            let stopped = Notification {
+                version,
+                rolled_back,
+                ..from_event(EventKind::RolloutHalted).with_reason(split_hook_output(why).0)
+            };
             if rolled_back { notify(state, stopped) } else { raise(state, stopped) }
         }
         _ => {}
@@ -235,7 +244,7 @@ fn check_receivers(state: &State) -> Result<(), String> {
     let Receivers { all, specs, backlog, .. } = &state.receivers;
     let mut counts = BTreeMap::new();
     for (name, kind, number) in backlog.keys() {
-        if !all.get(name).is_some_and(|it| it.cursor < *number && *number <= it.queued) {
+        if !all.get(name).is_some_and(|receiver| receiver.cursor < *number && *number <= receiver.queued) {
             return Err(format!("notification {number} is outside the backlog of receiver/{name}"));
         }
         *counts.entry((name, kind)).or_insert(0_u64) += 1;

@@ -29,15 +29,15 @@ pub(super) fn stamp(state: &mut State, notification: Notification) -> Arc<Notifi
 }
 
 pub(super) fn enqueue(state: &mut State, notification: &Arc<Notification>) {
-    let wanting = state.receivers.specs.iter().filter(|(name, spec)| spec.receives(name, notification));
-    let names: Vec<_> = wanting.map(|(name, _)| name.clone()).collect();
+    let subscribers = state.receivers.specs.iter().filter(|(name, spec)| spec.receives(name, notification));
+    let names: Vec<_> = subscribers.map(|(name, _)| name.clone()).collect();
     names.iter().for_each(|name| state.receivers.push(name, Arc::clone(notification)));
 }
 
 impl Receivers {
     pub(super) fn oldest(&self, name: &ReceiverName, kind: EventKind, after: u64) -> Option<(u64, &Arc<Notification>)> {
-        let mut of_kind = self.backlog.range((name.clone(), kind, after + 1)..(name.clone(), kind, u64::MAX));
-        of_kind.next().map(|((_, _, number), notification)| (*number, notification))
+        let mut entries = self.backlog.range((name.clone(), kind, after + 1)..(name.clone(), kind, u64::MAX));
+        entries.next().map(|((_, _, number), notification)| (*number, notification))
     }
 
     pub(super) fn push(&mut self, name: &ReceiverName, notification: Arc<Notification>) {

@@ -19,7 +19,7 @@ pub enum NotifyCommand {
     Put {
         /// The receiver.
         name: ReceiverName,
-        /// Its spec.
+        /// The receiver's configuration.
         spec: Box<ReceiverSpec>,
         /// The version that it must have; 0 if it must not exist.
         if_version: Option<u64>,
@@ -106,8 +106,12 @@ impl Observation {
     /// Returns the problem.
     #[must_use]
     pub fn notification(&self) -> &Notification {
-        let (Self::Began(it) | Self::Ended(it) | Self::Obsolete(it) | Self::Seen(it) | Self::Lasts(it)) = self;
-        it
+        let (Self::Began(notification)
+        | Self::Ended(notification)
+        | Self::Obsolete(notification)
+        | Self::Seen(notification)
+        | Self::Lasts(notification)) = self;
+        notification
     }
 
     fn level(&self) -> u32 {

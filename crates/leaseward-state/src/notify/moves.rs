@@ -1,4 +1,4 @@
-//! Announces the moves of servers, whose events say too little.
+//! Announces the moves of servers, whose events lack the details.
 
 use super::backlog::notify;
 use super::notification::{EventKind, Notification};
@@ -25,7 +25,8 @@ pub(crate) fn notify_move(state: &mut State, server: &ServerName, from: &Machine
         | Cause::Dependency => "",
     };
     let kind = if failure.is_empty() { EventKind::ServerMoved } else { EventKind::Failover };
-    let moved = Notification::new(kind, "server", server.as_str()).moved(from.as_str(), to.as_str()).because(failure);
+    let moved =
+        Notification::new(kind, "server", server.as_str()).moved(from.as_str(), to.as_str()).with_reason(failure);
     if matches!(cause, Cause::Crashed | Cause::RolledBack) {
         notify_failover(state, moved);
     } else {
@@ -35,5 +36,5 @@ pub(crate) fn notify_move(state: &mut State, server: &ServerName, from: &Machine
 
 /// Returns whether a machine's agent is gone, or is handing over its servers, for which it declares no capacity.
 pub(crate) fn is_shut_down(state: &State, machine: &MachineName) -> bool {
-    state.machine(machine).is_some_and(|it| it.session.is_none() || it.profile.capacity == Some(0))
+    state.machine(machine).is_some_and(|machine| machine.session.is_none() || machine.profile.capacity == Some(0))
 }

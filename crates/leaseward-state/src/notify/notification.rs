@@ -1,4 +1,4 @@
-//! What a receiver is told.
+//! The notifications that are sent to receivers.
 //!
 //! Invariant: a notification leaves the cluster, so it holds no output of a program.
 
@@ -67,7 +67,7 @@ impl EventKind {
     pub const DEFAULT: &[Self] = Self::ALL.split_at(8).0;
 
     /// The kinds that select the start and the end of every problem.
-    pub const OF_PROBLEMS: &[Self] = &[Self::Problem, Self::ProblemResolved];
+    pub const PROBLEM_KINDS: &[Self] = &[Self::Problem, Self::ProblemResolved];
 
     /// Returns the kind that announces a kind of problem: the one of the same name, if there is one.
     #[must_use]
@@ -111,7 +111,7 @@ impl EventKind {
 /// The notification that first announced a problem.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Opening {
-    /// Its kind.
+    /// The kind of the opening notification.
     pub kind: EventKind,
     revision: Revision,
     serial: u64,
@@ -188,8 +188,8 @@ impl Notification {
         Self { at, serial: at.0, ..Self::new(EventKind::Test, "receiver", receiver) }
     }
 
-    pub(crate) fn because(self, why: &str) -> Self {
-        Self { detail: shorten(why), ..self }
+    pub(crate) fn with_reason(self, reason: &str) -> Self {
+        Self { detail: shorten(reason), ..self }
     }
 
     pub(crate) fn moved(self, from: &str, to: &str) -> Self {

@@ -25,7 +25,7 @@ fn key(problem: &Notification) -> (EventKind, String) {
 }
 
 fn announced<'a>(state: &'a mut State, key: &(EventKind, String)) -> Option<&'a mut Ongoing> {
-    state.receivers.ongoing.get(key).filter(|known| !known.is_pending)?;
+    state.receivers.ongoing.get(key).filter(|ongoing| !ongoing.is_pending)?;
     state.receivers.ongoing.get_mut(key).map(Arc::make_mut)
 }
 
@@ -42,7 +42,7 @@ pub(crate) fn raise(state: &mut State, problem: Notification) {
     // The other kinds come back only after an operator has acted, who must learn that it did not help.
     let repeats_by_itself = matches!(problem.kind, EventKind::TimerFailed | EventKind::MachineLost);
     match announced(state, &key(&problem)) {
-        Some(known) if repeats_by_itself => known.folded += 1,
+        Some(ongoing) if repeats_by_itself => ongoing.folded += 1,
         _ => announce(state, Notification { since: Some(state.now()), ..problem }),
     }
 }
@@ -51,9 +51,9 @@ pub(crate) fn raise(state: &mut State, problem: Notification) {
 pub(crate) fn notify_failover(state: &mut State, failover: Notification) {
     let mut is_repeated = false;
     for kind in FOLDING_FAILOVERS {
-        if let Some(known) = announced(state, &(EventKind::Problem, problem_id(kind, &failover.object(), ""))) {
-            let had_one = std::mem::replace(&mut known.had_failover, true);
-            known.folded += u64::from(had_one);
+        if let Some(ongoing) = announced(state, &(EventKind::Problem, problem_id(kind, &failover.object(), ""))) {
+            let had_one = std::mem::replace(&mut ongoing.had_failover, true);
+            ongoing.folded += u64::from(had_one);
             is_repeated |= had_one;
         }
     }
@@ -64,30 +64,33 @@ pub(crate) fn notify_failover(state: &mut State, failover: Notification) {
 
 pub(super) fn observe(state: &mut State, change: &Observation) {
     let problem = change.notification();
-    let known = state.receivers.ongoing.get(&key(problem)).cloned();
-    match (change, known) {
+    let ongoing = state.receivers.ongoing.get(&key(problem)).cloned();
+    match (change, ongoing) {
         (Observation::Seen(_), None) => {
             let notification = Notification { at: state.now(), revision: state.revision(), ..problem.clone() };
             let pending = Ongoing { notification, since: problem.since, is_pending: true, ..Ongoing::default() };
             state.receivers.ongoing.insert(key(problem), Arc::new(pending));
         }
-        (Observation::Began(_), known) => {
-            let is_news = known.is_none_or(|known| known.is_pending || known.notification.expires != problem.expires);
-            if is_news && (state.feature_level() >= PROBLEMS || !state.receivers.all.is_empty()) {
+        (Observation::Began(_), ongoing) => {
+            let needs_announcement =
+                ongoing.is_none_or(|ongoing| ongoing.is_pending || ongoing.notification.expires != problem.expires);
+            if needs_announcement && (state.feature_level() >= PROBLEMS || !state.receivers.all.is_empty()) {
                 announce(state, problem.clone());
             }
         }
         // The leader names the last announcement, so a repeated command sends no second reminder.
-        (Observation::Lasts(_), Some(known)) if !known.is_pending && known.last_announced().1 == problem.revision => {
-            let reminder = Notification { is_reminder: true, ..known.follow_up(problem.clone()) };
+        (Observation::Lasts(_), Some(ongoing))
+            if !ongoing.is_pending && ongoing.last_announced().1 == problem.revision =>
+        {
+            let reminder = Notification { is_reminder: true, ..ongoing.follow_up(problem.clone()) };
             notify(state, reminder);
-            let reminded = Ongoing { reminded: Some((state.now(), state.revision())), ..Ongoing::clone(&known) };
+            let reminded = Ongoing { reminded: Some((state.now(), state.revision())), ..Ongoing::clone(&ongoing) };
             state.receivers.ongoing.insert(key(problem), Arc::new(reminded));
         }
-        (Observation::Ended(_) | Observation::Obsolete(_), Some(known)) => {
+        (Observation::Ended(_) | Observation::Obsolete(_), Some(ongoing)) => {
             state.receivers.ongoing.remove(&key(problem));
-            if !known.is_pending {
-                announce_end(state, &known, matches!(change, Observation::Obsolete(_)));
+            if !ongoing.is_pending {
+                announce_end(state, &ongoing, matches!(change, Observation::Obsolete(_)));
             }
         }
         _ => {}
@@ -96,10 +99,10 @@ pub(super) fn observe(state: &mut State, change: &Observation) {
 
 fn announce(state: &mut State, problem: Notification) {
     let key = key(&problem);
-    let known = state.receivers.ongoing.get(&key).filter(|_| state.feature_level() >= PROBLEMS);
-    let (problem, known) = match known.map(|known| Ongoing::clone(known)) {
-        Some(known) if known.is_pending => (Notification { since: known.since, ..problem }, Ongoing::default()),
-        Some(known) => (known.follow_up(problem), known),
+    let ongoing = state.receivers.ongoing.get(&key).filter(|_| state.feature_level() >= PROBLEMS);
+    let (problem, ongoing) = match ongoing.map(|ongoing| Ongoing::clone(ongoing)) {
+        Some(ongoing) if ongoing.is_pending => (Notification { since: ongoing.since, ..problem }, Ongoing::default()),
+        Some(ongoing) => (ongoing.follow_up(problem), ongoing),
         None => (problem, Ongoing::default()),
     };
     let notification = stamp(state, problem);
@@ -107,11 +110,14 @@ fn announce(state: &mut State, problem: Notification) {
 
     let (since, notification) = (notification.since, Arc::unwrap_or_clone(notification));
     let is_pending = SafetyRule::ProblemOnce.is_disabled();
-    state.receivers.ongoing.insert(key, Arc::new(Ongoing { notification, since, is_pending, reminded: None, ..known }));
+    state
+        .receivers
+        .ongoing
+        .insert(key, Arc::new(Ongoing { notification, since, is_pending, reminded: None, ..ongoing }));
 }
 
-fn announce_end(state: &mut State, known: &Ongoing, is_withdrawn: bool) {
-    let problem = &known.notification;
+fn announce_end(state: &mut State, ongoing: &Ongoing, is_withdrawn: bool) {
+    let problem = &ongoing.notification;
     let kind = if is_withdrawn { EventKind::ProblemResolved } else { problem.kind.recovery() };
     let recovery = Notification::new(kind, &problem.object_kind, &problem.name);
     if state.feature_level() < PROBLEMS {
@@ -120,15 +126,19 @@ fn announce_end(state: &mut State, known: &Ongoing, is_withdrawn: bool) {
         }
         return;
     }
+
     let end = match kind {
         EventKind::ProblemResolved => Notification { kind, is_withdrawn, next: String::new(), ..problem.clone() },
         _ => recovery,
     };
+
     // A receiver that follows failovers may have missed the last one.
     let to = match problem.object_kind.as_str() {
-        "server" => problem.name.parse().ok().and_then(|it| Some(state.server(&it)?.assignment()?.machine.to_string())),
-        "service" => problem.name.parse().ok().and_then(|it| Some(state.activation(&it)?.server.to_string())),
+        "server" => {
+            problem.name.parse().ok().and_then(|name| Some(state.server(&name)?.assignment()?.machine.to_string()))
+        }
+        "service" => problem.name.parse().ok().and_then(|name| Some(state.activation(&name)?.server.to_string())),
         _ => None,
     };
-    notify(state, known.follow_up(Notification { to, ..end }));
+    notify(state, ongoing.follow_up(Notification { to, ..end }));
 }

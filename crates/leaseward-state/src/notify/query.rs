@@ -16,7 +16,7 @@ use crate::state::State;
 pub struct Delivery {
     /// The receiver.
     pub receiver: ReceiverName,
-    /// Its spec.
+    /// The receiver's configuration.
     pub spec: Arc<ReceiverSpec>,
     /// The position among this receiver's notifications, from 1. A sample and a resent alert have 0.
     pub number: u64,
@@ -57,7 +57,7 @@ impl State {
     /// Returns the problems of one kind that were announced and have not ended.
     #[doc(hidden)]
     pub fn ongoing_problems(&self, kind: EventKind) -> impl Iterator<Item = &Notification> {
-        announced_problems(self).filter(move |it| it.kind == kind)
+        announced_problems(self).filter(move |notification| notification.kind == kind)
     }
 }
 
@@ -73,12 +73,12 @@ pub fn delivery_after(state: &State, name: &ReceiverName, after: u64) -> Option<
 
 /// Returns the problems that were recorded and have not ended.
 pub fn recorded_problems(state: &State) -> impl Iterator<Item = &Ongoing> {
-    state.receivers.ongoing.values().map(|it| &**it)
+    state.receivers.ongoing.values().map(|problem| &**problem)
 }
 
-/// Returns the notifications of those that were announced.
+/// Returns the notifications of the recorded problems that were announced.
 pub fn announced_problems(state: &State) -> impl Iterator<Item = &Notification> {
-    recorded_problems(state).filter(|it| !it.is_pending).map(|it| &it.notification)
+    recorded_problems(state).filter(|problem| !problem.is_pending).map(|problem| &problem.notification)
 }
 
 /// Returns the recorded losses of the quorum, oldest first.

@@ -79,7 +79,7 @@ pub struct ReceiverSpec {
 impl Document for ReceiverSpec {
     fn level(&self) -> u32 {
         let has_later_keys = self.proxy.is_some() || self.proxy_file.is_some() || self.cluster_name.is_some();
-        let has_later_events = EventKind::OF_PROBLEMS.iter().any(|kind| self.events.contains(kind));
+        let has_later_events = EventKind::PROBLEM_KINDS.iter().any(|kind| self.events.contains(kind));
         if has_later_keys || has_later_events { PROBLEMS } else { NOTIFICATIONS }
     }
 }
@@ -105,23 +105,25 @@ impl ReceiverSpec {
 
     /// Returns whether the receiver `name`, which has this spec, is sent a notification.
     #[must_use]
-    pub fn receives(&self, name: &ReceiverName, it: &Notification) -> bool {
-        if it.since.is_none() && it.kind != EventKind::Problem {
-            return self.wants(it.kind);
+    pub fn receives(&self, name: &ReceiverName, notification: &Notification) -> bool {
+        if notification.since.is_none() && notification.kind != EventKind::Problem {
+            return self.wants(notification.kind);
         }
-        // That would arrive only once it is no longer true.
-        if it.problem == "receiver_failing" && it.name == name.as_str() {
+        // A receiver would learn of its own failure only after it has recovered.
+        if notification.problem == "receiver_failing" && notification.name == name.as_str() {
             return false;
         }
+
         let is_alertmanager = self.format == Format::Alertmanager;
-        let wants_start = self.has_defaults() || self.wants(it.opening().kind) || self.wants(EventKind::Problem);
-        if it.is_end() {
+        let wants_start =
+            self.has_defaults() || self.wants(notification.opening().kind) || self.wants(EventKind::Problem);
+        if notification.is_end() {
             // An alert fires until its end arrives.
             let follows_start = wants_start && (is_alertmanager || self.has_defaults());
-            return follows_start || self.wants(it.kind) || self.wants(EventKind::ProblemResolved);
+            return follows_start || self.wants(notification.kind) || self.wants(EventKind::ProblemResolved);
         }
         // Alertmanager sends its own reminders.
-        wants_start && !(it.is_reminder && is_alertmanager)
+        wants_start && !(notification.is_reminder && is_alertmanager)
     }
 
     /// Checks the rules that need no parser for URLs or certificates.
@@ -138,6 +140,7 @@ impl ReceiverSpec {
                 .flatten()
                 .chain(&self.command)
         };
+
         let rules = [
             (has_url == self.command.is_empty(), "a receiver needs exactly one of `url` and `command`"),
             (!texts().any(|text| text.contains('\0')), "a receiver's spec must not contain a NUL byte"),

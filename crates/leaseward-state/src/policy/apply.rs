@@ -64,13 +64,15 @@ pub(crate) fn put_policy(
     if policy.candidates.len() > NAMES_MAX {
         return Err(Refusal::Invalid(format!("a policy may list at most {NAMES_MAX} candidates")));
     }
+
     let mut policy = policy.clone();
     if state.has_safe_defaults() && policy.voters_min == state.policy().voters_min {
         // `voters_max=1` alone is a valid request, although the default minimum is above it.
         policy.voters_min = policy.voters_min.min(policy.voters_max);
     }
-    let odd = |voters: u32| voters % 2 == 1 && voters <= VOTERS_MAX;
-    if !odd(policy.voters_max) || !odd(policy.voters_min) || policy.voters_min > policy.voters_max {
+    let is_valid_count = |voters: u32| voters % 2 == 1 && voters <= VOTERS_MAX;
+    if !is_valid_count(policy.voters_max) || !is_valid_count(policy.voters_min) || policy.voters_min > policy.voters_max
+    {
         return Err(Refusal::Invalid(format!(
             "voters_min and voters_max must be odd and at most {VOTERS_MAX}, with voters_min <= voters_max"
         )));
@@ -78,14 +80,18 @@ pub(crate) fn put_policy(
     if policy.voter_silence_ms < VOTER_SILENCE_MS_MIN {
         return Err(Refusal::Invalid(format!("voter_silence must be at least {VOTER_SILENCE_MS_MIN} ms")));
     }
+
     check_pause(policy.maintenance.as_ref())?;
-    if let (Some(given), Some(known)) = (&mut policy.maintenance, &state.policy().maintenance) {
-        given.until = state.rewritten_deadline(given.until, known.until);
+    if let (Some(requested), Some(existing)) = (&mut policy.maintenance, &state.policy().maintenance) {
+        requested.until = state.rewritten_deadline(requested.until, existing.until);
     }
-    let same = Policy { version: current, ..policy.clone() };
-    if current > 0 && same == *state.policy() {
+
+    // Storing an unchanged policy adds no version.
+    let at_current_version = Policy { version: current, ..policy.clone() };
+    if current > 0 && at_current_version == *state.policy() {
         return Ok(Reply::Version(current));
     }
+
     let paused_before = state.policy().maintenance.is_some();
     *state.policy.current.edit() = Policy { version: current + 1, ..policy };
     events.push(Event::PolicyChanged { version: current + 1 });
@@ -108,27 +114,31 @@ pub(crate) fn set_key_history(state: &mut State, limits: &KeyHistory, events: &m
 /// Ends expired pauses and cordons, as of this entry.
 pub(crate) fn end_pauses(state: &mut State, events: &mut Vec<Event>) -> Outcome {
     let now = state.now();
-    let over = |until: Option<UnixMillis>| until.is_some_and(|until| until <= now);
+    let has_expired = |until: Option<UnixMillis>| until.is_some_and(|until| until <= now);
+
     let machines: Vec<_> = state
         .machines()
-        .filter(|(_, machine)| machine.cordoned.as_ref().is_some_and(|cordon| over(cordon.until)))
+        .filter(|(_, machine)| machine.cordoned.as_ref().is_some_and(|cordon| has_expired(cordon.until)))
         .map(|(name, _)| name.clone())
         .collect();
     for machine in machines {
         set_cordon(state, &machine, None, events)?;
     }
+
     let servers: Vec<_> = state
         .servers()
-        .filter(|(_, server)| server.paused.as_ref().is_some_and(|pause| over(pause.until)))
+        .filter(|(_, server)| server.paused.as_ref().is_some_and(|pause| has_expired(pause.until)))
         .map(|(name, _)| name.clone())
         .collect();
     for server in servers {
         pause_server(state, &server, None, events)?;
     }
-    if state.policy().maintenance.as_ref().is_some_and(|pause| over(pause.until)) {
+
+    if state.policy().maintenance.as_ref().is_some_and(|pause| has_expired(pause.until)) {
         let policy = Policy { maintenance: None, ..state.policy().clone() };
         put_policy(state, &policy, None, events)?;
     }
+
     follow_restore_wait(state, events);
     Ok(Reply::Done)
 }

@@ -27,8 +27,8 @@ impl KeyHistory {
         let limits = [("revisions", revisions, HISTORY_REVISIONS_RANGE), ("bytes", bytes, HISTORY_BYTES_RANGE)];
         for (unit, value, range) in limits {
             if let Some(value) = value.filter(|value| !range.contains(value)) {
-                let (least, most) = range.into_inner();
-                return Err(Refusal::Invalid(format!("`key_history_{unit}` must be {least} to {most}, not {value}")));
+                let (min, max) = range.into_inner();
+                return Err(Refusal::Invalid(format!("`key_history_{unit}` must be {min} to {max}, not {value}")));
             }
         }
         Ok(Self { revisions, bytes })

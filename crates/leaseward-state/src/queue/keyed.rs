@@ -137,18 +137,18 @@ mod tests {
     }
 
     #[test]
-    fn clones_that_grow_on_other_threads_do_not_disturb_each_other() {
+    fn concurrent_clones_are_independent() {
         let mut shared = KeyedQueue::default();
         (0..1_001).for_each(|key| shared.push_back(key, 0));
         let grow = |thread| {
-            let mut own = shared.clone();
+            let mut queue = shared.clone();
             for key in 1_001..9_000 {
-                assert_eq!(own.find(&key), None);
-                own.push_back(key, thread);
-                own.pop_front();
-                assert_eq!((own.find(&key), own.find(&(key - 1_001))), (Some(&thread), None));
+                assert_eq!(queue.find(&key), None);
+                queue.push_back(key, thread);
+                queue.pop_front();
+                assert_eq!((queue.find(&key), queue.find(&(key - 1_001))), (Some(&thread), None));
             }
-            assert!(own.tables.len() <= 3, "the tables of removed items are dropped");
+            assert!(queue.tables.len() <= 3, "the tables of removed items are dropped");
         };
         std::thread::scope(|scope| (1..=4).for_each(|thread| _ = scope.spawn(move || grow(thread))));
         assert!((0..1_001).all(|key| shared.find(&key) == Some(&0)));

@@ -153,8 +153,8 @@ released_rows! {
     (TimerName, u64), Arc<HistoryEntry>: (k, n) = (RecordKey::TimerEntry(k, n)), v = (Record::TimerEntry(v));
     MachineName, (u64, Arc<NetworkReport>): k = (RecordKey::Network(k)), (n, v) = (Record::Network(n, v));
     (SetName, MachineName), MemberReport: (set, machine) = (RecordKey::Sync(set, machine)),
-        (Self { sync, under: None }) = (Record::Sync(sync)),
-        (Self { sync, under: Some(under) }) = (Record::SyncUnder(sync, under));
+        (Self { sync, context: None }) = (Record::Sync(sync)),
+        (Self { sync, context: Some(context) }) = (Record::SyncUnder(sync, context));
 }
 
 impl<K: Ord + Clone + Send + Sync, V: Row<Key = K> + Send + Sync> Stored for Table<K, V> {

@@ -26,7 +26,7 @@ use super::{
 use crate::command::{Assign, Outcome, Reply};
 use crate::event::Event;
 use crate::extension::resolve_extension;
-use crate::feature::{PROVEN_DEAD_MOVES, REPLICAS, STARTED_AFRESH};
+use crate::feature::{PROVEN_DEAD_MOVES, REPLICAS, START_CLEARS_FAILURES};
 use crate::lease::apply::grant_lease;
 use crate::lease::{LeaseState, Waiter};
 use crate::limits::{SERVERS_MAX, TEXT_BYTES_MAX};
@@ -51,7 +51,7 @@ impl Capability for Servers {
             let has_times = |server: &Server| server.paused.is_some() || !server.failures.is_empty();
             state.servers.all.edit_where(has_times, |server| {
                 server.failures.retain_mut(|failure| step.move_failure(&mut failure.at));
-                server.paused.iter_mut().flat_map(|it| &mut it.until).for_each(|until| step.move_time(until));
+                server.paused.iter_mut().flat_map(|pause| &mut pause.until).for_each(|until| step.move_time(until));
             });
         },
         lease_orphaned: |state, orphan, events| {
@@ -75,8 +75,8 @@ pub(crate) fn put_server(
     events: &mut Vec<Event>,
 ) -> Outcome {
     check_spec(spec)?;
-    let known = state.server(name);
-    check_version("server", name.as_str(), known.map(|known| known.version), if_version)?;
+    let existing = state.server(name);
+    check_version("server", name.as_str(), existing.map(|existing| existing.version), if_version)?;
     let (extension, is_same) = resolve_extension("server", name.as_str(), state.server_extension(name), extension)?;
     instances::check_definition(state, name, spec, &extension)?;
     crate::unit::check::check_definition(state, name, spec, extension.unit.as_deref())?;
@@ -85,19 +85,19 @@ pub(crate) fn put_server(
     check_addresses(state, name, spec, &extension)?;
 
     // An unchanged spec keeps its version, and wakes no agent.
-    let version = known.map_or(1, |server| server.version + 1);
-    if is_same && known.is_some_and(|server| server.spec == *spec) {
+    let version = existing.map_or(1, |server| server.version + 1);
+    if is_same && existing.is_some_and(|server| server.spec == *spec) {
         return Ok(Reply::Version(version - 1));
     }
 
     // These are the last checks. They work on a copy of the relations, because a refusal must change nothing.
-    if known.is_none() && state.servers.all.len() >= SERVERS_MAX {
+    if existing.is_none() && state.servers.all.len() >= SERVERS_MAX {
         return Err(Refusal::TooMany { what: "servers".into(), max: SERVERS_MAX as u64 });
     }
     let relations = relations_with(state, name, spec)?;
     check_companion(state, name, spec, &extension, &relations.group(name))?;
 
-    let server = match known {
+    let server = match existing {
         Some(server) => Server { spec: spec.clone(), version, modified: state.revision(), ..Server::clone(server) },
         None => new_server(state, spec.clone()),
     };
@@ -152,7 +152,7 @@ pub(crate) fn remove_server(
     if_version: Option<u64>,
     events: &mut Vec<Event>,
 ) -> Outcome {
-    let server = known_server(state, name)?;
+    let server = require_server(state, name)?;
     check_version("server", name.as_str(), Some(server.version), if_version)?;
 
     if state.instance(name).is_some() {
@@ -193,8 +193,8 @@ fn delete_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) 
 
 pub(crate) fn set_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
     let reply = match state.instance(name) {
-        Some(_) => instances::want_one(state, name, wanted, events),
-        None if state.is_per_machine(name) => instances::want_all(state, name, wanted, events),
+        Some(_) => instances::set_instance_wanted(state, name, wanted, events),
+        None if state.is_per_machine(name) => instances::set_all_wanted(state, name, wanted, events),
         None => change_wanted(state, name, wanted, events),
     }?;
     edit_marks(state, name, |marks| marks.is_pruned = false);
@@ -211,7 +211,7 @@ fn edit_marks(state: &mut State, name: &ServerName, edit: impl FnOnce(&mut Serve
 }
 
 fn change_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
-    let server = known_server(state, name)?;
+    let server = require_server(state, name)?;
     let failed = matches!(server.placement, Placement::Failed { .. });
 
     // An operator's request is an operation, so it appears in the event history even if it changes nothing.
@@ -220,7 +220,7 @@ fn change_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &
         return Ok(Reply::Version(server.version));
     }
 
-    let started_again = wanted == Wanted::Running && state.feature_level() >= STARTED_AFRESH;
+    let started_again = wanted == Wanted::Running && state.feature_level() >= START_CLEARS_FAILURES;
     let mut server = server.clone();
     server.wanted = wanted;
     if server.assignment().is_none() {
@@ -260,12 +260,12 @@ pub(crate) fn move_server(
     rollback: bool,
     events: &mut Vec<Event>,
 ) -> Outcome {
-    let server = known_server(state, name)?;
+    let server = require_server(state, name)?;
     instances::check_ordinary(state, name)?;
     check_movable(state, name)?;
 
     // The whole group moves, so the target must be a candidate of every member that should run.
-    let in_use = |why: &str| in_use(name, why);
+    let in_use = |reason: &str| in_use(name, reason);
     let target = state.machine(to).ok_or_else(|| not_found("machine", to))?;
     if target.session.is_none() {
         return Err(in_use("the target machine is not connected"));
@@ -280,7 +280,7 @@ pub(crate) fn move_server(
         }
     }
 
-    // The named server may be unplaced, so the group's way back comes from any member that is assigned.
+    // The named server may be unplaced, so the group's rollback target comes from any member that is assigned.
     let origin = group.iter().find_map(|(_, member)| Some(member.assignment()?.machine.clone()));
     let back_to = origin.filter(|origin| rollback && origin != to);
 
@@ -296,8 +296,8 @@ pub(crate) fn move_server(
             store_server(state, name, server);
             state.machines.orders_changed(&from, state.revision());
         }
-        Placement::Unplaced { next: known } => {
-            *known = Some(next);
+        Placement::Unplaced { next: existing } => {
+            *existing = Some(next);
             store_server(state, name, server);
         }
         Placement::Expired(expired) if expired.fence.is_some() && state.feature_level() >= PROVEN_DEAD_MOVES => {
@@ -319,13 +319,15 @@ pub(crate) fn restart_server(state: &mut State, name: &ServerName, events: &mut 
     if state.is_per_machine(name) {
         return instances::restart_all(state, name, events);
     }
-    let mut server = known_server(state, name)?.clone();
+
+    let mut server = require_server(state, name)?.clone();
     let Placement::Assigned(assignment) = &mut server.placement else {
         return Err(in_use(name, "the server is not running: start it instead"));
     };
     if server.wanted != Wanted::Running || assignment.moving.is_some() {
         return Err(in_use(name, "the server is being stopped or moved"));
     }
+
     let machine = assignment.machine.clone();
     assignment.moving = Some(Destination { machine: machine.clone(), cause: Cause::Restarted, back_to: None });
     store_server(state, name, server);
@@ -342,8 +344,8 @@ pub(crate) fn relocate(
     to: &Destination,
     events: &mut Vec<Event>,
 ) -> Outcome {
-    let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
-    let mut server = known_server(state, name)?.clone();
+    let outdated = |reason: &str| Refusal::Outdated(format!("server/{name}: {reason}"));
+    let mut server = require_server(state, name)?.clone();
 
     // An operator may have stopped or paused a server since the leader planned this.
     if server.wanted != Wanted::Running || state.pause_of(&server).is_some() {
@@ -380,7 +382,7 @@ pub(crate) fn relocate(
 
 /// Assigns a server to a machine. Checks only that the leader's view is current: the leader decides placement.
 pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec<Event>) -> Outcome {
-    let server = known_server(state, &assign.server)?;
+    let server = require_server(state, &assign.server)?;
     let (earned, fence) = check_assignment(state, server, assign)?;
 
     let lease = assign.server.lease();
@@ -429,7 +431,7 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
     }
 
     store_server(state, &assign.server, server);
-    marks::forget_stop(state, &assign.server);
+    marks::clear_stop_reason(state, &assign.server);
     state.machines.orders_changed(&assign.machine, state.revision());
     events.push(Event::ServerAssigned {
         server: assign.server.clone(),
@@ -449,7 +451,7 @@ fn check_assignment(
     server: &Server,
     assign: &Assign,
 ) -> Result<(FenceEarned, Option<FenceProof>), Refusal> {
-    let outdated = |why: &str| Refusal::Outdated(format!("server/{}: {why}", assign.server));
+    let outdated = |reason: &str| Refusal::Outdated(format!("server/{}: {reason}", assign.server));
 
     // Other entries may have been applied since the leader planned this. The token also ties the leader's proof of
     // death to the instance for which it was obtained.
@@ -466,12 +468,12 @@ fn check_assignment(
 
     // A per-machine server is only a spec, and each of its instances is pinned to one machine.
     if state.is_per_machine(&assign.server)
-        || state.instance(&assign.server).is_some_and(|it| it.machine != assign.machine)
+        || state.instance(&assign.server).is_some_and(|instance| instance.machine != assign.machine)
     {
         return Err(outdated("the server is per-machine"));
     }
 
-    // A server starts after its prerequisites, and only beside its group and its service.
+    // A server starts after its prerequisites, and only on the machine of its group and its service.
     if let Some(other) = state
         .start_blocker(&assign.server)
         .or_else(|| state.local_blocker(&assign.server, &assign.machine))
@@ -503,15 +505,15 @@ fn check_assignment(
     Ok((earned, fence))
 }
 
-pub(crate) fn give_up(state: &mut State, name: &ServerName, why: &str, events: &mut Vec<Event>) -> Outcome {
-    let server = known_server(state, name)?;
+pub(crate) fn give_up(state: &mut State, name: &ServerName, reason: &str, events: &mut Vec<Event>) -> Outcome {
+    let server = require_server(state, name)?;
     // An operator may have stopped it since the leader planned this.
     let is_stopped = server.wanted == Wanted::Stopped && state.feature_level() >= REPLICAS;
     if is_stopped || !matches!(server.placement, Placement::Unplaced { .. }) {
         return Err(Refusal::Outdated(format!("server/{name} is no longer waiting for placement")));
     }
-    set_placement(state, name, Placement::Failed { why: why.to_owned() });
-    events.push(Event::ServerFailed { server: name.clone(), why: why.to_owned() });
+    set_placement(state, name, Placement::Failed { why: reason.to_owned() });
+    events.push(Event::ServerFailed { server: name.clone(), why: reason.to_owned() });
     Ok(Reply::Done)
 }
 
@@ -526,21 +528,22 @@ fn store_server(state: &mut State, name: &ServerName, mut server: Server) {
     server.modified = state.revision();
     wake_prerequisites(state, name);
     // Whether its own stop waits depends on its status.
-    if let Some(at) = server.assignment().filter(|_| !server.is_staying() && !state.dependents(name).is_empty()) {
-        state.machines.orders_changed(&at.machine, state.revision());
+    if let Some(assignment) = server.assignment().filter(|_| !server.is_staying() && !state.dependents(name).is_empty())
+    {
+        state.machines.orders_changed(&assignment.machine, state.revision());
     }
     state.servers.all.insert(name.clone(), Arc::new(server));
 }
 
-pub(crate) fn known_server<'a>(state: &'a State, name: &ServerName) -> Result<&'a Server, Refusal> {
+pub(crate) fn require_server<'a>(state: &'a State, name: &ServerName) -> Result<&'a Server, Refusal> {
     state.server(name).ok_or_else(|| not_found("server", name))
 }
 
-fn in_use(name: &ServerName, why: &str) -> Refusal {
-    Refusal::InUse { kind: "server".into(), name: name.to_string(), why: why.into() }
+fn in_use(name: &ServerName, reason: &str) -> Refusal {
+    Refusal::InUse { kind: "server".into(), name: name.to_string(), why: reason.into() }
 }
 
-pub(crate) fn cut(text: &str) -> String {
+pub(crate) fn truncate_text(text: &str) -> String {
     let mut end = text.len().min(TEXT_BYTES_MAX / 4);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -559,7 +562,7 @@ pub(crate) fn pause_server(
         return instances::pause_all(state, name, pause, events);
     }
 
-    let server = known_server(state, name)?;
+    let server = require_server(state, name)?;
     if server.paused.as_ref() != pause {
         let mut server = server.clone();
         server.paused = pause.cloned();

@@ -30,7 +30,7 @@ pub struct Assign {
 pub enum ServerReport {
     /// The instance is running.
     Status {
-        /// Its status.
+        /// The status that the agent observed.
         status: ServerStatus,
         /// Restarts in place so far.
         restarts: u32,
@@ -49,12 +49,12 @@ pub enum ServerReport {
         /// Set if this is a failure: it crashed too often here, could not be started, or hung.
         failure: Option<String>,
     },
-    /// The machine cannot start it and no process of it lives.
+    /// The machine cannot start it and none of its processes is alive.
     NotStarted {
         /// The reason.
         why: String,
     },
-    /// No process of it lives on the machine, and nothing failed.
+    /// None of its processes is alive on the machine, and nothing failed.
     Absent,
     /// The instance is running, and these clients are connected to its floating addresses.
     Clients(Vec<Connection>),

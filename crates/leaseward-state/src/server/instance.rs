@@ -19,7 +19,7 @@ document! {
     pub struct InstanceStatus {
         /// Whether the leader stopped it, and starts it again when its machine returns to service.
         pub is_parked: bool = since REPLICAS,
-        /// Whether it waits for its turn in a rolling update.
+        /// Whether it is queued in a rolling update.
         pub is_outdated: bool = since REPLICAS,
         /// The token of the run that is stopping for the update.
         pub replaces: Option<FencingToken> = since REPLICAS,

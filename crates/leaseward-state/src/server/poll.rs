@@ -13,8 +13,8 @@ use crate::state::State;
 pub struct TeardownPoll(pub MachineName, pub ServerName);
 
 impl Poll for TeardownPoll {
-    fn permits(&self, _: &State, who: &Principal) -> bool {
-        matches!(who, Principal::Member(own) if *own == self.0)
+    fn permits(&self, _: &State, principal: &Principal) -> bool {
+        matches!(principal, Principal::Member(own) if *own == self.0)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -31,7 +31,8 @@ impl Respond for TeardownPoll {
     type Response = Option<ServerSpec>;
 
     fn respond(&self, state: &State) -> Self::Response {
-        let server = state.server(&self.1).filter(|server| server.last_machine.as_ref() == Some(&self.0))?;
+        let Self(machine, name) = self;
+        let server = state.server(name).filter(|server| server.last_machine.as_ref() == Some(machine))?;
         Some(server.spec.clone())
     }
 }

@@ -4,7 +4,7 @@ mod rearrange;
 
 use std::sync::Arc;
 
-use super::apply::cut;
+use super::apply::truncate_text;
 use super::relations::reachable;
 use super::{Cause, Placement, Server, ServerStatus};
 use crate::name::{MachineName, ServerName, ServiceName};
@@ -59,7 +59,7 @@ impl State {
         names.into_iter().filter_map(|name| Some((name, self.server(name)?))).collect()
     }
 
-    /// Returns the members of a server's group, beginning with the one that has no `with`. Empty if it is in no group.
+    /// Returns the members of a server's group, beginning with the member without `with`. Empty if it is in no group.
     #[must_use]
     pub fn group(&self, name: &ServerName) -> Vec<(&ServerName, &Server)> {
         if self.servers.relations.with.names.0.is_empty() {
@@ -115,7 +115,9 @@ impl State {
         }
         let is_up = |server: &Server| {
             server.is_staying()
-                && server.assignment().is_some_and(|at| matches!(at.status, ServerStatus::Running { .. }))
+                && server
+                    .assignment()
+                    .is_some_and(|assignment| matches!(assignment.status, ServerStatus::Running { .. }))
         };
         self.prerequisites(name).into_iter().rev().find(|(_, server)| !is_up(server)).map(|(name, _)| name)
     }
@@ -126,16 +128,16 @@ impl State {
         if SafetyRule::GroupStop.is_disabled() {
             return None;
         }
-        let at = self.server(name).filter(|server| !server.is_staying())?.assignment()?;
-        if !matches!(at.status, ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. }) {
+        let assignment = self.server(name).filter(|server| !server.is_staying())?.assignment()?;
+        if !matches!(assignment.status, ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. }) {
             return None;
         }
         // Without its network the server is already out of service, and other machines must not prolong that.
-        let is_cut_off = at.moving.as_ref().is_some_and(|to| to.cause == Cause::NetworkLost);
+        let is_cut_off = assignment.moving.as_ref().is_some_and(|to| to.cause == Cause::NetworkLost);
         let blocks = |server: &Server| {
             // A paused dependent is not stopped, so the wait for it would not end.
             let is_paused = server.is_staying() && self.pause_of(server).is_some();
-            !is_paused && server.assignment().is_some_and(|other| !is_cut_off || other.machine == at.machine)
+            !is_paused && server.assignment().is_some_and(|other| !is_cut_off || other.machine == assignment.machine)
         };
         self.dependents(name).into_iter().find(|(_, server)| blocks(server)).map(|(name, _)| name)
     }
@@ -147,8 +149,9 @@ impl State {
             return None;
         }
         self.group(name).into_iter().find_map(|(member, server)| {
-            let at = server.assignment()?;
-            (at.machine != *machine || at.moving.as_ref().is_some_and(|to| to.machine != *machine)).then_some(member)
+            let assignment = server.assignment()?;
+            (assignment.machine != *machine || assignment.moving.as_ref().is_some_and(|to| to.machine != *machine))
+                .then_some(member)
         })
     }
 }
@@ -160,7 +163,7 @@ pub fn is_serving(state: &State, name: &ServerName) -> bool {
     assignment.is_some_and(|at| match &at.status {
         ServerStatus::Running { .. } => true,
         ServerStatus::Unhealthy { why, .. } => {
-            state.servers.marks.get(name).is_some_and(|marks| marks.tolerated_miss == Some(cut(why)))
+            state.servers.marks.get(name).is_some_and(|marks| marks.tolerated_miss == Some(truncate_text(why)))
         }
         _ => false,
     })

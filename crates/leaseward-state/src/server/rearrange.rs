@@ -13,10 +13,10 @@ use crate::feature::REPLICAS;
 use crate::name::{MachineName, ServerName};
 use crate::token::{FencingToken, Term};
 
-/// Moves or stops several servers in one entry, so that room is never made by halves.
+/// Moves or stops several servers in one entry, so that a displacement is atomic.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rearrange {
-    /// The server that needs the room, and the machine. `None` if the servers violate their own placement rules.
+    /// The server that needs the capacity, and the machine. `None` if the servers violate their own placement rules.
     pub room_for: Option<(ServerName, MachineName)>,
     /// The servers, with every member of their groups that should run.
     pub departures: Vec<Departure>,
@@ -33,7 +33,7 @@ pub struct Departure {
     pub token: Option<FencingToken>,
     /// The version of its spec, as the leader saw it.
     pub version: u64,
-    /// Its next machine. `None` stops it until there is room.
+    /// Its next machine. `None` stops it until there is capacity.
     pub to: Option<MachineName>,
 }
 

@@ -15,13 +15,13 @@ use crate::name::{ServerName, ServiceName};
 pub(super) struct Edges(pub(super) OrdMap<ServerName, OrdSet<ServerName>>);
 
 impl Edges {
-    pub(super) fn of<'a>(&'a self, name: &ServerName) -> impl Iterator<Item = &'a ServerName> + use<'a> {
+    pub(super) fn neighbours<'a>(&'a self, name: &ServerName) -> impl Iterator<Item = &'a ServerName> + use<'a> {
         self.0.get(name).into_iter().flatten()
     }
 
     /// Returns the servers that can be reached from `name`, nearest first.
     pub(super) fn reachable(&self, name: &ServerName) -> Vec<&ServerName> {
-        reachable(name, |name| self.of(name))
+        reachable(name, |name| self.neighbours(name))
     }
 }
 
@@ -30,13 +30,13 @@ pub(super) fn reachable<'a, I>(name: &ServerName, step: impl Fn(&ServerName) -> 
 where
     I: IntoIterator<Item = &'a ServerName>,
 {
-    let mut found: Vec<_> = step(name).into_iter().collect();
-    let (mut seen, mut next): (BTreeSet<_>, _) = (found.iter().copied().collect(), 0);
-    while let Some(name) = found.get(next).copied() {
-        found.extend(step(name).into_iter().filter(|other| seen.insert(*other)));
+    let mut reached: Vec<_> = step(name).into_iter().collect();
+    let (mut seen, mut next): (BTreeSet<_>, _) = (reached.iter().copied().collect(), 0);
+    while let Some(name) = reached.get(next).copied() {
+        reached.extend(step(name).into_iter().filter(|other| seen.insert(*other)));
         next += 1;
     }
-    found
+    reached
 }
 
 /// One relation, indexed in both directions.
@@ -88,8 +88,8 @@ impl Relations {
     }
 
     pub(super) fn group(&self, name: &ServerName) -> Vec<&ServerName> {
-        let own = || self.with.named_by.0.get_key_value(name).map(|(name, _)| name);
-        let Some(root) = self.with.names.reachable(name).pop().or_else(own) else { return Vec::new() };
+        let stored_name = || self.with.named_by.0.get_key_value(name).map(|(name, _)| name);
+        let Some(root) = self.with.names.reachable(name).pop().or_else(stored_name) else { return Vec::new() };
         [vec![root], self.with.named_by.reachable(root)].concat()
     }
 }

@@ -26,7 +26,7 @@ use crate::refusal::{Refusal, check_version, not_found};
 use crate::rules::SafetyRule;
 use crate::server::apply::companions::{check_hosts, stop_companions};
 use crate::server::apply::instances::check_nameable;
-use crate::server::apply::{known_server, restart_server};
+use crate::server::apply::{require_server, restart_server};
 use crate::server::{Cause, Placement, Wanted};
 use crate::service::guard::ServiceGuard;
 use crate::service::spec::ServiceExtension;
@@ -155,7 +155,7 @@ fn edit_unchanged(state: &State, name: &ServiceName, seen: Revision) -> Result<E
     if edit.service.modified == seen { Ok(edit) } else { Err(edit.outdated()) }
 }
 
-fn edit_staying(state: &State, name: &ServiceName) -> Result<Edit, Refusal> {
+fn edit_unless_removing(state: &State, name: &ServiceName) -> Result<Edit, Refusal> {
     let edit = edit_service(state, name)?;
     if edit.service.removing {
         return Err(in_use(name, "the service is being removed: wait until it is gone".into()));
@@ -173,13 +173,13 @@ fn put_service(
     extension.map_or_else(|| spec.validate(), |added| added.validate(spec)).map_err(Refusal::Invalid)?;
     check_version("service", name.as_str(), state.service(name).map(|service| service.version), if_version)?;
     let (extension, is_same) = resolve_extension("service", name.as_str(), state.service_extension(name), extension)?;
-    spec.candidates.iter().try_for_each(|server| known_server(state, server).map(drop))?;
+    spec.candidates.iter().try_for_each(|server| require_server(state, server).map(drop))?;
     spec.candidates.iter().try_for_each(|server| check_nameable(state, "candidates", server))?;
 
     // `with` can name only an existing service, so only a redefinition can form a cycle.
     if state.service(name).is_some() {
         check_hosts(state, name, &spec.candidates)?;
-        let mut edit = edit_staying(state, name)?;
+        let mut edit = edit_unless_removing(state, name)?;
         edit.redefine(spec, &state.service_candidates(spec), is_same);
         rounds::redefine(state, name, &extension);
         state.services.extensions.set(name, extension);
@@ -206,14 +206,14 @@ fn put_service(
         activation: None,
         failures: BTreeMap::new(),
     };
-    let mut edit = Edit::new(name, service, ServiceGuard::of_new_spec(), state.elapsed());
+    let mut edit = Edit::new(name, service, ServiceGuard::for_new_spec(), state.elapsed());
     edit.emit(ServiceChange::Defined(1));
     state.services.extensions.set(name, extension);
     Ok(edit)
 }
 
 fn move_service(state: &State, name: &ServiceName, to: &ServerName) -> Result<Edit, Refusal> {
-    let mut edit = edit_staying(state, name)?;
+    let mut edit = edit_unless_removing(state, name)?;
     if !state.service_candidates(&edit.service.spec).contains(to) {
         return Err(in_use(name, format!("{to} is not a candidate: add the server to `candidates` first")));
     }
@@ -249,7 +249,7 @@ fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mu
     let is_halted = edit.guard.halts(state.feature_level());
 
     // After an abandoned move, the old primary may take the service back although it is due to stop.
-    let returning = state.replication(&edit.name).and_then(|it| it.returning().filter(|run| run.server == *to));
+    let returning = state.replication(&edit.name).and_then(|record| record.returning().filter(|run| run.server == *to));
     let host = state
         .ready_host(to)
         .or_else(|| state.server(&returning?.server)?.assignment())
@@ -259,7 +259,9 @@ fn grant_service(state: &mut State, mut edit: Edit, to: &ServerName, events: &mu
 
     // A planned move has made its target the home already, so it is not announced as a failover.
     let home_machine = state.server(&edit.service.home).and_then(|server| server.last_machine.as_ref());
-    if edit.service.home != *to && (edit.service.recovering || home_machine.is_some_and(|it| is_shut_down(state, it))) {
+    if edit.service.home != *to
+        && (edit.service.recovering || home_machine.is_some_and(|home| is_shut_down(state, home)))
+    {
         let failover = Notification::new(EventKind::Failover, "service", edit.name.as_str());
         notify_failover(state, failover.moved(edit.service.home.as_str(), to.as_str()));
     }
@@ -317,12 +319,14 @@ fn store_service(state: &mut State, mut edit: Edit, events: &mut Vec<Event>) {
 
     // If the activation has just ended, only the stored service still names the machine to wake.
     let Edit { name, service, guard, .. } = edit;
-    if let Some(machine) = service.activation.as_ref().or(state.activation(&name)).map(|at| at.machine.clone()) {
+    if let Some(machine) =
+        service.activation.as_ref().or(state.activation(&name)).map(|activation| activation.machine.clone())
+    {
         state.machines.orders_changed(&machine, state.revision());
     }
     match &service.activation {
         // The restart keeps the killed host on its machine. It is refused if the host is leaving anyway.
-        Some(at) if at.fencing => drop(restart_server(state, &at.server, events)),
+        Some(activation) if activation.fencing => drop(restart_server(state, &activation.server, events)),
         Some(_) => {}
         None => {
             end_grant(state, &name.lease(), GrantEnd::Released, 0, events);
@@ -363,18 +367,22 @@ fn follow_hosts(state: &mut State, events: &mut Vec<Event>) {
     }
 }
 
-fn follow_host(state: &State, name: &ServiceName, at: &Activation) -> Option<Edit> {
-    let host = state.server(&at.server)?;
+fn follow_host(state: &State, name: &ServiceName, activation: &Activation) -> Option<Edit> {
+    let host = state.server(&activation.server)?;
     match &host.placement {
-        Placement::Assigned(now) if now.token == at.server_token => {
+        Placement::Assigned(now) if now.token == activation.server_token => {
             let cause = now.moving.as_ref().map(|to| to.cause);
-            if at.ending.is_some() || host.wanted == Wanted::Running && cause.is_none() {
+            if activation.ending.is_some() || host.wanted == Wanted::Running && cause.is_none() {
                 return None;
             }
 
             // The leader begins the move once a replica can take over.
-            let is_primary = at.claim.is_some() || state.replication(name).is_some_and(|it| it.returning().is_some());
-            if is_primary && state.stop_awaits_replica(name, &at.server) && state.successor(name, |_| true).is_err() {
+            let is_primary = activation.claim.is_some()
+                || state.replication(name).is_some_and(|record| record.returning().is_some());
+            if is_primary
+                && state.stop_awaits_replica(name, &activation.server)
+                && state.successor(name, |_| true).is_err()
+            {
                 return None;
             }
 
@@ -386,19 +394,21 @@ fn follow_host(state: &State, name: &ServiceName, at: &Activation) -> Option<Edi
         }
         // The service may still run in the lost host, so the activation stays and blocks another grant.
         Placement::Expired(lost)
-            if lost.token == at.server_token && lost.fence.is_none() && !SafetyRule::ServiceFence.is_disabled() =>
+            if lost.token == activation.server_token
+                && lost.fence.is_none()
+                && !SafetyRule::ServiceFence.is_disabled() =>
         {
             None
         }
         // A server leaves the two placements above only with a proof of death.
         _ => {
             let mut edit = edit_service(state, name).ok()?;
-            edit.service.recovering |= at.ending.is_none();
+            edit.service.recovering |= activation.ending.is_none();
             // The report of the host's failure can overtake that of the service.
             let has_crashed = host.failures.last().is_some_and(|last| {
-                (last.token, Some(last.attempt)) == (at.server_token, at.claim) && !last.machine_lost
+                (last.token, Some(last.attempt)) == (activation.server_token, activation.claim) && !last.machine_lost
             });
-            if has_crashed && at.ending.is_none() {
+            if has_crashed && activation.ending.is_none() {
                 edit.host_crashed();
             }
             edit.finish("its host is fenced");
@@ -421,14 +431,16 @@ fn in_use(name: &ServiceName, why: String) -> Refusal {
 
 fn check_services(state: &State) -> Result<(), String> {
     for (name, service) in state.services() {
-        let at = service.activation.as_ref();
-        let host = at.and_then(|at| state.server(&at.server)).map(|host| &host.placement);
-        let ok = match (at, host, state.lease(&name.lease()).map(|lease| &lease.state)) {
-            (Some(at), Some(Placement::Assigned(host)), Some(LeaseState::Held(grant))) => {
-                host.token == at.server_token && grant.token == at.token && grant.session == host.session
+        let activation = service.activation.as_ref();
+        let host = activation.and_then(|activation| state.server(&activation.server)).map(|host| &host.placement);
+        let ok = match (activation, host, state.lease(&name.lease()).map(|lease| &lease.state)) {
+            (Some(activation), Some(Placement::Assigned(host)), Some(LeaseState::Held(grant))) => {
+                host.token == activation.server_token
+                    && grant.token == activation.token
+                    && grant.session == host.session
             }
-            (Some(at), Some(Placement::Expired(host)), Some(LeaseState::Delayed { token, delay_ms: 0 })) => {
-                host.token == at.server_token && host.fence.is_none() && *token == at.token
+            (Some(activation), Some(Placement::Expired(host)), Some(LeaseState::Delayed { token, delay_ms: 0 })) => {
+                host.token == activation.server_token && host.fence.is_none() && *token == activation.token
             }
             (None, _, None) => !service.removing,
             _ => false,

@@ -27,8 +27,11 @@ impl State {
     #[must_use]
     pub fn active_machine(&self, name: &ServiceName) -> Option<&MachineName> {
         let is_early = SafetyRule::CompanionStart.is_disabled();
-        let at = self.activation(name).filter(|at| (at.active_since.is_some() || is_early) && at.ending.is_none())?;
-        (self.server(&at.server)?.is_staying() || self.stop_awaits_replica(name, &at.server)).then_some(&at.machine)
+        let activation = self
+            .activation(name)
+            .filter(|activation| (activation.active_since.is_some() || is_early) && activation.ending.is_none())?;
+        (self.server(&activation.server)?.is_staying() || self.stop_awaits_replica(name, &activation.server))
+            .then_some(&activation.machine)
     }
 
     /// Returns a companion that must stop first, if the service is due to be deactivated.
@@ -44,14 +47,16 @@ impl State {
 pub(super) fn update_holds(state: &mut State) {
     let names: BTreeSet<_> = state.accompanied_services().chain(state.services.holds.keys()).cloned().collect();
     for name in names {
-        let (at, revision) = (state.activation(&name), state.revision());
+        let (activation, revision) = (state.activation(&name), state.revision());
         let old = state.services.holds.get(&name).and_then(|hold| hold.companion.as_ref());
-        let may_hold = at.filter(|at| at.ending.is_none() || old.is_some());
-        let new = may_hold.and_then(|at| live_companion(state, &name, &at.machine));
+        let may_hold = activation.filter(|activation| activation.ending.is_none() || old.is_some());
+        let new = may_hold.and_then(|activation| live_companion(state, &name, &activation.machine));
         if old == new {
             continue;
         }
-        let released = at.filter(|at| at.ending.is_some() && new.is_none()).map(|at| at.machine.clone());
+        let released = activation
+            .filter(|activation| activation.ending.is_some() && new.is_none())
+            .map(|activation| activation.machine.clone());
         let hold = DeactivationHold { companion: new.cloned() };
         state.services.holds.set(&name, hold);
         if let Some(machine) = released
@@ -64,10 +69,10 @@ pub(super) fn update_holds(state: &mut State) {
 }
 
 fn live_companion<'a>(state: &'a State, name: &ServiceName, machine: &MachineName) -> Option<&'a ServerName> {
-    let is_live = |at: &Assignment| {
+    let is_live = |assignment: &Assignment| {
         // A failed `pre_stop` does not halt the stop.
-        at.machine == *machine
-            && !matches!(&at.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name())
+        assignment.machine == *machine
+            && !matches!(&assignment.status, ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name())
     };
     state.companions(name).into_iter().find(|(_, it)| it.assignment().is_some_and(is_live)).map(|(name, _)| name)
 }

@@ -23,7 +23,7 @@ document! {
 }
 
 impl ServiceGuard {
-    pub(super) fn of_new_spec() -> Self {
+    pub(super) fn for_new_spec() -> Self {
         Self { is_untried: true, ..Self::default() }
     }
 
@@ -58,12 +58,12 @@ impl ServiceGuard {
         }
     }
 
-    pub(super) fn forget_crashes(&mut self) {
+    pub(super) fn clear_crashes(&mut self) {
         (self.lost, self.crashes) = (Vec::new(), 0);
     }
 
     pub(super) fn resume(&mut self) {
         self.is_halted = false;
-        self.forget_crashes();
+        self.clear_crashes();
     }
 }

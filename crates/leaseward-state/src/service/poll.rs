@@ -15,8 +15,8 @@ use crate::state::State;
 pub struct ServicePoll(pub MachineName, pub ServiceName);
 
 impl Poll for ServicePoll {
-    fn permits(&self, _: &State, who: &Principal) -> bool {
-        matches!(who, Principal::Member(own) if *own == self.0)
+    fn permits(&self, _: &State, principal: &Principal) -> bool {
+        matches!(principal, Principal::Member(own) if *own == self.0)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -32,12 +32,14 @@ impl Respond for ServicePoll {
     type Response = Extended<(ServiceName, Option<Box<ServiceOrder>>)>;
 
     fn respond(&self, state: &State) -> Self::Response {
-        Extended::new(state, (self.1.clone(), state.service_order(&self.0, &self.1).map(Box::new)))
+        let Self(machine, service) = self;
+        Extended::new(state, (service.clone(), state.service_order(machine, service).map(Box::new)))
     }
 }
 
 impl Orders for (ServiceName, Option<Box<ServiceOrder>>) {
     fn specs(&mut self) -> Vec<OrderedSpec<'_>> {
-        self.1.iter_mut().map(|order| OrderedSpec::Service(&self.0, &mut order.activation.spec)).collect()
+        let (service, order) = self;
+        order.iter_mut().map(|order| OrderedSpec::Service(service, &mut order.activation.spec)).collect()
     }
 }

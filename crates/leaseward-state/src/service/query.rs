@@ -70,8 +70,8 @@ impl State {
     /// Returns a server's assignment if it can take a service: it is healthy, and is not about to stop.
     #[must_use]
     pub fn ready_host(&self, server: &ServerName) -> Option<&Assignment> {
-        let at = self.server(server).filter(|server| server.is_staying())?.assignment()?;
-        matches!(at.status, ServerStatus::Running { .. }).then_some(at)
+        let assignment = self.server(server).filter(|server| server.is_staying())?.assignment()?;
+        matches!(assignment.status, ServerStatus::Running { .. }).then_some(assignment)
     }
 
     /// Returns the lost servers in which a service may still be active: its host and, after a restore, every candidate

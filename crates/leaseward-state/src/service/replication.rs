@@ -55,7 +55,7 @@ impl fmt::Display for Position {
 pub struct HostRun {
     /// The server.
     pub server: ServerName,
-    /// Its machine.
+    /// The machine on which the server runs.
     pub machine: MachineName,
     /// Its fencing token.
     pub token: FencingToken,
@@ -80,7 +80,7 @@ pub enum Duty {
 /// An activation whose `activate` succeeded.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Primary {
-    /// Its host.
+    /// The run of the server that hosts the service.
     pub run: HostRun,
     /// The service's fencing token.
     pub token: FencingToken,
@@ -180,13 +180,13 @@ impl Replication {
     /// Returns the old primary, while a planned move waits for a target.
     #[must_use]
     pub fn leaving(&self) -> Option<&HostRun> {
-        self.switchover.as_ref().filter(|it| !it.is_abandoned).map(|it| &it.from)
+        self.switchover.as_ref().filter(|switchover| !switchover.is_abandoned).map(|switchover| &switchover.from)
     }
 
     /// Returns the old primary, if the service returns to it although it is due to stop.
     #[must_use]
     pub fn returning(&self) -> Option<&HostRun> {
-        self.switchover.as_ref().filter(|it| it.returns).map(|it| &it.from)
+        self.switchover.as_ref().filter(|switchover| switchover.returns).map(|switchover| &switchover.from)
     }
 
     /// Returns a server's position in the open round.
@@ -204,7 +204,11 @@ impl Replication {
     /// Returns whether the primary's position is needed for the floor, or for the bound of a stopped replica.
     #[must_use]
     pub fn awaits_record(&self) -> bool {
-        !self.is_recorded || self.replicas.values().any(|it| it.is_stopped && it.may_have_data && it.bound.is_none())
+        !self.is_recorded
+            || self
+                .replicas
+                .values()
+                .any(|replica| replica.is_stopped && replica.may_have_data && replica.bound.is_none())
     }
 
     /// Returns the position that the winner must reach, whatever the candidates report.
@@ -216,7 +220,7 @@ impl Replication {
     /// Returns the position that the winner must reach.
     #[must_use]
     pub fn needed(&self) -> Position {
-        let reported = self.replicas.values().filter_map(|it| it.position);
+        let reported = self.replicas.values().filter_map(|replica| replica.position);
         reported.filter(|_| !SafetyRule::PromoteHighest.is_disabled()).fold(self.lowest_allowed(), Position::max)
     }
 
@@ -224,15 +228,20 @@ impl Replication {
     pub fn missing(&self) -> impl Iterator<Item = (&ServerName, &ReplicaRecord)> {
         let needed = self.needed();
         // Only a replica that ran until the end stands in for the primary.
-        let is_current = |it: &ReplicaRecord| {
-            it.may_have_data && !it.is_stale && !it.is_diverged && it.position >= Some(self.lowest_allowed())
+        let is_current = |replica: &ReplicaRecord| {
+            replica.may_have_data
+                && !replica.is_stale
+                && !replica.is_diverged
+                && replica.position >= Some(self.lowest_allowed())
         };
         let is_replaced = self.switchover.is_none() && self.replicas.values().any(is_current);
-        let replaced = self.primary.as_ref().filter(|_| is_replaced).map(|it| &it.run.server);
-        self.replicas.iter().filter(move |(name, it)| {
-            let is_covered = it.bound.is_some_and(|bound| bound <= needed || SafetyRule::ExcuseBound.is_disabled());
+        let replaced = self.primary.as_ref().filter(|_| is_replaced).map(|primary| &primary.run.server);
+
+        self.replicas.iter().filter(move |(name, replica)| {
+            let is_covered =
+                replica.bound.is_some_and(|bound| bound <= needed || SafetyRule::ExcuseBound.is_disabled());
             let is_excused = is_covered || Some(*name) == replaced || SafetyRule::RoundAwaits.is_disabled();
-            it.may_have_data && it.position.is_none() && !is_excused
+            replica.may_have_data && replica.position.is_none() && !is_excused
         })
     }
 
@@ -257,15 +266,15 @@ impl Replication {
     /// Lists the reported positions.
     #[must_use]
     pub fn describe_positions(&self) -> String {
-        let describe = |(name, it): (&ServerName, &ReplicaRecord)| {
-            Some(format!("{name} {}at {}", if it.is_diverged { "diverged " } else { "" }, it.position?))
+        let describe = |(name, replica): (&ServerName, &ReplicaRecord)| {
+            Some(format!("{name} {}at {}", if replica.is_diverged { "diverged " } else { "" }, replica.position?))
         };
         let reported: Vec<_> = self.replicas.iter().filter_map(describe).collect();
         if reported.is_empty() { "no position reported".to_owned() } else { reported.join(", ") }
     }
 
     pub(super) fn is_running(&self, run: &HostRun) -> bool {
-        self.replicas.get(&run.server).is_some_and(|it| it.run.as_ref() == Some(run))
+        self.replicas.get(&run.server).is_some_and(|replica| replica.run.as_ref() == Some(run))
     }
 }
 

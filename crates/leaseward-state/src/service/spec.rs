@@ -20,7 +20,7 @@ pub enum MigrationPolicy {
     Manual,
 }
 
-/// What the operator asks of a service. Every command runs in the host server's context.
+/// The definition of a service. Every command runs in the host server's context.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServiceSpec {
     /// The servers that may host it, in order of preference.
@@ -80,6 +80,8 @@ impl ServiceSpec {
         if distinct != self.candidates.len() || !(1..=SERVICE_CANDIDATES_MAX).contains(&distinct) {
             return Err(format!("`candidates` must list 1 to {SERVICE_CANDIDATES_MAX} servers, each once"));
         }
+
+        // Commands and durations are collected with their keys, so that the shared checks below can name the key.
         let mut commands = vec![("activate", &self.activate), ("deactivate", &self.deactivate)];
         let mut times =
             vec![("activate_timeout", self.activate_timeout_ms), ("deactivate_timeout", self.deactivate_timeout_ms)];
@@ -98,6 +100,7 @@ impl ServiceSpec {
                 return Err(format!("`{misses}` must be at least 1"));
             }
         }
+
         if let Some(position) = &added.position {
             commands.push(("position", &position.command));
             times.push(("position_timeout", position.timeout_ms));
@@ -109,6 +112,7 @@ impl ServiceSpec {
                 return Err(format!("`follow_timeout` must be between {SERVICE_TIME_MS_MIN}ms and {hours}h"));
             }
         }
+
         if let Some((key, _)) = commands.iter().find(|(_, argv)| argv.first().is_none_or(String::is_empty)) {
             return Err(format!("`{key}` must begin with a program, as in [\"/bin/true\"]"));
         }
@@ -118,6 +122,7 @@ impl ServiceSpec {
         if self.environment.keys().any(|name| name.is_empty() || name.contains('=')) {
             return Err("a name in `env` must not be empty or contain `=`".into());
         }
+
         let arguments = commands.iter().flat_map(|(_, argv)| *argv);
         let texts = arguments.chain(self.environment.keys()).chain(self.environment.values());
         if texts.clone().any(|text| text.contains('\0')) {

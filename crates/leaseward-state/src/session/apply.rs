@@ -111,14 +111,14 @@ pub(crate) fn acquire_opening(
     acquire: &Acquire,
     events: &mut Vec<Event>,
 ) -> Outcome {
-    let mut happened = Vec::new();
-    open_session(state, name, ttl_ms, &mut happened)?;
+    let mut new_events = Vec::new();
+    open_session(state, name, ttl_ms, &mut new_events)?;
     let session = SessionId(state.revision().0);
-    let reply = acquire_lease(state, &Acquire { session, ..acquire.clone() }, &mut happened).inspect_err(|_| {
+    let reply = acquire_lease(state, &Acquire { session, ..acquire.clone() }, &mut new_events).inspect_err(|_| {
         // A refused acquire has changed nothing, so only the session is left to remove.
         state.sessions.all.undo_insert(&session);
     })?;
-    events.append(&mut happened);
+    events.append(&mut new_events);
     Ok(Reply::Atomic(vec![Reply::Session(session), reply]))
 }
 

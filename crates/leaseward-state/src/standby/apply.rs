@@ -13,7 +13,7 @@ use crate::machine::apply::all_orders_changed;
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
-use crate::server::apply::cut;
+use crate::server::apply::truncate_text;
 use crate::server::{Placement, Readiness, Wanted};
 use crate::session::{Owner, Session};
 use crate::state::State;
@@ -21,14 +21,14 @@ use crate::state::capability::{Capability, Hooks};
 use crate::token::ClusterMillis;
 
 /// The time for an agent to fetch a check and report on it, besides the check's own timeout.
-const REPORT_WITHIN_MS: u64 = 5_000;
+const REPORT_MARGIN_MS: u64 = 5_000;
 
 stored!(Standbys: checks, results);
 
 impl Capability for Standbys {
     const HOOKS: Hooks = Hooks {
         applied: |state, events| events.iter().for_each(|event| follow(state, event)),
-        session_ended: |state, session, _| forget_machine(state, session),
+        session_ended: |state, session, _| clear_machine_results(state, session),
         ..Hooks::NONE
     };
 }
@@ -48,15 +48,17 @@ pub(crate) fn report_standby(state: &mut State, report: &ReportStandby, events: 
     if state.machine(machine).and_then(|machine| machine.session) != Some(*session) {
         return Err(Refusal::NoSession { session: *session });
     }
+
     // Also after an outdated report: its agent then learns that the check has ended.
     state.machines.orders_changed(machine, state.revision());
+
     let key = (server.clone(), machine.clone());
     if state.is_standby(server, machine)
         && state.standbys.checks.get(server).is_some_and(|status| status.epoch == *epoch)
         && state.standbys.results.get(&key).is_none_or(|known| known.failure.is_some() != failure.is_some())
     {
-        let failure = failure.as_deref().map(cut);
-        let lacking = |why| Readiness::Lacking(format!("the standby check failed: {why}"));
+        let failure = failure.as_deref().map(truncate_text);
+        let lacking = |reason| Readiness::Lacking(format!("the standby check failed: {reason}"));
         let readiness = failure.clone().map_or(Readiness::Ready, lacking);
         events.push(Event::ServerPrepared { server: server.clone(), machine: machine.clone(), readiness });
         state.standbys.results.insert(key, Arc::new(CheckResult { failure }));
@@ -93,11 +95,14 @@ fn follow_spec(state: &mut State, name: &ServerName) {
         }
         return;
     };
+
     let addresses: Vec<_> = server.spec.addresses.iter().map(|address| address.ip.as_str()).collect();
     let mounts: Vec<_> = server.spec.mounts.iter().map(|mount| mount.at.as_str()).collect();
     let mut variables = server.spec.variables();
     variables.insert("LEASEWARD_ADDRESSES".into(), addresses.join(" "));
     variables.insert("LEASEWARD_MOUNTS".into(), mounts.join(" "));
+
+    // Only a change to what the check runs starts a new epoch.
     let old = state.standbys.checks.get(name).cloned().unwrap_or_default();
     let is_new = old.command != check.command || old.user != check.user || old.variables != variables;
     let status = CheckStatus {
@@ -105,9 +110,10 @@ fn follow_spec(state: &mut State, name: &ServerName) {
         command: check.command,
         user: check.user,
         variables,
-        due: ClusterMillis(state.elapsed().0.saturating_add(check.timeout_ms + REPORT_WITHIN_MS)),
+        due: ClusterMillis(state.elapsed().0.saturating_add(check.timeout_ms + REPORT_MARGIN_MS)),
         hosts: old.hosts.clone(),
     };
+
     state.standbys.checks.insert(name.clone(), Arc::new(status));
     follow_hosts(state, name);
     refresh_all(state, name, is_new);
@@ -117,18 +123,21 @@ fn follow_spec(state: &mut State, name: &ServerName) {
 fn follow_hosts(state: &mut State, name: &ServerName) {
     let Some(old) = state.standbys.checks.get(name).cloned() else { return };
     let Some(server) = state.server(name) else { return };
+
     let returns = match &server.placement {
-        Placement::Assigned(at) => [at.back_to.as_ref(), None],
+        Placement::Assigned(assignment) => [assignment.back_to.as_ref(), None],
         Placement::Unplaced { next: Some(next) } if server.wanted == Wanted::Running => {
             [next.back_to.as_ref(), Some(&next.machine)]
         }
         _ => [None, None],
     };
-    let kept = returns.into_iter().flatten().filter(|machine| old.hosts.contains(*machine));
-    let hosts: BTreeSet<_> = kept.chain(server.assignment().map(|at| &at.machine)).cloned().collect();
+    let retained = returns.into_iter().flatten().filter(|machine| old.hosts.contains(*machine));
+    let hosts: BTreeSet<_> =
+        retained.chain(server.assignment().map(|assignment| &assignment.machine)).cloned().collect();
     if hosts == old.hosts {
         return;
     }
+
     let status = CheckStatus { hosts: hosts.clone(), ..CheckStatus::clone(&old) };
     state.standbys.checks.insert(name.clone(), Arc::new(status));
     for machine in hosts.symmetric_difference(&old.hosts) {
@@ -154,7 +163,7 @@ fn refresh(state: &mut State, server: &ServerName, machine: &MachineName, is_voi
     }
 }
 
-fn forget_machine(state: &mut State, session: &Session) {
+fn clear_machine_results(state: &mut State, session: &Session) {
     let Owner::Machine(machine) = &session.owner else { return };
     let Standbys { checks, results } = &mut state.standbys;
     for server in checks.keys() {

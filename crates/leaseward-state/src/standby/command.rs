@@ -13,7 +13,7 @@ use crate::token::{Revision, SessionId};
 pub struct ReportStandby {
     /// The machine.
     pub machine: MachineName,
-    /// Its session.
+    /// The session of the machine's agent.
     pub session: SessionId,
     /// The server.
     pub server: ServerName,

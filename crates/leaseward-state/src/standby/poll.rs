@@ -31,8 +31,8 @@ pub struct StandbyOrder {
 pub struct StandbyPoll(pub MachineName);
 
 impl Poll for StandbyPoll {
-    fn permits(&self, _: &State, who: &Principal) -> bool {
-        matches!(who, Principal::Member(own) if *own == self.0)
+    fn permits(&self, _: &State, principal: &Principal) -> bool {
+        matches!(principal, Principal::Member(checks) if *checks == self.0)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -58,16 +58,21 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn standby_orders(&self, machine: &MachineName) -> Vec<StandbyOrder> {
-        let own = self.standbys.checks.iter().filter(|(server, _)| self.is_standby(server, machine));
-        own.filter_map(|(server, status)| {
-            Some(StandbyOrder {
-                server: server.clone(),
-                epoch: status.epoch,
-                check: self.server_extension(server)?.standby_check.clone()?,
-                variables: status.variables.clone(),
-                passed: self.standbys.results.get(&(server.clone(), machine.clone())).map(|it| it.failure.is_none()),
+        let checks = self.standbys.checks.iter().filter(|(server, _)| self.is_standby(server, machine));
+        checks
+            .filter_map(|(server, status)| {
+                Some(StandbyOrder {
+                    server: server.clone(),
+                    epoch: status.epoch,
+                    check: self.server_extension(server)?.standby_check.clone()?,
+                    variables: status.variables.clone(),
+                    passed: self
+                        .standbys
+                        .results
+                        .get(&(server.clone(), machine.clone()))
+                        .map(|result| result.failure.is_none()),
+                })
             })
-        })
-        .collect()
+            .collect()
     }
 }

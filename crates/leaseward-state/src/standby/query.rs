@@ -25,7 +25,7 @@ impl fmt::Display for Standby<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Passed => f.write_str("the standby check passed"),
-            Self::Failed(why, _) => write!(f, "the standby check failed: {why}"),
+            Self::Failed(reason, _) => write!(f, "the standby check failed: {reason}"),
             Self::Pending => f.write_str("waiting for the first result of the standby check"),
             Self::Silent => {
                 f.write_str("the standby check has no result: the agent has just started, or needs an upgrade")
@@ -43,7 +43,7 @@ impl State {
         let result = self.standbys.results.get(&(server.clone(), machine.clone()));
         Some(match result.map(|result| result.failure.as_deref().map(split_hook_output)) {
             Some(None) => Standby::Passed,
-            Some(Some((why, output))) => Standby::Failed(why, output),
+            Some(Some((reason, output))) => Standby::Failed(reason, output),
             None if self.elapsed() < status.due => Standby::Pending,
             None => Standby::Silent,
         })
@@ -65,12 +65,12 @@ impl State {
 
     /// Returns whether a machine is a connected, idle candidate of a server that has a standby check.
     pub(super) fn is_standby(&self, name: &ServerName, machine: &MachineName) -> bool {
-        let (Some(server), Some(found)) = (self.server(name), self.machine(machine)) else { return false };
+        let (Some(server), Some(record)) = (self.server(name), self.machine(machine)) else { return false };
         let spec = &server.spec;
         let listed = if spec.candidates.is_empty() { &self.policy().candidates } else { &spec.candidates };
         self.standbys.checks.get(name).is_some_and(|status| !status.hosts.contains(machine))
-            && found.session.is_some()
+            && record.session.is_some()
             && (listed.is_empty() || listed.contains(machine))
-            && spec.labels.iter().all(|(key, value)| found.profile.labels.get(key) == Some(value))
+            && spec.labels.iter().all(|(key, value)| record.profile.labels.get(key) == Some(value))
     }
 }

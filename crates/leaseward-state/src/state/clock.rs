@@ -30,16 +30,16 @@ impl DocRow for ClockSteps {
 }
 
 impl State {
-    pub(super) fn advance_clocks(&mut self, at: UnixMillis, elapsed: ClusterMillis) {
+    pub(super) fn advance_clocks(&mut self, wall_time: UnixMillis, elapsed: ClusterMillis) {
         if self.feature_level >= CLOCK_STEPS {
             // An entry that was overtaken on its way to the log has an outdated stamp.
-            let Some(passed) = elapsed.0.checked_sub(self.elapsed.0) else { return };
-            let expected = UnixMillis(self.now.0.saturating_add(passed));
-            if at.0.abs_diff(expected.0) > CLOCK_STEP_MS_MIN {
-                self.step_clock(ClockStep { from: expected, to: at, window_ms: self.failure_window_ms() });
+            let Some(delta_ms) = elapsed.0.checked_sub(self.elapsed.0) else { return };
+            let expected = UnixMillis(self.now.0.saturating_add(delta_ms));
+            if wall_time.0.abs_diff(expected.0) > CLOCK_STEP_MS_MIN {
+                self.step_clock(ClockStep { from: expected, to: wall_time, window_ms: self.failure_window_ms() });
             }
         }
-        (self.now, self.elapsed) = (self.now.max(at), self.elapsed.max(elapsed));
+        (self.now, self.elapsed) = (self.now.max(wall_time), self.elapsed.max(elapsed));
     }
 
     #[cold]
@@ -65,11 +65,15 @@ impl State {
     /// Returns the deadline to store. A caller that writes back the one it read before the last step means `current`.
     pub(crate) fn rewritten_deadline(
         &self,
-        given: Option<UnixMillis>,
+        requested: Option<UnixMillis>,
         current: Option<UnixMillis>,
     ) -> Option<UnixMillis> {
         let last_step = self.clock.steps.last().map_or(0, |(_, by)| *by);
-        if given.map(|until| UnixMillis(until.0.saturating_add_signed(last_step))) == current { current } else { given }
+        if requested.map(|until| UnixMillis(until.0.saturating_add_signed(last_step))) == current {
+            current
+        } else {
+            requested
+        }
     }
 
     /// Returns by how many milliseconds the stamps have outrun cluster time from one revision to a later one.
@@ -98,10 +102,12 @@ impl State {
                     || machine.losses.iter().any(|at| at.0 >= since)
             })
             || self.servers().any(|(_, server)| {
-                let new_for = server.spec.start_timeout_ms.max(policy.poison_within_ms).max(STABLE_AFTER_MS);
+                let recent_ms = server.spec.start_timeout_ms.max(policy.poison_within_ms).max(STABLE_AFTER_MS);
                 server.paused.as_ref().is_some_and(|pause| pause.until.is_some())
                     || server.failures.iter().any(|failure| failure.at.0 >= since)
-                    || server.assignment().is_some_and(|it| self.age_ms(it.at, it.token.revision()) <= new_for)
+                    || server
+                        .assignment()
+                        .is_some_and(|assignment| self.age_ms(assignment.at, assignment.token.revision()) <= recent_ms)
             })
     }
 }

@@ -24,16 +24,16 @@ impl State {
 
         // A retry gets the original reply and revision, and changes nothing else.
         if let Some(key) = entry.request.key
-            && let Some(answer) = self.answer(key)
+            && let Some(stored) = self.answer(key)
         {
-            return Applied { revision: answer.revision, reply: answer.reply.clone(), events: Vec::new() };
+            return Applied { revision: stored.revision, reply: stored.reply.clone(), events: Vec::new() };
         }
 
         // The reply is stored by the same entry as the command's effects, so no snapshot has one without the other.
         let mut events = Vec::new();
         let reply = execute(self, entry, &mut events);
         if let Some(key) = entry.request.key {
-            let until = replies::kept_until(self, entry.request.named, &reply);
+            let until = replies::reply_expiry(self, entry.request.named, &reply);
             self.replies.insert(key, Arc::new(StoredReply { reply: reply.clone(), revision: self.revision, until }));
             self.touched.queued.push(RecordKey::Answer(key));
         }

@@ -24,8 +24,8 @@ pub(crate) struct Events {
 impl Stored for Events {
     fn record(&self, key: &RecordKey) -> Option<Record> {
         let &RecordKey::Ledger(revision, part) = key else { return None };
-        let (at, event) = self.queue.after(|(at, _)| *at < (revision, part)).next()?;
-        (*at == (revision, part)).then(|| Record::Ledger(Arc::clone(event)))
+        let (position, event) = self.queue.after(|(position, _)| *position < (revision, part)).next()?;
+        (*position == (revision, part)).then(|| Record::Ledger(Arc::clone(event)))
     }
 
     fn keys<'a>(&'a self, kinds: &mut Vec<Keys<'a>>) {
@@ -45,9 +45,9 @@ impl Stored for Events {
 impl Capability for Events {
     const HOOKS: Hooks = Hooks {
         loaded: |state| {
-            let mut all = std::mem::take(&mut state.events.loading);
-            all.sort_unstable_by_key(|(at, _)| *at);
-            all.into_iter().for_each(|item| state.events.queue.push_back(item));
+            let mut loaded = std::mem::take(&mut state.events.loading);
+            loaded.sort_unstable_by_key(|(at, _)| *at);
+            loaded.into_iter().for_each(|item| state.events.queue.push_back(item));
         },
         ..Hooks::NONE
     };

@@ -70,23 +70,26 @@ impl State {
                 newest = Some((doc.level(), key.clone()));
             }
             match (key, record) {
-                (RecordKey::Meta, Record::Meta(found)) => meta = Some(found),
+                (RecordKey::Meta, Record::Meta(stored)) => meta = Some(stored),
                 // Most of a large state, so they skip the search through all tables.
                 (key @ RecordKey::Doc(..), record) if state.kv.load(&key, &record).is_some() => {}
                 // A config version may precede its set.
                 (key, record) => deferred.extend(state.load(&key, &record).is_none().then_some((key, record))),
             }
         }
+
         if let Some((key, _)) = deferred.iter().find(|(key, record)| state.load(key, record).is_none()) {
-            let why = "holds a record of another kind, of a later release, or of an object that does not exist";
-            return Err(InconsistentState(format!("{key:?} {why}")));
+            let reason = "holds a record of another kind, of a later release, or of an object that does not exist";
+            return Err(InconsistentState(format!("{key:?} {reason}")));
         }
+
         let Meta { revision, now, generation, feature_level, compacted, elapsed } =
             meta.ok_or_else(|| InconsistentState("the metadata record is missing".into()))?;
         let mut state = Self { revision, now, generation, feature_level, compacted, elapsed, ..state };
         for capability in CAPABILITIES {
             (capability.loaded)(&mut state);
         }
+
         state.check_invariants_with(newest).map_err(InconsistentState)?;
         Ok(state)
     }
@@ -101,7 +104,7 @@ impl State {
 
 /// Estimates the number of records in constant time, from the tables that can be large.
 #[must_use]
-pub fn records_about(state: &State) -> usize {
+pub fn estimated_records(state: &State) -> usize {
     state.answers_kept() + state.sessions.len() + state.leases.len() + state.kv.versions()
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::State;
 use crate::command::Reply;
-use crate::feature::{OLDEST_ANSWERS_GO, REFUSALS_PASS};
+use crate::feature::{EVICT_OLDEST_REPLIES, SHORT_REFUSAL_RETENTION};
 use crate::limits::{ANSWER_KEPT_MS, ANSWERS_KEPT_MAX, NAMED_ANSWER_KEPT_MS};
 use crate::queue::keyed::KeyedQueue;
 use crate::record::stored::{Keys, Stored};
@@ -45,7 +45,7 @@ impl Replies {
     /// Removes the expired replies, and makes room for one more. Adds their keys to `removed`.
     pub(super) fn prune(&mut self, now: ClusterMillis, feature_level: u32, removed: &mut Vec<RecordKey>) {
         self.expire(now, removed);
-        self.evict(ANSWERS_KEPT_MAX - 1, feature_level >= OLDEST_ANSWERS_GO, removed);
+        self.evict(ANSWERS_KEPT_MAX - 1, feature_level >= EVICT_OLDEST_REPLIES, removed);
     }
 
     fn expire(&mut self, now: ClusterMillis, removed: &mut Vec<RecordKey>) {
@@ -57,9 +57,9 @@ impl Replies {
         }
     }
 
-    /// Removes the oldest replies, or else those that expire first, until at most `kept` remain.
-    fn evict(&mut self, kept: usize, is_by_age: bool, removed: &mut Vec<RecordKey>) {
-        for _ in kept..self.len() {
+    /// Removes the oldest replies, or else those that expire first, until at most `capacity` remain.
+    fn evict(&mut self, capacity: usize, is_by_age: bool, removed: &mut Vec<RecordKey>) {
+        for _ in capacity..self.len() {
             let fronts = self.queues.iter().enumerate().filter_map(|(index, queue)| Some((index, queue.front()?)));
             let first = fronts.min_by_key(|(_, (_, reply))| ((!is_by_age).then_some(reply.until), reply.revision));
             let Some((index, (key, _))) = first else { break };
@@ -70,16 +70,16 @@ impl Replies {
     }
 
     fn finish_loading(&mut self) {
-        let mut all = std::mem::take(&mut self.loading);
-        all.sort_unstable_by_key(|(_, reply)| reply.revision);
-        all.into_iter().for_each(|(key, reply)| self.insert(key, reply));
+        let mut loaded = std::mem::take(&mut self.loading);
+        loaded.sort_unstable_by_key(|(_, reply)| reply.revision);
+        loaded.into_iter().for_each(|(key, reply)| self.insert(key, reply));
     }
 }
 
-pub(super) fn kept_until(state: &State, is_named: bool, reply: &Reply) -> ClusterMillis {
-    let may_change = matches!(reply, Reply::Refused(_)) && state.feature_level >= REFUSALS_PASS;
-    let kept = if is_named && !may_change { NAMED_ANSWER_KEPT_MS } else { ANSWER_KEPT_MS };
-    ClusterMillis(state.elapsed.0.saturating_add(kept))
+pub(super) fn reply_expiry(state: &State, is_named: bool, reply: &Reply) -> ClusterMillis {
+    let may_change = matches!(reply, Reply::Refused(_)) && state.feature_level >= SHORT_REFUSAL_RETENTION;
+    let retention_ms = if is_named && !may_change { NAMED_ANSWER_KEPT_MS } else { ANSWER_KEPT_MS };
+    ClusterMillis(state.elapsed.0.saturating_add(retention_ms))
 }
 
 /// Returns whether an entry with this cluster time would remove more than `count` stored replies.

@@ -31,10 +31,11 @@ impl State {
     /// `None` if the given generation is not later than this state's.
     #[must_use]
     pub fn anew_as(&self, generation: Generation, at: UnixMillis) -> Option<Self> {
-        let lives = u64::from(generation.0.checked_sub(self.generation.0).filter(|lives| *lives > 0)?);
+        let generations =
+            u64::from(generation.0.checked_sub(self.generation.0).filter(|generations| *generations > 0)?);
         let mut state = self.clone();
         state.generation = generation;
-        let skipped = if SafetyRule::RestoreTokens.is_disabled() { 1 } else { lives * ANEW_REVISIONS };
+        let skipped = if SafetyRule::RestoreTokens.is_disabled() { 1 } else { generations * ANEW_REVISIONS };
         let revision = self.revision.0.checked_add(skipped)?;
         state.revision = Revision(Some(revision).filter(|revision| revision + ANEW_REVISIONS < 1 << REVISION_BITS)?);
         state.advance_clocks(at, self.elapsed);

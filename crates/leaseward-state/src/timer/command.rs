@@ -98,7 +98,7 @@ pub struct Step {
 /// An attempt to start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Start {
-    /// The run: a new one, or the one that waits for a retry.
+    /// The run: a new run, or the run that waits for a retry.
     pub occurrence: Occurrence,
     /// The worker.
     pub worker: SessionId,

@@ -20,8 +20,8 @@ pub struct TimerPoll(pub SessionId, pub Revision);
 
 impl Poll for TimerPoll {
     /// Session IDs are guessable, so a poll must not wait for a session that does not exist yet.
-    fn permits(&self, state: &State, who: &Principal) -> bool {
-        state.session(self.0).is_some() && state.may_use(who, self.0)
+    fn permits(&self, state: &State, principal: &Principal) -> bool {
+        state.session(self.0).is_some() && state.may_use(principal, self.0)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -36,8 +36,9 @@ impl Poll for TimerPoll {
         vec![Topic::Session(self.0)]
     }
 
-    fn has_news(&self, state: &State) -> bool {
-        state.session(self.0).is_some_and(|session| session.leases_revision > self.1)
+    fn has_update(&self, state: &State) -> bool {
+        let Self(id, known_revision) = self;
+        state.session(*id).is_some_and(|session| session.leases_revision > *known_revision)
     }
 }
 
@@ -46,13 +47,17 @@ impl Respond for TimerPoll {
     type Response = Extended<(Revision, Vec<(TimerName, Run)>)>;
 
     fn respond(&self, state: &State) -> Self::Response {
-        let known = self.1;
-        let Some(session) = state.session(self.0) else { return Extended::new(state, (known, Vec::new())) };
+        let &Self(id, known_revision) = self;
+        let Some(session) = state.session(id) else { return Extended::new(state, (known_revision, Vec::new())) };
+
         let new = session.leases.iter().filter_map(|lease| {
             let (name, timer) = state.timer_of(lease)?;
-            timer.running().filter(|run| run.attempt.token.revision() > known).map(|run| (name.clone(), run.clone()))
+            timer
+                .running()
+                .filter(|run| run.attempt.token.revision() > known_revision)
+                .map(|run| (name.clone(), run.clone()))
         });
-        Extended::new(state, (session.leases_revision.max(known), new.collect()))
+        Extended::new(state, (session.leases_revision.max(known_revision), new.collect()))
     }
 }
 
@@ -67,8 +72,8 @@ impl Orders for (Revision, Vec<(TimerName, Run)>) {
 pub struct TimerStopsPoll(pub SessionId, pub BTreeMap<TimerName, FencingToken>);
 
 impl Poll for TimerStopsPoll {
-    fn permits(&self, state: &State, who: &Principal) -> bool {
-        TimerPoll(self.0, Revision(0)).permits(state, who)
+    fn permits(&self, state: &State, principal: &Principal) -> bool {
+        TimerPoll(self.0, Revision(0)).permits(state, principal)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -83,7 +88,7 @@ impl Poll for TimerStopsPoll {
         vec![Topic::Table(StoppedRuns::TABLE.into())]
     }
 
-    fn has_news(&self, state: &State) -> bool {
+    fn has_update(&self, state: &State) -> bool {
         self.respond(state).iter().any(|(name, token)| self.1.get(name) != Some(token))
     }
 }

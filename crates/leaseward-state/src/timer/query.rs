@@ -56,7 +56,7 @@ impl State {
     /// Returns the timer that uses a lease.
     #[must_use]
     pub fn timer_of(&self, lease: &LeaseName) -> Option<(&TimerName, &Timer)> {
-        self.timers.all.get_key_value(&TimerName::of_lease(lease)?).map(|(name, timer)| (name, &**timer))
+        self.timers.all.get_key_value(&TimerName::from_lease(lease)?).map(|(name, timer)| (name, &**timer))
     }
 
     /// Returns the kept history of a timer, oldest first.
@@ -142,16 +142,16 @@ impl TimerCommand {
         }
     }
 
-    pub(crate) fn is_allowed(&self, state: &State, who: &Principal) -> bool {
-        let holds = |name: &TimerName| state.grants(who, &Permission::Hold(name.lease()));
+    pub(crate) fn is_allowed(&self, state: &State, principal: &Principal) -> bool {
+        let holds = |name: &TimerName| state.grants(principal, &Permission::Hold(name.lease()));
         match self {
             Self::Put(..) | Self::Remove(..) | Self::SetPaused(..) | Self::Trigger(_) => {
-                state.grants(who, &Permission::Operate)
+                state.grants(principal, &Permission::Operate)
             }
             Self::Declare(name, _) => holds(name),
-            Self::OpenWorker { machine, .. } => matches!(who, Principal::Member(own) if own == machine),
-            Self::Offer { session, timers, .. } => state.may_use(who, *session) && timers.iter().all(holds),
-            Self::Withdraw(session) | Self::Finish(session, _) => state.may_use(who, *session),
+            Self::OpenWorker { machine, .. } => matches!(principal, Principal::Member(own) if own == machine),
+            Self::Offer { session, timers, .. } => state.may_use(principal, *session) && timers.iter().all(holds),
+            Self::Withdraw(session) | Self::Finish(session, _) => state.may_use(principal, *session),
             Self::Advance { .. } => false,
         }
     }

@@ -82,7 +82,7 @@ pub struct TimerSpec {
     pub stop_grace_ms: u64,
     /// Further attempts after a failure or a timeout.
     pub retries: u32,
-    /// The wait before each of those, in milliseconds.
+    /// The wait before each retry, in milliseconds.
     pub retry_delay_ms: u64,
     /// The minimum fence level of a machine.
     pub requires_fence: FenceLevel,
@@ -122,7 +122,7 @@ impl TimerSpec {
     /// The rule that the spec breaks.
     pub fn check(&self) -> Result<(), String> {
         let mut texts: Vec<&str> =
-            self.command.iter().chain(&self.directory).chain(&self.user).map(|it| &**it).collect();
+            self.command.iter().chain(&self.directory).chain(&self.user).map(|text| &**text).collect();
         texts.extend(self.environment.iter().chain(&self.labels).flat_map(|(key, value)| [&**key, value]));
         let needs_command = !texts.is_empty();
         texts.extend(self.candidates.iter().map(MachineName::as_str));
@@ -133,6 +133,7 @@ impl TimerSpec {
                 TIMER_INTERVAL_MS_MIN
             }
         };
+
         let longest = interval.max(self.timeout_ms).max(self.stop_grace_ms).max(self.retry_delay_ms);
         let rules = [
             (interval < TIMER_INTERVAL_MS_MIN, "`every` must be at least 100ms"),

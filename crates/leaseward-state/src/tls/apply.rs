@@ -15,8 +15,8 @@ use crate::refusal::{Refusal, not_found};
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 
-fn not_now(why: impl Into<String>) -> Refusal {
-    Refusal::InUse { kind: "cluster".into(), name: "tls".into(), why: why.into() }
+fn tls_conflict(reason: impl Into<String>) -> Refusal {
+    Refusal::InUse { kind: "cluster".into(), name: "tls".into(), why: reason.into() }
 }
 
 stored!(Certificates: current, enrolments);
@@ -60,7 +60,7 @@ impl State {
     /// [`Refusal::InUse`] if the cluster has none.
     pub fn authority(&self) -> Result<&Authority, Refusal> {
         let none = "the cluster has no CA: run `leaseward cert init`, unless you issue the certificates yourself";
-        self.tls().trust.current.as_ref().ok_or_else(|| not_now(none))
+        self.tls().trust.current.as_ref().ok_or_else(|| tls_conflict(none))
     }
 
     /// Returns the join token, if it permits this enrolment. A retry with the same key is permitted.
@@ -73,22 +73,26 @@ impl State {
         let Some(token) = self.tls().join_tokens.get(name).filter(|token| token.hash == enrol.hash) else {
             return invalid("is unknown, revoked or replaced");
         };
-        let known = self.enrolment(&subject.key);
-        let is_retry = token.used_by.as_ref() == Some(subject) && known.is_some_and(|known| !known.revoked);
+
+        // A token enrols one subject. That subject may retry, because the response can be lost.
+        let existing = self.enrolment(&subject.key);
+        let is_retry = token.used_by.as_ref() == Some(subject) && existing.is_some_and(|existing| !existing.revoked);
         if let Some(user) = token.used_by.as_ref().filter(|_| !is_retry) {
             return Err(Refusal::JoinTokenUsed { token: name.to_string(), by: user.name.to_string() });
         }
         if token.until <= enrol.now {
             return invalid("has expired");
         }
+
         if subject.role > token.role {
             return invalid(&format!("is for a {}, not a {}", token.role, subject.role));
         }
         if let Some(machine) = token.machine.as_ref().filter(|machine| **machine != subject.name) {
             return invalid(&format!("is for machine {machine}, not {}", subject.name));
         }
+
         let in_use = |why: String| Err(Refusal::InUse { kind: "machine".into(), name: subject.name.to_string(), why });
-        if known.is_some_and(|known| known.revoked || known.subject != *subject) {
+        if existing.is_some_and(|existing| existing.revoked || existing.subject != *subject) {
             return in_use("its key is revoked, or enrolled under another name or role".into());
         }
         let conflicts =
@@ -100,6 +104,7 @@ impl State {
                 subject.name
             ));
         }
+
         Ok(token)
     }
 
@@ -130,7 +135,11 @@ pub(crate) fn change_tls(state: &mut State, change: &TlsChange, events: &mut Vec
         TlsChange::Renew(name) => {
             state.authority()?;
             name.iter().try_for_each(|name| check_enrolled(state, name))?;
-            update_enrolments(state, |it| name.as_ref().is_none_or(|name| it.name == *name), |it| it.renew = true);
+            update_enrolments(
+                state,
+                |subject| name.as_ref().is_none_or(|name| subject.name == *name),
+                |enrolment| enrolment.renew = true,
+            );
             format!("certificate renewal requested for {}", name.as_ref().map_or("all machines", MachineName::as_str))
         }
         TlsChange::Revoke(name) => {
@@ -140,10 +149,10 @@ pub(crate) fn change_tls(state: &mut State, change: &TlsChange, events: &mut Vec
         }
         TlsChange::Rotate(next) => {
             if state.authority()?.id == next.id {
-                return Err(not_now("the new CA has the same key as the current one"));
+                return Err(tls_conflict("the new CA has the same key as the current one"));
             }
             if state.tls().trust.previous.is_some() {
-                return Err(not_now("the previous CA rotation has not finished"));
+                return Err(tls_conflict("the previous CA rotation has not finished"));
             }
             trust_mut(state).next = Some(next.clone());
             "CA rotation started: machines trust both CAs".to_owned()
@@ -156,7 +165,7 @@ pub(crate) fn change_tls(state: &mut State, change: &TlsChange, events: &mut Vec
 
 fn init_tls(state: &mut State, trust: &Trust, founder: &Subject, replace: bool) -> Result<String, Refusal> {
     if !replace && (state.tls().trust.current.is_some() || !state.tls.enrolments.is_empty()) {
-        return Err(not_now("TLS is already set up: see `leaseward cert ls`"));
+        return Err(tls_conflict("TLS is already set up: see `leaseward cert ls`"));
     }
     if !CERTIFICATE_LIFETIME_MS.contains(&trust.lifetime_ms) {
         return Err(Refusal::Invalid("the certificate lifetime must be between 10s and 365d".into()));
@@ -221,11 +230,13 @@ fn report_certificate(state: &mut State, subject: &Subject, status: CertificateS
     if state.tls().trust.current.is_none() && state.enrolment(&subject.key).is_none() {
         add_enrolment(state, subject);
     }
-    let Some(known) = state.enrolment(&subject.key).filter(|known| !known.revoked && known.subject == *subject) else {
+    let Some(existing) =
+        state.enrolment(&subject.key).filter(|existing| !existing.revoked && existing.subject == *subject)
+    else {
         return Err(Refusal::Denied(format!("the key of {} is not enrolled", subject.name)));
     };
-    let renew = known.renew && known.status.is_some_and(|old| old.fingerprint == status.fingerprint);
-    put_enrolment(state, Enrolment { status: Some(status), renew, ..known.clone() });
+    let renew = existing.renew && existing.status.is_some_and(|old| old.fingerprint == status.fingerprint);
+    put_enrolment(state, Enrolment { status: Some(status), renew, ..existing.clone() });
     Ok(Reply::Done)
 }
 
@@ -246,12 +257,13 @@ fn check_enrolled(state: &State, name: &MachineName) -> Result<(), Refusal> {
     state.enrolments_of(name.as_str()).next().map(drop).ok_or_else(missing)
 }
 
-fn revoke_keys(state: &mut State, which: impl Fn(&Subject) -> bool) {
-    update_enrolments(state, which, |enrolment| enrolment.revoked = true);
+fn revoke_keys(state: &mut State, filter: impl Fn(&Subject) -> bool) {
+    update_enrolments(state, filter, |enrolment| enrolment.revoked = true);
 }
 
-fn update_enrolments(state: &mut State, which: impl Fn(&Subject) -> bool, update: impl Fn(&mut Enrolment)) {
-    let chosen: Vec<_> = state.enrolments().filter(|it| !it.revoked && which(&it.subject)).cloned().collect();
+fn update_enrolments(state: &mut State, filter: impl Fn(&Subject) -> bool, update: impl Fn(&mut Enrolment)) {
+    let chosen: Vec<_> =
+        state.enrolments().filter(|enrolment| !enrolment.revoked && filter(&enrolment.subject)).cloned().collect();
     for mut enrolment in chosen {
         update(&mut enrolment);
         put_enrolment(state, enrolment);

@@ -13,14 +13,14 @@ use crate::machine::apply::all_orders_changed;
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::Refusal;
-use crate::server::apply::cut;
+use crate::server::apply::truncate_text;
 use crate::session::Owner;
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 use crate::token::ClusterMillis;
 
 /// The time for an agent to fetch its units, reload systemd and report.
-const REPORT_WITHIN_MS: u64 = 15_000;
+const REPORT_TIMEOUT_MS: u64 = 15_000;
 
 /// A report names at most this many of the units that depend on one unit.
 const STRAY_DEPENDENTS_MAX: usize = 8;
@@ -54,13 +54,14 @@ impl DocRow for MachineUnits {
 }
 
 impl UnitStatus {
-    /// Returns it as it is recorded, with its text cut to the limit.
+    /// Returns it as it is recorded, with its text truncated to the limit.
     #[must_use]
     pub fn bounded(self) -> Self {
-        let stray_dependents = self.stray_dependents.iter().take(STRAY_DEPENDENTS_MAX).map(|it| cut(it)).collect();
+        let stray_dependents =
+            self.stray_dependents.iter().take(STRAY_DEPENDENTS_MAX).map(|dependent| truncate_text(dependent)).collect();
         Self {
-            fault: self.fault.as_deref().map(cut),
-            hazard: self.hazard.as_deref().map(cut),
+            fault: self.fault.as_deref().map(truncate_text),
+            hazard: self.hazard.as_deref().map(truncate_text),
             stray_dependents,
             ..self
         }
@@ -78,10 +79,10 @@ pub(crate) fn report_units(state: &mut State, report: &ReportUnits) -> Outcome {
     if state.machine(machine).and_then(|machine| machine.session) != Some(*session) {
         return Err(Refusal::NoSession { session: *session });
     }
-    let wanted = guarded_units(state, machine);
+    let guarded = guarded_units(state, machine);
     let statuses = statuses
         .iter()
-        .filter(|(unit, _)| wanted.contains_key(unit.as_str()))
+        .filter(|(unit, _)| guarded.contains_key(unit.as_str()))
         .map(|(unit, status)| (unit.clone(), status.clone().bounded()));
     state.units.machines.set(machine, MachineUnits { statuses: statuses.collect() });
     // The agent then reads what was recorded.
@@ -90,7 +91,7 @@ pub(crate) fn report_units(state: &mut State, report: &ReportUnits) -> Outcome {
 }
 
 fn report_due(state: &State) -> ClusterMillis {
-    ClusterMillis(state.elapsed().0.saturating_add(REPORT_WITHIN_MS))
+    ClusterMillis(state.elapsed().0.saturating_add(REPORT_TIMEOUT_MS))
 }
 
 fn follow(state: &mut State, event: &Event) {
@@ -107,7 +108,7 @@ fn follow(state: &mut State, event: &Event) {
 /// An instance has the unit of its per-machine server, and needs no record of its own.
 fn follow_spec(state: &mut State, name: &ServerName) {
     let new = unit_of(state, name).filter(|_| state.instance(name).is_none()).map(str::to_owned);
-    let old = state.units.servers.get(name).map(|it| it.unit.clone());
+    let old = state.units.servers.get(name).map(|record| record.unit.clone());
     match new {
         None if old.is_none() => return,
         None => drop(state.units.servers.remove(name)),
@@ -120,8 +121,8 @@ fn follow_spec(state: &mut State, name: &ServerName) {
 
     // A machine that no longer guards a unit must report on it afresh if the unit returns.
     for (machine, report) in state.units.machines.clone().iter() {
-        let (wanted, mut statuses) = (guarded_units(state, machine), report.statuses.clone());
-        statuses.retain(|unit, _| wanted.contains_key(unit.as_str()));
+        let (guarded, mut statuses) = (guarded_units(state, machine), report.statuses.clone());
+        statuses.retain(|unit, _| guarded.contains_key(unit.as_str()));
         if statuses != report.statuses {
             state.units.machines.set(machine, MachineUnits { statuses });
         }

@@ -17,7 +17,9 @@ pub(crate) fn check_definition(
     unit.map_or(Ok(()), |unit| check_unit(unit, spec)).map_err(Refusal::Invalid)?;
 
     let may_run = |name| {
-        state.server(name).is_some_and(|it| matches!(it.placement, Placement::Assigned(_) | Placement::Expired(_)))
+        state
+            .server(name)
+            .is_some_and(|server| matches!(server.placement, Placement::Assigned(_) | Placement::Expired(_)))
     };
     if unit_of(state, name) != unit && state.expand(name).into_iter().any(may_run) {
         let why = format!(
@@ -29,7 +31,9 @@ pub(crate) fn check_definition(
 
     let Some(unit) = unit else { return Ok(()) };
     let mut others = state.units.servers.iter().filter(|(other, it)| *other != name && it.unit == unit);
-    match others.find(|(other, _)| state.server(other).is_some_and(|it| may_meet(state, spec, &it.spec))) {
+    match others
+        .find(|(other, _)| state.server(other).is_some_and(|server| may_share_machine(state, spec, &server.spec)))
+    {
         Some((other, _)) => Err(Refusal::InUse {
             kind: "unit".into(),
             name: unit.into(),
@@ -40,8 +44,8 @@ pub(crate) fn check_definition(
 }
 
 /// Returns whether one machine could be a candidate of both specs.
-fn may_meet(state: &State, one: &ServerSpec, other: &ServerSpec) -> bool {
-    let (ours, theirs) = (state.listed_machines(one), state.listed_machines(other));
+fn may_share_machine(state: &State, spec: &ServerSpec, other: &ServerSpec) -> bool {
+    let (ours, theirs) = (state.listed_machines(spec), state.listed_machines(other));
     let share_a_name = ours.is_empty() || theirs.is_empty() || ours.iter().any(|machine| theirs.contains(machine));
-    share_a_name && one.labels.iter().all(|(key, value)| other.labels.get(key).is_none_or(|theirs| theirs == value))
+    share_a_name && spec.labels.iter().all(|(key, value)| other.labels.get(key).is_none_or(|theirs| theirs == value))
 }

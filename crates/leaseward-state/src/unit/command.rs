@@ -15,7 +15,7 @@ use crate::token::SessionId;
 pub struct ReportUnits {
     /// The machine.
     pub machine: MachineName,
-    /// Its session.
+    /// The session of the machine's agent.
     pub session: SessionId,
     /// The status of each unit that it was asked to guard.
     pub statuses: UnitStatuses,
@@ -38,7 +38,7 @@ impl ReportUnits {
 pub struct ReportMounts {
     /// The machine.
     pub machine: MachineName,
-    /// Its session.
+    /// The session of the machine's agent.
     pub session: SessionId,
     /// The status of each device that it was asked to check.
     pub statuses: MountStatuses,

@@ -26,7 +26,9 @@ pub fn is_exclusive_disk(mount: &Mount) -> bool {
     let is_tag = ["UUID=", "LABEL=", "PARTUUID=", "PARTLABEL="].iter().any(|tag| device.starts_with(tag));
     let is_path = device.starts_with('/') && !device.starts_with("//");
     let mut options = options.iter().flat_map(|list| list.split(','));
-    (is_tag || is_path) && !is_multi_mount_type(fs_type) && !options.any(|it| matches!(it, "bind" | "rbind" | "ro"))
+    (is_tag || is_path)
+        && !is_multi_mount_type(fs_type)
+        && !options.any(|option| matches!(option, "bind" | "rbind" | "ro"))
 }
 
 /// What tells a disk from another one of the same name. Each part is empty if the agent cannot read it.
@@ -135,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn hardware_tells_a_cloned_disk_from_a_shared_one() {
+    fn hardware_ids_distinguish_cloned_from_shared_disks() {
         let disk = |host: &str, text: &str| {
             let (uuid, hardware) = text.split_once('/').unwrap();
             DiskIdentity {
@@ -144,7 +146,7 @@ mod tests {
                 host: host.into(),
             }
         };
-        for (one, other, expected) in [
+        for (first, second, expected) in [
             ("u/", "u/", Some(true)),
             ("u/a", "u/", Some(true)),
             ("u/ab", "u/bc", Some(true)),
@@ -153,7 +155,7 @@ mod tests {
             ("/a", "u/b", Some(false)),
             ("/", "u/a", None),
         ] {
-            assert_eq!(disk("m1", one).conflicts_with(&disk("m2", other)), expected, "{one} and {other}");
+            assert_eq!(disk("m1", first).conflicts_with(&disk("m2", second)), expected, "{first} and {second}");
         }
         assert_eq!(disk("m1", "u/a").conflicts_with(&disk("m1", "u/a")), Some(false));
     }

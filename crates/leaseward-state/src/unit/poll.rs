@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::UnitStatuses;
 use super::mounts::{MountStatuses, is_exclusive_disk};
-use super::query::mounts::{is_compared, is_concerned, may_mount_at_boot};
+use super::query::mounts::{is_compared, may_mount_at_boot, must_check_disks};
 use super::query::timeouts::inherited_timeouts;
 use super::query::{guarded_units, unit_servers};
 use crate::audit::Principal;
@@ -68,8 +68,8 @@ pub struct MountOrder {
 pub struct UnitsPoll(pub MachineName);
 
 impl Poll for UnitsPoll {
-    fn permits(&self, _: &State, who: &Principal) -> bool {
-        matches!(who, Principal::Member(own) if *own == self.0)
+    fn permits(&self, _: &State, principal: &Principal) -> bool {
+        matches!(principal, Principal::Member(boot_devices) if *boot_devices == self.0)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -87,12 +87,14 @@ impl Respond for UnitsPoll {
 
     fn respond(&self, state: &State) -> Self::Response {
         let (machine, mut orders) = (&self.0, UnitOrders::default());
-        orders.recorded = state.units.machines.get(machine).map(|it| it.statuses.clone()).unwrap_or_default();
+        orders.recorded = state.units.machines.get(machine).map(|record| record.statuses.clone()).unwrap_or_default();
         for (unit, name) in guarded_units(state, machine) {
             let mounts = state.server(name).map(|server| without_options(&server.spec.mounts)).unwrap_or_default();
-            let own =
-                mounts.iter().map(|it| it.device.clone()).filter(|it| may_mount_at_boot(state, name, it, machine));
-            let (own_devices, inherited) = (own.collect(), inherited_timeouts(state, name));
+            let boot_devices = mounts
+                .iter()
+                .map(|mount| mount.device.clone())
+                .filter(|device| may_mount_at_boot(state, name, device, machine));
+            let (own_devices, inherited) = (boot_devices.collect(), inherited_timeouts(state, name));
             let server = UnitServer { name: name.clone(), mounts, own_devices, inherited };
             orders.units.insert(unit.to_owned());
             orders.servers.insert(unit.to_owned(), server);
@@ -102,8 +104,8 @@ impl Respond for UnitsPoll {
         orders.takes_details = !orders.units.is_empty() && state.feature_level() >= SHARED_HOSTS;
 
         orders.devices = mount_orders(state, machine);
-        let current = state.units.machine_mounts.get(machine).filter(|it| it.due.is_none());
-        orders.recorded_mounts = current.map(|it| it.statuses.clone()).unwrap_or_default();
+        let current = state.units.machine_mounts.get(machine).filter(|record| record.due.is_none());
+        orders.recorded_mounts = current.map(|record| record.statuses.clone()).unwrap_or_default();
         (state.revision(), orders)
     }
 }
@@ -119,11 +121,14 @@ pub(super) fn mount_orders(state: &State, machine: &MachineName) -> BTreeMap<Str
     let recorded = state.units.machine_mounts.get(machine);
     let mut orders = BTreeMap::<String, MountOrder>::new();
     for (name, disks) in state.units.server_disks.iter() {
-        let Some(server) = state.server(name).filter(|server| is_concerned(state, server, machine)) else { continue };
+        let Some(server) = state.server(name).filter(|server| must_check_disks(state, server, machine)) else {
+            continue;
+        };
         let is_host = server.assignment().is_some_and(|at| at.machine == *machine);
         for device in &disks.devices {
             // A mount from before the assignment is watched until the server has adopted it.
-            let was_mounted = recorded.and_then(|it| it.statuses.get(device)).is_some_and(|it| it.mount.is_some());
+            let was_mounted =
+                recorded.and_then(|record| record.statuses.get(device)).is_some_and(|status| status.mount.is_some());
             let order = orders.entry(device.clone()).or_default();
             order.points.extend(server.spec.mounts.iter().map(|mount| mount.at.clone()));
             order.is_leased |= is_host && !was_mounted;

@@ -50,7 +50,7 @@ impl fmt::Display for UnitObstacle<'_> {
             Self::Silent(unit) => {
                 write!(f, "its agent has not checked {unit}: it has just started, or is too old for units")
             }
-            Self::Fault(why) => f.write_str(why),
+            Self::Fault(reason) => f.write_str(reason),
             Self::Comparing(device) => write!(f, "waiting for the candidates to identify {device}"),
             Self::StrayMount(stray) => stray.fmt(f),
             Self::Strays(unit, machines) => {
@@ -91,11 +91,13 @@ pub(super) fn guarded_units<'a>(state: &'a State, machine: &MachineName) -> BTre
 /// Returns the connected candidates of a server that have an agent.
 fn agent_candidates<'a>(state: &'a State, server: &'a Server) -> impl Iterator<Item = &'a MachineName> {
     let listed = state.listed_machines(&server.spec);
-    let all = listed.is_empty().then(|| state.machines().map(|(name, _)| name)).into_iter().flatten();
+    let all_machines = listed.is_empty().then(|| state.machines().map(|(name, _)| name)).into_iter().flatten();
     let has_agent = |name: &&MachineName| {
-        state.machine(name).is_some_and(|it| it.session.is_some() && !it.profile.may_have_control_script())
+        state
+            .machine(name)
+            .is_some_and(|machine| machine.session.is_some() && !machine.profile.may_have_control_script())
     };
-    listed.iter().chain(all).filter(has_agent).filter(|name| state.selects(&server.spec, name))
+    listed.iter().chain(all_machines).filter(has_agent).filter(|name| state.selects(&server.spec, name))
 }
 
 /// Returns what each connected candidate with an agent has reported on a server's unit, if it has.
@@ -103,7 +105,7 @@ fn agent_candidates<'a>(state: &'a State, server: &'a Server) -> impl Iterator<I
 pub fn unit_reports<'a>(state: &'a State, name: &ServerName) -> Vec<(&'a MachineName, Option<&'a UnitStatus>)> {
     let Some((unit, server)) = unit_of(state, name).zip(state.server(name)) else { return Vec::new() };
     agent_candidates(state, server)
-        .map(|machine| (machine, state.units.machines.get(machine).and_then(|it| it.statuses.get(unit))))
+        .map(|machine| (machine, state.units.machines.get(machine).and_then(|record| record.statuses.get(unit))))
         .collect()
 }
 
@@ -114,9 +116,9 @@ pub fn unit_obstacle<'a>(state: &'a State, name: &ServerName, machine: &MachineN
     if server.assignment().is_some_and(|at| at.machine == *machine) {
         return None;
     }
-    let of_unit = unit_of(state, name).and_then(|unit| obstacle_of_unit(state, (name, server), unit, machine));
-    // One that needs an operator comes first.
-    mount_obstacle(state, name, machine).into_iter().chain(of_unit).min_by_key(UnitObstacle::is_pending)
+    let obstacle = unit_of(state, name).and_then(|unit| obstacle_of_unit(state, (name, server), unit, machine));
+    // An obstacle that needs an operator comes first.
+    mount_obstacle(state, name, machine).into_iter().chain(obstacle).min_by_key(UnitObstacle::is_pending)
 }
 
 fn obstacle_of_unit<'a>(
@@ -125,22 +127,22 @@ fn obstacle_of_unit<'a>(
     unit: &'a str,
     machine: &MachineName,
 ) -> Option<UnitObstacle<'a>> {
-    let own = state.units.machines.get(machine).and_then(|it| it.statuses.get(unit));
-    if let Some(why) = own.and_then(|status| status.fault.as_deref()) {
-        return Some(UnitObstacle::Fault(why));
+    let local_status = state.units.machines.get(machine).and_then(|record| record.statuses.get(unit));
+    if let Some(reason) = local_status.and_then(|status| status.fault.as_deref()) {
+        return Some(UnitObstacle::Fault(reason));
     }
 
     let reports = unit_reports(state, name);
-    let is_due = state.units.servers.get(state.defined_as(name)).is_none_or(|it| it.due <= state.elapsed());
+    let is_due = state.units.servers.get(state.defined_as(name)).is_none_or(|record| record.due <= state.elapsed());
     if let Some((silent, _)) = reports.iter().find(|(_, status)| status.is_none()).filter(|_| !is_due) {
         return Some(UnitObstacle::Pending(unit, silent));
     }
-    if own.is_none() {
+    if local_status.is_none() {
         return Some(UnitObstacle::Silent(unit));
     }
 
     // A sole stray is adopted where it runs, unless it would have to move onto the server's mounts.
-    let strays = reports.into_iter().filter(|(_, status)| status.is_some_and(|it| it.is_stray));
+    let strays = reports.into_iter().filter(|(_, status)| status.is_some_and(|status| status.is_stray));
     let strays: Vec<_> = strays.map(|(machine, _)| machine).collect();
     let is_adopted = strays == [machine] && server.spec.mounts.is_empty();
     let blocks = !strays.is_empty() && !is_adopted && !SafetyRule::UnitStrays.is_disabled();
@@ -150,8 +152,8 @@ fn obstacle_of_unit<'a>(
 /// Returns the cluster time until the next first report on a unit or a disk is due.
 #[must_use]
 pub fn unit_wait(state: &State) -> Option<Duration> {
-    let of_disks = state.units.server_disks.keys().filter_map(|name| Some(awaited_report(state, name)?.2));
-    let due = state.units.servers.values().map(|it| it.due).chain(of_disks);
+    let disk_deadlines = state.units.server_disks.keys().filter_map(|name| Some(awaited_report(state, name)?.2));
+    let due = state.units.servers.values().map(|record| record.due).chain(disk_deadlines);
     let left = due.map(|due| due.0.saturating_sub(state.elapsed().0));
     left.filter(|left| *left > 0).min().map(Duration::from_millis)
 }
@@ -160,6 +162,6 @@ pub fn unit_wait(state: &State) -> Option<Duration> {
 #[must_use]
 pub fn server_grace_ms(state: &State, name: &ServerName, earned: FenceEarned) -> Option<u64> {
     let spec = &state.server(name)?.spec;
-    let least = if unit_of(state, name).is_some() && spec.grace_ms.is_none() { UNIT_GRACE_MS } else { 0 };
-    spec.effective_grace_ms(earned).map(|grace| grace.max(least))
+    let min_ms = if unit_of(state, name).is_some() && spec.grace_ms.is_none() { UNIT_GRACE_MS } else { 0 };
+    spec.effective_grace_ms(earned).map(|grace| grace.max(min_ms))
 }

@@ -21,6 +21,7 @@ pub fn check_unit(unit: &str, spec: &ServerSpec) -> Result<(), String> {
     if spec.manager == ManagerKind::Ssh {
         return Err("a control script cannot fence a unit: remove `manager = \"ssh\"`".into());
     }
+
     let owned_by_unit = [
         (spec.user.is_some(), "user", "User="),
         (spec.directory.is_some(), "cwd", "WorkingDirectory="),
@@ -50,6 +51,7 @@ pub fn check_name(unit: &str) -> Result<(), String> {
             "`unit` must be a name like \"nginx.service\", of at most {NAME_BYTES_MAX} bytes, not {unit:?}"
         ));
     }
+
     let Some(stem) = unit.strip_suffix(".service") else {
         let other = [".socket", ".target", ".timer", ".path"].iter().find_map(|suffix| unit.strip_suffix(suffix));
         return Err(match unit.ends_with(".mount") {
@@ -57,6 +59,7 @@ pub fn check_name(unit: &str) -> Result<(), String> {
             false => format!("`unit` must name a service, such as \"{}.service\"", other.unwrap_or(unit)),
         });
     };
+
     if stem.ends_with('@') {
         return Err(format!("`unit` names a template: name one of its instances, such as \"{stem}main.service\""));
     }

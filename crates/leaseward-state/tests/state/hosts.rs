@@ -52,21 +52,25 @@ fn is_fenced(cluster: &Driver) -> bool {
 
 #[test]
 fn only_the_same_host_proves_a_reboot() {
-    for (host, address, ran_beside, is_reboot) in
+    for (host, address, ran_concurrently, is_reboot) in
         [("a", "1", false, true), ("b", "1", false, false), ("a", "2", false, false), ("a", "1", true, false)]
     {
         let (mut cluster, session) = running();
         cluster.apply(identify("second", host));
-        if ran_beside {
+        if ran_concurrently {
             let upto = unconfirmed_claim(&cluster.state, &machine()).unwrap();
             cluster.apply(MachineCommand::ConfirmRivals { machine: machine(), upto, term: Term(1) }.into());
         }
-        let is_copy = host_conflicts(&cluster.state).next().map(|(_, it)| matches!(it, HostConflict::Claimed(..)));
-        assert_eq!(is_copy, (host != "a" || ran_beside).then_some(ran_beside));
+        let is_clone = host_conflicts(&cluster.state).next().map(|(_, it)| matches!(it, HostConflict::Claimed(..)));
+        assert_eq!(is_clone, (host != "a" || ran_concurrently).then_some(ran_concurrently));
 
         cluster.apply(Command::EndSession { session });
         let is_admitted = matches!(cluster.apply(open("second", address)), Reply::Session(_));
-        assert_eq!((is_admitted, is_fenced(&cluster)), (is_reboot, is_reboot), "{host} at {address}, {ran_beside}");
+        assert_eq!(
+            (is_admitted, is_fenced(&cluster)),
+            (is_reboot, is_reboot),
+            "{host} at {address}, {ran_concurrently}"
+        );
     }
 }
 

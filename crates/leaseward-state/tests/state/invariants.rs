@@ -52,7 +52,7 @@ fn spec() -> ServerSpec {
 
 /// Sessions 1 and 2, a lease that 1 holds and 2 waits for twice, machine m1 with server web, set app, which 2 follows,
 /// one idle server.
-fn whole() -> Records {
+fn valid_records() -> Records {
     let put = |name| Command::PutServer { server: server(name), spec: Box::new(spec()), if_version: None };
     let publish =
         PublishSet { set: set("app"), parent: None, manifest: Digest([0; 32]), files: 0, bytes: 0, delta: None };
@@ -103,12 +103,12 @@ fn whole() -> Records {
 }
 
 #[track_caller]
-fn noticed(expected: &str, tamper: impl FnOnce(&mut Records)) {
-    let mut records = whole();
-    State::restore(records.clone()).expect("it is whole before");
+fn assert_rejected(expected: &str, tamper: impl FnOnce(&mut Records)) {
+    let mut records = valid_records();
+    State::restore(records.clone()).expect("the unmodified records are valid");
     tamper(&mut records);
     match State::restore(records) {
-        Ok(_) => panic!("nobody noticed that {expected}"),
+        Ok(_) => panic!("the restore succeeded; expected: {expected}"),
         Err(error) => assert!(error.0.contains(expected), "{error}"),
     }
 }
@@ -129,30 +129,30 @@ macro_rules! shared {
     };
 }
 
-/// Which leases a session holds is read off the leases themselves, so they cannot disagree about it.
+/// A session's leases are derived from the lease records, so the two cannot disagree.
 #[test]
 fn holders_and_waiters_have_open_sessions() {
-    noticed("which has ended", |records| drop(records.remove(&RecordKey::Session(SessionId(1)))));
-    noticed("is queued for lease/job, but has ended", |records| {
+    assert_rejected("which has ended", |records| drop(records.remove(&RecordKey::Session(SessionId(1)))));
+    assert_rejected("is queued for lease/job, but has ended", |records| {
         drop(records.remove(&RecordKey::Session(SessionId(2))));
     });
 }
 
 #[test]
-fn tokens_are_of_the_past_and_waiters_in_order() {
-    noticed("newer than the state", |records| {
+fn future_tokens_and_unordered_waiters_are_rejected() {
+    assert_rejected("newer than the state", |records| {
         match &mut shared!(records, RecordKey::Lease(lease("job")), Lease).state {
             LeaseState::Held(grant) => grant.token = FencingToken(1_000),
             LeaseState::Delayed { .. } => panic!("it is held"),
         }
     });
-    noticed("newer than the state", |records| {
+    assert_rejected("newer than the state", |records| {
         shared!(records, RecordKey::Lease(lease("job")), Lease).state =
             LeaseState::Delayed { token: FencingToken(1_000), delay_ms: 1 };
     });
-    noticed("newer than the state", |records| record!(records, RecordKey::Meta, Meta).revision = Revision(2));
+    assert_rejected("newer than the state", |records| record!(records, RecordKey::Meta, Meta).revision = Revision(2));
     let waiters = |tamper: fn(&mut Vec<Waiter>)| {
-        noticed("out of order", |records| {
+        assert_rejected("out of order", |records| {
             tamper(&mut shared!(records, RecordKey::Lease(lease("job")), Lease).waiters);
         });
     };
@@ -165,18 +165,20 @@ fn servers_and_their_leases_agree() {
     let broken = "server/web and its lease contradict each other";
     let web = || RecordKey::Server(server("web"));
     let web_lease = || RecordKey::Lease(lease("server/web"));
-    let forget = |records: &mut Records| {
+    let remove_lease = |records: &mut Records| {
         records.remove(&web_lease());
     };
-    noticed(broken, forget);
-    noticed(broken, |records| shared!(records, web(), Server).placement = Placement::Unplaced { next: None });
-    noticed(broken, |records| shared!(records, web(), Server).placement = Placement::Failed { why: String::new() });
-    noticed(broken, |records| shared!(records, web(), Server).last_token = Some(FencingToken(1)));
-    noticed(broken, |records| match &mut shared!(records, web(), Server).placement {
+    assert_rejected(broken, remove_lease);
+    assert_rejected(broken, |records| shared!(records, web(), Server).placement = Placement::Unplaced { next: None });
+    assert_rejected(broken, |records| {
+        shared!(records, web(), Server).placement = Placement::Failed { why: String::new() }
+    });
+    assert_rejected(broken, |records| shared!(records, web(), Server).last_token = Some(FencingToken(1)));
+    assert_rejected(broken, |records| match &mut shared!(records, web(), Server).placement {
         Placement::Assigned(assignment) => assignment.token = FencingToken(1),
         other => panic!("{other:?}"),
     });
-    noticed(broken, |records| match &mut shared!(records, web(), Server).placement {
+    assert_rejected(broken, |records| match &mut shared!(records, web(), Server).placement {
         Placement::Assigned(assignment) => assignment.machine = machine("m2"),
         other => panic!("{other:?}"),
     });
@@ -193,24 +195,24 @@ fn servers_and_their_leases_agree() {
             fence: None,
         })
     };
-    noticed(broken, |records| shared!(records, web(), Server).placement = expired(FencingToken(9)));
-    noticed(broken, |records| {
+    assert_rejected(broken, |records| shared!(records, web(), Server).placement = expired(FencingToken(9)));
+    assert_rejected(broken, |records| {
         let lease = shared!(records, web_lease(), Lease);
         lease.state = LeaseState::Delayed { token: FencingToken(9), delay_ms: 0 };
         shared!(records, web(), Server).placement = expired(FencingToken(8));
     });
-    noticed("belongs to no server", |records| drop(records.remove(&web())));
+    assert_rejected("belongs to no server", |records| drop(records.remove(&web())));
 }
 
 #[test]
 fn machines_have_their_own_sessions() {
     let m1 = || RecordKey::Machine(machine("m1"));
-    noticed("is not that machine's session", |records| {
+    assert_rejected("is not that machine's session", |records| {
         shared!(records, m1(), Machine).session = None;
         records.remove(&RecordKey::Lease(lease("server/web")));
         records.remove(&RecordKey::Server(server("web")));
     });
-    noticed("which is not its own", |records| {
+    assert_rejected("which is not its own", |records| {
         let mut second = shared!(records, m1(), Machine).clone();
         second.session = Some(SessionId(1));
         records.insert(RecordKey::Machine(machine("m2")), Record::Machine(Arc::new(second)));
@@ -218,26 +220,26 @@ fn machines_have_their_own_sessions() {
 }
 
 #[test]
-fn a_program_follows_a_set_under_an_open_session() {
+fn program_needs_a_set_and_an_open_session() {
     let rename = |records: &mut Records, to: u64| {
-        let program = records.remove(&RecordKey::Program(SessionId(2))).expect("it is there");
+        let program = records.remove(&RecordKey::Program(SessionId(2))).expect("the record exists");
         records.insert(RecordKey::Program(SessionId(to)), program);
     };
-    noticed("the set or the client session does not exist", |records| rename(records, 3));
+    assert_rejected("the set or the client session does not exist", |records| rename(records, 3));
     // Session 6 is a machine's.
-    noticed("the set or the client session does not exist", |records| rename(records, 6));
-    noticed("the set or the client session does not exist", |records| {
+    assert_rejected("the set or the client session does not exist", |records| rename(records, 6));
+    assert_rejected("the set or the client session does not exist", |records| {
         shared!(records, RecordKey::Program(SessionId(2)), Program).report.set = set("gone");
     });
 }
 
 #[test]
-fn records_are_of_their_kind_and_complete() {
-    noticed("lacks its newest version", |records| drop(records.remove(&RecordKey::Version(set("app"), 1))));
-    noticed("lacks its newest version", |records| record!(records, RecordKey::Set(set("app")), Set).head = 2);
-    noticed("an object that does not exist", |records| drop(records.remove(&RecordKey::Set(set("app")))));
-    noticed("the metadata record is missing", |records| drop(records.remove(&RecordKey::Meta)));
-    noticed("holds a record of another kind", |records| {
+fn missing_and_mismatched_records_are_rejected() {
+    assert_rejected("lacks its newest version", |records| drop(records.remove(&RecordKey::Version(set("app"), 1))));
+    assert_rejected("lacks its newest version", |records| record!(records, RecordKey::Set(set("app")), Set).head = 2);
+    assert_rejected("an object that does not exist", |records| drop(records.remove(&RecordKey::Set(set("app")))));
+    assert_rejected("the metadata record is missing", |records| drop(records.remove(&RecordKey::Meta)));
+    assert_rejected("holds a record of another kind", |records| {
         let meta = records[&RecordKey::Meta].clone();
         records.insert(RecordKey::Session(SessionId(9)), meta);
     });

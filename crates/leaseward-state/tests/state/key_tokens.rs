@@ -34,8 +34,9 @@ fn apply(state: &mut State, command: Command) -> Reply {
 }
 
 fn run(state: &mut State, token: &str, command: KvCommand) -> Result<(), KvError> {
-    let (who, credential) = (Principal::Token(token.parse().expect("a name")), Credential::Token(Digest([1; 32])));
-    TxnOutcome::of(&apply(state, Command::from(command).authorized(who, credential))).map(drop)
+    let (principal, credential) =
+        (Principal::Token(token.parse().expect("a name")), Credential::Token(Digest([1; 32])));
+    TxnOutcome::of(&apply(state, Command::from(command).authorized(principal, credential))).map(drop)
 }
 
 fn is_allowed(state: &State, token: &str, command: KvCommand) -> bool {
@@ -87,7 +88,7 @@ fn read_only_role_reads_its_prefix_and_changes_nothing() {
 }
 
 #[test]
-fn token_that_takes_every_lease_leaves_some_for_the_others() {
+fn lease_limit_keeps_a_reserve_for_other_tokens() {
     let mut state = teams();
     let mut grant = |token| run(&mut state, token, KvCommand::Grant { id: 0, ttl: 60 });
     (0..KEY_LEASES_MAX).for_each(|_| grant("red").unwrap());
@@ -97,7 +98,7 @@ fn token_that_takes_every_lease_leaves_some_for_the_others() {
 }
 
 #[test]
-fn token_that_fills_the_store_leaves_room_for_locks() {
+fn full_store_keeps_a_reserve_for_locks() {
     let mut state = teams();
     apply(&mut state, KvCommand::SetQuota { bytes: 1 << 20 }.into());
     run(&mut state, "red", put("red/all", (1 << 20) - 300, 0)).unwrap();

@@ -225,8 +225,8 @@ fn a_token_reaches_only_its_prefixes_and_their_leases() {
     }
     let is_allowed = |state: &State, command: KvCommand| {
         [Principal::Token, Principal::Program].map(|kind| {
-            let (who, credential) = (kind("app".parse().unwrap()), Credential::Token(Digest([1; 32])));
-            let reply = apply(&mut state.clone(), Command::from(command.clone()).authorized(who, credential));
+            let (principal, credential) = (kind("app".parse().unwrap()), Credential::Token(Digest([1; 32])));
+            let reply = apply(&mut state.clone(), Command::from(command.clone()).authorized(principal, credential));
             !matches!(reply, Reply::Refused(Refusal::Denied(_)))
         })
     };

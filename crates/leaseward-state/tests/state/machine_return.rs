@@ -33,7 +33,7 @@ fn open(state: &mut State, profile: &MachineProfile) -> SessionId {
 }
 
 #[test]
-fn it_is_known_as_it_is_now_and_what_runs_there_has_no_fence_that_is_gone() {
+fn resumed_session_updates_the_profile_and_lowers_the_fence_level() {
     for level in [3, 4] {
         let mut state = State::default();
         apply(&mut state, Command::RaiseFeatureLevel { to: level, term: Term(1) });
@@ -49,17 +49,17 @@ fn it_is_known_as_it_is_now_and_what_runs_there_has_no_fence_that_is_gone() {
         let labels = BTreeMap::from([("disk".to_owned(), "ssd".to_owned())]);
         let plain = MachineProfile { fence: FenceLevel::F2, labels, ..MachineProfile::default() };
         assert_eq!(open(&mut state, &plain), session, "it is the same session");
-        let known = state.machine(&machine).unwrap();
+        let record = state.machine(&machine).unwrap();
         let fence = state.server(&server).unwrap().assignment().unwrap().fence;
-        // Below it nodes of the last release would have another state.
-        let (expected, level_of_fence) = if level < 4 { (&guarded, FenceLevel::F4) } else { (&plain, FenceLevel::F2) };
-        assert_eq!((&known.profile, fence.level), (expected, level_of_fence), "level {level}");
-        assert_eq!(known.orders_revision == state.revision(), level >= 4, "its agent looks for sets of its new labels");
+        // Lower levels must keep the behaviour of earlier releases, or replicas would diverge.
+        let (expected, fence_level) = if level < 4 { (&guarded, FenceLevel::F4) } else { (&plain, FenceLevel::F2) };
+        assert_eq!((&record.profile, fence.level), (expected, fence_level), "level {level}");
+        assert_eq!(record.orders_revision == state.revision(), level >= 4, "new labels wake the agent");
 
-        // What is added surrounds nothing that runs already.
+        // A higher fence level does not apply to instances that are already running.
         open(&mut state, &guarded);
         let fence = state.server(&server).unwrap().assignment().unwrap().fence;
-        assert_eq!(fence, FenceEarned { level: level_of_fence, watchdog_ms: Some(20_000) }, "level {level}");
+        assert_eq!(fence, FenceEarned { level: fence_level, watchdog_ms: Some(20_000) }, "level {level}");
     }
 }
 

@@ -5,12 +5,12 @@ mod script;
 mod walk_commands;
 
 mod callers;
-mod herd;
 mod hosts;
 mod invariants;
 mod key_tokens;
 mod keys;
 mod machine_return;
+mod mass_expiry;
 mod notifications;
 mod opening;
 mod programs;

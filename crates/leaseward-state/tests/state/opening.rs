@@ -21,12 +21,12 @@ fn apply(state: &mut State, name: &str, ttl_ms: u64, wait: bool) -> Reply {
     let entry =
         Entry { revision, term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request: command.into() };
     let reply = state.apply(&entry).reply;
-    state.check_invariants().expect("whole");
+    state.check_invariants().expect("the state is consistent");
     reply
 }
 
-/// A state at the feature level that this command came with.
-fn raised() -> State {
+/// Returns a state whose feature level allows the command.
+fn upgraded_state() -> State {
     let mut state = State::default();
     let request = Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) }.into();
     state.apply(&Entry { revision: Revision(1), term: Term(1), at: UnixMillis(0), elapsed: ClusterMillis(0), request });
@@ -34,20 +34,20 @@ fn raised() -> State {
 }
 
 #[test]
-fn below_its_feature_level_it_is_refused_and_nothing_is_opened() {
+fn acquire_opening_needs_its_feature_level() {
     let mut state = State::default();
     let refused = Reply::Refused(Refusal::FeatureLevel { needs: 1, level: 0 });
     assert_eq!(apply(&mut state, "a", 3_000, false), refused);
     assert_eq!((state.sessions().count(), state.leases().count()), (0, 0));
 
-    let mut state = raised();
+    let mut state = upgraded_state();
     assert_eq!(state.feature_level(), FEATURE_LEVEL);
     assert!(matches!(apply(&mut state, "a", 3_000, false), Reply::Atomic(_)));
 }
 
 #[test]
-fn the_feature_level_only_rises_and_only_by_the_leader_of_that_term() {
-    let mut state = raised();
+fn feature_level_only_rises_in_the_proposers_term() {
+    let mut state = upgraded_state();
     let mut raise = |to, term| {
         let entry = Entry {
             revision: state.revision().next(),
@@ -66,7 +66,7 @@ fn the_feature_level_only_rises_and_only_by_the_leader_of_that_term() {
 
 #[test]
 fn one_entry_opens_a_session_and_grants_the_lease() {
-    let mut state = raised();
+    let mut state = upgraded_state();
     let Reply::Atomic(replies) = apply(&mut state, "a", 3_000, false) else { panic!("refused") };
     let [Reply::Session(session), Reply::Granted { grant, .. }] = replies.as_slice() else { panic!("{replies:?}") };
     assert_eq!((*session, grant.session, grant.token.revision()), (SessionId(2), SessionId(2), Revision(2)));
@@ -76,10 +76,10 @@ fn one_entry_opens_a_session_and_grants_the_lease() {
 
 #[test]
 fn a_refusal_opens_no_session() {
-    let mut state = raised();
+    let mut state = upgraded_state();
     apply(&mut state, "a", 3_000, false);
     assert!(matches!(apply(&mut state, "b", 3_000, false), Reply::Refused(Refusal::Held { .. })));
     assert!(matches!(apply(&mut state, "c", 10, true), Reply::Refused(Refusal::Ttl { .. })));
     assert_eq!(state.sessions().count(), 1);
-    assert_eq!(state.revision(), Revision(4), "an entry is a revision, whatever it answers");
+    assert_eq!(state.revision(), Revision(4), "a refused entry also takes a revision");
 }

@@ -33,7 +33,7 @@ fn report(set: &str, rejected: Option<RejectedVersion>) -> ProgramReport {
 }
 
 #[test]
-fn a_set_has_so_many_programs_and_no_more() {
+fn programs_per_set_are_limited() {
     let mut state = State::default();
     let set = |name: &str| PublishSet {
         set: SetName::new(name).unwrap(),
@@ -46,26 +46,26 @@ fn a_set_has_so_many_programs_and_no_more() {
     let sets = vec![set("app"), set("other")];
     apply(&mut state, Command::Publish { sets, author: String::new(), message: String::new() });
     let sessions: Vec<SessionId> = (0..=PROGRAMS_MAX).map(|_| open(&mut state)).collect();
-    let mut say = |session: SessionId, step: u64, set: &str| {
+    let mut send_report = |session: SessionId, step: u64, set: &str| {
         apply(&mut state, Command::ReportProgram { session, step, report: report(set, None) })
     };
     for session in &sessions[..PROGRAMS_MAX] {
-        assert_eq!(say(*session, 1, "app"), Reply::Done);
+        assert_eq!(send_report(*session, 1, "app"), Reply::Done);
     }
     let last = sessions[PROGRAMS_MAX];
-    let refused = say(last, 1, "app");
+    let refused = send_report(last, 1, "app");
     assert!(matches!(&refused, Reply::Refused(Refusal::TooMany { max: 256, .. })), "{refused:?}");
-    assert_eq!(say(sessions[3], 2, "app"), Reply::Done, "who is known goes on");
-    assert_eq!(say(last, 2, "other"), Reply::Done, "another set has its own");
-    let refused = say(last, 3, "app");
-    assert!(matches!(&refused, Reply::Refused(Refusal::TooMany { .. })), "nor does one come over: {refused:?}");
+    assert_eq!(send_report(sessions[3], 2, "app"), Reply::Done, "a registered program can still report");
+    assert_eq!(send_report(last, 2, "other"), Reply::Done, "the limit is per set");
+    let refused = send_report(last, 3, "app");
+    assert!(matches!(&refused, Reply::Refused(Refusal::TooMany { .. })), "cannot switch to a full set: {refused:?}");
     apply(&mut state, Command::EndSession { session: sessions[0] });
     let again = Command::ReportProgram { session: last, step: 4, report: report("app", None) };
-    assert_eq!(apply(&mut state, again), Reply::Done, "there is room again");
+    assert_eq!(apply(&mut state, again), Reply::Done, "an ended session frees a slot");
 }
 
 #[test]
-fn a_reason_is_no_novel_and_a_machine_no_program() {
+fn long_reason_and_machine_session_are_refused() {
     use leaseward_state::MachineName;
     use leaseward_state::command::OpenMachine;
     use leaseward_state::machine::MachineProfile;

@@ -20,7 +20,7 @@ fn apply(state: &mut State, command: Command) -> Revision {
 }
 
 #[test]
-fn members_learn_of_a_removal_from_its_feature_level_on() {
+fn removal_notifies_members() {
     for level in [2, 3] {
         let mut state = State::default();
         apply(&mut state, Command::RaiseFeatureLevel { to: level, term: Term(1) });
@@ -33,9 +33,9 @@ fn members_learn_of_a_removal_from_its_feature_level_on() {
             PublishSet { set: set.clone(), parent: None, manifest: Digest([1; 32]), files: 1, bytes: 1, delta: None };
         apply(&mut state, Command::Publish { sets: vec![part], author: "ann".into(), message: String::new() });
         let removed = apply(&mut state, Command::RemoveSet { set });
-        let heard = state.machine(&machine).unwrap().orders_revision;
-        // Below it nodes of the last release would have another state.
-        assert_eq!(heard == removed, level >= 3, "level {level}: {heard:?} of {removed:?}");
+        let orders_revision = state.machine(&machine).unwrap().orders_revision;
+        // Lower levels must keep the behaviour of earlier releases, or replicas would diverge.
+        assert_eq!(orders_revision == removed, level >= 3, "level {level}: {orders_revision:?} of {removed:?}");
     }
 }
 
@@ -53,7 +53,7 @@ fn remove(state: &mut State, name: &str) {
 }
 
 #[test]
-fn the_next_set_of_its_name_goes_on_above_its_numbers() {
+fn recreated_set_does_not_reuse_version_numbers() {
     for (level, first) in [(14, 1), (15, 3)] {
         let mut state = State::default();
         apply(&mut state, Command::RaiseFeatureLevel { to: level, term: Term(1) });
@@ -65,7 +65,7 @@ fn the_next_set_of_its_name_goes_on_above_its_numbers() {
 }
 
 #[test]
-fn the_numbers_of_those_that_were_removed_last_are_remembered() {
+fn oldest_removed_set_record_is_evicted() {
     let mut state = State::default();
     apply(&mut state, Command::RaiseFeatureLevel { to: 15, term: Term(1) });
     for i in (0..=FORGOTTEN_SETS_MAX).rev() {

@@ -24,16 +24,16 @@ impl World {
     fn new(spec: SetSpec) -> Self {
         let (set, machine) = (SetName::new("app").unwrap(), MachineName::new("m1").unwrap());
         let mut world = Self { state: State::default(), set, machine };
-        world.done(Command::RaiseFeatureLevel { to: REPORTS_NAME_TERMS, term: Term(1) });
-        world.opens("a");
+        world.apply_ok(Command::RaiseFeatureLevel { to: REPORTS_NAME_TERMS, term: Term(1) });
+        world.open_machine("a");
         world.policy(spec);
-        world.says(world.terms());
+        world.report(world.inputs());
         assert_eq!(world.stale(), None);
         world
     }
 
-    /// Returns how many events it made.
-    fn done(&mut self, command: Command) -> usize {
+    /// Applies a command that must succeed. Returns the number of events.
+    fn apply_ok(&mut self, command: Command) -> usize {
         let (revision, request) = (self.state.revision().next(), command.into());
         let entry = Entry { revision, term: Term(1), at: UnixMillis(5), elapsed: ClusterMillis(0), request };
         let applied = self.state.apply(&entry);
@@ -41,9 +41,9 @@ impl World {
         applied.events.len()
     }
 
-    fn opens(&mut self, zone: &str) {
+    fn open_machine(&mut self, zone: &str) {
         let labels = BTreeMap::from([("zone".to_owned(), zone.to_owned())]);
-        self.done(Command::OpenMachine(OpenMachine {
+        self.apply_ok(Command::OpenMachine(OpenMachine {
             machine: self.machine.clone(),
             incarnation: Incarnation { boot_id: "boot".into(), instance: 1 },
             profile: MachineProfile { labels, ..MachineProfile::default() },
@@ -53,21 +53,21 @@ impl World {
     }
 
     fn policy(&mut self, spec: SetSpec) {
-        self.done(Command::PutSet { set: self.set.clone(), spec: spec.into(), if_version: None });
+        self.apply_ok(Command::PutSet { set: self.set.clone(), spec: spec.into(), if_version: None });
     }
 
     /// Returns the render inputs that the member receives now.
-    fn terms(&self) -> RenderInputs {
+    fn inputs(&self) -> RenderInputs {
         let (set, machine) = (self.state.set(&self.set).unwrap(), self.state.machine(&self.machine).unwrap());
         RenderInputs::of(set.attempt_of(&self.machine), &set.spec, &machine.profile.labels)
     }
 
-    fn says(&mut self, terms: RenderInputs) -> usize {
+    fn report(&mut self, terms: RenderInputs) -> usize {
         let (machine, set, terms) = (self.machine.clone(), self.set.clone(), Box::new(terms));
-        self.done(Command::ReportSyncUnder { machine, set, applied: 1, state: SyncState::Applied, terms })
+        self.apply_ok(Command::ReportSyncUnder { machine, set, applied: 1, state: SyncState::Applied, terms })
     }
 
-    /// Asks a state that was stored and read again.
+    /// Queries a state that is reloaded from its records.
     fn stale(&self) -> Option<StaleReason> {
         let state = State::restore(self.state.records()).unwrap();
         state.stale(&self.set, state.set(&self.set).unwrap(), &self.machine)
@@ -76,22 +76,22 @@ impl World {
 
 #[test]
 fn policy_that_changes_files_needs_a_new_report_and_a_late_one_does_not_count() {
-    let usual = SetSpec::default;
+    let defaults = SetSpec::default;
     for spec in [
-        SetSpec { overlays: true, ..usual() },
-        SetSpec { templates: true, ..usual() },
-        SetSpec { layout: Layout::Files, ..usual() },
-        SetSpec { owner: Some("www".into()), ..usual() },
-        SetSpec { ignore: vec!["*.log".into()], ..usual() },
+        SetSpec { overlays: true, ..defaults() },
+        SetSpec { templates: true, ..defaults() },
+        SetSpec { layout: Layout::Files, ..defaults() },
+        SetSpec { owner: Some("www".into()), ..defaults() },
+        SetSpec { ignore: vec!["*.log".into()], ..defaults() },
     ] {
-        let mut world = World::new(usual());
-        let (before, said) = (world.terms(), world.state.sync(&world.set, &world.machine).cloned());
+        let mut world = World::new(defaults());
+        let (before, reported) = (world.inputs(), world.state.sync(&world.set, &world.machine).cloned());
         world.policy(spec);
-        assert_eq!(world.says(before), 0);
+        assert_eq!(world.report(before), 0);
         assert_eq!(world.stale(), Some(StaleReason::Terms));
-        assert_eq!(world.says(world.terms()), 1, "who waits for it is woken");
+        assert_eq!(world.report(world.inputs()), 1, "an event wakes the waiters");
         assert_eq!(world.stale(), None);
-        assert_eq!(world.state.sync(&world.set, &world.machine).cloned(), said, "it is as old as it was");
+        assert_eq!(world.state.sync(&world.set, &world.machine).cloned(), reported, "the sync record is unchanged");
     }
 }
 
@@ -104,10 +104,10 @@ fn policy_that_changes_no_file_or_is_reverted_in_time_needs_no_report() {
 }
 
 #[test]
-fn labels_count_where_files_are_made_from_them() {
+fn label_change_makes_a_report_stale_only_with_templates() {
     for (templates, expected) in [(true, Some(StaleReason::Terms)), (false, None)] {
         let mut world = World::new(SetSpec { templates, ..SetSpec::default() });
-        world.opens("b");
+        world.open_machine("b");
         assert_eq!(world.stale(), expected);
     }
 }
@@ -115,15 +115,15 @@ fn labels_count_where_files_are_made_from_them() {
 #[test]
 fn member_reports_again_after_a_resync_or_an_absence() {
     let mut world = World::new(SetSpec::default());
-    world.done(Command::Resync { set: world.set.clone(), machines: Vec::new() });
+    world.apply_ok(Command::Resync { set: world.set.clone(), machines: Vec::new() });
     assert_eq!(world.stale(), Some(StaleReason::Resync));
-    world.says(world.terms());
+    world.report(world.inputs());
     let session = world.state.machine(&world.machine).unwrap().session.unwrap();
-    world.done(Command::EndSession { session });
-    assert_eq!(world.stale(), None, "while it is away its last word is all there is");
-    world.opens("a");
+    world.apply_ok(Command::EndSession { session });
+    assert_eq!(world.stale(), None, "a disconnected member's last report still counts");
+    world.open_machine("a");
     assert_eq!(world.stale(), Some(StaleReason::Session));
-    world.says(world.terms());
+    world.report(world.inputs());
     assert_eq!(world.stale(), None);
 }
 
@@ -131,7 +131,7 @@ fn member_reports_again_after_a_resync_or_an_absence() {
 fn report_of_an_earlier_release_is_trusted() {
     let mut world = World::new(SetSpec::default());
     let sets = vec![(world.set.clone(), 1, SyncState::Applied)];
-    world.done(Command::ReportSync { machine: world.machine.clone(), sets });
+    world.apply_ok(Command::ReportSync { machine: world.machine.clone(), sets });
     world.policy(SetSpec { overlays: true, ..SetSpec::default() });
     assert_eq!(world.stale(), None);
 }

@@ -54,7 +54,7 @@ fn publish(content: u8) -> Command {
     Command::Publish { sets: vec![set], author: "ann".into(), message: "m".into() }
 }
 
-fn opened(state: &mut State, command: Command) -> SessionId {
+fn open_session(state: &mut State, command: Command) -> SessionId {
     match apply(state, command) {
         Reply::Session(session) => session,
         other => panic!("{other:?}"),
@@ -64,10 +64,10 @@ fn opened(state: &mut State, command: Command) -> SessionId {
 /// Two clients, one holding and one waiting; a server on a machine; two versions of a set.
 fn old() -> State {
     let mut state = State::default();
-    let one = opened(&mut state, Command::OpenSession { name: "one".into(), ttl_ms: 3_000 });
-    let two = opened(&mut state, Command::OpenSession { name: "two".into(), ttl_ms: 3_000 });
-    apply(&mut state, acquire(one));
-    apply(&mut state, acquire(two));
+    let holder = open_session(&mut state, Command::OpenSession { name: "one".into(), ttl_ms: 3_000 });
+    let waiter = open_session(&mut state, Command::OpenSession { name: "two".into(), ttl_ms: 3_000 });
+    apply(&mut state, acquire(holder));
+    apply(&mut state, acquire(waiter));
     let open = OpenMachine {
         machine: MachineName::new("m1").unwrap(),
         incarnation: Incarnation { boot_id: "b".into(), instance: 1 },
@@ -75,7 +75,7 @@ fn old() -> State {
         swept: true,
         ttl_ms: 2_000,
     };
-    let session = opened(&mut state, Command::OpenMachine(open));
+    let session = open_session(&mut state, Command::OpenMachine(open));
     let server = ServerName::new("web").unwrap();
     let spec = Box::new(ServerSpec::new(["serve"]));
     apply(&mut state, Command::PutServer { server: server.clone(), spec, if_version: None });
@@ -88,26 +88,26 @@ fn old() -> State {
 }
 
 #[test]
-fn restore_outwaits_old_holders_and_continues_above_every_number() {
+fn restore_delays_leases_and_advances_all_counters() {
     let (old, job) = (old(), LeaseName::new("job").unwrap());
-    let mut lived_on = old.clone();
+    let mut continued = old.clone();
     for content in 3..100 {
-        apply(&mut lived_on, publish(content));
+        apply(&mut continued, publish(content));
     }
     let before = old.token(&job).unwrap();
     let mut new = old.anew(UnixMillis(9)).expect("it was never restored");
-    new.check_invariants().expect("it is whole");
+    new.check_invariants().expect("the state is consistent");
     assert_eq!(new.generation(), Generation(1));
-    assert!(new.revision() > lived_on.revision());
+    assert!(new.revision() > continued.revision());
     assert_eq!(new.sessions().count(), 0);
 
     // The holder may still consider the lease valid, so it is not granted for a whole TTL.
-    let lease = new.lease(&job).expect("it is closed");
+    let lease = new.lease(&job).expect("the lease is delayed");
     assert_eq!(lease.state, LeaseState::Delayed { token: before, delay_ms: 3_000 });
     assert!(lease.waiters.is_empty());
     assert!(matches!(apply(&mut new, acquire(SessionId(1))), Reply::Refused(Refusal::NoSession { .. })));
     let release = Command::Release { lease: job.clone(), token: before };
-    assert!(matches!(apply(&mut new, release), Reply::Refused(_)), "an old token opens nothing");
+    assert!(matches!(apply(&mut new, release), Reply::Refused(_)), "an old token cannot end the delay");
 
     // The server is lost, and its instance may live on for a whole TTL.
     let web = new.server(&ServerName::new("web").unwrap()).unwrap();
@@ -116,24 +116,24 @@ fn restore_outwaits_old_holders_and_continues_above_every_number() {
 
     // The set's content becomes a new version, numbered above any that the old generation published after the backup.
     let app = SetName::new("app").unwrap();
-    let (set, gone) = (new.set(&app).unwrap(), lived_on.set(&app).unwrap());
-    assert!(set.head > gone.head, "{} and {}", set.head, gone.head);
+    let (set, lost_set) = (new.set(&app).unwrap(), continued.set(&app).unwrap());
+    assert!(set.head > lost_set.head, "{} and {}", set.head, lost_set.head);
     assert_eq!(set.newest().unwrap().manifest, Digest([2; 32]));
     assert_eq!(set.versions.keys().copied().collect::<Vec<_>>(), [1, 2, set.head]);
 
     // A new session and its grant are above everything that the old generation can have issued.
     let term = Term(1);
     apply(&mut new, Command::EndDelay { lease: job.clone(), token: before, term });
-    let session = opened(&mut new, Command::OpenSession { name: "three".into(), ttl_ms: 3_000 });
-    assert!(session.0 > lived_on.revision().0);
+    let session = open_session(&mut new, Command::OpenSession { name: "three".into(), ttl_ms: 3_000 });
+    assert!(session.0 > continued.revision().0);
     apply(&mut new, acquire(session));
     assert!(new.token(&job).unwrap() > before);
     assert_eq!(new.token(&job).unwrap().generation(), Generation(1));
-    assert!(new.events_after(lived_on.revision()).is_none(), "whoever watched the old life lists again");
+    assert!(new.events_after(continued.revision()).is_none(), "earlier watchers must list again");
 }
 
 #[test]
-fn a_set_that_was_made_after_the_backup_does_not_begin_with_its_numbers_again() {
+fn set_created_after_a_restore_does_not_reuse_versions() {
     let mut old = State::default();
     apply(&mut old, Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term: Term(1) });
     let mut new = old.anew(UnixMillis(9)).unwrap();
@@ -151,29 +151,29 @@ fn retry_from_before_a_restore_does_not_get_its_old_grant() {
     let old = old();
     let mut new = old.anew(UnixMillis(9)).unwrap();
     let key = Some(RequestKey { client: 1, sequence: 0 });
-    let again = Request { key, named: false, command: Command::OpenSession { name: "one".into(), ttl_ms: 3_000 } };
+    let retry = Request { key, named: false, command: Command::OpenSession { name: "one".into(), ttl_ms: 3_000 } };
     let entry = Entry {
         revision: new.revision().next(),
         term: Term(1),
         at: UnixMillis(9),
         elapsed: ClusterMillis(0),
-        request: again,
+        request: retry,
     };
     assert_eq!(new.apply(&entry).reply, Reply::Session(SessionId(entry.revision.0)));
 }
 
 #[test]
-fn lives_follow_one_another() {
+fn tokens_increase_across_repeated_restores() {
     let (mut state, job) = (old(), LeaseName::new("job").unwrap());
     let mut newest = state.token(&job).unwrap();
-    for life in 1..=5 {
-        state = state.anew(UnixMillis(life)).unwrap();
-        state.check_invariants().expect("it is whole");
+    for generation in 1..=5 {
+        state = state.anew(UnixMillis(generation)).unwrap();
+        state.check_invariants().expect("the state is consistent");
         apply(&mut state, Command::EndDelay { lease: job.clone(), token: newest, term: Term(1) });
-        let session = opened(&mut state, Command::OpenSession { name: "x".into(), ttl_ms: 3_000 });
+        let session = open_session(&mut state, Command::OpenSession { name: "x".into(), ttl_ms: 3_000 });
         apply(&mut state, acquire(session));
         let token = state.token(&job).unwrap();
-        assert!(token > newest, "life {life}: {token} after {newest}");
+        assert!(token > newest, "generation {generation}: {token} after {newest}");
         newest = token;
     }
 }
@@ -181,13 +181,13 @@ fn lives_follow_one_another() {
 #[test]
 fn older_backup_continues_above_the_generation_of_a_newer_one() {
     let (monday, mut tuesday) = (old(), old());
-    opened(&mut tuesday, Command::OpenSession { name: "x".into(), ttl_ms: 3_000 });
+    open_session(&mut tuesday, Command::OpenSession { name: "x".into(), ttl_ms: 3_000 });
     let first = tuesday.anew(UnixMillis(1)).unwrap();
     let second = monday.anew_as(Generation(2), UnixMillis(2)).unwrap();
-    second.check_invariants().expect("it is whole");
+    second.check_invariants().expect("the state is consistent");
     assert!(second.generation() > first.generation() && second.revision().0 > first.revision().0 + 1_000_000_000);
     assert!(first.sets().count() > 0);
     assert!(first.sets().zip(second.sets()).all(|((_, first), (_, second))| second.head > first.head + 500_000));
-    // No later one, and one in which no token could be made.
+    // A generation is refused if it is not later, or too large for a token.
     assert!([0, 3_000].iter().all(|generation| monday.anew_as(Generation(*generation), UnixMillis(2)).is_none()));
 }

@@ -38,7 +38,7 @@ fn only_a_new_cluster_gets_the_new_defaults_and_a_restore_keeps_them() {
 }
 
 #[test]
-fn lower_maximum_of_voters_takes_the_minimum_along() {
+fn lowering_voters_max_lowers_voters_min() {
     let mut state = through_levels(&[16]);
     let policy = Box::new(Policy { voters_max: 1, ..state.policy().clone() });
     assert_eq!(apply(&mut state, Command::PutPolicy { policy, if_version: Some(0) }), Reply::Version(1));

@@ -12,7 +12,7 @@ use leaseward_state::{
 };
 use leaseward_state::{ServerName, SetName, UnixMillis};
 
-use parse::Words;
+use parse::Args;
 
 /// A state, and the leader and the clock that its entries come from.
 #[derive(Default)]
@@ -36,32 +36,32 @@ impl Runner for Scenario {
     }
 
     fn run(&mut self, command: &goldenscript::Command, _: &Context) -> Outcome {
-        let mut words = Words::new(command.name.clone(), command.args.iter().map(word));
+        let mut args = Args::new(command.name.clone(), command.args.iter().map(key_and_value));
         let output = match command.name.as_str() {
-            "clock" => self.set_clock(&mut words)?,
-            "wall" => self.set_wall(&mut words)?,
-            "term" => self.set_term(&mut words)?,
+            "clock" => self.set_clock(&mut args)?,
+            "wall" => self.set_wall(&mut args)?,
+            "term" => self.set_term(&mut args)?,
             "generation" => {
-                self.state = State::new(Generation(words.next_number("generation")? as u16));
+                self.state = State::new(Generation(args.next_number("generation")? as u16));
                 String::new()
             }
             "restart" => self.restart()?,
             "state" => show::state(&self.state),
-            "ledger" => self.ledger(&mut words)?,
-            "orders" => show::orders(&self.state.orders(&MachineName::new(words.next("machine")?)?)),
-            "wanted" => sets::wanted(&self.state, &SetName::new(words.next("set")?)?),
+            "events" => self.show_events(&mut args)?,
+            "orders" => show::orders(&self.state.orders(&MachineName::new(args.next("machine")?)?)),
+            "wanted" => sets::wanted(&self.state, &SetName::new(args.next("set")?)?),
             "config-bytes" => format!("{} bytes\n", self.state.config_bytes()),
-            "for-programs" => sets::for_programs(&self.state, &SetName::new(words.next("set")?)?),
-            "flood" => self.flood(&mut words)?,
-            _ => self.entry(&mut words)?,
+            "for-programs" => sets::for_programs(&self.state, &SetName::new(args.next("set")?)?),
+            "flood" => self.flood(&mut args)?,
+            _ => self.entry(&mut args)?,
         };
-        words.finish()?;
+        args.finish()?;
         self.state.check_invariants()?;
         Ok(output)
     }
 }
 
-fn word(argument: &Argument) -> (Option<String>, String) {
+fn key_and_value(argument: &Argument) -> (Option<String>, String) {
     match argument {
         Argument::KeyValue(key, value) => (Some(key.clone()), value.clone()),
         Argument::Positional(value) => (None, value.clone()),
@@ -70,10 +70,10 @@ fn word(argument: &Argument) -> (Option<String>, String) {
 }
 
 impl Scenario {
-    fn entry(&mut self, words: &mut Words) -> Outcome {
-        let key = words.key("key").map(|text| request_key(&text)).transpose()?;
-        let named = words.flag("named");
-        let command = parse::command(words, &self.state, self.term)?;
+    fn entry(&mut self, args: &mut Args) -> Outcome {
+        let key = args.key("key").map(|text| request_key(&text)).transpose()?;
+        let named = args.flag("named");
+        let command = parse::command(args, &self.state, self.term)?;
         let applied = self.apply(Request { key, named, command });
         Ok(show::applied(self.state.revision(), &applied))
     }
@@ -85,28 +85,28 @@ impl Scenario {
         self.state.apply(&Entry { revision, term: self.term, at, elapsed, request })
     }
 
-    fn set_clock(&mut self, words: &mut Words) -> Outcome {
-        self.clock = parse::millis(&words.next("time")?)?;
+    fn set_clock(&mut self, args: &mut Args) -> Outcome {
+        self.clock = parse::millis(&args.next("time")?)?;
         Ok(String::new())
     }
 
-    /// The leader's wall clock is so far ahead, or behind.
-    fn set_wall(&mut self, words: &mut Words) -> Outcome {
-        let (way, far) = (words.next("ahead or behind")?, parse::millis(&words.next("time")?)? as i64);
-        self.wall_ahead = match way.as_str() {
-            "ahead" => far,
-            "behind" => -far,
+    /// Sets the offset of the leader's wall clock.
+    fn set_wall(&mut self, args: &mut Args) -> Outcome {
+        let (direction, offset_ms) = (args.next("ahead or behind")?, parse::millis(&args.next("time")?)? as i64);
+        self.wall_ahead = match direction.as_str() {
+            "ahead" => offset_ms,
+            "behind" => -offset_ms,
             _ => return Err("wall ahead|behind TIME".into()),
         };
         Ok(String::new())
     }
 
-    fn set_term(&mut self, words: &mut Words) -> Outcome {
-        self.term = Term(words.next_number("term")?);
+    fn set_term(&mut self, args: &mut Args) -> Outcome {
+        self.term = Term(args.next_number("term")?);
         Ok(String::new())
     }
 
-    /// What a process that starts again knows: the records, and nothing else.
+    /// Reloads the state from its records, as after a restart.
     fn restart(&mut self) -> Outcome {
         let records: Vec<_> = self.state.records().collect();
         self.state = State::restore(records.clone())?;
@@ -114,9 +114,9 @@ impl Scenario {
         Ok(String::new())
     }
 
-    fn ledger(&mut self, words: &mut Words) -> Outcome {
-        let after = words.key("after").map(|text| text.parse()).transpose()?.unwrap_or(0);
-        let count = words.flag("count");
+    fn show_events(&mut self, args: &mut Args) -> Outcome {
+        let after = args.key("after").map(|text| text.parse()).transpose()?.unwrap_or(0);
+        let count = args.flag("count");
         let Some(events) = self.state.events_after(Revision(after)) else {
             return Ok(format!("not all kept: compacted at {}\n", self.state.compacted()));
         };
@@ -126,15 +126,15 @@ impl Scenario {
         Ok(events
             .map(|recorded| {
                 let (event, at) = (&recorded.event, recorded.at);
-                let place = format!("@{}.{} {at}ms", recorded.revision, recorded.part);
-                format!("{place} {}/{}: {}\n", event.kind(), event.subject(), show::plain(event))
+                let position = format!("@{}.{} {at}ms", recorded.revision, recorded.part);
+                format!("{position} {}/{}: {}\n", event.kind(), event.subject(), show::plain(event))
             })
             .collect())
     }
 
     /// Applies many entries without printing them.
-    fn flood(&mut self, words: &mut Words) -> Outcome {
-        for _ in 0..words.next_number("count")? {
+    fn flood(&mut self, args: &mut Args) -> Outcome {
+        for _ in 0..args.next_number("count")? {
             self.apply(parse::client("flood", 1000).into());
             let session = leaseward_state::SessionId(self.state.revision().0);
             self.apply(leaseward_state::Command::EndSession { session }.into());
@@ -148,7 +148,7 @@ fn request_key(text: &str) -> Result<RequestKey, Box<dyn Error>> {
     Ok(RequestKey { client: client.parse()?, sequence: sequence.parse()? })
 }
 
-/// The token a server's present or last machine would name.
+/// Returns the token of a server's latest assignment.
 fn token_of(state: &State, server: &ServerName) -> FencingToken {
     state.server(server).and_then(|server| server.last_token).unwrap_or(FencingToken(0))
 }

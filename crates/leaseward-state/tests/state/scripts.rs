@@ -10,23 +10,23 @@ fn run(name: &str) {
     goldenscript::run(&mut Scenario::default(), path).expect("the script runs");
 }
 
-macro_rules! stories {
+macro_rules! script_tests {
     ($($name:ident),* $(,)?) => {
         $(#[test] fn $name() { run(stringify!($name)); })*
 
         #[test]
         fn every_script_is_run() {
-            let known = [$(stringify!($name),)* "machine_memory"];
+            let listed = [$(stringify!($name),)* "agent_succession"];
             let dir = format!("{}/tests/scripts", env!("CARGO_MANIFEST_DIR"));
             for entry in std::fs::read_dir(dir).expect("a directory") {
                 let name = entry.expect("an entry").file_name().to_string_lossy().into_owned();
-                assert!(known.contains(&name.as_str()), "nobody runs {name}");
+                assert!(listed.contains(&name.as_str()), "no test runs {name}");
             }
         }
     };
 }
 
-stories!(
+script_tests!(
     lease_acquire,
     lease_expiry,
     lease_delay,
@@ -34,11 +34,11 @@ stories!(
     idempotency,
     stale_token,
     own_term,
-    second_try,
-    machine_life,
-    server_care,
-    server_heir,
-    server_life,
+    retries,
+    machine_lifecycle,
+    server_operations,
+    failover_target,
+    server_lifecycle,
     server_death,
     server_failures,
     config_program,
@@ -46,17 +46,17 @@ stories!(
     config_quota,
     config_rollout,
     config_set,
-    config_turns,
-    config_back,
-    config_back_before,
+    config_rollout_steps,
+    config_rollback,
+    config_rollback_legacy,
     atomic,
-    ledger,
+    event_history,
     bounds,
     generation,
 );
 
-/// As the documents name it.
+/// The documentation links to this test by name.
 #[test]
 fn agent_without_a_record_of_the_last_run_takes_nothing_over() {
-    run("machine_memory");
+    run("agent_succession");
 }

@@ -26,7 +26,7 @@ fn apply(state: &mut State, command: Command) -> Reply {
     state.apply(&Entry { revision, term: Term(1), at, elapsed, request: command.into() }).reply
 }
 
-fn done(state: &mut State, command: Command) {
+fn apply_ok(state: &mut State, command: Command) {
     let reply = apply(state, command);
     assert!(!matches!(reply, Reply::Refused(_)), "{reply:?}");
 }
@@ -69,7 +69,7 @@ fn cluster() -> State {
             by: "t".into(),
             made: UnixMillis(0),
         };
-        done(&mut state, create_token(name(token), stored, prefixes));
+        apply_ok(&mut state, create_token(name(token), stored, prefixes));
     }
     for command in [
         open("m1", "lb"),
@@ -79,7 +79,7 @@ fn cluster() -> State {
         policy(&["app/"]),
         publish("ci", 1),
     ] {
-        done(&mut state, command);
+        apply_ok(&mut state, command);
     }
     state
 }
@@ -98,18 +98,18 @@ fn read(state: &State, version: u64) -> TemplateInputs {
 fn version_reads_only_what_its_publisher_could() {
     let state = &mut cluster();
     let steer = |version, steer| Command::SteerRollout { set: name("lb"), version, steer, by: "t".into() };
-    done(state, steer(1, RolloutAction::Finish));
-    done(state, policy(&["app/", "db/"]));
+    apply_ok(state, steer(1, RolloutAction::Finish));
+    apply_ok(state, policy(&["app/", "db/"]));
     assert!(matches!(apply(state, publish("ci", 2)), Reply::Refused(Refusal::Denied(_))));
-    done(state, publish("root", 2));
-    done(state, steer(2, RolloutAction::Abort));
+    apply_ok(state, publish("root", 2));
+    apply_ok(state, steer(2, RolloutAction::Abort));
     assert_eq!(read(state, 2).key("db/a"), Ok(Some("2")));
     for inputs in [read(state, 1), read(state, 3)] {
         assert_eq!((inputs.key("app/a"), inputs.key("app/b"), inputs.keys.len()), (Ok(Some("1")), Ok(None), 1));
         assert!(inputs.key("db/a").is_err() && inputs.keys_under("").is_err());
     }
     assert!(read(state, 9).keys.is_empty());
-    done(state, publish("root", 1));
+    apply_ok(state, publish("root", 1));
     assert_eq!(read(state, 4).keys_under(""), Ok(vec![("app/a", "1"), ("db/a", "2")]));
 }
 
@@ -119,15 +119,15 @@ fn revoking_a_token_ends_the_rights_of_its_versions() {
         let state = &mut cluster();
         let token = AccessToken { roles: vec![name(role)], ..state.access().tokens[&name("root")].clone() };
         let create = create_token(name("gone"), token, vec!["app/".into()]);
-        done(state, create.clone());
-        done(state, publish("gone", 2));
+        apply_ok(state, create.clone());
+        apply_ok(state, publish("gone", 2));
         assert_eq!(read(state, 2).key("app/a"), Ok(Some("1")));
 
-        done(state, Command::ChangeToken { name: name("gone"), token: None, by: "t".into() });
-        done(state, create);
+        apply_ok(state, Command::ChangeToken { name: name("gone"), token: None, by: "t".into() });
+        apply_ok(state, create);
         assert!(read(state, 2).key("app/a").is_err() && read(state, 2).keys.is_empty(), "{role}");
         assert_eq!(read(state, 1).key("app/a"), Ok(Some("1")));
-        done(state, publish("ci", 2));
+        apply_ok(state, publish("ci", 2));
         assert_eq!(read(state, 3).key("app/a"), Ok(Some("1")));
     }
 }
@@ -135,13 +135,13 @@ fn revoking_a_token_ends_the_rights_of_its_versions() {
 #[test]
 fn caller_gets_no_key_beyond_the_policy_of_its_own_sets() {
     let state = &mut cluster();
-    done(state, publish("root", 2));
+    apply_ok(state, publish("root", 2));
     assert!(read(state, 2).key("db/a").is_err() && read(state, 2).keys.len() == 1);
     assert_eq!(InputsPoll { machine: Some(name("db1")), ..poll(2) }.respond(state), None);
-    for (key, may) in [("app/a", true), ("db/a", false)] {
+    for (key, is_allowed) in [("app/a", true), ("db/a", false)] {
         let reads = InputReads { keys: [key.into()].into(), ..InputReads::default() };
         let poll = InputsPoll { machine: None, reads, ..poll(2) };
-        assert_eq!(poll.permits(state, &Principal::Program(name("ci"))), may);
+        assert_eq!(poll.permits(state, &Principal::Program(name("ci"))), is_allowed);
         assert!(!poll.permits(state, &Principal::Member(name("db1"))) && poll.is_secret() && !poll.is_unprivileged());
     }
     for bad in ["", "app/*", "a\n"] {
@@ -152,18 +152,18 @@ fn caller_gets_no_key_beyond_the_policy_of_its_own_sets() {
 #[test]
 fn unusable_keys_are_errors_and_never_absent() {
     let state = &mut cluster();
-    done(state, put("app/b", &[0xff]));
+    apply_ok(state, put("app/b", &[0xff]));
     assert!(read(state, 1).key("app/b").is_err() && read(state, 1).key("app/a").is_ok());
-    (0..5).for_each(|n| done(state, put(&format!("app/{n}"), &vec![b'x'; 500_000])));
+    (0..5).for_each(|n| apply_ok(state, put(&format!("app/{n}"), &vec![b'x'; 500_000])));
     assert!(read(state, 1).key("app/a").is_err());
 }
 
 #[test]
-fn of_2000_members_a_change_wakes_only_its_readers() {
+fn change_wakes_only_its_readers() {
     let state = &mut cluster();
     let join = |n| {
         let (machine, mut reads) = (format!("lb{n}"), InputReads::default());
-        done(state, open(&machine, "lb"));
+        apply_ok(state, open(&machine, "lb"));
         reads.servers.names.insert(format!("s{}", n % 1_000));
         InputsPoll { machine: Some(name(&machine)), reads, ..poll(1) }
     };
@@ -187,10 +187,10 @@ fn of_2000_members_a_change_wakes_only_its_readers() {
         polls.iter_mut().for_each(|poll| poll.seen = poll.respond(state).map(|view| view.fingerprint));
         let topics: Vec<_> = polls.iter().map(|poll| poll.topics_in(state)).collect();
         state.take_touched();
-        done(state, command);
+        apply_ok(state, command);
         let touched: Vec<_> = state.take_touched().iter().flat_map(Topic::of).flatten().collect();
         let woken = topics.iter().filter(|own| own.iter().any(|topic| touched.contains(topic))).count();
-        assert_eq!((woken, polls.iter().filter(|poll| poll.has_news(state)).count()), (expected, expected));
+        assert_eq!((woken, polls.iter().filter(|poll| poll.has_update(state)).count()), (expected, expected));
     }
     assert_eq!(read(state, 1).servers["s7"].address.as_deref(), Some("db1.example"));
 }

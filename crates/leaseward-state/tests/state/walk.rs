@@ -10,7 +10,7 @@ use leaseward_state::{
     State, Term, UnixMillis,
 };
 
-use crate::walk_commands::{Dice, command};
+use crate::walk_commands::{Rng, command};
 
 const STEPS: u64 = 1_500;
 
@@ -23,7 +23,7 @@ struct Observer {
 }
 
 impl Observer {
-    fn see(&mut self, event: &Event) {
+    fn observe(&mut self, event: &Event) {
         match event {
             Event::LeaseGranted { lease, token, .. } => {
                 assert_eq!(self.held.insert(lease.clone(), *token), None, "{lease} has two holders");
@@ -41,7 +41,7 @@ impl Observer {
             }
             Event::ServerAssigned { server, fence, .. } => {
                 let open = self.unfenced.remove(server);
-                assert!(open.is_none() || fence.is_some(), "{server} was placed and its last copy may live");
+                assert!(open.is_none() || fence.is_some(), "{server} was placed and its last instance may run");
             }
             _ => {}
         }
@@ -64,20 +64,20 @@ fn entry(state: &State, term: Term, clock: u64, request: Request) -> Entry {
 }
 
 fn walk(seed: u64) {
-    let mut dice = Dice::new(seed);
+    let mut rng = Rng::new(seed);
     let mut state = State::default();
-    let mut twin = State::default();
-    let mut copy: BTreeMap<RecordKey, Record> = BTreeMap::new();
+    let mut replica = State::default();
+    let mut store: BTreeMap<RecordKey, Record> = BTreeMap::new();
     let mut observer = Observer::default();
     let mut term = Term(1);
     let mut clock = 0;
     for step in 0..STEPS {
-        if dice.below(40) == 0 {
+        if rng.below(40) == 0 {
             term.0 += 1;
         }
-        clock += dice.below(3_000);
+        clock += rng.below(3_000);
         if seed % 4 == 3 && step == STEPS / 2 {
-            // Without `anew`, so that the observer and the store can go on.
+            // Skips `State::anew`, so that the observer and the store stay valid.
             for command in [
                 Command::RaiseFeatureLevel { to: FEATURE_LEVEL, term },
                 LeaseCommand::SetMaxTtl { ttl_ms: 20_000 }.into(),
@@ -85,44 +85,49 @@ fn walk(seed: u64) {
                 state.apply(&entry(&state, term, clock, command.into()));
             }
             state.begin_restore_wait();
-            (twin, copy) = (state.clone(), state.records().collect());
+            (replica, store) = (state.clone(), state.records().collect());
         }
-        let key = (dice.below(3) == 0).then(|| RequestKey { client: 1, sequence: dice.below(step / 2 + 1) });
-        let request = Request { key, named: dice.below(4) == 0, command: command(&mut dice, &state, term) };
+        let key = (rng.below(3) == 0).then(|| RequestKey { client: 1, sequence: rng.below(step / 2 + 1) });
+        let request = Request { key, named: rng.below(4) == 0, command: command(&mut rng, &state, term) };
         let entry = entry(&state, term, clock, request);
         let before = state.clone();
 
         let applied = state.apply(&entry);
-        assert_eq!(twin.apply(&entry), applied, "two members differ");
-        state.check_invariants().unwrap_or_else(|why| panic!("{why} after {entry:?}"));
-        applied.events.iter().for_each(|event| observer.see(event));
+        assert_eq!(replica.apply(&entry), applied, "the replicas diverged");
+        state.check_invariants().unwrap_or_else(|reason| panic!("{reason} after {entry:?}"));
+        applied.events.iter().for_each(|event| observer.observe(event));
         let to_client = |event: &Event| matches!(event, Event::LeaseGranted { lease, .. } if lease.server().is_none());
         assert!(state.restore_wait().is_none() || !applied.events.iter().any(to_client), "a grant during the wait");
         let touched: Vec<_> = state.take_touched().into_iter().collect();
         check_refusal(&before, &state, &applied, &touched);
         for key in touched {
             match state.record(&key) {
-                Some(record) => copy.insert(key, record),
-                None => copy.remove(&key),
+                Some(record) => store.insert(key, record),
+                None => store.remove(&key),
             };
         }
         if step % 29 == 0 || step + 1 == STEPS {
             let records: BTreeMap<_, _> = state.records().collect();
-            assert!(copy == records, "a store that writes what was touched has fallen behind");
-            // The twin is a member that starts again now and then.
-            twin = State::restore(twin.records().collect::<Vec<_>>()).expect("its records are whole");
-            assert!(twin.records().eq(state.records()), "restored records differ");
-            let anew = state.anew(UnixMillis(clock)).expect("it was never restored");
-            anew.check_invariants().unwrap_or_else(|why| panic!("{why} after a restore at step {step}"));
-            assert!(State::restore(anew.records().collect::<Vec<_>>()).expect("whole").records().eq(anew.records()));
+            assert!(store == records, "a changed record was not marked as touched");
+            // The replica restarts periodically.
+            replica = State::restore(replica.records().collect::<Vec<_>>()).expect("the state is consistent");
+            assert!(replica.records().eq(state.records()), "restored records differ");
+            let restored = state.anew(UnixMillis(clock)).expect("it was never restored");
+            restored.check_invariants().unwrap_or_else(|reason| panic!("{reason} after a restore at step {step}"));
+            assert!(
+                State::restore(restored.records().collect::<Vec<_>>())
+                    .expect("the state is consistent")
+                    .records()
+                    .eq(restored.records())
+            );
         }
     }
     let granted = observer.newest.len();
-    assert!(granted > 3, "seed {seed} did next to nothing: {granted}");
+    assert!(granted > 3, "seed {seed} granted too few leases: {granted}");
 }
 
 #[test]
-fn whatever_is_asked_every_promise_of_the_state_holds() {
+fn random_commands_preserve_the_invariants() {
     for seed in 0..if std::env::var_os("LEASEWARD_SLOW").is_some() { 100 } else { 8 } {
         if std::panic::catch_unwind(|| walk(seed)).is_err() {
             panic!("seed {seed}");

@@ -18,10 +18,10 @@ use leaseward_state::{
     Command, FencingToken, LeaseName, MachineName, ServerName, SessionId, SetName, State, Term, TokenName, UnixMillis,
 };
 
-/// A seeded source of numbers (splitmix64): the same walk for the same seed, on every machine.
-pub(crate) struct Dice(u64);
+/// A seeded random number generator (splitmix64): the same walk for the same seed, on every machine.
+pub(crate) struct Rng(u64);
 
-impl Dice {
+impl Rng {
     pub(crate) fn new(seed: u64) -> Self {
         Self(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ 0x5851_f42d)
     }
@@ -38,8 +38,8 @@ impl Dice {
         self.below(100) < percent
     }
 
-    fn pick<T: Clone>(&mut self, of: &[T]) -> Option<T> {
-        if of.is_empty() { None } else { Some(of[self.below(of.len() as u64) as usize].clone()) }
+    fn pick<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+        if items.is_empty() { None } else { Some(items[self.below(items.len() as u64) as usize].clone()) }
     }
 
     fn lease(&mut self) -> LeaseName {
@@ -65,163 +65,159 @@ impl Dice {
     }
 
     fn token(&mut self, state: &State, lease: &LeaseName) -> FencingToken {
-        let known = state.leases().find(|(name, _)| *name == lease).map(|(_, lease)| match &lease.state {
+        let current = state.leases().find(|(name, _)| *name == lease).map(|(_, lease)| match &lease.state {
             leaseward_state::lease::LeaseState::Held(grant) => grant.token,
             leaseward_state::lease::LeaseState::Delayed { token, .. } => *token,
         });
-        if self.chance(90) { known.unwrap_or(FencingToken(1)) } else { FencingToken(self.below(100)) }
+        if self.chance(90) { current.unwrap_or(FencingToken(1)) } else { FencingToken(self.below(100)) }
     }
 }
 
 /// Returns a random command for this state.
-pub(crate) fn command(dice: &mut Dice, state: &State, present: Term) -> Command {
-    // Now and then a verdict of a deposed leader.
-    let term = if dice.chance(90) { present } else { Term(present.0 - 1) };
-    let lease = dice.lease();
-    match dice.below(28) {
-        0 | 1 => Command::OpenSession { name: "c".into(), ttl_ms: 100 + dice.below(5_000) },
-        2 | 3 => Command::OpenMachine(open_machine(dice)),
-        4 => Command::EndSession { session: dice.session(state) },
+pub(crate) fn command(rng: &mut Rng, state: &State, current_term: Term) -> Command {
+    // Some commands come from a deposed leader.
+    let term = if rng.chance(90) { current_term } else { Term(current_term.0 - 1) };
+    let lease = rng.lease();
+    match rng.below(28) {
+        0 | 1 => Command::OpenSession { name: "c".into(), ttl_ms: 100 + rng.below(5_000) },
+        2 | 3 => Command::OpenMachine(open_machine(rng)),
+        4 => Command::EndSession { session: rng.session(state) },
         5 => {
-            let count = dice.below(3) + 1;
-            Command::CloseSessions { sessions: (0..count).map(|_| dice.session(state)).collect(), term }
+            let count = rng.below(3) + 1;
+            Command::CloseSessions { sessions: (0..count).map(|_| rng.session(state)).collect(), term }
         }
-        6..=9 => Command::Acquire(acquire(dice, state)),
-        10 => Command::Withdraw { lease, session: dice.session(state), holder: "h".into() },
-        11 => Command::Release { token: dice.token(state, &lease), lease },
-        12 => Command::Revoke { token: dice.chance(50).then(|| dice.token(state, &lease)), lease },
-        13 => Command::EndDelay { token: dice.token(state, &lease), lease, term },
-        14 if dice.chance(50) => {
-            Command::Cordon { machine: dice.machine(), cordon: dice.chance(50).then(|| cordon(dice)) }
-        }
-        14 if dice.chance(70) => Command::RemoveMachine { machine: dice.machine() },
-        14 if dice.chance(80) => change_token(dice),
-        14 if dice.chance(50) => LeaseCommand::SetMaxTtl { ttl_ms: 4_000 + dice.below(2_000) }.into(),
+        6..=9 => Command::Acquire(acquire(rng, state)),
+        10 => Command::Withdraw { lease, session: rng.session(state), holder: "h".into() },
+        11 => Command::Release { token: rng.token(state, &lease), lease },
+        12 => Command::Revoke { token: rng.chance(50).then(|| rng.token(state, &lease)), lease },
+        13 => Command::EndDelay { token: rng.token(state, &lease), lease, term },
+        14 if rng.chance(50) => Command::Cordon { machine: rng.machine(), cordon: rng.chance(50).then(|| cordon(rng)) },
+        14 if rng.chance(70) => Command::RemoveMachine { machine: rng.machine() },
+        14 if rng.chance(80) => change_token(rng),
+        14 if rng.chance(50) => LeaseCommand::SetMaxTtl { ttl_ms: 4_000 + rng.below(2_000) }.into(),
         14 => LeaseCommand::EndRestoreWait.into(),
         15 => Command::PutServer {
-            server: dice.server(),
-            spec: Box::new(spec(dice)),
-            if_version: dice.chance(30).then(|| dice.below(3)),
+            server: rng.server(),
+            spec: Box::new(spec(rng)),
+            if_version: rng.chance(30).then(|| rng.below(3)),
         },
-        16 if dice.chance(30) => Command::RemoveServer { server: dice.server(), if_version: None },
+        16 if rng.chance(30) => Command::RemoveServer { server: rng.server(), if_version: None },
         16 => {
-            let wanted = if dice.chance(70) { Wanted::Running } else { Wanted::Stopped };
-            Command::SetWanted { server: dice.server(), wanted }
+            let wanted = if rng.chance(70) { Wanted::Running } else { Wanted::Stopped };
+            Command::SetWanted { server: rng.server(), wanted }
         }
-        17 => Command::Move { server: dice.server(), to: dice.machine(), rollback: dice.chance(50) },
-        18 | 19 => Command::Assign(assign(dice, state, term)),
-        20 if dice.chance(30) => Command::GiveUp { server: dice.server(), why: "tired".into(), term },
+        17 => Command::Move { server: rng.server(), to: rng.machine(), rollback: rng.chance(50) },
+        18 | 19 => Command::Assign(assign(rng, state, term)),
+        20 if rng.chance(30) => Command::GiveUp { server: rng.server(), why: "tired".into(), term },
         20 => {
-            let server = dice.server();
-            let token = dice.token(state, &server.lease());
-            Command::Settle { server, token, fence: dice.chance(70).then_some(FenceProof::Grace(100)), term }
+            let server = rng.server();
+            let token = rng.token(state, &server.lease());
+            Command::Settle { server, token, fence: rng.chance(70).then_some(FenceProof::Grace(100)), term }
         }
-        21 => report(dice, state),
+        21 => report(rng, state),
         22 => Command::Publish {
-            sets: (0..=dice.below(2)).map(|_| publish(dice)).collect(),
+            sets: (0..=rng.below(2)).map(|_| publish(rng)).collect(),
             author: "a".into(),
             message: String::new(),
         },
-        23 if dice.chance(20) => Command::RemoveSet { set: dice.set() },
-        23 if dice.chance(40) => program(dice, state),
-        23 => {
-            Command::ReportSync { machine: dice.machine(), sets: vec![(dice.set(), dice.below(4), SyncState::Applied)] }
-        }
-        24 => care(dice, state, term),
+        23 if rng.chance(20) => Command::RemoveSet { set: rng.set() },
+        23 if rng.chance(40) => program(rng, state),
+        23 => Command::ReportSync { machine: rng.machine(), sets: vec![(rng.set(), rng.below(4), SyncState::Applied)] },
+        24 => admin_command(rng, state, term),
         25 => {
-            let server = dice.server();
-            let token = dice.token(state, &server.lease());
-            let to = Destination { machine: dice.machine(), cause: Cause::Drained, back_to: None };
+            let server = rng.server();
+            let token = rng.token(state, &server.lease());
+            let to = Destination { machine: rng.machine(), cause: Cause::Drained, back_to: None };
             Command::Relocate { server, token, to, term }
         }
-        _ => atomic(dice, state),
+        _ => atomic(rng, state),
     }
 }
 
-fn program(dice: &mut Dice, state: &State) -> Command {
-    let why = || "w".to_owned();
-    let rejected = dice.chance(30).then(|| RejectedVersion { version: dice.below(4), why: why() });
-    let report = ProgramReport { set: dice.set(), file: "f".into(), applied: dice.below(3), rejected };
-    Command::ReportProgram { session: dice.session(state), step: dice.below(20), report }
+fn program(rng: &mut Rng, state: &State) -> Command {
+    let reason = || "w".to_owned();
+    let rejected = rng.chance(30).then(|| RejectedVersion { version: rng.below(4), why: reason() });
+    let report = ProgramReport { set: rng.set(), file: "f".into(), applied: rng.below(3), rejected };
+    Command::ReportProgram { session: rng.session(state), step: rng.below(20), report }
 }
 
-fn change_token(dice: &mut Dice) -> Command {
-    let role = [Role::Admin, Role::Viewer, Role::Publisher("set*".into())][dice.below(3) as usize].clone();
+fn change_token(rng: &mut Rng) -> Command {
+    let role = [Role::Admin, Role::Viewer, Role::Publisher("set*".into())][rng.below(3) as usize].clone();
     let token = AccessToken {
         hash: Digest([1; 32]),
         roles: vec![role],
-        until: dice.chance(20).then_some(UnixMillis(5)),
+        until: rng.chance(20).then_some(UnixMillis(5)),
         by: "op".into(),
         made: UnixMillis(0),
     };
-    let name = TokenName::new(format!("t{}", dice.below(3))).expect("a name");
-    Command::ChangeToken { name, token: dice.chance(60).then(|| Box::new(token)), by: "op".into() }
+    let name = TokenName::new(format!("t{}", rng.below(3))).expect("a name");
+    Command::ChangeToken { name, token: rng.chance(60).then(|| Box::new(token)), by: "op".into() }
 }
 
 /// The commands of operators and of the leader about servers.
-fn care(dice: &mut Dice, state: &State, term: Term) -> Command {
-    let pause = |dice: &mut Dice| Pause { why: "work".into(), until: dice.chance(50).then(|| state.now()) };
-    match dice.below(7) {
-        0 => Command::Restart { server: dice.server() },
-        1 => Command::Pause { server: dice.server(), pause: dice.chance(60).then(|| pause(dice)) },
-        2 => Command::ConfirmDead { machine: dice.machine(), by: "op".into() },
+fn admin_command(rng: &mut Rng, state: &State, term: Term) -> Command {
+    let pause = |rng: &mut Rng| Pause { why: "work".into(), until: rng.chance(50).then(|| state.now()) };
+    match rng.below(7) {
+        0 => Command::Restart { server: rng.server() },
+        1 => Command::Pause { server: rng.server(), pause: rng.chance(60).then(|| pause(rng)) },
+        2 => Command::ConfirmDead { machine: rng.machine(), by: "op".into() },
         3 => {
-            let maintenance = dice.chance(50).then(|| pause(dice));
-            let config_bytes_max = if dice.chance(30) { 1 + dice.below(10) } else { 0 };
+            let maintenance = rng.chance(50).then(|| pause(rng));
+            let config_bytes_max = if rng.chance(30) { 1 + rng.below(10) } else { 0 };
             let policy = Box::new(Policy { maintenance, config_bytes_max, ..Policy::default() });
-            Command::PutPolicy { policy, if_version: dice.chance(30).then(|| dice.below(3)) }
+            Command::PutPolicy { policy, if_version: rng.chance(30).then(|| rng.below(3)) }
         }
         4 => Command::NoteVoters { voters: vec!["n1".into()], why: "one is lost".into(), term },
-        5 => Command::Quarantine { machine: dice.machine(), cordon: cordon(dice), term },
+        5 => Command::Quarantine { machine: rng.machine(), cordon: cordon(rng), term },
         _ => Command::EndPauses { term },
     }
 }
 
-fn cordon(dice: &mut Dice) -> Cordon {
-    let until = dice.chance(30).then(|| UnixMillis(dice.below(1_000)));
-    Cordon { why: String::new(), drains: dice.chance(50), quarantine: false, until }
+fn cordon(rng: &mut Rng) -> Cordon {
+    let until = rng.chance(30).then(|| UnixMillis(rng.below(1_000)));
+    Cordon { why: String::new(), drains: rng.chance(50), quarantine: false, until }
 }
 
-fn open_machine(dice: &mut Dice) -> OpenMachine {
+fn open_machine(rng: &mut Rng) -> OpenMachine {
     OpenMachine {
-        machine: dice.machine(),
-        incarnation: Incarnation { boot_id: format!("b{}", dice.below(2)), instance: u128::from(dice.below(3)) },
+        machine: rng.machine(),
+        incarnation: Incarnation { boot_id: format!("b{}", rng.below(2)), instance: u128::from(rng.below(3)) },
         profile: MachineProfile { fence: FenceLevel::F2, ..MachineProfile::default() },
-        swept: dice.chance(50),
-        ttl_ms: if dice.chance(90) { 3_000 } else { 5 },
+        swept: rng.chance(50),
+        ttl_ms: if rng.chance(90) { 3_000 } else { 5 },
     }
 }
 
-fn acquire(dice: &mut Dice, state: &State) -> Acquire {
+fn acquire(rng: &mut Rng, state: &State) -> Acquire {
     Acquire {
-        lease: dice.lease(),
-        session: dice.session(state),
-        holder: if dice.chance(50) { "h".into() } else { String::new() },
-        wait: dice.chance(70),
-        priority: dice.below(3) as i32 - 1,
-        lock_delay_ms: if dice.chance(30) { 1_000 } else { 0 },
+        lease: rng.lease(),
+        session: rng.session(state),
+        holder: if rng.chance(50) { "h".into() } else { String::new() },
+        wait: rng.chance(70),
+        priority: rng.below(3) as i32 - 1,
+        lock_delay_ms: if rng.chance(30) { 1_000 } else { 0 },
         meta: BTreeMap::new(),
     }
 }
 
-fn spec(dice: &mut Dice) -> ServerSpec {
+fn spec(rng: &mut Rng) -> ServerSpec {
     ServerSpec {
-        candidates: if dice.chance(50) { Vec::new() } else { vec![dice.machine(), dice.machine()] },
+        candidates: if rng.chance(50) { Vec::new() } else { vec![rng.machine(), rng.machine()] },
         start_timeout_ms: 1,
         stop_grace_ms: 1,
-        priority: dice.below(3) as i32,
+        priority: rng.below(3) as i32,
         ..ServerSpec::new(["serve"])
     }
 }
 
-fn assign(dice: &mut Dice, state: &State, term: Term) -> Assign {
-    let (server, machine) = (dice.server(), dice.machine());
+fn assign(rng: &mut Rng, state: &State, term: Term) -> Assign {
+    let (server, machine) = (rng.server(), rng.machine());
     let session = state.machine(&machine).and_then(|machine| machine.session);
     let after = state.server(&server).and_then(|server| server.last_token);
     Assign {
-        session: if dice.chance(95) { session.unwrap_or_default() } else { dice.session(state) },
-        after: if dice.chance(95) { after } else { None },
-        fence: dice.chance(60).then_some(FenceProof::Grace(100)),
+        session: if rng.chance(95) { session.unwrap_or_default() } else { rng.session(state) },
+        after: if rng.chance(95) { after } else { None },
+        fence: rng.chance(60).then_some(FenceProof::Grace(100)),
         cause: Cause::MachineLost,
         server,
         machine,
@@ -229,48 +225,48 @@ fn assign(dice: &mut Dice, state: &State, term: Term) -> Assign {
     }
 }
 
-fn report(dice: &mut Dice, state: &State) -> Command {
-    let server = dice.server();
-    let token = dice.token(state, &server.lease());
-    let restarts = dice.below(4) as u32;
-    let why = || "w".to_owned();
-    let report = match dice.below(6) {
+fn report(rng: &mut Rng, state: &State) -> Command {
+    let server = rng.server();
+    let token = rng.token(state, &server.lease());
+    let restarts = rng.below(4) as u32;
+    let reason = || "w".to_owned();
+    let report = match rng.below(6) {
         5 => ServerReport::Absent,
         0 => ServerReport::Status { status: ServerStatus::Running { pid: 1 }, restarts },
         1 => ServerReport::Status { status: ServerStatus::Stopping, restarts },
-        2 => ServerReport::Crashed { restarts, why: why() },
-        3 => ServerReport::NotStarted { why: why() },
+        2 => ServerReport::Crashed { restarts, why: reason() },
+        3 => ServerReport::NotStarted { why: reason() },
         _ => {
-            let token = if dice.chance(90) { token } else { FencingToken(3) };
+            let token = if rng.chance(90) { token } else { FencingToken(3) };
             let certificate = Certificate { token, boot_id: "b0".into(), proven_at_boottime_ns: 1, exit: Exit::Unseen };
-            ServerReport::Dead { certificate, failure: dice.chance(50).then(why) }
+            ServerReport::Dead { certificate, failure: rng.chance(50).then(reason) }
         }
     };
     Command::ReportServer { server, token, report }
 }
 
-fn publish(dice: &mut Dice) -> PublishSet {
-    let parent = dice.chance(30).then(|| dice.below(4));
-    PublishSet { set: dice.set(), parent, manifest: Digest([1; 32]), files: 1, bytes: 1, delta: None }
+fn publish(rng: &mut Rng) -> PublishSet {
+    let parent = rng.chance(30).then(|| rng.below(4));
+    PublishSet { set: rng.set(), parent, manifest: Digest([1; 32]), files: 1, bytes: 1, delta: None }
 }
 
-fn atomic(dice: &mut Dice, state: &State) -> Command {
-    let lease = dice.lease();
-    let condition = match dice.below(3) {
-        0 => Condition::Fence { token: dice.token(state, &lease), lease },
+fn atomic(rng: &mut Rng, state: &State) -> Command {
+    let lease = rng.lease();
+    let condition = match rng.below(3) {
+        0 => Condition::Fence { token: rng.token(state, &lease), lease },
         1 => Condition::LeaseFree(lease),
-        _ => Condition::Set(dice.set(), dice.below(3)),
+        _ => Condition::Set(rng.set(), rng.below(3)),
     };
-    let part = |dice: &mut Dice| match dice.below(6) {
-        0 | 1 => Command::Acquire(acquire(dice, state)),
+    let part = |rng: &mut Rng| match rng.below(6) {
+        0 | 1 => Command::Acquire(acquire(rng, state)),
         2 => {
-            let lease = dice.lease();
-            Command::Release { token: dice.token(state, &lease), lease }
+            let lease = rng.lease();
+            Command::Release { token: rng.token(state, &lease), lease }
         }
-        3 => Command::PutServer { server: dice.server(), spec: Box::new(spec(dice)), if_version: None },
-        4 => Command::Publish { sets: vec![publish(dice)], author: String::new(), message: String::new() },
-        _ => Command::SetWanted { server: dice.server(), wanted: Wanted::Stopped },
+        3 => Command::PutServer { server: rng.server(), spec: Box::new(spec(rng)), if_version: None },
+        4 => Command::Publish { sets: vec![publish(rng)], author: String::new(), message: String::new() },
+        _ => Command::SetWanted { server: rng.server(), wanted: Wanted::Stopped },
     };
-    let commands = (0..=dice.below(3)).map(|_| part(dice)).collect();
-    Command::Atomic { conditions: if dice.chance(50) { vec![condition] } else { Vec::new() }, commands }
+    let commands = (0..=rng.below(3)).map(|_| part(rng)).collect();
+    Command::Atomic { conditions: if rng.chance(50) { vec![condition] } else { Vec::new() }, commands }
 }

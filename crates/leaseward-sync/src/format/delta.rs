@@ -30,6 +30,11 @@ const MAGIC: [u8; 4] = *b"LWDL";
 /// Magic 4, form 1, zero 3, base 32, next 32, plain length of the manifest 4, length of its frame 4, plain length of
 /// the chunks 4, crc32c 4 (of everything else).
 const HEADER: usize = 88;
+const BASE_AT: usize = 8;
+const NEXT_AT: usize = 40;
+const MANIFEST_BYTES_AT: usize = 72;
+const MANIFEST_FRAME_BYTES_AT: usize = 76;
+const CHUNK_BYTES_AT: usize = 80;
 const CRC_AT: usize = 84;
 
 /// How the chunks of a delta are written.
@@ -64,19 +69,24 @@ pub type ReadChunk<'a> = dyn Fn(Chunk) -> Result<Vec<u8>> + Sync + 'a;
 /// Receives a batch of decoded chunks with their digests.
 pub type KeepChunks<'a> = dyn FnMut(Vec<(Digest, Vec<u8>)>) -> Result<()> + 'a;
 
-/// Returns the chunks that are in `one` but not in `other`, each once, in the order of `one`.
+/// Returns the chunks that are in `manifest` but not in `other`, each once, in the order of `manifest`.
 #[must_use]
-pub fn only_in(one: &Manifest, other: &Manifest) -> Vec<Chunk> {
+pub fn only_in(manifest: &Manifest, other: &Manifest) -> Vec<Chunk> {
     // Most files are equal in both, so a merge pass skips them without a table lookup.
-    let mut theirs = other.entries.iter().peekable();
+    let mut other_entries = other.entries.iter().peekable();
     let (mut fresh, mut seen) = (Vec::<Chunk>::new(), DigestSet::default());
-    for entry in &one.entries {
-        while theirs.next_if(|their| their.path < entry.path).is_some() {}
+    for entry in &manifest.entries {
+        while other_entries.next_if(|other_entry| other_entry.path < entry.path).is_some() {}
         let chunks = entry.node.chunks();
-        if theirs.peek().is_none_or(|their| their.path != entry.path || their.node.chunks() != chunks) {
+        if other_entries
+            .peek()
+            .is_none_or(|other_entry| other_entry.path != entry.path || other_entry.node.chunks() != chunks)
+        {
             fresh.extend(chunks.iter().filter(|chunk| seen.insert(chunk.digest)));
         }
     }
+
+    // A chunk that is new at its path may be in another file of `other`.
     if !fresh.is_empty() {
         for chunk in other.chunks() {
             seen.remove(&chunk.digest);
@@ -120,7 +130,7 @@ impl From<Error> for Stop {
     }
 }
 
-/// Returns the delta from `base` to `next`, or `None` if it would exceed `most` bytes or the form's limit. `read`
+/// Returns the delta from `base` to `next`, or `None` if it would exceed `max_bytes` or the form's limit. `read`
 /// supplies the chunks of both versions. [`Form::SomeParts`] is used only if a part is left out.
 ///
 /// # Errors
@@ -130,25 +140,27 @@ pub fn encode(
     base: &EncodedManifest,
     next: &EncodedManifest,
     read: &ReadChunk<'_>,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Option<Vec<u8>>> {
     let body = match form {
         _ if next.text().len() > BLOB_BYTES_MAX => Err(Stop::TooLong),
-        Form::Whole => whole::encode(base, next, read, most),
-        Form::Parts | Form::SomeParts => parts::encode(form, base, next, read, most),
+        Form::Whole => whole::encode(base, next, read, max_bytes),
+        Form::Parts | Form::SomeParts => parts::encode(form, base, next, read, max_bytes),
     };
     let Body { form, manifest, chunks, chunk_bytes } = match body {
         Ok(body) => body,
         Err(Stop::TooLong) => return Ok(None),
         Err(Stop::Failed(error)) => return Err(error),
     };
-    let words = [next.text().len() as u32, manifest.len() as u32, chunk_bytes as u32, 0].map(u32::to_le_bytes);
-    let names = [base.name().0, next.name().0];
+
+    // The last field is a placeholder for the checksum.
+    let lengths = [next.text().len() as u32, manifest.len() as u32, chunk_bytes as u32, 0].map(u32::to_le_bytes);
+    let digests = [base.name().0, next.name().0];
     let mut out =
-        [&MAGIC, &[form as u8, 0, 0, 0], names.as_flattened(), words.as_flattened(), &manifest, &chunks].concat();
+        [&MAGIC, &[form as u8, 0, 0, 0], digests.as_flattened(), lengths.as_flattened(), &manifest, &chunks].concat();
     let crc = checksum(&out);
     out[CRC_AT..HEADER].copy_from_slice(&crc.to_le_bytes());
-    Ok((out.len() <= most).then_some(out))
+    Ok((out.len() <= max_bytes).then_some(out))
 }
 
 fn checksum(bytes: &[u8]) -> u32 {
@@ -176,8 +188,8 @@ pub struct Delta<'a> {
     chunks: &'a [u8],
 }
 
-pub(crate) fn bad(why: impl ToString) -> Error {
-    Error::BadDelta { why: why.to_string() }
+pub(crate) fn bad(reason: impl ToString) -> Error {
+    Error::BadDelta { why: reason.to_string() }
 }
 
 impl<'a> Delta<'a> {
@@ -187,24 +199,27 @@ impl<'a> Delta<'a> {
     /// [`Error::BadDelta`] for bytes that [`encode`] would not write.
     pub fn open(bytes: &'a [u8]) -> Result<Self> {
         let (header, body) = bytes.split_at_checked(HEADER).ok_or_else(|| bad("truncated header"))?;
-        let is_ours = |form: &Form| header[..4] == MAGIC && header[4..8] == [*form as u8, 0, 0, 0];
-        let form = [Form::Whole, Form::Parts, Form::SomeParts].into_iter().find(is_ours);
+        let matches_header = |form: &Form| header[..4] == MAGIC && header[4..8] == [*form as u8, 0, 0, 0];
+        let form = [Form::Whole, Form::Parts, Form::SomeParts].into_iter().find(matches_header);
         let form = form.ok_or_else(|| bad("unrecognized header"))?;
-        let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
-        if word(CRC_AT) != checksum(bytes) {
+
+        let u32_at = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+        if u32_at(CRC_AT) != checksum(bytes) {
             return Err(bad("checksum mismatch"));
         }
+
         let digest = |at: usize| {
             let mut digest = [0; 32];
             digest.copy_from_slice(&header[at..at + 32]);
             Digest(digest)
         };
-        let (manifest_bytes, chunk_bytes) = (word(72) as usize, u64::from(word(80)));
+        let (manifest_bytes, chunk_bytes) = (u32_at(MANIFEST_BYTES_AT) as usize, u64::from(u32_at(CHUNK_BYTES_AT)));
         if manifest_bytes > BLOB_BYTES_MAX || chunk_bytes > DELTA_PARTS_BYTES_MAX {
             return Err(bad("the declared size exceeds the limit"));
         }
-        let (manifest, chunks) = body.split_at_checked(word(76) as usize).ok_or_else(|| bad("truncated manifest"))?;
-        Ok(Self { form, base: digest(8), next: digest(40), manifest_bytes, chunk_bytes, manifest, chunks })
+        let (manifest, chunks) =
+            body.split_at_checked(u32_at(MANIFEST_FRAME_BYTES_AT) as usize).ok_or_else(|| bad("truncated manifest"))?;
+        Ok(Self { form, base: digest(BASE_AT), next: digest(NEXT_AT), manifest_bytes, chunk_bytes, manifest, chunks })
     }
 
     /// Returns the digest of the base manifest.

@@ -46,8 +46,8 @@ impl EncodedManifest {
     /// # Errors
     /// As [`manifest::decode`].
     pub fn read_named(text: Vec<u8>, name: Digest, other: Option<&Self>) -> Result<Self> {
-        let known = other.map(|other| BaseCursor::new(&other.tree, &other.ends, &other.text)).unwrap_or_default();
-        let (tree, ends) = manifest::decode_with_base(&text, known)?;
+        let cursor = other.map(|other| BaseCursor::new(&other.tree, &other.ends, &other.text)).unwrap_or_default();
+        let (tree, ends) = manifest::decode_with_base(&text, cursor)?;
         debug_assert_eq!(digest_of(&text), name, "manifest digest mismatch");
         Ok(Self { tree, name, text, ends })
     }

@@ -13,14 +13,14 @@ use zstd::bulk::{Compressor, Decompressor};
 
 use crate::digest_of;
 use crate::error::{Error, Result};
-use crate::limits::{BLOB_BYTES_MAX, BLOB_ZSTD_LEVEL, CONTEXTS_KEPT};
+use crate::limits::{BLOB_BYTES_MAX, BLOB_ZSTD_LEVEL, POOLED_CONTEXTS_MAX};
 
 const MAGIC: [u8; 4] = *b"LWBF";
 const VERSION: u8 = 1;
 const RAW: u8 = 0;
 const ZSTD: u8 = 1;
 /// Like [`RAW`], but compression is deferred to the store, which needs space for both forms while it compresses.
-const UNTRIED: u8 = 2;
+const DEFERRED: u8 = 2;
 /// Magic 4, version 1, method 1, zero 2, plain length 4, crc32c 4 (of the first twelve bytes and the payload).
 pub(crate) const HEADER: usize = 16;
 
@@ -28,7 +28,10 @@ pub(crate) const HEADER: usize = 16;
 pub const FRAME_BYTES_MAX: usize = BLOB_BYTES_MAX + HEADER;
 
 /// The maximum overhead per blob in the output of [`join`].
-pub const JOINED_BYTES_MORE: usize = 36 + HEADER;
+pub const JOINED_BYTES_MORE: usize = JOINED_PREFIX_BYTES + HEADER;
+
+/// The digest and the length that precede each frame in the output of [`join`].
+const JOINED_PREFIX_BYTES: usize = 32 + 4;
 
 static PACKERS: ContextPool<Compressor<'static>> = ContextPool(Mutex::new(Vec::new()));
 static UNPACKERS: ContextPool<Decompressor<'static>> = ContextPool(Mutex::new(Vec::new()));
@@ -37,7 +40,7 @@ static UNPACKERS: ContextPool<Decompressor<'static>> = ContextPool(Mutex::new(Ve
 struct ContextPool<T>(Mutex<Vec<T>>);
 
 impl<T> ContextPool<T> {
-    fn with<R>(
+    fn with_context<R>(
         &self,
         make: impl FnOnce() -> std::io::Result<T>,
         work: impl FnOnce(&mut T) -> std::io::Result<R>,
@@ -48,7 +51,7 @@ impl<T> ContextPool<T> {
         let mut context = spare.map_or_else(make, Ok)?;
         let done = work(&mut context)?;
         let mut spares = lock();
-        if spares.len() < CONTEXTS_KEPT {
+        if spares.len() < POOLED_CONTEXTS_MAX {
             spares.push(context);
         }
         Ok(done)
@@ -60,12 +63,14 @@ impl<T> ContextPool<T> {
 /// # Errors
 /// [`Error::TooLarge`] above [`BLOB_BYTES_MAX`].
 pub fn pack(plain: &[u8]) -> Result<Vec<u8>> {
-    bounded(plain)?;
+    check_size(plain)?;
     let mut frame = vec![0; HEADER + zstd::zstd_safe::compress_bound(plain.len())];
     // A failure to compress only costs space.
-    let squeezed = PACKERS
-        .with(|| Compressor::new(BLOB_ZSTD_LEVEL), |packer| packer.compress_to_buffer(plain, &mut frame[HEADER..]));
-    let method = match squeezed.ok().filter(|size| *size < plain.len()) {
+    let compressed = PACKERS.with_context(
+        || Compressor::new(BLOB_ZSTD_LEVEL),
+        |packer| packer.compress_to_buffer(plain, &mut frame[HEADER..]),
+    );
+    let method = match compressed.ok().filter(|size| *size < plain.len()) {
         Some(size) => {
             frame.truncate(HEADER + size);
             // Callers budget memory by a frame's length, so release the spare capacity.
@@ -87,25 +92,25 @@ pub fn pack(plain: &[u8]) -> Result<Vec<u8>> {
 /// # Errors
 /// As [`pack`].
 pub fn pack_later(plain: &[u8]) -> Result<Vec<u8>> {
-    bounded(plain)?;
+    check_size(plain)?;
     let mut frame = Vec::with_capacity(HEADER + plain.len());
     frame.resize(HEADER, 0);
     frame.extend_from_slice(plain);
-    seal(&mut frame, UNTRIED, plain.len());
+    seal(&mut frame, DEFERRED, plain.len());
     Ok(frame)
 }
 
 /// Returns whether a frame's compression was deferred. Does not validate the frame.
 pub(crate) fn is_compression_deferred(frame: &[u8]) -> bool {
-    frame.get(5) == Some(&UNTRIED)
+    frame.get(5) == Some(&DEFERRED)
 }
 
 /// Compresses a validated frame if its compression was deferred.
-pub(crate) fn tried(frame: Vec<u8>) -> Result<Vec<u8>> {
+pub(crate) fn compress_deferred(frame: Vec<u8>) -> Result<Vec<u8>> {
     if is_compression_deferred(&frame) { pack(&frame[HEADER..]) } else { Ok(frame) }
 }
 
-fn bounded(plain: &[u8]) -> Result<()> {
+fn check_size(plain: &[u8]) -> Result<()> {
     let (what, size, limit) = ("bytes in a blob", plain.len() as u64, BLOB_BYTES_MAX as u64);
     if size > limit { Err(Error::TooLarge { what, size, limit }) } else { Ok(()) }
 }
@@ -138,15 +143,15 @@ fn parts<'a>(digest: Digest, frame: &'a [u8], origin: &Path) -> Result<(u8, usiz
     let Some((header, payload)) = frame.split_at_checked(HEADER) else {
         return Err(corrupt("truncated header"));
     };
-    let word = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
+    let u32_at = |at: usize| u32::from_le_bytes([header[at], header[at + 1], header[at + 2], header[at + 3]]);
     if header[..4] != MAGIC || header[4] != VERSION || header[6..8] != [0, 0] {
         return Err(corrupt("unrecognized header"));
     }
-    let length = word(8) as usize;
+    let length = u32_at(8) as usize;
     if length > BLOB_BYTES_MAX {
         return Err(corrupt("the declared size exceeds the blob size limit"));
     }
-    if word(12) != crc32c::crc32c_append(crc32c::crc32c(&header[..12]), payload) {
+    if u32_at(12) != crc32c::crc32c_append(crc32c::crc32c(&header[..12]), payload) {
         return Err(corrupt("checksum mismatch"));
     }
     Ok((header[5], length, payload))
@@ -160,9 +165,9 @@ pub fn unpack(digest: Digest, frame: &[u8], origin: &Path) -> Result<Vec<u8>> {
     let corrupt = |why| Error::BlobCorrupt { path: origin.to_owned(), digest, why };
     let (method, length, payload) = parts(digest, frame, origin)?;
     let plain = match method {
-        RAW | UNTRIED => payload.to_vec(),
+        RAW | DEFERRED => payload.to_vec(),
         ZSTD => UNPACKERS
-            .with(Decompressor::new, |unpacker| unpacker.decompress(payload, length))
+            .with_context(Decompressor::new, |unpacker| unpacker.decompress(payload, length))
             .map_err(|_| corrupt("decompression failed"))?,
         _ => return Err(corrupt("unknown compression method")),
     };
@@ -181,7 +186,7 @@ pub fn unpack(digest: Digest, frame: &[u8], origin: &Path) -> Result<Vec<u8>> {
 /// As [`unpack`].
 pub fn verify(digest: Digest, frame: &[u8], origin: &Path) -> Result<()> {
     match parts(digest, frame, origin)? {
-        (RAW | UNTRIED, length, plain) if plain.len() == length && digest_of(plain) == digest => Ok(()),
+        (RAW | DEFERRED, length, plain) if plain.len() == length && digest_of(plain) == digest => Ok(()),
         _ => unpack(digest, frame, origin).map(drop),
     }
 }
@@ -189,7 +194,8 @@ pub fn verify(digest: Digest, frame: &[u8], origin: &Path) -> Result<()> {
 /// Concatenates frames, each preceded by its digest and its length.
 #[must_use]
 pub fn join<B: AsRef<[u8]>>(frames: &[(Digest, B)]) -> Vec<u8> {
-    let mut joined = Vec::with_capacity(frames.iter().map(|(_, frame)| 36 + frame.as_ref().len()).sum());
+    let mut joined =
+        Vec::with_capacity(frames.iter().map(|(_, frame)| JOINED_PREFIX_BYTES + frame.as_ref().len()).sum());
     for (digest, frame) in frames {
         append(&mut joined, *digest, frame.as_ref());
     }
@@ -241,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_flipped_bit_is_refused() {
+    fn truncation_and_bit_flips_are_refused() {
         for plain in &blobs()[1..3] {
             let (digest, frame) = (digest_of(plain), pack(plain).unwrap());
             for length in 0..frame.len() {
@@ -259,9 +265,9 @@ mod tests {
     fn joined_frames_split_unless_truncated() {
         let frames: Vec<_> = blobs().iter().map(|plain| (digest_of(plain), pack(plain).unwrap())).collect();
         let joined = join(&frames);
-        let back: Vec<_> =
+        let decoded: Vec<_> =
             split(&joined).unwrap().into_iter().map(|(digest, frame)| (digest, frame.to_vec())).collect();
-        assert_eq!(back, frames);
+        assert_eq!(decoded, frames);
         assert_eq!(split(&[]), Some(Vec::new()));
         for length in (1..joined.len()).filter(|length| length % 97 == 0) {
             assert!(split(&joined[..length]).is_none_or(|some| some.len() < frames.len()));

@@ -55,6 +55,7 @@ pub(crate) fn encode_lines(manifest: &Manifest) -> (Vec<u8>, Vec<u32>) {
         text.extend_from_slice(XATTRS.as_bytes());
         text.push(b'\n');
     }
+
     for entry in &manifest.entries {
         encode_entry(&mut text, entry);
         ends.push(text.len() as u32);
@@ -62,6 +63,7 @@ pub(crate) fn encode_lines(manifest: &Manifest) -> (Vec<u8>, Vec<u32>) {
             encode_xattr(&mut text, name, value);
         }
     }
+
     let crc = crc32c::crc32c(&text);
     // Writing to memory cannot fail.
     let _ = writeln!(text, "end {} {crc:08x}", manifest.entries.len());
@@ -100,6 +102,8 @@ fn encode_entry(text: &mut Vec<u8>, entry: &ManifestEntry) {
         }
         ManifestNode::Symlink { .. } => text.extend_from_slice(b"l "),
     }
+
+    // The path may contain spaces, so it follows the other fields, and a tab separates a link's target.
     escape(text, &entry.path);
     if let ManifestNode::Symlink { target } = &entry.node {
         text.push(b'\t');
@@ -172,16 +176,16 @@ impl<'a> BaseCursor<'a> {
     }
 
     /// Skips the entries up to and including `path`.
-    fn pass(&mut self, path: &str) {
+    fn skip_through(&mut self, path: &str) {
         while self.entries.first().is_some_and(|entry| entry.path.as_str() <= path) {
             self.skip();
         }
     }
 }
 
-/// Like [`decode`], but does not parse lines that `known` also has. Also returns where each entry's line ends.
-pub(crate) fn decode_with_base(bytes: &[u8], mut known: BaseCursor<'_>) -> Result<(Manifest, Vec<u32>)> {
-    let whole = |why: &str| Error::BadManifest { line: 0, why: why.to_owned() };
+/// Like [`decode`], but does not parse lines that `cursor` also has. Also returns where each entry's line ends.
+pub(crate) fn decode_with_base(bytes: &[u8], mut cursor: BaseCursor<'_>) -> Result<(Manifest, Vec<u32>)> {
+    let malformed = |reason: &str| Error::BadManifest { line: 0, why: reason.to_owned() };
     if bytes.len() > BLOB_BYTES_MAX {
         return Err(Error::TooLarge {
             what: "bytes in a manifest",
@@ -189,29 +193,34 @@ pub(crate) fn decode_with_base(bytes: &[u8], mut known: BaseCursor<'_>) -> Resul
             limit: BLOB_BYTES_MAX as u64,
         });
     }
-    let cut_off = || whole("unexpected end of data");
-    let body = bytes.strip_suffix(b"\n").ok_or_else(cut_off)?;
-    let signed = body.iter().rposition(|byte| *byte == b'\n').ok_or_else(cut_off)? + 1;
-    let (signed, end) = body.split_at(signed);
-    let entries = Vec::with_capacity(known.entries.len());
+
+    // The last line holds the checksum of everything before it.
+    let truncated = || malformed("unexpected end of data");
+    let body = bytes.strip_suffix(b"\n").ok_or_else(truncated)?;
+    let last_line_start = body.iter().rposition(|byte| *byte == b'\n').ok_or_else(truncated)? + 1;
+    let (checksummed, end) = body.split_at(last_line_start);
+
+    let entries = Vec::with_capacity(cursor.entries.len());
     let mut manifest = Manifest { entries, ..Manifest::default() };
-    let mut ends = Vec::with_capacity(known.entries.len());
+    let mut ends = Vec::with_capacity(cursor.entries.len());
     let (mut at, mut number) = (0, 0);
-    while at < signed.len() {
+    while at < checksummed.len() {
         number += 1;
         // The first line is the header.
         if number > 1
-            && let Some((entry, length)) = known.entry(&signed[at..])
+            && let Some((entry, length)) = cursor.entry(&checksummed[at..])
         {
             manifest.entries.push(entry);
             at += length;
             ends.push(at as u32);
             continue;
         }
-        let bad = |why: &str| Error::BadManifest { line: number, why: why.to_owned() };
-        let length = memchr::memchr(b'\n', &signed[at..]).ok_or_else(cut_off)?;
-        let line = std::str::from_utf8(&signed[at..at + length]).map_err(|_| bad("the line is not UTF-8"))?;
+
+        let bad = |reason: &str| Error::BadManifest { line: number, why: reason.to_owned() };
+        let length = memchr::memchr(b'\n', &checksummed[at..]).ok_or_else(truncated)?;
+        let line = std::str::from_utf8(&checksummed[at..at + length]).map_err(|_| bad("the line is not UTF-8"))?;
         at += length + 1;
+
         if number == 1 {
             if line != HEADER {
                 return Err(bad(&format!("expected the header `{HEADER}`")));
@@ -219,27 +228,30 @@ pub(crate) fn decode_with_base(bytes: &[u8], mut known: BaseCursor<'_>) -> Resul
         } else if number == 2 && line == XATTRS {
             manifest.xattrs = Some(BTreeMap::new());
         } else if let Some(xattr) = line.strip_prefix("x ") {
-            let (Some(all), Some(entry)) = (&mut manifest.xattrs, manifest.entries.last()) else {
+            let (Some(xattrs), Some(entry)) = (&mut manifest.xattrs, manifest.entries.last()) else {
                 return Err(bad("an attribute belongs to no file"));
             };
             let (name, value) = decode_xattr(xattr).map_err(bad)?;
-            all.entry(entry.path.clone()).or_default().insert(name, value);
+            xattrs.entry(entry.path.clone()).or_default().insert(name, value);
         } else {
             let entry = decode_entry(line).map_err(bad)?;
-            known.pass(&entry.path);
+            cursor.skip_through(&entry.path);
             manifest.entries.push(entry);
             ends.push(at as u32);
         }
     }
-    let crc = crc32c::crc32c(signed);
+
+    let crc = crc32c::crc32c(checksummed);
     if end != format!("end {} {crc:08x}", manifest.entries.len()).as_bytes() {
-        return Err(whole("entry count or checksum mismatch in the last line"));
+        return Err(malformed("entry count or checksum mismatch in the last line"));
     }
+
     // Voters and members apply the set's rule for links.
     check_with(&manifest, Links::Any)?;
+
     // Each tree has one encoding. The parser above does not detect unordered or duplicate attributes.
     if manifest.xattrs.is_some() && encode(&manifest) != bytes {
-        return Err(whole("the encoding is not canonical"));
+        return Err(malformed("the encoding is not canonical"));
     }
     debug_assert!(encode(&manifest) == bytes, "leading zeros, needless escapes and long forms are refused");
     Ok((manifest, ends))
@@ -250,7 +262,7 @@ struct Fields<'a>(&'a str);
 
 impl<'a> Fields<'a> {
     fn next(&mut self) -> Result<&'a str, &'static str> {
-        // Most are a few bytes long.
+        // Most fields are a few bytes long.
         let end = self.0.bytes().position(|byte| byte == b' ').ok_or("a field is missing")?;
         let (field, rest) = self.0.split_at(end);
         self.0 = &rest[1..];
@@ -281,7 +293,7 @@ fn number(text: &str, base: u64) -> Option<u64> {
 
 /// Returns a digest as [`encode`] writes it: in lower case.
 fn digest(text: &str) -> Option<Digest> {
-    Digest::parse(text).filter(|_| !has(text, |byte| byte.is_ascii_uppercase()))
+    Digest::parse(text).filter(|_| !any_byte(text, |byte| byte.is_ascii_uppercase()))
 }
 
 fn decode_entry(line: &str) -> Result<ManifestEntry, &'static str> {
@@ -315,7 +327,7 @@ fn decode_xattr(text: &str) -> Result<(String, Vec<u8>), &'static str> {
     Ok((unescape(name)?, value.ok_or("the value of an attribute is not hexadecimal")?))
 }
 
-fn decode_chunks(text: &str, size: u64, whole: Digest) -> Result<Vec<Chunk>, &'static str> {
+fn decode_chunks(text: &str, size: u64, file_digest: Digest) -> Result<Vec<Chunk>, &'static str> {
     let chunk = |item: &str| {
         let (name, size) = item.split_once(':').ok_or("a chunk lacks its size")?;
         let size = number(size, 10).and_then(|size| size.try_into().ok()).ok_or("a chunk's size is not a number")?;
@@ -323,7 +335,9 @@ fn decode_chunks(text: &str, size: u64, whole: Digest) -> Result<Vec<Chunk>, &'s
     };
     match text {
         "-" => Ok(Vec::new()),
-        "=" => Ok(vec![Chunk { digest: whole, size: u32::try_from(size).map_err(|_| "the chunk is too large")? }]),
+        "=" => {
+            Ok(vec![Chunk { digest: file_digest, size: u32::try_from(size).map_err(|_| "the chunk is too large")? }])
+        }
         list if list.contains(',') => list.split(',').map(chunk).collect(),
         _ => Err("a single chunk must be written as `=`"),
     }
@@ -344,25 +358,25 @@ pub fn check_links(manifest: &Manifest) -> Result<()> {
     });
     let links: BTreeMap<&str, &str> = links.collect();
     let refused = links.iter().filter_map(|(path, target)| {
-        let why = match Links::Inside.check(path, target) {
+        let reason = match Links::Inside.check(path, target) {
             Err(bad) => bad.why.to_owned(),
             Ok(()) => format!(
                 "the link to `{target}` {} (the policy links=any allows that)",
                 follow(&links, path, target).err()?
             ),
         };
-        Some((path.into(), why))
+        Some((path.into(), reason))
     });
-    Error::unless_empty(refused.collect())
+    Error::reject_paths(refused.collect())
 }
 
 /// Resolves a link within the tree, and fails if it leads out.
 fn follow(links: &BTreeMap<&str, &str>, path: &str, target: &str) -> Result<(), &'static str> {
     let mut at: Vec<&str> = path.split('/').collect();
     at.pop();
-    let mut left: Vec<&str> = target.split('/').rev().collect();
+    let mut pending: Vec<&str> = target.split('/').rev().collect();
     let mut followed = 0;
-    while let Some(part) = left.pop() {
+    while let Some(part) = pending.pop() {
         match part {
             "" | "." => {}
             ".." => drop(at.pop().ok_or("leads out of the tree")?),
@@ -375,7 +389,7 @@ fn follow(links: &BTreeMap<&str, &str>, path: &str, target: &str) -> Result<(), 
                     return Ok(());
                 }
                 at.pop();
-                left.extend(target.split('/').rev());
+                pending.extend(target.split('/').rev());
             }
         }
     }
@@ -401,6 +415,7 @@ pub fn check_with(manifest: &Manifest, links: Links) -> Result<()> {
     let (files, bytes) = manifest.totals();
     bounded("files in a set", files, FILES_MAX)?;
     bounded("bytes in a set", bytes, SET_BYTES_MAX)?;
+
     let is_file = |path: &str| {
         let at = manifest.entries.binary_search_by(|entry| entry.path.as_str().cmp(path));
         at.is_ok_and(|at| matches!(manifest.entries[at].node, ManifestNode::File { .. }))
@@ -411,18 +426,21 @@ pub fn check_with(manifest: &Manifest, links: Links) -> Result<()> {
         }
         xattr::check(path, xattrs)?;
     }
-    let nothing = digest_of(&[]);
+
+    let empty_digest = digest_of(&[]);
     for entry in &manifest.entries {
         if entry.path.bytes().filter(|byte| *byte == b'/').count() >= DEPTH_MAX {
             return Err(Error::illegal(&entry.path, format!("the path is more than {DEPTH_MAX} directories deep")));
         }
         let ManifestNode::File { size, digest, chunks, .. } = &entry.node else { continue };
-        let whole = match chunks.as_slice() {
-            [] => *digest == nothing,
-            [one] => one.digest == *digest && u64::from(one.size) == *size,
+
+        // The digest of a file with several chunks can only be checked against its content.
+        let is_consistent = match chunks.as_slice() {
+            [] => *digest == empty_digest,
+            [only] => only.digest == *digest && u64::from(only.size) == *size,
             _ => true,
         };
-        if !whole {
+        if !is_consistent {
             return Err(Error::illegal(&entry.path, "the chunk list does not match the file's digest or size"));
         }
         if chunks.iter().any(|chunk| chunk.size == 0 || chunk.size as usize > CHUNK_BYTES_MAX) {
@@ -433,21 +451,21 @@ pub fn check_with(manifest: &Manifest, links: Links) -> Result<()> {
 }
 
 /// Returns whether a byte of a path is written as `\` and two hexadecimal digits: control characters and the backslash.
-fn is_odd(byte: u8) -> bool {
+fn needs_escape(byte: u8) -> bool {
     byte.is_ascii_control() || byte == b'\\'
 }
 
-/// Returns whether any byte satisfies `is_so`. For short texts, this is faster without an early exit.
-fn has(text: &str, is_so: impl Fn(u8) -> bool) -> bool {
-    text.bytes().fold(false, |found, byte| found | is_so(byte))
+/// Returns whether any byte satisfies `predicate`. For short texts, this is faster without an early exit.
+fn any_byte(text: &str, predicate: impl Fn(u8) -> bool) -> bool {
+    text.bytes().fold(false, |found, byte| found | predicate(byte))
 }
 
 fn escape(text: &mut Vec<u8>, path: &str) {
-    if !has(path, is_odd) {
+    if !any_byte(path, needs_escape) {
         return text.extend_from_slice(path.as_bytes());
     }
     for byte in path.bytes() {
-        if is_odd(byte) {
+        if needs_escape(byte) {
             let _ = write!(text, "\\{byte:02x}");
         } else {
             text.push(byte);
@@ -456,7 +474,7 @@ fn escape(text: &mut Vec<u8>, path: &str) {
 }
 
 fn unescape(text: &str) -> Result<String, &'static str> {
-    if !has(text, is_odd) {
+    if !any_byte(text, needs_escape) {
         return Ok(text.to_owned());
     }
     let mut path = String::with_capacity(text.len());
@@ -468,9 +486,11 @@ fn unescape(text: &str) -> Result<String, &'static str> {
         rest = &escaped[2..];
     }
     path.push_str(rest);
-    let mut again = Vec::with_capacity(text.len());
-    escape(&mut again, &path);
-    if again == text.as_bytes() { Ok(path) } else { Err("unnecessary or missing escape") }
+
+    // A path has only one valid encoding.
+    let mut canonical = Vec::with_capacity(text.len());
+    escape(&mut canonical, &path);
+    if canonical == text.as_bytes() { Ok(path) } else { Err("unnecessary or missing escape") }
 }
 
 #[cfg(test)]

@@ -19,12 +19,12 @@ fn file(content: &[u8]) -> ManifestNode {
 }
 
 fn sample() -> Manifest {
-    let piece = |text: &[u8]| Chunk { digest: digest_of(text), size: 262_144 };
+    let chunk = |text: &[u8]| Chunk { digest: digest_of(text), size: 262_144 };
     let large = ManifestNode::File {
         mode: 0o600,
         size: 524_288,
         digest: digest_of(b"large"),
-        chunks: vec![piece(b"1"), piece(b"2")],
+        chunks: vec![chunk(b"1"), chunk(b"2")],
     };
     Manifest {
         entries: vec![
@@ -66,7 +66,7 @@ fn text_format_is_stable() {
 }
 
 #[test]
-fn every_cut_and_every_flipped_bit_is_refused() {
+fn truncation_and_bit_flips_are_refused() {
     let bytes = encode(&sample());
     for length in 0..bytes.len() {
         assert!(decode(&bytes[..length]).is_err(), "cut at {length}");
@@ -149,13 +149,13 @@ fn modes_and_sizes_are_encoded_like_std_formatting() {
         assert_eq!(text, format!("{mode:o}").into_bytes());
     }
     let digest = crate::digest_of(b"x");
-    for (size, piece) in [(0, 0), (1, 9), (10, 10), (u64::from(u32::MAX), u32::MAX), (u64::MAX, 1_000_000)] {
+    for (size, chunk_size) in [(0, 0), (1, 9), (10, 10), (u64::from(u32::MAX), u32::MAX), (u64::MAX, 1_000_000)] {
         let node = |chunks| ManifestNode::File { mode: 0o644, size, digest, chunks };
         let mut text = Vec::new();
-        let chunk = Chunk { digest, size: piece };
+        let chunk = Chunk { digest, size: chunk_size };
         encode_entry(&mut text, &entry("a", node(vec![chunk, chunk])));
-        let wanted = format!("f 644 {size} {digest} {digest}:{piece},{digest}:{piece} a\n");
-        assert_eq!(String::from_utf8(text).unwrap(), wanted);
+        let expected = format!("f 644 {size} {digest} {digest}:{chunk_size},{digest}:{chunk_size} a\n");
+        assert_eq!(String::from_utf8(text).unwrap(), expected);
     }
 }
 
@@ -187,18 +187,18 @@ fn links_that_escape_through_other_links_are_refused_at_publish() {
 
 /// Decodes `text` with and without the help of another manifest, and returns their common result.
 fn read_both(text: &[u8], other: &EncodedManifest) -> Option<Manifest> {
-    let (alone, beside) = (
+    let (without_base, with_base) = (
         EncodedManifest::read(text.to_vec()),
         EncodedManifest::read_named(text.to_vec(), digest_of(text), Some(other)),
     );
     let shown = String::from_utf8_lossy(text);
-    assert_eq!(alone.as_ref().ok(), beside.as_ref().ok(), "{shown}");
+    assert_eq!(without_base.as_ref().ok(), with_base.as_ref().ok(), "{shown}");
     assert_eq!(
-        alone.as_ref().map_err(ToString::to_string).err(),
-        beside.map_err(|error| error.to_string()).err(),
+        without_base.as_ref().map_err(ToString::to_string).err(),
+        with_base.map_err(|error| error.to_string()).err(),
         "{shown}"
     );
-    alone.ok().map(EncodedManifest::into_manifest)
+    without_base.ok().map(EncodedManifest::into_manifest)
 }
 
 #[test]

@@ -18,7 +18,7 @@ use fast_rsync::{Signature, SignatureOptions};
 use leaseward_state::config::{Digest, Manifest};
 
 use crate::error::Result;
-use crate::format::delta::pairing::{replaced, side_by_side};
+use crate::format::delta::pairing::{aligned_runs, replaced};
 use crate::format::delta::{bad, plain_bytes};
 use crate::format::tables::DigestSet;
 use crate::limits::{
@@ -34,31 +34,32 @@ pub struct Part {
     pub new: Vec<Digest>,
 }
 
-/// Groups the chunks of `next` that are `lacking`, each once, with the chunks that they replace at the same path in
+/// Groups the chunks of `next` that are `missing`, each once, with the chunks that they replace at the same path in
 /// `base`.
 #[must_use]
-pub fn parts(base: &Manifest, next: &Manifest, mut lacking: DigestSet) -> Vec<Part> {
-    let (mut whole, mut parts, mut room) = (Part::default(), Vec::<Part>::new(), 0);
-    for (old, new) in replaced(base, next, &mut lacking) {
-        for (old, new) in side_by_side((&old, &new), PATCH_PART_BYTES, 1) {
+pub fn parts(base: &Manifest, next: &Manifest, mut missing: DigestSet) -> Vec<Part> {
+    let (mut unpatched, mut parts, mut capacity) = (Part::default(), Vec::<Part>::new(), 0);
+    for (old, new) in replaced(base, next, &mut missing) {
+        for (old, new) in aligned_runs((&old, &new), PATCH_PART_BYTES, 1) {
             let (old_bytes, new_bytes) = (plain_bytes(old), plain_bytes(new));
             // An edit costs at least one block, and content of very different sizes has little in common.
             if old_bytes.min(new_bytes) < 2 * u64::from(PATCH_BLOCK_BYTES) || old_bytes > 8 * new_bytes {
-                whole.new.extend(new.iter().map(|chunk| chunk.digest));
+                unpatched.new.extend(new.iter().map(|chunk| chunk.digest));
                 continue;
             }
+
             let bytes = old_bytes.max(new_bytes);
-            if bytes > room {
+            if bytes > capacity {
                 parts.push(Part::default());
-                room = PATCH_PART_BYTES;
+                capacity = PATCH_PART_BYTES;
             }
-            room = room.saturating_sub(bytes);
+            capacity = capacity.saturating_sub(bytes);
             let part = parts.last_mut().expect("a part was pushed above");
             part.old.extend(old.iter().map(|chunk| chunk.digest));
             part.new.extend(new.iter().map(|chunk| chunk.digest));
         }
     }
-    parts.extend((!whole.new.is_empty()).then_some(whole));
+    parts.extend((!unpatched.new.is_empty()).then_some(unpatched));
     parts
 }
 
@@ -68,8 +69,8 @@ impl Part {
     #[must_use]
     pub fn join(parts: &[Self]) -> Vec<u8> {
         let mut bytes = Vec::new();
-        for names in parts.iter().flat_map(|part| [&part.old, &part.new]) {
-            put(&mut bytes, names.iter().map(|name| name.0));
+        for digests in parts.iter().flat_map(|part| [&part.old, &part.new]) {
+            write_list(&mut bytes, digests.iter().map(|digest| digest.0));
         }
         bytes
     }
@@ -81,7 +82,7 @@ impl Part {
     pub fn split(mut bytes: &[u8]) -> Result<Vec<Self>> {
         let mut parts = Vec::new();
         while !bytes.is_empty() {
-            parts.push(Self { old: take(&mut bytes, Digest)?, new: take(&mut bytes, Digest)? });
+            parts.push(Self { old: read_list(&mut bytes, Digest)?, new: read_list(&mut bytes, Digest)? });
         }
         Ok(parts)
     }
@@ -102,8 +103,8 @@ impl Outline {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
-        put(&mut bytes, self.old.iter().map(|name| name.0));
-        put(&mut bytes, self.sizes.iter().map(|size| size.to_le_bytes()));
+        write_list(&mut bytes, self.old.iter().map(|digest| digest.0));
+        write_list(&mut bytes, self.sizes.iter().map(|size| size.to_le_bytes()));
         bytes
     }
 
@@ -112,7 +113,7 @@ impl Outline {
     /// # Errors
     /// [`crate::Error::BadDelta`] if it is truncated or exceeds the limits of a patch.
     pub fn decode(mut bytes: &[u8]) -> Result<(Self, &[u8])> {
-        let outline = Self { old: take(&mut bytes, Digest)?, sizes: take(&mut bytes, u32::from_le_bytes)? };
+        let outline = Self { old: read_list(&mut bytes, Digest)?, sizes: read_list(&mut bytes, u32::from_le_bytes)? };
         if outline.old.len().max(outline.sizes.len()) > FRAMES_ASKED_MAX || outline.bytes() > BLOB_BYTES_MAX as u64 {
             return Err(bad("the declared size exceeds the limit"));
         }
@@ -172,15 +173,15 @@ impl Outline {
     }
 }
 
-fn put<const N: usize>(bytes: &mut Vec<u8>, list: impl ExactSizeIterator<Item = [u8; N]>) {
+fn write_list<const N: usize>(bytes: &mut Vec<u8>, list: impl ExactSizeIterator<Item = [u8; N]>) {
     bytes.extend_from_slice(&(list.len() as u32).to_le_bytes());
     bytes.extend(list.flatten());
 }
 
-fn take<const N: usize, T>(bytes: &mut &[u8], read: impl Fn([u8; N]) -> T) -> Result<Vec<T>> {
-    let cut_off = || bad("truncated patch message");
-    let (count, rest) = bytes.split_first_chunk().ok_or_else(cut_off)?;
-    let list = rest.as_chunks::<N>().0.get(..u32::from_le_bytes(*count) as usize).ok_or_else(cut_off)?;
+fn read_list<const N: usize, T>(bytes: &mut &[u8], read: impl Fn([u8; N]) -> T) -> Result<Vec<T>> {
+    let truncated = || bad("truncated patch message");
+    let (count, rest) = bytes.split_first_chunk().ok_or_else(truncated)?;
+    let list = rest.as_chunks::<N>().0.get(..u32::from_le_bytes(*count) as usize).ok_or_else(truncated)?;
     *bytes = &rest[list.len() * N..];
     Ok(list.iter().copied().map(read).collect())
 }

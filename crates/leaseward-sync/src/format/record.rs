@@ -27,7 +27,7 @@ pub(crate) struct Stamp {
 }
 
 impl Stamp {
-    pub(crate) fn of(stat: &Stat) -> Self {
+    pub(crate) fn from_stat(stat: &Stat) -> Self {
         Self {
             inode: stat.st_ino,
             size: stat.st_size as u64,
@@ -60,7 +60,7 @@ pub(crate) struct Record {
 
 impl Record {
     /// Returns a record in which no file is verified.
-    pub(crate) fn unproven(manifest: Arc<EncodedManifest>) -> Self {
+    pub(crate) fn unverified(manifest: Arc<EncodedManifest>) -> Self {
         let stamps = vec![Stamp::default(); manifest.entries.len()];
         Self { manifest, stamps }
     }
@@ -73,11 +73,11 @@ impl Record {
         bytes.extend_from_slice(&(text.len() as u64).to_le_bytes());
         bytes.extend_from_slice(text);
         for stamp in &self.stamps {
-            for word in [stamp.inode, stamp.size] {
-                bytes.extend_from_slice(&word.to_le_bytes());
+            for field in [stamp.inode, stamp.size] {
+                bytes.extend_from_slice(&field.to_le_bytes());
             }
-            for word in [stamp.mtime.0, stamp.mtime.1, stamp.ctime.0, stamp.ctime.1] {
-                bytes.extend_from_slice(&word.to_le_bytes());
+            for field in [stamp.mtime.0, stamp.mtime.1, stamp.ctime.0, stamp.ctime.1] {
+                bytes.extend_from_slice(&field.to_le_bytes());
             }
         }
         bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
@@ -94,13 +94,13 @@ impl Record {
         let (text, stamps) = body.get(16..)?.split_at_checked(length)?;
         let manifest = EncodedManifest::read(text.to_vec()).ok()?;
         let stamps: Vec<Stamp> = stamps.chunks_exact(STAMP).map(decode_stamp).collect();
-        let whole = stamps.len() == manifest.entries.len();
-        whole.then(|| Self { manifest: Arc::new(manifest), stamps })
+        let is_complete = stamps.len() == manifest.entries.len();
+        is_complete.then(|| Self { manifest: Arc::new(manifest), stamps })
     }
 }
 
 fn decode_stamp(bytes: &[u8]) -> Stamp {
-    let word = |i: usize| u64::from_le_bytes(bytes[i * 8..][..8].try_into().expect("eight bytes"));
-    let time = |i: usize| (word(i) as i64, word(i + 1) as i64);
-    Stamp { inode: word(0), size: word(1), mtime: time(2), ctime: time(4) }
+    let u64_at = |i: usize| u64::from_le_bytes(bytes[i * 8..][..8].try_into().expect("eight bytes"));
+    let time = |i: usize| (u64_at(i) as i64, u64_at(i + 1) as i64);
+    Stamp { inode: u64_at(0), size: u64_at(1), mtime: time(2), ctime: time(4) }
 }

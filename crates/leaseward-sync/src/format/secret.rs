@@ -69,7 +69,7 @@ impl Key {
     /// # Errors
     /// [`Error::Unusable`] for a file that others may read, or that holds no key; [`Error::Io`].
     pub fn read(path: &Path) -> Result<Self> {
-        let unusable = |why: &str| Error::unusable(format!("cannot use key file {}", path.display()), why);
+        let unusable = |reason: &str| Error::unusable(format!("cannot use key file {}", path.display()), reason);
         let mode = std::fs::metadata(path).map_err(at("stat", path))?.mode();
         if mode & 0o077 != 0 {
             return Err(unusable(&format!("other users have access (mode {:o}); run chmod 600", mode & 0o777)));
@@ -114,7 +114,7 @@ impl Key {
     /// # Errors
     /// [`Error::Unusable`] if the file was not encrypted with this key for this path.
     pub fn open(&self, path: &str, sealed: Vec<u8>) -> Result<Vec<u8>> {
-        let refuse = |why: &str| Error::unusable(path, why);
+        let refuse = |reason: &str| Error::unusable(path, reason);
         let mut bytes = sealed;
         if !is_sealed(&bytes) {
             return Err(refuse("the file is not encrypted, but the set requires encryption"));
@@ -159,12 +159,12 @@ impl Keys {
     /// rollback, is decrypted with its original key if this machine has that too.
     pub(crate) fn open(&self, fingerprint: &str, path: &str, sealed: Vec<u8>) -> Result<Vec<u8>> {
         let missing = || Error::unusable(path, format!("the key {fingerprint} is not on this machine"));
-        let named = self.0.get(fingerprint).ok_or_else(missing)?;
-        let others = || self.0.values().filter(|key| *key != named);
+        let set_key = self.0.get(fingerprint).ok_or_else(missing)?;
+        let others = || self.0.values().filter(|key| *key != set_key);
         if others().next().is_none() {
-            return named.open(path, sealed);
+            return set_key.open(path, sealed);
         }
-        named
+        set_key
             .open(path, sealed.clone())
             .or_else(|error| others().find_map(|key| key.open(path, sealed.clone()).ok()).ok_or(error))
     }
@@ -177,13 +177,13 @@ mod tests {
     #[test]
     fn secret_decrypts_only_with_its_key_at_its_path() {
         let temp = tempfile::tempdir().unwrap();
-        let (one, two) = (temp.path().join("one.key"), temp.path().join("two.key"));
-        let (key, other) = (Key::create(&one).unwrap(), Key::create(&two).unwrap());
-        assert_eq!(Key::read(&one).unwrap(), key);
-        assert!(Key::create(&one).is_err(), "a key was overwritten");
+        let (first_path, second_path) = (temp.path().join("one.key"), temp.path().join("two.key"));
+        let (key, other) = (Key::create(&first_path).unwrap(), Key::create(&second_path).unwrap());
+        assert_eq!(Key::read(&first_path).unwrap(), key);
+        assert!(Key::create(&first_path).is_err(), "a key was overwritten");
         let sealed = key.seal("db.conf", b"password=x".to_vec()).unwrap();
         assert_eq!(sealed.len() as u64, 10 + MORE_BYTES);
-        assert_eq!(sealed, key.seal("db.conf", b"password=x".to_vec()).unwrap(), "what did not change is sent again");
+        assert_eq!(sealed, key.seal("db.conf", b"password=x".to_vec()).unwrap(), "encryption is not deterministic");
         assert!(!sealed.windows(8).any(|window| window == b"password"));
         assert_eq!(key.open("db.conf", sealed.clone()).unwrap(), b"password=x");
         assert!(key.open("other.conf", sealed.clone()).is_err());
@@ -199,13 +199,13 @@ mod tests {
         assert_eq!(both.open(&other.fingerprint(), "db.conf", sealed.clone()).unwrap(), b"password=x", "it came back");
         assert!(both.open(&other.fingerprint(), "other.conf", sealed.clone()).is_err());
         let keys = Keys::new([other]);
-        let why = keys.open(&key.fingerprint(), "db.conf", sealed).unwrap_err().to_string();
-        assert!(why.contains(&key.fingerprint()) && why.contains("not on this machine"), "{why}");
-        assert!(!format!("{key:?}").contains(std::fs::read_to_string(&one).unwrap().trim()));
+        let reason = keys.open(&key.fingerprint(), "db.conf", sealed).unwrap_err().to_string();
+        assert!(reason.contains(&key.fingerprint()) && reason.contains("not on this machine"), "{reason}");
+        assert!(!format!("{key:?}").contains(std::fs::read_to_string(&first_path).unwrap().trim()));
     }
 
     #[test]
-    fn a_key_that_others_may_read_is_refused() {
+    fn key_readable_by_others_is_refused() {
         use std::os::unix::fs::PermissionsExt as _;
         let temp = tempfile::tempdir().unwrap();
         let path = temp.path().join("k");

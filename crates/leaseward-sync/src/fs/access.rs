@@ -25,25 +25,25 @@ const BOUND_TO_CONTENT: [&str; 3] = ["security.capability", "security.ima", "sec
 pub(crate) struct LocalAccess(BTreeMap<String, Vec<u8>>);
 
 impl LocalAccess {
-    pub(crate) fn of(file: impl AsFd, path: &Path) -> Result<Self> {
-        let mut found = BTreeMap::new();
+    pub(crate) fn read(file: impl AsFd, path: &Path) -> Result<Self> {
+        let mut attributes = BTreeMap::new();
         for name in xattr::list(&file, path)?.split(|byte| *byte == 0).flat_map(std::str::from_utf8) {
             if [ACCESS, DEFAULT].contains(&name) || name.starts_with("security.") && !BOUND_TO_CONTENT.contains(&name) {
-                found.extend(xattr::get(&file, name, path)?.map(|value| (name.to_owned(), value)));
+                attributes.extend(xattr::get(&file, name, path)?.map(|value| (name.to_owned(), value)));
             }
         }
-        Ok(Self(found))
+        Ok(Self(attributes))
     }
 
     /// Returns the attributes at `path` below `root`, if a readable inode of this kind is there.
-    pub(crate) fn at(root: &Dir, path: &str, wanted: Kind) -> Result<Option<Self>> {
-        let found = Parents::new(root).of(path).and_then(|(dir, name)| {
-            let stat = dir.stat(name)?.filter(|stat| kind(stat) == wanted);
-            stat.map(|_| Self::of(dir.file(name)?, &dir.path().join(name))).transpose()
+    pub(crate) fn at(root: &Dir, path: &str, expected_kind: Kind) -> Result<Option<Self>> {
+        let attributes = Parents::new(root).resolve(path).and_then(|(dir, name)| {
+            let stat = dir.stat(name)?.filter(|stat| kind(stat) == expected_kind);
+            stat.map(|_| Self::read(dir.file(name)?, &dir.path().join(name))).transpose()
         });
-        match found {
+        match attributes {
             Err(error) if is_unreachable(&error) => Ok(None),
-            found => found,
+            result => result,
         }
     }
 
@@ -53,9 +53,9 @@ impl LocalAccess {
         if let Some(replaced) = Self::at(root, path, Kind::File)? {
             return Ok(replaced);
         }
-        for above in path.rmatch_indices('/').map(|(end, _)| &path[..end]).chain(["."]) {
-            if let Some(Self(found)) = Self::at(root, above, Kind::Directory)? {
-                let acl = found.get(DEFAULT).map(|acl| (ACCESS.to_owned(), Acl::decode(acl).inherited().encode()));
+        for ancestor in path.rmatch_indices('/').map(|(end, _)| &path[..end]).chain(["."]) {
+            if let Some(Self(attributes)) = Self::at(root, ancestor, Kind::Directory)? {
+                let acl = attributes.get(DEFAULT).map(|acl| (ACCESS.to_owned(), Acl::decode(acl).inherited().encode()));
                 return Ok(Self(acl.into_iter().collect()));
             }
         }
@@ -67,16 +67,19 @@ impl LocalAccess {
     }
 
     /// Gives these attributes to an inode whose mode will be `mode`. Returns whether it had others.
-    pub(crate) fn give(&self, file: impl AsFd, mode: u32, path: &Path) -> Result<bool> {
-        let Self(present) = Self::of(&file, path)?;
+    pub(crate) fn apply_to(&self, file: impl AsFd, mode: u32, path: &Path) -> Result<bool> {
+        let Self(present) = Self::read(&file, path)?;
         if present == self.0 {
             return Ok(false);
         }
+
+        // The new inode may have inherited an ACL that the replaced inode did not have.
         for name in [ACCESS, DEFAULT] {
             if present.contains_key(name) && !self.0.contains_key(name) {
                 fremovexattr(&file, name).map_err(at("remove the inherited ACL of", path))?;
             }
         }
+
         for (name, value) in self.0.iter().filter(|(name, value)| present.get(*name) != Some(*value)) {
             let set = |value: &[u8]| fsetxattr(&file, name.as_str(), value, XattrFlags::empty());
             match name.as_str() {
@@ -108,9 +111,9 @@ pub(crate) fn set_mode(file: impl AsFd, mode: u32, path: &Path) -> Result<()> {
 
 /// Returns whether a file or directory has a version's mode, apart from the mask of its ACL.
 pub(crate) fn has_mode((dir, name): (&Dir, &OsStr), stat: &Stat, mode: u32) -> bool {
-    let found = stat.st_mode & 0o7777;
+    let actual = stat.st_mode & 0o7777;
     let acl = || Acl::of(dir.file(name).ok()?, dir.path()).ok()?;
-    found == mode || acl().is_some_and(|acl| acl.effective_mode(found) == mode)
+    actual == mode || acl().is_some_and(|acl| acl.effective_mode(actual) == mode)
 }
 
 #[cfg(test)]

@@ -50,7 +50,7 @@ impl Host {
     }
 
     fn access(&self, path: &str) -> LocalAccess {
-        LocalAccess::of(File::open(self.path(path)).unwrap(), Path::new(path)).unwrap()
+        LocalAccess::read(File::open(self.path(path)).unwrap(), Path::new(path)).unwrap()
     }
 
     fn publish(&mut self, files: &[(&str, &str)]) {

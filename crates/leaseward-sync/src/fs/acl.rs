@@ -60,7 +60,9 @@ impl Acl {
     pub fn parse(text: &str) -> Self {
         let entry = |line: &str| {
             let mut fields = line.split('#').next()?.trim().split(':');
-            let (class, name, letters) = (fields.next()?, fields.next()?, fields.next()?);
+            let class = fields.next()?;
+            let name = fields.next()?;
+            let letters = fields.next()?;
             let tag = match (class.chars().next()?, name) {
                 ('u', "") => OWNER,
                 ('u', _) => NAMED_USER,
@@ -116,18 +118,18 @@ impl Acl {
     /// Applies a version's mode, and returns the resulting `st_mode`. Unlike `chmod`, this keeps the mask if the group
     /// already has the version's permissions, so that a named user can still read an owner-only file.
     pub(super) fn set_mode(&mut self, mode: u32) -> u32 {
-        let (wanted, group) = ((mode >> 3) & 7, self.bits(GROUP).unwrap_or(0));
+        let (group_bits, group) = ((mode >> 3) & 7, self.bits(GROUP).unwrap_or(0));
         self.set(OWNER, mode >> 6);
         self.set(OTHER, mode);
         match self.bits(MASK) {
-            None => self.set(GROUP, wanted),
-            Some(mask) if group & mask == wanted => return (mode & !0o070) | (mask << 3),
+            None => self.set(GROUP, group_bits),
+            Some(mask) if group & mask == group_bits => return (mode & !0o070) | (mask << 3),
             Some(mask) => {
                 // The group follows the version, unless the ACL restricts it.
                 if mask != 0 && group & mask == mask {
-                    self.set(GROUP, group | wanted);
+                    self.set(GROUP, group | group_bits);
                 }
-                self.set(MASK, wanted);
+                self.set(MASK, group_bits);
             }
         }
         mode
@@ -139,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn published_mode_admits_no_one_whom_the_acl_shuts_out() {
+    fn published_mode_grants_no_access_that_the_acl_denies() {
         for (acl, mode, published) in [
             ("u:7:rw,g::-,m::rw", 0o660, 0o600),
             ("user:app:r--\ngroup::rw-\t#effective:r--\nmask::r--\n", 0o644, 0o644),

@@ -30,7 +30,7 @@ pub(crate) struct Bind {
 }
 
 impl Bind {
-    fn place(&self) -> String {
+    fn location(&self) -> String {
         let process = self.process.map(|pid| format!(" in process {pid}")).unwrap_or_default();
         format!("{}{process}", self.point.display())
     }
@@ -40,20 +40,20 @@ impl Bind {
         format!(
             "the bind mount at {} shows an old version: restart its container or unmount it; mount the parent \
              directory, or the whole directory with layout=files",
-            self.place()
+            self.location()
         )
     }
 
     /// Returns the refusal to replace `target`.
     pub(crate) fn refusal(&self, target: PathBuf, is_stale: bool) -> Error {
-        let why = match is_stale {
+        let reason = match is_stale {
             true => self.stale(),
             false => format!(
                 "the bind mount at {} would keep the old version: set layout=files, or mount the parent directory",
-                self.place()
+                self.location()
             ),
         };
-        Error::io("replace", target, std::io::Error::new(ErrorKind::ResourceBusy, BindConflict(why)))
+        Error::io("replace", target, std::io::Error::new(ErrorKind::ResourceBusy, BindConflict(reason)))
     }
 }
 
@@ -84,16 +84,18 @@ fn mounts(table: &str) -> impl Iterator<Item = Mount<'_>> {
 /// Returns the bind mounts of paths below `directory`, which must be canonical.
 pub(crate) fn below(directory: &Path) -> Result<Vec<Bind>> {
     let path = "/proc/self/mountinfo";
-    let own = std::fs::read(path).map_err(at("read", path))?;
-    let own = String::from_utf8_lossy(&own);
+    let our_table = std::fs::read(path).map_err(at("read", path))?;
+    let our_table = String::from_utf8_lossy(&our_table);
     let stat = statx(CWD, directory, AtFlags::empty(), StatxFlags::MNT_ID).map_err(at("stat", directory))?;
     let id = stat.stx_mnt_id.to_string();
     // The table of a chroot may lack the mount.
-    let home = mounts(&own).find(|mount| mount.id == id);
+    let home = mounts(&our_table).find(|mount| mount.id == id);
     let Some((device, base)) = home.and_then(|home| Some((home.device, home.locate(directory)?))) else {
         return Ok(Vec::new());
     };
-    let mut found = in_table(&own, device, &base, None);
+
+    // Each mount namespace has its own table, which is read through one of its processes.
+    let mut all_binds = in_table(&our_table, device, &base, None);
     let mut seen: HashSet<_> = std::fs::read_link("/proc/self/ns/mnt").into_iter().collect();
     for entry in std::fs::read_dir("/proc").map_err(at("list", "/proc"))?.flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
@@ -105,14 +107,14 @@ pub(crate) fn below(directory: &Path) -> Result<Vec<Bind>> {
         let Ok(table) = std::fs::read(entry.path().join("mountinfo")) else { continue };
         seen.extend(namespace.filter(|_| !table.is_empty()));
         let binds = in_table(&String::from_utf8_lossy(&table), device, &base, Some(pid));
-        found.extend(binds.into_iter().map(|bind| Bind { is_foreign: is_foreign(&entry.path()), ..bind }));
+        all_binds.extend(binds.into_iter().map(|bind| Bind { is_foreign: is_foreign(&entry.path()), ..bind }));
     }
-    Ok(found)
+    Ok(all_binds)
 }
 
 fn is_foreign(process: &Path) -> bool {
-    let is_ours = process.metadata().is_ok_and(|found| found.uid() == rustix::process::geteuid().as_raw());
-    !is_ours && std::fs::read(process.join("uid_map")).ok() != std::fs::read("/proc/self/uid_map").ok()
+    let is_same_user = process.metadata().is_ok_and(|metadata| metadata.uid() == rustix::process::geteuid().as_raw());
+    !is_same_user && std::fs::read(process.join("uid_map")).ok() != std::fs::read("/proc/self/uid_map").ok()
 }
 
 pub(crate) fn in_table(table: &str, device: &str, base: &Path, process: Option<u32>) -> Vec<Bind> {

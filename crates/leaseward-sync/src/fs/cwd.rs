@@ -6,7 +6,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::place::identity;
+use super::location::identity;
 use crate::error::{Result, at};
 
 /// The working directory of a process.
@@ -29,21 +29,22 @@ impl WorkingDirectory {
 
 /// Returns the working directories in these entries of `parent`, of all processes that this user may inspect.
 pub(crate) fn within(parent: &Path, names: &[&str]) -> Result<Vec<WorkingDirectory>> {
-    let mut found = Vec::new();
+    let mut directories = Vec::new();
     if !names.iter().any(|name| parent.join(name).exists()) {
-        return Ok(found);
+        return Ok(directories);
     }
+
     for entry in std::fs::read_dir("/proc").map_err(at("list", "/proc"))?.flatten() {
         let Some(process) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
         let link = entry.path().join("cwd");
-        let Ok(shown) = std::fs::read_link(&link) else { continue };
+        let Ok(link_target) = std::fs::read_link(&link) else { continue };
         // A container may have the parent at another path.
-        let mut endings = shown.ancestors().filter_map(|above| shown.strip_prefix(above).ok());
-        let path = endings.find(|path| {
+        let mut suffixes = link_target.ancestors().filter_map(|ancestor| link_target.strip_prefix(ancestor).ok());
+        let path = suffixes.find(|path| {
             names.iter().any(|name| path.starts_with(name))
                 && identity(&parent.join(path)).is_some_and(|ours| identity(&link) == Some(ours))
         });
-        found.extend(path.map(|path| WorkingDirectory { process, path: path.to_owned() }));
+        directories.extend(path.map(|path| WorkingDirectory { process, path: path.to_owned() }));
     }
-    Ok(found)
+    Ok(directories)
 }

@@ -29,8 +29,8 @@ const BTRFS: rustix::fs::FsWord = 0x9123_683e;
 const BENEATH: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS).union(ResolveFlags::NO_MAGICLINKS);
 const ON_THIS_MOUNT: ResolveFlags = BENEATH.union(ResolveFlags::NO_XDEV);
 
-fn unsupported(why: &str) -> std::io::Error {
-    std::io::Error::new(std::io::ErrorKind::Unsupported, why)
+fn unsupported(reason: &str) -> std::io::Error {
+    std::io::Error::new(std::io::ErrorKind::Unsupported, reason)
 }
 
 fn has_openat2() -> bool {
@@ -104,7 +104,7 @@ impl AsFd for Dir {
 }
 
 /// The mode bits that a directory's owner needs to change its entries.
-pub(crate) const CHANGEABLE: u32 = 0o700;
+pub(crate) const OWNER_RWX: u32 = 0o700;
 
 /// The identity of a file or directory, independent of its name. The birth time, where the file system records one,
 /// distinguishes it from a later inode with the same number.
@@ -112,7 +112,7 @@ pub(crate) const CHANGEABLE: u32 = 0o700;
 pub(crate) struct Inode {
     device: (u32, u32),
     number: u64,
-    born: (i64, u32),
+    birth_time: (i64, u32),
 }
 
 /// The type of a directory entry.
@@ -151,19 +151,19 @@ impl Dir {
         self.child_within(relative.as_ref(), BENEATH)
     }
 
-    fn child_within(&self, relative: &OsStr, within: ResolveFlags) -> Result<Self> {
-        let fd = self.open_within(relative, OFlags::RDONLY | OFlags::DIRECTORY, 0, within)?;
+    fn child_within(&self, relative: &OsStr, resolve_flags: ResolveFlags) -> Result<Self> {
+        let fd = self.open_within(relative, OFlags::RDONLY | OFlags::DIRECTORY, 0, resolve_flags)?;
         Ok(Self { fd, path: self.path.join(relative) })
     }
 
     /// Returns whether `relative` is on another mount than this directory, or is inaccessible. Does not access the
     /// mounted file system.
-    pub(crate) fn is_across(&self, relative: impl AsRef<OsStr>) -> Result<bool> {
+    pub(crate) fn crosses_mount(&self, relative: impl AsRef<OsStr>) -> Result<bool> {
         match self.open_within(relative.as_ref(), OFlags::PATH, 0, ON_THIS_MOUNT) {
             Err(Error::OtherFileSystem { .. }) => Ok(true),
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::PermissionDenied => Ok(true),
             Err(error) if is_unreachable(&error) => Ok(false),
-            found => found.map(|_| false),
+            result => result.map(|_| false),
         }
     }
 
@@ -171,7 +171,7 @@ impl Dir {
     ///
     /// # Errors
     /// [`Error::OtherFileSystem`] if `relative` or one of its parents is a mount point.
-    pub(crate) fn refuse_across(&self, relative: impl AsRef<OsStr>) -> Result<()> {
+    pub(crate) fn refuse_mount_crossing(&self, relative: impl AsRef<OsStr>) -> Result<()> {
         match self.open_within(relative.as_ref(), OFlags::PATH, 0, ON_THIS_MOUNT) {
             Err(error @ Error::OtherFileSystem { .. }) => Err(error),
             _ => Ok(()),
@@ -211,15 +211,17 @@ impl Dir {
         self.open_within(relative, flags, mode, BENEATH)
     }
 
-    fn open_within(&self, relative: &OsStr, flags: OFlags, mode: u32, within: ResolveFlags) -> Result<OwnedFd> {
+    fn open_within(&self, relative: &OsStr, flags: OFlags, mode: u32, resolve_flags: ResolveFlags) -> Result<OwnedFd> {
         let flags = flags | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let opened = rustix::fs::openat2(&self.fd, Path::new(relative), flags, Mode::from_raw_mode(mode), within);
+        let opened =
+            rustix::fs::openat2(&self.fd, Path::new(relative), flags, Mode::from_raw_mode(mode), resolve_flags);
         opened.map_err(|error| match error {
-            Errno::XDEV if within == ON_THIS_MOUNT => Error::OtherFileSystem { path: self.path.join(relative) },
+            Errno::XDEV if resolve_flags == ON_THIS_MOUNT => Error::OtherFileSystem { path: self.path.join(relative) },
             // Old seccomp profiles answer unknown calls with EPERM, which a file can also cause.
             Errno::NOSYS | Errno::PERM if !has_openat2() => {
-                let why = "openat2 is unavailable; use Linux 5.10 or later, and allow the call in the seccomp profile";
-                Error::io("open", self.path.join(relative), unsupported(why))
+                let reason =
+                    "openat2 is unavailable; use Linux 5.10 or later, and allow the call in the seccomp profile";
+                Error::io("open", self.path.join(relative), unsupported(reason))
             }
             error => Error::io("open", self.path.join(relative), error),
         })
@@ -237,11 +239,11 @@ impl Dir {
     /// Returns the inode of the entry `name`, if it exists. `name` must be a single path component.
     pub(crate) fn inode(&self, name: impl AsRef<OsStr>) -> Result<Option<Inode>> {
         let name = Path::new(name.as_ref());
-        let wanted = StatxFlags::INO | StatxFlags::BTIME;
-        match rustix::fs::statx(&self.fd, name, AtFlags::SYMLINK_NOFOLLOW, wanted) {
+        let mask = StatxFlags::INO | StatxFlags::BTIME;
+        match rustix::fs::statx(&self.fd, name, AtFlags::SYMLINK_NOFOLLOW, mask) {
             Ok(stat) => {
-                let born = (stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec);
-                Ok(Some(Inode { device: (stat.stx_dev_major, stat.stx_dev_minor), number: stat.stx_ino, born }))
+                let birth_time = (stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec);
+                Ok(Some(Inode { device: (stat.stx_dev_major, stat.stx_dev_minor), number: stat.stx_ino, birth_time }))
             }
             Err(Errno::NOENT) => Ok(None),
             Err(error) => Err(Error::io("stat", self.path.join(name), error)),
@@ -292,20 +294,25 @@ impl Dir {
         rename_with(&self.fd, from, &self.fd, to, RenameFlags::NOREPLACE).map_err(at("rename", self.path.join(from)))
     }
 
-    /// Exchanges `one` and `other` atomically.
-    pub(crate) fn exchange(&self, one: &str, other: &str) -> Result<()> {
+    /// Exchanges `first` and `second` atomically.
+    pub(crate) fn exchange(&self, first: &str, second: &str) -> Result<()> {
         #[cfg(test)]
         if let Some(errno) = failing::EXCHANGE.get() {
-            return Err(Error::io("exchange", self.path.join(other), errno));
+            return Err(Error::io("exchange", self.path.join(second), errno));
         }
-        rename_with(&self.fd, one, &self.fd, other, RenameFlags::EXCHANGE)
-            .map_err(at("exchange", self.path.join(other)))
+        rename_with(&self.fd, first, &self.fd, second, RenameFlags::EXCHANGE)
+            .map_err(at("exchange", self.path.join(second)))
     }
 
-    /// Exchanges `name` in this directory and `theirs` in `other` atomically.
-    pub(crate) fn exchange_with(&self, name: impl AsRef<OsStr>, other: &Self, theirs: impl AsRef<OsStr>) -> Result<()> {
-        let (name, theirs) = (Path::new(name.as_ref()), Path::new(theirs.as_ref()));
-        rename_with(&self.fd, name, &other.fd, theirs, RenameFlags::EXCHANGE)
+    /// Exchanges `name` in this directory and `other_name` in `other` atomically.
+    pub(crate) fn exchange_with(
+        &self,
+        name: impl AsRef<OsStr>,
+        other: &Self,
+        other_name: impl AsRef<OsStr>,
+    ) -> Result<()> {
+        let (name, other_name) = (Path::new(name.as_ref()), Path::new(other_name.as_ref()));
+        rename_with(&self.fd, name, &other.fd, other_name, RenameFlags::EXCHANGE)
             .map_err(at("exchange", self.path.join(name)))
     }
 
@@ -319,8 +326,8 @@ impl Dir {
         rustix::fs::fchmod(&self.fd, Mode::from_raw_mode(mode)).map_err(at("set the mode of", &self.path))
     }
 
-    pub(crate) fn give_to(&self, user: u32, group: u32) -> Result<()> {
-        give(&self.fd, user, group, &self.path)
+    pub(crate) fn set_owner(&self, user: u32, group: u32) -> Result<()> {
+        chown(&self.fd, user, group, &self.path)
     }
 
     pub(crate) fn own_stat(&self) -> Result<Stat> {
@@ -345,7 +352,7 @@ impl Dir {
     }
 
     /// Returns a descriptor of this directory, for a caller that syncs several files together.
-    pub(crate) fn to_be_synced(&self) -> Result<(OwnedFd, PathBuf)> {
+    pub(crate) fn sync_handle(&self) -> Result<(OwnedFd, PathBuf)> {
         #[cfg(test)]
         failing::sync(&self.path)?;
         Ok((self.fd()?, self.path.clone()))
@@ -353,16 +360,16 @@ impl Dir {
 
     /// Returns whether `syncfs` is known to be as safe as syncing each file, and faster. That holds only for ext4: FUSE
     /// does not pass `syncfs` to its server, and btrfs writes more.
-    pub(crate) fn is_quickly_synced(&self) -> Result<bool> {
-        let found = rustix::fs::fstatfs(&self.fd).map_err(at("stat the file system of", &self.path))?;
-        Ok(found.f_type == EXT4)
+    pub(crate) fn has_fast_syncfs(&self) -> Result<bool> {
+        let file_system = rustix::fs::fstatfs(&self.fd).map_err(at("stat the file system of", &self.path))?;
+        Ok(file_system.f_type == EXT4)
     }
 
     /// Returns this directory's device, if its file system is known to have unique inode numbers that survive a
     /// remount, and to advance ctime on every edit.
-    pub(crate) fn device_with_lasting_inodes(&self) -> Result<Option<u64>> {
-        let found = rustix::fs::fstatfs(&self.fd).map_err(at("stat the file system of", &self.path))?;
-        Ok(if [EXT4, XFS, BTRFS].contains(&found.f_type) { Some(self.own_stat()?.st_dev) } else { None })
+    pub(crate) fn device_with_stable_inodes(&self) -> Result<Option<u64>> {
+        let file_system = rustix::fs::fstatfs(&self.fd).map_err(at("stat the file system of", &self.path))?;
+        Ok(if [EXT4, XFS, BTRFS].contains(&file_system.f_type) { Some(self.own_stat()?.st_dev) } else { None })
     }
 
     /// Makes everything on this file system durable, including other processes' writes.
@@ -405,7 +412,7 @@ impl Dir {
             return Err(Error::illegal(self.path.join(name), "the directory is nested too deeply to remove"));
         }
 
-        if stat.st_mode & CHANGEABLE != CHANGEABLE && !self.is_across(name)? {
+        if stat.st_mode & OWNER_RWX != OWNER_RWX && !self.crosses_mount(name)? {
             // A directory that its owner may not list or change cannot be emptied by an ordinary user.
             let _ = rustix::fs::chmodat(&self.fd, Path::new(name), Mode::RWXU, AtFlags::empty());
         }
@@ -440,21 +447,21 @@ impl Dir {
 
     fn visit_below(
         &self,
-        above: &str,
+        parent_path: &str,
         depth: usize,
-        within: ResolveFlags,
+        resolve_flags: ResolveFlags,
         visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>,
     ) -> Result<()> {
         for name in self.names()? {
             let Some(stat) = self.stat(&name)? else { continue };
             let part = name.to_string_lossy();
-            let path = if above.is_empty() { part.into_owned() } else { format!("{above}/{part}") };
+            let path = if parent_path.is_empty() { part.into_owned() } else { format!("{parent_path}/{part}") };
             visit(&path, self, &name, &stat)?;
             if kind(&stat) != Kind::Directory || depth >= DEPTH_MAX || name.to_str().is_none() {
                 continue;
             }
-            match self.child_within(&name, within) {
-                Ok(child) => child.visit_below(&path, depth + 1, within, visit)?,
+            match self.child_within(&name, resolve_flags) {
+                Ok(child) => child.visit_below(&path, depth + 1, resolve_flags, visit)?,
                 Err(Error::OtherFileSystem { .. }) => {}
                 Err(error) if is_unreachable(&error) => {}
                 Err(error) => return Err(error),
@@ -472,19 +479,19 @@ impl Dir {
     #[cfg(test)]
     fn walk_below(
         &self,
-        above: &str,
+        parent_path: &str,
         depth: usize,
         visit: &mut impl FnMut(&str, &Self, &OsStr, &Stat) -> Result<()>,
     ) -> Result<()> {
         for name in self.names()? {
             let part = name.to_str().ok_or_else(|| Error::illegal(self.path.join(&name), "the name is not UTF-8"))?;
-            let path = if above.is_empty() { part.to_owned() } else { format!("{above}/{part}") };
+            let path = if parent_path.is_empty() { part.to_owned() } else { format!("{parent_path}/{part}") };
             let stat = self.stat(&name)?.ok_or_else(|| Error::Changed { path: self.path.join(&name) })?;
             visit(&path, self, &name, &stat)?;
             if kind(&stat) == Kind::Directory {
                 if depth >= DEPTH_MAX {
-                    let why = format!("the path is more than {DEPTH_MAX} directories deep");
-                    return Err(Error::illegal(self.path.join(&name), why));
+                    let reason = format!("the path is more than {DEPTH_MAX} directories deep");
+                    return Err(Error::illegal(self.path.join(&name), reason));
                 }
                 self.child(&name)?.walk_below(&path, depth + 1, visit)?;
             }
@@ -516,12 +523,12 @@ impl<'a> Parents<'a> {
     }
 
     /// Returns the parent directory of `path` and its last component.
-    pub(crate) fn of<'p>(&mut self, path: &'p str) -> Result<(&Dir, &'p str)> {
+    pub(crate) fn resolve<'p>(&mut self, path: &'p str) -> Result<(&Dir, &'p str)> {
         // This runs for every path before each switch, and `rsplit_once` would cost a sixth of the `stat` that follows.
         let Some(slash) = memchr::memrchr(b'/', path.as_bytes()) else { return Ok((self.root, path)) };
-        let (above, name) = (&path[..slash], &path[slash + 1..]);
-        if self.last.as_ref().is_none_or(|(last, _)| last != above) {
-            self.last = Some((above.to_owned(), self.root.child(above)?));
+        let (parent_path, name) = (&path[..slash], &path[slash + 1..]);
+        if self.last.as_ref().is_none_or(|(last, _)| last != parent_path) {
+            self.last = Some((parent_path.to_owned(), self.root.child(parent_path)?));
         }
         let (_, dir) = self.last.as_ref().expect("the parent was opened above");
         Ok((dir, name))
@@ -529,13 +536,13 @@ impl<'a> Parents<'a> {
 }
 
 /// Sets the owner and group of an open file or directory.
-pub(crate) fn give(file: impl AsFd, user: u32, group: u32, path: &Path) -> Result<()> {
+pub(crate) fn chown(file: impl AsFd, user: u32, group: u32, path: &Path) -> Result<()> {
     let (user, group) = (rustix::fs::Uid::from_raw(user), rustix::fs::Gid::from_raw(group));
     rustix::fs::fchown(file, Some(user), Some(group)).map_err(at("change the owner of", path))
 }
 
 /// Starts writeback of a file without waiting, to shorten the later sync.
-pub(crate) fn begin_to_sync(file: impl AsFd) {
+pub(crate) fn start_writeback(file: impl AsFd) {
     // `DontNeed` makes the kernel write dirty pages now, and pages under writeback stay cached. It is only a hint, so a
     // failure is harmless.
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
@@ -558,7 +565,7 @@ pub(crate) fn hash_file(file: &mut File, path: &Path) -> Result<Digest> {
 }
 
 /// Returns `length` bytes of `file` from `offset`, or fewer if it ends before.
-pub(crate) fn read_piece(file: &File, offset: u64, length: u32, path: &Path) -> Result<Vec<u8>> {
+pub(crate) fn read_range(file: &File, offset: u64, length: u32, path: &Path) -> Result<Vec<u8>> {
     let mut bytes = Vec::with_capacity(length as usize);
     while bytes.len() < length as usize {
         let from = offset + bytes.len() as u64;

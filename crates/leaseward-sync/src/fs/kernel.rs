@@ -33,17 +33,17 @@ pub(crate) fn handle_of(directory: &Path) -> io::Result<Vec<u8>> {
         bytes: [u8; libc::MAX_HANDLE_SZ as usize],
     }
     let path = CString::new(directory.as_os_str().as_bytes())?;
-    let mut room =
+    let mut buffer =
         HandleBuffer { length: libc::MAX_HANDLE_SZ as u32, kind: 0, bytes: [0; libc::MAX_HANDLE_SZ as usize] };
     let mut mount = 0;
     // SAFETY: `file_handle` is the head of `HandleBuffer`, which has as many bytes after it as `length` says.
-    let asked =
-        unsafe { libc::name_to_handle_at(libc::AT_FDCWD, path.as_ptr(), (&raw mut room).cast(), &raw mut mount, 0) };
-    if asked != 0 {
+    let status =
+        unsafe { libc::name_to_handle_at(libc::AT_FDCWD, path.as_ptr(), (&raw mut buffer).cast(), &raw mut mount, 0) };
+    if status != 0 {
         return Err(io::Error::last_os_error());
     }
-    let bytes = &room.bytes[..room.length as usize];
-    Ok([&room.length.to_ne_bytes(), &room.kind.to_ne_bytes(), bytes].concat())
+    let bytes = &buffer.bytes[..buffer.length as usize];
+    Ok([&buffer.length.to_ne_bytes(), &buffer.kind.to_ne_bytes(), bytes].concat())
 }
 
 /// Returns freed memory to the kernel. glibc otherwise keeps it in the allocating thread's arena, and the next apply on

@@ -24,53 +24,53 @@ struct Shared {
     waiting: Vec<(String, usize)>,
     /// The number of threads that are listing a directory and may add more.
     busy: usize,
-    found: Vec<ListedPath>,
+    entries: Vec<ListedPath>,
     /// The failure in the directory with the smallest path.
     failed: Option<(String, Error)>,
 }
 
 /// Returns whether to include a path.
-type IsPart<'a> = dyn Fn(&str) -> bool + Sync + 'a;
+type PathFilter<'a> = dyn Fn(&str) -> bool + Sync + 'a;
 
 struct Listing<'a> {
     root: &'a Dir,
-    is_part: &'a IsPart<'a>,
-    most: usize,
+    is_included: &'a PathFilter<'a>,
+    max_paths: usize,
     shared: Mutex<Shared>,
     changed: Condvar,
 }
 
-/// Returns the paths below `root` that `is_part` accepts, in ascending order, each with its metadata.
+/// Returns the paths below `root` that `is_included` accepts, in ascending order, each with its metadata.
 ///
 /// # Errors
 /// [`Error::IllegalTree`] for names that are not UTF-8 and trees that are too deep, [`Error::TooLarge`],
 /// [`Error::Changed`], [`Error::Io`].
-pub(crate) fn list(root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<ListedPath>> {
-    list_at_most(ENTRIES_MAX, root, is_part)
+pub(crate) fn list(root: &Dir, is_included: &PathFilter<'_>) -> Result<Vec<ListedPath>> {
+    list_at_most(ENTRIES_MAX, root, is_included)
 }
 
-fn list_at_most(most: usize, root: &Dir, is_part: &IsPart<'_>) -> Result<Vec<ListedPath>> {
+fn list_at_most(max_paths: usize, root: &Dir, is_included: &PathFilter<'_>) -> Result<Vec<ListedPath>> {
     let shared = Mutex::new(Shared { waiting: vec![(String::new(), 0)], ..Shared::default() });
-    let listing = Listing { root, is_part, most, shared, changed: Condvar::new() };
+    let listing = Listing { root, is_included, max_paths, shared, changed: Condvar::new() };
     std::thread::scope(|scope| {
         for _ in 1..*THREADS {
             scope.spawn(|| listing.work());
         }
         listing.work();
     });
-    let Shared { mut found, failed, .. } = listing.shared.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let Shared { mut entries, failed, .. } = listing.shared.into_inner().unwrap_or_else(PoisonError::into_inner);
 
     // Check the limit first: the thread that hits it abandons the queue, so `failed` would depend on timing.
-    if found.len() > most {
-        return Err(Error::TooLarge { what: "paths in a set", size: most as u64 + 1, limit: most as u64 });
+    if entries.len() > max_paths {
+        return Err(Error::TooLarge { what: "paths in a set", size: max_paths as u64 + 1, limit: max_paths as u64 });
     }
     if let Some((_, error)) = failed {
         return Err(error);
     }
     // Sort by whole path: `a-b` comes between `a` and `a/b`. Each directory is already sorted, which this sort
     // exploits.
-    found.sort_by(|(one, _), (other, _)| one.cmp(other));
-    Ok(found)
+    entries.sort_by(|(one, _), (other, _)| one.cmp(other));
+    Ok(entries)
 }
 
 impl Listing<'_> {
@@ -92,17 +92,17 @@ impl Listing<'_> {
             shared.busy += 1;
             drop(shared);
 
-            let (mut found, mut below) = (Vec::new(), Vec::new());
-            let done = look(self, &path, depth, &mut found, &mut below);
+            let (mut entries, mut subdirectories) = (Vec::new(), Vec::new());
+            let done = list_directory(self, &path, depth, &mut entries, &mut subdirectories);
 
             let mut shared = self.shared();
             shared.busy -= 1;
-            shared.found.append(&mut found);
-            let wakes = !below.is_empty() || shared.busy == 0;
+            shared.entries.append(&mut entries);
+            let wakes = !subdirectories.is_empty() || shared.busy == 0;
             match done {
-                _ if shared.found.len() > self.most => shared.waiting.clear(),
+                _ if shared.entries.len() > self.max_paths => shared.waiting.clear(),
                 // Continue even after a failure: a smaller path may also fail, or the limit may be exceeded.
-                Ok(()) => shared.waiting.append(&mut below),
+                Ok(()) => shared.waiting.append(&mut subdirectories),
                 Err(error) if shared.failed.as_ref().is_none_or(|(first, _)| path < *first) => {
                     shared.failed = Some((path, error));
                 }
@@ -117,31 +117,31 @@ impl Listing<'_> {
 }
 
 /// Lists one directory.
-fn look(
-    Listing { root, is_part, .. }: &Listing<'_>,
-    above: &str,
+fn list_directory(
+    Listing { root, is_included, .. }: &Listing<'_>,
+    parent_path: &str,
     depth: usize,
-    found: &mut Vec<ListedPath>,
-    below: &mut Vec<(String, usize)>,
+    entries: &mut Vec<ListedPath>,
+    subdirectories: &mut Vec<(String, usize)>,
 ) -> Result<()> {
-    let opened = if above.is_empty() { None } else { Some(root.child(above)?) };
+    let opened = if parent_path.is_empty() { None } else { Some(root.child(parent_path)?) };
     let dir = opened.as_ref().unwrap_or(root);
     for name in dir.names()? {
         let part = name.to_str().ok_or_else(|| Error::illegal(dir.path().join(&name), "the name is not UTF-8"))?;
-        let path = if above.is_empty() { part.to_owned() } else { [above, part].join("/") };
+        let path = if parent_path.is_empty() { part.to_owned() } else { [parent_path, part].join("/") };
         // An excluded directory is not entered: it may be unreadable, or change all the time.
-        if !is_part(&path) {
+        if !is_included(&path) {
             continue;
         }
         let stat = dir.stat(&name)?.ok_or_else(|| Error::Changed { path: dir.path().join(&name) })?;
         if kind(&stat) == Kind::Directory {
             if depth + 1 >= DEPTH_MAX {
-                let why = format!("the path is more than {DEPTH_MAX} directories deep");
-                return Err(Error::illegal(dir.path().join(&name), why));
+                let reason = format!("the path is more than {DEPTH_MAX} directories deep");
+                return Err(Error::illegal(dir.path().join(&name), reason));
             }
-            below.push((path.clone(), depth + 1));
+            subdirectories.push((path.clone(), depth + 1));
         }
-        found.push((path, Box::new(stat)));
+        entries.push((path, Box::new(stat)));
     }
     Ok(())
 }

@@ -119,7 +119,7 @@ fn size_limit_counts_only_included_paths_and_is_reported_first() {
 #[test]
 fn there_may_be_more_directories_than_a_process_can_have_open() {
     let name = "fs::listing::tests::there_may_be_more_directories_than_a_process_can_have_open";
-    if crate::few_files::are_allowed(40, name) {
+    if crate::fd_limit::is_limited_child(40, name) {
         let temp = tempfile::tempdir().unwrap();
         for i in 0..300 {
             fs::create_dir_all(temp.path().join(format!("{}/{i}", i % 60))).unwrap();

@@ -26,7 +26,7 @@ pub(crate) fn refuse_below(parent: &Dir, names: &[&str]) -> Result<()> {
         let Ok(relative) = point.strip_prefix(parent.path()) else { continue };
         let is_inside = names.iter().any(|name| relative.starts_with(name));
         // A mount that is hidden by another mount is unreachable, and does not count.
-        if is_inside && parent.is_across(relative)? {
+        if is_inside && parent.crosses_mount(relative)? {
             return Err(Error::OtherFileSystem { path: point });
         }
     }
@@ -70,18 +70,18 @@ pub(crate) mod testing {
     impl Mount {
         pub(crate) fn at(path: &Path) -> Option<Self> {
             std::fs::create_dir_all(path).unwrap();
-            Self::of(Path::new("test"), path, MsFlags::empty())
+            Self::create(Path::new("test"), path, MsFlags::empty())
         }
 
         /// Bind-mounts `path` onto itself, read-only.
         pub(crate) fn read_only(path: &Path) -> Option<Self> {
-            let bound = Self::of(path, path, MsFlags::MS_BIND)?;
+            let bound = Self::create(path, path, MsFlags::MS_BIND)?;
             let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
             mount(None::<&str>, path, None::<&str>, flags, None::<&str>).unwrap();
             Some(bound)
         }
 
-        fn of(source: &Path, path: &Path, flags: MsFlags) -> Option<Self> {
+        fn create(source: &Path, path: &Path, flags: MsFlags) -> Option<Self> {
             match mount(Some(source), path, Some("tmpfs"), flags, None::<&str>) {
                 Ok(()) => Some(Self(path.to_owned())),
                 Err(Errno::EPERM) => {

@@ -19,15 +19,15 @@ pub struct Owner {
 /// The owners of a set's files, by path. By default, files belong to the agent's user.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Owners {
-    all: Option<Owner>,
+    default: Option<Owner>,
     /// Overrides by path. The last match wins.
-    some: Vec<(Patterns, Owner)>,
+    overrides: Vec<(Patterns, Owner)>,
 }
 
 impl From<Option<Owner>> for Owners {
     /// Gives every path the same owner.
-    fn from(all: Option<Owner>) -> Self {
-        Self { all, some: Vec::new() }
+    fn from(default: Option<Owner>) -> Self {
+        Self { default, overrides: Vec::new() }
     }
 }
 
@@ -53,8 +53,8 @@ impl Owners {
         for (pattern, owner) in parse(text)? {
             let owner = find(owner)?;
             match pattern {
-                Some(pattern) => owners.some.push((pattern, owner)),
-                None => owners.all = Some(owner),
+                Some(pattern) => owners.overrides.push((pattern, owner)),
+                None => owners.default = Some(owner),
             }
         }
         Ok(owners)
@@ -62,15 +62,15 @@ impl Owners {
 
     /// Returns the ID of each user that the policy names.
     pub fn users(&self) -> impl Iterator<Item = u32> {
-        self.all.iter().chain(self.some.iter().map(|(_, owner)| owner)).map(|owner| owner.user)
+        self.default.iter().chain(self.overrides.iter().map(|(_, owner)| owner)).map(|owner| owner.user)
     }
 
     /// Returns the required owner of a path, or `None` if the policy sets none.
     #[must_use]
     pub fn of(&self, path: &str) -> Option<Owner> {
         // Patterns never match the set's root, because its owner can replace any entry.
-        let named = self.some.iter().rev().find(|(pattern, _)| !path.is_empty() && pattern.ignores(path));
-        named.map(|(_, owner)| *owner).or(self.all)
+        let matched = self.overrides.iter().rev().find(|(pattern, _)| !path.is_empty() && pattern.ignores(path));
+        matched.map(|(_, owner)| *owner).or(self.default)
     }
 }
 
@@ -108,16 +108,18 @@ pub(crate) fn policy_to_keep(paths: &[(&str, (u32, u32))], policy: Option<&str>)
     if paths.iter().all(|(path, ids)| owners.of(path).map_or((0, 0), |owner| (owner.user, owner.group)) == *ids) {
         return None;
     }
+
+    // A path needs a rule only if its owner differs from its parent's.
     let rule = |&(path, (user, group)): &(&str, (u32, u32))| {
         if path.is_empty() {
             return Some(name(user, group));
         }
-        let above = path.rsplit_once('/').map_or("", |(above, _)| above);
-        let above = paths.binary_search_by_key(&above, |(path, _)| *path).ok()?;
+        let parent = path.rsplit_once('/').map_or("", |(parent, _)| parent);
+        let parent = paths.binary_search_by_key(&parent, |(path, _)| *path).ok()?;
         // The result is pasted into a shell, and has no way to quote a comma.
         let plain =
             |byte: u8| if byte.is_ascii_alphanumeric() || b"/._-+".contains(&byte) { byte as char } else { '?' };
-        (paths[above].1 != (user, group))
+        (paths[parent].1 != (user, group))
             .then(|| format!("{}={}", path.bytes().map(plain).collect::<String>(), name(user, group)))
     };
     Some(paths.iter().filter_map(rule).collect::<Vec<_>>().join(", "))
@@ -125,32 +127,35 @@ pub(crate) fn policy_to_keep(paths: &[(&str, (u32, u32))], policy: Option<&str>)
 
 /// Formats IDs as `USER:GROUP`, by name where this machine has one.
 fn name(user: u32, group: u32) -> String {
-    let user = User::from_uid(user.into()).ok().flatten().map_or_else(|| user.to_string(), |found| found.name);
-    let group = Group::from_gid(group.into()).ok().flatten().map_or_else(|| group.to_string(), |found| found.name);
+    let user = User::from_uid(user.into()).ok().flatten().map_or_else(|| user.to_string(), |entry| entry.name);
+    let group = Group::from_gid(group.into()).ok().flatten().map_or_else(|| group.to_string(), |entry| entry.name);
     format!("{user}:{group}")
 }
 
 fn find(text: &str) -> Result<Owner> {
-    let refuse = |why: &str| Error::NoOwner { owner: text.to_owned(), why: why.to_owned() };
+    let refuse = |reason: &str| Error::NoOwner { owner: text.to_owned(), why: reason.to_owned() };
     let (user, group) = text.split_once(':').map_or((text, None), |(user, group)| (user, Some(group)));
     // A numeric ID is accepted even if the name service fails or does not know it.
-    let unknown = |asked: Option<nix::errno::Errno>, kind: &str| match asked {
+    let unknown = |errno: Option<nix::errno::Errno>, kind: &str| match errno {
         Some(error) => refuse(error.desc()),
         None => refuse(&format!("no such {kind} on this machine")),
     };
-    let found = User::from_name(user);
-    let (known, error) = (found.as_ref().ok().cloned().flatten(), found.err());
-    let number = match &known {
+
+    let lookup = User::from_name(user);
+    let (account, error) = (lookup.as_ref().ok().cloned().flatten(), lookup.err());
+    let number = match &account {
         Some(user) => user.uid.as_raw(),
         None => user.parse().map_err(|_| unknown(error, "user"))?,
     };
+
     let group = match group {
         Some(group) => match Group::from_name(group) {
             Ok(Some(group)) => group.gid.as_raw(),
             other => group.parse().map_err(|_| unknown(other.err(), "group"))?,
         },
-        None => known.map_or(number, |user| user.gid.as_raw()),
+        None => account.map_or(number, |user| user.gid.as_raw()),
     };
+
     if number == u32::MAX || group == u32::MAX {
         return Err(refuse("ID 4294967295 is reserved: chown treats it as no change"));
     }
@@ -161,7 +166,7 @@ fn find(text: &str) -> Result<Owner> {
 pub(crate) fn finish_directory(root: &Dir, path: &str, mode: u32, owner: Option<Owner>) -> Result<Dir> {
     let dir = root.child(path)?;
     if let Some(owner) = owner {
-        dir.give_to(owner.user, owner.group)?;
+        dir.set_owner(owner.user, owner.group)?;
     }
     super::access::set_mode(&dir, mode, dir.path())?;
     Ok(dir)
@@ -183,14 +188,17 @@ mod tests {
     #[test]
     fn patterns_override_the_default_owner() {
         let owners = Owners::find("1, keys/=2:3, keys/*.pub=4").unwrap();
-        let of = |path: &str| owners.of(path).map(|owner| (owner.user, owner.group));
-        assert_eq!(["a", "keys", "keys/deep/a", "keys/a.pub"].map(of), [(1, 1), (2, 3), (2, 3), (4, 4)].map(Some));
+        let owner_of = |path: &str| owners.of(path).map(|owner| (owner.user, owner.group));
+        assert_eq!(
+            ["a", "keys", "keys/deep/a", "keys/a.pub"].map(owner_of),
+            [(1, 1), (2, 3), (2, 3), (4, 4)].map(Some)
+        );
         assert_eq!(Owners::find("keys=1").unwrap().of("a"), None);
         assert_eq!(Owners::find("1, **=2").unwrap().of("").map(|owner| owner.user), Some(1), "the set's own directory");
         assert_ne!(owners, Owners::find("1, other=2:3, keys/*.pub=4").unwrap());
         assert!(Owners::check("nobody of that name, a=nor:that one").is_ok());
-        for wrong in ["1, 2", "", "1, keys=", "1, a[=2", "1,", "1, /a=2", "1, =2"] {
-            assert!(Owners::check(wrong).is_err(), "{wrong}");
+        for invalid in ["1, 2", "", "1, keys=", "1, a[=2", "1,", "1, /a=2", "1, =2"] {
+            assert!(Owners::check(invalid).is_err(), "{invalid}");
         }
     }
 }

@@ -38,7 +38,7 @@ pub(crate) fn fits(need: Space, at: &Dir, reserve: u64) -> Result<()> {
 }
 
 /// Returns whether other processes' unwritten data could make `syncfs` slow.
-pub(crate) fn others_write() -> bool {
+pub(crate) fn is_writeback_busy() -> bool {
     let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
     unwritten(&meminfo).is_none_or(|bytes| bytes > SYNC_ALL_BYTES_MAX)
 }
@@ -63,9 +63,9 @@ mod tests {
         assert_eq!(unwritten(text), Some(146 << 10));
         assert_eq!(unwritten("Dirty: 1 kB\n"), None);
         assert_eq!(unwritten(&format!("Dirty: {} kB\nWriteback: 1 kB\n", u64::MAX)), None);
-        let here = std::fs::read_to_string("/proc/meminfo").unwrap();
-        assert!(unwritten(&here).is_some(), "this kernel says it, too");
+        let meminfo = std::fs::read_to_string("/proc/meminfo").unwrap();
+        assert!(unwritten(&meminfo).is_some(), "the running kernel reports these fields");
         // The result depends on other processes.
-        let _ = others_write();
+        let _ = is_writeback_busy();
     }
 }

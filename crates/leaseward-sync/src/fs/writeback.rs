@@ -31,11 +31,12 @@ impl Writeback {
         }
         self.bytes = 0;
         self.wait();
+
         // Open the directory again instead of duplicating the descriptor. The kernel reports a write error once per
         // open file, and the final sync must see it too. A failure here only makes the final sync slower.
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
-        let own = rustix::fs::openat(root, ".", flags, Mode::empty()).ok();
-        let write = own.map(|own| move || rustix::fs::syncfs(own));
+        let reopened = rustix::fs::openat(root, ".", flags, Mode::empty()).ok();
+        let write = reopened.map(|reopened| move || rustix::fs::syncfs(reopened));
         self.running = write.and_then(|write| std::thread::Builder::new().name("writeback".into()).spawn(write).ok());
     }
 

@@ -49,20 +49,20 @@ pub(super) fn get(file: impl AsFd, name: &str, path: &Path) -> Result<Option<Vec
 /// Returns the `user.*` attributes of a file. Empty if the file system does not support them.
 pub(crate) fn read(file: &File, path: &Path) -> Result<Xattrs> {
     let list = list(file, path)?;
-    let mut found = Xattrs::new();
+    let mut xattrs = Xattrs::new();
     for name in list.split(|byte| *byte == 0).filter(|name| name.starts_with(USER.as_bytes())) {
         let name =
             std::str::from_utf8(name).map_err(|_| Error::illegal(path, "an extended attribute name is not UTF-8"))?;
         let mut value = Vec::with_capacity(XATTR_BYTES_MAX + 1);
         match fgetxattr(file, name, rustix::buffer::spare_capacity(&mut value)) {
-            Ok(_) => found.insert(name.to_owned(), value),
+            Ok(_) => xattrs.insert(name.to_owned(), value),
             // The attribute was removed after the listing.
             Err(Errno::NODATA) => continue,
-            Err(Errno::RANGE) => return Err(too_much(path)),
+            Err(Errno::RANGE) => return Err(limit_error(path)),
             Err(error) => return Err(at("read an attribute of", path)(error)),
         };
     }
-    Ok(found)
+    Ok(xattrs)
 }
 
 /// Gives a fresh file its attributes.
@@ -106,14 +106,15 @@ pub(crate) fn check(path: &str, xattrs: &Xattrs) -> Result<()> {
     }
     let bytes: usize = xattrs.iter().map(|(name, value)| name.len() + value.len()).sum();
     if xattrs.len() > XATTRS_MAX || bytes > XATTR_BYTES_MAX || xattrs.keys().any(|name| name.contains('\0')) {
-        return Err(too_much(Path::new(path)));
+        return Err(limit_error(Path::new(path)));
     }
     Ok(())
 }
 
-fn too_much(path: &Path) -> Error {
-    let why = format!("extended attributes are limited to {XATTRS_MAX} per file and {XATTR_BYTES_MAX} bytes in total");
-    Error::illegal(path, why)
+fn limit_error(path: &Path) -> Error {
+    let reason =
+        format!("extended attributes are limited to {XATTRS_MAX} per file and {XATTR_BYTES_MAX} bytes in total");
+    Error::illegal(path, reason)
 }
 
 #[cfg(test)]

@@ -40,11 +40,11 @@ pub struct Drift {
 }
 
 impl Drift {
-    pub(crate) fn of(path: &str, kind: DriftKind) -> Self {
+    pub(crate) fn new(path: &str, kind: DriftKind) -> Self {
         Self { path: path.to_owned(), kind, owner: None, at: None }
     }
 
-    pub(crate) fn found(path: &str, kind: DriftKind, stat: &Stat) -> Self {
+    pub(crate) fn with_stat(path: &str, kind: DriftKind, stat: &Stat) -> Self {
         let at = stat.st_ctime.saturating_mul(1000).saturating_add(stat.st_ctime_nsec as i64 / 1_000_000);
         Self { path: path.to_owned(), kind, owner: Some(stat.st_uid), at: u64::try_from(at).ok() }
     }
@@ -93,26 +93,26 @@ pub(crate) fn compare(
     owners: &Owners,
     mut stamps: Option<&mut [Stamp]>,
 ) -> Result<Vec<Drift>> {
-    let mut wanted: BTreeMap<&str, (usize, &ManifestNode)> =
+    let mut expected: BTreeMap<&str, (usize, &ManifestNode)> =
         manifest.entries.iter().enumerate().map(|(i, entry)| (entry.path.as_str(), (i, &entry.node))).collect();
     let mut drifts = Vec::new();
 
     // The root's owner can replace any entry, so it is compared too. The root's mode is not part of a version.
     let top = root.own_stat()?;
     if owners.of("").is_some_and(|owner| (owner.user, owner.group) != (top.st_uid, top.st_gid)) {
-        drifts.push(Drift::found("", DriftKind::Owner, &top));
+        drifts.push(Drift::with_stat("", DriftKind::Owner, &top));
     }
 
     root.visit_all(&mut |path, dir, name, stat| {
-        let known = wanted.remove(path);
+        let expected_entry = expected.remove(path);
         if ignore.ignores(path) {
             return Ok(());
         }
-        let kind = match known {
+        let kind = match expected_entry {
             None => Some(DriftKind::Extra),
             Some((i, node)) => {
-                let proven = stamps.as_deref_mut().map(|stamps| &mut stamps[i]);
-                match differs(node, (manifest.xattrs_of(path), owners.of(path)), (dir, name), stat, proven) {
+                let verified = stamps.as_deref_mut().map(|stamps| &mut stamps[i]);
+                match differs(node, (manifest.xattrs_of(path), owners.of(path)), (dir, name), stat, verified) {
                     // The path was removed or replaced during the scan.
                     Err(Error::Io { source, .. }) if source.kind() == ErrorKind::NotFound => Some(DriftKind::Missing),
                     // The file's permissions now shut out an unprivileged agent.
@@ -121,48 +121,48 @@ pub(crate) fn compare(
                     }
                     // The disk cannot read the file.
                     Err(error) if is_damage(&error) => Some(DriftKind::Content),
-                    found => found?,
+                    result => result?,
                 }
             }
         };
         if let Some(kind) = kind
             && drifts.len() < DRIFTS_MAX
         {
-            drifts.push(Drift::found(path, kind, stat));
+            drifts.push(Drift::with_stat(path, kind, stat));
         }
         Ok(())
     })?;
 
-    // The walk removed every path that it found from `wanted`, so the rest are missing.
-    let gone = wanted.keys().filter(|path| !ignore.ignores(path));
-    drifts.extend(gone.map(|path| Drift::of(path, DriftKind::Missing)));
+    // The walk removed every path that it found from `expected`, so the rest are missing.
+    let missing = expected.keys().filter(|path| !ignore.ignores(path));
+    drifts.extend(missing.map(|path| Drift::new(path, DriftKind::Missing)));
     drifts.sort_unstable();
     drifts.truncate(DRIFTS_MAX);
     Ok(drifts)
 }
 
-/// Returns how one directory entry differs from `node`. A file that matches its stamp in `proven` is not hashed.
+/// Returns how one directory entry differs from `node`. A file that matches its stamp in `verified` is not hashed.
 pub(crate) fn differs(
     node: &ManifestNode,
     (xattrs, owner): (Option<&Xattrs>, Option<Owner>),
     (dir, name): (&Dir, &OsStr),
     stat: &Stat,
-    proven: Option<&mut Stamp>,
+    verified: Option<&mut Stamp>,
 ) -> Result<Option<DriftKind>> {
     let (same, mode) = match node {
         ManifestNode::Directory { mode } => (kind(stat) == Kind::Directory, Some(*mode)),
         ManifestNode::Symlink { target } => (kind(stat) == Kind::Symlink && link_target(dir, name)? == *target, None),
         ManifestNode::File { mode, size, digest, .. } => {
-            let now = Stamp::of(stat);
-            let known = proven.as_ref().is_some_and(|stamp| **stamp == now) && kind(stat) == Kind::File;
-            let same = known
+            let now = Stamp::from_stat(stat);
+            let is_unchanged = verified.as_ref().is_some_and(|stamp| **stamp == now) && kind(stat) == Kind::File;
+            let same = is_unchanged
                 || (kind(stat) == Kind::File
                     && stat.st_size as u64 == *size
                     && hash_file(&mut dir.file(name)?, &dir.path().join(name))? == *digest);
             // Keep the stamp only once the file system's clock has passed it, so that no later edit can reproduce it.
-            if let Some(stamp) = proven
+            if let Some(stamp) = verified
                 && same
-                && !known
+                && !is_unchanged
                 && now.is_old_enough()
             {
                 *stamp = now;

@@ -15,12 +15,12 @@
 //! - Owner-only files, such as secrets, are never copied to another file.
 
 mod baseline;
+pub(crate) mod check_tree;
 mod interrupted;
 pub(crate) mod journal;
 mod plan;
-mod play;
+mod runner;
 mod undo;
-pub(crate) mod whole;
 
 use std::collections::{BTreeSet, HashSet};
 use std::path::{Path, PathBuf};
@@ -33,7 +33,7 @@ use self::journal::{
     Op, SwitchJournal, encode_paths, encode_version, journal, read_journal, read_paths, read_version, write_durably,
 };
 use self::plan::{StoredBytes, read_intact_chunk, refuse_mounts};
-use self::play::JournalRunner;
+use self::runner::JournalRunner;
 use self::undo::Undo;
 use crate::error::{Error, Result, at};
 use crate::format::frame;
@@ -41,8 +41,8 @@ use crate::format::manifest::{check_with, encode};
 use crate::format::tables::DigestMap;
 use crate::fs::binds::{self, Bind};
 use crate::fs::dir::{Dir, Parents, is_unreachable};
+use crate::fs::location::{TargetLocation, identity};
 use crate::fs::owner::{Owner, Owners};
-use crate::fs::place::{TargetLocation, identity};
 use crate::fs::space;
 use crate::install::tree::{Drift, DriftKind, Live, Lock, differs};
 use crate::limits::{DRIFTS_MAX, RESERVE_BYTES};
@@ -56,16 +56,16 @@ const JOURNAL: &str = "journal";
 pub(crate) const LIVE: &str = "live.files";
 const PREVIOUS: &str = "previous.files";
 /// The directory, in the state directory, for backups of drifted files that a version replaced or removed.
-const FOUND: &str = "found";
+const BACKUPS: &str = "found";
 /// The file that lists drifted paths which a version dropped but left in place.
-const LEFT: &str = "left";
+const LEFT_IN_PLACE: &str = "left";
 
 /// Applies versions of one set file by file. Its methods block on the disk. One process at a time: it holds a lock.
 #[derive(Debug)]
 pub struct InPlace {
     target: PathBuf,
     /// The [`identity`] of the target's parent when the set was opened.
-    above: Option<(u64, u64)>,
+    parent_id: Option<(u64, u64)>,
     state_dir: Dir,
     live: Option<(u64, Manifest)>,
     ready: Option<StagedFiles>,
@@ -75,7 +75,7 @@ pub struct InPlace {
     owners: Owners,
     reserve: u64,
     /// The chunks of replaced owner-only files. They stay in memory, because a secret is never copied to another file.
-    back: RollbackChunks,
+    rollback_chunks: RollbackChunks,
     /// Interrupted switches, oldest first. Files at their paths may have been installed by them.
     interrupted: Vec<SwitchJournal>,
     /// The paths of interrupted switches. Their directory entries may not be durable, and retrying a failed sync would
@@ -83,7 +83,7 @@ pub struct InPlace {
     unsynced_paths: BTreeSet<String>,
     /// Drifted paths that a version dropped, but that were left in place because they could not be backed up. A later
     /// version that has such a path may replace it.
-    left: BTreeSet<String>,
+    left_in_place: BTreeSet<String>,
     /// Whether the newest interrupted switch is still the journal, which the next open replays unless another version
     /// is staged first.
     is_journaled: bool,
@@ -101,8 +101,8 @@ struct StagedFiles {
     staged_metadata: Baseline,
     /// Drifted files that the switch replaces or removes.
     drifted: DriftedFiles,
-    /// Drifted paths that the switch leaves in place; see [`InPlace::left`].
-    left: BTreeSet<String>,
+    /// Drifted paths that the switch leaves in place; see [`InPlace::left_in_place`].
+    left_in_place: BTreeSet<String>,
 }
 
 /// Chunks held in memory for a rollback, and their total size.
@@ -146,7 +146,7 @@ impl InPlace {
         let state_dir = Dir::open(&dirs.state_dir)?;
 
         let mut this = Self {
-            above: target.parent().and_then(identity),
+            parent_id: target.parent().and_then(identity),
             target,
             state_dir,
             live: None,
@@ -155,25 +155,25 @@ impl InPlace {
             ignore: ignore.clone(),
             owners: Owners::default(),
             reserve: RESERVE_BYTES,
-            back: RollbackChunks::default(),
+            rollback_chunks: RollbackChunks::default(),
             interrupted: Vec::new(),
             unsynced_paths: BTreeSet::new(),
-            left: BTreeSet::new(),
+            left_in_place: BTreeSet::new(),
             is_journaled: false,
             _lock: lock,
         };
 
         // Load the recorded state before the replay, which uses it to tell managed files from unmanaged ones.
         this.live = read_version(&this.state_dir, LIVE);
-        this.left = read_paths(&this.state_dir, LEFT);
+        this.left_in_place = read_paths(&this.state_dir, LEFT_IN_PLACE);
         this.read_interrupted()?;
-        if let Some(begun) = read_journal(&this.state_dir, JOURNAL) {
-            let (target, version) = (this.target.display().to_string(), begun.version);
+        if let Some(switch) = read_journal(&this.state_dir, JOURNAL) {
+            let (target, version) = (this.target.display().to_string(), switch.version);
             tracing::info!(target, version, "resuming an interrupted switch");
-            if let Err(error) = this.resume(&begun) {
+            if let Err(error) = this.resume(&switch) {
                 tracing::warn!(target, version, %error,
                     "cannot resume the interrupted switch; no version is complete until the next apply");
-                this.mark_interrupted(begun);
+                this.mark_interrupted(switch);
             }
         }
 
@@ -206,8 +206,8 @@ impl InPlace {
     /// Returns the live version, or `None` after an incomplete switch.
     #[must_use]
     pub fn live(&self) -> Option<Live> {
-        let whole = self.live.as_ref().filter(|_| self.interrupted.is_empty());
-        whole.map(|(version, manifest)| Live { version: *version, manifest: digest_of(&encode(manifest)) })
+        let complete = self.live.as_ref().filter(|_| self.interrupted.is_empty());
+        complete.map(|(version, manifest)| Live { version: *version, manifest: digest_of(&encode(manifest)) })
     }
 
     /// Returns the manifest of the last completely installed version, even after an incomplete switch.
@@ -235,9 +235,10 @@ impl InPlace {
     /// [`Error::Io`].
     pub fn live_tree(&self) -> Result<Option<crate::Scanned>> {
         match &self.live {
-            Some((_, manifest)) => {
-                Ok(Some(crate::Scanned::of(Arc::new(crate::EncodedManifest::new(manifest.clone())), self.root()?)))
-            }
+            Some((_, manifest)) => Ok(Some(crate::Scanned::from_manifest(
+                Arc::new(crate::EncodedManifest::new(manifest.clone())),
+                self.root()?,
+            ))),
             None => Ok(None),
         }
     }
@@ -246,17 +247,20 @@ impl InPlace {
     #[must_use]
     pub fn directories(&self) -> Vec<PathBuf> {
         let Some((_, manifest)) = &self.live else { return Vec::new() };
-        let above = |entry: &ManifestEntry| entry.path.rsplit_once('/').map(|(above, _)| above.to_owned());
-        let all: BTreeSet<_> = manifest.entries.iter().map(above).collect();
-        all.into_iter().map(|above| above.map_or(self.target.clone(), |above| self.target.join(above))).collect()
+        let parent_of = |entry: &ManifestEntry| entry.path.rsplit_once('/').map(|(parent, _)| parent.to_owned());
+        let parents: BTreeSet<_> = manifest.entries.iter().map(parent_of).collect();
+        parents
+            .into_iter()
+            .map(|parent| parent.map_or(self.target.clone(), |parent| self.target.join(parent)))
+            .collect()
     }
 
     /// Returns the live version's paths and their parent directories, except ignored paths.
     pub(crate) fn paths(&self) -> HashSet<String> {
         let entries = self.live.iter().flat_map(|(_, manifest)| &manifest.entries);
-        let whole = entries.map(|entry| entry.path.as_str()).filter(|path| !self.ignore.ignores(path));
+        let managed = entries.map(|entry| entry.path.as_str()).filter(|path| !self.ignore.ignores(path));
         let ends = |path: &str| path.match_indices('/').map(|(end, _)| end).chain([path.len()]).collect::<Vec<_>>();
-        whole.flat_map(|path| ends(path).into_iter().map(|end| path[..end].to_owned())).collect()
+        managed.flat_map(|path| ends(path).into_iter().map(|end| path[..end].to_owned())).collect()
     }
 
     /// Discards the staged version.
@@ -279,11 +283,11 @@ impl InPlace {
     /// Returns whether `target`, the path that the set was opened with, still resolves to the set's directory. This
     /// layout keeps no directory open, so it uses whichever one is at the resolved path.
     pub(crate) fn locate_target(&self, target: &Path) -> TargetLocation {
-        let is_gone = matches!(self.target.try_exists(), Ok(false));
-        if !is_gone && identity(target) == identity(&self.target) {
-            return TargetLocation::Here;
+        let is_missing = matches!(self.target.try_exists(), Ok(false));
+        if !is_missing && identity(target) == identity(&self.target) {
+            return TargetLocation::Unchanged;
         }
-        let is_removed = is_gone && self.target.parent().and_then(identity) == self.above;
+        let is_removed = is_missing && self.target.parent().and_then(identity) == self.parent_id;
         if is_removed || self.live.is_none() { TargetLocation::Reopenable } else { TargetLocation::Displaced }
     }
 
@@ -300,7 +304,7 @@ impl InPlace {
                 continue;
             }
             if let Some(kind) = difference(&root, entry, manifest, self.owners.of(&entry.path))? {
-                let mut drift = Drift::of(&entry.path, kind);
+                let mut drift = Drift::new(&entry.path, kind);
                 if let Ok(stat) = std::fs::symlink_metadata(self.target.join(&entry.path))
                     && kind != DriftKind::Missing
                 {
@@ -344,14 +348,18 @@ impl InPlace {
     /// Like [`InPlace::needs`], plus the space for the rollback data in `cache`. If the uncompressed data would not
     /// fit, it is compressed to find its real size.
     pub(crate) fn needs_with_rollback(&self, manifest: &Manifest, cache: &BlobStore) -> Result<crate::Needs> {
-        let (mut needs, root) = (self.needs(manifest)?, self.root()?);
-        let own = needs.space;
+        let mut needs = self.needs(manifest)?;
+        let root = self.root()?;
+        let stage_space = needs.space;
         let fits = |stored: &StoredBytes<'_>| {
-            let back = self.rollback_space(manifest, cache, stored);
+            let rollback_space = self.rollback_space(manifest, cache, stored);
             if !root.is_on_device_of(cache.root())? {
-                return space::fits(back, cache.root(), self.reserve).map(|()| own);
+                return space::fits(rollback_space, cache.root(), self.reserve).map(|()| stage_space);
             }
-            let both = Space { bytes: own.bytes + back.bytes, inodes: own.inodes + back.inodes };
+            let both = Space {
+                bytes: stage_space.bytes + rollback_space.bytes,
+                inodes: stage_space.inodes + rollback_space.inodes,
+            };
             space::fits(both, &root, self.reserve).map(|()| both)
         };
         let packed = |path: &str, offset, chunk| {
@@ -387,7 +395,7 @@ impl InPlace {
         let stage = root.mkdir(STAGE)?;
 
         // If this is a rollback, the previous version's owner-only files come from these chunks.
-        let held = std::mem::take(&mut self.back);
+        let held = std::mem::take(&mut self.rollback_chunks);
         let mut source = |digest| held.chunks.get(&digest).cloned().map_or_else(|| source(digest), Ok);
         let staged = self.stage_into(&root, &stage, version, manifest, &mut source, cache);
         match staged {
@@ -395,13 +403,13 @@ impl InPlace {
                 self.ready = Some(ready);
                 if !self.interrupted.is_empty() {
                     // Files that the failed switch replaced now exist only in these chunks.
-                    self.back.bytes += held.bytes;
-                    self.back.chunks.extend(held.chunks);
+                    self.rollback_chunks.bytes += held.bytes;
+                    self.rollback_chunks.chunks.extend(held.chunks);
                 }
             }
             Err(error) => {
                 // A second attempt at the rollback needs them again, and they may exist nowhere else.
-                self.back = held;
+                self.rollback_chunks = held;
                 self.clear_stage()?;
                 return Err(error);
             }
@@ -423,7 +431,8 @@ impl InPlace {
     /// staged, or if a file of the set was modified since staging; [`Error::OtherFileSystem`] if a path is mounted
     /// over. The next [`InPlace::stage`] then checks every file.
     pub fn switch(&mut self) -> Result<Applied> {
-        let Some(StagedFiles { version, manifest, ops, done, staged_metadata, drifted, left }) = self.ready.take()
+        let Some(StagedFiles { version, manifest, ops, done, staged_metadata, drifted, left_in_place }) =
+            self.ready.take()
         else {
             return Err(Error::Changed { path: self.target.clone() });
         };
@@ -431,91 +440,91 @@ impl InPlace {
 
         // Back up drifted files before any is replaced. Backups from an interrupted switch are kept, because they are
         // the only copies.
-        let looked = back_up(&root, &drifted, &self.state_dir, FOUND, !self.interrupted.is_empty())
-            .and_then(|()| self.leave(left))
+        let prepared = back_up(&root, &drifted, &self.state_dir, BACKUPS, !self.interrupted.is_empty())
+            .and_then(|()| self.record_left_in_place(left_in_place))
             // Check after the backup, so that a file edited during the copy makes the version be staged again.
             .and_then(|()| refuse_mounts(&root, &ops))
             .and_then(|()| staged_metadata.check(&root))
             // This comes after the check, because its hard links change ctime.
             .and_then(|()| Undo::prepare(root, &ops));
-        let undo = looked.or_else(|error| self.clear_stage().and(Err(error)))?;
+        let undo = prepared.or_else(|error| self.clear_stage().and(Err(error)))?;
 
         // The journal must be durable before the first file is replaced, so that a crash leads to the new version.
-        let begun = SwitchJournal { version, manifest, ops };
-        if let Err(error) = write_durably(&self.state_dir, JOURNAL, &journal(&begun)) {
+        let switch = SwitchJournal { version, manifest, ops };
+        if let Err(error) = write_durably(&self.state_dir, JOURNAL, &journal(&switch)) {
             // The rename may have succeeded before the failure, and then the next open replays the journal.
-            if !self.state_dir.stat(JOURNAL).is_ok_and(|found| found.is_none()) {
-                self.mark_interrupted(begun);
+            if !self.state_dir.stat(JOURNAL).is_ok_and(|stat| stat.is_none()) {
+                self.mark_interrupted(switch);
             }
             return Err(error);
         }
 
         // Readers may see a mix of versions until the steps are complete or undone.
-        let Err(error) = self.play(&begun) else { return Ok(done) };
+        let Err(error) = self.run_journal(&switch) else { return Ok(done) };
 
-        let is_undone = self.undo(&undo, &begun).inspect_err(|error| {
+        let is_undone = self.undo(&undo, &switch).inspect_err(|error| {
             tracing::error!(target = %self.target.display(), %error,
                 "cannot undo the failed switch; the files are mixed until a version can be installed");
         });
         if is_undone.unwrap_or(false) {
             self.clear_stage()?;
         } else {
-            self.mark_interrupted(begun);
+            self.mark_interrupted(switch);
         }
         Err(error)
     }
 
     /// Restores the old version after a failed switch. Returns `false` if the old version was incomplete, or the new
     /// one is already recorded.
-    fn undo(&mut self, undo: &Undo, begun: &SwitchJournal) -> Result<bool> {
+    fn undo(&mut self, undo: &Undo, switch: &SwitchJournal) -> Result<bool> {
         let is_recorded = read_version(&self.state_dir, LIVE) != self.live || self.state_dir.stat(JOURNAL)?.is_none();
         if is_recorded || !self.interrupted.is_empty() {
             return Ok(false);
         }
-        undo.run(&begun.ops)?;
+        undo.run(&switch.ops)?;
         self.clear_interrupted().map(|()| true)
     }
 
     /// Durably records the drifted paths that a version leaves in place.
-    fn leave(&mut self, left: BTreeSet<String>) -> Result<()> {
-        if left.is_subset(&self.left) {
+    fn record_left_in_place(&mut self, left_in_place: BTreeSet<String>) -> Result<()> {
+        if left_in_place.is_subset(&self.left_in_place) {
             return Ok(());
         }
-        self.left.extend(left);
-        write_durably(&self.state_dir, LEFT, &encode_paths(&self.left))
+        self.left_in_place.extend(left_in_place);
+        write_durably(&self.state_dir, LEFT_IN_PLACE, &encode_paths(&self.left_in_place))
     }
 
     /// Replays a journal after a crash. The files may have changed since, so this first verifies the staged files and
     /// backs up new drift.
-    fn resume(&mut self, begun: &SwitchJournal) -> Result<()> {
+    fn resume(&mut self, switch: &SwitchJournal) -> Result<()> {
         let root = self.root()?;
-        JournalRunner::new(&root, &begun.manifest, None, &self.owners).verify_staged(&begun.ops)?;
-        back_up(&root, &self.drifted_since(&root, begun)?, &self.state_dir, FOUND, true)?;
-        self.play(begun)
+        JournalRunner::new(&root, &switch.manifest, None, &self.owners).verify_staged(&switch.ops)?;
+        back_up(&root, &self.drifted_since(&root, switch)?, &self.state_dir, BACKUPS, true)?;
+        self.run_journal(switch)
     }
 
     /// Runs every step, records the version as live, and deletes the journal.
-    fn play(&mut self, begun: &SwitchJournal) -> Result<()> {
+    fn run_journal(&mut self, switch: &SwitchJournal) -> Result<()> {
         let root = self.root()?;
         let before = self.live.as_ref().map(|(_, manifest)| manifest);
-        JournalRunner::new(&root, &begun.manifest, before, &self.owners).run(&begun.ops)?;
+        JournalRunner::new(&root, &switch.manifest, before, &self.owners).run(&switch.ops)?;
 
         // The files are durable, so the version can be recorded. `PREVIOUS` goes first, because overwriting `LIVE`
         // loses the old manifest. The journal goes last, so that a crash in between replays it.
         if let Some((before, tree)) = &self.live
-            && *before != begun.version
+            && *before != switch.version
         {
             write_durably(&self.state_dir, PREVIOUS, &encode_version(*before, tree))?;
         }
-        write_durably(&self.state_dir, LIVE, &encode_version(begun.version, &begun.manifest))?;
+        write_durably(&self.state_dir, LIVE, &encode_version(switch.version, &switch.manifest))?;
         self.clear_interrupted()?;
-        self.live = Some((begun.version, begun.manifest.clone()));
+        self.live = Some((switch.version, switch.manifest.clone()));
 
         // The version is live. The rest is cleanup, and cannot fail the switch.
-        let left = self.left.len();
-        self.left.retain(|path| begun.manifest.entry(path).is_none());
-        if self.left.len() < left
-            && let Err(error) = write_durably(&self.state_dir, LEFT, &encode_paths(&self.left))
+        let count_before = self.left_in_place.len();
+        self.left_in_place.retain(|path| switch.manifest.entry(path).is_none());
+        if self.left_in_place.len() < count_before
+            && let Err(error) = write_durably(&self.state_dir, LEFT_IN_PLACE, &encode_paths(&self.left_in_place))
         {
             tracing::warn!(target = %self.target.display(), %error,
                 "cannot update the record of drifted files left in place");
@@ -528,7 +537,7 @@ impl InPlace {
 
     /// Drops the rollback data held in memory, once the live version is final.
     pub fn finish(&mut self) {
-        self.back = RollbackChunks::default();
+        self.rollback_chunks = RollbackChunks::default();
     }
 
     fn root(&self) -> Result<Dir> {
@@ -543,21 +552,21 @@ fn difference(
     manifest: &Manifest,
     owner: Option<Owner>,
 ) -> Result<Option<DriftKind>> {
-    let looks = (manifest.xattrs_of(&entry.path), owner);
+    let attributes = (manifest.xattrs_of(&entry.path), owner);
     let mut parents = Parents::new(root);
-    let (dir, name) = match parents.of(&entry.path) {
+    let (dir, name) = match parents.resolve(&entry.path) {
         // A parent directory is missing, inaccessible or no longer a directory.
         Err(error) if is_unreachable(&error) => return Ok(Some(DriftKind::Missing)),
-        found => found?,
+        result => result?,
     };
     match dir.stat(name)? {
         None => Ok(Some(DriftKind::Missing)),
-        Some(stat) => match differs(&entry.node, looks, (dir, name.as_ref()), &stat, None) {
+        Some(stat) => match differs(&entry.node, attributes, (dir, name.as_ref()), &stat, None) {
             // The file's permissions now shut out an unprivileged agent.
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::PermissionDenied => {
                 Ok(Some(DriftKind::Mode))
             }
-            found => found,
+            result => result,
         },
     }
 }
@@ -566,8 +575,8 @@ fn difference(
 #[path = "files/full_tests.rs"]
 mod full_tests;
 #[cfg(test)]
-#[path = "files/halfway_tests.rs"]
-mod halfway_tests;
+#[path = "files/interrupted_tests.rs"]
+mod interrupted_tests;
 #[cfg(test)]
 #[path = "files_tests.rs"]
 mod tests;

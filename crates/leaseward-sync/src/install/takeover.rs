@@ -1,6 +1,6 @@
 //! Lets an operator approve the replacement of unmanaged files, through three files beside the target.
 //!
-//! The operator creates a *request*. The member answers with a *plan*, because only it has the rendered and decrypted
+//! The operator creates a *request*. The member responds with a *plan*, because only it has the rendered and decrypted
 //! version. The operator copies the files, then renames the plan to an *approval*.
 //!
 //! Invariants:
@@ -39,9 +39,11 @@ pub(crate) type Rules<'a> = (&'a Patterns, &'a Owners);
 pub struct TakeoverPlan(String);
 
 impl TakeoverPlan {
-    fn of(root: &Dir, manifest: &Manifest, (ignore, owners): Rules<'_>, layout: Layout) -> Result<Self> {
+    fn compute(root: &Dir, manifest: &Manifest, (ignore, owners): Rules<'_>, layout: Layout) -> Result<Self> {
         let entries = || manifest.entries.iter().filter(|entry| !ignore.ignores(&entry.path));
-        let mut found: BTreeMap<_, _> =
+
+        // Every path counts as missing until the walk visits it.
+        let mut differences: BTreeMap<_, _> =
             entries().map(|entry| (entry.path.clone(), (DriftKind::Missing, String::new()))).collect();
         let mut visit = |path: &str, dir: &Dir, name: &OsStr, stat: &Stat| -> Result<()> {
             let difference = match manifest.entry(path) {
@@ -51,26 +53,31 @@ impl TakeoverPlan {
                 }
                 None => Some(DriftKind::Extra),
             };
-            found.remove(path);
-            found.extend(difference.map(|difference| (path.to_owned(), (difference, stamp(stat)))));
+            differences.remove(path);
+            differences.extend(difference.map(|difference| (path.to_owned(), (difference, stamp(stat)))));
             Ok(())
         };
+
+        // The tree layout replaces the whole directory. The files layout touches only the version's paths.
         if layout == Layout::Tree {
             root.visit_all(&mut visit)?;
         } else {
             for entry in entries() {
                 let mut parents = Parents::new(root);
-                let (dir, name) = match parents.of(&entry.path) {
+                let (dir, name) = match parents.resolve(&entry.path) {
                     Err(error) if is_unreachable(&error) => continue,
-                    place => place?,
+                    resolved => resolved?,
                 };
                 if let Some(stat) = dir.stat(name)? {
                     visit(&entry.path, dir, name.as_ref(), &stat)?;
                 }
             }
         }
+
         let mut records = vec![digest_of(&encode(manifest)).to_string()];
-        records.extend(found.iter().map(|(path, (what, stamp))| format!("{}\t{stamp}\t{path}", what.word())));
+        records.extend(
+            differences.iter().map(|(path, (drift_kind, stamp))| format!("{}\t{stamp}\t{path}", drift_kind.word())),
+        );
         Ok(Self(records.join("\0")))
     }
 
@@ -83,7 +90,7 @@ impl TakeoverPlan {
 
     /// Returns the [`DriftKind::word`] and the path of each difference, by ascending path.
     pub fn differences(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.records().map(|(what, _, path)| (what, path))
+        self.records().map(|(drift_kind, _, path)| (drift_kind, path))
     }
 }
 
@@ -119,7 +126,7 @@ impl Takeover {
         format!(".{}.leaseward-takeover-{step}", self.name)
     }
 
-    /// Asks the member for a plan at its next attempt, and withdraws any earlier approval.
+    /// Requests a plan from the member at its next attempt, and withdraws any earlier approval.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`].
@@ -128,7 +135,7 @@ impl Takeover {
         self.parent.create(&self.file(REQUEST)).map(drop)
     }
 
-    /// Returns the member's plan, once it has answered.
+    /// Returns the member's plan, once it has responded.
     ///
     /// # Errors
     /// [`Error::Io`].
@@ -158,19 +165,20 @@ impl Takeover {
 
     /// Returns a plan and the user who owns its file.
     fn read(&self, step: &str) -> Result<(TakeoverPlan, u32)> {
-        let (mut file, mut text) = (self.parent.file(self.file(step))?, String::new());
+        let mut file = self.parent.file(self.file(step))?;
+        let mut text = String::new();
         let metadata = file.read_to_string(&mut text).and_then(|_| file.metadata());
         Ok((TakeoverPlan(text), metadata.map_err(at("read", self.parent.path().join(self.file(step))))?.uid()))
     }
 }
 
 /// Writes the plan if an operator has requested one.
-pub(crate) fn answer(target: &Path, manifest: &Manifest, rules: Rules<'_>, layout: Layout) -> Result<()> {
+pub(crate) fn write_requested_plan(target: &Path, manifest: &Manifest, rules: Rules<'_>, layout: Layout) -> Result<()> {
     let Ok(takeover) = Takeover::of(target) else { return Ok(()) };
     if takeover.parent.stat(takeover.file(REQUEST))?.is_none() {
         return Ok(());
     }
-    let plan = TakeoverPlan::of(&takeover.parent.child(&takeover.name)?, manifest, rules, layout)?;
+    let plan = TakeoverPlan::compute(&takeover.parent.child(&takeover.name)?, manifest, rules, layout)?;
     takeover.parent.unlink(takeover.file(REQUEST))?;
     takeover.parent.write_durably(&takeover.file(PLAN), &[plan.0.as_bytes()])
 }
@@ -183,12 +191,13 @@ fn approval(root: &Dir) -> Option<TakeoverPlan> {
 /// Returns whether an operator approved replacing `root`, as it is now, with `manifest`.
 pub(crate) fn allows_tree(root: &Dir, manifest: &Manifest, rules: Rules<'_>) -> Result<bool> {
     let Some(approved) = approval(root) else { return Ok(false) };
-    Ok(approved == TakeoverPlan::of(root, manifest, rules, Layout::Tree)?)
+    Ok(approved == TakeoverPlan::compute(root, manifest, rules, Layout::Tree)?)
 }
 
 /// Returns whether an operator approved replacing the file or link at `path`, as it is now.
 pub(crate) fn allows_file(root: &Dir, path: &str) -> bool {
     let Some(approved) = approval(root) else { return false };
-    let Ok(Some(stat)) = Parents::new(root).of(path).and_then(|(dir, name)| dir.stat(name)) else { return false };
-    kind(&stat) != Kind::Directory && approved.records().any(|(_, was, at)| at == path && was == stamp(&stat))
+    let Ok(Some(stat)) = Parents::new(root).resolve(path).and_then(|(dir, name)| dir.stat(name)) else { return false };
+    kind(&stat) != Kind::Directory
+        && approved.records().any(|(_, approved_stamp, at)| at == path && approved_stamp == stamp(&stat))
 }

@@ -13,9 +13,9 @@
 //! The rest is deferred: writing `Idle`, removing the older tree, recording stamps and prelinking the next tree. The
 //! caller chooses the version and runs hooks. [`crate::InPlace`] implements the files layout.
 
-mod bound;
+mod bind_mounts;
 mod build;
-mod checked;
+mod check_hook;
 #[cfg(feature = "simulation")]
 pub mod decision;
 mod hand_over;
@@ -50,9 +50,9 @@ use super::drift;
 use crate::error::{Error, Result, Space, at};
 use crate::format::manifest::{check_with, encode};
 use crate::fs::access::LocalAccess;
-use crate::fs::dir::{CHANGEABLE, Dir, Kind};
+use crate::fs::dir::{Dir, Kind, OWNER_RWX};
+use crate::fs::location::{TargetLocation, identity};
 use crate::fs::owner::Owners;
-use crate::fs::place::{TargetLocation, identity};
 use crate::fs::writeback::Writeback;
 use crate::limits::{AHEAD_FILES_MIN, RESERVE_BYTES};
 use crate::patterns::Patterns;
@@ -61,7 +61,7 @@ use crate::{BlobStore, EncodedManifest, Scanned, digest_of};
 
 pub use self::build::Applied;
 pub(crate) use self::build::{ChunkBytes, Source};
-pub(crate) use self::checked::copy_ignored;
+pub(crate) use self::check_hook::copy_ignored;
 pub(crate) use self::hand_over::refuse_unmanaged_files;
 pub(crate) use self::lock::Lock;
 pub(crate) use self::preserve::has_published_content;
@@ -120,7 +120,7 @@ pub struct Applier {
     /// The minimum number of files for which prelinking pays off.
     prelink_min_files: usize,
     /// The cached record of the live tree, including stamps that were refreshed since it was written.
-    known: Mutex<Option<(TreeId, Arc<Record>)>>,
+    cached_record: Mutex<Option<(TreeId, Arc<Record>)>>,
     /// The most recent plan, kept so that staging need not repeat the work of [`Applier::plan_for`].
     planned: Option<CachedPlan>,
     /// The stamps of the live tree from just before its switch. `Some` until [`Applier::finish`] takes them.
@@ -128,7 +128,7 @@ pub struct Applier {
     /// The ignored paths that the last switch preserved. The previous tree still has links to the files.
     preserved: Option<preserve::PreservedPaths>,
     /// The ignored path that blocked the last switch, because it could not be preserved.
-    stuck: Option<preserve::UnmovablePath>,
+    unmovable: Option<preserve::UnmovablePath>,
     steps: Steps,
     _lock: Lock,
 }
@@ -143,7 +143,7 @@ struct StagedTree {
     exists: bool,
     done: Applied,
     /// Indexes of the placeholder entries that were moved out for the check hook, because programs have replaced them.
-    aside: Vec<usize>,
+    moved_placeholders: Vec<usize>,
 }
 
 /// The names in the parent directory.
@@ -152,7 +152,7 @@ struct Names {
     live: String,
     next: String,
     previous: String,
-    gone: String,
+    trash: String,
     /// An old tree that a rollback found bind-mounted.
     held: String,
     /// The directory of older trees that hold the working directory of a process.
@@ -166,20 +166,20 @@ impl Names {
         if live.starts_with('.') && live.contains(".leaseward-") {
             return Err(Error::illegal(target, "the name is reserved for Leaseward's working directories"));
         }
-        let ours = |suffix| format!(".{live}.leaseward-{suffix}");
+        let sibling = |suffix| format!(".{live}.leaseward-{suffix}");
         Ok(Self {
             live: live.to_owned(),
-            next: ours("next"),
-            previous: ours("prev"),
-            gone: ours("gone"),
-            held: ours("held"),
-            in_use: ours("in-use"),
+            next: sibling("next"),
+            previous: sibling("prev"),
+            trash: sibling("gone"),
+            held: sibling("held"),
+            in_use: sibling("in-use"),
         })
     }
 }
 
-fn above(target: &Path) -> &Path {
-    target.parent().filter(|above| !above.as_os_str().is_empty()).unwrap_or(Path::new("."))
+fn parent_of(target: &Path) -> &Path {
+    target.parent().filter(|parent_path| !parent_path.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 impl Applier {
@@ -201,12 +201,15 @@ impl Applier {
     fn open_with(dirs: &SetDirs, ignore: Patterns, steps: Steps) -> Result<Self> {
         let names = Names::new(&dirs.target)?;
         // The configured path may contain symbolic links. Resolve them once; nothing below the parent follows a link.
-        let above = above(&dirs.target).canonicalize().map_err(at("resolve", &dirs.target))?;
-        let parent = Dir::open(&above)?;
+        let parent_path = parent_of(&dirs.target).canonicalize().map_err(at("resolve", &dirs.target))?;
+        let parent = Dir::open(&parent_path)?;
+
+        // Lock before reading the state file, which another process could be writing.
         std::fs::create_dir_all(&dirs.state_dir).map_err(at("create directory", &dirs.state_dir))?;
         let state_dir = Dir::open(&dirs.state_dir)?;
         let lock = Lock::take(&dirs.state_dir.join("lock"))?;
         let slots = Slots::open(&state_dir)?;
+
         let mut applier = Self {
             parent,
             state_dir,
@@ -221,14 +224,15 @@ impl Applier {
             are_old_trees_free: AtomicBool::new(false),
             prelinked: None,
             prelink_min_files: AHEAD_FILES_MIN,
-            known: Mutex::default(),
+            cached_record: Mutex::default(),
             planned: None,
             unfinished: None,
             preserved: None,
-            stuck: None,
+            unmovable: None,
             steps,
             _lock: lock,
         };
+
         applier.recover()?;
         Ok(applier)
     }
@@ -255,8 +259,8 @@ impl Applier {
     }
 
     /// Sets whether the following stages and switches are a rollback after a failed reload.
-    pub(crate) fn set_rolling_back(&mut self, is: bool) {
-        self.is_rolling_back = is;
+    pub(crate) fn set_rolling_back(&mut self, is_rolling_back: bool) {
+        self.is_rolling_back = is_rolling_back;
     }
 
     /// Returns the version that is live, as verified when the set was opened or last applied.
@@ -278,7 +282,8 @@ impl Applier {
     /// [`Error::Io`].
     pub fn live_tree(&self) -> Result<Option<Scanned>> {
         let source_tree = self.source_tree(&self.slots.state().live, &self.names.live)?;
-        Ok(source_tree.map(|source_tree| Scanned::of(Arc::clone(&source_tree.record.manifest), source_tree.root)))
+        Ok(source_tree
+            .map(|source_tree| Scanned::from_manifest(Arc::clone(&source_tree.record.manifest), source_tree.root)))
     }
 
     /// Returns the `ignore` patterns and the owners.
@@ -319,7 +324,7 @@ impl Applier {
         check_with(manifest, self.ignore.links)?;
         let digest = digest_of(&encode(manifest));
         let wanted = Live { version, manifest: digest };
-        if self.live() == Some(wanted) && self.target_is_ours()? {
+        if self.live() == Some(wanted) && self.is_target_managed()? {
             return Ok(Applied::default());
         }
         self.rebuild(version, manifest, source)
@@ -363,11 +368,11 @@ impl Applier {
         check_with(manifest, self.ignore.links)?;
         let manifest = Arc::new(EncodedManifest::new(manifest.clone()));
         let wanted = Live { version, manifest: manifest.name() };
-        self.stage_known(wanted, &manifest, &mut |digest| source(digest).map(ChunkBytes::Claimed))
+        self.stage_validated(wanted, &manifest, &mut |digest| source(digest).map(ChunkBytes::Unverified))
     }
 
     /// Like [`Applier::stage`], for a manifest that is already validated and whose digest is `wanted.manifest`.
-    pub(crate) fn stage_known(
+    pub(crate) fn stage_validated(
         &mut self,
         wanted: Live,
         manifest: &Arc<EncodedManifest>,
@@ -379,7 +384,7 @@ impl Applier {
         self.ready = None;
 
         // Repeat a known refusal now, because the machine may leave its load balancer before the switch.
-        self.stuck.as_ref().map_or(Ok(()), |stuck| stuck.refuse_again(&self.target(), &self.ignore))?;
+        self.unmovable.as_ref().map_or(Ok(()), |unmovable| unmovable.refuse_again(&self.target(), &self.ignore))?;
 
         // The previous switch's cleanup uses the staging path, so it must run before the build.
         self.finish_if_possible()?;
@@ -400,7 +405,7 @@ impl Applier {
     /// [`Applier::stage`] then checks every file.
     pub fn switch(&mut self) -> Result<Applied> {
         let outcome = self.switch_to_ready();
-        self.stuck = outcome.as_ref().err().and_then(preserve::UnmovablePath::of);
+        self.unmovable = outcome.as_ref().err().and_then(preserve::UnmovablePath::from_error);
         self.cleaned_up(outcome)
     }
 
@@ -447,22 +452,22 @@ impl Applier {
 
     /// Returns the record of a tree. The live tree's record is cached.
     fn record(&self, tree: &TreeId) -> Option<Arc<Record>> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((of, record)) = &*known
-            && of == tree
+        let mut cached_record = self.cached_record.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((cached_tree, record)) = &*cached_record
+            && cached_tree == tree
         {
             return Some(Arc::clone(record));
         }
         let record = Arc::new(Record::load(&self.state_dir, tree)?);
         if self.slots.state().live == Some(*tree) {
-            *known = Some((*tree, Arc::clone(&record)));
+            *cached_record = Some((*tree, Arc::clone(&record)));
         }
         Some(record)
     }
 
     /// Replaces the cached record of the live tree.
     fn cache_record(&self, record: Option<(TreeId, Arc<Record>)>) {
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = record;
+        *self.cached_record.lock().unwrap_or_else(PoisonError::into_inner) = record;
     }
 
     /// Returns the path of the live tree.
@@ -473,12 +478,12 @@ impl Applier {
 
     /// Returns whether `target`, the path that the set was opened with, still resolves to the open directory.
     pub(crate) fn locate_target(&self, target: &Path) -> TargetLocation {
-        let Ok(own) = self.parent.own_stat().map(|own| Some((own.st_dev, own.st_ino))) else {
+        let Ok(parent_id) = self.parent.own_stat().map(|stat| Some((stat.st_dev, stat.st_ino))) else {
             return TargetLocation::Reopenable;
         };
-        match identity(above(target)) == own {
-            true if identity(self.parent.path()) == own => TargetLocation::Here,
-            false if self.target_is_ours().unwrap_or(false) => TargetLocation::Displaced,
+        match identity(parent_of(target)) == parent_id {
+            true if identity(self.parent.path()) == parent_id => TargetLocation::Unchanged,
+            false if self.is_target_managed().unwrap_or(false) => TargetLocation::Displaced,
             _ => TargetLocation::Reopenable,
         }
     }
@@ -492,9 +497,9 @@ impl Applier {
     }
 
     /// Returns whether the directory at the live path is the one that the state records as live.
-    fn target_is_ours(&self) -> Result<bool> {
-        let found = root_id(&self.parent, &self.names.live)?;
-        Ok(found.is_some() && found == self.slots.state().live.map(|tree| tree.root))
+    fn is_target_managed(&self) -> Result<bool> {
+        let root = root_id(&self.parent, &self.names.live)?;
+        Ok(root.is_some() && root == self.slots.state().live.map(|tree| tree.root))
     }
 
     /// Builds and syncs the new tree at the staging path, and records it as staged.
@@ -521,7 +526,7 @@ impl Applier {
         let next = TreeId { version: wanted.version, manifest: wanted.manifest, root: next };
         let staged = State { phase: Phase::Staged, next: Some(next), ..*self.slots.state() };
         self.steps.before(Step::WriteState)?;
-        let noted = if self.slots.put(staged)? { vec![self.slots.file()?] } else { Vec::new() };
+        let state_files = if self.slots.put(staged)? { vec![self.slots.file()?] } else { Vec::new() };
 
         let mut build = Build {
             root: &root,
@@ -539,7 +544,7 @@ impl Applier {
             done: Applied::default(),
             written: &self.written,
             unsynced: None,
-            noted,
+            state_files,
             writeback: Writeback::default(),
         };
         let expected = build.run(manifest)?;
@@ -554,7 +559,7 @@ impl Applier {
             replaced,
             exists,
             done,
-            aside: Vec::new(),
+            moved_placeholders: Vec::new(),
         });
         Ok(())
     }
@@ -582,12 +587,12 @@ impl Applier {
             let _ = rustix::fs::fchown(root, Some(owner), Some(group));
         }
         if let Some(owner) = self.owners.of("") {
-            root.give_to(owner.user, owner.group)?;
+            root.set_owner(owner.user, owner.group)?;
         }
         if let Some(access) = access {
-            access.give(root, mode | CHANGEABLE, root.path())?;
+            access.apply_to(root, mode | OWNER_RWX, root.path())?;
         }
-        root.set_mode(mode | CHANGEABLE)
+        root.set_mode(mode | OWNER_RWX)
     }
 
     fn write_state(&mut self, state: State) -> Result<()> {

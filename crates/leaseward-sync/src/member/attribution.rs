@@ -26,7 +26,7 @@ use tokio::time::{sleep, timeout};
 
 use super::watch_scope::WatchScope;
 use crate::fs::kernel::{handle_of, register};
-use crate::limits::{ATTRIBUTED_PATHS_MAX, ATTRIBUTED_SETS_MAX, ATTRIBUTION_PAUSE, USERS_NAMED_WITHIN, WATCHES_MAX};
+use crate::limits::{ATTRIBUTED_PATHS_MAX, ATTRIBUTED_SETS_MAX, ATTRIBUTION_PAUSE, USER_LOOKUP_TIMEOUT, WATCHES_MAX};
 
 /// The process that changed a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub(crate) struct ChangeAuthor {
 
 impl ChangeAuthor {
     /// Looks up a process in `/proc`. Returns `None` once it has exited.
-    fn of(pid: i32) -> Option<Self> {
+    fn from_pid(pid: i32) -> Option<Self> {
         let dir = Path::new("/proc").join(pid.to_string());
         let program = std::fs::read_to_string(dir.join("comm")).ok()?.trim_end().to_owned();
         let user = std::fs::metadata(&dir).ok()?.uid();
@@ -62,9 +62,9 @@ impl ChangeAuthor {
 /// Resolves the authors' user names. Returns none if the name service times out.
 pub(crate) async fn names(authors: impl Iterator<Item = &ChangeAuthor>) -> HashMap<u32, String> {
     let users: BTreeSet<u32> = authors.flat_map(|author| author.login.into_iter().chain([author.user])).collect();
-    let look = |user: u32| Some((user, User::from_uid(Uid::from_raw(user)).ok()??.name));
-    let looking = spawn_blocking(move || users.into_iter().filter_map(look).collect());
-    timeout(USERS_NAMED_WITHIN, looking).await.ok().and_then(Result::ok).unwrap_or_default()
+    let look_up = |user: u32| Some((user, User::from_uid(Uid::from_raw(user)).ok()??.name));
+    let lookup = spawn_blocking(move || users.into_iter().filter_map(look_up).collect());
+    timeout(USER_LOOKUP_TIMEOUT, lookup).await.ok().and_then(Result::ok).unwrap_or_default()
 }
 
 /// The last known author of each changed path.
@@ -73,26 +73,26 @@ pub(crate) struct ChangeAuthors(Mutex<HashMap<String, ChangeAuthor>>);
 
 impl ChangeAuthors {
     /// Returns the author of the last change to `path`, or else of a parent directory for which `is_new` is true.
-    pub(crate) fn who(&self, path: &str, is_new: impl Fn(&str) -> bool) -> Option<ChangeAuthor> {
-        let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let above = path.rmatch_indices('/').map(|(end, _)| &path[..end]).take_while(|above| is_new(above));
-        std::iter::once(path).chain(above).find_map(|path| seen.get(path).cloned())
+    pub(crate) fn author_of(&self, path: &str, is_new: impl Fn(&str) -> bool) -> Option<ChangeAuthor> {
+        let authors = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let ancestors = path.rmatch_indices('/').map(|(end, _)| &path[..end]).take_while(|ancestor| is_new(ancestor));
+        std::iter::once(path).chain(ancestors).find_map(|path| authors.get(path).cloned())
     }
 
     /// Clears all authors, once the drift is gone.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn clear(&self) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
 
     /// Records the author of a change. `None` means that the process has exited, so the author is unknown.
-    fn note(&self, path: String, pid: i32, author: Option<&ChangeAuthor>) {
-        let mut seen = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    fn record(&self, path: String, pid: i32, author: Option<&ChangeAuthor>) {
+        let mut authors = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match author {
-            Some(author) if seen.len() < ATTRIBUTED_PATHS_MAX || seen.contains_key(&path) => {
-                seen.insert(path, author.clone());
+            Some(author) if authors.len() < ATTRIBUTED_PATHS_MAX || authors.contains_key(&path) => {
+                authors.insert(path, author.clone());
             }
             // Keep an entry that was recorded while the same process was alive.
-            None if seen.get(&path).is_some_and(|before| before.pid != pid) => drop(seen.remove(&path)),
+            None if authors.get(&path).is_some_and(|before| before.pid != pid) => drop(authors.remove(&path)),
             _ => {}
         }
     }
@@ -109,12 +109,12 @@ impl Drop for AttributionTask {
 }
 
 impl AttributionTask {
-    /// Starts recording the authors of changes in `seen`. Blocks, and must be called within a tokio runtime.
+    /// Starts recording the authors of changes in `authors`. Blocks, and must be called within a tokio runtime.
     ///
     /// # Errors
     /// If fanotify is unavailable, or too many sets already use it.
-    pub(crate) fn begin(watched: &WatchScope, seen: Arc<ChangeAuthors>) -> io::Result<Self> {
-        let permit = GroupPermit::take().ok_or_else(|| io::Error::other("too many sets use fanotify"))?;
+    pub(crate) fn begin(watched: &WatchScope, authors: Arc<ChangeAuthors>) -> io::Result<Self> {
+        let permit = GroupPermit::try_acquire().ok_or_else(|| io::Error::other("too many sets use fanotify"))?;
         // Unlimited marks need the same privilege as receiving other processes' IDs, so this fails early without it.
         let flags = InitFlags::FAN_CLASS_NOTIF
             | InitFlags::FAN_CLOEXEC
@@ -123,7 +123,7 @@ impl AttributionTask {
             | InitFlags::from_bits_retain(libc::FAN_REPORT_DFID_NAME);
         let group = Fanotify::init(flags, EventFFlags::O_RDONLY)?;
 
-        let what = MaskFlags::FAN_MODIFY
+        let mask = MaskFlags::FAN_MODIFY
             | MaskFlags::FAN_CLOSE_WRITE
             | MaskFlags::FAN_ATTRIB
             | MaskFlags::FAN_CREATE
@@ -131,10 +131,10 @@ impl AttributionTask {
             | MaskFlags::FAN_MOVE
             | MaskFlags::FAN_ONDIR
             | MaskFlags::FAN_EVENT_ON_CHILD;
-        let how = MarkFlags::FAN_MARK_ADD | MarkFlags::FAN_MARK_ONLYDIR | MarkFlags::FAN_MARK_DONT_FOLLOW;
+        let mark_flags = MarkFlags::FAN_MARK_ADD | MarkFlags::FAN_MARK_ONLYDIR | MarkFlags::FAN_MARK_DONT_FOLLOW;
         let mut directories = HashMap::new();
         for directory in watched.directories.iter().take(WATCHES_MAX) {
-            let marked = group.mark(how, what, AT_FDCWD, Some(directory.as_path())).map_err(io::Error::from);
+            let marked = group.mark(mark_flags, mask, AT_FDCWD, Some(directory.as_path())).map_err(io::Error::from);
             match marked.and_then(|()| handle_of(directory)) {
                 Ok(handle) => {
                     let path = directory.strip_prefix(&watched.target).unwrap_or(Path::new(""));
@@ -146,11 +146,11 @@ impl AttributionTask {
         }
 
         let reader = FanotifyGroup(Some((register(group.into())?, permit)));
-        let (filter, ours) = (Arc::clone(&watched.filter), std::process::id() as i32);
-        let noting = async move {
+        let (filter, own_pid) = (Arc::clone(&watched.filter), std::process::id() as i32);
+        let recorder = async move {
             while let Ok(raw) = reader.read_events().await {
                 let mut last: Option<(i32, Option<ChangeAuthor>)> = None;
-                for FanotifyEvent { directory, name, pid } in events(&raw).filter(|event| event.pid != ours) {
+                for FanotifyEvent { directory, name, pid } in events(&raw).filter(|event| event.pid != own_pid) {
                     let Some(path) = directories.get(directory).map(|directory| join(directory, name)) else {
                         continue;
                     };
@@ -158,15 +158,15 @@ impl AttributionTask {
                         continue;
                     }
                     if last.as_ref().is_none_or(|(last, _)| *last != pid) {
-                        last = Some((pid, ChangeAuthor::of(pid)));
+                        last = Some((pid, ChangeAuthor::from_pid(pid)));
                     }
-                    seen.note(path, pid, last.as_ref().and_then(|(_, author)| author.as_ref()));
+                    authors.record(path, pid, last.as_ref().and_then(|(_, author)| author.as_ref()));
                 }
                 // Pause, so that a constant writer cannot keep this task busy.
                 sleep(ATTRIBUTION_PAUSE).await;
             }
         };
-        Ok(Self(spawn(noting).abort_handle()))
+        Ok(Self(spawn(recorder).abort_handle()))
     }
 }
 
@@ -185,7 +185,7 @@ struct GroupPermit;
 static PERMITS_TAKEN: AtomicUsize = AtomicUsize::new(0);
 
 impl GroupPermit {
-    fn take() -> Option<Self> {
+    fn try_acquire() -> Option<Self> {
         let more = |taken: usize| (taken < ATTRIBUTED_SETS_MAX).then_some(taken + 1);
         PERMITS_TAKEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok().then_some(Self)
     }
@@ -242,7 +242,7 @@ struct FanotifyEvent<'a> {
 /// each. Truncated events and other types are skipped.
 fn events(mut raw: &[u8]) -> impl Iterator<Item = FanotifyEvent<'_>> {
     let next = move || {
-        let length = word(raw, offset_of!(libc::fanotify_event_metadata, event_len))? as usize;
+        let length = u32_at(raw, offset_of!(libc::fanotify_event_metadata, event_len))? as usize;
         let (event, rest) = raw.split_at_checked(length).filter(|_| length > 0)?;
         raw = rest;
         Some(event)
@@ -254,16 +254,16 @@ fn event(event: &[u8]) -> Option<FanotifyEvent<'_>> {
     /// The handle's offset, after a 4-byte header and an 8-byte file system ID. The handle is a 4-byte length, a 4-byte
     /// type and its bytes.
     const HANDLE: usize = 12;
-    let pid = word(event, offset_of!(libc::fanotify_event_metadata, pid))? as i32;
+    let pid = u32_at(event, offset_of!(libc::fanotify_event_metadata, pid))? as i32;
     let info = event.get(size_of::<libc::fanotify_event_metadata>()..)?;
     if info.first() != Some(&libc::FAN_EVENT_INFO_TYPE_DFID_NAME) {
         return None;
     }
-    let (directory, name) = info.get(HANDLE..)?.split_at_checked(8 + word(info, HANDLE)? as usize)?;
+    let (directory, name) = info.get(HANDLE..)?.split_at_checked(8 + u32_at(info, HANDLE)? as usize)?;
     Some(FanotifyEvent { directory, name: name.split(|byte| *byte == 0).next()?, pid })
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u32> {
+fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_ne_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }
 
@@ -297,12 +297,13 @@ mod tests {
 
     #[test]
     fn only_complete_events_are_parsed() {
-        let named = libc::FAN_EVENT_INFO_TYPE_DFID_NAME;
-        let all = [raw(7, named, b"one", b"a"), raw(8, 1, b"no name", b""), raw(9, named, b"two", b".")].concat();
+        let with_name = libc::FAN_EVENT_INFO_TYPE_DFID_NAME;
+        let all =
+            [raw(7, with_name, b"one", b"a"), raw(8, 1, b"no name", b""), raw(9, with_name, b"two", b".")].concat();
         let read = |raw: &[u8]| events(raw).map(|event| (event.pid, event.name.to_vec())).collect::<Vec<_>>();
         assert_eq!(read(&all), [(7, b"a".to_vec()), (9, b".".to_vec())]);
-        let one = raw(7, named, b"one", b"a");
-        assert_eq!(event(&one).map(|event| event.directory.to_vec()), Some(b"\x03\0\0\0\x01\0\0\0one".to_vec()));
+        let first = raw(7, with_name, b"one", b"a");
+        assert_eq!(event(&first).map(|event| event.directory.to_vec()), Some(b"\x03\0\0\0\x01\0\0\0one".to_vec()));
         for end in 0..all.len() {
             assert!(read(&all[..end]).len() < 2, "{end}");
         }
@@ -310,27 +311,28 @@ mod tests {
 
     #[test]
     fn author_is_the_last_writer_or_the_creator_of_the_directory() {
-        let seen = ChangeAuthors::default();
+        let authors = ChangeAuthors::default();
         let (vi, sed) = (
             ChangeAuthor { pid: 1, program: "vi".into(), user: 0, login: None },
             ChangeAuthor { pid: 2, program: "sed".into(), user: 0, login: Some(1_000) },
         );
-        let who = |path: &str| seen.who(path, |above| above == "new").map(|author| author.program);
+        let author_of =
+            |path: &str| authors.author_of(path, |ancestors| ancestors == "new").map(|author| author.program);
         for path in ["d", "new", "d/x"] {
-            seen.note(path.into(), 1, Some(&vi));
+            authors.record(path.into(), 1, Some(&vi));
         }
-        seen.note("d/x".into(), 2, Some(&sed));
+        authors.record("d/x".into(), 2, Some(&sed));
         assert_eq!(
-            [who("d/x"), who("new/y"), who("d/y"), who("e")],
+            [author_of("d/x"), author_of("new/y"), author_of("d/y"), author_of("e")],
             [Some("sed".into()), Some("vi".into()), None, None]
         );
         // The author exits. Then another process changes the path, and exits before it is looked up.
-        seen.note("d/x".into(), 2, None);
-        assert!(who("d/x").is_some());
-        seen.note("d/x".into(), 3, None);
-        assert_eq!(who("d/x"), None);
-        seen.forget();
-        assert_eq!(who("d"), None);
+        authors.record("d/x".into(), 2, None);
+        assert!(author_of("d/x").is_some());
+        authors.record("d/x".into(), 3, None);
+        assert_eq!(author_of("d/x"), None);
+        authors.clear();
+        assert_eq!(author_of("d"), None);
         let names = HashMap::from([(0, "root".to_owned())]);
         assert_eq!([vi.describe(&names), sed.describe(&names)], ["root with vi", "user 1000 as root with sed"]);
     }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::limits::{LASTS_FROM, THROTTLE_BURST, UNDONE_AT_ONCE};
+use crate::limits::{BACKOFF_RESET_AFTER, THROTTLE_BURST, UNDONE_AT_ONCE};
 
 /// The backoff state of a repeated action.
 #[derive(Debug, Default)]
@@ -29,11 +29,11 @@ impl Pace {
         let (last, is_counted) = self.last.as_mut()?;
         let since = last.elapsed();
         if !std::mem::replace(is_counted, true) {
-            self.undone = if since < LASTS_FROM { self.undone.saturating_add(1) } else { 0 };
+            self.undone = if since < BACKOFF_RESET_AFTER { self.undone.saturating_add(1) } else { 0 };
         }
         let doubled = self.undone.checked_sub(UNDONE_AT_ONCE)?;
         let pause = Duration::from_secs(1).saturating_mul(2_u32.saturating_pow(doubled)).min(longest);
-        pause.checked_sub(since).filter(|left| !left.is_zero())
+        pause.checked_sub(since).filter(|remaining| !remaining.is_zero())
     }
 
     /// Returns how many consecutive times the action was quickly undone.
@@ -76,9 +76,9 @@ mod tests {
         pace.done();
         advance(Duration::from_millis(100)).await;
         let mut waited = Duration::from_millis(100);
-        while let Some(left) = pace.undone(LONGEST) {
-            waited += left;
-            advance(left).await;
+        while let Some(remaining) = pace.undone(LONGEST) {
+            waited += remaining;
+            advance(remaining).await;
         }
         waited.as_secs()
     }
@@ -93,7 +93,7 @@ mod tests {
         }
         assert_eq!(waited, [0, 0, 0, 0, 1, 2, 4, 8, 16, 32, 60, 60, 60, 60]);
         pace.done();
-        advance(LASTS_FROM).await;
+        advance(BACKOFF_RESET_AFTER).await;
         assert_eq!((pace.undone(LONGEST), pace.times()), (None, 0));
         assert_eq!(again(&mut pace).await, 0);
     }

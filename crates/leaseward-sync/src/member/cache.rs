@@ -32,7 +32,7 @@ pub(crate) struct MemoryBudget(AtomicUsize);
 
 impl MemoryBudget {
     fn take(&self, bytes: usize) -> bool {
-        let more = |held: usize| held.checked_add(bytes).filter(|all| *all <= HELD_BYTES_MAX);
+        let more = |held: usize| held.checked_add(bytes).filter(|total| *total <= HELD_BYTES_MAX);
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 
@@ -41,7 +41,7 @@ impl MemoryBudget {
         self.0.load(Ordering::Relaxed)
     }
 
-    fn give_back(&self, bytes: usize) {
+    fn release(&self, bytes: usize) {
         self.0.fetch_sub(bytes, Ordering::Relaxed);
     }
 }
@@ -51,15 +51,15 @@ impl MemoryBudget {
 pub(crate) struct Cache {
     files: BlobStore,
     held: Mutex<DigestMap<Arc<Vec<u8>>>>,
-    room: Arc<MemoryBudget>,
+    memory_budget: Arc<MemoryBudget>,
 }
 
 impl Cache {
     /// Opens the cache with its files in `dir`. Writes leave `floor` bytes free, with the same cap on a small file
     /// system as for trees.
-    pub(crate) fn open(dir: &Path, floor: u64, room: Arc<MemoryBudget>) -> Result<Self> {
+    pub(crate) fn open(dir: &Path, floor: u64, memory_budget: Arc<MemoryBudget>) -> Result<Self> {
         let files = BlobStore::open_cache(dir)?.with_floor(crate::fs::space::reserve_at(dir, floor)?);
-        Ok(Self { files, held: Mutex::default(), room })
+        Ok(Self { files, held: Mutex::default(), memory_budget })
     }
 
     /// Returns the on-disk part of the cache.
@@ -73,10 +73,10 @@ impl Cache {
     /// # Errors
     /// [`Error::Io`].
     pub(crate) fn capacity_left(&self, target: &Path, tree: u64) -> Result<u64> {
-        let held = HELD_BYTES_MAX.saturating_sub(self.room.taken()) as u64;
-        let taken = if self.files.is_on_disk_of(target)? { tree } else { 0 };
+        let held = HELD_BYTES_MAX.saturating_sub(self.memory_budget.taken()) as u64;
+        let tree_bytes = if self.files.is_on_disk_of(target)? { tree } else { 0 };
         // Use only half of the free space, because other programs write there too.
-        Ok(held + self.files.spare()?.saturating_sub(taken) / 2)
+        Ok(held + self.files.spare()?.saturating_sub(tree_bytes) / 2)
     }
 
     /// Returns whether a blob is in memory.
@@ -90,15 +90,15 @@ impl Cache {
         held.map_or_else(|| self.files.get(digest).map(Arc::new), Ok)
     }
 
-    /// Verifies received blobs against their digests and caches them. Calls `taken` with the result for each. Blobs
+    /// Verifies received blobs against their digests and caches them. Calls `on_result` with the result for each. Blobs
     /// that do not fit in memory are written in one batch.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`]; any of the blobs may then be missing from the cache.
-    pub(crate) fn keep<'b>(
+    pub(crate) fn insert<'b>(
         &self,
         blobs: impl Iterator<Item = (Digest, &'b Blob)>,
-        taken: &mut dyn FnMut(Digest, Result<()>),
+        on_result: &mut dyn FnMut(Digest, Result<()>),
     ) -> Result<()> {
         let mut frames: Vec<(Digest, Cow<'b, [u8]>)> = Vec::new();
         for (digest, blob) in blobs {
@@ -113,23 +113,24 @@ impl Cache {
             let plain = match plain {
                 Ok(plain) => plain,
                 Err(error) => {
-                    taken(digest, Err(error));
+                    on_result(digest, Err(error));
                     continue;
                 }
             };
+
             if let Err(plain) = self.hold(digest, plain) {
                 frames.push(match blob {
                     Blob::Frame(bytes) => (digest, Cow::Borrowed(bytes.as_slice())),
                     Blob::Plain(_) => (digest, Cow::Owned(frame::pack(&plain)?)),
                 });
             }
-            taken(digest, Ok(()));
+            on_result(digest, Ok(()));
         }
         if frames.is_empty() { Ok(()) } else { self.files.put_checked(&frames) }
     }
 
     /// Caches blobs that are already verified.
-    pub(crate) fn keep_proven(&self, blobs: impl IntoIterator<Item = (Digest, Vec<u8>)>) -> Result<()> {
+    pub(crate) fn insert_verified(&self, blobs: impl IntoIterator<Item = (Digest, Vec<u8>)>) -> Result<()> {
         let rest: Vec<(Digest, Vec<u8>)> =
             blobs.into_iter().filter_map(|(digest, plain)| Some((digest, self.hold(digest, plain).err()?))).collect();
         self.files.put_plain(rest.iter().map(|(digest, plain)| (*digest, plain.as_slice())))
@@ -141,12 +142,12 @@ impl Cache {
             return Ok(());
         }
         let size = plain.len();
-        if !self.room.take(size) {
+        if !self.memory_budget.take(size) {
             return Err(plain);
         }
         // Another thread may have inserted the blob first.
         if self.held().insert(digest, Arc::new(plain)).is_some() {
-            self.room.give_back(size);
+            self.memory_budget.release(size);
         }
         Ok(())
     }
@@ -169,37 +170,37 @@ impl Cache {
 
     /// Drops all blobs in memory.
     pub(crate) fn drop_memory(&self) {
-        self.forget(|_| true);
+        self.evict(|_| true);
     }
 
-    fn forget(&self, is_left: impl Fn(&Digest) -> bool) {
-        let left: Vec<_> = self.held().extract_if(|digest, _| is_left(digest)).collect();
-        let bytes = left.into_iter().map(|(_, bytes)| bytes.len()).sum();
-        self.room.give_back(bytes);
+    fn evict(&self, should_evict: impl Fn(&Digest) -> bool) {
+        let evicted: Vec<_> = self.held().extract_if(|digest, _| should_evict(digest)).collect();
+        let bytes = evicted.into_iter().map(|(_, bytes)| bytes.len()).sum();
+        self.memory_budget.release(bytes);
         if bytes >= RELEASED_BYTES_MIN {
             kernel::release_free_memory();
         }
     }
 
-    /// Moves the cached blobs in `kept` to disk, and drops all others.
+    /// Moves the cached blobs in `retained` to disk, and drops all others.
     ///
     /// # Errors
     /// [`Error::Io`], [`Error::DiskFull`]; blobs that could not be written are dropped.
-    pub(crate) fn retain(&self, kept: &BTreeSet<Digest>) -> Result<()> {
-        self.forget(|digest| !kept.contains(digest));
+    pub(crate) fn retain(&self, retained: &BTreeSet<Digest>) -> Result<()> {
+        self.evict(|digest| !retained.contains(digest));
         let written = self.spill();
-        self.drop_others(kept)?;
+        self.drop_others(retained)?;
         written
     }
 
-    /// Drops all blobs except those in `kept`, in memory and on disk.
+    /// Drops all blobs except those in `retained`, in memory and on disk.
     ///
     /// # Errors
     /// [`Error::Io`].
-    pub(crate) fn drop_others(&self, kept: &BTreeSet<Digest>) -> Result<()> {
-        self.forget(|digest| !kept.contains(digest));
+    pub(crate) fn drop_others(&self, retained: &BTreeSet<Digest>) -> Result<()> {
+        self.evict(|digest| !retained.contains(digest));
         for digest in self.files.digests() {
-            if !kept.contains(&digest) {
+            if !retained.contains(&digest) {
                 self.files.remove(digest)?;
             }
         }
@@ -215,15 +216,15 @@ impl Cache {
     }
 
     /// Returns the digests of those `manifests` that are cached, and of all their chunks.
-    pub(crate) fn named_by(&self, manifests: &[Digest]) -> BTreeSet<Digest> {
-        let mut named = BTreeSet::new();
+    pub(crate) fn referenced_by(&self, manifests: &[Digest]) -> BTreeSet<Digest> {
+        let mut referenced = BTreeSet::new();
         for digest in manifests {
             if let Ok(tree) = self.get(*digest).and_then(|bytes| manifest::decode(&bytes)) {
-                named.insert(*digest);
-                named.extend(tree.chunk_names());
+                referenced.insert(*digest);
+                referenced.extend(tree.chunk_names());
             }
         }
-        named
+        referenced
     }
 
     fn held(&self) -> MutexGuard<'_, DigestMap<Arc<Vec<u8>>>> {
@@ -253,7 +254,7 @@ mod tests {
 
     fn take(cache: &Cache, digest: Digest, blob: Blob) -> Result<()> {
         let mut outcome = None;
-        cache.keep(std::iter::once((digest, &blob)), &mut |_, taken| outcome = Some(taken))?;
+        cache.insert(std::iter::once((digest, &blob)), &mut |_, taken| outcome = Some(taken))?;
         outcome.unwrap()
     }
 
@@ -263,41 +264,41 @@ mod tests {
 
     #[test]
     fn blobs_over_the_shared_budget_spill_to_disk_until_memory_is_freed() {
-        let (temp, room) = (tempfile::tempdir().unwrap(), Arc::new(MemoryBudget::default()));
-        let open = |name: &str| Cache::open(&temp.path().join(name), 0, Arc::clone(&room)).unwrap();
-        let (one, other) = (open("one"), open("other"));
+        let (temp, memory_budget) = (tempfile::tempdir().unwrap(), Arc::new(MemoryBudget::default()));
+        let open = |name: &str| Cache::open(&temp.path().join(name), 0, Arc::clone(&memory_budget)).unwrap();
+        let (first, other) = (open("one"), open("other"));
         let blobs: Vec<_> = (0..5).map(|byte| blob(byte, HELD_BYTES_MAX / 4)).collect();
-        for (cache, (digest, bytes)) in [&one, &one, &other, &other, &one].into_iter().zip(&blobs) {
-            cache.keep_proven([(*digest, bytes.clone())]).unwrap();
+        for (cache, (digest, bytes)) in [&first, &first, &other, &other, &first].into_iter().zip(&blobs) {
+            cache.insert_verified([(*digest, bytes.clone())]).unwrap();
             // Adding the blob again uses no more memory.
             take(cache, *digest, Blob::Plain(bytes.clone())).unwrap();
         }
-        assert_eq!((files(&one), files(&other)), (1, 0), "the fifth quarter");
-        assert!(other.holds(blobs[2].0) && !one.holds(blobs[4].0));
-        for (cache, at) in [(&one, 0), (&one, 4), (&other, 3)] {
+        assert_eq!((files(&first), files(&other)), (1, 0), "the fifth quarter");
+        assert!(other.holds(blobs[2].0) && !first.holds(blobs[4].0));
+        for (cache, at) in [(&first, 0), (&first, 4), (&other, 3)] {
             assert_eq!(*cache.get(blobs[at].0).unwrap(), *blobs[at].1);
         }
         drop(other);
         let (digest, frame) = (blobs[3].0, frame::pack(&blobs[3].1).unwrap());
-        take(&one, digest, Blob::Frame(frame.into())).unwrap();
-        assert!(one.holds(digest), "the other set is gone, and there is room");
-        one.spill().unwrap();
-        assert_eq!((files(&one), one.holds(digest)), (4, false));
-        one.keep_proven([blob(9, 10)]).unwrap();
-        one.drop_memory();
-        assert_eq!(room.taken(), 0);
-        assert_eq!(one.get(blob(9, 10).0).unwrap_err().code(), "LW0801");
+        take(&first, digest, Blob::Frame(frame.into())).unwrap();
+        assert!(first.holds(digest), "dropping the other cache frees the budget");
+        first.spill().unwrap();
+        assert_eq!((files(&first), first.holds(digest)), (4, false));
+        first.insert_verified([blob(9, 10)]).unwrap();
+        first.drop_memory();
+        assert_eq!(memory_budget.taken(), 0);
+        assert_eq!(first.get(blob(9, 10).0).unwrap_err().code(), "LW0801");
     }
 
     #[test]
     fn spilled_batch_is_one_file() {
         let temp = tempfile::tempdir().unwrap();
-        let room = Arc::new(MemoryBudget::default());
-        assert!(room.take(HELD_BYTES_MAX), "somebody else holds it all");
-        let cache = Cache::open(temp.path(), 0, room).unwrap();
+        let memory_budget = Arc::new(MemoryBudget::default());
+        assert!(memory_budget.take(HELD_BYTES_MAX), "the budget is used up elsewhere");
+        let cache = Cache::open(temp.path(), 0, memory_budget).unwrap();
         let on_disk = || std::fs::read_dir(temp.path()).unwrap().count();
         let blobs: Vec<_> = (0..20).map(|byte| blob(byte, 100)).collect();
-        let given: Vec<_> = blobs
+        let received: Vec<_> = blobs
             .iter()
             .map(|(digest, plain)| match plain[0] % 2 {
                 0 => (*digest, Blob::Plain(plain.clone())),
@@ -305,10 +306,10 @@ mod tests {
             })
             .collect();
         let mut taken = 0;
-        let each = given[..10].iter().map(|(digest, blob)| (*digest, blob));
-        cache.keep(each, &mut |_, outcome| taken += usize::from(outcome.is_ok())).unwrap();
+        let batch = received[..10].iter().map(|(digest, blob)| (*digest, blob));
+        cache.insert(batch, &mut |_, outcome| taken += usize::from(outcome.is_ok())).unwrap();
         assert_eq!((taken, files(&cache), on_disk()), (10, 10, 1));
-        cache.keep_proven(blobs[10..].to_vec()).unwrap();
+        cache.insert_verified(blobs[10..].to_vec()).unwrap();
         assert_eq!((files(&cache), on_disk()), (20, 2));
         assert!(blobs.iter().all(|(digest, plain)| *cache.get(*digest).unwrap() == *plain));
     }
@@ -319,10 +320,10 @@ mod tests {
         let cache = Cache::open(temp.path(), 0, Arc::default()).unwrap();
         let blobs: Vec<_> = (0..4).map(|byte| blob(byte, 100)).collect();
         cache.files.put_plain(plain(&blobs[..2])).unwrap();
-        cache.keep_proven(blobs[2..].to_vec()).unwrap();
+        cache.insert_verified(blobs[2..].to_vec()).unwrap();
         cache.retain(&BTreeSet::from([blobs[1].0, blobs[2].0])).unwrap();
-        let here = |(digest, _): &(Digest, Vec<u8>)| cache.files.get(*digest).is_ok();
-        assert_eq!(blobs.iter().map(here).collect::<Vec<_>>(), [false, true, true, false]);
+        let is_on_disk = |(digest, _): &(Digest, Vec<u8>)| cache.files.get(*digest).is_ok();
+        assert_eq!(blobs.iter().map(is_on_disk).collect::<Vec<_>>(), [false, true, true, false]);
         assert!(!cache.holds(blobs[2].0) && cache.get(blobs[3].0).is_err());
     }
 
@@ -333,18 +334,18 @@ mod tests {
         let cache = open();
         let noise = |n: u32| (0..400u32).flat_map(|i| digest_of(&(n * 1000 + i).to_le_bytes()).0).collect::<Vec<_>>();
         // One file of each version is kept.
-        let mut kept = BTreeSet::new();
+        let mut retained = BTreeSet::new();
         for version in 0..4 {
             let blobs: Vec<_> = (0..10).map(|i| noise(version * 10 + i)).collect();
             cache.files.put_plain(blobs.iter().map(|bytes| (digest_of(bytes), bytes.as_slice()))).unwrap();
-            kept.insert(digest_of(&blobs[0]));
-            cache.retain(&kept).unwrap();
+            retained.insert(digest_of(&blobs[0]));
+            cache.retain(&retained).unwrap();
             cache.compact().unwrap();
         }
         let bytes: u64 = std::fs::read_dir(temp.path()).unwrap().map(|at| at.unwrap().metadata().unwrap().len()).sum();
         assert!(bytes < 2 * 4 * 400 * 32, "{bytes}");
         drop(cache);
-        assert!(kept.iter().all(|digest| open().get(*digest).is_ok()));
+        assert!(retained.iter().all(|digest| open().get(*digest).is_ok()));
     }
 
     #[test]

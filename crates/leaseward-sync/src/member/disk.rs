@@ -9,9 +9,9 @@ use leaseward_state::config::{Digest, Manifest};
 use super::cache::Cache;
 use super::watch_scope::{WatchFilter, WatchScope};
 use crate::error::{Error, Result};
+use crate::fs::location::TargetLocation;
 use crate::fs::owner::Owners;
-use crate::fs::place::TargetLocation;
-use crate::install::files::whole;
+use crate::install::files::check_tree;
 use crate::install::takeover;
 use crate::install::tree::{Applied, Applier, Drift, Live, Needs, SetDirs, Source, remove_unused, stale_process};
 use crate::patterns::Patterns;
@@ -29,8 +29,8 @@ impl Disk {
     /// Opens a set, converting it if its layout has changed. `ignore` matches the paths that programs write themselves.
     pub(crate) fn open(dirs: &SetDirs, layout: Layout, ignore: &Patterns, reserve: u64) -> Result<Self> {
         Ok(match layout {
-            Layout::Tree => Self::Tree(Box::new(whole::open_tree(dirs, ignore)?.with_reserve(reserve))),
-            Layout::Files => Self::Files(Box::new(whole::open_files(dirs, ignore)?.with_reserve(reserve))),
+            Layout::Tree => Self::Tree(Box::new(check_tree::open_tree(dirs, ignore)?.with_reserve(reserve))),
+            Layout::Files => Self::Files(Box::new(check_tree::open_files(dirs, ignore)?.with_reserve(reserve))),
         })
     }
 
@@ -41,7 +41,7 @@ impl Disk {
         }
     }
 
-    pub(crate) fn keep(&mut self, ignore: Patterns, owners: Owners) {
+    pub(crate) fn set_rules(&mut self, ignore: Patterns, owners: Owners) {
         match self {
             Self::Tree(disk) => disk.keep(ignore, owners),
             Self::Files(disk) => disk.keep(ignore, owners),
@@ -49,7 +49,7 @@ impl Disk {
     }
 
     /// Sets the counter for the bytes that later staging writes.
-    pub(crate) fn count_in(&mut self, written: Arc<Progress>) {
+    pub(crate) fn set_progress(&mut self, written: Arc<Progress>) {
         match self {
             Self::Tree(disk) => disk.written = written,
             Self::Files(disk) => disk.written = written,
@@ -57,9 +57,9 @@ impl Disk {
     }
 
     /// See [`Applier::set_rolling_back`]. The files layout retains no replaced tree, so a rollback is not special.
-    pub(crate) fn set_rolling_back(&mut self, is: bool) {
+    pub(crate) fn set_rolling_back(&mut self, is_rolling_back: bool) {
         if let Self::Tree(disk) = self {
-            disk.set_rolling_back(is);
+            disk.set_rolling_back(is_rolling_back);
         }
     }
 
@@ -102,7 +102,7 @@ impl Disk {
     }
 
     /// Returns the live version and its manifest.
-    pub(crate) fn whole(&self) -> Option<(Live, Arc<EncodedManifest>)> {
+    pub(crate) fn live_with_manifest(&self) -> Option<(Live, Arc<EncodedManifest>)> {
         let manifest = match self {
             Self::Tree(disk) => disk.live_manifest(),
             Self::Files(disk) => disk.live_manifest().map(|manifest| Arc::new(EncodedManifest::new(manifest))),
@@ -110,10 +110,11 @@ impl Disk {
         self.live().zip(manifest)
     }
 
-    /// Like [`Self::whole`], but with the files layout also returns the version from before an incomplete switch.
+    /// Like [`Self::live_with_manifest`], but with the files layout also returns the version from before an incomplete
+    /// switch.
     pub(crate) fn last_complete(&self) -> Option<(Live, Arc<EncodedManifest>)> {
         match self {
-            Self::Tree(_) => self.whole(),
+            Self::Tree(_) => self.live_with_manifest(),
             Self::Files(disk) => {
                 disk.last_complete().map(|(live, manifest)| (live, Arc::new(EncodedManifest::new(manifest))))
             }
@@ -144,7 +145,7 @@ impl Disk {
             Self::Files(disk) => (disk.needs_with_rollback(manifest, cache.files()), disk.rules()),
         };
         if let Err(Error::TargetNotOurs { .. }) = needs {
-            takeover::answer(&target, manifest, rules, layout)?;
+            takeover::write_requested_plan(&target, manifest, rules, layout)?;
         }
         needs
     }
@@ -203,9 +204,9 @@ impl Disk {
         cache: &Cache,
     ) -> Result<()> {
         match self {
-            Self::Tree(disk) => disk.stage_known(wanted, manifest, source),
+            Self::Tree(disk) => disk.stage_validated(wanted, manifest, source),
             Self::Files(disk) => {
-                let mut source = |digest| source(digest).map(|given| given.to_vec());
+                let mut source = |digest| source(digest).map(|bytes| bytes.to_vec());
                 disk.stage(wanted.version, manifest, &mut source, cache.files())
             }
         }
@@ -247,7 +248,7 @@ impl Disk {
     }
 
     /// Returns whether the staged tree can be mounted over the target for a check, because it hides no unmanaged files.
-    pub(crate) fn is_whole(&self) -> bool {
+    pub(crate) fn can_mount_over_target(&self) -> bool {
         matches!(self, Self::Tree(_))
     }
 
@@ -261,7 +262,7 @@ impl Disk {
     /// Does the cleanup that the last switch deferred. Returns `false` if a live file was modified in the meantime.
     pub(crate) fn finish(&mut self) -> Result<bool> {
         match self {
-            Self::Tree(disk) => disk.finish().map(|()| disk.is_proven()),
+            Self::Tree(disk) => disk.finish().map(|()| disk.is_verified()),
             Self::Files(disk) => {
                 disk.finish();
                 Ok(true)

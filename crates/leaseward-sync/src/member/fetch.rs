@@ -28,7 +28,7 @@ use crate::error::Error;
 use crate::format::delta::{Delta, bad};
 use crate::format::frame;
 use crate::install::tree::ChunkBytes;
-use crate::limits::{BLOB_WAIT_POLL_EACH, CORRUPT_TRIES, DELTA_SENT_BYTES_MAX, FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
+use crate::limits::{BLOB_WAIT_POLL_INTERVAL, CORRUPT_TRIES, DELTA_SENT_BYTES_MAX, FRAMES_ASKED_MAX, FRAMES_BYTES_MAX};
 use crate::progress::Progress;
 use crate::{EncodedManifest, Space, empty_tree};
 
@@ -83,10 +83,10 @@ pub(crate) struct Fetch {
     /// The maximum number of concurrent requests.
     pub(crate) parallel: usize,
     /// Whether blobs that this machine's voter holds are read from it during the build, instead of being cached.
-    pub(crate) relies_on_here: bool,
+    pub(crate) uses_local_voter: bool,
     /// The manifests whose blobs stay cached once the fetched manifest is known; other blobs are dropped. `None` if
     /// nothing was fetched for another version.
-    pub(crate) keeps: Option<Arc<[Digest]>>,
+    pub(crate) retained_manifests: Option<Arc<[Digest]>>,
     pub(crate) gate: CacheGate,
     pub(crate) progress: Arc<Progress>,
 }
@@ -106,7 +106,7 @@ impl CacheGate {
     }
 
     /// Like [`blocking`], for work that writes to the cache.
-    async fn pass<T: Send + 'static>(
+    async fn guard_write<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Failure> {
@@ -132,72 +132,73 @@ impl Fetch {
         }
         let tree = Arc::new(self.manifest(want).await?);
         let (fetch, manifest) = (self.clone(), Arc::clone(&tree));
-        let look = move || {
-            let (pieces, space) = fetch.missing(want.manifest, &manifest)?;
-            let (all, pieces) = (pieces.len(), fetch.chunks_that_fit(pieces, space)?);
-            Ok((pieces.len() == all, pieces))
+        let check = move || {
+            let (blobs, space) = fetch.missing(want.manifest, &manifest)?;
+            let missing_count = blobs.len();
+            let blobs = fetch.chunks_that_fit(blobs, space)?;
+            Ok((blobs.len() == missing_count, blobs))
         };
-        let (is_all, pieces) = blocking(look).await?;
-        self.all(self.wait_for_local_voter(pieces).await?).await?;
-        Ok((tree, is_all))
+        let (is_all_local, blobs) = blocking(check).await?;
+        self.fetch_all(self.wait_for_local_voter(blobs).await?).await?;
+        Ok((tree, is_all_local))
     }
 
     /// Waits for the chunks that this machine's voter is receiving, and returns those that must still be fetched.
     /// Cancel safe.
-    async fn wait_for_local_voter(&self, mut pieces: Vec<Piece>) -> Result<Vec<Piece>, Error> {
-        if pieces.is_empty() {
-            return Ok(pieces);
+    async fn wait_for_local_voter(&self, mut blobs: Vec<BlobRef>) -> Result<Vec<BlobRef>, Error> {
+        if blobs.is_empty() {
+            return Ok(blobs);
         }
 
-        let sizes: BTreeMap<Digest, u64> = pieces.iter().map(|piece| (piece.digest, piece.size.into())).collect();
+        let sizes: BTreeMap<Digest, u64> = blobs.iter().map(|blob| (blob.digest, blob.size.into())).collect();
         let Progress { done, total } = &*self.progress;
         let before = done.load(Ordering::Relaxed);
-        total.fetch_add(bytes(&pieces), Ordering::Relaxed);
-        let came = |came: &[Digest]| {
-            done.fetch_add(came.iter().filter_map(|digest| sizes.get(digest)).sum(), Ordering::Relaxed);
+        total.fetch_add(bytes(&blobs), Ordering::Relaxed);
+        let arrived = |arrived: &[Digest]| {
+            done.fetch_add(arrived.iter().filter_map(|digest| sizes.get(digest)).sum(), Ordering::Relaxed);
         };
 
-        self.source.wait_here(sizes.keys().copied().collect(), &came).await;
-        let (fetch, all) = (self.clone(), bytes(&pieces));
-        let left = blocking(move || {
-            if fetch.can_rely_on_here() {
-                pieces.retain(|piece| !fetch.source.is_here(piece.digest));
+        self.source.wait_here(sizes.keys().copied().collect(), &arrived).await;
+        let (fetch, total_bytes) = (self.clone(), bytes(&blobs));
+        let remaining = blocking(move || {
+            if fetch.can_use_local_voter() {
+                blobs.retain(|blob| !fetch.source.is_here(blob.digest));
             }
-            Ok(pieces)
+            Ok(blobs)
         });
-        let left = left.await?;
+        let remaining = remaining.await?;
 
         // The remaining chunks are counted again when they are fetched.
-        done.store(before + all - bytes(&left), Ordering::Relaxed);
-        total.fetch_sub(bytes(&left), Ordering::Relaxed);
-        Ok(left)
+        done.store(before + total_bytes - bytes(&remaining), Ordering::Relaxed);
+        total.fetch_sub(bytes(&remaining), Ordering::Relaxed);
+        Ok(remaining)
     }
 
     /// Returns as many of the first chunks as the cache can hold while leaving space for `tree`.
-    fn chunks_that_fit(&self, mut pieces: Vec<Piece>, tree: Space) -> Result<Vec<Piece>, Error> {
+    fn chunks_that_fit(&self, mut blobs: Vec<BlobRef>, tree: Space) -> Result<Vec<BlobRef>, Error> {
         let target = self.disk.lock().unwrap_or_else(PoisonError::into_inner).target();
-        let mut room = self.cache.capacity_left(&target, tree.bytes)?;
-        let has_room = |piece: &&Piece| {
+        let mut capacity = self.cache.capacity_left(&target, tree.bytes)?;
+        let fits = |blob: &&BlobRef| {
             // Count the uncompressed size, because the stored size is not known yet.
-            let left = room.checked_sub(u64::from(piece.size));
-            room = left.unwrap_or(room);
-            left.is_some()
+            let remaining = capacity.checked_sub(u64::from(blob.size));
+            capacity = remaining.unwrap_or(capacity);
+            remaining.is_some()
         };
-        let fit = pieces.iter().take_while(has_room).count();
-        if fit < pieces.len() {
-            tracing::info!(set = %self.set, fit, of = pieces.len(),
+        let fit = blobs.iter().take_while(fits).count();
+        if fit < blobs.len() {
+            tracing::info!(set = %self.set, fit, of = blobs.len(),
                 "low disk space; the remaining chunks will be fetched during staging");
         }
-        pieces.truncate(fit);
-        Ok(pieces)
+        blobs.truncate(fit);
+        Ok(blobs)
     }
 
     /// Returns a version's manifest if this machine's voter has it and all its chunks are local. No delta is needed
     /// then. Cancel safe.
     async fn local_manifest(&self, name: Digest) -> Result<Option<Arc<EncodedManifest>>, Failure> {
         let fetch = self.clone();
-        let look = move || {
-            if !fetch.can_rely_on_here() || !fetch.source.is_here(name) {
+        let check = move || {
+            if !fetch.can_use_local_voter() || !fetch.source.is_here(name) {
                 return Ok(None);
             }
             // A manifest that is missing or corrupt here is fetched in the usual way.
@@ -205,20 +206,20 @@ impl Fetch {
                 Some(Blob::Frame(frame)) => frame::unpack(name, frame.as_slice(), Path::new("this machine's voter")),
                 _ => return Ok(None),
             };
-            let live = fetch.disk.lock().unwrap_or_else(PoisonError::into_inner).whole();
+            let live = fetch.disk.lock().unwrap_or_else(PoisonError::into_inner).live_with_manifest();
             let read = |plain| EncodedManifest::read_named(plain, name, live.as_ref().map(|(_, live)| &**live));
             let Ok(tree) = plain.and_then(read) else { return Ok(None) };
-            let is_whole = fetch.missing(name, &tree)?.0.is_empty();
-            Ok(is_whole.then(|| Arc::new(tree)))
+            let is_complete = fetch.missing(name, &tree)?.0.is_empty();
+            Ok(is_complete.then(|| Arc::new(tree)))
         };
         // Evict nothing: the manifest is not in the cache, so eviction could not tell which blobs are needed.
-        Ok(blocking(look).await?)
+        Ok(blocking(check).await?)
     }
 
     /// Returns whether blobs may stay with this machine's voter until the build. The files layout does not allow that:
     /// it replaces files one by one, so their content must not disappear midway.
-    fn can_rely_on_here(&self) -> bool {
-        self.relies_on_here && self.disk.lock().unwrap_or_else(PoisonError::into_inner).layout() == Layout::Tree
+    fn can_use_local_voter(&self) -> bool {
+        self.uses_local_voter && self.disk.lock().unwrap_or_else(PoisonError::into_inner).layout() == Layout::Tree
     }
 
     /// Returns a version's manifest, and fetches it unless it is cached. Chunks that come with a delta are cached too.
@@ -228,12 +229,12 @@ impl Fetch {
             Some(tree) => tree,
             None => match self.by_delta(want).await {
                 Some(tree) => tree,
-                None => self.whole_manifest(want.manifest).await?,
+                None => self.full_manifest(want.manifest).await?,
             },
         };
-        if let Some(keeps) = self.keeps.clone() {
+        if let Some(retained_manifests) = self.retained_manifests.clone() {
             let fetch = self.clone();
-            self.gate.pass(move || drop_leftovers(&fetch.disk, &fetch.cache, &keeps)).await?;
+            self.gate.guard_write(move || drop_leftovers(&fetch.disk, &fetch.cache, &retained_manifests)).await?;
         }
         Ok(tree)
     }
@@ -241,12 +242,12 @@ impl Fetch {
     /// Fetches the chunks that are not cached. Cancel safe: fetched chunks stay cached.
     pub(crate) async fn chunks(&self, chunks: Vec<Chunk>) -> Result<(), Failure> {
         let cache = Arc::clone(&self.cache);
-        let lacking = blocking(move || {
+        let missing = blocking(move || {
             // Read each chunk instead of testing for it, because a power loss may have corrupted the cache.
-            let lacking = chunks.into_iter().filter(|chunk| cache.get(chunk.digest).is_err());
-            Ok(lacking.map(|Chunk { digest, size }| Piece { digest, size }).collect())
+            let missing = chunks.into_iter().filter(|chunk| cache.get(chunk.digest).is_err());
+            Ok(missing.map(|Chunk { digest, size }| BlobRef { digest, size }).collect())
         });
-        self.all(lacking.await?).await
+        self.fetch_all(missing.await?).await
     }
 
     /// Returns a manifest from the cache, if it is intact. The cache is not synced, so a power loss may have corrupted
@@ -260,8 +261,8 @@ impl Fetch {
         }
     }
 
-    async fn whole_manifest(&self, digest: Digest) -> Result<EncodedManifest, Failure> {
-        self.pieces(vec![Piece { digest, size: 0 }], 0).await?;
+    async fn full_manifest(&self, digest: Digest) -> Result<EncodedManifest, Failure> {
+        self.fetch_batch(vec![BlobRef { digest, size: 0 }], 0).await?;
         let cache = Arc::clone(&self.cache);
         Ok(blocking(move || EncodedManifest::read(cache.get(digest)?.to_vec())).await?)
     }
@@ -275,15 +276,15 @@ impl Fetch {
             // Without a live version, request a delta from the empty tree.
             _ => empty_tree(),
         };
-        let GivenBy { who, given: bytes } = self.source.delta(&self.set, base, want.manifest).await?;
+        let GivenBy { who: supplier, given: bytes } = self.source.delta(&self.set, base, want.manifest).await?;
         let (fetch, set) = (self.clone(), &self.set);
-        match self.gate.pass(move || fetch.take_delta(bytes.as_slice(), base, want.manifest)).await {
-            Ok(got) => got,
+        match self.gate.guard_write(move || fetch.apply_delta(bytes.as_slice(), base, want.manifest)).await {
+            Ok(decoded) => decoded,
             Err(Failure::Source { .. }) => None,
             Err(Failure::Local(error)) => {
                 // Only a malformed delta is the voter's fault. Other errors may come from local files.
                 if matches!(error, Error::BadDelta { .. }) {
-                    self.source.refuse(&who, &error.to_string());
+                    self.source.refuse(&supplier, &error.to_string());
                 }
                 tracing::info!(%set, version = want.number, %error, "cannot apply the delta; fetching blobs instead");
                 None
@@ -292,7 +293,7 @@ impl Fetch {
     }
 
     /// Decodes a delta into the cache. Returns `None` if its chunks would not fit.
-    fn take_delta(&self, bytes: &[u8], base: Digest, next: Digest) -> Result<Option<EncodedManifest>, Error> {
+    fn apply_delta(&self, bytes: &[u8], base: Digest, next: Digest) -> Result<Option<EncodedManifest>, Error> {
         if bytes.len() > DELTA_SENT_BYTES_MAX {
             return Err(bad("the size exceeds the limit"));
         }
@@ -301,7 +302,7 @@ impl Fetch {
             return Err(bad("base or target version mismatch"));
         }
 
-        let (lent, target) = {
+        let (live_files, target) = {
             let disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
             (disk.live_tree()?, disk.target())
         };
@@ -310,12 +311,12 @@ impl Fetch {
             return Ok(None);
         }
 
-        let keep = &mut |chunks| self.cache.keep_proven(chunks);
-        let made = match &lent {
+        let keep = &mut |chunks| self.cache.insert_verified(chunks);
+        let decoded = match &live_files {
             // The delta's output is verified, so its input is verified only if the first attempt fails.
-            Some(lent) => delta
-                .decode(lent.spelled(), &|chunk| lent.read_unproven(chunk.digest), keep)
-                .or_else(|_| delta.decode(lent.spelled(), &|chunk| lent.read(chunk.digest), keep))?,
+            Some(live_files) => delta
+                .decode(live_files.spelled(), &|chunk| live_files.read_unverified(chunk.digest), keep)
+                .or_else(|_| delta.decode(live_files.spelled(), &|chunk| live_files.read(chunk.digest), keep))?,
             None => delta.decode(
                 &EncodedManifest::default(),
                 &|chunk| Err(Error::BlobMissing { digest: chunk.digest }),
@@ -324,56 +325,56 @@ impl Fetch {
         };
 
         // Cache the manifest last, because a retry that finds it requests no delta.
-        self.cache.keep_proven([(next, made.text().to_vec())])?;
-        Ok(Some(made))
+        self.cache.insert_verified([(next, decoded.text().to_vec())])?;
+        Ok(Some(decoded))
     }
 
     /// Returns the chunks of a version that are nowhere on this machine, and the space that its tree needs.
-    fn missing(&self, name: Digest, tree: &Manifest) -> Result<(Vec<Piece>, Space), Error> {
-        let relies_on_here = self.can_rely_on_here();
-        let is_held = |digest: Digest| self.cache.holds(digest) || relies_on_here && self.source.is_here(digest);
+    fn missing(&self, name: Digest, tree: &Manifest) -> Result<(Vec<BlobRef>, Space), Error> {
+        let uses_local_voter = self.can_use_local_voter();
+        let is_held = |digest: Digest| self.cache.holds(digest) || uses_local_voter && self.source.is_here(digest);
 
         let (needs, live) = {
             let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
             let mut needs = disk.needs(name, tree, &is_held, &self.cache);
             if let Err(Error::NotEnoughSpace { .. }) = &needs {
                 // Cached chunks may be using the space, and can be fetched again.
-                let mut kept = rollback_chunks(&disk);
-                kept.insert(name);
+                let mut retained = rollback_chunks(&disk);
+                retained.insert(name);
                 if let (Layout::Files, Some((_, live))) = (disk.layout(), disk.last_complete()) {
                     // Chunks of files that are already replaced exist only in the cache.
-                    kept.extend(live.chunk_names());
+                    retained.extend(live.chunk_names());
                 }
-                self.cache.drop_others(&kept)?;
+                self.cache.drop_others(&retained)?;
                 self.cache.compact()?;
                 needs = disk.needs(name, tree, &is_held, &self.cache);
             }
             (needs?, disk.live_files()?)
         };
 
-        let stands = |digest| live.as_ref().is_some_and(|live| live.read(digest).is_ok());
+        let is_installed = |digest| live.as_ref().is_some_and(|live| live.read(digest).is_ok());
         let mut missing = Vec::new();
         for Chunk { digest, size } in needs.fetch {
             // Read each chunk instead of testing for it, because a power loss may have corrupted the cache.
-            if !is_held(digest) && !stands(digest) && self.cache.get(digest).is_err() {
-                missing.push(Piece { digest, size });
+            if !is_held(digest) && !is_installed(digest) && self.cache.get(digest).is_err() {
+                missing.push(BlobRef { digest, size });
             }
         }
         Ok((missing, needs.space))
     }
 
-    /// Fetches all of `pieces`. Cancel safe: fetched blobs stay cached.
-    async fn all(&self, pieces: Vec<Piece>) -> Result<(), Failure> {
-        self.progress.expect(bytes(&pieces));
+    /// Fetches all of `blobs`. Cancel safe: fetched blobs stay cached.
+    async fn fetch_all(&self, blobs: Vec<BlobRef>) -> Result<(), Failure> {
+        self.progress.expect(bytes(&blobs));
         let mut running: TaskSet<Result<(), Failure>> = TaskSet::new();
-        let mut waiting = batches(pieces, FRAMES_BYTES_MAX / 2).into_iter().enumerate();
+        let mut waiting = batches(blobs, FRAMES_BYTES_MAX / 2).into_iter().enumerate();
         loop {
             while running.len() < self.parallel
-                && let Some((turn, batch)) = waiting.next()
+                && let Some((voter_index, batch)) = waiting.next()
             {
                 let (fetch, size) = (self.clone(), bytes(&batch));
                 running.spawn(async move {
-                    fetch.pieces(batch, turn).await?;
+                    fetch.fetch_batch(batch, voter_index).await?;
                     fetch.progress.advance(size);
                     Ok(())
                 });
@@ -387,22 +388,22 @@ impl Fetch {
         }
     }
 
-    /// Fetches, verifies and caches one batch of blobs. `turn` selects the voter to try first.
-    async fn pieces(&self, pieces: Vec<Piece>, mut turn: usize) -> Result<(), Failure> {
-        let mut left: BTreeSet<Digest> = pieces.iter().map(|piece| piece.digest).collect();
+    /// Fetches, verifies and caches one batch of blobs. `voter_index` selects the voter to try first.
+    async fn fetch_batch(&self, blobs: Vec<BlobRef>, mut voter_index: usize) -> Result<(), Failure> {
+        let mut remaining: BTreeSet<Digest> = blobs.iter().map(|blob| blob.digest).collect();
         let mut tries = 0;
-        while !left.is_empty() {
-            let ask: Vec<Digest> = left.iter().copied().collect();
-            let GivenBy { who, given } = self.source.fetch_many(&ask, turn).await?;
-            let (cache, wanted) = (Arc::clone(&self.cache), left.clone());
-            let (kept, wrong) = self.gate.pass(move || keep_wanted(&cache, &wanted, &given)).await?;
-            left.retain(|digest| !kept.contains(digest));
-            if let Some(why) = wrong {
-                tracing::warn!(set = %self.set, who, why, "voter returned invalid content; preferring other voters");
-                self.source.refuse(&who, &why);
-                (tries, turn) = (tries + 1, turn + 1);
+        while !remaining.is_empty() {
+            let digests: Vec<Digest> = remaining.iter().copied().collect();
+            let GivenBy { who: supplier, given: received } = self.source.fetch_many(&digests, voter_index).await?;
+            let (cache, wanted) = (Arc::clone(&self.cache), remaining.clone());
+            let (cached, problem) = self.gate.guard_write(move || cache_requested(&cache, &wanted, &received)).await?;
+            remaining.retain(|digest| !cached.contains(digest));
+            if let Some(why) = problem {
+                tracing::warn!(set = %self.set, who = supplier, why, "voter returned invalid content; preferring other voters");
+                self.source.refuse(&supplier, &why);
+                (tries, voter_index) = (tries + 1, voter_index + 1);
                 if tries > CORRUPT_TRIES {
-                    return Err(Failure::Source { why: format!("{who}: {why}"), is_answered: true });
+                    return Err(Failure::Source { why: format!("{supplier}: {why}"), is_answered: true });
                 }
             }
         }
@@ -410,53 +411,53 @@ impl Fetch {
     }
 }
 
-/// Fetches a blob from a blocking thread, while `goes_on` is true. Returns [`Error::BlobMissing`] if no voter supplies
-/// it before `until`.
+/// Fetches a blob from a blocking thread, while `is_needed` is true. Returns [`Error::BlobMissing`] if no voter
+/// supplies it before `until`.
 pub(crate) fn fetch_now(
     source: &dyn Source,
     handle: &Handle,
     digest: Digest,
     until: Instant,
-    goes_on: &dyn Fn() -> bool,
+    is_needed: &dyn Fn() -> bool,
 ) -> Result<ChunkBytes, Error> {
-    let is_over = || !goes_on() || Instant::now() >= until;
-    let given = async {
-        while !is_over() {
-            let mut asked = source.fetch(digest);
-            let answer = loop {
+    let should_stop = || !is_needed() || Instant::now() >= until;
+    let fetch = async {
+        while !should_stop() {
+            let mut request = source.fetch(digest);
+            let response = loop {
                 tokio::select! {
-                    answer = &mut asked => break answer,
-                    () = sleep(BLOB_WAIT_POLL_EACH) => {}
+                    response = &mut request => break response,
+                    () = sleep(BLOB_WAIT_POLL_INTERVAL) => {}
                 }
-                if is_over() {
+                if should_stop() {
                     return None;
                 }
             };
-            match answer {
+            match response {
                 Ok(blob) => return Some(blob),
                 // The voters responded, and none has the blob.
                 Err(refused) if refused.is_answered => return None,
-                Err(_) => sleep(BLOB_WAIT_POLL_EACH).await,
+                Err(_) => sleep(BLOB_WAIT_POLL_INTERVAL).await,
             }
         }
         None
     };
 
-    match handle.block_on(given) {
-        Some(Blob::Plain(plain)) => Ok(ChunkBytes::Claimed(plain)),
+    match handle.block_on(fetch) {
+        Some(Blob::Plain(plain)) => Ok(ChunkBytes::Unverified(plain)),
         Some(Blob::Frame(bytes)) => {
             let plain = frame::unpack(digest, bytes.as_slice(), Path::new("a voter"))?;
-            Ok(ChunkBytes::Proven(Arc::new(plain)))
+            Ok(ChunkBytes::Verified(Arc::new(plain)))
         }
         None => Err(Error::BlobMissing { digest }),
     }
 }
 
-/// Drops the cached blobs that neither the manifests in `keeps` nor a rollback need.
-pub(crate) fn drop_leftovers(disk: &Mutex<Disk>, cache: &Cache, keeps: &[Digest]) -> Result<(), Error> {
-    let mut kept = cache.named_by(keeps);
-    kept.extend(rollback_chunks(&disk.lock().unwrap_or_else(PoisonError::into_inner)));
-    cache.drop_others(&kept)
+/// Drops the cached blobs that neither the manifests in `retained_manifests` nor a rollback need.
+pub(crate) fn drop_leftovers(disk: &Mutex<Disk>, cache: &Cache, retained_manifests: &[Digest]) -> Result<(), Error> {
+    let mut retained = cache.referenced_by(retained_manifests);
+    retained.extend(rollback_chunks(&disk.lock().unwrap_or_else(PoisonError::into_inner)));
+    cache.drop_others(&retained)
 }
 
 /// Returns the chunks that a rollback in the files layout needs. They exist only in the cache.
@@ -469,48 +470,48 @@ pub(crate) fn rollback_chunks(disk: &Disk) -> BTreeSet<Digest> {
 
 /// A blob to fetch, with its uncompressed size, or 0 if that is unknown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Piece {
+struct BlobRef {
     digest: Digest,
     size: u32,
 }
 
-fn bytes(pieces: &[Piece]) -> u64 {
-    pieces.iter().map(|piece| u64::from(piece.size)).sum()
+fn bytes(blobs: &[BlobRef]) -> u64 {
+    blobs.iter().map(|blob| u64::from(blob.size)).sum()
 }
 
-/// Splits `pieces` into requests of about `bytes` uncompressed bytes each, in order.
-fn batches(pieces: Vec<Piece>, bytes: usize) -> Vec<Vec<Piece>> {
-    let mut batches: Vec<Vec<Piece>> = Vec::new();
-    let mut left = 0;
-    for piece in pieces {
+/// Splits `blobs` into requests of about `bytes` uncompressed bytes each, in order.
+fn batches(blobs: Vec<BlobRef>, bytes: usize) -> Vec<Vec<BlobRef>> {
+    let mut batches: Vec<Vec<BlobRef>> = Vec::new();
+    let mut remaining = 0;
+    for blob in blobs {
         match batches.last_mut() {
-            Some(last) if left >= piece.size as usize && last.len() < FRAMES_ASKED_MAX => last.push(piece),
+            Some(last) if remaining >= blob.size as usize && last.len() < FRAMES_ASKED_MAX => last.push(blob),
             _ => {
-                left = bytes;
-                batches.push(vec![piece]);
+                remaining = bytes;
+                batches.push(vec![blob]);
             }
         }
-        left = left.saturating_sub(piece.size as usize);
+        remaining = remaining.saturating_sub(blob.size as usize);
     }
     batches
 }
 
 /// Caches the requested blobs of a response. Returns their digests, and what is wrong with the response, if anything.
-fn keep_wanted(
+fn cache_requested(
     cache: &Cache,
     wanted: &BTreeSet<Digest>,
-    given: &[(Digest, Blob)],
+    received: &[(Digest, Blob)],
 ) -> Result<(BTreeSet<Digest>, Option<String>), Error> {
-    let (mut kept, mut wrong) = (BTreeSet::new(), None);
-    let asked = given.iter().filter(|(digest, _)| wanted.contains(digest)).map(|(digest, blob)| (*digest, blob));
-    cache.keep(asked, &mut |digest, taken| match taken {
-        Ok(()) => drop(kept.insert(digest)),
-        Err(error) => wrong = Some(error.to_string()),
+    let (mut cached, mut problem) = (BTreeSet::new(), None);
+    let requested = received.iter().filter(|(digest, _)| wanted.contains(digest)).map(|(digest, blob)| (*digest, blob));
+    cache.insert(requested, &mut |digest, result| match result {
+        Ok(()) => drop(cached.insert(digest)),
+        Err(error) => problem = Some(error.to_string()),
     })?;
-    if kept.is_empty() && wrong.is_none() {
-        wrong = Some("the response contains none of the requested blobs".to_owned());
+    if cached.is_empty() && problem.is_none() {
+        problem = Some("the response contains none of the requested blobs".to_owned());
     }
-    Ok((kept, wrong))
+    Ok((cached, problem))
 }
 
 #[cfg(test)]
@@ -522,48 +523,45 @@ mod tests {
 
     #[tokio::test]
     async fn closed_gate_waits_for_running_writes_and_rejects_later_ones() {
-        let (gate, (begin, begun), (go_on, goes_on)) =
+        let (gate, (begin, started), (resume, resumed)) =
             (CacheGate::default(), tokio::sync::oneshot::channel(), std::sync::mpsc::channel());
-        let kept = Arc::new(AtomicU64::new(0));
-        let keep = |kept: &Arc<AtomicU64>| {
-            let kept = Arc::clone(kept);
+        let cached = Arc::new(AtomicU64::new(0));
+        let keep = |cached: &Arc<AtomicU64>| {
+            let cached = Arc::clone(cached);
             move || {
-                kept.fetch_add(1, Ordering::Relaxed);
+                cached.fetch_add(1, Ordering::Relaxed);
                 Ok(())
             }
         };
-        let (passing, first) = (gate.clone(), keep(&kept));
+        let (passing, first) = (gate.clone(), keep(&cached));
         let slow = tokio::spawn(async move {
             let work = move || {
                 begin.send(()).expect("the test waits");
-                goes_on.recv().expect("the test goes on");
+                resumed.recv().expect("the test resumes the write");
                 first()
             };
-            passing.pass(work).await.is_ok()
+            passing.guard_write(work).await.is_ok()
         });
-        begun.await.unwrap();
+        started.await.unwrap();
         // Cancel the caller. The blocking thread keeps running.
         slow.abort();
         let mut closing = std::pin::pin!(gate.close());
-        assert!(
-            tokio::time::timeout(std::time::Duration::ZERO, &mut closing).await.is_err(),
-            "something is on its way"
-        );
-        go_on.send(()).unwrap();
+        assert!(tokio::time::timeout(std::time::Duration::ZERO, &mut closing).await.is_err(), "a write is in progress");
+        resume.send(()).unwrap();
         closing.await;
-        assert_eq!(kept.load(Ordering::Relaxed), 1);
-        assert!(gate.pass(keep(&kept)).await.is_err());
-        assert_eq!(kept.load(Ordering::Relaxed), 1);
+        assert_eq!(cached.load(Ordering::Relaxed), 1);
+        assert!(gate.guard_write(keep(&cached)).await.is_err());
+        assert_eq!(cached.load(Ordering::Relaxed), 1);
     }
 
     #[test]
     fn requests_have_about_equal_sizes() {
-        let piece = |size: u32| Piece { digest: digest_of(&size.to_le_bytes()), size };
-        let sizes = |batches: Vec<Vec<Piece>>| -> Vec<Vec<u32>> {
-            batches.iter().map(|batch| batch.iter().map(|piece| piece.size).collect()).collect()
+        let blob = |size: u32| BlobRef { digest: digest_of(&size.to_le_bytes()), size };
+        let sizes = |batches: Vec<Vec<BlobRef>>| -> Vec<Vec<u32>> {
+            batches.iter().map(|batch| batch.iter().map(|blob| blob.size).collect()).collect()
         };
-        let pieces = [3, 4, 5, 20, 1, 1].map(piece).to_vec();
-        assert_eq!(sizes(batches(pieces, 10)), [vec![3, 4], vec![5], vec![20], vec![1, 1]]);
-        assert_eq!(batches(Vec::new(), 10), Vec::<Vec<Piece>>::new());
+        let blobs = [3, 4, 5, 20, 1, 1].map(blob).to_vec();
+        assert_eq!(sizes(batches(blobs, 10)), [vec![3, 4], vec![5], vec![20], vec![1, 1]]);
+        assert_eq!(batches(Vec::new(), 10), Vec::<Vec<BlobRef>>::new());
     }
 }

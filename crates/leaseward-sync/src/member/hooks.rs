@@ -8,8 +8,8 @@
 //! - In that namespace an overlay discards the check's writes, because unchanged files share inodes with the live tree.
 //! - If the agent crashes, the next agent kills the orphaned hook.
 
-pub(crate) mod left;
-mod shield;
+pub(crate) mod orphan;
+mod overlay;
 mod survivors;
 
 use std::collections::BTreeMap;
@@ -28,7 +28,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use rustix::process::Pid;
 
-pub(crate) use left::kill_orphaned_hook;
+pub(crate) use orphan::kill_orphaned_hook;
 
 use crate::fs::kernel;
 use crate::limits::{AWAITED_LOOK_EACH, OUTPUT_BYTES_MAX, SAID_WITHIN};
@@ -55,13 +55,13 @@ pub(crate) struct Run<'a> {
 impl Run<'_> {
     /// Returns whether the command contains `{tree}`.
     pub(crate) fn names_tree(&self) -> bool {
-        self.hook.command.iter().any(|word| word.contains(TREE))
+        self.hook.command.iter().any(|argument| argument.contains(TREE))
     }
 
     /// Returns the hook's action with `{tree}` expanded.
     fn action(&self) -> HookAction {
         let (mut action, tree) = (self.hook.action(), self.tree.display().to_string());
-        action.argv.iter_mut().for_each(|word| *word = word.replace(TREE, &tree));
+        action.argv.iter_mut().for_each(|argument| *argument = argument.replace(TREE, &tree));
         action
     }
 
@@ -74,17 +74,17 @@ impl Run<'_> {
         let environment = variables.map(|(key, value)| (key.to_owned(), value)).collect();
         let (name, timeout) = (action.to_string(), Duration::from_millis(self.hook.timeout_ms));
         let reloading = servers.reload(ServerReload { server, action, environment, timeout });
-        tokio::runtime::Handle::current().block_on(reloading).map_err(|why| {
-            let (why, output) = split_hook_output(&why);
-            self.failure(&name, why, output)
+        tokio::runtime::Handle::current().block_on(reloading).map_err(|reason| {
+            let (reason, output) = split_hook_output(&reason);
+            self.failure(&name, reason, output)
         })
     }
 
-    fn failure(&self, name: &str, why: &str, output: &str) -> String {
+    fn failure(&self, name: &str, reason: &str, output: &str) -> String {
         if self.is_secret && !output.is_empty() {
-            return format!("{name}: {why}; output not shown because the set is encrypted");
+            return format!("{name}: {reason}; output not shown because the set is encrypted");
         }
-        join_hook_output(format!("{name}: {why}"), output)
+        join_hook_output(format!("{name}: {reason}"), output)
     }
 
     /// Runs the hook until it exits or times out. Blocks.
@@ -102,7 +102,7 @@ impl Run<'_> {
         let HookAction { argv, user, .. } = self.action();
         let program = argv.first().ok_or("the hook's command is empty")?;
 
-        let account = Account::of(user.as_deref())?;
+        let account = Account::lookup(user.as_deref())?;
         let mut command = clean_command(&argv, &account).map_err(|error| error.to_string())?;
         command.env("LEASEWARD_TREE", &tree).env("LEASEWARD_TARGET", self.target).envs(&self.environment);
         command.current_dir("/").process_group(0);
@@ -118,52 +118,54 @@ impl Run<'_> {
         command.stdout(write).stderr(errors);
 
         // Record the hook before it starts, so that an agent crash cannot leave an unknown process.
-        let note = left::ProcessRecord::write(self.state_dir, &mut command);
+        let record = orphan::ProcessRecord::write(self.state_dir, &mut command);
 
         let is_check = self.tree != self.target;
-        let is_shown = is_check && !names_tree;
+        let mounts_at_target = is_check && !names_tree;
         // Before the first version, the target does not exist, so the check needs a temporary mount point.
-        let place = (is_shown && !self.target.exists()).then(|| Place::make(self.target)).transpose()?;
+        let mount_point =
+            (mounts_at_target && !self.target.exists()).then(|| MountPoint::create(self.target)).transpose()?;
         let child = if is_check {
-            self.spawn_isolated(&mut command, is_shown).map_err(|why| format!("{program}: {why}"))
+            self.spawn_isolated(&mut command, mounts_at_target).map_err(|reason| format!("{program}: {reason}"))
         } else {
             command.spawn().map_err(|error| format!("{program}: {error}"))
         };
 
         // Close this process's write ends of the pipe, or the reader would never see the end of the output.
         drop(command);
-        let printed = OutputTail::by(output);
-        let within = Duration::from_millis(self.hook.timeout_ms);
-        let outcome = child.and_then(|child| wait(child, within, is_awaited, &note));
-        drop(note);
-        drop(place);
+        let output_tail = OutputTail::collect(output);
+        let timeout = Duration::from_millis(self.hook.timeout_ms);
+        let outcome = child.and_then(|child| wait(child, timeout, is_awaited, &record));
+        drop(record);
+        drop(mount_point);
 
         let name = argv.join(" ");
         mark.warn_about_survivors(self.environment.get("LEASEWARD_SET").cloned().unwrap_or_default(), name.clone());
-        let printed = match outcome {
+        let output_tail = match outcome {
             Ok(has_ended) => return Ok(has_ended),
-            Err(_) => printed.last(),
+            Err(_) => output_tail.last(),
         };
-        outcome.map_err(|why| self.failure(&name, &why, &printed))
+        outcome.map_err(|reason| self.failure(&name, &reason, &output_tail))
     }
 
-    /// Starts a check in a private mount namespace that discards its writes to the tree. With `is_shown`, also mounts
-    /// the new tree at the set's path. A temporary thread creates the namespace, and only the hook stays in it.
-    fn spawn_isolated(&self, command: &mut Command, is_shown: bool) -> Result<Child, String> {
+    /// Starts a check in a private mount namespace that discards its writes to the tree. With `mounts_at_target`,
+    /// also mounts the new tree at the set's path. A temporary thread creates the namespace,
+    /// and only the hook stays in it.
+    fn spawn_isolated(&self, command: &mut Command, mounts_at_target: bool) -> Result<Child, String> {
         const NONE: Option<&str> = None;
         std::thread::scope(|scope| {
             let spawned = scope.spawn(|| {
                 let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
-                let apart = unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_FS)
+                let unshared = unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_FS)
                     .and_then(|()| mount(NONE, "/", NONE, private, NONE));
-                match apart {
+                match unshared {
                     Ok(()) => {
-                        if let Err(error) = shield::over(self.state_dir, self.tree) {
+                        if let Err(error) = overlay::mount_over(self.state_dir, self.tree) {
                             tracing::info!(target = %self.target.display(), %error,
                                 "cannot mount an overlay for the check; its writes could change live files");
                         }
                     }
-                    Err(error) if is_shown => {
+                    Err(error) if mounts_at_target => {
                         return Err(format!(
                             "cannot mount the new version at {} for the check ({error}): run the agent as root, or \
                              use {TREE} in the check command",
@@ -174,7 +176,7 @@ impl Run<'_> {
                 }
 
                 // Bind the tree after the overlay is on it, so that writes through the set's path are discarded too.
-                if is_shown {
+                if mounts_at_target {
                     mount(Some(self.tree), self.target, NONE, MsFlags::MS_BIND, NONE)
                         .map_err(|error| format!("cannot mount the new version at the set's path: {error}"))?;
                 }
@@ -186,16 +188,16 @@ impl Run<'_> {
 }
 
 /// An empty directory that serves as the mount point for one check. Removed on drop.
-struct Place<'a>(&'a Path);
+struct MountPoint<'a>(&'a Path);
 
-impl<'a> Place<'a> {
-    fn make(target: &'a Path) -> Result<Self, String> {
-        let made = std::fs::create_dir(target);
-        made.map(|()| Self(target)).map_err(|error| format!("cannot create directory {}: {error}", target.display()))
+impl<'a> MountPoint<'a> {
+    fn create(target: &'a Path) -> Result<Self, String> {
+        let created = std::fs::create_dir(target);
+        created.map(|()| Self(target)).map_err(|error| format!("cannot create directory {}: {error}", target.display()))
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for MountPoint<'_> {
     fn drop(&mut self) {
         // This fails if the directory has gained entries. The switch then refuses and reports it.
         let _ = std::fs::remove_dir(self.0);
@@ -206,16 +208,16 @@ impl Drop for Place<'_> {
 /// needed.
 fn wait(
     mut child: Child,
-    within: Duration,
+    timeout: Duration,
     is_awaited: &dyn Fn() -> bool,
-    note: &left::ProcessRecord,
+    record: &orphan::ProcessRecord,
 ) -> Result<bool, String> {
-    note.is(Pid::from_child(&child));
+    record.set_pid(Pid::from_child(&child));
 
-    let (mut left, mut in_time, mut is_cancelled) = (within, false, false);
-    while !(left.is_zero() || in_time || is_cancelled) {
-        let step = left.min(AWAITED_LOOK_EACH);
-        left -= step;
+    let (mut remaining, mut in_time, mut is_cancelled) = (timeout, false, false);
+    while !(remaining.is_zero() || in_time || is_cancelled) {
+        let step = remaining.min(AWAITED_LOOK_EACH);
+        remaining -= step;
         in_time = exits_within(&mut child, step).map_err(|error| error.to_string())?;
         is_cancelled = !in_time && !is_awaited();
     }
@@ -227,7 +229,7 @@ fn wait(
     let status = child.wait().map_err(|error| error.to_string())?;
     match (in_time, status.code()) {
         _ if is_cancelled => Ok(false),
-        (false, _) => Err(format!("timed out after {} ms and was killed", within.as_millis())),
+        (false, _) => Err(format!("timed out after {} ms and was killed", timeout.as_millis())),
         (true, Some(0)) => Ok(true),
         (true, Some(code)) => Err(format!("exited with {code}")),
         (true, None) => Err(format!("terminated by {status}")),
@@ -242,13 +244,14 @@ struct OutputTail {
 }
 
 impl OutputTail {
-    fn by(mut output: impl std::io::Read + Send + 'static) -> Self {
-        let (tail, (is_open, open)) = (Arc::new(Mutex::new(Tail::new(OUTPUT_BYTES_MAX))), mpsc::channel());
-        let kept = Arc::clone(&tail);
+    fn collect(mut output: impl std::io::Read + Send + 'static) -> Self {
+        let tail = Arc::new(Mutex::new(Tail::new(OUTPUT_BYTES_MAX)));
+        let (is_open, open) = mpsc::channel();
+        let shared_tail = Arc::clone(&tail);
         std::thread::spawn(move || {
-            let (_is_open, mut some) = (is_open, [0; 4096]);
-            while let Ok(count @ 1..) = output.read(&mut some) {
-                kept.lock().unwrap_or_else(PoisonError::into_inner).push(&some[..count]);
+            let (_is_open, mut buffer) = (is_open, [0; 4096]);
+            while let Ok(count @ 1..) = output.read(&mut buffer) {
+                shared_tail.lock().unwrap_or_else(PoisonError::into_inner).push(&buffer[..count]);
             }
         });
         Self { tail, open }
@@ -267,7 +270,7 @@ mod tests {
     use super::*;
 
     fn run(command: &[&str], timeout_ms: u64, target: &Path, tree: &Path) -> Result<(), String> {
-        let hook = SetHook { command: command.iter().map(|word| (*word).to_owned()).collect(), timeout_ms };
+        let hook = SetHook { command: command.iter().map(|argument| (*argument).to_owned()).collect(), timeout_ms };
         let environment = BTreeMap::from([("LEASEWARD_SET", "app".to_owned())]);
         let state = tempfile::tempdir().unwrap();
         Run { hook: &hook, environment, target, tree, state_dir: state.path(), is_secret: false }.run_to_end()
@@ -275,29 +278,33 @@ mod tests {
 
     #[test]
     fn hook_reports_its_failure_and_times_out() {
-        let here = Path::new("/");
-        assert_eq!(run(&["true"], 5_000, here, here), Ok(()));
-        let why = run(&["sh", "-c", "echo one; echo $LEASEWARD_SET two >&2; exit 3"], 5_000, here, here).unwrap_err();
-        assert!(why.contains("exited with 3; output: one | app two"), "{why}");
-        let begun = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
-        let why = run(&["sh", "-c", "sleep 60 & sleep 60"], 200, here, here).unwrap_err();
-        assert!(why.contains("timed out after 200 ms"), "{why}");
+        let root = Path::new("/");
+        assert_eq!(run(&["true"], 5_000, root, root), Ok(()));
+        let reason =
+            run(&["sh", "-c", "echo one; echo $LEASEWARD_SET two >&2; exit 3"], 5_000, root, root).unwrap_err();
+        assert!(reason.contains("exited with 3; output: one | app two"), "{reason}");
+        let started = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
+        let reason = run(&["sh", "-c", "sleep 60 & sleep 60"], 200, root, root).unwrap_err();
+        assert!(reason.contains("timed out after 200 ms"), "{reason}");
         let ended = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
-        assert!(ended - begun < 20, "its child was waited for");
-        assert!(run(&["/nonexistent"], 200, here, here).is_err());
+        assert!(ended - started < 20, "its child was waited for");
+        assert!(run(&["/nonexistent"], 200, root, root).is_err());
         // The output of an encrypted set's hook is withheld.
-        let words = ["sh", "-c", "printf 'line %s: hunter2' 1; exit 1"];
-        let hook = SetHook { command: words.map(str::to_owned).into(), timeout_ms: 5_000 };
+        let argv = ["sh", "-c", "printf 'line %s: hunter2' 1; exit 1"];
+        let hook = SetHook { command: argv.map(str::to_owned).into(), timeout_ms: 5_000 };
         let state = tempfile::tempdir().unwrap();
         let state_dir = state.path();
         let secret =
-            Run { hook: &hook, environment: BTreeMap::new(), target: here, tree: here, state_dir, is_secret: true };
-        let why = secret.run_to_end().unwrap_err();
-        assert!(why.contains("exited with 1") && why.contains("not shown") && !why.contains("line 1"), "{why}");
+            Run { hook: &hook, environment: BTreeMap::new(), target: root, tree: root, state_dir, is_secret: true };
+        let reason = secret.run_to_end().unwrap_err();
+        assert!(
+            reason.contains("exited with 1") && reason.contains("not shown") && !reason.contains("line 1"),
+            "{reason}"
+        );
         // A daemon that holds the output is not waited for.
-        assert_eq!(run(&["sh", "-c", "sleep 5 &"], 5_000, here, here), Ok(()));
-        let why = run(&["sh", "-c", "echo in $0; sleep 5 & exit 1", "use"], 5_000, here, here).unwrap_err();
-        assert!(why.ends_with("exited with 1; output: in use"), "{why}");
+        assert_eq!(run(&["sh", "-c", "sleep 5 &"], 5_000, root, root), Ok(()));
+        let reason = run(&["sh", "-c", "echo in $0; sleep 5 & exit 1", "use"], 5_000, root, root).unwrap_err();
+        assert!(reason.ends_with("exited with 1; output: in use"), "{reason}");
     }
 
     #[test]
@@ -314,12 +321,12 @@ mod tests {
         std::fs::write(live.join("f"), "as it was").unwrap();
         // An unchanged file is the same inode in both trees.
         std::fs::hard_link(live.join("f"), next.join("f")).unwrap();
-        for place in ["{tree}", live.to_str().unwrap()] {
-            let script = format!("cd '{place}' && echo x >> f && rm f && echo y > f && touch new && grep -q y f");
+        for path in ["{tree}", live.to_str().unwrap()] {
+            let script = format!("cd '{path}' && echo x >> f && rm f && echo y > f && touch new && grep -q y f");
             assert_eq!(run(&["sh", "-c", &script], 5_000, &live, &next), Ok(()));
             for dir in [&live, &next] {
-                assert_eq!(std::fs::read_to_string(dir.join("f")).unwrap(), "as it was", "{place}");
-                assert!(!dir.join("new").exists(), "{place}");
+                assert_eq!(std::fs::read_to_string(dir.join("f")).unwrap(), "as it was", "{path}");
+                assert!(!dir.join("new").exists(), "{path}");
             }
         }
     }
@@ -338,7 +345,7 @@ mod tests {
             assert_eq!(seen, Ok(()));
         } else {
             leaseward_test_support::left_out!("a mount namespace needs root");
-            assert!(seen.unwrap_err().contains("{tree}"), "an ordinary user is told what to do");
+            assert!(seen.unwrap_err().contains("{tree}"), "the error names the fix for an unprivileged user");
         }
         assert_eq!(run(&["grep", "-q", "new", "{tree}/f"], 5_000, &live, &next), Ok(()));
         assert_eq!(std::fs::read_to_string(live.join("f")).unwrap(), "old");

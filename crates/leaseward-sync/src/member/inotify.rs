@@ -34,15 +34,15 @@ pub(crate) struct Watch {
 
 impl Watch {
     /// Watches the directories in `watched`, up to [`WATCHES_MAX`].
-    pub(crate) fn new(watched: WatchScope, seen: Arc<ChangeAuthors>) -> io::Result<Self> {
-        let attribution = AttributionTask::begin(&watched, seen);
+    pub(crate) fn new(watched: WatchScope, authors: Arc<ChangeAuthors>) -> io::Result<Self> {
+        let attribution = AttributionTask::begin(&watched, authors);
         if let Err(error) = &attribution {
             tracing::debug!(target = %watched.target.display(), %error, "drift attribution is unavailable");
         }
 
         let WatchScope { target, directories, filter } = watched;
         let fd = inotify::init(inotify::CreateFlags::NONBLOCK | inotify::CreateFlags::CLOEXEC)?;
-        let what = inotify::WatchFlags::CLOSE_WRITE
+        let mask = inotify::WatchFlags::CLOSE_WRITE
             | inotify::WatchFlags::MODIFY
             | inotify::WatchFlags::ATTRIB
             | inotify::WatchFlags::CREATE
@@ -53,26 +53,26 @@ impl Watch {
             | inotify::WatchFlags::ONLYDIR
             | inotify::WatchFlags::DONT_FOLLOW;
 
-        let mut known = HashMap::new();
+        let mut by_descriptor = HashMap::new();
         for directory in directories.iter().take(WATCHES_MAX) {
-            match inotify::add_watch(&fd, directory, what) {
+            match inotify::add_watch(&fd, directory, mask) {
                 Ok(number) => {
-                    known.insert(number, directory.strip_prefix(&target).unwrap_or(Path::new("")).to_owned());
+                    by_descriptor.insert(number, directory.strip_prefix(&target).unwrap_or(Path::new("")).to_owned());
                 }
                 Err(rustix::io::Errno::NOENT | rustix::io::Errno::NOTDIR) => {}
                 Err(error) => return Err(error.into()),
             }
         }
-        Ok(Self { events: register(fd)?, directories: known, filter, _attribution: attribution.ok() })
+        Ok(Self { events: register(fd)?, directories: by_descriptor, filter, _attribution: attribution.ok() })
     }
 
     /// Returns when something may have changed. Cancel safe.
     pub(crate) async fn changed(&self) -> io::Result<()> {
         loop {
             let mut ready = self.events.readable().await?;
-            let heard = self.read_events()?;
+            let has_events = self.read_events()?;
             ready.clear_ready();
-            if heard {
+            if has_events {
                 return Ok(());
             }
             // Pause, so that a constant writer cannot keep this task busy. The kernel merges identical events.
@@ -84,11 +84,11 @@ impl Watch {
     fn read_events(&self) -> io::Result<bool> {
         let mut buffer = [MaybeUninit::uninit(); 4096];
         let mut reader = inotify::Reader::new(self.events.get_ref(), &mut buffer);
-        let mut heard = false;
+        let mut has_events = false;
         loop {
             match reader.next() {
-                Ok(event) => heard = heard || self.is_relevant(&event),
-                Err(rustix::io::Errno::AGAIN) => return Ok(heard),
+                Ok(event) => has_events = has_events || self.is_relevant(&event),
+                Err(rustix::io::Errno::AGAIN) => return Ok(has_events),
                 Err(rustix::io::Errno::INTR) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -126,18 +126,18 @@ mod tests {
         let ignored = Patterns::new(&["./*.pid".to_owned(), "d/*.log".to_owned()]).expect("patterns");
         let all = watch(WatchFilter::AllBut(ignored));
         let only = watch(WatchFilter::Only(["d/b", "d"].map(str::to_owned).into()));
-        let heard = || (all.read_events().expect("read"), only.read_events().expect("read"));
+        let has_events = || (all.read_events().expect("read"), only.read_events().expect("read"));
 
-        assert_eq!(heard(), (false, false));
+        assert_eq!(has_events(), (false, false));
         write("x.pid");
         write("d/x.log");
-        assert_eq!(heard(), (false, false));
+        assert_eq!(has_events(), (false, false));
         write("d/x.pid");
-        assert_eq!(heard(), (true, false), "the pattern is of the target alone");
+        assert_eq!(has_events(), (true, false), "the pattern is relative to the target");
         write("d/b");
         write("d/x.log");
-        assert_eq!(heard(), (true, true));
+        assert_eq!(has_events(), (true, true));
         fs::remove_dir_all(target.join("d")).expect("removed");
-        assert_eq!(heard(), (true, true));
+        assert_eq!(has_events(), (true, true));
     }
 }

@@ -25,10 +25,12 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::backoff::Throttle;
-use super::template::{TiedFiller, reads};
+use super::template::{RendererHandle, reads};
 use super::{Turning, WantedVersion};
 use crate::error::{Error, Result};
-use crate::limits::{INPUT_EXACT_ROUNDS, INPUT_POLL_EACH, INPUT_RETRY_LONGEST, INPUT_ROUNDS_MAX, SETTLE_WAITS_MAX};
+use crate::limits::{
+    INPUT_EXACT_ROUNDS, INPUT_POLL_INTERVAL, INPUT_RETRY_DELAY_MAX, INPUT_ROUNDS_MAX, SETTLE_WAITS_MAX,
+};
 
 /// Why a poll returned no values.
 #[derive(Debug)]
@@ -58,8 +60,8 @@ pub(super) struct NoInputs;
 
 impl InputSource for NoInputs {
     fn poll<'a>(&'a self, _: &'a SetName, _: u64, _: &'a InputReads, _: Option<u64>) -> Polling<'a> {
-        let why = "this program cannot read the cluster: install the set with an agent or `Cluster::sync`";
-        Box::pin(async move { Err(InputsError::Refused(why.to_owned())) })
+        let reason = "this program cannot read the cluster: install the set with an agent or `Cluster::sync`";
+        Box::pin(async move { Err(InputsError::Refused(reason.to_owned())) })
     }
 }
 
@@ -88,8 +90,8 @@ pub(crate) struct Inputs {
     set: SetName,
     pub(crate) source: Arc<dyn InputSource>,
     versions: Mutex<BTreeMap<(u64, Digest), Followed>>,
-    news: Arc<Notify>,
-    renderer: Mutex<Option<(TiedFiller, PipeWriter)>>,
+    changes: Arc<Notify>,
+    renderer: Mutex<Option<(RendererHandle, PipeWriter)>>,
 }
 
 fn id(version: WantedVersion) -> (u64, Digest) {
@@ -98,7 +100,7 @@ fn id(version: WantedVersion) -> (u64, Digest) {
 
 impl Inputs {
     pub(crate) fn new(set: SetName, source: Arc<dyn InputSource>) -> Self {
-        Self { set, source, versions: Mutex::default(), news: Arc::default(), renderer: Mutex::default() }
+        Self { set, source, versions: Mutex::default(), changes: Arc::default(), renderer: Mutex::default() }
     }
 
     fn versions(&self) -> MutexGuard<'_, BTreeMap<(u64, Digest), Followed>> {
@@ -107,7 +109,10 @@ impl Inputs {
 
     /// Swaps the idle renderer process and its pipe. One is kept while templates read the cluster, because a server's
     /// move causes several renders, and starting a process takes longer than all of them.
-    pub(crate) fn swap_renderer(&self, new: Option<(TiedFiller, PipeWriter)>) -> Option<(TiedFiller, PipeWriter)> {
+    pub(crate) fn swap_renderer(
+        &self,
+        new: Option<(RendererHandle, PipeWriter)>,
+    ) -> Option<(RendererHandle, PipeWriter)> {
         std::mem::replace(&mut *self.renderer.lock().unwrap_or_else(PoisonError::into_inner), new)
     }
 
@@ -123,12 +128,12 @@ impl Inputs {
         }
     }
 
-    /// Follows only the versions in `kept`, and moves them to their latest values. Returns those that changed.
-    pub(crate) fn advance(&self, kept: &[WantedVersion]) -> Vec<WantedVersion> {
+    /// Follows only the versions in `retained`, and moves them to their latest values. Returns those that changed.
+    pub(crate) fn advance(&self, retained: &[WantedVersion]) -> Vec<WantedVersion> {
         let mut changed = Vec::new();
         self.versions().retain(|&(number, manifest), followed| {
             let version = WantedVersion { number, manifest };
-            let is_kept = kept.contains(&version);
+            let is_kept = retained.contains(&version);
             if is_kept && followed.has_changed() {
                 followed.current.clone_from(&followed.latest.borrow());
                 changed.push(version);
@@ -144,7 +149,7 @@ impl Inputs {
     /// Waits until [`Inputs::advance`] would return a version. Cancel safe.
     pub(crate) async fn changed(&self) {
         while !self.versions().values().any(Followed::has_changed) {
-            self.news.notified().await;
+            self.changes.notified().await;
         }
     }
 
@@ -157,9 +162,12 @@ impl Inputs {
     where
         F: Future<Output = Result<(Result<T>, InputReads)>>,
     {
-        let known = self.versions().get(&id(version)).map(|it| (it.reads.clone(), it.current.clone(), it.is_expired));
+        let cached = self
+            .versions()
+            .get(&id(version))
+            .map(|followed| (followed.reads.clone(), followed.current.clone(), followed.is_expired));
         let (mut fetched, mut values, mut is_new) =
-            known.unwrap_or_else(|| (InputReads::default(), Ok(Arc::default()), false));
+            cached.unwrap_or_else(|| (InputReads::default(), Ok(Arc::default()), false));
         if is_new {
             values = self.read(version, &fetched).await;
         }
@@ -174,7 +182,7 @@ impl Inputs {
             }
             let inputs = match &mut values {
                 Ok(inputs) => inputs,
-                Err(why) => break Err(Error::unusable("cannot read the templates' inputs", why.clone())),
+                Err(reason) => break Err(Error::unusable("cannot read the templates' inputs", reason.clone())),
             };
 
             let (outcome, read) = render(Arc::clone(inputs)).await?;
@@ -188,8 +196,8 @@ impl Inputs {
             }
 
             if rounds == INPUT_ROUNDS_MAX {
-                let why = "too many single keys of a large prefix: read them with `keys.under(PREFIX)`";
-                break Err(Error::unusable("cannot read the templates' inputs", why));
+                let reason = "too many single keys of a large prefix: read them with `keys.under(PREFIX)`";
+                break Err(Error::unusable("cannot read the templates' inputs", reason));
             }
             (rounds, is_new) = (rounds + 1, true);
             // A template stops at its first undefined value, so exact requests take one round for each name.
@@ -200,11 +208,11 @@ impl Inputs {
             }
             reads::add(&mut fetched, &read);
             if lists_keys {
-                let all = InputReads { prefixes: [String::new()].into(), ..fetched.clone() };
-                values = self.read(version, &all).await;
+                let with_all_keys = InputReads { prefixes: [String::new()].into(), ..fetched.clone() };
+                values = self.read(version, &with_all_keys).await;
                 may_list_keys = values.as_ref().is_ok_and(|values| values.keys_fault.is_none());
                 if may_list_keys {
-                    fetched = all;
+                    fetched = with_all_keys;
                     continue;
                 }
             }
@@ -228,7 +236,7 @@ impl Inputs {
             return;
         }
         let (publish, latest) = watch::channel(current.clone());
-        let (source, news) = (Arc::clone(&self.source), Arc::clone(&self.news));
+        let (source, changes) = (Arc::clone(&self.source), Arc::clone(&self.changes));
         let (set, polled) = (self.set.clone(), reads.clone());
         let mut task = TaskSet::new();
         task.spawn(async move {
@@ -244,12 +252,12 @@ impl Inputs {
                         Ok(newer) => values = newer,
                         Err(_) => break,
                     }
-                    sleep(INPUT_POLL_EACH.min(cursor.settle)).await;
+                    sleep(INPUT_POLL_INTERVAL.min(cursor.settle)).await;
                 }
 
-                throttle.spend(if values.is_ok() { INPUT_POLL_EACH } else { INPUT_RETRY_LONGEST });
+                throttle.spend(if values.is_ok() { INPUT_POLL_INTERVAL } else { INPUT_RETRY_DELAY_MAX });
                 drop(publish.send_replace(values));
-                news.notify_one();
+                changes.notify_one();
                 if let Some(until) = throttle.closed_until() {
                     sleep_until(until).await;
                 }
@@ -291,7 +299,7 @@ async fn next(
             Err(InputsError::Unavailable(why)) => {
                 tracing::debug!(%set, why, "cannot read template inputs; keeping the files and retrying");
                 sleep(pause).await;
-                pause = (pause + INPUT_POLL_EACH).min(INPUT_RETRY_LONGEST);
+                pause = (pause + INPUT_POLL_INTERVAL).min(INPUT_RETRY_DELAY_MAX);
             }
         }
     }

@@ -51,7 +51,7 @@ use self::inputs::{InputSource, Inputs, NoInputs};
 use self::servers::{NoServers, Servers};
 use self::task::{ReloadMarker, SetTask, TaskState};
 use crate::format::secret::Keys;
-use crate::fs::place::resolved;
+use crate::fs::location::resolved;
 use crate::install::files::LIVE;
 use crate::install::tree::{SetDirs, is_record};
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOLVED_WITHIN};
@@ -79,10 +79,11 @@ pub mod internal {
         reports: mpsc::Sender<Report>,
     ) -> Member {
         let (stop, stopped) = oneshot::channel();
-        let room = Arc::new(MemoryBudget::default());
+        let memory_budget = Arc::new(MemoryBudget::default());
         let servers = servers.unwrap_or_else(|| Arc::new(NoServers));
-        let running = run(config, wanted, (source, inputs), (gate, servers), reports, stopped, Arc::clone(&room));
-        Member { stop, task: spawn(running), room }
+        let running =
+            run(config, wanted, (source, inputs), (gate, servers), reports, stopped, Arc::clone(&memory_budget));
+        Member { stop, task: spawn(running), memory_budget }
     }
 }
 
@@ -92,7 +93,7 @@ const SETS: &str = "sets";
 /// The version of a set that this machine should have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WantedVersion {
-    /// Its number.
+    /// The version number within the set.
     pub number: u64,
     /// The blob that holds its encoded manifest.
     pub manifest: Digest,
@@ -119,7 +120,7 @@ pub type Wanted = BTreeMap<SetName, WantedSet>;
 /// The status of a set on this machine, sent when it changes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// The set.
+    /// The set that the report describes.
     pub set: SetName,
     /// The version that is live; 0 if none.
     pub applied: u64,
@@ -142,9 +143,9 @@ pub enum Blob {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("blob {digest}: {why}")]
 pub struct FetchError {
-    /// The blob.
+    /// The digest of the requested blob.
     pub digest: Digest,
-    /// Why, for the operator.
+    /// The cause, worded for an operator.
     pub why: String,
     /// Whether most of the contacted voters responded. If not, the cause may be just a network fault or a restart.
     pub is_answered: bool,
@@ -177,9 +178,9 @@ pub trait Source: Send + Sync + 'static {
     /// Fetches a blob.
     fn fetch(&self, digest: Digest) -> Fetching<'_>;
 
-    /// Fetches at least one of these blobs. Different values of `turn` spread requests over equally near voters.
-    fn fetch_many<'a>(&'a self, digests: &'a [Digest], turn: usize) -> FetchingMany<'a> {
-        let _ = turn;
+    /// Fetches at least one of these blobs. Different values of `voter_index` spread requests over equally near voters.
+    fn fetch_many<'a>(&'a self, digests: &'a [Digest], voter_index: usize) -> FetchingMany<'a> {
+        let _ = voter_index;
         Box::pin(async move {
             let given = match digests.first() {
                 Some(first) => vec![(*first, self.fetch(*first).await?)],
@@ -196,9 +197,10 @@ pub trait Source: Send + Sync + 'static {
         false
     }
 
-    /// Waits for those blobs that are already in transit to this machine, and calls `came` as they arrive. Cancel safe.
-    fn wait_here<'a>(&'a self, digests: Vec<Digest>, came: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
-        let _ = (digests, came);
+    /// Waits for those blobs that are already in transit to this machine, and calls `on_arrival` as they arrive. Cancel
+    /// safe.
+    fn wait_here<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
+        let _ = (digests, on_arrival);
         Box::pin(async {})
     }
 
@@ -208,9 +210,9 @@ pub trait Source: Send + Sync + 'static {
         None
     }
 
-    /// Reports that `who` returned wrong data, so that it is tried last for a while.
-    fn refuse(&self, who: &str, why: &str) {
-        let _ = (who, why);
+    /// Reports that `supplier` returned wrong data, so that it is tried last for a while.
+    fn refuse(&self, supplier: &str, reason: &str) {
+        let _ = (supplier, reason);
     }
 
     /// Fetches a delta from the manifest `base` to `next`, if one is available.
@@ -228,23 +230,23 @@ pub trait Gate: Send + Sync + 'static {
 
     /// Records whether programs have had a version of the set, for per-set readiness checks, whether or not the set
     /// drains.
-    fn has_version(&self, set: &SetName, has: bool) {
-        let _ = (set, has);
+    fn has_version(&self, set: &SetName, has_version: bool) {
+        let _ = (set, has_version);
     }
 
     /// Records whether the set's directory is missing, for per-set readiness checks.
-    fn is_gone(&self, set: &SetName, is: bool) {
-        let _ = (set, is);
+    fn is_gone(&self, set: &SetName, is_missing: bool) {
+        let _ = (set, is_missing);
     }
 
-    /// Waits for a drain slot. At most `most` machines are out at once, or one if `most` is 0. Cancel safe.
-    fn turn<'a>(&'a self, set: &'a SetName, most: u32) -> Turning<'a> {
-        let _ = (set, most);
+    /// Waits for a drain slot. At most `limit` machines are out at once, or one if `limit` is 0. Cancel safe.
+    fn turn<'a>(&'a self, set: &'a SetName, limit: u32) -> Turning<'a> {
+        let _ = (set, limit);
         Box::pin(async { None })
     }
 
-    /// Takes the machine out because of a set. Returns when its sessions have ended, or after `within`.
-    fn leave<'a>(&'a self, set: &'a SetName, within: std::time::Duration) -> Leaving<'a>;
+    /// Takes the machine out because of a set. Returns when its sessions have ended, or after `timeout`.
+    fn leave<'a>(&'a self, set: &'a SetName, timeout: std::time::Duration) -> Leaving<'a>;
 
     /// Puts the machine back, as far as this set is concerned.
     fn come_back(&self, set: &SetName);
@@ -327,7 +329,7 @@ impl MemberConfig {
     /// or a set of another name. Blocks on the disk.
     #[must_use]
     pub fn note_of_secrets(&self, set: &SetName) -> Option<PathBuf> {
-        secrets::noted(&self.dirs(set))
+        secrets::find_marker(&self.dirs(set))
     }
 }
 
@@ -341,7 +343,7 @@ pub fn had_sets(state_dir: &Path) -> bool {
 /// partly reloaded.
 #[must_use]
 pub fn cut_short(state_dir: &Path) -> BTreeSet<SetName> {
-    let sets = inside(&state_dir.join(SETS)).filter(|set| ReloadMarker::at(set.clone()).was_cut_short());
+    let sets = inside(&state_dir.join(SETS)).filter(|set| ReloadMarker::at(set.clone()).was_reload_interrupted());
     sets.filter_map(|set| SetName::new(set.file_name()?.to_str()?).ok()).collect()
 }
 
@@ -349,7 +351,7 @@ pub fn cut_short(state_dir: &Path) -> BTreeSet<SetName> {
 fn live_at(set_dir: &Path) -> Option<SystemTime> {
     let is_live =
         |file: &Path| file.file_name().and_then(OsStr::to_str).is_some_and(|name| is_record(name) || name == LIVE);
-    let at = |file: PathBuf| file.metadata().and_then(|found| found.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
+    let at = |file: PathBuf| file.metadata().and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
     inside(set_dir).filter(|file| is_live(file)).map(at).max()
 }
 
@@ -362,7 +364,7 @@ fn inside(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 pub struct Member {
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
-    room: Arc<MemoryBudget>,
+    memory_budget: Arc<MemoryBudget>,
 }
 
 impl Member {
@@ -400,7 +402,7 @@ impl Member {
     /// Returns the bytes of fetched blobs that all sets hold in memory until they are installed.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        self.room.taken()
+        self.memory_budget.taken()
     }
 
     /// Ends the loop and waits until a switch under way is complete and every set is closed. Fetched blobs are kept.
@@ -419,17 +421,17 @@ async fn run(
     (gate, servers): (Arc<dyn Gate>, Arc<dyn Servers>),
     reports: mpsc::Sender<Report>,
     mut stopped: oneshot::Receiver<()>,
-    room: Arc<MemoryBudget>,
+    memory_budget: Arc<MemoryBudget>,
 ) {
     // The sets' tasks watch this copy, and end when it is dropped.
-    let (copy, watching) = watch::channel(Wanted::new());
-    let (claims, mut known) = (Arc::new(Claims::default()), BTreeSet::new());
+    let (forward, wanted_rx) = watch::channel(Wanted::new());
+    let (claims, mut started) = (Arc::new(Claims::default()), BTreeSet::new());
     let mut tasks = TaskSet::new();
     let (facts, keys) = (Arc::new(config.facts.clone()), Arc::new(config.keys.clone()));
 
     loop {
         let now = wanted.borrow_and_update().clone();
-        let new = now.keys().filter(|set| !known.contains(*set)).map(|set| (set.clone(), config.dirs(set)));
+        let new = now.keys().filter(|set| !started.contains(*set)).map(|set| (set.clone(), config.dirs(set)));
         let mut new: Vec<_> = new.collect();
 
         // Claim the directories before any task starts. If two sets conflict, the one that was live last wins, because
@@ -438,22 +440,22 @@ async fn run(
         for (set, dirs) in &new {
             // A hung file system must not delay the other sets.
             let target = timeout(RESOLVED_WITHIN, resolved(dirs.target.clone())).await;
-            claims.take(set, target.unwrap_or_else(|_| dirs.target.clone())).ok();
+            claims.claim(set, target.unwrap_or_else(|_| dirs.target.clone())).ok();
         }
 
         for (set, dirs) in new {
-            known.insert(set.clone());
+            started.insert(set.clone());
             tasks.spawn(
                 SetTask {
                     dirs,
                     claims: Arc::clone(&claims),
-                    wanted: watching.clone(),
+                    wanted: wanted_rx.clone(),
                     source: Arc::clone(&source),
                     inputs: Arc::new(Inputs::new(set.clone(), Arc::clone(&inputs))),
                     reports: reports.clone(),
                     parallel: config.parallel_fetches.clamp(1, FETCHES_PARALLEL_MAX),
                     reserve: config.reserve_bytes,
-                    room: Arc::clone(&room),
+                    memory_budget: Arc::clone(&memory_budget),
                     gate: Arc::clone(&gate),
                     servers: Arc::clone(&servers),
                     facts: Arc::clone(&facts),
@@ -462,15 +464,15 @@ async fn run(
                     filler: config.filler.clone(),
                     terms: RenderInputs::of(now[&set].attempt, &now[&set].spec, &facts.labels),
                     set,
-                    now: TaskState::default(),
+                    state: TaskState::default(),
                 }
                 .run(),
             );
         }
 
-        copy.send_if_modified(|copy| {
-            let changed = *copy != now;
-            *copy = now;
+        forward.send_if_modified(|forward| {
+            let changed = *forward != now;
+            *forward = now;
             changed
         });
         tokio::select! {
@@ -480,7 +482,7 @@ async fn run(
     }
 
     // Wait for the tasks instead of aborting them, so that a switch in progress completes.
-    drop(copy);
+    drop(forward);
     while tasks.join_next().await.is_some() {}
 }
 
@@ -493,17 +495,17 @@ impl Claims {
     ///
     /// # Errors
     /// The name of the conflicting set.
-    pub(crate) fn take(&self, set: &SetName, target: PathBuf) -> Result<(), SetName> {
-        let mut taken = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_in_the_way = |other: &PathBuf| other.starts_with(&target) || target.starts_with(other);
-        if let Some((by, _)) = taken.iter().find(|(other, theirs)| *other != set && is_in_the_way(theirs)) {
+    pub(crate) fn claim(&self, set: &SetName, target: PathBuf) -> Result<(), SetName> {
+        let mut claimed = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let overlaps = |other: &PathBuf| other.starts_with(&target) || target.starts_with(other);
+        if let Some((by, _)) = claimed.iter().find(|(other, other_target)| *other != set && overlaps(other_target)) {
             return Err(by.clone());
         }
-        taken.insert(set.clone(), target);
+        claimed.insert(set.clone(), target);
         Ok(())
     }
 
-    pub(crate) fn give_back(&self, set: &SetName) {
+    pub(crate) fn release(&self, set: &SetName) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(set);
     }
 }

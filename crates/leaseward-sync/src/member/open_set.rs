@@ -15,7 +15,8 @@ pub(crate) struct OpenSet {
 }
 
 impl OpenSet {
-    pub(super) fn with<T: Send + 'static>(
+    /// Runs `work` on a blocking thread, with the disk locked.
+    pub(super) fn with_disk<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Disk) -> Result<T> + Send + 'static,
     ) -> impl Future<Output = Result<T>> {

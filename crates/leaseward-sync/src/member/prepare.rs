@@ -27,10 +27,10 @@ use crate::format::frame;
 use crate::format::secret::Keys;
 use crate::format::tables::DigestMap;
 use crate::install::tree::{ChunkBytes, Live};
-use crate::limits::FETCHED_LATE_WITHIN;
+use crate::limits::LATE_FETCH_TIMEOUT;
 use crate::member::hooks::Run;
 use crate::member::render;
-use crate::member::template::{Facts, Filler, Filling};
+use crate::member::template::{Facts, Filler, RenderSession};
 
 /// A version that has been fetched and rendered for this member.
 #[derive(Debug, Clone)]
@@ -39,12 +39,12 @@ pub(crate) struct PreparedVersion {
     pub(crate) wanted: Live,
     pub(crate) manifest: Arc<EncodedManifest>,
     /// Rendered and decrypted chunks, which are in no store.
-    pub(crate) made: Arc<DigestMap<Arc<Vec<u8>>>>,
-    here: LocalBlobs,
+    pub(crate) generated: Arc<DigestMap<Arc<Vec<u8>>>>,
+    local_blobs: LocalBlobs,
     /// Whether every chunk that the version needs is on this machine.
-    pub(crate) is_all_here: bool,
+    pub(crate) is_all_local: bool,
     /// Whether some chunks may have been left with this machine's voter, unverified.
-    pub(crate) relies_on_here: bool,
+    pub(crate) uses_local_voter: bool,
 }
 
 /// Reads blobs from this machine's voter.
@@ -63,9 +63,9 @@ impl LocalBlobs {
         match self.0.read_here(digest) {
             Some(Blob::Frame(bytes)) => {
                 let plain = frame::unpack(digest, bytes.as_slice(), Path::new("this machine's voter"))?;
-                Ok(ChunkBytes::Proven(Arc::new(plain)))
+                Ok(ChunkBytes::Verified(Arc::new(plain)))
             }
-            Some(Blob::Plain(plain)) => Ok(ChunkBytes::Claimed(plain)),
+            Some(Blob::Plain(plain)) => Ok(ChunkBytes::Unverified(plain)),
             None => Err(Error::BlobMissing { digest }),
         }
     }
@@ -88,9 +88,9 @@ pub(crate) struct Member {
 impl Member {
     /// Fetches the missing blobs of a version and renders it. Cancel safe: fetched blobs stay cached.
     pub(crate) async fn fetch(&self, fetch: &Fetch, want: WantedVersion) -> Result<PreparedVersion, Failure> {
-        let here = LocalBlobs(Arc::clone(&fetch.source));
+        let local_blobs = LocalBlobs(Arc::clone(&fetch.source));
         if !render::is_needed(&self.spec) {
-            let (manifest, is_all_here) = fetch.version(want).await?;
+            let (manifest, is_all_local) = fetch.version(want).await?;
             let links = Links::of(&self.spec.ignore);
             for entry in &manifest.entries {
                 if let ManifestNode::Symlink { target } = &entry.node {
@@ -98,18 +98,18 @@ impl Member {
                 }
             }
             let wanted = Live { version: want.number, manifest: want.manifest };
-            let (made, relies_on_here) = (Arc::default(), fetch.relies_on_here);
-            return Ok(PreparedVersion { wanted, manifest, made, here, is_all_here, relies_on_here });
+            let (generated, uses_local_voter) = (Arc::default(), fetch.uses_local_voter);
+            return Ok(PreparedVersion { wanted, manifest, generated, local_blobs, is_all_local, uses_local_voter });
         }
 
         // Apply the overlays first, so that only this member's templates and secrets are fetched.
         let published = fetch.manifest(want).await?;
-        let laid = match self.spec.overlays {
-            true => render::lay(&published, &self.facts, self.spec.templates),
+        let overlaid = match self.spec.overlays {
+            true => render::apply_overlays(&published, &self.facts, self.spec.templates),
             false => published.into_manifest().into(),
         };
         let mut sources = BTreeMap::new();
-        for entry in render::sources(&laid.manifest, &self.spec) {
+        for entry in render::sources(&overlaid.manifest, &self.spec) {
             if let ManifestNode::File { chunks, .. } = &entry.node {
                 sources.extend(chunks.iter().map(|chunk| (chunk.digest, *chunk)));
             }
@@ -117,23 +117,25 @@ impl Member {
         fetch.chunks(sources.into_values().collect()).await?;
 
         let render = |inputs| {
-            let (member, cache, laid) = (self.clone(), Arc::clone(&fetch.cache), laid.clone());
+            let (member, cache, overlaid) = (self.clone(), Arc::clone(&fetch.cache), overlaid.clone());
             async move {
-                // Dropping this future cannot stop the blocking thread, but closing `waits` stops the renderer.
+                // Dropping this future cannot stop the blocking thread, but closing `lifeline` stops the renderer.
                 let filler = member.filler.as_ref().filter(|_| member.spec.templates);
-                let keeper = Arc::clone(&member.inputs);
-                let tied = filler.map(|filler| keeper.swap_renderer(None).map_or_else(|| filler.tie(), Ok));
-                let (tied, waits) = tied.transpose()?.unzip();
+                let shared_inputs = Arc::clone(&member.inputs);
+                let renderer =
+                    filler.map(|filler| shared_inputs.swap_renderer(None).map_or_else(|| filler.with_lifeline(), Ok));
+                let (renderer, lifeline) = renderer.transpose()?.unzip();
                 let done = blocking(move || {
                     let mut read = InputReads::default();
-                    let filling = Filling::new(&member.facts, tied.as_ref()).with_inputs(inputs).recording(&mut read);
+                    let session =
+                        RenderSession::new(&member.facts, renderer.as_ref()).with_inputs(inputs).recording(&mut read);
                     let mut chunk = |digest| cache.get(digest).map(|bytes| bytes.to_vec());
-                    let rendered = render::render(laid, &member.spec, filling, &member.keys, &mut chunk);
-                    let tied = tied.filter(|_| read != InputReads::default());
-                    Ok(((rendered, read), tied))
+                    let rendered = render::render(overlaid, &member.spec, session, &member.keys, &mut chunk);
+                    let renderer = renderer.filter(|_| read != InputReads::default());
+                    Ok(((rendered, read), renderer))
                 });
-                done.await.map(|(outcome, tied)| {
-                    keeper.swap_renderer(tied.zip(waits));
+                done.await.map(|(outcome, renderer)| {
+                    shared_inputs.swap_renderer(renderer.zip(lifeline));
                     outcome
                 })
             }
@@ -144,15 +146,15 @@ impl Member {
         let rendered = loop {
             match self.inputs.render(want, &render).await {
                 Err(Error::BlobMissing { digest } | Error::BlobCorrupt { digest, .. }) if requested.insert(digest) => {
-                    fetch.chunks(render::chunks_to_include(&laid.manifest, digest)).await?;
+                    fetch.chunks(render::chunks_to_include(&overlaid.manifest, digest)).await?;
                 }
                 rendered => break rendered?,
             }
         };
 
         // Only the rendered manifest shows which of the plain files this machine lacks.
-        let made = Arc::new(rendered.made);
-        let (disk, tree, held) = (Arc::clone(&fetch.disk), rendered.manifest, Arc::clone(&made));
+        let generated = Arc::new(rendered.generated);
+        let (disk, tree, held) = (Arc::clone(&fetch.disk), rendered.manifest, Arc::clone(&generated));
         let cache = Arc::clone(&fetch.cache);
         let (manifest, needs) = blocking(move || {
             let tree = Arc::new(EncodedManifest::new(tree));
@@ -162,22 +164,22 @@ impl Member {
             Ok((tree, needs))
         })
         .await?;
-        fetch.chunks(needs.fetch.into_iter().filter(|chunk| !made.contains_key(&chunk.digest)).collect()).await?;
+        fetch.chunks(needs.fetch.into_iter().filter(|chunk| !generated.contains_key(&chunk.digest)).collect()).await?;
         let wanted = Live { version: want.number, manifest: manifest.name() };
-        Ok(PreparedVersion { wanted, manifest, made, here, is_all_here: true, relies_on_here: false })
+        Ok(PreparedVersion { wanted, manifest, generated, local_blobs, is_all_local: true, uses_local_voter: false })
     }
 }
 
 impl PreparedVersion {
     /// Stages the version and runs the set's check hook on it. Blocks.
     ///
-    /// Chunks that did not fit in the cache are fetched while `goes_on` is true. If `is_awaited` becomes false during
+    /// Chunks that did not fit in the cache are fetched while `is_needed` is true. If `is_awaited` becomes false during
     /// the check, the hook is killed, the version is unstaged and the result is `false`.
     pub(crate) fn stage(
         &self,
         opened: &OpenSet,
         member: &Member,
-        goes_on: &dyn Fn() -> bool,
+        is_needed: &dyn Fn() -> bool,
         is_awaited: &dyn Fn() -> bool,
     ) -> Result<bool> {
         let mut disk = opened.disk.lock().unwrap_or_else(PoisonError::into_inner);
@@ -185,34 +187,34 @@ impl PreparedVersion {
         // Chunk sources, cheapest first: rendered output, the cache, live files, the local voter, other voters.
         let live = disk.live_files()?;
         let from_live = |digest| match live.as_ref().map(|live| live.read(digest)) {
-            Some(Ok(bytes)) => Ok(ChunkBytes::Claimed(bytes)),
+            Some(Ok(bytes)) => Ok(ChunkBytes::Unverified(bytes)),
             _ => Err(Error::BlobMissing { digest }),
         };
-        let late = |digest| {
-            let until = Instant::now() + FETCHED_LATE_WITHIN;
-            if self.is_all_here {
+        let from_voters = |digest| {
+            let until = Instant::now() + LATE_FETCH_TIMEOUT;
+            if self.is_all_local {
                 return Err(Error::BlobMissing { digest });
             }
-            fetch_now(&*self.here.0, &Handle::current(), digest, until, goes_on)
+            fetch_now(&*self.local_blobs.0, &Handle::current(), digest, until, is_needed)
         };
-        let is_missing = |found: &Result<ChunkBytes>| matches!(found, Err(Error::BlobMissing { .. }));
+        let is_missing = |result: &Result<ChunkBytes>| matches!(result, Err(Error::BlobMissing { .. }));
         let mut source = |digest: Digest| {
-            if let Some(bytes) = self.made.get(&digest) {
-                return Ok(ChunkBytes::Proven(Arc::clone(bytes)));
+            if let Some(bytes) = self.generated.get(&digest) {
+                return Ok(ChunkBytes::Verified(Arc::clone(bytes)));
             }
-            let mut found = opened.cache.get(digest).map(ChunkBytes::Proven);
-            let places: [&dyn Fn(Digest) -> Result<ChunkBytes>; 3] =
-                [&from_live, &|digest| self.here.get(digest), &late];
-            for place in places {
-                if !is_missing(&found) {
+            let mut result = opened.cache.get(digest).map(ChunkBytes::Verified);
+            let sources: [&dyn Fn(Digest) -> Result<ChunkBytes>; 3] =
+                [&from_live, &|digest| self.local_blobs.get(digest), &from_voters];
+            for read_chunk in sources {
+                if !is_missing(&result) {
                     break;
                 }
-                found = place(digest);
+                result = read_chunk(digest);
             }
-            found
+            result
         };
 
-        disk.count_in(Arc::clone(&member.running.written));
+        disk.set_progress(Arc::clone(&member.running.written));
         disk.stage(self.wanted, &self.manifest, &mut source, &opened.cache)?;
 
         let Some(hook) = &member.spec.check else { return Ok(true) };
@@ -224,17 +226,17 @@ impl PreparedVersion {
         let run = Run { hook, environment, target: &target, tree: &tree, state_dir: &member.state_dir, is_secret };
 
         // The check may pass without the ignored files, so a failed copy only adds to its error message.
-        let lacks = match disk.add_ignored_for_check() {
+        let omitted = match disk.add_ignored_for_check() {
             Ok(None) => String::new(),
-            Ok(Some((all, first))) => {
-                format!("; {all} of the ignored paths could not be copied for the check: {first} …")
+            Ok(Some((count, first))) => {
+                format!("; {count} of the ignored paths could not be copied for the check: {first} …")
             }
             // With the files layout, this step also builds the tree to check.
-            Err(error) if !disk.is_whole() => return disk.unstage().and(Err(error)),
+            Err(error) if !disk.can_mount_over_target() => return disk.unstage().and(Err(error)),
             Err(error) => format!("; the ignored paths could not be copied for the check: {error}"),
         };
 
-        let checked = if disk.is_whole() || run.names_tree() {
+        let checked = if disk.can_mount_over_target() || run.names_tree() {
             let _running = member.running.begin(SetStep::Check, hook);
             run.run_while(is_awaited)
         } else {
@@ -255,7 +257,7 @@ impl PreparedVersion {
         {
             tracing::warn!(set = %member.set, %error, "cannot discard the staged version after its check");
         }
-        checked.map_err(|why| Error::CheckFailed { why: format!("{why}{lacks}") })
+        checked.map_err(|reason| Error::CheckFailed { why: format!("{reason}{omitted}") })
     }
 }
 

@@ -20,7 +20,7 @@ use crate::format::tables::DigestMap;
 use crate::limits::{CHUNK_BYTES_MAX, RENDERED_BYTES_MAX, TEMPLATE_INCLUDE_BYTES_MAX};
 use crate::member::template::include::readers;
 use crate::member::template::vars::VARS;
-use crate::member::template::{Facts, Filling};
+use crate::member::template::{Facts, RenderSession};
 
 /// The file name suffix of a template.
 pub(crate) const TEMPLATE: &str = ".tmpl";
@@ -30,7 +30,7 @@ pub(crate) const TEMPLATE: &str = ".tmpl";
 pub(crate) struct Rendered {
     pub(crate) manifest: Manifest,
     /// Rendered and decrypted chunks, which are in no store.
-    pub(crate) made: DigestMap<Arc<Vec<u8>>>,
+    pub(crate) generated: DigestMap<Arc<Vec<u8>>>,
 }
 
 /// A published manifest with one member's overlays applied.
@@ -54,7 +54,7 @@ pub(crate) fn is_needed(spec: &SetSpec) -> bool {
 
 /// Applies this member's overlays to the base files. With `templates`, an overlay's template also replaces the file
 /// that it renders to, and the reverse. Pure.
-pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> OverlaidManifest {
+pub(crate) fn apply_overlays(published: &Manifest, facts: &Facts, templates: bool) -> OverlaidManifest {
     let mut layers: Vec<(&str, Vec<&ManifestEntry>)> = Vec::new();
     let mut tree: BTreeMap<String, (&str, ManifestNode)> = BTreeMap::new();
     for entry in &published.entries {
@@ -81,8 +81,8 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Overl
                 tree.retain(|other, _| !other.starts_with(&below));
             }
             for (end, _) in path.match_indices('/') {
-                let above = tree.get(&path[..end]);
-                if !matches!(above, None | Some((_, ManifestNode::Directory { .. }))) {
+                let ancestor = tree.get(&path[..end]);
+                if !matches!(ancestor, None | Some((_, ManifestNode::Directory { .. }))) {
                     tree.remove(&path[..end]);
                 }
                 tree.entry(path[..end].to_owned()).or_insert(("", ManifestNode::Directory { mode: 0o755 }));
@@ -94,12 +94,13 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Overl
                     *mode &= below;
                 }
                 (ManifestNode::File { .. }, _) if templates => {
-                    let twin = path.strip_suffix(TEMPLATE).map_or_else(|| format!("{path}{TEMPLATE}"), str::to_owned);
+                    let counterpart =
+                        path.strip_suffix(TEMPLATE).map_or_else(|| format!("{path}{TEMPLATE}"), str::to_owned);
                     let is_below = |(from, node): &(&str, ManifestNode)| {
                         matches!(node, ManifestNode::File { .. }) && from.split('/').next() != Some(layer)
                     };
-                    if tree.get(&twin).is_some_and(is_below) {
-                        tree.remove(&twin);
+                    if tree.get(&counterpart).is_some_and(is_below) {
+                        tree.remove(&counterpart);
                     }
                 }
                 _ => {}
@@ -109,12 +110,12 @@ pub(crate) fn lay(published: &Manifest, facts: &Facts, templates: bool) -> Overl
     }
 
     // Extended attributes follow the file that they were published with.
-    let xattrs = published.xattrs.as_ref().map(|all| {
-        let of = |(path, (from, _)): (&String, &(&str, _))| Some((path.clone(), all.get(*from)?.clone()));
-        tree.iter().filter_map(of).collect()
+    let xattrs = published.xattrs.as_ref().map(|by_path| {
+        let xattrs_of = |(path, (from, _)): (&String, &(&str, _))| Some((path.clone(), by_path.get(*from)?.clone()));
+        tree.iter().filter_map(xattrs_of).collect()
     });
-    let of_layers = tree.iter().filter(|(path, (from, _))| !from.is_empty() && from != path);
-    let from = of_layers.map(|(path, (from, _))| (path.clone(), (*from).to_owned())).collect();
+    let overlay_entries = tree.iter().filter(|(path, (from, _))| !from.is_empty() && from != path);
+    let from = overlay_entries.map(|(path, (from, _))| (path.clone(), (*from).to_owned())).collect();
     let entries = tree.into_iter().map(|(path, (_, node))| ManifestEntry { path, node }).collect();
     OverlaidManifest { manifest: Manifest { entries, xattrs }, from }
 }
@@ -123,13 +124,13 @@ fn is_for(layer: &str, facts: &Facts) -> bool {
     let Some((key, value)) = layer.strip_prefix('@').and_then(|layer| layer.split_once('=')) else { return false };
     match key {
         "machine" => facts.machine == value,
-        label => facts.labels.get(label).is_some_and(|has| has == value),
+        label => facts.labels.get(label).is_some_and(|actual| actual == value),
     }
 }
 
 /// Returns the files of an overlaid tree that rendering must read.
-pub(crate) fn sources<'a>(laid: &'a Manifest, spec: &'a SetSpec) -> impl Iterator<Item = &'a ManifestEntry> {
-    laid.entries.iter().filter(|entry| {
+pub(crate) fn sources<'a>(overlaid: &'a Manifest, spec: &'a SetSpec) -> impl Iterator<Item = &'a ManifestEntry> {
+    overlaid.entries.iter().filter(|entry| {
         matches!(entry.node, ManifestNode::File { .. })
             && (spec.key.is_some() || (spec.templates && (entry.path.ends_with(TEMPLATE) || entry.path == VARS)))
     })
@@ -141,18 +142,18 @@ pub(crate) fn sources<'a>(laid: &'a Manifest, spec: &'a SetSpec) -> impl Iterato
 /// [`Error::IllegalTree`] for a template that cannot be rendered, a secret that cannot be decrypted, or two files with
 /// the same path; any error from `read`.
 pub(crate) fn render(
-    laid: OverlaidManifest,
+    overlaid: OverlaidManifest,
     spec: &SetSpec,
-    mut filling: Filling<'_>,
+    mut session: RenderSession<'_>,
     keys: &Keys,
     read: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
 ) -> Result<Rendered> {
-    let mut done = Rendered::default();
+    let mut rendered = Rendered::default();
     let mut tree = BTreeMap::new();
-    let (mut given, mut total) = (0, 0);
-    let mut xattrs = laid.manifest.xattrs.clone();
-    let mut entries = laid.manifest.entries.clone();
-    let mut content = Content { laid: &laid, spec, keys, read };
+    let (mut output_bytes, mut total) = (0, 0);
+    let mut xattrs = overlaid.manifest.xattrs.clone();
+    let mut entries = overlaid.manifest.entries.clone();
+    let mut content = Content { overlaid: &overlaid, spec, keys, read };
 
     // The variables file goes first, because every template needs it.
     entries.sort_by_key(|entry| entry.path != VARS);
@@ -170,52 +171,52 @@ pub(crate) fn render(
         }
 
         // Check the size limit before reading the file into memory.
-        given += if key.is_some() { size.saturating_sub(MORE_BYTES) } else { *size };
-        bounded(given)?;
+        output_bytes += if key.is_some() { size.saturating_sub(MORE_BYTES) } else { *size };
+        check_rendered_size(output_bytes)?;
         let (mut bytes, mode) = content.open(&path, *mode, chunks, key)?;
         if is_vars {
-            filling.set_vars(&bytes, mode & 0o077 == 0)?;
-            if let Some(all) = &mut xattrs {
-                all.remove(&path);
+            session.set_vars(&bytes, mode & 0o077 == 0)?;
+            if let Some(by_path) = &mut xattrs {
+                by_path.remove(&path);
             }
             continue;
         }
 
         let mut to = path.clone();
         if template {
-            let (shown_to, mut included) = (readers(&laid.manifest, &path, mode), 0);
-            let load = |name: &str| content.include(name, &path, shown_to, &mut included);
-            bytes = filling.fill_in(&path, &bytes, shown_to == 0, load)?;
+            let (template_readers, mut included) = (readers(&overlaid.manifest, &path, mode), 0);
+            let load = |name: &str| content.include(name, &path, template_readers, &mut included);
+            bytes = session.render_template(&path, &bytes, template_readers == 0, load)?;
             to.truncate(path.len() - TEMPLATE.len());
-            if let Some(all) = &mut xattrs
-                && let Some(found) = all.remove(&path)
+            if let Some(by_path) = &mut xattrs
+                && let Some(attributes) = by_path.remove(&path)
             {
-                all.insert(to.clone(), found);
+                by_path.insert(to.clone(), attributes);
             }
         }
 
         total += bytes.len() as u64;
-        bounded(total)?;
+        check_rendered_size(total)?;
         let digest = digest_of(&bytes);
         let size = bytes.len() as u64;
         let mut chunks = Vec::new();
-        for piece in bytes.chunks(CHUNK_BYTES_MAX) {
-            let chunk = Chunk { digest: digest_of(piece), size: piece.len() as u32 };
-            done.made.insert(chunk.digest, Arc::new(piece.to_vec()));
+        for chunk_bytes in bytes.chunks(CHUNK_BYTES_MAX) {
+            let chunk = Chunk { digest: digest_of(chunk_bytes), size: chunk_bytes.len() as u32 };
+            rendered.generated.insert(chunk.digest, Arc::new(chunk_bytes.to_vec()));
             chunks.push(chunk);
         }
         put(&mut tree, to, ManifestNode::File { mode, size, digest, chunks })?;
     }
 
-    done.manifest.xattrs = xattrs;
-    done.manifest.entries = tree.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
-    crate::format::manifest::check_with(&done.manifest, Links::of(&spec.ignore))?;
-    Ok(done)
+    rendered.manifest.xattrs = xattrs;
+    rendered.manifest.entries = tree.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
+    crate::format::manifest::check_with(&rendered.manifest, Links::of(&spec.ignore))?;
+    Ok(rendered)
 }
 
 /// Reads the files of a member's tree as plaintext.
 struct Content<'a> {
-    laid: &'a OverlaidManifest,
+    overlaid: &'a OverlaidManifest,
     spec: &'a SetSpec,
     keys: &'a Keys,
     read: &'a mut dyn FnMut(Digest) -> Result<Vec<u8>>,
@@ -235,13 +236,19 @@ impl<'a> Content<'a> {
             bytes.extend_from_slice(&(self.read)(chunk.digest)?);
         }
         let Some(key) = key else { return Ok((bytes, mode)) };
-        Ok((self.keys.open(key, self.laid.from.get(path).map_or(path, String::as_str), bytes)?, mode & 0o700))
+        Ok((self.keys.open(key, self.overlaid.from.get(path).map_or(path, String::as_str), bytes)?, mode & 0o700))
     }
 
-    /// Returns the text at `path` for a template whose [`readers`] are `shown_to`, and adds its size to `total`.
-    fn include(&mut self, path: &str, template: &str, shown_to: u32, total: &mut u64) -> Result<Option<String>> {
-        let refuse = |why: &str| Error::unusable(template, format!("cannot include {path}: {why}"));
-        let tree = &self.laid.manifest;
+    /// Returns the text at `path` for a template with these [`readers`], and adds its size to `total`.
+    fn include(
+        &mut self,
+        path: &str,
+        template: &str,
+        template_readers: u32,
+        total: &mut u64,
+    ) -> Result<Option<String>> {
+        let refuse = |reason: &str| Error::unusable(template, format!("cannot include {path}: {reason}"));
+        let tree = &self.overlaid.manifest;
         let (mode, size, chunks) = match tree.entry(path).map(|entry| &entry.node) {
             Some(ManifestNode::File { mode, size, chunks, .. }) => (*mode, *size, chunks),
             Some(ManifestNode::Symlink { .. }) => return Err(refuse("it is a link; name a regular file of the set")),
@@ -253,7 +260,7 @@ impl<'a> Content<'a> {
         }
         let key = self.key(chunks)?;
         let (bytes, mode) = self.open(path, mode, chunks, key)?;
-        if shown_to & !readers(tree, path, mode) != 0 {
+        if template_readers & !readers(tree, path, mode) != 0 {
             return Err(refuse("more users may read the template than that file; restrict the template's mode"));
         }
         String::from_utf8(bytes).map(Some).map_err(|_| refuse("the file is not UTF-8"))
@@ -262,20 +269,20 @@ impl<'a> Content<'a> {
 
 /// Returns what to fetch when a template includes a file with the `missing` chunk. That covers the files beside it,
 /// which the template is likely to include next.
-pub(crate) fn chunks_to_include(laid: &Manifest, missing: Digest) -> Vec<Chunk> {
-    let files = laid.entries.iter().filter_map(|ManifestEntry { path, node }| match node {
+pub(crate) fn chunks_to_include(overlaid: &Manifest, missing: Digest) -> Vec<Chunk> {
+    let files = overlaid.entries.iter().filter_map(|ManifestEntry { path, node }| match node {
         ManifestNode::File { size, chunks, .. } if *size <= TEMPLATE_INCLUDE_BYTES_MAX => {
             Some((path.rsplit_once('/').unwrap_or_default().0, chunks))
         }
         _ => None,
     });
-    let found = files.clone().find(|(_, chunks)| chunks.iter().any(|chunk| chunk.digest == missing));
-    let beside = files.filter(|(directory, _)| found.is_some_and(|(wanted, _)| wanted == *directory));
-    let unique: BTreeMap<_, _> = beside.flat_map(|(_, chunks)| chunks).map(|chunk| (chunk.digest, *chunk)).collect();
+    let included = files.clone().find(|(_, chunks)| chunks.iter().any(|chunk| chunk.digest == missing));
+    let siblings = files.filter(|(directory, _)| included.is_some_and(|(wanted, _)| wanted == *directory));
+    let unique: BTreeMap<_, _> = siblings.flat_map(|(_, chunks)| chunks).map(|chunk| (chunk.digest, *chunk)).collect();
     unique.into_values().collect()
 }
 
-fn bounded(size: u64) -> Result<()> {
+fn check_rendered_size(size: u64) -> Result<()> {
     if size <= RENDERED_BYTES_MAX {
         return Ok(());
     }
@@ -295,7 +302,7 @@ pub fn secrets_fit(published: &Manifest, spec: &SetSpec) -> Result<()> {
         ManifestNode::File { size, .. } => Some(size.saturating_sub(MORE_BYTES)),
         _ => None,
     });
-    bounded(if spec.overlays { sizes.max().unwrap_or(0) } else { sizes.sum() })
+    check_rendered_size(if spec.overlays { sizes.max().unwrap_or(0) } else { sizes.sum() })
 }
 
 fn put(tree: &mut BTreeMap<String, ManifestNode>, path: String, node: ManifestNode) -> Result<()> {

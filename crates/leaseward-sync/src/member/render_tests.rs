@@ -26,17 +26,20 @@ fn facts(machine: &str, labels: &[(&str, &str)]) -> Facts {
 }
 
 /// Returns path and content of every file that the member has.
-fn has(scanned: &Scanned, spec: &SetSpec, facts: &Facts, keys: &Keys) -> Result<BTreeMap<String, String>> {
-    let laid =
-        if spec.overlays { lay(scanned.manifest(), facts, spec.templates) } else { scanned.manifest().clone().into() };
-    let done = render(laid, spec, Filling::new(facts, None), keys, &mut |digest| scanned.read(digest))?;
+fn member_files(scanned: &Scanned, spec: &SetSpec, facts: &Facts, keys: &Keys) -> Result<BTreeMap<String, String>> {
+    let overlaid = if spec.overlays {
+        apply_overlays(scanned.manifest(), facts, spec.templates)
+    } else {
+        scanned.manifest().clone().into()
+    };
+    let done = render(overlaid, spec, RenderSession::new(facts, None), keys, &mut |digest| scanned.read(digest))?;
     let mut found = BTreeMap::new();
     for entry in &done.manifest.entries {
         if let ManifestNode::File { chunks, .. } = &entry.node {
             let mut bytes = Vec::new();
             for chunk in chunks {
-                let made = done.made.get(&chunk.digest).cloned();
-                bytes.extend_from_slice(&made.map_or_else(|| scanned.read(chunk.digest).map(Arc::from), Ok)?);
+                let generated = done.generated.get(&chunk.digest).cloned();
+                bytes.extend_from_slice(&generated.map_or_else(|| scanned.read(chunk.digest).map(Arc::from), Ok)?);
             }
             found.insert(entry.path.clone(), String::from_utf8(bytes).unwrap());
         }
@@ -56,15 +59,15 @@ fn overlay_swaps_templates_and_files_and_widens_no_directory_mode() {
     std::fs::set_permissions(temp.path().join("keys"), std::fs::Permissions::from_mode(0o700)).unwrap();
     let (scanned, m1) = (scan(temp.path()).unwrap(), facts("m1", &[]));
     let spec = SetSpec { overlays: true, templates: true, ..SetSpec::default() };
-    let files = has(&scanned, &spec, &m1, &Keys::default()).unwrap();
+    let files = member_files(&scanned, &spec, &m1, &Keys::default()).unwrap();
     assert_eq!(files, BTreeMap::from([("b".into(), "m1".into()), ("keys/a".into(), "own".into())]));
-    let laid = lay(scanned.manifest(), &m1, false).manifest;
-    assert_eq!(laid.entry("keys").unwrap().node, ManifestNode::Directory { mode: 0o700 });
-    assert!(laid.entry("keys/a.tmpl").is_some(), "where nothing is filled in it is a file as any other");
+    let overlaid = apply_overlays(scanned.manifest(), &m1, false).manifest;
+    assert_eq!(overlaid.entry("keys").unwrap().node, ManifestNode::Directory { mode: 0o700 });
+    assert!(overlaid.entry("keys/a.tmpl").is_some(), "without templates it is an ordinary file");
 }
 
 #[test]
-fn layers_are_for_labels_first_and_for_the_machine_last() {
+fn machine_overlay_overrides_label_overlays() {
     let (_temp, scanned) = published(&[
         ("app.conf", "base"),
         ("conf.d/a", "base a"),
@@ -77,22 +80,22 @@ fn layers_are_for_labels_first_and_for_the_machine_last() {
         ("@machine=m1/dir", "a file now"),
     ]);
     let spec = SetSpec { overlays: true, ..SetSpec::default() };
-    let m1 = has(&scanned, &spec, &facts("m1", &[("zone", "a"), ("role", "web")]), &Keys::default()).unwrap();
+    let m1 = member_files(&scanned, &spec, &facts("m1", &[("zone", "a"), ("role", "web")]), &Keys::default()).unwrap();
     let expected = [("app.conf", "zone a"), ("conf.d/a", "m1's"), ("dir", "a file now"), ("new/deep", "deep")];
     assert_eq!(m1, expected.map(|(path, text)| (path.to_owned(), text.to_owned())).into());
-    let m2 = has(&scanned, &spec, &facts("m2", &[]), &Keys::default()).unwrap();
+    let m2 = member_files(&scanned, &spec, &facts("m2", &[]), &Keys::default()).unwrap();
     let expected = [("app.conf", "base"), ("conf.d/a", "base a"), ("dir/x", "x")];
     assert_eq!(m2, expected.map(|(path, text)| (path.to_owned(), text.to_owned())).into());
     // A set without overlays keeps the layer directories.
     assert!(
-        has(&scanned, &SetSpec::default(), &facts("m1", &[]), &Keys::default())
+        member_files(&scanned, &SetSpec::default(), &facts("m1", &[]), &Keys::default())
             .unwrap()
             .contains_key("@zone=a/app.conf")
     );
 }
 
 #[test]
-fn attributes_go_along_with_the_file_that_they_were_published_with() {
+fn attributes_follow_their_published_file() {
     let (_temp, scanned) =
         published(&[("a.tmpl", "base"), ("b", "b"), ("@zone=a/a.tmpl", "of the zone"), ("@zone=b/b", "x")]);
     let xattr = |value: &[u8]| BTreeMap::from([("user.origin".to_owned(), value.to_vec())]);
@@ -101,11 +104,14 @@ fn attributes_go_along_with_the_file_that_they_were_published_with() {
     let tree = Manifest { xattrs: Some(all.into()), ..scanned.manifest().clone() };
     let spec = SetSpec { overlays: true, templates: true, ..SetSpec::default() };
     let m1 = facts("m1", &[("zone", "a")]);
-    let done =
-        render(lay(&tree, &m1, spec.templates), &spec, Filling::new(&m1, None), &Keys::default(), &mut |digest| {
-            scanned.read(digest)
-        })
-        .unwrap();
+    let done = render(
+        apply_overlays(&tree, &m1, spec.templates),
+        &spec,
+        RenderSession::new(&m1, None),
+        &Keys::default(),
+        &mut |digest| scanned.read(digest),
+    )
+    .unwrap();
     let expected = [("a", "zone"), ("b", "b")].map(|(path, value)| (path.to_owned(), xattr(value.as_bytes())));
     assert_eq!(done.manifest.xattrs, Some(expected.into()));
 }
@@ -117,28 +123,29 @@ fn overlay_link_cannot_escape_the_tree() {
     // The link is legal two levels deep, but not once the overlay is applied.
     let scanned = scan(temp.path()).unwrap();
     let spec = SetSpec { overlays: true, ..SetSpec::default() };
-    let why = has(&scanned, &spec, &facts("m1", &[("zone", "a")]), &Keys::default()).unwrap_err().to_string();
-    assert!(why.contains("leads out"), "{why}");
+    let reason =
+        member_files(&scanned, &spec, &facts("m1", &[("zone", "a")]), &Keys::default()).unwrap_err().to_string();
+    assert!(reason.contains("leads out"), "{reason}");
 }
 
 #[test]
-fn a_template_knows_the_machine_and_nothing_else() {
+fn template_sees_only_the_machines_facts() {
     let (_temp, scanned) =
         published(&[("app.conf.tmpl", "on {{ machine }} in {{ labels.zone }}\n"), ("plain", "{{ machine }}")]);
     let spec = SetSpec { templates: true, ..SetSpec::default() };
-    let found = has(&scanned, &spec, &facts("m1", &[("zone", "a")]), &Keys::default()).unwrap();
+    let found = member_files(&scanned, &spec, &facts("m1", &[("zone", "a")]), &Keys::default()).unwrap();
     assert_eq!(found["app.conf"], "on m1 in a\n");
     assert_eq!(found["plain"], "{{ machine }}");
-    let why = has(&scanned, &spec, &facts("m1", &[]), &Keys::default()).unwrap_err().to_string();
+    let reason = member_files(&scanned, &spec, &facts("m1", &[]), &Keys::default()).unwrap_err().to_string();
     assert_eq!(
-        why,
+        reason,
         "app.conf.tmpl: cannot render the template: line 1: labels.zone has no value on m1; its labels: none"
     );
     let (_temp, twice) = published(&[("a.tmpl", "x"), ("a", "y")]);
-    assert!(has(&twice, &spec, &facts("m1", &[]), &Keys::default()).is_err());
+    assert!(member_files(&twice, &spec, &facts("m1", &[]), &Keys::default()).is_err());
     let (_temp, endless) =
         published(&[("a.tmpl", "{% for i in range(100000) %}{% for j in range(100000) %}x{% endfor %}{% endfor %}")]);
-    assert!(has(&endless, &spec, &facts("m1", &[]), &Keys::default()).is_err(), "a template ran for ever");
+    assert!(member_files(&endless, &spec, &facts("m1", &[]), &Keys::default()).is_err(), "a template ran for ever");
 }
 
 #[test]
@@ -151,22 +158,22 @@ fn secret_is_decrypted_as_an_owner_only_file() {
     std::fs::write(dir.join("db.conf.tmpl"), &sealed).unwrap();
     let scanned = scan(&dir).unwrap();
     let spec = SetSpec { templates: true, key: Some(key.fingerprint()), ..SetSpec::default() };
-    let found = has(&scanned, &spec, &facts("m1", &[]), &Keys::new([key.clone()])).unwrap();
+    let found = member_files(&scanned, &spec, &facts("m1", &[]), &Keys::new([key.clone()])).unwrap();
     assert_eq!(found["db.conf"], "password of m1");
     let done = render(
         scanned.manifest().clone().into(),
         &spec,
-        Filling::new(&facts("m1", &[]), None),
+        RenderSession::new(&facts("m1", &[]), None),
         &Keys::new([key]),
         &mut |digest| scanned.read(digest),
     );
     let ManifestNode::File { mode, .. } = done.unwrap().manifest.entries[0].node.clone() else { panic!() };
     assert_eq!(mode & 0o077, 0, "others may read it: {mode:o}");
-    assert!(has(&scanned, &spec, &facts("m1", &[]), &Keys::default()).is_err());
+    assert!(member_files(&scanned, &spec, &facts("m1", &[]), &Keys::default()).is_err());
 }
 
 #[test]
-fn more_secrets_than_are_held_in_memory_are_refused_before_one_is_read() {
+fn oversized_secrets_are_refused_before_reading() {
     let chunks: Vec<_> = (0..3).map(|i| Chunk { digest: Digest([i; 32]), size: 1 }).collect();
     let file = |path: &str, size: u64| {
         let node =
@@ -189,15 +196,15 @@ fn more_secrets_than_are_held_in_memory_are_refused_before_one_is_read() {
     let spec = SetSpec { key: Some(key.fingerprint()), ..SetSpec::default() };
     let first = Manifest { entries: vec![file("a", RENDERED_BYTES_MAX + 1)], xattrs: None };
     let refused =
-        render(first.into(), &spec, Filling::new(&facts("m1", &[]), None), &Keys::new([key]), &mut |digest| {
-            assert_eq!(digest, chunks[0].digest, "more than what tells that it is a secret was read");
+        render(first.into(), &spec, RenderSession::new(&facts("m1", &[]), None), &Keys::new([key]), &mut |digest| {
+            assert_eq!(digest, chunks[0].digest, "more than the secret's header was read");
             Ok(b"LWSEC\0\0\x01".to_vec())
         });
     assert_eq!(refused.unwrap_err().code(), "LW0808");
 }
 
 #[test]
-fn a_secret_of_a_layer_is_bound_to_the_path_that_it_was_published_with() {
+fn overlay_secret_is_bound_to_its_published_path() {
     let temp = tempfile::tempdir().unwrap();
     let key = Key::create(&temp.path().join("key")).unwrap();
     let dir = temp.path().join("set");
@@ -207,8 +214,12 @@ fn a_secret_of_a_layer_is_bound_to_the_path_that_it_was_published_with() {
     }
     let scanned = scan(&dir).unwrap();
     let spec = SetSpec { overlays: true, key: Some(key.fingerprint()), ..SetSpec::default() };
-    let of = |zone: &str| has(&scanned, &spec, &facts("m", &[("zone", zone)]), &Keys::new([key.clone()])).unwrap();
-    assert_eq!([of("a")["c"].as_str(), &of("b")["c"], &of("x")["c"]], ["zone a", "zone b", "base"]);
+    let files_in_zone =
+        |zone: &str| member_files(&scanned, &spec, &facts("m", &[("zone", zone)]), &Keys::new([key.clone()])).unwrap();
+    assert_eq!(
+        [files_in_zone("a")["c"].as_str(), &files_in_zone("b")["c"], &files_in_zone("x")["c"]],
+        ["zone a", "zone b", "base"]
+    );
 }
 
 #[test]
@@ -219,7 +230,7 @@ fn file_from_before_the_set_had_a_key_is_installed_unchanged() {
     let done = render(
         scanned.manifest().clone().into(),
         &spec,
-        Filling::new(&facts("m1", &[]), None),
+        RenderSession::new(&facts("m1", &[]), None),
         &Keys::default(),
         &mut |digest| scanned.read(digest),
     );
@@ -229,20 +240,20 @@ fn file_from_before_the_set_had_a_key_is_installed_unchanged() {
 #[test]
 fn render_error_quotes_nothing_of_a_secret() {
     for text in ["\npw=x{%hunter2", "\npw={{hunter2}}", "\npw={{machine|hunter2}}"] {
-        let why = |is_secret| {
-            Filling::new(&Facts::default(), None)
-                .fill_in("a.tmpl", text.as_bytes(), is_secret, |_| Ok(None))
+        let reason = |is_secret| {
+            RenderSession::new(&Facts::default(), None)
+                .render_template("a.tmpl", text.as_bytes(), is_secret, |_| Ok(None))
                 .unwrap_err()
                 .to_string()
         };
-        assert!(why(false).contains("hunter2"), "{}", why(false));
-        assert!(!why(true).contains("hunter2") && why(true).contains("line 2"), "{}", why(true));
+        assert!(reason(false).contains("hunter2"), "{}", reason(false));
+        assert!(!reason(true).contains("hunter2") && reason(true).contains("line 2"), "{}", reason(true));
     }
 }
 
 fn rendered_on_m1(scanned: &Scanned) -> Result<BTreeMap<String, String>, String> {
     let spec = SetSpec { templates: true, overlays: true, ..SetSpec::default() };
-    has(scanned, &spec, &facts("m1", &[]), &Keys::default()).map_err(|error| error.to_string())
+    member_files(scanned, &spec, &facts("m1", &[]), &Keys::default()).map_err(|error| error.to_string())
 }
 
 #[test]
@@ -277,8 +288,8 @@ fn templates_include_files_of_their_own_set() {
         ("{% include '@machine=m1/m1' %}", "not found"),
         ("{% for i in range(2000) %}{% include 'x' ~ i %}{% endfor %}", "more than 1024 paths"),
     ] {
-        let why = render(template).unwrap_err();
-        assert!(why.contains(expected), "{why}");
+        let reason = render(template).unwrap_err();
+        assert!(reason.contains(expected), "{reason}");
     }
 }
 
@@ -294,7 +305,7 @@ fn include_shows_a_private_file_to_no_further_user() {
         for (path, mode) in ["a.tmpl", "d", "d/secret"].into_iter().zip(modes) {
             std::fs::set_permissions(temp.path().join(path), std::fs::Permissions::from_mode(mode)).unwrap();
         }
-        let why = rendered_on_m1(&scan(temp.path()).unwrap()).unwrap_err();
-        assert!(why.contains(expected) && !why.contains("hunter2"), "{why}");
+        let reason = rendered_on_m1(&scan(temp.path()).unwrap()).unwrap_err();
+        assert!(reason.contains(expected) && !reason.contains("hunter2"), "{reason}");
     }
 }

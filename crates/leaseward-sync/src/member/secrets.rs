@@ -21,21 +21,21 @@ use crate::install::tree::SetDirs;
 const NAME: &str = "had-secrets";
 
 /// Returns this set's marker, or that of another set whose target overlaps this one. Blocks on the disk.
-pub(super) fn noted(dirs: &SetDirs) -> Option<PathBuf> {
+pub(super) fn find_marker(dirs: &SetDirs) -> Option<PathBuf> {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     let target = real(&dirs.target);
     let overlaps = |other: PathBuf| other.starts_with(&target) || target.starts_with(&other);
-    let is_of_target = |note: &PathBuf| targets(&std::fs::read(note).unwrap_or_default()).map(real).any(overlaps);
-    let others = || inside(dirs.state_dir.parent()?).map(|set| set.join(NAME)).find(is_of_target);
-    Some(dirs.state_dir.join(NAME)).filter(|own| own.exists()).or_else(others)
+    let covers_target = |marker: &PathBuf| targets(&std::fs::read(marker).unwrap_or_default()).map(real).any(overlaps);
+    let others = || inside(dirs.state_dir.parent()?).map(|set| set.join(NAME)).find(covers_target);
+    Some(dirs.state_dir.join(NAME)).filter(|set_marker| set_marker.exists()).or_else(others)
 }
 
-fn targets(note: &[u8]) -> impl Iterator<Item = &Path> {
-    note.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(|path| Path::new(OsStr::from_bytes(path)))
+fn targets(marker: &[u8]) -> impl Iterator<Item = &Path> {
+    marker.split(|byte| *byte == 0).filter(|path| !path.is_empty()).map(|path| Path::new(OsStr::from_bytes(path)))
 }
 
 /// Durably adds the set's target to its marker. Blocks on the disk.
-pub(super) fn note(dirs: &SetDirs) -> Result<()> {
+pub(super) fn mark(dirs: &SetDirs) -> Result<()> {
     let before = std::fs::read(dirs.state_dir.join(NAME)).unwrap_or_default();
     if targets(&before).any(|target| target == dirs.target) {
         return Ok(());
@@ -45,7 +45,7 @@ pub(super) fn note(dirs: &SetDirs) -> Result<()> {
 
 /// Removes the marker if a directory without drift can hold no old secrets. That excludes the files layout and sets
 /// with ignored paths, where other files survive a switch. A leftover marker only prevents drift from being adopted.
-pub(super) fn forget_if_plain(state_dir: &Path, spec: &SetSpec) {
+pub(super) fn unmark_if_plain(state_dir: &Path, spec: &SetSpec) {
     if spec.key.is_none() && spec.layout == Layout::Tree && Links::patterns_in(&spec.ignore).is_empty() {
         std::fs::remove_file(state_dir.join(NAME)).ok();
     }

@@ -12,7 +12,7 @@ use leaseward_state::config::hook::HookAction;
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ServerReload {
-    /// The server.
+    /// The server that the set's `reload.server` names.
     pub server: ServerName,
     /// How to reload it. `{tree}` is already expanded.
     pub action: HookAction,

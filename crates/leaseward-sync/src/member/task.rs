@@ -7,16 +7,16 @@
 //!   the wanted state or the inputs of its templates change.
 //! - A failed reload causes an immediate rollback.
 
-mod due;
-mod leaving;
+mod drain;
+mod maintenance;
 mod opening;
+mod rejection;
+mod reload_marker;
 mod reporting;
 mod rerender;
 mod staging;
-mod staying;
 mod switching;
 pub(crate) mod unignored;
-mod upkeep;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -48,11 +48,11 @@ use crate::limits::{GONE_LOOK_EACH, HELD_FOR, RETRY_FIRST, RETRY_LONGEST, WATCH_
 use crate::member::backoff::Pace;
 use crate::member::render;
 use crate::member::template::{Facts, Filler};
-pub(super) use due::ReloadMarker;
+use maintenance::is_directory;
+use rejection::RejectionState;
+pub(super) use reload_marker::ReloadMarker;
 use rerender::Following;
-use staying::RejectionState;
 use unignored::IgnoreRecord;
-use upkeep::is_directory;
 
 pub(crate) struct SetTask {
     pub(crate) set: SetName,
@@ -73,10 +73,10 @@ pub(crate) struct SetTask {
     pub(crate) parallel: usize,
     pub(crate) reserve: u64,
     /// The memory budget that the caches of all sets share.
-    pub(crate) room: Arc<MemoryBudget>,
+    pub(crate) memory_budget: Arc<MemoryBudget>,
     /// The render inputs of the last attempt.
     pub(crate) terms: RenderInputs,
-    pub(crate) now: TaskState,
+    pub(crate) state: TaskState,
 }
 
 /// A version whose reload failed here.
@@ -124,39 +124,39 @@ pub(crate) struct TaskState {
     /// Whether the directory may have drifted: the last scan found drift or failed, or a scan is due.
     may_have_drifted: bool,
     /// Whether the set's directory was missing at the last check.
-    is_gone: bool,
+    is_directory_missing: bool,
     /// Why drift could not be repaired.
     not_repaired: Option<String>,
     /// The current rejection, and the condition of the version that stays live.
-    stays: RejectionState,
+    rejection: RejectionState,
     /// The backoff for repairs that are undone at once.
     repairs: Pace,
     /// The `owner` policy at the last attempt.
     owner: Option<String>,
     /// The last `owner` policy that could be resolved, with its IDs.
-    found: Option<(String, Owners)>,
+    resolved_owners: Option<(String, Owners)>,
     /// The `ignore` policy at the last attempt.
     ignored: Option<Vec<String>>,
     /// The on-disk record of current and lost `ignore` patterns.
-    noted: IgnoreRecord,
+    ignore_record: IgnoreRecord,
     /// Whether the last attempt used overlays and templates, and with which facts.
-    made_from: Option<(bool, bool, Arc<Facts>)>,
+    rendered_with: Option<(bool, bool, Arc<Facts>)>,
     /// Whether the `owner` policy has changed. Files with the old owner are then repaired under any drift rule.
     has_owner_changed: bool,
     /// Whether this set keeps the machine out of its load balancer.
-    is_out: bool,
+    is_drained: bool,
     /// Whether a version has been live and loaded here; see [`SetTask::has_had_version`].
     had_version: bool,
     /// Whether the machine was serving before it got the set, and so has sessions without having a version.
     served_before: bool,
     /// Whether the previous agent crashed during a drained reload. The machine stays out until a reload ends.
-    was_cut_short: bool,
+    was_reload_interrupted: bool,
     /// The backoff for drains whose reload fails.
     failed_drains: Pace,
     /// The drain slot, which makes other machines wait while this one is out.
-    turn: Option<Arc<dyn Turn>>,
+    drain_slot: Option<Arc<dyn Turn>>,
     /// When the drain began, and the version that it is currently for.
-    leaves: Option<(Instant, WantedVersion)>,
+    drain_started: Option<(Instant, WantedVersion)>,
 }
 
 enum Outcome {
@@ -169,17 +169,17 @@ enum Outcome {
 }
 
 enum WakeReason {
-    Again,
+    Retry,
     Changed,
     Inputs,
-    Look,
+    Scan,
     Ended,
 }
 
 impl SetTask {
     pub(crate) async fn run(mut self) {
         self.follow().await;
-        self.come_back_if_ready();
+        self.undrain_if_ready();
         self.spill().await;
     }
 
@@ -187,43 +187,43 @@ impl SetTask {
     async fn follow(&mut self) {
         let mut retry = Backoff::new(RETRY_FIRST, RETRY_LONGEST);
         // The last operator request that was fully handled. The first value seen in this run is not a request.
-        let mut answered = None;
+        let mut handled_attempt = None;
         loop {
             let want = self.wanted.borrow_and_update().get(&self.set).cloned();
             self.advance_inputs(want.as_ref());
-            let mut again = None;
-            let mut look = None;
+            let mut retry_at = None;
+            let mut scan_interval = None;
             let (mut is_refused, mut had_moved) = (false, false);
 
             if want.is_none() {
                 // The cluster deleted the set and its reports. Nothing scans the files until the set is wanted again.
-                (self.now.last, self.now.settled, self.now.may_have_drifted) = (None, None, true);
-                (self.now.attempt, answered, self.now.stays) = (None, None, RejectionState::orphaned());
-                (self.now.is_request_pending, self.now.is_gone) = (false, false);
-                self.come_back();
+                (self.state.last, self.state.settled, self.state.may_have_drifted) = (None, None, true);
+                (self.state.attempt, handled_attempt, self.state.rejection) = (None, None, RejectionState::orphaned());
+                (self.state.is_request_pending, self.state.is_directory_missing) = (false, false);
+                self.undrain();
                 self.close().await;
             }
 
             if let Some(want) = &want {
-                let asked = *answered.get_or_insert(want.attempt) != want.attempt;
+                let is_requested = *handled_attempt.get_or_insert(want.attempt) != want.attempt;
                 self.facts = self.facts_under(&want.spec);
                 self.terms = RenderInputs::of(want.attempt, &want.spec, &self.facts.labels);
                 let mut outcome = self.attempt(want).await;
                 if !matches!(outcome, Ok(Outcome::Superseded)) {
-                    self.end_turn();
+                    self.release_drain_slot();
                 }
                 if let Ok(Outcome::Failed(failure)) | Err(failure) = &outcome
-                    && !asked
+                    && !is_requested
                     && self.retries_before_report(want, failure).await
                 {
                     outcome = Ok(Outcome::Superseded);
                 }
 
                 if matches!(outcome, Ok(Outcome::Settled | Outcome::NotRepaired(_))) {
-                    if self.now.failing.take().is_some() {
-                        self.now.last_logged = None;
+                    if self.state.failing.take().is_some() {
+                        self.state.last_logged = None;
                     }
-                    self.forget_cut_short();
+                    self.clear_interrupted_reload();
                 }
 
                 match outcome {
@@ -236,71 +236,71 @@ impl SetTask {
                         continue;
                     }
                     Ok(Outcome::Settled) => {
-                        self.now.has_failed = false;
-                        self.now.stays.clear_rejection();
+                        self.state.has_failed = false;
+                        self.state.rejection.clear_rejection();
                         if want.live.is_some() {
-                            self.now.stays = RejectionState::default();
-                            if !self.now.may_have_drifted {
-                                secrets::forget_if_plain(&self.dirs.state_dir, &want.spec);
-                                self.forget_unignored().await;
+                            self.state.rejection = RejectionState::default();
+                            if !self.state.may_have_drifted {
+                                secrets::unmark_if_plain(&self.dirs.state_dir, &want.spec);
+                                self.drop_lost_patterns().await;
                             }
                         }
-                        answered = Some(want.attempt);
+                        handled_attempt = Some(want.attempt);
                         // Scan even while sync is disabled: the directory may be filled or removed.
-                        let looks = want.live.is_some() || want.staged.is_none();
-                        look = looks.then(|| Duration::from_millis(want.spec.scan_each_ms));
+                        let should_scan = want.live.is_some() || want.staged.is_none();
+                        scan_interval = should_scan.then(|| Duration::from_millis(want.spec.scan_each_ms));
                         self.drop_unwanted(want).await;
                         self.spill().await;
                     }
                     Ok(Outcome::NotRepaired(why)) => {
                         tracing::debug!(set = %self.set, why, "drift not repaired; retrying");
-                        again = Some(retry.delay());
+                        retry_at = Some(retry.delay());
                     }
                     Ok(Outcome::Failed(failure)) | Err(failure) => {
-                        self.now.has_failed = true;
+                        self.state.has_failed = true;
                         self.failed(want, &failure).await;
                         let outdated = self.rerender_live_version(want).await;
-                        self.now.stays.outdated = outdated.as_ref().map(ToString::to_string);
+                        self.state.rejection.outdated = outdated.as_ref().map(ToString::to_string);
                         is_refused = matches!(failure, Failure::Local(_));
                         had_moved = matches!(failure, Failure::Local(Error::TargetMoved { .. }));
-                        if is_refused || self.now.was_cut_short {
-                            self.maintain_live_version(want, asked && is_refused).await;
-                            // Otherwise it was called off, and is for the next attempt.
+                        if is_refused || self.state.was_reload_interrupted {
+                            self.maintain_live_version(want, is_requested && is_refused).await;
+                            // If the wanted state changed, the reload may have been cancelled and stays pending.
                             if self.still_wanted(|now| now == want) {
-                                self.forget_cut_short();
+                                self.clear_interrupted_reload();
                             }
                         }
                         if is_refused {
-                            answered = Some(want.attempt);
-                            look = Some(Duration::from_millis(want.spec.scan_each_ms));
+                            handled_attempt = Some(want.attempt);
+                            scan_interval = Some(Duration::from_millis(want.spec.scan_each_ms));
                         }
-                        let lasts =
+                        let is_permanent =
                             |failure: &Failure| matches!(failure, Failure::Local(error) if !error.is_repairable());
-                        let for_ever = lasts(&failure) && outdated.as_ref().is_none_or(lasts);
+                        let stops_retrying = is_permanent(&failure) && outdated.as_ref().is_none_or(is_permanent);
                         // Free the cache's memory for other sets during a long wait.
-                        if for_ever || retry.delay() > HELD_FOR {
+                        if stops_retrying || retry.delay() > HELD_FOR {
                             self.spill().await;
                         }
-                        again = (!for_ever).then_some(retry.delay());
+                        retry_at = (!stops_retrying).then_some(retry.delay());
                     }
                 }
             }
 
             // Sleep until the next retry, a scan, or a change of the wanted state or the inputs.
-            if again.is_some() {
+            if retry_at.is_some() {
                 retry.fail();
             } else {
                 retry.reset();
             }
-            let again = again.map(|pause| Instant::now() + pause.max(self.drain_backoff().unwrap_or_default()));
+            let retry_at = retry_at.map(|pause| Instant::now() + pause.max(self.drain_backoff().unwrap_or_default()));
 
             loop {
-                let next_look = look.map(|each| Instant::now() + each);
-                match self.wait(want.as_ref(), again, next_look).await {
-                    WakeReason::Again => break,
+                let next_scan = scan_interval.map(|interval| Instant::now() + interval);
+                match self.wait(want.as_ref(), retry_at, next_scan).await {
+                    WakeReason::Retry => break,
                     WakeReason::Changed => {
                         retry.reset();
-                        self.now.stays.clear_rejection();
+                        self.state.rejection.clear_rejection();
                         break;
                     }
                     WakeReason::Inputs => {
@@ -308,11 +308,11 @@ impl SetTask {
                         break;
                     }
                     WakeReason::Ended => return,
-                    WakeReason::Look => {
+                    WakeReason::Scan => {
                         let Some(want) = &want else { break };
                         self.check_directory().await;
                         if had_moved || self.has_moved().await {
-                            self.now.needs_scan.store(false, Ordering::Relaxed);
+                            self.state.needs_scan.store(false, Ordering::Relaxed);
                             break;
                         }
                         if is_refused {
@@ -320,8 +320,8 @@ impl SetTask {
                             self.maintain_live_version(want, false).await;
                             continue;
                         }
-                        if let Err(failure) = self.look(want, false).await
-                            && self.now.not_repaired.is_none()
+                        if let Err(failure) = self.scan_for_drift(want, false).await
+                            && self.state.not_repaired.is_none()
                         {
                             tracing::warn!(set = %self.set, %failure, "cannot scan for drift");
                         }
@@ -335,39 +335,44 @@ impl SetTask {
     /// Closes the set and releases its directory, which another set may then claim.
     async fn close(&mut self) {
         self.spill().await;
-        let held = (self.now.opened.take(), self.now.watch.take());
+        let held = (self.state.opened.take(), self.state.watch.take());
         // Closing a watch is slow, so do it on a blocking thread.
         let dropped = move || {
             drop(held);
             Ok(())
         };
         blocking(dropped).await.ok();
-        self.claims.give_back(&self.set);
+        self.claims.release(&self.set);
     }
 
     /// Waits until the wanted state or the inputs change, or a retry or a scan is due.
-    async fn wait(&mut self, want: Option<&WantedSet>, again: Option<Instant>, look: Option<Instant>) -> WakeReason {
+    async fn wait(
+        &mut self,
+        want: Option<&WantedSet>,
+        retry_at: Option<Instant>,
+        scan_at: Option<Instant>,
+    ) -> WakeReason {
         let (set, inputs) = (&self.set, self.inputs_changed());
         let changed = self.wanted.wait_for(|wanted| wanted.get(set) != want);
-        let again = async {
-            match again {
-                Some(again) => sleep_until(again).await,
+        let retry_at = async {
+            match retry_at {
+                Some(retry_at) => sleep_until(retry_at).await,
                 None => std::future::pending().await,
             }
         };
 
-        let (watch, has_event) = (&self.now.watch, &self.now.needs_scan);
-        let (is_gone, target) = (self.now.is_gone, &self.dirs.target);
-        let look = async {
-            let Some(look) = look else { return std::future::pending().await };
+        let (watch, has_event) = (&self.state.watch, &self.state.needs_scan);
+        let (is_directory_missing, target) = (self.state.is_directory_missing, &self.dirs.target);
+        let scan_at = async {
+            let Some(scan_at) = scan_at else { return std::future::pending().await };
             // No watch reports that a missing directory has returned.
-            let is_back = async {
+            let directory_restored = async {
                 while !is_directory(target).await {
                     sleep(GONE_LOOK_EACH).await;
                 }
             };
-            let heard = async {
-                // The watch reports an event only once, so remember it in case this wait is cancelled.
+            let watch_event = async {
+                // The watch reports an event only once, so record it in case this wait is cancelled.
                 if !has_event.load(Ordering::Relaxed) {
                     match watch {
                         Some(watch) if watch.changed().await.is_ok() => has_event.store(true, Ordering::Relaxed),
@@ -378,17 +383,17 @@ impl SetTask {
                 sleep(WATCH_SETTLES).await;
             };
             tokio::select! {
-                () = heard => {}
-                () = is_back, if is_gone => {}
-                () = sleep_until(look) => {}
+                () = watch_event => {}
+                () = directory_restored, if is_directory_missing => {}
+                () = sleep_until(scan_at) => {}
             }
         };
 
         tokio::select! {
             changed = changed => if changed.is_ok() { WakeReason::Changed } else { WakeReason::Ended },
             () = inputs => WakeReason::Inputs,
-            () = again => WakeReason::Again,
-            () = look => WakeReason::Look,
+            () = retry_at => WakeReason::Retry,
+            () = scan_at => WakeReason::Scan,
         }
     }
 
@@ -399,7 +404,7 @@ impl SetTask {
         }
     }
 
-    fn made_from(&self, spec: &SetSpec) -> (bool, bool, Arc<Facts>) {
+    fn rendered_with(&self, spec: &SetSpec) -> (bool, bool, Arc<Facts>) {
         (spec.overlays, spec.templates, self.facts_under(spec))
     }
 
@@ -409,25 +414,25 @@ impl SetTask {
 
         if want.live.is_none() && want.staged.is_none() {
             // Sync is disabled, so changes to the files go unnoticed.
-            (self.now.settled, self.now.may_have_drifted, self.now.is_request_pending) = (None, true, false);
-            *self.now.needs_scan.get_mut() = false;
-            if self.now.opened.is_none() && live_at(&self.dirs.state_dir).is_some() {
+            (self.state.settled, self.state.may_have_drifted, self.state.is_request_pending) = (None, true, false);
+            *self.state.needs_scan.get_mut() = false;
+            if self.state.opened.is_none() && live_at(&self.dirs.state_dir).is_some() {
                 // Open the set only to report its version. Nothing is repaired.
-                let is_reported = self.now.last.as_ref().is_some_and(|last| last.state == SyncState::Disabled);
+                let is_reported = self.state.last.as_ref().is_some_and(|last| last.state == SyncState::Disabled);
                 if let (Err(error), false) = (self.open(want).await, is_reported) {
                     tracing::info!(set = %self.set, %error, "cannot determine the installed version");
                 }
             }
             // The machine does not wait for a version, but must not serve with an empty directory.
-            if want.spec.drain != DrainRule::Never && self.has_nothing().await {
-                self.end_turn();
-                self.lack();
+            if want.spec.drain != DrainRule::Never && self.is_target_empty().await {
+                self.release_drain_slot();
+                self.report_no_version();
             } else {
-                self.come_back();
+                self.undrain();
             }
             self.report(SyncState::Disabled).await;
-            if self.now.opened.is_some()
-                && let Err(error) = self.note_ignored(want).await
+            if self.state.opened.is_some()
+                && let Err(error) = self.record_ignored(want).await
             {
                 tracing::warn!(set = %self.set, %error, "cannot record the set's ignore patterns");
             }
@@ -438,76 +443,76 @@ impl SetTask {
         // Decide the load balancer state before any slow work.
         let opened = self.open(want).await?;
         let has_had_version = self.has_had_version();
-        if !has_had_version && want.spec.drain != DrainRule::Never && self.now.leaves.is_none() {
-            self.lack();
+        if !has_had_version && want.spec.drain != DrainRule::Never && self.state.drain_started.is_none() {
+            self.report_no_version();
         }
-        if self.now.was_cut_short {
+        if self.state.was_reload_interrupted {
             // A partly reloaded program must get no requests, whichever version is wanted now.
-            self.now.is_out = true;
+            self.state.is_drained = true;
             self.gate.leave(&self.set, Duration::ZERO).await;
         }
         // This must come after the calls above, because it ends the previous agent's hold on the machine.
         self.gate.has_version(&self.set, has_had_version);
 
         // The first attempt number of this run is not a request: an earlier run handled it, or there was none.
-        let asked = self.now.attempt.replace(want.attempt).is_some_and(|last| last != want.attempt);
-        let asked = std::mem::take(&mut self.now.is_request_pending) || asked;
-        if asked {
+        let is_requested = self.state.attempt.replace(want.attempt).is_some_and(|last| last != want.attempt);
+        let is_requested = std::mem::take(&mut self.state.is_request_pending) || is_requested;
+        if is_requested {
             // The next report answers the request, so send it even if it is unchanged.
-            self.now.last = None;
+            self.state.last = None;
         }
 
         // Discard work that a change of the policy or of the wanted versions has made obsolete.
-        if want.spec.owner.is_some() && self.now.owner != want.spec.owner {
-            self.now.has_owner_changed = true;
+        if want.spec.owner.is_some() && self.state.owner != want.spec.owner {
+            self.state.has_owner_changed = true;
         }
-        self.now.owner.clone_from(&want.spec.owner);
-        let made_from = Some(self.made_from(&want.spec));
-        if self.now.made_from != made_from {
+        self.state.owner.clone_from(&want.spec.owner);
+        let rendered_with = Some(self.rendered_with(&want.spec));
+        if self.state.rendered_with != rendered_with {
             // The same version now renders to other files.
-            if self.now.made_from.is_some() {
-                opened.with(Disk::unstage).await?;
+            if self.state.rendered_with.is_some() {
+                opened.with_disk(Disk::unstage).await?;
             }
-            (self.now.made_from, self.now.settled) = (made_from, None);
+            (self.state.rendered_with, self.state.settled) = (rendered_with, None);
         }
         if want.staged.is_none() || want.staged == want.live {
             let live = want.live.map_or(0, |live| live.number);
-            opened.with(move |disk| disk.unstage_other(live)).await?;
+            opened.with_disk(move |disk| disk.unstage_other(live)).await?;
         }
 
         // The live version comes before the staged one, because both are built at the same staging path.
         if let Some(goal) = want.live {
-            if self.now.settled != Some(goal) || asked {
-                match self.make_live(want, goal, &opened, asked).await? {
+            if self.state.settled != Some(goal) || is_requested {
+                match self.make_live(want, goal, &opened, is_requested).await? {
                     Outcome::Settled => {}
                     other => {
-                        self.now.is_request_pending = asked;
+                        self.state.is_request_pending = is_requested;
                         return Ok(other);
                     }
                 }
             }
 
             // The machine may have drained for a version that is no longer wanted.
-            self.come_back_if_ready();
+            self.undrain_if_ready();
 
             // Do not keep retrying a failed repair while other members wait for the next version to be staged.
             let next = want.staged.filter(|staged| *staged != goal);
             // Nor report the same drift again between two rejections of the next version.
-            let is_left =
-                next.is_some_and(|next| self.now.not_repaired.is_some() || self.now.stays.is_refused(next.number));
-            if asked || !is_left && (self.now.may_have_drifted || self.now.has_owner_changed) {
-                if let Err(failure) = self.look(want, asked).await {
+            let skips_scan = next
+                .is_some_and(|next| self.state.not_repaired.is_some() || self.state.rejection.is_refused(next.number));
+            if is_requested || !skips_scan && (self.state.may_have_drifted || self.state.has_owner_changed) {
+                if let Err(failure) = self.scan_for_drift(want, is_requested).await {
                     // Stage the next version anyway, because the rollout waits for it.
                     let ready = match next {
                         Some(staged) => self.stage_only(want, staged, &opened).await?,
                         None => Outcome::Settled,
                     };
-                    let why = failure.to_string();
-                    return Ok(if let Outcome::Settled = ready { Outcome::NotRepaired(why) } else { ready });
+                    let reason = failure.to_string();
+                    return Ok(if let Outcome::Settled = ready { Outcome::NotRepaired(reason) } else { ready });
                 }
-                self.now.is_request_pending =
-                    asked && self.now.may_have_drifted && !self.still_wanted(|now| now == want);
-            } else if !is_left {
+                self.state.is_request_pending =
+                    is_requested && self.state.may_have_drifted && !self.still_wanted(|now| now == want);
+            } else if !skips_scan {
                 match next {
                     // While the next version is rejected, that report takes precedence.
                     Some(staged) => self.progress(SyncState::Applied, staged.number).await,
@@ -519,8 +524,8 @@ impl SetTask {
         match want.staged {
             Some(staged) if want.live != Some(staged) => {
                 let ready = self.stage_only(want, staged, &opened).await?;
-                Ok(match (ready, &self.now.not_repaired) {
-                    (Outcome::Settled, Some(why)) => Outcome::NotRepaired(why.clone()),
+                Ok(match (ready, &self.state.not_repaired) {
+                    (Outcome::Settled, Some(reason)) => Outcome::NotRepaired(reason.clone()),
                     (ready, _) => ready,
                 })
             }
@@ -534,36 +539,38 @@ impl SetTask {
         want: &WantedSet,
         goal: WantedVersion,
         opened: &OpenSet,
-        asked: bool,
+        is_requested: bool,
     ) -> Result<Outcome, Failure> {
         let plain = Live { version: goal.number, manifest: goal.manifest };
-        if !render::is_needed(&want.spec) && self.now.live == Some(plain) {
+        if !render::is_needed(&want.spec) && self.state.live == Some(plain) {
             return self.settle(want, goal, opened).await;
         }
 
         // Do not retry a version whose reload failed, unless its files or its hook may have changed.
-        let refused = self.now.refused.as_ref().filter(|refused| {
-            (refused.version, &refused.terms, &refused.reload) == (goal, &self.terms, &want.spec.reload) && !asked
+        let refused = self.state.refused.as_ref().filter(|refused| {
+            (refused.version, &refused.terms, &refused.reload) == (goal, &self.terms, &want.spec.reload)
+                && !is_requested
         });
-        let refused = refused.map(|it| (it.files, Error::ReloadFailed { why: it.why.clone(), stays: false }));
+        let refused =
+            refused.map(|failed| (failed.files, Error::ReloadFailed { why: failed.why.clone(), stays: false }));
         if let Some((None, error)) = refused {
             return Err(error.into());
         }
 
-        if asked && self.inputs.follows(goal) {
+        if is_requested && self.inputs.follows(goal) {
             self.inputs.expire(goal);
-            self.now.settled = None;
+            self.state.settled = None;
         }
         let Some(prepared) = self.fetch(want, goal, opened).await? else { return Ok(Outcome::Superseded) };
         if let Some((_, error)) = refused.filter(|(files, _)| *files == Some(prepared.wanted.manifest)) {
             return Err(error.into());
         }
-        if self.now.live == Some(prepared.wanted) {
-            self.now.refused.take_if(|refused| refused.version == goal && refused.files.is_some());
+        if self.state.live == Some(prepared.wanted) {
+            self.state.refused.take_if(|refused| refused.version == goal && refused.files.is_some());
             return self.keep_files(want, (goal, &prepared), opened).await;
         }
 
-        if self.is_following(goal) && !asked {
+        if self.is_following(goal) && !is_requested {
             return self.rerender(want, (goal, prepared), opened).await;
         }
 
@@ -581,44 +588,44 @@ impl SetTask {
         }
 
         // Staging and draining take time, so confirm after each that the switch is still wanted and possible.
-        let is_made_alike = |spec: &SetSpec| self.now.made_from == Some(self.made_from(spec));
-        if !self.still_wanted(|wanted| wanted.live == Some(goal) && is_made_alike(&wanted.spec)) {
+        let has_same_rendering = |spec: &SetSpec| self.state.rendered_with == Some(self.rendered_with(spec));
+        if !self.still_wanted(|wanted| wanted.live == Some(goal) && has_same_rendering(&wanted.spec)) {
             return Ok(Outcome::Superseded);
         }
-        if drains && !self.leave_for(goal, want).await {
+        if drains && !self.drain_for(goal, want).await {
             return Ok(Outcome::Superseded);
         }
 
         let switched = match needs_reload {
             _ if self.has_moved().await => Ok(Outcome::Superseded),
-            true => self.switch_or_again(want, (goal, &prepared), opened).await,
+            true => self.switch_or_restage(want, (goal, &prepared), opened).await,
             false => self.renumber(opened).await,
         };
-        self.come_back_if_ready();
+        self.undrain_if_ready();
         if let Outcome::Superseded = switched? {
             return Ok(Outcome::Superseded);
         }
 
         tracing::info!(set = %self.set, version = goal.number, "version applied");
-        self.note_rendered(goal, &prepared);
+        self.record_rendered(goal, &prepared);
         // A set that was deleted and recreated may reuse version numbers, so an equal report must be sent again.
-        self.now.last = None;
-        self.now.last_logged = None;
-        self.now.refused = None;
-        self.now.settled = Some(goal);
-        (self.now.may_have_drifted, self.now.not_repaired) = (false, None);
+        self.state.last = None;
+        self.state.last_logged = None;
+        self.state.refused = None;
+        self.state.settled = Some(goal);
+        (self.state.may_have_drifted, self.state.not_repaired) = (false, None);
         // This version's reload may not cause the drift that the previous one did.
-        self.now.repairs = Pace::default();
+        self.state.repairs = Pace::default();
 
         // The old watch is on the replaced tree. Start the new one before the cleanup, so that no edit is missed.
-        let old_watch = self.now.watch.take();
+        let old_watch = self.state.watch.take();
         // Late events from the old watch go to the old table, which is discarded.
-        self.now.authors = Arc::default();
+        self.state.authors = Arc::default();
         self.restart_watch(opened).await;
-        if !asked {
+        if !is_requested {
             // Report before the cleanup, because the rollout waits for the report.
             self.report(SyncState::Applied).await;
-            self.rest(want).await;
+            self.delay_cleanup(want).await;
         }
         self.finish(opened, old_watch).await;
         self.clean(want, goal, opened).await;
@@ -628,23 +635,23 @@ impl SetTask {
     /// Returns whether the version needs a reload. It does not if its files equal the live ones and those have not
     /// drifted, as after a rollout that was rolled back before it reached this member.
     async fn needs_reload(&self, prepared: &PreparedVersion, opened: &OpenSet) -> bool {
-        let is_same = self.now.live.is_some_and(|live| live.manifest == prepared.wanted.manifest);
-        if !is_same || self.now.may_have_drifted || ReloadMarker::of(&self.dirs).is_noted() {
+        let is_same = self.state.live.is_some_and(|live| live.manifest == prepared.wanted.manifest);
+        if !is_same || self.state.may_have_drifted || ReloadMarker::new(&self.dirs).is_pending() {
             return true;
         }
-        !opened.with(|disk| Ok(disk.drifts(false)?.is_empty() && !disk.is_bound()?)).await.unwrap_or(false)
+        !opened.with_disk(|disk| Ok(disk.drifts(false)?.is_empty() && !disk.is_bound()?)).await.unwrap_or(false)
     }
 
     fn drains(&self, want: &WantedSet) -> bool {
         match want.spec.drain {
             DrainRule::Never => false,
-            DrainRule::First => !self.now.had_version,
+            DrainRule::First => !self.state.had_version,
             DrainRule::Always => true,
         }
     }
 
-    fn still_wanted(&self, is: impl Fn(&WantedSet) -> bool) -> bool {
-        self.wanted.borrow().get(&self.set).is_some_and(is)
+    fn still_wanted(&self, predicate: impl Fn(&WantedSet) -> bool) -> bool {
+        self.wanted.borrow().get(&self.set).is_some_and(predicate)
     }
 }
 

@@ -56,7 +56,9 @@ impl Excludes {
         let path = directory.join(IGNORE_FILE);
         let file = match path.symlink_metadata() {
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Vec::new(),
-            Ok(found) if !found.is_file() => return Err(Error::unusable(IGNORE_FILE, "it must be a regular file")),
+            Ok(metadata) if !metadata.is_file() => {
+                return Err(Error::unusable(IGNORE_FILE, "it must be a regular file"));
+            }
             _ => std::fs::read(&path).map_err(|error| Error::io("read", &path, error))?,
         };
         Self::new(&file, patterns)
@@ -79,7 +81,7 @@ impl Excludes {
     #[must_use]
     pub fn keeps(&self, directory: &Path, path: &str) -> bool {
         let (as_file, as_directory) = (self.matches(path, false), self.matches(path, true));
-        let kind = || directory.join(path).symlink_metadata().ok().map(|found| found.file_type());
+        let kind = || directory.join(path).symlink_metadata().ok().map(|metadata| metadata.file_type());
         let is_directory = as_file != as_directory && kind().is_some_and(|kind| kind.is_dir());
         if is_directory { !as_directory } else { !as_file && !self.skips_special(path, kind) }
     }

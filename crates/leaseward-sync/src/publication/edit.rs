@@ -48,10 +48,10 @@ impl<'a> TreeEdit<'a> {
     pub fn remove(&mut self, path: &str) -> Result<(), Rejection> {
         check(path)?;
         if self.files.remove(path).is_none() {
-            let what = format!("cannot remove {path}: config/{} has no such path", self.set);
-            return Err(Rejection::new(Code::NotFound, what));
+            let message = format!("cannot remove {path}: config/{} has no such path", self.set);
+            return Err(Rejection::new(Code::NotFound, message));
         }
-        // `0` follows `/`.
+        // `0` follows `/` in ASCII, so this range holds exactly the paths below `path`.
         self.files.extract_if(format!("{path}/")..format!("{path}0"), |_, _| true).for_each(drop);
         Ok(())
     }
@@ -69,6 +69,7 @@ impl<'a> TreeEdit<'a> {
                 "{path} is a directory in config/{set}: name a file inside it, or remove it first"
             ));
         }
+
         let (before, sets_mode) = (self.files.get(path).cloned(), mode.is_some());
         let mode = match (mode, &before) {
             (Some(0o1000..), _) => return Err(bad_mode(path)),
@@ -77,6 +78,7 @@ impl<'a> TreeEdit<'a> {
         };
         // Members keep decrypted files private, and so should a user who pulls them.
         let mode = if self.fingerprint.is_some() { mode & 0o700 } else { mode };
+
         let node = match (content, before) {
             (NewContent::Bytes(bytes), _) => self.file(path, &bytes, mode)?,
             (NewContent::Blob(chunk), _) => {
@@ -91,6 +93,7 @@ impl<'a> TreeEdit<'a> {
                 return invalid(format!("{path}: set one of `content`, `base64`, `blob`, `target` or `remove`"));
             }
         };
+
         for (end, _) in path.match_indices('/') {
             self.files.entry(path[..end].to_owned()).or_insert(ManifestNode::Directory { mode: 0o755 });
         }
@@ -109,10 +112,11 @@ impl<'a> TreeEdit<'a> {
             }
             _ => {}
         }
+
         let mut chunks = Vec::new();
-        for piece in pieces(bytes) {
-            chunks.push(Chunk { digest: digest_of(piece), size: piece.len() as u32 });
-            self.blobs.push(piece.to_vec());
+        for content in pieces(bytes) {
+            chunks.push(Chunk { digest: digest_of(content), size: content.len() as u32 });
+            self.blobs.push(content.to_vec());
         }
         Ok(ManifestNode::File { mode, size: bytes.len() as u64, digest: digest_of(bytes), chunks })
     }
@@ -124,8 +128,8 @@ impl<'a> TreeEdit<'a> {
     pub fn finish(self) -> Result<(Vec<u8>, Vec<Vec<u8>>), Rejection> {
         let mut xattrs = self.base.xattrs.clone();
         // A file that stays, with whatever content, keeps its attributes.
-        if let Some(all) = &mut xattrs {
-            all.retain(|path, _| matches!(self.files.get(path), Some(ManifestNode::File { .. })));
+        if let Some(by_path) = &mut xattrs {
+            by_path.retain(|path, _| matches!(self.files.get(path), Some(ManifestNode::File { .. })));
         }
         let entries = self.files.into_iter().map(|(path, node)| ManifestEntry { path, node }).collect();
         let tree = Manifest { entries, xattrs };
@@ -145,6 +149,6 @@ fn check(path: &str) -> Result<(), Rejection> {
     check_path(path).map_err(|bad| Rejection::new(Code::PathEscapes, bad.to_string()))
 }
 
-fn invalid<T>(what: String) -> Result<T, Rejection> {
-    Err(Rejection::new(Code::Invalid, what))
+fn invalid<T>(message: String) -> Result<T, Rejection> {
+    Err(Rejection::new(Code::Invalid, message))
 }

@@ -24,20 +24,20 @@ const PULL_PLAIN: &str = "leaseward config pull SET --key FILE      download the
 /// # Errors
 /// `LW0101` if the key is missing, wrong or not needed.
 pub fn check_key(set: &str, fingerprint: Option<&str>, key: Option<&Key>) -> Result<(), Rejection> {
-    let refuse = |why: String, hint: &str| Err(Rejection::new(Code::Invalid, why).hint(hint.to_owned()));
+    let refuse = |reason: String, hint: &str| Err(Rejection::new(Code::Invalid, reason).hint(hint.to_owned()));
     match (fingerprint, key.map(Key::fingerprint)) {
-        (Some(wanted), None) => refuse(
-            format!("config/{set} is encrypted with the key {wanted}, but no key was given"),
+        (Some(expected), None) => refuse(
+            format!("config/{set} is encrypted with the key {expected}, but no key was given"),
             "--key FILE      publish with that key",
         ),
-        (Some(wanted), Some(given)) if wanted != given => refuse(
-            format!("config/{set} is encrypted with the key {wanted}, but the given key is {given}"),
+        (Some(expected), Some(actual)) if expected != actual => refuse(
+            format!("config/{set} is encrypted with the key {expected}, but the given key is {actual}"),
             "--key FILE      use the set's key",
         ),
-        (None, Some(given)) => refuse(
+        (None, Some(actual)) => refuse(
             format!("config/{set} is not encrypted: its members would not decrypt files published with a key"),
             &format!(
-                "leaseward config policy {set} key='\"{given}\"'      then publish again: the set need not exist yet"
+                "leaseward config policy {set} key='\"{actual}\"'      then publish again: the set need not exist yet"
             ),
         ),
         _ => Ok(()),
@@ -54,8 +54,8 @@ pub fn refuse_sealed(set: &str, from: &Path, tree: &Manifest) -> Result<(), Reje
     if files.peek().is_none() || !files.all(|entry| begins_sealed(&entry.path)) {
         return Ok(());
     }
-    let why = format!("config/{set} has no key, but these files are encrypted: its members would not decrypt them");
-    Err(Rejection::new(Code::Invalid, why).hint(PULL_PLAIN))
+    let reason = format!("config/{set} has no key, but these files are encrypted: its members would not decrypt them");
+    Err(Rejection::new(Code::Invalid, reason).hint(PULL_PLAIN))
 }
 
 /// Encrypts a directory tree and enforces the size limit for secrets.
@@ -81,35 +81,40 @@ impl<'a> TreeEncryptor<'a> {
         Self { excludes, ..self }
     }
 
-    /// Writes a directory with every file encrypted. `above` is its path in the set.
-    pub fn directory(&mut self, from: &Path, to: &Path, above: &str) -> Result<(), Rejection> {
+    /// Writes a directory with every file encrypted. `prefix` is its path in the set.
+    pub fn directory(&mut self, from: &Path, to: &Path, prefix: &str) -> Result<(), Rejection> {
         std::fs::create_dir(to).map_err(failed(to))?;
+
         for entry in std::fs::read_dir(from).map_err(failed(from))? {
             let entry = entry.map_err(failed(from))?;
             let name = entry.file_name().into_string().map_err(|name| {
                 Rejection::new(Code::UnusableEntry, format!("{}: file name is not UTF-8", name.to_string_lossy()))
             })?;
-            let path = if above.is_empty() { name.clone() } else { format!("{above}/{name}") };
-            let (here, there) = (entry.path(), to.join(&name));
-            let kind = entry.file_type().map_err(failed(&here))?;
+            let path = if prefix.is_empty() { name.clone() } else { format!("{prefix}/{name}") };
+            let (source, destination) = (entry.path(), to.join(&name));
+            let kind = entry.file_type().map_err(failed(&source))?;
             if self.excludes.matches(&path, kind.is_dir()) || self.excludes.skips_special(&path, || Some(kind)) {
                 continue;
             }
+
             if kind.is_dir() {
-                self.directory(&here, &there, &path)?;
+                self.directory(&source, &destination, &path)?;
             } else if kind.is_symlink() {
-                symlink(std::fs::read_link(&here).map_err(failed(&here))?, &there).map_err(failed(&there))?;
+                symlink(std::fs::read_link(&source).map_err(failed(&source))?, &destination)
+                    .map_err(failed(&destination))?;
             } else if !kind.is_file() {
                 // Reading a pipe would block until a process writes to it.
-                let why = format!("{path} cannot be in a config set: it is not a regular file, directory or link");
-                return Err(Rejection::new(Code::UnusableEntry, why));
+                let reason = format!("{path} cannot be in a config set: it is not a regular file, directory or link");
+                return Err(Rejection::new(Code::UnusableEntry, reason));
             } else {
-                let found = entry.metadata().map_err(failed(&here))?;
-                self.count(found.len())?;
-                let sealed = sealed_once(self.key, &path, std::fs::read(&here).map_err(failed(&here))?)?;
-                write_new(&there, &sealed, 0o600 | found.mode() & 0o100).map_err(failed(&there))?;
+                let metadata = entry.metadata().map_err(failed(&source))?;
+                self.count(metadata.len())?;
+                let sealed = sealed_once(self.key, &path, std::fs::read(&source).map_err(failed(&source))?)?;
+
+                // The copy is private to its owner, and keeps only the owner's execute bit.
+                write_new(&destination, &sealed, 0o600 | metadata.mode() & 0o100).map_err(failed(&destination))?;
                 if self.xattrs {
-                    crate::copy_xattrs(&here, &there)?;
+                    crate::copy_xattrs(&source, &destination)?;
                 }
             }
         }
@@ -123,10 +128,10 @@ impl<'a> TreeEncryptor<'a> {
         if self.total <= RENDERED_BYTES_MAX {
             return Ok(());
         }
-        let what = format!(
+        let message = format!(
             "encrypted files exceed the limit of {RENDERED_BYTES_MAX} bytes per set: members decrypt them in memory"
         );
-        Err(Rejection::new(Code::SetTooLarge, what)
+        Err(Rejection::new(Code::SetTooLarge, message)
             .hint("publish the files that are not secret as a separate set, without a key"))
     }
 }

@@ -31,13 +31,13 @@ impl StatCache {
 
     /// Returns a cursor for lookups in ascending path order. On `device`, a file is also found by its inode number
     /// alone.
-    pub(crate) fn walk(&self, device: Option<u64>) -> Walk<'_> {
-        Walk { record: self.0.as_ref(), at: 0, device, inodes: None }
+    pub(crate) fn walk(&self, device: Option<u64>) -> Cursor<'_> {
+        Cursor { record: self.0.as_ref(), at: 0, device, inodes: None }
     }
 }
 
 /// A cursor over the stat cache.
-pub(crate) struct Walk<'a> {
+pub(crate) struct Cursor<'a> {
     record: Option<&'a Record>,
     at: usize,
     device: Option<u64>,
@@ -45,9 +45,9 @@ pub(crate) struct Walk<'a> {
     inodes: Option<HashMap<u64, usize>>,
 }
 
-impl Walk<'_> {
+impl Cursor<'_> {
     /// Returns a file's cached entry, if the file is unchanged. Paths must be looked up in ascending order.
-    pub(crate) fn of(&mut self, path: &str, stat: &Stat) -> Option<ManifestNode> {
+    pub(crate) fn get(&mut self, path: &str, stat: &Stat) -> Option<ManifestNode> {
         let record = self.record?;
         let entries = &record.manifest.entries;
         while entries.get(self.at).is_some_and(|entry| entry.path.as_str() < path) {
@@ -62,9 +62,11 @@ impl Walk<'_> {
                 *self.inodes.get_or_insert_with(inodes).get(&stat.st_ino)?
             }
         };
-        let (node, stamp) = (&entries.get(at)?.node, record.stamps.get(at)?);
+
+        let node = &entries.get(at)?.node;
+        let stamp = record.stamps.get(at)?;
         let ManifestNode::File { mode, .. } = node else { return None };
-        let same = *stamp != Stamp::default() && *stamp == Stamp::of(stat) && *mode == stat.st_mode & 0o7777;
+        let same = *stamp != Stamp::default() && *stamp == Stamp::from_stat(stat) && *mode == stat.st_mode & 0o7777;
         same.then(|| node.clone())
     }
 }
@@ -75,30 +77,30 @@ pub(crate) fn bytes(manifest: &EncodedManifest) -> u64 {
 }
 
 /// Writes the stat cache: the manifest, and each entry's stamp from before it was read.
-pub(crate) fn remember(path: &Path, manifest: &Arc<EncodedManifest>, looked: &[Stamp]) -> Result<()> {
-    let record = Record { stamps: looked.to_vec(), manifest: Arc::clone(manifest) };
-    if let Some(above) = path.parent() {
-        std::fs::create_dir_all(above).map_err(at("create directory", above))?;
+pub(crate) fn save(path: &Path, manifest: &Arc<EncodedManifest>, stamps: &[Stamp]) -> Result<()> {
+    let record = Record { stamps: stamps.to_vec(), manifest: Arc::clone(manifest) };
+    if let Some(parent) = path.parent() {
+        std::fs::create_dir_all(parent).map_err(at("create directory", parent))?;
     }
     // Several publishers may run at once.
     let temporary = path.with_added_extension(std::process::id().to_string());
     Replacement::new(path, Durability::Volatile)
-        .through(temporary)
+        .temporary_path(temporary)
         .write(&record.encode())
         .map_err(at("write", path))?;
-    path.parent().map_or(Ok(()), forget_oldest)
+    path.parent().map_or(Ok(()), evict_oldest)
 }
 
 /// Deletes all but the [`SEEN_FILES_MAX`] newest caches.
-fn forget_oldest(dir: &Path) -> Result<()> {
+fn evict_oldest(dir: &Path) -> Result<()> {
     let mut files: Vec<_> = std::fs::read_dir(dir)
         .map_err(at("list", dir))?
         .flatten()
         .filter_map(|file| Some((file.metadata().ok()?.modified().ok()?, file.path())))
         .collect();
     files.sort_unstable();
-    let over = files.len().saturating_sub(SEEN_FILES_MAX);
-    for (_, path) in &files[..over] {
+    let excess = files.len().saturating_sub(SEEN_FILES_MAX);
+    for (_, path) in &files[..excess] {
         // Another publisher may have been faster.
         let _ = std::fs::remove_file(path);
     }

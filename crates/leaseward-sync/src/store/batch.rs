@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 
 use leaseward_state::config::Digest;
 
-use super::index::{PackState, Place};
+use super::index::{Location, PackState};
 use super::pack::{Table, Writer};
 use super::{BlobStore, name_of};
 use crate::error::{Error, Result};
@@ -26,13 +26,13 @@ pub(super) struct WrittenPack {
     /// Whether compression was deferred for some of its frames.
     pub(super) is_compression_deferred: bool,
     /// Each blob's indexed location when its frame was written.
-    pub(super) seen: Vec<Option<Place>>,
+    pub(super) seen: Vec<Option<Location>>,
 }
 
 /// Writes frames into packs. Unfinished packs are removed on drop.
 pub(super) struct Batch<'a> {
     store: &'a BlobStore,
-    writing: Option<(u32, Writer<'a>, Vec<Option<Place>>)>,
+    writing: Option<(u32, Writer<'a>, Vec<Option<Location>>)>,
     full: Vec<WrittenPack>,
     floor: u64,
     /// Bytes that may be written before the next free space check.
@@ -48,23 +48,25 @@ impl<'a> Batch<'a> {
         Self { store, writing: None, full: Vec::new(), floor, checked: 0 }
     }
 
-    pub(super) fn push(&mut self, digest: Digest, bytes: &[u8], seen: Option<Place>) -> Result<()> {
+    pub(super) fn push(&mut self, digest: Digest, bytes: &[u8], seen: Option<Location>) -> Result<()> {
         if self.checked < bytes.len() {
-            let room = self.room_for(bytes.len())?;
-            self.checked = bytes.len() + room.min(FLOOR_LOOK_EACH);
+            let headroom = self.headroom(bytes.len())?;
+            self.checked = bytes.len() + headroom.min(FLOOR_LOOK_EACH);
         }
         self.checked -= bytes.len();
+
         if self.writing.as_ref().is_some_and(|(_, writer, _)| writer.bytes() + bytes.len() as u64 > PACK_BYTES_MAX) {
             self.close()?;
         }
         if self.writing.is_none() {
             let number = self.store.next.fetch_add(1, Ordering::Relaxed);
-            let standing = if self.store.durable { PackState::Loose } else { PackState::Named };
-            self.writing = Some((number, Writer::create(&self.store.root, name_of(number, standing))?, Vec::new()));
+            let state = if self.store.durable { PackState::Loose } else { PackState::Named };
+            self.writing = Some((number, Writer::create(&self.store.root, name_of(number, state))?, Vec::new()));
         }
-        let (_, writer, places) = self.writing.as_mut().expect("the writer was created above");
+
+        let (_, writer, locations) = self.writing.as_mut().expect("the writer was created above");
         writer.push(digest, bytes)?;
-        places.push(seen);
+        locations.push(seen);
         Ok(())
     }
 
@@ -77,13 +79,13 @@ impl<'a> Batch<'a> {
         Ok(())
     }
 
-    /// Passes each pack to `taken`.
-    pub(super) fn finish(mut self, taken: &mut dyn FnMut(WrittenPack) -> Result<()>) -> Result<()> {
+    /// Passes each pack to `on_pack`.
+    pub(super) fn finish(mut self, on_pack: &mut dyn FnMut(WrittenPack) -> Result<()>) -> Result<()> {
         self.close()?;
         while let Some(written) = self.full.pop() {
             let number = written.number;
-            if let Err(error) = taken(written) {
-                self.forget(number);
+            if let Err(error) = on_pack(written) {
+                self.discard(number);
                 return Err(error);
             }
         }
@@ -91,20 +93,20 @@ impl<'a> Batch<'a> {
     }
 
     /// Returns how many bytes more than `need` may be written.
-    fn room_for(&self, need: usize) -> Result<usize> {
+    fn headroom(&self, need: usize) -> Result<usize> {
         let (path, floor) = (self.store.root.path(), self.floor);
         let free = space::free(&self.store.root, path, 0)?.bytes;
         match free.checked_sub(floor.saturating_add(need as u64)) {
-            Some(room) => Ok(usize::try_from(room).unwrap_or(usize::MAX)),
+            Some(headroom) => Ok(usize::try_from(headroom).unwrap_or(usize::MAX)),
             None => Err(Error::DiskFull { path: path.to_owned(), free, floor }),
         }
     }
 
-    fn forget(&self, number: u32) {
+    fn discard(&self, number: u32) {
         // A pack that cannot be removed now is removed or indexed when the store is next opened.
         if !self.store.index().packs.contains_key(&number) {
-            for standing in [PackState::Loose, PackState::Named] {
-                let _ = self.store.root.unlink(name_of(number, standing));
+            for state in [PackState::Loose, PackState::Named] {
+                let _ = self.store.root.unlink(name_of(number, state));
             }
         }
     }
@@ -113,7 +115,7 @@ impl<'a> Batch<'a> {
 impl Drop for Batch<'_> {
     fn drop(&mut self) {
         for written in &self.full {
-            self.forget(written.number);
+            self.discard(written.number);
         }
     }
 }

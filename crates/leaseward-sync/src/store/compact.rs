@@ -10,7 +10,7 @@ use leaseward_state::config::Digest;
 use tracing::warn;
 
 use super::batch::Batch;
-use super::index::{PackState, Place};
+use super::index::{Location, PackState};
 use super::{BlobStore, name_of};
 use crate::error::{Error, Result};
 use crate::limits::{MOVED_BYTES_MAX, PACK_SMALL_BYTES, PACKS_SMALL_MAX};
@@ -24,11 +24,11 @@ impl BlobStore {
     pub fn compact(&self) -> Result<()> {
         let mut moving = {
             let index = self.index();
-            let packs = || index.packs.values().filter(|pack| pack.standing == PackState::Durable);
+            let packs = || index.packs.values().filter(|pack| pack.state == PackState::Durable);
             let are_many = packs().filter(|pack| pack.bytes < PACK_SMALL_BYTES).count() > PACKS_SMALL_MAX;
             index.in_packs(|pack| {
                 let is_small = are_many && pack.bytes < PACK_SMALL_BYTES;
-                pack.standing == PackState::Durable && (is_small || pack.needed * 2 < pack.bytes)
+                pack.state == PackState::Durable && (is_small || pack.needed * 2 < pack.bytes)
             })
         };
         while !moving.is_empty() {
@@ -39,11 +39,11 @@ impl BlobStore {
     }
 
     /// Durably copies these blobs to new packs, and removes the packs that become unused.
-    fn move_blobs(&self, moving: Vec<(Place, Digest)>) -> Result<()> {
+    fn move_blobs(&self, moving: Vec<(Location, Digest)>) -> Result<()> {
         let mut batch = Batch::with_floor(self, self.floor / 2);
-        for (place, digest) in moving {
+        for (location, digest) in moving {
             match self.get_frame(digest) {
-                Ok(bytes) => batch.push(digest, &bytes, Some(place))?,
+                Ok(bytes) => batch.push(digest, &bytes, Some(location))?,
                 Err(Error::BlobMissing { .. }) => {}
                 Err(error) => warn!(%digest, %error, "cannot copy a blob during compaction"),
             }
@@ -58,19 +58,19 @@ impl BlobStore {
             self.sync_pack(written.number, &written.file)?;
             // The kernel reports a failed sync only once. Hold the lock, so that a concurrent sync cannot seem to
             // succeed.
-            let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
+            let _guard = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
             self.root.rename(&from, &to)?;
-            self.root.sync().inspect_err(|_| self.mark_failed_sync(&self.standing(PackState::Named)))?;
+            self.root.sync().inspect_err(|_| self.mark_failed_sync(&self.packs_in_state(PackState::Named)))?;
             self.add(&written, PackState::Durable)
         })
     }
 }
 
 /// Returns how many of these blobs, which are sorted by pack, to move in one round. A round moves whole packs.
-pub(super) fn round_length(moving: &[(Place, Digest)]) -> usize {
+pub(super) fn round_length(moving: &[(Location, Digest)]) -> usize {
     let (mut count, mut bytes) = (0, 0);
     for pack in moving.chunk_by(|(one, _), (next, _)| one.pack == next.pack) {
-        bytes += pack.iter().map(|(place, _)| u64::from(place.length)).sum::<u64>();
+        bytes += pack.iter().map(|(location, _)| u64::from(location.length)).sum::<u64>();
         if count > 0 && bytes > MOVED_BYTES_MAX {
             break;
         }

@@ -16,7 +16,7 @@ use crate::limits::PACKS_OPEN_MAX;
 
 /// Where a frame is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct Location {
     pub(super) pack: u32,
     pub(super) offset: u32,
     pub(super) length: u32,
@@ -35,7 +35,7 @@ pub(super) enum PackState {
 
 #[derive(Debug)]
 pub(super) struct Pack {
-    pub(super) standing: PackState,
+    pub(super) state: PackState,
     /// Bytes of its frames.
     pub(super) bytes: u64,
     /// Bytes of the frames that the index refers to.
@@ -53,7 +53,7 @@ pub(super) struct Pack {
 /// The blobs of a store.
 #[derive(Debug, Default)]
 pub(super) struct Index {
-    pub(super) places: DigestMap<Place>,
+    pub(super) locations: DigestMap<Location>,
     pub(super) packs: BTreeMap<u32, Pack>,
     /// Blobs that were corrupt at their last read. They keep their locations, but count as missing.
     pub(super) damaged: DigestSet,
@@ -62,22 +62,22 @@ pub(super) struct Index {
 }
 
 impl Index {
-    pub(super) fn standing(&self, digest: Digest) -> Option<PackState> {
-        let place = self.places.get(&digest).filter(|_| !self.damaged.contains(&digest))?;
-        Some(self.packs.get(&place.pack)?.standing)
+    pub(super) fn state(&self, digest: Digest) -> Option<PackState> {
+        let location = self.locations.get(&digest).filter(|_| !self.damaged.contains(&digest))?;
+        Some(self.packs.get(&location.pack)?.state)
     }
 
     /// Returns the blobs of the selected packs, sorted by pack and offset.
-    pub(super) fn in_packs(&self, wanted: impl Fn(&Pack) -> bool) -> Vec<(Place, Digest)> {
+    pub(super) fn in_packs(&self, is_selected: impl Fn(&Pack) -> bool) -> Vec<(Location, Digest)> {
         let packs: BTreeSet<u32> =
-            self.packs.iter().filter(|(_, pack)| wanted(pack)).map(|(number, _)| *number).collect();
+            self.packs.iter().filter(|(_, pack)| is_selected(pack)).map(|(number, _)| *number).collect();
         if packs.is_empty() {
             return Vec::new();
         }
-        let found = self.places.iter().filter(|(_, place)| packs.contains(&place.pack));
-        let mut found: Vec<(Place, Digest)> = found.map(|(digest, place)| (*place, *digest)).collect();
-        found.sort_unstable_by_key(|(place, _)| (place.pack, place.offset));
-        found
+        let blobs = self.locations.iter().filter(|(_, location)| packs.contains(&location.pack));
+        let mut blobs: Vec<(Location, Digest)> = blobs.map(|(digest, location)| (*location, *digest)).collect();
+        blobs.sort_unstable_by_key(|(location, _)| (location.pack, location.offset));
+        blobs
     }
 
     /// Adds a pack. A blob moves to it only if its location is still the one that `seen` returns, which the writer
@@ -85,12 +85,12 @@ impl Index {
     pub(super) fn add(
         &mut self,
         number: u32,
-        standing: PackState,
+        state: PackState,
         (table, bytes): &(Table, u64),
-        seen: impl Fn(usize, Option<Place>) -> Option<Place>,
+        seen: impl Fn(usize, Option<Location>) -> Option<Location>,
     ) -> Vec<(u32, PackState)> {
         let mut pack = Pack {
-            standing,
+            state,
             bytes: *bytes,
             needed: 0,
             has_failed_sync: false,
@@ -98,32 +98,34 @@ impl Index {
             file: None,
             blobs: 0,
         };
-        let (mut offset, mut left) = (0, Vec::new());
+
+        let (mut offset, mut unused) = (0, Vec::new());
         for (i, (digest, length)) in table.iter().enumerate() {
-            let before = self.places.get(digest).copied();
+            let before = self.locations.get(digest).copied();
             // If a pack has a blob twice, the first copy counts.
             if before == seen(i, before) && before.is_none_or(|before| before.pack != number) {
                 if let Some(before) = before {
-                    left.extend(self.leave(before));
+                    unused.extend(self.release(before));
                 }
-                self.places.insert(*digest, Place { pack: number, offset, length: *length });
+                self.locations.insert(*digest, Location { pack: number, offset, length: *length });
                 self.damaged.remove(digest);
                 pack.needed += u64::from(*length);
                 pack.blobs += 1;
             }
             offset += length;
         }
+
         if pack.blobs == 0 {
-            left.push((number, standing));
+            unused.push((number, state));
         } else {
             self.packs.insert(number, pack);
         }
-        left
+        unused
     }
 
     /// Keeps the file of a loose pack open, unless many are.
     pub(super) fn keep_open(&mut self, number: u32, file: &Arc<File>) {
-        if self.packs.get(&number).is_none_or(|pack| pack.standing != PackState::Loose) {
+        if self.packs.get(&number).is_none_or(|pack| pack.state != PackState::Loose) {
             return;
         }
         let open = self.packs.values().filter(|pack| pack.file.is_some()).count();
@@ -134,25 +136,25 @@ impl Index {
 
     /// Removes a blob. Returns its pack, if that is now unused.
     pub(super) fn remove(&mut self, digest: Digest) -> Option<(u32, PackState)> {
-        let place = self.places.remove(&digest)?;
+        let location = self.locations.remove(&digest)?;
         self.damaged.remove(&digest);
-        self.leave(place)
+        self.release(location)
     }
 
-    fn leave(&mut self, place: Place) -> Option<(u32, PackState)> {
-        let pack = self.packs.get_mut(&place.pack)?;
-        pack.needed -= u64::from(place.length);
+    fn release(&mut self, location: Location) -> Option<(u32, PackState)> {
+        let pack = self.packs.get_mut(&location.pack)?;
+        pack.needed -= u64::from(location.length);
         pack.blobs -= 1;
         if pack.blobs > 0 {
             return None;
         }
-        self.packs.remove(&place.pack).map(|pack| (place.pack, pack.standing))
+        self.packs.remove(&location.pack).map(|pack| (location.pack, pack.state))
     }
 
     /// Removes a missing pack and all its blobs.
-    pub(super) fn forget(&mut self, number: u32) {
+    pub(super) fn remove_pack(&mut self, number: u32) {
         self.packs.remove(&number);
         self.losses += 1;
-        self.places.retain(|_, place| place.pack != number);
+        self.locations.retain(|_, location| location.pack != number);
     }
 }

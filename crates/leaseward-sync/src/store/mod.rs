@@ -15,11 +15,11 @@
 
 mod batch;
 mod compact;
-mod fits;
 mod index;
-mod old_form;
+mod legacy;
 pub(crate) mod pack;
 mod settle;
+mod validate;
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ use rustix::io::Errno;
 use tracing::{info, warn};
 
 use self::batch::{Batch, WrittenPack};
-use self::index::{Index, PackState, Place};
+use self::index::{Index, Location, PackState};
 use crate::error::{Error, Result, at};
 use crate::format::frame;
 use crate::fs::dir::Dir;
@@ -71,11 +71,11 @@ impl BlobStore {
     /// [`Error::Io`], [`Error::DiskFull`].
     pub fn open(dir: &Path) -> Result<Self> {
         let store = Self::load(dir, true)?;
-        old_form::take_over(&store)?;
+        legacy::migrate(&store)?;
         // A crashed process may have left renames that are not durable yet.
         store.root.sync()?;
-        if let Some(above) = dir.parent().filter(|above| !above.as_os_str().is_empty()) {
-            File::open(above).and_then(|above| above.sync_all()).map_err(at("sync", above))?;
+        if let Some(parent) = dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+            File::open(parent).and_then(|parent| parent.sync_all()).map_err(at("sync", parent))?;
         }
         Ok(store)
     }
@@ -91,11 +91,14 @@ impl BlobStore {
     fn load(dir: &Path, durable: bool) -> Result<Self> {
         std::fs::create_dir_all(dir).map_err(at("create directory", dir))?;
         let root = Dir::open(dir)?;
-        let (mut index, mut last, mut unneeded, mut aside) = (Index::default(), 0, Vec::new(), 0);
+        let mut index = Index::default();
+        let mut last = 0;
+        let mut unneeded = Vec::new();
+        let mut damaged_count = 0;
         for name in root.names()? {
-            let Some((number, ending)) = name.to_str().and_then(parse) else { continue };
+            let Some((number, suffix)) = name.to_str().and_then(parse) else { continue };
             last = last.max(number);
-            match ending {
+            match suffix {
                 PACK => match root.file(&name).and_then(|file| pack::read(&file, &dir.join(&name))) {
                     // The pack may be readable at the next start. Until then its blobs count as missing, and are
                     // fetched.
@@ -105,19 +108,20 @@ impl BlobStore {
                     // The newest copy of a blob wins: an older one was corrupt, or was about to be removed.
                     Ok(Some(pack)) => unneeded.extend(index.add(number, PackState::Durable, &pack, |_, before| before)),
                     Ok(None) if durable => {
-                        let aside = format!("{number:010}.{DAMAGED}");
-                        warn!(path = %dir.join(&aside).display(), "blob pack is corrupt; setting it aside");
-                        rustix::fs::renameat(&root, &*name, &root, &*aside).map_err(at("rename", dir.join(&aside)))?;
+                        let damaged_name = format!("{number:010}.{DAMAGED}");
+                        warn!(path = %dir.join(&damaged_name).display(), "blob pack is corrupt; setting it aside");
+                        rustix::fs::renameat(&root, &*name, &root, &*damaged_name)
+                            .map_err(at("rename", dir.join(&damaged_name)))?;
                     }
                     Ok(None) => root.unlink(&name)?,
                 },
                 LOOSE => root.unlink(&name)?,
-                _ => aside += 1,
+                _ => damaged_count += 1,
             }
         }
 
-        if aside > 0 {
-            warn!(dir = %dir.display(), packs = aside,
+        if damaged_count > 0 {
+            warn!(dir = %dir.display(), packs = damaged_count,
                 "keeping corrupt blob packs from earlier starts until all needed content is recovered");
         }
 
@@ -125,8 +129,8 @@ impl BlobStore {
             // Make the newer copies' names durable before the older copies are deleted.
             root.sync()?;
         }
-        for (number, standing) in unneeded {
-            root.unlink(name_of(number, standing))?;
+        for (number, state) in unneeded {
+            root.unlink(name_of(number, state))?;
         }
         Ok(Self {
             root,
@@ -159,28 +163,28 @@ impl BlobStore {
 
     /// Returns whether this store is on the same file system as the parent of `target`.
     pub(crate) fn is_on_disk_of(&self, target: &Path) -> Result<bool> {
-        let above = target.parent().unwrap_or(target);
-        self.root.is_on_device_of(&Dir::open(above)?)
+        let parent = target.parent().unwrap_or(target);
+        self.root.is_on_device_of(&Dir::open(parent)?)
     }
 
     /// Returns whether the blob is here and durable. Does not read it.
     #[must_use]
     pub fn contains(&self, digest: Digest) -> bool {
-        self.index().standing(digest) == Some(PackState::Durable)
+        self.index().state(digest) == Some(PackState::Durable)
     }
 
-    /// Returns those of `digests` that are not here durably, in their order.
+    /// Returns the `digests` that have no durable copy in this store, in the given order.
     #[must_use]
     pub fn missing(&self, digests: &[Digest]) -> Vec<Digest> {
         let index = self.index();
-        digests.iter().copied().filter(|digest| index.standing(*digest) != Some(PackState::Durable)).collect()
+        digests.iter().copied().filter(|digest| index.state(*digest) != Some(PackState::Durable)).collect()
     }
 
-    /// Returns those of `digests` that have not even a loose copy here, in their order.
+    /// Returns the `digests` that have neither a durable nor a loose copy in this store, in the given order.
     #[must_use]
     pub fn lacking(&self, digests: &[Digest]) -> Vec<Digest> {
         let index = self.index();
-        digests.iter().copied().filter(|digest| index.standing(*digest).is_none()).collect()
+        digests.iter().copied().filter(|digest| index.state(*digest).is_none()).collect()
     }
 
     /// Durably stores uncompressed bytes under their digest. Storing them again does nothing, unless the stored copy is
@@ -250,45 +254,45 @@ impl BlobStore {
         let mut batch = Batch::with_floor(self, floor);
         for item in frames {
             let (digest, bytes) = item?;
-            let seen = self.index().places.get(&digest).copied();
-            let is_here = match self.get(digest) {
+            let seen = self.index().locations.get(&digest).copied();
+            let is_present = match self.get(digest) {
                 Ok(_) => true,
                 Err(error) if is_damage(&error) => false,
                 // An unreadable copy may still be good and durable. Replacing it with a loose one could delete its
                 // pack.
                 Err(error) => return Err(error),
             };
-            if !is_here {
+            if !is_present {
                 batch.push(digest, &bytes, seen)?;
             }
         }
         batch.finish(&mut |written| {
-            let standing = if self.durable { PackState::Loose } else { PackState::Durable };
-            self.add(&written, standing)
+            let state = if self.durable { PackState::Loose } else { PackState::Durable };
+            self.add(&written, state)
         })
     }
 
     /// Adds a written pack to the index.
-    fn add(&self, written: &WrittenPack, standing: PackState) -> Result<()> {
+    fn add(&self, written: &WrittenPack, state: PackState) -> Result<()> {
         let mut index = self.index();
         // A copy that another thread has indexed in the meantime stays, because it may already be durable.
-        let left = index.add(written.number, standing, &written.pack, |i, _| written.seen[i]);
+        let unused = index.add(written.number, state, &written.pack, |i, _| written.seen[i]);
         index.keep_open(written.number, &written.file);
         if let Some(pack) = index.packs.get_mut(&written.number) {
             pack.is_compression_deferred = written.is_compression_deferred;
         }
-        self.drop_packs(left)
+        self.drop_packs(unused)
     }
 
     /// Deletes the files of packs that have left the index. Call this with the index locked, so that no pack is renamed
     /// at the same time.
-    fn drop_packs(&self, left: impl IntoIterator<Item = (u32, PackState)>) -> Result<()> {
-        for (number, standing) in left {
+    fn drop_packs(&self, unused: impl IntoIterator<Item = (u32, PackState)>) -> Result<()> {
+        for (number, state) in unused {
             let mut last = self.last_read();
             if last.as_ref().is_some_and(|(last, _)| *last == number) {
                 *last = None;
             }
-            self.root.unlink(name_of(number, standing))?;
+            self.root.unlink(name_of(number, state))?;
         }
         Ok(())
     }
@@ -304,8 +308,8 @@ impl BlobStore {
     /// # Errors
     /// [`Error::BlobMissing`], [`Error::BlobCorrupt`] with the path of the damaged file, [`Error::Io`].
     pub fn get(&self, digest: Digest) -> Result<Vec<u8>> {
-        let (place, read) = self.read(digest)?;
-        self.record_damage(digest, place, read.and_then(|(path, bytes)| frame::unpack(digest, &bytes, &path)))
+        let (location, read) = self.read(digest)?;
+        self.record_damage(digest, location, read.and_then(|(path, bytes)| frame::unpack(digest, &bytes, &path)))
     }
 
     /// Returns a blob's frame, compressed if that saves space. Only the checksum is verified; the receiver must verify
@@ -314,7 +318,7 @@ impl BlobStore {
     /// # Errors
     /// As [`BlobStore::get`].
     pub fn get_frame(&self, digest: Digest) -> Result<Vec<u8>> {
-        frame::tried(self.get_stored(digest)?)
+        frame::compress_deferred(self.get_stored(digest)?)
     }
 
     /// Like [`BlobStore::get_frame`], but skips any deferred compression. For readers on this machine.
@@ -322,17 +326,17 @@ impl BlobStore {
     /// # Errors
     /// As [`BlobStore::get`].
     pub fn get_stored(&self, digest: Digest) -> Result<Vec<u8>> {
-        let (place, read) = self.read(digest)?;
-        let whole = read.and_then(|(path, bytes)| frame::check(digest, &bytes, &path).map(|()| bytes));
-        self.record_damage(digest, place, whole)
+        let (location, read) = self.read(digest)?;
+        let intact = read.and_then(|(path, bytes)| frame::check(digest, &bytes, &path).map(|()| bytes));
+        self.record_damage(digest, location, intact)
     }
 
     /// Records whether a blob was read intact. A corrupt one is reported as missing, so that another copy is fetched.
-    fn record_damage<T>(&self, digest: Digest, place: Place, found: Result<T>) -> Result<T> {
+    fn record_damage<T>(&self, digest: Digest, location: Location, result: Result<T>) -> Result<T> {
         let mut index = self.index();
-        match &found {
+        match &result {
             Ok(_) => drop(index.damaged.remove(&digest)),
-            Err(error) if is_damage(error) && index.places.get(&digest) == Some(&place) => {
+            Err(error) if is_damage(error) && index.locations.get(&digest) == Some(&location) => {
                 if index.damaged.insert(digest) {
                     index.losses += 1;
                 }
@@ -340,7 +344,7 @@ impl BlobStore {
             Err(_) => {}
         }
         drop(index);
-        found
+        result
     }
 
     /// Removes a blob, if present. It may reappear when the store is reopened.
@@ -349,16 +353,16 @@ impl BlobStore {
     /// [`Error::Io`].
     pub fn remove(&self, digest: Digest) -> Result<()> {
         let mut index = self.index();
-        let left = index.remove(digest);
-        self.drop_packs(left)
+        let unused = index.remove(digest);
+        self.drop_packs(unused)
     }
 
     /// Returns the digests of all blobs, ascending.
     #[must_use]
     pub fn digests(&self) -> Vec<Digest> {
-        let mut all: Vec<Digest> = self.index().places.keys().copied().collect();
-        all.sort_unstable();
-        all
+        let mut digests: Vec<Digest> = self.index().locations.keys().copied().collect();
+        digests.sort_unstable();
+        digests
     }
 
     /// Removes the corrupt packs that were set aside. Call this once no needed blob is missing.
@@ -387,57 +391,60 @@ impl BlobStore {
     }
 
     /// Opens the pack that a blob is in.
-    fn open_pack(&self, digest: Digest) -> Result<(PathBuf, Arc<File>, Place)> {
+    fn open_pack(&self, digest: Digest) -> Result<(PathBuf, Arc<File>, Location)> {
         loop {
-            let (place, name) = {
+            let (location, name) = {
                 let index = self.index();
-                let place = index.places.get(&digest).copied().ok_or(Error::BlobMissing { digest })?;
-                let standing = index.packs.get(&place.pack).map_or(PackState::Durable, |pack| pack.standing);
-                (place, name_of(place.pack, standing))
+                let location = index.locations.get(&digest).copied().ok_or(Error::BlobMissing { digest })?;
+                let state = index.packs.get(&location.pack).map_or(PackState::Durable, |pack| pack.state);
+                (location, name_of(location.pack, state))
             };
             let path = self.root.path().join(&name);
+
             if let Some((number, file)) = &*self.last_read()
-                && *number == place.pack
+                && *number == location.pack
             {
-                return Ok((path, Arc::clone(file), place));
+                return Ok((path, Arc::clone(file), location));
             }
+
+            // The index is unlocked here, so another thread may rename or remove the pack before it is opened.
             match self.root.file(&name) {
                 Ok(file) => {
                     let file = Arc::new(file);
                     let index = self.index();
                     // Do not cache a pack that has just been removed, or its file would stay open.
-                    if index.packs.contains_key(&place.pack) {
-                        *self.last_read() = Some((place.pack, Arc::clone(&file)));
+                    if index.packs.contains_key(&location.pack) {
+                        *self.last_read() = Some((location.pack, Arc::clone(&file)));
                     }
-                    return Ok((path, file, place));
+                    return Ok((path, file, location));
                 }
                 Err(error) if is_absent(&error) => {
                     let mut index = self.index();
-                    let standing = index.packs.get(&place.pack).map(|pack| pack.standing);
+                    let state = index.packs.get(&location.pack).map(|pack| pack.state);
                     // The pack was renamed or compacted, and the loop retries. If the index is unchanged, the file is
                     // lost.
-                    if standing.is_some_and(|standing| name_of(place.pack, standing) == name) {
+                    if state.is_some_and(|state| name_of(location.pack, state) == name) {
                         warn!(path = %path.display(), "blob pack is missing");
-                        index.forget(place.pack);
+                        index.remove_pack(location.pack);
                     }
                 }
-                Err(error) => return self.record_damage(digest, place, Err(error)),
+                Err(error) => return self.record_damage(digest, location, Err(error)),
             }
         }
     }
 
     /// Returns a blob's location and the result of reading it.
-    fn read(&self, digest: Digest) -> Result<(Place, PackRead)> {
-        let (path, file, place) = self.open_pack(digest)?;
-        let mut bytes = vec![0; place.length as usize];
-        let read = match file.read_exact_at(&mut bytes, u64::from(place.offset)) {
+    fn read(&self, digest: Digest) -> Result<(Location, PackRead)> {
+        let (path, file, location) = self.open_pack(digest)?;
+        let mut bytes = vec![0; location.length as usize];
+        let read = match file.read_exact_at(&mut bytes, u64::from(location.offset)) {
             Ok(()) => Ok((path, bytes)),
             Err(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => {
                 Err(Error::BlobCorrupt { path, digest, why: "truncated pack" })
             }
             Err(error) => Err(at("read", path)(error)),
         };
-        Ok((place, read))
+        Ok((location, read))
     }
 }
 
@@ -506,16 +513,16 @@ pub(crate) fn is_damage(error: &Error) -> bool {
 }
 
 /// Returns the file name of a pack.
-fn name_of(number: u32, standing: PackState) -> String {
-    let ending = if standing == PackState::Loose { LOOSE } else { PACK };
-    format!("{number:010}.{ending}")
+fn name_of(number: u32, state: PackState) -> String {
+    let suffix = if state == PackState::Loose { LOOSE } else { PACK };
+    format!("{number:010}.{suffix}")
 }
 
 /// Parses a pack's file name into its number and suffix.
 pub(crate) fn parse(name: &str) -> Option<(u32, &str)> {
-    let (number, ending) = name.split_once('.')?;
-    let known = [PACK, LOOSE, DAMAGED];
-    Some((number.parse().ok().filter(|_| number.len() == 10)?, known.into_iter().find(|known| *known == ending)?))
+    let (number, suffix) = name.split_once('.')?;
+    let suffixes = [PACK, LOOSE, DAMAGED];
+    Some((number.parse().ok().filter(|_| number.len() == 10)?, suffixes.into_iter().find(|known| *known == suffix)?))
 }
 
 // A frame of the largest blob must fit a pack whose offsets are counted in 32 bits.

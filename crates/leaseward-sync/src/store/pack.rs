@@ -15,7 +15,7 @@ use leaseward_state::config::Digest;
 
 use crate::error::{Result, at};
 use crate::format::frame;
-use crate::fs::dir::{Dir, begin_to_sync};
+use crate::fs::dir::{Dir, start_writeback};
 use crate::limits::{PACK_BUFFER_BYTES, PACK_SMALL_BYTES};
 
 pub(crate) const MAGIC: [u8; 4] = *b"LWP1";
@@ -75,10 +75,11 @@ impl<'a> Writer<'a> {
         rows.extend_from_slice(&MAGIC);
         let written = self.file.write_all(&rows).and_then(|()| self.file.flush());
         written.map_err(at("write", self.dir.path().join(&self.name)))?;
+
         // Start writeback early, with two exceptions. A small pack is usually an edit, whose members are about to sync
         // their trees and should go first. An uncompressed pack is rewritten before it is synced.
         if self.bytes >= PACK_SMALL_BYTES && !self.is_compression_deferred {
-            begin_to_sync(self.file.get_ref());
+            start_writeback(self.file.get_ref());
         }
         self.is_finished = true;
         Ok(((std::mem::take(&mut self.table), self.bytes), Arc::clone(self.file.get_ref())))
@@ -97,24 +98,28 @@ impl Drop for Writer<'_> {
 /// Returns the table of a pack and the total size of its frames, or `None` if it is truncated or corrupt.
 pub(crate) fn read(file: &File, path: &Path) -> Result<Option<(Table, u64)>> {
     let bytes = file.metadata().map_err(at("stat", path))?.len();
-    let Some(before) = bytes.checked_sub(FOOTER as u64) else { return Ok(None) };
+    let Some(footer_start) = bytes.checked_sub(FOOTER as u64) else { return Ok(None) };
     let mut footer = [0; FOOTER];
-    file.read_exact_at(&mut footer, before).map_err(at("read", path))?;
-    let word = |i: usize| u32::from_le_bytes([footer[i], footer[i + 1], footer[i + 2], footer[i + 3]]);
-    let count = word(0) as usize;
-    let Some(start) = before.checked_sub(count as u64 * ROW as u64).filter(|_| footer[8..] == MAGIC) else {
+    file.read_exact_at(&mut footer, footer_start).map_err(at("read", path))?;
+    let u32_at = |i: usize| u32::from_le_bytes([footer[i], footer[i + 1], footer[i + 2], footer[i + 3]]);
+    let count = u32_at(0) as usize;
+    let Some(table_start) = footer_start.checked_sub(count as u64 * ROW as u64).filter(|_| footer[8..] == MAGIC) else {
         return Ok(None);
     };
+
     let mut rows = vec![0; count * ROW];
-    file.read_exact_at(&mut rows, start).map_err(at("read", path))?;
-    if crc32c::crc32c_append(crc32c::crc32c(&rows), &footer[..4]) != word(4) {
+    file.read_exact_at(&mut rows, table_start).map_err(at("read", path))?;
+    if crc32c::crc32c_append(crc32c::crc32c(&rows), &footer[..4]) != u32_at(4) {
         return Ok(None);
     }
+
     let row = |row: &[u8; ROW]| {
-        let (name, length) = row.split_first_chunk::<32>().expect("a row starts with a digest");
-        (Digest(*name), u32::from_le_bytes([length[0], length[1], length[2], length[3]]))
+        let (digest, length) = row.split_first_chunk::<32>().expect("a row starts with a digest");
+        (Digest(*digest), u32::from_le_bytes([length[0], length[1], length[2], length[3]]))
     };
     let table: Table = rows.as_chunks::<ROW>().0.iter().map(row).collect();
-    let all: u64 = table.iter().map(|(_, length)| u64::from(*length)).sum();
-    Ok((all == start && u32::try_from(all).is_ok()).then_some((table, all)))
+
+    // The frames must fill the file up to the table, and their offsets must fit in 32 bits.
+    let frame_bytes: u64 = table.iter().map(|(_, length)| u64::from(*length)).sum();
+    Ok((frame_bytes == table_start && u32::try_from(frame_bytes).is_ok()).then_some((table, frame_bytes)))
 }

@@ -25,12 +25,12 @@ impl BlobStore {
         if !self.durable {
             return Ok(());
         }
-        let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
-        self.write_again(|pack| pack.has_failed_sync)?;
-        self.compress_in_turn();
+        let _guard = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
+        self.rewrite_packs(|pack| pack.has_failed_sync)?;
+        self.compress_locked();
 
         // Sync the content before the rename, because a restart trusts every pack that has its final name.
-        let loose = self.standing(PackState::Loose);
+        let loose = self.packs_in_state(PackState::Loose);
         let open: Vec<_> =
             loose.iter().filter_map(|number| Some((*number, self.index().packs.get(number)?.file.clone()?))).collect();
         if open.len() == loose.len() {
@@ -46,7 +46,7 @@ impl BlobStore {
         }
 
         // The packs count as durable only once the directory with their new names is synced.
-        let named = self.standing(PackState::Named);
+        let named = self.packs_in_state(PackState::Named);
         if named.is_empty() {
             return Ok(());
         }
@@ -54,7 +54,7 @@ impl BlobStore {
         let mut index = self.index();
         for number in named {
             if let Some(pack) = index.packs.get_mut(&number) {
-                pack.standing = PackState::Durable;
+                pack.state = PackState::Durable;
             }
         }
         Ok(())
@@ -64,21 +64,21 @@ impl BlobStore {
     /// it. Does not wait if there is nothing to compress.
     pub fn compress(&self) {
         if self.index().packs.values().any(is_uncompressed) {
-            let _turn = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
-            self.compress_in_turn();
+            let _guard = self.settling.lock().unwrap_or_else(PoisonError::into_inner);
+            self.compress_locked();
         }
     }
 
-    fn compress_in_turn(&self) {
-        if let Err(error) = self.write_again(is_uncompressed) {
+    fn compress_locked(&self) {
+        if let Err(error) = self.rewrite_packs(is_uncompressed) {
             // The uncompressed blobs are still valid, and only use more space.
             debug!(%error, "cannot compress blobs; storing them uncompressed");
         }
     }
 
     /// Returns the packs in the state `wanted`.
-    pub(super) fn standing(&self, wanted: PackState) -> Vec<u32> {
-        self.index().packs.iter().filter(|(_, pack)| pack.standing == wanted).map(|(number, _)| *number).collect()
+    pub(super) fn packs_in_state(&self, wanted: PackState) -> Vec<u32> {
+        self.index().packs.iter().filter(|(_, pack)| pack.state == wanted).map(|(number, _)| *number).collect()
     }
 
     /// Marks packs whose sync failed. The kernel reports the error once and drops the unwritten data, so another sync
@@ -93,20 +93,22 @@ impl BlobStore {
     }
 
     /// Copies the readable blobs of the selected packs into new loose packs.
-    fn write_again(&self, wanted: impl Fn(&Pack) -> bool) -> Result<()> {
-        let again = self.index().in_packs(wanted);
+    fn rewrite_packs(&self, is_selected: impl Fn(&Pack) -> bool) -> Result<()> {
+        let blobs = self.index().in_packs(is_selected);
         let mut batch = Batch::new(self);
-        let read = |(place, digest)| (place, digest, self.get_frame(digest));
-        for (place, digest, frame) in parallel::stream(again.into_iter(), |(place, _)| place.length as usize, read) {
+        let read = |(location, digest)| (location, digest, self.get_frame(digest));
+        for (location, digest, frame) in
+            parallel::stream(blobs.into_iter(), |(location, _)| location.length as usize, read)
+        {
             match frame {
-                Ok(bytes) => batch.push(digest, &bytes, Some(place))?,
+                Ok(bytes) => batch.push(digest, &bytes, Some(location))?,
                 Err(Error::BlobMissing { .. }) => {}
                 Err(error) if is_damage(&error) => {
                     warn!(%digest, %error, "a blob was lost before it was durable");
                     let mut index = self.index();
-                    if index.places.get(&digest) == Some(&place) {
-                        let left = index.remove(digest);
-                        self.drop_packs(left)?;
+                    if index.locations.get(&digest) == Some(&location) {
+                        let unused = index.remove(digest);
+                        self.drop_packs(unused)?;
                     }
                 }
                 Err(error) => return Err(error),
@@ -124,12 +126,12 @@ impl BlobStore {
         let mut index = self.index();
         let Some(pack) = index.packs.get_mut(&number) else { return Ok(()) };
         self.root.rename(&name_of(number, PackState::Loose), &name_of(number, PackState::Named))?;
-        pack.standing = PackState::Named;
+        pack.state = PackState::Named;
         pack.file = None;
         Ok(())
     }
 }
 
 fn is_uncompressed(pack: &Pack) -> bool {
-    pack.standing == PackState::Loose && pack.is_compression_deferred
+    pack.state == PackState::Loose && pack.is_compression_deferred
 }

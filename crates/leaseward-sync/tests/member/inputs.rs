@@ -13,8 +13,8 @@ use leaseward_sync::member::internal::{InputSource, InputsError, Polling, spawn_
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
+use super::fixture::*;
 use super::script;
-use super::world::*;
 
 const KEY_BYTES_MAX: usize = 1000;
 
@@ -39,8 +39,8 @@ impl Cluster {
         });
     }
 
-    fn cut_off(&self, is: bool) {
-        self.state.send_modify(|state| state.1 = is);
+    fn cut_off(&self, is_cut_off: bool) {
+        self.state.send_modify(|state| state.1 = is_cut_off);
     }
 }
 
@@ -50,25 +50,26 @@ impl InputSource for Cluster {
         let mut state = self.state.subscribe();
         Box::pin(async move {
             loop {
-                let (mut some, is_cut_off) = state.borrow_and_update().clone();
+                let (mut values, is_cut_off) = state.borrow_and_update().clone();
                 if is_cut_off {
                     return Err(InputsError::Unavailable("cut off".into()));
                 }
-                some.prefixes = vec!["app/".into()];
-                some.machines.retain(|name, _| reads.machines.all || reads.machines.names.contains(name));
-                some.servers.retain(|name, _| reads.servers.all || reads.servers.names.contains(name));
-                some.keys
+                values.prefixes = vec!["app/".into()];
+                values.machines.retain(|name, _| reads.machines.all || reads.machines.names.contains(name));
+                values.servers.retain(|name, _| reads.servers.all || reads.servers.names.contains(name));
+                values
+                    .keys
                     .retain(|key, _| reads.keys.contains(key) || reads.prefixes.iter().any(|p| key.starts_with(p)));
-                if some.keys.values().flatten().map(String::len).sum::<usize>() > KEY_BYTES_MAX {
-                    (some.keys, some.keys_fault) = ([].into(), Some(KeysFault::TooLarge(KEY_BYTES_MAX as u64)));
+                if values.keys.values().flatten().map(String::len).sum::<usize>() > KEY_BYTES_MAX {
+                    (values.keys, values.keys_fault) = ([].into(), Some(KeysFault::TooLarge(KEY_BYTES_MAX as u64)));
                 }
                 let mut hasher = DefaultHasher::new();
-                some.hash(&mut hasher);
+                values.hash(&mut hasher);
                 if seen != Some(hasher.finish()) {
                     return Ok(InputsView {
                         revision: Revision(1),
                         fingerprint: hasher.finish(),
-                        inputs: Some(some),
+                        inputs: Some(values),
                         settle_ms: self.settle_ms,
                     });
                 }
@@ -78,33 +79,33 @@ impl InputSource for Cluster {
     }
 }
 
-async fn restart(world: &mut World, cluster: &Arc<Cluster>) {
-    world.stop().await;
+async fn restart(fixture: &mut Fixture, cluster: &Arc<Cluster>) {
+    fixture.stop().await;
     let (sender, reports) = mpsc::channel(1000);
-    let (source, gate, wanted) = (world.voter.clone(), world.gate.clone(), world.wanted.subscribe());
-    let member = spawn_with_inputs(world.config(), wanted, source, gate, None, cluster.clone(), sender);
-    (world.member, world.reports) = (Some(member), reports);
+    let (source, gate, wanted) = (fixture.voter.clone(), fixture.gate.clone(), fixture.wanted.subscribe());
+    let member = spawn_with_inputs(fixture.config(), wanted, source, gate, None, cluster.clone(), sender);
+    (fixture.member, fixture.reports) = (Some(member), reports);
 }
 
 /// Installs a template as `app/a`. The check refuses `invalid`; the reload logs the file, and refuses `fatal`.
-async fn following(layout: Layout, template: &str) -> (World, Arc<Cluster>) {
+async fn following(layout: Layout, template: &str) -> (Fixture, Arc<Cluster>) {
     following_in(Cluster::default(), layout, template).await
 }
 
-async fn following_in(cluster: Cluster, layout: Layout, template: &str) -> (World, Arc<Cluster>) {
-    let (mut world, cluster) = (World::new(), Arc::new(cluster));
+async fn following_in(cluster: Cluster, layout: Layout, template: &str) -> (Fixture, Arc<Cluster>) {
+    let (mut fixture, cluster) = (Fixture::new(), Arc::new(cluster));
     cluster.put("x", "1");
     cluster.place(Some("m1"));
-    restart(&mut world, &cluster).await;
-    let log = world.path("reloads");
-    world.keep("app", |spec| {
+    restart(&mut fixture, &cluster).await;
+    let log = fixture.path("reloads");
+    fixture.set_policy("app", |spec| {
         (spec.templates, spec.layout, spec.drift, spec.scan_each_ms) = (true, layout, DriftRule::Repair, 2000);
         spec.check = script("! grep -q invalid {tree}/a");
         spec.reload = script(&format!("echo $(cat {{tree}}/a) >> {}; ! grep -q fatal {{tree}}/a", log.display()));
     });
-    world.want("app", world.voter.publish(1, &[("a.tmpl", template), ("@vars.toml", "port = 80")]));
-    world.applied("app", 1).await;
-    (world, cluster)
+    fixture.want("app", fixture.voter.publish(1, &[("a.tmpl", template), ("@vars.toml", "port = 80")]));
+    fixture.applied("app", 1).await;
+    (fixture, cluster)
 }
 
 /// The paused clock advances only while the member is idle.
@@ -116,32 +117,32 @@ const KEY: &str = "{{ keys['app/x'] | trim }}";
 
 #[tokio::test(start_paused = true)]
 async fn file_follows_a_server_and_only_what_was_read_is_polled() {
-    let (mut world, cluster) =
+    let (mut fixture, cluster) =
         following(Layout::Tree, "{{ machines[servers.web.machine].address }}:{{ port + 1 }}").await;
-    assert!(!world.path("app/@vars.toml").exists());
+    assert!(!fixture.path("app/@vars.toml").exists());
     cluster.place(None);
     sleep(Duration::from_secs(1)).await;
     cluster.place(Some("m2"));
     idle().await;
-    assert_eq!(world.read("reloads"), "m1.lan:81\nm2.lan:81\n");
-    assert!(world.reports.try_recv().is_err(), "the version stays applied through a move");
+    assert_eq!(fixture.read("reloads"), "m1.lan:81\nm2.lan:81\n");
+    assert!(fixture.reports.try_recv().is_err(), "the version stays applied through a move");
     let mut read = InputReads::default();
     (read.servers.names, read.machines.names) = (["web".into()].into(), ["m2".into()].into());
     assert_eq!(cluster.polls.lock().unwrap().last(), Some(&read));
 
     cluster.place(None);
-    let why = world.rejected(1).await;
-    assert!(why.contains("servers.web.machine has no value"), "{why}");
-    fs::write(world.path("app/a"), "by hand").unwrap();
-    world.until_file("app/a", "m2.lan:81").await;
+    let reason = fixture.rejected(1).await;
+    assert!(reason.contains("servers.web.machine has no value"), "{reason}");
+    fs::write(fixture.path("app/a"), "by hand").unwrap();
+    fixture.until_file("app/a", "m2.lan:81").await;
     cluster.place(Some("m3"));
-    world.applied("app", 1).await;
-    assert_eq!(world.read("app/a"), "m3.lan:81");
+    fixture.applied("app", 1).await;
+    assert_eq!(fixture.read("app/a"), "m3.lan:81");
 }
 
 #[tokio::test(start_paused = true)]
-async fn settle_renders_a_burst_once_and_endless_changes_now_and_then() {
-    let (world, cluster) = following_in(Cluster { settle_ms: 2_000, ..Cluster::default() }, Layout::Tree, KEY).await;
+async fn settle_debounces_changes_with_a_bounded_delay() {
+    let (fixture, cluster) = following_in(Cluster { settle_ms: 2_000, ..Cluster::default() }, Layout::Tree, KEY).await;
     let change_each_second = async |values: std::ops::Range<u32>| {
         for value in values {
             cluster.put("x", &value.to_string());
@@ -149,125 +150,125 @@ async fn settle_renders_a_burst_once_and_endless_changes_now_and_then() {
         }
     };
     change_each_second(2..6).await;
-    assert_eq!(world.read("reloads"), "1\n");
+    assert_eq!(fixture.read("reloads"), "1\n");
     idle().await;
-    assert_eq!(world.read("reloads"), "1\n5\n");
+    assert_eq!(fixture.read("reloads"), "1\n5\n");
 
     change_each_second(10..30).await;
-    assert_eq!(world.read("reloads").lines().count(), 4, "one render in 8 s");
+    assert_eq!(fixture.read("reloads").lines().count(), 4, "one render in 8 s");
     idle().await;
-    assert_eq!(world.read("app/a"), "29");
+    assert_eq!(fixture.read("app/a"), "29");
 }
 
 #[tokio::test(start_paused = true)]
 async fn template_that_reads_only_variables_sends_no_poll() {
-    let (world, cluster) = following(Layout::Tree, "{{ vars.port }}").await;
+    let (fixture, cluster) = following(Layout::Tree, "{{ vars.port }}").await;
     idle().await;
-    assert_eq!((world.read("app/a").as_str(), cluster.polls.lock().unwrap().len()), ("80", 0));
+    assert_eq!((fixture.read("app/a").as_str(), cluster.polls.lock().unwrap().len()), ("80", 0));
 }
 
 #[tokio::test(start_paused = true)]
 async fn changes_are_coalesced_and_an_equal_result_reloads_nothing() {
-    let (world, cluster) = following(Layout::Tree, KEY).await;
+    let (fixture, cluster) = following(Layout::Tree, KEY).await;
     cluster.put("x", " 1 ");
     idle().await;
-    assert_eq!(world.read("reloads"), "1\n");
+    assert_eq!(fixture.read("reloads"), "1\n");
     for value in 2..=200 {
         cluster.put("x", &value.to_string());
         sleep(Duration::from_millis(10)).await;
     }
     idle().await;
-    let reloads = world.read("reloads");
+    let reloads = fixture.read("reloads");
     assert!((5..=10).contains(&reloads.lines().count()) && reloads.ends_with("\n200\n"), "{reloads}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn failed_check_or_reload_keeps_the_last_good_files_until_the_result_differs() {
     for layout in [Layout::Tree, Layout::Files] {
-        let (mut world, cluster) = following(layout, KEY).await;
+        let (mut fixture, cluster) = following(layout, KEY).await;
         for bad in ["invalid", "fatal"] {
             cluster.put("x", bad);
-            world.rejected(1).await;
+            fixture.rejected(1).await;
             cluster.put("x", &format!(" {bad}"));
             idle().await;
-            assert_eq!(world.read("app/a"), "1");
+            assert_eq!(fixture.read("app/a"), "1");
             cluster.put("x", "1");
-            world.applied("app", 1).await;
+            fixture.applied("app", 1).await;
         }
         cluster.put("x", "2");
-        world.until_file("reloads", "1\nfatal\n1\n2\n").await;
+        fixture.until_file("reloads", "1\nfatal\n1\n2\n").await;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn member_that_is_cut_off_keeps_and_repairs_its_files_even_across_a_restart() {
-    let (mut world, cluster) = following(Layout::Tree, "{{ keys['app/x'] | default('none') }}").await;
+    let (mut fixture, cluster) = following(Layout::Tree, "{{ keys['app/x'] | default('none') }}").await;
     cluster.cut_off(true);
     cluster.put("x", "2");
     idle().await;
-    fs::write(world.path("app/a"), "by hand").unwrap();
-    world.until_file("reloads", "1\n1\n").await;
-    restart(&mut world, &cluster).await;
+    fs::write(fixture.path("app/a"), "by hand").unwrap();
+    fixture.until_file("reloads", "1\n1\n").await;
+    restart(&mut fixture, &cluster).await;
     idle().await;
-    assert_eq!(world.read("app/a"), "1");
+    assert_eq!(fixture.read("app/a"), "1");
     cluster.cut_off(false);
-    world.applied("app", 1).await;
-    restart(&mut world, &cluster).await;
-    world.applied("app", 1).await;
-    assert_eq!(world.read("reloads"), "1\n1\n2\n");
-    assert!(!world.seen.iter().any(|report| matches!(report.state, SyncState::Rejected { .. })));
+    fixture.applied("app", 1).await;
+    restart(&mut fixture, &cluster).await;
+    fixture.applied("app", 1).await;
+    assert_eq!(fixture.read("reloads"), "1\n1\n2\n");
+    assert!(!fixture.seen.iter().any(|report| matches!(report.state, SyncState::Rejected { .. })));
 }
 
 #[tokio::test(start_paused = true)]
 async fn live_version_follows_while_another_is_rejected_or_staged_but_not_while_disabled() {
-    let (mut world, cluster) = following(Layout::Tree, KEY).await;
-    let first = world.wanted.borrow()[&set("app")].live;
-    world.want("app", world.voter.publish(2, &[("a", "fatal")]));
-    world.rejected(2).await;
+    let (mut fixture, cluster) = following(Layout::Tree, KEY).await;
+    let first = fixture.wanted.borrow()[&set("app")].live;
+    fixture.want("app", fixture.voter.publish(2, &[("a", "fatal")]));
+    fixture.rejected(2).await;
     cluster.put("x", "2");
     idle().await;
-    assert_eq!(world.read("reloads"), "1\nfatal\n1\n2\n");
-    assert!(world.reports.try_recv().is_err(), "the rejection stands");
+    assert_eq!(fixture.read("reloads"), "1\nfatal\n1\n2\n");
+    assert!(fixture.reports.try_recv().is_err(), "the rejection remains");
 
-    let third = world.voter.publish(3, &[("a.tmpl", "new {{ keys['app/x'] }}")]);
-    world.order("app", |want| (want.live, want.staged) = (first, Some(third)));
-    world.until(|report| report.state == SyncState::OnDisk { version: 3 }).await;
+    let third = fixture.voter.publish(3, &[("a.tmpl", "new {{ keys['app/x'] }}")]);
+    fixture.order("app", |want| (want.live, want.staged) = (first, Some(third)));
+    fixture.until(|report| report.state == SyncState::OnDisk { version: 3 }).await;
     cluster.put("x", "3");
-    world.until_file("app/a", "3").await;
-    world.want("app", third);
-    world.applied("app", 3).await;
-    world.order("app", |want| want.live = None);
-    world.until(|report| report.state == SyncState::Disabled).await;
+    fixture.until_file("app/a", "3").await;
+    fixture.want("app", third);
+    fixture.applied("app", 3).await;
+    fixture.order("app", |want| want.live = None);
+    fixture.until(|report| report.state == SyncState::Disabled).await;
     cluster.put("x", "4");
     idle().await;
-    assert_eq!(world.read("reloads"), "1\nfatal\n1\n2\n3\nnew 3\n");
+    assert_eq!(fixture.read("reloads"), "1\nfatal\n1\n2\n3\nnew 3\n");
 }
 
 #[tokio::test(start_paused = true)]
 async fn many_lookups_take_few_requests() {
-    let (mut world, cluster) = following(Layout::Tree, "").await;
+    let (mut fixture, cluster) = following(Layout::Tree, "").await;
     (0..100).for_each(|n| cluster.put(&n.to_string(), "x"));
     let template = "{% for n in range(100) %}{{ keys['app/' ~ n] }}{% endfor %}";
-    world.want("app", world.voter.publish(2, &[("a.tmpl", template)]));
+    fixture.want("app", fixture.voter.publish(2, &[("a.tmpl", template)]));
     idle().await;
-    world.applied("app", 2).await;
+    fixture.applied("app", 2).await;
     let polls = cluster.polls.lock().unwrap();
     assert!(polls.len() < 10 && polls.last().unwrap().prefixes.is_empty(), "{polls:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn keys_that_are_no_longer_read_do_not_count_towards_the_limit() {
-    let (world, cluster) = following(Layout::Tree, "{{ keys.under('app/' ~ keys['app/x']) | join }}").await;
+    let (fixture, cluster) = following(Layout::Tree, "{{ keys.under('app/' ~ keys['app/x']) | join }}").await;
     cluster.put("1/a", &"x".repeat(KEY_BYTES_MAX - 10));
     cluster.put("2/a", &"x".repeat(KEY_BYTES_MAX - 10));
-    world.until_file("app/a", "app/1/a").await;
+    fixture.until_file("app/a", "app/1/a").await;
     cluster.put("x", "2");
-    world.until_file("app/a", "app/2/a").await;
+    fixture.until_file("app/a", "app/2/a").await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn errors_name_the_cause_and_quote_no_value_of_a_key() {
-    let (mut world, cluster) = following(Layout::Tree, "").await;
+    let (mut fixture, cluster) = following(Layout::Tree, "").await;
     cluster.put("x", "hunter2");
     let cases = [
         ("{{ keys['other/x'] | default('') }}", "outside the policy"),
@@ -278,8 +279,8 @@ async fn errors_name_the_cause_and_quote_no_value_of_a_key() {
         ("{% include keys['app/x'] %}", "line 1"),
     ];
     for (number, (template, expected)) in (2..).zip(cases) {
-        world.want("app", world.voter.publish(number, &[("a.tmpl", template)]));
-        let why = world.rejected(number).await;
-        assert!(why.contains(expected) && !why.contains("hunter2"), "{why}");
+        fixture.want("app", fixture.voter.publish(number, &[("a.tmpl", template)]));
+        let reason = fixture.rejected(number).await;
+        assert!(reason.contains(expected) && !reason.contains("hunter2"), "{reason}");
     }
 }

@@ -18,18 +18,23 @@ use serde_json::json;
 async fn times_above_the_caps_are_refused_through_every_node() {
     let Some(postgres) = Postgres::new().await else { return };
     let mut lab = Lab::start(Plan { machines: 1, ..super::pair(&postgres) }).await;
-    let commands = |over: u64| {
-        let spec = Box::new(ServerSpec { grace_ms: Some(2_000 + over), ..ServerSpec::new(["true"]) });
+    let commands = |excess: u64| {
+        let spec = Box::new(ServerSpec { grace_ms: Some(2_000 + excess), ..ServerSpec::new(["true"]) });
         let put = Command::PutServer { server: ServerName::new("web").unwrap(), spec, if_version: None };
         let watchdog = OpenMachine {
             machine: MachineName::new("m9").unwrap(),
             incarnation: Incarnation { boot_id: "boot".into(), instance: 1 },
-            profile: MachineProfile { watchdog_ms: Some(1_000 + over), ..MachineProfile::default() },
+            profile: MachineProfile { watchdog_ms: Some(1_000 + excess), ..MachineProfile::default() },
             swept: false,
             ttl_ms: 1_000,
         };
         let atomic = Command::Atomic { conditions: Vec::new(), commands: vec![put.clone()] };
-        [Command::OpenSession { name: "s".into(), ttl_ms: 10_000 + over }, Command::OpenMachine(watchdog), put, atomic]
+        [
+            Command::OpenSession { name: "s".into(), ttl_ms: 10_000 + excess },
+            Command::OpenMachine(watchdog),
+            put,
+            atomic,
+        ]
     };
     for (fits, exceeds) in commands(0).into_iter().zip(commands(1)) {
         lab.client().write(fits).await.unwrap();
@@ -48,5 +53,6 @@ async fn times_above_the_caps_are_refused_through_every_node() {
     let (settings, log) = (lab.dir().join("m1.toml"), lab.dir().join("log/m1.log"));
     fs::write(&settings, fs::read_to_string(&settings).unwrap().replace("\"10000ms\"", "\"11s\"")).unwrap();
     lab.start_machine(0);
-    eventually("the agent says why", async || fs::read_to_string(&log).unwrap().contains("leasing.max_ttl")).await;
+    eventually("the agent logs the cause", async || fs::read_to_string(&log).unwrap().contains("leasing.max_ttl"))
+        .await;
 }

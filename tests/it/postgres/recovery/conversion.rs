@@ -21,7 +21,7 @@ fn set_database(site: &Site, name: &str, postgres: Option<&Postgres>) {
 }
 
 /// Creates a server, a timer, a config version that is too large for the log, and a small change of it.
-fn furnish(site: &Site) {
+fn populate(site: &Site) {
     site.works(
         r#"mkdir app; head -c 600000 /dev/urandom >app/noise; leaseward config publish app --from app --no-wait
         leaseward config put app a --text two --no-wait
@@ -30,7 +30,7 @@ fn furnish(site: &Site) {
     );
 }
 
-/// Checks what [`furnish`] made, and that a new token is higher than `token`.
+/// Checks what [`populate`] made, and that a new token is higher than `token`.
 async fn check(site: &Site, token: &mut u64) {
     site.until("leaseward server get web; leaseward timer get report").await;
     site.works("leaseward config get app noise --version 1 | cmp - app/noise");
@@ -56,7 +56,7 @@ async fn a_round_trip_keeps_state_certificates_and_token_order() {
     site.join("n2", "voter").await;
     site.join("n3", "voter").await;
     site.until_three_vote("n1").await;
-    furnish(&site);
+    populate(&site);
     check(&site, &mut token).await;
     site.kill("n3");
     site.fails(&on("n3", TO_POSTGRES), "leasing.url");
@@ -103,7 +103,7 @@ async fn a_round_trip_keeps_state_certificates_and_token_order() {
         check(&site, &mut token).await;
     }
 
-    // A recovery asks the other nodes over TLS, and keeps everyone's certificate.
+    // A recovery queries the other nodes over TLS, and keeps every certificate.
     site.kill("n1");
     postgres.sql("UPDATE leaseward.head SET beat = 0").await;
     println!("{}", site.works(&on("n1", "leaseward leasing recover")));
@@ -121,7 +121,7 @@ async fn the_database_or_a_backup_outlives_all_nodes() {
     postgres.sql(&format!("SET ROLE app; {}", site.works("leaseward leasing ddl"))).await;
     site.init("").await;
     site.join("m1", "member").await;
-    furnish(&site);
+    populate(&site);
     check(&site, &mut token).await;
     site.works("leaseward cert export-ca ca.pem --config n1.toml; leaseward backup create app.lwb");
     site.kill("n1");

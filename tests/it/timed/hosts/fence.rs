@@ -17,15 +17,15 @@ use leaseward_tests::hosts::{HOSTS, Hosts};
 use leaseward_tests::stamps::{Stamps, boot_ns};
 use rustix::process::Signal;
 
-use super::{BACK_WITHIN, Floating, NAME, NO_GAP, PORT};
+use super::{FAILOVER_MAX, Floating, NAME, NO_GAP, PORT};
 use crate::scenario::{TTL, victim};
 
 const REQUIRED: &str = "requires_fence = \"F3\"\n";
 
 /// Where the bystander listens.
-const BESIDE: u16 = 7001;
+const BYSTANDER_PORT: u16 = 7001;
 
-/// What F3 allows after a deadline.
+/// The grace period that F3 allows after a deadline.
 const GRACE: Duration = Duration::from_millis(100);
 
 /// How long after that the addresses must stay silent.
@@ -38,7 +38,7 @@ impl Bystander {
     fn on(hosts: &Hosts, host: usize) -> Self {
         let stamps = hosts.dir().join("bystander");
         let mut command = hosts.network().command(HOSTS[host], Path::new(victim()));
-        command.arg("stamp").arg(stamps).args(["--greet", &BESIDE.to_string()]);
+        command.arg("stamp").arg(stamps).args(["--greet", &BYSTANDER_PORT.to_string()]);
         command.env("LEASEWARD_TOKEN", "1").env("LEASEWARD_MACHINE", HOSTS[host]);
         Self(command.spawn().expect("it starts"))
     }
@@ -55,13 +55,13 @@ impl Drop for Bystander {
 #[tokio::test]
 async fn hosts_without_a_fence() {
     let Some(hosts) = Hosts::fenced(Timing::default(), &[2]).await else { return };
-    let has =
+    let fence_level =
         |hosts: &Hosts, host: &str| hosts.get(&format!("/v1/machines/{host}")).expect("it is shown")["fence"].clone();
-    if has(&hosts, HOSTS[2]) != "F3" {
+    if fence_level(&hosts, HOSTS[2]) != "F3" {
         left_out!("no machine earns F3 here");
         return;
     }
-    assert_eq!([has(&hosts, HOSTS[0]), has(&hosts, HOSTS[1])], ["F2", "F2"]);
+    assert_eq!([fence_level(&hosts, HOSTS[0]), fence_level(&hosts, HOSTS[1])], ["F2", "F2"]);
     let stamps = Stamps::at(&hosts.dir().join("stamps"));
     let scenario = Floating { hosts, stamps, probes: Vec::new() };
     let file = scenario.file(&[]);
@@ -73,8 +73,8 @@ async fn hosts_without_a_fence() {
     scenario.hosts.must(&["server", "apply", "-f", &file, "--no-wait", "--force"]);
     let reason = "its fence level is F2; F3 is required";
     let explained = |hosts: &Hosts| hosts.must(&["explain", &format!("server/{NAME}"), "-o", "json"]);
-    scenario.hosts.until("both say why", async |hosts| explained(hosts).matches(reason).count() == 2).await;
-    assert_eq!(scenario.stamps.lives(), [], "it runs without what it requires");
+    scenario.hosts.until("both reasons are shown", async |hosts| explained(hosts).matches(reason).count() == 2).await;
+    assert_eq!(scenario.stamps.instances(), [], "it runs without what it requires");
 
     fs::write(&file, &text).expect("written");
     scenario.hosts.must(&["server", "apply", "-f", &file]);
@@ -103,34 +103,37 @@ mod alone {
         let addresses = [scenario.hosts.floating(), scenario.hosts.floating_v6()];
         let probes = |port| addresses.map(|ip| scenario.hosts.probe(SocketAddr::new(ip, port)));
         let (servers, _bystander) = (probes(PORT), Bystander::on(&scenario.hosts, 0));
-        let beside = probes(BESIDE);
+        let bystander_probes = probes(BYSTANDER_PORT);
         scenario.probes = servers.into();
-        let old = scenario.answered_after(0).await;
+        let old = scenario.response_after_token(0).await;
         assert_eq!(old.machine, HOSTS[0], "its first candidate");
         scenario.hosts.lead(0).await;
         let lead = boot_ns();
-        eventually("the bystander answers", async || beside.iter().all(|probe| probe.newest(lead).is_some())).await;
+        eventually("the bystander responds", async || {
+            bystander_probes.iter().all(|probe| probe.newest(lead).is_some())
+        })
+        .await;
 
         scenario.hosts.signal_all(0, Signal::STOP);
         let stopped = boot_ns();
         // Takes the second line of the fence away: only nft is left.
-        addresses.iter().for_each(|ip| scenario.hosts.network().keep_address(HOSTS[0], *ip));
+        addresses.iter().for_each(|ip| scenario.hosts.network().make_address_permanent(HOSTS[0], *ip));
         let closed = stopped + (TTL + GRACE).as_nanos() as u64;
-        eventually("the deadline is over", async || boot_ns() > closed + SILENT_FOR.as_nanos() as u64).await;
+        eventually("the deadline has passed", async || boot_ns() > closed + SILENT_FOR.as_nanos() as u64).await;
         let last = |probe: &Probe| probe.newest(stopped).expect("it should have answered until the deadline").at;
-        for probe in &beside {
+        for probe in &bystander_probes {
             let after = Duration::from_nanos(last(probe) - stopped);
-            println!("nobody acts: the old host's last answer came {after:?} after its agent stopped");
+            println!("unattended: the old host's last response came {after:?} after its agent stopped");
             assert!(last(probe) <= closed, "the old host answered {after:?} after its agent stopped");
         }
 
-        assert_eq!(scenario.answered_after(old.token).await.machine, HOSTS[1]);
-        scenario.check_gaps("nobody acts", stopped, BACK_WITHIN);
-        let lives = scenario.stamps.exclusive();
-        assert_eq!(lives.len(), 2, "{lives:?}");
-        assert!(lives[0].last < stopped + TTL.as_nanos() as u64, "it outlived its deadline");
+        assert_eq!(scenario.response_after_token(old.token).await.machine, HOSTS[1]);
+        scenario.check_gaps("unattended", stopped, FAILOVER_MAX);
+        let instances = scenario.stamps.exclusive();
+        assert_eq!(instances.len(), 2, "{instances:?}");
+        assert!(instances[0].last < stopped + TTL.as_nanos() as u64, "it outlived its deadline");
         assert!(
-            beside.iter().all(|probe| last(probe) < lives[1].first),
+            bystander_probes.iter().all(|probe| last(probe) < instances[1].first),
             "the new copy began before the old host was silent"
         );
         assert!(addresses.iter().all(|ip| scenario.hosts.network().has(HOSTS[0], *ip)), "it is the packets that stop");
@@ -139,10 +142,10 @@ mod alone {
         scenario.hosts.signal_all(0, Signal::CONT);
         scenario
             .hosts
-            .until("its addresses are gone", async |hosts| addresses.iter().all(|ip| hosts.who_has(*ip) == [1]))
+            .until("its addresses are gone", async |hosts| addresses.iter().all(|ip| hosts.owners_of(*ip) == [1]))
             .await;
         let awake = boot_ns();
-        scenario.answered_since(awake + TTL.as_nanos() as u64).await;
+        scenario.until_response_since(awake + TTL.as_nanos() as u64).await;
         assert_eq!(scenario.stamps.exclusive().len(), 2, "the one that woke up moved something");
         scenario.check_gaps("awake again", awake, NO_GAP);
     }

@@ -18,11 +18,11 @@ use leaseward_tests::stamps::{Stamps, boot_ns};
 use leaseward_tests::{eventually, is_root, signal};
 use rustix::process::Signal;
 
-use super::BACK_WITHIN;
+use super::FAILOVER_MAX;
 use crate::scenario::{TTL, token_of, victim};
 
 /// A database must sync every file and then recover. Its client must start too, and waits for half a second at most.
-const DATABASE_BACK_WITHIN: Duration = Duration::from_millis(BACK_WITHIN.as_millis() as u64 + 3_000);
+const DATABASE_FAILOVER_MAX: Duration = Duration::from_millis(FAILOVER_MAX.as_millis() as u64 + 3_000);
 
 /// What a database client does: a row on each new connection, and a line for each that was acknowledged.
 const INSERTS: &str = "n=0; while :; do n=$((n+1)); \
@@ -30,10 +30,10 @@ const INSERTS: &str = "n=0; while :; do n=$((n+1)); \
     echo $n $now >> $1; done";
 
 /// Returns the first of these files that exists. If none does, reports the test as skipped.
-fn needed(what: &str, files: impl IntoIterator<Item = PathBuf>) -> Option<PathBuf> {
+fn find_or_skip(program: &str, files: impl IntoIterator<Item = PathBuf>) -> Option<PathBuf> {
     let found = files.into_iter().find(|file| file.is_file());
     if found.is_none() {
-        left_out!("needs {what}");
+        left_out!("needs {program}");
     }
     found
 }
@@ -66,10 +66,10 @@ fn make_database(hosts: &Hosts, postgres: &Path) -> PathBuf {
 
 /// A database on a disk that all hosts have: after a power loss each row that was acknowledged is there.
 #[tokio::test]
-async fn a_database() {
+async fn database_fails_over() {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let versions = versions.map(|version| version.path().join("bin/postgres"));
-    let Some(postgres) = needed("postgresql", versions) else { return };
+    let Some(postgres) = find_or_skip("postgresql", versions) else { return };
     let Some(mut hosts) = Hosts::timed(Timing::short()).await else { return };
     let (data, address) = (make_database(&hosts, &postgres), hosts.floating().to_string());
     // A listening socket shows that it runs on this host. The process ID in the file is another host's.
@@ -90,8 +90,8 @@ async fn a_database() {
          [hooks.pre_start]\ncommand = [{hook:?}]\n"
     );
     apply(&hosts, "db", &settings);
-    let sql = |hosts: &Hosts, words: &str| {
-        let connect = ["1", "psql", "-h", &address, "-U", "postgres", "-Atc", words];
+    let sql = |hosts: &Hosts, query: &str| {
+        let connect = ["1", "psql", "-h", &address, "-U", "postgres", "-Atc", query];
         let output = hosts.client("timeout").args(connect).output().expect("a client");
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).into_owned())
     };
@@ -118,20 +118,20 @@ async fn a_database() {
     let hooks = fs::read_to_string(&tidied).unwrap_or_default();
     assert_eq!(hooks.lines().collect::<Vec<_>>(), HOSTS[..2], "its hook was to run on each host before it");
     let acknowledged = acknowledged();
-    let there = sql(&hosts, "select n from t").expect("it answers");
-    let there: Vec<u64> = there.lines().map(|n| n.parse().expect("a number")).collect();
-    let lost: Vec<u64> = acknowledged.iter().map(|row| row.0).filter(|n| !there.contains(n)).collect();
+    let stored = sql(&hosts, "select n from t").expect("it responds");
+    let stored: Vec<u64> = stored.lines().map(|n| n.parse().expect("a number")).collect();
+    let lost: Vec<u64> = acknowledged.iter().map(|row| row.0).filter(|n| !stored.contains(n)).collect();
     assert_eq!(lost, [0; 0], "acknowledged, and not there");
     let gaps = acknowledged.windows(2).map(|pair| pair[1].1 - pair[0].1);
     let gap = Duration::from_secs_f64(gaps.fold(0.0, f64::max));
     println!("power loss under a database: no row for {gap:?}; all of {} acknowledged are there", acknowledged.len());
-    assert!(gap <= DATABASE_BACK_WITHIN, "{gap:?}");
+    assert!(gap <= DATABASE_FAILOVER_MAX, "{gap:?}");
 }
 
 /// A web server with its config set. If killed externally it restarts in place, and if stopped it stays stopped.
 #[tokio::test]
-async fn a_web_server() {
-    let Some(nginx) = needed("nginx", ["/usr/sbin/nginx".into()]) else { return };
+async fn web_server_restarts_in_place_and_stays_stopped() {
+    let Some(nginx) = find_or_skip("nginx", ["/usr/sbin/nginx".into()]) else { return };
     let Some(hosts) = Hosts::timed(Timing::short()).await else { return };
     let (address, own) = (hosts.floating(), hosts.own_dir());
     let site = hosts.dir().join("site");
@@ -165,16 +165,16 @@ async fn a_web_server() {
     hosts.until("the page is served again", async |hosts| page(hosts).is_some()).await;
     let gap = Duration::from_nanos(boot_ns() - killed);
     println!("web server killed: its page was there again after {gap:?}");
-    assert!(gap <= BACK_WITHIN, "{gap:?}");
+    assert!(gap <= FAILOVER_MAX, "{gap:?}");
     assert_eq!((&now["machine"], token_of(&now)), (&before["machine"], token_of(&before)), "not in place");
-    assert_eq!(hosts.who_has(address), [0]);
+    assert_eq!(hosts.owners_of(address), [0]);
 
     fs::write(site.join("index.html"), "second\n").expect("written");
     hosts.must(&["config", "publish", "site", "--from", site.to_str().expect("text")]);
     hosts.until("the new page is served", async |hosts| page(hosts).as_deref() == Some("second\n")).await;
 
     hosts.must(&["server", "stop", "web"]);
-    assert_eq!(hosts.who_has(address), [0; 0], "its address outlived it");
+    assert_eq!(hosts.owners_of(address), [0; 0], "its address outlived it");
     // Longer than whatever could bring it back.
     let stopped = boot_ns();
     hosts
@@ -192,9 +192,9 @@ struct Disk {
 }
 
 impl Disk {
-    /// Returns a disk with a file system; `None` where that cannot be had, and says so.
+    /// Returns a disk with a file system. Reports a skip and returns `None` if it cannot be created.
     fn new(file: &Path) -> Option<Self> {
-        needed("e2fsprogs", ["/sbin/mkfs.ext4".into()])?;
+        find_or_skip("e2fsprogs", ["/sbin/mkfs.ext4".into()])?;
         if !Path::new("/dev/loop-control").exists() {
             left_out!("needs loop devices");
             return None;
@@ -219,7 +219,7 @@ impl Drop for Disk {
 
 /// Continuously scans the mount tables of two hosts.
 struct Mounts {
-    is_over: Arc<AtomicBool>,
+    should_stop: Arc<AtomicBool>,
     watcher: std::thread::JoinHandle<(bool, bool, bool)>,
 }
 
@@ -227,7 +227,7 @@ impl Mounts {
     /// It was mounted on each of them, and never on both.
     #[track_caller]
     fn one_at_a_time(self) {
-        self.is_over.store(true, Ordering::Relaxed);
+        self.should_stop.store(true, Ordering::Relaxed);
         let (both, old, new) = self.watcher.join().expect("it watches");
         assert!(old && new && !both, "on the old host: {old}, on the new one: {new}, at the same time: {both}");
     }
@@ -235,12 +235,12 @@ impl Mounts {
 
 fn watch_mounts(hosts: &Hosts, at: &Path, [old, new]: [usize; 2]) -> Mounts {
     let tables = [old, new].map(|host| hosts.network().mount_table(HOSTS[host]));
-    let (at, is_over) = (at.to_owned(), Arc::<AtomicBool>::default());
-    let over = Arc::clone(&is_over);
+    let (at, should_stop) = (at.to_owned(), Arc::<AtomicBool>::default());
+    let stop_flag = Arc::clone(&should_stop);
     let watcher = std::thread::spawn(move || {
         let mounted = |host: usize| is_mounted(&fs::read_to_string(&tables[host]).unwrap_or_default(), &at);
         let (mut both, mut first, mut second) = (false, false, false);
-        while !over.load(Ordering::Relaxed) {
+        while !stop_flag.load(Ordering::Relaxed) {
             // The new one first: if it has the disk, the old one must not have it from here on.
             let on_new = mounted(1);
             let on_old = mounted(0);
@@ -248,13 +248,13 @@ fn watch_mounts(hosts: &Hosts, at: &Path, [old, new]: [usize; 2]) -> Mounts {
         }
         (both, first, second)
     });
-    Mounts { is_over, watcher }
+    Mounts { should_stop, watcher }
 }
 
 /// A file system follows its server. It is unmounted on the old host before it is mounted on the new one, even if the
 /// old one is unreachable.
 #[tokio::test]
-async fn a_file_system() {
+async fn file_system_is_mounted_on_one_host_at_a_time() {
     if !is_root() {
         left_out!("needs root");
         return;
@@ -292,36 +292,39 @@ async fn a_file_system() {
     shell.wait().expect("it ends with its input");
 
     let mounts = watch_mounts(&hosts, &at, [0, 1]);
-    let asked = boot_ns();
+    let requested_at = boot_ns();
     hosts.must(&["server", "move", "files", "--to", HOSTS[1]]);
     assert_eq!(hosts.phase("files", "running").await["machine"], HOSTS[1]);
     mounts.one_at_a_time();
     assert!(!stamps.path().exists(), "it is mounted outside of the hosts");
 
-    // What each wrote is there, one after the other.
-    let lives_on = |hosts: &Hosts, host: usize| {
+    // The disk has the timestamps of both instances, in order.
+    let instances_on = |hosts: &Hosts, host: usize| {
         let copy = hosts.dir().join(format!("copy-{host}"));
         let mut cp = hosts.network().command(HOSTS[host], Path::new("cp"));
         assert!(cp.arg(stamps.path()).arg(&copy).status().expect("it starts").success());
         Stamps::at(&copy).exclusive()
     };
-    let lives = lives_on(&hosts, 1);
-    assert_eq!(lives.len(), 2, "{lives:?}");
-    println!("a move with a file system took {:?}", Duration::from_nanos(lives[1].first.saturating_sub(asked)));
+    let instances = instances_on(&hosts, 1);
+    assert_eq!(instances.len(), 2, "{instances:?}");
+    println!(
+        "a move with a file system took {:?}",
+        Duration::from_nanos(instances[1].first.saturating_sub(requested_at))
+    );
 
     hosts.lead(2).await;
     let mounts = watch_mounts(&hosts, &at, [1, 0]);
     hosts.cut_off(1);
-    let back = async |hosts: &Hosts| {
+    let moved_back = async |hosts: &Hosts| {
         let server = hosts.get("/v1/servers/files")?;
         (server["phase"] == "running" && server["machine"] == HOSTS[0]).then_some(())
     };
-    hosts.until_some("it runs elsewhere", back).await;
+    hosts.until_some("it runs elsewhere", moved_back).await;
     mounts.one_at_a_time();
-    assert_eq!(lives_on(&hosts, 0).len(), 3);
+    assert_eq!(instances_on(&hosts, 0).len(), 3);
     hosts.plug_in(1);
     hosts.until_connected(3).await;
     assert!(disk.is_in_use());
     hosts.must(&["server", "stop", "files"]);
-    assert!(!disk.is_in_use(), "somebody still has it");
+    assert!(!disk.is_in_use(), "the device is still in use");
 }

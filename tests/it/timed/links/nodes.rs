@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use leaseward_raft::{Replica, Settings, Start, Timing};
 use leaseward_state::propose::Propose as _;
-use leaseward_tests::relay::{Link, Relay, Who};
+use leaseward_tests::relay::{Link, Relay, Source};
 use leaseward_tests::{WAIT_MAX, eventually, free_port};
 use tempfile::TempDir;
 
@@ -42,8 +42,9 @@ impl Nodes {
         }
         // Every node must know it. One that knows only the previous step needs the first node, which may be cut off
         // next.
-        let know = |node: &Replica| matches!(&node.status().membership.voters[..], [voters] if voters.len() == 3);
-        eventually("all vote, and know it", async || nodes.nodes.iter().flatten().all(know)).await;
+        let sees_all_voters =
+            |node: &Replica| matches!(&node.status().membership.voters[..], [voters] if voters.len() == 3);
+        eventually("all vote, and know it", async || nodes.nodes.iter().flatten().all(sees_all_voters)).await;
         nodes
     }
 
@@ -56,7 +57,7 @@ impl Nodes {
             log_bytes_kept: 64 << 10,
             free_bytes_min: 0,
             propose_within: WAIT_MAX,
-            fatal: Arc::new(|why| panic!("{why}")),
+            fatal: Arc::new(|reason| panic!("{reason}")),
             ..Settings::new(format!("n{i}"), self.dir.path().join(format!("n{i}")), self.listen[i])
         }
     }
@@ -75,24 +76,25 @@ impl Nodes {
         self.nodes[i].as_ref().expect("it runs")
     }
 
-    pub(super) fn who(&self, i: usize) -> Who {
-        Who::Node(self.node(i).node())
+    pub(super) fn source(&self, i: usize) -> Source {
+        Source::Node(self.node(i).node())
     }
 
     /// Returns the one that leads, not counting `except`.
     pub(super) async fn leader(&self, except: Option<usize>) -> usize {
-        let leads = |i: &usize| Some(*i) != except && self.nodes[*i].as_ref().is_some_and(|n| n.leading().is_some());
-        eventually("one leads", async || (0..3).any(|i| leads(&i))).await;
-        (0..3).find(leads).expect("one leads")
+        let is_leader =
+            |i: &usize| Some(*i) != except && self.nodes[*i].as_ref().is_some_and(|n| n.leading().is_some());
+        eventually("one leads", async || (0..3).any(|i| is_leader(&i))).await;
+        (0..3).find(is_leader).expect("one leads")
     }
 
     /// Sets the state of the connections that one node opens to another.
     pub(super) fn link(&self, from: usize, to: usize, link: Link) {
-        self.relays[to].set(self.who(from), link);
+        self.relays[to].set(self.source(from), link);
     }
 
-    pub(super) fn both(&self, one: usize, other: usize, link: Link) {
-        self.link(one, other, link);
-        self.link(other, one, link);
+    pub(super) fn both(&self, first: usize, other: usize, link: Link) {
+        self.link(first, other, link);
+        self.link(other, first, link);
     }
 }

@@ -35,7 +35,7 @@ pub fn connect(host: &Arc<Host>, address: &str) -> impl Future<Output = io::Resu
         found.map(|to| {
             let id = net.sequence + 1;
             let ends = [End { host: host.id(), ..End::default() }, End { host: to, ..End::default() }];
-            net.streams.insert(id, Pair { opening: Opening::Waits, ends, silent: None });
+            net.streams.insert(id, Pair { opening: Opening::Pending, ends, blocked_since: None });
             let at = now + net.delay(host.id(), to);
             net.push(at, Event::Open(id));
             Stream { host: Arc::clone(host), id, side: 0 }
@@ -51,7 +51,7 @@ pub fn connect(host: &Arc<Host>, address: &str) -> impl Future<Output = io::Resu
             match pair.opening {
                 Opening::Open => Poll::Ready(Ok(())),
                 Opening::Refused => Poll::Ready(Err(io::Error::from(io::ErrorKind::ConnectionRefused))),
-                Opening::Waits => {
+                Opening::Pending => {
                     pair.ends[0].waker = Some(context.waker().clone());
                     Poll::Pending
                 }
@@ -89,7 +89,7 @@ impl AsyncRead for Stream {
 impl AsyncWrite for Stream {
     fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         // A dead process sends nothing more, although its tasks still run to the end of the step.
-        if !self.host.writes() {
+        if !self.host.count_write() {
             return Poll::Ready(Ok(bytes.len()));
         }
         let now = self.host.now();

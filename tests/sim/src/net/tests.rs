@@ -34,16 +34,16 @@ fn receiver(arrivals: Arrivals) -> Program {
     })
 }
 
-/// Sends on so many streams at once, each in small pieces.
+/// Sends on concurrent streams, in small writes.
 fn sender(streams: usize) -> Program {
     Arc::new(move |host| {
         Box::pin(async move {
             let to = address(1).to_string();
-            let mut all = Vec::new();
+            let mut connections = Vec::new();
             for _ in 0..streams {
-                all.push(connect(&host, &to).await.expect("the listener accepts"));
+                connections.push(connect(&host, &to).await.expect("the listener accepts"));
             }
-            for stream in &mut all {
+            for stream in &mut connections {
                 for _ in 0..BYTES / 100 {
                     stream.write_all(&[7; 100]).await.expect("nothing breaks here");
                 }
@@ -54,11 +54,11 @@ fn sender(streams: usize) -> Program {
     })
 }
 
-/// Returns how long it took until everything was there, in milliseconds, if links carry so much in one.
-fn took(streams: usize, there: Option<u64>, back: Option<u64>) -> At {
+/// Returns the transfer time in milliseconds. The bandwidths are in bytes per millisecond.
+fn transfer_ms(streams: usize, forward: Option<u64>, reverse: Option<u64>) -> At {
     let mut world = World::new(1, &["from".to_owned(), "to".to_owned()], Path::new("/nowhere"));
-    world.net.link(0, 1, |link| link.carries = there);
-    world.net.link(1, 0, |link| link.carries = back);
+    world.net.link(0, 1, |link| link.bytes_per_ms = forward);
+    world.net.link(1, 0, |link| link.bytes_per_ms = reverse);
     let arrivals = Arrivals::default();
     world.install(1, receiver(Arc::clone(&arrivals)));
     world.boot(1);
@@ -77,15 +77,15 @@ fn took(streams: usize, there: Option<u64>, back: Option<u64>) -> At {
 }
 
 #[test]
-fn bytes_above_what_a_link_carries_wait_and_all_streams_share_it() {
-    // To and fro for the opening, and the way of the last packet.
-    let ways = 15;
-    let wide = took(2, None, None);
-    assert!(wide <= ways, "a link that is as wide as need be: {wide} ms");
-    let one = took(1, Some(10), None);
-    assert!((200..=200 + ways).contains(&one), "2,000 bytes at ten in a millisecond: {one} ms");
-    let two = took(2, Some(10), None);
-    assert!((400..=400 + ways).contains(&two), "two such streams that go the same way: {two} ms");
-    let other = took(2, None, Some(10));
-    assert!(other <= ways, "only the way back is narrow: {other} ms");
+fn streams_share_a_links_bandwidth() {
+    // The handshake's round trip, and the delay of the last packet.
+    let latency = 15;
+    let unlimited = transfer_ms(2, None, None);
+    assert!(unlimited <= latency, "an unlimited link: {unlimited} ms");
+    let first = transfer_ms(1, Some(10), None);
+    assert!((200..=200 + latency).contains(&first), "2,000 bytes at ten in a millisecond: {first} ms");
+    let two = transfer_ms(2, Some(10), None);
+    assert!((400..=400 + latency).contains(&two), "two such streams on one link: {two} ms");
+    let other = transfer_ms(2, None, Some(10));
+    assert!(other <= latency, "only the reverse direction is limited: {other} ms");
 }

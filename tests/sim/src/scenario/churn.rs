@@ -7,58 +7,58 @@ use leaseward_state::server::Wanted;
 use super::replicas::drain;
 use super::{Scenario, machines};
 use crate::chaos::Chaos;
+use crate::checker::{ADDRESS, STORE, StoreFaults};
 use crate::clocks::{At, MS, SECOND};
-use crate::judge::{ADDRESS, STORE, StoreFaults};
-use crate::stage::{Cast, Stage};
+use crate::harness::{Harness, Setup};
 use crate::workload::services::move_to;
 use crate::workload::store::{define_instances, define_service};
 use crate::workload::{Workload, name};
 
 /// With every fault of `chaos`, and with a restore in some seeds.
-pub(super) const STORE_CHAOS: Scenario = Scenario { name: "store-chaos", cast, play: store_chaos, notices: &[] };
+pub(super) const STORE_CHAOS: Scenario = Scenario { name: "store-chaos", setup, script: store_chaos, detects: &[] };
 
 /// Only machines fail, so the leader takes many more steps in the same time.
 pub(super) const STORE_CHURN: Scenario =
-    Scenario { name: "store-churn", cast: || Cast { voters: 1, ..cast() }, play: store_churn, notices: &[] };
+    Scenario { name: "store-churn", setup: || Setup { voters: 1, ..setup() }, script: store_churn, detects: &[] };
 
-fn cast() -> Cast {
-    Cast { agents: 3, servers: 3, workloads: &[Workload::Store, Workload::Placement], ..machines() }
+fn setup() -> Setup {
+    Setup { agents: 3, servers: 3, workloads: &[Workload::Store, Workload::Placement], ..machines() }
 }
 
-fn store_chaos(stage: &mut Stage) {
-    stage.limit_ttl();
-    stage.back_up_cluster();
-    let (mut churn, mut chaos) = (Churn::default(), Chaos::new(stage.world.draw(500, 3_000) * MS));
+fn store_chaos(harness: &mut Harness) {
+    harness.limit_ttl();
+    harness.back_up_cluster();
+    let (mut churn, mut chaos) = (Churn::default(), Chaos::new(harness.world.draw(500, 3_000) * MS));
     for step in 0..14 {
-        if step == 7 && stage.world.draw(0, 3) == 0 {
-            stage.end_faults();
-            stage.restore_cluster();
+        if step == 7 && harness.world.draw(0, 3) == 0 {
+            harness.end_faults();
+            harness.restore_cluster();
         }
-        churn.step(stage);
-        churn.step(stage);
-        chaos.run(stage, 1_250 * MS);
+        churn.step(harness);
+        churn.step(harness);
+        chaos.run(harness, 1_250 * MS);
     }
-    churn.finish(stage);
+    churn.finish(harness);
 }
 
-fn store_churn(stage: &mut Stage) {
-    let (mut churn, pace, until) = (Churn::default(), stage.world.draw(300, 900), stage.world.now + 25 * SECOND);
-    let mut stalls = stage.world.draw(0, 2) == 0;
-    while stage.world.now < until && stage.goes_on() {
-        if stalls && stage.world.draw(0, 5) == 0 {
+fn store_churn(harness: &mut Harness) {
+    let (mut churn, pace, until) = (Churn::default(), harness.world.draw(300, 900), harness.world.now + 25 * SECOND);
+    let mut stalls = harness.world.draw(0, 2) == 0;
+    while harness.world.now < until && harness.is_passing() {
+        if stalls && harness.world.draw(0, 5) == 0 {
             stalls = false;
-            churn.stall_replication(stage);
+            churn.stall_replication(harness);
         }
-        if let Some(state) = stage.leader_state().filter(|_| stage.world.draw(0, 3) == 0) {
-            stage.attend_store(&state);
+        if let Some(state) = harness.leader_state().filter(|_| harness.world.draw(0, 3) == 0) {
+            harness.repair_store(&state);
             // A forced move must be committed before its target can lose its data.
-            stage.run_for(100 * MS);
+            harness.run_for(100 * MS);
         }
-        churn.step(stage);
-        let pause = stage.world.draw(1, pace) * MS;
-        stage.run_for(pause);
+        churn.step(harness);
+        let pause = harness.world.draw(1, pace) * MS;
+        harness.run_for(pause);
     }
-    churn.finish(stage);
+    churn.finish(harness);
 }
 
 enum Undo {
@@ -76,91 +76,97 @@ struct Churn {
 }
 
 impl Churn {
-    fn step(&mut self, stage: &mut Stage) {
-        let now = stage.world.now;
-        self.undo_until(stage, now);
-        let any = stage.agents().start + stage.world.draw(0, 2) as usize;
-        let host = stage.judge.primary(now).filter(|_| stage.world.draw(0, 3) == 0).unwrap_or(any);
-        let lasts = stage.world.draw(0, 3_000) * MS;
-        let undo = if stage.world.draw(0, 1) == 0 { self.operate(stage, host) } else { fault(stage, host, lasts) };
-        self.undo.extend(undo.map(|undo| (now + lasts, undo)));
+    fn step(&mut self, harness: &mut Harness) {
+        let now = harness.world.now;
+        self.undo_until(harness, now);
+        let any = harness.agents().start + harness.world.draw(0, 2) as usize;
+        let host = harness.checker.primary(now).filter(|_| harness.world.draw(0, 3) == 0).unwrap_or(any);
+        let duration = harness.world.draw(0, 3_000) * MS;
+        let undo =
+            if harness.world.draw(0, 1) == 0 { self.operate(harness, host) } else { fault(harness, host, duration) };
+        self.undo.extend(undo.map(|undo| (now + duration, undo)));
     }
 
     /// Acts on the primary while no replica can catch up, for long enough that a planned move is rolled back.
-    fn stall_replication(&mut self, stage: &mut Stage) {
-        self.undo_until(stage, At::MAX);
-        stage.happens(3 * SECOND, |stage| stage.is_store_whole());
-        let Some(primary) = stage.judge.primary(stage.world.now) else { return };
-        stage.world.say("replication stalls");
-        for host in stage.agents() {
-            stage.judge.store_faults(host, |it| it.lags = true);
+    fn stall_replication(&mut self, harness: &mut Harness) {
+        self.undo_until(harness, At::MAX);
+        harness.poll_until(3 * SECOND, |harness| harness.is_store_healthy());
+        let Some(primary) = harness.checker.primary(harness.world.now) else { return };
+        harness.world.log("replication stalls");
+        for host in harness.agents() {
+            harness.checker.store_faults(host, |it| it.lags = true);
             self.undo.push((0, Undo::Faults(host)));
         }
         for _ in 0..2 {
-            let undo = self.operate(stage, primary);
+            let undo = self.operate(harness, primary);
             self.undo.extend(undo.map(|undo| (0, undo)));
         }
-        stage.run_for(11 * SECOND);
+        harness.run_for(11 * SECOND);
     }
 
-    fn operate(&mut self, stage: &mut Stage, host: usize) -> Option<Undo> {
-        let machine = |stage: &Stage, id: usize| name::<MachineName>(stage.world.machines[id].host.name());
-        let server = stage.instance_on(host);
-        match stage.world.draw(0, 15) {
-            0..=3 => stage.operate(move_to(server.as_str())),
-            4 | 5 => stage.operate(Command::Restart { server }),
-            6 => stage.operate(Command::Restart { server: name(ADDRESS) }),
-            7 => stage.operate(Command::Restart { server: name(STORE) }),
+    fn operate(&mut self, harness: &mut Harness, host: usize) -> Option<Undo> {
+        let machine = |harness: &Harness, id: usize| name::<MachineName>(harness.world.machines[id].host.name());
+        let server = harness.instance_on(host);
+        match harness.world.draw(0, 15) {
+            0..=3 => harness.operate(move_to(server.as_str())),
+            4 | 5 => harness.operate(Command::Restart { server }),
+            6 => harness.operate(Command::Restart { server: name(ADDRESS) }),
+            7 => harness.operate(Command::Restart { server: name(STORE) }),
             8 => {
                 self.release += 1;
-                stage.operate(define_instances(self.release, Vec::new()));
+                harness.operate(define_instances(self.release, Vec::new()));
             }
             choice @ (9 | 10) => {
                 *(if choice == 9 { &mut self.service_release } else { &mut self.hooks }) += 1;
-                stage.world.say(&format!("the service has release {} and hooks {}", self.service_release, self.hooks));
-                stage.operate(define_service(self.service_release, self.hooks));
+                harness
+                    .world
+                    .log(&format!("the service has release {} and hooks {}", self.service_release, self.hooks));
+                harness.operate(define_service(self.service_release, self.hooks));
             }
             11 => {
-                stage.world.say(&format!("{server} is no longer wanted"));
-                let others = stage.agents().filter(|id| *id != host).map(|id| machine(stage, id)).collect();
-                stage.operate(define_instances(self.release, others));
+                harness.world.log(&format!("{server} is no longer wanted"));
+                let others = harness.agents().filter(|id| *id != host).map(|id| machine(harness, id)).collect();
+                harness.operate(define_instances(self.release, others));
                 return Some(Undo::Candidates);
             }
             12 | 13 => {
-                stage.operate(Command::SetWanted { server, wanted: Wanted::Stopped });
+                harness.operate(Command::SetWanted { server, wanted: Wanted::Stopped });
                 return Some(Undo::Command(Box::new(start_all())));
             }
             _ => {
-                drain(stage, host);
-                return Some(Undo::Command(Box::new(Command::Cordon { machine: machine(stage, host), cordon: None })));
+                drain(harness, host);
+                return Some(Undo::Command(Box::new(Command::Cordon {
+                    machine: machine(harness, host),
+                    cordon: None,
+                })));
             }
         }
         None
     }
 
-    fn undo_until(&mut self, stage: &mut Stage, now: At) {
+    fn undo_until(&mut self, harness: &mut Harness, now: At) {
         for (_, undo) in self.undo.extract_if(.., |(at, _)| *at <= now) {
             match undo {
-                Undo::Command(command) => stage.operate(*command),
-                Undo::Candidates => stage.operate(define_instances(self.release, Vec::new())),
+                Undo::Command(command) => harness.operate(*command),
+                Undo::Candidates => harness.operate(define_instances(self.release, Vec::new())),
                 Undo::Faults(host) => {
-                    stage.world.say(&format!("the faults of host {host} end"));
-                    stage.judge.store_faults(host, |it| *it = StoreFaults::default());
-                    stage.judge.set_fit(host, true);
-                    stage.isolate(host, stage.voters(), false);
+                    harness.world.log(&format!("the faults of host {host} end"));
+                    harness.checker.store_faults(host, |it| *it = StoreFaults::default());
+                    harness.checker.set_fit(host, true);
+                    harness.isolate(host, harness.voters(), false);
                 }
             }
         }
     }
 
-    fn finish(self, stage: &mut Stage) {
-        stage.end_faults();
+    fn finish(self, harness: &mut Harness) {
+        harness.end_faults();
         // The operator's earlier commands may have been lost.
-        stage.until("a leader", 30 * SECOND, |stage| stage.leader().is_some());
-        stage.operate(define_instances(self.release, Vec::new()));
-        stage.operate(start_all());
+        harness.until("a leader", 30 * SECOND, |harness| harness.leader().is_some());
+        harness.operate(define_instances(self.release, Vec::new()));
+        harness.operate(start_all());
         // Longer than the leader waits before it moves a service for its companion.
-        stage.settle_store(2_500 * MS);
+        harness.settle_store(2_500 * MS);
     }
 }
 
@@ -168,40 +174,40 @@ fn start_all() -> Command {
     Command::SetWanted { server: name(STORE), wanted: Wanted::Running }
 }
 
-fn fault(stage: &mut Stage, host: usize, lasts: At) -> Option<Undo> {
-    let choice = stage.world.draw(0, 15);
-    let what = match choice {
+fn fault(harness: &mut Harness, host: usize, duration: At) -> Option<Undo> {
+    let choice = harness.world.draw(0, 15);
+    let description = match choice {
         // No rule can stop a promotion by hand after the instance has reported its position.
-        0 if stage.is_store_whole() && stage.judge.primary(stage.world.now) != Some(host) => {
-            stage.judge.promote_by_hand(host);
+        0 if harness.is_store_healthy() && harness.checker.primary(harness.world.now) != Some(host) => {
+            harness.checker.promote_by_hand(host);
             "is promoted by hand"
         }
         0..=4 => {
-            stage.judge.store_faults(host, |it| it.lags = true);
+            harness.checker.store_faults(host, |it| it.lags = true);
             "lags"
         }
         5 => {
-            stage.judge.store_faults(host, |it| it.is_mute = true);
+            harness.checker.store_faults(host, |it| it.is_mute = true);
             "reports no position"
         }
         6..=8 => {
-            stage.judge.set_fit(host, false);
+            harness.checker.set_fit(host, false);
             "fails its standby check"
         }
         9 => {
-            stage.isolate(host, stage.voters(), true);
+            harness.isolate(host, harness.voters(), true);
             "is cut off from the voters"
         }
         10..=12 => {
-            stage.judge.crash_instance(host, stage.world.now + lasts / 4, choice == 10);
+            harness.checker.crash_instance(host, harness.world.now + duration / 4, choice == 10);
             if choice == 10 { "restarts its instance without data" } else { "restarts its instance" }
         }
         _ => {
-            stage.crash(host, choice > 13);
-            stage.boot_after(host, if choice > 13 { lasts } else { lasts / 5 });
+            harness.crash(host, choice > 13);
+            harness.boot_after(host, if choice > 13 { duration } else { duration / 5 });
             return None;
         }
     };
-    stage.world.say(&format!("host {host} {what}"));
+    harness.world.log(&format!("host {host} {description}"));
     Some(Undo::Faults(host))
 }

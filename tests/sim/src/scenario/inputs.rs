@@ -20,34 +20,34 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use super::{Scenario, machines};
+use crate::checker::Checker;
 use crate::clocks::{At, MS, SECOND};
+use crate::harness::{Harness, OperatorRequest, Setup};
 use crate::host::Host;
-use crate::judge::Judge;
 use crate::mutant::Mutant;
-use crate::stage::{Cast, Errand, Stage};
 use crate::voter::Backend;
 use crate::workload::keys::put;
 use crate::workload::name;
 use crate::world::address;
 
-pub(super) const RAFT: Scenario = Scenario { name: "inputs", cast, play, notices: &[Mutant::Lease(Rule::View)] };
+pub(super) const RAFT: Scenario = Scenario { name: "inputs", setup, script, detects: &[Mutant::Lease(Rule::View)] };
 
 pub(super) const DATABASE: Scenario = Scenario {
     name: "inputs-database",
-    cast: || Cast { backend: Backend::Database(DatabaseModel::default()), ..cast() },
-    play,
-    notices: &[],
+    setup: || Setup { backend: Backend::Database(DatabaseModel::default()), ..setup() },
+    script,
+    detects: &[],
 };
 
-const WITHIN: At = 30 * SECOND;
+const STEP_TIMEOUT: At = 30 * SECOND;
 
 /// Well below the time after which a voter responds without news, so that a missed wake-up fails.
-const PROMPTLY: At = 3 * SECOND;
+const PROMPT_TIMEOUT: At = 3 * SECOND;
 
 const RESPONSES: &str = "template inputs received";
 
-fn cast() -> Cast {
-    Cast { clients: 1, ..machines() }
+fn setup() -> Setup {
+    Setup { clients: 1, ..machines() }
 }
 
 fn poll(seen: Option<u64>) -> InputsPoll {
@@ -56,7 +56,7 @@ fn poll(seen: Option<u64>) -> InputsPoll {
     InputsPoll { set: name("lb"), machine: None, version: 1, reads, seen }
 }
 
-async fn follow(host: Arc<Host>, judge: Judge, latest: watch::Sender<Option<TemplateInputs>>) {
+async fn follow(host: Arc<Host>, checker: Checker, latest: watch::Sender<Option<TemplateInputs>>) {
     let voters = [0, 1, 2].map(|id| Client::new(vec![address(id).to_string()], Transport::PlainAnywhere));
     let (mut seen, mut revision) = (None, Revision(0));
     for turn in 0.. {
@@ -65,9 +65,9 @@ async fn follow(host: Arc<Host>, judge: Judge, latest: watch::Sender<Option<Temp
             && let Some(Some(view)) = InputsPoll::decode(bytes.as_slice())
         {
             if view.revision < revision {
-                judge.violated(host.now(), "template inputs went back to an older revision");
+                checker.violated(host.now(), "template inputs went back to an older revision");
             }
-            judge.count(RESPONSES);
+            checker.count(RESPONSES);
             (seen, revision) = (Some(view.fingerprint), view.revision);
             if view.inputs.is_some() {
                 latest.send_replace(view.inputs);
@@ -77,62 +77,64 @@ async fn follow(host: Arc<Host>, judge: Judge, latest: watch::Sender<Option<Temp
     }
 }
 
-fn write_key(stage: &mut Stage, key: &str) {
-    stage.errand(Errand::Write(KvCommand::Txn(put(key, "", 0).into()).into()));
-    stage.until("the key is written", WITHIN, |stage| {
-        stage.leader_state().is_some_and(|state| state.kv().get(key.as_bytes()).is_some())
+fn write_key(harness: &mut Harness, key: &str) {
+    harness.submit(OperatorRequest::Write(KvCommand::Txn(put(key, "", 0).into()).into()));
+    harness.until("the key is written", STEP_TIMEOUT, |harness| {
+        harness.leader_state().is_some_and(|state| state.kv().get(key.as_bytes()).is_some())
     });
 }
 
-fn define_set(stage: &mut Stage) {
+fn define_set(harness: &mut Harness) {
     let spec = SetSpec { templates: true, members: [("role".into(), "lb".into())].into(), ..SetSpec::default() };
     let mut added = SetExtension::default();
     added.keys = vec!["app/".into()];
-    stage.operate(Command::PutSet { set: name("lb"), spec: spec.into(), if_version: None }.extended(added, None));
+    harness.operate(Command::PutSet { set: name("lb"), spec: spec.into(), if_version: None }.extended(added, None));
     let set = PublishSet { set: name("lb"), parent: None, manifest: Digest([1; 32]), files: 0, bytes: 0, delta: None };
-    stage.operate(Command::Publish { sets: vec![set], author: "sim".into(), message: String::new() });
+    harness.operate(Command::Publish { sets: vec![set], author: "sim".into(), message: String::new() });
 }
 
 /// Keys change, and the server fails over. Then a voter falls behind.
-fn play(stage: &mut Stage) {
-    let ((send, latest), client, judge) = (watch::channel(None), stage.clients().start, stage.judge.clone());
-    stage.crash(client, false);
-    stage.world.install(client, Arc::new(move |host| Box::pin(follow(host, judge.clone(), send.clone()))));
-    stage.boot(client);
-    let catch_up = |stage: &mut Stage, within| {
-        stage.until("the follower has the leader's inputs", within, |stage| {
-            stage
+fn script(harness: &mut Harness) {
+    let ((send, latest), client, checker) = (watch::channel(None), harness.clients().start, harness.checker.clone());
+    harness.crash(client, false);
+    harness.world.install(client, Arc::new(move |host| Box::pin(follow(host, checker.clone(), send.clone()))));
+    harness.boot(client);
+    let catch_up = |harness: &mut Harness, timeout| {
+        harness.until("the follower has the leader's inputs", timeout, |harness| {
+            harness
                 .leader_state()
                 .and_then(|state| poll(None).respond(&state))
                 .is_some_and(|view| view.inputs == *latest.borrow())
         });
-        stage.run_for(300 * MS);
+        harness.run_for(300 * MS);
     };
-    define_set(stage);
+    define_set(harness);
     for key in ["app/read/a", "app/read/b"] {
-        write_key(stage, key);
-        catch_up(stage, PROMPTLY);
+        write_key(harness, key);
+        catch_up(harness, PROMPT_TIMEOUT);
     }
-    let before = stage.judge.counted(RESPONSES);
-    write_key(stage, "app/other");
-    catch_up(stage, PROMPTLY);
-    if stage.judge.counted(RESPONSES) != before {
-        stage.judge.violated(stage.world.now, "a key that no template read woke the follower");
+    let before = harness.checker.counted(RESPONSES);
+    write_key(harness, "app/other");
+    catch_up(harness, PROMPT_TIMEOUT);
+    if harness.checker.counted(RESPONSES) != before {
+        harness.checker.violated(harness.world.now, "a key that no template read woke the follower");
     }
 
-    let (host, old) = (stage.judge.host_of(stage.world.now, "s0").unwrap_or_default(), stage.placed_on());
-    stage.crash(host, true);
-    stage.until("the server fails over", WITHIN, |stage| stage.placed_on().is_some() && stage.placed_on() != old);
-    catch_up(stage, PROMPTLY);
+    let (host, old) = (harness.checker.host_of(harness.world.now, "s0").unwrap_or_default(), harness.placed_on());
+    harness.crash(host, true);
+    harness.until("the server fails over", STEP_TIMEOUT, |harness| {
+        harness.placed_on().is_some() && harness.placed_on() != old
+    });
+    catch_up(harness, PROMPT_TIMEOUT);
 
-    let lagging = stage.voters().rev().find(|id| Some(*id) != stage.leader()).unwrap_or_default();
-    stage.isolate(lagging, stage.voters().chain([stage.ops()]), true);
+    let lagging = harness.voters().rev().find(|id| Some(*id) != harness.leader()).unwrap_or_default();
+    harness.isolate(lagging, harness.voters().chain([harness.ops()]), true);
     for key in ["app/read/c", "app/read/d"] {
-        write_key(stage, key);
-        stage.run_for(500 * MS);
+        write_key(harness, key);
+        harness.run_for(500 * MS);
     }
-    stage.end_faults();
-    catch_up(stage, WITHIN);
+    harness.end_faults();
+    catch_up(harness, STEP_TIMEOUT);
     // Healing expects every machine to have every set.
-    stage.operate(Command::RemoveSet { set: name("lb") });
+    harness.operate(Command::RemoveSet { set: name("lb") });
 }

@@ -12,9 +12,9 @@ use leaseward_raft::Replica;
 use leaseward_state::UnixMillis;
 use tokio::sync::mpsc;
 
+use crate::checker::Checker;
 use crate::clocks::At;
 use crate::host::Host;
-use crate::judge::Judge;
 
 const KEEP: usize = 2;
 
@@ -45,15 +45,15 @@ fn files(host: &Host) -> impl Iterator<Item = PathBuf> {
 }
 
 /// Returns a host's intact backups with their times, oldest first.
-pub(crate) fn kept(host: &Host) -> Vec<(UnixMillis, PathBuf)> {
-    let mut all: Vec<_> = files(host).filter_map(|path| Some((verify(&path).ok()?.head.at, path))).collect();
-    all.sort();
-    all
+pub(crate) fn intact_backups(host: &Host) -> Vec<(UnixMillis, PathBuf)> {
+    let mut backups: Vec<_> = files(host).filter_map(|path| Some((verify(&path).ok()?.head.at, path))).collect();
+    backups.sort();
+    backups
 }
 
-pub(crate) fn check(host: &Host, judge: &Judge, now: At) {
-    let (named, intact) = (files(host).count(), kept(host).len());
-    if named != intact || named > KEEP {
-        judge.violated(now, &format!("{} has {named} backups, of which {intact} are intact", host.name()));
+pub(crate) fn check(host: &Host, checker: &Checker, now: At) {
+    let (total, intact) = (files(host).count(), intact_backups(host).len());
+    if total != intact || total > KEEP {
+        checker.violated(now, &format!("{} has {total} backups, of which {intact} are intact", host.name()));
     }
 }

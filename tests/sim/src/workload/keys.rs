@@ -16,9 +16,9 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use super::pause;
+use crate::checker::Checker;
 use crate::clocks::{At, MS};
 use crate::host::Host;
-use crate::judge::Judge;
 
 /// The TTL of leases, in seconds.
 const TTL: i64 = 2;
@@ -27,11 +27,11 @@ const TTL: i64 = 2;
 const VALID_FOR: At = TTL as At * 990 * MS;
 
 /// Starts a voter's clients.
-pub(crate) fn start(host: &Arc<Host>, judge: &Judge, replica: &Replica) {
+pub(crate) fn start(host: &Arc<Host>, checker: &Checker, replica: &Replica) {
     let worker = || {
         let seed = leaseward_raft::runtime::random::between(Duration::ZERO, Duration::from_secs(3_600));
         let random = SmallRng::seed_from_u64(seed.as_nanos() as u64);
-        Worker { host: Arc::clone(host), judge: judge.clone(), replica: replica.clone(), random }
+        Worker { host: Arc::clone(host), checker: checker.clone(), replica: replica.clone(), random }
     };
     tokio::spawn(worker().transact());
     tokio::spawn(worker().lock());
@@ -40,7 +40,7 @@ pub(crate) fn start(host: &Arc<Host>, judge: &Judge, replica: &Replica) {
 
 struct Worker {
     host: Arc<Host>,
-    judge: Judge,
+    checker: Checker,
     replica: Replica,
     random: SmallRng,
 }
@@ -48,11 +48,11 @@ struct Worker {
 impl Worker {
     async fn transact(mut self) {
         let mut last = Response::default();
-        while !self.judge.is_stopped() {
+        while !self.checker.is_stopped() {
             let request = Request::draw(&last, self.unique(), &mut |below| self.random.gen_range(0..below));
             last = self.send(request).await.unwrap_or(last);
             if self.random.gen_ratio(1, 100) {
-                self.number(KvCommand::Compact { revision: self.judge.key_cursor(self.host.id()) }).await;
+                self.number(KvCommand::Compact { revision: self.checker.key_cursor(self.host.id()) }).await;
             }
             pause(20, 200).await;
         }
@@ -60,7 +60,7 @@ impl Worker {
 
     /// Takes a lock under a new lease. Then it either revokes the lease, or renews it for a while and abandons it.
     async fn lock(mut self) {
-        while !self.judge.is_stopped() {
+        while !self.checker.is_stopped() {
             pause(200, 800).await;
             let until = self.host.now() + VALID_FOR;
             let Some(lease) = self.number(KvCommand::Grant { id: 0, ttl: TTL }).await else { continue };
@@ -68,14 +68,14 @@ impl Worker {
             if !self.send(request).await.is_some_and(|response| response.wrote) {
                 continue;
             }
-            self.judge.count("key locks taken");
-            if self.judge.counted("key locks taken") % 2 == 1 {
+            self.checker.count("key locks taken");
+            if self.checker.counted("key locks taken") % 2 == 1 {
                 if let Some(revision) = self.number(KvCommand::Revoke { id: lease }).await {
-                    self.judge.observe_keys(Observation::Ended { lease, revision });
+                    self.checker.observe_keys(Observation::Ended { lease, revision });
                 }
                 continue;
             }
-            self.judge.observe_keys(Observation::Renewed { lease, until });
+            self.checker.observe_keys(Observation::Renewed { lease, until });
             for _ in 0..self.random.gen_range(1..4) {
                 pause(300, 700).await;
                 self.renew(lease).await;
@@ -88,31 +88,31 @@ impl Worker {
         let Some(session) = self.state().kv().lease(lease).map(|lease| lease.session) else { return };
         let renewed = self.replica.renew(vec![Renewal { session, known: session.opened() }]).await;
         if let Some([Renewed::Alive { .. }]) = renewed.as_deref() {
-            self.judge.count("key leases renewed");
-            self.judge.observe_keys(Observation::Renewed { lease, until });
+            self.checker.count("key leases renewed");
+            self.checker.observe_keys(Observation::Renewed { lease, until });
         }
     }
 
     async fn watch(mut self) {
         let mut keys = self.replica.keys();
         loop {
-            let (state, mut after) = (keys.state(), self.judge.key_cursor(self.host.id()));
+            let (state, mut after) = (keys.state(), self.checker.key_cursor(self.host.id()));
             while after < state.kv().revision() {
                 after = match state.kv().changes(&all_keys(0).keys, after + 1, false, self.random.gen_range(1..2_000)) {
                     Ok(changes) => {
                         let (at, until) = (self.host.now(), changes.next - 1);
                         let events = changes.events.iter().map(|event| entry(&event.kv)).collect();
-                        self.judge.observe_keys(Observation::Events { at, end: END.into(), after, until, events });
+                        self.checker.observe_keys(Observation::Events { at, end: END.into(), after, until, events });
                         until
                     }
                     Err(KvError::Compacted(revision)) if revision > after + 1 => {
-                        self.judge.count("key watchers compacted");
+                        self.checker.count("key watchers compacted");
                         revision - 1
                     }
-                    Err(error) => return self.judge.violated(self.host.now(), &format!("a watch failed: {error}")),
+                    Err(error) => return self.checker.violated(self.host.now(), &format!("a watch failed: {error}")),
                 };
             }
-            self.judge.move_key_cursor(self.host.id(), after);
+            self.checker.move_key_cursor(self.host.id(), after);
             if !keys.changed().await {
                 return;
             }
@@ -122,9 +122,9 @@ impl Worker {
     async fn send(&self, request: Request) -> Option<Response> {
         // This is recorded first, because the host may crash during the call.
         let call = Observation::Call { sent: self.host.now(), request: request.clone(), outcome: Outcome::Unknown };
-        let index = self.judge.observe_keys(call);
+        let index = self.checker.observe_keys(call);
         let result = self.serve(request).await;
-        self.judge.end_key_call(index, result.clone().map_or_else(|failure| failure, Outcome::Done));
+        self.checker.end_key_call(index, result.clone().map_or_else(|failure| failure, Outcome::Done));
         result.ok()
     }
 
@@ -133,7 +133,7 @@ impl Worker {
             Request::Read(past) => {
                 let state = self.replica.read().await.map_err(|_| Outcome::Unknown)?.state;
                 let range = state.kv().range(&all_keys(past)).map_err(|_| Outcome::Refused)?;
-                self.judge.count("key reads");
+                self.checker.count("key reads");
                 (range.revision, false, range)
             }
             Request::Write(write) => {
@@ -142,7 +142,7 @@ impl Worker {
                 let outcome = TxnOutcome::of(&reply).map_err(|_| Outcome::Refused)?;
                 let mut result = self.state().kv().result_of(&txn, outcome).map_err(|_| Outcome::Unknown)?;
                 let Some(OpResult::Range(range)) = result.results.pop() else { panic!("{write:?} read no keys") };
-                self.judge.count(if result.succeeded { "key writes" } else { "key conflicts" });
+                self.checker.count(if result.succeeded { "key writes" } else { "key conflicts" });
                 (result.revision, result.succeeded, range)
             }
         };

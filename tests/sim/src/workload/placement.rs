@@ -15,8 +15,8 @@ use leaseward_state::{Command, Revision, SessionId};
 use tokio::sync::watch;
 
 use super::{name, pause};
+use crate::checker::{ADDRESS, Checker};
 use crate::host::Host;
-use crate::judge::{ADDRESS, Judge};
 
 /// The server that has a standby check.
 pub(crate) const CHECKED: &str = "s0";
@@ -24,7 +24,7 @@ pub(crate) const CHECKED: &str = "s0";
 /// Each server, and the one in its `anti_affinity`.
 pub(crate) const APART: &[(&str, &str)] = &[("s1", "s0"), ("s2", "s0"), (ADDRESS, "s1")];
 
-const WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn apart_from(server: &str) -> Vec<ServerName> {
     APART.iter().filter(|(own, _)| *own == server).map(|(_, other)| name(other)).collect()
@@ -58,7 +58,7 @@ pub(crate) fn define(server: ServerName) -> Command {
 /// Reports the standby check for one session. Like the real agent, it reads the order only after its view has changed.
 pub(crate) async fn check_standby(
     host: Arc<Host>,
-    judge: Judge,
+    checker: Checker,
     client: Client,
     session: SessionId,
     views: watch::Receiver<MachineView>,
@@ -72,7 +72,7 @@ pub(crate) async fn check_standby(
             (fetched, orders) = read_orders(&client, StandbyPoll(machine.clone()), needed).await;
         }
         let Some(order) = orders.first() else { continue };
-        let is_fit = judge.is_fit(host.id());
+        let is_fit = checker.is_fit(host.id());
         if is_fit || order.passed != Some(false) {
             failures = 0;
         }
@@ -81,12 +81,12 @@ pub(crate) async fn check_standby(
         if order.passed != Some(is_fit) || !is_fit && failures == 0 {
             let (server, failure) = (order.server.clone(), (!is_fit).then(|| "it is unfit".to_owned()));
             let report = ReportStandby { machine: machine.clone(), session, server, epoch: order.epoch, failure };
-            if let Ok(committed) = client.write_within(report.into(), WITHIN).await {
+            if let Ok(committed) = client.write_within(report.into(), REQUEST_TIMEOUT).await {
                 (needed, failures) = (committed.revision, u8::from(order.passed == Some(false) && !is_fit));
             }
         } else if failures == 1 {
             failures += 1;
-            judge.known_unfit(host.id(), fetched);
+            checker.record_unfit(host.id(), fetched);
         }
     }
 }
@@ -98,7 +98,7 @@ where
 {
     loop {
         let (turn, request) = (client.turn(), RpcRequest::Poll(poll.clone().into()));
-        if let Ok(RpcResponse::Polled(bytes)) = client.ask_once(&request, WITHIN).await
+        if let Ok(RpcResponse::Polled(bytes)) = client.ask_once(&request, REQUEST_TIMEOUT).await
             && let Some(response) = P::decode(bytes.as_slice()).filter(|(revision, _)| *revision >= needed)
         {
             return response;

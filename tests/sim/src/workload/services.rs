@@ -9,8 +9,8 @@ use leaseward_state::Command;
 use leaseward_state::service::{MigrationPolicy, ServiceAction, ServiceSpec};
 
 use super::{name, pause};
+use crate::checker::Checker;
 use crate::host::Host;
-use crate::judge::Judge;
 
 pub(crate) const SERVICE: &str = "role";
 
@@ -38,12 +38,12 @@ pub(crate) fn move_to(server: &str) -> Command {
 /// The modelled servers of one machine. None restarts in place, so each has one start attempt.
 pub(crate) struct Instances {
     pub(crate) host: Arc<Host>,
-    pub(crate) judge: Judge,
+    pub(crate) checker: Checker,
 }
 
 impl Instances {
     pub(super) fn find(&self, at: &ServiceHost) -> Option<u64> {
-        let mut found = self.judge.found_on(self.host.id(), self.host.now()).into_iter();
+        let mut found = self.checker.instances_on(self.host.id(), self.host.now()).into_iter();
         found.find(|(_, it)| it.executes && it.server == at.server && it.token == at.token).map(|(number, _)| number)
     }
 }
@@ -57,13 +57,13 @@ impl ServiceHosts for Instances {
     async fn run_command(&self, at: &ServiceHost, _: u32, command: HostCommand<'_>) -> Result<Vec<u8>, ExecFailure> {
         let instance = self.find(at).ok_or_else(|| ExecFailure::NotStarted("the server has exited".into()))?;
         let token = FencingToken(command.env["LEASEWARD_TOKEN"].parse().expect("a token"));
-        self.host.say(&format!("runs {} in {} under {token}", command.argv.join(" "), at.server));
+        self.host.log(&format!("runs {} in {} under {token}", command.argv.join(" "), at.server));
         let activates = command.argv == ["activate"];
         if activates {
-            self.judge.activate(self.host.now(), instance, token);
+            self.checker.activate(self.host.now(), instance, token);
         }
         pause(10, 150).await;
-        if activates || self.judge.deactivate(instance) {
+        if activates || self.checker.deactivate(instance) {
             Ok(Vec::new())
         } else {
             Err(ExecFailure::Failed("it is stuck".into()))

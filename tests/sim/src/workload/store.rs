@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::services::{self, Instances, SERVICE};
 use super::{name, pause};
-use crate::judge::{ADDRESS, STORE};
+use crate::checker::{ADDRESS, STORE};
 
 /// Defines the per-machine server. Another `release` begins a rolling update.
 pub(crate) fn define_instances(release: u64, candidates: Vec<MachineName>) -> Command {
@@ -61,50 +61,51 @@ impl StoreHosts {
     }
 
     async fn execute(&self, at: &ServiceHost, attempt: u32, command: &HostCommand<'_>) -> Result<String, &'static str> {
-        let Instances { host, judge } = &self.servers;
+        let Instances { host, checker } = &self.servers;
         let alive = || {
-            let shim = self.servers.find(at).filter(|it| judge.attempt(host.now(), host.id(), *it) == (attempt, true));
+            let shim =
+                self.servers.find(at).filter(|it| checker.attempt(host.now(), host.id(), *it) == (attempt, true));
             shim.ok_or("the server has exited")
         };
         let (shim, verb) = (alive()?, command.argv[0].as_str());
         if verb == "position" {
-            while judge.store_faults(host.id(), |it| it.is_mute) {
+            while checker.store_faults(host.id(), |it| it.is_mute) {
                 pause(20, 20).await;
             }
-            let Position(history, offset) = alive().map(|_| judge.position(host.id()))?;
-            let mark = if judge.is_diverged(host.id()) { " diverged" } else { "" };
+            let Position(history, offset) = alive().map(|_| checker.position(host.id()))?;
+            let mark = if checker.is_diverged(host.id()) { " diverged" } else { "" };
             pause(1, 30).await;
             return Ok(format!("{history} {offset}{mark}"));
         }
         if verb == "follow-check" {
-            let lag = judge.lag(host.now(), host.net(), host.id(), &command.env["LEASEWARD_PRIMARY"]);
+            let lag = checker.lag(host.now(), host.net(), host.id(), &command.env["LEASEWARD_PRIMARY"]);
             return lag.map(|lag| lag.to_string()).ok_or("it does not replicate");
         }
         let token = FencingToken(command.env["LEASEWARD_TOKEN"].parse().expect("a token"));
-        host.say(&format!("runs {verb} under {token} at {}", judge.position(host.id())));
+        host.log(&format!("runs {verb} under {token} at {}", checker.position(host.id())));
         match verb {
             "activate" => {
-                judge.activate(host.now(), shim, token);
-                judge.check_service(host.now());
-                judge.promote(host.now(), host.id(), token);
+                checker.activate(host.now(), shim, token);
+                checker.check_service(host.now());
+                checker.promote(host.now(), host.id(), token);
                 // An address that does not wait for the first activation must overtake it.
-                pause(if judge.counted("service activations") == 1 { 250 } else { 10 }, 250).await;
+                pause(if checker.counted("service activations") == 1 { 250 } else { 10 }, 250).await;
                 alive()?;
-                judge.set_serving(token, Some(host.id()));
+                checker.set_serving(token, Some(host.id()));
                 self.activated.store(token.0, Ordering::Relaxed);
             }
             "deactivate" => {
-                judge.set_serving(token, None);
+                checker.set_serving(token, None);
                 pause(10, 150).await;
-                if !judge.deactivate(alive()?) {
+                if !checker.deactivate(alive()?) {
                     return Err("it is stuck");
                 }
-                judge.demote(host.id(), self.activated.load(Ordering::Relaxed) == token.0);
+                checker.demote(host.id(), self.activated.load(Ordering::Relaxed) == token.0);
             }
             _ => {
                 pause(50, 150).await;
                 alive()?;
-                if !judge.follow(host.now(), host.net(), host.id(), &command.env["LEASEWARD_PRIMARY"]) {
+                if !checker.follow(host.now(), host.net(), host.id(), &command.env["LEASEWARD_PRIMARY"]) {
                     return Err("the primary is unreachable");
                 }
             }
@@ -115,8 +116,8 @@ impl StoreHosts {
 
 impl ServiceHosts for StoreHosts {
     async fn phase(&self, at: &ServiceHost, claim: Option<u32>) -> HostPhase {
-        let Instances { host, judge } = &self.servers;
-        match (claim, self.servers.find(at).map(|shim| judge.attempt(host.now(), host.id(), shim))) {
+        let Instances { host, checker } = &self.servers;
+        match (claim, self.servers.find(at).map(|shim| checker.attempt(host.now(), host.id(), shim))) {
             (Some(claim), Some((attempt, _))) if attempt > claim => HostPhase::Exited(claim),
             (_, Some((attempt, true))) => HostPhase::Running(attempt),
             _ => HostPhase::Unavailable,
@@ -131,6 +132,6 @@ impl ServiceHosts for StoreHosts {
     ) -> Result<Vec<u8>, ExecFailure> {
         let run = command.cancel.run_until_cancelled(self.execute(at, attempt, &command));
         let result = timeout(command.timeout, run).await.ok().flatten().unwrap_or(Err("it was killed"));
-        result.map(String::into_bytes).map_err(|why| ExecFailure::Failed(why.into()))
+        result.map(String::into_bytes).map_err(|reason| ExecFailure::Failed(reason.into()))
     }
 }

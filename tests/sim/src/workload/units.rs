@@ -15,8 +15,8 @@ use tokio::sync::watch;
 
 use super::placement::read_orders;
 use super::{name, pause};
+use crate::checker::Checker;
 use crate::host::Host;
-use crate::judge::Judge;
 
 /// The server that is a unit.
 pub(crate) const UNIT_SERVER: &str = "s2";
@@ -24,12 +24,12 @@ pub(crate) const UNIT_SERVER: &str = "s2";
 /// The server that has a shared disk.
 pub(crate) const DISK_SERVER: &str = "s1";
 
-const WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Reports on the machine's units and disks for one session, whenever its findings differ from the recorded ones.
 pub(crate) async fn check_units(
     host: Arc<Host>,
-    judge: Judge,
+    checker: Checker,
     client: Client,
     session: SessionId,
     views: watch::Receiver<MachineView>,
@@ -43,26 +43,26 @@ pub(crate) async fn check_units(
             (fetched, orders) = read_orders(&client, UnitsPoll(machine.clone()), needed).await;
         }
         let mut status = UnitStatus::default();
-        status.is_stray = judge.has_stray(host.id());
+        status.is_stray = checker.has_stray(host.id());
         let statuses: UnitStatuses = orders.units.iter().map(|unit| (unit.clone(), status.clone())).collect();
         if statuses != orders.recorded {
             let report = ReportUnits { machine: machine.clone(), session, statuses };
-            if let Ok(committed) = client.write_within(report.into(), WITHIN).await {
+            if let Ok(committed) = client.write_within(report.into(), REQUEST_TIMEOUT).await {
                 needed = committed.revision;
             }
         } else if status.is_stray && !statuses.is_empty() {
-            judge.known_stray(fetched);
+            checker.record_stray(fetched);
         }
 
-        let scan = |order| found(order, &machine, judge.has_stray_mount(host.id()));
+        let scan = |order| found(order, &machine, checker.has_stray_mount(host.id()));
         let statuses: MountStatuses = orders.devices.iter().map(|(name, it)| (name.clone(), scan(it))).collect();
         if statuses != orders.recorded_mounts {
             let report = ReportMounts { machine: machine.clone(), session, statuses };
-            if let Ok(committed) = client.write_within(report.into(), WITHIN).await {
+            if let Ok(committed) = client.write_within(report.into(), REQUEST_TIMEOUT).await {
                 needed = committed.revision;
             }
         } else if statuses.values().any(|status| status.mount.is_some()) {
-            judge.known_stray_mount(fetched);
+            checker.record_stray_mount(fetched);
         }
     }
 }

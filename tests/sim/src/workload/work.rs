@@ -9,8 +9,8 @@ use leaseward_raft::runtime::random::between;
 use tokio::time::Instant;
 
 use super::pause;
+use crate::checker::Checker;
 use crate::host::Host;
-use crate::judge::Judge;
 
 /// The timer, and its interval.
 pub(crate) const TIMER: &str = "tick";
@@ -19,15 +19,15 @@ pub(crate) const EVERY_MS: u64 = 500;
 /// The lease for `hold`.
 pub(crate) const HELD: &str = "held";
 
-pub(crate) async fn handle_timer(host: Arc<Host>, judge: Judge, cluster: Cluster, ttl: Duration) {
+pub(crate) async fn handle_timer(host: Arc<Host>, checker: Checker, cluster: Cluster, ttl: Duration) {
     let handler = move |run: TimerRun| {
-        let (host, judge) = (Arc::clone(&host), judge.clone());
+        let (host, checker) = (Arc::clone(&host), checker.clone());
         async move {
             let due = run.due.and_then(|due| due.duration_since(SystemTime::UNIX_EPOCH).ok());
             let due = due.map(|due| due.as_millis() as u64);
-            judge.attempt_began(host.now(), &run, due);
-            work(&host, &judge, TIMER, run.token).await;
-            judge.run_completed(due);
+            checker.attempt_began(host.now(), &run, due);
+            work(&host, &checker, TIMER, run.token).await;
+            checker.run_completed(due);
             Ok(())
         }
     };
@@ -40,22 +40,22 @@ pub(crate) async fn handle_timer(host: Arc<Host>, judge: Judge, cluster: Cluster
     }
 }
 
-pub(crate) async fn hold_lease(host: Arc<Host>, judge: Judge, cluster: Cluster, ttl: Duration) {
+pub(crate) async fn hold_lease(host: Arc<Host>, checker: Checker, cluster: Cluster, ttl: Duration) {
     while let Ok(request) = cluster.lease(HELD) {
         if let Ok(lease) = request.ttl(ttl).acquire_timeout(ttl * 4).await
-            && lease.hold(work(&host, &judge, HELD, lease.token())).await.is_ok()
+            && lease.hold(work(&host, &checker, HELD, lease.token())).await.is_ok()
         {
-            judge.count("holds completed");
+            checker.count("holds completed");
         }
         pause(200, 1_000).await;
     }
 }
 
-async fn work(host: &Host, judge: &Judge, what: &'static str, token: FencingToken) {
-    host.say(&format!("works on {what} under {token}"));
+async fn work(host: &Host, checker: &Checker, kind: &'static str, token: FencingToken) {
+    host.log(&format!("works on {kind} under {token}"));
     let until = Instant::now() + between(Duration::from_millis(10), Duration::from_millis(250));
-    while Instant::now() < until || judge.is_work_endless() {
-        judge.worked(host, what, token);
+    while Instant::now() < until || checker.is_work_endless() {
+        checker.worked(host, kind, token);
         pause(2, 2).await;
     }
 }

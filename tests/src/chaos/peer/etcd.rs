@@ -23,7 +23,7 @@ const CLIENTS: u16 = 2379;
 const PEERS: u16 = 2380;
 
 /// The timeout of a request that does not wait for a lock.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Its nodes.
 pub(super) struct Etcd {
@@ -47,7 +47,7 @@ fn url(address: IpAddr, port: u16) -> String {
     format!("http://{address}:{port}")
 }
 
-/// Returns where clients ask each node.
+/// Returns the client endpoint of each node.
 pub(super) fn endpoints(hosts: &Hosts) -> Vec<String> {
     (0..hosts.names().len()).map(|host| url(hosts.address(host), CLIENTS)).collect()
 }
@@ -77,22 +77,22 @@ impl Etcd {
     }
 }
 
-/// Returns the node that leads, as most of them say.
+/// Returns the node that most nodes report as the leader.
 pub(super) fn leader(hosts: &Hosts) -> Option<usize> {
     let endpoints = endpoints(hosts);
     hosts.network().within(CLIENT, || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(async {
             let http = client();
-            let mut says = Vec::new();
+            let mut statuses = Vec::new();
             for endpoint in &endpoints {
-                let status = call(&http, endpoint, "maintenance/status", &json!({}), ANSWER_WITHIN).await;
-                says.push(status.map(|status| (text(&status["header"]["member_id"]), text(&status["leader"]))));
+                let status = call(&http, endpoint, "maintenance/status", &json!({}), REQUEST_TIMEOUT).await;
+                statuses.push(status.map(|status| (text(&status["header"]["member_id"]), text(&status["leader"]))));
             }
             let is_leader = |member: &String| {
-                says.iter().flatten().filter(|(_, leader)| leader == member).count() > endpoints.len() / 2
+                statuses.iter().flatten().filter(|(_, leader)| leader == member).count() > endpoints.len() / 2
             };
-            says.iter().position(|said| said.as_ref().is_some_and(|(member, _)| is_leader(member)))
+            statuses.iter().position(|entry| entry.as_ref().is_some_and(|(member, _)| is_leader(member)))
         })
     })
 }
@@ -105,8 +105,8 @@ fn client() -> Client {
     Client::builder().no_proxy().connect_timeout(Duration::from_secs(1)).build().expect("a plain client")
 }
 
-async fn call(http: &Client, endpoint: &str, what: &str, body: &Value, within: Duration) -> Option<Value> {
-    let response = http.post(format!("{endpoint}/v3/{what}")).json(body).timeout(within).send().await.ok()?;
+async fn call(http: &Client, endpoint: &str, path: &str, body: &Value, within: Duration) -> Option<Value> {
+    let response = http.post(format!("{endpoint}/v3/{path}")).json(body).timeout(within).send().await.ok()?;
     if !response.status().is_success() {
         return None;
     }
@@ -122,17 +122,17 @@ pub(super) struct Locks {
 }
 
 impl Locks {
-    /// Returns the locks as a client sees them that asks this node first.
+    /// Returns a lock client that tries this node first.
     pub(super) fn new(endpoints: Vec<String>, first: usize, ttl: Duration) -> Self {
         Self { http: client(), endpoints, first, ttl }
     }
 
-    /// Asks one node after the other.
-    async fn ask(&self, what: &str, body: &Value) -> Option<(usize, Value)> {
+    /// Sends a request to one node after the other, until one responds.
+    async fn call_any(&self, path: &str, body: &Value) -> Option<(usize, Value)> {
         for i in 0..self.endpoints.len() {
             let node = (self.first + i) % self.endpoints.len();
-            if let Some(answer) = call(&self.http, &self.endpoints[node], what, body, ANSWER_WITHIN).await {
-                return Some((node, answer));
+            if let Some(response) = call(&self.http, &self.endpoints[node], path, body, REQUEST_TIMEOUT).await {
+                return Some((node, response));
             }
         }
         None
@@ -146,22 +146,22 @@ pub(super) struct Lock {
     lease: String,
     key: String,
     token: u64,
-    kept: Kept,
+    keepalive: KeepAlive,
 }
 
-/// Keeps a lease alive while it lives itself.
-struct Kept {
+/// Keeps a lease alive until it is dropped.
+struct KeepAlive {
     until: Arc<Mutex<Option<Instant>>>,
     task: AbortHandle,
 }
 
-impl Drop for Kept {
+impl Drop for KeepAlive {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
-impl Kept {
+impl KeepAlive {
     fn start(http: Client, endpoints: Vec<String>, first: usize, lease: String, ttl: Duration, sent: Instant) -> Self {
         let until = Arc::new(Mutex::new(Some(sent + ttl)));
         let shared = Arc::clone(&until);
@@ -171,8 +171,8 @@ impl Kept {
                 // Counted from the request. etcd's own client counts from the response.
                 let sent = Instant::now();
                 let endpoint = &endpoints[node % endpoints.len()];
-                let answer = call(&http, endpoint, "lease/keepalive", &json!({ "ID": lease }), ttl / 2).await;
-                match answer.map(|answer| number(&answer["result"]["TTL"]).unwrap_or(0)) {
+                let response = call(&http, endpoint, "lease/keepalive", &json!({ "ID": lease }), ttl / 2).await;
+                match response.map(|response| number(&response["result"]["TTL"]).unwrap_or(0)) {
                     Some(0) => {
                         *shared.lock().expect("no holder of this lock panics") = None;
                         return;
@@ -197,16 +197,16 @@ impl lockset::Locks for Locks {
 
     async fn acquire(&self, lease: &str, _: &str, within: Duration) -> Option<Lock> {
         let sent = Instant::now();
-        let ask = json!({ "TTL": self.ttl.as_secs() });
-        let (node, granted) = self.ask("lease/grant", &ask).await?;
+        let body = json!({ "TTL": self.ttl.as_secs() });
+        let (node, granted) = self.call_any("lease/grant", &body).await?;
         let id = text(&granted["ID"]);
         let (http, endpoint) = (self.http.clone(), self.endpoints[node].clone());
-        let kept = Kept::start(http.clone(), self.endpoints.clone(), node, id.clone(), self.ttl, sent);
-        let ask = json!({ "name": STANDARD.encode(lease), "lease": id });
-        let mut lock = Lock { http, endpoint, lease: id, key: String::new(), token: 0, kept };
-        if let Some(locked) = call(&self.http, &lock.endpoint, "lock/lock", &ask, within).await {
+        let keepalive = KeepAlive::start(http.clone(), self.endpoints.clone(), node, id.clone(), self.ttl, sent);
+        let body = json!({ "name": STANDARD.encode(lease), "lease": id });
+        let mut lock = Lock { http, endpoint, lease: id, key: String::new(), token: 0, keepalive };
+        if let Some(locked) = call(&self.http, &lock.endpoint, "lock/lock", &body, within).await {
             lock.key = text(&locked["key"]);
-            let found = self.ask("kv/range", &json!({ "key": lock.key })).await;
+            let found = self.call_any("kv/range", &json!({ "key": lock.key })).await;
             let created = found.and_then(|(_, found)| number(&found["kvs"][0]["create_revision"]));
             if let Some(token) = created {
                 lock.token = token;
@@ -224,12 +224,12 @@ impl Held for Lock {
     }
 
     fn remaining(&self) -> Duration {
-        let until = *self.kept.until.lock().expect("no holder of this lock panics");
+        let until = *self.keepalive.until.lock().expect("no holder of this lock panics");
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(Instant::now()))
     }
 
     async fn release(self) {
         // The end of the lease ends the lock, too.
-        call(&self.http, &self.endpoint, "lease/revoke", &json!({ "ID": self.lease }), ANSWER_WITHIN).await;
+        call(&self.http, &self.endpoint, "lease/revoke", &json!({ "ID": self.lease }), REQUEST_TIMEOUT).await;
     }
 }

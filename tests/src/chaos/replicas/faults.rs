@@ -35,7 +35,7 @@ pub enum Fault {
     Drain,
     /// The machines of both replicas are drained and resumed.
     DrainReplicas,
-    /// A replica is promoted by hand and written to, and then the primary is lost.
+    /// A replica is promoted manually and written to, and then the primary is lost.
     Promote,
     /// The primary has no free connection.
     Connections,
@@ -99,7 +99,7 @@ const POSTGRESQL_ONLY: [(&str, Fault); 8] = [
 
 impl Fault {
     /// Returns the faults of a database, with their names.
-    pub fn of(recipe: Recipe) -> Vec<(&'static str, Self)> {
+    pub fn for_recipe(recipe: Recipe) -> Vec<(&'static str, Self)> {
         [&COMMON[..], if recipe == REDIS { &REDIS_ONLY } else { &POSTGRESQL_ONLY }].concat()
     }
 

@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::SPARE;
 use crate::WAIT_MAX;
-use crate::chaos::net::{Line, Lines};
+use crate::chaos::net::{LinkFault, LinkFaults};
 use crate::chaos::observer::Observer;
 use crate::etcd::Client;
 use crate::hosts::delay::{Delay, Latency};
@@ -40,10 +40,10 @@ pub(super) struct Injector<'a> {
     ttl: Duration,
     observer: Observer,
     bursts: mpsc::UnboundedSender<usize>,
-    lines: Lines,
+    links: LinkFaults,
     /// The host of the latest fault of each kind.
     targets: BTreeMap<Kind, usize>,
-    /// The ID in `lines` of each active fault that filters packets.
+    /// The ID in `links` of each active fault that filters packets.
     filters: BTreeMap<Kind, u64>,
     delay: Option<Delay>,
     load: Option<KeyLoad>,
@@ -52,13 +52,13 @@ pub(super) struct Injector<'a> {
 
 impl<'a> Injector<'a> {
     pub(super) async fn new(hosts: &'a mut Hosts, ttl: Duration, bursts: mpsc::UnboundedSender<usize>) -> Self {
-        let (lines, targets, filters) = Default::default();
+        let (links, targets, filters) = Default::default();
         let injector = Self {
             observer: Observer::open(hosts),
             hosts,
             ttl,
             bursts,
-            lines,
+            links,
             targets,
             filters,
             delay: None,
@@ -70,8 +70,8 @@ impl<'a> Injector<'a> {
     }
 
     /// Returns the host that a fault hits, and moves the leadership there if the fault needs that.
-    pub(super) async fn aim(&mut self, fault: Fault) -> Result<usize, String> {
-        if let Some(host) = (0..HOSTS.len()).find(|host| !self.hosts.agent_lives(*host)) {
+    pub(super) async fn choose_target(&mut self, fault: Fault) -> Result<usize, String> {
+        if let Some(host) = (0..HOSTS.len()).find(|host| !self.hosts.is_agent_alive(*host)) {
             return Err(format!("the agent on {} exited", HOSTS[host]));
         }
         let any = fault.choice % HOSTS.len();
@@ -99,12 +99,12 @@ impl<'a> Injector<'a> {
                 let ahead = clock.ahead_seconds().round() as i64 + sign * fault.size.as_secs().max(1) as i64;
                 clock.set(ahead.clamp(-OFFSET_SECONDS_MAX, OFFSET_SECONDS_MAX), 0);
             }
-            Kind::Loss => self.filter(fault, &HOSTS, &Filter { loses_percent: LOSS_PERCENT, ..Filter::default() }),
+            Kind::Loss => self.filter(fault, &HOSTS, &Filter { loss_percent: LOSS_PERCENT, ..Filter::default() }),
             Kind::Blackout => {
                 // The client and the database have the next two addresses.
                 let others = (0..HOSTS.len() + 2).filter(|other| *other != host);
-                let deaf_to = others.map(|other| self.hosts.address(other)).collect();
-                self.filter(fault, &HOSTS[host..=host], &Filter { deaf_to, ..Filter::default() });
+                let blocked_sources = others.map(|other| self.hosts.address(other)).collect();
+                self.filter(fault, &HOSTS[host..=host], &Filter { blocked_sources, ..Filter::default() });
                 return began.elapsed();
             }
             Kind::Delay => {
@@ -129,7 +129,7 @@ impl<'a> Injector<'a> {
             }
             Kind::DatabaseLatency => self.slow_commits(fault.size).await,
             Kind::DnsOutage => self.hosts.dns().set(if variant { Mode::Silent } else { Mode::Fails }),
-            // `aim` has done it.
+            // `choose_target` has done it.
             Kind::LeaderTransfer => {}
             Kind::LeaderLoss => self.hosts.cut_off(host),
             Kind::LeaderPort => self.drop_packets(fault, host, format!("tcp dport {PEER_PORT}")),
@@ -159,7 +159,7 @@ impl<'a> Injector<'a> {
         match fault.kind {
             Kind::ClockBack | Kind::ClockForward | Kind::LeaderTransfer | Kind::Requests => {}
             Kind::Loss | Kind::Blackout | Kind::LeaderPort | Kind::LeaderBacklog | Kind::LargePackets => {
-                self.lines.remove(self.filters[&fault.kind], self.hosts.network());
+                self.links.remove(self.filters[&fault.kind], self.hosts.network());
             }
             Kind::Delay => {
                 self.delay = None;
@@ -224,8 +224,8 @@ impl<'a> Injector<'a> {
     }
 
     fn filter(&mut self, fault: Fault, on: &[&'static str], filter: &Filter) {
-        let lines = on.iter().map(|host| (*host, Line { filter: filter.clone(), kilobits: None })).collect();
-        self.filters.insert(fault.kind, self.lines.add(lines, self.hosts.network()));
+        let links = on.iter().map(|host| (*host, LinkFault { filter: filter.clone(), kilobits: None })).collect();
+        self.filters.insert(fault.kind, self.links.add(links, self.hosts.network()));
     }
 
     fn drop_packets(&mut self, fault: Fault, host: usize, expression: String) {

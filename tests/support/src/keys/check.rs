@@ -10,18 +10,18 @@ use super::{END, Entry, FIRST_REVISION, Observation, Outcome, QUEUE, Request, Wr
 type Store = BTreeMap<String, Entry>;
 
 /// Returns the events of each revision, as a watcher of all keys first received them.
-fn ledger(history: &[Observation]) -> BTreeMap<i64, &[Entry]> {
-    let mut ledger = BTreeMap::new();
+fn events_by_revision(history: &[Observation]) -> BTreeMap<i64, &[Entry]> {
+    let mut event_history = BTreeMap::new();
     for observation in history {
         if let Observation::Events { end, events, .. } = observation
             && end == END
         {
             for events in events.chunk_by(|one, next| one.modified == next.modified) {
-                ledger.entry(events[0].modified).or_insert(events);
+                event_history.entry(events[0].modified).or_insert(events);
             }
         }
     }
-    ledger
+    event_history
 }
 
 /// Checks that all watchers received the same events, with no gap, repeat, reordering or split revision.
@@ -29,9 +29,9 @@ fn ledger(history: &[Observation]) -> BTreeMap<i64, &[Entry]> {
 /// # Errors
 /// The first anomaly.
 pub fn check_watches(history: &[Observation]) -> Result<(), String> {
-    let ledger = ledger(history);
-    let last = ledger.keys().last().copied().unwrap_or(FIRST_REVISION);
-    if let Some(missing) = (FIRST_REVISION + 1..last).find(|revision| !ledger.contains_key(revision)) {
+    let event_history = events_by_revision(history);
+    let last = event_history.keys().last().copied().unwrap_or(FIRST_REVISION);
+    if let Some(missing) = (FIRST_REVISION + 1..last).find(|revision| !event_history.contains_key(revision)) {
         return Err(format!("no watcher received revision {missing}"));
     }
     for observation in history {
@@ -39,7 +39,8 @@ pub fn check_watches(history: &[Observation]) -> Result<(), String> {
         if until < after {
             return Err(format!("a watcher went back from revision {after} to {until}"));
         }
-        let due = ledger.range(after + 1..until + 1).flat_map(|(_, events)| *events).filter(|event| event.key < *end);
+        let due =
+            event_history.range(after + 1..until + 1).flat_map(|(_, events)| *events).filter(|event| event.key < *end);
         // A lease may expire after the watchers of all keys have stopped.
         if !due.eq(events.iter().filter(|event| event.modified <= last)) {
             let received: Vec<_> = events.iter().map(|event| (event.modified, &event.key)).take(20).collect();
@@ -55,12 +56,12 @@ pub fn check_watches(history: &[Observation]) -> Result<(), String> {
 /// # Errors
 /// The first anomaly.
 pub fn check_calls(history: &[Observation]) -> Result<(), String> {
-    let (replay, known) = (Replay::of(history)?, Known::of(history));
+    let (replay, observed) = (Replay::from_history(history)?, ObservedRevisions::from_history(history));
     for observation in history {
         let checked = match observation {
-            Observation::Call { sent, request, outcome } => replay.explain(request, outcome, known.before(*sent)),
+            Observation::Call { sent, request, outcome } => replay.explain(request, outcome, observed.before(*sent)),
             Observation::Renewed { lease, until } => require(
-                replay.lease_ends.get(lease).is_none_or(|end| *end > known.before(*until)),
+                replay.lease_ends.get(lease).is_none_or(|end| *end > observed.before(*until)),
                 "a lease lost its keys before its TTL had passed",
             ),
             Observation::Ended { lease, revision } => replay.at(*revision).and_then(|store| {
@@ -68,7 +69,7 @@ pub fn check_calls(history: &[Observation]) -> Result<(), String> {
             }),
             Observation::Events { .. } | Observation::Held { .. } => Ok(()),
         };
-        checked.map_err(|why| format!("{why}: {observation:?}"))?;
+        checked.map_err(|error| format!("{error}: {observation:?}"))?;
     }
     check_holders(history)
 }
@@ -86,27 +87,27 @@ fn check_holders(history: &[Observation]) -> Result<(), String> {
     }
 }
 
-fn require(holds: bool, otherwise: &'static str) -> Result<(), &'static str> {
-    if holds { Ok(()) } else { Err(otherwise) }
+fn require(holds: bool, message: &'static str) -> Result<(), &'static str> {
+    if holds { Ok(()) } else { Err(message) }
 }
 
 /// The highest revision that any client had seen, by time.
-struct Known(Vec<(u64, i64)>);
+struct ObservedRevisions(Vec<(u64, i64)>);
 
-impl Known {
-    fn of(history: &[Observation]) -> Self {
-        let seen = history.iter().filter_map(|observation| match observation {
+impl ObservedRevisions {
+    fn from_history(history: &[Observation]) -> Self {
+        let observed = history.iter().filter_map(|observation| match observation {
             Observation::Call { outcome: Outcome::Done(response), .. } => Some((response.at, response.revision)),
             Observation::Events { at, until, .. } => Some((*at, *until)),
             _ => None,
         });
-        let (mut seen, mut highest) = (seen.collect::<Vec<_>>(), FIRST_REVISION);
-        seen.sort_unstable();
-        for (_, revision) in &mut seen {
+        let (mut observed, mut highest) = (observed.collect::<Vec<_>>(), FIRST_REVISION);
+        observed.sort_unstable();
+        for (_, revision) in &mut observed {
             highest = highest.max(*revision);
             *revision = highest;
         }
-        Self(seen)
+        Self(observed)
     }
 
     fn before(&self, time: u64) -> i64 {
@@ -124,17 +125,17 @@ struct Replay<'a> {
 
 impl<'a> Replay<'a> {
     /// Requires each revision to be the whole effect of one write, or of the end of one lease.
-    fn of(history: &'a [Observation]) -> Result<Self, String> {
+    fn from_history(history: &'a [Observation]) -> Result<Self, String> {
         let writes = history.iter().filter_map(|observation| match observation {
             Observation::Call { request: Request::Write(write), .. } => Some((&write.value, write)),
             _ => None,
         });
         let (writes, mut replay, mut store) = (writes.collect::<BTreeMap<_, _>>(), Self::default(), Store::new());
         replay.stores.insert(FIRST_REVISION, Store::new());
-        for (revision, events) in ledger(history) {
+        for (revision, events) in events_by_revision(history) {
             let write = writes.get(&events[0].value);
             let expected = match write {
-                // The services choose these writes, and `check_holders` judges their effect.
+                // The services choose these writes, and `check_holders` checks their effect.
                 _ if events.iter().all(|event| event.key.starts_with(QUEUE)) => Some(events.to_vec()),
                 Some(write) => {
                     let is_first = replay.written.insert(&write.value, revision).is_none();

@@ -20,14 +20,17 @@ pub(super) fn load(settings: &Settings) -> Result<Tls, Diagnostic> {
         check_finished(&settings.node.data).map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
     }
     if settings.node.data.join(AWAITS_INIT).exists() {
-        let what = format!("the cluster that was restored in {} has no certificate yet", settings.node.data.display());
-        return Err(Diagnostic::new(Code::BadCertificate, what).hint("leaseward init      finish the restore"));
+        let message =
+            format!("the cluster that was restored in {} has no certificate yet", settings.node.data.display());
+        return Err(Diagnostic::new(Code::BadCertificate, message).hint("leaseward init      finish the restore"));
     }
     if settings.expects_certificate() || tls.credentials().is_some() {
-        let own = &tls.enrolled()?.certificate.subject;
-        if own.name.as_str() != settings.node.name || own.role.is_node() == (settings.node.role == Role::Member) {
-            let what = format!("{} is for the {} {}", settings.tls_files().cert.display(), own.role, own.name);
-            return Err(Diagnostic::new(Code::BadCertificate, what).hint("correct node.name and node.role"));
+        let subject = &tls.enrolled()?.certificate.subject;
+        if subject.name.as_str() != settings.node.name || subject.role.is_node() == (settings.node.role == Role::Member)
+        {
+            let message =
+                format!("{} is for the {} {}", settings.tls_files().cert.display(), subject.role, subject.name);
+            return Err(Diagnostic::new(Code::BadCertificate, message).hint("correct node.name and node.role"));
         }
     }
     Ok(tls)
@@ -38,16 +41,16 @@ pub(super) fn protect_if_enrolled(settings: &Settings, tls: &Tls) {
     if tls.credentials().is_some()
         && let Err(error) = protect_data(settings)
     {
-        tracing::warn!("{}", error.what());
+        tracing::warn!("{}", error.message());
     }
 }
 
 /// Restricts the directories that hold server environments, server logs and config content to the agent's user. The
 /// data directory itself stays open, because servers that run as other users read their config sets below it.
 pub(crate) fn protect_data(settings: &Settings) -> Result<(), Diagnostic> {
-    let of_nodes = PRIVATE_DIRS.into_iter().filter(|_| settings.node.role != Role::Member);
-    let of_machines = ["agent/log", "agent/sync"].into_iter().filter(|_| settings.is_machine());
-    for dir in of_nodes.chain(of_machines).map(|part| settings.node.data.join(part)) {
+    let node_dirs = PRIVATE_DIRS.into_iter().filter(|_| settings.node.role != Role::Member);
+    let machine_dirs = ["agent/log", "agent/sync"].into_iter().filter(|_| settings.is_machine());
+    for dir in node_dirs.chain(machine_dirs).map(|part| settings.node.data.join(part)) {
         if fs::metadata(&dir).is_ok_and(|found| found.permissions().mode() & 0o7777 == 0o700) {
             continue;
         }

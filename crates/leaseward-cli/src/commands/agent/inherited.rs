@@ -15,20 +15,20 @@ use rustix::net::{
     recvmsg, sendmsg,
 };
 
-/// Room for a voter's three listeners: the API, the peers and the etcd API.
+/// Buffer space for a voter's three listeners: the API, the peers and the etcd API.
 const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(3));
 
 /// Returns a standard input from which an agent can [`receive`] these listeners. It keeps them open until then.
 pub(crate) fn send(listeners: &[TcpListener]) -> io::Result<Stdio> {
-    let (ours, theirs) = UnixStream::pair()?;
+    let (parent_end, child_end) = UnixStream::pair()?;
     let descriptors: Vec<_> = listeners.iter().map(AsFd::as_fd).collect();
     let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
     let mut control = SendAncillaryBuffer::new(&mut space);
     assert!(control.push(SendAncillaryMessage::ScmRights(&descriptors)), "a voter has at most three listeners");
 
     // Descriptors travel only with data.
-    sendmsg(ours, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
-    Ok(OwnedFd::from(theirs).into())
+    sendmsg(parent_end, &[IoSlice::new(&[0])], &mut control, SendFlags::empty())?;
+    Ok(OwnedFd::from(child_end).into())
 }
 
 /// Takes the listeners from standard input. They do not block.

@@ -26,10 +26,10 @@ use crate::settings::agent::agent_config;
 pub(super) struct Machine {
     pub(super) agent: Agent,
     pub(super) adopted: Vec<Adopted>,
-    /// Whether it knows a node other than its own.
+    /// Whether the agent knows a node other than the local one.
     pub(super) has_peers: bool,
     /// The tasks that run for as long as the agent does.
-    pub(super) upkeep: TaskSet<()>,
+    pub(super) background_tasks: TaskSet<()>,
 }
 
 pub(super) async fn open(
@@ -38,18 +38,19 @@ pub(super) async fn open(
     voter: Option<&LocalVoter>,
     own_node: OwnNode,
 ) -> Result<Machine, Diagnostic> {
-    let (config, mut upkeep) = (agent_config(settings)?, TaskSet::new());
+    let config = agent_config(settings)?;
+    let mut background_tasks = TaskSet::new();
     if let Some(address) = settings.machine.readiness {
         let listener = TcpListener::from_std(ports::listen(address, "machine.readiness").await?);
         let listener = listener.map_err(|error| Diagnostic::new(Code::Io, format!("cannot use {address}: {error}")))?;
         info!(%address, "readiness endpoint listening");
-        upkeep.spawn(Arc::clone(&config.readiness).serve(listener));
+        background_tasks.spawn(Arc::clone(&config.readiness).serve(listener));
     }
 
     // A voter that is still opening accepts connections without responding, so it comes last. The balancer moves the
     // agent to it later.
-    let book = AddressBook::open(&config.data, &settings.cluster.join);
-    let (mut addresses, own_address) = (book.addresses(&config.machine), settings.peer_listen().to_string());
+    let address_book = AddressBook::open(&config.data, &settings.cluster.join);
+    let (mut addresses, own_address) = (address_book.addresses(&config.machine), settings.peer_listen().to_string());
     let mut has_peers = true;
     if let Some(voter) = voter {
         let advertised = settings.replica().0.advertise;
@@ -59,24 +60,25 @@ pub(super) async fn open(
         addresses.insert(if is_running { 0 } else { addresses.len() }, own_address.clone());
     }
     let client = Client::with_connector(addresses, Connector::Migrating(settings.transport(), tls.clone()));
-    let own = voter.and_then(|_| Identity::read(&settings.node.data).ok()?).map(|own| (own.node, own_address));
-    let balancer = Balancer::new(&client, config.machine.clone(), own);
+    let local_voter =
+        voter.and_then(|_| Identity::read(&settings.node.data).ok()?).map(|identity| (identity.node, own_address));
+    let balancer = Balancer::new(&client, config.machine.clone(), local_voter);
 
     let (agent, adopted) = Agent::open(config, client.clone()).await?;
     let agent = agent.with_gateways(settings.machine.gateways.clone()).with_own_node(own_node.clone());
-    upkeep.spawn(book.keep(client.clone(), balancer, own_node));
+    background_tasks.spawn(address_book.keep(client.clone(), balancer, own_node));
     match voter {
-        Some(voter) => upkeep.spawn(renew_certificate_while_down(voter.phase.clone(), client, tls.clone())),
+        Some(voter) => background_tasks.spawn(renew_certificate_while_down(voter.phase.clone(), client, tls.clone())),
         None => {
             let (settings, own) = (settings.clone(), tls.clone());
-            upkeep.spawn_blocking(move || credentials::protect_if_enrolled(&settings, &own));
-            upkeep.spawn(enrolment::keep_current(client, tls.clone()))
+            background_tasks.spawn_blocking(move || credentials::protect_if_enrolled(&settings, &own));
+            background_tasks.spawn(enrolment::keep_current(client, tls.clone()))
         }
     };
-    Ok(Machine { agent, adopted, has_peers, upkeep })
+    Ok(Machine { agent, adopted, has_peers, background_tasks })
 }
 
-/// A running voter renews the machine's certificate. One that stays down must not let it expire.
+/// Renews the machine's certificate while the voter, which normally renews it, is down.
 async fn renew_certificate_while_down(mut phase: watch::Receiver<Phase>, client: Client, tls: Tls) {
     while phase.wait_for(|phase| matches!(phase, Phase::Down(_))).await.is_ok() {
         tokio::select! {

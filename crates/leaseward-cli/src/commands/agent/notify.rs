@@ -10,7 +10,7 @@ use leaseward_os::internal::spawn_blocking;
 use tracing::warn;
 
 /// A busy systemd delays the sender by at most this.
-const SEND_WITHIN: Duration = Duration::from_secs(1);
+const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns whether a service manager expects messages.
 pub(super) fn is_expected() -> bool {
@@ -27,7 +27,7 @@ pub(super) async fn send(state: impl Into<String>) {
             None => SocketAddr::from_pathname(&path)?,
         };
         let socket = UnixDatagram::unbound()?;
-        socket.set_write_timeout(Some(SEND_WITHIN))?;
+        socket.set_write_timeout(Some(SEND_TIMEOUT))?;
         socket.send_to_addr(state.as_bytes(), &address)
     };
     if let Ok(Err(error)) = spawn_blocking(send).await {

@@ -40,19 +40,19 @@ impl Ports {
         tls: &Tls,
         inherited: &mut Vec<StdListener>,
     ) -> Result<Self, Diagnostic> {
-        let mut take = async |address: SocketAddr, key: &str| match inherited
+        let mut inherit_or_bind = async |address: SocketAddr, key: &str| match inherited
             .iter()
             .position(|listener| listener.local_addr().is_ok_and(|bound| bound == address))
         {
             Some(index) => Ok(inherited.swap_remove(index)),
             None => listen(address, key).await,
         };
-        let api = take(settings.node.listen, "node.listen").await?;
+        let api = inherit_or_bind(settings.node.listen, "node.listen").await?;
         let etcd = match settings.etcd.listen {
-            Some(address) => Some(take(address, "etcd.listen").await?),
+            Some(address) => Some(inherit_or_bind(address, "etcd.listen").await?),
             None => None,
         };
-        let peer = take(settings.peer_listen(), "node.peer_listen").await?;
+        let peer = inherit_or_bind(settings.peer_listen(), "node.peer_listen").await?;
         if let Err(error) = peer_transport(settings, tls).adopt(&peer) {
             return Err(Diagnostic::new(Code::Io, format!("cannot listen on {}: {error}", settings.peer_listen())));
         }
@@ -69,13 +69,19 @@ impl Ports {
         Ok(Listeners { api: tcp(&self.api)?, etcd: self.etcd.as_ref().map(tcp).transpose()?, local })
     }
 
-    /// Refuses every caller with the reason `why`, until the returned tasks are dropped.
-    pub(super) fn refuse(&self, settings: &Settings, tls: &Tls, code: Code, why: &str) -> io::Result<TaskSet<()>> {
-        let (Listeners { api, etcd, local }, mut tasks) = (self.listeners()?, TaskSet::new());
-        tasks.spawn(refuse_peers(peer_transport(settings, tls).adopt(&self.peer)?, tls.clone(), code, why.to_owned()));
-        tasks.spawn(serve_unopened(api, tls.clone(), why.to_owned()));
+    /// Refuses every caller with `reason`, until the returned tasks are dropped.
+    pub(super) fn refuse(&self, settings: &Settings, tls: &Tls, code: Code, reason: &str) -> io::Result<TaskSet<()>> {
+        let Listeners { api, etcd, local } = self.listeners()?;
+        let mut tasks = TaskSet::new();
+        tasks.spawn(refuse_peers(
+            peer_transport(settings, tls).adopt(&self.peer)?,
+            tls.clone(),
+            code,
+            reason.to_owned(),
+        ));
+        tasks.spawn(serve_unopened(api, tls.clone(), reason.to_owned()));
         if let Some(local) = local {
-            tasks.spawn(serve_unopened_local(local, rustix::process::geteuid().as_raw(), why.to_owned()));
+            tasks.spawn(serve_unopened_local(local, rustix::process::geteuid().as_raw(), reason.to_owned()));
         }
         if let Some(mut etcd) = etcd {
             // An etcd client moves to its next endpoint when the connection closes.

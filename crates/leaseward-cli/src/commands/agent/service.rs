@@ -18,7 +18,7 @@ use crate::output::diagnostic::Diagnostic;
 use crate::output::escape;
 
 /// A node that is still waiting for its cluster reports readiness after this.
-const READY_WITHIN: Duration = Duration::from_secs(5);
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 const RUNNING: &str = "Running";
 
@@ -87,10 +87,11 @@ async fn report_readiness(parts: watch::Receiver<Option<Parts>>) {
             }
         }
     };
+
     let report = async {
         // A first failure may still end the daemon, and then the start must fail.
         let is_running = |status: &Option<String>| status.as_deref() == Some(RUNNING);
-        timeout(READY_WITHIN, statuses.wait_for(is_running)).await.ok();
+        timeout(READY_TIMEOUT, statuses.wait_for(is_running)).await.ok();
         loop {
             let text = statuses.borrow_and_update().clone().unwrap_or_else(|| "Waiting for the cluster".to_owned());
             notify::send(format!("READY=1\nSTATUS={text}")).await;
@@ -99,6 +100,7 @@ async fn report_readiness(parts: watch::Receiver<Option<Parts>>) {
             }
         }
     };
+
     tokio::join!(follow, report);
 }
 
@@ -106,7 +108,7 @@ async fn report_readiness(parts: watch::Receiver<Option<Parts>>) {
 async fn describe(phase: Phase) -> String {
     match phase {
         Phase::Opening => std::future::pending().await,
-        Phase::Down(failure) => format!("The voter is down: {}", escape::line(&failure.why())),
+        Phase::Down(failure) => format!("The voter is down: {}", escape::line(&failure.summary())),
         Phase::Running(replica) => {
             while replica.read().await.is_err() {
                 sleep(Duration::from_millis(100)).await;

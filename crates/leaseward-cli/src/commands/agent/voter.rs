@@ -40,11 +40,11 @@ const STEADY_AFTER: Duration = Duration::from_secs(60);
 /// What the voter is doing.
 #[derive(Clone)]
 pub(super) enum Phase {
-    /// It opens its data directory, or joins its cluster.
+    /// The voter is opening its data directory or joining its cluster.
     Opening,
-    /// It listens. It may still wait for its peers.
+    /// The voter is listening, but may still wait for its peers.
     Running(Replica),
-    /// Its last run failed, and the next one has not begun to listen.
+    /// The voter's last run failed, and the next one has not begun to listen.
     Down(Failure),
 }
 
@@ -60,8 +60,8 @@ pub(super) struct Failure {
 
 impl Failure {
     /// Returns the cause with its code, on one line.
-    pub(super) fn why(&self) -> String {
-        format!("{} ({})", self.error.what(), self.error.code)
+    pub(super) fn summary(&self) -> String {
+        format!("{} ({})", self.error.message(), self.error.code)
     }
 }
 
@@ -147,7 +147,7 @@ async fn keep_running(shared: Arc<Shared>, mut inherited: Vec<TcpListener>) {
         if let Some(ports) = &ports {
             had_identity |= has_identity(&shared.settings);
             let run = Run { shared: Arc::clone(&shared), ports: Arc::clone(ports), had_identity };
-            opened_in = refusals.during(run.start(), &shared, ports, had_identity).await;
+            opened_in = refusals.follow_run(run.start(), &shared, ports, had_identity).await;
             had_identity |= !opened_in.is_zero();
         }
 
@@ -160,18 +160,18 @@ async fn keep_running(shared: Arc<Shared>, mut inherited: Vec<TcpListener>) {
 }
 
 impl Shared {
-    /// Publishes a failure. The same one is logged once.
+    /// Publishes a failure. A repeated failure is logged only once.
     fn fail(&self, error: Diagnostic, is_setup: bool) {
         let (has_run, before) = match &*self.phase.borrow() {
             Phase::Opening => (false, None),
             Phase::Running(_) => (true, Some(String::new())),
-            Phase::Down(failure) => (failure.has_run, Some(failure.why())),
+            Phase::Down(failure) => (failure.has_run, Some(failure.summary())),
         };
         let failure = Failure { error, is_setup, has_run };
         match before {
-            Some(before) if before != failure.why() && self.settings.is_machine() => report(&failure),
+            Some(before) if before != failure.summary() && self.settings.is_machine() => report(&failure),
             // The daemon itself reports a failure with which it may exit.
-            _ => debug!(why = failure.why(), "the voter cannot start"),
+            _ => debug!(why = failure.summary(), "the voter cannot start"),
         }
         self.phase.send_replace(Phase::Down(failure));
     }
@@ -179,10 +179,10 @@ impl Shared {
 
 /// Logs a failure that the daemon outlives.
 pub(super) fn report(failure: &Failure) {
-    error!(why = failure.why(), "{}: the voter is down; starting it again until it works", Code::NodeFailed);
+    error!(why = failure.summary(), "{}: the voter is down; starting it again until it works", Code::NodeFailed);
 }
 
-/// The tasks that answer in the voter's place.
+/// The tasks that refuse requests while the voter is down.
 #[derive(Default)]
 struct Refusals {
     tasks: TaskSet<()>,
@@ -192,9 +192,9 @@ struct Refusals {
 
 impl Refusals {
     /// Follows one run to its end. Returns how long it took to listen, or zero if it never did.
-    async fn during(&mut self, run: impl Future, shared: &Shared, ports: &Ports, has_identity: bool) -> Duration {
+    async fn follow_run(&mut self, run: impl Future, shared: &Shared, ports: &Ports, has_identity: bool) -> Duration {
         let (began, mut opened_in, mut phases) = (Instant::now(), Duration::ZERO, shared.phase.subscribe());
-        let refuse = |code, why: &str| ports.refuse(&shared.settings, &shared.tls, code, why).unwrap_or_default();
+        let refuse = |code, reason: &str| ports.refuse(&shared.settings, &shared.tls, code, reason).unwrap_or_default();
         if !has_identity {
             self.tasks.shutdown().await;
         }
@@ -205,9 +205,9 @@ impl Refusals {
                 biased;
                 _ = phases.changed() => match &*phases.borrow_and_update() {
                     // New tasks would drop the requests in progress, such as a liveness probe, at every retry.
-                    Phase::Down(failure) if !self.tasks.is_empty() && self.failure == failure.why() => {}
+                    Phase::Down(failure) if !self.tasks.is_empty() && self.failure == failure.summary() => {}
                     Phase::Down(failure) => {
-                        self.failure = failure.why();
+                        self.failure = failure.summary();
                         self.tasks = refuse(Code::NodeFailed, &self.failure);
                     }
                     _ => (self.tasks, opened_in) = (TaskSet::new(), began.elapsed()),

@@ -22,6 +22,7 @@ pub(super) fn run(output: &Output, global: &Global, contexts: &Contexts, with_or
     let applies = global.addr.is_none() || global.ca_file.is_none() && effective.ca_file.is_some();
     let name = global.context.as_ref().or(contexts.current.as_ref()).filter(|_| applies);
     let inherited = if is_chosen { format!("file {}", Contexts::path().display()) } else { "local agent".to_owned() };
+
     let matches = Arguments::command().get_matches();
     let addresses: Vec<_> = effective.api.iter().map(|address| hide_credentials(address)).collect();
     let settings = [
@@ -35,6 +36,7 @@ pub(super) fn run(output: &Output, global: &Global, contexts: &Contexts, with_or
         ("yes", json!(global.yes), true),
         ("no_wait", json!(global.no_wait), true),
     ];
+
     let (mut object, mut rows) = (json!({ "name": name }), Vec::<Value>::new());
     for (key, value, is_argument) in settings {
         let origin = match matches.value_source(key) {
@@ -50,6 +52,7 @@ pub(super) fn run(output: &Output, global: &Global, contexts: &Contexts, with_or
             object["origin"][key] = origin.into();
         }
     }
+
     if !matches!(output, Output::Table | Output::Wide) {
         return printer::object(output, &object, &[]);
     }

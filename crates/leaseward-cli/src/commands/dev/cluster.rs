@@ -23,10 +23,12 @@ use crate::api::target::Target;
 use crate::commands::agent::inherited;
 use crate::output::diagnostic::Diagnostic;
 
-/// The cluster must be up within this.
-const UP_WITHIN: Duration = Duration::from_secs(30);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// One process.
+/// How long the cluster may take to start.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The child process of a voter or a machine.
 struct Process {
     name: String,
     settings: PathBuf,
@@ -45,8 +47,8 @@ pub(super) struct DevCluster {
     server_port: Port,
 }
 
-fn failed(what: impl std::fmt::Display, error: impl std::fmt::Display) -> Diagnostic {
-    Diagnostic::new(Code::Io, format!("{what}: {error}"))
+fn failed(operation: impl std::fmt::Display, error: impl std::fmt::Display) -> Diagnostic {
+    Diagnostic::new(Code::Io, format!("{operation}: {error}"))
 }
 
 /// Returns a path as a TOML string.
@@ -97,14 +99,14 @@ impl DevCluster {
             cluster.voters.push(process);
         }
 
-        let all: Vec<String> = peers.iter().map(|peer| format!("\"{peer}\"")).collect();
+        let quoted_peers: Vec<String> = peers.iter().map(|peer| format!("\"{peer}\"")).collect();
         for i in 0..count {
             let name = format!("m{}", i + 1);
             let text = format!(
                 "[node]\nname = \"{name}\"\nrole = \"member\"\nlisten = \"127.0.0.1:0\"\ndata = {}\n\
                  [cluster]\njoin = [{}]\n[machine]\nrun_dir = {}\n[log]\nformat = \"text\"\n",
                 quoted(&cluster.dir.join(&name)),
-                all.join(", "),
+                quoted_peers.join(", "),
                 quoted(&cluster.run_dir(&name)),
             );
             let process = cluster.process(name, &text)?;
@@ -119,14 +121,15 @@ impl DevCluster {
         Ok(Process { name, settings, listeners: Vec::new(), child: None })
     }
 
-    /// Starts everything and waits until it is one cluster.
+    /// Starts all processes, and waits until the cluster has a leader and every machine is connected.
     pub(super) async fn start(&mut self, began: Instant) -> Result<(), Diagnostic> {
         for process in self.voters.iter_mut().chain(&mut self.machines) {
             process.start(&self.dir)?;
         }
+
         let count = self.voters.len();
         let api = self.api();
-        let deadline = Instant::now() + UP_WITHIN;
+        let deadline = Instant::now() + START_TIMEOUT;
         let status = loop {
             self.all_live()?;
             let joined = api.get::<NodeList>("/v1/nodes").await.is_ok_and(|nodes| nodes.items.len() >= count);
@@ -134,8 +137,8 @@ impl DevCluster {
                 Ok(status) if joined && status.voters.len() >= voters_among(count) && status.leader.is_some() => {
                     break status;
                 }
-                _ if Instant::now() > deadline => return Err(self.not_up()),
-                _ => sleep(Duration::from_millis(20)).await,
+                _ if Instant::now() > deadline => return Err(self.start_error()),
+                _ => sleep(START_POLL_INTERVAL).await,
             }
         };
         let leader = status.leader.unwrap_or_default();
@@ -145,6 +148,7 @@ impl DevCluster {
             status.term,
             began.elapsed().as_secs_f64()
         );
+
         loop {
             self.all_live()?;
             let machines = api.list::<MachineList>("/v1/machines").await;
@@ -160,30 +164,33 @@ impl DevCluster {
                     );
                     return Ok(());
                 }
-                _ if Instant::now() > deadline => return Err(self.not_up()),
-                _ => sleep(Duration::from_millis(20)).await,
+                _ if Instant::now() > deadline => return Err(self.start_error()),
+                _ => sleep(START_POLL_INTERVAL).await,
             }
         }
     }
 
     /// Fails as soon as one of the processes has exited, because waiting for the rest would be futile.
     fn all_live(&mut self) -> Result<(), Diagnostic> {
-        let mut all = self.voters.iter_mut().chain(&mut self.machines);
-        let ended = all.find_map(|process| process.end().map(|how| (process.name.clone(), how)));
-        let Some((name, how)) = ended else { return Ok(()) };
+        let mut processes = self.voters.iter_mut().chain(&mut self.machines);
+        let ended = processes.find_map(|process| process.end().map(|exit_status| (process.name.clone(), exit_status)));
+        let Some((name, exit_status)) = ended else { return Ok(()) };
         let log = self.dir.join("log").join(format!("{name}.log"));
         let logged = fs::read_to_string(&log).unwrap_or_default();
         // An error's hints follow it on further lines.
         let error = logged.lines().rfind(|line| line.starts_with("error "));
         let last = error.or(logged.lines().last()).unwrap_or("its log is empty");
-        Err(Diagnostic::new(Code::Unavailable, format!("{name} exited during startup ({how})"))
-            .why(last)
+        Err(Diagnostic::new(Code::Unavailable, format!("{name} exited during startup ({exit_status})"))
+            .cause(last)
             .hint(format!("see {}", log.display())))
     }
 
-    fn not_up(&self) -> Diagnostic {
-        Diagnostic::new(Code::Unavailable, format!("timed out after {UP_WITHIN:?} waiting for the cluster to start"))
-            .hint(format!("see {}", self.dir.join("log").display()))
+    fn start_error(&self) -> Diagnostic {
+        Diagnostic::new(
+            Code::Unavailable,
+            format!("timed out after {START_TIMEOUT:?} waiting for the cluster to start"),
+        )
+        .hint(format!("see {}", self.dir.join("log").display()))
     }
 
     /// Returns a client of the API.
@@ -222,7 +229,7 @@ impl DevCluster {
     }
 
     /// Returns where a machine's config sets are; `{machine}` stands for its name.
-    pub(super) fn sets_of(&self, machine: &str) -> PathBuf {
+    pub(super) fn config_dir(&self, machine: &str) -> PathBuf {
         self.dir.join(machine).join("agent").join("config")
     }
 
@@ -257,8 +264,8 @@ impl DevCluster {
     /// Stops the servers, then everything else.
     pub(super) async fn stop(&mut self) {
         let api = self.api();
-        let all = tokio::time::timeout(Duration::from_secs(2), api.list::<ServerList>("/v1/servers")).await;
-        if let Ok(Ok(servers)) = all {
+        let response = tokio::time::timeout(Duration::from_secs(2), api.list::<ServerList>("/v1/servers")).await;
+        if let Ok(Ok(servers)) = response {
             for server in servers.items {
                 if let Ok(route) = Route::server(&server.name) {
                     api.call::<Value>(Method::POST, route.then("stop"), None::<&()>).await.ok();
@@ -267,10 +274,10 @@ impl DevCluster {
         }
         let machines: Vec<String> = self.machines.iter().map(|process| process.name.clone()).collect();
         let deadline = Instant::now() + Duration::from_secs(3);
-        let living = |cluster: &Self| {
+        let has_live_shims = |cluster: &Self| {
             machines.iter().any(|machine| !leaseward_node::live_shims(&cluster.run_dir(machine)).is_empty())
         };
-        while living(self) && Instant::now() < deadline {
+        while has_live_shims(self) && Instant::now() < deadline {
             sleep(Duration::from_millis(20)).await;
         }
         for machine in machines {
@@ -313,7 +320,7 @@ impl Process {
         Ok(())
     }
 
-    /// Returns how it ended, if it did by itself.
+    /// Returns the exit status if the process ended by itself.
     fn end(&mut self) -> Option<ExitStatus> {
         self.child.as_mut()?.try_wait().ok().flatten()
     }

@@ -17,10 +17,10 @@ use crate::config::upload::{PreparedPublish, Tree};
 use crate::output::diagnostic::Diagnostic;
 
 /// The timeout of each step of the demo.
-const STEP_WITHIN: Duration = Duration::from_secs(30);
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs the demo.
-pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(), Diagnostic> {
+pub(super) async fn run(cluster: &mut DevCluster, began: Instant) -> Result<(), Diagnostic> {
     let api = cluster.api();
     let address = cluster.server_address();
     let source = cluster.dir().join("demo");
@@ -28,9 +28,9 @@ pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(),
     show!("✓ config set `demo` v{v1} published                             {:.1} s", began.elapsed().as_secs_f64());
     define_server(cluster, &api).await?;
     let server = until(&api, "`hello` to start", |server| server.phase == ServerPhase::Running).await?;
-    let home = server.machine.clone().unwrap_or_default();
+    let host = server.machine.clone().unwrap_or_default();
     show!(
-        "✓ server `hello` on {home}, address {address}, fencing token {}        {:.1} s",
+        "✓ server `hello` on {host}, address {address}, fencing token {}        {:.1} s",
         token(&server),
         began.elapsed().as_secs_f64()
     );
@@ -41,32 +41,32 @@ pub(super) async fn tell(cluster: &mut DevCluster, began: Instant) -> Result<(),
         show!("The demo skips the failover, which needs a second machine: use --nodes 2 or more.");
         return Ok(());
     }
-    show!("The demo now kills {home}. Watch the server come back:");
+    show!("The demo now kills {host}. Watch the server come back:");
     let before = revision(&api).await?;
     let killed_at = leaseward_raft::runtime::clock::wall_millis();
     let killed = Instant::now();
-    cluster.kill_machine(&home)?;
-    say(Duration::ZERO, &home, "agent and server `hello` stopped (SIGKILL)");
+    cluster.kill_machine(&host)?;
+    print_step(Duration::ZERO, &host, "agent and server `hello` stopped (SIGKILL)");
     let server = until(&api, "`hello` to fail over", |server| {
-        server.phase == ServerPhase::Running && server.machine.as_deref() != Some(home.as_str())
+        server.phase == ServerPhase::Running && server.machine.as_deref() != Some(host.as_str())
     })
     .await?;
     let page = get(address).await?;
-    let out_of_service = killed.elapsed();
-    let new_home = server.machine.clone().unwrap_or_default();
-    phases(&api, before, killed_at, &new_home).await?;
-    say(out_of_service, &new_home, "`hello` responds: 200 OK");
+    let downtime = killed.elapsed();
+    let new_host = server.machine.clone().unwrap_or_default();
+    phases(&api, before, killed_at, &new_host).await?;
+    print_step(downtime, &new_host, "`hello` responds: 200 OK");
     show!(
         "✓ out of service for {:.1} s. GET http://{address} now returns: {}",
-        out_of_service.as_secs_f64(),
+        downtime.as_secs_f64(),
         first_line(&page)
     );
     show!("  Timeline {}#/failover", cluster.console());
-    catch_up(cluster, &api, &source, &home).await
+    catch_up(cluster, &api, &source, &host).await
 }
 
 /// Publishes while the machine is down, then brings it back.
-async fn catch_up(cluster: &mut DevCluster, api: &Api, source: &Path, home: &str) -> Result<(), Diagnostic> {
+async fn catch_up(cluster: &mut DevCluster, api: &Api, source: &Path, host: &str) -> Result<(), Diagnostic> {
     let published = Instant::now();
     let v2 = publish(api, source, "version two").await?;
     let members = synced(api, v2, |members| {
@@ -74,24 +74,24 @@ async fn catch_up(cluster: &mut DevCluster, api: &Api, source: &Path, home: &str
     })
     .await?;
     let took = published.elapsed().as_millis();
-    let on: Vec<_> =
+    let synced_machines: Vec<_> =
         members.items.iter().filter(|member| is_at(member, v2)).map(|member| member.machine.as_str()).collect();
     show!(
-        "✓ config set `demo` v{v2} published: on {} after {took} ms; {home} is behind (down) and will catch up",
-        on.join(" and ")
+        "✓ config set `demo` v{v2} published: on {} after {took} ms; {host} is behind (down) and will catch up",
+        synced_machines.join(" and ")
     );
     show!("  the page shows: {}", last_line(&get(cluster.server_address()).await?));
-    let back = Instant::now();
-    cluster.start_machine(home)?;
+    let rollback_start = Instant::now();
+    cluster.start_machine(host)?;
     synced(api, v2, |members| {
-        members.items.iter().any(|member| member.machine == home && member.connected && is_at(member, v2))
+        members.items.iter().any(|member| member.machine == host && member.connected && is_at(member, v2))
     })
     .await?;
-    let greeting = fs::read_to_string(cluster.sets_of(home).join("demo").join("greeting.txt")).unwrap_or_default();
+    let greeting = fs::read_to_string(cluster.config_dir(host).join("demo").join("greeting.txt")).unwrap_or_default();
     show!(
-        "✓ {home} is back and has `demo` v{v2} ({}) after {:.1} s; `hello` stays where it is",
+        "✓ {host} is back and has `demo` v{v2} ({}) after {:.1} s; `hello` stays where it is",
         greeting.trim(),
-        back.elapsed().as_secs_f64()
+        rollback_start.elapsed().as_secs_f64()
     );
     Ok(())
 }
@@ -101,7 +101,7 @@ fn is_at(member: &leaseward_http::model::MemberSync, version: u64) -> bool {
 }
 
 async fn define_server(cluster: &DevCluster, api: &Api) -> Result<(), Diagnostic> {
-    let files = cluster.sets_of("{machine}").join("demo");
+    let files = cluster.config_dir("{machine}").join("demo");
     let address = cluster.server_address();
     let command =
         [program().display().to_string(), "demo-server".into(), address.to_string(), files.display().to_string()];
@@ -123,21 +123,24 @@ async fn publish(api: &Api, source: &Path, greeting: &str) -> Result<u64, Diagno
     fs::create_dir_all(source).map_err(failed)?;
     fs::write(source.join("greeting.txt"), format!("{greeting}\n")).map_err(failed)?;
     let mut prepared =
-        PreparedPublish::of(api, "demo", Tree::of(source, Default::default(), Default::default()).await?).await?;
+        PreparedPublish::new(api, "demo", Tree::scan(source, Default::default(), Default::default()).await?).await?;
     prepared.send(api).await?;
     Ok(prepared.commit(api, None, "dev".into(), greeting.to_owned()).await?.version)
 }
 
-async fn until(api: &Api, what: &str, holds: impl Fn(&Server) -> bool) -> Result<Server, Diagnostic> {
-    let deadline = Instant::now() + STEP_WITHIN;
+async fn until(api: &Api, description: &str, condition: impl Fn(&Server) -> bool) -> Result<Server, Diagnostic> {
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         if let Ok(server) = api.get::<Server>("/v1/servers/hello").await
-            && holds(&server)
+            && condition(&server)
         {
             return Ok(server);
         }
         if Instant::now() > deadline {
-            return Err(Diagnostic::new(Code::TimedOut, format!("timed out after {STEP_WITHIN:?} waiting for {what}")));
+            return Err(Diagnostic::new(
+                Code::TimedOut,
+                format!("timed out after {STEP_TIMEOUT:?} waiting for {description}"),
+            ));
         }
         sleep(Duration::from_millis(10)).await;
     }
@@ -146,20 +149,20 @@ async fn until(api: &Api, what: &str, holds: impl Fn(&Server) -> bool) -> Result
 async fn synced(
     api: &Api,
     version: u64,
-    holds: impl Fn(&MemberSyncList) -> bool,
+    condition: impl Fn(&MemberSyncList) -> bool,
 ) -> Result<MemberSyncList, Diagnostic> {
-    let deadline = Instant::now() + STEP_WITHIN;
+    let deadline = Instant::now() + STEP_TIMEOUT;
     loop {
         if let Ok(members) = api.list::<MemberSyncList>("/v1/configs/demo/members").await
             && members.version == version
-            && holds(&members)
+            && condition(&members)
         {
             return Ok(members);
         }
         if Instant::now() > deadline {
             return Err(Diagnostic::new(
                 Code::TimedOut,
-                format!("timed out after {STEP_WITHIN:?} waiting for members to apply version {version}"),
+                format!("timed out after {STEP_TIMEOUT:?} waiting for members to apply version {version}"),
             ));
         }
         sleep(Duration::from_millis(10)).await;
@@ -172,23 +175,23 @@ async fn revision(api: &Api) -> Result<u64, Diagnostic> {
 }
 
 /// Prints the failover's events, on one timeline with what the demo observed.
-async fn phases(api: &Api, after: u64, killed_at: u64, new_home: &str) -> Result<(), Diagnostic> {
+async fn phases(api: &Api, after: u64, killed_at: u64, new_host: &str) -> Result<(), Diagnostic> {
     for event in api.events_after(after, Duration::ZERO).await?.items {
-        let mine = event.kind == "session" || event.subject == "hello" || event.subject == "server/hello";
-        let at = u64::try_from(event.at.unix_millis()).unwrap_or(0).saturating_sub(killed_at);
-        if mine {
-            let who = match event.kind.as_str() {
-                "server" if event.data["pid"].is_number() => new_home,
+        let is_relevant = event.kind == "session" || event.subject == "hello" || event.subject == "server/hello";
+        let elapsed = u64::try_from(event.at.unix_millis()).unwrap_or(0).saturating_sub(killed_at);
+        if is_relevant {
+            let subject = match event.kind.as_str() {
+                "server" if event.data["pid"].is_number() => new_host,
                 _ => "leader",
             };
-            say(Duration::from_millis(at), who, &event.text);
+            print_step(Duration::from_millis(elapsed), subject, &event.text);
         }
     }
     Ok(())
 }
 
-fn say(at: Duration, who: &str, what: &str) {
-    show!("  {:06.3}  {who:<8} {what}", at.as_secs_f64());
+fn print_step(elapsed: Duration, subject: &str, description: &str) {
+    show!("  {:06.3}  {subject:<8} {description}", elapsed.as_secs_f64());
 }
 
 fn token(server: &Server) -> String {
@@ -202,15 +205,15 @@ async fn get(address: std::net::SocketAddr) -> Result<String, Diagnostic> {
 }
 
 fn first_line(page: &str) -> String {
-    plain(page.lines().find(|line| line.contains("<h1>")).unwrap_or(page))
+    strip_tags(page.lines().find(|line| line.contains("<h1>")).unwrap_or(page))
 }
 
 fn last_line(page: &str) -> String {
-    plain(page.lines().last().unwrap_or(page))
+    strip_tags(page.lines().last().unwrap_or(page))
 }
 
 /// Returns the text of a line of HTML.
-fn plain(html: &str) -> String {
+fn strip_tags(html: &str) -> String {
     let mut text = String::new();
     let mut inside = false;
     for c in html.chars() {

@@ -18,7 +18,7 @@ pub(super) struct Port {
 }
 
 impl Port {
-    /// Binds the port that is `offset` after that of `first`, or any port if that is 0.
+    /// Binds `first.port() + offset`, or any free port if `first.port()` is 0.
     fn bind(first: SocketAddr, offset: usize) -> io::Result<Self> {
         let port = if first.port() == 0 { 0 } else { usize::from(first.port()) + offset };
         let port = u16::try_from(port).map_err(|_| io::Error::other("the ports end at 65535"))?;

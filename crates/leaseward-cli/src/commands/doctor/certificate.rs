@@ -11,25 +11,26 @@ const NAME: &str = "certificate";
 
 /// Finds nothing on a machine without peers, or for a user who may not read its key.
 pub(super) async fn check(settings: &Settings) -> Option<Finding> {
-    let (tls, addresses) = (Tls::open(settings.tls_files(), false).ok()?, &settings.cluster.join);
-    let (own, pinned) = (tls.credentials(), read_id(&settings.agent_dir().join("cluster")));
+    let tls = Tls::open(settings.tls_files(), false).ok()?;
+    let addresses = &settings.cluster.join;
+    let (credentials, pinned) = (tls.credentials(), read_id(&settings.agent_dir().join("cluster")));
     let connector =
-        if own.is_some() { Connector::Machine(tls) } else { pinned.map(|_| settings.transport().into())? };
+        if credentials.is_some() { Connector::Machine(tls) } else { pinned.map(|_| settings.transport().into())? };
     let admission = try_certificate(&connector, addresses).await;
     if let (Admission::Accepted(address, found), Some(pinned)) = (&admission, pinned)
-        && let Some(why) = pin_conflict(pinned, *found)
+        && let Some(reason) = pin_conflict(pinned, *found)
     {
-        let fact = format!("the agent does not use {address}: {why}");
+        let fact = format!("the agent does not use {address}: {reason}");
         return Some(bad("generation", State::Failed, fact, "see `leaseward explain LW0614`"));
     }
 
-    let own = own?;
-    let name = own.certificate.subject.name.as_str();
+    let credentials = credentials?;
+    let name = credentials.certificate.subject.name.as_str();
     match admission {
         Admission::Accepted(address, _) => Some(ok(NAME, format!("{address} accepts the certificate of {name}"))),
-        Admission::LockedOut(why) => {
-            let fact = format!("this machine is locked out by {why}");
-            Some(bad(NAME, State::Failed, fact, &lockout_repair(name, own.trust.current.is_some())))
+        Admission::LockedOut(reason) => {
+            let fact = format!("this machine is locked out by {reason}");
+            Some(bad(NAME, State::Failed, fact, &lockout_repair(name, credentials.trust.current.is_some())))
         }
         Admission::Unknown if addresses.is_empty() => None,
         Admission::Unknown => {

@@ -34,7 +34,7 @@ use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, note};
 use crate::unfinished::random_suffix;
 
-/// The exit code of a program that was interrupted, as shells have it.
+/// The exit code that shells report for SIGINT.
 const INTERRUPTED: u8 = 130;
 
 /// A trial of a unit takes about two seconds, and runs alone.
@@ -119,7 +119,7 @@ pub(super) async fn run(output: &Output, doctor: DoctorArguments) -> Result<u8, 
     if is_short {
         note!("timed out: --budget expired before every attack had {}", counted(doctor.trials, "trial"));
     }
-    let matrix = Matrix::of(allowed, &rows, units, doctor.watchdog.as_deref());
+    let matrix = Matrix::new(allowed, &rows, units, doctor.watchdog.as_deref());
     let fails = matrix.level == FenceLevel::F0.to_string() || is_short || !matrix.units.holds;
     print(output, &matrix)?;
     Ok(u8::from(fails))
@@ -127,7 +127,7 @@ pub(super) async fn run(output: &Output, doctor: DoctorArguments) -> Result<u8, 
 
 impl OptionalResult {
     /// Returns a row's result. There is no row on a machine that cannot fence a server.
-    fn of(row: Option<&Row>) -> Self {
+    fn from_row(row: Option<&Row>) -> Self {
         let left_out =
             row.map_or(Some("no server can be fenced here"), |row| row.result.as_ref().err().map(String::as_str));
         let cell = row.and_then(Row::cell);
@@ -140,14 +140,14 @@ impl OptionalResult {
 }
 
 impl Matrix {
-    fn of(allowed: FenceLevel, rows: &[Row], units: UnitCells, device: Option<&Path>) -> Self {
-        let special = |attack: Attack| OptionalResult::of(rows.iter().find(|row| row.attack == attack));
+    fn new(allowed: FenceLevel, rows: &[Row], units: UnitCells, device: Option<&Path>) -> Self {
+        let special = |attack: Attack| OptionalResult::from_row(rows.iter().find(|row| row.attack == attack));
         let (network_fence, suspend) = (special(PACKETS), special(SUSPENDED));
-        let usual = rows.iter().filter(|row| row.attack != PACKETS && row.attack != SUSPENDED);
-        let cells: Vec<Cell> = usual.filter_map(Row::cell).collect();
-        let watchdog = Watchdog::look(device);
-        let whole: Vec<Cell> = cells.iter().chain(&suspend.cell).cloned().collect();
-        let verdict = attack::verdict(allowed, &whole);
+        let standard_rows = rows.iter().filter(|row| row.attack != PACKETS && row.attack != SUSPENDED);
+        let cells: Vec<Cell> = standard_rows.filter_map(Row::cell).collect();
+        let watchdog = Watchdog::inspect(device);
+        let all_cells: Vec<Cell> = cells.iter().chain(&suspend.cell).cloned().collect();
+        let verdict = attack::verdict(allowed, &all_cells);
         let verdict = verdict.with_packets(network_fence.measured()).with_watchdog(&watchdog.fact);
         let Verdict { level, why_not_next } = verdict;
         Self {
@@ -157,18 +157,23 @@ impl Matrix {
             network_fence,
             suspend,
             watchdog,
-            units: Units::of(units),
+            units: Units::from_cells(units),
         }
     }
 }
 
 impl Units {
-    fn of(cells: UnitCells) -> Self {
+    fn from_cells(cells: UnitCells) -> Self {
         let cells = match cells {
             Ok(cells) if !cells.is_empty() => cells,
             left_out => {
-                let why = left_out.err().unwrap_or_else(|| "--budget expired".into());
-                return Self { measured: false, holds: true, fact: format!("not measured: {why}"), cells: Vec::new() };
+                let reason = left_out.err().unwrap_or_else(|| "--budget expired".into());
+                return Self {
+                    measured: false,
+                    holds: true,
+                    fact: format!("not measured: {reason}"),
+                    cells: Vec::new(),
+                };
             }
         };
         let worst = cells.iter().map(|cell| cell.epsilon_max_ms).fold(0.0, f64::max);
@@ -186,7 +191,7 @@ impl Units {
 
 impl Watchdog {
     /// Inspects the device, if one is named, without arming it.
-    fn look(device: Option<&Path>) -> Self {
+    fn inspect(device: Option<&Path>) -> Self {
         let unknown = |fact| Self { measured: false, timeout_ms: None, would_earn: None, fact };
         let Some(device) = device else {
             return unknown("no watchdog configured: use --watchdog DEVICE, or --config with machine.watchdog".into());
@@ -206,20 +211,20 @@ fn print(output: &Output, matrix: &Matrix) -> Result<(), Diagnostic> {
     match output {
         Output::Table | Output::Wide => {
             let columns = [
-                column("ATTACK", |of| field(of, "attack")),
-                column("TRIALS", |of| field(of, "trials")),
-                column("SURVIVORS", |of| field(of, "survivors")),
-                column("EPSILON P50 MS", |of| field(of, "epsilon_p50_ms")),
-                column("MAX", |of| field(of, "epsilon_max_ms")),
+                column("ATTACK", |row| field(row, "attack")),
+                column("TRIALS", |row| field(row, "trials")),
+                column("SURVIVORS", |row| field(row, "survivors")),
+                column("EPSILON P50 MS", |row| field(row, "epsilon_p50_ms")),
+                column("MAX", |row| field(row, "epsilon_max_ms")),
             ];
             let rows = matrix.cells.iter().chain(&matrix.network_fence.cell).chain(&matrix.suspend.cell);
             let rows: Vec<&Cell> = rows.chain(&matrix.units.cells).collect();
             printer::list(output, &json!({ "items": rows }), &columns)?;
-            if let Some(why) = &matrix.network_fence.left_out {
-                printer::line(&format!("Network fence: not measured: {why}."));
+            if let Some(reason) = &matrix.network_fence.left_out {
+                printer::line(&format!("Network fence: not measured: {reason}."));
             }
-            if let Some(why) = &matrix.suspend.left_out {
-                printer::line(&format!("Suspend: not measured: {why}."));
+            if let Some(reason) = &matrix.suspend.left_out {
+                printer::line(&format!("Suspend: not measured: {reason}."));
             }
             printer::line(&format!("Units: {}.", matrix.units.fact));
             printer::line(&format!("Watchdog: {}.", matrix.watchdog.fact));
@@ -236,7 +241,8 @@ fn print(output: &Output, matrix: &Matrix) -> Result<(), Diagnostic> {
 /// Runs every attack on a separate thread. An interrupt cancels the run, and waits for the cleanup.
 async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Result<(Vec<Row>, UnitCells), Diagnostic> {
     let exe = std::env::current_exe().map_err(|error| broken(format!("cannot locate this executable: {error}")))?;
-    let corner = ScratchDir::of(data)?;
+    let scratch = ScratchDir::create(data)?;
+
     let (interrupted, mut interrupts) = mpsc::channel(1);
     let kinds = [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()];
     for kind in kinds.into_iter().filter(|kind| *kind != SignalKind::hangup() || !hangup_is_ignored()) {
@@ -244,21 +250,23 @@ async fn attacks(data: &Path, rows: Vec<Row>, budget: Option<Duration>) -> Resul
         let interrupted = interrupted.clone();
         spawn(async move { while signals.recv().await.is_some() && interrupted.send(()).await.is_ok() {} });
     }
+
     let abandon = Arc::new(AtomicBool::new(false));
-    let (seen, dir) = (abandon.clone(), corner.0.clone());
+    let (is_abandoned, dir) = (abandon.clone(), scratch.0.clone());
     // The agent under attack dies with the thread that started it.
     let mut attacking = spawn_blocking(move || {
         let until = budget.and_then(|budget| Instant::now().checked_add(budget));
         let arena = Arena::new(exe.clone(), dir.clone(), None).map_err(|error| Fault::Broken(error.to_string()))?;
         let trials = rows.first().map_or(0, |row| row.trials).min(UNIT_TRIALS_MAX);
-        let rows = rounds(&arena, rows, until, &seen)?;
-        match attack_units(&exe, &dir, trials, || until.is_some_and(|until| Instant::now() >= until), &seen) {
+        let rows = rounds(&arena, rows, until, &is_abandoned)?;
+        match attack_units(&exe, &dir, trials, || until.is_some_and(|until| Instant::now() >= until), &is_abandoned) {
             Ok(cells) => Ok((rows, Ok(cells))),
             Err(Fault::Abandoned) => Err(Fault::Abandoned),
             // The fence level does not depend on units.
             Err(fault) => Ok((rows, Err(fault.to_string()))),
         }
     });
+
     loop {
         let attacked = tokio::select! {
             attacked = &mut attacking => attacked,
@@ -284,14 +292,16 @@ pub(crate) fn hangup_is_ignored() -> bool {
 /// Returns the attacks with their numbers of trials, or the reasons for skipping them.
 fn plan(trials: usize, allowed: FenceLevel, suspends: bool) -> Vec<Row> {
     let row = |attack: &Attack| Row { attack: *attack, trials, result: Ok(Vec::new()) };
-    let left_out = |attack: Attack, why| Row { attack, trials, result: Err(why) };
+    let left_out = |attack: Attack, reason| Row { attack, trials, result: Err(reason) };
     let mut rows: Vec<Row> = MATRIX.iter().map(row).collect();
     rows.push(match allowed {
         FenceLevel::F2 => row(&PACKETS),
-        lesser => left_out(PACKETS, format!("F3 requires F2, but this user only reaches {lesser}: run as root")),
+        lower_level => {
+            left_out(PACKETS, format!("F3 requires F2, but this user only reaches {lower_level}: run as root"))
+        }
     });
     rows.push(match (suspend::look(), suspends) {
-        (Err(why), _) => left_out(SUSPENDED, why),
+        (Err(reason), _) => left_out(SUSPENDED, reason),
         (Ok(_), false) => left_out(SUSPENDED, "this test suspends the machine, so it requires --suspend".into()),
         // Once is enough to see what the clocks do, and takes several seconds.
         (Ok(_), true) => Row { trials: trials.min(ATTACK_SERVERS_MAX), ..row(&SUSPENDED) },
@@ -301,26 +311,26 @@ fn plan(trials: usize, allowed: FenceLevel, suspends: bool) -> Vec<Row> {
 
 /// Runs the attacks round-robin, until all are done or the time is up.
 fn rounds(arena: &Arena, mut rows: Vec<Row>, until: Option<Instant>, abandon: &AtomicBool) -> Result<Vec<Row>, Fault> {
-    let is_over = || until.is_some_and(|until| Instant::now() >= until);
+    let is_budget_spent = || until.is_some_and(|until| Instant::now() >= until);
     let trials = rows.first().map_or(0, |row| row.trials);
     let tried = || rows.iter().filter(|row| row.result.is_ok());
     let mut progress = Progress::start(tried().count(), trials);
-    progress.leave_out(tried().map(|row| trials - row.trials).sum());
-    while rows.iter().any(Row::is_short) && !is_over() {
+    progress.skip(tried().map(|row| trials - row.trials).sum());
+    while rows.iter().any(Row::is_short) && !is_budget_spent() {
         for row in rows.iter_mut().filter(|row| row.is_short()) {
-            if is_over() {
+            if is_budget_spent() {
                 break;
             }
             let Ok(done) = &mut row.result else { continue };
             match arena.some(&row.attack, row.trials - done.len(), abandon) {
-                Ok(more) => {
-                    progress.advance(more.len());
-                    done.extend(more);
+                Ok(new_trials) => {
+                    progress.advance(new_trials.len());
+                    done.extend(new_trials);
                 }
-                Err(Fault::LeftOut(why)) => {
-                    progress.say(&format!("left out: {}: {why}", row.attack.name));
-                    progress.leave_out(row.trials - done.len());
-                    row.result = Err(why);
+                Err(Fault::LeftOut(reason)) => {
+                    progress.print_line(&format!("left out: {}: {reason}", row.attack.name));
+                    progress.skip(row.trials - done.len());
+                    row.result = Err(reason);
                 }
                 Err(fault) => return Err(fault),
             }
@@ -333,14 +343,14 @@ fn rounds(arena: &Arena, mut rows: Vec<Row>, until: Option<Instant>, abandon: &A
 struct ScratchDir(PathBuf);
 
 impl ScratchDir {
-    fn of(data: &Path) -> Result<Self, Diagnostic> {
+    fn create(data: &Path) -> Result<Self, Diagnostic> {
         let path = data.join(format!("leaseward-fence-{}", random_suffix()));
-        let made = std::fs::create_dir_all(data).and_then(|()| std::fs::create_dir(&path));
-        made.map_err(|error| broken(format!("cannot create {}: {error}", path.display())))?;
+        let created = std::fs::create_dir_all(data).and_then(|()| std::fs::create_dir(&path));
+        created.map_err(|error| broken(format!("cannot create {}: {error}", path.display())))?;
         // Shims and victims have another working directory.
-        let whole =
+        let absolute =
             path.canonicalize().map_err(|error| broken(format!("cannot resolve {}: {error}", path.display())))?;
-        Ok(Self(whole))
+        Ok(Self(absolute))
     }
 }
 

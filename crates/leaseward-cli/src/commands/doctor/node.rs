@@ -10,31 +10,31 @@ use crate::settings::Settings;
 
 /// Checks the kernel. `doctor` has these checks in its own list.
 pub(super) fn kernel(runs_servers: bool) -> Vec<Finding> {
-    let mut found = vec![checkup::clocks(), host::clock_sync(), host::system_calls(runs_servers)];
+    let mut findings = vec![checkup::clocks(), host::clock_sync(), host::system_calls(runs_servers)];
     if runs_servers {
         // A node works at F0. Each server that needs more fails its own check.
-        found.push(checkup::namespace_support().at_most(State::Warning));
+        findings.push(checkup::namespace_support().at_most(State::Warning));
     }
-    found
+    findings
 }
 
 /// Checks the data directory and the watchdog. `doctor` has these checks in its own list.
 pub(super) fn devices(settings: &Settings) -> Vec<Finding> {
-    let mut found = directory::data(&settings.node.data);
+    let mut findings = directory::data(&settings.node.data);
     let watchdog = settings.machine.watchdog.as_deref().filter(|_| settings.is_machine());
-    found.extend(watchdog.map(|device| checkup::watchdog_at(Some(device))));
-    found
+    findings.extend(watchdog.map(|device| checkup::watchdog_at(Some(device))));
+    findings
 }
 
 /// Checks the `[machine]` settings without which the agent does not start.
 pub(super) fn agent(settings: &Settings) -> Vec<Finding> {
     let run_dir = settings.machine.run_dir.clone().unwrap_or_else(|| settings.node.data.join("agent/run"));
-    let mut found = vec![directory::run_dir(&run_dir)];
-    found.extend(settings.machine.network_fence.then(host::nftables));
+    let mut findings = vec![directory::run_dir(&run_dir)];
+    findings.extend(settings.machine.network_fence.then(host::nftables));
     // An existing directory only affects the sets in it.
     let missing = settings.machine.config_dir.as_deref().filter(|dir| !dir.is_dir());
-    found.extend(missing.map(|dir| directory::writable("config target", dir, "machine.config_dir")));
-    found
+    findings.extend(missing.map(|dir| directory::writable("config target", dir, "machine.config_dir")));
+    findings
 }
 
 /// Checks the configured targets of sets whose policy is not known. They may use the files layout, which needs no
@@ -53,7 +53,7 @@ pub(super) fn targets(settings: &Settings, is_known: impl Fn(&str) -> bool) -> V
 }
 
 /// Returns where this machine installs a config set.
-pub(super) fn target_of(settings: &Settings, set: &str) -> PathBuf {
+pub(super) fn target_dir(settings: &Settings, set: &str) -> PathBuf {
     let parent = settings.machine.config_dir.clone().unwrap_or_else(|| settings.node.data.join("agent/config"));
     settings.machine.targets.get(set).cloned().unwrap_or_else(|| parent.join(set))
 }
@@ -70,12 +70,12 @@ pub(super) fn fence_level(settings: &Settings) -> FenceLevel {
 
 /// Runs the checks of `init` and `join`. A problem that affects only some servers or config sets is a warning.
 pub(super) fn before_start(settings: &Settings) -> Vec<Finding> {
-    let mut found = kernel(settings.is_machine());
-    found.extend(devices(settings));
+    let mut findings = kernel(settings.is_machine());
+    findings.extend(devices(settings));
     if settings.is_machine() {
-        found.extend(agent(settings));
+        findings.extend(agent(settings));
         let partial = host::interfaces(&settings.machine.interfaces).into_iter().chain(targets(settings, |_| false));
-        found.extend(partial.map(|finding| finding.at_most(State::Warning)));
+        findings.extend(partial.map(|finding| finding.at_most(State::Warning)));
     }
-    found
+    findings
 }

@@ -9,10 +9,10 @@ use tokio::time::Instant;
 use crate::output::printer::{self, note};
 
 /// The time of one trial on an idle machine with two processors. Measured times replace it once there are some.
-const TRIAL: Duration = Duration::from_millis(190);
+const TRIAL_ESTIMATE: Duration = Duration::from_millis(190);
 
 /// Fewer trials finish too quickly to need an announcement.
-const MANY: usize = 100;
+const ANNOUNCED_TRIALS_MIN: usize = 100;
 
 /// Without a terminal, a line is printed after each tenth of the trials.
 const LINES: usize = 10;
@@ -22,7 +22,7 @@ const LINES: usize = 10;
 pub(super) struct Progress {
     planned: usize,
     done: usize,
-    begun: Instant,
+    started: Instant,
     is_terminal: bool,
 }
 
@@ -30,11 +30,11 @@ impl Progress {
     /// Prints the plan and its estimated duration.
     pub(super) fn start(attacks: usize, trials: usize) -> Self {
         let planned = attacks * trials;
-        let progress = Self { planned, done: 0, begun: Instant::now(), is_terminal: stderr().is_terminal() };
-        if progress.is_told() {
-            let takes = words(TRIAL * u32::try_from(planned).unwrap_or(u32::MAX));
+        let progress = Self { planned, done: 0, started: Instant::now(), is_terminal: stderr().is_terminal() };
+        if progress.is_enabled() {
+            let estimate = format_duration(TRIAL_ESTIMATE * u32::try_from(planned).unwrap_or(u32::MAX));
             let (attacks, trials) = (counted(attacks, "attack"), counted(trials, "trial"));
-            note!("{attacks}, {trials} of each: about {takes}; Ctrl-C stops and cleans up");
+            note!("{attacks}, {trials} of each: about {estimate}; Ctrl-C stops and cleans up");
         }
         progress
     }
@@ -44,10 +44,10 @@ impl Progress {
         let tenth = |done: usize| done * LINES / self.planned.max(1);
         let before = tenth(self.done);
         self.done += trials;
-        if !self.is_told() || (!self.is_terminal && tenth(self.done) == before) {
+        if !self.is_enabled() || (!self.is_terminal && tenth(self.done) == before) {
             return;
         }
-        let text = text(self.done, self.planned, self.begun.elapsed());
+        let text = text(self.done, self.planned, self.started.elapsed());
         if !self.is_terminal {
             note!("{text}");
             return;
@@ -59,30 +59,30 @@ impl Progress {
     }
 
     /// Plans for fewer trials.
-    pub(super) fn leave_out(&mut self, trials: usize) {
+    pub(super) fn skip(&mut self, trials: usize) {
         self.planned = self.planned.saturating_sub(trials);
     }
 
     /// Prints a message on a line of its own.
-    pub(super) fn say(&self, line: &str) {
-        if self.is_terminal && self.is_told() {
+    pub(super) fn print_line(&self, line: &str) {
+        if self.is_terminal && self.is_enabled() {
             printer::overwrite("");
         }
         note!("{line}");
     }
 
-    fn is_told(&self) -> bool {
-        !crate::output::flags().quiet && (self.is_terminal || self.planned >= MANY)
+    fn is_enabled(&self) -> bool {
+        !crate::output::flags().quiet && (self.is_terminal || self.planned >= ANNOUNCED_TRIALS_MIN)
     }
 }
 
 fn text(done: usize, planned: usize, elapsed: Duration) -> String {
     let left = elapsed.mul_f64(planned.saturating_sub(done) as f64 / done.max(1) as f64);
-    format!("{done} of {planned} trials after {}, about {} left", words(elapsed), words(left))
+    format!("{done} of {planned} trials after {}, about {} left", format_duration(elapsed), format_duration(left))
 }
 
 /// Formats a duration for people.
-fn words(time: Duration) -> String {
+fn format_duration(time: Duration) -> String {
     match time.as_secs() {
         seconds @ 0..100 => format!("{seconds} s"),
         seconds => format!("{} min", (seconds + 30) / 60),

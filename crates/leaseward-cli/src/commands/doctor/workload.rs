@@ -15,7 +15,7 @@ use leaseward_state::server::{FenceLevel, HookStep, ServerSpec};
 use leaseward_sync::Owners;
 use rustix::thread::CapabilitySet;
 
-use super::{node, within};
+use super::{node, run_with_timeout};
 use crate::api::Api;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
@@ -83,26 +83,27 @@ impl Workload {
     /// failure only if it is `required`. A missing token never is, because members have none.
     pub(super) async fn add_cluster(&mut self, api: &Api, settings: Option<&Settings>, required: bool) -> Vec<Finding> {
         let clocks = api.clocks().await.into_iter();
-        let mut found: Vec<_> = clocks.map(|node| host::clock_offset(&node.address, node.request, node.date)).collect();
-        if let Err(error) = self.fetch(api, &mut found).await {
+        let mut findings: Vec<_> =
+            clocks.map(|node| host::clock_offset(&node.address, node.request, node.date)).collect();
+        if let Err(error) = self.fetch(api, &mut findings).await {
             let denied = error.code == Code::Unauthenticated || error.code == Code::PermissionDenied;
             let state = if required && !denied { State::Failed } else { State::Warning };
             let flag = if denied { "--token-file" } else { "a voter's address with --addr" };
-            let fact = format!("its servers and config sets were not checked: {}", error.what());
-            found.push(bad("cluster", state, fact, &format!("pass {flag}, or files with -f and --policy")));
+            let fact = format!("its servers and config sets were not checked: {}", error.message());
+            findings.push(bad("cluster", state, fact, &format!("pass {flag}, or files with -f and --policy")));
         } else if let Some(route) = settings.and_then(|settings| Route::machine(&settings.node.name).ok()) {
             // A machine that has not joined yet has no overrides, nor has a cluster of an older release.
             self.labels = api.get(route.then("labels")).await.ok();
-            found.extend(strays(api, settings.map(|settings| &settings.node.name)).await);
+            findings.extend(mounts_without_lease(api, settings.map(|settings| &settings.node.name)).await);
         }
-        found
+        findings
     }
 
-    async fn fetch(&mut self, api: &Api, found: &mut Vec<Finding>) -> Result<(), Diagnostic> {
+    async fn fetch(&mut self, api: &Api, findings: &mut Vec<Finding>) -> Result<(), Diagnostic> {
         let servers: ServerList = api.list("/v1/servers").await?;
         let sets: ConfigSetList = api.list("/v1/configs").await?;
         self.candidates = api.get::<Policy>("/v1/policy").await?.candidates;
-        found.push(ok("cluster", format!("servers: {}, config sets: {}", servers.items.len(), sets.items.len())));
+        findings.push(ok("cluster", format!("servers: {}, config sets: {}", servers.items.len(), sets.items.len())));
         for server in servers.items {
             match server.spec.to_spec() {
                 Ok(spec) => {
@@ -111,7 +112,7 @@ impl Workload {
                 // The library accepts specs that a spec file cannot express.
                 Err(problem) => {
                     let fact = format!("server/{} was not checked: {}", server.name, problem.detail);
-                    found.push(bad("cluster", State::Warning, fact, "pass a valid spec for it with -f"));
+                    findings.push(bad("cluster", State::Warning, fact, "pass a valid spec for it with -f"));
                 }
             }
         }
@@ -124,60 +125,76 @@ impl Workload {
     /// Checks the `[machine]` settings and every object, each within `limit`. Without settings, the machine's name and
     /// labels are unknown, so every object applies.
     pub(super) async fn check(self, settings: Option<&Settings>, limit: Duration) -> Vec<Finding> {
-        let mut found = Vec::new();
+        let mut findings = Vec::new();
         if let Some(settings) = settings.filter(|settings| settings.is_machine()).cloned() {
-            let known: Vec<_> = self.sets.keys().cloned().collect();
+            let set_names: Vec<_> = self.sets.keys().cloned().collect();
             let checks = move || {
-                let targets = node::targets(&settings, |set| known.iter().any(|known| known == set));
+                let targets = node::targets(&settings, |set| set_names.iter().any(|name| name == set));
                 [node::agent(&settings), host::interfaces(&settings.machine.interfaces), targets].concat()
             };
-            found.extend(within(limit, checks).await);
+            findings.extend(run_with_timeout(limit, checks).await);
         }
-        let mut own_labels = settings.map(|settings| settings.machine.labels.clone()).unwrap_or_default();
+
+        // Labels that were changed in the cluster override the labels in the settings.
+        let mut local_labels = settings.map(|settings| settings.machine.labels.clone()).unwrap_or_default();
         if let Some(labels) = self.labels {
-            own_labels.retain(|key, _| !labels.removed.contains(key));
-            own_labels.extend(labels.overrides);
+            local_labels.retain(|key, _| !labels.removed.contains(key));
+            local_labels.extend(labels.overrides);
         }
         let matches = |labels: &BTreeMap<String, String>| {
             settings.is_none_or(|settings| {
-                settings.is_machine() && labels.iter().all(|(key, value)| own_labels.get(key) == Some(value))
+                settings.is_machine() && labels.iter().all(|(key, value)| local_labels.get(key) == Some(value))
             })
         };
+
         let effective = settings.cloned().unwrap_or_default();
         let (level, may_lead) = (node::fence_level(&effective), effective.node.role != Role::Member);
         for (name, (spec, unit, source)) in self.servers {
-            let own: Vec<_> = spec.candidates.iter().map(ToString::to_string).collect();
-            let candidates = if own.is_empty() { &self.candidates } else { &own };
+            let spec_candidates: Vec<_> = spec.candidates.iter().map(ToString::to_string).collect();
+            let candidates = if spec_candidates.is_empty() { &self.candidates } else { &spec_candidates };
             let is_listed = candidates.contains(&effective.node.name);
             let is_candidate = matches(&spec.labels) && (is_listed || candidates.is_empty() || settings.is_none());
             let (is_file, interfaces) = (source == Source::File, effective.machine.interfaces.clone());
+
             let checks = move || {
-                let mut found = match is_file || is_candidate {
+                let mut findings = match is_file || is_candidate {
                     true => check_server(&spec, unit.as_ref(), level, is_file || is_listed, &interfaces),
                     false => Vec::new(),
                 };
+
+                // The leader runs the fence hook, so a node that may lead needs it even if it is not a candidate.
                 let hook = spec.hooks.get(&HookStep::Fence).filter(|_| may_lead);
-                found.extend(hook.map(|hook| program::check("hook", hook.argv()).about("fence")));
-                found
+                findings.extend(hook.map(|hook| program::check("hook", hook.argv()).about("fence")));
+                findings
             };
-            found.extend(within(limit, checks).await.into_iter().map(|each| each.about(format!("server/{name}"))));
+            findings.extend(
+                run_with_timeout(limit, checks)
+                    .await
+                    .into_iter()
+                    .map(|finding| finding.about(format!("server/{name}"))),
+            );
         }
+
         for (name, (policy, source)) in self.sets {
             if source == Source::File || matches(&policy.members) {
-                let target = settings.map(|settings| node::target_of(settings, &name));
-                let checked = within(limit, move || check_set(&policy, target)).await;
-                found.extend(checked.into_iter().map(|each| each.about(format!("config/{name}"))));
+                let target = settings.map(|settings| node::target_dir(settings, &name));
+                let checked = run_with_timeout(limit, move || check_set(&policy, target)).await;
+                findings.extend(checked.into_iter().map(|finding| finding.about(format!("config/{name}"))));
             }
         }
-        found
+        findings
     }
 }
 
 /// Returns this machine's mounts without the lease. Only the cluster knows whether other machines share a disk.
-async fn strays(api: &Api, machine: Option<&String>) -> Vec<Finding> {
+async fn mounts_without_lease(api: &Api, machine: Option<&String>) -> Vec<Finding> {
     let problems = api.get::<StatusReport>("/v1/cluster").await.map(|status| status.problems).unwrap_or_default();
-    let own = problems.into_iter().filter(|it| it.kind == "mount_without_lease" && it.place.as_ref() == machine);
-    own.map(|it| bad("storage", State::Failed, it.text, "unmount it, and remove whatever mounts it")).collect()
+    let local_problems = problems
+        .into_iter()
+        .filter(|problem| problem.kind == "mount_without_lease" && problem.place.as_ref() == machine);
+    local_problems
+        .map(|problem| bad("storage", State::Failed, problem.text, "unmount it, and remove whatever mounts it"))
+        .collect()
 }
 
 /// The planner avoids a machine whose fence level is too low, so that fails only for a server that is `expected` here.
@@ -194,17 +211,18 @@ fn check_server(
     }
     // Without `candidates`, every machine is one, and most need not have the unit.
     let worst = if expected { State::Failed } else { State::Warning };
-    let of_unit = unit.into_iter().flat_map(|(unit, inherited)| check_unit(unit, spec, *inherited));
-    let of_unit = of_unit.map(|finding| finding.at_most(worst)).collect();
-    [vec![fence], of_unit, server::check(spec, interfaces)].concat()
+    let unit_findings = unit.into_iter().flat_map(|(unit, inherited)| check_unit(unit, spec, *inherited));
+    let unit_findings = unit_findings.map(|finding| finding.at_most(worst)).collect();
+    [vec![fence], unit_findings, server::check(spec, interfaces)].concat()
 }
 
 fn check_set(policy: &SetPolicy, target: Option<PathBuf>) -> Vec<Finding> {
     const TREE: &str = "{tree}";
-    let mut found = Vec::from_iter(target.as_deref().map(|target| match policy.layout {
+    let mut findings = Vec::from_iter(target.as_deref().map(|target| match policy.layout {
         LayoutWord::Tree => directory::tree_target(target),
         LayoutWord::Files => directory::writable("config target", target, "machine.targets"),
     }));
+
     // A script inside the set arrives with the set.
     let is_in_set = |program: &String| {
         program.contains(TREE)
@@ -215,23 +233,25 @@ fn check_set(policy: &SetPolicy, target: Option<PathBuf>) -> Vec<Finding> {
         let action = hook.as_ref().map(SetHookFile::action);
         let Some(action) = action.filter(|action| action.server.is_none()) else { continue };
         if !action.argv.first().is_some_and(is_in_set) {
-            found.push(program::check("hook", &action.argv).about(step));
+            findings.push(program::check("hook", &action.argv).about(step));
         }
         if let Some(user) = action.user.filter(|user| Owners::find(user).is_err()) {
             let fact = format!("user {user} does not exist");
-            found.push(bad("user", State::Failed, fact, "create the user, or correct `user`").about(step));
+            findings.push(bad("user", State::Failed, fact, "create the user, or correct `user`").about(step));
         }
     }
+
     if policy.check.as_ref().is_some_and(|hook| !hook.command.iter().any(|word| word.contains(TREE))) {
-        found.push(host::privileges(&format!("a check hook without {TREE}"), CapabilitySet::SYS_ADMIN));
+        findings.push(host::privileges(&format!("a check hook without {TREE}"), CapabilitySet::SYS_ADMIN));
     }
+
     if let Some(owner) = &policy.owner {
-        let own = rustix::process::geteuid().as_raw();
-        found.push(match Owners::find(owner) {
-            Ok(owners) if owners.users().all(|user| user == own) => ok("user", format!("owner {owner}")),
+        let euid = rustix::process::geteuid().as_raw();
+        findings.push(match Owners::find(owner) {
+            Ok(owners) if owners.users().all(|user| user == euid) => ok("user", format!("owner {owner}")),
             Ok(_) => host::privileges(&format!("owner {owner}"), CapabilitySet::CHOWN),
             Err(error) => bad("user", State::Failed, error.to_string(), "create the user or group, or correct `owner`"),
         });
     }
-    found
+    findings
 }

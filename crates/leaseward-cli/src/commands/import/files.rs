@@ -13,7 +13,7 @@ use crate::spec_file;
 /// The directory entries that one `include` may examine.
 const ENTRIES_MAX: usize = 10_000;
 
-/// Reads a file, or standard input. The importer refuses one that is cut off at the limit.
+/// Reads a file, or standard input. The importer refuses input that was truncated at the limit.
 pub(super) fn source(path: &Path) -> Result<Source, Diagnostic> {
     let origin = spec_file::origin(path);
     let bytes = if path.as_os_str() == "-" { read(io::stdin()) } else { File::open(path).and_then(read) };

@@ -8,7 +8,7 @@ use leaseward_http::model::{EventList, EventRecord, Lease, LeaseState, Time};
 use serde::Serialize;
 use serde_json::json;
 
-use crate::api::absent;
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, column, field, note, wide};
@@ -42,15 +42,19 @@ pub(super) async fn show(session: &Session, name: &str) -> Result<(), Diagnostic
             _ => break page.compacted,
         }
     };
-    let current = absent(session.api.get::<Lease>(Route::lease(name)?).await)?;
+
+    // The current holder's grant may be older than the retained history.
+    let current = not_found_as_none(session.api.get::<Lease>(Route::lease(name)?).await)?;
     if let Some(lease) = current.filter(|lease| lease.state == LeaseState::Held) {
         let grant = grants.entry(lease.token.0).or_default();
         (grant.holder, grant.session) = (lease.holder, lease.session.map(|id| id.to_string()));
         (grant.granted, grant.state) = (lease.held_since, Some("held".to_owned()));
     }
+
     if compacted.0 > 0 {
         note!("event history is kept only from revision {compacted} on");
     }
+
     let named = |(token, grant): (u64, Grant)| Grant { name: name.to_owned(), token: token.to_string(), ..grant };
     let items: Vec<_> = grants.into_iter().map(named).collect();
     let columns = [

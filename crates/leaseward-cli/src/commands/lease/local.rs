@@ -25,21 +25,21 @@ pub(super) async fn held_by(api: &Api, name: &str, machine: &str) -> Result<Leas
     // A node that is cut off would go on naming the previous holder.
     let api = api.clone().consistency("linearizable");
     let lease: Lease = api.get(Route::lease(name)?).await?;
-    let (code, why) = match lease.session {
+    let (code, reason) = match lease.session {
         None => (Code::NotFound, "it has no holder".to_owned()),
         Some(id) => {
             let session: Session = api.get(Route::from("/v1/sessions").then(id)).await?;
-            let why = match session.owner {
+            let reason = match session.owner {
                 SessionOwner::Machine if session.name == machine => return Ok(lease),
                 SessionOwner::Machine => format!("machine {} holds it", session.name),
                 SessionOwner::Client => {
                     format!("client {} holds it; only servers and services count as local", session.name)
                 }
             };
-            (Code::LeaseHeld, why)
+            (Code::LeaseHeld, reason)
         }
     };
     Err(Diagnostic::new(code, format!("lease {name} is not held by this machine ({machine})"))
-        .why(why)
+        .cause(reason)
         .hint(format!("leaseward explain lease/{name}      show the lease's state")))
 }

@@ -24,7 +24,7 @@ pub(super) async fn run(session: &Session, name: &str) -> Result<(), Diagnostic>
     let leases = Route::from("/v1/leases").with("prefix", name).with("limit", 1);
     let mut retry = RetryState::default();
     loop {
-        let Some(list) = retry.pass(session.api.get::<LeaseList>(&leases).await).await? else { continue };
+        let Some(list) = retry.handle(session.api.get::<LeaseList>(&leases).await).await? else { continue };
         show(&session.output, &current(name, &list))?;
         let mut after = list.revision.0;
         loop {
@@ -33,7 +33,7 @@ pub(super) async fn run(session: &Session, name: &str) -> Result<(), Diagnostic>
                 note!("warning: the events after revision {after} are no longer kept; showing the current state");
                 break;
             }
-            let Some(page) = retry.pass(response).await? else { continue };
+            let Some(page) = retry.handle(response).await? else { continue };
             for event in page.items.iter().filter(|event| event.subject == name) {
                 show(&session.output, &change(event))?;
             }
@@ -60,9 +60,9 @@ fn current(name: &str, list: &LeaseList) -> Value {
 
 fn change(event: &EventRecord) -> Value {
     let data = &event.data;
-    let what = data.get("why").unwrap_or(&data["event"]);
+    let reason = data.get("why").unwrap_or(&data["event"]);
     json!({
-        "name": event.subject, "revision": event.revision, "at": event.at, "event": what,
+        "name": event.subject, "revision": event.revision, "at": event.at, "event": reason,
         "holder": data["holder"], "token": data["token"], "text": event.text,
     })
 }

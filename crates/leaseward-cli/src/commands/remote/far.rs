@@ -17,14 +17,14 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::args::RemoteAgent;
-use crate::commands::agent::{joined, stopped};
+use crate::commands::agent::{join_agent, stopped};
 use crate::output::diagnostic::Diagnostic;
 use crate::settings::Settings;
 use crate::settings::agent::agent_config;
 use crate::telemetry;
 
-/// How long an orderly end may take.
-const END_WITHIN: Duration = Duration::from_secs(1);
+/// How long a clean shutdown may take.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The near side sends a heartbeat every 300 ms. Even with a short TTL, four may be late.
 const SILENCE_MIN: Duration = Duration::from_millis(1_200);
@@ -36,12 +36,14 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
         crate::output::printer::line(&format!("{} is valid", arguments.config.display()));
         return Ok(());
     }
+
     telemetry::init(&settings.log);
     let lost =
         |error: std::io::Error| Diagnostic::new(Code::SshStreamClosed, format!("standard input or output: {error}"));
     let input = std::io::stdin().as_fd().try_clone_to_owned().map_err(lost)?;
     let output = std::io::stdout().as_fd().try_clone_to_owned().map_err(lost)?;
     let far = Far::greet(File::from_std(input.into()), File::from_std(output.into())).await?;
+
     settings.node.name = far.machine().to_string();
     let mut config = agent_config(&settings)?;
     // The third field is the address at which the near side has reached this machine.
@@ -53,23 +55,26 @@ pub(super) async fn run(arguments: RemoteAgent) -> Result<(), Diagnostic> {
     config.labels.insert(MANAGER_LABEL.0.into(), MANAGER_LABEL.1.into());
     // Without the near side nothing is renewed.
     config.renewed_while_stopping = Duration::ZERO;
+
     // Sooner than the servers' deadline, so that the next agent can still adopt them.
     let silence = (config.ttl * 2 / 3).max(SILENCE_MIN);
-    let (client, carried) = far.client(silence).await?;
+    let (client, tunnel_task) = far.client(silence).await?;
     // Start relaying now: opening the machine takes a while, and the near side needs heartbeats meanwhile.
-    let carried = spawn(carried);
+    let tunnel_task = spawn(tunnel_task);
+
     let (agent, adopted) = Agent::open(config, client).await?;
     let stop = CancellationToken::new();
     let running = spawn(agent.run(adopted, stop.clone()));
     let lost = tokio::select! {
-        why = carried => Some(why.unwrap_or_else(|error| error.to_string())),
+        reason = tunnel_task => Some(reason.unwrap_or_else(|error| error.to_string())),
         () = stopped() => None,
     };
+
     info!("shutting down; servers keep running until their lease deadlines");
     stop.cancel();
-    joined(END_WITHIN, running).await?;
-    lost.map_or(Ok(()), |why| {
-        let what = format!("lost the connection to `remote run`: {why}");
-        Err(Diagnostic::new(Code::Unavailable, what).hint("`remote run` reconnects by itself; see its log"))
+    join_agent(SHUTDOWN_TIMEOUT, running).await?;
+    lost.map_or(Ok(()), |reason| {
+        let message = format!("lost the connection to `remote run`: {reason}");
+        Err(Diagnostic::new(Code::Unavailable, message).hint("`remote run` reconnects by itself; see its log"))
     })
 }

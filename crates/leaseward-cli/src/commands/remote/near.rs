@@ -24,16 +24,16 @@ use crate::output::diagnostic::Diagnostic;
 use crate::telemetry;
 
 /// The retry interval for a machine whose state another process has locked.
-const AGAIN: Duration = Duration::from_secs(1);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often the list of the cluster's nodes is refreshed.
-const LEARN_EACH: Duration = Duration::from_secs(5);
+const ADDRESS_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long an orderly end may take.
-const END_WITHIN: Duration = Duration::from_secs(2);
+/// How long a clean shutdown may take.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
-    let settings = RemoteSettings::of(&arguments)?;
+    let settings = RemoteSettings::from_arguments(&arguments)?;
     let machines = settings.machines()?;
     if arguments.check {
         crate::output::printer::line(&format!("settings are valid: {}", counted(machines.len(), "machine")));
@@ -44,7 +44,7 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
 
     let stop = CancellationToken::new();
     let mut tasks = TaskSet::new();
-    let mut upkeep = TaskSet::new();
+    let mut background_tasks = TaskSet::new();
     for machine in machines {
         let stop = stop.clone();
         let name = match &machine {
@@ -54,14 +54,14 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
         let tls = Tls::open(settings.credentials_of(name).0, settings.tls.plain)?;
         let connector = Connector::Migrating(transport, tls.clone());
         let client = Client::with_connector(settings.join.clone(), connector.clone());
-        upkeep.spawn(learn_addresses(client.clone()));
-        upkeep.spawn(enrolment::keep_current(client.clone(), tls.clone()));
-        upkeep.spawn(enrol_when_needed(settings.clone(), name.clone(), client.clone(), tls));
+        background_tasks.spawn(refresh_addresses(client.clone()));
+        background_tasks.spawn(enrolment::keep_current(client.clone(), tls.clone()));
+        background_tasks.spawn(enrol_when_needed(settings.clone(), name.clone(), client.clone(), tls));
         match machine {
-            ManagedMachine::SshTunnel(carried) => {
-                info!(machine = %carried.machine, destination = carried.ssh.destination, "managing over SSH");
+            ManagedMachine::SshTunnel(ssh_tunnel) => {
+                info!(machine = %ssh_tunnel.machine, destination = ssh_tunnel.ssh.destination, "managing over SSH");
                 // Share the client, so that newly discovered voters are used. It serves only as an address list here.
-                tasks.spawn(carried.run_with(client, connector, stop));
+                tasks.spawn(ssh_tunnel.run_with(client, connector, stop));
             }
             ManagedMachine::Control(config) => {
                 info!(machine = %config.machine, destination = config.ssh.destination, "managing by control script");
@@ -72,9 +72,9 @@ pub(super) async fn run(arguments: RemoteRun) -> Result<(), Diagnostic> {
     stopped().await;
     info!("shutting down without stopping servers");
     stop.cancel();
-    upkeep.abort_all();
-    let ended = tokio::time::timeout(END_WITHIN, async { while tasks.join_next().await.is_some() {} }).await;
-    ended.map_err(|_| crate::commands::agent::not_stopped())
+    background_tasks.abort_all();
+    let ended = tokio::time::timeout(SHUTDOWN_TIMEOUT, async { while tasks.join_next().await.is_some() {} }).await;
+    ended.map_err(|_| crate::commands::agent::stop_timeout_error())
 }
 
 /// Uses the machine's join token whenever it has no valid certificate. One machine's failure does not stop the others.
@@ -90,19 +90,22 @@ async fn enrol_when_needed(settings: RemoteSettings, name: MachineName, client: 
         };
         if tls.credentials().is_none() || client.status().await.is_err_and(is_refused) {
             let enrolled = async {
-                let (token, role) = (read_invitation(&token_file)?, Some(MachineRole::Member));
+                let token = read_invitation(&token_file)?;
+                let role = Some(MachineRole::Member);
                 Applicant { addresses: client.addresses(), token, name: name.clone(), role }.enrol(&files).await?;
                 Ok::<_, Diagnostic>(tls.reload().await?)
             };
             let failure = enrolled.await.err();
             match &failure {
                 None => info!(machine = %name, "enrolled"),
-                Some(why) if failure != last => error!(machine = %name, %why, "cannot enrol the machine; retrying"),
+                Some(reason) if failure != last => {
+                    error!(machine = %name, why = %reason, "cannot enrol the machine; retrying");
+                }
                 Some(_) => {}
             }
             last = failure;
         }
-        tokio::time::sleep(LEARN_EACH).await;
+        tokio::time::sleep(ADDRESS_REFRESH_INTERVAL).await;
     }
 }
 
@@ -112,23 +115,23 @@ async fn manage(config: ControlConfig, client: Client, stop: CancellationToken) 
     loop {
         match control::run(config.clone(), client.another(), stop.clone()).await {
             Ok(()) => return,
-            Err(why) if is_reported => debug!(%why, "still cannot manage the machine"),
-            Err(why) => {
+            Err(reason) if is_reported => debug!(why = %reason, "still cannot manage the machine"),
+            Err(reason) => {
                 is_reported = true;
-                error!(machine = %config.machine, %why, "cannot manage the machine; retrying");
+                error!(machine = %config.machine, why = %reason, "cannot manage the machine; retrying");
             }
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(AGAIN) => {}
+            () = tokio::time::sleep(LOCK_RETRY_INTERVAL) => {}
         }
     }
 }
 
 /// Keeps the client's addresses up to date, so that it finds voters that joined later.
-async fn learn_addresses(client: Client) {
+async fn refresh_addresses(client: Client) {
     loop {
         client.learn().await.ok();
-        tokio::time::sleep(LEARN_EACH).await;
+        tokio::time::sleep(ADDRESS_REFRESH_INTERVAL).await;
     }
 }

@@ -102,7 +102,7 @@ fn poll() -> DurationSetting {
 /// One machine, ready to be managed.
 #[derive(Debug, Clone)]
 pub(crate) enum ManagedMachine {
-    /// With our program on it.
+    /// The machine runs a Leaseward agent, which connects through SSH.
     SshTunnel(SshTunnel),
     /// With a control script.
     Control(Box<ControlConfig>),
@@ -110,7 +110,7 @@ pub(crate) enum ManagedMachine {
 
 impl RemoteSettings {
     /// Builds the settings from the arguments.
-    pub(super) fn of(arguments: &RemoteRun) -> Result<Self, Diagnostic> {
+    pub(super) fn from_arguments(arguments: &RemoteRun) -> Result<Self, Diagnostic> {
         if let Some(path) = &arguments.config {
             let text = std::fs::read_to_string(path).map_err(|error| {
                 Diagnostic::new(Code::LocalFile, format!("cannot read {}: {error}", path.display()))
@@ -119,6 +119,7 @@ impl RemoteSettings {
             settings.machines().map_err(|error| file::locate(&text, path.display(), error))?;
             return Ok(settings);
         }
+
         let (Some(machine), Some(destination)) = (&arguments.machine, &arguments.to) else {
             return Err(Diagnostic::new(Code::BadValue, "no machine specified")
                 .hint("use --machine and --to, or a settings file with --config"));
@@ -136,7 +137,12 @@ impl RemoteSettings {
             capacity: None,
             start_slots: 0,
         };
-        let join = arguments.join.iter().filter(|one| !one.is_empty()).map(|one| value::address(one, value::PEER_PORT));
+
+        let join = arguments
+            .join
+            .iter()
+            .filter(|address| !address.is_empty())
+            .map(|address| value::address(address, value::PEER_PORT));
         Ok(Self {
             join: join
                 .collect::<Result<_, _>>()
@@ -163,10 +169,11 @@ impl RemoteSettings {
 
     /// Validates the settings, and returns the machines.
     pub(crate) fn machines(&self) -> Result<Vec<ManagedMachine>, Diagnostic> {
-        let bad = |key: &str, why: String| Err(Diagnostic::new(Code::BadValue, format!("{key}: {why}")));
+        let bad = |key: &str, reason: String| Err(Diagnostic::new(Code::BadValue, format!("{key}: {reason}")));
         if self.join.is_empty() {
             return bad("join", "at least one voter address is required".into());
         }
+
         let mut names = BTreeSet::new();
         let mut machines = Vec::new();
         for remote in &self.remote {
@@ -180,9 +187,10 @@ impl RemoteSettings {
             }
             let ttl = remote.lease_ttl.0;
             if ttl < Duration::from_millis(leaseward_state::limits::TTL_MS_MIN * 2) {
-                let why = format!("remote.lease_ttl: {ttl:?} is below the minimum of 400 ms");
-                return Err(Diagnostic::new(Code::TtlOutOfRange, why));
+                let reason = format!("remote.lease_ttl: {ttl:?} is below the minimum of 400 ms");
+                return Err(Diagnostic::new(Code::TtlOutOfRange, reason));
             }
+
             let mut ssh = Ssh::new(remote.destination.clone());
             ssh.options.clone_from(&remote.options);
             machines.push(match &remote.control {
@@ -215,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_file_of_the_how_to_is_good() {
+    fn how_to_example_is_valid() {
         let page = include_str!("../../../../../docs/how-to/ssh.md");
         let text = page.split("```toml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("a file");
         let settings = RemoteSettings::parse(text, Path::new("remote.toml")).expect("it parses");
@@ -223,12 +231,12 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
-        let one = "[[remote]]\nmachine = \"pay\"\ndestination = \"pay.example\"\n";
-        assert_eq!(machines(one), Ok(1));
-        assert_eq!(machines(&format!("{one}{one}")), Err("LW0104".into()), "twice");
-        assert_eq!(machines(&one.replace("pay.example", "-oProxyCommand=reboot")), Err("LW0104".into()));
-        assert_eq!(machines(&format!("{one}contrl = \"x\"\n")), Err("LW0103".into()));
-        assert_eq!(machines(&format!("{one}control = \"x\"\nlease_ttl = \"200ms\"\n")), Err("LW0102".into()));
+    fn invalid_settings_are_refused() {
+        let remote_table = "[[remote]]\nmachine = \"pay\"\ndestination = \"pay.example\"\n";
+        assert_eq!(machines(remote_table), Ok(1));
+        assert_eq!(machines(&format!("{remote_table}{remote_table}")), Err("LW0104".into()), "twice");
+        assert_eq!(machines(&remote_table.replace("pay.example", "-oProxyCommand=reboot")), Err("LW0104".into()));
+        assert_eq!(machines(&format!("{remote_table}contrl = \"x\"\n")), Err("LW0103".into()));
+        assert_eq!(machines(&format!("{remote_table}control = \"x\"\nlease_ttl = \"200ms\"\n")), Err("LW0102".into()));
     }
 }

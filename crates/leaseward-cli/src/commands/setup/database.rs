@@ -21,7 +21,7 @@ use crate::output::escape::{shell_quoted, shell_word};
 use crate::output::printer::note;
 use crate::settings::Settings;
 
-const STATEMENT_WITHIN: Duration = Duration::from_secs(10);
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Adds the flags to a node's settings. Returns the database, in a form that works before the settings are saved.
 pub(super) fn configure(file: &mut SettingsFile, arguments: &SetupArguments) -> Result<Option<Database>, Diagnostic> {
@@ -53,10 +53,10 @@ pub(super) fn configure(file: &mut SettingsFile, arguments: &SetupArguments) -> 
     Ok(database)
 }
 
-fn check_data(settings: &Settings, wanted: Backend) -> Result<(), Diagnostic> {
+fn check_data(settings: &Settings, requested: Backend) -> Result<(), Diagnostic> {
     let data = &settings.node.data;
     let found = Identity::read(data).ok().flatten().and_then(|_| Backend::of(data).ok());
-    let Some(found) = found.filter(|found| *found != wanted) else { return Ok(()) };
+    let Some(found) = found.filter(|found| *found != requested) else { return Ok(()) };
     Err(Diagnostic::new(Code::BackendMismatch, format!("{} belongs to a {found} cluster", data.display()))
         .hint(if found == Backend::Raft { "leave out --pg" } else { "pass its database with --pg URL" })
         .hint("leaseward leasing convert --help      change a cluster's backend"))
@@ -83,9 +83,9 @@ fn store_url(file: &mut SettingsFile, url: &Secret) -> Result<Database, Diagnost
     if is_stored(&url.0) == Ok(true) || is_stored(&complete_url(&url.0)?.0)? {
         return Ok(database);
     }
-    let place = leasing.url_file.map_or("leasing.url".to_owned(), |path| path.display().to_string());
+    let location = leasing.url_file.map_or("leasing.url".to_owned(), |path| path.display().to_string());
     Err(Diagnostic::new(Code::AlreadyExists, "this machine is already set up with another database URL or password")
-        .hint(format!("leave out --pg, or edit {place}")))
+        .hint(format!("leave out --pg, or edit {location}")))
 }
 
 /// Saves or refuses whatever a connection takes from this shell.
@@ -101,12 +101,14 @@ fn detach_from_shell(file: &mut SettingsFile, database: &Database) -> Result<(),
         return Err(Diagnostic::new(Code::BadValue, format!("{option} in the database URL is a relative path"))
             .hint("use an absolute path: the agent runs in another directory"));
     }
+
     if database.has_password() || file.has("leasing", "password_file") {
         return Ok(());
     }
     if let Some(password) = env::var("PGPASSWORD").ok().filter(|password| !password.is_empty()) {
         return file.set_secret("password_file", "pg-password", Secret(password));
     }
+
     if database.files().any(|(option, _)| option == "passfile") {
         return Ok(());
     }
@@ -114,6 +116,7 @@ fn detach_from_shell(file: &mut SettingsFile, database: &Database) -> Result<(),
         return Err(Diagnostic::new(Code::BadValue, "PGPASSFILE is set, but the agent will not have that variable")
             .hint("add passfile=PATH to the URL, or use --pg-password-file"));
     }
+
     if let Some(path) = env::home_dir().map(|home| home.join(".pgpass")).filter(|path| path.exists()) {
         note!(
             "note: the agent reads {} only if it has the same home; otherwise add passfile= to the URL",
@@ -125,31 +128,33 @@ fn detach_from_shell(file: &mut SettingsFile, database: &Database) -> Result<(),
 
 /// Checks that the database holds `cluster`, or none if that is `None`. Only reads.
 pub(super) async fn check(database: &Database, cluster: Option<u128>) -> Result<(), Diagnostic> {
-    let head = Tables::new(database.clone(), STATEMENT_WITHIN).head().await.map_err(|error| {
+    let head = Tables::new(database.clone(), STATEMENT_TIMEOUT).head().await.map_err(|error| {
         Diagnostic::from(error)
             .hint("check the URL and its TLS options, the password (--pg-password-file) and the role's grants")
     })?;
-    let place = format!("schema {} of {database}", database.schema_name());
-    let holds = match (head, cluster.map(ClusterId::of)) {
+    let location = format!("schema {} of {database}", database.schema_name());
+    let contents = match (head, cluster.map(ClusterId::of)) {
         (None, None) => return Ok(()),
         (Some(_), None) => {
-            return Err(Diagnostic::new(Code::AlreadyExists, format!("{place} already holds a cluster"))
+            return Err(Diagnostic::new(Code::AlreadyExists, format!("{location} already holds a cluster"))
                 .hint("leaseward join ADDRESS --token TOKEN --pg URL      add this machine to it")
                 .hint("--pg-schema NAME      create another cluster in the same database")
                 .hint("leaseward leasing recover --help      if all of its nodes are lost"));
         }
         (None, Some(_)) => "no cluster",
-        (Some(head), Some(own)) if ClusterId::of(head.reign.cluster).lineage() != own.lineage() => "another cluster",
+        (Some(head), Some(local_cluster)) if ClusterId::of(head.reign.cluster).lineage() != local_cluster.lineage() => {
+            "another cluster"
+        }
         (Some(head), Some(_)) if head.is_copy => "only a copy of the cluster",
         (Some(_), Some(_)) => return Ok(()),
     };
-    Err(Diagnostic::new(Code::BackendMismatch, format!("{place} holds {holds}"))
+    Err(Diagnostic::new(Code::BackendMismatch, format!("{location} holds {contents}"))
         .hint("use the cluster's own --pg and --pg-schema; `leaseward status` shows them"))
 }
 
 /// Creates what is missing of the schema, and checks that the role may write. Prints the risks of the setup.
 pub(super) async fn prepare(database: &Database) -> Result<(), Diagnostic> {
-    let mut tables = Tables::new(database.clone(), STATEMENT_WITHIN);
+    let mut tables = Tables::new(database.clone(), STATEMENT_TIMEOUT);
     for warning in survey(&mut tables).await? {
         note!("warning: {warning}");
     }

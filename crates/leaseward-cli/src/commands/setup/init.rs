@@ -20,8 +20,8 @@ use leaseward_state::text::counted;
 use leaseward_state::tls::Trust;
 use leaseward_state::{Code, State, TokenName};
 
-use super::settings_file::{SettingsFile, cluster_of};
-use super::{STARTED_WITHIN, confirm, database, preflight, save_context, start};
+use super::settings_file::{SettingsFile, stored_cluster_id};
+use super::{START_TIMEOUT, confirm, database, preflight, save_context, start};
 use crate::api::target::Contexts;
 use crate::args::{Global, InitArguments};
 use crate::commands::cert::{own_ca, short_id};
@@ -29,17 +29,18 @@ use crate::commands::token::write_secret;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{line, note};
 use crate::sealed_ca::unseal;
-use crate::session::person;
+use crate::session::current_user;
 use crate::settings::Settings;
 
 pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(), Diagnostic> {
     let mut file = SettingsFile::open(&arguments.machine)?;
     let draft = file.draft()?;
-    let has_data = cluster_of(&draft)?.is_some();
+    let has_data = stored_cluster_id(&draft)?.is_some();
     let awaits_init = draft.node.data.join(AWAITS_INIT);
     if awaits_init.exists() && draft.tls.cert.is_none() {
         retire_certificate(&draft.tls_files()).map_err(|error| cannot_remove(&draft.tls_files().cert, &error))?;
     }
+
     let tls = Tls::open(draft.tls_files(), false)?;
     let was_set_up = draft.expects_certificate() || tls.credentials().is_some() || !draft.cluster.join.is_empty();
     if was_set_up && !has_data {
@@ -47,7 +48,7 @@ pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(),
             Code::AlreadyExists,
             "this machine is set up for a cluster, but has none of its data",
         )
-        .why("`init` would create a second cluster")
+        .cause("`init` would create a second cluster")
         .hint("leaseward join ADDRESS --token TOKEN      return to the existing cluster")
         .hint(format!(
             "to start over, delete {} and {}",
@@ -55,37 +56,44 @@ pub(crate) async fn run(global: &Global, arguments: InitArguments) -> Result<(),
             draft.node.data.display()
         )));
     }
-    if let Some(own) = tls.credentials() {
-        file.require("node", "name", own.certificate.subject.name.as_str())?;
+
+    if let Some(credentials) = tls.credentials() {
+        file.require("node", "name", credentials.certificate.subject.name.as_str())?;
     }
     let database = database::configure(&mut file, &arguments.machine)?;
     file.complete(None)?;
     let settings = file.settings()?;
+
     if let Some(database) = database.as_ref().filter(|_| !file.is_in_use || tls.credentials().is_none()) {
-        let checked = database::check(database, cluster_of(&settings)?).await;
+        let checked = database::check(database, stored_cluster_id(&settings)?).await;
         match checked {
             // The last run ended before it filled the tables.
             Err(_) if is_beginning(&settings) => database::check(database, None).await?,
             other => other?,
         }
     }
+
     let invitations = match tls.credentials() {
-        Some(own) => {
-            if let Some((given, _)) = own_ca(&arguments.ca)?.filter(|(given, _)| !trusts(&own.trust, given)) {
-                let what = format!("{} already belongs to a cluster that does not use this CA", settings.node.name);
-                return Err(Diagnostic::new(Code::BadCertificate, what)
-                    .why(format!("the file has the CA {}", short_id(given.authority().id)))
+        Some(credentials) => {
+            if let Some((supplied_ca, _)) =
+                own_ca(&arguments.ca)?.filter(|(supplied_ca, _)| !trusts(&credentials.trust, supplied_ca))
+            {
+                let message = format!("{} already belongs to a cluster that does not use this CA", settings.node.name);
+                return Err(Diagnostic::new(Code::BadCertificate, message)
+                    .cause(format!("the file has the CA {}", short_id(supplied_ca.authority().id)))
                     .hint("leaseward cert rotate-ca --ca-cert FILE      change the CA of the running cluster"));
             }
-            note!("✓ {} already belongs to {}", settings.node.name, own.certificate.cluster);
+            note!("✓ {} already belongs to {}", settings.node.name, credentials.certificate.cluster);
             Vec::new()
         }
         None => create(global, &arguments, &settings, tls, database.as_ref(), has_data).await?,
     };
+
     file.save()?;
     finish_init(&draft.node.data).map_err(|error| cannot_remove(&awaits_init, &error))?;
     note!("✓ settings are in {}", arguments.machine.config.display());
     start(&arguments.machine, &settings).await?;
+
     if !invitations.is_empty() {
         if invitations.len() == 1 {
             note!("Run this on the next machine within an hour. It works once:");
@@ -120,24 +128,32 @@ async fn create(
     let ca = match &arguments.ca_unlock {
         Some(secret) => restored_ca(settings, secret)?,
         None => {
-            let given = own_ca(&arguments.ca)?.map(|(signer, _)| signer);
-            given.or_else(|| kept_ca(settings).filter(|_| !arguments.replace_ca)).map_or_else(Signer::generate, Ok)?
+            let supplied_ca = own_ca(&arguments.ca)?.map(|(signer, _)| signer);
+            supplied_ca
+                .or_else(|| retained_ca(settings).filter(|_| !arguments.replace_ca))
+                .map_or_else(Signer::generate, Ok)?
         }
     };
+
     let lifetime_ms = u64::try_from(arguments.cert_ttl.as_millis()).unwrap_or(u64::MAX);
     if !CERTIFICATE_LIFETIME_MS.contains(&lifetime_ms) {
         return Err(Diagnostic::new(Code::BadValue, "--cert-ttl must be between 10s and 365d"));
     }
+
     let is_restored = match has_data && database.is_none() {
         true => check_existing(settings, &ca, arguments).await?,
         false => has_data,
     };
+
+    // Fail on an unreadable contexts file before the cluster is created.
     Contexts::load()?;
     preflight(settings).await?;
+
     let (mut node, _) = settings.replica();
-    let what = if is_restored { "starts the restored cluster" } else { "creates a new, empty cluster" };
-    confirm(global, &format!("This {what} with the voter {} at {}.", node.name, node.advertise))?;
-    (node.listen, node.propose_within) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), STARTED_WITHIN);
+    let effect = if is_restored { "starts the restored cluster" } else { "creates a new, empty cluster" };
+    confirm(global, &format!("This {effect} with the voter {} at {}.", node.name, node.advertise))?;
+
+    (node.listen, node.propose_within) = (SocketAddr::from((Ipv4Addr::LOCALHOST, 0)), START_TIMEOUT);
     let mut options = StartOptions::default();
     (options.tls, options.database) = (Some(tls), database.cloned());
     if let Some(database) = database {
@@ -145,10 +161,11 @@ async fn create(
     }
     let replica = Replica::start_with(node, Start::Bootstrap, options).await;
     let replica = replica.map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
+
     let secured = async {
         if has_data && database.is_some() {
             // The data directory may lag behind the database, so only the running node knows the state.
-            let now = replica.read().await.map_err(|error| in_use(settings).why(error.to_string()))?;
+            let now = replica.read().await.map_err(|error| in_use(settings).cause(error.to_string()))?;
             check_unused(settings, &now.state, now.applied.membership.membership.nodes.len() > 1, &ca, arguments)?;
         }
         secure(&replica, settings, ca, lifetime_ms, arguments.machines).await
@@ -167,7 +184,7 @@ fn restored_ca(settings: &Settings, secret: &Path) -> Result<Signer, Diagnostic>
     let file = settings.node.data.join(RESTORED_CA);
     let sealed = std::fs::read(&file).map_err(|error| {
         Diagnostic::new(Code::NotFound, format!("no restored backup with a CA is in {}", settings.node.data.display()))
-            .why(format!("cannot read {}: {error}", file.display()))
+            .cause(format!("cannot read {}: {error}", file.display()))
             .hint("leaseward backup restore FILE --to DIR      restore first, into the data directory")
             .hint("--ca-cert FILE      if the backup does not include the CA, pass its export instead")
     })?;
@@ -175,7 +192,7 @@ fn restored_ca(settings: &Settings, secret: &Path) -> Result<Signer, Diagnostic>
 }
 
 /// Returns the CA whose key this machine has kept through a restore in place.
-fn kept_ca(settings: &Settings) -> Option<Signer> {
+fn retained_ca(settings: &Settings) -> Option<Signer> {
     let files = settings.node.data.join(AWAITS_INIT).exists().then(|| settings.tls_files())?;
     leaseward::internal::kept_ca(&files)
 }
@@ -195,7 +212,7 @@ async fn check_existing(settings: &Settings, ca: &Signer, arguments: &InitArgume
     match Survivor::open(&settings.node.data).await {
         Ok(Survivor { state, others, .. }) => check_unused(settings, &state, !others.is_empty(), ca, arguments),
         Err(error) if error.code() != Code::DataDirLocked && is_beginning(settings) => Ok(false),
-        Err(error) => Err(in_use(settings).why(error.to_string())),
+        Err(error) => Err(in_use(settings).cause(error.to_string())),
     }
 }
 
@@ -220,7 +237,7 @@ fn check_unused(
 
     let Some(used) = trust.current.as_ref().filter(|_| !trusts(trust, ca)) else { return Ok(is_restored) };
     if is_restored && !arguments.replace_ca {
-        let given = match arguments.ca.ca_cert {
+        let supplied_ca = match arguments.ca.ca_cert {
             Some(_) => format!("the file has the CA {}, which may have been rotated out", short_id(ca.authority().id)),
             None => "no --ca-cert was given".to_owned(),
         };
@@ -232,7 +249,7 @@ fn check_unused(
             Code::BadCertificate,
             "the restored cluster needs the CA that it had at the backup",
         )
-        .why(format!("it uses the CA {}, but {given}; nothing was changed", short_id(used.id)))
+        .cause(format!("it uses the CA {}, but {supplied_ca}; nothing was changed", short_id(used.id)))
         .hint(fix)
         .hint("--replace-ca      if that is lost; every machine must then join again"));
     }
@@ -252,7 +269,7 @@ async fn secure(
     lifetime_ms: u64,
     machines: u32,
 ) -> Result<Vec<Invitation>, Diagnostic> {
-    let (admin, cluster) = (Administrator::new(replica.clone(), person()), replica.cluster_name());
+    let (admin, cluster) = (Administrator::new(replica.clone(), current_user()), replica.cluster_name());
     let dir = Contexts::path().with_file_name(&cluster);
     let file = (1..).map(|n| dir.join(numbered("admin", n) + ".token")).find(|file| !file.exists()).unwrap_or_default();
     // A failure shows when the file is written.

@@ -37,7 +37,8 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
         return Err(Diagnostic::new(Code::BadValue, "tls.cert is set, so this machine's certificate comes from you")
             .hint("list the nodes in cluster.join and start the agent, or remove tls.ca, tls.cert and tls.key"));
     }
-    let (files, name) = (draft.tls_files(), MachineName::new(draft.node.name.clone()).map_err(leaseward::Error::from)?);
+    let files = draft.tls_files();
+    let name = MachineName::new(draft.node.name.clone()).map_err(leaseward::Error::from)?;
     let role = (file.is_in_use || file.has("node", "role")).then_some(match draft.node.role {
         Role::Voter => MachineRole::Voter,
         Role::Witness => MachineRole::Witness,
@@ -53,8 +54,10 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
         replace::lock(&draft)?;
     }
     configure(&mut file, &applicant, &offer, replaces)?;
-    let database = configure_leasing(&mut file, &arguments.machine, backend_of(&applicant).await?)?;
-    let (settings, name, role) = (file.settings()?, applicant.name.clone(), offer.role);
+    let database = configure_leasing(&mut file, &arguments.machine, fetch_backend(&applicant).await?)?;
+    let settings = file.settings()?;
+    let name = applicant.name.clone();
+    let role = offer.role;
     if let Some(database) = &database {
         database::check(database, Some(cluster)).await?;
         database::prepare(database).await?;
@@ -88,8 +91,8 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
         note!("  a running agent loads the certificate by itself");
         return Ok(());
     }
-    let own = role.is_node().then(|| settings.replica().0.api_address);
-    let api = own.into_iter().chain(offer.nodes.iter().map(|node| node.api_address.clone())).collect();
+    let api_address = role.is_node().then(|| settings.replica().0.api_address);
+    let api = api_address.into_iter().chain(offer.nodes.iter().map(|node| node.api_address.clone())).collect();
     save_context(&trust.cluster, &settings, api, None)?;
     start(&arguments.machine, &settings).await?;
     if role.is_node() && offer.nodes.len() == 1 && !is_enrolled && database.is_none() {
@@ -186,31 +189,32 @@ fn replaces_data(
 
 fn configure(file: &mut SettingsFile, applicant: &Applicant, offer: &Issued, replaces: bool) -> Result<(), Diagnostic> {
     file.require("node", "role", &offer.role.to_string())?;
-    let (draft, given) = (file.draft()?, &applicant.addresses[0]);
+    let draft = file.draft()?;
+    let join_address = &applicant.addresses[0];
     let has_log = !replaces && Identity::read(&draft.node.data).is_ok_and(|node| node.is_some());
-    let (namesakes, others): (Vec<_>, Vec<_>) = offer.nodes.iter().partition(|node| node.name == draft.node.name);
-    if !has_log && !draft.cluster.join.contains(given) && (offer.role.is_node() || !file.is_in_use) {
+    let (same_name, others): (Vec<_>, Vec<_>) = offer.nodes.iter().partition(|node| node.name == draft.node.name);
+    if !has_log && !draft.cluster.join.contains(join_address) && (offer.role.is_node() || !file.is_in_use) {
         let mut join = draft.cluster.join.clone();
-        for address in [given].into_iter().chain(others.iter().map(|node| &node.peer_address)) {
+        for address in [join_address].into_iter().chain(others.iter().map(|node| &node.peer_address)) {
             if !join.contains(address) && draft.cluster.bootstrap_expect.is_none() {
                 join.push(address.clone());
             }
         }
         file.set("cluster", "join", toml_edit::Array::from_iter(join));
     }
-    if !has_log && offer.role.is_node() && !namesakes.is_empty() {
+    if !has_log && offer.role.is_node() && !same_name.is_empty() {
         file.set("cluster", "replace", true);
     }
-    file.complete(Some(given))
+    file.complete(Some(join_address))
 }
 
 /// Asks for the cluster's backend. A release that has only Raft closes the connection, every time.
-async fn backend_of(applicant: &Applicant) -> Result<Backend, Diagnostic> {
+async fn fetch_backend(applicant: &Applicant) -> Result<Backend, Diagnostic> {
     let (connector, address) =
         (Connector::Program(ClientTls::pinned(applicant.token.pin), None), &applicant.addresses[0]);
     let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance: 0, purpose: Purpose::Client };
-    let failed = |why: String| {
-        Diagnostic::new(Code::Unavailable, format!("cannot ask {address} for its leasing backend: {why}"))
+    let failed = |reason: String| {
+        Diagnostic::new(Code::Unavailable, format!("cannot ask {address} for its leasing backend: {reason}"))
             .hint("run this command again")
     };
     for _ in 0..2 {
@@ -235,7 +239,7 @@ fn configure_leasing(
 ) -> Result<Option<Database>, Diagnostic> {
     let draft = file.draft()?;
     let has_database = arguments.pg.is_some() || draft.leasing.backend == Backend::Postgres;
-    let mismatch = |what: &str, fix: &str| Err(Diagnostic::new(Code::BackendMismatch, what).hint(fix));
+    let mismatch = |message: &str, fix: &str| Err(Diagnostic::new(Code::BackendMismatch, message).hint(fix));
     match backend {
         Backend::Raft if has_database => mismatch(
             "this cluster uses Raft, and has no database",

@@ -24,14 +24,14 @@ pub(super) async fn run(global: &Global, arguments: &SetupArguments, address: St
     let mut file = SettingsFile::open(arguments)?;
     let draft = file.draft()?;
     if draft.node.role == Role::Member || !arguments.config.exists() {
-        let what = format!("{} does not hold the settings of a node", arguments.config.display());
-        return Err(Diagnostic::new(Code::BadValue, what).hint("leave out --replace, or pass --config"));
+        let message = format!("{} does not hold the settings of a node", arguments.config.display());
+        return Err(Diagnostic::new(Code::BadValue, message).hint("leave out --replace, or pass --config"));
     }
     let old = lock(&draft)?;
 
     let connector = Connector::Migrating(draft.transport(), Tls::open(draft.tls_files(), draft.tls.plain)?);
-    let unusable = |why: &str| {
-        Diagnostic::new(Code::Unavailable, format!("{address} {why}; nothing was changed"))
+    let unusable = |reason: &str| {
+        Diagnostic::new(Code::Unavailable, format!("{address} {reason}; nothing was changed"))
             .hint("give the peer address of a working node; a cluster with its own CA needs --token instead")
     };
     let Admission::Accepted(_, cluster) = try_certificate(&connector, std::slice::from_ref(&address)).await else {
@@ -45,7 +45,7 @@ pub(super) async fn run(global: &Global, arguments: &SetupArguments, address: St
 
     confirm(global, &format!("This sets the data of {} aside, and copies it from {address}.", draft.node.name))?;
     if draft.cluster.bootstrap_expect.is_none() {
-        let others = draft.cluster.join.iter().filter(|known| **known != address);
+        let others = draft.cluster.join.iter().filter(|local_ids| **local_ids != address);
         file.set("cluster", "join", toml_edit::Array::from_iter([&address].into_iter().chain(others)));
         file.set("cluster", "replace", true);
     }
@@ -61,16 +61,19 @@ pub(super) async fn run(global: &Global, arguments: &SetupArguments, address: St
 pub(super) fn check_can_follow(settings: &Settings, cluster: u128) -> Result<(), Diagnostic> {
     let data = &settings.node.data;
     // A restore that was never started has issued no token.
-    let is_unused =
-        |own: u128| data.join(AWAITS_INIT).exists() && ClusterId::of(own).lineage() == ClusterId::of(cluster).lineage();
-    let node = Identity::read(data).ok().flatten().map(|node| node.cluster).filter(|own| !is_unused(*own));
-    let mut known = read_id(&settings.agent_dir().join("cluster")).into_iter().chain(node);
-    known.find_map(|own| pin_conflict(own, cluster)).map_or(Ok(()), |why| Err(foreign(settings).why(why)))
+    let is_unused = |local_id: u128| {
+        data.join(AWAITS_INIT).exists() && ClusterId::of(local_id).lineage() == ClusterId::of(cluster).lineage()
+    };
+    let node = Identity::read(data).ok().flatten().map(|node| node.cluster).filter(|local_id| !is_unused(*local_id));
+    let mut local_ids = read_id(&settings.agent_dir().join("cluster")).into_iter().chain(node);
+    local_ids
+        .find_map(|local_id| pin_conflict(local_id, cluster))
+        .map_or(Ok(()), |reason| Err(foreign(settings).cause(reason)))
 }
 
 pub(super) fn foreign(settings: &Settings) -> Diagnostic {
-    let what = format!("the data in {} belongs to another cluster or generation", settings.node.data.display());
-    Diagnostic::new(Code::ForeignCluster, what).hint("check the address, or give this machine a new data directory")
+    let message = format!("the data in {} belongs to another cluster or generation", settings.node.data.display());
+    Diagnostic::new(Code::ForeignCluster, message).hint("check the address, or give this machine a new data directory")
 }
 
 pub(super) fn lock(settings: &Settings) -> Result<OldNode, Diagnostic> {

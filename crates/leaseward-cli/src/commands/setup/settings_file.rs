@@ -40,7 +40,7 @@ impl SettingsFile {
         let text = saved.as_deref().unwrap_or_default();
         let settings = Settings::decode(text, &path.display().to_string())?;
         let document = text.parse().map_err(|error| Diagnostic::new(Code::BadValue, format!("{error}")))?;
-        let is_in_use = saved.is_some() && cluster_of(&settings)?.is_some();
+        let is_in_use = saved.is_some() && stored_cluster_id(&settings)?.is_some();
         let mut file = Self { path, saved, document, secrets: Vec::new(), is_in_use };
         let ttl = arguments.lease_ttl.map(|ttl| leaseward_http::model::Duration::from(ttl).to_string());
         for (section, key, value) in [
@@ -64,8 +64,9 @@ impl SettingsFile {
             return Ok(());
         }
         if self.draft()? != before {
-            let what = format!("{} is already set up with another {section}.{key} than {value:?}", self.path.display());
-            return Err(Diagnostic::new(Code::AlreadyExists, what).hint("leave out the flag, or edit the file"));
+            let message =
+                format!("{} is already set up with another {section}.{key} than {value:?}", self.path.display());
+            return Err(Diagnostic::new(Code::AlreadyExists, message).hint("leave out the flag, or edit the file"));
         }
         self.document = document;
         Ok(())
@@ -162,7 +163,7 @@ fn save_secret(path: &Path, secret: &Secret) -> io::Result<()> {
 }
 
 /// Returns the ID of the cluster whose data this machine has.
-pub(super) fn cluster_of(settings: &Settings) -> Result<Option<u128>, Diagnostic> {
+pub(super) fn stored_cluster_id(settings: &Settings) -> Result<Option<u128>, Diagnostic> {
     let data = &settings.node.data;
     check_finished(data).map_err(|error| Diagnostic::new(error.code(), error.to_string()))?;
     let node = match Identity::read(data) {

@@ -6,20 +6,21 @@ use std::sync::LazyLock;
 use leaseward_sync::internal::Acl;
 use leaseward_sync::patterns::Patterns;
 
-use super::{attributes, each_header, is_pipe_or_device, misread, unpacked, validate};
+use super::{attributes, find_misparsed_entry, for_each_header, is_pipe_or_device, unpacked_path, validate};
 
 static IGNORE: LazyLock<Patterns> = LazyLock::new(|| Patterns::new(&["*.pipe".to_owned()]).expect("a valid pattern"));
 
 /// Returns whether the archive would be unpacked.
 pub(crate) fn check(tar: &[u8]) -> bool {
     let mut seen = Vec::new();
-    if !matches!(validate(tar, &IGNORE, &mut seen), Ok(Ok(()))) || !matches!(misread(tar, seen), Ok(None)) {
+    if !matches!(validate(tar, &IGNORE, &mut seen), Ok(Ok(()))) || !matches!(find_misparsed_entry(tar, seen), Ok(None))
+    {
         return false;
     }
     let (mut links, mut pipes) = (Vec::<PathBuf>::new(), Vec::<PathBuf>::new());
     let is_below = |path: &Path, link: &Path| path != link && path.starts_with(link);
-    let read = each_header(tar, |entry, kind, lines| {
-        let path = PathBuf::from(unpacked(&entry.path).expect("an accepted path stays in the archive"));
+    let read = for_each_header(tar, |entry, kind, lines| {
+        let path = PathBuf::from(unpacked_path(&entry.path).expect("an accepted path stays in the archive"));
         assert!(path.components().all(|part| matches!(part, Component::Normal(_))), "{path:?} escapes");
         assert!(!links.iter().any(|link| is_below(&path, link)), "{path:?} is written through a link");
         if is_pipe_or_device(kind) {

@@ -13,11 +13,11 @@ use crate::output::printer::note;
 /// Returns the stages in order. `check` plans some changes against the cluster as it is now.
 pub(super) async fn stages<'a>(
     changes: &[&'a Difference],
-    whole: &ApplyPlan,
+    full_plan: &ApplyPlan,
     live: &ServerList,
     check: impl AsyncFn(&[&'a Difference]) -> Result<(), Diagnostic>,
 ) -> Result<Vec<Vec<&'a Difference>>, Diagnostic> {
-    let (mut open, mut stages) = (preferred_order(changes, whole, live), Vec::new());
+    let (mut open, mut stages) = (preferred_order(changes, full_plan, live), Vec::new());
     while open.len() > 1 {
         // A change may need a later one, such as the server that it starts after.
         let mut accepted = None;
@@ -44,14 +44,18 @@ pub(super) async fn stages<'a>(
 }
 
 /// Returns what interrupts no server, then each changed server, and then what cannot be undone.
-fn preferred_order<'a>(changes: &[&'a Difference], whole: &ApplyPlan, live: &ServerList) -> Vec<Vec<&'a Difference>> {
-    let server = |name: &str| live.items.iter().chain(&live.per_machine).find(|it| it.name == name);
+fn preferred_order<'a>(
+    changes: &[&'a Difference],
+    full_plan: &ApplyPlan,
+    live: &ServerList,
+) -> Vec<Vec<&'a Difference>> {
+    let server = |name: &str| live.items.iter().chain(&live.per_machine).find(|server| server.name == name);
     let is_affected = |change: &Difference| {
-        let instances = server(&change.name).map_or(&[][..], |it| &it.instances);
-        whole.servers.iter().any(|Predicted { server, .. }| *server == change.name || instances.contains(server))
+        let instances = server(&change.name).map_or(&[][..], |stored| &stored.instances);
+        full_plan.servers.iter().any(|Predicted { server, .. }| *server == change.name || instances.contains(server))
     };
     let runs = |change: &Difference| matches!(change.kind, Kind::Server | Kind::Service);
-    let removes_a_running_kind = changes.iter().any(|it| it.file.is_none() && runs(it));
+    let removes_a_running_kind = changes.iter().any(|change| change.file.is_none() && runs(change));
 
     let (mut first, mut restarts, mut last) = (Vec::new(), Vec::new(), Vec::new());
     for &change in changes {
@@ -63,7 +67,7 @@ fn preferred_order<'a>(changes: &[&'a Difference], whole: &ApplyPlan, live: &Ser
         }
     }
     // A server that is down has nothing to lose, and shows whether the fix works.
-    restarts.sort_by_key(|change| server(&change.name).is_some_and(|it| it.phase == ServerPhase::Running));
+    restarts.sort_by_key(|change| server(&change.name).is_some_and(|stored| stored.phase == ServerPhase::Running));
     let stages = [first].into_iter().chain(restarts.into_iter().map(|change| vec![change])).chain([last]);
     stages.filter(|stage| !stage.is_empty()).collect()
 }

@@ -19,12 +19,16 @@ pub(super) async fn wait_for_servers(
     plan: &ApplyPlan,
     before: &[Server],
 ) -> Result<Vec<String>, Diagnostic> {
-    let (specs, mut started) = (Specs::fetch(session).await, Vec::new());
-    let mut starting: Vec<_> = plan.servers.iter().filter(|it| it.to.is_some() && it.why_not.is_none()).collect();
+    let specs = Specs::fetch(session).await;
+    let mut started = Vec::new();
+    let mut starting: Vec<_> =
+        plan.servers.iter().filter(|planned| planned.to.is_some() && planned.why_not.is_none()).collect();
     for Difference { name, file, .. } in changes {
         let Some(Spec::Server(spec)) = file.as_ref().map(|file| &file.spec) else { continue };
         let (count, prefix) = (starting.len(), format!("{name}."));
-        starting.retain(|it| if spec.per_machine { !it.server.starts_with(&prefix) } else { it.server != *name });
+        starting.retain(
+            |planned| if spec.per_machine { !planned.server.starts_with(&prefix) } else { planned.server != *name },
+        );
         if starting.len() == count {
             continue;
         }
@@ -34,12 +38,16 @@ pub(super) async fn wait_for_servers(
             continue;
         }
         // The old process must not end the wait. A control script reports no PID.
-        let old = before.iter().find(|it| it.name == *name && it.pid != Some(0)).map(|it| (it.token, it.pid));
+        let old = before
+            .iter()
+            .find(|server| server.name == *name && server.pid != Some(0))
+            .map(|server| (server.token, server.pid));
         let session = session.extended(async { specs.restart_time(name) }).await;
         wait_until_running(&session, name, |server| old != Some((server.token, server.pid))).await?;
     }
-    for other in starting.iter().filter(|it| it.from.is_some()) {
-        wait_until_running(session, &other.server, |it| other.from == other.to || it.machine != other.from).await?;
+    for other in starting.iter().filter(|planned| planned.from.is_some()) {
+        wait_until_running(session, &other.server, |server| other.from == other.to || server.machine != other.from)
+            .await?;
         started.push(other.server.clone());
     }
     Ok(started)
@@ -52,13 +60,17 @@ pub(super) fn check_startable(plan: &ApplyPlan, workload: &Workload) -> Result<(
         workload.servers.iter().any(|name| name == server || name == definition)
     };
     // A server that stays on a machine which it should leave still runs.
-    let blocked = plan.servers.iter().filter(|it| it.why_not.is_some() && (it.to.is_none() || it.from.is_none()));
-    let sentences: Vec<_> = blocked.filter(|it| is_own(&it.server)).map(|it| it.sentence.clone()).collect();
+    let blocked = plan
+        .servers
+        .iter()
+        .filter(|planned| planned.why_not.is_some() && (planned.to.is_none() || planned.from.is_none()));
+    let sentences: Vec<_> =
+        blocked.filter(|planned| is_own(&planned.server)).map(|planned| planned.sentence.clone()).collect();
     if sentences.is_empty() {
         return Ok(());
     }
     Err(Diagnostic::new(Code::ServerFailed, "the specs were applied, but not every server can run")
-        .why_lines(sentences)
+        .cause_lines(sentences)
         .hint("remove the obstacle, and the server starts by itself; --no-wait accepts such servers")
         .exit(1))
 }

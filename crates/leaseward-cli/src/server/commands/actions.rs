@@ -16,16 +16,16 @@ use crate::output::printer::{self, Output, note};
 use crate::session::Session;
 
 /// Returns the time limit of the action, and a client that waits long enough to learn of its end.
-fn limited(session: &Session) -> (model::Duration, Api) {
+fn time_limit_and_client(session: &Session) -> (model::Duration, Api) {
     let (limit, extra) = match session.global.is_timeout_given {
         true => (session.global.timeout, Duration::ZERO),
         false => (ACTION_TIMEOUT, ACTION_TIMEOUT),
     };
-    (limit.into(), session.api.clone().and_waits(extra + REQUEST_WITHIN))
+    (limit.into(), session.api.clone().extend_timeout(extra + REQUEST_WITHIN))
 }
 
 pub(super) async fn exec(session: &Session, name: &str, command: Vec<String>) -> Result<(), Diagnostic> {
-    let (limit, api) = limited(session);
+    let (limit, api) = time_limit_and_client(session);
     let request = ExecCommand { command, timeout: Some(limit) };
     let result: ExecResult = api.call(Method::POST, action_route(name, "exec")?, Some(&request)).await?;
     match session.output {
@@ -54,7 +54,7 @@ fn print_streams(result: &ExecResult) -> Result<(), Diagnostic> {
 }
 
 pub(super) async fn reload(session: &Session, name: &str) -> Result<(), Diagnostic> {
-    let (limit, api) = limited(session);
+    let (limit, api) = time_limit_and_client(session);
     let _: Server = api.call(Method::POST, action_route(name, "reload")?.with("timeout", limit), NO_BODY).await?;
     note!("✓ {name} reloaded");
     Ok(())

@@ -8,7 +8,7 @@ use super::get;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{note, progress};
 use crate::server::specs::Specs;
-use crate::server::steady::after_log;
+use crate::server::steady::print_log_tail;
 use crate::session::Session;
 
 /// Prints each step, until every reachable instance runs with the applied spec or a later one.
@@ -21,8 +21,10 @@ pub(crate) async fn wait_for_rollout(session: &Session, applied: &Server) -> Res
         note!("warning: {name} is paused, so its rollout begins when the pause ends: {}", pause.reason);
         return Ok(());
     }
+
     let session = &session.extended(async { Specs::fetch(session).await.restart_time(name) }).await;
-    let (hint, mut last) = (format!("leaseward explain server/{name}      show each instance"), String::new());
+    let hint = format!("leaseward explain server/{name}      show each instance");
+    let mut last = String::new();
     let outcome = session
         .until(&format!("the rollout of server {name}"), async || {
             let Server { phase, status, .. } = get(session, name).await?;
@@ -30,7 +32,7 @@ pub(crate) async fn wait_for_rollout(session: &Session, applied: &Server) -> Res
                 ServerPhase::Running => note!("✓ {name}: {status}"),
                 ServerPhase::Failed => {
                     return Err(Diagnostic::new(Code::ServerFailed, format!("{name}: {status}"))
-                        .hint_alone(hint.clone())
+                        .replace_hints(hint.clone())
                         .exit(1));
                 }
                 ServerPhase::Stopped => {
@@ -43,10 +45,11 @@ pub(crate) async fn wait_for_rollout(session: &Session, applied: &Server) -> Res
             Ok(phase == ServerPhase::Running)
         })
         .await;
+
     let Err(error) = outcome else { return Ok(()) };
     let error = match error.code == Code::TimedOut {
-        true => error.map_what(|what| format!("{what}; it continues")).why(last).hint_alone(hint),
+        true => error.map_message(|message| format!("{message}; it continues")).cause(last).replace_hints(hint),
         false => error,
     };
-    Err(after_log(session, name, error).await)
+    Err(print_log_tail(session, name, error).await)
 }

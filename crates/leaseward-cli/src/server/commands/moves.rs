@@ -20,9 +20,9 @@ pub(super) async fn announce(
     if session.api.is_dry_run() || !affects_placement(old.map(|old| &old.spec), new) {
         return Vec::new();
     }
-    let Ok(prediction) = session.api.foresee(Method::PUT, route, Some(new), &[]).await else { return Vec::new() };
+    let Ok(prediction) = session.api.call_dry_run(Method::PUT, route, Some(new), &[]).await else { return Vec::new() };
     let mut servers = prediction.servers;
-    servers.retain(|it| it.from.is_some());
+    servers.retain(|planned| planned.from.is_some());
     for server in &servers {
         if server.why_not.is_some() {
             note!("warning: {}", server.sentence);
@@ -30,16 +30,16 @@ pub(super) async fn announce(
             note!("{}", server.sentence);
         }
     }
-    servers.retain(|it| it.to != it.from);
+    servers.retain(|planned| planned.to != planned.from);
     servers
 }
 
-/// A prediction runs the planner many times, so other changes do without one.
+/// A prediction runs the planner many times, so it is requested only for changes that affect placement.
 fn affects_placement(old: Option<&ServerFile>, new: &ServerFile) -> bool {
     let rules = |file: &ServerFile| {
         let (spec, added) = file.to_stored().ok()?;
-        let standing = (spec.priority, spec.weight, spec.migrates, added.preemptible, spec.options().with);
-        Some((standing, spec.candidates, spec.labels, spec.apart_from))
+        let placement = (spec.priority, spec.weight, spec.migrates, added.preemptible, spec.options().with);
+        Some((placement, spec.candidates, spec.labels, spec.apart_from))
     };
     old.map_or(new.priority != 0 || !new.anti_affinity.is_empty(), |old| rules(old) != rules(new))
 }

@@ -19,9 +19,9 @@ use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, Reply, State, Term, UnixMillis};
 use leaseward_test_support::{has_program, system_command};
 
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
+impl Rng {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % bound
@@ -48,25 +48,25 @@ fn set(tag: &str, id: &str, name: &str, value: &str) -> String {
 }
 
 impl Configuration {
-    fn new(dice: &mut Dice) -> Self {
-        let mut new = Self { nodes: &["m1", "m2", "m3", "m4"][..*dice.pick(&[2, 2, 3, 3, 4])], ..Self::default() };
+    fn new(rng: &mut Rng) -> Self {
+        let mut new = Self { nodes: &["m1", "m2", "m3", "m4"][..*rng.pick(&[2, 2, 3, 3, 4])], ..Self::default() };
         let mut earlier: Vec<(char, Vec<String>)> = Vec::new();
-        for letter in ('a'..).take(2 + dice.below(3)) {
-            let names = new.add_resource(dice, letter);
-            for _ in 0..dice.below(3) {
-                let score = dice.pick(&["-INFINITY", "-INFINITY", "-50", "50", "200", "INFINITY"]);
-                let (own, node) = (dice.pick(&names), dice.pick(new.nodes));
-                new.constrain(&format!("location rsc='{own}' node='{node}' score='{score}'"));
+        for letter in ('a'..).take(2 + rng.below(3)) {
+            let names = new.add_resource(rng, letter);
+            for _ in 0..rng.below(3) {
+                let score = rng.pick(&["-INFINITY", "-INFINITY", "-50", "50", "200", "INFINITY"]);
+                let (subject, node) = (rng.pick(&names), rng.pick(new.nodes));
+                new.constrain(&format!("location rsc='{subject}' node='{node}' score='{score}'"));
             }
 
             for (resource, others) in &earlier {
-                let (own, other) = (dice.pick(&names), dice.pick(others));
-                let (sign, is_ordered) = (*dice.pick(&["", "", "+", "-"]), dice.below(4) == 0);
+                let (subject, other) = (rng.pick(&names), rng.pick(others));
+                let (sign, is_ordered) = (*rng.pick(&["", "", "+", "-"]), rng.below(4) == 0);
                 if !sign.is_empty() {
-                    new.constrain(&format!("colocation rsc='{own}' with-rsc='{other}' score='{sign}INFINITY'"));
+                    new.constrain(&format!("colocation rsc='{subject}' with-rsc='{other}' score='{sign}INFINITY'"));
                 }
                 if is_ordered {
-                    new.constrain(&format!("order first='{other}' then='{own}'"));
+                    new.constrain(&format!("order first='{other}' then='{subject}'"));
                 }
                 if sign == "-" || (sign == "+" || is_ordered) && new.yielding.contains(resource) {
                     new.yielding.insert(letter);
@@ -82,14 +82,14 @@ impl Configuration {
     }
 
     /// Returns the names that constraints may use for the resource.
-    fn add_resource(&mut self, dice: &mut Dice, letter: char) -> Vec<String> {
-        let (tag, size) = *dice.pick(&[("", 1), ("", 1), ("", 1), ("group", 2), ("group", 3), ("clone", 1)]);
+    fn add_resource(&mut self, rng: &mut Rng, letter: char) -> Vec<String> {
+        let (tag, size) = *rng.pick(&[("", 1), ("", 1), ("", 1), ("group", 2), ("group", 3), ("clone", 1)]);
         let members: Vec<_> = (0..size).map(|at| format!("{letter}{at}")).collect();
-        let inner: String = members.iter().map(|id| self.primitive(dice, id, tag == "clone")).collect();
+        let inner: String = members.iter().map(|id| self.primitive(rng, id, tag == "clone")).collect();
         let (text, names) = match tag {
             "" => (inner, members),
             _ => {
-                let named = members.into_iter().filter(|_| tag == "group" && dice.below(4) == 0);
+                let named = members.into_iter().filter(|_| tag == "group" && rng.below(4) == 0);
                 (format!("<{tag} id='{letter}'>\n{inner}</{tag}>\n"), named.chain([letter.to_string()]).collect())
             }
         };
@@ -97,9 +97,9 @@ impl Configuration {
         names
     }
 
-    fn primitive(&mut self, dice: &mut Dice, id: &str, is_cloned: bool) -> String {
+    fn primitive(&mut self, rng: &mut Rng, id: &str, is_cloned: bool) -> String {
         self.primitives.push(id.to_owned());
-        let (agent, mut inner) = match !is_cloned && dice.below(3) == 0 {
+        let (agent, mut inner) = match !is_cloned && rng.below(3) == 0 {
             true => ("IPaddr2", set("instance_attributes", id, "ip", &format!("10.0.0.{}", self.primitives.len()))),
             false => ("Dummy", String::new()),
         };
@@ -109,7 +109,7 @@ impl Configuration {
             ("priority", &["", "", "", "", "1", "10"]),
             ("failure-timeout", &["", "", "", "", "", "60s"]),
         ] {
-            let value = Some(dice.pick(values)).filter(|value| !value.is_empty());
+            let value = Some(rng.pick(values)).filter(|value| !value.is_empty());
             inner.extend(value.map(|value| set("meta_attributes", id, name, value)));
         }
         format!("<primitive id='{id}' class='ocf' provider='heartbeat' type='{agent}'>{inner}</primitive>\n")
@@ -128,12 +128,12 @@ impl Configuration {
         )
     }
 
-    /// Returns the primitives that Pacemaker runs after a fault. `homes` has their nodes before it.
-    fn simulate(&self, homes: &BTreeMap<&str, Vec<String>>, fault: &Fault<'_>) -> BTreeSet<String> {
+    /// Returns the primitives that Pacemaker runs after a fault. `placement` has their nodes before it.
+    fn simulate(&self, placement: &BTreeMap<&str, Vec<String>>, fault: &Fault<'_>) -> BTreeSet<String> {
         let (mut command, mut status) = (system_command("crm_simulate"), String::new());
         for node in self.nodes.iter().filter(|node| **node != fault.lost) {
             let mut attributes = String::new();
-            for (id, nodes) in homes {
+            for (id, nodes) in placement {
                 if *id == fault.broken && fault.on.contains(node) {
                     // The controller records a failed start in this way.
                     attributes = format!("<nvpair id='{node}-count' name='fail-count-{id}#start_0' value='INFINITY'/>");
@@ -230,35 +230,37 @@ impl Cluster {
             let mut plan = plan(&self.state, &observed, self.now, Term(1));
             instances.extend(&mut plan, &self.state, self.now, Term(1));
             plan.commands.into_iter().for_each(|command| drop(self.apply(command)));
-            self.obey(broken, on);
+            self.execute_orders(broken, on);
 
             if self.state.revision() == before {
                 self.waiting = format!("{:?}", plan.waiting);
-                let Some(again) = plan.again else { return };
-                self.now += again;
+                let Some(next_plan) = plan.again else { return };
+                self.now += next_plan;
             }
-            assert!(before.0 < 10_000, "the planner never rests");
+            assert!(before.0 < 10_000, "the planner does not converge");
         }
     }
 
-    fn obey(&mut self, broken: &str, on: &[&str]) {
+    fn execute_orders(&mut self, broken: &str, on: &[&str]) {
         let state = self.state.clone();
         for (machine, _) in state.machines().filter(|(_, machine)| machine.session.is_some()) {
             for order in state.orders(machine) {
                 let server = state.server(&order.server).expect("it exists");
-                let (Some(at), Some(token)) = (server.assignment(), server.last_token) else { continue };
+                let (Some(assignment), Some(token)) = (server.assignment(), server.last_token) else { continue };
                 let mut report =
                     |report| drop(self.apply(Command::ReportServer { server: order.server.clone(), token, report }));
                 let certificate =
                     Certificate { token, boot_id: "b".into(), proven_at_boottime_ns: 1, exit: Exit::Code(0) };
                 match order.action {
-                    Action::Run { .. } if is_of(order.server.as_str(), broken) && on.contains(&machine.as_str()) => {
+                    Action::Run { .. }
+                        if is_instance_of(order.server.as_str(), broken) && on.contains(&machine.as_str()) =>
+                    {
                         for restarts in 1..=server.spec.restart.in_place {
                             report(ServerReport::Crashed { restarts, why: "exit 1".into() });
                         }
                         report(ServerReport::Dead { certificate, failure: Some("exit 1".into()) });
                     }
-                    Action::Run { .. } if !matches!(at.status, ServerStatus::Running { .. }) => {
+                    Action::Run { .. } if !matches!(assignment.status, ServerStatus::Running { .. }) => {
                         report(ServerReport::Status { status: ServerStatus::Running { pid: 7 }, restarts: 0 });
                     }
                     Action::Stop { .. } | Action::Kill => report(ServerReport::Dead { certificate, failure: None }),
@@ -270,14 +272,15 @@ impl Cluster {
 
     /// Returns the machines on which a server or its instances run.
     fn machines(&self, server: &str) -> Vec<String> {
-        let own = self.state.servers().filter(|(name, _)| is_of(name.as_str(), server));
-        let running =
-            own.filter_map(|(_, it)| it.assignment()).filter(|at| matches!(at.status, ServerStatus::Running { .. }));
+        let instances = self.state.servers().filter(|(name, _)| is_instance_of(name.as_str(), server));
+        let running = instances
+            .filter_map(|(_, it)| it.assignment())
+            .filter(|at| matches!(at.status, ServerStatus::Running { .. }));
         running.map(|at| at.machine.to_string()).collect()
     }
 }
 
-fn is_of(instance: &str, server: &str) -> bool {
+fn is_instance_of(instance: &str, server: &str) -> bool {
     instance.split('.').next() == Some(server)
 }
 
@@ -289,7 +292,7 @@ struct Counts {
     simulations: usize,
     started: usize,
     /// Servers that give way and find no room, although they do in Pacemaker.
-    without_room: usize,
+    unplaced: usize,
 }
 
 /// Returns a line for each server that stays down here, and should not.
@@ -300,16 +303,17 @@ fn compare(configuration: &Configuration, import: &Import, counts: &mut Counts) 
     };
     let Configuration { nodes, primitives, yielding, .. } = configuration;
     let healthy = Cluster::new(nodes, import);
-    let homes: BTreeMap<_, _> = primitives.iter().map(|id| (id.as_str(), healthy.machines(server_of(id)))).collect();
+    let placement: BTreeMap<_, _> =
+        primitives.iter().map(|id| (id.as_str(), healthy.machines(server_of(id)))).collect();
 
     let mut faults = vec![Fault::default()];
     faults.extend(nodes.iter().map(|lost| Fault { lost, ..Fault::default() }));
-    for (broken, own) in &homes {
-        let places = own.iter().map(|home| vec![home.as_str()]).chain([nodes.to_vec()]);
+    for (broken, hosts) in &placement {
+        let places = hosts.iter().map(|home| vec![home.as_str()]).chain([nodes.to_vec()]);
         faults.extend(places.map(|on| Fault { lost: "", broken, on }));
     }
 
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     for fault in faults {
         let mut cluster = healthy.clone();
         let lost = healthy.state.machines().filter(|(name, _)| name.as_str() == fault.lost);
@@ -318,16 +322,16 @@ fn compare(configuration: &Configuration, import: &Import, counts: &mut Counts) 
         cluster.settle(server_of(fault.broken), &fault.on);
 
         // Pacemaker takes most of the time, and cannot do better if all that can run does.
-        let hopeless = if fault.on == *nodes { fault.broken } else { "" };
-        let names = import.servers.iter().map(|(name, _)| name).filter(|name| *name != server_of(hopeless));
+        let unstartable = if fault.on == *nodes { fault.broken } else { "" };
+        let names = import.servers.iter().map(|(name, _)| name).filter(|name| *name != server_of(unstartable));
         let down: Vec<_> = names.filter(|name| cluster.machines(name).is_empty()).collect();
         counts.faults += 1;
         if down.is_empty() {
             continue;
         }
 
-        let started = configuration.simulate(&homes, &fault);
-        assert!(!started.contains(hopeless), "Pacemaker ignored {fault:?}");
+        let started = configuration.simulate(&placement, &fault);
+        assert!(!started.contains(unstartable), "Pacemaker ignored {fault:?}");
         counts.simulations += 1;
         counts.started += primitives.iter().filter(|id| started.contains(*id)).count();
         for name in down {
@@ -335,13 +339,13 @@ fn compare(configuration: &Configuration, import: &Import, counts: &mut Counts) 
                 continue;
             }
             if name.starts_with(|letter| yielding.contains(&letter)) {
-                counts.without_room += 1;
+                counts.unplaced += 1;
             } else {
-                wrong.push(format!("{name} stays down after {fault:?}, from {homes:?}: {}", cluster.waiting));
+                mismatches.push(format!("{name} stays down after {fault:?}, from {placement:?}: {}", cluster.waiting));
             }
         }
     }
-    wrong
+    mismatches
 }
 
 #[test]
@@ -354,16 +358,16 @@ fn no_primary_stays_down_where_pacemaker_runs_it() {
     let seeds: Vec<u64> = if is_slow { (0..500).collect() } else { (0..10).chain([81, 200, 320]).collect() };
     let (mut counts, mut failed) = (Counts::default(), Vec::new());
     for &seed in &seeds {
-        let configuration = Configuration::new(&mut Dice(seed));
+        let configuration = Configuration::new(&mut Rng(seed));
         let cib = configuration.cib("");
         let import = import_pacemaker(&Source { path: "cib.xml".to_owned(), bytes: cib.clone().into() }).unwrap();
         if import.findings.iter().any(Finding::is_open) {
             continue;
         }
         counts.imports += 1;
-        let wrong = compare(&configuration, &import, &mut counts);
-        if !wrong.is_empty() {
-            println!("seed {seed}:\n{}\n{cib}", wrong.join("\n"));
+        let mismatches = compare(&configuration, &import, &mut counts);
+        if !mismatches.is_empty() {
+            println!("seed {seed}:\n{}\n{cib}", mismatches.join("\n"));
             failed.push(seed);
         }
     }

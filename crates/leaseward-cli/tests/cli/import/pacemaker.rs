@@ -113,8 +113,8 @@ fn unsafe_resource_cannot_be_applied() {
 #[test]
 fn shared_disk_needs_a_watchdog_even_beside_a_network_mount() {
     let nfs = ocf("nfs", "Filesystem", "device=files:/x directory=/x fstype=nfs4");
-    let alone = import(&nfs, "");
-    assert_eq!((alone.held().len(), &alone.spec("nfs")["grace"]), (0, &json!("30s")));
+    let nfs_only = import(&nfs, "");
+    assert_eq!((nfs_only.held().len(), &nfs_only.spec("nfs")["grace"]), (0, &json!("30s")));
 
     let disk = ocf("disk", "Filesystem", "device=-Ldata directory=/srv/ fstype=xfs");
     let spec = import(&format!("<group id='g'>{nfs}{disk}{}</group>", dummies("app")), "").spec("g");
@@ -214,9 +214,9 @@ fn templates_references_and_old_wrappers_supply_values() {
     let template = "<template id='t' class='ocf' provider='site' type='app'>\
         <instance_attributes><attributes><nvpair name='a' value='template'/><nvpair name='b' value='\"x\"&#10;[y]'/></attributes></instance_attributes>\
         <operations id='ops'><op name='start' timeout='2min'/><op name='monitor' interval='PT30S'/></operations></template>";
-    let own = format!("<primitive id='one' template='t'>{}</primitive>", set("instance_attributes", "a=own"));
+    let primitive = format!("<primitive id='one' template='t'>{}</primitive>", set("instance_attributes", "a=own"));
     let imported = import(
-        &format!("{template}{own}{}", dummy("two", "<operations id-ref='ops'/>")),
+        &format!("{template}{primitive}{}", dummy("two", "<operations id-ref='ops'/>")),
         "<rsc_order first='t' then='two'/>",
     );
     imported.assert_open(&[]);

@@ -56,11 +56,11 @@ impl Node {
         self.agent = Some(Agent(command.spawn().expect("it starts")));
     }
 
-    fn notified(&self, wanted: &str) {
-        block_until(wanted, || {
+    fn notified(&self, expected: &str) {
+        block_until(expected, || {
             let mut message = [0; 256];
             let length = self.notifications.recv(&mut message).expect("a notification");
-            message[..length] == *wanted.as_bytes()
+            message[..length] == *expected.as_bytes()
         });
     }
 
@@ -161,7 +161,7 @@ fn hand_over_moves_a_primary_before_it_stops_the_host() {
 }
 
 #[test]
-fn hand_over_without_a_quorum_stops_servers_in_order_and_says_so() {
+fn hand_over_without_a_quorum_stops_servers_in_order_and_reports_it() {
     let (mut voter, member) = voter_and_member(TTL_LONG);
     voter.apply("pay", "candidates = ['m2']");
     voter.agent = None;

@@ -16,7 +16,7 @@ use super::millis;
 use crate::client::Client;
 use crate::client::negotiate::unexpected;
 use crate::error::{Error, Result};
-use crate::limits::{QUEUE_RETRY, WITHDRAWAL_RETRIED_MAX, WITHDRAWN_WITHIN, WRITE_WITHIN};
+use crate::limits::{QUEUE_RETRY, WITHDRAWAL_RETRIED_MAX, WITHDRAWAL_TIMEOUT, WRITE_WITHIN};
 
 #[derive(Clone, Copy)]
 enum Stage {
@@ -43,12 +43,12 @@ impl Claim {
         &mut self,
         name: String,
         acquire: Acquire,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(SessionId, Option<FencingToken>)> {
         let (key, command) =
             (self.client.next_key(), Command::AcquireOpening { name, ttl_ms: millis(self.ttl), acquire });
         self.stage = Some(Stage::Sent(key));
-        let written = self.client.write_keyed(key, command, within).await;
+        let written = self.client.write_keyed(key, command, timeout).await;
         if !matches!(written, Err(Error::Unknown)) {
             self.stage = None;
         }
@@ -66,13 +66,13 @@ impl Claim {
     /// Withdraws the request and waits briefly for that, because the caller may be about to exit.
     pub(super) async fn withdraw(mut self) {
         if let Some(task) = self.spawn_withdrawal() {
-            timeout(WITHDRAWN_WITHIN, task).await.ok();
+            timeout(WITHDRAWAL_TIMEOUT, task).await.ok();
         }
     }
 
     fn spawn_withdrawal(&mut self) -> Option<JoinHandle<()>> {
         let stage = self.stage.take()?;
-        let (client, lease, within) =
+        let (client, lease, time_limit) =
             (self.client.clone(), self.lease.clone(), self.ttl.clamp(WRITE_WITHIN, WITHDRAWAL_RETRIED_MAX));
         let (closing, guard) = (client.closing(), client.work_guard());
         Some(spawn_on(&self.runtime, async move {
@@ -83,8 +83,8 @@ impl Claim {
             };
             tokio::select! {
                 biased;
-                _ = timeout(within, retries) => {}
-                () = async { closing.cancelled().await; sleep(WITHDRAWN_WITHIN).await } => {}
+                _ = timeout(time_limit, retries) => {}
+                () = async { closing.cancelled().await; sleep(WITHDRAWAL_TIMEOUT).await } => {}
             }
             drop(guard);
         }))
@@ -101,8 +101,8 @@ async fn end_session(client: &Client, lease: &LeaseName, stage: Stage) -> Result
     let session = match stage {
         Stage::Open(session) => session,
         Stage::Sent(key) => {
-            let nothing = Command::Withdraw { lease: lease.clone(), session: SessionId(0), holder: String::new() };
-            let reply = client.write_keyed(key, nothing, WRITE_WITHIN).await?.reply;
+            let no_op = Command::Withdraw { lease: lease.clone(), session: SessionId(0), holder: String::new() };
+            let reply = client.write_keyed(key, no_op, WRITE_WITHIN).await?.reply;
             let Some((session, _)) = opened(&reply) else { return Ok(()) };
             session
         }

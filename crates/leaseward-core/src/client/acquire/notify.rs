@@ -17,19 +17,19 @@ use crate::limits::VIEW_WITHIN;
 
 /// Returns only if the cluster no longer accepts the client's access token.
 pub(super) async fn renew_when_granted(client: &Client, keeper: &Keeper) -> Error {
-    let poll_each = (keeper.ttl() / 16).clamp(Duration::from_millis(20), Duration::from_millis(250));
-    let (mut negotiator, mut backoff) = (Negotiator::default(), Backoff::new(Duration::from_millis(2), poll_each));
+    let poll_interval = (keeper.ttl() / 16).clamp(Duration::from_millis(20), Duration::from_millis(250));
+    let (mut negotiator, mut backoff) = (Negotiator::default(), Backoff::new(Duration::from_millis(2), poll_interval));
     loop {
         let is_decided = tokio::select! {
             biased;
             is_decided = long_poll(client, keeper, &mut negotiator) => is_decided,
-            () = switched_nodes(client, poll_each) => continue,
+            () = switched_nodes(client, poll_interval) => continue,
         };
         // Also after a timeout, because the node may lag.
         keeper.renew_now();
         match is_decided {
             Err(error) if error.code() == Code::Unauthenticated => return error,
-            Ok(None) | Err(_) => sleep(poll_each).await,
+            Ok(None) | Err(_) => sleep(poll_interval).await,
             Ok(Some(false)) => {}
             // A follower can apply the grant just before the leader does.
             Ok(Some(true)) => {
@@ -49,9 +49,9 @@ async fn long_poll(client: &Client, keeper: &Keeper, negotiator: &mut Negotiator
     })
 }
 
-async fn switched_nodes(client: &Client, check_each: Duration) {
+async fn switched_nodes(client: &Client, check_interval: Duration) {
     let turn = client.turn();
     while client.turn() == turn {
-        sleep(check_each).await;
+        sleep(check_interval).await;
     }
 }

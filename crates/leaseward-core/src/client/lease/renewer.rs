@@ -21,38 +21,38 @@ use super::mailbox::Mailbox;
 use super::schedule::Schedule;
 use super::tenure::Tenure;
 use crate::client::clock::Moment;
-use crate::client::keepalive::ANSWERED_WITHIN_MIN;
-use crate::client::{Client, Shared, is_of_one_node};
+use crate::client::keepalive::RESPONSE_TIMEOUT_MIN;
+use crate::client::{Client, Shared, is_node_specific};
 use crate::error::LostReason;
 use crate::limits::CLOCK_STEP_CHECK;
 
 /// A client's renewers: one for each runtime and stall limit, so that a lease depends only on its own.
 #[derive(Default)]
 pub(in crate::client) struct Renewers {
-    all: Mutex<Vec<Weak<Mailbox<Tenure>>>>,
+    mailboxes: Mutex<Vec<Weak<Mailbox<Tenure>>>>,
     /// The client that they share on the renewal thread.
     own_client: Mutex<Weak<Shared>>,
 }
 
 impl Renewers {
     pub(super) fn current(&self, stall_limit: Duration) -> Arc<Mailbox<Tenure>> {
-        let mut all = self.all.lock().expect("the lock is not poisoned");
+        let mut mailboxes = self.mailboxes.lock().expect("the lock is not poisoned");
         let fits =
             |renewer: &Arc<Mailbox<Tenure>>| renewer.is_of_current_runtime() && renewer.stall_limit == stall_limit;
-        if let Some(renewer) = all.iter().filter_map(Weak::upgrade).find(fits) {
+        if let Some(renewer) = mailboxes.iter().filter_map(Weak::upgrade).find(fits) {
             return renewer;
         }
         let renewer = Arc::new(Mailbox::new(stall_limit));
-        all.retain(|renewer| renewer.strong_count() > 0);
-        all.push(Arc::downgrade(&renewer));
+        mailboxes.retain(|renewer| renewer.strong_count() > 0);
+        mailboxes.push(Arc::downgrade(&renewer));
         renewer
     }
 
     /// The holder's own connection would not do, because the program's runtime reads and writes it.
     fn own_client(&self, holder: &Client) -> Client {
-        let mut known = self.own_client.lock().expect("the lock is not poisoned");
-        let shared = known.upgrade().unwrap_or_else(|| holder.another_without_node().shared);
-        *known = Arc::downgrade(&shared);
+        let mut cached = self.own_client.lock().expect("the lock is not poisoned");
+        let shared = cached.upgrade().unwrap_or_else(|| holder.another_without_node().shared);
+        *cached = Arc::downgrade(&shared);
         Client { shared }
     }
 }
@@ -188,7 +188,7 @@ async fn request(client: &Client, batch: &[Arc<Tenure>]) -> Result<bool, CallErr
     // Rule R1: the clock is read before the request is sent.
     let sent = Moment::now();
     let (response, turn) =
-        client.request_on(&connection, &RpcRequest::Renew(renewals), period.max(ANSWERED_WITHIN_MIN)).await?;
+        client.request_on(&connection, &RpcRequest::Renew(renewals), period.max(RESPONSE_TIMEOUT_MIN)).await?;
     match response {
         RpcResponse::Renewed(Some(results)) if results.len() == held.len() => {
             held.into_iter().zip(results).for_each(|(tenure, renewed)| tenure.record(sent, renewed));
@@ -197,7 +197,7 @@ async fn request(client: &Client, batch: &[Arc<Tenure>]) -> Result<bool, CallErr
         response => {
             debug!(sessions = held.len(), ?response, "session renewal failed");
             client.rotate(turn).await;
-            Ok(matches!(&response, RpcResponse::Failed { code, .. } if !is_of_one_node(code)))
+            Ok(matches!(&response, RpcResponse::Failed { code, .. } if !is_node_specific(code)))
         }
     }
 }

@@ -29,7 +29,7 @@ enum Lane {
 }
 
 impl Lane {
-    fn of(tenure: &Tenure) -> Self {
+    fn for_tenure(tenure: &Tenure) -> Self {
         let lane = if tenure.was_renewed() { Self::Shared } else { Self::New };
         lane(tenure.timing.ttl.as_millis().ilog2())
     }
@@ -105,7 +105,7 @@ impl Schedule {
     pub(super) fn update(&mut self, tenure: Arc<Tenure>) {
         let lane = match self.remove(tenure.id) {
             Some(entry) => entry.renewal.map(|(lane, _)| lane),
-            None => Some(Lane::of(&tenure)),
+            None => Some(Lane::for_tenure(&tenure)),
         };
         self.insert(tenure, lane, Duration::ZERO);
     }
@@ -113,7 +113,7 @@ impl Schedule {
     /// Schedules the next renewal of a lease whose request has ended.
     pub(super) fn finish(&mut self, tenure: Arc<Tenure>, was_refused: bool) {
         self.remove(tenure.id);
-        let lane = if was_refused { Lane::Alone } else { Lane::of(&tenure) };
+        let lane = if was_refused { Lane::Alone } else { Lane::for_tenure(&tenure) };
         let pause = retry_pause(tenure.period());
         self.insert(tenure, Some(lane), pause);
     }

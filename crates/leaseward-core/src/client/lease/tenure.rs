@@ -15,7 +15,7 @@ use tracing::warn;
 use super::mailbox::Mailbox;
 use crate::client::clock::Moment;
 use crate::client::keepalive::SessionStatus;
-use crate::client::recheck::{CHECK_EACH, sleep_unless};
+use crate::client::recheck::{CHECK_INTERVAL, sleep_unless};
 use crate::error::{LeaseLost, LostReason};
 use crate::limits::RENEWALS_PER_TTL;
 
@@ -122,7 +122,7 @@ impl Tenure {
                 Err(lost) => return lost,
             };
             let is_signalled = self.renewer.uses_renewal_thread() || self.renewer.is_of_current_runtime();
-            let wait = if is_signalled { left } else { left.min(CHECK_EACH) };
+            let wait = if is_signalled { left } else { left.min(CHECK_INTERVAL) };
             self.cancelled.run_until_cancelled(sleep_unless(wait, || self.evaluate(Moment::now).is_err())).await;
         }
     }
@@ -136,11 +136,11 @@ impl Tenure {
             return watch::channel(state.status.clone()).1;
         }
         state.status.validity.check_step(&self.renewer.clock_checked());
-        let (publish, standing) = watch::channel(state.status.clone());
+        let (publish, status) = watch::channel(state.status.clone());
         state.publish = Some(publish);
         drop(state);
         self.renewer.changed(self);
-        standing
+        status
     }
 
     pub(super) fn was_renewed(&self) -> bool {
@@ -209,6 +209,6 @@ impl Tenure {
         let confirmed = self.state().status.validity.confirmed_at(now);
         let budget = self.timing.stop_budget;
         // Without confirmed time, the lease lasts only while a step is deferred.
-        Some(if confirmed > budget { confirmed - budget } else { CHECK_EACH.min(left - budget) })
+        Some(if confirmed > budget { confirmed - budget } else { CHECK_INTERVAL.min(left - budget) })
     }
 }

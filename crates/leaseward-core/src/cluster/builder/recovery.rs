@@ -47,8 +47,8 @@ impl Builder {
         })
     }
 
-    /// Like [`Builder::restore`], from this node's own data, after a majority of the voters is lost for good. Writes that
-    /// only those voters had are lost too.
+    /// Like [`Builder::restore`], from this node's own data, after a majority of the voters is lost for good. Writes
+    /// that only those voters had are lost too.
     ///
     /// # Errors
     /// As [`Builder::restore`].
@@ -66,7 +66,8 @@ impl Builder {
     /// Returns the data directory and the peers. Any running peer is in the way: instances that lost their volumes may
     /// have formed a new, empty cluster, which would run every singleton a second time.
     async fn check_stopped(&self) -> Result<(PathBuf, Vec<String>)> {
-        let ((data, listen), peers) = (self.check()?, self.peer_addresses()?);
+        let (data, listen) = self.check()?;
+        let peers = self.peer_addresses()?;
         if self.database.is_some() {
             let why = "this node keeps its log in PostgreSQL: recover it with `backup::OfflineLeasing`".to_owned();
             return Err(Error::Failed { code: Code::BackendMismatch.into(), why });

@@ -39,7 +39,7 @@ pub(crate) struct DrainSlots {
 /// A drain slot that this machine holds.
 struct HeldSlot {
     lost: CancellationToken,
-    _over: DropGuard,
+    _release_guard: DropGuard,
 }
 
 impl Turn for HeldSlot {
@@ -60,41 +60,45 @@ impl DrainSlots {
     }
 
     /// Waits for a slot: to drain for a set, or else to reload.
-    pub(super) async fn take(&self, set: Option<&SetName>, most: u32) -> Option<Arc<dyn Turn>> {
+    pub(super) async fn take(&self, set: Option<&SetName>, slot_count: u32) -> Option<Arc<dyn Turn>> {
         let mut held = self.held.lock().await;
-        if let Some(turn) = held.upgrade().filter(|turn| !turn.lost.is_cancelled()) {
-            return Some(turn);
+        if let Some(slot) = held.upgrade().filter(|slot| !slot.lost.is_cancelled()) {
+            return Some(slot);
         }
+
         // A machine that is out of service needs no slot, unless another set has lost its slot and is about to return
         // it to service.
         if set.is_some_and(|set| !self.readiness.serves(set)) && held.strong_count() == 0 {
             return None;
         }
-        let (over, (granted, grant)) = (CancellationToken::new(), oneshot::channel());
-        let ends = over.clone().drop_guard();
+
+        let released = CancellationToken::new();
+        let (granted, grant) = oneshot::channel();
+        let release_guard = released.clone().drop_guard();
         let (requester, readiness) = (self.requester.clone(), Arc::clone(&self.readiness));
         // A separate task, so that it leaves the queue or releases the lease after the caller is cancelled.
         spawn(async move {
-            let Some(lease) = requester.wait(most, &over).await else { return };
+            let Some(lease) = requester.wait(slot_count, &released).await else { return };
             granted.send(lease.cancelled()).ok();
-            over.cancelled().await;
+            released.cancelled().await;
             timeout(CHECKER_GONE, readiness.wait_until_back()).await.ok();
             drop(lease);
         });
-        let turn = Arc::new(HeldSlot { lost: grant.await.ok()?, _over: ends });
-        *held = Arc::downgrade(&turn);
-        Some(turn)
+
+        let slot = Arc::new(HeldSlot { lost: grant.await.ok()?, _release_guard: release_guard });
+        *held = Arc::downgrade(&slot);
+        Some(slot)
     }
 }
 
 impl SlotRequester {
-    /// Waits for one of `most` leases, even through outages. Returns `None` once `over` is cancelled.
-    async fn wait(&self, most: u32, over: &CancellationToken) -> Option<Lease> {
+    /// Waits for one of `slot_count` leases, even through outages. Returns `None` once `released` is cancelled.
+    async fn wait(&self, slot_count: u32, released: &CancellationToken) -> Option<Lease> {
         let mut is_logged = false;
-        while !over.is_cancelled() {
-            match self.acquire(most, over).await {
+        while !released.is_cancelled() {
+            match self.acquire(slot_count, released).await {
                 Ok(lease) => return Some(lease),
-                Err(error) if is_logged || over.is_cancelled() => debug!(%error, "cannot acquire a drain slot"),
+                Err(error) if is_logged || released.is_cancelled() => debug!(%error, "cannot acquire a drain slot"),
                 Err(error) => warn!(%error, "cannot acquire a drain slot; delaying the config update"),
             }
             is_logged = true;
@@ -103,27 +107,30 @@ impl SlotRequester {
         None
     }
 
-    async fn acquire(&self, most: u32, over: &CancellationToken) -> Result<Lease> {
+    async fn acquire(&self, slot_count: u32, released: &CancellationToken) -> Result<Lease> {
         // Machines start at different slots to reduce contention.
         let [a, b, c, d, ..] = digest_of(self.machine.as_str().as_bytes()).0;
-        let own = u64::from(u32::from_le_bytes([a, b, c, d]));
-        let waits = over.child_token();
+        let hash = u64::from(u32::from_le_bytes([a, b, c, d]));
+        let waits = released.child_token();
         let request = |next: u32| -> Result<LeaseRequest> {
-            let name = LeaseName::new(format!("config-drain/{}", (own + u64::from(next)) % u64::from(most)))?;
+            let name = LeaseName::new(format!("config-drain/{}", (hash + u64::from(next)) % u64::from(slot_count)))?;
             let lease = LeaseRequest::new(self.client.clone(), name, self.machine.as_str().to_owned());
             Ok(lease.stall_limit(std::time::Duration::ZERO).lock_delay(TURN_GRACE).until_cancelled(waits.clone()))
         };
-        for next in (0..most.min(TURNS_TRIED_MAX)).filter(|_| most > 1) {
+
+        for next in (0..slot_count.min(TURNS_TRIED_MAX)).filter(|_| slot_count > 1) {
             if let Some(lease) = request(next)?.try_acquire().await? {
                 return Ok(lease);
             }
         }
+
         // Queues for every slot, because the holder of any one may hang.
         let mut queued = TaskSet::new();
-        for next in 0..most.min(TURNS_TRIED_MAX) {
+        for next in 0..slot_count.min(TURNS_TRIED_MAX) {
             queued.spawn(request(next)?.acquire());
         }
         let first = queued.join_next().await;
+
         // The other requests leave their queues, or release a lease that they got meanwhile.
         waits.cancel();
         queued.detach_all();
@@ -136,20 +143,20 @@ impl Gate for DrainSlots {
         self.readiness.lacks(set)
     }
 
-    fn has_version(&self, set: &SetName, has: bool) {
-        self.readiness.has_version(set, has);
+    fn has_version(&self, set: &SetName, has_version: bool) {
+        self.readiness.has_version(set, has_version);
     }
 
-    fn is_gone(&self, set: &SetName, is: bool) {
-        self.readiness.set_gone(set, is);
+    fn is_gone(&self, set: &SetName, is_gone: bool) {
+        self.readiness.set_gone(set, is_gone);
     }
 
-    fn turn<'a>(&'a self, set: &'a SetName, most: u32) -> Turning<'a> {
-        Box::pin(self.take(Some(set), most.max(1)))
+    fn turn<'a>(&'a self, set: &'a SetName, slot_count: u32) -> Turning<'a> {
+        Box::pin(self.take(Some(set), slot_count.max(1)))
     }
 
-    fn leave<'a>(&'a self, set: &'a SetName, within: Duration) -> Leaving<'a> {
-        Box::pin(self.readiness.leave(set, within))
+    fn leave<'a>(&'a self, set: &'a SetName, timeout: Duration) -> Leaving<'a> {
+        Box::pin(self.readiness.leave(set, timeout))
     }
 
     fn come_back(&self, set: &SetName) {

@@ -29,17 +29,18 @@ impl InputSource for PacedInputs {
 
     fn turn<'a>(&'a self, spec: &'a SetSpec) -> Turning<'a> {
         Box::pin(async move {
-            let (action, most) = (spec.reload.as_ref()?.action(), spec.rollout.max_unavailable);
-            if !action.restart && most == 0 {
+            let action = spec.reload.as_ref()?.action();
+            let slot_count = spec.rollout.max_unavailable;
+            if !action.restart && slot_count == 0 {
                 return None;
             }
             if let Some(server) = &action.server
-                && let Ok(all) = self.supervisor.status().await
-                && all.iter().all(|report| report.server != *server || matches!(report.phase, Phase::Over))
+                && let Ok(reports) = self.supervisor.status().await
+                && reports.iter().all(|report| report.server != *server || matches!(report.phase, Phase::Over))
             {
                 return None;
             }
-            self.slots.take(None, most.max(1)).await
+            self.slots.take(None, slot_count.max(1)).await
         })
     }
 }

@@ -43,6 +43,7 @@ impl Servers for Reloader {
             if self.supervisor.is_suspended(&server, token).await {
                 return Err("the server is suspended; resume it, then run `leaseward config sync`".to_owned());
             }
+
             let outcome = if action.restart {
                 self.bounded(step_down(&self.client, &self.machine, Some(&server))).await?;
                 self.bounded(self.supervisor.restart_in_place(&server, token)).await?
@@ -58,6 +59,7 @@ impl Servers for Reloader {
                     Err(error) => Err(error),
                 }
             };
+
             match outcome {
                 Ok(()) | Err(Error::NotHere { .. }) => Ok(()),
                 Err(error) => Err(error.to_string()),
@@ -71,8 +73,8 @@ impl Reloader {
     async fn outdated(&self, server: &ServerName) -> Result<Option<FencingToken>, Error> {
         let mut first = None;
         loop {
-            let all = self.supervisor.status().await?;
-            let Some(now) = all.iter().find(|report| report.server == *server) else { return Ok(None) };
+            let reports = self.supervisor.status().await?;
+            let Some(now) = reports.iter().find(|report| report.server == *server) else { return Ok(None) };
             match now.phase {
                 _ if *first.get_or_insert((now.token, now.attempt)) != (now.token, now.attempt) => return Ok(None),
                 Phase::Stopping | Phase::Waiting | Phase::Over => return Ok(None),
@@ -89,7 +91,7 @@ impl Reloader {
 }
 
 fn verdict(output: &ExecOutput) -> Result<(), String> {
-    let why = match output.exit {
+    let reason = match output.exit {
         Some(Exit::Code(0)) => return Ok(()),
         Some(exit) => exit.to_string(),
         None => "timed out and was killed".to_owned(),
@@ -97,5 +99,5 @@ fn verdict(output: &ExecOutput) -> Result<(), String> {
     let both = [&output.stdout[..], &output.stderr].join(&b'\n');
     let text = String::from_utf8_lossy(&both[both.len().saturating_sub(OUTPUT_BYTES_MAX)..]);
     let lines: Vec<_> = text.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    Err(join_hook_output(why, &lines.join(" | ")))
+    Err(join_hook_output(reason, &lines.join(" | ")))
 }

@@ -54,66 +54,79 @@ impl QuorumContent {
     /// - The agent's or the store's own code otherwise.
     pub async fn adopt(&self, set: &SetName, machine: &MachineName) -> Result<Digest> {
         let failed = |code: &str, why: String| Error::Failed { code: code.into(), why };
-        let missing = |what: String| failed(Code::NotFound.as_str(), format!("{what} does not exist"));
+        let missing = |object: String| failed(Code::NotFound.as_str(), format!("{object} does not exist"));
+
         let state = Arc::clone(&self.replica().published().borrow().state);
-        let found = state.set(set).ok_or_else(|| missing(format!("config/{set}")))?;
-        let at = state.machine(machine).ok_or_else(|| missing(format!("machine/{machine}")))?;
-        if is_rendered(found) {
+        let config_set = state.set(set).ok_or_else(|| missing(format!("config/{set}")))?;
+        let member = state.machine(machine).ok_or_else(|| missing(format!("machine/{machine}")))?;
+        if is_rendered(config_set) {
             let why = format!(
                 "cannot adopt config/{set}: members render its files (overlays, templates or a key); publish \
                  its sources instead"
             );
             return Err(failed(Code::Invalid.as_str(), why));
         }
-        let unheard = |why: &str| {
+
+        let unreachable = |why: &str| {
             failed(Code::AgentUnreachable.as_str(), format!("cannot adopt config/{set} from {machine}: {why}"))
         };
-        if at.session.is_none() {
-            return Err(unheard("its agent is not connected"));
+        if member.session.is_none() {
+            return Err(unreachable("its agent is not connected"));
         }
-        let newest = match found.newest() {
-            Some(newest) if found.spec.layout == Layout::Files || !found.spec.ignore.is_empty() => {
+
+        // The newest version supplies the paths to scan in the `files` layout, and the ignored paths to preserve.
+        let newest = match config_set.newest() {
+            Some(newest) if config_set.spec.layout == Layout::Files || !config_set.spec.ignore.is_empty() => {
                 self.manifest(newest.manifest).await?
             }
             _ => Arc::default(),
         };
         let paths = newest.entries.iter().map(|entry| entry.path.clone());
-        let only = (found.spec.layout == Layout::Files).then(|| paths.collect());
-        let tell = async |about| match self.replica().told(machine.clone(), about).await {
+        let only = (config_set.spec.layout == Layout::Files).then(|| paths.collect());
+
+        let query = async |kind| match self.replica().told(machine.clone(), kind).await {
             Some(AgentQueryResult::Failed { code, why }) => Err(failed(&code, format!("{machine}: {why}"))),
             Some(result) => Ok(result),
-            None => Err(unheard("timed out waiting for its agent")),
+            None => Err(unreachable("timed out waiting for its agent")),
         };
-        let ask = AgentQueryKind::Tree {
+        let request = AgentQueryKind::Tree {
             set: set.clone(),
-            ignore: found.spec.ignore.clone(),
+            ignore: config_set.spec.ignore.clone(),
             only,
-            xattrs: found.spec.xattrs,
+            xattrs: config_set.spec.xattrs,
         };
-        let AgentQueryResult::Tree(encoded) = tell(ask).await? else {
+        let AgentQueryResult::Tree(encoded) = query(request).await? else {
             return Err(missing(format!("config/{set} on {machine}")));
         };
-        let bad = |error: leaseward_sync::Error| failed(error.code(), error.to_string());
-        let tree = manifest::decode(encoded.as_slice()).map_err(bad)?;
-        let mut lacking = self.lacking(&tree.chunk_names().into_iter().collect::<Vec<_>>()).await;
-        while !lacking.is_empty() {
-            let digests: Vec<Digest> = lacking.iter().take(CHUNKS_PER_QUERY).copied().collect();
-            let AgentQueryResult::Pieces(pieces) = tell(AgentQueryKind::Pieces { set: set.clone(), digests }).await?
+
+        let sync_error = |error: leaseward_sync::Error| failed(error.code(), error.to_string());
+        let tree = manifest::decode(encoded.as_slice()).map_err(sync_error)?;
+
+        // A response is bounded in size, so it may hold only some of the requested chunks.
+        let mut to_fetch = self.lacking(&tree.chunk_names().into_iter().collect::<Vec<_>>()).await;
+        while !to_fetch.is_empty() {
+            let digests: Vec<Digest> = to_fetch.iter().take(CHUNKS_PER_QUERY).copied().collect();
+            let AgentQueryResult::Pieces(chunks) = query(AgentQueryKind::Pieces { set: set.clone(), digests }).await?
             else {
-                return Err(unheard("its agent no longer has the files that it listed"));
+                return Err(unreachable("its agent no longer has the files that it listed"));
             };
-            let came: BTreeSet<Digest> = pieces.iter().map(|(digest, _)| *digest).collect();
-            let before = lacking.len();
-            self.keep(pieces).await?;
-            lacking.retain(|digest| !came.contains(digest));
-            if lacking.len() == before {
-                return Err(unheard("its agent did not send the requested chunks"));
+            let received: BTreeSet<Digest> = chunks.iter().map(|(digest, _)| *digest).collect();
+            let before = to_fetch.len();
+            self.keep(chunks).await?;
+            to_fetch.retain(|digest| !received.contains(digest));
+            if to_fetch.len() == before {
+                return Err(unreachable("its agent did not send the requested chunks"));
             }
         }
-        let encoded = manifest::encode(&with_ignored(tree, &newest, &Patterns::new(&found.spec.ignore).map_err(bad)?));
-        let named = digest_of(&encoded);
-        self.keep(vec![(named, frame::pack(&encoded).map_err(bad)?)]).await?;
-        Ok(named)
+
+        let encoded = manifest::encode(&with_ignored(
+            tree,
+            &newest,
+            &Patterns::new(&config_set.spec.ignore).map_err(sync_error)?,
+        ));
+        let manifest_digest = digest_of(&encoded);
+        self.keep(vec![(manifest_digest, frame::pack(&encoded).map_err(sync_error)?)]).await?;
+        Ok(manifest_digest)
     }
 }
 
@@ -125,8 +138,10 @@ fn with_ignored(mut tree: Manifest, before: &Manifest, ignore: &Patterns) -> Man
         let is_directory = |above| matches!(nodes.get(above), Some(ManifestNode::Directory { .. }));
         if path.rsplit_once('/').is_none_or(|(above, _)| is_directory(above)) {
             nodes.insert(path.clone(), node.clone());
-            if let (Some(all), Some(kept)) = (&mut tree.xattrs, before.xattrs.as_ref().and_then(|all| all.get(path))) {
-                all.insert(path.clone(), kept.clone());
+            if let (Some(xattrs), Some(attributes)) =
+                (&mut tree.xattrs, before.xattrs.as_ref().and_then(|xattrs| xattrs.get(path)))
+            {
+                xattrs.insert(path.clone(), attributes.clone());
             }
         }
     }
@@ -162,19 +177,18 @@ fn drifted(
         if set.spec.drift != DriftRule::Adopt || is_rendered(set) || set.rollout.is_some() {
             continue;
         }
-        for (machine, known) in state.members_of(name, set) {
+        for (machine, member) in state.members_of(name, set) {
             let Some(sync) = state.sync(name, machine) else { continue };
             // An earlier report describes files with the member's overlay applied or its templates rendered.
-            let is_of_published =
-                rendered.get(name).is_none_or(|until| until.is_some_and(|until| sync.reported > until));
+            let is_unrendered = rendered.get(name).is_none_or(|until| until.is_some_and(|until| sync.reported > until));
             // A report about the directory alone, such as of a process in an old version, names nothing to adopt.
-            let is_drift = is_of_published
+            let is_drift = is_unrendered
                 && matches!(&sync.state, SyncState::Drifted { paths, .. } if paths.len() != 1 || !paths[0].path.is_empty());
-            let is_now = !deferred.contains_key(&(name.clone(), machine.clone(), set.head));
-            if is_now
+            let is_due = !deferred.contains_key(&(name.clone(), machine.clone(), set.head));
+            if is_due
                 && is_drift
                 && sync.applied == set.head
-                && known.session.is_some()
+                && member.session.is_some()
                 && set.pin_of(machine).is_none()
             {
                 return Some((name.clone(), machine.clone(), set.head));
@@ -189,19 +203,21 @@ pub(crate) async fn run(
     replica: Replica,
     content: QuorumContent,
     mut states: watch::Receiver<Arc<State>>,
-    mut reign: watch::Receiver<Option<Term>>,
+    mut leadership: watch::Receiver<Option<Term>>,
 ) {
     // Each backoff belongs to the version adopted last. Any other version resets it.
     let (mut deferred, mut paces) = (DeferredAdoptions::new(), BTreeMap::<SetName, (u64, Pace)>::new());
     let mut rendered = RenderedSets::new();
+
     loop {
         let state = Arc::clone(&states.borrow_and_update());
         track_rendered(&state, &mut rendered);
-        let leads = reign.borrow_and_update().is_some();
+        let leads = leadership.borrow_and_update().is_some();
         deferred.retain(|_, until| *until > Instant::now());
-        let found = if leads { drifted(&state, &deferred, &rendered) } else { None };
+        let candidate = if leads { drifted(&state, &deferred, &rendered) } else { None };
         drop(state);
-        if let Some((set, machine, head)) = found {
+
+        if let Some((set, machine, head)) = candidate {
             let mut pace =
                 paces.remove(&set).filter(|(adopted, _)| *adopted == head).map_or_else(Pace::default, |(_, pace)| pace);
             if let Some(left) = pace.undone(PAUSE_MAX) {
@@ -210,6 +226,7 @@ pub(crate) async fn run(
                 deferred.insert((set, machine, head), Instant::now() + left);
                 continue;
             }
+
             match publish_drift(&replica, &content, &set, &machine, head).await {
                 Ok(version) => {
                     info!(%set, %machine, version, "published drifted files as a new version");
@@ -229,11 +246,12 @@ pub(crate) async fn run(
                 }
             }
         }
-        let again = deferred.values().min().copied();
+
+        let retry_at = deferred.values().min().copied();
         tokio::select! {
             changed = states.changed() => if changed.is_err() { return },
-            changed = reign.changed() => if changed.is_err() { return },
-            () = sleep_until(again.unwrap_or_else(Instant::now)), if again.is_some() => {}
+            changed = leadership.changed() => if changed.is_err() { return },
+            () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {}
         }
     }
 }
@@ -245,26 +263,29 @@ async fn publish_drift(
     machine: &MachineName,
     head: u64,
 ) -> Result<u64> {
-    let named = content.adopt(set, machine).await?;
+    let manifest_digest = content.adopt(set, machine).await?;
     let (base, ignore) = {
         let state = Arc::clone(&replica.published().borrow().state);
         let base = state.set(set).and_then(|set| set.newest()).map(|newest| (newest.number, newest.manifest));
         (base, state.set(set).and_then(|set| Patterns::new(&set.spec.ignore).ok()).unwrap_or_default())
     };
-    if ignore.other_files(&*content.manifest(named).await?).next().is_none() {
+
+    if ignore.other_files(&*content.manifest(manifest_digest).await?).next().is_none() {
         // Probably an unmounted disk or a mistake. Adopting it would delete every member's files.
         let why = format!("the member has no files of config/{set}; if that is intended, publish manually");
         return Err(Error::Failed { code: Code::Invalid.into(), why });
     }
-    let ready = content.ready(Some(base), named).await?;
+
+    let ready = content.ready(Some(base), manifest_digest).await?;
     let publish = PublishSet {
         set: set.clone(),
         parent: Some(head),
-        manifest: named,
+        manifest: manifest_digest,
         files: ready.files,
         bytes: ready.bytes,
         delta: ready.delta,
     };
+
     let message = format!("adopted drift from {machine}");
     let command = Command::Publish { sets: vec![publish], author: "leaseward".into(), message };
     let committed = replica.propose(command.into()).await?;

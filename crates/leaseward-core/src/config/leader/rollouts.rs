@@ -91,11 +91,11 @@ fn plan(
 
         // The soak time must be unbroken, so a new step or any instability restarts the timer.
         let soaked = if is_quiet(state, name, set, rollout) {
-            let since = soak_timers.entry(name.clone()).or_insert((rollout.stepped, now));
-            if since.0 != rollout.stepped {
-                *since = (rollout.stepped, now);
+            let (stepped, since) = soak_timers.entry(name.clone()).or_insert((rollout.stepped, now));
+            if *stepped != rollout.stepped {
+                (*stepped, *since) = (rollout.stepped, now);
             }
-            Some(now.duration_since(since.1))
+            Some(now.duration_since(*since))
         } else {
             soak_timers.remove(name);
             None

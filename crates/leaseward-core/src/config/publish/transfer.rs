@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep};
 use crate::client::Client;
 use crate::client::negotiate::unexpected;
 use crate::error::{Error, Result};
-use crate::limits::{PUBLISH_STEP_WITHIN, RETRY_PAUSE, WRITE_WITHIN};
+use crate::limits::{PUBLISH_STEP_TIMEOUT, RETRY_PAUSE, WRITE_WITHIN};
 
 /// The content of a new version.
 pub(super) struct Upload {
@@ -30,17 +30,18 @@ pub(super) struct Upload {
 impl Upload {
     /// Sends the blobs that the connected node lacks.
     pub(super) async fn send(self: &Arc<Self>, client: &Client) -> Result<()> {
-        let all: Vec<_> = self.scanned.iter().flat_map(Scanned::digests).chain(self.blobs.keys().copied()).collect();
-        for some in all.chunks(FRAMES_ASKED_MAX) {
-            let mut missing = match client.ask(&RpcRequest::MissingBlobs(some.to_vec()), PUBLISH_STEP_WITHIN).await? {
+        let digests: Vec<_> =
+            self.scanned.iter().flat_map(Scanned::digests).chain(self.blobs.keys().copied()).collect();
+        for group in digests.chunks(FRAMES_ASKED_MAX) {
+            let mut missing = match client.ask(&RpcRequest::MissingBlobs(group.to_vec()), PUBLISH_STEP_TIMEOUT).await? {
                 RpcResponse::Missing(missing) => missing,
                 other => return Err(unexpected(&other)),
             };
             while !missing.is_empty() {
-                let (this, wanted) = (Arc::clone(self), missing.clone());
-                let batch = blocking(move || this.batch(&wanted)).await?;
+                let (this, to_send) = (Arc::clone(self), missing.clone());
+                let batch = blocking(move || this.batch(&to_send)).await?;
                 missing.drain(..batch.len());
-                client.ask(&RpcRequest::PutBlobs(batch), PUBLISH_STEP_WITHIN).await?;
+                client.ask(&RpcRequest::PutBlobs(batch), PUBLISH_STEP_TIMEOUT).await?;
             }
         }
         Ok(())

@@ -27,7 +27,7 @@ use tracing::debug;
 use crate::client::Client;
 use crate::client::negotiate::{Negotiator, unexpected};
 use crate::error::{Error, Result};
-use crate::fetch::FromVoters;
+use crate::fetch::VoterSource;
 use crate::limits::{CONFIG_FILE_BYTES_MAX, CONFIG_RETRY, VIEW_WITHIN, WRITE_WITHIN};
 
 /// How often the follower checks whether renewals have moved to another node. The check sends no request.
@@ -53,22 +53,31 @@ pub(crate) struct FileAt {
 /// Follows one file.
 pub(crate) struct FileFollower {
     client: Client,
-    source: FromVoters,
+    source: VoterSource,
     set: SetName,
     path: String,
-    known: Revision,
+    processed: Revision,
     /// The highest revision seen. A deleted set has no revision, and a lagging voter may still return the set.
     newest: Revision,
     /// The last manifest and its lookup result. A set changes more often than its content.
-    looked_at: Option<(Digest, FileLookup)>,
+    last_lookup: Option<(Digest, FileLookup)>,
     /// The file that was fetched last.
     fetched: Option<(Digest, Arc<Vec<u8>>)>,
 }
 
 impl FileFollower {
     pub(crate) fn new(client: Client, set: SetName, path: String) -> Self {
-        let source = FromVoters::of(&client);
-        Self { client, source, set, path, known: Revision(0), newest: Revision(0), looked_at: None, fetched: None }
+        let source = VoterSource::new(&client);
+        Self {
+            client,
+            source,
+            set,
+            path,
+            processed: Revision(0),
+            newest: Revision(0),
+            last_lookup: None,
+            fetched: None,
+        }
     }
 
     pub(crate) fn set(&self) -> &SetName {
@@ -80,8 +89,8 @@ impl FileFollower {
     /// # Errors
     /// [`Error`] if no node returns it.
     pub(crate) async fn now(&self) -> Result<SetView> {
-        let ask = RpcRequest::Set { set: self.set.clone(), known: None };
-        match self.client.ask(&ask, WRITE_WITHIN).await? {
+        let request = RpcRequest::Set { set: self.set.clone(), known: None };
+        match self.client.ask(&request, WRITE_WITHIN).await? {
             RpcResponse::Set(view) => Ok(view),
             other => Err(Error::Failed {
                 code: Code::MalformedMessage.into(),
@@ -93,7 +102,8 @@ impl FileFollower {
     /// Returns the newest retained version below `number`, if the cluster can tell and the program may read it.
     pub(super) async fn version_before(&self, number: u64) -> Result<Option<VersionOrder>> {
         let request = RpcRequest::Poll(EarlierVersionPoll(self.set.clone(), number).into());
-        match Negotiator::of_level(EarlierVersionPoll::LEVEL).ask(&self.client, &request, WRITE_WITHIN).await {
+        match Negotiator::requiring_level(EarlierVersionPoll::LEVEL).request(&self.client, &request, WRITE_WITHIN).await
+        {
             Ok(RpcResponse::Polled(bytes)) => Ok(EarlierVersionPoll::decode(bytes.as_slice()).flatten()),
             Ok(other) => Err(unexpected(&other)),
             Err(error) if error.code() == Code::Unsupported || error.code() == Code::PermissionDenied => Ok(None),
@@ -106,21 +116,22 @@ impl FileFollower {
     /// # Errors
     /// [`Error::Failed`] if the cluster rejects this client.
     pub(crate) async fn next_view(&self) -> Result<SetView> {
-        let ask = RpcRequest::Set { set: self.set.clone(), known: Some(self.known) };
+        let request = RpcRequest::Set { set: self.set.clone(), known: Some(self.processed) };
         let mut backoff = Backoff::new(CONFIG_RETRY.0, CONFIG_RETRY.1);
         loop {
             let turn = self.client.turn();
-            let answer = tokio::select! {
-                answer = self.client.ask_once(&ask, VIEW_WITHIN) => answer,
-                () = self.moved_on(turn) => continue,
+            let response = tokio::select! {
+                response = self.client.ask_once(&request, VIEW_WITHIN) => response,
+                () = self.switched_nodes(turn) => continue,
             };
-            match answer {
+
+            match response {
                 Ok(RpcResponse::Set(view)) => {
                     // Ignores the older view of a lagging voter. A deleted set has no revision.
-                    if is_newer(view.revision, self.known, self.newest) {
+                    if is_newer(view.revision, self.processed, self.newest) {
                         return Ok(view);
                     }
-                    if view.revision <= self.known {
+                    if view.revision <= self.processed {
                         backoff.reset();
                         continue;
                     }
@@ -142,21 +153,22 @@ impl FileFollower {
                 }
                 Err(error) => debug!(set = %self.set, %error, "failed to poll for config versions"),
             }
+
             sleep(backoff.fail()).await;
         }
     }
 
     /// Marks a view as handled, so that the next poll waits for a later one.
     pub(crate) fn done(&mut self, view: &SetView) {
-        self.known = view.revision;
+        self.processed = view.revision;
         self.newest = self.newest.max(view.revision);
     }
 
     /// Waits until the client has moved to another node.
-    async fn moved_on(&self, turn: usize) {
-        let mut lookup = interval(NODE_CHECK_INTERVAL);
+    async fn switched_nodes(&self, turn: usize) {
+        let mut checks = interval(NODE_CHECK_INTERVAL);
         while self.client.turn() == turn {
-            lookup.tick().await;
+            checks.tick().await;
         }
     }
 
@@ -166,21 +178,24 @@ impl FileFollower {
     /// [`Error::Failed`] if no voter supplies the manifest.
     pub(crate) async fn find(&mut self, view: &SetView, version: Digest) -> Result<FileLookup> {
         if view.spec.templates || view.spec.key.is_some() {
-            let what = if view.spec.key.is_some() { "is encrypted" } else { "uses templates" };
-            let why = format!("config/{} {what}, so programs cannot watch it; move the file to a plain set", self.set);
-            return Ok(FileLookup::Unusable(Code::SetNotWatchable.as_str(), why));
+            let feature = if view.spec.key.is_some() { "is encrypted" } else { "uses templates" };
+            let reason =
+                format!("config/{} {feature}, so programs cannot watch it; move the file to a plain set", self.set);
+            return Ok(FileLookup::Unusable(Code::SetNotWatchable.as_str(), reason));
         }
-        if let Some((digest, found)) = &self.looked_at
+
+        if let Some((digest, result)) = &self.last_lookup
             && *digest == version
         {
-            return Ok(found.clone());
+            return Ok(result.clone());
         }
-        let found = match manifest::decode(&self.blob(version).await?) {
+
+        let result = match manifest::decode(&self.blob(version).await?) {
             Ok(tree) => lookup(&tree, &self.path),
             Err(error) => FileLookup::Unusable(error.code(), error.to_string()),
         };
-        self.looked_at = Some((version, found.clone()));
-        Ok(found)
+        self.last_lookup = Some((version, result.clone()));
+        Ok(result)
     }
 
     /// Fetches a file and verifies it. Cancel safe.
@@ -202,43 +217,45 @@ impl FileFollower {
     }
 
     async fn blob(&self, digest: Digest) -> Result<Vec<u8>> {
-        let mut got = self.blobs(BTreeSet::from([digest]), BLOB_BYTES_MAX as u64).await?;
-        Ok(got.remove(&digest).unwrap_or_default())
+        let mut verified = self.blobs(BTreeSet::from([digest]), BLOB_BYTES_MAX as u64).await?;
+        Ok(verified.remove(&digest).unwrap_or_default())
     }
 
     /// Fetches and verifies blobs whose total size is at most `bytes_max`.
-    async fn blobs(&self, wanted: BTreeSet<Digest>, bytes_max: u64) -> Result<BTreeMap<Digest, Vec<u8>>> {
+    async fn blobs(&self, digests: BTreeSet<Digest>, bytes_max: u64) -> Result<BTreeMap<Digest, Vec<u8>>> {
         let failed = |code: &str, why: String| Error::Failed { code: code.into(), why };
-        let mut left: Vec<Digest> = wanted.into_iter().collect();
-        let mut got = BTreeMap::new();
-        let (mut turn, mut all) = (0, 0);
+        let mut left: Vec<Digest> = digests.into_iter().collect();
+        let mut verified = BTreeMap::new();
+        let (mut turn, mut total_bytes) = (0, 0);
+
         while !left.is_empty() {
-            let some = &left[..left.len().min(FRAMES_ASKED_MAX)];
-            let asked = self.source.fetch_many(some, turn).await;
-            let GivenBy { who, given } =
-                asked.map_err(|error| failed(Code::ContentMissing.as_str(), error.to_string()))?;
-            if given.is_empty() {
+            let batch = &left[..left.len().min(FRAMES_ASKED_MAX)];
+            let response = self.source.fetch_many(batch, turn).await;
+            let GivenBy { who: voter, given: blobs } =
+                response.map_err(|error| failed(Code::ContentMissing.as_str(), error.to_string()))?;
+            if blobs.is_empty() {
                 return Err(failed(
                     Code::ContentMissing.as_str(),
-                    format!("{who} returned none of the requested blobs"),
+                    format!("{voter} returned none of the requested blobs"),
                 ));
             }
-            for (digest, blob) in given {
+
+            for (digest, blob) in blobs {
                 match decode_verified(digest, blob) {
                     Ok(bytes) => {
-                        all += bytes.len() as u64;
-                        if all > bytes_max {
+                        total_bytes += bytes.len() as u64;
+                        if total_bytes > bytes_max {
                             return Err(failed(
                                 Code::SetTooLarge.as_str(),
                                 format!("the content exceeds the limit of {bytes_max} bytes"),
                             ));
                         }
-                        got.insert(digest, bytes);
+                        verified.insert(digest, bytes);
                     }
                     Err(error) => {
                         // Another voter may have a good copy.
                         debug!(set = %self.set, %error, "rejected a corrupt blob from a voter");
-                        self.source.refuse(&who, &error.to_string());
+                        self.source.refuse(&voter, &error.to_string());
                         turn += 1;
                         if turn > CORRUPT_TRIES {
                             return Err(failed(error.code(), error.to_string()));
@@ -246,9 +263,10 @@ impl FileFollower {
                     }
                 }
             }
-            left.retain(|digest| !got.contains_key(digest));
+
+            left.retain(|digest| !verified.contains_key(digest));
         }
-        Ok(got)
+        Ok(verified)
     }
 }
 
@@ -257,8 +275,8 @@ fn assemble(file: &FileAt, fetched_chunks: &BTreeMap<Digest, Vec<u8>>) -> Option
     let mut bytes = Vec::with_capacity(file.size as usize);
     for chunk in &file.chunks {
         // A chunk can occur many times, so its length is checked to bound memory use.
-        let piece = fetched_chunks.get(&chunk.digest).filter(|piece| piece.len() as u64 == u64::from(chunk.size))?;
-        bytes.extend_from_slice(piece);
+        let data = fetched_chunks.get(&chunk.digest).filter(|data| data.len() as u64 == u64::from(chunk.size))?;
+        bytes.extend_from_slice(data);
     }
     (digest_of(&bytes) == file.digest).then_some(bytes)
 }
@@ -297,10 +315,10 @@ fn lookup(tree: &Manifest, path: &str) -> FileLookup {
     }
 }
 
-/// Returns whether a view at `revision` is newer than `known`. A deleted set has revision 0.
-fn is_newer(revision: Revision, known: Revision, newest: Revision) -> bool {
-    let is_gone = revision == Revision(0) && known > Revision(0);
-    is_gone || revision > newest
+/// Returns whether a view at `revision` is newer than `processed`. A deleted set has revision 0.
+fn is_newer(revision: Revision, processed: Revision, newest: Revision) -> bool {
+    let is_deleted = revision == Revision(0) && processed > Revision(0);
+    is_deleted || revision > newest
 }
 
 #[cfg(test)]
@@ -333,14 +351,18 @@ mod tests {
     fn file_is_assembled_only_from_matching_chunks() {
         let chunk = |text: &str, size: u32| Chunk { digest: digest_of(text.as_bytes()), size };
         let file = |chunks: Vec<Chunk>| FileAt { digest: digest_of(b"abab"), size: 4, chunks };
-        let fetched_chunks = |all: &[&str]| {
-            all.iter().map(|text| (digest_of(text.as_bytes()), text.as_bytes().to_vec())).collect::<BTreeMap<_, _>>()
+        let fetched_chunks = |texts: &[&str]| {
+            texts.iter().map(|text| (digest_of(text.as_bytes()), text.as_bytes().to_vec())).collect::<BTreeMap<_, _>>()
         };
         let ab = fetched_chunks(&["ab"]);
         assert_eq!(assemble(&file(vec![chunk("ab", 2), chunk("ab", 2)]), &ab).unwrap(), b"abab");
-        assert_eq!(assemble(&file(vec![chunk("ab", 2)]), &ab), None, "half of it");
-        assert_eq!(assemble(&file(vec![chunk("ab", 2), chunk("x", 2)]), &ab), None, "one is not there");
-        assert_eq!(assemble(&file(vec![chunk("abab", 1)]), &fetched_chunks(&["abab"])), None, "longer than it says");
+        assert_eq!(assemble(&file(vec![chunk("ab", 2)]), &ab), None, "the file is incomplete");
+        assert_eq!(assemble(&file(vec![chunk("ab", 2), chunk("x", 2)]), &ab), None, "a chunk is missing");
+        assert_eq!(
+            assemble(&file(vec![chunk("abab", 1)]), &fetched_chunks(&["abab"])),
+            None,
+            "a chunk exceeds its declared size"
+        );
     }
 
     #[test]
@@ -358,8 +380,8 @@ mod tests {
     fn lagging_voter_does_not_revive_a_deleted_set() {
         let [none, five, six] = [0, 5, 6].map(Revision);
         assert!(is_newer(five, none, none) && is_newer(six, five, five) && !is_newer(five, five, five));
-        assert!(is_newer(none, five, five), "it is gone");
-        assert!(!is_newer(none, none, five) && !is_newer(five, none, five), "what was removed is heard of again");
-        assert!(is_newer(six, none, five), "it was made anew");
+        assert!(is_newer(none, five, five), "the set was deleted");
+        assert!(!is_newer(none, none, five) && !is_newer(five, none, five), "a stale view revived the deleted set");
+        assert!(is_newer(six, none, five), "the set was recreated");
     }
 }

@@ -19,7 +19,7 @@ impl Format {
     ///
     /// # Errors
     /// [`Error::Config`] with LW0101, which lists the supported extensions.
-    pub(crate) fn of(file: &str) -> Result<Self> {
+    pub(crate) fn for_file(file: &str) -> Result<Self> {
         let name = file.rsplit('/').next().unwrap_or_default();
         match name.rsplit_once('.').map(|(_, ending)| ending) {
             Some("toml") => Ok(Self::Toml),
@@ -36,8 +36,8 @@ impl Format {
         let text = std::str::from_utf8(bytes).map_err(|error| format!("the file is not UTF-8: {error}"))?;
         match self {
             Self::Toml => toml::from_str(text).map_err(|error| {
-                let place = error.span().map_or_else(String::new, |span| place(text, span.start));
-                one_line(&format!("{}{place}", error.message()))
+                let position = error.span().map_or_else(String::new, |span| position(text, span.start));
+                one_line(&format!("{}{position}", error.message()))
             }),
             Self::Json => serde_json::from_str(text).map_err(|error| one_line(&error.to_string())),
         }
@@ -45,7 +45,7 @@ impl Format {
 }
 
 /// Formats a byte offset as a line and column, as serde_json does.
-fn place(text: &str, at: usize) -> String {
+fn position(text: &str, at: usize) -> String {
     let before = &text.as_bytes()[..at.min(text.len())];
     let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
     let column = before.iter().rev().take_while(|byte| **byte != b'\n').count() + 1;
@@ -71,11 +71,11 @@ mod tests {
 
     #[test]
     fn extension_selects_the_format() {
-        let read = |file: &str, text: &str| Format::of(file).unwrap().read::<Limits>(text.as_bytes()).unwrap();
+        let read = |file: &str, text: &str| Format::for_file(file).unwrap().read::<Limits>(text.as_bytes()).unwrap();
         assert_eq!(read("limits.toml", "max = 5\n"), Limits { max: 5 });
         assert_eq!(read("conf.d/limits.json", r#"{"max": 6}"#), Limits { max: 6 });
         for unknown in ["limits.yaml", "limits", "toml", "conf.toml/limits", "a.TOML", ""] {
-            let error = Format::of(unknown).unwrap_err();
+            let error = Format::for_file(unknown).unwrap_err();
             assert_eq!(error.code(), "LW0101");
             assert!(error.to_string().contains(".toml and .json"), "{error}");
         }
@@ -93,7 +93,7 @@ mod tests {
             ("a.json", b"{\"max\": 1", "EOF while parsing an object at line 1 column 9"),
             ("a.json", b"", "EOF while parsing a value at line 1 column 0"),
         ];
-        let read = |(file, bytes, _)| Format::of(file).unwrap().read::<Limits>(bytes).unwrap_err();
-        assert_eq!(cases.map(read), cases.map(|(_, _, why)| why));
+        let read = |(file, bytes, _)| Format::for_file(file).unwrap().read::<Limits>(bytes).unwrap_err();
+        assert_eq!(cases.map(read), cases.map(|(_, _, reason)| reason));
     }
 }

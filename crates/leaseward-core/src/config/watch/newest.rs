@@ -23,7 +23,7 @@ use crate::limits::CONFIG_RETRY;
 /// The watched file in one version of its set.
 pub(super) struct FetchedVersion {
     /// The revision that created the set.
-    pub(super) life: Revision,
+    pub(super) created: Revision,
     pub(super) version: u64,
     /// The file's digest and content, or why it is unusable.
     pub(super) file: Result<(Digest, Arc<Vec<u8>>), String>,
@@ -83,6 +83,7 @@ async fn prefetch(mut follow: FileFollower, publish: watch::Sender<Latest>) {
                 continue;
             }
         };
+
         publish.send_replace(Latest::default());
         match fetch(&mut follow, &view).await {
             Ok(arrived) => {
@@ -107,7 +108,7 @@ async fn fetch(follow: &mut FileFollower, view: &SetView) -> Result<Option<Fetch
     let Some(order) = view.version else { return Ok(None) };
     let file = match follow.find(view, order.manifest).await? {
         FileLookup::File(file) => Ok((file.digest, follow.fetch(&file).await?)),
-        FileLookup::Unusable(_, why) => Err(why),
+        FileLookup::Unusable(_, reason) => Err(reason),
     };
-    Ok(Some(FetchedVersion { life: view.created, version: order.number, file }))
+    Ok(Some(FetchedVersion { created: view.created, version: order.number, file }))
 }

@@ -20,7 +20,7 @@ pub(crate) struct VersionTracker {
     /// The version number with which the newest file was delivered.
     delivered_as: u64,
     /// The first version with that file, in the set's current numbering.
-    given: u64,
+    first_with_file: u64,
     /// The newest version with that file.
     same: u64,
     /// The program's verdict on that file.
@@ -28,7 +28,7 @@ pub(crate) struct VersionTracker {
     /// The newest version on which the program has reported.
     last_reported: u64,
     /// The version in use until the program applies the newest.
-    before: u64,
+    previous: u64,
     /// Another rejected version: an unreadable one, or an older one.
     refused: Option<RejectedVersion>,
 }
@@ -38,11 +38,11 @@ impl VersionTracker {
     pub(crate) fn starting_at(version: u64) -> Self {
         Self {
             delivered_as: version,
-            given: version,
+            first_with_file: version,
             same: version,
             verdict: Verdict::Applied,
             last_reported: 0,
-            before: 0,
+            previous: 0,
             refused: None,
         }
     }
@@ -50,8 +50,8 @@ impl VersionTracker {
     /// Records that a version was delivered.
     pub(crate) fn deliver(&mut self, version: u64) {
         self.reset_if_older(version);
-        (self.before, self.delivered_as) = (self.in_use(), version);
-        (self.given, self.same, self.verdict, self.refused) = (version, version, Verdict::None, None);
+        (self.previous, self.delivered_as) = (self.in_use(), version);
+        (self.first_with_file, self.same, self.verdict, self.refused) = (version, version, Verdict::None, None);
     }
 
     /// Records that the set was recreated, so that earlier version numbers are meaningless. A version follows.
@@ -61,8 +61,8 @@ impl VersionTracker {
 
     /// Records a version whose file the program already has.
     pub(crate) fn unchanged(&mut self, version: u64) {
-        if version < self.same || self.given == 0 {
-            (self.given, self.last_reported, self.before) = (version, 0, 0);
+        if version < self.same || self.first_with_file == 0 {
+            (self.first_with_file, self.last_reported, self.previous) = (version, 0, 0);
         }
         (self.same, self.refused) = (version, None);
     }
@@ -77,11 +77,11 @@ impl VersionTracker {
     pub(crate) fn applied(&mut self, version: u64) {
         let Some(version) = self.resolve(version) else { return };
         self.last_reported = version;
-        let in_use = if version == self.given {
+        let in_use = if version == self.first_with_file {
             self.verdict = Verdict::Applied;
             self.same
         } else {
-            self.before = version;
+            self.previous = version;
             version
         };
         self.refused = self.refused.take().filter(|refused| refused.version > in_use);
@@ -91,7 +91,7 @@ impl VersionTracker {
     pub(crate) fn rejected(&mut self, version: u64, why: String) {
         let Some(version) = self.resolve(version) else { return };
         self.last_reported = version;
-        if version == self.given {
+        if version == self.first_with_file {
             self.verdict = Verdict::Rejected(why);
         } else if self.refused.as_ref().is_none_or(|refused| refused.version <= version) {
             self.refused = Some(RejectedVersion { version, why });
@@ -101,8 +101,8 @@ impl VersionTracker {
     /// Returns the version that a report refers to, or `None` to ignore it. The program does not know of renumbering.
     fn resolve(&self, version: u64) -> Option<u64> {
         match version == self.delivered_as {
-            true => Some(self.given),
-            false => Some(version).filter(|version| (self.last_reported..=self.given).contains(version)),
+            true => Some(self.first_with_file),
+            false => Some(version).filter(|version| (self.last_reported..=self.first_with_file).contains(version)),
         }
     }
 
@@ -110,19 +110,19 @@ impl VersionTracker {
     /// verdict is kept, because the same file may return.
     fn reset_if_older(&mut self, version: u64) {
         if version < self.same {
-            (self.given, self.same, self.last_reported, self.before, self.refused) = (0, 0, 0, 0, None);
+            (self.first_with_file, self.same, self.last_reported, self.previous, self.refused) = (0, 0, 0, 0, None);
         }
     }
 
     /// Returns the version that the program uses, or 0 if there is none.
     pub(crate) fn in_use(&self) -> u64 {
-        if self.verdict == Verdict::Applied { self.same } else { self.before }
+        if self.verdict == Verdict::Applied { self.same } else { self.previous }
     }
 
     /// Returns the newest rejected version, if it is newer than the one in use.
     pub(crate) fn refused(&self) -> Option<RejectedVersion> {
         let by_program = match &self.verdict {
-            Verdict::Rejected(why) => Some(RejectedVersion { version: self.same, why: why.clone() }),
+            Verdict::Rejected(reason) => Some(RejectedVersion { version: self.same, why: reason.clone() }),
             Verdict::None | Verdict::Applied => None,
         };
         self.refused.clone().into_iter().chain(by_program).max_by_key(|refused| refused.version)
@@ -138,8 +138,8 @@ mod tests {
         (tracker.in_use(), tracker.refused().map(|refused| (refused.version, refused.why)))
     }
 
-    fn refused(version: u64, why: &str) -> Option<(u64, String)> {
-        Some((version, why.to_owned()))
+    fn refused(version: u64, reason: &str) -> Option<(u64, String)> {
+        Some((version, reason.to_owned()))
     }
 
     #[test]
@@ -155,9 +155,9 @@ mod tests {
         assert_eq!(status(&tracker), (2, refused(3, "too many")));
         tracker.rejected(3, "too many".into());
         tracker.applied(2);
-        assert_eq!(status(&tracker), (2, refused(3, "too many")), "an older version is not spoken of again");
+        assert_eq!(status(&tracker), (2, refused(3, "too many")), "an older version is not reported again");
         tracker.applied(9);
-        assert_eq!(status(&tracker), (2, refused(3, "too many")), "nor one that was never given");
+        assert_eq!(status(&tracker), (2, refused(3, "too many")), "an undelivered version is not reported");
         tracker.deliver(4);
         assert_eq!(status(&tracker), (2, None));
         tracker.applied(4);
@@ -172,9 +172,9 @@ mod tests {
         tracker.deliver(3);
         tracker.unreadable(4, "line 4".into());
         tracker.applied(3);
-        assert_eq!(status(&tracker), (3, refused(4, "line 4")), "its word about the one before still counts");
+        assert_eq!(status(&tracker), (3, refused(4, "line 4")), "the verdict on the previous version still counts");
         tracker.unchanged(5);
-        assert_eq!(status(&tracker), (5, None), "and now it is right again");
+        assert_eq!(status(&tracker), (5, None), "the file is valid again");
     }
 
     #[test]
@@ -184,9 +184,9 @@ mod tests {
         assert_eq!(status(&tracker), (2, None));
         tracker.deliver(3);
         tracker.unchanged(4);
-        assert_eq!(status(&tracker), (2, None), "it has not said a word yet");
+        assert_eq!(status(&tracker), (2, None), "the program has given no verdict yet");
         tracker.applied(3);
-        assert_eq!(status(&tracker), (4, None), "what it says of one it says of both");
+        assert_eq!(status(&tracker), (4, None), "one verdict covers both versions");
         tracker.deliver(5);
         tracker.rejected(5, "no".into());
         tracker.unchanged(6);
@@ -221,10 +221,10 @@ mod tests {
         let mut tracker = VersionTracker::starting_at(2);
         tracker.set_recreated();
         tracker.unchanged(5);
-        assert_eq!(status(&tracker), (5, None), "it works with the same file");
+        assert_eq!(status(&tracker), (5, None), "the program uses the same file");
         tracker.set_recreated();
         tracker.deliver(6);
-        assert_eq!(status(&tracker), (0, None), "what it works with is of the other one");
+        assert_eq!(status(&tracker), (0, None), "the file in use belongs to the old set");
         tracker.applied(6);
         tracker.set_recreated();
         tracker.unreadable(7, "x".into());
@@ -250,19 +250,19 @@ mod tests {
         let mut tracker = VersionTracker::starting_at(2);
         tracker.unchanged(1);
         tracker.rejected(2, "no".into());
-        assert_eq!(status(&tracker), (0, refused(1, "no")), "everybody is pinned to an older one");
+        assert_eq!(status(&tracker), (0, refused(1, "no")), "the set is pinned to an older version");
         tracker.deliver(3);
         tracker.set_recreated();
         tracker.unchanged(4);
         tracker.applied(3);
-        assert_eq!(status(&tracker), (4, None), "the set was made anew");
+        assert_eq!(status(&tracker), (4, None), "the set was recreated");
     }
 
     #[test]
     fn lower_version_resets_the_tracker() {
         let mut tracker = VersionTracker::starting_at(8);
         tracker.deliver(2);
-        assert_eq!(status(&tracker), (0, None), "what it works with has no number any more");
+        assert_eq!(status(&tracker), (0, None), "the file in use has no version any more");
         tracker.applied(8);
         assert_eq!(status(&tracker), (0, None));
         tracker.applied(2);

@@ -42,16 +42,16 @@ pub(crate) struct Reporter {
 impl Reporter {
     /// Starts with an initial report.
     pub(crate) fn start(client: Client, name: String, report: ProgramReport) -> Self {
-        let (pending, to_say) = watch::channel(PendingReport { step: 1, report });
-        let (tell, acknowledged) = watch::channel(ReportAck { step: 0, refused: None });
-        let task = spawn(keep_reporting(client, name, to_say, tell));
+        let (pending, reports) = watch::channel(PendingReport { step: 1, report });
+        let (acks, acknowledged) = watch::channel(ReportAck { step: 0, refused: None });
+        let task = spawn(keep_reporting(client, name, reports, acks));
         Self { pending, acknowledged, task }
     }
 
-    /// Replaces the report. An unchanged report is resent only if `again` is set.
-    pub(crate) fn submit(&self, report: ProgramReport, again: bool) {
+    /// Replaces the report. An unchanged report is resent only if `force` is set.
+    pub(crate) fn submit(&self, report: ProgramReport, force: bool) {
         self.pending.send_if_modified(|pending| {
-            let is_new = again || pending.report != report;
+            let is_new = force || pending.report != report;
             if is_new {
                 *pending = PendingReport { step: pending.step + 1, report };
             }
@@ -65,11 +65,12 @@ impl Reporter {
     /// [`Error::Refused`] if the report is refused; [`Error::Unavailable`] if it is not acknowledged in time.
     pub(crate) async fn acknowledged(&self) -> Result<()> {
         let (step, mut acknowledged) = (self.pending.borrow().step, self.acknowledged.clone());
-        let late = || Error::Unavailable("timed out reporting the config status; retrying in the background".into());
+        let timed_out =
+            || Error::Unavailable("timed out reporting the config status; retrying in the background".into());
         match timeout(WRITE_WITHIN, acknowledged.wait_for(|acknowledged| acknowledged.step >= step)).await {
             Ok(Ok(acknowledged)) => acknowledged.refused.clone().map_or(Ok(()), |refusal| Err(refusal.into())),
             Ok(Err(_)) => Err(Error::shut_down()),
-            Err(_) => Err(late()),
+            Err(_) => Err(timed_out()),
         }
     }
 
@@ -99,29 +100,32 @@ async fn open(client: &Client, name: &str) -> Result<SessionId> {
 /// Why reporting under a session ended.
 enum Ended {
     /// The reporter was dropped or closed.
-    Gone,
+    Closed,
     /// The session is over.
-    Over,
+    SessionEnded,
 }
 
 async fn keep_reporting(
     client: Client,
     name: String,
     mut pending: watch::Receiver<PendingReport>,
-    tell: watch::Sender<ReportAck>,
+    acks: watch::Sender<ReportAck>,
 ) {
-    let (closing, _reporting) = (client.closing(), client.work_guard());
+    let closing = client.closing();
+    let _reporting = client.work_guard();
     loop {
+        // Rule R1: validity counts from before the request is sent.
         let sent = Moment::now();
         let opened = tokio::select! {
             opened = open(&client, &name) => opened,
-            _ = closing.run_until_cancelled(gone(&mut pending)) => return,
+            _ = closing.run_until_cancelled(closed(&mut pending)) => return,
         };
+
         match opened {
             Ok(session) => {
                 let keeper = Keeper::start(client.clone(), session, PROGRAM_TTL, sent);
-                let ended = closing.run_until_cancelled(report_in_session(&client, &keeper, &mut pending, &tell)).await;
-                if matches!(ended, None | Some(Ended::Gone)) {
+                let ended = closing.run_until_cancelled(report_in_session(&client, &keeper, &mut pending, &acks)).await;
+                if matches!(ended, None | Some(Ended::Closed)) {
                     drop(keeper);
                     client.write(Command::EndSession { session }).await.ok();
                     return;
@@ -136,7 +140,7 @@ async fn keep_reporting(
                 }
                 tokio::select! {
                     () = sleep(CONFIG_RETRY.1) => {}
-                    _ = closing.run_until_cancelled(gone(&mut pending)) => return,
+                    _ = closing.run_until_cancelled(closed(&mut pending)) => return,
                 }
             }
         }
@@ -144,7 +148,7 @@ async fn keep_reporting(
 }
 
 /// Waits until the reporter is dropped or closed.
-async fn gone(pending: &mut watch::Receiver<PendingReport>) {
+async fn closed(pending: &mut watch::Receiver<PendingReport>) {
     while pending.changed().await.is_ok() {}
 }
 
@@ -153,31 +157,32 @@ async fn report_in_session(
     client: &Client,
     keeper: &Keeper,
     pending: &mut watch::Receiver<PendingReport>,
-    tell: &watch::Sender<ReportAck>,
+    acks: &watch::Sender<ReportAck>,
 ) -> Ended {
-    let (session, mut standing) = (keeper.session(), keeper.standing());
+    let (session, mut status) = (keeper.session(), keeper.standing());
     loop {
         let PendingReport { step, report } = pending.borrow_and_update().clone();
         match client.write(Command::ReportProgram { session, step, report }).await {
-            Ok(_) => drop(tell.send_replace(ReportAck { step, refused: None })),
-            Err(Error::Refused(Refusal::NoSession { .. })) => return Ended::Over,
+            Ok(_) => drop(acks.send_replace(ReportAck { step, refused: None })),
+            Err(Error::Refused(Refusal::NoSession { .. })) => return Ended::SessionEnded,
             Err(Error::Refused(refusal)) => {
                 // Waits for the next report. Each retry of this one would cost a log entry and be refused again.
                 debug!(%session, %refusal, "config status report was rejected");
-                tell.send_replace(ReportAck { step, refused: Some(refusal) });
+                acks.send_replace(ReportAck { step, refused: Some(refusal) });
             }
             Err(error) => {
                 debug!(%session, %error, "failed to send a config status report");
                 if pending.has_changed().is_err() {
-                    return Ended::Gone;
+                    return Ended::Closed;
                 }
                 sleep(CONFIG_RETRY.0).await;
                 continue;
             }
         }
+
         tokio::select! {
-            changed = pending.changed() => if changed.is_err() { return Ended::Gone },
-            _ = standing.wait_for(|standing| standing.over) => return Ended::Over,
+            changed = pending.changed() => if changed.is_err() { return Ended::Closed },
+            _ = status.wait_for(|status| status.over) => return Ended::SessionEnded,
         }
     }
 }

@@ -45,8 +45,8 @@ impl BlobTable {
     /// Returns the missing blobs, each once. The others are safe from collection for `content_kept`.
     pub(in crate::content) async fn claim(&self, digests: &[Digest]) -> Result<Vec<Digest>> {
         let mut missing: BTreeSet<Digest> = digests.iter().copied().collect();
-        for some in digests.chunks(ROWS) {
-            for present in or_empty(self.tables.lock().await.claim_blobs(some).await)? {
+        for batch in digests.chunks(ROWS) {
+            for present in or_empty(self.tables.lock().await.claim_blobs(batch).await)? {
                 missing.remove(&present);
             }
         }
@@ -55,12 +55,12 @@ impl BlobTable {
 
     /// Stores distinct blobs. Returns those that `store` cannot supply.
     pub(in crate::content) async fn upload(&self, store: &Arc<BlobStore>, mut left: &[Digest]) -> Result<Vec<Digest>> {
-        let mut lacking = Vec::new();
+        let mut missing = Vec::new();
         while !left.is_empty() {
             let next = left[..left.len().min(ROWS)].to_vec();
             let batch = with_store(store, move |store| Ok(Batch::read(store, next))).await?;
-            left = &left[batch.frames.len() + batch.lacking.len()..];
-            lacking.extend(batch.lacking);
+            left = &left[batch.frames.len() + batch.missing.len()..];
+            missing.extend(batch.missing);
             if batch.frames.is_empty() {
                 continue;
             }
@@ -72,17 +72,17 @@ impl BlobTable {
                 sleep(began.elapsed() / 2).await;
             }
         }
-        Ok(lacking)
+        Ok(missing)
     }
 
     /// Returns the next frames and advances `left`, skipping missing and damaged blobs. Empty only at the end.
     pub(in crate::content) async fn read(&self, left: &mut &[Digest]) -> Result<Frames> {
         while !left.is_empty() {
             let rows = or_empty(self.tables.lock().await.blobs(&left[..left.len().min(ROWS)]).await)?;
-            let (answered, rest) = left.split_at(if rows.is_empty() { left.len() } else { rows.len() });
+            let (returned, rest) = left.split_at(if rows.is_empty() { left.len() } else { rows.len() });
             *left = rest;
             let found: Frames =
-                answered.iter().zip(rows).filter_map(|(digest, frame)| Some((*digest, frame?.into()))).collect();
+                returned.iter().zip(rows).filter_map(|(digest, frame)| Some((*digest, frame?.into()))).collect();
             let (intact, damaged): (Frames, Frames) = blocking(move || {
                 let origin = Path::new("the blob table");
                 Ok(found
@@ -109,32 +109,32 @@ impl BlobTable {
 
     /// Returns all digests, ascending, with their marks.
     pub(super) async fn list(&self) -> Result<Vec<(Digest, Option<u64>)>> {
-        let mut all = Vec::new();
+        let mut rows = Vec::new();
         loop {
-            let after = all.last().map(|(digest, _)| *digest);
+            let after = rows.last().map(|(digest, _)| *digest);
             let page = or_empty(self.tables.lock().await.list_blobs(after).await)?;
             if page.is_empty() {
-                return Ok(all);
+                return Ok(rows);
             }
-            all.extend(page);
+            rows.extend(page);
         }
     }
 
     /// Marks blobs as unused. Returns the marks.
-    pub(super) async fn mark(&self, reign: Reign, digests: &[Digest]) -> Result<Vec<u64>> {
+    pub(super) async fn mark(&self, leadership: Reign, digests: &[Digest]) -> Result<Vec<u64>> {
         let mut marks = Vec::new();
-        for some in digests.chunks(ROWS) {
-            marks.extend(self.tables.lock().await.mark_blobs(reign, some).await.map_err(failed)?);
+        for batch in digests.chunks(ROWS) {
+            marks.extend(self.tables.lock().await.mark_blobs(leadership, batch).await.map_err(failed)?);
         }
         Ok(marks)
     }
 
     /// Deletes the blobs that still have `mark`. Returns how many.
-    pub(super) async fn sweep(&self, reign: Reign, digests: &[Digest], mark: u64) -> Result<usize> {
+    pub(super) async fn sweep(&self, leadership: Reign, digests: &[Digest], mark: u64) -> Result<usize> {
         let mut removed = 0;
-        for some in digests.chunks(DELETED_ROWS) {
+        for batch in digests.chunks(DELETED_ROWS) {
             let began = Instant::now();
-            removed += self.tables.lock().await.sweep_blobs(reign, some, mark).await.map_err(failed)?;
+            removed += self.tables.lock().await.sweep_blobs(leadership, batch, mark).await.map_err(failed)?;
             sleep(began.elapsed()).await;
         }
         Ok(removed)
@@ -145,7 +145,7 @@ impl BlobTable {
 #[derive(Default)]
 struct Batch {
     frames: Vec<(Digest, Vec<u8>)>,
-    lacking: Vec<Digest>,
+    missing: Vec<Digest>,
 }
 
 impl Batch {
@@ -157,7 +157,7 @@ impl Batch {
                     bytes += frame.len();
                     batch.frames.push((digest, frame));
                 }
-                Err(_) => batch.lacking.push(digest),
+                Err(_) => batch.missing.push(digest),
             }
             if bytes >= PIECE_BYTES {
                 break;

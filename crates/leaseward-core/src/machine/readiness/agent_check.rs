@@ -35,6 +35,7 @@ impl AgentCheck {
         if request == "weight" {
             return if drain { "0%\n" } else { "up 100%\n" };
         }
+
         let marker = self.dir.join(from.to_string());
         if drain {
             self.resuming.remove(&from);
@@ -51,6 +52,8 @@ impl AgentCheck {
         if marker.exists() {
             return "up\n";
         }
+
+        // Without a marker, the load balancer may still hold a `drain` for any of its backends.
         let now = Instant::now();
         self.resuming.retain(|_, series| now - series.end < CHECKER_GONE);
         let series = self.resuming.entry(from).or_insert(now..now);
@@ -58,6 +61,7 @@ impl AgentCheck {
         if now - series.start < CHECKER_GONE {
             return "ready up\n";
         }
+
         if let Err(error) = fs::create_dir_all(&self.dir).and_then(|()| fs::write(&marker, "")) {
             debug!(path = %marker.display(), %error, "failed to record the end of a drain");
         }

@@ -24,7 +24,7 @@ pub(super) enum Checker {
 
 impl Checker {
     /// Returns how many consecutive equal replies stop its traffic, and how many restore it.
-    fn acts_after(&self) -> (u32, u32) {
+    fn thresholds(&self) -> (u32, u32) {
         match self {
             Self::Agent(_) => (1, 1),
             Self::Http(..) => (PROBES_TO_FALL, PROBES_TO_RISE),
@@ -62,31 +62,33 @@ impl Checkers {
 
     /// Returns whether all load balancers that see this set's drain have stopped their traffic. Returns false before
     /// the first probe, because a load balancer that has not probed yet may still send requests.
-    pub(super) fn stay_away(&self, set: &SetName) -> bool {
-        let hears = |checker: &Checker| !matches!(checker, Checker::Http(_, Some(other)) if other != set);
-        let mut hearing = self.probing().filter(|(checker, _)| hears(checker)).peekable();
-        hearing.peek().is_some() && hearing.all(Self::stays_away)
+    pub(super) fn have_stopped_for(&self, set: &SetName) -> bool {
+        let sees_drain = |checker: &Checker| !matches!(checker, Checker::Http(_, Some(other)) if other != set);
+        let mut affected = self.probing().filter(|(checker, _)| sees_drain(checker)).peekable();
+        affected.peek().is_some() && affected.all(Self::has_stopped)
     }
 
     /// Returns whether every probing load balancer has stopped its traffic.
-    pub(super) fn all_stay_away(&self) -> bool {
-        self.probing().all(Self::stays_away)
+    pub(super) fn have_all_stopped(&self) -> bool {
+        self.probing().all(Self::has_stopped)
     }
 
-    fn stays_away((checker, history): (&Checker, &ProbeHistory)) -> bool {
-        history.drain && history.times >= checker.acts_after().0
+    fn has_stopped((checker, history): (&Checker, &ProbeHistory)) -> bool {
+        let (replies_to_stop, _) = checker.thresholds();
+        history.drain && history.times >= replies_to_stop
     }
 
     /// Returns the set, or `None` for the machine, of each drained load balancer that has not restored its traffic.
-    pub(super) fn not_back(&self) -> Vec<Option<SetName>> {
-        let away = self.probing().filter(|(checker, history)| {
-            history.has_drained && (history.drain || history.times < checker.acts_after().1)
+    pub(super) fn not_restored(&self) -> Vec<Option<SetName>> {
+        let drained = self.probing().filter(|(checker, history)| {
+            let (_, replies_to_restore) = checker.thresholds();
+            history.has_drained && (history.drain || history.times < replies_to_restore)
         });
-        let about = |checker: &Checker| match checker {
+        let probed_set = |checker: &Checker| match checker {
             Checker::Agent(_) => None,
             Checker::Http(_, set) => set.clone(),
         };
-        away.map(|(checker, _)| about(checker)).collect()
+        drained.map(|(checker, _)| probed_set(checker)).collect()
     }
 }
 
@@ -97,20 +99,23 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn load_balancer_reacts_after_consecutive_replies_also_for_one_set() {
         let [app, other] = ["app", "other"].map(|name| SetName::new(name).unwrap());
-        let of = |set: Option<&SetName>| Checker::Http([10, 0, 0, 1].into(), set.cloned());
-        for about in [None, Some(&app)] {
+        let http_checker = |set: Option<&SetName>| Checker::Http([10, 0, 0, 1].into(), set.cloned());
+        for probed_set in [None, Some(&app)] {
             let mut checkers = Checkers::default();
-            checkers.record(of(Some(&other)), false);
-            assert!(!checkers.stay_away(&app), "nobody has asked who would hear of it");
+            checkers.record(http_checker(Some(&other)), false);
+            assert!(!checkers.have_stopped_for(&app), "no load balancer has probed this set");
             let mut probe_result = |drain| {
-                checkers.record(of(about), drain);
-                (checkers.stay_away(&app), checkers.not_back().is_empty())
+                checkers.record(http_checker(probed_set), drain);
+                (checkers.have_stopped_for(&app), checkers.not_restored().is_empty())
             };
-            let (serves, unsure, away) = ((false, true), (false, false), (true, false));
-            assert_eq!([false, true, true, true].map(&mut probe_result), [serves, unsure, unsure, away]);
-            assert_eq!([false, false, true].map(&mut probe_result), [unsure, serves, unsure]);
+            let (serves, in_transition, drained) = ((false, true), (false, false), (true, false));
+            assert_eq!(
+                [false, true, true, true].map(&mut probe_result),
+                [serves, in_transition, in_transition, drained]
+            );
+            assert_eq!([false, false, true].map(&mut probe_result), [in_transition, serves, in_transition]);
             tokio::time::advance(CHECKER_GONE).await;
-            assert!(checkers.not_back().is_empty());
+            assert!(checkers.not_restored().is_empty());
         }
     }
 }

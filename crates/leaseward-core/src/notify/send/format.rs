@@ -118,10 +118,12 @@ impl<'a> Message<'a> {
         if let Some(next) = self.next() {
             annotations["next"] = next.into();
         }
+
         // Alertmanager refuses an alert that ends before it starts, as it could after a clock step. It also keeps one
         // firing that ends in its own future, so an end is dated as early as it can be.
         let start = event.since.unwrap_or(event.at).min(now);
         let end = if event.is_end() { event.at.clamp(start, now) } else { UnixMillis(now.0 + ALERT_ACTIVE_MS) };
+
         json!([{
             "labels": {
                 "alertname": format!("Leaseward{name}"),

@@ -95,12 +95,12 @@ fn ordinary_start_writes_nothing() {
 }
 
 #[test]
-fn lasting_problem_is_announced_once_by_two_leaders_recalled_rarely_and_resolved() {
+fn lasting_problem_is_announced_once_across_leaders_then_repeated_and_resolved() {
     let mut cluster = Cluster::at_level(PROBLEMS);
     assert_eq!(cluster.finds(&down(), 60), ["down"]);
     cluster.tracker = Tracker::default();
     assert_eq!(cluster.finds(&down(), 60), NOTHING);
-    cluster.now_ms += REMIND_CRITICAL_EACH.as_millis() as u64;
+    cluster.now_ms += REMIND_CRITICAL_INTERVAL.as_millis() as u64;
     assert_eq!(cluster.finds(&[pay(kinds::SERVER_DOWN, "new cause")], 60), ["still unresolved: new cause"]);
     assert_eq!(recorded_problems(&cluster.state).next().unwrap().since(), UnixMillis(1_001_000));
     assert_eq!(cluster.finds(&[], 5), ["resolved: down"]);

@@ -25,9 +25,9 @@ use crate::remote::ssh::Ssh;
 pub(crate) struct ScriptClient {
     ssh: Ssh,
     control: String,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// The send time of the newest request that got a response.
-    answered: Arc<Mutex<Option<Instant>>>,
+    last_response: Arc<Mutex<Option<Instant>>>,
 }
 
 /// Why the outcome of a call is unknown. The message starts with an error code.
@@ -43,24 +43,24 @@ pub(crate) enum ScriptError {
 
 impl ScriptClient {
     pub(crate) fn new(ssh: Ssh, control: String) -> Self {
-        Self { ssh, control, turns: Arc::new(Semaphore::new(CONTROL_QUESTIONS_MAX)), answered: Arc::default() }
+        Self { ssh, control, permits: Arc::new(Semaphore::new(CONTROL_QUESTIONS_MAX)), last_response: Arc::default() }
     }
 
     /// Returns the send time of the newest request that got a response.
-    pub(crate) fn answered(&self) -> Option<Instant> {
-        *self.answered.lock().expect("the lock is not poisoned")
+    pub(crate) fn last_response(&self) -> Option<Instant> {
+        *self.last_response.lock().expect("the lock is not poisoned")
     }
 
     /// Returns the remote machine's boot ID.
     ///
     /// # Errors
     /// [`ScriptError::Unreachable`].
-    pub(crate) async fn boot_id(&self, within: Duration) -> Result<String, ScriptError> {
+    pub(crate) async fn boot_id(&self, timeout: Duration) -> Result<String, ScriptError> {
         let environment = BTreeMap::new();
         // This call bypasses the concurrency limit: a slow start must not make the machine look dead.
-        self.ask(&ScriptRequest { words: Vec::new(), environment: &environment }, within)
+        self.send(&ScriptRequest { argv: Vec::new(), environment: &environment }, timeout)
             .await
-            .map(|answer| answer.boot_id)
+            .map(|response| response.boot_id)
     }
 
     /// Calls the control script for a server.
@@ -71,12 +71,12 @@ impl ScriptClient {
         &self,
         verb: Verb,
         environment: &BTreeMap<String, String>,
-        words: &[&str],
-        within: Duration,
+        argv: &[&str],
+        timeout: Duration,
     ) -> Result<ScriptResponse, ScriptError> {
-        let words = [&[self.control.as_str(), verb.name()], words].concat();
-        let _turn = self.turns.acquire().await;
-        self.ask(&ScriptRequest { words, environment }, within).await
+        let argv = [&[self.control.as_str(), verb.name()], argv].concat();
+        let _permit = self.permits.acquire().await;
+        self.send(&ScriptRequest { argv, environment }, timeout).await
     }
 
     /// Returns a server's state, as the script reports it.
@@ -87,27 +87,27 @@ impl ScriptClient {
         &self,
         environment: &BTreeMap<String, String>,
         server: &str,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<State, ScriptError> {
-        let answer = self.control(Verb::Status, environment, &[server], within).await?;
-        state(&answer).map_err(ScriptError::Script)
+        let response = self.control(Verb::Status, environment, &[server], timeout).await?;
+        state(&response).map_err(ScriptError::Script)
     }
 
-    async fn ask(&self, question: &ScriptRequest<'_>, within: Duration) -> Result<ScriptResponse, ScriptError> {
+    async fn send(&self, request: &ScriptRequest<'_>, time_limit: Duration) -> Result<ScriptResponse, ScriptError> {
         let nonce = format!("{:032x}", random::unique());
-        let script = question.script(&nonce).map_err(|error| ScriptError::Script(error.to_string()))?;
-        let asked = Instant::now();
-        match timeout(within, self.exchange(&script, &nonce)).await {
-            Ok(Ok(answer)) => {
-                let mut answered = self.answered.lock().expect("the lock is not poisoned");
-                *answered = Some(answered.map_or(asked, |known| known.max(asked)));
-                Ok(answer)
+        let script = request.script(&nonce).map_err(|error| ScriptError::Script(error.to_string()))?;
+        let sent = Instant::now();
+        match timeout(time_limit, self.exchange(&script, &nonce)).await {
+            Ok(Ok(response)) => {
+                let mut last_response = self.last_response.lock().expect("the lock is not poisoned");
+                *last_response = Some(last_response.map_or(sent, |last| last.max(sent)));
+                Ok(response)
             }
-            Ok(Err(why)) => Err(ScriptError::Unreachable(why)),
+            Ok(Err(reason)) => Err(ScriptError::Unreachable(reason)),
             Err(_) => Err(ScriptError::Unreachable(format!(
                 "{}: ssh request timed out after {} ms",
                 Code::ControlScriptTimeout,
-                within.as_millis()
+                time_limit.as_millis()
             ))),
         }
     }
@@ -122,46 +122,46 @@ impl ScriptClient {
         };
 
         let mut stderr_tail = Vec::new();
-        let mut reading = ResponseParser::new(nonce);
-        let answer = async {
+        let mut parser = ResponseParser::new(nonce);
+        let response = async {
             // A failed login never reads the script. The exit code and stderr, which are collected below, give the
             // cause.
             write.write_all(script.as_bytes()).await.ok();
             write.flush().await.ok();
-            let mut piece = vec![0; 4_096];
+            let mut chunk = vec![0; 4_096];
             loop {
-                match read.read(&mut piece).await.map_err(broken)? {
+                match read.read(&mut chunk).await.map_err(broken)? {
                     0 => return Ok(None),
                     count => {
-                        if let Some(answer) = reading.feed(&piece[..count])? {
-                            return Ok(Some(answer));
+                        if let Some(response) = parser.feed(&chunk[..count])? {
+                            return Ok(Some(response));
                         }
                     }
                 }
             }
         };
         let read_stderr = async {
-            let mut piece = [0; 512];
-            while let Ok(count) = errors.read(&mut piece).await
+            let mut chunk = [0; 512];
+            while let Ok(count) = errors.read(&mut chunk).await
                 && count > 0
             {
-                stderr_tail.extend_from_slice(&piece[..count]);
+                stderr_tail.extend_from_slice(&chunk[..count]);
                 stderr_tail.drain(..stderr_tail.len().saturating_sub(4_096));
             }
             std::future::pending::<()>().await;
         };
 
-        let answer: Result<Option<ScriptResponse>, String> = tokio::select! {
-            answer = answer => answer,
+        let response: Result<Option<ScriptResponse>, String> = tokio::select! {
+            response = response => response,
             () = read_stderr => Ok(None),
         };
-        if let Some(answer) = answer? {
-            return Ok(answer);
+        if let Some(response) = response? {
+            return Ok(response);
         }
 
         let exit = timeout(Duration::from_millis(200), child.wait()).await;
         let exit = exit.ok().and_then(Result::ok).map_or_else(String::new, describe_exit);
-        let (noise, stderr_line) = (reading.noise(), tail_line(&stderr_tail));
+        let (noise, stderr_line) = (parser.noise(), tail_line(&stderr_tail));
         Err(format!(
             "{}: no response over ssh{exit}; ssh stderr: {stderr_line:?}; login output: {noise:?}",
             Code::ControlScriptTimeout

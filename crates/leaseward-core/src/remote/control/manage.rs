@@ -35,11 +35,11 @@ use crate::limits::REPORTS_WAITING_MAX;
 use crate::remote::MANAGER_LABEL;
 use crate::remote::control::ControlConfig;
 use crate::remote::control::invoke::ScriptClient;
-use crate::remote::control::memory::StartedServers;
+use crate::remote::control::started_servers::StartedServers;
 use crate::remote::control::supervise::{DesiredState, ServerController};
 
 /// The pause before a retry, and the longest time between two reconciliations.
-const AGAIN: Duration = Duration::from_millis(250);
+const RETRY_AFTER: Duration = Duration::from_millis(250);
 
 /// Manages the machine until `stop` is cancelled, and leaves its servers running. Waits while another process manages
 /// the machine.
@@ -51,7 +51,7 @@ const AGAIN: Duration = Duration::from_millis(250);
 /// Not cancel safe: dropping the future leaves background tasks running.
 pub fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> BoxedFuture<'static, Result<()>> {
     Box::pin(async move {
-        let memory = StartedServers::open(&config.data).map_err(|error| Error::Start {
+        let started_servers = StartedServers::open(&config.data).map_err(|error| Error::Start {
             code: Code::Io.into(),
             why: format!("{}: {error}", config.data.display()),
         })?;
@@ -61,7 +61,7 @@ pub fn run(config: ControlConfig, client: Client, stop: CancellationToken) -> Bo
         let file = SessionFile::in_dir(&config.data);
         let mut manager = Manager {
             script_client,
-            memory,
+            started_servers,
             file,
             reports,
             controllers: BTreeMap::new(),
@@ -79,7 +79,7 @@ struct Manager {
     config: ControlConfig,
     client: Client,
     script_client: ScriptClient,
-    memory: StartedServers,
+    started_servers: StartedServers,
     file: SessionFile,
     reports: mpsc::Sender<Command>,
     controllers: BTreeMap<ServerName, ControllerHandle>,
@@ -114,6 +114,7 @@ impl Manager {
                 lease = acquired => lease,
                 () = stop.cancelled() => return,
             };
+
             match lease {
                 Ok(lease) => {
                     tokio::select! {
@@ -135,8 +136,9 @@ impl Manager {
                     warn!(machine = %self.config.machine, %error, "failed to acquire the manager lease; retrying");
                 }
             }
+
             tokio::select! {
-                () = sleep(AGAIN) => {}
+                () = sleep(RETRY_AFTER) => {}
                 () = stop.cancelled() => {}
             }
         }
@@ -144,10 +146,10 @@ impl Manager {
 
     fn set_all_desired(&self, desired: &DesiredState) {
         for controller in self.controllers.values() {
-            controller.desired.send_if_modified(|known| {
-                let changes = *known != *desired && *known != DesiredState::Kill;
+            controller.desired.send_if_modified(|current| {
+                let changes = *current != *desired && *current != DesiredState::Kill;
                 if changes {
-                    known.clone_from(desired);
+                    current.clone_from(desired);
                 }
                 changes
             });
@@ -165,10 +167,11 @@ impl Manager {
                     continue;
                 }
             };
+
             let (keeper, resumed) = self.session(boot_id).await;
             let (client, machine, file) = (self.client.clone(), self.config.machine.clone(), self.file.clone());
             let change =
-                TtlChange { client: &client, machine: &machine, keeper: &keeper, file: &file, wanted: self.config.ttl };
+                TtlChange { client: &client, machine: &machine, keeper: &keeper, file: &file, target: self.config.ttl };
             let change_ttl = async {
                 if let Some(saved) = &resumed {
                     change.run(saved).await;
@@ -192,19 +195,19 @@ impl Manager {
         // A machine without a boot ID gets a constant one, so that the cluster never concludes that it has rebooted.
         let boot_id = if boot_id == "-" { Incarnation::unknown_boot(&self.config.machine) } else { boot_id };
         let ttl_ms = u64::try_from(self.config.ttl.as_millis()).unwrap_or(u64::MAX);
-        let memory = self.file.load(&boot_id);
-        if let Some(saved) = &memory {
+        let previous = self.file.load(&boot_id);
+        if let Some(saved) = &previous {
             let resume = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl));
             // The wait is bounded, because the servers must be stopped if the cluster does not respond in time.
             if let Ok(Some(keeper)) = timeout(crate::limits::resume_timeout(self.config.ttl), resume).await {
                 info!(machine = %self.config.machine, session = %keeper.session(), "session resumed");
-                return (keeper, memory);
+                return (keeper, previous);
             }
         }
 
         // The previous session's leases no longer count. The new session's orders will ask for the exit reports.
         self.set_all_desired(&DesiredState::Kill);
-        let incarnation = Incarnation { boot_id, instance: SavedSession::next_instance(memory.as_ref()) };
+        let incarnation = Incarnation { boot_id, instance: SavedSession::next_instance(previous.as_ref()) };
         let mut labels = self.config.labels.clone();
         labels.insert(MANAGER_LABEL.0.into(), MANAGER_LABEL.1.into());
         let profile = MachineProfile {
@@ -242,7 +245,7 @@ impl Manager {
                 Ok(other) => warn!(?other, "unexpected response while opening a session"),
                 Err(error) => warn!(%error, "cannot open a session; retrying"),
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_AFTER).await;
         }
     }
 
@@ -251,24 +254,24 @@ impl Manager {
         let mut helpers = TaskSet::new();
         let (publish, mut views) = watch::channel(MachineView::default());
         helpers.spawn(follow_views(self.client.another(), self.config.machine.clone(), publish));
-        helpers.spawn(look(
+        helpers.spawn(probe(
             self.script_client.clone(),
             self.config.poll.min(self.config.ttl / 3),
             self.probe_timeout(),
         ));
-        let mut standing = keeper.standing();
+        let mut session_status = keeper.standing();
         let began = Instant::now();
         let mut is_stopping = false;
         loop {
             // Check the session and SSH before acting on any order. Returning stops the renewals.
-            let budget = crate::server::outage::stop_budget(standing.borrow().validity.ttl(), true);
-            let left = standing.borrow_and_update().remaining();
-            let heard = self.script_client.answered().map_or(began, |answered| answered.max(began));
-            if standing.borrow().over || left.is_zero() {
+            let budget = crate::server::outage::stop_budget(session_status.borrow().validity.ttl(), true);
+            let left = session_status.borrow_and_update().remaining();
+            let last_contact = self.script_client.last_response().map_or(began, |responded| responded.max(began));
+            if session_status.borrow().over || left.is_zero() {
                 warn!(machine = %self.config.machine, "session ended");
                 return;
             }
-            if heard.elapsed() > self.config.ttl {
+            if last_contact.elapsed() > self.config.ttl {
                 warn!(machine = %self.config.machine, "ssh timed out; letting the session expire");
                 return;
             }
@@ -284,9 +287,9 @@ impl Manager {
             }
 
             tokio::select! {
-                changed = standing.changed() => if changed.is_err() { return },
+                changed = session_status.changed() => if changed.is_err() { return },
                 changed = views.changed() => if changed.is_err() { return },
-                () = sleep_until(Instant::now() + AGAIN) => {}
+                () = sleep_until(Instant::now() + RETRY_AFTER) => {}
             }
         }
     }
@@ -320,10 +323,10 @@ impl Manager {
             match self.controllers.get(&order.server) {
                 Some(controller) if controller.token == order.token => {
                     // A kill is final: the server does not run again under the same token.
-                    controller.desired.send_if_modified(|known| {
-                        let changes = *known != desired && *known != DesiredState::Kill;
+                    controller.desired.send_if_modified(|current| {
+                        let changes = *current != desired && *current != DesiredState::Kill;
                         if changes {
-                            *known = desired;
+                            *current = desired;
                         }
                         changes
                     });
@@ -339,7 +342,7 @@ impl Manager {
     /// Kills the recorded servers that have no order, because they were moved or deleted in the meantime.
     fn end_surplus(&mut self, view: &MachineView, keeper: &Keeper) {
         let ordered: BTreeSet<_> = view.orders.iter().map(|order| &order.server).collect();
-        for (server, token) in self.memory.all() {
+        for (server, token) in self.started_servers.tokens() {
             if ordered.contains(&server) || token.revision() > view.revision {
                 continue;
             }
@@ -356,18 +359,18 @@ impl Manager {
         server: ServerName,
         token: FencingToken,
         desired: DesiredState,
-        standing: watch::Receiver<SessionStatus>,
+        session_status: watch::Receiver<SessionStatus>,
     ) {
         debug!(%server, %token, ?desired, "managing server");
         let (desired, desired_receiver) = watch::channel(desired);
         let controller = ServerController {
             script_client: self.script_client.clone(),
-            memory: self.memory.clone(),
+            started_servers: self.started_servers.clone(),
             machine: self.config.machine.clone(),
             server: server.clone(),
             token,
             desired: desired_receiver,
-            standing,
+            session_status,
             reports: self.reports.clone(),
             poll: self.config.poll,
         };
@@ -376,8 +379,8 @@ impl Manager {
     }
 }
 
-/// Probes the machine over SSH, until it is cancelled. [`ScriptClient::answered`] shows the last success.
-async fn look(script_client: ScriptClient, poll: Duration, probe_timeout: Duration) {
+/// Probes the machine over SSH, until it is cancelled. [`ScriptClient::last_response`] shows the last success.
+async fn probe(script_client: ScriptClient, poll: Duration, probe_timeout: Duration) {
     loop {
         if let Err(why) = script_client.boot_id(probe_timeout).await {
             warn!(%why, "cannot reach the machine over ssh");
@@ -389,14 +392,14 @@ async fn look(script_client: ScriptClient, poll: Duration, probe_timeout: Durati
 /// Long-polls the machine's view, and publishes each newer one.
 async fn follow_views(client: Client, machine: leaseward_state::MachineName, publish: watch::Sender<MachineView>) {
     loop {
-        let known = publish.borrow().revision;
-        match client.view(&machine, known).await {
+        let current = publish.borrow().revision;
+        match client.view(&machine, current).await {
             // A lagging voter must not replace the view with an older one.
-            Ok(view) if view.revision > known => drop(publish.send_replace(view)),
+            Ok(view) if view.revision > current => drop(publish.send_replace(view)),
             Ok(_) => {}
             Err(error) => {
                 debug!(%error, "failed to poll for orders");
-                sleep(AGAIN).await;
+                sleep(RETRY_AFTER).await;
             }
         }
     }

@@ -45,7 +45,7 @@ impl Verb {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ScriptRequest<'a> {
     /// The program and its arguments. Empty for a request that only checks whether the machine responds.
-    pub(crate) words: Vec<&'a str>,
+    pub(crate) argv: Vec<&'a str>,
     /// The program's environment.
     pub(crate) environment: &'a BTreeMap<String, String>,
 }
@@ -68,8 +68,8 @@ impl ScriptRequest<'_> {
             }
             exports.push_str(&format!("export {name}={}\n", quoted(value)));
         }
-        let words: Vec<String> = self.words.iter().map(|word| quoted(word)).collect();
-        let run = if words.is_empty() { ":".to_owned() } else { format!("exec {}", words.join(" ")) };
+        let argv: Vec<String> = self.argv.iter().map(|word| quoted(word)).collect();
+        let run = if argv.is_empty() { ":".to_owned() } else { format!("exec {}", argv.join(" ")) };
         // The braces make the shell read the whole script before it runs any of it.
         Ok(format!(
             "{{\n\
@@ -133,26 +133,26 @@ impl ResponseParser {
     ///
     /// # Errors
     /// A message with an error code, if the output exceeds its size limit.
-    pub(crate) fn feed(&mut self, piece: &[u8]) -> Result<Option<ScriptResponse>, String> {
-        self.seen.extend_from_slice(piece);
+    pub(crate) fn feed(&mut self, chunk: &[u8]) -> Result<Option<ScriptResponse>, String> {
+        self.seen.extend_from_slice(chunk);
         let begin = find(&self.seen, &self.begin);
-        if let Some(answer) = begin.and_then(|at| self.answer(&self.seen[at + self.begin.len()..])) {
-            return Ok(Some(answer));
+        if let Some(response) = begin.and_then(|at| self.parse_response(&self.seen[at + self.begin.len()..])) {
+            return Ok(Some(response));
         }
-        let (size, most) = match begin {
+        let (size, limit) = match begin {
             Some(at) => (self.seen.len() - at, CONTROL_ANSWER_BYTES_MAX),
             None => (self.seen.len(), NOISE_BYTES_MAX),
         };
-        if size > most {
+        if size > limit {
             return Err(format!(
-                "{}: ssh output exceeded {most} bytes without a complete response",
+                "{}: ssh output exceeded {limit} bytes without a complete response",
                 Code::ControlScriptTimeout
             ));
         }
         Ok(None)
     }
 
-    fn answer(&self, rest: &[u8]) -> Option<ScriptResponse> {
+    fn parse_response(&self, rest: &[u8]) -> Option<ScriptResponse> {
         let at = find(rest, &self.end)?;
         let exit = rest[at + self.end.len()..].strip_suffix(b"-----\n").or_else(|| {
             let tail = &rest[at + self.end.len()..];
@@ -182,21 +182,21 @@ pub(crate) enum State {
     /// No process of the server is alive.
     Stopped,
     /// The server has failed, and some of its processes may be alive.
-    Unwell(String),
+    Unhealthy(String),
 }
 
 /// Parses the first line of a `status` response. WebLogic's format (`RUNNING:Y:N`) is accepted too.
 ///
 /// # Errors
 /// A message with an error code, if the script failed or printed an unknown state. The server's state is then unknown.
-pub(crate) fn state(answer: &ScriptResponse) -> Result<State, String> {
-    let first = answer.text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
+pub(crate) fn state(response: &ScriptResponse) -> Result<State, String> {
+    let first = response.text.lines().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
     let word = first.split(':').next().unwrap_or_default().trim().to_ascii_uppercase();
-    if answer.exit != 0 {
+    if response.exit != 0 {
         return Err(format!(
             "{}: control script `status` exited with {}: {first}",
             Code::ControlScriptOutput,
-            answer.exit
+            response.exit
         ));
     }
     match word.as_str() {
@@ -205,7 +205,7 @@ pub(crate) fn state(answer: &ScriptResponse) -> Result<State, String> {
         "STOPPING" | "SHUTTING_DOWN" | "FORCE_SHUTTING_DOWN" | "SUSPENDING" => Ok(State::Stopping),
         // `FAILED_NOT_RESTARTABLE` is WebLogic's state for a server that has exited and will not be restarted.
         "STOPPED" | "SHUTDOWN" | "FAILED_NOT_RESTARTABLE" => Ok(State::Stopped),
-        "FAILED" | "UNHEALTHY" => Ok(State::Unwell(first.to_owned())),
+        "FAILED" | "UNHEALTHY" => Ok(State::Unhealthy(first.to_owned())),
         _ => Err(format!("{}: control script `status` printed the unknown state {first:?}", Code::ControlScriptOutput)),
     }
 }

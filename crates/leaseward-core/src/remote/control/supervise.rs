@@ -18,11 +18,11 @@ use tracing::{info, warn};
 
 use crate::client::keepalive::SessionStatus;
 use crate::remote::control::invoke::{ScriptClient, ScriptError};
-use crate::remote::control::memory::StartedServers;
 use crate::remote::control::request::{State, Verb};
+use crate::remote::control::started_servers::StartedServers;
 
 /// A renewal must list an order's token within this time. Otherwise the order is stale.
-const GRANT_WITHIN: Duration = Duration::from_secs(2);
+const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout of a request that should return at once.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,12 +41,12 @@ pub(crate) enum DesiredState {
 /// Controls one server under one token.
 pub(crate) struct ServerController {
     pub(crate) script_client: ScriptClient,
-    pub(crate) memory: StartedServers,
+    pub(crate) started_servers: StartedServers,
     pub(crate) machine: MachineName,
     pub(crate) server: ServerName,
     pub(crate) token: FencingToken,
     pub(crate) desired: watch::Receiver<DesiredState>,
-    pub(crate) standing: watch::Receiver<SessionStatus>,
+    pub(crate) session_status: watch::Receiver<SessionStatus>,
     pub(crate) reports: mpsc::Sender<Command>,
     pub(crate) poll: Duration,
 }
@@ -71,7 +71,7 @@ impl ServerController {
     /// Not cancel safe: the future must not be dropped while this process continues.
     pub(crate) async fn run(mut self) -> bool {
         let mut history = RunHistory::default();
-        if self.memory.token(&self.server) != Some(self.token)
+        if self.started_servers.token(&self.server) != Some(self.token)
             && let Some(reported) = self.begin(&mut history).await
         {
             return reported;
@@ -98,14 +98,14 @@ impl ServerController {
         if !self.end(verb, grace).await {
             return None;
         }
-        Some(self.gone(ServerReport::Absent).await)
+        Some(self.report_end(ServerReport::Absent).await)
     }
 
     /// Sleeps, and wakes early if the desired state changes. Cancel safe.
-    async fn pause(&mut self, how_long: Duration) {
+    async fn pause(&mut self, duration: Duration) {
         tokio::select! {
-            () = sleep(how_long) => {}
-            changed = self.desired.changed() => if changed.is_err() { sleep(how_long).await },
+            () = sleep(duration) => {}
+            changed = self.desired.changed() => if changed.is_err() { sleep(duration).await },
         }
     }
 
@@ -145,12 +145,12 @@ impl ServerController {
     /// [`ServerController::run`] with that result.
     async fn launch(&mut self, spec: &ServerSpec, history: &mut RunHistory) -> Option<bool> {
         let lease = self.server.lease();
-        let named = |standing: &SessionStatus| {
-            standing.over || standing.held.get(&lease) == Some(&self.token) && !standing.is_in_doubt()
+        let is_decided = |session_status: &SessionStatus| {
+            session_status.over || session_status.held.get(&lease) == Some(&self.token) && !session_status.is_in_doubt()
         };
-        let mut standing = self.standing.clone();
-        let granted = match tokio::time::timeout(GRANT_WITHIN, standing.wait_for(named)).await {
-            Ok(Ok(standing)) => !standing.remaining().is_zero(),
+        let mut session_status = self.session_status.clone();
+        let granted = match tokio::time::timeout(GRANT_TIMEOUT, session_status.wait_for(is_decided)).await {
+            Ok(Ok(session_status)) => !session_status.remaining().is_zero(),
             Ok(Err(_)) | Err(_) => false,
         };
         if !granted {
@@ -158,24 +158,27 @@ impl ServerController {
         }
 
         // Record the server before the request. If this process dies, its successor must know what may be running.
-        let recorded = self.memory.add(&self.server, self.token);
-        if let Err(error) = recorded.and_then(|()| self.memory.record_environment(&self.server, spec.variables())) {
-            return Some(self.gone(ServerReport::NotStarted { why: format!("{}: {error}", Code::Io) }).await);
+        let recorded = self.started_servers.add(&self.server, self.token);
+        if let Err(error) =
+            recorded.and_then(|()| self.started_servers.record_environment(&self.server, spec.variables()))
+        {
+            return Some(self.report_end(ServerReport::NotStarted { why: format!("{}: {error}", Code::Io) }).await);
         }
 
-        let words: Vec<&str> =
+        let argv: Vec<&str> =
             std::iter::once(self.server.as_str()).chain(spec.command.iter().map(String::as_str)).collect();
-        let within = Duration::from_millis(spec.start_timeout_ms);
+        let timeout = Duration::from_millis(spec.start_timeout_ms);
         let environment = self.environment(&spec.variables());
         history.up_since = Some(Instant::now());
         history.spec = Some(spec.clone());
         history.why = None;
         info!(server = %self.server, token = %self.token, "starting server through the control script");
-        let answer = self.script_client.control(Verb::Start, &environment, &words, within).await;
-        match answer {
-            Ok(answer) if answer.exit == 0 => self.report_status(ServerStatus::Starting { pid: 0 }, history).await,
-            Ok(answer) => {
-                let why = format!("control script `start` exited with {}: {}", answer.exit, last_line(&answer.text));
+        let response = self.script_client.control(Verb::Start, &environment, &argv, timeout).await;
+        match response {
+            Ok(response) if response.exit == 0 => self.report_status(ServerStatus::Starting { pid: 0 }, history).await,
+            Ok(response) => {
+                let why =
+                    format!("control script `start` exited with {}: {}", response.exit, last_line(&response.text));
                 warn!(server = %self.server, why, "failed to start server");
                 history.why = Some(why);
             }
@@ -187,13 +190,13 @@ impl ServerController {
     /// Checks a server that should be running, once. `Some` ends [`ServerController::run`] with that result.
     async fn keep(&mut self, spec: &ServerSpec, history: &mut RunHistory) -> Option<bool> {
         // Release 6acb461 recorded no environments.
-        if self.memory.environment(&self.server).is_none()
-            && let Err(error) = self.memory.record_environment(&self.server, spec.variables())
+        if self.started_servers.environment(&self.server).is_none()
+            && let Err(error) = self.started_servers.record_environment(&self.server, spec.variables())
         {
             warn!(server = %self.server, %error, "failed to record the server's environment");
         }
 
-        let late = Duration::from_millis(spec.start_timeout_ms);
+        let start_timeout = Duration::from_millis(spec.start_timeout_ms);
         if history.spec.as_ref().is_some_and(|started| !started.runs_alike(spec)) {
             info!(server = %self.server, "server spec changed; restarting in place");
             let stopped = self.end(Verb::Stop, Duration::from_millis(spec.stop_grace_ms)).await;
@@ -205,7 +208,7 @@ impl ServerController {
                 history.up_since = None;
                 self.report_status(ServerStatus::Running { pid: 0 }, history).await;
             }
-            Ok(State::Starting) if history.up_since.is_none_or(|since| since.elapsed() < late) => {
+            Ok(State::Starting) if history.up_since.is_none_or(|since| since.elapsed() < start_timeout) => {
                 self.report_status(ServerStatus::Starting { pid: 0 }, history).await;
             }
             Ok(State::Stopped) => return self.ended(spec, history).await,
@@ -231,7 +234,7 @@ impl ServerController {
         let why = history.why.take().unwrap_or_else(|| "the control script reports that the server stopped".to_owned());
         let Some(wait) = next_restart(&spec.restart, &mut history.restarts, BootInstant::now()) else {
             warn!(server = %self.server, "restart limit reached; giving up on this machine");
-            return Some(self.gone(ServerReport::NotStarted { why }).await);
+            return Some(self.report_end(ServerReport::NotStarted { why }).await);
         };
         history.count += 1;
         history.status = None;
@@ -247,11 +250,11 @@ impl ServerController {
 
     /// Stops or kills the server, and waits. Returns whether the script then reports it as stopped.
     async fn end(&mut self, verb: Verb, grace: Duration) -> bool {
-        let words = [self.server.as_str()];
+        let argv = [self.server.as_str()];
         let environment = self.instance_environment();
         let deadline = Instant::now() + grace;
         if verb == Verb::Stop {
-            if let Err(why) = self.script_client.control(verb, &environment, &words, grace + REQUEST_TIMEOUT).await {
+            if let Err(why) = self.script_client.control(verb, &environment, &argv, grace + REQUEST_TIMEOUT).await {
                 warn!(server = %self.server, %why, "stop request failed; the server may still be running");
             }
             while Instant::now() < deadline && *self.desired.borrow() != DesiredState::Kill {
@@ -263,15 +266,15 @@ impl ServerController {
         }
 
         // The kill also follows a stop that timed out. Only the status afterwards counts as proof.
-        if let Err(why) = self.script_client.control(Verb::Kill, &environment, &words, REQUEST_TIMEOUT).await {
+        if let Err(why) = self.script_client.control(Verb::Kill, &environment, &argv, REQUEST_TIMEOUT).await {
             warn!(server = %self.server, %why, "kill request failed; the server may still be running");
         }
         self.status().await == Ok(State::Stopped)
     }
 
-    /// Returns the environment for a call about the instance that may be running: the one that it was started with.
+    /// Returns the environment with which the instance that may be running was started, for a call about it.
     fn instance_environment(&self) -> BTreeMap<String, String> {
-        let started_with = self.memory.environment(&self.server);
+        let started_with = self.started_servers.environment(&self.server);
         self.environment(&started_with.or_else(|| Some(self.wants_to_run()?.variables())).unwrap_or_default())
     }
 
@@ -279,8 +282,8 @@ impl ServerController {
         self.script_client.status(&self.instance_environment(), self.server.as_str(), REQUEST_TIMEOUT).await
     }
 
-    fn environment(&self, more: &BTreeMap<String, String>) -> BTreeMap<String, String> {
-        let mut environment = more.clone();
+    fn environment(&self, extra: &BTreeMap<String, String>) -> BTreeMap<String, String> {
+        let mut environment = extra.clone();
         environment.insert("LEASEWARD_SERVER".into(), self.server.to_string());
         environment.insert("LEASEWARD_MACHINE".into(), self.machine.to_string());
         environment.insert("LEASEWARD_TOKEN".into(), self.token.to_string());
@@ -289,17 +292,18 @@ impl ServerController {
     }
 
     async fn report_status(&self, status: ServerStatus, history: &mut RunHistory) {
-        let news = (status, history.count);
-        if history.status.as_ref() != Some(&news) {
-            self.report(ServerReport::Status { status: news.0.clone(), restarts: news.1 }).await;
-            history.status = Some(news);
+        let update = (status, history.count);
+        if history.status.as_ref() != Some(&update) {
+            let (status, restarts) = update.clone();
+            self.report(ServerReport::Status { status, restarts }).await;
+            history.status = Some(update);
         }
     }
 
     /// Deletes the record of a stopped server, and sends the report. Always returns true, the result for
     /// [`ServerController::run`].
-    async fn gone(&self, report: ServerReport) -> bool {
-        self.memory.remove(&self.server);
+    async fn report_end(&self, report: ServerReport) -> bool {
+        self.started_servers.remove(&self.server);
         self.report(report).await;
         true
     }
@@ -352,9 +356,9 @@ mod tests {
             Ssh { program: executable(&at("ssh"), "exec sh -s").into(), destination: "m1".into(), options: Vec::new() };
         let script_client = ScriptClient::new(ssh, executable(&at("control"), "exit 3"));
         let server = ServerName::new("pay").expect("a name");
-        let memory = StartedServers::open(&at("memory")).expect("opened");
-        memory.add(&server, FencingToken(1)).expect("remembered");
-        let standing = SessionStatus {
+        let started_servers = StartedServers::open(&at("memory")).expect("opened");
+        started_servers.add(&server, FencingToken(1)).expect("recorded");
+        let session_status = SessionStatus {
             validity: Validity::from_send(Moment::now(), Duration::from_secs(60)),
             over: false,
             held: Arc::default(),
@@ -363,16 +367,16 @@ mod tests {
             renewals: 0,
         };
         let (_sender, desired) = watch::channel(DesiredState::Run(Box::new(ServerSpec::new(["x"]))));
-        let (_standing, standing) = watch::channel(standing);
+        let (_standing, session_status) = watch::channel(session_status);
         let (reports, mut reported) = mpsc::channel(8);
         let controller = ServerController {
             script_client,
-            memory: memory.clone(),
+            started_servers: started_servers.clone(),
             machine: MachineName::new("m1").expect("a name"),
             server: server.clone(),
             token: FencingToken(2),
             desired,
-            standing,
+            session_status,
             reports,
             poll: Duration::from_millis(1),
         };
@@ -383,6 +387,6 @@ mod tests {
             panic!("{received:?}")
         };
         assert!(token == FencingToken(2) && why.contains("exited with 3"), "{why}");
-        assert_eq!(memory.token(&server), Some(FencingToken(1)), "nobody ends the older copy any more");
+        assert_eq!(started_servers.token(&server), Some(FencingToken(1)), "the record of the older instance was lost");
     }
 }

@@ -9,7 +9,7 @@ use tokio::io::{Empty, empty};
 use tokio::sync::mpsc;
 use tokio::task::yield_now;
 
-use super::{Dial, take};
+use super::{Dial, handle_frame};
 use crate::limits::{CARRIED_MAX, FRAMES_TO_SSH_MAX, WINDOW_BYTES};
 use crate::remote::frame::Frame;
 
@@ -30,7 +30,7 @@ pub(crate) async fn check(frames: &[Frame]) {
     let (mut channels, mut tasks) = (BTreeMap::new(), TaskSet::new());
     let (outward, mut sent) = mpsc::channel(FRAMES_TO_SSH_MAX);
     for frame in frames {
-        if take(frame.clone(), &mut channels, &mut tasks, Some(&Voters), &outward).is_err() {
+        if handle_frame(frame.clone(), &mut channels, &mut tasks, Some(&Voters), &outward).is_err() {
             return;
         }
         if *frame == Frame::Ping {

@@ -56,7 +56,7 @@ async fn result_of(mut progress: Progress) -> AgentQueryResult {
 struct Runs {
     agent: String,
     /// Each action's progress, and a sender that reports polls to it.
-    known: BTreeMap<Revision, (Progress, watch::Sender<()>)>,
+    by_id: BTreeMap<Revision, (Progress, watch::Sender<()>)>,
     /// The highest ID whose result was discarded.
     last_discarded: Option<Revision>,
     tasks: TaskSet<()>,
@@ -70,15 +70,15 @@ impl Runs {
         work: impl Future<Output = AgentQueryResult> + Send + 'static,
     ) -> Progress {
         // A repeated request is a poll, which keeps the action from being cancelled.
-        if let Some((progress, polls)) = self.known.get(&request.id) {
+        if let Some((progress, polls)) = self.by_id.get(&request.id) {
             polls.send_replace(());
             return progress.clone();
         }
 
         // An unknown ID need not be new: an earlier agent may have run the action, or its result was discarded.
         if !request.may_start || request.agent != self.agent || Some(request.id) <= self.last_discarded {
-            let why = "the agent has no record of the action, which may have run; check before you repeat it";
-            return watch::channel(failed(why)).1;
+            let reason = "the agent has no record of the action, which may have run; check before you repeat it";
+            return watch::channel(failed(reason)).1;
         }
 
         // Only commands are limited, so a kill or a resume always runs. A refusal is recorded like any result, so that
@@ -86,8 +86,9 @@ impl Runs {
         self.discard_old_results();
         let is_command = matches!(request.action, ServerAction::Exec { .. } | ServerAction::Reload { .. });
         let is_full = is_command && self.tasks.len() >= COMMANDS_RUNNING_MAX;
-        let ((result, progress), (polls, mut polled)) = (watch::channel(AgentQueryResult::Pending), watch::channel(()));
-        self.known.insert(request.id, (progress.clone(), polls));
+        let (result, progress) = watch::channel(AgentQueryResult::Pending);
+        let (polls, mut polled) = watch::channel(());
+        self.by_id.insert(request.id, (progress.clone(), polls));
         if is_full {
             result
                 .send_replace(failed(format!("{COMMANDS_RUNNING_MAX} commands are already running; try again later")));
@@ -106,14 +107,14 @@ impl Runs {
 
     fn discard_old_results(&mut self) {
         while self.tasks.try_join_next().is_some() {}
-        let surplus = self.known.len().saturating_sub(self.tasks.len() + ACTION_RESULTS_KEPT);
-        let finished = self.known.extract_if(.., |_, (_, polls)| polls.is_closed());
+        let surplus = self.by_id.len().saturating_sub(self.tasks.len() + ACTION_RESULTS_KEPT);
+        let finished = self.by_id.extract_if(.., |_, (_, polls)| polls.is_closed());
         self.last_discarded = self.last_discarded.max(finished.take(surplus).map(|(id, _)| id).max());
     }
 }
 
-fn failed(why: impl Into<String>) -> AgentQueryResult {
-    AgentQueryResult::Failed { code: Code::ServerActionFailed.into(), why: why.into() }
+fn failed(reason: impl Into<String>) -> AgentQueryResult {
+    AgentQueryResult::Failed { code: Code::ServerActionFailed.into(), why: reason.into() }
 }
 
 async fn perform(supervisor: Supervisor, kills: Kills, request: ActionRequest) -> AgentQueryResult {

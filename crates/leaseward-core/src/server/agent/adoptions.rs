@@ -12,7 +12,7 @@ use leaseward_state::server::ServerStatus;
 use leaseward_state::{Command, FencingToken, ServerName};
 use tokio::time::Instant;
 
-use crate::limits::ADOPTED_READY_WITHIN;
+use crate::limits::ADOPTED_READY_TIMEOUT;
 
 /// The adopted servers of which nothing has been reported.
 #[derive(Default)]
@@ -21,25 +21,26 @@ pub(super) struct Adoptions(BTreeMap<ServerName, Adoption>);
 struct Adoption {
     token: FencingToken,
     starting: ServerReport,
-    /// By then it has had as many checks as it may miss.
+    /// By then the server has had as many checks as it may miss.
     until: Instant,
 }
 
 impl Adoptions {
     pub(super) fn add(&mut self, server: &Adopted) {
-        let within = server.spec.check.as_ref().map_or(ADOPTED_READY_WITHIN, |check| {
+        let timeout = server.spec.check.as_ref().map_or(ADOPTED_READY_TIMEOUT, |check| {
             let intervals = check.interval_ms.saturating_mul(check.misses.saturating_sub(1).into());
             Duration::from_millis(intervals.saturating_add(check.timeout_ms).min(server.spec.start_timeout_ms))
         });
         let starting =
             ServerReport::Status { status: ServerStatus::Starting { pid: server.pid }, restarts: server.attempt };
         self.0
-            .insert(server.server.clone(), Adoption { token: server.token, starting, until: Instant::now() + within });
+            .insert(server.server.clone(), Adoption { token: server.token, starting, until: Instant::now() + timeout });
     }
 
     /// Returns whether a report is the start of an adopted run, which must wait. Any other report replaces that one.
     pub(super) fn holds_back(&mut self, server: &ServerName, token: FencingToken, report: &ServerReport) -> bool {
-        let is_adoption = self.0.get(server).is_some_and(|it| it.token == token && it.starting == *report);
+        let is_adoption =
+            self.0.get(server).is_some_and(|adoption| adoption.token == token && adoption.starting == *report);
         if !is_adoption {
             self.0.remove(server);
         }
@@ -48,7 +49,12 @@ impl Adoptions {
 
     /// Returns the reports of the servers that have not become ready in time.
     pub(super) fn overdue(&mut self, now: Instant) -> Vec<Command> {
-        let late = self.0.extract_if(.., |_, it| it.until <= now);
-        late.map(|(server, it)| Command::ReportServer { server, token: it.token, report: it.starting }).collect()
+        let late = self.0.extract_if(.., |_, adoption| adoption.until <= now);
+        late.map(|(server, adoption)| Command::ReportServer {
+            server,
+            token: adoption.token,
+            report: adoption.starting,
+        })
+        .collect()
     }
 }

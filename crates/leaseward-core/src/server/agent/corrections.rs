@@ -18,12 +18,12 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs until cancelled. Sends nothing while no teardown is stuck.
 pub(super) async fn follow(client: Client, machine: MachineName, supervisor: Supervisor) {
-    let mut negotiator = Negotiator::of_level(QUERIES);
+    let mut negotiator = Negotiator::requiring_level(QUERIES);
     loop {
         sleep(POLL_EVERY).await;
         for (server, token) in supervisor.stuck().await {
             let request = RpcRequest::Poll(TeardownPoll(machine.clone(), server.clone()).into());
-            match negotiator.ask(&client, &request, ATTEMPT).await {
+            match negotiator.request(&client, &request, ATTEMPT).await {
                 Ok(RpcResponse::Polled(bytes)) => {
                     if let Some(spec) = TeardownPoll::decode(bytes.as_slice()).flatten() {
                         supervisor.correct(server, token, spec).await;

@@ -17,17 +17,17 @@ const CHECK_EVERY: Duration = Duration::from_secs(3);
 
 /// Publishes the faults of the directories' disks, until cancelled.
 pub(crate) async fn monitor(directories: Vec<PathBuf>, publish: watch::Sender<Option<DiskFaults>>) {
-    let mut known = DiskFaults::new();
+    let mut reported = DiskFaults::new();
     loop {
-        let (directories, before) = (directories.clone(), known.clone());
+        let (directories, before) = (directories.clone(), reported.clone());
         let Ok(faults) = spawn_blocking(move || disk_faults(&directories, &before)).await else { return };
         match faults.is_empty() {
-            _ if faults == known => {}
+            _ if faults == reported => {}
             true => info!("the agent's disks are usable again"),
             false => error!(?faults, "a disk of the agent is unusable; servers may fail to start on this machine"),
         }
-        known = faults;
-        publish.send_if_modified(|last| last.replace(known.clone()).as_ref() != Some(&known));
+        reported = faults;
+        publish.send_if_modified(|last| last.replace(reported.clone()).as_ref() != Some(&reported));
         sleep(CHECK_EVERY).await;
     }
 }

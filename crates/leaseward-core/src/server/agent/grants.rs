@@ -14,10 +14,10 @@ use tracing::{debug, warn};
 use crate::client::keepalive::{Keeper, SessionStatus};
 
 /// An order is stale unless a renewal confirms its token within this time.
-const GRANT_WITHIN: Duration = Duration::from_secs(2);
+const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A stopping agent waits at most this long for its last renewal.
-const LAST_RENEWAL_WITHIN: Duration = Duration::from_millis(750);
+const LAST_RENEWAL_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// Starts a server once a renewal confirms its token.
 pub(super) async fn start_granted(
@@ -33,7 +33,7 @@ pub(super) async fn start_granted(
         status.wait_for(|status| status.over || status.held.get(&lease) == Some(&order.token) && !status.is_in_doubt());
 
     // Computed before any further wait, which would outdate the remaining time.
-    let deadline = match timeout(GRANT_WITHIN, granted).await {
+    let deadline = match timeout(GRANT_TIMEOUT, granted).await {
         Ok(Ok(status)) => BootInstant::after(|| status.remaining()),
         // The token is unconfirmed. The supervisor refuses a start whose deadline has passed.
         Ok(Err(_)) | Err(_) => BootInstant::now(),
@@ -77,7 +77,7 @@ pub(super) async fn renew_last(supervisor: &Supervisor, keeper: &Keeper) {
         status.changed().await.ok();
         extend(supervisor, &mut status).await;
     };
-    if timeout((keeper.ttl() / 4).min(LAST_RENEWAL_WITHIN), renewal).await.is_err() {
+    if timeout((keeper.ttl() / 4).min(LAST_RENEWAL_TIMEOUT), renewal).await.is_err() {
         debug!("timed out waiting for the last renewal");
     }
 }

@@ -33,10 +33,10 @@ use crate::machine::update_profile;
 use crate::service::step_down::step_down;
 
 /// Time for a server's addresses and mounts to be released, beyond its stop grace and hook timeouts.
-const TEARDOWN_WITHIN: Duration = Duration::from_secs(30);
+const TEARDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time for one request to the cluster; enough for an election.
-const REQUEST_WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Instance = (ServerName, FencingToken);
 
@@ -58,7 +58,7 @@ pub(crate) struct HandOver<'a> {
     seen: BTreeSet<Instance>,
     stops: TaskSet<Result<Command, String>>,
     /// Cancelled when there is no time left to stop in order.
-    hurry: CancellationToken,
+    out_of_time: CancellationToken,
     /// The instances that wait for their dependents.
     delayed: Vec<Instance>,
 }
@@ -71,7 +71,7 @@ impl<'a> HandOver<'a> {
             specs,
             seen: BTreeSet::new(),
             stops: TaskSet::new(),
-            hurry: CancellationToken::new(),
+            out_of_time: CancellationToken::new(),
             delayed: Vec::new(),
         }
     }
@@ -85,7 +85,7 @@ impl<'a> HandOver<'a> {
         info!(servers = self.seen.len(), "handing over this machine's servers");
         let Some((keeper, mut open)) = session else {
             // Nothing extends the deadlines without a session, so no server waits for its dependents.
-            self.hurry.cancel();
+            self.out_of_time.cancel();
             return self.report().await;
         };
 
@@ -93,13 +93,13 @@ impl<'a> HandOver<'a> {
         // third of the TTL is reserved for stopping all servers at once.
         let mut renewals = TaskSet::new();
         renewals.spawn(extend_deadlines(self.supervisor.clone(), keeper.standing()));
-        let (status, hurry, reserve) = (keeper.standing(), self.hurry.clone(), keeper.ttl() / 3);
+        let (status, out_of_time, reserve) = (keeper.standing(), self.out_of_time.clone(), keeper.ttl() / 3);
         renewals.spawn(async move {
             let spare = || status.borrow().remaining().checked_sub(reserve);
             while let Some(spare) = spare() {
                 sleep(spare).await;
             }
-            hurry.cancel();
+            out_of_time.cancel();
         });
         keeper.renew_now();
 
@@ -107,7 +107,7 @@ impl<'a> HandOver<'a> {
         open.profile.capacity = Some(0);
         let withdraw =
             update_profile(self.client.another(), Command::OpenMachine(open), keeper.standing(), keeper.ttl());
-        let is_connected = timeout(REQUEST_WITHIN, withdraw).await.is_ok();
+        let is_connected = timeout(REQUEST_TIMEOUT, withdraw).await.is_ok();
         if is_connected {
             // Otherwise their dependents would be started elsewhere while they still seem to run.
             for (server, token) in std::mem::take(&mut self.delayed) {
@@ -140,7 +140,7 @@ impl<'a> HandOver<'a> {
         new.sort_by_key(|(prerequisites, _)| Reverse(prerequisites.len()));
 
         for (prerequisites, (server, token)) in new {
-            let (dependents, stopped) = (blockers.remove(&server).unwrap_or_default(), self.hurry.child_token());
+            let (dependents, stopped) = (blockers.remove(&server).unwrap_or_default(), self.out_of_time.child_token());
             for prerequisite in prerequisites {
                 blockers.entry(prerequisite).or_default().push(stopped.clone());
             }
@@ -152,7 +152,7 @@ impl<'a> HandOver<'a> {
             let grace = Duration::from_millis(spec.map_or(0, |spec| spec.stop_grace_ms));
             let hooks = spec.into_iter().flat_map(|spec| &spec.hooks).filter(|(step, _)| step.is_stop_side());
             let hooks: Duration = hooks.map(|(_, hook)| Duration::from_millis(hook.timeout_ms)).sum();
-            let (supervisor, within) = (self.supervisor.clone(), grace + hooks + TEARDOWN_WITHIN);
+            let (supervisor, time_limit) = (self.supervisor.clone(), grace + hooks + TEARDOWN_TIMEOUT);
 
             self.stops.spawn(async move {
                 // The guard releases the prerequisites even if this stop fails or times out.
@@ -162,13 +162,13 @@ impl<'a> HandOver<'a> {
                 }
 
                 retire(&supervisor, &server, token).await;
-                let report = match timeout(within, supervisor.stop(&server, token, StopMode::Graceful { grace })).await
-                {
-                    Ok(Ok(certificate)) => ServerReport::Dead { certificate, failure: None },
-                    Ok(Err(leaseward_node::Error::NotHere { .. })) => ServerReport::Absent,
-                    Ok(Err(error)) => return Err(format!("cannot stop server/{server}: {error}")),
-                    Err(_) => return Err(format!("server/{server} did not stop within {}s", within.as_secs())),
-                };
+                let report =
+                    match timeout(time_limit, supervisor.stop(&server, token, StopMode::Graceful { grace })).await {
+                        Ok(Ok(certificate)) => ServerReport::Dead { certificate, failure: None },
+                        Ok(Err(leaseward_node::Error::NotHere { .. })) => ServerReport::Absent,
+                        Ok(Err(error)) => return Err(format!("cannot stop server/{server}: {error}")),
+                        Err(_) => return Err(format!("server/{server} did not stop within {}s", time_limit.as_secs())),
+                    };
                 Ok(Command::ReportServer { server, token, report })
             });
         }
@@ -182,7 +182,7 @@ impl<'a> HandOver<'a> {
                 Ok(report) if delivery.is_ok() => delivery = self.write(report).await,
                 // An unreachable cluster delays the shutdown once, not once for each server.
                 Ok(_) => {}
-                Err(why) => failures.push(why),
+                Err(reason) => failures.push(reason),
             }
         }
         failures.extend(delivery.err());
@@ -190,7 +190,7 @@ impl<'a> HandOver<'a> {
     }
 
     async fn write(&self, command: Command) -> Result<(), String> {
-        match self.client.write_within(command, REQUEST_WITHIN).await {
+        match self.client.write_within(command, REQUEST_TIMEOUT).await {
             // A refusal means that the instance or session has already ended.
             Ok(_) | Err(Error::Refused(_)) => Ok(()),
             Err(error) => Err(format!("cannot report the stopped servers: {error}")),
@@ -201,22 +201,24 @@ impl<'a> HandOver<'a> {
 /// Returns the servers that start before this one, as far as the specs on this machine tell.
 fn prerequisites(specs: &BTreeMap<ServerName, ServerSpec>, server: &ServerName) -> BTreeSet<ServerName> {
     // The instance of a per-machine server has its machine as its only candidate.
-    let local_instance = |of: &ServerName| {
-        specs.iter().find_map(|(name, spec)| instance_name(of, spec.candidates.first()?).ok().filter(|it| it == name))
+    let local_instance = |server_name: &ServerName| {
+        specs.iter().find_map(|(name, spec)| {
+            instance_name(server_name, spec.candidates.first()?).ok().filter(|instance| instance == name)
+        })
     };
 
-    let (mut found, mut open) = (BTreeSet::new(), vec![server.clone()]);
-    while let Some(server) = open.pop() {
+    let (mut visited, mut to_visit) = (BTreeSet::new(), vec![server.clone()]);
+    while let Some(server) = to_visit.pop() {
         let options = specs.get(&server).map(ServerSpec::options).unwrap_or_default();
         let instances: Vec<_> = options.after.iter().chain(&options.with).filter_map(local_instance).collect();
         let after = options.after.into_iter().chain(instances);
-        open.extend(after.filter(|other| found.insert(other.clone())));
+        to_visit.extend(after.filter(|other| visited.insert(other.clone())));
     }
-    found
+    visited
 }
 
 /// Returns the instances that the cluster has assigned to this session.
 async fn assigned(keeper: &Keeper) -> Vec<Instance> {
-    keeper.renewed(REQUEST_WITHIN).await;
+    keeper.renewed(REQUEST_TIMEOUT).await;
     keeper.standing().borrow().held.iter().filter_map(|(lease, token)| Some((lease.server()?, *token))).collect()
 }

@@ -12,7 +12,7 @@ use leaseward_state::order::{Action, Order};
 use leaseward_state::{FencingToken, ServerName};
 use tokio::time::Instant;
 
-use crate::limits::KILL_CONFIRMED_WITHIN;
+use crate::limits::KILL_CONFIRM_TIMEOUT;
 
 /// How far a kill has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,22 +32,23 @@ pub(crate) struct Kills(Arc<Mutex<Pending>>);
 impl Kills {
     fn pending(&self) -> MutexGuard<'_, Pending> {
         let mut pending = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        pending.retain(|_, (_, since)| since.elapsed() < KILL_CONFIRMED_WITHIN);
+        pending.retain(|_, (_, since)| since.elapsed() < KILL_CONFIRM_TIMEOUT);
         pending
     }
 
     pub(super) fn record(&self, server: ServerName, token: FencingToken, kill: Kill) {
         let mut pending = self.pending();
-        let known = pending.entry((server, token)).or_insert((kill, Instant::now()));
+        let (stage, since) = pending.entry((server, token)).or_insert((kill, Instant::now()));
         // A late announcement must not undo a confirmation.
-        if known.0 == Kill::Announced {
-            *known = (kill, Instant::now());
+        if *stage == Kill::Announced {
+            (*stage, *since) = (kill, Instant::now());
         }
     }
 
     /// Returns the kill that overrides an order. A confirmed kill is returned once.
     pub(super) fn overriding(&self, order: &Order) -> Option<Kill> {
-        let (mut pending, key) = (self.pending(), (order.server.clone(), order.token));
+        let mut pending = self.pending();
+        let key = (order.server.clone(), order.token);
         match (pending.get(&key)?.0, &order.action) {
             (Kill::Announced, Action::Stop { .. }) => Some(Kill::Announced),
             (Kill::Announced, _) | (_, Action::Prepare { .. }) => None,
@@ -63,14 +64,20 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn announcement_delays_only_a_graceful_stop_of_its_token_and_expires() {
         let (kills, server) = (Kills::default(), ServerName::new("web").unwrap());
-        let of =
+        let make_order =
             |token, action| kills.overriding(&Order { server: server.clone(), token: FencingToken(token), action });
         let stop = || Action::Stop { grace_ms: 1 };
         kills.record(server.clone(), FencingToken(7), Kill::Announced);
-        assert_eq!([of(7, stop()), of(8, stop()), of(7, Action::Kill)], [Some(Kill::Announced), None, None]);
-        tokio::time::advance(KILL_CONFIRMED_WITHIN).await;
-        assert_eq!(of(7, stop()), None);
+        assert_eq!(
+            [make_order(7, stop()), make_order(8, stop()), make_order(7, Action::Kill)],
+            [Some(Kill::Announced), None, None]
+        );
+        tokio::time::advance(KILL_CONFIRM_TIMEOUT).await;
+        assert_eq!(make_order(7, stop()), None);
         kills.record(server.clone(), FencingToken(7), Kill::Confirmed);
-        assert_eq!([of(8, stop()), of(7, stop()), of(7, stop())], [None, Some(Kill::Confirmed), None]);
+        assert_eq!(
+            [make_order(8, stop()), make_order(7, stop()), make_order(7, stop())],
+            [None, Some(Kill::Confirmed), None]
+        );
     }
 }

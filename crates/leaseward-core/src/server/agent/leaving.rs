@@ -12,8 +12,8 @@ use super::{LocalServers, Reconciler, Step};
 
 impl Reconciler<'_> {
     /// Returns whether a server may stop now. If not, [`Step::Drained`] follows when it may.
-    pub(super) fn may_stop(&self, order: &Order, here: &mut LocalServers, steps: &mut TaskSet<Step>) -> bool {
-        let LocalServers { running, leaving, .. } = here;
+    pub(super) fn may_stop(&self, order: &Order, local: &mut LocalServers, steps: &mut TaskSet<Step>) -> bool {
+        let LocalServers { running, leaving, .. } = local;
         let runs = |server: &_, token: &_| running.get(server).is_some_and(|(running, _)| running == token);
         leaving.retain(|(server, token), _| runs(server, token));
         if !self.config.readiness.is_probed() || !runs(&order.server, &order.token) {

@@ -20,11 +20,11 @@ pub(crate) async fn monitor(
     gateways: BTreeMap<String, IpAddr>,
     publish: watch::Sender<Option<NetworkReport>>,
 ) {
-    let (of_links, mut links) = watch::channel(None);
+    let (link_reports, mut links) = watch::channel(None);
     let watch_links = async {
-        if let Err(error) = addresses.monitor(&gateways, &of_links).await {
+        if let Err(error) = addresses.monitor(&gateways, &link_reports).await {
             warn!(%error, "cannot watch the network links; this machine counts as connected to all networks");
-            of_links.send_replace(Some(NetworkReport::default()));
+            link_reports.send_replace(Some(NetworkReport::default()));
         }
     };
 

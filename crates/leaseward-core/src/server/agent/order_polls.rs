@@ -38,7 +38,7 @@ impl OrderPolls {
         views: watch::Receiver<MachineView>,
         status: watch::Receiver<SessionStatus>,
     ) -> Self {
-        let (client, negotiator) = (client.sharing(), Negotiator::of_level(level));
+        let (client, negotiator) = (client.sharing(), Negotiator::requiring_level(level));
         Self { client, negotiator, views, status, fetched: Revision(0), has_orders: false, sets: BTreeMap::new() }
     }
 
@@ -67,7 +67,7 @@ impl OrderPolls {
                         (self.fetched, self.has_orders) = (revision, response != T::default());
                         return Some(response);
                     }
-                    // A cluster with such a node has no such orders.
+                    // A cluster with a node that does not support this poll has no orders of this kind.
                     Err(error) if error.code() == Code::Unsupported && !self.has_orders => self.fetched = needed,
                     // The voter failed, or it lags behind the view and its response could undo an order.
                     outcome => {

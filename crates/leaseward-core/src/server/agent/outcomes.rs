@@ -20,58 +20,58 @@ use super::{LocalServers, Reconciler, Step};
 use crate::limits::REPORTS_WAITING_MAX;
 
 impl Reconciler<'_> {
-    pub(super) async fn step_done(&self, step: Step, here: &mut LocalServers) {
+    pub(super) async fn step_done(&self, step: Step, local: &mut LocalServers) {
         match step {
             Step::Done => {}
-            Step::Drained { server, token } => drop(here.leaving.insert((server, token), true)),
-            Step::Prepared { server, token, lacking } => {
+            Step::Drained { server, token } => drop(local.leaving.insert((server, token), true)),
+            Step::Prepared { server, token, failure } => {
                 // The preparation was cancelled or replaced while it ran.
-                if here.prepared.get(&server) != Some(&token) {
+                if local.prepared.get(&server) != Some(&token) {
                     return;
                 }
 
-                match &lacking {
+                match &failure {
                     None => info!(%server, %token, "ready to take over the server"),
                     Some(what) => warn!(%server, %token, what, "failed to prepare for failover"),
                 }
                 let machine = self.config.machine.clone();
-                self.reports.send(Command::ReportPrepared { machine, server, token, lacking }).await.ok();
+                self.reports.send(Command::ReportPrepared { machine, server, token, lacking: failure }).await.ok();
             }
             Step::Clients { server, token, clients } => {
-                let runs = here.running.get(&server).is_some_and(|(running, _)| *running == token);
+                let runs = local.running.get(&server).is_some_and(|(running, _)| *running == token);
                 // The next scan repeats this report, so it leaves queue space for reports that are sent only once.
                 let has_capacity = self.reports.capacity() > REPORTS_WAITING_MAX / 2;
-                if runs && has_capacity && here.clients.get(&server) != Some(&clients) {
-                    here.clients.insert(server.clone(), clients.clone());
+                if runs && has_capacity && local.clients.get(&server) != Some(&clients) {
+                    local.clients.insert(server.clone(), clients.clone());
                     let command = Command::ReportServer { server, token, report: ServerReport::Clients(clients) };
                     self.reports.try_send(command).ok();
                 }
             }
-            Step::Started { order, outcome } => self.start_done(here, order, outcome).await,
+            Step::Started { order, outcome } => self.start_done(local, order, outcome).await,
             Step::Stopped { server, token, outcome, report } => {
-                self.stop_done(here, server, token, outcome, report).await;
+                self.stop_done(local, server, token, outcome, report).await;
             }
         }
     }
 
     /// Records a started instance, or decides whether a failed start is retried here or reported to the leader.
-    async fn start_done(&self, here: &mut LocalServers, order: Order, outcome: Result<(), leaseward_node::Error>) {
+    async fn start_done(&self, local: &mut LocalServers, order: Order, outcome: Result<(), leaseward_node::Error>) {
         debug_assert!(matches!(order.action, Action::Run { .. }), "only an order to run starts a server");
 
         // If a stop cancelled the start, that stop reports the outcome.
-        if here.starting.get(&order.server) != Some(&order.token) {
+        if local.starting.get(&order.server) != Some(&order.token) {
             return;
         }
-        here.starting.remove(&order.server);
-        here.busy.remove(&order.server);
+        local.starting.remove(&order.server);
+        local.busy.remove(&order.server);
 
         let Action::Run { spec, .. } = &order.action else { return };
         match outcome {
             Ok(()) => {
-                here.deferred.remove(&order.server);
+                local.deferred.remove(&order.server);
                 // A restart in place keeps the token, and an exit of the new run is a failure again.
-                here.ending.retain(|(server, _)| *server != order.server);
-                here.running.insert(order.server.clone(), (order.token, (**spec).clone()));
+                local.ending.retain(|(server, _)| *server != order.server);
+                local.running.insert(order.server.clone(), (order.token, (**spec).clone()));
             }
             // A retry on this machine is unlikely to help, so the leader decides where the server goes next.
             Err(
@@ -86,12 +86,12 @@ impl Reconciler<'_> {
                         && run.token == order.token
                         && run.phase != leaseward_node::supervisor::Phase::Over
                 };
-                if !self.supervisor.status().await.is_ok_and(|all| !all.iter().any(is_alive)) {
-                    here.defer(&order, Some(TRY_LATER_PAUSE));
+                if !self.supervisor.status().await.is_ok_and(|instances| !instances.iter().any(is_alive)) {
+                    local.defer(&order, Some(TRY_LATER_PAUSE));
                     return;
                 }
 
-                self.report_not_started(here, order, error).await;
+                self.report_not_started(local, order, error).await;
             }
             Err(error @ leaseward_node::Error::Retired { .. }) => {
                 // The previous agent retired the token, and was about to report that.
@@ -99,68 +99,68 @@ impl Reconciler<'_> {
                     server = %order.server, token = %order.token, %error,
                     "token is retired; reporting the server absent"
                 );
-                self.report(here, order.server, order.token, ServerReport::Absent).await;
+                self.report(local, order.server, order.token, ServerReport::Absent).await;
             }
             Err(leaseward_node::Error::Hook { outcome: HookOutcome::TryLater, why, .. }) => {
                 debug!(server = %order.server, why, "a hook asked to retry the start later");
-                here.defer(&order, Some(TRY_LATER_PAUSE));
+                local.defer(&order, Some(TRY_LATER_PAUSE));
             }
             Err(error @ (leaseward_node::Error::Remains { .. } | leaseward_node::Error::OtherTokenLives { .. })) => {
                 // The obstacle may persist while another machine could run the server. A stop gets its full time.
-                let since = here.defer(&order, None);
+                let since = local.defer(&order, None);
                 let hooks = spec.hooks.iter().filter(|(step, _)| step.is_stop_side());
                 let stop_ms = match &error {
                     leaseward_node::Error::Remains { .. } => 0,
                     _ => spec.stop_grace_ms + hooks.map(|(_, hook)| hook.timeout_ms).sum::<u64>(),
                 };
                 if since.elapsed() > Duration::from_millis(spec.start_timeout_ms.saturating_add(stop_ms)) {
-                    here.deferred.remove(&order.server);
-                    self.report_not_started(here, order, error).await;
+                    local.deferred.remove(&order.server);
+                    self.report_not_started(local, order, error).await;
                 }
             }
             Err(error @ leaseward_node::Error::Hook { .. }) => {
-                self.report_not_started(here, order, error).await;
+                self.report_not_started(local, order, error).await;
             }
             // For example, no renewal has confirmed the token yet.
             Err(error) => {
                 debug!(server = %order.server, %error, "cannot start server yet; retrying");
-                here.defer(&order, None);
+                local.defer(&order, None);
             }
         }
     }
 
-    async fn report_not_started(&self, here: &mut LocalServers, order: Order, error: leaseward_node::Error) {
+    async fn report_not_started(&self, local: &mut LocalServers, order: Order, error: leaseward_node::Error) {
         warn!(server = %order.server, token = %order.token, %error, "cannot start server on this machine");
         let report = ServerReport::NotStarted { why: error.to_string() };
-        self.report(here, order.server, order.token, report).await;
+        self.report(local, order.server, order.token, report).await;
     }
 
     /// Records the result of a stop. With `report`, it also reports the instance's end, if that is proven.
     async fn stop_done(
         &self,
-        here: &mut LocalServers,
+        local: &mut LocalServers,
         server: ServerName,
         token: FencingToken,
         outcome: Result<Certificate, leaseward_node::Error>,
         report: bool,
     ) {
-        here.busy.remove(&server);
+        local.busy.remove(&server);
         match outcome {
             Ok(certificate) => {
-                here.running.remove(&server);
+                local.running.remove(&server);
                 if report {
-                    self.report(here, server, token, ServerReport::Dead { certificate, failure: None }).await;
+                    self.report(local, server, token, ServerReport::Dead { certificate, failure: None }).await;
                 }
             }
             Err(leaseward_node::Error::NotHere { .. }) => {
                 // The instance never ran here, or its end was already reported.
-                here.running.remove(&server);
+                local.running.remove(&server);
                 if report && self.can_find(token) {
-                    self.report(here, server, token, ServerReport::Absent).await;
+                    self.report(local, server, token, ServerReport::Absent).await;
                 } else if report {
                     // It may be alive under another run directory, so `Absent` could be a false proof of death.
                     debug!(%server, %token, "server of an earlier session not found; cannot confirm its death");
-                    here.ended(&server, token);
+                    local.ended(&server, token);
                 }
             }
             // The server is no longer busy, so the next pass can repeat the stop.
@@ -168,18 +168,18 @@ impl Reconciler<'_> {
         }
     }
 
-    pub(super) async fn handle_event(&self, event: NodeEvent, here: &mut LocalServers) {
-        let NodeEvent { server, token, attempt, what } = event;
-        match what {
-            NodeEventKind::Stuck { .. } => here.stuck.insert(server.clone(), token),
-            _ => here.stuck.remove(&server),
+    pub(super) async fn handle_event(&self, event: NodeEvent, local: &mut LocalServers) {
+        let NodeEvent { server, token, attempt, what: kind } = event;
+        match kind {
+            NodeEventKind::Stuck { .. } => local.stuck.insert(server.clone(), token),
+            _ => local.stuck.remove(&server),
         };
 
         // Reporting an end frees the lease. The event may have waited in the queue while another run began under the
         // same token, so the supervisor must confirm the end as it retires the token.
-        let is_own_stop = here.ending.contains(&(server.clone(), token));
+        let is_own_stop = local.ending.contains(&(server.clone(), token));
         let is_end = matches!(
-            what,
+            kind,
             NodeEventKind::Exited { restarts_in: None, .. }
                 | NodeEventKind::NeverBegan { .. }
                 | NodeEventKind::GaveUp { .. }
@@ -191,23 +191,23 @@ impl Reconciler<'_> {
         }
 
         // An exit code alone says little, so the preceding event is kept to explain the exit.
-        let cause = match &what {
+        let cause = match &kind {
             NodeEventKind::Unhealthy { why } | NodeEventKind::Failed { why } => {
-                here.causes.insert(server.clone(), why.clone())
+                local.causes.insert(server.clone(), why.clone())
             }
             NodeEventKind::HookFailed { step, why, .. } => {
-                here.causes.insert(server.clone(), format!("{}: {why}", step.name()))
+                local.causes.insert(server.clone(), format!("{}: {why}", step.name()))
             }
             NodeEventKind::Stuck { .. } => None,
-            _ => here.causes.remove(&server),
+            _ => local.causes.remove(&server),
         };
-        let is_retry_requested = here.retrying.remove(&server);
-        if matches!(what, NodeEventKind::HookFailed { outcome: HookOutcome::TryLater, .. }) {
-            here.retrying.insert(server.clone());
+        let is_retry_requested = local.retrying.remove(&server);
+        if matches!(kind, NodeEventKind::HookFailed { outcome: HookOutcome::TryLater, .. }) {
+            local.retrying.insert(server.clone());
         }
 
         let explain = |exit: Exit| cause.map_or_else(|| exit.to_string(), |cause| format!("{cause} ({exit})"));
-        let report = match what {
+        let report = match kind {
             NodeEventKind::Started { pid } => {
                 ServerReport::Status { status: ServerStatus::Starting { pid }, restarts: attempt }
             }
@@ -235,7 +235,7 @@ impl Reconciler<'_> {
             // `stop_done` handles the end of an instance that the agent stopped.
             _ if is_end && is_own_stop => return,
             NodeEventKind::Exited { exit, certificate, restarts_in: None } => {
-                here.running.remove(&server);
+                local.running.remove(&server);
                 if leaseward_node::internal::ran_out_of_lease(self.supervisor, &server, exit) {
                     let (machine, server) = (self.config.machine.clone(), server.clone());
                     self.reports.send(ServerCommand::ExplainExit { machine, server, token }.into()).await.ok();
@@ -244,18 +244,18 @@ impl Reconciler<'_> {
             }
             NodeEventKind::NeverBegan { certificate } => {
                 info!(%server, %token, "the previous agent exited while starting the server");
-                here.running.remove(&server);
+                local.running.remove(&server);
                 // The server is not at fault, so no failure is reported.
                 ServerReport::Dead { certificate, failure: None }
             }
             NodeEventKind::GaveUp { why, certificate } => {
                 warn!(%server, %token, why, "giving up on running the server on this machine");
-                here.running.remove(&server);
+                local.running.remove(&server);
                 ServerReport::Dead { certificate, failure: Some(why) }
             }
             NodeEventKind::DeadlinePassed { certificate } => {
                 warn!(%server, %token, "server was killed at its deadline");
-                here.running.remove(&server);
+                local.running.remove(&server);
                 ServerReport::Dead { certificate, failure: None }
             }
             NodeEventKind::Stuck { step, why } => {
@@ -269,24 +269,24 @@ impl Reconciler<'_> {
             }
         };
 
-        self.report(here, server, token, report).await;
+        self.report(local, server, token, report).await;
     }
 
     /// Returns whether this agent would find an instance with this token. One from an earlier session may belong to a
-    /// wiped or different run directory. Known deaths of those were reported when this session opened.
+    /// wiped or different run directory. Known deaths of such instances were reported when this session opened.
     fn can_find(&self, token: FencingToken) -> bool {
         token.revision() > self.keeper.session().opened()
     }
 
-    async fn report(&self, here: &mut LocalServers, server: ServerName, token: FencingToken, report: ServerReport) {
-        if here.adoptions.holds_back(&server, token, &report) {
+    async fn report(&self, local: &mut LocalServers, server: ServerName, token: FencingToken, report: ServerReport) {
+        if local.adoptions.holds_back(&server, token, &report) {
             return;
         }
 
         // These reports let the leader reassign the server. The order stands until they are committed, so neither this
         // agent nor the next may start it again.
         if matches!(report, ServerReport::Dead { .. } | ServerReport::NotStarted { .. } | ServerReport::Absent) {
-            here.ended(&server, token);
+            local.ended(&server, token);
             retire(self.supervisor, &server, token).await;
         }
         self.reports.send(Command::ReportServer { server, token, report }).await.ok();

@@ -13,20 +13,20 @@ use super::{LocalServers, Reconciler, Step};
 
 impl Reconciler<'_> {
     /// Starts the preparations that are ordered, and cancels those that no longer are.
-    pub(super) fn prepare(&self, view: &MachineView, here: &mut LocalServers, steps: &mut TaskSet<Step>) {
-        let mut wanted = BTreeMap::new();
+    pub(super) fn prepare(&self, view: &MachineView, local: &mut LocalServers, steps: &mut TaskSet<Step>) {
+        let mut ordered = BTreeMap::new();
         for order in &view.orders {
             if let Action::Prepare { spec } = &order.action {
-                wanted.insert(order.server.clone(), order.token);
+                ordered.insert(order.server.clone(), order.token);
                 // Every pass repeats the order, but an instance is prepared for only once.
-                if here.prepared.insert(order.server.clone(), order.token) == Some(order.token) {
+                if local.prepared.insert(order.server.clone(), order.token) == Some(order.token) {
                     continue;
                 }
 
                 let (supervisor, order, spec) = (self.supervisor.clone(), order.clone(), (**spec).clone());
                 if !spec.addresses.is_empty() {
                     let (supervisor, spec) = (supervisor.clone(), spec.clone());
-                    let watch = here.watched.entry(order.server.clone()).or_default();
+                    let watch = local.watched.entry(order.server.clone()).or_default();
                     watch.spawn(async move { supervisor.keep_an_eye_on(&spec).await });
                 }
 
@@ -36,16 +36,16 @@ impl Reconciler<'_> {
                 );
                 steps.spawn(async move {
                     let Order { server, token, .. } = order;
-                    let lacking = supervisor.prepare(&server, &spec, token).await.err();
-                    Step::Prepared { server, token, lacking }
+                    let failure = supervisor.prepare(&server, &spec, token).await.err();
+                    Step::Prepared { server, token, failure }
                 });
             }
         }
 
         let cancelled: Vec<_> =
-            here.prepared.extract_if(.., |server, token| wanted.get(server) != Some(token)).collect();
+            local.prepared.extract_if(.., |server, token| ordered.get(server) != Some(token)).collect();
         for (server, _) in cancelled {
-            here.watched.remove(&server);
+            local.watched.remove(&server);
             let supervisor = self.supervisor.clone();
             steps.spawn(async move {
                 if let Err(why) = supervisor.end_preparation(&server).await {

@@ -14,7 +14,7 @@ use tracing::{debug, warn};
 
 use crate::client::Client;
 use crate::error::{Error, Result};
-use crate::limits::REPORTED_AGAIN_AFTER;
+use crate::limits::REPORT_RESEND_AFTER;
 
 /// Interval at which a report is retried while the cluster's upgrade is unfinished.
 const UPGRADE_POLL: Duration = Duration::from_secs(5);
@@ -67,7 +67,7 @@ impl Reporter {
                 Err(Error::Refused(refusal)) => return warn!(%refusal, "the cluster refused the machine's report"),
                 Err(error) => {
                     debug!(%error, "failed to deliver the machine's report; retrying");
-                    sleep(REPORTED_AGAIN_AFTER).await;
+                    sleep(REPORT_RESEND_AFTER).await;
                 }
             }
         }

@@ -80,7 +80,7 @@ impl Sets {
 
         // A wait is kept only as long as its order, so that a new placement gets the full timeout.
         debug_assert!(
-            view.orders.iter().any(|it| it.server == order.server && it.token == order.token),
+            view.orders.iter().any(|other| other.server == order.server && other.token == order.token),
             "the order is in the view, or its timeout would restart at every call"
         );
         self.waiting.retain(|server, waited| {
@@ -95,7 +95,7 @@ impl Sets {
             let wanted = assigned.and_then(|assigned| assigned.live).map(|live| live.number);
 
             // Files of a deleted or unassigned set do not count, because the next agent would not know of them.
-            let why = match (assigned.and(self.applied.get(&set)), self.refused.get(&set)) {
+            let reason = match (assigned.and(self.applied.get(&set)), self.refused.get(&set)) {
                 (Some(applied), _) if wanted.is_none_or(|wanted| wanted == *applied) => continue,
                 (Some(_), _) if self.rejected.get(&set) == wanted.as_ref() => {
                     warn!(
@@ -113,16 +113,16 @@ impl Sets {
                     continue;
                 }
                 (None, _) if assigned.is_none() => Some("no version is assigned to this machine".to_owned()),
-                (None, Some(why)) => Some(why.clone()),
+                (None, Some(reason)) => Some(reason.clone()),
                 // A large set takes time, and a first version may wait for its rollout step.
                 (None, None) if since.elapsed() < Duration::from_millis(spec.start_timeout_ms) => None,
                 (None, None) => Some("timed out after the server's start_timeout".to_owned()),
             };
 
             // An awaited set does not end the loop, because a later set may already be known to be missing.
-            match why {
-                Some(why) => {
-                    return SetAvailability::Missing(format!("required config set {set} is unavailable: {why}"));
+            match reason {
+                Some(reason) => {
+                    return SetAvailability::Missing(format!("required config set {set} is unavailable: {reason}"));
                 }
                 None => {
                     needed = SetAvailability::Awaited { is_new: waited.is_none_or(|waited| waited.set != set), set }
@@ -188,7 +188,8 @@ mod tests {
     async fn server_starts_with_any_local_version_or_fails_with_a_reason() {
         use SetAvailability::Available;
         let awaited = |is_new| SetAvailability::Awaited { set: SetName::new("app").expect("a name"), is_new };
-        let missing = |why: &str| SetAvailability::Missing(format!("required config set app is unavailable: {why}"));
+        let missing =
+            |reason: &str| SetAvailability::Missing(format!("required config set app is unavailable: {reason}"));
         let (live, coming, as_is) = (Some((Some(4), None)), Some((None, Some(4))), Some((None, None)));
         let refused = || SyncState::Rejected { version: 4, why: "no".into() };
         assert_eq!(availability(live, 4, SyncState::Drifted { paths: Vec::new(), all: 1 }).await, [Available]);

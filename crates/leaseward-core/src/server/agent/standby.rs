@@ -1,7 +1,7 @@
 //! Runs the standby checks of the servers that this machine could take over.
 //!
 //! Invariants:
-//! - A result is reported only while it differs from the one that the cluster has recorded.
+//! - A result is reported only while it differs from what the cluster has recorded.
 //! - A restarted agent continues from the recorded result.
 //! - The checks are read only after the machine's orders have changed, so an idle agent sends nothing.
 
@@ -23,7 +23,7 @@ use super::reporter::Reporter;
 use crate::client::keepalive::SessionStatus;
 
 /// A report is repeated if the orders do not reflect it after this time.
-const CONFIRM_WITHIN: Duration = Duration::from_secs(1);
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The task of one check, which ends when this is dropped.
 struct Worker {
@@ -59,7 +59,8 @@ impl Worker {
         }
 
         let (reporter, supervisor, mut task) = (reporter.clone(), supervisor.clone(), TaskSet::new());
-        let ((sender, orders), (publish, results)) = (watch::channel(order.clone()), watch::channel(None));
+        let (sender, orders) = watch::channel(order.clone());
+        let (publish, results) = watch::channel(None);
         task.spawn(async move {
             tokio::join!(check(&supervisor, &order, publish), report(&reporter, orders, results));
         });
@@ -71,9 +72,10 @@ impl Worker {
 type Settled = Option<Result<(), String>>;
 
 async fn check(supervisor: &Supervisor, order: &StandbyOrder, publish: watch::Sender<Settled>) {
-    let mut verdict = Verdict { passed: order.passed, contrary: 0 };
+    let mut verdict = Verdict { passed: order.passed, contradictions: 0 };
     loop {
-        let (before, result) = (verdict.passed, supervisor.check_standby(order).await);
+        let before = verdict.passed;
+        let result = supervisor.check_standby(order).await;
         // The first confirmed result is published, and after that only a change of the verdict.
         if verdict.count(result.is_ok(), &order.check) && (before != verdict.passed || publish.borrow().is_none()) {
             match &result {
@@ -99,7 +101,7 @@ async fn report(reporter: &Reporter, mut orders: watch::Receiver<StandbyOrder>, 
             }
 
             // Only the orders confirm a report, so one rule repeats both a failed and a lost one.
-            if let Ok(Err(_)) = timeout(CONFIRM_WITHIN, orders.changed()).await {
+            if let Ok(Err(_)) = timeout(CONFIRM_TIMEOUT, orders.changed()).await {
                 return;
             }
         } else {
@@ -116,17 +118,17 @@ async fn report(reporter: &Reporter, mut orders: watch::Receiver<StandbyOrder>, 
 struct Verdict {
     passed: Option<bool>,
     /// The consecutive runs that contradict `passed`.
-    contrary: u32,
+    contradictions: u32,
 }
 
 impl Verdict {
     /// Counts a run, and returns whether the verdict now agrees with it.
     fn count(&mut self, passed: bool, check: &StandbyCheck) -> bool {
-        self.contrary += 1;
+        self.contradictions += 1;
         let needed = if passed { check.rise } else { check.fall };
-        let agrees = self.passed != Some(!passed) || self.contrary >= needed;
+        let agrees = self.passed != Some(!passed) || self.contradictions >= needed;
         if agrees {
-            *self = Self { passed: Some(passed), contrary: 0 };
+            *self = Self { passed: Some(passed), contradictions: 0 };
         }
         agrees
     }
@@ -142,7 +144,7 @@ mod tests {
         for (passed, runs, expected) in
             [(None, "+--+---+-++", "++++++----+"), (None, "-++", "--+"), (Some(true), "---", "++-")]
         {
-            let mut verdict = Verdict { passed, contrary: 0 };
+            let mut verdict = Verdict { passed, contradictions: 0 };
             let verdicts = runs.chars().map(|run| {
                 verdict.count(run == '+', &check);
                 if verdict.passed == Some(true) { '+' } else { '-' }

@@ -39,7 +39,7 @@ pub(super) struct OrderedUnits(watch::Sender<(Revision, BTreeMap<String, String>
 impl OrderedUnits {
     pub(super) fn set(&self, view: Revision, extensions: &Extensions) {
         let units = extensions.iter().filter_map(|(server, extension)| match extension {
-            Extension::Server(added) => Some((server.clone(), added.unit.clone()?)),
+            Extension::Server(extension) => Some((server.clone(), extension.unit.clone()?)),
             _ => None,
         });
         self.0.send_replace((view, units.collect()));
@@ -68,7 +68,7 @@ pub(super) async fn follow(
         }
     };
 
-    // Apart, so that a stuck systemd does not hide a mount, nor a hung disk a unit.
+    // The checks run separately, so that a stuck systemd hides no mount, and a hung disk hides no unit.
     tokio::join!(
         fetch,
         check_units(&reporter, unit_guards(&supervisor), orders.clone()),
@@ -94,17 +94,17 @@ async fn report(reporter: &Reporter, command: Command) {
 }
 
 async fn check_units(reporter: &Reporter, guards: UnitGuards, mut orders: watch::Receiver<Option<UnitOrders>>) {
-    let (mut known, mut removal) = (UnitStatuses::new(), Ok(true));
+    let (mut last, mut removal) = (UnitStatuses::new(), Ok(true));
     let mut due = None;
     while let Some(orders) = next_round(&mut orders, due).await {
         let (guards, began, recorded) = (guards.clone(), Instant::now(), orders.recorded.clone());
         let Ok((statuses, removed)) = spawn_blocking(move || guard_only(&guards, &orders)).await else { return };
 
-        log_changes(&known, &statuses);
+        log_changes(&last, &statuses);
         if let (Err(why), true) = (&removed, removed != removal) {
             warn!(why, "cannot remove the guard of a unit that is no longer a server; retrying");
         }
-        (known, removal) = (statuses.clone(), removed);
+        (last, removal) = (statuses.clone(), removed);
 
         // Many units, or a slow systemd, must not keep a processor busy.
         let is_recorded = statuses == recorded;
@@ -130,18 +130,18 @@ fn guard_only(guards: &UnitGuards, orders: &UnitOrders) -> (UnitStatuses, Result
 }
 
 async fn check_mounts(reporter: &Reporter, mut orders: watch::Receiver<Option<UnitOrders>>) {
-    let (mut scanner, mut known, mut due) = (MountScanner::default(), Ok(MountStatuses::new()), None);
+    let (mut scanner, mut last, mut due) = (MountScanner::default(), Ok(MountStatuses::new()), None);
     while let Some(UnitOrders { devices, recorded_mounts, .. }) = next_round(&mut orders, due).await {
         let (began, is_idle) = (Instant::now(), devices.is_empty());
         let scan = spawn_blocking(move || (scanner.scan(&devices).map_err(|error| error.to_string()), scanner));
-        let Ok((found, returned)) = scan.await else { return };
+        let Ok((scanned, returned)) = scan.await else { return };
 
         // A machine with many processes must not keep a processor busy.
         due = (!is_idle).then(|| Instant::now() + (began.elapsed() * 50).clamp(RECHECK_EVERY, CHECK_EVERY));
-        log_mounts(&known, &found);
-        (scanner, known) = (returned, found.clone());
+        log_mounts(&last, &scanned);
+        (scanner, last) = (returned, scanned.clone());
 
-        if let Some(statuses) = found.ok().filter(|statuses| *statuses != recorded_mounts) {
+        if let Some(statuses) = scanned.ok().filter(|statuses| *statuses != recorded_mounts) {
             let (machine, session) = (reporter.machine.clone(), reporter.session);
             report(reporter, ReportMounts { machine, session, statuses }.into()).await;
         }
@@ -165,8 +165,9 @@ fn log_mounts(before: &Result<MountStatuses, String>, after: &Result<MountStatus
 
 fn log_changes(before: &UnitStatuses, after: &UnitStatuses) {
     let fit = UnitStatus::default();
-    let essence = |status: &UnitStatus| status.clone().without_details();
-    for (unit, status) in after.iter().filter(|(unit, it)| essence(before.get(*unit).unwrap_or(&fit)) != essence(it)) {
+    let summary = |status: &UnitStatus| status.clone().without_details();
+    for (unit, status) in after.iter().filter(|(unit, new)| summary(before.get(*unit).unwrap_or(&fit)) != summary(new))
+    {
         match &status.fault {
             _ if status.is_stray => warn!(unit, "the unit runs without the lease"),
             Some(why) => warn!(unit, why, "this machine cannot run the unit"),

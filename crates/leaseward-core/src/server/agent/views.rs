@@ -34,10 +34,10 @@ pub(crate) async fn follow_views(
 ) {
     let (mut was_shared, mut misses) = (true, 0);
     loop {
-        let (known, turn) = (publish.borrow().revision, client.turn());
+        let (seen_revision, turn) = (publish.borrow().revision, client.turn());
         let is_shared = client.owner().is_some();
         // After a detour the voter may still be behind. It answers a poll from revision 0 only if it is current.
-        let from = if is_shared && !was_shared { Revision(0) } else { known };
+        let from = if is_shared && !was_shared { Revision(0) } else { seen_revision };
         was_shared = is_shared;
 
         let view = async {
@@ -45,7 +45,7 @@ pub(crate) async fn follow_views(
         };
         let response = tokio::select! {
             response = view => response,
-            () = overdue(&mut status, known, delivery_timeout(ttl, known, misses)) => {
+            () = overdue(&mut status, seen_revision, delivery_timeout(ttl, seen_revision, misses)) => {
                 misses += 1;
                 debug!("voter has not delivered new orders; trying another");
                 client.rotate(turn).await;
@@ -60,7 +60,7 @@ pub(crate) async fn follow_views(
 
         match response {
             // Ignores the older view of a lagging voter.
-            Ok((view, extensions)) if view.revision > known => {
+            Ok((view, extensions)) if view.revision > seen_revision => {
                 misses = 0;
                 extend(view.revision, extensions);
                 publish.send_replace(view);
@@ -90,8 +90,8 @@ async fn silent(client: &Client, ttl: Duration) {
 }
 
 /// Waits until renewals have announced newer orders for a while, which means that the polled voter is stopped or lags.
-async fn overdue(status: &mut watch::Receiver<SessionStatus>, known: Revision, delivery_timeout: Duration) {
-    if status.wait_for(|status| status.orders > known).await.is_err() {
+async fn overdue(status: &mut watch::Receiver<SessionStatus>, seen_revision: Revision, delivery_timeout: Duration) {
+    if status.wait_for(|status| status.orders > seen_revision).await.is_err() {
         std::future::pending::<()>().await;
     }
     sleep(delivery_timeout).await;
@@ -101,9 +101,13 @@ async fn overdue(status: &mut watch::Receiver<SessionStatus>, known: Revision, d
 ///
 /// If all voters are slow, leaving each in turn delivers nothing and adds load. The first poll gets the longest time,
 /// because it needs the leader, and thousands of agents may start together.
-fn delivery_timeout(ttl: Duration, known: Revision, misses: u32) -> Duration {
+fn delivery_timeout(ttl: Duration, seen_revision: Revision, misses: u32) -> Duration {
     let longest = (ttl / 2).max(RETRY_AFTER);
-    if known == Revision(0) { longest } else { RETRY_AFTER.saturating_mul(2_u32.saturating_pow(misses)).min(longest) }
+    if seen_revision == Revision(0) {
+        longest
+    } else {
+        RETRY_AFTER.saturating_mul(2_u32.saturating_pow(misses)).min(longest)
+    }
 }
 
 #[cfg(test)]
@@ -112,7 +116,9 @@ mod tests {
 
     #[test]
     fn slow_voters_get_more_time_up_to_half_the_ttl() {
-        let millis = |known, misses| delivery_timeout(Duration::from_secs(3), Revision(known), misses).as_millis();
+        let millis = |seen_revision, misses| {
+            delivery_timeout(Duration::from_secs(3), Revision(seen_revision), misses).as_millis()
+        };
         assert_eq!([0, 1, 2, 3, 99].map(|misses| millis(7, misses)), [250, 500, 1_000, 1_500, 1_500]);
         assert_eq!(millis(0, 0), 1_500);
     }

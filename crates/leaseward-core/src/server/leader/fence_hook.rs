@@ -74,11 +74,13 @@ pub(crate) async fn run(
         let brake = brake(&state, &observed, since).map(|(_, left)| Instant::now() + left);
         let lost = if term.is_some() { lost(&state) } else { Vec::new() };
         // A running hook always keeps its entry, because starting another would kill it.
-        next_runs
-            .retain(|key, at| at.is_none() || lost.iter().any(|lost| (&lost.server, &lost.token) == (&key.0, &key.1)));
+        next_runs.retain(|(server, token), at| {
+            at.is_none() || lost.iter().any(|lost| (&lost.server, &lost.token) == (server, token))
+        });
 
-        let own = replica.leader().filter(|(id, _)| *id == replica.node()).map(|(_, own)| own.peer_address);
-        let is_own = |lost: &LostInstance| is_same_host(&name, own.as_deref(), lost.machine.as_str(), &lost.address);
+        let own_address = replica.leader().filter(|(id, _)| *id == replica.node()).map(|(_, node)| node.peer_address);
+        let is_own =
+            |lost: &LostInstance| is_same_host(&name, own_address.as_deref(), lost.machine.as_str(), &lost.address);
         // A transfer would cancel the other hooks.
         let are_all_own = lost.iter().all(is_own);
 
@@ -115,7 +117,7 @@ pub(crate) async fn run(
 }
 
 fn lost(state: &State) -> Vec<LostInstance> {
-    let of = |(name, server): (&ServerName, &leaseward_state::server::Server)| match &server.placement {
+    let lost_instance = |(name, server): (&ServerName, &leaseward_state::server::Server)| match &server.placement {
         Placement::Expired(expired) if expired.fence.is_none() && state.pause_of(server).is_none() => {
             Some(LostInstance {
                 server: name.clone(),
@@ -129,7 +131,7 @@ fn lost(state: &State) -> Vec<LostInstance> {
         }
         _ => None,
     };
-    state.servers().filter_map(of).collect()
+    state.servers().filter_map(lost_instance).collect()
 }
 
 /// Returns whether a machine has the name or the address of a node. Loopback addresses say nothing about the host.
@@ -144,10 +146,10 @@ async fn transfer_if_hung(replica: Replica, instance: LostInstance, may_transfer
     // An agent that works reports the instance as dead in this time, or asks for the name as a new host.
     sleep(RETRY_AFTER).await;
 
-    let (LostInstance { server, token, machine, .. }, state) =
-        (instance, Arc::clone(&replica.published().borrow().state));
+    let LostInstance { server, token, machine, .. } = instance;
+    let state = Arc::clone(&replica.published().borrow().state);
     let hangs = machine.as_str() == replica.status().name
-        && lost(&state).iter().any(|it| it.server == server && it.token == token)
+        && lost(&state).iter().any(|instance| instance.server == server && instance.token == token)
         && !awaited_names(&replica, &state).contains(&&machine);
     if hangs
         && may_transfer

@@ -21,7 +21,7 @@ use tracing::{debug, info, warn};
 use super::{Services, command, variables};
 use crate::client::negotiate::Negotiator;
 use crate::error::Error;
-use crate::limits::REPORTED_AGAIN_AFTER;
+use crate::limits::REPORT_RESEND_AFTER;
 use crate::service::hosts::{HostCommand, ServiceHost, ServiceHosts};
 
 /// The first pause between two runs. A target usually catches up within milliseconds. Each pause is half as long again.
@@ -44,24 +44,27 @@ const QUOTED_MAX: usize = 100;
 
 /// Keeps one task for each duty, until the session ends. Cancelling kills their commands.
 pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
-    let (mut status, mut negotiator) = (services.status.clone(), Negotiator::of_level(REPLICAS));
-    let (mut known, mut tasks) = (Revision(0), TaskSet::new());
+    let (mut status, mut negotiator) = (services.status.clone(), Negotiator::requiring_level(REPLICAS));
+    let (mut seen_revision, mut tasks) = (Revision(0), TaskSet::new());
     let mut duties: Vec<(ReplicaOrder, DropGuard)> = Vec::new();
     loop {
-        let Ok(wanted) = status.wait_for(|it| it.orders > known).await.map(|it| it.orders) else { return };
+        let Ok(announced) = status.wait_for(|status| status.orders > seen_revision).await.map(|status| status.orders)
+        else {
+            return;
+        };
 
         // Duties run inside servers, so a machine without any needs no poll.
         let has_servers = status.borrow().held.keys().any(|lease| lease.server().is_some());
-        let poll = ReplicaPoll(services.machine.clone(), wanted);
+        let poll = ReplicaPoll(services.machine.clone(), announced);
         let view = if has_servers { services.polls.replica_view(&mut negotiator, poll).await } else { Ok(None) };
         let orders;
-        (known, orders) = match view {
-            Ok(None) => (wanted, Vec::new()),
-            Ok(Some(view)) if view.revision >= wanted => (view.revision, [view.orders, view.checks].concat()),
+        (seen_revision, orders) = match view {
+            Ok(None) => (announced, Vec::new()),
+            Ok(Some(view)) if view.revision >= announced => (view.revision, [view.orders, view.checks].concat()),
             // The poll failed or its voter lags. The current duties continue until newer orders are read.
             other => {
                 debug!(error = ?other.err(), "cannot read the orders of replicas; retrying");
-                sleep(REPORTED_AGAIN_AFTER).await;
+                sleep(REPORT_RESEND_AFTER).await;
                 continue;
             }
         };
@@ -71,7 +74,7 @@ pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
         for order in orders {
             if duties.iter().all(|(running, _)| *running != order) {
                 let cancel = CancellationToken::new();
-                tasks.spawn(carry_out(Arc::clone(services), order.clone(), cancel.clone()));
+                tasks.spawn(execute_order(Arc::clone(services), order.clone(), cancel.clone()));
                 duties.push((order, cancel.drop_guard()));
             }
         }
@@ -80,7 +83,7 @@ pub(super) async fn run<H: ServiceHosts>(services: &Arc<Services<H>>) {
 }
 
 /// Runs and reports a duty until it is done. Returns `None` if it was cancelled.
-async fn carry_out<H: ServiceHosts>(
+async fn execute_order<H: ServiceHosts>(
     services: Arc<Services<H>>,
     order: ReplicaOrder,
     cancel: CancellationToken,
@@ -113,7 +116,7 @@ impl Progress {
         self.has_succeeded |= !has_failed;
 
         match (&self.reported, result) {
-            _ if has_failed && order.repeat.is_some_and(|it| self.misses < it.misses) => false,
+            _ if has_failed && order.repeat.is_some_and(|repeat| self.misses < repeat.misses) => false,
             // The leader repairs a follower that was paused only when its check fails again.
             (Some((last, _)), _) if last == result && !(has_failed && matches!(order.duty, Duty::Check(_))) => false,
             (Some((DutyResult::Failed(_), at)), DutyResult::Failed(_)) => at.elapsed() >= FAILURES_APART,
@@ -129,7 +132,7 @@ impl Progress {
             // In a frozen primary, each run would keep the health check waiting for a whole timeout.
             (Duty::Record(_), _) if self.has_succeeded && self.misses > 0 => return Some(FAILURES_APART),
             (Duty::Follow(_) | Duty::Record(_), _) if self.misses > 0 => RETRY_PAUSE_MAX,
-            (_, repeat) => return repeat.map(|it| Duration::from_millis(it.interval_ms)),
+            (_, repeat) => return repeat.map(|repeat| Duration::from_millis(repeat.interval_ms)),
         };
         let pause = self.pause;
         self.pause = (pause * 3 / 2).min(longest);
@@ -150,7 +153,7 @@ async fn report<H: ServiceHosts>(services: &Services<H>, order: &ReplicaOrder, m
             }
             Err(error) => debug!(%service, %server, %error, "the replica's report was not accepted"),
         }
-        sleep(REPORTED_AGAIN_AFTER).await;
+        sleep(REPORT_RESEND_AFTER).await;
     }
     if let DutyResult::Failed(error) = result {
         warn!(%service, %server, error, "a command of the service failed; retrying");
@@ -190,12 +193,12 @@ async fn execute<H: ServiceHosts>(
             info!(%service, server = %run.server, primary, "the replica follows the primary");
             DutyResult::Followed
         }
-        (Duty::Follow(_), Err(why)) => DutyResult::Failed(format!("follow failed: {why}")),
+        (Duty::Follow(_), Err(reason)) => DutyResult::Failed(format!("follow failed: {reason}")),
         // The exit code decides. Other output, such as that of a monitoring plugin, only leaves the lag unknown.
         (Duty::Check(_), Ok(output)) => DutyResult::Healthy(String::from_utf8_lossy(&output).trim().parse().ok()),
-        (Duty::Check(_), Err(why)) => DutyResult::Failed(format!("follow_check failed: {why}")),
+        (Duty::Check(_), Err(reason)) => DutyResult::Failed(format!("follow_check failed: {reason}")),
         (_, Ok(output)) => read_position(&String::from_utf8_lossy(&output)),
-        (_, Err(why)) => DutyResult::Failed(format!("position failed: {why}")),
+        (_, Err(reason)) => DutyResult::Failed(format!("position failed: {reason}")),
     })
 }
 

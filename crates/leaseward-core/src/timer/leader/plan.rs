@@ -22,7 +22,7 @@ const LATE_MS_MAX: u64 = 60_000;
 /// After the clock was set back by more than this many milliseconds, a schedule restarts from the present.
 const SET_BACK_MS_MAX: u64 = 3_600_000;
 
-/// What a leader remembers between plans. A new leader starts retry delays again.
+/// The leader's state between plans. A new leader starts retry delays again.
 #[derive(Default)]
 pub(super) struct Planner {
     /// When each failed attempt may be retried, on the monotonic clock.
@@ -50,6 +50,7 @@ impl Planner {
             state.timer(name).and_then(|timer| timer.run.as_ref()).is_some_and(|run| run.attempt.token == *token)
         });
         self.early_at.retain(|(name, next), _| state.timer(name).is_some_and(|timer| timer.next == Some(*next)));
+
         let mut round = Round { state, now, monotonic_ms, wake: UnixMillis(u64::MAX), assigned: BTreeMap::new() };
         let mut needs_step = |name: &TimerName, timer: &Timer| match planned(timer, now) {
             _ if state.schedule_change(name).is_some() => true,
@@ -61,6 +62,7 @@ impl Planner {
                     || self.is_due_early(&mut round, name, timer, next)
             }),
         };
+
         let mut waiting: Vec<_> = state.timers().filter(|(name, timer)| needs_step(name, timer)).collect();
         // Workers and log entries are limited, so the order must not starve a timer.
         waiting.sort_by_key(|(_, timer)| timer.modified);
@@ -73,11 +75,14 @@ impl Planner {
         if let Some(change) = round.state.schedule_change(name) {
             return self.follow_change(step, timer, change, round.now);
         }
+
         let first = planned(timer, round.now);
         if first.is_none() && !timer.paused {
             step.next = Some(self.calendar(name, timer)?.after(round.now).next()?);
             return Some(step);
         }
+
+        // A retry goes first, then a requested run, then the schedule.
         let worker = round.worker(name, timer)?;
         let occurrence = match (&timer.run, timer.requested) {
             (Some(run), _) => Some(self.may_retry(round, name, timer, run).then_some(run.attempt.occurrence)?),
@@ -88,7 +93,8 @@ impl Planner {
                 first.map(Occurrence::Scheduled)
             }
             (None, None) => {
-                let (first, calendar) = (first?, self.calendar(name, timer)?);
+                let first = first?;
+                let calendar = self.calendar(name, timer)?;
                 // The random delay does not make a run late.
                 let now = UnixMillis(round.now.0.saturating_sub(round.state.timer_delay_ms(name, timer)));
                 let due = choose(&calendar, timer.spec.misfire, first, now);
@@ -101,6 +107,8 @@ impl Planner {
                 due.map(Occurrence::Scheduled)
             }
         };
+
+        // The state does not show this round's starts yet, so they are added to the worker's load here.
         *round.assigned.entry(worker).or_default() += usize::from(occurrence.is_some());
         Some(Step { start: occurrence.map(|occurrence| Start { occurrence, worker }), ..step })
     }
@@ -181,8 +189,8 @@ impl Round<'_> {
             let load = session.leases.len() + self.assigned.get(&id).unwrap_or(&0);
             let has_tried =
                 timer.run.as_ref().is_some_and(|run| self.state.worker_name(id) == Some(&run.attempt.worker));
-            let has_room = timer.spec.command.is_empty() || load < TIMER_RUNS_PER_AGENT_MAX;
-            has_room.then_some((has_tried, load, session.leases_revision, id))
+            let has_capacity = timer.spec.command.is_empty() || load < TIMER_RUNS_PER_AGENT_MAX;
+            has_capacity.then_some((has_tried, load, session.leases_revision, id))
         });
         ranks.min().map(|(.., id)| id)
     }
@@ -202,8 +210,8 @@ fn due_within(calendar: &Calendar, from: UnixMillis, until: UnixMillis) -> Optio
 
 /// Chooses the run to start among the due times from `first` to `now`. Earlier ones are skipped.
 fn choose(calendar: &Calendar, policy: Misfire, first: UnixMillis, now: UnixMillis) -> Option<UnixMillis> {
-    let kept = if policy == Misfire::RunAll { TIMER_CATCH_UP_MAX } else { 1 };
-    let due = calendar.until(now).take_while(|due| *due > first).chain([first]).take(kept).last()?;
+    let runs_max = if policy == Misfire::RunAll { TIMER_CATCH_UP_MAX } else { 1 };
+    let due = calendar.until(now).take_while(|due| *due > first).chain([first]).take(runs_max).last()?;
     let is_timely =
         || calendar.after(due).next().is_some_and(|next| now.0 - due.0 <= LATE_MS_MAX.min((next.0 - due.0) / 2));
     (policy != Misfire::Skip || is_timely()).then_some(due)

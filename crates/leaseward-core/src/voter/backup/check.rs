@@ -58,9 +58,9 @@ pub fn inspect(file: &Path) -> Result<(Contents, Vec<(SetName, u64)>), BackupErr
 
 /// Everything in a verified backup, except its blobs.
 pub struct Checked {
-    /// Its summary.
+    /// The backup's header and counts.
     pub contents: Contents,
-    /// Its state.
+    /// The cluster state that the backup's records form.
     pub state: State,
     /// The encrypted CA, if it includes one.
     pub sealed_ca: Option<Vec<u8>>,
@@ -112,46 +112,53 @@ pub(super) fn read(
     let (mut reader, head) = Reader::open(from)?;
     let mut records: Vec<(RecordKey, Record)> = Vec::new();
     let mut state: Option<State> = None;
-    let (mut manifests, mut needed, mut found) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-    let (mut bytes, mut kept, mut waiting) = (0, Vec::new(), 0);
+    let (mut manifests, mut needed, mut present) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    let (mut bytes, mut batch, mut batch_bytes) = (0, Vec::new(), 0);
+
     while let Some(part) = reader.next()? {
         match part {
             Part::Record(record) if state.is_none() => records.push(*record),
             Part::Record(_) => return Err(BackupError::NotWhole("a state record follows the blobs".into())),
             Part::Blob(digest, stored) => {
+                // The first blob ends the records. The state then tells which blobs are manifests.
                 if state.is_none() {
-                    let whole = whole_state(std::mem::take(&mut records), &head)?;
-                    manifests = manifests_of(&whole);
-                    state = Some(whole);
+                    let built = build_state(std::mem::take(&mut records), &head)?;
+                    manifests = manifests_of(&built);
+                    state = Some(built);
                 }
+
                 let plain = unpack(digest, &stored, origin)?;
                 if manifests.contains(&digest) {
                     let tree = manifest::decode(&plain)
                         .map_err(|error| BackupError::NotWhole(format!("manifest {digest}: {error}")))?;
                     needed.extend(tree.chunks().map(|chunk| chunk.digest));
                 }
+
                 bytes += plain.len() as u64;
-                found.insert(digest);
-                waiting += stored.len();
-                kept.push((digest, stored));
-                if waiting > KEPT_BYTES_MAX || kept.len() >= KEPT_MAX {
-                    keep(std::mem::take(&mut kept))?;
-                    waiting = 0;
+                present.insert(digest);
+                batch_bytes += stored.len();
+                batch.push((digest, stored));
+                if batch_bytes > BATCH_BYTES_MAX || batch.len() >= BATCH_MAX {
+                    keep(std::mem::take(&mut batch))?;
+                    batch_bytes = 0;
                 }
             }
         }
     }
-    keep(kept)?;
+    keep(batch)?;
+
+    // A backup without blobs has not built its state yet.
     let state = match state {
         Some(state) => state,
-        None => whole_state(records, &head)?,
+        None => build_state(records, &head)?,
     };
     needed.extend(manifests_of(&state));
-    let missing: Vec<_> = needed.difference(&found).collect();
+    let missing: Vec<_> = needed.difference(&present).collect();
     if let Some(first) = missing.first() {
-        let why = format!("{} of {} referenced blobs are missing, first: {first}", missing.len(), needed.len());
-        return Err(BackupError::NotWhole(why));
+        let reason = format!("{} of {} referenced blobs are missing, first: {first}", missing.len(), needed.len());
+        return Err(BackupError::NotWhole(reason));
     }
+
     let contents = Contents {
         head,
         records: state.keys().count() as u64,
@@ -159,20 +166,20 @@ pub(super) fn read(
         versions: state.sets().map(|(_, set)| set.versions.len() as u64).sum(),
         servers: state.servers().count() as u64,
         leases: state.leases().filter(|(_, lease)| lease.grant().is_some()).count() as u64,
-        blobs: found.len() as u64,
+        blobs: present.len() as u64,
         bytes,
     };
     Ok(Checked { contents, state, sealed_ca: reader.sealed_ca })
 }
 
 /// The number of blobs in a batch, which share one wait for the disk.
-const KEPT_MAX: usize = 512;
-const KEPT_BYTES_MAX: usize = 8 << 20;
+const BATCH_MAX: usize = 512;
+const BATCH_BYTES_MAX: usize = 8 << 20;
 
-fn whole_state(records: Vec<(RecordKey, Record)>, head: &Head) -> Result<State, BackupError> {
+fn build_state(records: Vec<(RecordKey, Record)>, head: &Head) -> Result<State, BackupError> {
     let state = State::restore(records).map_err(|error| BackupError::NotWhole(error.to_string()))?;
-    let says = (head.revision, head.generation, head.feature_level);
-    if (state.revision(), state.generation(), state.feature_level()) != says
+    let declared = (head.revision, head.generation, head.feature_level);
+    if (state.revision(), state.generation(), state.feature_level()) != declared
         || ClusterId::of(head.cluster).generation() != head.generation
     {
         return Err(BackupError::NotWhole("the header and the records contradict each other".into()));

@@ -23,13 +23,13 @@ use tracing::{info, warn};
 use super::write::{Completion, ReadError, Sink, Source, write};
 use crate::content::QuorumContent;
 use crate::error::{Error, Result};
-use crate::limits::{BACKUP_LEADER_WITHIN, MADE_LOOK_EACH, MADE_WITHIN};
+use crate::limits::{BACKUP_LEADER_TIMEOUT, MADE_LOOK_EACH, MADE_WITHIN};
 
 /// The size of one chunk of the stream, in bytes.
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;
 
 /// The number of chunks that are buffered for the reader.
-const PIECES_WAITING: usize = 4;
+const CHUNKS_QUEUED_MAX: usize = 4;
 
 /// A backup being streamed. Dropping it cancels the backup.
 #[derive(Debug)]
@@ -55,7 +55,7 @@ impl QuorumContent {
     /// # Errors
     /// [`Error::Failed`] if the log cannot be read.
     pub async fn stale_backup(&self) -> Result<Backup> {
-        if let Ok(Ok(backup)) = timeout(BACKUP_LEADER_WITHIN, self.backup()).await {
+        if let Ok(Ok(backup)) = timeout(BACKUP_LEADER_TIMEOUT, self.backup()).await {
             return Ok(backup);
         }
         let state = self.replica().state_at_end_of_log().await;
@@ -65,12 +65,12 @@ impl QuorumContent {
 
     pub(super) fn backup_of(&self, state: Arc<State>, has_quorum: bool) -> Backup {
         self.keep_for_backup(&state);
-        let (send, pieces) = mpsc::channel(PIECES_WAITING);
+        let (send, pieces) = mpsc::channel(CHUNKS_QUEUED_MAX);
         let (cluster, revision) = (self.replica().cluster(), state.revision());
         let source = Nodes { content: self.clone(), runtime: Handle::current(), has_quorum, built_by: OnceCell::new() };
         spawn_blocking(move || {
-            let pieces = Pieces { send: send.clone(), piece: Vec::new() };
-            match write(pieces, cluster, &state, &source).and_then(Pieces::flush_last) {
+            let pieces = ChunkWriter { send: send.clone(), chunk: Vec::new() };
+            match write(pieces, cluster, &state, &source).and_then(ChunkWriter::flush_last) {
                 Ok(()) => info!(%revision, "backup created"),
                 Err(error) => {
                     warn!(%revision, %error, "backup failed");
@@ -88,7 +88,7 @@ struct Nodes {
     runtime: Handle,
     /// Whether a quorum must confirm that a blob is lost.
     has_quorum: bool,
-    /// Other nodes may build versions from their deltas only once they are asked. They have until then.
+    /// The deadline for other nodes to build versions from their deltas, which they may do only on request.
     built_by: OnceCell<Instant>,
 }
 
@@ -104,18 +104,19 @@ impl Source for Nodes {
     }
 
     fn read(&self, digests: Vec<Digest>, sink: Sink<'_>) -> Result<(), ReadError> {
-        let mut lacking = Vec::new();
+        let mut missing = Vec::new();
         for digest in digests {
             match self.content.store().get_frame(digest) {
                 Ok(stored) => sink(digest, &stored)?,
-                Err(_) => lacking.push(digest),
+                Err(_) => missing.push(digest),
             }
         }
-        while !lacking.is_empty() {
-            let frames = self.runtime.block_on(self.fetch(&lacking))?;
+
+        while !missing.is_empty() {
+            let frames = self.runtime.block_on(self.fetch(&missing))?;
             frames.iter().try_for_each(|(digest, stored)| sink(*digest, stored.as_slice()))?;
             let taken: DigestSet = frames.iter().map(|(digest, _)| *digest).collect();
-            lacking.retain(|digest| !taken.contains(digest));
+            missing.retain(|digest| !taken.contains(digest));
         }
         Ok(())
     }
@@ -124,7 +125,7 @@ impl Source for Nodes {
 impl Nodes {
     async fn fetch(&self, digests: &[Digest]) -> Result<Frames, ReadError> {
         let error = loop {
-            match self.content.frames_elsewhere(digests).await {
+            match self.content.frames_from_peers(digests).await {
                 Ok(frames) => return Ok(frames),
                 Err(error) if Instant::now() >= *self.built_by.get_or_init(|| Instant::now() + MADE_WITHIN) => {
                     break error;
@@ -132,6 +133,7 @@ impl Nodes {
                 Err(_) => sleep(MADE_LOOK_EACH).await,
             }
         };
+
         if !self.has_quorum || self.content.quorum_lacks(digests[0]).await {
             return Err(ReadError::Lost(error.to_string()));
         }
@@ -140,27 +142,27 @@ impl Nodes {
 }
 
 /// Collects bytes into chunks, and blocks while the reader's queue is full.
-struct Pieces {
+struct ChunkWriter {
     send: mpsc::Sender<io::Result<Vec<u8>>>,
-    piece: Vec<u8>,
+    chunk: Vec<u8>,
 }
 
-impl Pieces {
+impl ChunkWriter {
     fn send(&mut self) -> io::Result<()> {
-        let piece = std::mem::take(&mut self.piece);
-        let gone = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the receiver closed the backup stream");
-        self.send.blocking_send(Ok(piece)).map_err(gone)
+        let chunk = std::mem::take(&mut self.chunk);
+        let closed = |_| io::Error::new(io::ErrorKind::BrokenPipe, "the receiver closed the backup stream");
+        self.send.blocking_send(Ok(chunk)).map_err(closed)
     }
 
     fn flush_last(mut self) -> io::Result<()> {
-        if self.piece.is_empty() { Ok(()) } else { self.send() }
+        if self.chunk.is_empty() { Ok(()) } else { self.send() }
     }
 }
 
-impl Write for Pieces {
+impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.piece.extend_from_slice(bytes);
-        if self.piece.len() >= PIECE_BYTES {
+        self.chunk.extend_from_slice(bytes);
+        if self.chunk.len() >= CHUNK_BYTES {
             self.send()?;
         }
         Ok(bytes.len())

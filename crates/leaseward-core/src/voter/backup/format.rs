@@ -95,7 +95,7 @@ impl BackupError {
     }
 }
 
-fn not_whole(error: CodecError) -> BackupError {
+fn corrupt(error: CodecError) -> BackupError {
     match error {
         CodecError::Newer { .. } => BackupError::Newer(error.to_string()),
         other => BackupError::NotWhole(other.to_string()),
@@ -188,23 +188,25 @@ impl<R: Read> Read for Hashed<R> {
         if into.is_empty() {
             return Ok(0);
         }
-        let mut more = vec![0; into.len()];
+
+        let mut buffer = vec![0; into.len()];
         loop {
-            let came = match self.from.read(&mut more) {
+            let count = match self.from.read(&mut buffer) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
                 other => other?,
             };
-            if came == 0 {
+            if count == 0 {
                 return match self.held == self.hasher.finalize().as_bytes() {
                     true => Ok(0),
                     false => Err(io::Error::new(io::ErrorKind::InvalidData, WRONG_HASH)),
                 };
             }
-            self.held.extend_from_slice(&more[..came]);
+
+            self.held.extend_from_slice(&buffer[..count]);
             // This never exceeds the number of bytes just read, so it fits in the buffer.
-            let free = self.held.len().saturating_sub(DIGEST_BYTES);
-            if free > 0 {
-                let taken = free.min(into.len());
+            let releasable = self.held.len().saturating_sub(DIGEST_BYTES);
+            if releasable > 0 {
+                let taken = releasable.min(into.len());
                 into[..taken].copy_from_slice(&self.held[..taken]);
                 self.hasher.update(&self.held[..taken]);
                 self.held.drain(..taken);
@@ -216,7 +218,7 @@ impl<R: Read> Read for Hashed<R> {
 
 const WRONG_HASH: &str = "hash mismatch";
 
-/// A part of a backup.
+/// A state record, or a blob in its stored form with its digest.
 #[derive(Debug)]
 pub(super) enum Part {
     Record(Box<(RecordKey, Record)>),
@@ -241,8 +243,8 @@ impl<'a> Reader<'a> {
         let decoder = zstd::stream::read::Decoder::new(hashed)?;
         let mut reader = Self { from: Box::new(decoder), records: 0, blobs: 0, record_bytes: 0, sealed_ca: None };
         let (head, payload) = reader.envelope()?;
-        codec::open_head(HEAD, &head).map_err(not_whole)?;
-        Ok((reader, codec::decode(HEAD.name, &payload).map_err(not_whole)?))
+        codec::open_head(HEAD, &head).map_err(corrupt)?;
+        Ok((reader, codec::decode(HEAD.name, &payload).map_err(corrupt)?))
     }
 
     /// Returns the next part, or `None` after the trailer, once its counts and the hash are verified.
@@ -252,7 +254,7 @@ impl<'a> Reader<'a> {
             code if code == RECORD.code => {
                 self.records += 1;
                 self.record_bytes += payload.len() as u64;
-                Ok(Some(Part::Record(Box::new(codec::decode(RECORD.name, &payload).map_err(not_whole)?))))
+                Ok(Some(Part::Record(Box::new(codec::decode(RECORD.name, &payload).map_err(corrupt)?))))
             }
             code if code == BLOB.code => {
                 self.blobs += 1;
@@ -262,7 +264,7 @@ impl<'a> Reader<'a> {
                 Ok(Some(Part::Blob(Digest(*digest), frame.to_vec())))
             }
             code if code == END.code => {
-                let end: End = codec::decode(END.name, &payload).map_err(not_whole)?;
+                let end: End = codec::decode(END.name, &payload).map_err(corrupt)?;
                 if (end.records, end.blobs) != (self.records, self.blobs) {
                     return Err(BackupError::NotWhole("the record or blob count does not match the trailer".into()));
                 }
@@ -275,27 +277,27 @@ impl<'a> Reader<'a> {
     /// Reads what follows the trailer. Reaching the end of the file checks its hash.
     fn read_rest(&mut self) -> Result<(), BackupError> {
         let mut rest = Vec::new();
-        let most = ENVELOPE_BYTES + CA.max + 1;
-        self.from.by_ref().take(most as u64).read_to_end(&mut rest).map_err(cut)?;
+        let limit = ENVELOPE_BYTES + CA.max + 1;
+        self.from.by_ref().take(limit as u64).read_to_end(&mut rest).map_err(read_error)?;
         if !rest.is_empty() {
-            self.sealed_ca = Some(codec::open(CA, &rest).map_err(not_whole)?.to_vec());
+            self.sealed_ca = Some(codec::open(CA, &rest).map_err(corrupt)?.to_vec());
         }
         Ok(())
     }
 
     fn envelope(&mut self) -> Result<([u8; ENVELOPE_BYTES], Vec<u8>), BackupError> {
         let mut head = [0; ENVELOPE_BYTES];
-        self.from.read_exact(&mut head).map_err(cut)?;
+        self.from.read_exact(&mut head).map_err(read_error)?;
         let kind = [RECORD, BLOB, END].into_iter().find(|kind| kind.code == head[1]).unwrap_or(HEAD);
-        let mut payload = vec![0; codec::open_head(kind, &head).map_err(not_whole)?];
-        self.from.read_exact(&mut payload).map_err(cut)?;
-        codec::open_body(kind, &head, &payload).map_err(not_whole)?;
+        let mut payload = vec![0; codec::open_head(kind, &head).map_err(corrupt)?];
+        self.from.read_exact(&mut payload).map_err(read_error)?;
+        codec::open_body(kind, &head, &payload).map_err(corrupt)?;
         Ok((head, payload))
     }
 }
 
 /// Classifies an error: a truncated stream or failed decompression is corruption, and anything else is an I/O error.
-fn cut(error: io::Error) -> BackupError {
+fn read_error(error: io::Error) -> BackupError {
     if error.raw_os_error().is_some() {
         return BackupError::Io(error);
     }

@@ -18,7 +18,7 @@ use leaseward_sync::BlobStore;
 use tokio::time::{Instant, sleep_until};
 
 use super::BackupError;
-use super::marks::Taken;
+use super::marks::UsedGenerations;
 use super::restore::{longest_grace, longest_ttl, refused, spawn};
 use crate::content::shared::{download_all, upload_all};
 
@@ -79,7 +79,7 @@ impl OfflineLeasing {
     /// Returns the generation of the data directory, unless it is empty.
     #[must_use]
     pub fn generation(&self) -> Option<Generation> {
-        self.node.identity().ok().map(|own| Generation(own.generation))
+        self.node.identity().ok().map(|identity| Generation(identity.generation))
     }
 
     /// Starts a new generation from the database's state or this node's, whichever is further ahead. Leave the other
@@ -95,7 +95,8 @@ impl OfflineLeasing {
         let Some(mut next) = self.node.begin_recovery(generation).await.map_err(refused)? else { return Ok(None) };
 
         // The tables and the node may both have gone back to before a generation that a backup or the agent has seen.
-        let (chosen, mut taken) = (ClusterId::of(next.cluster), Taken::by(ClusterId::first(next.cluster).id()));
+        let (chosen, mut taken) =
+            (ClusterId::of(next.cluster), UsedGenerations::by(ClusterId::first(next.cluster).id()));
         taken.search_data(&self.settings.data);
         next.cluster = chosen.restored(taken.next(generation)?.max(chosen.generation()), next.cluster).id();
 
@@ -127,8 +128,10 @@ impl OfflineLeasing {
             safe_at += wait;
             paused = next.state.pause_servers_without_grace();
         }
+
         let missing = self.copy_content(next, to).await?;
         sleep_until(safe_at).await;
+
         let (state, nodes) = (&next.state, &next.membership.nodes);
         let demoted = nodes.values().filter(|node| node.standing == VotingEligibility::Learner);
         Ok(KeptState {

@@ -1,10 +1,12 @@
 //! Finds the generations of a cluster that are taken, so that a new one never repeats their fencing tokens.
 //!
-//! The evidence is in backups, in data directories, and in markers: empty files that a restore leaves beside its backup.
+//! The evidence is in backups, in data directories, and in markers: empty files that a restore leaves beside its
+//! backup.
 //!
 //! Invariant: a marker is durable before its generation can start, and is never removed here.
 //!
-//! A concurrent restore, or one whose files are all elsewhere, is not found. The operator specifies the generation then.
+//! A concurrent restore, or one whose files are all elsewhere, is not found. The operator specifies the generation
+//! then.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader};
@@ -19,14 +21,14 @@ use crate::client::cluster_id::read_id;
 
 /// The latest known generation of one cluster.
 #[derive(Debug)]
-pub(super) struct Taken {
+pub(super) struct UsedGenerations {
     lineage: u64,
     latest: u16,
     /// What shows that generation.
     source: String,
 }
 
-impl Taken {
+impl UsedGenerations {
     /// Starts with the generation of the state that is to continue.
     pub(super) fn by(cluster: u128) -> Self {
         let id = ClusterId::of(cluster);
@@ -75,15 +77,15 @@ impl Taken {
         }
     }
 
-    /// Returns the generation that was `asked` for, or else the next one.
-    pub(super) fn next(&self, asked: Option<Generation>) -> Result<Generation, BackupError> {
+    /// Returns the generation that was `requested`, or else the next one.
+    pub(super) fn next(&self, requested: Option<Generation>) -> Result<Generation, BackupError> {
         let Self { latest, source, .. } = self;
-        match asked {
-            Some(asked) if asked.0 <= *latest => Err(BackupError::Unfit(format!(
+        match requested {
+            Some(requested) if requested.0 <= *latest => Err(BackupError::Unfit(format!(
                 "generation {} would repeat fencing tokens, because {source} has generation {latest}: specify a higher one",
-                asked.0
+                requested.0
             ))),
-            _ => Ok(asked.unwrap_or(Generation(latest.saturating_add(1)))),
+            _ => Ok(requested.unwrap_or(Generation(latest.saturating_add(1)))),
         }
     }
 
@@ -117,10 +119,10 @@ mod tests {
     fn every_file_of_the_cluster_raises_the_generation() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path();
-        let next = |asked: Option<u16>| {
-            let mut taken = Taken::by(id(1, 0));
+        let next = |requested: Option<u16>| {
+            let mut taken = UsedGenerations::by(id(1, 0));
             taken.search_data(data);
-            taken.next(asked.map(Generation)).ok().map(|generation| generation.0)
+            taken.next(requested.map(Generation)).ok().map(|generation| generation.0)
         };
         let write = |name: &str, bytes: &[u8]| {
             fs::create_dir_all(data.join(name).parent().unwrap())
@@ -139,7 +141,7 @@ mod tests {
         assert_eq!(write("backups/monday", &backup(id(1, 1))), Some(2));
         assert_eq!(write("agent/cluster", format!("{:032x}\n", id(1, 2)).as_bytes()), Some(3));
         assert_eq!(write("superseded", format!("{:032x}\n", id(1, 3)).as_bytes()), Some(4));
-        Taken::by(id(1, 0)).leave_marker(data, Generation(4)).unwrap();
+        UsedGenerations::by(id(1, 0)).leave_marker(data, Generation(4)).unwrap();
         assert_eq!(next(None), Some(5));
         DataDir::open(&data.join("generation-5")).unwrap().claim(id(1, 5), 1, 5).unwrap();
         assert_eq!([next(None), next(Some(5)), next(Some(9))], [Some(6), None, Some(9)]);

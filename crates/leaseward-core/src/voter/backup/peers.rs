@@ -11,9 +11,12 @@ use leaseward_state::tls::TlsMode;
 use leaseward_state::{State, value};
 
 /// Adds the nodes that the data directory's agent and the `state` know to `names`, the stopped node's own list. Blocks.
-pub(super) fn known(cluster: u128, state: &State, data: &Path, mut names: BTreeMap<String, String>) -> Peers {
+pub(super) fn collect(cluster: u128, state: &State, data: &Path, mut names: BTreeMap<String, String>) -> Peers {
     // A backup has the hosts of the enrolled nodes, but not their ports.
-    let nodes = state.enrolments().filter(|it| !it.revoked && it.subject.role.is_node()).map(|it| &it.subject.name);
+    let nodes = state
+        .enrolments()
+        .filter(|enrolment| !enrolment.revoked && enrolment.subject.role.is_node())
+        .map(|enrolment| &enrolment.subject.name);
     for (name, machine) in nodes.filter_map(|name| Some((name, state.machine(name)?))) {
         let host = &machine.profile.address;
         let address = match host.parse() {
@@ -32,9 +35,9 @@ pub(super) fn known(cluster: u128, state: &State, data: &Path, mut names: BTreeM
     }
 
     // Without a certificate, the handshake still shows whether a node of this cluster runs. No request holds a secret.
-    let (trust, own) = (&state.tls().trust, Tls::open(TlsFiles::in_dir(data.join("tls")), false).ok());
+    let (trust, credentials) = (&state.tls().trust, Tls::open(TlsFiles::in_dir(data.join("tls")), false).ok());
     let connectors = [
-        own.filter(|own| own.credentials().is_some()).map(Connector::Machine),
+        credentials.filter(|credentials| credentials.credentials().is_some()).map(Connector::Machine),
         (trust.current.is_none() || trust.mode != TlsMode::Require).then(|| Transport::PlainAnywhere.into()),
         trust.current.as_ref().map(|ca| Connector::Program(ClientTls::pinned(ca.id), None)),
     ];

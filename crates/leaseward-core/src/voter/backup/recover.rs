@@ -46,7 +46,7 @@ pub struct Recovered {
 /// Recovers from a lost majority. Reads the data directory `from` of a stopped node, and creates `to` for the first
 /// voter of a new generation. Leaves a backup, `recovery.lwb`, in `from`.
 ///
-/// See [`super::restore()`] for `at_least` and `generation`.
+/// See [`super::restore()`] for `min_wait` and `generation`.
 ///
 /// # Errors
 /// [`BackupError`], with `LW0606` if the node is still running, and `LW0409` if another node may have a leader.
@@ -56,7 +56,7 @@ pub struct Recovered {
 pub async fn recover(
     from: PathBuf,
     to: PathBuf,
-    at_least: Duration,
+    min_wait: Duration,
     generation: Option<Generation>,
 ) -> Result<Recovered, BackupError> {
     let survivor = open(&from, generation).await?;
@@ -68,7 +68,7 @@ pub async fn recover(
     });
     let target = target.await?;
     let (survivor, omitted) = save(survivor, from.clone()).await?;
-    let restore = Restore { peers: peers_of(&survivor), ..Restore::new(from.join(BACKUP), from, at_least, generation) };
+    let restore = Restore { peers: peers_of(&survivor), ..Restore::new(from.join(BACKUP), from, min_wait, generation) };
     let restored = restore.run(Target::Unfinished(target)).await?;
     let Survivor { state, others, divergence, .. } = survivor;
     Ok(Recovered { restored, last_write: state.now(), omitted, others, divergence })
@@ -81,11 +81,11 @@ pub async fn recover(
 /// As [`recover`]. The call can be repeated, and then continues with the backup that it has made.
 pub async fn recover_in_place(
     dir: PathBuf,
-    at_least: Duration,
+    min_wait: Duration,
     generation: Option<Generation>,
     on_progress: fn(Progress),
 ) -> Result<Recovered, BackupError> {
-    let restore = Restore { on_progress, ..Restore::new(dir.join(BACKUP), dir.clone(), at_least, generation) };
+    let restore = Restore { on_progress, ..Restore::new(dir.join(BACKUP), dir.clone(), min_wait, generation) };
     if let Some(target) = Unfinished::resume_recovery(&dir).map_err(refused)? {
         let restored = restore.run(Target::Unfinished(target)).await?;
         let omitted = spawn(move || Ok(inspect(&dir.join(BACKUP))?.1)).await?;
@@ -110,7 +110,7 @@ pub async fn recover_in_place(
 /// Opens a stopped node, unless a recovery from it would create a second cluster.
 async fn open(dir: &Path, generation: Option<Generation>) -> Result<Survivor, BackupError> {
     check_finished(dir).map_err(refused)?;
-    // Its other nodes need no majority, so they would continue beside the new cluster.
+    // The other nodes of a PostgreSQL cluster need no majority, so they would continue beside the new cluster.
     if matches!(Backend::of(dir), Ok(Backend::Postgres)) {
         let why = format!(
             "{} belongs to a PostgreSQL cluster, which needs no majority: start the node, or run `leaseward leasing \
@@ -119,9 +119,10 @@ async fn open(dir: &Path, generation: Option<Generation>) -> Result<Survivor, Ba
         );
         return Err(BackupError::Directory { code: Code::BackendMismatch.into(), why });
     }
+
     let survivor = Survivor::open(dir).await.map_err(refused)?;
     let later = survivor.superseded_by().map(|later| ClusterId::of(later).generation().0);
-    match later.filter(|later| generation.is_none_or(|asked| asked.0 <= *later)) {
+    match later.filter(|later| generation.is_none_or(|requested| requested.0 <= *later)) {
         None => Ok(survivor),
         Some(later) => {
             let why = format!(

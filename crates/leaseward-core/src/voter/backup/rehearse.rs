@@ -1,4 +1,4 @@
-//! Turns a restored state into a rehearsal: a copy that can run beside the cluster that the backup is of.
+//! Turns a restored state into a rehearsal: a copy that can run beside the backup's source cluster.
 //!
 //! Invariant: its leader starts no work and contacts no one by itself. In particular it runs no fence hook, which would
 //! power off a machine of the live cluster.
@@ -26,8 +26,8 @@ pub(super) fn disarm(state: &mut State) -> Result<(), BackupError> {
     for command in commands {
         let (revision, at, elapsed) = (state.revision().next(), state.now(), state.elapsed());
         let entry = Entry { revision, term: Term(0), at, elapsed, request: command.into() };
-        if let Reply::Refused(why) = state.apply(&entry).reply {
-            return Err(BackupError::Unfit(format!("cannot make a rehearsal of this backup: {why}")));
+        if let Reply::Refused(reason) = state.apply(&entry).reply {
+            return Err(BackupError::Unfit(format!("cannot make a rehearsal of this backup: {reason}")));
         }
     }
     state.take_touched();

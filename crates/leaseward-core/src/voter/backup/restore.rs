@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep_until};
 
 use super::check::{Checked, Contents, examine, open, read};
 use super::format::BackupError;
-use super::marks::Taken;
+use super::marks::UsedGenerations;
 use super::peers;
 use super::rehearse::disarm;
 use crate::client::cluster_id::read_id;
@@ -61,7 +61,7 @@ pub struct Restored {
 /// durable on return. Stop the old cluster first: the call fails if it finds a node that may have a leader.
 ///
 /// The call waits until the old cluster's servers must have stopped, judging by the TTLs and grace periods in the
-/// backup. `at_least` is a minimum for that wait, to cover settings changed after the backup.
+/// backup. `min_wait` is a minimum for that wait, to cover settings changed after the backup.
 ///
 /// A server that no grace period fences is paused, because it may have moved after the backup.
 ///
@@ -80,38 +80,38 @@ pub struct Restored {
 pub async fn restore(
     file: PathBuf,
     dir: PathBuf,
-    at_least: Duration,
+    min_wait: Duration,
     generation: Option<Generation>,
 ) -> Result<Restored, BackupError> {
     let target = Target::empty(&dir).await?;
-    Restore::new(file, dir, at_least, generation).run(target).await
+    Restore::new(file, dir, min_wait, generation).run(target).await
 }
 
 /// A step of a restore or a recovery that its operator should know of.
 #[derive(Debug)]
 pub enum Progress {
-    /// It is about to wait this long for the old cluster's servers.
+    /// The command is about to wait this long for the old cluster's servers.
     Waiting(Duration),
     /// The old node's files have moved to this directory.
     SetAside(PathBuf),
 }
 
-/// As [`restore`], but `dir` may also belong to a machine of that cluster. The files of its node move to a subdirectory.
-/// The agent's files, the certificates and the backups stay.
+/// As [`restore`], but `dir` may also belong to a machine of that cluster. The files of its node move to a
+/// subdirectory. The agent's files, the certificates and the backups stay.
 ///
 /// # Errors
 /// As [`restore`], with `LW0606` if the node is running.
 pub async fn restore_with(
     file: PathBuf,
     dir: PathBuf,
-    at_least: Duration,
+    min_wait: Duration,
     generation: Option<Generation>,
     on_progress: fn(Progress),
 ) -> Result<Restored, BackupError> {
-    Restore { on_progress, ..Restore::new(file, dir, at_least, generation) }.in_place().await
+    Restore { on_progress, ..Restore::new(file, dir, min_wait, generation) }.in_place().await
 }
 
-/// As [`restore`], but the result is a cluster of its own, which can run beside the one that the backup is of. Its
+/// As [`restore`], but the result is a cluster of its own, which can run beside the backup's source cluster. Its
 /// servers are stopped, its timers paused and its receivers removed. The call neither waits nor leaves a marker.
 ///
 /// # Errors
@@ -123,11 +123,11 @@ pub async fn rehearse(file: PathBuf, dir: PathBuf) -> Result<Restored, BackupErr
 
 /// The locked directory that a restore writes to.
 pub(super) enum Target {
-    /// It was empty, or an interrupted command has already changed it.
+    /// The directory was empty, or an interrupted command has already changed it.
     Unfinished(Unfinished),
     /// The backup replaces its node.
     Replaced(OldNode),
-    /// Its node continues as the next generation.
+    /// The directory's node continues as the next generation.
     Recovered(Box<Survivor>),
 }
 
@@ -146,7 +146,7 @@ pub(crate) struct Restore {
     pub(super) old_data: PathBuf,
     /// The names of that node's peers, by address.
     pub(super) peers: BTreeMap<String, String>,
-    pub(super) at_least: Duration,
+    pub(super) min_wait: Duration,
     pub(super) generation: Option<Generation>,
     pub(super) is_rehearsal: bool,
     pub(super) on_progress: fn(Progress),
@@ -154,7 +154,7 @@ pub(crate) struct Restore {
 
 /// A restore that has passed its first checks.
 struct Prepared {
-    taken: Taken,
+    taken: UsedGenerations,
     peers: Peers,
     generation: Generation,
     /// How long the old generation's servers can still run.
@@ -163,8 +163,8 @@ struct Prepared {
 }
 
 impl Restore {
-    pub(super) fn new(file: PathBuf, old_data: PathBuf, at_least: Duration, generation: Option<Generation>) -> Self {
-        Self { file, old_data, peers: BTreeMap::new(), at_least, generation, is_rehearsal: false, on_progress: drop }
+    pub(super) fn new(file: PathBuf, old_data: PathBuf, min_wait: Duration, generation: Option<Generation>) -> Self {
+        Self { file, old_data, peers: BTreeMap::new(), min_wait, generation, is_rehearsal: false, on_progress: drop }
     }
 
     /// Returns a restore that also asks the nodes at these addresses.
@@ -183,7 +183,7 @@ impl Restore {
         // If the old node can still be read, it knows its peers, and any TTL that has grown since the backup.
         if let Ok(old) = Survivor::open(&dir).await {
             self.peers.extend(peers_of(&old));
-            self.at_least = self.at_least.max(copies_end_within(&old.state));
+            self.min_wait = self.min_wait.max(instance_stop_time(&old.state));
         }
         self.run(Target::Replaced(spawn(move || OldNode::open(&dir).map_err(refused)).await?)).await
     }
@@ -263,28 +263,28 @@ impl Restore {
         let this = self.clone();
         let (state, mut taken, peers) = spawn(move || {
             let Checked { contents, state, .. } = verify_restorable(&this.file)?;
-            let (cluster, mut taken) = (contents.head.cluster, Taken::by(contents.head.cluster));
+            let (cluster, mut taken) = (contents.head.cluster, UsedGenerations::by(contents.head.cluster));
             if !this.is_rehearsal {
                 check_same_cluster(&this.old_data, cluster)?;
             }
             taken.search_data(&this.old_data);
             if let (Err(error), None) = (taken.search_backups(&this.backup_dir()), this.generation) {
-                let why = format!(
+                let reason = format!(
                     "cannot search the backup's directory for earlier restores ({error}): specify a generation"
                 );
-                return Err(BackupError::Unfit(why));
+                return Err(BackupError::Unfit(reason));
             }
-            let peers = peers::known(cluster, &state, &this.old_data, this.peers);
+            let peers = peers::collect(cluster, &state, &this.old_data, this.peers);
             Ok((state, taken, peers))
         })
         .await?;
 
         if !self.is_rehearsal {
-            ask_peers(&peers, &mut taken).await?;
+            query_peers(&peers, &mut taken).await?;
         }
         let generation = taken.next(self.generation)?;
         state_of_generation(&state, generation)?;
-        let (wait, has_ca) = (copies_end_within(&state).max(self.at_least), state.authority().is_ok());
+        let (wait, has_ca) = (instance_stop_time(&state).max(self.min_wait), state.authority().is_ok());
         Ok(Prepared { taken, peers, generation, wait, has_ca })
     }
 
@@ -294,7 +294,7 @@ impl Restore {
             (self.on_progress)(Progress::Waiting(prepared.wait));
             sleep_until(began + prepared.wait).await;
         }
-        ask_peers(&prepared.peers, &mut prepared.taken).await?;
+        query_peers(&prepared.peers, &mut prepared.taken).await?;
         prepared.taken.next(Some(prepared.generation)).map(drop)
     }
 
@@ -312,7 +312,7 @@ fn discard(target: Unfinished) {
     Unfinished::restore_into(&dir).map(Unfinished::give_up).ok();
 }
 
-async fn ask_peers(peers: &Peers, taken: &mut Taken) -> Result<(), BackupError> {
+async fn query_peers(peers: &Peers, taken: &mut UsedGenerations) -> Result<(), BackupError> {
     let latest = peers.check_down().await.map_err(refused)?;
     latest.into_iter().for_each(|generation| taken.add(generation, "a node that still runs"));
     Ok(())
@@ -321,8 +321,10 @@ async fn ask_peers(peers: &Peers, taken: &mut Taken) -> Result<(), BackupError> 
 /// Refuses the directory of another cluster's machine. The agent decides, because a node that lost its data may have
 /// created a new cluster by itself.
 fn check_same_cluster(data: &Path, cluster: u128) -> Result<(), BackupError> {
-    let own = read_id(&data.join("agent/cluster")).or_else(|| Some(Identity::read(data).ok()??.cluster));
-    if own.is_none_or(|own| ClusterId::of(own).lineage() == ClusterId::of(cluster).lineage()) {
+    let local_cluster = read_id(&data.join("agent/cluster")).or_else(|| Some(Identity::read(data).ok()??.cluster));
+    if local_cluster
+        .is_none_or(|local_cluster| ClusterId::of(local_cluster).lineage() == ClusterId::of(cluster).lineage())
+    {
         return Ok(());
     }
     let why = format!(
@@ -339,7 +341,7 @@ fn state_of_generation(state: &State, generation: Generation) -> Result<State, B
 }
 
 fn verify_restorable(file: &Path) -> Result<Checked, BackupError> {
-    if file.metadata().is_ok_and(|it| it.file_type().is_fifo()) {
+    if file.metadata().is_ok_and(|metadata| metadata.file_type().is_fifo()) {
         return Err(BackupError::Unfit(format!(
             "{} is a pipe, but a restore reads the backup twice: save it to a file first",
             file.display()
@@ -367,7 +369,7 @@ fn unpack(file: &Path, target: &Unfinished) -> Result<Checked, BackupError> {
 
 /// Returns the longest TTL plus the longest grace period of the backup's servers and timers. The TTL of a disconnected
 /// machine is known only while one of its servers waits to be fenced.
-pub(crate) fn copies_end_within(state: &State) -> Duration {
+pub(crate) fn instance_stop_time(state: &State) -> Duration {
     longest_ttl(state) + longest_grace(state)
 }
 
@@ -382,24 +384,30 @@ pub(super) fn longest_ttl(state: &State) -> Duration {
 }
 
 pub(super) fn longest_grace(state: &State) -> Duration {
-    let of_timers = state.timers().filter_map(|(_, timer)| timer.spec.grace_ms).map(Duration::from_millis);
-    state.servers().map(|(name, server)| grace(state, name, server)).chain(of_timers).max().unwrap_or(GRACE).max(GRACE)
+    let timer_graces = state.timers().filter_map(|(_, timer)| timer.spec.grace_ms).map(Duration::from_millis);
+    state
+        .servers()
+        .map(|(name, server)| grace(state, name, server))
+        .chain(timer_graces)
+        .max()
+        .unwrap_or(GRACE)
+        .max(GRACE)
 }
 
 /// Returns the longest grace period that the leader would wait for this server, on any machine.
 fn grace(state: &State, name: &ServerName, server: &Server) -> Duration {
-    let of_machine = |(_, machine): (_, &Machine)| {
+    let machine_grace = |(_, machine): (_, &Machine)| {
         let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
         server_grace_ms(state, name, earned).or(earned.grace_ms(server.spec.requires_fence))
     };
-    let of_copy = match &server.placement {
+    let instance_grace = match &server.placement {
         Placement::Assigned(assignment) => Some(assignment.fence),
         Placement::Expired(expired) => Some(expired.earned),
         Placement::Unplaced { .. } | Placement::Failed { .. } => None,
     };
-    let of_copy =
-        of_copy.and_then(|earned| server_grace_ms(state, name, earned).or(earned.grace_ms(server.spec.requires_fence)));
-    let earned = state.machines().filter_map(of_machine).chain(of_copy).max();
+    let instance_grace = instance_grace
+        .and_then(|earned| server_grace_ms(state, name, earned).or(earned.grace_ms(server.spec.requires_fence)));
+    let earned = state.machines().filter_map(machine_grace).chain(instance_grace).max();
     Duration::from_millis(server.spec.grace_ms.or(earned).unwrap_or(0))
 }
 
@@ -456,13 +464,13 @@ mod tests {
     }
 
     #[test]
-    fn a_restore_waits_for_every_time_to_live_and_every_grace_that_the_backup_knows() {
+    fn restore_waits_for_every_ttl_and_grace_in_the_backup() {
         let seconds = Duration::from_secs;
         let mut state = State::default();
-        assert_eq!(copies_end_within(&state), TTL + GRACE);
+        assert_eq!(instance_stop_time(&state), TTL + GRACE);
         let profile = MachineProfile { fence: FenceLevel::F2, ..MachineProfile::default() };
         open(&mut state, 1, 60_000, profile.clone());
-        assert_eq!(copies_end_within(&state), seconds(60) + GRACE);
+        assert_eq!(instance_stop_time(&state), seconds(60) + GRACE);
         // The session has ended, and an instance that ran under it may still be alive.
         let pay = server(&mut state, "pay", |_| {});
         let session = *state.sessions().next().unwrap().0;
@@ -471,13 +479,13 @@ mod tests {
             Assign { server: pay, machine, session, after: None, fence: None, cause: Cause::Started, term: Term(1) };
         apply(&mut state, Command::Assign(assign));
         open(&mut state, 2, 1_000, profile.clone());
-        assert_eq!(copies_end_within(&state), seconds(60) + GRACE);
+        assert_eq!(instance_stop_time(&state), seconds(60) + GRACE);
         // A server's own grace period counts, and so does a watchdog's timeout.
         server(&mut state, "mount", |spec| spec.grace_ms = Some(30_000));
-        assert_eq!(copies_end_within(&state), seconds(60 + 30));
+        assert_eq!(instance_stop_time(&state), seconds(60 + 30));
         let watchdog = MachineProfile { fence: FenceLevel::F4, watchdog_ms: Some(44_000), ..profile };
         open(&mut state, 3, 1_000, watchdog);
         server(&mut state, "disk", |spec| spec.requires_fence = FenceLevel::F4);
-        assert_eq!(copies_end_within(&state), seconds(60 + 45));
+        assert_eq!(instance_stop_time(&state), seconds(60 + 45));
     }
 }

@@ -23,8 +23,8 @@ use leaseward_state::{Revision, State, UnixMillis};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error};
 
+use super::backup_dir::{BackupDir, Partial, is_ahead};
 use super::create::Backup;
-use super::shelf::{Partial, Shelf, is_ahead};
 use crate::content::QuorumContent;
 
 /// The first backup waits this long, so that it does not slow the node's start.
@@ -46,7 +46,7 @@ pub type SealCa = Arc<dyn Fn(&Authority) -> Result<Vec<u8>, String> + Send + Syn
 /// When and where a node takes backups.
 #[derive(Clone)]
 pub struct BackupSchedule {
-    /// `None` means yes, unless the cluster is older than scheduled backups.
+    /// Whether to take backups. `None` means yes, unless the cluster is older than scheduled backups.
     pub is_enabled: Option<bool>,
     /// The time between two backups.
     pub every: Duration,
@@ -56,7 +56,7 @@ pub struct BackupSchedule {
     pub creates_dir: bool,
     /// How many of the newest to keep. `None` keeps five, and three more that reach back a week.
     pub keep: Option<usize>,
-    /// Their total size. `None` stands for a tenth of the file system.
+    /// The limit on the backups' total size, in bytes. `None` stands for a tenth of the file system.
     pub max_bytes: Option<u64>,
     /// The free space below which the node refuses writes.
     pub free_bytes_min: u64,
@@ -92,8 +92,10 @@ impl BackupSchedule {
         replica.published().wait_for(|published| published.state.revision() > Revision(0)).await.ok();
         let (stem, dir) = (format!("{}-{}-", replica.cluster_name(), replica.status().name), self.dir.clone());
         let Self { creates_dir, keep, max_bytes, free_bytes_min, .. } = self;
-        let shelf = Shelf { dir, stem, creates_dir, keep, max_bytes, free_bytes_min, hosting: hosting_of(&replica) };
+        let backup_dir =
+            BackupDir { dir, stem, creates_dir, keep, max_bytes, free_bytes_min, hosting: hosting_of(&replica) };
         let is_on = self.is_enabled.unwrap_or_else(|| has_default_backups(&replica.published().borrow().state));
+
         let report = BackupReport {
             every_ms: is_on.then_some(self.every.as_millis() as u64),
             is_undecided: !is_on && self.is_enabled.is_none(),
@@ -103,7 +105,7 @@ impl BackupSchedule {
         };
         replica.set_backups(report.clone());
         if is_on {
-            Scheduler { schedule: self, replica, shelf, report }.run(&stream).await;
+            Scheduler { schedule: self, replica, backup_dir, report }.run(&stream).await;
         }
     }
 }
@@ -113,16 +115,17 @@ type Stream<'a> = &'a (dyn Fn(Arc<State>) -> Backup + Send + Sync);
 struct Scheduler {
     schedule: BackupSchedule,
     replica: Replica,
-    shelf: Shelf,
+    backup_dir: BackupDir,
     report: BackupReport,
 }
 
 impl Scheduler {
     async fn run(mut self, stream: Stream<'_>) {
-        let (every, place) = (self.schedule.every, (self.replica.node() - 1) % STAGGER_NODES);
-        let look_each = POLL_INTERVAL.min(every / 4);
-        let mut backups = Attempts::after((FIRST_AFTER + STAGGER_STEP * place as u32).min(every), look_each, every);
-        let mut copies = Attempts::after(Duration::ZERO, look_each, every);
+        let (every, index) = (self.schedule.every, (self.replica.node() - 1) % STAGGER_NODES);
+        let poll_interval = POLL_INTERVAL.min(every / 4);
+        let mut backups = Attempts::after((FIRST_AFTER + STAGGER_STEP * index as u32).min(every), poll_interval, every);
+        let mut copies = Attempts::after(Duration::ZERO, poll_interval, every);
+
         loop {
             let mut outcome = self.list().await;
             if backups.is_time() {
@@ -136,17 +139,19 @@ impl Scheduler {
                 self.report.failure = failure;
                 self.list().await.ok();
             }
+
             if copies.is_time() {
                 self.report.copy_failure = copies.ended(self.copy_all().await);
             }
+
             self.replica.set_backups(self.report.clone());
-            sleep(look_each).await;
+            sleep(poll_interval).await;
         }
     }
 
     async fn list(&mut self) -> Result<(), String> {
-        let shelf = self.shelf.clone();
-        let files = on_disk(move || shelf.list()).await;
+        let backup_dir = self.backup_dir.clone();
+        let files = on_disk(move || backup_dir.list()).await;
         self.report.files = files.map_err(|error| format!("cannot read {}: {error}", self.report.dir))?;
         self.replica.set_backups(self.report.clone());
         Ok(())
@@ -174,7 +179,7 @@ impl Scheduler {
         // A backup without the CA is better than none, but no reason to push out an older one early.
         if is_due || lacks_ca && sealed.is_ok() {
             let ca = sealed.as_ref().ok().cloned().flatten();
-            save(&self.shelf, stream(state), ca)
+            save(&self.backup_dir, stream(state), ca)
                 .await
                 .map_err(|error| format!("cannot write a backup to {}: {error}", self.report.dir))?;
         }
@@ -198,8 +203,8 @@ impl Scheduler {
                 return Err(why);
             }
 
-            let (shelf, name) = (self.shelf.clone(), file.name.clone());
-            on_disk(move || shelf.mark_copied(&name))
+            let (backup_dir, name) = (self.backup_dir.clone(), file.name.clone());
+            on_disk(move || backup_dir.mark_copied(&name))
                 .await
                 .map_err(|error| format!("cannot record a copy: {error}"))?;
             file.is_copied = true;
@@ -220,13 +225,14 @@ fn is_due(newest: Option<&BackupFile>, state: &State, every: Duration, now_ms: u
     })
 }
 
-async fn save(shelf: &Shelf, mut backup: Backup, sealed_ca: Option<Vec<u8>>) -> io::Result<()> {
-    let shelf = shelf.clone();
-    let mut partial = on_disk(move || shelf.begin()).await?;
+async fn save(backup_dir: &BackupDir, mut backup: Backup, sealed_ca: Option<Vec<u8>>) -> io::Result<()> {
+    let backup_dir = backup_dir.clone();
+    let mut partial = on_disk(move || backup_dir.begin()).await?;
     loop {
-        let (piece, began) = (backup.pieces.recv().await, Instant::now());
-        let ca = sealed_ca.clone().filter(|_| piece.is_none());
-        let Some(next) = on_disk(move || advance(partial, piece, ca.as_deref())).await? else { return Ok(()) };
+        let chunk = backup.pieces.recv().await;
+        let began = Instant::now();
+        let ca = sealed_ca.clone().filter(|_| chunk.is_none());
+        let Some(next) = on_disk(move || advance(partial, chunk, ca.as_deref())).await? else { return Ok(()) };
         partial = next;
 
         // The log gets the disk for at least half of the time.
@@ -234,10 +240,10 @@ async fn save(shelf: &Shelf, mut backup: Backup, sealed_ca: Option<Vec<u8>>) -> 
     }
 }
 
-/// Appends a piece, or finishes the backup after the last one. Returns the backup while it needs more.
-fn advance(mut partial: Partial, piece: Option<io::Result<Vec<u8>>>, ca: Option<&[u8]>) -> io::Result<Option<Partial>> {
-    let needs_more = match piece {
-        Some(piece) => piece.and_then(|piece| partial.append(&piece)).map(|()| true),
+/// Appends a chunk, or finishes the backup after the last one. Returns the backup while it needs more.
+fn advance(mut partial: Partial, chunk: Option<io::Result<Vec<u8>>>, ca: Option<&[u8]>) -> io::Result<Option<Partial>> {
+    let needs_more = match chunk {
+        Some(chunk) => chunk.and_then(|chunk| partial.append(&chunk)).map(|()| true),
         None => partial.finish(ca).map(|()| false),
     };
     match needs_more {

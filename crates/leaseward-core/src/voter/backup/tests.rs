@@ -53,7 +53,7 @@ fn sample() -> Sample {
 
 impl Sample {
     fn written(&self, head: impl FnOnce(&mut Head)) -> Vec<u8> {
-        let mut whole = Head {
+        let mut header = Head {
             version: "0".into(),
             cluster: 5,
             generation: Generation(0),
@@ -61,8 +61,8 @@ impl Sample {
             feature_level: self.state.feature_level(),
             at: UnixMillis(1),
         };
-        head(&mut whole);
-        let mut writer = Writer::new(Vec::new(), &whole).unwrap();
+        head(&mut header);
+        let mut writer = Writer::new(Vec::new(), &header).unwrap();
         self.state.records().for_each(|record| writer.record(&record).unwrap());
         for (digest, bytes) in &self.blobs {
             writer.blob(*digest, &frame::pack(bytes).unwrap()).unwrap();
@@ -80,7 +80,7 @@ fn checked(bytes: &[u8]) -> Result<super::Contents, BackupError> {
 
 #[track_caller]
 fn refused(bytes: &[u8], expected: &str) {
-    let error = checked(bytes).expect_err("it was taken for whole");
+    let error = checked(bytes).expect_err("the backup must be refused");
     assert_eq!(error.code(), "LW0615", "{error}");
     assert!(error.to_string().contains(expected), "{error}");
 }
@@ -93,7 +93,7 @@ fn backup_round_trips() {
 }
 
 #[test]
-fn a_backup_that_is_cut_off_anywhere_or_has_any_bit_changed_is_refused() {
+fn truncated_or_corrupt_backup_is_refused() {
     let bytes = sample().written(|_| {});
     for cut in 0..bytes.len() {
         assert!(checked(&bytes[..cut]).is_err(), "cut at {cut} of {}", bytes.len());
@@ -102,7 +102,7 @@ fn a_backup_that_is_cut_off_anywhere_or_has_any_bit_changed_is_refused() {
         for flip in [1, 0x10, 0x80] {
             let mut changed = bytes.clone();
             changed[at] ^= flip;
-            let error = checked(&changed).expect_err("it was taken for whole");
+            let error = checked(&changed).expect_err("the backup must be refused");
             assert!(matches!(error.code(), "LW0615" | "LW0601"), "byte {at}: {error}");
         }
     }

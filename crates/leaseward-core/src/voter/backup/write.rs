@@ -87,10 +87,12 @@ pub(super) fn write<W: Write>(out: W, cluster: u128, state: &State, source: &imp
         feature_level: state.feature_level(),
         at: UnixMillis(wall_millis()),
     };
+
     let mut writer = Writer::new(out, &head)?;
     for record in state.records() {
         writer.record(&record)?;
     }
+
     let mut written = DigestSet::default();
     for version in distinct_versions(&state) {
         read_version(source, version, &mut written, &mut |digest, stored| writer.blob(digest, stored))

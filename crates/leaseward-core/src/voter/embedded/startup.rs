@@ -22,7 +22,7 @@ const BOUNDED_WAIT: Duration = Duration::from_secs(20);
 
 const WARN_AFTER: Duration = Duration::from_secs(10);
 
-const CHECK_EACH: Duration = Duration::from_millis(25);
+const CHECK_INTERVAL: Duration = Duration::from_millis(25);
 
 /// Refuses to found a cluster beside an existing one, and marks the directory as that of an embedded node.
 pub(super) async fn prepare(
@@ -37,6 +37,7 @@ pub(super) async fn prepare(
     if is_new && peers.iter().any(|peer| *peer != settings.advertise) {
         check_certified_name(settings, options)?;
     }
+
     if is_new && (creates_ca || peers.is_empty()) {
         // No peer knows a port that was just chosen.
         let fixed = options.listener.is_none().then(|| TcpListener::bind(settings.listen)).transpose();
@@ -47,14 +48,20 @@ pub(super) async fn prepare(
         check_no_cluster(settings, fixed.as_ref(), peers).await.map_err(|error| start_error(&error))?;
         options.listener = options.listener.take().or(fixed.map(Arc::new));
     }
+
     Hosting::Embedded.record(&settings.data).map_err(|error| file_error(&settings.data, &error))
 }
 
 /// The peers would refuse a node with another one's certificate, but could not say why.
 fn check_certified_name(settings: &Settings, options: &StartOptions) -> Result<()> {
-    let own = options.tls.as_ref().filter(|tls| tls.mode() == Some(TlsMode::Require)).and_then(Tls::credentials);
-    let Some(own) = own.filter(|own| own.certificate.subject.name.as_str() != settings.name) else { return Ok(()) };
-    let (name, certified) = (&settings.name, &own.certificate.subject.name);
+    let credentials =
+        options.tls.as_ref().filter(|tls| tls.mode() == Some(TlsMode::Require)).and_then(Tls::credentials);
+    let Some(credentials) =
+        credentials.filter(|credentials| credentials.certificate.subject.name.as_str() != settings.name)
+    else {
+        return Ok(());
+    };
+    let (name, certified) = (&settings.name, &credentials.certificate.subject.name);
     let why = format!("the node is named {name}, but its certificate is that of {certified}: check node() and tls()");
     Err(Error::Start { code: Code::BadCertificate.into(), why })
 }
@@ -84,8 +91,11 @@ impl StartWait {
             let readiness = check_ready(replica).await;
             match readiness {
                 Ok(()) => settled.cancel(),
-                Err(why) if began.elapsed() >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) => {
-                    warn!(why = why.text(), "this node is not ready; stop no other one until `Cluster::ready` returns");
+                Err(reason) if began.elapsed() >= WARN_AFTER && !std::mem::replace(&mut has_warned, true) => {
+                    warn!(
+                        why = reason.text(),
+                        "this node is not ready; stop no other one until `Cluster::ready` returns"
+                    );
                 }
                 Err(_) => {}
             }
@@ -97,7 +107,7 @@ impl StartWait {
             if self.is_over(readiness, voters, began.elapsed()) {
                 started.cancel();
             }
-            sleep(if has_warned { 10 * CHECK_EACH } else { CHECK_EACH }).await;
+            sleep(if has_warned { 10 * CHECK_INTERVAL } else { CHECK_INTERVAL }).await;
         }
 
         if let Some(left) = replica.published().borrow().state.restore_wait() {
@@ -117,9 +127,9 @@ mod tests {
     #[test]
     fn listed_node_never_starts_unreached_and_no_other_start_hangs() {
         let (listed, joined) = (StartWait { is_listed: true, voters: 3 }, StartWait { is_listed: false, voters: 0 });
-        for why in [Unready::Unreached, Unready::Replacing] {
-            assert!(!listed.is_over(Err(why), 3, Duration::MAX));
-            assert!(!joined.is_over(Err(why), 3, Duration::ZERO) && joined.is_over(Err(why), 3, BOUNDED_WAIT));
+        for reason in [Unready::Unreached, Unready::Replacing] {
+            assert!(!listed.is_over(Err(reason), 3, Duration::MAX));
+            assert!(!joined.is_over(Err(reason), 3, Duration::ZERO) && joined.is_over(Err(reason), 3, BOUNDED_WAIT));
         }
         assert!(listed.is_over(Ok(()), 3, Duration::ZERO));
         assert!(!listed.is_over(Ok(()), 1, Duration::ZERO) && listed.is_over(Ok(()), 1, BOUNDED_WAIT));

@@ -19,13 +19,13 @@ pub(in crate::plan) fn plan(round: &mut Round<'_>, service: &ServiceName, member
     if member.1.assignment().is_some() {
         round.order_stop(member);
         prepare(round, service, member);
-    } else if let Err(why) = try_start(round, service, member) {
-        round.hold(member, why);
+    } else if let Err(reason) = try_start(round, service, member) {
+        round.hold(member, reason);
     }
 
-    if let Some(why) = move_service(round, service, member) {
+    if let Some(reason) = move_service(round, service, member) {
         let before = round.plan.waiting.get(member.0).map_or_else(String::new, |before| format!("{before}; "));
-        round.wait(member.0, format!("{before}service {service} cannot move: {why}"));
+        round.wait(member.0, format!("{before}service {service} cannot move: {reason}"));
     }
 }
 
@@ -69,8 +69,8 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
     if let Err(why) = check_joining(state, &round.load, member, machine)
         && (why.is_lasting() || why.why == Unfit::Suspected || is_pending)
     {
-        let room = displace::make_room(round, member);
-        return Err(room.unwrap_or_else(|| format!("service {service} is active on {machine}: {why}")));
+        let capacity_wait = displace::free_capacity(round, member);
+        return Err(capacity_wait.unwrap_or_else(|| format!("service {service} is active on {machine}: {why}")));
     }
 
     // Back off only if the failed instance began during this activation. Following the service is never delayed.
@@ -84,36 +84,37 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
 /// Has the service's likely next machine prepare, so that it probes the addresses while the old lease runs out.
 fn prepare(round: &mut Round<'_>, service: &ServiceName, (name, server): Member<'_>) {
     let (state, term) = (round.state, round.term);
-    if let Some(at) = server.assignment().filter(|_| server.is_staying() && server.heir().is_none())
-        && state.machine(&at.machine).is_some_and(|machine| machine.suspected.is_some())
+    if let Some(assignment) = server.assignment().filter(|_| server.is_staying() && server.heir().is_none())
+        && state.machine(&assignment.machine).is_some_and(|machine| machine.suspected.is_some())
         && state.pause_of(server).is_none()
-        && let Ok(host) = state.successor(service, |host| companion_fit(state, service, host) == CompanionFit::Sound)
+        && let Ok(host) = state.successor(service, |host| companion_fit(state, service, host) == CompanionFit::Healthy)
         && let Some(machine) = state.server(&host).and_then(Server::assignment).map(|to| to.machine.clone())
     {
-        round.plan.commands.push(Command::Prepare { server: name.clone(), token: at.token, machine, term });
+        round.plan.commands.push(Command::Prepare { server: name.clone(), token: assignment.token, machine, term });
     }
 }
 
 /// Moves the service if its machine does not suit this companion. Returns why it stays, if it should leave.
 fn move_service(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -> Option<String> {
     let (state, term) = (round.state, round.term);
+    let (name, server) = member;
     // The companion may only be waiting for a displaced server to leave.
-    let awaits_room = member.1.assignment().is_none() && round.claimants.contains(member.0);
+    let awaits_capacity = server.assignment().is_none() && round.claimants.contains(name);
 
-    match needed_move(state, service, member, term).filter(|_| !awaits_room) {
+    match needed_move(state, service, member, term).filter(|_| !awaits_capacity) {
         Some((HandOver::Propose(command), settle)) => {
             // Several companions may need the same move, which is proposed once.
-            let since = round.observed.could_return.get(member.0).map_or(round.now, |(_, since)| *since);
+            let since = round.observed.could_return.get(name).map_or(round.now, |(_, since)| *since);
             if is_due(round, since + settle) && !round.plan.commands.contains(&command) {
                 round.plan.commands.push(command);
             }
             None
         }
-        Some((HandOver::Impossible(why), _)) => Some(why),
+        Some((HandOver::Impossible(reason), _)) => Some(reason),
         // `drain_services` proposes the move for a drain, so only its obstacle is reported here.
-        _ if member.1.is_staying() && state.is_on_draining_machine(member.0) => {
-            let HandOver::Impossible(why) = hand_over(state, service, term) else { return None };
-            Some(why)
+        _ if server.is_staying() && state.is_on_draining_machine(name) => {
+            let HandOver::Impossible(reason) = hand_over(state, service, term) else { return None };
+            Some(reason)
         }
         _ => None,
     }

@@ -1,7 +1,7 @@
-//! Makes room for a server that has no machine to go to.
+//! Frees capacity for a server that has no machine to go to.
 //!
 //! Invariants:
-//! - Servers are planned by falling priority, and each round reserves the room again. No later server can take it.
+//! - Servers are planned by falling priority, and each round reserves the capacity again against later servers.
 //! - A victim counts on its machine until it is proven dead, so the ordinary checks keep the new server waiting.
 
 use std::collections::BTreeSet;
@@ -11,24 +11,27 @@ use leaseward_state::server::Placement;
 use leaseward_state::{MachineName, ServerName};
 
 use super::Round;
-use crate::placement::room::{Claim, Displacement, admit, has_sets};
+use crate::placement::displacement::{Claim, Displacement, admit, has_sets};
 use crate::placement::{
-    Load, Member, Unfit, has_sound_links, home, members, rank_among, should_run, waiting_dependents,
+    Load, Member, Unfit, has_healthy_links, home, members, rank_among, should_run, waiting_dependents,
 };
 use crate::plan::relocate::outage;
 use crate::plan::retry;
 
-/// Finds the servers that are waiting for the room that was made for them. A member of a less important group that
-/// never had that room loses its reservation on it.
+/// Finds the servers that wait for capacity that was freed for them. A member of a less important group that
+/// never had that capacity loses its reservation on it.
 pub(super) fn restore_claims(round: &mut Round<'_>) {
     let state = round.state;
     for (name, machine) in state.room_claims().collect::<BTreeSet<_>>() {
         let Some(server) = state.server(name).filter(|server| should_run(server)) else { continue };
         round.claimants.extend(members(state, name, server).into_iter().map(|(member, _)| member));
-        let priorities = &round.rooms.priorities;
-        let there: Vec<_> = round.load.servers_on(machine).filter_map(|other| state.named_server(other)).collect();
-        for other in there.into_iter().filter(|other| priorities.of(*other) < priorities.of((name, server))) {
-            if matches!(other.1.placement, Placement::Unplaced { next: None } | Placement::Expired(_)) {
+        let priorities = &round.displacements.priorities;
+        let occupants: Vec<_> = round.load.servers_on(machine).filter_map(|other| state.named_server(other)).collect();
+        for other in
+            occupants.into_iter().filter(|other| priorities.effective(*other) < priorities.effective((name, server)))
+        {
+            let (_, other_server) = other;
+            if matches!(other_server.placement, Placement::Unplaced { next: None } | Placement::Expired(_)) {
                 round.load.release_on(machine, other);
             }
         }
@@ -36,23 +39,23 @@ pub(super) fn restore_claims(round: &mut Round<'_>) {
 }
 
 /// Displaces servers for this one and its group, if it needs that. Returns what it then waits for.
-pub(super) fn make_room(round: &mut Round<'_>, (name, server): Member<'_>) -> Option<String> {
-    if !round.rooms.priorities.is_raised(name) {
+pub(super) fn free_capacity(round: &mut Round<'_>, (name, server): Member<'_>) -> Option<String> {
+    if !round.displacements.priorities.is_raised(name) {
         return None;
     }
 
     // Search once per group and round, so that its members do not each displace servers.
     let members = members(round.state, name, server);
     let root = members[0].0;
-    if let Some(known) = round.awaited_rooms.get(root) {
-        return known.clone();
+    if let Some(cached) = round.capacity_waits.get(root) {
+        return cached.clone();
     }
 
     // The reservation is not stored, so it is needed even if all victims are leaving already.
     let awaited = find_capacity(round, (name, server), &members).map(|Displacement { machine, victims, leaving }| {
         members.iter().for_each(|member| round.load.reserve(&machine, *member));
         if !victims.is_empty() {
-            send_away(round, &machine, &victims, Some(name));
+            evict(round, &machine, &victims, Some(name));
         }
         let names: Vec<_> = victims.iter().map(|(member, _)| member.0).chain(leaving).map(ServerName::as_str).collect();
         match names.is_empty() {
@@ -60,7 +63,7 @@ pub(super) fn make_room(round: &mut Round<'_>, (name, server): Member<'_>) -> Op
             false => format!("waiting for {} to leave {machine}", names.join(", ")),
         }
     });
-    round.awaited_rooms.insert(root.clone(), awaited.clone());
+    round.capacity_waits.insert(root.clone(), awaited.clone());
     awaited
 }
 
@@ -71,21 +74,21 @@ fn find_capacity<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Memb
         return None;
     }
 
-    let barred = retry::barred(state, members);
+    let excluded = retry::excluded(state, members);
     let needs_link = members.iter().any(|(_, server)| outage(state, server).is_some());
     let service = state.companion_of(subject.0);
-    let is_beside = |to: &MachineName| service.is_none_or(|service| state.active_machine(service) == Some(to));
+    let is_colocated = |to: &MachineName| service.is_none_or(|service| state.active_machine(service) == Some(to));
     let allowed = |to: &MachineName| {
-        is_beside(to) && !barred.contains(to) && (!needs_link || has_sound_links(state, members, to))
+        is_colocated(to) && !excluded.contains(to) && (!needs_link || has_healthy_links(state, members, to))
     };
 
     // Nothing is displaced if a machine can take the servers now, or as soon as it has a start slot.
     let choice = rank_among(state, &round.load, subject, &allowed).choice;
-    let busy = choice.unfit.iter().filter(|(_, why)| matches!(why, Unfit::Busy(_))).map(|(machine, _)| machine);
+    let busy = choice.unfit.iter().filter(|(_, reason)| matches!(reason, Unfit::Busy(_))).map(|(machine, _)| machine);
     let mut open =
         choice.fit.iter().filter(|to| !matches!(choice.unfit.get(*to), Some(Unfit::FailedThere(_)))).chain(busy);
     if let Some(only) = open.next() {
-        // The server may have to wait for its turn, and its victims must not return meanwhile.
+        // The server may be queued, and its victims must not return meanwhile.
         if open.next().is_none() && round.claimants.contains(subject.0) {
             members.iter().for_each(|member| round.load.reserve(only, *member));
         }
@@ -106,14 +109,14 @@ fn find_capacity<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Memb
     });
 
     // At equal cost, prefer the machine on which the server or its group already runs.
-    let own = subject.1.assignment().map(|at| &at.machine).or_else(|| home(state, subject.0));
-    machines.sort_by_key(|machine| Some(machine) != own);
-    let claim = Claim { members, priority: round.rooms.priorities.of(subject), ignored: &ignored };
-    round.rooms.find(&mut round.load, claim, &machines)
+    let current_machine = subject.1.assignment().map(|at| &at.machine).or_else(|| home(state, subject.0));
+    machines.sort_by_key(|machine| Some(machine) != current_machine);
+    let claim = Claim { members, priority: round.displacements.priorities.effective(subject), ignored: &ignored };
+    round.displacements.find(&mut round.load, claim, &machines)
 }
 
 /// Proposes that servers leave a machine, and reserves their destinations.
-pub(super) fn send_away(
+pub(super) fn evict(
     round: &mut Round<'_>,
     from: &MachineName,
     servers: &[(Member<'_>, Option<&MachineName>)],
@@ -121,7 +124,7 @@ pub(super) fn send_away(
 ) {
     let mut departures = Vec::new();
     for &((name, server), to) in servers {
-        round.rooms.depart(name, from);
+        round.displacements.depart(name, from);
         to.inspect(|to| round.load.reserve(to, (name, server)));
         departures.push(Departure {
             server: name.clone(),
@@ -131,7 +134,7 @@ pub(super) fn send_away(
         });
     }
 
-    // One entry carries all departures, so the room is never made in part.
+    // One entry carries all departures, so a displacement is atomic.
     let room_for = room_for.map(|name| (name.clone(), from.clone()));
     round.plan.commands.push(Rearrange { room_for, departures, term: round.term }.into());
 }

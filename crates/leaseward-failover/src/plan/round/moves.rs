@@ -12,13 +12,13 @@ use leaseward_state::server::{
 use leaseward_state::{Command, MachineName, ServerName, State};
 
 use super::Round;
-use super::displace::make_room;
+use super::displace::free_capacity;
 use super::revise::{revise, violations};
 use crate::limits::{IMPAIRED_SETTLE, LINK_SETTLE};
-use crate::placement::{Member, choose, has_sound_links, members, rank};
+use crate::placement::{Member, choose, has_healthy_links, members, rank};
 use crate::plan::instances::InstanceSet;
-use crate::plan::relocate::{could_go, outage};
-use crate::plan::{Plan, group, nowhere};
+use crate::plan::relocate::{can_move_to, outage};
+use crate::plan::{Plan, describe_unfit, group};
 
 /// Has the failover target prepare while the lease of a suspected machine runs out.
 fn prepare(round: &mut Round<'_>, (name, server): Member<'_>, assignment: &Assignment) {
@@ -50,11 +50,13 @@ fn prepare(round: &mut Round<'_>, (name, server): Member<'_>, assignment: &Assig
     }
 
     for (name, server) in members {
-        let Some(at) = server.assignment().filter(|at| at.machine == assignment.machine) else { continue };
+        let Some(current) = server.assignment().filter(|current| current.machine == assignment.machine) else {
+            continue;
+        };
         round.load.give(state, to, name, server);
         round.plan.commands.push(Command::Prepare {
             server: name.clone(),
-            token: at.token,
+            token: current.token,
             machine: to.clone(),
             term: round.term,
         });
@@ -62,13 +64,15 @@ fn prepare(round: &mut Round<'_>, (name, server): Member<'_>, assignment: &Assig
 }
 
 /// Moves a running server with its group, if it should be elsewhere.
-pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
+pub(super) fn plan_assigned(round: &mut Round<'_>, member: Member<'_>) {
     let (state, (name, server)) = (round.state, member);
-    let Some(at) = server.assignment().filter(|at| server.wanted == Wanted::Running && at.moving.is_none()) else {
+    let Some(assignment) =
+        server.assignment().filter(|assignment| server.wanted == Wanted::Running && assignment.moving.is_none())
+    else {
         return;
     };
 
-    let machine = state.machine(&at.machine);
+    let machine = state.machine(&assignment.machine);
     let is_draining = machine.and_then(|machine| machine.cordoned.as_ref()).is_some_and(|cordon| cordon.drains);
     let outage = outage(state, server);
     let must_leave = is_draining || outage.is_some();
@@ -76,52 +80,56 @@ pub(super) fn of_assigned(round: &mut Round<'_>, member: Member<'_>) {
     let pause = state.pause_of(server).map(|pause| format!("paused: {}", pause.why));
 
     // Only the first case that applies is handled, so a server gets at most one move in a round.
-    if let Some(why) = pause.or_else(|| group::pause(state, &state.group(name))) {
+    if let Some(reason) = pause.or_else(|| group::pause(state, &state.group(name))) {
         if must_leave || is_misplaced {
-            round.wait(name, why);
+            round.wait(name, reason);
         }
     } else if machine.is_some_and(|machine| machine.suspected.is_some()) {
         // A move needs the agent to stop the server, and the agent is not responding.
-        prepare(round, member, at);
+        prepare(round, member, assignment);
     } else if let Some(instance) = state.instance(name) {
         // An instance never moves. `InstancePlanner` parks it, so only the obstacle is reported here.
-        if is_draining && let Some(why) = InstanceSet::of(state, &instance.of).and_then(|set| set.drain_obstacle(name))
+        if is_draining
+            && let Some(reason) = InstanceSet::of(state, &instance.of).and_then(|set| set.drain_obstacle(name))
         {
-            round.wait(name, why);
+            round.wait(name, reason);
         }
     } else if must_leave && !server.spec.migrates {
         round.wait(name, "automatic migration is disabled: move or stop the server".into());
     } else if let Some(severity) = outage {
-        leave_link(round, member, &at.machine, severity);
+        leave_link(round, member, &assignment.machine, severity);
     } else if is_draining {
-        drain(round, member, &at.machine);
+        drain(round, member, &assignment.machine);
     } else if is_misplaced {
-        if let Err(why) = revise(round, member, &at.machine) {
-            round.wait(name, why);
+        if let Err(reason) = revise(round, member, &assignment.machine) {
+            round.wait(name, reason);
         }
-    } else if let Some(other) = state.local_prerequisites(name).find(|other| lacks_instance(state, other, &at.machine))
+    } else if let Some(other) =
+        state.local_prerequisites(name).find(|other| lacks_instance(state, other, &assignment.machine))
     {
         match choose(state, &round.load, name, server).fit.first() {
             Some(to) => round.relocate(member, to, Cause::Dependency),
             None => {
-                round
-                    .wait(name, format!("{} has no healthy instance of {other}, and no machine is better", at.machine));
+                round.wait(
+                    name,
+                    format!("{} has no healthy instance of {other}, and no machine is better", assignment.machine),
+                );
             }
         }
     } else if let Failback::AutoAfter(stable_ms) = server.spec.failback
         && let Some((to, since)) = round.observed.could_return.get(name)
         && is_due(round, *since + Duration::from_millis(stable_ms))
         // This plan may have given the capacity to other servers.
-        && could_go(state, &round.load, name, server, to)
+        && can_move_to(state, &round.load, name, server, to)
     {
         round.relocate(member, to, Cause::FailedBack);
     }
 }
 
 /// Returns whether a per-machine server's local instance is missing or unhealthy. One that ends stops its dependents.
-fn lacks_instance(state: &State, of: &ServerName, machine: &MachineName) -> bool {
-    let local = state.instance_on(of, machine).and_then(|name| state.server(name));
-    local.is_none_or(|it| it.assignment().is_some_and(|at| matches!(at.status, ServerStatus::Unhealthy { .. })))
+fn lacks_instance(state: &State, definition_name: &ServerName, machine: &MachineName) -> bool {
+    let local = state.instance_on(definition_name, machine).and_then(|name| state.server(name));
+    local.is_none_or(|server| server.assignment().is_some_and(|at| matches!(at.status, ServerStatus::Unhealthy { .. })))
 }
 
 pub(super) fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
@@ -132,20 +140,20 @@ pub(super) fn is_due(round: &mut Round<'_>, due: Duration) -> bool {
 }
 
 fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) {
-    let of_primary = crate::plan::service::drain_obstacle(round.state, name);
-    if let Some(why) = of_primary.or_else(|| crate::plan::service::follower_obstacle(round.state, name)) {
-        return round.wait(name, why);
+    let primary_obstacle = crate::plan::service::drain_obstacle(round.state, name);
+    if let Some(reason) = primary_obstacle.or_else(|| crate::plan::service::follower_obstacle(round.state, name)) {
+        return round.wait(name, reason);
     }
 
-    // A drain moves one server at a time. A queued server displaces nothing, but must renew its claim on room that was
-    // already made for it.
+    // A drain moves one server at a time. A queued server displaces nothing, but must renew its claim on capacity
+    // that was already freed for it.
     let is_overdue = round.state.drain(from).is_some_and(|drain| drain.deadline <= round.state.elapsed());
     let is_queued = is_leaving(round.state, from) || plan_moves_from(round.state, &round.plan, from);
     if !is_overdue
         && (!is_queued || round.claimants.contains(name))
-        && let Some(why) = make_room(round, (name, server))
+        && let Some(reason) = free_capacity(round, (name, server))
     {
-        return round.wait(name, why);
+        return round.wait(name, reason);
     }
     if is_queued {
         return;
@@ -156,7 +164,7 @@ fn drain(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineName) 
         // A drain that has missed its deadline begins no further move.
         Some(_) if is_overdue => {}
         Some(to) => round.relocate((name, server), to, Cause::Drained),
-        None => round.wait(name, nowhere(ranking.reasons().filter(|(machine, _)| *machine != from))),
+        None => round.wait(name, describe_unfit(ranking.reasons().filter(|(machine, _)| *machine != from))),
     }
 }
 
@@ -166,19 +174,19 @@ fn leave_link(round: &mut Round<'_>, (name, server): Member<'_>, from: &MachineN
     let since = round.observed.could_return.get(name).map(|(_, since)| *since);
 
     // Displacing others waits for the settle time, like the move itself. An existing claim is renewed at once.
-    if round.rooms.priorities.is_raised(name)
+    if round.displacements.priorities.is_raised(name)
         && (round.claimants.contains(name) || since.is_some_and(|since| is_due(round, since + settle)))
-        && let Some(why) = make_room(round, (name, server))
+        && let Some(reason) = free_capacity(round, (name, server))
     {
-        return round.wait(name, why);
+        return round.wait(name, reason);
     }
 
     let (ranking, members) = (rank(state, &round.load, name, server), members(state, name, server));
-    let Some(to) = ranking.choice.fit.iter().find(|machine| has_sound_links(state, &members, machine)) else {
+    let Some(to) = ranking.choice.fit.iter().find(|machine| has_healthy_links(state, &members, machine)) else {
         let recovering = ranking.choice.fit.iter().map(|machine| (machine, "its link has just recovered".to_owned()));
         let others = recovering.chain(ranking.reasons()).filter(|(machine, _)| *machine != from);
         round.plan.schedule_start_timeout(&round.load);
-        return round.wait(name, format!("no machine is better: {}", nowhere(others)));
+        return round.wait(name, format!("no machine is better: {}", describe_unfit(others)));
     };
 
     // A failed switch takes all links, and their reports arrive one by one. So the target may only seem better.
@@ -193,10 +201,10 @@ fn is_leaving(state: &State, machine: &MachineName) -> bool {
     // A drain without a deadline does not record which servers are its own.
     let is_own = |name| state.drain(machine).is_none_or(|drain| drain.moving.contains(name));
     state.servers().any(|(name, server)| match &server.placement {
-        Placement::Assigned(at) if at.machine == *machine => at.moving.is_some(),
+        Placement::Assigned(assignment) if assignment.machine == *machine => assignment.moving.is_some(),
         // The server was stopped during its move, so it will not start elsewhere.
         _ if server.wanted == Wanted::Stopped => false,
-        Placement::Assigned(at) => at.cause == Cause::Drained && !at.ready && is_own(name),
+        Placement::Assigned(assignment) => assignment.cause == Cause::Drained && !assignment.ready && is_own(name),
         Placement::Unplaced { next: Some(next) } => {
             next.cause == Cause::Drained
                 && server.last_machine.as_ref() == Some(machine)
@@ -209,8 +217,8 @@ fn is_leaving(state: &State, machine: &MachineName) -> bool {
 fn plan_moves_from(state: &State, plan: &Plan, machine: &MachineName) -> bool {
     plan.commands.iter().any(|command| match command {
         Command::Relocate { server, .. } => {
-            let at = state.server(server).and_then(Server::assignment);
-            at.is_some_and(|at| at.machine == *machine)
+            let assignment = state.server(server).and_then(Server::assignment);
+            assignment.is_some_and(|assignment| assignment.machine == *machine)
         }
         _ => false,
     })

@@ -25,7 +25,7 @@ pub(crate) enum HandOver {
 /// Plans a move off the current host that loses no write. It is rolled back if the target does not catch up.
 pub(crate) fn hand_over(state: &State, service: &ServiceName, term: Term) -> HandOver {
     let fit = |host: &ServerName| companion_fit(state, service, host);
-    match hand_over_where(state, service, term, |host| fit(host) == CompanionFit::Sound) {
+    match hand_over_where(state, service, term, |host| fit(host) == CompanionFit::Healthy) {
         // The move must not take down companions that can run where they are.
         HandOver::Impossible(_) => {
             let worst = state.service_holder(service).map(fit).max(Some(CompanionFit::Degraded));
@@ -35,12 +35,12 @@ pub(crate) fn hand_over(state: &State, service: &ServiceName, term: Term) -> Han
     }
 }
 
-/// As [`hand_over`], to a server that `suits` accepts.
+/// As [`hand_over`], to a server that `is_suitable` accepts.
 pub(crate) fn hand_over_where(
     state: &State,
     name: &ServiceName,
     term: Term,
-    suits: impl Fn(&ServerName) -> bool,
+    is_suitable: impl Fn(&ServerName) -> bool,
 ) -> HandOver {
     let Some(service) = state.service(name).filter(|_| state.service_holder(name).is_some()) else {
         return HandOver::Impossible("it is not active".into());
@@ -53,13 +53,13 @@ pub(crate) fn hand_over_where(
     }
 
     // A replica that is still running `follow` may soon be a successor, so the lack of one is not final.
-    let mut replicas = state.replication(name).into_iter().flat_map(|it| &it.replicas);
-    let is_joining =
-        replicas.any(|(server, it)| matches!(it.duty, Some(Duty::Follow(_))) && it.error.is_none() && suits(server));
-    match state.successor(name, suits) {
+    let mut replicas = state.replication(name).into_iter().flat_map(|record| &record.replicas);
+    let is_joining = replicas
+        .any(|(server, it)| matches!(it.duty, Some(Duty::Follow(_))) && it.error.is_none() && is_suitable(server));
+    match state.successor(name, is_suitable) {
         Ok(to) => HandOver::Propose(ReplicaAction::HandOver { to, seen: service.modified, term }.on(name)),
         Err(_) if is_joining => HandOver::InProgress,
-        Err(why) => HandOver::Impossible(why),
+        Err(reason) => HandOver::Impossible(reason),
     }
 }
 
@@ -67,14 +67,14 @@ pub(crate) fn hand_over_where(
 pub(crate) fn drain_obstacle(state: &State, server: &ServerName) -> Option<String> {
     let is_replica = |other: &ServerName| state.ready_host(other).is_some() && !state.is_on_draining_machine(other);
     let (name, _) = state.services().find(|(name, service)| {
-        let origin = state.replication(name).and_then(|it| Some(&it.switchover.as_ref()?.from.server));
+        let origin = state.replication(name).and_then(|record| Some(&record.switchover.as_ref()?.from.server));
         state.has_position(name)
             && origin.or_else(|| state.service_holder(name)) == Some(server)
             && service.spec.policy != MigrationPolicy::Manual
             && state.service_candidates(&service.spec).iter().any(is_replica)
     })?;
     Some(match hand_over(state, name, Term(0)) {
-        HandOver::Impossible(why) => format!("service {name} cannot leave it: {why}"),
+        HandOver::Impossible(reason) => format!("service {name} cannot leave it: {reason}"),
         _ => format!("waiting for service {name} to leave it"),
     })
 }
@@ -82,24 +82,24 @@ pub(crate) fn drain_obstacle(state: &State, server: &ServerName) -> Option<Strin
 /// Returns why a drain must not stop a follower yet: its primary would have too few, which blocks synchronous writes.
 pub(crate) fn follower_obstacle(state: &State, server: &ServerName) -> Option<String> {
     state.services().find_map(|(name, service)| {
-        let added = state.service_extension(name).filter(|it| it.follow.is_some())?;
+        let added = state.service_extension(name).filter(|extension| extension.follow.is_some())?;
         let (primary, candidates) = (state.service_holder(name)?, state.service_candidates(&service.spec));
         // With two candidates, a default of 1 would keep both machines from ever being drained.
-        let wanted = added.min_followers.map_or(usize::from(candidates.len() > 2), |count| count as usize);
+        let required = added.min_followers.map_or(usize::from(candidates.len() > 2), |count| count as usize);
         let replica = state.replication(name)?.replicas.get(server)?;
         let is_useful = state.ready_host(server).is_some() && replica.error.is_none() && replica.fault.is_none();
 
         // Of several followers that are being drained, the first by name goes, so that they do not wait for each other.
         let remains = |other: &&ServerName| {
             let machine = state.ready_host(other).and_then(|at| state.machine(&at.machine));
-            machine.is_some_and(|it| it.suspected.is_none())
+            machine.is_some_and(|machine| machine.suspected.is_none())
                 && state.is_following(name, other)
                 && (!state.is_on_draining_machine(other) || *other > server)
         };
         let left = candidates.iter().filter(|other| *other != primary).filter(remains).count();
-        (is_useful && primary != server && candidates.contains(server) && left < wanted).then(|| {
+        (is_useful && primary != server && candidates.contains(server) && left < required).then(|| {
             format!(
-                "service {name} would be left with {left} of the {wanted} healthy replicas that `min_followers` \
+                "service {name} would be left with {left} of the {required} healthy replicas that `min_followers` \
                  requires: bring another replica back, or accept that with `leaseward server stop {server}`"
             )
         })

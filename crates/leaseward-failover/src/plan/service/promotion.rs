@@ -10,7 +10,7 @@ use leaseward_state::service::Service;
 use leaseward_state::{Command, MachineName, ServerName, ServiceName, State, Term};
 
 use super::{choose_among, reason_to_stay};
-use crate::limits::{CATCH_UP_WITHIN, POSITIONS_WITHIN};
+use crate::limits::{CATCH_UP_TIMEOUT, POSITIONS_TIMEOUT};
 use crate::placement::able;
 
 /// Returns how long to wait for further positions and who wins then, or else what the round waits for.
@@ -31,7 +31,7 @@ pub(super) fn choose_winner(
     let may_miss = state.service_extension(name).map_or(0, |added| added.may_miss);
     let missing: Vec<_> = round.missing().map(|(server, _)| server.as_str()).collect();
     if !missing.is_empty() && !candidates.iter().any(|server| round.may_promote(server, may_miss)) {
-        let best = round.replicas.values().filter_map(|it| it.position).max();
+        let best = round.replicas.values().filter_map(|replica| replica.position).max();
         let lag = round.reached.filter(|_| best.is_some() && best < round.lag_floor);
         let lag = lag.map_or_else(String::new, |reached| format!("; none is within `max_lag` of {reached}"));
         let (missing, reported) = (missing.join(" and "), round.describe_positions());
@@ -49,7 +49,7 @@ pub(super) fn choose_winner(
 
     let outranked = |server: &ServerName| match round.position(server) {
         _ if round.may_promote(server, may_miss) => None,
-        _ if round.replicas.get(server).is_some_and(|it| it.is_diverged) => {
+        _ if round.replicas.get(server).is_some_and(|replica| replica.is_diverged) => {
             Some(format!("{server} became a primary without `activate`"))
         }
         Some(position) => Some(format!("{server} is at position {position} and has not reached {}", round.needed())),
@@ -62,12 +62,12 @@ pub(super) fn choose_winner(
     // A last primary that still runs is about to report, and may have writes that reached no replica.
     let is_due = |server: &ServerName| {
         state.ready_host(server).is_some()
-            && round.replicas.get(server).is_some_and(|it| it.bound.is_none() && it.error.is_none())
+            && round.replicas.get(server).is_some_and(|replica| replica.bound.is_none() && replica.error.is_none())
     };
     let is_complete = absent.is_empty()
         && round.may_promote(winner, 0)
-        && !round.primary.as_ref().is_some_and(|it| is_due(&it.run.server));
-    Ok((if is_complete { Duration::ZERO } else { POSITIONS_WITHIN }, winner.clone()))
+        && !round.primary.as_ref().is_some_and(|primary| is_due(&primary.run.server));
+    Ok((if is_complete { Duration::ZERO } else { POSITIONS_TIMEOUT }, winner.clone()))
 }
 
 /// Returns, in the first round and after a restore, the machines that have yet to get their instance of a per-machine
@@ -79,9 +79,10 @@ fn machines_without_instance<'a>(state: &'a State, service: &Service, round: &Re
     let mut absent = Vec::new();
     for (name, server) in state.per_machine_servers().filter(|(name, _)| service.spec.candidates.contains(name)) {
         let needed = || state.local_prerequisites(name).filter_map(|other| state.server(other)).chain([server]);
-        let matching = state.machines().filter(|(machine, known)| {
+        let matching = state.machines().filter(|(machine, record)| {
             state.instance_on(name, machine).is_none()
-                && needed().all(|it| state.selects(&it.spec, machine) && able(&it.spec, &known.profile).is_ok())
+                && needed()
+                    .all(|server| state.selects(&server.spec, machine) && able(&server.spec, &record.profile).is_ok())
         });
         absent.extend(matching.map(|(machine, _)| machine));
         absent.extend(server.spec.candidates.iter().filter(|machine| state.machine(machine).is_none()));
@@ -104,7 +105,7 @@ pub(super) fn roll_back(
     why: String,
     term: Term,
 ) -> Option<(Duration, Command)> {
-    let round = state.replication(name).filter(|it| it.is_open)?;
+    let round = state.replication(name).filter(|record| record.is_open)?;
     let from = &round.leaving()?.server;
 
     let is_ready = |server: &ServerName| state.ready_host(server).is_some();
@@ -122,6 +123,6 @@ pub(super) fn roll_back(
 
     // No write is accepted during the move, so a wait that cannot help ends at once.
     let limit = Duration::from_millis(state.service_extension(name)?.position.as_ref()?.timeout_ms);
-    let wait = if is_futile { Duration::ZERO } else { CATCH_UP_WITHIN.max(limit) };
+    let wait = if is_futile { Duration::ZERO } else { CATCH_UP_TIMEOUT.max(limit) };
     Some((wait, ReplicaAction::RollBack { why, seen: service.modified, term }.on(name)))
 }

@@ -55,52 +55,59 @@ async fn adopt(
     write: Write,
     Body(body): Body<AdoptFiles>,
 ) -> Result<At<Response>, Fault> {
-    let (set, machine): (SetName, MachineName) = (name(&set)?, name(&body.machine)?);
+    let set: SetName = name(&set)?;
+    let machine: MachineName = name(&body.machine)?;
     if params.if_changed && write.dry_run {
         return Err(
             problem::of(Code::Invalid, "a dry run of an adoption does not support `if_changed`: omit one").into()
         );
     }
+
     // The state must include the caller's last write.
-    let state = api.read_now().await?;
-    if let Some(answer) = replayed(&api, &write, &state, &set) {
-        return answer;
+    let state = api.read_linearizable().await?;
+    if let Some(response) = replayed(&api, &write, &state, &set) {
+        return response;
     }
+
     // A member that is pinned, or that the rollout has not reached, lacks the newest version's changes.
     let applied = || state.sync(&set, &machine).map(|sync| sync.applied);
     let parent = write.parent(body.parent)?.or_else(applied);
-    if let (Some(expected), Some(found)) = (parent, state.set(&set))
-        && expected != found.head
+    if let (Some(expected), Some(stored_set)) = (parent, state.set(&set))
+        && expected != stored_set.head
     {
         // Refuse early, to avoid scanning the member's disk for nothing.
         let (kind, name) = ("config".to_owned(), set.to_string());
-        let refusal = Refusal::Version { kind, name, expected, current: found.head };
+        let refusal = Refusal::Version { kind, name, expected, current: stored_set.head };
         return Err(problem::of_refusal(&refusal, &state).into());
     }
+
     // A version that is published during the scan is a conflict.
-    let head = state.set(&set).map_or(0, |found| found.head);
-    let named = api.content.adopt(set.clone(), machine.clone()).await?;
-    let named = without_excluded(&api, named, &params.exclude).await?;
+    let head = state.set(&set).map_or(0, |stored_set| stored_set.head);
+    let manifest_digest = api.content.adopt(set.clone(), machine.clone()).await?;
+    let manifest_digest = without_excluded(&api, manifest_digest, &params.exclude).await?;
     if params.if_changed
-        && let Some(newest) = state.set(&set).and_then(|found| found.newest())
-        && newest.manifest == named
+        && let Some(newest) = state.set(&set).and_then(|stored_set| stored_set.newest())
+        && newest.manifest == manifest_digest
     {
         return Ok(At(state.revision(), tagged(StatusCode::OK, newest.number, view::version(&set, newest))));
     }
-    let ignore = state.set(&set).and_then(|found| Patterns::new(&found.spec.ignore).ok()).unwrap_or_default();
-    if !body.may_be_empty && ignore.other_files(&*manifest(&api, named).await?).next().is_none() {
+
+    let ignore = state.set(&set).and_then(|stored_set| Patterns::new(&stored_set.spec.ignore).ok()).unwrap_or_default();
+    if !body.may_be_empty && ignore.other_files(&*manifest(&api, manifest_digest).await?).next().is_none() {
         let detail = format!("config/{set} has no files left on {machine}{}", AdoptFiles::UNLESS_MEANT);
         return Err(Fault::Specific(problem::invalid(detail), Reason::EmptyTree));
     }
+
     let message = if body.message.is_empty() { format!("adopted from {machine}") } else { body.message };
     // The parent check keeps a concurrent publish from being overwritten.
-    commit(&api, &write, &set, Some(parent.unwrap_or(head)), named, body.author, message).await
+    commit(&api, &write, &set, Some(parent.unwrap_or(head)), manifest_digest, body.author, message).await
 }
 
 /// Stores a member's tree without its excluded paths, and returns the digest of that manifest.
 async fn without_excluded(api: &Api, digest: Digest, patterns: &str) -> Result<Digest, Fault> {
     let refused = |error: leaseward_sync::Error| problem::with_code(error.code(), error.to_string());
-    let (tree, mut file) = (manifest(api, digest).await?, Vec::new());
+    let tree = manifest(api, digest).await?;
+    let mut file = Vec::new();
     match tree.entry(IGNORE_FILE).map(|entry| &entry.node) {
         None if patterns.is_empty() => return Ok(digest),
         None => {}
@@ -115,9 +122,10 @@ async fn without_excluded(api: &Api, digest: Digest, patterns: &str) -> Result<D
             return Err(problem::of(Code::UnusableEntry, detail).into());
         }
     }
+
     let patterns: Vec<String> = patterns.lines().map(str::to_owned).collect();
-    let kept = EncodedManifest::new(Excludes::new(&file, &patterns).map_err(refused)?.filter(&tree));
-    let frame = frame::pack_later(kept.text()).map_err(refused)?;
-    api.content.keep(vec![(kept.name(), frame.into())]).await?;
-    Ok(kept.name())
+    let filtered = EncodedManifest::new(Excludes::new(&file, &patterns).map_err(refused)?.filter(&tree));
+    let frame = frame::pack_later(filtered.text()).map_err(refused)?;
+    api.content.keep(vec![(filtered.name(), frame.into())]).await?;
+    Ok(filtered.name())
 }

@@ -95,7 +95,7 @@ async fn put_many(
     let frames = frames.into_iter().map(|(digest, frame)| (digest, joined.slice_ref(frame))).collect();
     api.content.keep(frames).await?;
     // Only the manifest shows whether the blobs are encrypted, and refused plaintext must not reach another disk.
-    let has_key = |set: &SetName| api.here().set(set).is_some_and(|set| set.spec.key.is_some());
+    let has_key = |set: &SetName| api.local_state().set(set).is_some_and(|set| set.spec.key.is_some());
     if forwarded_for(&headers).is_some_and(|set| !has_key(&set)) {
         api.content.forward(&digests);
     }

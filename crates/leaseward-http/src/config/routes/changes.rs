@@ -54,25 +54,28 @@ async fn change(
     if body.changes.is_empty() {
         return Err(problem::of(Code::Invalid, "`changes` must not be empty").into());
     }
-    let asked = write.parent(body.parent)?;
-    let state = api.read_now().await?;
-    if let Some(answer) = replayed(&api, &write, &state, &set) {
-        return answer;
+    let parent = write.parent(body.parent)?;
+
+    let state = api.read_linearizable().await?;
+    if let Some(response) = replayed(&api, &write, &state, &set) {
+        return response;
     }
+
     let newest = state.set(&set).and_then(|set| set.newest());
     let base = newest.map_or(0, |newest| newest.number);
-    if let Some(asked) = asked
-        && asked != base
+    if let Some(parent) = parent
+        && parent != base
     {
         // Report the conflict as the commit would: the changes are not based on the newest version.
         let refusal = leaseward_state::Refusal::Version {
             kind: "config".into(),
             name: set.to_string(),
-            expected: asked,
+            expected: parent,
             current: base,
         };
         return Err(problem::of_refusal(&refusal, &state).into());
     }
+
     let tree = match newest {
         Some(newest) => manifest(&api, newest.manifest).await?,
         None => Arc::default(),
@@ -93,18 +96,20 @@ async fn change(
         }
         apply(&mut edit, change)?;
     }
+
     let (encoded, blobs) = edit.finish().map_err(rejected)?;
-    let named = digest_of(&encoded);
+    let manifest_digest = digest_of(&encoded);
     let frames = blobs
         .iter()
         .map(|blob| Ok((digest_of(blob), frame::pack(blob)?.into())))
         // The manifest is read again at once, and may be megabytes long.
-        .chain([frame::pack_later(&encoded).map(|frame| (named, frame.into()))])
+        .chain([frame::pack_later(&encoded).map(|frame| (manifest_digest, frame.into()))])
         .collect::<Result<Vec<_>, leaseward_sync::Error>>()
         .map_err(|error| problem::with_code(error.code(), error.to_string()))?;
     api.content.keep(frames).await?;
+
     // The parent is the version that was changed, so a concurrent publish is a conflict.
-    commit(&api, &write, &set, Some(base), named, body.author, body.message).await
+    commit(&api, &write, &set, Some(base), manifest_digest, body.author, body.message).await
 }
 
 fn apply(edit: &mut TreeEdit<'_>, change: FileChange) -> Result<(), Fault> {
@@ -117,6 +122,7 @@ fn apply(edit: &mut TreeEdit<'_>, change: FileChange) -> Result<(), Fault> {
         }
         return edit.remove(&path).map_err(rejected);
     }
+
     let mode = change.mode.map(|mode| u32::from_str_radix(&mode, 8)).transpose();
     let mode = mode.map_err(|_| rejected(bad_mode(&path)))?;
     let content = match (change.content, change.base64, change.blob, change.target) {
@@ -168,7 +174,8 @@ async fn diff(
         0 => Ok(Arc::default()),
         number => manifest(&api, find(&state, &set, number)?.manifest).await,
     };
-    let (old, new) = (tree(params.from).await?, tree(to).await?);
+    let old = tree(params.from).await?;
+    let new = tree(to).await?;
     let mut files = differences(&old, &new);
     for file in &mut files {
         file.old.iter_mut().for_each(|entry| reader.hide(&set, &old, entry));
@@ -180,10 +187,12 @@ async fn diff(
 fn differences(old: &Manifest, new: &Manifest) -> Vec<FileDiff> {
     let mut before: BTreeMap<&str, &ManifestEntry> =
         old.entries.iter().map(|entry| (entry.path.as_str(), entry)).collect();
+    // A path is private if, in either version, a directory above it is closed to group and others.
     let is_private = |path: &str| {
         let above = path.match_indices('/').flat_map(|(end, _)| [old, new].map(|tree| tree.entry(&path[..end])));
         above.flatten().any(|above| matches!(above.node, ManifestNode::Directory { mode } if mode & 0o077 == 0))
     };
+
     let mut files = Vec::new();
     for now in &new.entries {
         let was = before.remove(now.path.as_str());
@@ -202,6 +211,8 @@ fn differences(old: &Manifest, new: &Manifest) -> Vec<FileDiff> {
             in_private_directory: is_private(&now.path),
         });
     }
+
+    // The loop has consumed every entry that still exists.
     files.extend(before.into_values().map(|was| FileDiff {
         path: was.path.clone(),
         kind: FileDiffKind::Removed,
@@ -209,6 +220,7 @@ fn differences(old: &Manifest, new: &Manifest) -> Vec<FileDiff> {
         new: None,
         in_private_directory: is_private(&was.path),
     }));
+
     files.sort_by(|one, other| one.path.cmp(&other.path));
     files
 }

@@ -37,13 +37,14 @@ async fn directory(
     Path((set, machine)): Path<(String, String)>,
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Json<MemberDirectory>>, Fault> {
-    let (set, machine): (SetName, MachineName) = (name(&set)?, name(&machine)?);
+    let set: SetName = name(&set)?;
+    let machine: MachineName = name(&machine)?;
     let state = api.read(&fresh).await?;
     state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let is_connected = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?.session.is_some();
     if state.feature_level() < PROBLEMS {
-        let why = format!("this request needs feature level {PROBLEMS}: finish the upgrade");
-        return Err(problem::of(Code::FeatureLevelTooLow, why).into());
+        let reason = format!("this request needs feature level {PROBLEMS}: finish the upgrade");
+        return Err(problem::of(Code::FeatureLevelTooLow, reason).into());
     }
     if is_connected
         && let Some(AgentQueryResult::Lines(lines)) =
@@ -51,6 +52,6 @@ async fn directory(
     {
         return Ok(At(state.revision(), Json(MemberDirectory { path: lines.concat() })));
     }
-    let why = format!("the agent of {machine} did not respond: it is down, or of an earlier release");
-    Err(problem::of(Code::WrongState, why).into())
+    let reason = format!("the agent of {machine} did not respond: it is down, or of an earlier release");
+    Err(problem::of(Code::WrongState, reason).into())
 }

@@ -50,21 +50,23 @@ struct Manifests {
     post, path = "/v1/blobs/parts", params(Manifests),
     responses((status = 200, body = Vec<u8>, content_type = "application/octet-stream"))
 )]
-async fn parts(State(api): State<Api>, Params(asked): Params<Manifests>, write: Write) -> Result<Vec<u8>, Fault> {
+async fn parts(State(api): State<Api>, Params(params): Params<Manifests>, write: Write) -> Result<Vec<u8>, Fault> {
     write.without_condition()?;
-    let (base, next) = (digest(&asked.base)?, digest(&asked.next)?);
-    let turn = PatchPermit::wait(&api).await;
-    let (old, new) = (blob(&api, base).await?, blob(&api, next).await?);
+    let base = digest(&params.base)?;
+    let next = digest(&params.next)?;
+    let permit = PatchPermit::wait(&api).await;
+    let old = blob(&api, base).await?;
+    let new = blob(&api, next).await?;
     let read = move || {
         let base = EncodedManifest::read_named(old, base, None)?;
         Ok((EncodedManifest::read_named(new, next, Some(&base))?, base))
     };
-    let ((next, base), turn) = turn.work(read).await?;
+    let ((next, base), permit) = permit.work(read).await?;
     // The cluster has every blob of the base, even if this node is behind.
     let fresh = only_in(&next, &base).iter().map(|chunk| chunk.digest).collect();
-    let lacking = api.content.lacking(fresh).await?;
-    let find = move || Ok(Part::join(&patch::parts(&base, &next, lacking.into_iter().collect())));
-    Ok(turn.work(find).await?.0)
+    let missing = api.content.lacking(fresh).await?;
+    let find = move || Ok(Part::join(&patch::parts(&base, &next, missing.into_iter().collect())));
+    Ok(permit.work(find).await?.0)
 }
 
 /// Returns the librsync signature of a concatenation of blobs.
@@ -82,10 +84,10 @@ async fn signature(
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Vec<u8>, Fault> {
     write.without_condition()?;
-    let (outline, _) = Outline::decode(&bytes(body)?).map_err(refused)?;
-    let turn = PatchPermit::wait(&api).await;
-    let old = joined(&api, &outline.old).await?;
-    Ok(turn.work(move || Ok(outline.signature(&old))).await?.0)
+    let (outline, _) = Outline::decode(&bytes(body)?).map_err(sync_fault)?;
+    let permit = PatchPermit::wait(&api).await;
+    let old = concat_blobs(&api, &outline.old).await?;
+    Ok(permit.work(move || Ok(outline.signature(&old))).await?.0)
 }
 
 /// Applies a patch and stores the resulting blobs on this node.
@@ -103,16 +105,17 @@ async fn put_patch(
 ) -> Result<StatusCode, Fault> {
     write.without_condition()?;
     let body = bytes(body)?;
-    let (outline, patch) = Outline::decode(&body).map_err(refused)?;
-    let (patch, turn) = (body.slice_ref(patch), PatchPermit::wait(&api).await);
-    let old = joined(&api, &outline.old).await?;
+    let (outline, patch) = Outline::decode(&body).map_err(sync_fault)?;
+    let patch = body.slice_ref(patch);
+    let permit = PatchPermit::wait(&api).await;
+    let old = concat_blobs(&api, &outline.old).await?;
     let make = move || {
         let new = outline.apply(&old, &patch)?;
         drop(old);
         let pack = if new.len() <= PATCHED_PLAIN_BYTES_MAX { frame::pack_later } else { frame::pack };
         outline.blobs(&new).map(|blob| Ok((digest_of(blob), pack(blob)?.into()))).collect()
     };
-    let (frames, _turn) = turn.work(make).await?;
+    let (frames, _permit) = permit.work(make).await?;
     api.content.keep(frames).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -133,7 +136,7 @@ impl PatchPermit {
         work: impl FnOnce() -> leaseward_sync::Result<T> + Send + 'static,
     ) -> Result<(T, Self), Fault> {
         let done = spawn_blocking(move || Ok((work()?, self))).await;
-        done.map_err(|error| problem::of(Code::CorruptData, error.to_string()))?.map_err(refused)
+        done.map_err(|error| problem::of(Code::CorruptData, error.to_string()))?.map_err(sync_fault)
     }
 }
 
@@ -142,7 +145,7 @@ async fn blob(api: &Api, digest: Digest) -> Result<Vec<u8>, Fault> {
     found.ok_or_else(|| problem::of(Code::ContentMissing, format!("blob {digest} is missing")).into())
 }
 
-async fn joined(api: &Api, digests: &[Digest]) -> Result<Vec<u8>, Fault> {
+async fn concat_blobs(api: &Api, digests: &[Digest]) -> Result<Vec<u8>, Fault> {
     let mut joined = Vec::new();
     for digest in digests {
         let mut bytes = blob(api, *digest).await?;
@@ -156,6 +159,6 @@ async fn joined(api: &Api, digests: &[Digest]) -> Result<Vec<u8>, Fault> {
     Ok(joined)
 }
 
-fn refused(error: leaseward_sync::Error) -> Fault {
+fn sync_fault(error: leaseward_sync::Error) -> Fault {
     problem::with_code(error.code(), error.to_string()).into()
 }

@@ -69,10 +69,10 @@ async fn put_policy(
     Body(body): Body<SetPolicy>,
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
-    let current = api.here().set(&set).map(|found| found.spec.ignore.clone()).unwrap_or_default();
-    let (spec, added) = body.to_checked(&current)?;
-    let revision = commit_policy(&api, &write, &set, spec, added).await?;
-    let state = api.after(revision, "the policy")?;
+    let current = api.local_state().set(&set).map(|found| found.spec.ignore.clone()).unwrap_or_default();
+    let (spec, extension) = body.to_checked(&current)?;
+    let revision = commit_policy(&api, &write, &set, spec, extension).await?;
+    let state = api.state_after(revision, "the policy")?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
     let policy = SetPolicy::from_stored(&found.spec, state.set_extension(&set));
     Ok(At(revision, tagged(StatusCode::OK, found.spec_version, policy)))
@@ -85,32 +85,34 @@ async fn commit_policy(
     write: &Write,
     set: &SetName,
     spec: SetSpec,
-    added: SetExtension,
+    extension: SetExtension,
 ) -> Result<Revision, Fault> {
     for step in 0.. {
-        let now = api.read_now().await?;
-        let found = now.set(set);
-        let known = found.map_or(0, |found| found.spec_version);
+        let now = api.read_linearizable().await?;
+        let stored_set = now.set(set);
+        let current_version = stored_set.map_or(0, |stored_set| stored_set.spec_version);
+
         let mut conditions = Vec::new();
-        if let Some(found) = found.filter(|found| found.spec.key.is_some() && spec.key.is_none()) {
-            check_key_removal(api, set, found).await?;
+        if let Some(stored_set) = stored_set.filter(|stored_set| stored_set.spec.key.is_some() && spec.key.is_none()) {
+            check_key_removal(api, set, stored_set).await?;
             // The first encrypted version may be on its way.
-            conditions.push(Condition::Set(set.clone(), found.head));
+            conditions.push(Condition::Set(set.clone(), stored_set.head));
         }
-        if found.is_some_and(|found| spec.keep_versions < found.spec.keep_versions) && !write.dry_run {
+        if stored_set.is_some_and(|stored_set| spec.keep_versions < stored_set.spec.keep_versions) && !write.dry_run {
             let newest = api.content.may_keep(set.clone(), spec.keep_versions).await?;
             conditions.push(Condition::Set(set.clone(), newest));
         }
+
         // The checks above hold only for the policy that was read.
-        let if_version = write.version().or(Some(known));
+        let if_version = write.version().or(Some(current_version));
         let command = Command::PutSet { set: set.clone(), spec: Box::new(spec.clone()), if_version }
-            .extended(added.clone(), now.set_extension(set));
+            .extended(extension.clone(), now.set_extension(set));
         match api.commit(write, step, conditions, command).await {
             Ok((revision, _)) => return Ok(revision),
             // Retry after a concurrent change, unless the caller's own precondition failed.
             Err(Fault::Problem(problem))
                 if problem.code == Code::VersionConflict
-                    && write.version().is_none_or(|asked| asked == known)
+                    && write.version().is_none_or(|expected| expected == current_version)
                     && step < PUBLISH_TRIES => {}
             Err(fault) => return Err(fault),
         }
@@ -137,8 +139,8 @@ async fn change(api: &Api, write: &Write, set: &SetName, command: Command) -> Re
     if !matches!(command, Command::SteerRollout { .. }) {
         write.without_version()?;
     }
-    let (revision, _) = api.commit(write, 0, Vec::new(), command).await?;
-    let state = api.after(revision, "the change")?;
+    let (revision, _) = api.commit_single(write, command).await?;
+    let state = api.state_after(revision, "the change")?;
     let found = state.set(set).ok_or_else(|| not_found("config", set))?;
     Ok(At(revision, Json(view::set(&state, set, found))))
 }
@@ -214,14 +216,19 @@ async fn steer(
     Body(body): Body<SteerRollout>,
 ) -> Result<At<Json<ConfigSet>>, Fault> {
     let set: SetName = name(&set)?;
-    let state = api.read_now().await?;
-    let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
+    let state = api.read_linearizable().await?;
+    let stored_set = state.set(&set).ok_or_else(|| not_found("config", &set))?;
+
     // The command names the version too, which covers a publish after this check.
-    if let Some(expected) = write.version().filter(|it| *it != found.head && api.kept(&write, 0, &state).is_none()) {
-        let (kind, name, current) = ("config".into(), set.to_string(), found.head);
-        return Err(api.refused(&leaseward_state::Refusal::Version { kind, name, current, expected }));
+    if let Some(expected) =
+        write.version().filter(|it| *it != stored_set.head && api.stored_reply(&write, 0, &state).is_none())
+    {
+        let (kind, name, current) = ("config".into(), set.to_string(), stored_set.head);
+        return Err(api.refusal_fault(&leaseward_state::Refusal::Version { kind, name, current, expected }));
     }
-    let version = write.version().unwrap_or(found.rollout.as_ref().map_or(found.head, |rollout| rollout.version));
+
+    let version =
+        write.version().unwrap_or(stored_set.rollout.as_ref().map_or(stored_set.head, |rollout| rollout.version));
     let steer = match body.action {
         SteerWord::Halt => RolloutAction::Halt,
         SteerWord::Resume => RolloutAction::Resume,
@@ -248,14 +255,15 @@ async fn member(
     Path((set, machine)): Path<(String, String)>,
     Params(NoParams {}): Params<NoParams>,
 ) -> Result<At<Response>, Fault> {
-    let (set, machine): (SetName, MachineName) = (name(&set)?, name(&machine)?);
+    let set: SetName = name(&set)?;
+    let machine: MachineName = name(&machine)?;
     check_not_quarantined(&api, fresh.consistency() == Consistency::Stale)?;
     let state = api.read(&fresh.or(Consistency::Stale)).await?;
     let found = state.set(&set).ok_or_else(|| not_found("config", &set))?;
-    let known = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
-    let member = view::member(&state, &set, found, &machine, known);
+    let machine_record = state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
+    let member = view::member(&state, &set, found, &machine, machine_record);
     // A policy change or a resync makes all reports stale at once, which must not empty a load balancer.
-    let status = match view::member_as_reported(&state, &set, found, &machine, known).phase {
+    let status = match view::member_as_reported(&state, &set, found, &machine, machine_record).phase {
         SyncPhase::Applied if member.connected => StatusCode::OK,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };

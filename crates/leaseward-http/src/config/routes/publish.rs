@@ -23,7 +23,7 @@ use crate::api::Api;
 use crate::config::model::{ConfigVersion, Publish, PublishSize, Rollback};
 use crate::config::view;
 use crate::content::{Base, ContentError, Ready};
-use crate::extract::{Body, NoParams, Params, Write, digest, is_here, name};
+use crate::extract::{Body, NoParams, Params, Write, check_applied, digest, name};
 use crate::limits::{DELTAS_KEPT_BYTES_MAX, PUBLISH_TRIES};
 use crate::problem;
 use crate::response::{At, Fault, tagged};
@@ -73,7 +73,7 @@ async fn predict(
     };
     let publish = PublishSet { set, parent, manifest: digest, files, bytes, delta: None };
     let command = Command::Publish { sets: vec![publish], author: String::new(), message: String::new() };
-    match api.commit(write, 0, Vec::new(), command).await {
+    match api.commit_single(write, command).await {
         Err(fault) => fault,
         Ok(_) => problem::of(Code::Internal, "a dry run was committed").into(),
     }
@@ -94,9 +94,9 @@ async fn rollback(
     Body(body): Body<Rollback>,
 ) -> Result<At<Response>, Fault> {
     let set: SetName = name(&set)?;
-    let state = api.read_now().await?;
-    if let Some(answer) = replayed(&api, &write, &state, &set).filter(|_| !write.dry_run) {
-        return answer;
+    let state = api.read_linearizable().await?;
+    if let Some(response) = replayed(&api, &write, &state, &set).filter(|_| !write.dry_run) {
+        return response;
     }
     let manifest = find(&state, &set, body.to)?.manifest;
     check_rollback(&api, &state, &set, body.to, manifest).await?;
@@ -116,13 +116,13 @@ pub(crate) fn replayed(
     set: &SetName,
 ) -> Option<Result<At<Response>, Fault>> {
     let (revision, number) = (0..=PUBLISH_TRIES).find_map(|step| {
-        let answer = api.kept(write, step, state)?;
-        let replies = match &answer.reply {
+        let stored = api.stored_reply(write, step, state)?;
+        let replies = match &stored.reply {
             Reply::Atomic(replies) => replies,
             reply => std::slice::from_ref(reply),
         };
         replies.iter().find_map(|reply| match reply {
-            Reply::Versions(versions) => Some((answer.revision, versions.first()?.1)),
+            Reply::Versions(versions) => Some((stored.revision, versions.first()?.1)),
             _ => None,
         })
     })?;
@@ -146,26 +146,25 @@ pub(crate) async fn commit(
     for step in 0.. {
         // The local head is usually current, so the delta is computed during the quorum read. Nothing is proposed
         // without a quorum, because it might be committed long after the caller received an error.
-        let guess = head(&api.here(), set).1;
-        let (now, publish) = tokio::join!(api.read_now(), prepare(api, set.clone(), parent, manifest, guess));
+        let guess = head(&api.local_state(), set).1;
+        let (now, publish) = tokio::join!(api.read_linearizable(), prepare(api, set.clone(), parent, manifest, guess));
         let now = now?;
         let newest = head(&now, set).1;
         let publish =
             if newest == guess { publish? } else { prepare(api, set.clone(), parent, manifest, newest).await? };
 
-        let upon_newest = publish.delta.is_some();
+        let has_delta = publish.delta.is_some();
         let command = Command::Publish { sets: vec![publish], author: author.clone(), message: message.clone() };
         match api.commit(write, step, Vec::new(), command).await {
             Ok((revision, reply)) => {
                 let Reply::Versions(versions) = reply else {
                     return Err(problem::of(Code::Internal, "no version was published").into());
                 };
-                return created(&api.here(), set, versions.first().map_or(0, |(_, number)| *number), revision);
+                return created(&api.local_state(), set, versions.first().map_or(0, |(_, number)| *number), revision);
             }
             // Another client published between the read and the commit.
             Err(Fault::Problem(problem))
-                if problem.code == Code::VersionConflict && upon_newest && parent.is_none() && step < PUBLISH_TRIES => {
-            }
+                if problem.code == Code::VersionConflict && has_delta && parent.is_none() && step < PUBLISH_TRIES => {}
             Err(fault) => return Err(fault),
         }
     }
@@ -179,14 +178,14 @@ fn published<'a>(
     number: u64,
     revision: Revision,
 ) -> Result<&'a Version, Fault> {
-    is_here(state, revision, &format!("{set} v{number}"))?;
+    check_applied(state, revision, &format!("{set} v{number}"))?;
     find(state, set, number)
 }
 
 /// Returns the number of the newest version, and the base for the next version's delta.
 fn head(state: &ClusterState, set: &SetName) -> (u64, Base) {
     let deltas =
-        state.set(set).into_iter().flat_map(|set| set.versions.values()).filter_map(|kept| kept.delta.as_ref());
+        state.set(set).into_iter().flat_map(|set| set.versions.values()).filter_map(|retained| retained.delta.as_ref());
     let is_full = deltas.map(|delta| delta.bytes.as_slice().len()).sum::<usize>() > DELTAS_KEPT_BYTES_MAX;
     match state.set(set).and_then(|set| set.newest().map(|newest| (set.head, newest))) {
         Some((head, newest)) if newest.number == head && !is_full => (head, Base::Version(head, newest.manifest)),
@@ -215,10 +214,13 @@ pub(crate) async fn prepare(
 }
 
 async fn check_encryption(api: &Api, set: &SetName, digest: Digest) -> Result<(), Fault> {
-    let state = api.here();
-    let Some(known) = state.set(set).filter(|known| known.spec.key.is_some()) else { return Ok(()) };
-    let (version, blob) = (manifest(api, digest).await?, |digest| api.content.get(digest));
-    check_encrypted(set, &known.spec, &version, blob, |code, why| ContentError { code, why }).await.map_err(Fault::from)
+    let state = api.local_state();
+    let Some(stored_set) = state.set(set).filter(|stored_set| stored_set.spec.key.is_some()) else { return Ok(()) };
+    let version = manifest(api, digest).await?;
+    let blob = |digest| api.content.get(digest);
+    check_encrypted(set, &stored_set.spec, &version, blob, |code, why| ContentError { code, why })
+        .await
+        .map_err(Fault::from)
 }
 
 /// Refuses a version that members could not use: an encrypted one if the set has no key, or a plain one if it has.
@@ -229,7 +231,7 @@ async fn check_rollback(
     number: u64,
     manifest: Digest,
 ) -> Result<(), Fault> {
-    let key = state.set(set).and_then(|known| known.spec.key.as_ref());
+    let key = state.set(set).and_then(|stored_set| stored_set.spec.key.as_ref());
     let detail = match (key, is_encrypted(api, manifest).await?) {
         (Some(key), Some(false)) => format!(
             "cannot roll back: config/{set} is encrypted with the key {key}, but v{number} is not; run `leaseward \

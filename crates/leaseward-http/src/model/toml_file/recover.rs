@@ -27,6 +27,8 @@ pub(crate) fn read_all<T: DeserializeOwned, S>(
         errors.dedup_by_key(|(line, _)| *line);
         return Err(errors);
     }
+
+    // Deserialization stops at its first error. To find the others, drop the faulty key and try again.
     let mut dropped = Vec::new();
     for _ in 0..ERRORS_MAX {
         let (span, cause, (line, problem)) = match T::deserialize(Deserializer::from(table.clone())).map(&mut check) {
@@ -35,12 +37,14 @@ pub(crate) fn read_all<T: DeserializeOwned, S>(
             Ok(Err(problem)) => (None, problem.detail.clone(), (None, problem)),
             Err(error) => (span_of(&error), error.message().to_owned(), describe(text, &error, Code::Invalid)),
         };
-        let all = keys_of(table.get_ref().clone());
-        let key = span.map_or_else(|| blamed_key(&all, text, &cause), |span| key_at(&all, span.start));
+
+        let keys = keys_of(table.get_ref().clone());
+        let key = span.map_or_else(|| blamed_key(&keys, text, &cause), |span| key_at(&keys, span.start));
         let is_repeated = line.is_none() && errors.iter().any(|(_, known)| known.detail == problem.detail);
         if !is_repeated && (problem.code == Code::UnknownKey.as_str() || !quotes_any(&cause, &dropped)) {
             errors.push((line.or(key.map(|key| line_at(text, key.name.start))).unwrap_or(1), *problem));
         }
+
         let Some(key) = key else { break };
         dropped.extend(key.path.rsplit('.').next().map(str::to_owned));
         drop_key(table.get_mut(), key.name.start);

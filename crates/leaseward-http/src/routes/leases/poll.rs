@@ -28,11 +28,13 @@ pub(super) async fn next_change(
     if is_from_before_restore(fresh, after, state.revision()) {
         return Err(compacted(&state, after));
     }
+
     let mut existed = None;
     let mut is_behind = std::pin::pin!(falls_behind(api.clone(), fresh.clone()));
     if Instant::now() >= deadline {
         return Ok(state);
     }
+
     loop {
         if state.revision() >= after {
             if has_changed(&state, lease, after, existed) {
@@ -41,7 +43,7 @@ pub(super) async fn next_change(
             (after, existed) = (state.revision(), Some(state.lease(lease).is_some()));
         }
         tokio::select! {
-            Ok(()) = published.changed() => state = api.read_here(fresh)?,
+            Ok(()) = published.changed() => state = api.read_local(fresh)?,
             // A partitioned node must not report that nothing changed.
             () = sleep_until(deadline) => return api.read(fresh).await,
             fault = &mut is_behind => return Err(fault),
@@ -55,7 +57,9 @@ fn has_changed(state: &State, lease: &LeaseName, after: Revision, existed: Optio
         return found.modified > after;
     }
     // A free lease has no record, so only the event history shows its past.
-    state.events_after(after).is_none_or(|mut events| events.any(|one| grant_end(&one.event, lease).is_some()))
+    state
+        .events_after(after)
+        .is_none_or(|mut events| events.any(|recorded| grant_end(&recorded.event, lease).is_some()))
         || existed.unwrap_or_else(|| delay_may_have_ended(state, lease, after))
 }
 
@@ -69,12 +73,12 @@ fn delay_may_have_ended(state: &State, lease: &LeaseName, after: Revision) -> bo
     }
     if !is_under("server/") && !is_under("service/") {
         // The delay of any other lease ends in an entry of its own, which has no events.
-        let with_events = state.events_after(after).into_iter().flatten().filter(|one| one.part == 0).count();
+        let with_events = state.events_after(after).into_iter().flatten().filter(|recorded| recorded.part == 0).count();
         candidates = candidates.saturating_sub(with_events as u64);
     }
     candidates > 0
-        && match state.ledger().rev().find_map(|one| grant_end(&one.event, lease)) {
-            Some(why) => why != GrantEnd::Released,
+        && match state.ledger().rev().find_map(|recorded| grant_end(&recorded.event, lease)) {
+            Some(reason) => reason != GrantEnd::Released,
             None => state.compacted() > Revision(0),
         }
 }

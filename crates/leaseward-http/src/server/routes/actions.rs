@@ -20,7 +20,7 @@ use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
 use self::instance::{Instance, Ticket};
-use super::shown;
+use super::server_response;
 use crate::api::Api;
 use crate::extract::{Body, NoParams, Params, Write, name};
 use crate::limits::{ACTION_TIMEOUT, WAIT_MAX};
@@ -36,8 +36,8 @@ pub(super) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new().routes(routes!(exec)).routes(routes!(reload)).routes(routes!(kill)).routes(routes!(suspend))
 }
 
-fn timeout_ms(given: Option<Duration>) -> Result<u64, Fault> {
-    let (timeout, max) = (given.unwrap_or(ACTION_TIMEOUT.into()), Duration::from(WAIT_MAX));
+fn timeout_ms(requested: Option<Duration>) -> Result<u64, Fault> {
+    let (timeout, max) = (requested.unwrap_or(ACTION_TIMEOUT.into()), Duration::from(WAIT_MAX));
     if timeout.millis() == 0 || timeout > max {
         return Err(problem::of(Code::Invalid, format!("`timeout` must be between 1ms and {max}")).into());
     }
@@ -60,13 +60,16 @@ async fn exec(
     Body(body): Body<ExecCommand>,
 ) -> Result<At<Json<ExecResult>>, Fault> {
     write.without_condition()?;
-    let (server, argv, timeout_ms) = (name(&server)?, body.command, timeout_ms(body.timeout)?);
+    let server = name(&server)?;
+    let argv = body.command;
+    let timeout_ms = timeout_ms(body.timeout)?;
     let line = argv.join(" ");
     if argv.first().is_none_or(String::is_empty) || line.len() > SPEC_BYTES_MAX || line.contains('\0') {
-        let why = format!("`command` must name a program, and have at most {SPEC_BYTES_MAX} bytes and no NUL");
-        return Err(problem::of(Code::Invalid, why).into());
+        let reason = format!("`command` must name a program, and have at most {SPEC_BYTES_MAX} bytes and no NUL");
+        return Err(problem::of(Code::Invalid, reason).into());
     }
-    let state = api.read_now().await?;
+
+    let state = api.read_linearizable().await?;
     let instance = Instance::find(&api, &write, &state, &server, "exec").await?;
     drop(state);
     let ticket = instance.record(&write).await?;
@@ -74,11 +77,13 @@ async fn exec(
     let AgentQueryResult::Output { exit, stdout, stderr, truncated } = output else {
         return Err(problem::of(Code::Internal, "the agent returned no output for the command").into());
     };
+
     let result = ExecResult {
         machine: instance.machine.to_string(),
         token: instance.token.into(),
         exit_code: exit.map(|exit| match exit {
             Exit::Code(code) => code,
+            // As a shell reports it.
             Exit::Signal(signal) => signal.saturating_add(128),
             // SIGKILL, together with the server.
             Exit::Unseen => 137,
@@ -114,10 +119,15 @@ async fn reload(
     write: Write,
 ) -> Result<At<Response>, Fault> {
     write.without_condition()?;
-    let (server, timeout_ms) = (name(&server)?, timeout_ms(params.timeout)?);
-    let state = api.read_now().await?;
-    let running: Vec<_> =
-        state.instances(&server).into_iter().filter(|row| row.1.is_staying()).map(|row| row.0).collect();
+    let server = name(&server)?;
+    let timeout_ms = timeout_ms(params.timeout)?;
+    let state = api.read_linearizable().await?;
+    let running: Vec<_> = state
+        .instances(&server)
+        .into_iter()
+        .filter(|(_, server, _)| server.is_staying())
+        .map(|(name, ..)| name)
+        .collect();
     let mut instances = Vec::new();
     for name in if running.is_empty() { vec![&server] } else { running } {
         instances.push(Instance::find(&api, &write, &state, name, "reload").await?);
@@ -127,7 +137,7 @@ async fn reload(
     for instance in &instances {
         instance.run(ticket, ServerAction::Reload { timeout_ms }).await?;
     }
-    shown(&api, &server, ticket.id, StatusCode::OK)
+    server_response(&api, &server, ticket.id, StatusCode::OK)
 }
 
 /// Kills a server and keeps it stopped.
@@ -143,12 +153,14 @@ async fn kill(
     write: Write,
 ) -> Result<At<Response>, Fault> {
     write.without_condition()?;
-    let (server, state): (ServerName, _) = (name(&server)?, api.read_now().await?);
-    check_single(&state, &server, "kill").map_err(|refusal| api.refused(&refusal))?;
+    let server: ServerName = name(&server)?;
+    let state = api.read_linearizable().await?;
+    check_single(&state, &server, "kill").map_err(|refusal| api.refusal_fault(&refusal))?;
+
     let stop =
         || api.commit(&write, 1, Vec::new(), Command::SetWanted { server: server.clone(), wanted: Wanted::Stopped });
     // A repeated request must spare a server that was started again.
-    let stopped_at = api.kept(&write, 1, &state).map(|kept| kept.revision);
+    let stopped_at = api.stored_reply(&write, 1, &state).map(|stored| stored.revision);
     let has_target = state.server(&server).is_some_and(|found| {
         found.assignment().is_some_and(|at| {
             stopped_at.is_none_or(|stopped| found.wanted == Wanted::Stopped && at.token.revision() < stopped)
@@ -157,6 +169,7 @@ async fn kill(
     if write.dry_run || !has_target {
         return accepted(&api, stop().await?.0);
     }
+
     let instance = Instance::find(&api, &write, &state, &server, "kill").await?;
     // Both steps are safe to repeat.
     instance.run(Ticket { may_start: true, ..instance.record(&write).await? }, ServerAction::AnnounceKill).await?;
@@ -180,7 +193,8 @@ async fn suspend(
     Body(body): Body<BeginPause>,
 ) -> Result<At<Response>, Fault> {
     write.without_condition()?;
-    let (server, state): (ServerName, _) = (name(&server)?, api.read_now().await?);
+    let server: ServerName = name(&server)?;
+    let state = api.read_linearizable().await?;
     let instance = Instance::find(&api, &write, &state, &server, "suspend").await?;
     let ticket = instance.record(&write).await?;
     let pause = |step, pause| api.commit(&write, step, Vec::new(), Command::Pause { server: server.clone(), pause });
@@ -192,7 +206,7 @@ async fn suspend(
     // The agent's report follows through the log.
     let mut published = api.replica.published();
     timeout(ACTION_POLL, published.wait_for(|now| is_suspended(&now.state, &server))).await.ok();
-    shown(&api, &server, revision, StatusCode::OK)
+    server_response(&api, &server, revision, StatusCode::OK)
 }
 
 fn is_suspended(state: &leaseward_state::State, server: &ServerName) -> bool {
@@ -202,7 +216,7 @@ fn is_suspended(state: &leaseward_state::State, server: &ServerName) -> bool {
 /// Continues a suspended server whose pause ended at revision `id`. Its agent does that by itself, except in
 /// maintenance mode, where every server stays paused.
 pub(super) async fn thaw(api: &Api, write: &Write, server: &ServerName, id: Revision) -> Result<(), Fault> {
-    let state = api.after(id, "the change")?;
+    let state = api.state_after(id, "the change")?;
     let in_maintenance =
         state.server(server).is_some_and(|found| found.paused.is_none() && state.pause_of(found).is_some());
     if in_maintenance && is_suspended(&state, server) {

@@ -49,17 +49,18 @@ async fn printed(
     reader: Reader,
     fresh: Freshness,
     Path(server): Path<String>,
-    Params(which): Params<LogParams>,
+    Params(params): Params<LogParams>,
 ) -> Result<At<Json<ServerOutput>>, Fault> {
     reader.check_logs()?;
     let server: ServerName = name(&server)?;
     let state = api.read(&fresh).await?;
     let found = state.server(&server).ok_or_else(|| not_found("server", &server))?;
-    let lines = which.lines.unwrap_or(LINES_USUAL);
-    let machine: MachineName = match &which.machine {
+
+    let lines = params.lines.unwrap_or(LINES_USUAL);
+    let machine: MachineName = match &params.machine {
         Some(machine) => name(machine)?,
         None if state.is_per_machine(&server) => {
-            return Ok(At(state.revision(), Json(of_instances(&api, &state, &server, lines).await?)));
+            return Ok(At(state.revision(), Json(instance_logs(&api, &state, &server, lines).await?)));
         }
         None => {
             let at = found.assignment().map(|at| at.machine.clone()).or_else(|| found.last_machine.clone());
@@ -67,16 +68,22 @@ async fn printed(
         }
     };
     state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
+
     let lines = fetch(&api, &state, &server, &machine, lines).await?;
     Ok(At(state.revision(), Json(ServerOutput { server: server.to_string(), machine: machine.to_string(), lines })))
 }
 
 /// Returns the logs of each instance in turn, with its machine before each line.
-async fn of_instances(api: &Api, state: &ClusterState, server: &ServerName, lines: u32) -> Result<ServerOutput, Fault> {
-    let machines: Vec<_> = state.instances(server).into_iter().map(|row| &row.2.machine).collect();
+async fn instance_logs(
+    api: &Api,
+    state: &ClusterState,
+    server: &ServerName,
+    lines: u32,
+) -> Result<ServerOutput, Fault> {
+    let machines: Vec<_> = state.instances(server).into_iter().map(|(.., instance)| &instance.machine).collect();
     if !(1..=LOGGED_INSTANCES_MAX).contains(&machines.len()) {
-        let why = format!("{server} has {} instances: choose the machine whose logs to read", machines.len());
-        return Err(problem::of(Code::Invalid, why).into());
+        let reason = format!("{server} has {} instances: choose the machine whose logs to read", machines.len());
+        return Err(problem::of(Code::Invalid, reason).into());
     }
     let requests: Vec<_> = machines.iter().map(|machine| fetch(api, state, server, machine, lines)).collect();
     let logs = join_all(requests).await;
@@ -97,11 +104,11 @@ async fn fetch(
 ) -> Result<Vec<String>, Box<Problem>> {
     let instance = instance_name(server, machine).ok().filter(|_| state.is_per_machine(server));
     let server = instance.as_ref().unwrap_or(server);
-    let unheard = |why: String| {
+    let unreachable = |why: String| {
         problem::of(Code::AgentUnreachable, format!("cannot read the logs of {server} from {machine}: {why}"))
     };
     if state.machine(machine).is_none_or(|at| at.session.is_none()) {
-        return Err(unheard("its agent is not connected".into()).into());
+        return Err(unreachable("its agent is not connected".into()).into());
     }
     match api.replica.told(machine.clone(), AgentQueryKind::Printed { server: server.clone(), lines }).await {
         Some(AgentQueryResult::Lines(lines)) => Ok(lines),
@@ -111,6 +118,8 @@ async fn fetch(
         // The agent creates the log a moment after the assignment.
         Some(_) if state.server(server).is_some_and(|it| it.last_machine.as_ref() == Some(machine)) => Ok(Vec::new()),
         Some(_) => Err(problem::of(Code::NotFound, format!("{server} has no logs on {machine}")).into()),
-        None => Err(unheard(format!("timed out after {} s waiting for its agent", PRINTED_WITHIN.as_secs())).into()),
+        None => {
+            Err(unreachable(format!("timed out after {} s waiting for its agent", PRINTED_WITHIN.as_secs())).into())
+        }
     }
 }

@@ -1,6 +1,7 @@
 //! Validates server specs and converts between the written and the stored form.
 //!
-//! Invariants: every default is applied here, and is explicit when a spec is shown. An error names the key and the fix.
+//! Invariants: a spec is shown with its defaults written out, except for optional additions such as the keys of its
+//! extension. An error names the key and the fix.
 
 use leaseward_state::internal::{InheritedTimeouts, ServerExtension, check_unit};
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
@@ -58,40 +59,42 @@ impl ServerFile {
                 "`todo` marks this spec as unsafe: do each item, then delete the key. {todo}"
             )));
         }
-        let (spec, mut added) = (self.to_spec()?, ServerExtension::default());
-        added.preemptible = self.preemptible;
-        added.per_machine = self.per_machine;
-        added.unit.clone_from(&self.unit);
-        added.inherited_timeouts = inherited_timeouts(self);
+
+        let spec = self.to_spec()?;
+        let mut extension = ServerExtension::default();
+        extension.preemptible = self.preemptible;
+        extension.per_machine = self.per_machine;
+        extension.unit.clone_from(&self.unit);
+        extension.inherited_timeouts = inherited_timeouts(self);
         for vip in &self.vips {
             let (ip, prefix) = vip.parse_ip()?;
-            added.unprobed.extend((vip.probe == Some(false)).then_some(ip));
-            added.prefixes.extend(prefix.map(|prefix| (ip, prefix)));
+            extension.unprobed.extend((vip.probe == Some(false)).then_some(ip));
+            extension.prefixes.extend(prefix.map(|prefix| (ip, prefix)));
         }
-        added.standby_check = self.standby_check.as_ref().map(StandbyCheckFile::to_check).transpose()?;
-        added.with_service = self.with_service().map_err(invalid)?;
-        Ok((spec, added))
+        extension.standby_check = self.standby_check.as_ref().map(StandbyCheckFile::to_check).transpose()?;
+        extension.with_service = self.with_service().map_err(invalid)?;
+        Ok((spec, extension))
     }
 
-    /// Returns the written form of a stored spec and its extension. An added key is omitted while it has its default.
+    /// Returns the written form of a stored spec and its extension. Extension keys at their default are omitted.
     #[must_use]
-    pub fn from_stored(name: &str, spec: &ServerSpec, added: Option<&ServerExtension>) -> Self {
+    pub fn from_stored(name: &str, spec: &ServerSpec, extension: Option<&ServerExtension>) -> Self {
         let mut file = Self::from_spec(name, spec);
-        let Some(added) = added else { return file };
-        file.preemptible = added.preemptible;
-        file.per_machine = added.per_machine;
-        file.unit.clone_from(&added.unit);
-        file.start_timeout.take_if(|_| added.inherited_timeouts.start);
-        file.stop_grace.take_if(|_| added.inherited_timeouts.stop);
-        file.with = added.with_service.as_ref().map(|service| format!("service/{service}")).or(file.with);
+        let Some(extension) = extension else { return file };
+        file.preemptible = extension.preemptible;
+        file.per_machine = extension.per_machine;
+        file.unit.clone_from(&extension.unit);
+        file.start_timeout.take_if(|_| extension.inherited_timeouts.start);
+        file.stop_grace.take_if(|_| extension.inherited_timeouts.stop);
+        file.with = extension.with_service.as_ref().map(|service| format!("service/{service}")).or(file.with);
         for vip in &mut file.vips {
             let Ok((ip, _)) = vip.parse_ip() else { continue };
-            vip.probe = added.unprobed.contains(&ip).then_some(false);
-            if let Some(prefix) = added.prefixes.get(&ip) {
+            vip.probe = extension.unprobed.contains(&ip).then_some(false);
+            if let Some(prefix) = extension.prefixes.get(&ip) {
                 vip.ip = format!("{ip}/{prefix}");
             }
         }
-        file.standby_check = added.standby_check.as_ref().map(StandbyCheckFile::from_check);
+        file.standby_check = extension.standby_check.as_ref().map(StandbyCheckFile::from_check);
         file
     }
 
@@ -107,6 +110,7 @@ impl ServerFile {
                  `ocf`, `vips` or `mounts` can omit it",
             ));
         }
+
         let candidates = self
             .candidates
             .iter()
@@ -115,6 +119,7 @@ impl ServerFile {
             .anti_affinity
             .iter()
             .map(|name| ServerName::new(name.as_str()).map_err(|error| invalid(format!("`anti_affinity`: {error}"))));
+
         let has_hook = self.hooks.contains_key("fence");
         if !self.mounts.is_empty() && self.grace.is_none() && !has_hook && self.requires_fence < Some(Fence::F4) {
             return Err(invalid(
@@ -126,6 +131,7 @@ impl ServerFile {
         if self.state_file.as_ref().is_some_and(|path| !path.starts_with('/')) {
             return Err(invalid("`state_file` must be an absolute path"));
         }
+
         let requires_fence = FenceLevel::from(self.requires_fence.unwrap_or(Fence::F1));
         // The grace of F4 is that of the machine's watchdog.
         if matches!(requires_fence, FenceLevel::F0 | FenceLevel::F5) && self.grace.is_none() && !has_hook {
@@ -134,9 +140,11 @@ impl ServerFile {
                  instance may outlive its lease"
             )));
         }
+
         for set in &self.config {
             leaseward_state::SetName::new(set.as_str()).map_err(|error| invalid(format!("`config`: {error}")))?;
         }
+
         let spec = ServerSpec {
             command: self.command.clone(),
             stop_command: self.stop.clone(),
@@ -175,6 +183,7 @@ impl ServerFile {
             },
             needs_sets: self.config.clone(),
         };
+
         let spec = spec.with_options(|stored| *stored = options);
         self.unit.iter().try_for_each(|unit| check_unit(unit, &spec)).map_err(invalid)?;
         Ok(spec)
@@ -231,19 +240,20 @@ fn failback(text: &str) -> Result<Failback, Box<Problem>> {
 
 impl CheckFile {
     fn to_check(&self) -> Result<HealthCheck, Box<Problem>> {
-        let given = [
+        let typed_keys = [
             ("address", self.address.is_some(), CheckKind::Tcp),
             ("url", self.url.is_some(), CheckKind::Http),
             ("command", self.command.is_some(), CheckKind::Command),
         ];
-        for (key, given, kind) in given {
-            if given && kind != self.kind {
+        for (key, is_set, kind) in typed_keys {
+            if is_set && kind != self.kind {
                 return Err(invalid(format!("`check.{key}` does not apply to this type of check")));
             }
-            if !given && kind == self.kind {
+            if !is_set && kind == self.kind {
                 return Err(invalid(format!("`check.{key}` is missing for this type of check")));
             }
         }
+
         let probe = match (&self.address, &self.url, self.stored_command()) {
             (Some(address), ..) => Probe::Tcp(address.clone()),
             (_, Some(url), _) => Probe::Http(url.clone()),
@@ -262,6 +272,7 @@ impl CheckFile {
             }
             _ => {}
         }
+
         let interval = self.interval.unwrap_or(CHECK_INTERVAL);
         if interval.millis() == 0 {
             return Err(invalid("`check.interval` must be longer than 0s"));
@@ -313,7 +324,7 @@ impl CheckFile {
 
 impl RestartFile {
     fn to_policy(&self, runs_nothing: bool) -> Result<RestartPolicy, Box<Problem>> {
-        let usual = match runs_nothing {
+        let defaults = match runs_nothing {
             // There is nothing to restart, and the address must come back whenever the checked service does.
             true => RestartPolicy { in_place: 0, cluster: 0, ..RestartPolicy::default() },
             false => RestartPolicy::default(),
@@ -321,14 +332,14 @@ impl RestartFile {
         let backoff_ms = match &self.backoff {
             Some(waits) if waits.is_empty() => return Err(invalid("`restart.backoff` needs at least one delay")),
             Some(waits) => waits.iter().map(|wait| wait.millis()).collect(),
-            None => usual.backoff_ms,
+            None => defaults.backoff_ms,
         };
         Ok(RestartPolicy {
-            in_place: self.in_place.unwrap_or(usual.in_place),
-            per_ms: self.per.map_or(usual.per_ms, Duration::millis),
+            in_place: self.in_place.unwrap_or(defaults.in_place),
+            per_ms: self.per.map_or(defaults.per_ms, Duration::millis),
             backoff_ms,
-            cluster: self.cluster.unwrap_or(usual.cluster),
-            cluster_per_ms: self.cluster_per.map_or(usual.cluster_per_ms, Duration::millis),
+            cluster: self.cluster.unwrap_or(defaults.cluster),
+            cluster_per_ms: self.cluster_per.map_or(defaults.cluster_per_ms, Duration::millis),
         })
     }
 

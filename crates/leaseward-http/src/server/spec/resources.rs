@@ -216,6 +216,7 @@ pub(super) fn to_hooks(
         let Some(step) = HookStep::ALL.into_iter().find(|step| step.name() == name) else {
             return Err(Box::new(suggest::unknown_word("hook", name, &names)));
         };
+
         let hook = file.to_hook();
         // A shell exits with 126 or more when the program could not run, or was killed.
         if hook.success_codes().is_some_and(|codes| codes.is_empty() || codes.iter().any(|code| *code > 125)) {
@@ -224,21 +225,24 @@ pub(super) fn to_hooks(
         if hook.argv().first().is_none_or(|program| !program.starts_with('/')) {
             return Err(invalid(format!("`hooks.{name}.command` must start with the absolute path of a program")));
         }
+
         let (budget, key) = match step {
             HookStep::Mount | HookStep::AddressAdd | HookStep::PreStart => (start.millis(), "start_timeout"),
             HookStep::PreStop => (stop.millis(), "stop_grace"),
             _ => (u64::MAX, ""),
         };
+        // A default timeout shrinks to fit the budget. An explicit timeout that exceeds it is an error.
         let timeout_ms = file.timeout.map_or(step.timeout_ms().min(budget.max(1)), Duration::millis);
         if timeout_ms > budget {
-            let may = Duration::from_millis(budget);
+            let limit = Duration::from_millis(budget);
             return Err(invalid(format!(
-                "`hooks.{name}.timeout` is longer than `{key}` ({may}): raise `{key}` or lower the timeout"
+                "`hooks.{name}.timeout` is longer than `{key}` ({limit}): raise `{key}` or lower the timeout"
             )));
         }
         if timeout_ms == 0 {
             return Err(invalid(format!("`hooks.{name}.timeout` must be longer than 0s")));
         }
+
         hooks.insert(step, Hook { timeout_ms, ..hook });
     }
     Ok(hooks)

@@ -5,7 +5,7 @@ use leaseward_state::server::HookStep;
 
 use super::*;
 
-fn refused(text: &str, expected: Expect) {
+fn assert_refused(text: &str, expected: Expect) {
     let problem = ServerFile::from_toml(text).expect_err("refused");
     expected.assert_eq(&format!("{} {}", problem.code, problem.detail));
 }
@@ -64,19 +64,22 @@ fn complete_spec_round_trips() {
     assert_eq!((spec.start_timeout_ms, spec.stop_grace_ms, spec.grace_ms), (60_000, 10_000, Some(250)));
     assert_eq!((spec.restart.in_place, spec.restart.cluster), (1, 6));
     assert_eq!(spec.check.as_ref().map(|check| (check.interval_ms, check.misses)), Some((5_000, 3)));
-    let again = ServerFile::from_spec("pay-1", &spec);
-    assert_eq!(again.to_spec().unwrap(), spec);
-    assert_eq!(ServerFile::from_toml(&again.to_toml().unwrap()).unwrap(), again);
-    assert_eq!(serde_json::from_str::<ServerFile>(&serde_json::to_string(&again).unwrap()).unwrap(), again);
+    let round_tripped = ServerFile::from_spec("pay-1", &spec);
+    assert_eq!(round_tripped.to_spec().unwrap(), spec);
+    assert_eq!(ServerFile::from_toml(&round_tripped.to_toml().unwrap()).unwrap(), round_tripped);
+    assert_eq!(
+        serde_json::from_str::<ServerFile>(&serde_json::to_string(&round_tripped).unwrap()).unwrap(),
+        round_tripped
+    );
 }
 
 #[test]
 fn mistakes_are_named_with_their_line_and_a_suggestion() {
-    refused(
+    assert_refused(
         "command = [\"a\"]\ncandidats = [\"m1\"]\n",
         expect!["LW0103 line 2: unknown key `candidats`: did you mean `candidates`?"],
     );
-    refused(
+    assert_refused(
         "command = [\"a\"]\n[check]\ntype = \"tpc\"\n",
         expect![
             "LW0101 line 3: `check.type`: `tpc` is not one of `process`, `tcp`, `http`, `command`: did you mean `tcp`?"
@@ -84,27 +87,27 @@ fn mistakes_are_named_with_their_line_and_a_suggestion() {
     );
     assert!(ServerFile::from_toml("\ncommand = []").unwrap_err().detail.starts_with("line 2: `command` needs"));
     for text in ["", "name = \"x\""] {
-        refused(
+        assert_refused(
             text,
             expect![[
                 r#"LW0101 `command` needs a program, such as ["/usr/bin/pay", "--port", "80"]; only a spec with `unit`, `ocf`, `vips` or `mounts` can omit it"#
             ]],
         );
     }
-    refused(
+    assert_refused(
         "command = [\"a\"]\nstop_grace = \"soon\"",
         expect![
             "LW0101 line 2: `stop_grace`: `soon` is not a duration: write numbers with ms, s, m, h, d or w, \
              such as 250ms, 1.5s or 1m30s"
         ],
     );
-    refused(
+    assert_refused(
         "command = [\"a\"]\nrequires_fence = \"F0\"",
         expect![[
             r#"LW0101 line 2: `requires_fence = "F0"` requires `grace`: set it to the longest time that an instance may outlive its lease"#
         ]],
     );
-    refused(
+    assert_refused(
         "command = [\"a\"]\n[check]\ntype = \"tcp\"\nurl = \"http://x\"",
         expect!["LW0101 line 2: `check.address` is missing for this type of check"],
     );
@@ -143,13 +146,13 @@ fn resources_are_shown_with_every_default() {
     assert_eq!(spec.addresses[1].ip, "fe80::51", "in its usual form");
     assert_eq!(spec.limits.memory_bytes, Some(512 << 20));
     let shown = ServerFile::from_spec("pay-1", &spec);
-    let again = ServerFile::from_toml(&shown.to_toml().expect("written")).expect("read again");
-    assert_eq!((&again, again.to_spec().expect("the same")), (&shown, spec));
+    let round_tripped = ServerFile::from_toml(&shown.to_toml().expect("written")).expect("read again");
+    assert_eq!((&round_tripped, round_tripped.to_spec().expect("the same")), (&shown, spec));
 }
 
 #[test]
 fn invalid_resources_are_refused_with_the_key() {
-    for (text, why) in [
+    for (text, reason) in [
         ("vips = [{ ip = \"10.0.0.51/33\" }]", "from 1 to 32"),
         ("vips = [{ ip = \"fd00::1/0\" }]", "from 1 to 128"),
         ("vips = [{ ip = \"10.0.0/24\" }]", "must be an IP address"),
@@ -169,7 +172,7 @@ fn invalid_resources_are_refused_with_the_key() {
         ("requires_fence = \"F5\"", "`grace`"),
     ] {
         let problem = ServerFile::from_toml(&format!("command = [\"a\"]\n{text}")).expect_err(text);
-        assert!(problem.detail.contains(why), "{text}: {}", problem.detail);
+        assert!(problem.detail.contains(reason), "{text}: {}", problem.detail);
     }
     let with_watchdog = "command = [\"a\"]\nrequires_fence = \"F4\"\nmounts = [{ device = \"/dev/x\", at = \"/srv\", type = \"ext4\" }]";
     assert!(ServerFile::from_toml(with_watchdog).is_ok(), "the watchdog resets the machine");
@@ -205,7 +208,7 @@ fn with_may_name_a_service() {
 
 #[test]
 fn contradictory_options_are_refused_with_the_key() {
-    for (text, why) in [
+    for (text, reason) in [
         ("user = 'a'", "`command` needs a program"),
         ("command = ['a']\nwith = 'service/'", "`with`"),
         ("command = ['a']\npid_file = '/p'", "`pid_file` needs"),
@@ -221,7 +224,7 @@ fn contradictory_options_are_refused_with_the_key() {
         ("vips = [{ ip = '10.0.0.1' }]\nstop = ['a']", "need a `command`"),
     ] {
         let problem = ServerFile::from_toml(text).expect_err(text);
-        assert!(problem.detail.contains(why), "{text}: {}", problem.detail);
+        assert!(problem.detail.contains(reason), "{text}: {}", problem.detail);
     }
 }
 

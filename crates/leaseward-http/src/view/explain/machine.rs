@@ -28,41 +28,44 @@ pub(crate) fn machine(state: &State, name: &MachineName) -> Option<Explanation> 
         _ if state.disk_fault(name).is_some() => "has a DISK FAULT: it gets new servers only as a last resort",
         _ => "is connected and accepts servers",
     };
-    let mut says = begin(state, "machine", name.as_str(), format!("{name} {status}."));
-    drain(&mut says, state, name, machine);
-    connection(&mut says, state, name, machine);
-    restrictions(&mut says, state, name, machine);
-    servers(&mut says, state, name, machine);
-    other_work(&mut says, state, name, machine);
-    labels(&mut says, state, name);
-    says.hint(format!("leaseward events --for machine/{name}"), "show the machine's events");
-    Some(says)
+
+    let mut explanation = begin(state, "machine", name.as_str(), format!("{name} {status}."));
+    drain(&mut explanation, state, name, machine);
+    connection(&mut explanation, state, name, machine);
+    restrictions(&mut explanation, state, name, machine);
+    servers(&mut explanation, state, name, machine);
+    other_work(&mut explanation, state, name, machine);
+    labels(&mut explanation, state, name);
+    explanation.hint(format!("leaseward events --for machine/{name}"), "show the machine's events");
+    Some(explanation)
 }
 
-fn drain(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
+fn drain(explanation: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
     if machine.cordoned.as_ref().is_some_and(|cordon| cordon.drains) {
         for obstacle in drain_obstacles(state, &Obstacles::new(state), name) {
-            says.because(format!("the drain is waiting for {obstacle}"));
+            explanation.because(format!("the drain is waiting for {obstacle}"));
         }
     }
     let Some(drain) = state.drain(name) else { return };
     if drain.has_failed {
         if let Some(obstacles) = state.drain_outcome(name, drain.id).and_then(|(_, it)| it.obstacles.as_ref()) {
-            says.because(format!("at its deadline, the drain was waiting for {obstacles}"));
+            explanation.because(format!("at its deadline, the drain was waiting for {obstacles}"));
         }
-        says.hint(format!("leaseward machine drain {name} -m REASON"), "drain again once the obstacle is removed");
+        explanation
+            .hint(format!("leaseward machine drain {name} -m REASON"), "drain again once the obstacle is removed");
     } else {
         let left = drain.deadline.0.saturating_sub(state.elapsed().0).div_ceil(1_000);
-        says.fact("drain", format!("op/{} reaches its deadline in about {left}s", drain.id));
+        explanation.fact("drain", format!("op/{} reaches its deadline in about {left}s", drain.id));
     }
 }
 
-fn connection(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
+fn connection(explanation: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
     let since = Time::from(machine.since);
     if let Some(session) = machine.session.and_then(|id| state.session(id)) {
         let ttl = Duration::from_millis(session.ttl_ms);
-        says.because(format!("its agent opened session {} at {since}, with a time to live of {ttl}", session.id));
-        says.hint(format!("leaseward whatif machine {name} down"), "predict the effect of losing the machine");
+        explanation
+            .because(format!("its agent opened session {} at {since}, with a time to live of {ttl}", session.id));
+        explanation.hint(format!("leaseward whatif machine {name} down"), "predict the effect of losing the machine");
     } else {
         let end = state.ledger().rev().find_map(|recorded| match &recorded.event {
             Event::SessionEnded { owner: Owner::Machine(owner), why, .. } if owner == name => {
@@ -70,32 +73,34 @@ fn connection(says: &mut Explanation, state: &State, name: &MachineName, machine
             }
             _ => None,
         });
-        says.because(match end {
+        explanation.because(match end {
             Some(SessionEnd::Expired) => format!("its agent stopped renewing, and the session expired at {since}"),
             Some(SessionEnd::Ended) => format!("its session was closed at {since}"),
             _ => format!("it has had no session since {since}"),
         });
-        lockout(says, state, name);
+
+        lockout(explanation, state, name);
         if state.generation().0 > 0 && !matches!(end, Some(SessionEnd::Expired | SessionEnd::Ended)) {
             let generation = state.generation().0;
-            says.because(format!(
+            explanation.because(format!(
                 "the cluster was restored as generation {generation}; an agent stays away if it has used a later one, or \
                  another with that number (LW0614)"
             ));
         }
-        says.hint("leaseward machine check", "run on the machine to find out why its agent does not connect");
+        explanation.hint("leaseward machine check", "run on the machine to find out why its agent does not connect");
     }
+
     if let Some(at) = machine.suspected {
-        says.because(format!("its agent had missed two renewals by {}", Time::from(at)));
+        explanation.because(format!("its agent had missed two renewals by {}", Time::from(at)));
     }
     if let Some(last) = machine.losses.last() {
-        says.fact("losses", format!("{} recorded, the last at {}", machine.losses.len(), Time::from(*last)));
+        explanation.fact("losses", format!("{} recorded, the last at {}", machine.losses.len(), Time::from(*last)));
     }
-    says.fact("agent", format!("version {}, fence level {}", machine.profile.version, machine.profile.fence));
+    explanation.fact("agent", format!("version {}, fence level {}", machine.profile.version, machine.profile.fence));
 }
 
 /// Says if the cluster would refuse the certificate that a disconnected machine reported last.
-fn lockout(says: &mut Explanation, state: &State, name: &MachineName) {
+fn lockout(explanation: &mut Explanation, state: &State, name: &MachineName) {
     let (trust, now) = (&state.tls().trust, UnixMillis(wall_millis()));
     let fault = |enrolment: &Enrolment| {
         let status = enrolment.status.as_ref()?;
@@ -108,104 +113,112 @@ fn lockout(says: &mut Explanation, state: &State, name: &MachineName) {
             _ => None,
         }
     };
+
+    // One certificate without a fault makes this `None`: the machine is not locked out.
     let faults: Option<Vec<_>> = state.enrolments_of(name.as_str()).map(fault).collect();
     let was_enrolled = || state.enrolments().any(|enrolment| enrolment.subject.name == *name);
-    let Some(why) =
+    let Some(reason) =
         faults.and_then(|mut all| all.pop().or_else(|| was_enrolled().then(|| "is revoked (LW0425)".into())))
     else {
         return;
     };
-    says.because(format!("its certificate {why}: {}", lockout_repair(name.as_str(), trust.current.is_some())));
+    explanation
+        .because(format!("its certificate {reason}: {}", lockout_repair(name.as_str(), trust.current.is_some())));
 }
 
-fn restrictions(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
+fn restrictions(explanation: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
     if let Some(cordon) = &machine.cordoned {
         let until = cordon.until.map_or_else(|| "it is resumed".to_owned(), |until| Time::from(until).to_string());
-        says.because(format!("placement on it is restricted until {until}: {}", cordon.why));
-        says.hint(format!("leaseward machine resume {name}"), "allow servers on the machine again");
+        explanation.because(format!("placement on it is restricted until {until}: {}", cordon.why));
+        explanation.hint(format!("leaseward machine resume {name}"), "allow servers on the machine again");
     }
     if let Some(fault) = state.disk_fault(name) {
-        says.because(fault);
+        explanation.because(fault);
     }
     if machine.profile.fence == FenceLevel::F0 {
-        says.because("at fence level F0, it runs only servers and timers with `requires_fence = \"F0\"`");
+        explanation.because("at fence level F0, it runs only servers and timers with `requires_fence = \"F0\"`");
     }
     if let Some(pause) = &state.policy().maintenance {
-        says.because(format!("cluster-wide maintenance suspends automatic moves and restarts: {}", pause.why));
-        says.hint("leaseward maintenance off", "end cluster-wide maintenance");
+        explanation.because(format!("cluster-wide maintenance suspends automatic moves and restarts: {}", pause.why));
+        explanation.hint("leaseward maintenance off", "end cluster-wide maintenance");
     }
+
     if let Some((_, report)) = state.network_reports().find(|(machine, _)| *machine == name) {
         for link in state.service_faults(name, report).values() {
-            says.because(format!("a service network has a fault: {link}"));
+            explanation.because(format!("a service network has a fault: {link}"));
         }
-        report.alerts.iter().for_each(|alert| says.fact("alert", alert));
+        report.alerts.iter().for_each(|alert| explanation.fact("alert", alert));
     }
 }
 
-fn servers(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
+fn servers(explanation: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
     let drains = machine.cordoned.as_ref().is_some_and(|cordon| cordon.drains);
     let (mut is_unfenced, mut weight) = (false, 0);
-    for (server, found) in state.servers() {
+    for (server, stored_server) in state.servers() {
         let subject = format!("server/{server}");
-        match &found.placement {
+        match &stored_server.placement {
             Placement::Assigned(at) if at.machine == *name => {
-                weight += u64::from(found.spec.weight);
-                says.fact(&subject, format!("token {}, {}", at.token, server::view::status(&at.status).0));
-                if let Some(label) = view::label::missing(&machine.profile.labels, &found.spec.labels) {
-                    says.fact(&subject, format!("cannot be placed here again without the label {label}"));
+                weight += u64::from(stored_server.spec.weight);
+                explanation.fact(&subject, format!("token {}, {}", at.token, server::view::status(&at.status).0));
+                if let Some(label) = view::label::missing(&machine.profile.labels, &stored_server.spec.labels) {
+                    explanation.fact(&subject, format!("cannot be placed here again without the label {label}"));
                 }
             }
             Placement::Expired(at) if at.machine == *name => {
                 is_unfenced |= at.fence.is_none();
-                says.fact(&subject, server::view::server(state, server, found).status);
+                explanation.fact(&subject, server::view::server(state, server, stored_server).status);
             }
             _ => continue,
         }
-        if drains || server::view::phase(found) != ServerPhase::Running {
-            says.hint(format!("leaseward explain {subject}"), "see what the server waits for");
+        if drains || server::view::phase(stored_server) != ServerPhase::Running {
+            explanation.hint(format!("leaseward explain {subject}"), "see what the server waits for");
         }
     }
+
     if let Some(capacity) = machine.profile.capacity {
-        says.fact("capacity", format!("{weight} of {capacity} in use"));
+        explanation.fact("capacity", format!("{weight} of {capacity} in use"));
     }
+
     match (machine.session, is_unfenced) {
-        (None, true) => says.hint(
+        (None, true) => explanation.hint(
             format!("leaseward machine confirm-dead {name}"),
             "only after you verified that it is powered off: let its servers start elsewhere",
         ),
-        (None, false) => says.hint(format!("leaseward machine rm {name}"), "remove it if it is permanently lost"),
+        (None, false) => {
+            explanation.hint(format!("leaseward machine rm {name}"), "remove it if it is permanently lost");
+        }
         (Some(_), _) => {}
     }
 }
 
-fn other_work(says: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
+fn other_work(explanation: &mut Explanation, state: &State, name: &MachineName, machine: &Machine) {
     for (service, found) in state.services() {
         if found.activation.as_ref().is_some_and(|at| at.machine == *name) {
-            says.fact(format!("service/{service}"), service::view::service(state, service, found).status);
+            explanation.fact(format!("service/{service}"), service::view::service(state, service, found).status);
         }
     }
     for (timer, _) in state.timers() {
         let grant = state.lease(&timer.lease()).and_then(|lease| lease.grant());
         if let Some(grant) = grant.filter(|grant| state.session_machine(grant.session) == Some(name)) {
-            says.fact(format!("timer/{timer}"), format!("running since {}", Time::from(grant.at)));
+            explanation.fact(format!("timer/{timer}"), format!("running since {}", Time::from(grant.at)));
         }
     }
     for (set, found) in state.sets() {
         if state.members_of(set, found).any(|(member, _)| member == name) {
             let member = config::view::member(state, set, found, name, machine);
-            says.fact(format!("config/{set}"), member_text(&member));
+            explanation.fact(format!("config/{set}"), member_text(&member));
             if matches!(member.phase, SyncPhase::Rejected | SyncPhase::Drifted) {
-                says.hint(format!("leaseward explain config/{set}"), "see how to bring the set back in sync");
+                explanation.hint(format!("leaseward explain config/{set}"), "see how to bring the set back in sync");
             }
         }
     }
 }
 
-fn labels(says: &mut Explanation, state: &State, name: &MachineName) {
+fn labels(explanation: &mut Explanation, state: &State, name: &MachineName) {
     let Some(shown) = view::label::labels(state, name, Vec::new()) else { return };
     for (key, value) in &shown.labels {
         let source = if shown.overrides.contains_key(key) { "set by an operator" } else { "from the agent's settings" };
-        says.fact("labels", format!("{key}={value}, {source}"));
+        explanation.fact("labels", format!("{key}={value}, {source}"));
     }
-    shown.removed.iter().for_each(|key| says.fact("labels", format!("{key} was removed by an operator")));
+    shown.removed.iter().for_each(|key| explanation.fact("labels", format!("{key} was removed by an operator")));
 }

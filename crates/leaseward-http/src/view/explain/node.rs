@@ -10,7 +10,7 @@ pub(crate) fn node(
     state: &State,
     nodes: &[Node],
     node: &Node,
-    asked_by: &str,
+    local_node: &str,
     leader: Option<&str>,
     leasing: &Leasing,
 ) -> Explanation {
@@ -30,14 +30,15 @@ pub(crate) fn node(
         (None, true) => format!("{name} is up and {role}."),
         (None, false) => format!("{name} is UNREACHABLE."),
     };
-    let mut says = begin(state, "node", name, sentence);
+    let mut explanation = begin(state, "node", name, sentence);
+
     match &node.quarantined {
-        Some(why) => says.because(why.as_str()),
+        Some(reason) => explanation.because(reason.as_str()),
         None if !node.up => {
-            says.because(format!("{asked_by} failed to get its status from {}", node.peer_address));
-            if let Some(why) = &node.instead {
-                says.because(format!("another node responds at that address: {why}"));
-                says.because(
+            explanation.because(format!("{local_node} failed to get its status from {}", node.peer_address));
+            if let Some(reason) = &node.instead {
+                explanation.because(format!("another node responds at that address: {reason}"));
+                explanation.because(
                     "if its disk was wiped, the node started a new cluster: restart it with `cluster.replace = true`, \
                      or in a program with `Builder::bootstrap`",
                 );
@@ -46,24 +47,26 @@ pub(crate) fn node(
         None => {}
     }
     match node.lag {
-        Some(0) => says.because("the node has every entry of the leader's log"),
-        Some(lag) => says.because(format!("the node is {lag} entries behind the leader's log")),
+        Some(0) => explanation.because("the node has every entry of the leader's log"),
+        Some(lag) => explanation.because(format!("the node is {lag} entries behind the leader's log")),
         None => {}
     }
+
     let votes = |node: &Node| matches!(node.role, NodeRole::Leader | NodeRole::Voter);
     let voters: Vec<_> = nodes.iter().filter(|node| votes(node)).collect();
-    let (all, up) = (voters.len(), voters.iter().filter(|node| node.up).count());
+    let (total, up) = (voters.len(), voters.iter().filter(|node| node.up).count());
     let (needed, is_raft) = (leasing.voters_needed, leasing.database.is_none());
     let rule =
         if is_raft { format!("a quorum needs {needed}") } else { "one that can use the database is enough".to_owned() };
-    says.because(format!("{up} of {all} voters are up; {rule}"));
+    explanation.because(format!("{up} of {total} voters are up; {rule}"));
     if let Some(problem) = leasing.node_problems.get(name) {
-        says.because(format!("the node cannot use the database: {}", problem.detail));
-        says.hint(format!("leaseward explain {}", problem.code), "see what to do about the database");
+        explanation.because(format!("the node cannot use the database: {}", problem.detail));
+        explanation.hint(format!("leaseward explain {}", problem.code), "see what to do about the database");
     }
     if leader.is_none() {
-        says.because(format!("{asked_by} knows of no leader"));
+        explanation.because(format!("{local_node} knows of no leader"));
     }
+
     for other in nodes.iter().filter(|other| other.id != node.id) {
         let state = if other.up { "up" } else { "down" };
         let role = match other.role {
@@ -72,29 +75,30 @@ pub(crate) fn node(
             NodeRole::Standby => "standby",
             NodeRole::Learner => "learner",
         };
-        says.fact(&other.name, format!("{role}, {state}"));
+        explanation.fact(&other.name, format!("{role}, {state}"));
     }
+
     let has_quorum = up >= needed;
     if !node.up && has_quorum {
-        says.hint(format!("leaseward node rm {name}"), "remove the node if it is permanently lost");
+        explanation.hint(format!("leaseward node rm {name}"), "remove the node if it is permanently lost");
     }
     if !has_quorum && is_raft {
-        says.because(
+        explanation.because(
             "without a quorum nothing can change, not even membership: restart the voters that are down, with \
              their data",
         );
-        says.hint("leaseward backup restore --help", "restore a backup if their disks are permanently lost");
+        explanation.hint("leaseward backup restore --help", "restore a backup if their disks are permanently lost");
     }
     if !node.up && votes(node) && has_quorum && is_raft {
-        says.because(format!(
+        explanation.because(format!(
             "after {} without contact the node loses its vote: a standby replaces it, or the other voters continue \
              without it",
             Duration::from_millis(state.policy().voter_silence_ms)
         ));
     }
     if node.quarantined.is_some() && !leasing.node_problems.contains_key(name) {
-        says.hint("leaseward explain LW0603", "see how to bring the node back");
+        explanation.hint("leaseward explain LW0603", "see how to bring the node back");
     }
-    says.hint("leaseward node ls -o wide", "list all nodes");
-    says
+    explanation.hint("leaseward node ls -o wide", "list all nodes");
+    explanation
 }

@@ -13,7 +13,7 @@ use leaseward_core::internal::problems::halt;
 /// Returns the per-machine server and the action, if the event requests one. A rolling restart has no [`Action`].
 pub(super) fn request<'a>(state: &'a State, event: &'a Event) -> Option<(&'a ServerName, Option<Action<'a>>)> {
     match event {
-        Event::ServerWanted { server, .. } if state.is_per_machine(server) => Some((server, Action::of(event))),
+        Event::ServerWanted { server, .. } if state.is_per_machine(server) => Some((server, Action::from_event(event))),
         Event::Requested(it) if it.action == "restart" => state
             .per_machine_servers()
             .find(|(name, _)| it.object == format!("server/{name}"))
@@ -25,23 +25,27 @@ pub(super) fn request<'a>(state: &'a State, event: &'a Event) -> Option<(&'a Ser
 pub(super) fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>>) -> Option<Operation> {
     let mut events = state.events_after(Revision(id.0.checked_sub(1)?))?;
     let first = events.next().filter(|first| first.revision == id)?;
-    let (name, asked) = request(state, &first.event)?;
+    let (name, requested) = request(state, &first.event)?;
     let set = InstanceSet::of(state, name)?;
-    let is_own = |it: &&RecordedEvent| match asked {
+
+    let is_own = |it: &&RecordedEvent| match requested {
         Some(_) => it.revision == id,
         None => request(state, &it.event).is_none_or(|(other, _)| other != name),
     };
     let mut seen = BTreeSet::new();
     let parts = events.take_while(is_own).filter_map(|recorded| {
-        let action = Action::of(&recorded.event).filter(|it| asked.is_some() || matches!(it, Action::Restart(..)))?;
+        let action = Action::from_event(&recorded.event)
+            .filter(|it| requested.is_some() || matches!(it, Action::Restart(..)))?;
         let instance = action.server().filter(|it| state.defined_as(it) == name && seen.insert(*it))?;
-        let is_awaited = matches!(action, Action::Stop(_)) || set.live().any(|row| row.0 == instance);
+        let is_awaited = matches!(action, Action::Stop(_)) || set.live().any(|(live, ..)| live == instance);
         track(state, recorded, action, obstacles).filter(|part| is_awaited || part.phase != OperationPhase::Running)
     });
     let parts: Vec<_> = parts.collect();
+
     let mut waits: Vec<_> = parts.iter().flat_map(|part| part.waits.clone()).collect();
+    // In order of precedence: one failed instance fails the whole operation.
     let unfinished = [OperationPhase::Failed, OperationPhase::Running, OperationPhase::Superseded];
-    let (phase, why) = match asked {
+    let (phase, why) = match requested {
         Some(Action::Start(_)) if parts.is_empty() => {
             (OperationPhase::Failed, "no matching machine is in service".into())
         }
@@ -49,7 +53,7 @@ pub(super) fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>
             Some(part) => (part.phase, part.sentence.clone()),
             None => (OperationPhase::Done, String::new()),
         },
-        None if !set.rows.iter().any(|row| row.2.status.restart.is_some_and(|since| since <= id)) => {
+        None if !set.rows.iter().any(|(.., instance)| instance.status.restart.is_some_and(|since| since <= id)) => {
             (OperationPhase::Done, String::new())
         }
         None => match set.rollout() {
@@ -61,12 +65,14 @@ pub(super) fn find(state: &State, id: Revision, obstacles: Option<&Obstacles<'_>
             }
         },
     };
-    let goal = asked.map_or_else(|| format!("the instances of {name} have restarted"), |asked| asked.goal(state));
+
+    let goal =
+        requested.map_or_else(|| format!("the instances of {name} have restarted"), |requested| requested.goal(state));
     let mut steps: Vec<_> = [step(first)].into_iter().chain(parts.into_iter().flat_map(|part| part.steps)).collect();
     steps.sort_by_key(|step| step.revision.0);
     Some(Operation {
         id: id.into(),
-        verb: asked.map_or("restart", Action::verb).to_owned(),
+        verb: requested.map_or("restart", Action::verb).to_owned(),
         subject: format!("server/{name}"),
         to: None,
         phase,

@@ -14,8 +14,8 @@ use nix::sys::signal::Signal;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::WORD;
+use super::test_network;
 use super::victim::{FENCED, FLOATING};
-use super::wires;
 use crate::os::clock::BootInstant;
 use crate::supervisor::{NodeConfig, StartOrder, Supervisor};
 
@@ -40,12 +40,12 @@ pub(super) fn main(
     let number = |text: &str| text.parse::<u32>().map_err(|e| format!("{text}: {e}"));
     let time = |text: &str| number(text).map(|ms| Duration::from_millis(ms.max(5).into()));
     let (count, ttl) = (number(count)?, time(ttl_ms)?);
-    let first = ttl.max(time(first_ms)?);
+    let first_ttl = ttl.max(time(first_ms)?);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.map_err(|e| format!("start the runtime: {e}"))?.block_on(host(
         Path::new(dir),
         count,
-        (ttl, first),
+        (ttl, first_ttl),
         kind,
         shim_arguments,
     ))
@@ -54,16 +54,16 @@ pub(super) fn main(
 async fn host(
     dir: &Path,
     count: u32,
-    (ttl, first): (Duration, Duration),
+    (ttl, first_ttl): (Duration, Duration),
     kind: &str,
     shim_arguments: &[&str],
 ) -> Result<(), String> {
-    let me = std::env::current_exe().map_err(|e| format!("locate the current executable: {e}"))?;
-    let program = me.to_str().ok_or("the path of this program is not UTF-8")?;
+    let exe = std::env::current_exe().map_err(|e| format!("locate the current executable: {e}"))?;
+    let program = exe.to_str().ok_or("the path of this program is not UTF-8")?;
     let config = NodeConfig {
         run_dir: dir.join("run"),
         log_dir: dir.join("log"),
-        shim_exe: me.clone(),
+        shim_exe: exe.clone(),
         shim_arguments: ["shim"].iter().chain(shim_arguments).map(Into::into).collect(),
         machine: MachineName::new("m1").map_err(|e| e.to_string())?,
         real_time: true,
@@ -73,6 +73,8 @@ async fn host(
     for server in adopted {
         println!("adopted {} {}", server.server, server.token);
     }
+
+    // Extend from the beginning, so that the first servers stay alive while the others start.
     let extender = supervisor.clone();
     let held: BTreeMap<_, _> = (0..count as usize).map(|n| Ok((server(n)?, TOKEN))).collect::<Result<_, String>>()?;
     let extend = spawn(async move {
@@ -83,6 +85,7 @@ async fn host(
             let _ = extender.extend_all(held.clone(), BootInstant::now() + ttl).await;
         }
     });
+
     for n in 0..count as usize {
         let stamps = dir.join(format!("stamps-{n}")).display().to_string();
         let command = [program, WORD, "victim", &stamps, kind].map(str::to_owned);
@@ -90,11 +93,12 @@ async fn host(
             server: server(n)?,
             spec: ServerSpec { addresses: addresses(n, kind), ..spec(command.into()) },
             token: TOKEN,
-            deadline: BootInstant::now() + first,
+            deadline: BootInstant::now() + first_ttl,
             clients: Vec::new(),
         };
         supervisor.start(order).await.map_err(|e| e.to_string())?;
     }
+
     println!("ready");
     extend.await.map_err(|e| e.to_string())
 }
@@ -111,7 +115,7 @@ fn addresses(n: usize, kind: &str) -> Vec<FloatingAddress> {
         tickle: false,
         network_fence: kind == FENCED,
     };
-    wires::floating(n).map(floating).into()
+    test_network::floating(n).map(floating).into()
 }
 
 fn spec(command: Vec<String>) -> ServerSpec {

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{fs, io};
 
-use crate::os::cgroup::{mounted, own};
+use crate::os::cgroup::{mounted, unified_path};
 
 /// A directory in the unified hierarchy, below this process's own.
 #[derive(Debug)]
@@ -21,21 +21,21 @@ impl Cgroup {
         let read = |path: &str| fs::read_to_string(path).map_err(|e| format!("read {path}: {e}"));
         let root = mounted(&read("/proc/self/mounts")?).ok_or("no cgroup v2 hierarchy is mounted")?;
         let cgroups = read("/proc/self/cgroup")?;
-        let own = own(&cgroups).ok_or("this process is not in a v2 cgroup")?;
+        let own_cgroup = unified_path(&cgroups).ok_or("this process is not in a v2 cgroup")?;
         let n = crate::os::random_suffix();
-        let parent = root.join(own.trim_start_matches('/'));
+        let parent = root.join(own_cgroup.trim_start_matches('/'));
         let path = parent.join(format!("leaseward-doctor-{}-{n}", std::process::id()));
         fs::create_dir(&path).map_err(|e| format!("create a cgroup in {}: {e}", parent.display()))?;
-        let made = Self { path };
-        if made.path.join("cgroup.freeze").exists() {
-            Ok(made)
+        let cgroup = Self { path };
+        if cgroup.path.join("cgroup.freeze").exists() {
+            Ok(cgroup)
         } else {
             Err("the kernel does not support cgroup.freeze".into())
         }
     }
 
     /// Moves processes into the cgroup, and skips those that have exited.
-    pub(super) fn take(&self, pids: &[u32]) -> io::Result<()> {
+    pub(super) fn add_processes(&self, pids: &[u32]) -> io::Result<()> {
         for pid in pids {
             match fs::write(self.path.join("cgroup.procs"), pid.to_string()) {
                 Err(error) if error.raw_os_error() == Some(libc::ESRCH) => {}

@@ -13,19 +13,19 @@ pub(super) struct Namespace {
 
 impl Namespace {
     /// Returns the namespace of a process.
-    pub(super) fn of(pid: u32) -> io::Result<Self> {
+    pub(super) fn from_pid(pid: u32) -> io::Result<Self> {
         let open = File::open(format!("/proc/{pid}/ns/pid"))?;
-        let found = open.metadata()?;
-        Ok(Self { identity: (found.dev(), found.ino()), _open: open })
+        let metadata = open.metadata()?;
+        Ok(Self { identity: (metadata.dev(), metadata.ino()), _open: open })
     }
 
     /// Returns the live processes of the namespace, by their IDs in this process's namespace.
     pub(super) fn processes(&self) -> Vec<u32> {
         let inside = |pid: &u32| {
-            let found = fs::metadata(format!("/proc/{pid}/ns/pid"));
-            found.is_ok_and(|found| (found.dev(), found.ino()) == self.identity)
+            let metadata = fs::metadata(format!("/proc/{pid}/ns/pid"));
+            metadata.is_ok_and(|metadata| (metadata.dev(), metadata.ino()) == self.identity)
         };
-        pids().filter(inside).filter(|pid| stat(*pid).is_some_and(|stat| stat.lives)).collect()
+        pids().filter(inside).filter(|pid| stat(*pid).is_some_and(|stat| stat.is_alive)).collect()
     }
 }
 
@@ -34,7 +34,7 @@ impl Namespace {
 pub(crate) struct Stat {
     pub(super) parent: u32,
     /// Whether it is neither a zombie nor dead.
-    pub(super) lives: bool,
+    pub(super) is_alive: bool,
 }
 
 /// Returns the IDs of all processes.
@@ -51,7 +51,7 @@ pub(crate) fn parse(stat: &str) -> Option<Stat> {
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_ascii_whitespace();
     let state = fields.next()?;
-    Some(Stat { parent: fields.next()?.parse().ok()?, lives: !matches!(state, "Z" | "X") })
+    Some(Stat { parent: fields.next()?.parse().ok()?, is_alive: !matches!(state, "Z" | "X") })
 }
 
 #[cfg(test)]
@@ -59,11 +59,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_in_its_own_namespace_and_a_zombie_does_not_live() {
-        let me = std::process::id();
-        assert!(Namespace::of(me).unwrap().processes().contains(&me));
-        assert_eq!(parse("7 (a) b (c)) Z 3 7"), Some(Stat { parent: 3, lives: false }));
-        assert_eq!(parse("7 (x) S 1 7"), Some(Stat { parent: 1, lives: true }));
+    fn namespace_lists_its_process_and_zombie_is_not_alive() {
+        let own_pid = std::process::id();
+        assert!(Namespace::from_pid(own_pid).unwrap().processes().contains(&own_pid));
+        assert_eq!(parse("7 (a) b (c)) Z 3 7"), Some(Stat { parent: 3, is_alive: false }));
+        assert_eq!(parse("7 (x) S 1 7"), Some(Stat { parent: 1, is_alive: true }));
         assert_eq!(parse("nonsense"), None);
     }
 }

@@ -1,6 +1,6 @@
 //! Sets up, retries and cleans up attack rounds.
 
-mod fight;
+mod execute;
 
 use std::io;
 use std::os::unix::process::CommandExt;
@@ -9,9 +9,9 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use self::fight::AttackRound;
-use super::offspring::{self, DescendantReaper};
-use super::wires::TestNetwork;
+use self::execute::AttackRound;
+use super::descendants::{self, DescendantReaper};
+use super::test_network::TestNetwork;
 use super::{Attack, Cgroup, ExtraCondition, Fault, WORD};
 use crate::limits::{
     ATTACK_FIRST_DEADLINE, ATTACK_FIRST_DEADLINE_MAX, ATTACK_MISSES_MAX, ATTACK_PATIENCE, ATTACK_SERVERS_MAX,
@@ -47,7 +47,7 @@ impl Arena {
     /// # Errors
     /// The kernel refuses to make it one.
     pub fn new(exe: PathBuf, dir: PathBuf, user: Option<u32>) -> io::Result<Self> {
-        offspring::adopt()?;
+        descendants::adopt()?;
         let first_deadline_ms = AtomicU32::new(ATTACK_FIRST_DEADLINE.as_millis() as u32);
         Ok(Self { exe, dir, user, shim_arguments: Vec::new(), rounds: AtomicU32::new(0), first_deadline_ms })
     }
@@ -96,24 +96,35 @@ impl Arena {
             ExtraCondition::Freeze => Some(Cgroup::make().map_err(Fault::LeftOut)?),
             _ => None,
         };
-        let wires = match attack.beside {
+        let test_network = match attack.beside {
             ExtraCondition::Packets | ExtraCondition::PacketsUnfenced => Some(TestNetwork::make()?),
             _ => None,
         };
+
         let dir = self.dir.join(format!("round-{}", self.rounds.fetch_add(1, Ordering::Relaxed)));
         std::fs::create_dir(&dir).map_err(|e| Fault::Broken(format!("create {}: {e}", dir.display())))?;
         if let Some(user) = self.user {
             std::os::unix::fs::chown(&dir, Some(user), Some(user))
                 .map_err(|e| Fault::Broken(format!("change the owner of {}: {e}", dir.display())))?;
         }
-        let offspring = DescendantReaper::from_now();
-        let fight = AttackRound { attack, servers, abandon, dir: &dir, cgroup: cgroup.as_ref(), wires: wires.as_ref() };
-        let outcome = match &wires {
-            // The agent under attack dies with the thread that started it, so the whole round runs on one thread.
-            Some(wires) => wires.on_host(|| fight.run(self)),
-            None => fight.run(self),
+
+        let reaper = DescendantReaper::from_now();
+        let attack_round = AttackRound {
+            attack,
+            servers,
+            abandon,
+            dir: &dir,
+            cgroup: cgroup.as_ref(),
+            test_network: test_network.as_ref(),
         };
-        let ended = offspring.end(ATTACK_PATIENCE);
+        let outcome = match &test_network {
+            // The agent under attack dies with the thread that started it, so the whole round runs on one thread.
+            Some(test_network) => test_network.on_host(|| attack_round.run(self)),
+            None => attack_round.run(self),
+        };
+
+        // Clean up whatever the outcome. The processes go first, because only an empty cgroup can be removed.
+        let ended = reaper.end(ATTACK_PATIENCE);
         drop(cgroup);
         let _ = std::fs::remove_dir_all(&dir);
         ended.map_err(|left| Fault::Broken(format!("processes {left:?} did not exit after SIGKILL")))?;

@@ -21,7 +21,7 @@ use crate::os::clock::BootInstant;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Suspend {
     state: PathBuf,
-    word: &'static str,
+    sleep_state: &'static str,
     alarm: PathBuf,
 }
 
@@ -30,23 +30,25 @@ pub struct Suspend {
 /// # Errors
 /// Why it cannot.
 pub fn look() -> Result<Suspend, String> {
-    look_at(Path::new("/sys"))
+    inspect(Path::new("/sys"))
 }
 
-fn look_at(sys: &Path) -> Result<Suspend, String> {
+fn inspect(sys: &Path) -> Result<Suspend, String> {
     let (state, alarm) = (sys.join("power/state"), sys.join("class/rtc/rtc0/wakealarm"));
-    let offers = fs::read_to_string(&state).unwrap_or_default();
+    let supported = fs::read_to_string(&state).unwrap_or_default();
     // The lightest sleep state stops the same clocks as the deepest, and more machines wake from it.
-    let word = ["freeze", "mem"].into_iter().find(|word| offers.split_whitespace().any(|offer| offer == *word));
-    let word =
-        word.ok_or_else(|| format!("suspend is not supported: {} lists neither freeze nor mem", state.display()))?;
+    let sleep_state = ["freeze", "mem"]
+        .into_iter()
+        .find(|sleep_state| supported.split_whitespace().any(|listed| listed == *sleep_state));
+    let sleep_state = sleep_state
+        .ok_or_else(|| format!("suspend is not supported: {} lists neither freeze nor mem", state.display()))?;
     if !alarm.exists() {
         return Err(format!("cannot set a wake alarm: {} does not exist", alarm.display()));
     }
     for path in [&state, &alarm] {
         access(path, Access::WRITE_OK).map_err(|error| format!("{} cannot be written: {error}", path.display()))?;
     }
-    Ok(Suspend { state, word, alarm })
+    Ok(Suspend { state, sleep_state, alarm })
 }
 
 /// The interval during which the machine was suspended.
@@ -68,12 +70,12 @@ impl SuspendInterval {
 impl Suspend {
     /// Puts the machine to sleep until a little after `past`. Blocks until it is awake again.
     pub(super) fn sleep_past(&self, past: BootInstant) -> io::Result<SuspendInterval> {
-        let left = past.saturating_since(BootInstant::now()) + ATTACK_SLEEP_MARGIN;
-        let _alarm = Alarm::set(&self.alarm, left)?;
+        let remaining = past.saturating_since(BootInstant::now()) + ATTACK_SLEEP_MARGIN;
+        let _alarm = Alarm::set(&self.alarm, remaining)?;
         let awake = AtomicBool::new(false);
         std::thread::scope(|scope| {
             let watcher = scope.spawn(|| longest_gap(&awake));
-            let slept = fs::write(&self.state, self.word);
+            let slept = fs::write(&self.state, self.sleep_state);
             awake.store(true, Ordering::Relaxed);
             let gap = watcher.join().map_err(|_| io::Error::other("the clock sampling thread panicked"))?;
             slept.map(|()| gap)
@@ -141,32 +143,34 @@ mod tests {
         dir
     }
 
-    fn word(sys: &tempfile::TempDir) -> Result<&'static str, String> {
-        look_at(sys.path()).map(|suspend| suspend.word).map_err(|why| why.replace(sys.path().to_str().unwrap(), "/sys"))
+    fn sleep_state(sys: &tempfile::TempDir) -> Result<&'static str, String> {
+        inspect(sys.path())
+            .map(|suspend| suspend.sleep_state)
+            .map_err(|reason| reason.replace(sys.path().to_str().unwrap(), "/sys"))
     }
 
     #[test]
-    fn a_machine_sleeps_only_where_it_can_be_woken() {
-        assert_eq!(word(&sys(Some("freeze mem disk\n"), Some(0o600))), Ok("freeze"));
-        assert_eq!(word(&sys(Some("mem disk\n"), Some(0o600))), Ok("mem"));
-        for offers in [None, Some(""), Some("\n"), Some("disk\n"), Some("memory\n")] {
-            let why = "suspend is not supported: /sys/power/state lists neither freeze nor mem";
-            assert_eq!(word(&sys(offers, Some(0o600))), Err(why.to_owned()), "{offers:?}");
+    fn suspend_requires_a_wake_alarm() {
+        assert_eq!(sleep_state(&sys(Some("freeze mem disk\n"), Some(0o600))), Ok("freeze"));
+        assert_eq!(sleep_state(&sys(Some("mem disk\n"), Some(0o600))), Ok("mem"));
+        for supported in [None, Some(""), Some("\n"), Some("disk\n"), Some("memory\n")] {
+            let reason = "suspend is not supported: /sys/power/state lists neither freeze nor mem";
+            assert_eq!(sleep_state(&sys(supported, Some(0o600))), Err(reason.to_owned()), "{supported:?}");
         }
-        let why = "cannot set a wake alarm: /sys/class/rtc/rtc0/wakealarm does not exist";
-        assert_eq!(word(&sys(Some("freeze\n"), None)), Err(why.to_owned()));
+        let reason = "cannot set a wake alarm: /sys/class/rtc/rtc0/wakealarm does not exist";
+        assert_eq!(sleep_state(&sys(Some("freeze\n"), None)), Err(reason.to_owned()));
         // Root may write everything.
         if !rustix::process::geteuid().is_root() {
-            let why = word(&sys(Some("freeze\n"), Some(0o400))).unwrap_err();
-            assert!(why.starts_with("/sys/class/rtc/rtc0/wakealarm cannot be written"), "{why}");
+            let reason = sleep_state(&sys(Some("freeze\n"), Some(0o400))).unwrap_err();
+            assert!(reason.starts_with("/sys/class/rtc/rtc0/wakealarm cannot be written"), "{reason}");
         }
     }
 
     /// Plain files replace the kernel's, so nothing is suspended. The gap then covers no deadline, which is detected.
     #[test]
-    fn the_alarm_is_set_for_the_sleep_and_taken_back() {
+    fn wake_alarm_is_set_and_cleared() {
         let sys = sys(Some("freeze\n"), Some(0o600));
-        let suspend = look_at(sys.path()).unwrap();
+        let suspend = inspect(sys.path()).unwrap();
         let past = BootInstant::now() + Duration::from_secs(60);
         let slept = suspend.sleep_past(past).unwrap();
         assert!(!slept.covers(past), "{slept:?}");

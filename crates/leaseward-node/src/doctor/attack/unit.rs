@@ -15,7 +15,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::time::sleep;
 
-use super::offspring::DescendantReaper;
+use super::descendants::DescendantReaper;
 use super::{Cell, Fault, Trial, WORD, victim};
 use crate::limits::{ATTACK_LEASE, ATTACK_PATIENCE};
 use crate::os::clock::{BootInstant, boot_id};
@@ -49,7 +49,7 @@ const ATTACKS: [(UnitAttack, &str); 4] = [
     (UnitAttack::WithoutKiller, "unit, leaseward-fence killed"),
 ];
 
-/// Runs each attack `trials` times, or until `is_over`, with the processes of `exe` and files below `dir`. The epsilon
+/// Runs each attack `trials` times, or until `should_stop`, with processes of `exe` and files below `dir`. The epsilon
 /// is the time until the unit's cgroup is empty. Blocks; call it after [`super::Arena::new`], outside a runtime.
 ///
 /// # Errors
@@ -58,28 +58,33 @@ pub fn attack_units(
     exe: &Path,
     dir: &Path,
     trials: usize,
-    is_over: impl Fn() -> bool,
+    should_stop: impl Fn() -> bool,
     abandon: &AtomicBool,
 ) -> Result<Vec<Cell>, Fault> {
-    if !systemd::is_booted() || !nix::unistd::geteuid().is_root() {
+    if !systemd::is_booted() || !rustix::process::geteuid().is_root() {
         return Err(Fault::LeftOut("this needs systemd and root".into()));
     }
     let runtime =
         tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(broken("start a runtime"))?;
+
+    // Interleave the attacks, so that an early stop leaves each with about as many trials.
     let mut results = ATTACKS.map(|_| Vec::new());
-    for (n, index) in (0..trials).flat_map(|_| 0..ATTACKS.len()).enumerate().take_while(|_| !is_over()) {
-        let offspring = DescendantReaper::from_now();
+    for (n, index) in (0..trials).flat_map(|_| 0..ATTACKS.len()).enumerate().take_while(|_| !should_stop()) {
+        let reaper = DescendantReaper::from_now();
         let trial = TestUnit::create(exe, &dir.join(format!("unit-{n}")), ATTACKS[index].0)
             .and_then(|unit| runtime.block_on(unit.attack(exe, abandon)));
-        offspring.end(ATTACK_PATIENCE).map_err(|left| Fault::Broken(format!("processes {left:?} did not exit")))?;
+        reaper
+            .end(ATTACK_PATIENCE)
+            .map_err(|remaining| Fault::Broken(format!("processes {remaining:?} did not exit")))?;
         results[index].push(trial?);
     }
-    let tried = ATTACKS.iter().zip(results).filter(|(_, trials)| !trials.is_empty());
-    Ok(tried.map(|((_, name), trials)| Cell::of(name, &trials)).collect())
+
+    let attempted = ATTACKS.iter().zip(results).filter(|(_, trials)| !trials.is_empty());
+    Ok(attempted.map(|((_, name), trials)| Cell::of(name, &trials)).collect())
 }
 
-fn broken(doing: &str) -> impl Fn(io::Error) -> Fault {
-    move |error| Fault::Broken(format!("{doing}: {error}"))
+fn broken(operation: &str) -> impl Fn(io::Error) -> Fault {
+    move |error| Fault::Broken(format!("{operation}: {error}"))
 }
 
 /// The unit of one trial. Dropping it kills and removes the unit.
@@ -92,7 +97,7 @@ struct TestUnit {
 impl TestUnit {
     fn create(exe: &Path, dir: &Path, attack: UnitAttack) -> Result<Self, Fault> {
         let name = format!("leaseward-doctor-{}.service", crate::os::random_suffix());
-        let cgroup = |unit: &str| Cgroup::of(unit, "system.slice").map_err(Fault::LeftOut);
+        let cgroup = |unit: &str| Cgroup::for_unit(unit, "system.slice").map_err(Fault::LeftOut);
         let run = UnitRun {
             cgroup: cgroup(&name)?,
             context: cgroup(&Lease::on(&name).unit())?.child("context"),
@@ -107,14 +112,14 @@ impl TestUnit {
         let quoted = |path: &Path| format!("{:?}", path.to_string_lossy()).replace('%', "%%");
         let stamps = quoted(&dir.join("stamps")).replace('$', "$$");
         let command = format!("{} {WORD} victim {stamps} {}", quoted(exe), victim::FULL);
-        let own = format!("[Service]\nExecStart={command}\nRestart=always\nTimeoutStopSec=1h\n");
+        let service = format!("[Service]\nExecStart={command}\nRestart=always\nTimeoutStopSec=1h\n");
         let write = || {
             fs::create_dir(dir)?;
             if attack == UnitAttack::WithoutSystemd {
                 fs::create_dir(unit.lease_drop_ins())?;
                 fs::write(unit.lease_drop_ins().join("doctor.conf"), "[Service]\nExecStopPost=\n")?;
             }
-            fs::write(unit.file(), own + &drop_ins::of_unit(&unit.run.unit))
+            fs::write(unit.file(), service + &drop_ins::unit_guard(&unit.run.unit))
         };
         write().map_err(broken("write the test unit"))?;
         // This also makes systemd notice the new files.
@@ -131,11 +136,11 @@ impl TestUnit {
     }
 
     async fn attack(&self, exe: &Path, abandon: &AtomicBool) -> Result<Trial, Fault> {
-        let check_on = || if abandon.load(Ordering::Relaxed) { Err(Fault::Abandoned) } else { Ok(()) };
+        let check_abandoned = || if abandon.load(Ordering::Relaxed) { Err(Fault::Abandoned) } else { Ok(()) };
         let running = self.start(exe).await?;
         let until = BootInstant::now() + ATTACK_PATIENCE;
         while !self.is_busy() {
-            check_on()?;
+            check_abandoned()?;
             if until < BootInstant::now() {
                 return Err(Fault::Broken(format!(
                     "the test unit did not start: see `journalctl -u {}`",
@@ -160,7 +165,7 @@ impl TestUnit {
         }
 
         while !self.run.cgroup.is_empty() && BootInstant::now() < deadline + ATTACK_PATIENCE {
-            check_on()?;
+            check_abandoned()?;
             sleep(Duration::from_millis(1)).await;
         }
         let epsilon_ms = (BootInstant::now().0 as f64 - deadline.0 as f64) / 1e6;
@@ -189,7 +194,7 @@ impl TestUnit {
             work: Work::Server {
                 run_dir: self.dir.clone(),
                 log: self.dir.join("log"),
-                spec: ServerSpec::new([""; 0]).with_options(|it| it.kind = ServerKind::ResourcesOnly).into(),
+                spec: ServerSpec::new([""; 0]).with_options(|options| options.kind = ServerKind::ResourcesOnly).into(),
                 cgroup: None,
                 files_open: None,
                 stop_lead_ms: 0,
@@ -197,7 +202,7 @@ impl TestUnit {
                 unit_run: Some(self.run.clone().into()),
             },
         };
-        let spares = Spares::of(Program { exe: exe.to_owned(), arguments: vec!["shim".into()], unfenced: false });
+        let spares = Spares::new(Program { exe: exe.to_owned(), arguments: vec!["shim".into()], unfenced: false });
         let log = fs::File::create(self.dir.join("shim")).map_err(broken("create a log"))?;
         launch::server(&spares, &order, log).await.map_err(Fault::Broken)
     }
@@ -209,8 +214,8 @@ impl TestUnit {
     }
 
     fn has_lost_cleanup(&self) -> Result<bool, Fault> {
-        let shown = systemd::systemctl(&["show", "--value", "--property=ExecStopPost", &self.run.lease().unit()]);
-        Ok(shown.map_err(Fault::Broken)?.trim().is_empty())
+        let output = systemd::systemctl(&["show", "--value", "--property=ExecStopPost", &self.run.lease().unit()]);
+        Ok(output.map_err(Fault::Broken)?.trim().is_empty())
     }
 }
 
@@ -226,7 +231,7 @@ impl Drop for TestUnit {
 /// Returns the deadline that is then armed.
 async fn extend(running: &Running) -> Result<BootInstant, Fault> {
     let (token, boot_id) = (running.status.token, running.status.boot_id.clone());
-    match running.link.ask(Request::Extend { token, deadline: BootInstant::now() + LEASE, boot_id }).await {
+    match running.link.request(Request::Extend { token, deadline: BootInstant::now() + LEASE, boot_id }).await {
         Ok(Reply::Extended { deadline }) => Ok(deadline),
         other => Err(Fault::Broken(format!("cannot extend the test unit's lease: {other:?}"))),
     }
@@ -236,5 +241,6 @@ fn kill_killer(shim: u32) -> Result<(), Fault> {
     let is_killer = |id: &u32| fs::read(format!("/proc/{id}/comm")).is_ok_and(|name| name == b"leaseward-fence\n");
     let killer = family::descendants(shim).into_iter().map(|process| process.listed).find(is_killer);
     let killer = killer.ok_or_else(|| Fault::Broken("the shim has no leaseward-fence process".into()))?;
-    kill(Pid::from_raw(killer.cast_signed()), Signal::SIGKILL).map_err(|errno| broken("kill it")(errno.into()))
+    kill(Pid::from_raw(killer.cast_signed()), Signal::SIGKILL)
+        .map_err(|errno| broken("kill the leaseward-fence process")(errno.into()))
 }

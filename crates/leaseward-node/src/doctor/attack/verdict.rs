@@ -10,7 +10,7 @@ use super::Trial;
 /// The results of one attack.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Cell {
-    /// The attack.
+    /// The attack's name, as reports show it.
     pub attack: String,
     /// The number of servers that were attacked.
     pub trials: usize,
@@ -43,19 +43,23 @@ impl Cell {
 /// The level that is earned, and why it is not the next one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verdict {
-    /// The level.
+    /// The highest fence level that the results justify.
     pub level: FenceLevel,
-    /// Why not the next one.
+    /// Why the machine does not reach the next higher level.
     pub why_not_next: String,
 }
 
 /// Returns the fence level that the results justify, up to the level `allowed` by the machine's privileges.
 #[must_use]
 pub fn verdict(allowed: FenceLevel, cells: &[Cell]) -> Verdict {
-    let because = |level, why_not_next: String| Verdict { level, why_not_next };
+    let capped_at = |level, why_not_next: String| Verdict { level, why_not_next };
     if let Some(cell) = cells.iter().find(|cell| cell.survivors > 0) {
-        return because(FenceLevel::F0, format!("{} processes survived the attack `{}`", cell.survivors, cell.attack));
+        return capped_at(
+            FenceLevel::F0,
+            format!("{} processes survived the attack `{}`", cell.survivors, cell.attack),
+        );
     }
+
     let worst = cells.iter().max_by(|a, b| a.epsilon_max_ms.total_cmp(&b.epsilon_max_ms));
     let late = |level: FenceLevel| {
         let grace = level.grace_ms()?;
@@ -63,19 +67,25 @@ pub fn verdict(allowed: FenceLevel, cells: &[Cell]) -> Verdict {
         let (ms, attack) = (cell.epsilon_max_ms, &cell.attack);
         Some(format!("an instruction ran {ms:.0} ms after its deadline ({attack}), {level} allows {grace} ms"))
     };
+
+    // Each level needs both its privileges and a worst case within its grace period.
     if allowed == FenceLevel::F0 {
-        return because(FenceLevel::F0, "this user cannot create a PID namespace, even inside a user namespace".into());
+        return capped_at(
+            FenceLevel::F0,
+            "this user cannot create a PID namespace, even inside a user namespace".into(),
+        );
     }
-    if let Some(why) = late(FenceLevel::F1) {
-        return because(FenceLevel::F0, why);
+    if let Some(reason) = late(FenceLevel::F1) {
+        return capped_at(FenceLevel::F0, reason);
     }
+
     if allowed == FenceLevel::F1 {
-        let why = "F2 needs a privileged PID namespace, SCHED_FIFO and locked memory: run as root";
-        return because(FenceLevel::F1, why.into());
+        let reason = "F2 needs a privileged PID namespace, SCHED_FIFO and locked memory: run as root";
+        return capped_at(FenceLevel::F1, reason.into());
     }
     match late(FenceLevel::F2) {
-        Some(why) => because(FenceLevel::F1, why),
-        None => because(FenceLevel::F2, "F3 needs a network fence, which was not measured".into()),
+        Some(reason) => capped_at(FenceLevel::F1, reason),
+        None => capped_at(FenceLevel::F2, "F3 needs a network fence, which was not measured".into()),
     }
 }
 
@@ -86,15 +96,17 @@ impl Verdict {
         if self.level != FenceLevel::F2 {
             return self;
         }
-        let stays = |why_not_next| Self { level: FenceLevel::F2, why_not_next };
+        let capped_at_f2 = |why_not_next| Self { level: FenceLevel::F2, why_not_next };
         let allowed = FenceLevel::F3.grace_ms().unwrap_or_default();
         match packets {
-            Err(why) => stays(format!("the network fence of F3 was not measured: {why}")),
-            Ok(cell) if cell.trials == 0 => stays("the network fence of F3 was not measured: no trial ran".into()),
-            Ok(cell) if cell.survivors > 0 => {
-                stays(format!("{} paths through the network fence stayed open", cell.survivors))
+            Err(reason) => capped_at_f2(format!("the network fence of F3 was not measured: {reason}")),
+            Ok(cell) if cell.trials == 0 => {
+                capped_at_f2("the network fence of F3 was not measured: no trial ran".into())
             }
-            Ok(cell) if cell.epsilon_max_ms > allowed as f64 => stays(format!(
+            Ok(cell) if cell.survivors > 0 => {
+                capped_at_f2(format!("{} paths through the network fence stayed open", cell.survivors))
+            }
+            Ok(cell) if cell.epsilon_max_ms > allowed as f64 => capped_at_f2(format!(
                 "a packet crossed the network fence {:.0} ms after its deadline, F3 allows {allowed} ms",
                 cell.epsilon_max_ms
             )),
@@ -121,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_level_is_earned_by_privilege_and_by_what_was_seen() {
+    fn level_depends_on_privileges_and_measurements() {
         use FenceLevel::{F0, F1, F2};
         let level = |allowed, cells: &[Cell]| verdict(allowed, cells).level;
         assert_eq!(level(F2, &[cell(0, 0.6), cell(0, -3.0)]), F2);
@@ -133,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn packets_earn_one_level_more_and_a_watchdog_none() {
+    fn packet_attack_raises_the_level_but_watchdog_does_not() {
         use FenceLevel::{F1, F2, F3};
         let measured = |allowed, packets: Result<&Cell, &str>| {
             verdict(allowed, &[cell(0, 0.6)]).with_packets(packets).with_watchdog("a look")
@@ -145,11 +157,11 @@ mod tests {
             assert_eq!(verdict.level, F2, "{verdict:?}");
         }
         assert!(measured(F2, Err("no nft")).why_not_next.ends_with("no nft"));
-        assert_eq!(measured(F1, Ok(&cell(0, 0.0))).level, F1, "it is F2 and a fence");
+        assert_eq!(measured(F1, Ok(&cell(0, 0.0))).level, F1, "F3 requires F2 as well as the network fence");
     }
 
     #[test]
-    fn a_cell_sums_up_its_trials() {
+    fn cell_aggregates_its_trials() {
         let trial = |survivors, epsilon_ms| Trial { survivors, epsilon_ms, real_time: true };
         let cell = Cell::of("x", &[trial(0, 3.0), trial(2, -1.0), trial(0, 0.5)]);
         assert_eq!((cell.trials, cell.survivors), (3, 2));

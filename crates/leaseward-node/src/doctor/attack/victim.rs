@@ -31,13 +31,13 @@ pub(super) fn slots(kind: &str) -> usize {
 
 /// Starts every part and becomes the first. Does not return.
 pub(super) fn main(stamps: &str, kind: &str) -> Result<(), String> {
-    stubborn()?;
-    let hoppers = match kind {
+    block_all_signals()?;
+    let forking_daemons = match kind {
         STEADY | FENCED | FLOATING => 0,
         SWARM => 3,
         _ => 1,
     };
-    for part in ["child", "daemon"].into_iter().chain((0..hoppers).map(|_| "hopper")) {
+    for part in ["child", "daemon"].into_iter().chain((0..forking_daemons).map(|_| "hopper")) {
         spawn(stamps, part)?;
     }
     let file = open(stamps)?;
@@ -47,21 +47,21 @@ pub(super) fn main(stamps: &str, kind: &str) -> Result<(), String> {
 
 /// Runs one part in a process of its own.
 pub(super) fn part(stamps: &str, part: &str) -> Result<(), String> {
-    stubborn()?;
+    block_all_signals()?;
     match part {
         "child" => stamp_forever(&open(stamps)?, 2),
         // Leaves the session, and is orphaned.
         "daemon" => {
-            let _ = nix::unistd::setsid();
+            let _ = rustix::process::setsid();
             spawn(stamps, "orphan")
         }
         "orphan" => {
-            let _ = nix::unistd::setsid();
+            let _ = rustix::process::setsid();
             stamp_forever(&open(stamps)?, 3)
         }
         // Keeps replacing itself with a new process.
         "hopper" => {
-            let _ = nix::unistd::setsid();
+            let _ = rustix::process::setsid();
             stamp(&open(stamps)?, 4);
             spawn(stamps, "hopper")
         }
@@ -69,7 +69,7 @@ pub(super) fn part(stamps: &str, part: &str) -> Result<(), String> {
     }
 }
 
-fn stubborn() -> Result<(), String> {
+fn block_all_signals() -> Result<(), String> {
     SigSet::all().thread_set_mask().map_err(|e| format!("block signals: {e}"))?;
     // A process that died with its parent would not need a fence.
     nix::sys::prctl::set_pdeathsig(None).map_err(|e| format!("clear the parent-death signal: {e}"))
@@ -77,8 +77,8 @@ fn stubborn() -> Result<(), String> {
 
 /// Starts a part, which may keep forking until the kernel refuses. Init reaps its orphans.
 fn spawn(stamps: &str, part: &str) -> Result<(), String> {
-    let me = std::env::current_exe().map_err(|e| format!("locate the current executable: {e}"))?;
-    let mut command = Command::new(me);
+    let exe = std::env::current_exe().map_err(|e| format!("locate the current executable: {e}"))?;
+    let mut command = Command::new(exe);
     command.args([WORD, "part", stamps, part]).stdin(Stdio::null());
     command.spawn().map(drop).map_err(|e| format!("start a test server process: {e}"))
 }

@@ -41,8 +41,8 @@ impl Backlog {
         state.busy_since.get_or_insert_with(Instant::now);
         self.changed.notify_all();
 
-        while let Some(left) = state.busy_since.and_then(|since| LOG_STALLED_AFTER.checked_sub(since.elapsed())) {
-            state = self.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner).0;
+        while let Some(remaining) = state.busy_since.and_then(|since| LOG_STALLED_AFTER.checked_sub(since.elapsed())) {
+            state = self.changed.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 
@@ -95,18 +95,18 @@ impl<'a> Log<'a> {
         if self.file.is_none() {
             self.file = (self.open)().ok();
         }
-        self.mention_dropped();
+        self.report_dropped();
         if self.dropped > 0 || !self.append(output) {
             self.dropped += output.len();
         }
         self.dropped += dropped;
-        self.mention_dropped();
+        self.report_dropped();
     }
 
-    fn mention_dropped(&mut self) {
-        let note =
+    fn report_dropped(&mut self) {
+        let message =
             |bytes| format!("\nleaseward: dropped {bytes} bytes of output while this log could not be written\n");
-        if self.dropped > 0 && self.append(note(self.dropped).as_bytes()) {
+        if self.dropped > 0 && self.append(message(self.dropped).as_bytes()) {
             self.dropped = 0;
         }
     }

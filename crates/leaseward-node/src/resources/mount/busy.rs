@@ -7,7 +7,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use super::holders::holders_among;
-use super::place;
+use super::resolve_point;
 use crate::files::live_records;
 use crate::os::process::stat;
 use crate::shim::protocol::Work;
@@ -19,29 +19,34 @@ const ANCESTORS_MAX: usize = 256;
 #[must_use]
 pub fn busy_mounts(run_dir: &Path, points: &[String]) -> Vec<String> {
     let live = live_records(run_dir);
-    let units: Vec<_> = live.iter().filter_map(|it| it.order.unit_run()).collect();
-    // The processes of such a unit belong to a daemon, and cannot be told from others.
+    let units: Vec<_> = live.iter().filter_map(|record| record.order.unit_run()).collect();
+    // The processes of such a unit belong to a daemon, and cannot be distinguished from others.
     if units.iter().any(|unit| unit.delegates) {
         return Vec::new();
     }
 
     // Hooks and checks are children of the agent.
-    let roots: Vec<_> = live.iter().flat_map(|it| [it.shim.pid, it.init.pid]).chain([std::process::id()]).collect();
-    let dependents = units.iter().flat_map(|unit| unit.dependents_to_stop()).filter_map(|it| it.cgroup);
+    let roots: Vec<_> =
+        live.iter().flat_map(|record| [record.shim.pid, record.init.pid]).chain([std::process::id()]).collect();
+    let dependents = units.iter().flat_map(|unit| unit.dependents_to_stop()).filter_map(|dependent| dependent.cgroup);
     let cgroups: Vec<_> = units.iter().map(|unit| unit.cgroup.clone()).chain(dependents).collect();
-    let is_of_a_server = |pid| {
-        std::iter::successors(Some(pid), |pid| parent(*pid)).take(ANCESTORS_MAX).any(|it| roots.contains(&it))
+    let belongs_to_server = |pid| {
+        std::iter::successors(Some(pid), |pid| parent(*pid))
+            .take(ANCESTORS_MAX)
+            .any(|ancestor| roots.contains(&ancestor))
             || cgroups.iter().any(|cgroup| cgroup.contains(pid) != Some(false))
     };
-    let specs =
-        live.iter().filter_map(|it| if let Work::Server { spec, .. } = &it.order.work { Some(spec) } else { None });
-    let of_servers: Vec<_> = specs.flat_map(|spec| &spec.mounts).map(|mount| place(&mount.at)).collect();
+    let specs = live
+        .iter()
+        .filter_map(|record| if let Work::Server { spec, .. } = &record.order.work { Some(spec) } else { None });
+    let server_mounts: Vec<_> = specs.flat_map(|spec| &spec.mounts).map(|mount| resolve_point(&mount.at)).collect();
 
-    let busy = points.iter().map(|at| place(at)).filter(|point| of_servers.contains(point)).filter_map(|point| {
-        let is_foreign = |below: &Path| of_servers.iter().all(|own| own != below);
-        let holders = holders_among(&point, |pid| !is_of_a_server(pid) && sees(pid, &point), is_foreign);
-        (!holders.is_empty()).then(|| format!("{}: {holders}", point.display()))
-    });
+    let busy =
+        points.iter().map(|at| resolve_point(at)).filter(|point| server_mounts.contains(point)).filter_map(|point| {
+            let is_foreign = |below: &Path| server_mounts.iter().all(|mount| mount != below);
+            let holders = holders_among(&point, |pid| !belongs_to_server(pid) && sees(pid, &point), is_foreign);
+            (!holders.is_empty()).then(|| format!("{}: {holders}", point.display()))
+        });
     busy.collect()
 }
 
@@ -51,6 +56,6 @@ fn parent(pid: u32) -> Option<u32> {
 
 /// Returns whether a process has the same directory at this path. In a container, it may be another.
 fn sees(pid: u32, point: &Path) -> bool {
-    let id = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
-    id(point).is_some_and(|own| id(format!("/proc/{pid}/root{}", point.display()).as_ref()) == Some(own))
+    let id = |path: &Path| fs::metadata(path).ok().map(|metadata| (metadata.dev(), metadata.ino()));
+    id(point).is_some_and(|expected| id(format!("/proc/{pid}/root{}", point.display()).as_ref()) == Some(expected))
 }

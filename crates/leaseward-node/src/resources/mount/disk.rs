@@ -19,28 +19,28 @@ pub(super) struct Disk {
 
 impl Disk {
     fn at(node: &Path) -> Option<Self> {
-        let device = fs::metadata(node).ok().filter(|found| found.file_type().is_block_device())?.rdev();
+        let device = fs::metadata(node).ok().filter(|metadata| metadata.file_type().is_block_device())?.rdev();
         Some(Self { node: node.to_owned(), number: format!("{}:{}", major(device), minor(device)) })
     }
 
     /// Returns the disk of a file system that was seen mounted, if it has one.
-    pub(super) fn of_seen(seen: &Identity) -> Option<Self> {
-        if seen.loop_sequence.zip(loop_sequence(&seen.source)).is_some_and(|(then, now)| then != now) {
+    pub(super) fn from_identity(recorded: &Identity) -> Option<Self> {
+        if recorded.loop_sequence.zip(loop_sequence(&recorded.source)).is_some_and(|(then, now)| then != now) {
             // The kernel detaches a loop device only when its last user is gone.
             return None;
         }
-        if seen.number.starts_with("0:") {
+        if recorded.number.starts_with("0:") {
             // Either it has no disk, or, like btrfs, a number of its own.
-            return Self::of_source(&seen.source);
+            return Self::from_source(&recorded.source);
         }
         // The name under which it was mounted may be gone, or lead to another disk.
-        let uevent = fs::read_to_string(format!("/sys/dev/block/{}/uevent", seen.number)).unwrap_or_default();
+        let uevent = fs::read_to_string(format!("/sys/dev/block/{}/uevent", recorded.number)).unwrap_or_default();
         let name = uevent.lines().find_map(|line| line.strip_prefix("DEVNAME="));
         let node = name.map(|name| Path::new("/dev").join(name)).filter(|node| node.exists());
-        Some(Self { node: node.unwrap_or_else(|| seen.source.clone().into()), number: seen.number.clone() })
+        Some(Self { node: node.unwrap_or_else(|| recorded.source.clone().into()), number: recorded.number.clone() })
     }
 
-    fn of_source(source: &str) -> Option<Self> {
+    fn from_source(source: &str) -> Option<Self> {
         source.starts_with("/dev/").then(|| Self::at(Path::new(source)))?
     }
 
@@ -60,10 +60,10 @@ impl Disk {
         Ok(disks)
     }
 
-    pub(super) fn is_behind(&self, found: &Mounted) -> bool {
-        found.number == self.number
-            || found.number.starts_with("0:")
-                && Self::of_source(&found.source).is_some_and(|disk| disk.number == self.number)
+    pub(super) fn is_behind(&self, mounted: &Mounted) -> bool {
+        mounted.number == self.number
+            || mounted.number.starts_with("0:")
+                && Self::from_source(&mounted.source).is_some_and(|disk| disk.number == self.number)
     }
 
     /// Returns whether the kernel refuses an exclusive open. That also finds what no mount table shows: a lazy unmount,

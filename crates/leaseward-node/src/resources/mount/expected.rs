@@ -17,8 +17,8 @@ pub(crate) struct ExpectedMount {
 }
 
 impl ExpectedMount {
-    pub(crate) fn of(found: &Mounted) -> Self {
-        Self { point: found.point.clone(), identity: found.identity(), is_writable: found.is_writable }
+    pub(crate) fn from_mounted(mounted: &Mounted) -> Self {
+        Self { point: mounted.point.clone(), identity: mounted.identity(), is_writable: mounted.is_writable }
     }
 
     /// Returns a mount that may always have been read-only.
@@ -28,14 +28,14 @@ impl ExpectedMount {
 
     /// Describes how the mount has been lost, if it has.
     pub(crate) fn fault(&self, table: &[Mounted]) -> Option<String> {
-        let (at, seen) = (self.point.display(), &self.identity);
-        let Some(top) = table.iter().rfind(|found| found.point == self.point) else {
+        let (at, recorded) = (self.point.display(), &self.identity);
+        let Some(top) = table.iter().rfind(|mounted| mounted.point == self.point) else {
             return Some(format!("{at} is no longer mounted"));
         };
         // The kernel reuses the numbers of file systems without a disk, and a disk can change its name.
-        let is_same = top.has_number_of(seen)
-            && (top.source == seen.source || top.source.starts_with("/dev/"))
-            && seen.mount.as_ref().is_none_or(|mount| mount.id == top.mount.id || mount.root == top.mount.root);
+        let is_same = top.has_number_of(recorded)
+            && (top.source == recorded.source || top.source.starts_with("/dev/"))
+            && recorded.mount.as_ref().is_none_or(|mount| mount.id == top.mount.id || mount.root == top.mount.root);
         if !is_same {
             return Some(format!("the mount at {at} was replaced by {}", top.source));
         }
@@ -65,8 +65,8 @@ mod tests {
             (disk, "30 1 8:1 / /d rw - ext4 /dev/a ro", "read-only"),
             (disk, "30 1 8:1 / /d rw - ext4 /dev/a rw,emergency_ro", "read-only"),
         ] {
-            let found = ExpectedMount::of(&table(before)[0]).fault(&table(now)).unwrap_or_default();
-            assert!(found.contains(fault) && found.is_empty() == fault.is_empty(), "{now}: {found}");
+            let actual = ExpectedMount::from_mounted(&table(before)[0]).fault(&table(now)).unwrap_or_default();
+            assert!(actual.contains(fault) && actual.is_empty() == fault.is_empty(), "{now}: {actual}");
         }
     }
 }

@@ -15,8 +15,8 @@ pub(crate) struct Entry {
 }
 
 impl Entry {
-    pub(crate) fn has_option(&self, wanted: &str) -> bool {
-        self.options.split(',').any(|option| option == wanted)
+    pub(crate) fn has_option(&self, name: &str) -> bool {
+        self.options.split(',').any(|option| option == name)
     }
 
     pub(crate) fn is_mounted_at_boot(&self) -> bool {
@@ -30,12 +30,12 @@ impl Entry {
 }
 
 /// Returns whether two names lead to one disk or image.
-pub(crate) fn is_same_disk(one: &str, other: &str) -> bool {
+pub(crate) fn is_same_disk(first: &str, second: &str) -> bool {
     let resolve = |name: &str| {
         let path = Some(device(name)).filter(|path| path.is_absolute() && !name.starts_with("//"))?;
         Some(path.canonicalize().unwrap_or(path)).filter(|path| !path.is_dir())
     };
-    resolve(one).is_some_and(|one| resolve(other) == Some(one))
+    resolve(first).is_some_and(|first| resolve(second) == Some(first))
 }
 
 /// Returns this machine's entries. A file that cannot be read has none.
@@ -44,10 +44,10 @@ pub(crate) fn read() -> Vec<Entry> {
 }
 
 pub(crate) fn parse(text: &str) -> Vec<Entry> {
-    let plain = |field: &str| unescape(field.as_bytes()).to_string_lossy().into_owned();
+    let decode = |field: &str| unescape(field.as_bytes()).to_string_lossy().into_owned();
     let entries = text.lines().filter(|line| !line.trim_start().starts_with('#')).filter_map(|line| {
         let mut fields = line.split_ascii_whitespace();
-        let (source, at) = (plain(fields.next()?), plain(fields.next()?));
+        let (source, at) = (decode(fields.next()?), decode(fields.next()?));
         Some(Entry { source, at, options: fields.nth(1).unwrap_or_default().to_owned() })
     });
     entries.collect()

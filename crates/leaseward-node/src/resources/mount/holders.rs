@@ -20,7 +20,7 @@ pub(super) fn holders_among(
     counts_mount: impl Fn(&Path) -> bool,
 ) -> String {
     let inside = |path: &Path| path.starts_with(point);
-    let mut found = Vec::new();
+    let mut names = Vec::new();
     for pid in processes().unwrap_or_default() {
         let dir = Path::new("/proc").join(pid.to_string());
         let link = |name: &str| fs::read_link(dir.join(name)).is_ok_and(|target| inside(&target));
@@ -33,16 +33,19 @@ pub(super) fn holders_among(
             maps.lines().any(|line| line.find('/').is_some_and(|at| inside(Path::new(&line[at..]))))
         };
         if (link("cwd") || link("root") || link("exe") || files() || mapped()) && counts(pid) {
-            found.push(format!("{pid} ({})", name(pid)));
+            names.push(format!("{pid} ({})", name(pid)));
         }
     }
-    let more = found.len().saturating_sub(HOLDERS_NAMED_MAX);
-    found.truncate(HOLDERS_NAMED_MAX);
+
+    let more = names.len().saturating_sub(HOLDERS_NAMED_MAX);
+    names.truncate(HOLDERS_NAMED_MAX);
     let mut description =
-        if found.is_empty() { String::new() } else { format!("held by process {}", found.join(", ")) };
+        if names.is_empty() { String::new() } else { format!("held by process {}", names.join(", ")) };
     if more > 0 {
         description.push_str(&format!(" and {more} more"));
     }
+
+    // A nested mount keeps its parent busy even if no process uses either.
     let is_below = |other: &Path| inside(other) && other != point && counts_mount(other);
     for below in table().unwrap_or_default().iter().filter(|other| is_below(&other.point)) {
         description.push_str(&format!("; {} is mounted below it", below.point.display()));

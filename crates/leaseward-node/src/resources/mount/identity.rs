@@ -21,7 +21,7 @@ use crate::os::kernel;
 use crate::shim::DEFAULT_PATH;
 
 /// How long a scan waits for a disk.
-const READ_WITHIN: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long an identity is used before the disk is read again.
 const VALID_FOR: Duration = Duration::from_secs(10);
@@ -41,14 +41,14 @@ struct Reading {
 
 impl Identities {
     /// Returns the identity of a device. Blocks, but not for long.
-    pub(super) fn of(&mut self, name: &str) -> DiskIdentity {
+    pub(super) fn get(&mut self, name: &str) -> DiskIdentity {
         let unread = || Reading { last: unidentified(), valid_until: BootInstant(0), in_progress: None };
         let reading = self.0.entry(name.to_owned()).or_insert_with(unread);
         let mut wait = Duration::ZERO;
         if reading.in_progress.is_none() && reading.valid_until <= BootInstant::now() {
             let ((sender, receiver), path) = (mpsc::channel(), device(name));
             let thread = std::thread::Builder::new().spawn(move || sender.send(identify(&path)));
-            (reading.in_progress, wait) = (thread.ok().map(|_| receiver), READ_WITHIN);
+            (reading.in_progress, wait) = (thread.ok().map(|_| receiver), READ_TIMEOUT);
         }
         if let Some(Ok(identity)) = reading.in_progress.as_ref().map(|result| result.recv_timeout(wait)) {
             *reading = Reading { last: identity, valid_until: BootInstant::now() + VALID_FOR, in_progress: None };
@@ -56,34 +56,34 @@ impl Identities {
         reading.last.clone()
     }
 
-    /// Forgets the other devices, except those whose thread is still blocked.
-    pub(super) fn retain(&mut self, is_wanted: impl Fn(&str) -> bool) {
+    /// Evicts the other devices, except those whose thread is still blocked.
+    pub(super) fn retain(&mut self, keep: impl Fn(&str) -> bool) {
         let is_blocked = |result: &Receiver<_>| result.try_recv() == Err(mpsc::TryRecvError::Empty);
-        self.0.retain(|device, reading| is_wanted(device) || reading.in_progress.as_ref().is_some_and(is_blocked));
+        self.0.retain(|device, reading| keep(device) || reading.in_progress.as_ref().is_some_and(is_blocked));
     }
 }
 
 fn unidentified() -> DiskIdentity {
-    let namespace = |kind| fs::metadata(format!("/proc/self/ns/{kind}")).map_or(0, |it| it.ino());
+    let namespace = |kind| fs::metadata(format!("/proc/self/ns/{kind}")).map_or(0, |metadata| metadata.ino());
     let host = boot_id().map(|boot| format!("{boot}:{}:{}", namespace("pid"), namespace("net"))).unwrap_or_default();
     DiskIdentity { host, ..DiskIdentity::default() }
 }
 
 fn identify(path: &Path) -> DiskIdentity {
-    let Ok(found) = fs::metadata(path) else { return unidentified() };
+    let Ok(metadata) = fs::metadata(path) else { return unidentified() };
     let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path).ok();
     // Another machine may have created a new file system since this one cached the superblock.
     file.iter().for_each(|file| _ = fadvise(file, 0, std::num::NonZero::new(1 << 20), Advice::DontNeed));
 
     // An image on a network file system has the same inode number on every client.
-    let of_image = |inode: u64| format!("inode {inode}");
-    let (major, minor) = (major(found.rdev()), minor(found.rdev()));
+    let image_id = |inode: u64| format!("inode {inode}");
+    let (major, minor) = (major(metadata.rdev()), minor(metadata.rdev()));
     let hardware = match major {
-        _ if found.is_file() => [of_image(found.ino())].into(),
-        LOOP_MAJOR => file.iter().filter_map(|file| kernel::loop_inode(file).ok()).map(of_image).collect(),
+        _ if metadata.is_file() => [image_id(metadata.ino())].into(),
+        LOOP_MAJOR => file.iter().filter_map(|file| kernel::loop_inode(file).ok()).map(image_id).collect(),
         _ => serial_numbers(Path::new(&format!("/sys/dev/block/{major}:{minor}"))).unwrap_or_default(),
     };
-    let uuid = probed_uuid(path).or_else(|| linked_uuid(found.rdev())).unwrap_or_default();
+    let uuid = probed_uuid(path).or_else(|| linked_uuid(metadata.rdev())).unwrap_or_default();
     DiskIdentity { uuid, hardware, ..unidentified() }
 }
 
@@ -148,7 +148,10 @@ mod tests {
             fs::create_dir_all(&slaves).unwrap();
             symlink(sys.path().join(lower), slaves.join(lower.replace('/', "-"))).unwrap();
         }
-        let of = |name| Vec::from_iter(serial_numbers(&sys.path().join(name)).unwrap_or_default()).join(" ");
-        assert_eq!(["sda/sda1", "dm-0", "sdb", "dm-1", "drbd0"].map(of), ["naa.6001", "naa.6001 volume-7", "", "", ""]);
+        let serials = |name| Vec::from_iter(serial_numbers(&sys.path().join(name)).unwrap_or_default()).join(" ");
+        assert_eq!(
+            ["sda/sda1", "dm-0", "sdb", "dm-1", "drbd0"].map(serials),
+            ["naa.6001", "naa.6001 volume-7", "", "", ""]
+        );
     }
 }

@@ -13,8 +13,8 @@ pub(super) struct Namespace {
 }
 
 /// Returns each distinct table. Blocks while it scans all processes.
-pub(super) fn all() -> io::Result<Vec<Namespace>> {
-    let (mut searched, mut all) = (BTreeSet::new(), Vec::new());
+pub(super) fn list() -> io::Result<Vec<Namespace>> {
+    let (mut searched, mut namespaces) = (BTreeSet::new(), Vec::new());
     for pid in processes()? {
         // A table shows only what lies below the root directory of its process.
         let link = |name: &str| fs::read_link(format!("/proc/{pid}/{name}")).ok();
@@ -29,8 +29,8 @@ pub(super) fn all() -> io::Result<Vec<Namespace>> {
             }
             read => parse(&read?)?,
         };
-        all.push(Namespace { pid, table });
+        namespaces.push(Namespace { pid, table });
         searched.extend(view);
     }
-    Ok(all)
+    Ok(namespaces)
 }

@@ -11,7 +11,7 @@ use leaseward_state::server::Mount;
 
 use super::disk::Disk;
 use super::{Identity, Mounted, holders, is_bind, is_from, namespaces};
-use crate::limits::DISK_RELEASED_WITHIN;
+use crate::limits::DISK_RELEASE_TIMEOUT;
 use crate::os::clock::BootInstant;
 
 /// How far a mount had come.
@@ -30,33 +30,36 @@ pub(crate) enum Progress {
 /// # Errors
 /// What still uses it, or why that is unknown.
 pub(crate) fn prove_released(mount: &Mount, progress: &Progress, points: &[PathBuf]) -> Result<(), String> {
-    // What a bind mount shows is mounted in its own right.
+    // The source of a bind mount is a separate mount, which may stay.
     if is_bind(mount) {
         return Ok(());
     }
+
     let unknown = |error: io::Error| format!("cannot check whether {} is still in use: {error}", mount.device);
-    let is_ours = |found: &Mounted| match progress {
-        Progress::Misplaced => is_from(found, mount),
-        _ if !points.contains(&found.point) => false,
-        Progress::Seen(seen) if found.has_number_of(seen) => true,
-        _ => is_from(found, mount),
+    let is_ours = |entry: &Mounted| match progress {
+        Progress::Misplaced => is_from(entry, mount),
+        _ if !points.contains(&entry.point) => false,
+        Progress::Seen(recorded) if entry.has_number_of(recorded) => true,
+        _ => is_from(entry, mount),
     };
     let disks = disks(mount, progress).map_err(unknown)?;
-    let found = find_mount(|found| is_ours(found) || disks.iter().any(|disk| disk.is_behind(found)));
-    if let Some((pid, found)) = found.map_err(unknown)? {
-        let (name, at) = (holders::name(pid), found.point.display());
+    let entry = find_mount(|entry| is_ours(entry) || disks.iter().any(|disk| disk.is_behind(entry)));
+    if let Some((pid, entry)) = entry.map_err(unknown)? {
+        let (name, at) = (holders::name(pid), entry.point.display());
         return Err(format!(
             "still mounted in the mount namespace of process {pid} ({name}), at {at}: unmount it there"
         ));
     }
-    let deadline = BootInstant::now() + DISK_RELEASED_WITHIN;
+
+    // No mount table lists it, but after a lazy unmount, for example, the kernel may still use the disk.
+    let deadline = BootInstant::now() + DISK_RELEASE_TIMEOUT;
     for disk in &disks {
         while disk.is_claimed().map_err(unknown)? {
             if BootInstant::now() >= deadline {
                 let causes = "by a lazy unmount, a mount namespace without processes, or an exclusive open";
                 return Err(format!("{} is still in use: {causes}", disk.node.display()));
             }
-            std::thread::sleep(DISK_RELEASED_WITHIN / 25);
+            std::thread::sleep(DISK_RELEASE_TIMEOUT / 25);
         }
     }
     Ok(())
@@ -65,8 +68,8 @@ pub(crate) fn prove_released(mount: &Mount, progress: &Progress, points: &[PathB
 fn disks(mount: &Mount, progress: &Progress) -> io::Result<Vec<Disk>> {
     match progress {
         Progress::NotStarted => Ok(Vec::new()),
-        Progress::Seen(seen) if seen.mount.as_ref().is_none_or(|mount| mount.root == Path::new("/")) => {
-            Ok(Disk::of_seen(seen).into_iter().collect())
+        Progress::Seen(recorded) if recorded.mount.as_ref().is_none_or(|mount| mount.root == Path::new("/")) => {
+            Ok(Disk::from_identity(recorded).into_iter().collect())
         }
         // A hook may have bound a directory of a local disk, which stays. So the specification decides.
         Progress::Seen(_) | Progress::Started | Progress::Misplaced => Disk::named(&mount.device),
@@ -75,5 +78,7 @@ fn disks(mount: &Mount, progress: &Progress) -> io::Result<Vec<Disk>> {
 
 /// Returns a matching mount of any mount namespace, with a process that is in it.
 fn find_mount(matches: impl Fn(&Mounted) -> bool) -> io::Result<Option<(u32, Mounted)>> {
-    Ok(namespaces::all()?.into_iter().find_map(|it| Some((it.pid, it.table.into_iter().find(&matches)?))))
+    Ok(namespaces::list()?
+        .into_iter()
+        .find_map(|namespace| Some((namespace.pid, namespace.table.into_iter().find(&matches)?))))
 }

@@ -1,4 +1,4 @@
-//! Finds the mounts of a server's disk on this machine, whoever made them, at any path and in any mount namespace.
+//! Finds the mounts of a server's disk on this machine, regardless of origin, at any path and in any mount namespace.
 //!
 //! Invariant: the search opens no disk. An exclusive open, as in `release.rs`, could make another program's mount fail.
 
@@ -14,7 +14,7 @@ use super::disk::Disk;
 use super::fstab::{self, is_same_disk};
 use super::identity::Identities;
 use super::namespaces::{self, Namespace};
-use super::{Mounted, holders, place, table};
+use super::{Mounted, holders, resolve_point, table};
 use crate::os::process::processes;
 
 /// One agent's view of the disks of its servers.
@@ -31,8 +31,10 @@ impl MountScanner {
     /// # Errors
     /// If the mount tables cannot be read. Nothing is known then.
     pub fn scan(&mut self, orders: &BTreeMap<String, MountOrder>) -> io::Result<MountStatuses> {
-        let (were_unused, mut tables) = (std::mem::take(&mut self.unused), None);
-        let (mut statuses, fstab) = (MountStatuses::new(), if orders.is_empty() { Vec::new() } else { fstab::read() });
+        let were_unused = std::mem::take(&mut self.unused);
+        let mut tables = None;
+        let mut statuses = MountStatuses::new();
+        let fstab = if orders.is_empty() { Vec::new() } else { fstab::read() };
         for (device, order) in orders {
             let disks = if order.is_leased { Vec::new() } else { Disk::named(device)? };
             let mut status = MountStatus::default();
@@ -41,7 +43,7 @@ impl MountScanner {
                     Some(tables) => tables,
                     None => tables.insert(Tables::read()?),
                 };
-                let points = order.points.iter().map(|at| place(at)).collect();
+                let points = order.points.iter().map(|at| resolve_point(at)).collect();
                 // A lazy unmount leaves no line in any table. The search for its users is too slow for every scan.
                 let may_linger = !were_unused.contains(device) && !tables.any_has(&disks);
                 status.mount = tables.find(&disks, &points).or_else(|| may_linger.then(|| find_user(&disks))?);
@@ -50,8 +52,9 @@ impl MountScanner {
                 self.unused.insert(device.clone());
             }
 
-            status.is_boot_mount = fstab.iter().any(|it| it.is_mounted_at_boot() && is_same_disk(&it.source, device));
-            status.identity = (order.needs_identity || status.needs_comparison()).then(|| self.identities.of(device));
+            status.is_boot_mount =
+                fstab.iter().any(|entry| entry.is_mounted_at_boot() && is_same_disk(&entry.source, device));
+            status.identity = (order.needs_identity || status.needs_comparison()).then(|| self.identities.get(device));
             statuses.insert(device.clone(), status.bounded());
         }
         self.identities.retain(|device| statuses.get(device).is_some_and(|status| status.identity.is_some()));
@@ -67,41 +70,44 @@ pub(crate) fn find_mounted(device: &str, points: &BTreeSet<PathBuf>) -> io::Resu
 /// The mount tables that this agent can see.
 struct Tables {
     own: Vec<Mounted>,
-    /// Those of the processes of this machine.
+    /// The tables of the processes of this machine.
     local: Vec<Namespace>,
-    /// Those of other machines that share this kernel.
+    /// The tables of other machines that share this kernel.
     foreign: Vec<Namespace>,
 }
 
 impl Tables {
     fn read() -> io::Result<Self> {
-        let (all, others) = (namespaces::all()?, other_machines()?);
-        let is_foreign = |it: &Namespace| network_of(it.pid).is_some_and(|network| others.contains(&network));
-        let (foreign, local) = all.into_iter().partition(is_foreign);
+        let visible = namespaces::list()?;
+        let others = other_machines()?;
+        let is_foreign =
+            |namespace: &Namespace| network_of(namespace.pid).is_some_and(|network| others.contains(&network));
+        let (foreign, local) = visible.into_iter().partition(is_foreign);
         Ok(Self { own: table()?, local, foreign })
     }
 
     fn any_has(&self, disks: &[Disk]) -> bool {
-        let mut all = self.local.iter().chain(&self.foreign).flat_map(|it| &it.table);
-        all.any(|found| disks.iter().any(|disk| disk.is_behind(found)))
+        let mut entries = self.local.iter().chain(&self.foreign).flat_map(|namespace| &namespace.table);
+        entries.any(|entry| disks.iter().any(|disk| disk.is_behind(entry)))
     }
 
     fn find(&self, disks: &[Disk], points: &BTreeSet<PathBuf>) -> Option<FoundMount> {
-        let is_of_disk =
-            |found: &&Mounted| !is_multi_mount_type(&found.fs_type) && disks.iter().any(|disk| disk.is_behind(found));
-        let word = |found: &Mounted| shell_word(&found.point.to_string_lossy(), needs_escape);
+        let is_on_disk =
+            |entry: &&Mounted| !is_multi_mount_type(&entry.fs_type) && disks.iter().any(|disk| disk.is_behind(entry));
+        let quoted_point = |entry: &Mounted| shell_word(&entry.point.to_string_lossy(), needs_escape);
 
         // Other namespaces usually have copies of our own mounts, which go when those are unmounted.
-        if let Some(last) = self.own.iter().rfind(is_of_disk) {
-            let is_adoptable = |found: &Mounted| found.is_writable && points.contains(&found.point);
-            let found = self.own.iter().filter(is_of_disk).rfind(|found| !is_adoptable(found)).unwrap_or(last);
-            let (place, command) = (format!("at {}", found.point.display()), format!("umount {}", word(found)));
-            return Some(FoundMount { place, command, is_adoptable: is_adoptable(found) });
+        if let Some(last) = self.own.iter().rfind(is_on_disk) {
+            let is_adoptable = |entry: &Mounted| entry.is_writable && points.contains(&entry.point);
+            let entry = self.own.iter().filter(is_on_disk).rfind(|entry| !is_adoptable(entry)).unwrap_or(last);
+            let (place, command) = (format!("at {}", entry.point.display()), format!("umount {}", quoted_point(entry)));
+            return Some(FoundMount { place, command, is_adoptable: is_adoptable(entry) });
         }
-        let (pid, found) = self.local.iter().find_map(|it| Some((it.pid, it.table.iter().rfind(is_of_disk)?)))?;
+        let (pid, entry) =
+            self.local.iter().find_map(|namespace| Some((namespace.pid, namespace.table.iter().rfind(is_on_disk)?)))?;
         Some(FoundMount {
-            place: format!("at {} in the namespace of process {pid} ({})", found.point.display(), holders::name(pid)),
-            command: format!("nsenter --target {pid} --mount umount {}", word(found)),
+            place: format!("at {} in the namespace of process {pid} ({})", entry.point.display(), holders::name(pid)),
+            command: format!("nsenter --target {pid} --mount umount {}", quoted_point(entry)),
             is_adoptable: false,
         })
     }
@@ -113,13 +119,13 @@ fn network_of(pid: u32) -> Option<PathBuf> {
 
 /// Returns the network namespaces in which other agents run. Each is a machine of its own, and reports its own mounts.
 fn other_machines() -> io::Result<BTreeSet<PathBuf>> {
-    let own = fs::read_link("/proc/self/ns/net").ok();
+    let own_network = fs::read_link("/proc/self/ns/net").ok();
     let is_agent = |pid: u32| {
         let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-        line.split(|byte| *byte == 0).any(|word| word == b"agent" || word == b"shim")
+        line.split(|byte| *byte == 0).any(|argument| argument == b"agent" || argument == b"shim")
     };
     let elsewhere = processes()?.into_iter().filter_map(|pid| Some((pid, network_of(pid)?)));
-    let elsewhere = elsewhere.filter(|(_, network)| own.as_ref() != Some(network));
+    let elsewhere = elsewhere.filter(|(_, network)| own_network.as_ref() != Some(network));
     let agents = elsewhere.filter(|(pid, _)| holders::name(*pid).starts_with("leaseward") && is_agent(*pid));
     Ok(agents.map(|(_, network)| network).collect())
 }

@@ -17,7 +17,7 @@ pub(crate) struct Spares {
 
 impl Spares {
     /// Creates an empty pool.
-    pub(crate) fn of(program: Program) -> Self {
+    pub(crate) fn new(program: Program) -> Self {
         Self { program, waiting: Mutex::default() }
     }
 
@@ -29,7 +29,7 @@ impl Spares {
         loop {
             let spare = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).pop();
             let Some(mut spare) = spare else { return self.fresh() };
-            if spare.lives() {
+            if spare.is_alive() {
                 return Ok(spare);
             }
         }
@@ -37,7 +37,7 @@ impl Spares {
 
     /// Returns a new shim.
     pub(crate) fn fresh(&self) -> Result<IdleShim, String> {
-        IdleShim::for_a_server(&self.program)
+        IdleShim::for_server(&self.program)
     }
 
     /// Refills the pool after a pause, so as not to slow the servers that are starting now.
@@ -49,7 +49,7 @@ impl Spares {
     /// Starts shims until the pool is full.
     fn refill(&self) {
         let missing = |waiting: &mut Vec<IdleShim>| {
-            waiting.retain_mut(IdleShim::lives);
+            waiting.retain_mut(IdleShim::is_alive);
             waiting.len() < SPARE_SHIMS
         };
         // Shims are spawned outside the lock, so that a server's start does not wait for them.

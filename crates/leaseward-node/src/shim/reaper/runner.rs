@@ -9,10 +9,10 @@ use std::rc::Rc;
 use leaseward_os::internal::Account;
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
-use nix::fcntl::OFlag;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::Pid;
+use rustix::pipe::{PipeFlags, pipe_with};
 use rustix::process::{PidfdFlags, WaitOptions, pidfd_open, waitpid};
 use serde::Serialize;
 
@@ -32,10 +32,10 @@ pub(super) fn is_runner(id: u32) -> bool {
 
 /// Serves one call, and returns the runner's exit code.
 pub(super) fn serve(init: &Reaper<'_>, caller: &UnixStream) -> i32 {
-    let _ = (nix::sys::prctl::set_name(c"leaseward-exec"), kernel::schedule_ordinary());
+    let _ = (rustix::thread::set_name(c"leaseward-exec"), kernel::schedule_ordinary());
     let mut streams = Streams::default();
     match receive(caller, init.server.order.token) {
-        Err(why) => respond::<()>(caller, &Err(why)),
+        Err(reason) => respond::<()>(caller, &Err(reason)),
         Ok(Call::MainProcesses) => {
             respond(caller, &Ok(current_main(init).into_iter().map(Pid::as_raw).collect::<Vec<_>>()));
         }
@@ -52,7 +52,7 @@ pub(super) fn serve(init: &Reaper<'_>, caller: &UnixStream) -> i32 {
     0
 }
 
-fn receive(caller: &UnixStream, own: FencingToken) -> Result<Call, String> {
+fn receive(caller: &UnixStream, server_token: FencingToken) -> Result<Call, String> {
     let mut line = Vec::new();
     let _ = BufReader::new(caller.take(ORDER_BYTES_MAX as u64)).read_until(b'\n', &mut line);
     let (token, call): (FencingToken, Call) =
@@ -61,7 +61,11 @@ fn receive(caller: &UnixStream, own: FencingToken) -> Result<Call, String> {
     if poll(&mut [PollFd::new(caller.as_fd(), PollFlags::empty())], PollTimeout::ZERO) != Ok(0) {
         return Err("the call was cancelled".to_owned());
     }
-    if token == own { Ok(call) } else { Err(format!("the server runs under token {own}, not {token}")) }
+    if token == server_token {
+        Ok(call)
+    } else {
+        Err(format!("the server runs under token {server_token}, not {token}"))
+    }
 }
 
 fn respond<T: Serialize>(mut caller: &UnixStream, response: &Result<T, String>) {
@@ -79,18 +83,20 @@ fn signal(init: &Reaper<'_>, name: &str) -> Result<(), String> {
 }
 
 fn start(init: &Reaper<'_>, command: Exec, streams: &mut Streams) -> Result<Pid, String> {
-    let account = command.user.as_deref().map(|name| Account::of(Some(name))).transpose()?;
+    let account = command.user.as_deref().map(|name| Account::lookup(Some(name))).transpose()?;
     let login = account.iter().flat_map(|account| account.variables.clone());
     let variables = login.chain(command.variables).chain(main_variables(&current_main(init)));
-    let mut job = init.server.job.with(&command.argv, variables)?;
+    let mut job = init.server.job.with_command(&command.argv, variables)?;
     if let Some(account) = account {
         job.user = account.credentials;
     }
-    job.entrance.take_if(|_| command.is_check);
-    let pipe = || nix::unistd::pipe2(OFlag::O_CLOEXEC).map_err(|e| format!("pipe: {e}"));
-    let (stdout, stderr) = (pipe()?, pipe()?);
-    streams.0 = [stdout.0, stderr.0].map(|end| Some(end.into()));
-    job.output = Some([stdout.1, stderr.1].map(|end| Rc::new(end.into())));
+    job.cgroup_procs.take_if(|_| command.is_check);
+
+    let pipe = || pipe_with(PipeFlags::CLOEXEC).map_err(|e| format!("pipe: {e}"));
+    let (stdout_reader, stdout_writer) = pipe()?;
+    let (stderr_reader, stderr_writer) = pipe()?;
+    streams.0 = [stdout_reader, stderr_reader].map(|end| Some(end.into()));
+    job.output = Some([stdout_writer, stderr_writer].map(|end| Rc::new(end.into())));
     Ok(job.start(|| ())?)
 }
 
@@ -98,9 +104,9 @@ fn exec(init: &Reaper<'_>, command: Exec, caller: &UnixStream, streams: &mut Str
     let (until, is_check) = (BootInstant::now() + command.timeout, command.is_check);
     let group = start(init, command, streams)?;
     // An error would tell the caller that nothing was executed.
-    Ok(collect(group, until, is_check, caller, streams).unwrap_or_else(|why| {
+    Ok(collect(group, until, is_check, caller, streams).unwrap_or_else(|reason| {
         let _ = killpg(group, Signal::SIGKILL);
-        ExecOutput { exit: Some(Exit::Unseen), stderr: why.into_bytes(), ..ExecOutput::default() }
+        ExecOutput { exit: Some(Exit::Unseen), stderr: reason.into_bytes(), ..ExecOutput::default() }
     }))
 }
 
@@ -116,17 +122,17 @@ fn collect(
     let process = pidfd_open(pid, PidfdFlags::empty()).map_err(|e| format!("pidfd_open: {e}"))?;
     let mut output = ExecOutput::default();
     let mut keep = |stream: usize, bytes: &[u8]| {
-        let kept = if stream == 0 { &mut output.stdout } else { &mut output.stderr };
-        kept.extend_from_slice(bytes);
-        output.truncated |= kept.len() > EXEC_OUTPUT_BYTES_MAX;
-        kept.drain(..kept.len().saturating_sub(EXEC_OUTPUT_BYTES_MAX));
+        let captured = if stream == 0 { &mut output.stdout } else { &mut output.stderr };
+        captured.extend_from_slice(bytes);
+        output.truncated |= captured.len() > EXEC_OUTPUT_BYTES_MAX;
+        captured.drain(..captured.len().saturating_sub(EXEC_OUTPUT_BYTES_MAX));
     };
 
     let has_exited = loop {
-        let left = until.saturating_since(BootInstant::now());
-        let timeout = PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX);
+        let remaining = until.saturating_since(BootInstant::now());
+        let timeout = PollTimeout::try_from(remaining.as_millis() + 1).unwrap_or(PollTimeout::MAX);
         let ready = streams.pump(&[process.as_fd(), caller.as_fd()], timeout, &mut keep);
-        if ready.is_some() || left.is_zero() {
+        if ready.is_some() || remaining.is_zero() {
             break ready == Some(0);
         }
     };

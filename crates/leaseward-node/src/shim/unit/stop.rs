@@ -11,16 +11,22 @@ use crate::unit::dependents::{self, Dependent};
 use crate::unit::systemd;
 
 /// How long the dependents of a failed unit may delay its restart. The fence then kills them.
-const DEPENDENTS_WITHIN: Duration = Duration::from_secs(5);
+const DEPENDENTS_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Unit<'_, '_> {
     pub(super) fn stop(&mut self) -> Result<Exit, Killed> {
         let dependents = self.run.dependents_to_stop();
-        let names = |stops_last| dependents.iter().filter(move |it| it.stops_last == stops_last).map(|it| &*it.unit);
+        let names = |stops_last| {
+            dependents
+                .iter()
+                .filter(move |dependent| dependent.stops_last == stops_last)
+                .map(|dependent| &*dependent.unit)
+        };
         self.stop_units(names(false), systemd::STOP_IN_ORDER)?;
 
         // The guard orders the unit's stop after the hand-over, which is waiting for this very stop.
-        let is_queued = systemd::is_handing_over() || systemd::show(&self.run.unit).is_ok_and(|it| it.has_job());
+        let is_queued =
+            systemd::is_handing_over() || systemd::show(&self.run.unit).is_ok_and(|properties| properties.has_job());
         let mode = if is_queued { systemd::STOP_AT_ONCE } else { systemd::STOP_IN_ORDER };
         let exit = self.stop_units([&*self.run.unit], mode)?;
 
@@ -30,9 +36,10 @@ impl Unit<'_, '_> {
 
     /// Gives the dependents of a unit that has failed a moment to stop.
     pub(super) fn stop_dependents(&mut self) -> Result<(), Killed> {
-        let (dependents, until) = (self.run.dependents_to_stop(), BootInstant::now() + DEPENDENTS_WITHIN);
-        dependents::tell(&["stop", "--no-block", systemd::STOP_AT_ONCE], &dependents);
-        let is_running = |it: &Dependent| it.cgroup.as_ref().is_some_and(|cgroup| !cgroup.is_empty());
+        let dependents = self.run.dependents_to_stop();
+        let until = BootInstant::now() + DEPENDENTS_TIMEOUT;
+        dependents::systemctl_all(&["stop", "--no-block", systemd::STOP_AT_ONCE], &dependents);
+        let is_running = |dependent: &Dependent| dependent.cgroup.as_ref().is_some_and(|cgroup| !cgroup.is_empty());
         while dependents.iter().any(is_running) && BootInstant::now() < until {
             self.next(Some(CHANGE_POLL / 5))?;
         }

@@ -18,11 +18,11 @@ use crate::unit::downtime::{Downtime, Wait, is_package_manager_running, is_pause
 use crate::unit::systemd::{self, Properties};
 
 /// How long a package manager may keep a unit stopped. It may be waiting for an answer that never comes.
-const PACKAGE_WITHIN: Duration = Duration::from_secs(15 * 60);
+const PACKAGE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// A unit that is down.
 pub(super) struct Down {
-    pub(super) shown: Properties,
+    pub(super) properties: Properties,
     /// Whether systemd was seen to have a job for it.
     pub(super) had_job: bool,
 }
@@ -31,8 +31,8 @@ impl Down {
     /// Returns whether the unit was asked to stop. Some daemons, such as the JVM, report SIGTERM as a failure.
     fn is_requested(&self) -> bool {
         self.had_job
-            || matches!(self.shown.get("Result"), "success" | "timeout")
-            || [Exit::Signal(libc::SIGTERM), Exit::Code(128 + libc::SIGTERM)].contains(&self.shown.exit())
+            || matches!(self.properties.get("Result"), "success" | "timeout")
+            || [Exit::Signal(libc::SIGTERM), Exit::Code(128 + libc::SIGTERM)].contains(&self.properties.exit())
     }
 }
 
@@ -40,11 +40,11 @@ impl Unit<'_, '_> {
     /// Returns once the unit runs again, or fails if there is no reason to wait for that.
     pub(super) fn wait_for_start(&mut self, mut down: Down) -> Result<(), End> {
         let (lease, is_requested) = (self.run.lease(), down.is_requested());
-        let mut package_until = BootInstant::now() + PACKAGE_WITHIN;
+        let mut package_until = BootInstant::now() + PACKAGE_TIMEOUT;
         let mut reason = || {
             if is_paused(&lease) {
                 // The pause may end in the middle of an upgrade.
-                package_until = BootInstant::now() + PACKAGE_WITHIN;
+                package_until = BootInstant::now() + PACKAGE_TIMEOUT;
                 return Some(Wait::Pause);
             }
             let may_wait = is_requested && BootInstant::now() < package_until;
@@ -62,15 +62,17 @@ impl Unit<'_, '_> {
                 return Err(End::Stop);
             }
 
-            // A pause can last for hours, so systemd is asked rarely unless the unit has a process. It may also be
+            // A pause can last for hours, so systemd is polled rarely unless the unit has a process. It may also be
             // restarting for an upgrade of its own.
             if self.run.cgroup.is_empty() && BootInstant::now() < due {
                 continue;
             }
             due = BootInstant::now() + IDLE_POLL;
-            let Some(shown) = systemd::show(&self.run.unit).ok().filter(|shown| !shown.is_down()) else { continue };
+            let Some(properties) = systemd::show(&self.run.unit).ok().filter(|properties| !properties.is_down()) else {
+                continue;
+            };
             self.publish(None)?;
-            match self.track(shown) {
+            match self.track(properties) {
                 // The operator may correct the cause, and try again.
                 Err(End::Down(again)) => down = again,
                 tracked => return tracked.map(|()| self.reaper.is_started = true),
@@ -90,7 +92,8 @@ impl Unit<'_, '_> {
         self.reaper.is_started = false;
         let until = BootInstant::now() + IDLE_POLL;
         loop {
-            let commands: Vec<_> = self.reaper.processes().filter(|it| Some(it.pid) != self.journal).collect();
+            let commands: Vec<_> =
+                self.reaper.processes().filter(|process| Some(process.pid) != self.journal).collect();
             commands.iter().for_each(|command| _ = kill(command.pid, Signal::SIGKILL));
 
             // The processes may also be those of a start that has already begun.

@@ -48,14 +48,14 @@ impl TimedUnit {
     }
 
     pub(super) async fn condition(&self) -> Condition {
-        let (inherited, Some(shown)) = (self.inherited(), self.show().await) else { return Condition::Hung };
+        let (inherited, Some(properties)) = (self.inherited(), self.show().await) else { return Condition::Hung };
         let is_timed_by_unit =
-            if shown.get("ActiveState") == "deactivating" { inherited.stop } else { inherited.start };
-        let is_in_transition = !shown.is_active() || shown.has_job();
+            if properties.get("ActiveState") == "deactivating" { inherited.stop } else { inherited.start };
+        let is_in_transition = !properties.is_active() || properties.has_job();
         if is_in_transition && (is_timed_by_unit || spawn_blocking(is_package_manager_running).await.unwrap_or(false)) {
             return Condition::InTransition;
         }
-        match inherited.stop && shown.timeouts().stop_ms == UnitTimeouts::INFINITY {
+        match inherited.stop && properties.timeouts().stop_ms == UnitTimeouts::INFINITY {
             true => Condition::HungWithEndlessStop,
             false => Condition::Hung,
         }

@@ -92,7 +92,8 @@ impl Supervisor {
         cancel: impl Future<Output = ()>,
     ) -> Result<Vec<u8>, ExecFailure> {
         let inspect = || async {
-            let running = self.act(server, token, Action::Inspect).await.ok().filter(|it| it.attempt == attempt);
+            let running =
+                self.act(server, token, Action::Inspect).await.ok().filter(|running| running.attempt == attempt);
             running.ok_or_else(|| ExecFailure::NotStarted("the server has exited".to_owned()))
         };
         let context = inspect().await?.context;
@@ -110,7 +111,7 @@ impl Supervisor {
         Ok(output.stdout)
     }
 
-    /// Reloads a server as `how` says, or else as its spec says, or else as its unit or OCF agent does.
+    /// Reloads a server as `method` says, or else as its spec says, or else as its unit or OCF agent does.
     ///
     /// # Errors
     /// [`Error::NotHere`]; [`Error::Action`] if there is no way to reload it, or the reload failed.
@@ -118,13 +119,13 @@ impl Supervisor {
         &self,
         server: &ServerName,
         token: FencingToken,
-        how: Option<Reload>,
+        method: Option<Reload>,
         timeout: Duration,
     ) -> Result<()> {
         let RunningServer { context, spec, unit, reloading, .. } = self.act(server, token, Action::Inspect).await?;
         let _reloading = reloading.lock().await;
         let reload = async {
-            let command = match how.or(spec.options().reload) {
+            let command = match method.or(spec.options().reload) {
                 Some(Reload::Signal(signal)) => return call(&context, Call::Signal(signal), timeout).await,
                 Some(Reload::Command(argv)) => Exec::new(argv, timeout),
                 None => unit
@@ -158,7 +159,7 @@ impl Supervisor {
         while !self.act(server, token, Action::Inspect).await?.is_paused && Instant::now() < until {
             sleep(PID_FILE_POLL).await;
         }
-        let suspended = self.act(server, token, |answer| Action::SetSuspended(true, answer)).await?;
+        let suspended = self.act(server, token, |reply| Action::SetSuspended(true, reply)).await?;
         if suspended.is_err() {
             let _ = self.resume(server, token).await;
         }
@@ -175,7 +176,7 @@ impl Supervisor {
     /// # Errors
     /// [`Error::NotHere`]; [`Error::Action`].
     pub async fn resume(&self, server: &ServerName, token: FencingToken) -> Result<()> {
-        self.act(server, token, |answer| Action::SetSuspended(false, answer)).await?.map_err(failed("resume", server))
+        self.act(server, token, |reply| Action::SetSuspended(false, reply)).await?.map_err(failed("resume", server))
     }
 
     async fn act<T>(
@@ -184,9 +185,9 @@ impl Supervisor {
         token: FencingToken,
         action: impl FnOnce(oneshot::Sender<T>) -> Action,
     ) -> Result<T> {
-        let (answer, answered) = oneshot::channel();
-        self.commands.send(Command::Act(server.clone(), token, action(answer))).await.map_err(|_| Error::Closed)?;
-        answered.await.map_err(|_| Error::NotHere { server: server.to_string() })
+        let (reply, reply_rx) = oneshot::channel();
+        self.commands.send(Command::Act(server.clone(), token, action(reply))).await.map_err(|_| Error::Closed)?;
+        reply_rx.await.map_err(|_| Error::NotHere { server: server.to_string() })
     }
 }
 
@@ -196,9 +197,9 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server).filter(|entry| entry.token == token) else { return };
         let State::Running { ready, .. } = entry.state else { return };
         match action {
-            Action::Inspect(answer) => {
-                let context = Context { socket: Files::of(&self.config.run_dir, server.as_str()).context(), token };
-                let _ = answer.send(RunningServer {
+            Action::Inspect(reply) => {
+                let context = Context { socket: Files::new(&self.config.run_dir, server.as_str()).context(), token };
+                let _ = reply.send(RunningServer {
                     context,
                     attempt: entry.attempt,
                     spec: entry.spec.clone(),
@@ -208,22 +209,26 @@ impl Owner {
                     reloading: Arc::clone(&entry.reloading),
                 });
             }
-            Action::Restart(answer) => {
+
+            Action::Restart(reply) => {
                 let (was_stopping, mode) = (entry.is_stopping(), entry.graceful());
-                entry.restarting.push(answer);
+                entry.restarting.push(reply);
+
+                // If a stop is already in progress, the caller only waits for its outcome.
                 if !was_stopping {
                     info!(%server, %token, "restarting the server in place");
                     self.end(server, mode);
                 }
             }
-            Action::SetSuspended(wanted, answer) if wanted == entry.suspended => drop(answer.send(Ok(()))),
-            Action::SetSuspended(true, answer) if !is_paused || !ready || entry.is_stopping() => {
-                let why = if is_paused { "the server is starting or stopping" } else { "the server is not paused" };
-                let _ = answer.send(Err(why.to_owned()));
+
+            Action::SetSuspended(suspend, reply) if suspend == entry.suspended => drop(reply.send(Ok(()))),
+            Action::SetSuspended(true, reply) if !is_paused || !ready || entry.is_stopping() => {
+                let reason = if is_paused { "the server is starting or stopping" } else { "the server is not paused" };
+                let _ = reply.send(Err(reason.to_owned()));
             }
-            Action::SetSuspended(wanted, answer) => {
-                let change = self.set_suspended(server, wanted);
-                self.tasks.spawn(async move { drop(answer.send(change.await)) });
+            Action::SetSuspended(suspend, reply) => {
+                let change = self.set_suspended(server, suspend);
+                self.tasks.spawn(async move { drop(reply.send(change.await)) });
             }
         }
     }
@@ -248,7 +253,7 @@ impl Owner {
         server: &ServerName,
         suspended: bool,
     ) -> impl Future<Output = Result<(), String>> + use<> {
-        let files = Files::of(&self.config.run_dir, server.as_str());
+        let files = Files::new(&self.config.run_dir, server.as_str());
         let (done, is_done) = oneshot::channel();
         let entry = self.entries.get_mut(server).map(|entry| {
             entry.suspended = suspended;

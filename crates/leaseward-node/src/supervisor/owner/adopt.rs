@@ -54,17 +54,17 @@ impl Owner {
         }
 
         // Everything below changes the run directory or acts on its servers, so it needs the lock.
-        let lock = lock_soon(&run_dir).await?;
-        cgroup::remove_left_ones();
+        let lock = lock_with_retry(&run_dir).await?;
+        cgroup::remove_orphaned();
         let boot_id = boot_id().map_err(io_error("read", "/proc/sys/kernel/random/boot_id"))?;
-        if let Err(error) = stall::may_block(|| forget_torn_records(&run_dir, &boot_id)) {
+        if let Err(error) = stall::may_block(|| remove_torn_records(&run_dir, &boot_id)) {
             warn!(%error, "failed to clean up corrupt records from the previous boot");
         }
 
         let mut owner = Self::new(config, boot_id, events, lock, forbidden.is_some());
         let mut adopted = Vec::new();
         for server in servers(&run_dir)? {
-            adopted.extend(owner.take_over(&Files::of(&run_dir, &server), &server).await?);
+            adopted.extend(owner.take_over(&Files::new(&run_dir, &server), &server).await?);
         }
 
         // Sweep the addresses last, because only now is it known which servers are still here.
@@ -74,10 +74,12 @@ impl Owner {
 
     /// Adopts the addresses of the servers that run here, and removes the others.
     async fn sweep_addresses(&self) {
-        let here = self.entries.keys().cloned().collect();
-        match self.addresses.sweep(&here).await {
-            Ok(gone) if gone.is_empty() => {}
-            Ok(gone) => info!(?gone, "removed the addresses of servers that no longer run on this machine"),
+        let local_servers = self.entries.keys().cloned().collect();
+        match self.addresses.sweep(&local_servers).await {
+            Ok(removed) if removed.is_empty() => {}
+            Ok(removed) => {
+                info!(gone = ?removed, "removed the addresses of servers that no longer run on this machine");
+            }
             Err(error) => error!(%error, "failed to remove addresses left by the previous agent"),
         }
         for (server, entry) in &self.entries {
@@ -134,7 +136,7 @@ impl Owner {
         // No process survives a reboot, and the recorded PIDs now belong to others.
         let live = read.ok().filter(|live| live.order.boot_id == self.boot_id);
         let Some(live) = live else {
-            self.take_over_end(files)?;
+            self.adopt_exit_record(files)?;
             return Ok(None);
         };
         let Work::Server { spec, .. } = &live.order.work else {
@@ -184,7 +186,7 @@ impl Owner {
         }
 
         let exit = files.exit_of(live.init, &self.boot_id).map_or(Exit::Unseen, |record| record.exit);
-        files.forget_live();
+        files.remove_live();
         let certificate = Certificate {
             token: live.order.token,
             boot_id: self.boot_id.clone(),
@@ -208,24 +210,27 @@ impl Owner {
     }
 
     /// Adopts an exit record of this boot, or removes one of an earlier boot.
-    fn take_over_end(&mut self, files: &Files) -> Result<()> {
-        files.forget_live();
+    fn adopt_exit_record(&mut self, files: &Files) -> Result<()> {
+        files.remove_live();
         let ended = files::read::<ExitRecord>(&files.exit()).ok();
         // Without the record, this agent would report the server as gone while its disk may still be mounted.
-        let stands = resources::record(files).map_err(|why| {
-            unknown(files.around(), &format!("{why}; release the server's mounts and addresses, then delete the file"))
+        let setup_record = resources::record(files).map_err(|reason| {
+            unknown(
+                files.resources_record(),
+                &format!("{reason}; release the server's mounts and addresses, then delete the file"),
+            )
         })?;
 
-        if let Some(stands) = stands {
-            if stands.order.boot_id != self.boot_id {
+        if let Some(setup_record) = setup_record {
+            if setup_record.order.boot_id != self.boot_id {
                 // A boot leaves no mount, no address and no process.
-                for path in [files.around(), files.hook()] {
+                for path in [files.resources_record(), files.hook()] {
                     let _ = stall::remove_file(path);
                 }
-            } else if !ended.as_ref().is_some_and(|ended| ended.order.is_same_run(&stands.order)) {
+            } else if !ended.as_ref().is_some_and(|ended| ended.order.is_same_run(&setup_record.order)) {
                 // The agent was killed before the shim started the server. No shim starts one without a record, and
                 // none can while the teardown holds the server's lock.
-                self.take_over_beginning(stands.order);
+                self.adopt_unstarted(setup_record.order);
                 return Ok(());
             }
         }
@@ -244,11 +249,9 @@ impl Owner {
         self.adopt_end(&name, *spec, order.attempt, certificate);
         Ok(())
     }
-}
 
-impl Owner {
     /// Adopts a server that never ran, but whose resources may be set up.
-    fn take_over_beginning(&mut self, order: Order) {
+    fn adopt_unstarted(&mut self, order: Order) {
         let (Work::Server { spec, .. }, Ok(name)) = (order.work, ServerName::new(order.server)) else {
             return;
         };
@@ -261,7 +264,7 @@ impl Owner {
 
 /// Removes records that a power loss left unreadable; their servers ended with that boot. A readable record names its
 /// own boot.
-fn forget_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
+fn remove_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
     let path = run_dir.join("boot");
     if fs::read(&path).is_ok_and(|known| known == boot_id.as_bytes()) {
         return Ok(());
@@ -276,12 +279,12 @@ fn forget_torn_records(run_dir: &Path, boot_id: &str) -> io::Result<()> {
         }
     }
 
-    Replacement::new(&path, Durability::Whole).through(path.with_extension("new")).write(boot_id.as_bytes())
+    Replacement::new(&path, Durability::Atomic).temporary_path(path.with_extension("new")).write(boot_id.as_bytes())
 }
 
 /// Returns the error for a record without which the state of a server is unknown.
-fn unknown(record: std::path::PathBuf, why: &str) -> Error {
-    io_error("adopt the server recorded in", record)(io::Error::other(why))
+fn unknown(record: std::path::PathBuf, reason: &str) -> Error {
+    io_error("adopt the server recorded in", record)(io::Error::other(reason))
 }
 
 fn make_dir(path: &Path, mode: u32) -> Result<std::path::PathBuf> {
@@ -292,7 +295,7 @@ fn make_dir(path: &Path, mode: u32) -> Result<std::path::PathBuf> {
 }
 
 /// Locks the directory, waiting for an agent that was just killed to release it.
-async fn lock_soon(run_dir: &Path) -> Result<File> {
+async fn lock_with_retry(run_dir: &Path) -> Result<File> {
     let until = BootInstant::now() + DYING_AGENT_WAIT;
     loop {
         match lock(run_dir) {
@@ -314,14 +317,15 @@ fn lock(run_dir: &Path) -> Result<File> {
 
 /// Returns the sorted file stems of all records.
 fn servers(run_dir: &Path) -> Result<BTreeSet<String>> {
-    let mut found = BTreeSet::new();
+    let mut stems = BTreeSet::new();
     for file in fs::read_dir(run_dir).map_err(io_error("list", run_dir))? {
         let path = file.map_err(io_error("list", run_dir))?.path();
-        let known =
-            path.extension().is_some_and(|e| ["sock", "live", "exit", "around", "ocf"].iter().any(|known| e == *known));
-        if let (true, Some(stem)) = (known, path.file_stem().and_then(|stem| stem.to_str())) {
-            found.insert(stem.to_owned());
+        let is_record = path
+            .extension()
+            .is_some_and(|e| ["sock", "live", "exit", "around", "ocf"].iter().any(|suffix| e == *suffix));
+        if let (true, Some(stem)) = (is_record, path.file_stem().and_then(|stem| stem.to_str())) {
+            stems.insert(stem.to_owned());
         }
     }
-    Ok(found)
+    Ok(stems)
 }

@@ -23,16 +23,16 @@ impl Owner {
     pub(super) fn watch_downtime(&mut self, server: &ServerName) {
         let Some(entry) = self.entries.get(server) else { return };
         let Some(lease) = entry.unit.as_deref().map(Lease::on) else { return };
-        let (notices, name, run, mut known) = (self.notices.clone(), server.clone(), entry.run, entry.downtime);
+        let (notices, name, run, mut previous) = (self.notices.clone(), server.clone(), entry.run, entry.downtime);
         let mut paused = self.held.subscribe();
         self.while_running(server, async move {
             loop {
                 // A restarted agent leaves the pause as it is, until it has its orders.
-                if let Some(all) = &*paused.borrow_and_update() {
-                    set_paused(&lease, all.contains(&name));
+                if let Some(paused_servers) = &*paused.borrow_and_update() {
+                    set_paused(&lease, paused_servers.contains(&name));
                 }
-                if let Some(new) = Downtime::read(&lease).filter(|new| *new != known) {
-                    known = new;
+                if let Some(new) = Downtime::read(&lease).filter(|new| *new != previous) {
+                    previous = new;
                     let _ = notices.send((name.clone(), run, Notice::Downtime(new))).await;
                 }
                 let _ = timeout(READ_EVERY, paused.changed()).await;
@@ -40,11 +40,11 @@ impl Owner {
         });
     }
 
-    pub(super) fn note_downtime(&mut self, server: &ServerName, new: Downtime) {
+    pub(super) fn record_downtime(&mut self, server: &ServerName, new: Downtime) {
         let Some(entry) = self.entries.get_mut(server).filter(|entry| !entry.is_stopping()) else { return };
         let State::Running { pid, ready, checks, .. } = &mut entry.state else { return };
         checks.take().inspect(tokio::task::AbortHandle::abort);
-        (*pid, *ready, entry.post_start_begun) = (entry.init_pid, false, false);
+        (*pid, *ready, entry.post_start_started) = (entry.init_pid, false, false);
         entry.attempt += new.stops.saturating_sub(entry.downtime.stops);
         entry.downtime = new;
 
@@ -61,7 +61,7 @@ impl Owner {
 
         // The cluster recognizes a new attempt by the first report with its number, which must be that of its start.
         info!(%server, %token, why, "waiting for the unit");
-        self.tolerated.send_if_modified(|all| all.remove(server));
+        self.tolerated.send_if_modified(|servers| servers.remove(server));
         let what = NodeEventKind::Unhealthy { why: why.to_owned() };
         self.send_event(NodeEvent { server: server.clone(), token, attempt: attempt.saturating_sub(1), what });
     }

@@ -18,7 +18,7 @@ use tracing::debug;
 
 use super::Owner;
 use crate::files::Files;
-use crate::limits::{FORMER_LOG_BYTES_MAX, FORMER_SERVER_KEPT_FOR, FORMER_SERVER_KEPT_MIN, FORMER_SERVERS_MAX};
+use crate::limits::{FORMER_LOG_BYTES_MAX, FORMER_SERVER_RETENTION, FORMER_SERVER_RETENTION_MIN, FORMER_SERVERS_MAX};
 use crate::supervisor::entry::State;
 
 const LOGS: [&str; 5] = [".log", ".log.1", ".shim", ".shim.1", ".standby.out"];
@@ -31,7 +31,7 @@ const ACTIVE: [&str; 8] = [".live", ".sock", ".unfenced", ".around", ".ocf", ".h
 
 /// The files of one server.
 #[derive(Debug, Default)]
-pub(super) struct Former {
+pub(super) struct FormerServer {
     /// With their inodes and times of change, to notice a run since the scan.
     files: Vec<(PathBuf, (u64, i64, i64))>,
     bytes: u64,
@@ -41,38 +41,38 @@ pub(super) struct Former {
 }
 
 /// Servers by the stems of their records.
-pub(super) type Found = BTreeMap<String, Former>;
+pub(super) type FormerServers = BTreeMap<String, FormerServer>;
 
 impl Owner {
     /// Returns a blocking function that finds the servers whose files are beyond the limits.
-    pub(super) fn scan_former(&self) -> impl FnOnce() -> Found + use<> {
+    pub(super) fn scan_former(&self) -> impl FnOnce() -> FormerServers + use<> {
         let (run_dir, log_dir) = (self.config.run_dir.clone(), self.config.log_dir.clone());
         move || beyond_limits(scan(&run_dir, &log_dir))
     }
 
-    pub(super) fn remove_former(&mut self, mut found: Found) {
+    pub(super) fn remove_former(&mut self, mut servers: FormerServers) {
         let run_dir = self.config.run_dir.clone();
-        let stem = |server: &ServerName| Files::of(&run_dir, server.as_str()).stem().to_owned();
+        let stem = |server: &ServerName| Files::new(&run_dir, server.as_str()).stem().to_owned();
         for (server, _) in self.entries.iter().filter(|(_, entry)| !matches!(entry.state, State::Over(_))) {
-            found.remove(&stem(server));
+            servers.remove(&stem(server));
         }
-        let Some(paused) = self.tokens.pause().filter(|_| !found.is_empty()) else { return };
+        let Some(paused) = self.tokens.pause().filter(|_| !servers.is_empty()) else { return };
 
-        let stems: BTreeSet<_> = found.keys().cloned().collect();
+        let stems: BTreeSet<_> = servers.keys().cloned().collect();
         let is_removed = |server: &ServerName| stems.contains(&stem(server));
         self.entries.retain(|server, _| !is_removed(server));
         self.state_files.retain(|server, _| !is_removed(server));
-        self.tokens.forget(is_removed);
+        self.tokens.remove_where(is_removed);
         self.tasks.spawn_blocking(move || {
-            found.into_iter().for_each(|(server, former)| former.remove(&server));
+            servers.into_iter().for_each(|(server, former)| former.remove(&server));
             drop(paused);
         });
     }
 }
 
-impl Former {
+impl FormerServer {
     fn remove(self, server: &str) {
-        if self.files.iter().all(|(path, seen)| path.symlink_metadata().is_ok_and(|now| version(&now) == *seen)) {
+        if self.files.iter().all(|(path, scanned)| path.symlink_metadata().is_ok_and(|now| version(&now) == *scanned)) {
             debug!(server, "removing the logs and records of a server that no longer runs here");
             self.files.iter().for_each(|(path, _)| drop(fs::remove_file(path)));
         }
@@ -83,27 +83,27 @@ fn version(file: &fs::Metadata) -> (u64, i64, i64) {
     (file.ino(), file.mtime(), file.mtime_nsec())
 }
 
-fn scan(run_dir: &Path, log_dir: &Path) -> Found {
-    let mut found = Found::new();
+fn scan(run_dir: &Path, log_dir: &Path) -> FormerServers {
+    let mut servers = FormerServers::new();
     for (server, suffix, path, file) in files_in(run_dir, &[&FINISHED[..], &ACTIVE].concat()) {
-        let former = found.entry(server).or_default();
+        let former = servers.entry(server).or_default();
         former.is_active |= ACTIVE.contains(&suffix);
         former.add(path, &file);
     }
 
     // The log directory may be shared with other programs, so only the logs of servers that ran here count.
     let logs = files_in(log_dir, &LOGS);
-    let stem = |server: &str| Files::of(run_dir, server).stem().to_owned();
+    let stem = |server: &str| Files::new(run_dir, server).stem().to_owned();
     for (server, ..) in logs.iter().filter(|(_, suffix, ..)| *suffix == ".shim") {
-        found.entry(stem(server)).or_default();
+        servers.entry(stem(server)).or_default();
     }
     for (server, _, path, file) in logs {
-        found.get_mut(&stem(&server)).into_iter().for_each(|former| former.add(path.clone(), &file));
+        servers.get_mut(&stem(&server)).into_iter().for_each(|former| former.add(path.clone(), &file));
     }
-    found
+    servers
 }
 
-impl Former {
+impl FormerServer {
     fn add(&mut self, path: PathBuf, file: &fs::Metadata) {
         let age = file.modified().ok().and_then(|at| at.elapsed().ok()).unwrap_or_default();
         self.age = Some(self.age.map_or(age, |known| known.min(age)));
@@ -122,15 +122,15 @@ fn files_in(dir: &Path, suffixes: &[&'static str]) -> Vec<(String, &'static str,
     fs::read_dir(dir).into_iter().flatten().flatten().filter_map(describe).collect()
 }
 
-/// Returns the inactive servers that are too old, or for which the newer ones leave no room.
-fn beyond_limits(found: Found) -> Found {
-    let mut inactive: Vec<_> = found.into_iter().filter(|(_, former)| !former.is_active).collect();
+/// Returns the inactive servers that are too old, or for which the newer ones leave no capacity.
+fn beyond_limits(servers: FormerServers) -> FormerServers {
+    let mut inactive: Vec<_> = servers.into_iter().filter(|(_, former)| !former.is_active).collect();
     inactive.sort_by_key(|(_, former)| former.age);
     let (mut count, mut bytes) = (0, 0);
     inactive.retain(|(_, former)| {
         (count, bytes) = (count + 1, bytes + former.bytes);
-        let has_room = count <= FORMER_SERVERS_MAX && bytes <= FORMER_LOG_BYTES_MAX;
-        former.age > Some(if has_room { FORMER_SERVER_KEPT_FOR } else { FORMER_SERVER_KEPT_MIN })
+        let is_within_limits = count <= FORMER_SERVERS_MAX && bytes <= FORMER_LOG_BYTES_MAX;
+        former.age > Some(if is_within_limits { FORMER_SERVER_RETENTION } else { FORMER_SERVER_RETENTION_MIN })
     });
     inactive.into_iter().collect()
 }
@@ -158,19 +158,19 @@ mod tests {
         create("recent.log", 6);
         create("returns.token", 8);
 
-        let found = beyond_limits(scan(dir.path(), dir.path()));
+        let servers = beyond_limits(scan(dir.path(), dir.path()));
         create("returns.token", 0);
-        found.into_iter().for_each(|(server, former)| former.remove(&server));
+        servers.into_iter().for_each(|(server, former)| former.remove(&server));
 
-        let left: BTreeSet<_> =
+        let remaining: BTreeSet<_> =
             fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name().into_string().unwrap()).collect();
-        assert_eq!(left, kept.into_iter().chain(["recent.log", "returns.token"]).map(String::from).collect());
+        assert_eq!(remaining, kept.into_iter().chain(["recent.log", "returns.token"]).map(String::from).collect());
     }
 
     #[test]
     fn newest_servers_stay_within_the_limits() {
         let removed = |servers: u64, bytes, step: Duration| {
-            let former = |n| Former { age: Some(step * n as u32), bytes, ..Former::default() };
+            let former = |n| FormerServer { age: Some(step * n as u32), bytes, ..FormerServer::default() };
             Vec::from_iter(beyond_limits((1..=servers).map(|n| (n.to_string(), former(n))).collect()).into_keys())
         };
         assert_eq!(removed(102, 0, DAY / 100), ["101", "102"]);

@@ -34,7 +34,7 @@ struct Leftover {
 }
 
 impl Leftover {
-    async fn stop(&self, when: Cleanup) -> Result<(), String> {
+    async fn stop(&self, cleanup: Cleanup) -> Result<(), String> {
         let record = self.files.ocf();
         let order = match files::read::<Order>(&record) {
             Ok(order) if order.boot_id == self.boot_id => return Ok(()),
@@ -42,13 +42,13 @@ impl Leftover {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
             Err(error) => return Err(format!("stop it by hand and delete {}: {error}", record.display())),
         };
-        if when == Cleanup::AfterReboot {
+        if cleanup == Cleanup::AfterReboot {
             // Its process IDs are those of the earlier boot.
             let _ = stall::remove_file(self.files.hook());
         }
-        let resources = ServerResources::of(order, Arc::default(), self.addresses.clone(), self.shim.clone());
+        let resources = ServerResources::new(order, Arc::default(), self.addresses.clone(), self.shim.clone());
         let resources = resources.ok_or_else(|| format!("{} names no server", record.display()))?;
-        resources.stop_ocf_resource(when).await.map_err(|failure| failure.why)
+        resources.stop_ocf_resource(cleanup).await.map_err(|failure| failure.why)
     }
 }
 
@@ -59,9 +59,9 @@ impl Owner {
         let leftover = Leftover { files: files.clone(), boot_id: self.boot_id.clone(), addresses, shim };
         let Err(why) = leftover.stop(Cleanup::AfterReboot).await else { return };
         error!(server, why, "an OCF resource may have survived the reboot; retrying its stop");
-        let (all, record, server) = (self.leftovers.clone(), files.ocf(), server.to_owned());
+        let (leftovers, record, server) = (self.leftovers.clone(), files.ocf(), server.to_owned());
         let warning = format!("the OCF resource of {server} may still be active after the reboot: {why}");
-        all.send_modify(|all| drop(all.insert(record.clone(), warning)));
+        leftovers.send_modify(|leftovers| drop(leftovers.insert(record.clone(), warning)));
         self.tasks.spawn(async move {
             let mut backoff = Backoff::new(STUCK_PAUSE, STUCK_PAUSE_MAX);
             loop {
@@ -72,7 +72,7 @@ impl Owner {
                 }
             }
             info!(server, "the OCF resource of the earlier boot is stopped");
-            all.send_modify(|all| drop(all.remove(&record)));
+            leftovers.send_modify(|leftovers| drop(leftovers.remove(&record)));
         });
     }
 }

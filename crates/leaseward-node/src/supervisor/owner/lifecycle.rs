@@ -27,7 +27,7 @@ use crate::shim::context::Context;
 use crate::shim::launch::{self, Running};
 use crate::shim::protocol::{Order, Request};
 use crate::shim::unfenced;
-use crate::supervisor::entry::{Conclusion, Entry, Notice, State, Verdict, check, order};
+use crate::supervisor::entry::{Entry, ExitReport, Notice, State, Verdict, check, order};
 use crate::supervisor::health::{self, unit::TimedUnit};
 use crate::supervisor::probe::Prober;
 use crate::supervisor::restart::{self, Next};
@@ -49,10 +49,10 @@ impl Owner {
             Notice::PreStopFailed(failure) => self.emit_stuck(server, failure),
             Notice::TeardownDone(outcome) => self.teardown_done(server, outcome),
             Notice::TeardownDue => self.start_teardown(server),
-            Notice::Checked(look, verdict) => self.checked(server, look, verdict),
+            Notice::Checked(check_result, verdict) => self.checked(server, check_result, verdict),
             Notice::MountsRestored => self.start_checks(server),
-            Notice::MainProcess(main) => self.note_main_process(server, main),
-            Notice::Downtime(new) => self.note_downtime(server, new),
+            Notice::MainProcess(main) => self.record_main_process(server, main),
+            Notice::Downtime(new) => self.record_downtime(server, new),
             Notice::Unproven => self.unproven(server),
             Notice::Ended { at, exit } => self.ended(server, at, exit),
             Notice::RestartDue => self.restart(server),
@@ -64,13 +64,13 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        let Running { status, link, over, init, shim } = running;
+        let Running { status, link, exit_rx, init, shim } = running;
         let pid = status.server_pid;
-        let files = Files::of(&self.config.run_dir, server.as_str());
+        let files = Files::new(&self.config.run_dir, server.as_str());
         (entry.init_pid, entry.suspended) = (status.init.pid, files.suspended().exists());
         let started = Started { pid, attempt: entry.attempt, already: false };
-        for starter in entry.starters.drain(..) {
-            let _ = starter.send(Ok(started));
+        for waiter in entry.start_waiters.drain(..) {
+            let _ = waiter.send(Ok(started));
         }
         entry.state = State::Running { pid, ready: false, link: link.clone(), init: init.clone(), checks: None };
         debug!(%server, token = %entry.token, pid, attempt = entry.attempt, "supervising the server's process");
@@ -80,7 +80,7 @@ impl Owner {
             let (token, deadline, boot_id) = (entry.token, entry.deadline, self.boot_id.clone());
             let name = server.clone();
             self.tasks.spawn(async move {
-                if let Err(error) = link.ask(Request::Extend { token, deadline, boot_id }).await {
+                if let Err(error) = link.request(Request::Extend { token, deadline, boot_id }).await {
                     warn!(server = %name, %error, "failed to extend the deadline of a newly started server");
                 }
             });
@@ -98,7 +98,8 @@ impl Owner {
             if tokio::time::timeout(SHIM_LINGER, unfenced::proven_dead(&files)).await.is_err() {
                 let _ = notices.send((name, run, Notice::Unproven)).await;
             }
-            let (at, exit) = launch::wait_for_exit(Some(&files), &status, init.as_deref(), shim.as_deref(), over).await;
+            let (at, exit) =
+                launch::wait_for_exit(Some(&files), &status, init.as_deref(), shim.as_deref(), exit_rx).await;
             Notice::Ended { at, exit }
         });
 
@@ -112,7 +113,7 @@ impl Owner {
         }
     }
 
-    fn note_main_process(&mut self, server: &ServerName, main: u32) {
+    fn record_main_process(&mut self, server: &ServerName, main: u32) {
         let Some(entry) = self.entries.get_mut(server) else { return };
         let is_healthy = !entry.is_stopping() && !matches!(entry.last_check, Some(Err(_)));
         if let State::Running { pid, ready, .. } = &mut entry.state
@@ -141,6 +142,7 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server).filter(is_serving) else { return };
         let order = order(&self.config, &self.boot_id, server, entry);
         let State::Running { pid, checks, ready, .. } = &mut entry.state else { return };
+
         if let Some(before) = checks.take() {
             before.abort();
         }
@@ -148,8 +150,10 @@ impl Owner {
         if entry.suspended {
             return self.emit_untolerated(server, ServerStatus::SUSPENDED.to_owned());
         }
+
+        // Without a plan there is nothing to check, so a live process counts as healthy.
         let unit = entry.unit.clone().map(|name| TimedUnit { name, inherited: self.inherited.subscribe() });
-        let Some(plan) = health::Plan::of(&entry.spec, unit, *ready) else {
+        let Some(plan) = health::Plan::from_spec(&entry.spec, unit, *ready) else {
             let (pid, is_ready) = (*pid, *ready);
             entry.last_check = None;
             match is_ready {
@@ -159,8 +163,9 @@ impl Owner {
             }
             return;
         };
+
         let context =
-            Context { socket: Files::of(&self.config.run_dir, server.as_str()).context(), token: entry.token };
+            Context { socket: Files::new(&self.config.run_dir, server.as_str()).context(), token: entry.token };
         let prober =
             Prober::new(order, entry.spec.clone(), context, entry.init_pid, *pid, Arc::clone(&entry.reloading));
         let (notices, name, run) = (self.notices.clone(), server.clone(), entry.run);
@@ -178,10 +183,12 @@ impl Owner {
         info!(%server, %token, "server spec updated without a restart");
 
         let mut spec = spec;
-        for (begins, ends) in [(HookStep::Mount, HookStep::Unmount), (HookStep::AddressAdd, HookStep::AddressDel)] {
-            if entry.spec.hooks.get(&begins) != spec.hooks.get(&begins) {
+        for (setup_step, teardown_step) in
+            [(HookStep::Mount, HookStep::Unmount), (HookStep::AddressAdd, HookStep::AddressDel)]
+        {
+            if entry.spec.hooks.get(&setup_step) != spec.hooks.get(&setup_step) {
                 // Resources must be torn down with the settings that set them up.
-                for step in [begins, ends] {
+                for step in [setup_step, teardown_step] {
                     match entry.spec.hooks.get(&step) {
                         Some(hook) => drop(spec.hooks.insert(step, hook.clone())),
                         None => drop(spec.hooks.remove(&step)),
@@ -197,31 +204,32 @@ impl Owner {
     }
 
     fn not_launched(&mut self, server: &ServerName, failure: Failure) {
+        // 127 is the shell's exit code for a command that was not found.
         let certificate = self.certificate(server, BootInstant::now(), Exit::Code(127));
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
         warn!(%server, token = %entry.token, why = failure.why, "server could not be started");
         entry.certificate = Some(certificate.clone());
-        if entry.starters.is_empty() {
+        if entry.start_waiters.is_empty() {
             self.record_failure(server, failure);
             self.after_end(server, certificate);
             return;
         }
         // The caller that ordered the start gets the error, and decides what follows.
         let refuse = refusal(server, entry, failure);
-        self.settle(
+        self.tear_down(
             server,
-            Conclusion { tell: Vec::new(), refuse, word: Some(NodeManagerState::FailedNotRestartable) },
+            ExitReport { events: Vec::new(), refuse, manager_state: Some(NodeManagerState::FailedNotRestartable) },
         );
     }
 
-    fn checked(&mut self, server: &ServerName, look: Result<(), String>, verdict: Verdict) {
+    fn checked(&mut self, server: &ServerName, check_result: Result<(), String>, verdict: Verdict) {
         let is_paused = self.is_paused(server);
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        entry.last_check = Some(look);
+        entry.last_check = Some(check_result);
         let State::Running { pid, ready, .. } = entry.state else {
             return;
         };
@@ -234,31 +242,31 @@ impl Owner {
             Verdict::HungUnit(_) => StopMode::Graceful { grace: Duration::from_millis(STOP_GRACE_MS) },
             _ => entry.graceful(),
         };
-        if verdict == Verdict::Good {
+        if verdict == Verdict::Healthy {
             entry.hang_reported = false;
         }
 
         match verdict {
-            Verdict::Same => {}
-            Verdict::Good if ready => {
+            Verdict::Unchanged => {}
+            Verdict::Healthy if ready => {
                 info!(%server, token = %entry.token, pid, "server healthy again");
                 self.emit(server, NodeEventKind::Ready { pid });
             }
-            Verdict::Good => self.run_post_start(server),
+            Verdict::Healthy => self.run_post_start(server),
             Verdict::FirstFailure(why) => {
                 warn!(%server, token = %entry.token, why, "server unhealthy");
-                self.tolerated.send_if_modified(|all| all.insert(server.clone()));
+                self.tolerated.send_if_modified(|servers| servers.insert(server.clone()));
                 self.emit(server, NodeEventKind::Unhealthy { why });
             }
 
             Verdict::Hung(why) | Verdict::HungUnit(why) | Verdict::Unfit(why) if may_stop => {
                 warn!(%server, token = %entry.token, why, "health check failed; stopping the server");
                 entry.outcome = is_permanent.then_some(HookOutcome::WrongHere);
-                entry.hung = Some(why.clone());
+                entry.failure_reason = Some(why.clone());
                 self.emit_untolerated(server, why);
                 self.end(server, mode);
             }
-            Verdict::Hung(why) | Verdict::HungUnit(why) | Verdict::Unfit(why) | Verdict::Excused(why) => {
+            Verdict::Hung(why) | Verdict::HungUnit(why) | Verdict::Unfit(why) | Verdict::Unavailable(why) => {
                 if !std::mem::replace(&mut entry.hang_reported, true) {
                     self.emit_untolerated(server, why);
                 }
@@ -267,7 +275,7 @@ impl Owner {
     }
 
     fn emit_untolerated(&self, server: &ServerName, why: String) {
-        self.tolerated.send_if_modified(|all| all.remove(server));
+        self.tolerated.send_if_modified(|servers| servers.remove(server));
         self.emit(server, NodeEventKind::Unhealthy { why });
     }
 
@@ -277,7 +285,7 @@ impl Owner {
         if let State::Running { checks: Some(checks), .. } = std::mem::replace(&mut entry.state, State::Dying) {
             checks.abort();
         }
-        let why = unfenced::advice(&Files::of(&self.config.run_dir, server.as_str()));
+        let why = unfenced::advice(&Files::new(&self.config.run_dir, server.as_str()));
         error!(%server, token = %entry.token, "{why}");
         self.emit(server, NodeEventKind::Stuck { step: HookStep::PostStop, why });
     }
@@ -294,11 +302,11 @@ impl Owner {
         entry.cancel_work();
         entry.certificate = Some(certificate.clone());
 
-        let cause = Files::of(&self.config.run_dir, server.as_str()).cause();
+        let cause = Files::new(&self.config.run_dir, server.as_str()).cause();
         if !entry.is_stopping()
             && let Ok(CauseRecord { why, is_permanent }) = files::read(&cause)
         {
-            (entry.hung, entry.outcome) = (Some(why.clone()), is_permanent.then_some(HookOutcome::WrongHere));
+            (entry.failure_reason, entry.outcome) = (Some(why.clone()), is_permanent.then_some(HookOutcome::WrongHere));
             self.emit(server, NodeEventKind::Failed { why });
         }
         self.after_end(server, certificate);
@@ -315,17 +323,17 @@ impl Owner {
         let exited = |restarts_in| NodeEventKind::Exited { exit, certificate: certificate.clone(), restarts_in };
         let name = server.to_string();
         let refuse = Box::new(move || Error::Stopping { server: name.clone() });
-        let conclude = |tell, word| Conclusion { tell, refuse, word: Some(word) };
+        let report_with = |events, manager_state| ExitReport { events, refuse, manager_state: Some(manager_state) };
 
         // The order of these cases matters. A stop or a passed deadline rules out any restart, even a requested one.
         if entry.stop.is_some() {
-            self.settle(server, conclude(vec![exited(None)], NodeManagerState::Shutdown));
+            self.tear_down(server, report_with(vec![exited(None)], NodeManagerState::Shutdown));
             return;
         }
         if entry.deadline <= now {
             warn!(%server, token = %entry.token, "server stopped: its lease deadline passed");
-            let tell = vec![exited(None), NodeEventKind::DeadlinePassed { certificate }];
-            self.settle(server, conclude(tell, NodeManagerState::FailedMigratable));
+            let events = vec![exited(None), NodeEventKind::DeadlinePassed { certificate }];
+            self.tear_down(server, report_with(events, NodeManagerState::FailedMigratable));
             return;
         }
 
@@ -337,7 +345,7 @@ impl Owner {
         }
 
         // The server has failed, so its restart policy decides.
-        let last = entry.hung.clone().unwrap_or_else(|| exit.to_string());
+        let last = entry.failure_reason.clone().unwrap_or_else(|| exit.to_string());
         entry.restarted.drain(..).for_each(|caller| drop(caller.send(Err(last.clone()))));
         let next = match entry.outcome {
             _ if is_paused => Next::GiveUp,
@@ -365,8 +373,8 @@ impl Owner {
                     restarts => format!("{last}, after {restarts} restarts in place"),
                 };
                 warn!(%server, token = %entry.token, why, "server failed; not restarting in place");
-                let tell = vec![exited(None), NodeEventKind::GaveUp { why, certificate }];
-                self.settle(server, conclude(tell, NodeManagerState::FailedNotRestartable));
+                let events = vec![exited(None), NodeEventKind::GaveUp { why, certificate }];
+                self.tear_down(server, report_with(events, NodeManagerState::FailedNotRestartable));
             }
         }
     }
@@ -382,9 +390,12 @@ impl Owner {
             let (deadline, name) = (entry.deadline, server.to_string());
             let refuse = Box::new(move || Error::DeadlinePassed { server: name.clone(), deadline });
             let certificate = entry.certificate.clone();
-            let tell =
+            let events =
                 certificate.map(|certificate| NodeEventKind::DeadlinePassed { certificate }).into_iter().collect();
-            self.settle(server, Conclusion { tell, refuse, word: Some(NodeManagerState::FailedMigratable) });
+            self.tear_down(
+                server,
+                ExitReport { events, refuse, manager_state: Some(NodeManagerState::FailedMigratable) },
+            );
             return;
         }
         entry.attempt += 1;
@@ -392,12 +403,15 @@ impl Owner {
     }
 
     /// Adopts a server that was found alive or dying.
-    pub(super) fn adopt(&mut self, server: &ServerName, entry_of: &Order, spec: ServerSpec, running: Running) {
+    pub(super) fn adopt(&mut self, server: &ServerName, recorded_order: &Order, spec: ServerSpec, running: Running) {
         self.runs += 1;
         let deadline = running.status.deadline;
-        let mut entry = Entry::new(entry_of.token, spec, deadline, entry_of.attempt);
-        entry.unit = entry_of.unit().map(str::to_owned);
-        let stops = entry_of.unit().and_then(|unit| Downtime::read(&Lease::on(unit))).map_or(0, |it| it.stops);
+        let mut entry = Entry::new(recorded_order.token, spec, deadline, recorded_order.attempt);
+        entry.unit = recorded_order.unit().map(str::to_owned);
+        let stops = recorded_order
+            .unit()
+            .and_then(|unit| Downtime::read(&Lease::on(unit)))
+            .map_or(0, |downtime| downtime.stops);
         (entry.attempt, entry.downtime.stops) = (entry.attempt + stops, stops);
         entry.pause_unknown_until = BootInstant::now() + Duration::from_millis(entry.spec.start_timeout_ms);
         entry.run = self.runs;
@@ -421,7 +435,7 @@ impl Owner {
         (entry.run, entry.state, entry.stop) = (self.runs, State::Dying, Some(StopMode::Force));
         let run = entry.run;
         self.entries.insert(server.clone(), entry);
-        let files = Files::of(&self.config.run_dir, server.as_str());
+        let files = Files::new(&self.config.run_dir, server.as_str());
         if unfenced::may_run(&files) {
             self.unproven(server);
         } else {
@@ -436,7 +450,7 @@ impl Owner {
             }
             unfenced::proven_dead(&files).await;
             let exit = files.exit_of(init, &boot_id).map_or(Exit::Unseen, |record| record.exit);
-            files.forget_live();
+            files.remove_live();
             Notice::Ended { at: BootInstant::now(), exit }
         });
     }
@@ -448,14 +462,14 @@ impl Owner {
         self.adopt_as(server, spec, attempt, certificate, exited);
     }
 
-    /// Adopts an exit, and reports it as `what` after the teardown.
+    /// Adopts an exit, and reports it as `event` after the teardown.
     pub(super) fn adopt_as(
         &mut self,
         server: &ServerName,
         spec: ServerSpec,
         attempt: u32,
         certificate: Certificate,
-        what: NodeEventKind,
+        event: NodeEventKind,
     ) {
         self.runs += 1;
         let mut entry = Entry::new(certificate.token, spec, BootInstant(0), attempt);
@@ -464,10 +478,11 @@ impl Owner {
         entry.certificate = Some(certificate);
         self.entries.insert(server.clone(), entry);
         // Remaining resources show that the exit was never reported.
-        let files = Files::of(&self.config.run_dir, server.as_str());
-        let word = (!matches!(resources::record(&files), Ok(None))).then_some(NodeManagerState::FailedMigratable);
+        let files = Files::new(&self.config.run_dir, server.as_str());
+        let manager_state =
+            (!matches!(resources::record(&files), Ok(None))).then_some(NodeManagerState::FailedMigratable);
         let name = server.to_string();
         let refuse = Box::new(move || Error::Stopping { server: name.clone() });
-        self.settle(server, Conclusion { tell: vec![what], refuse, word });
+        self.tear_down(server, ExitReport { events: vec![event], refuse, manager_state });
     }
 }

@@ -29,7 +29,7 @@ use crate::shim::launch::spares::Spares;
 use crate::shim::launch::{self, Running};
 use crate::shim::protocol::{Order, Work};
 use crate::supervisor::NodeEventKind;
-use crate::supervisor::entry::{Conclusion, Entry, Notice, State, order};
+use crate::supervisor::entry::{Entry, ExitReport, Notice, State, order};
 use crate::supervisor::state_file::StateFile;
 use crate::unit::run::UnitRun;
 
@@ -38,30 +38,30 @@ impl Owner {
     pub(super) fn resources_of(&self, server: &ServerName) -> Option<ServerResources> {
         let entry = self.entries.get(server)?;
         let order = order(&self.config, &self.boot_id, server, entry);
-        ServerResources::of(order, entry.turn.clone(), self.addresses.clone(), self.spares.program.clone())
+        ServerResources::new(order, entry.hook_lock.clone(), self.addresses.clone(), self.spares.program.clone())
     }
 
-    /// Tears down the resources of a server that is proven dead, then concludes its run.
-    pub(super) fn settle(&mut self, server: &ServerName, conclusion: Conclusion) {
+    /// Tears down the resources of a server that is proven dead, then reports its exit.
+    pub(super) fn tear_down(&mut self, server: &ServerName, exit_report: ExitReport) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        let files = Files::of(&self.config.run_dir, server.as_str());
+        let files = Files::new(&self.config.run_dir, server.as_str());
         // An unreadable record means that resources may still be set up.
         if matches!(resources::record(&files), Ok(None)) {
-            self.conclude(server, conclusion);
+            self.report_exit(server, exit_report);
             return;
         }
-        entry.state = State::Ending { conclusion, stuck: None, backoff: Backoff::new(STUCK_PAUSE, STUCK_PAUSE_MAX) };
+        entry.state = State::Ending { exit_report, stuck: None, backoff: Backoff::new(STUCK_PAUSE, STUCK_PAUSE_MAX) };
         self.start_teardown(server);
     }
 
     /// Starts or retries the teardown.
     pub(super) fn start_teardown(&mut self, server: &ServerName) {
-        let Some(around) = self.resources_of(server) else {
+        let Some(resources) = self.resources_of(server) else {
             return;
         };
-        self.continue_teardown(server, async move { Notice::TeardownDone(around.down().await) });
+        self.continue_teardown(server, async move { Notice::TeardownDone(resources.down().await) });
     }
 
     /// Runs an attempt or a pause, until a correction interrupts it. The next attempt kills an interrupted hook.
@@ -81,7 +81,7 @@ impl Owner {
     pub(super) fn correct(&mut self, server: &ServerName, token: FencingToken, newer: &ServerSpec) {
         let Some(entry) = self.entries.get_mut(server).filter(|entry| entry.token == token) else { return };
         let State::Ending { stuck: Some(stuck), backoff, .. } = &mut entry.state else { return };
-        let record = resources::record(&Files::of(&self.config.run_dir, server.as_str()));
+        let record = resources::record(&Files::new(&self.config.run_dir, server.as_str()));
         let spec = corrected(&entry.spec, newer, stuck, record.ok().flatten().and_then(|record| record.failed_setup));
         if spec != entry.spec && resources::check(&spec).is_ok() {
             info!(%server, %token, "retrying the teardown with the corrected spec");
@@ -100,31 +100,31 @@ impl Owner {
         };
         // The cluster takes no status for an instance whose lease has ended, so the machine reports it.
         let orphaned = outcome.as_ref().err().filter(|_| entry.deadline <= BootInstant::now());
-        let record = Files::of(&self.config.run_dir, server.as_str()).around();
-        self.leftovers.send_if_modified(|all| match orphaned {
+        let record = Files::new(&self.config.run_dir, server.as_str()).resources_record();
+        self.leftovers.send_if_modified(|leftovers| match orphaned {
             Some(failure)
-                if all.contains_key(&record) && stuck.as_ref().is_some_and(|last| last.step == failure.step) =>
+                if leftovers.contains_key(&record) && stuck.as_ref().is_some_and(|last| last.step == failure.step) =>
             {
                 false
             }
             Some(failure) => {
-                all.insert(record, format!("the cleanup of server {server} is stuck at {}", failure.told()));
+                leftovers.insert(record, format!("the cleanup of server {server} is stuck at {}", failure.describe()));
                 true
             }
-            None => all.remove(&record).is_some(),
+            None => leftovers.remove(&record).is_some(),
         });
 
         let Err(failure) = outcome else {
-            if let State::Ending { conclusion, .. } = std::mem::replace(&mut entry.state, State::Over(None)) {
-                self.conclude(server, conclusion);
+            if let State::Ending { exit_report, .. } = std::mem::replace(&mut entry.state, State::Over(None)) {
+                self.report_exit(server, exit_report);
             }
             return;
         };
 
         let wait = backoff.fail();
-        let news = stuck.as_ref() != Some(&failure);
+        let has_changed = stuck.as_ref() != Some(&failure);
         *stuck = Some(failure.clone());
-        if news {
+        if has_changed {
             self.emit_stuck(server, failure);
         }
         self.continue_teardown(server, async move {
@@ -140,20 +140,20 @@ impl Owner {
     }
 
     /// Reports the end of a run whose teardown is complete.
-    fn conclude(&mut self, server: &ServerName, conclusion: Conclusion) {
+    fn report_exit(&mut self, server: &ServerName, exit_report: ExitReport) {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        entry.state = State::Over(conclusion.word);
+        entry.state = State::Over(exit_report.manager_state);
         (entry.restarting, entry.restarted) = (Vec::new(), Vec::new());
-        for starter in entry.starters.drain(..) {
-            let _ = starter.send(Err((conclusion.refuse)()));
+        for waiter in entry.start_waiters.drain(..) {
+            let _ = waiter.send(Err((exit_report.refuse)()));
         }
         if let Some(certificate) = entry.certificate.clone() {
-            entry.answer_stopped(&certificate);
+            entry.notify_stopped(&certificate);
         }
-        for what in conclusion.tell {
-            self.emit(server, what);
+        for event in exit_report.events {
+            self.emit(server, event);
         }
     }
 
@@ -162,7 +162,7 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        if std::mem::replace(&mut entry.post_start_begun, true) {
+        if std::mem::replace(&mut entry.post_start_started, true) {
             return;
         }
         if !entry.spec.hooks.contains_key(&HookStep::PostStart) {
@@ -170,10 +170,10 @@ impl Owner {
             return;
         }
         let (run, until, stopping) = (entry.run, entry.until.subscribe(), entry.stop.is_some());
-        let Some(around) = self.resources_of(server).filter(|_| !stopping) else {
+        let Some(resources) = self.resources_of(server).filter(|_| !stopping) else {
             return;
         };
-        self.send_later(server, run, async move { Notice::PostStartDone(around.run_post_start(&until).await) });
+        self.send_later(server, run, async move { Notice::PostStartDone(resources.run_post_start(&until).await) });
     }
 
     pub(super) fn post_start_done(&mut self, server: &ServerName, outcome: Result<(), Failure>) {
@@ -208,7 +208,7 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        entry.hung = Some(failure.told());
+        entry.failure_reason = Some(failure.describe());
         let Failure { step, outcome, why } = failure;
         warn!(%server, token = %entry.token, why, "server start step failed");
         entry.outcome = Some(outcome);
@@ -220,11 +220,11 @@ impl Owner {
 
     /// Runs `pre_stop` once, before a graceful stop. The future completes when none of the server's hooks is running.
     pub(super) fn pre_stop(&mut self, server: &ServerName) -> impl Future<Output = ()> + Send + 'static {
-        let around = self.resources_of(server);
+        let resources = self.resources_of(server);
         let notices = self.notices.clone();
         let name = server.clone();
         let entry = self.entries.get_mut(server).map(|entry| {
-            let first = !std::mem::replace(&mut entry.pre_stop_begun, true);
+            let first = !std::mem::replace(&mut entry.pre_stop_started, true);
             if first {
                 // A running `post_start` is no longer needed.
                 entry.cancel_work();
@@ -233,8 +233,8 @@ impl Owner {
             (first, entry.run, entry.until.subscribe())
         });
         async move {
-            let (Some(around), Some((first, run, until))) = (around, entry) else { return };
-            if let Err(failure) = around.run_pre_stop(first, &until).await {
+            let (Some(resources), Some((first, run, until))) = (resources, entry) else { return };
+            if let Err(failure) = resources.run_pre_stop(first, &until).await {
                 let _ = notices.send((name, run, Notice::PreStopFailed(failure))).await;
             }
         }
@@ -244,7 +244,7 @@ impl Owner {
     pub(super) fn write_state_files(&mut self) {
         for (server, entry) in self.entries.iter().filter(|(_, entry)| entry.spec.state_file.is_some()) {
             if let Some(line) = entry.line() {
-                self.state_files.entry(server.clone()).or_insert_with(StateFile::new).tell(&entry.spec, line);
+                self.state_files.entry(server.clone()).or_insert_with(StateFile::new).set(&entry.spec, line);
             }
         }
     }
@@ -274,7 +274,7 @@ pub(super) async fn launch_in(
     spares: &Arc<Spares>,
     mut order: Order,
     shim_log: &Path,
-    around: Option<ServerResources>,
+    resources: Option<ServerResources>,
     until: &DeadlineWatch,
     inherited: InheritedTimeouts,
 ) -> Result<Running, Failure> {
@@ -283,16 +283,17 @@ pub(super) async fn launch_in(
         && spec.requires_fence > FenceLevel::F0
     {
         let (required, code) = (spec.requires_fence, Code::NamespacesForbidden.as_str());
-        let why = format!("the server requires fence level {required}, but this machine forbids namespaces ({code})");
-        return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(why) });
+        let reason =
+            format!("the server requires fence level {required}, but this machine forbids namespaces ({code})");
+        return Err(Failure { outcome: HookOutcome::WrongHere, ..Failure::launch(reason) });
     }
 
     // Set up the resources before the server starts. A failure leaves their teardown to the event loop.
-    if let Some(around) = around {
-        let made = around.up(until).await?;
+    if let Some(resources) = resources {
+        let setup = resources.up(until).await?;
         if let Work::Server { cgroup, unit_run, .. } = &mut order.work {
-            let run = made.unit_run.map(|run| UnitRun { inherits_start_timeout: inherited.start, ..run });
-            (*cgroup, *unit_run) = (made.cgroup, run.map(Box::new));
+            let run = setup.unit_run.map(|run| UnitRun { inherits_start_timeout: inherited.start, ..run });
+            (*cgroup, *unit_run) = (setup.cgroup, run.map(Box::new));
         }
     }
 
@@ -304,7 +305,7 @@ pub(super) async fn launch_in(
     if order.deadline == BootInstant(0) {
         return Err(Failure::launch("the start was cancelled"));
     }
-    let missing = Arc::clone(spares);
-    spawn(async move { missing.refill_soon().await });
+    let pool = Arc::clone(spares);
+    spawn(async move { pool.refill_soon().await });
     launch::server(spares, &order, log).await.map_err(Failure::launch)
 }

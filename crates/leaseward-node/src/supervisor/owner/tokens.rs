@@ -18,9 +18,9 @@ use crate::error::{Error, io_error};
 use crate::files::{self, Files, TokenRecord};
 
 /// A write of a token's file. It continues when the handle is dropped.
-pub(in crate::supervisor) struct Writing(JoinHandle<Result<()>>);
+pub(in crate::supervisor) struct PendingWrite(JoinHandle<Result<()>>);
 
-impl Writing {
+impl PendingWrite {
     pub(in crate::supervisor) async fn done(self) -> Result<()> {
         self.0.await.map_err(|_| Error::Closed)?
     }
@@ -28,46 +28,46 @@ impl Writing {
 
 pub(super) struct Tokens {
     run_dir: PathBuf,
-    /// It may be ahead of the files.
-    seen: BTreeMap<ServerName, TokenRecord>,
+    /// The highest known token of each server, which may not be written yet.
+    highest: BTreeMap<ServerName, TokenRecord>,
     writing: Arc<Mutex<()>>,
 }
 
 impl Tokens {
     pub(super) fn new(run_dir: PathBuf) -> Self {
-        Self { run_dir, seen: BTreeMap::new(), writing: Arc::default() }
+        Self { run_dir, highest: BTreeMap::new(), writing: Arc::default() }
     }
 
     fn path(&self, server: &ServerName) -> PathBuf {
-        Files::of(&self.run_dir, server.as_str()).token()
+        Files::new(&self.run_dir, server.as_str()).token()
     }
 
     /// Returns the highest token that this supervisor or an earlier one has seen for a server.
-    pub(super) fn seen(&mut self, server: &ServerName) -> Result<Option<TokenRecord>> {
-        if let Some(seen) = self.seen.get(server) {
-            return Ok(Some(*seen));
+    pub(super) fn highest(&mut self, server: &ServerName) -> Result<Option<TokenRecord>> {
+        if let Some(highest) = self.highest.get(server) {
+            return Ok(Some(*highest));
         }
         let path = self.path(server);
         if !path.try_exists().map_err(io_error("read", &path))? {
             return Ok(None);
         }
-        let seen = files::read(&path).map_err(io_error("read", &path))?;
-        self.seen.insert(server.clone(), seen);
-        Ok(Some(seen))
+        let highest = files::read(&path).map_err(io_error("read", &path))?;
+        self.highest.insert(server.clone(), highest);
+        Ok(Some(highest))
     }
 
     /// Raises a server's record to at least `record`, and begins to write it for later supervisors.
-    pub(super) fn raise(&mut self, server: &ServerName, record: TokenRecord) -> Result<Writing> {
-        let record = self.seen(server)?.map_or(record, |seen| seen.max(record));
-        self.seen.insert(server.clone(), record);
+    pub(super) fn raise(&mut self, server: &ServerName, record: TokenRecord) -> Result<PendingWrite> {
+        let record = self.highest(server)?.map_or(record, |highest| highest.max(record));
+        self.highest.insert(server.clone(), record);
 
         let (path, writing) = (self.path(server), Arc::clone(&self.writing));
         let write = move || match files::read::<TokenRecord>(&path) {
             Ok(written) if written >= record => Ok(()),
             _ => files::write(&path, &record).map_err(io_error("write", &path)),
         };
-        Ok(Writing(spawn(async move {
-            let _alone = writing.lock().await;
+        Ok(PendingWrite(spawn(async move {
+            let _lock = writing.lock().await;
             spawn_blocking(write).await.map_err(|_| Error::Closed)?
         })))
     }
@@ -78,7 +78,7 @@ impl Tokens {
     }
 
     /// Drops the tokens of the servers whose files are about to be removed.
-    pub(super) fn forget(&mut self, is_removed: impl Fn(&ServerName) -> bool) {
-        self.seen.retain(|server, _| !is_removed(server));
+    pub(super) fn remove_where(&mut self, is_removed: impl Fn(&ServerName) -> bool) {
+        self.highest.retain(|server, _| !is_removed(server));
     }
 }

@@ -14,7 +14,7 @@ use leaseward_state::server::FenceLevel;
 use leaseward_test_support::left_out;
 use rustix::process::Signal;
 
-use crate::support::{NOBODY, Stage, WAIT_MAX, is_root, open, signal, wait_for_end};
+use crate::support::{Fixture, NOBODY, WAIT_MAX, is_root, open, signal, wait_for_exit};
 
 /// Selects a shim that has no kernel timer, and relies on its own loop.
 const MUTANT: &str = "--mutant-without-kernel-timer";
@@ -25,14 +25,14 @@ fn trials_per_attack() -> usize {
 }
 
 fn matrix(level: &str, user: Option<u32>, epsilon_max: Duration) {
-    let stage = Stage::new(user);
-    let arena = Arena::new(stage.lab(), stage.path().to_owned(), user).unwrap();
+    let fixture = Fixture::new(user);
+    let arena = Arena::new(fixture.lab(), fixture.path().to_owned(), user).unwrap();
     let mut worst = f64::MIN;
     for attack in &MATRIX {
         let trials = match arena.cell(attack, trials_per_attack(), &AtomicBool::new(false)) {
             Ok(trials) => trials,
-            Err(Fault::LeftOut(why)) => {
-                left_out!("{level}, {}: {why}", attack.name);
+            Err(Fault::LeftOut(reason)) => {
+                left_out!("{level}, {}: {reason}", attack.name);
                 continue;
             }
             Err(fault) => panic!("{level}, {}: {fault}", attack.name),
@@ -45,11 +45,11 @@ fn matrix(level: &str, user: Option<u32>, epsilon_max: Duration) {
     }
     println!("{level}: worst epsilon {worst:.2} ms of {} ms allowed", epsilon_max.as_millis());
     assert!(worst <= epsilon_max.as_secs_f64() * 1e3, "{level}: an instruction ran {worst} ms after its deadline");
-    assert_eq!(std::fs::read_dir(stage.path()).unwrap().count(), 1, "only the lab itself stays");
+    assert_eq!(std::fs::read_dir(fixture.path()).unwrap().count(), 1, "only the lab binary remains");
 }
 
 #[test]
-fn as_root_nothing_survives_its_deadline_by_a_tenth_of_a_second() {
+fn as_root_processes_die_within_100_ms_of_the_deadline() {
     if !is_root() {
         left_out!("level F2 needs root");
         return;
@@ -58,9 +58,9 @@ fn as_root_nothing_survives_its_deadline_by_a_tenth_of_a_second() {
 }
 
 #[test]
-fn as_an_ordinary_user_nothing_survives_its_deadline_by_two_seconds() {
+fn unprivileged_processes_die_within_2_s_of_the_deadline() {
     let user = is_root().then_some(NOBODY);
-    let level = Stage::new(user).play(&["level"]).line();
+    let level = Fixture::new(user).spawn_lab(&["level"]).line();
     if level == "F0" {
         left_out!("level F1 needs user namespaces for ordinary users; this machine grants none");
         return;
@@ -69,67 +69,67 @@ fn as_an_ordinary_user_nothing_survives_its_deadline_by_two_seconds() {
 }
 
 #[test]
-fn a_shim_without_the_kernels_timer_lets_its_server_survive() {
+fn shim_without_the_kernels_timer_lets_its_server_survive() {
     if !cfg!(debug_assertions) {
         left_out!("the mutant exists in debug builds only");
         return;
     }
     // The same attacks as above must detect it: a stopped shim enforces nothing.
-    let stage = Stage::new(None);
-    let mut player =
-        stage.play(&["attack", "agent", stage.path().to_str().unwrap(), "1", "400", "1000", "full", MUTANT]);
-    player.wait_until_ready();
-    stage.stamps_of_all(0);
-    signal(player.pid(), Signal::STOP);
-    let status = stage.shim_status("pay-0");
+    let fixture = Fixture::new(None);
+    let mut lab_process =
+        fixture.spawn_lab(&["attack", "agent", fixture.path().to_str().unwrap(), "1", "400", "1000", "full", MUTANT]);
+    lab_process.wait_until_ready();
+    fixture.stamps_of_all(0);
+    signal(lab_process.pid(), Signal::STOP);
+    let status = fixture.shim_status("pay-0");
     let process = open(status.init);
     signal(status.shim, Signal::STOP);
     let after = status.deadline.saturating_since(BootInstant::now()) + Duration::from_millis(200);
-    assert_eq!(wait_for_end(&process, after), None, "the mutant's server ended at its deadline all the same");
-    assert!(stage.survivors(0) >= 3);
+    assert_eq!(wait_for_exit(&process, after), None, "the mutant's server still ended at its deadline");
+    assert!(fixture.survivors(0) >= 3);
     // Once it is continued, its own loop ends it.
     signal(status.shim, Signal::CONT);
-    wait_for_end(&process, WAIT_MAX).expect("the mutant's own guard");
-    assert_eq!(stage.survivors(0), 0);
-    player.kill();
+    wait_for_exit(&process, WAIT_MAX).expect("the mutant's own guard");
+    assert_eq!(fixture.survivors(0), 0);
+    lab_process.kill();
 
     // The attack matrix detects it too, and leaves no process behind.
-    let stage = Stage::new(None);
-    let arena = Arena::new(stage.lab(), stage.path().to_owned(), None).unwrap().with_shim_argument(MUTANT);
+    let fixture = Fixture::new(None);
+    let arena = Arena::new(fixture.lab(), fixture.path().to_owned(), None).unwrap().with_shim_argument(MUTANT);
     let attack = MATRIX.iter().find(|attack| attack.name == "agent stopped, shim stopped").unwrap();
     let cell = Cell::of(attack.name, &arena.cell(attack, 1, &AtomicBool::new(false)).unwrap());
     assert!(cell.survivors >= 3, "{cell:?}");
     assert_eq!(verdict(FenceLevel::F2, &[cell]).level, FenceLevel::F0);
-    let exe = |pid: &str| std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == stage.lab());
+    let exe = |pid: &str| std::fs::read_link(format!("/proc/{pid}/exe")).is_ok_and(|exe| exe == fixture.lab());
     let running =
         std::fs::read_dir("/proc").unwrap().flatten().filter(|entry| exe(&entry.file_name().to_string_lossy()));
-    assert_eq!(running.count(), 0, "somebody is left");
+    assert_eq!(running.count(), 0, "a process is still running");
 }
 
 /// The number of addresses, times the three paths through each: outbound, inbound, and responses to probes.
-const WAYS: usize = 2 * 3;
+const PACKET_PATHS: usize = 2 * 3;
 
 #[test]
 fn no_packet_of_a_fenced_address_crosses_after_its_deadline() {
-    let stage = Stage::new(None);
-    let arena = Arena::new(stage.lab(), stage.path().to_owned(), None).unwrap();
+    let fixture = Fixture::new(None);
+    let arena = Arena::new(fixture.lab(), fixture.path().to_owned(), None).unwrap();
     let attack = |attack, trials| arena.cell(attack, trials, &AtomicBool::new(false));
     let trials = match attack(&PACKETS, trials_per_attack()) {
         Ok(trials) => trials,
-        Err(Fault::LeftOut(why)) => {
-            left_out!("level F3: {why}");
-            assert!(!is_root() || why.contains("nft") || why.contains("ip"), "{why}");
+        Err(Fault::LeftOut(reason)) => {
+            left_out!("level F3: {reason}");
+            assert!(!is_root() || reason.contains("nft") || reason.contains("ip"), "{reason}");
             return;
         }
         Err(fault) => panic!("{fault}"),
     };
     let cell = Cell::of(PACKETS.name, &trials);
     println!("F3: {cell:?}");
-    let earned = verdict(FenceLevel::F2, &[]).with_packets(Ok(&cell));
-    assert_eq!((cell.survivors, earned.level), (0, FenceLevel::F3), "{cell:?} {earned:?}");
+    let measured = verdict(FenceLevel::F2, &[]).with_packets(Ok(&cell));
+    assert_eq!((cell.survivors, measured.level), (0, FenceLevel::F3), "{cell:?} {measured:?}");
 
     // The same attack must detect a missing fence.
     let cell = Cell::of(PACKETS.name, &attack(&PACKETS_UNFENCED, 1).unwrap());
-    assert_eq!(cell.survivors, WAYS, "{cell:?}");
+    assert_eq!(cell.survivors, PACKET_PATHS, "{cell:?}");
     assert_eq!(verdict(FenceLevel::F2, &[]).with_packets(Ok(&cell)).level, FenceLevel::F2);
 }

@@ -1,4 +1,4 @@
-//! Decides whether a request runs at once, waits for its turn or is refused.
+//! Decides whether a request runs at once, is throttled or is refused.
 //!
 //! Invariants:
 //! - Renewals, pings and the requests of nodes never wait here.
@@ -46,7 +46,7 @@ impl Admission {
         self.renews.load(Ordering::Relaxed)
     }
 
-    pub(super) fn judge(&self, slot: &Slot, request: &RpcRequest) -> Verdict {
+    pub(super) fn classify(&self, slot: &Slot, request: &RpcRequest) -> Verdict {
         match request {
             _ if self.is_node => Verdict::Immediate,
             RpcRequest::Ping => Verdict::Immediate,

@@ -15,11 +15,11 @@ pub(super) static OPEN: AtomicUsize = AtomicUsize::new(0);
 static BORROWERS: Mutex<Vec<(Weak<Mutex<Table>>, usize)>> = Mutex::new(Vec::new());
 
 /// Returns the slots of a port that owns a sixteenth of the descriptors, and may borrow up to three quarters. Also
-/// returns its capacity, which is at most `most`.
+/// returns its capacity, which is at most `max_connections`.
 #[must_use]
-pub fn borrowing_slots(most: usize) -> (Slots, usize) {
+pub fn borrowing_slots(max_connections: usize) -> (Slots, usize) {
     let files = open_files_max();
-    let slots = Slots { owned: files / 16, ..Slots::with_capacity(most.min(files / 4 * 3)) };
+    let slots = Slots { owned: files / 16, ..Slots::with_capacity(max_connections.min(files / 4 * 3)) };
     let mut borrowers = lock(&BORROWERS);
     borrowers.retain(|(table, _)| table.strong_count() > 0);
     borrowers.push((Arc::downgrade(&slots.table), slots.owned));
@@ -35,14 +35,14 @@ impl Slots {
         }
         let is_owed = self.capacity - self.free.available_permits() < self.owned;
         if is_owed {
-            take_back();
+            reclaim();
         }
         is_owed
     }
 }
 
 /// Closes a borrowed connection: an idle one, or else the newest.
-fn take_back() {
+fn reclaim() {
     for (table, owned) in lock(&BORROWERS).iter().filter_map(|(table, owned)| Some((table.upgrade()?, *owned))) {
         let mut table = lock(&table);
         let chosen = idle(&table.unassigned).min().map(|(_, id)| id).or(table.unassigned.keys().next_back().copied());

@@ -18,24 +18,27 @@ pub enum Traffic {
 }
 
 impl Traffic {
-    /// Assigns a connection to this traffic. Returns false if there is no room, and the request must be refused.
+    /// Assigns a connection to this traffic. Returns false if there is no capacity, and the request must be refused.
     pub fn claim(self, slot: &Slot) -> bool {
         if lock(&slot.activity.usage).traffic == Some(self) {
             return true;
         }
-        let (mut table, capacity) = (lock(&slot.slots.table), slot.slots.capacity);
+        let mut table = lock(&slot.slots.table);
+        let capacity = slot.slots.capacity;
         // The connection is protected, or already closing.
         let Some(activity) = table.remove(slot.id) else { return true };
+
         let renewing = table.renewing.len() + usize::from(self == Self::Renewals);
         let share = (capacity - capacity / 4).saturating_sub(renewing).max(capacity.div_ceil(16));
-        let mut has_room = table.deferrable.len() + usize::from(self == Self::Deferrable) <= share;
-        if !has_room {
+        let mut has_capacity = table.deferrable.len() + usize::from(self == Self::Deferrable) <= share;
+        if !has_capacity {
             let oldest = table.deferrable.keys().next().copied().filter(|_| self == Self::Renewals);
-            has_room = table.unused_deferrable().or(oldest).is_some_and(|id| table.evict(id));
+            has_capacity = table.unused_deferrable().or(oldest).is_some_and(|id| table.evict(id));
         }
-        lock(&activity.usage).traffic = has_room.then_some(self);
+
+        lock(&activity.usage).traffic = has_capacity.then_some(self);
         match self {
-            _ if !has_room => {
+            _ if !has_capacity => {
                 table.warn_of_limit(capacity);
                 // While it waits to retry, it must not outrank a new connection.
                 lock(&activity.usage).was_used = false;
@@ -44,15 +47,15 @@ impl Traffic {
             Self::Renewals => table.renewing.insert(slot.id, activity),
             Self::Deferrable => table.deferrable.insert(slot.id, activity),
         };
-        has_room
+        has_capacity
     }
 }
 
 impl Table {
     /// Checks the next few deferrable connections, and returns one that has not been used recently.
     fn unused_deferrable(&mut self) -> Option<u64> {
-        let in_turn = self.deferrable.range(self.cursor..).chain(self.deferrable.range(..self.cursor));
-        for (id, activity) in in_turn.take(CANDIDATES_MAX) {
+        let round_robin = self.deferrable.range(self.cursor..).chain(self.deferrable.range(..self.cursor));
+        for (id, activity) in round_robin.take(CANDIDATES_MAX) {
             self.cursor = id + 1;
             let usage = *lock(&activity.usage);
             if usage.requests == 0 && usage.last.elapsed() >= RECENTLY_USED {
@@ -63,10 +66,10 @@ impl Table {
     }
 }
 
-/// Returns the slots of a local socket: a sixth of those of a port with room for `most`.
+/// Returns the slots of a local socket: a sixth of those of a port with capacity for `max_connections`.
 #[must_use]
-pub fn local_slots(most: usize) -> Slots {
-    Slots::new(Slots::new(most).capacity.div_ceil(6))
+pub fn local_slots(max_connections: usize) -> Slots {
+    Slots::new(Slots::new(max_connections).capacity.div_ceil(6))
 }
 
 #[cfg(test)]

@@ -20,14 +20,14 @@ pub struct AgentQuery {
 pub enum AgentQueryKind {
     /// Requests a server's logs.
     Printed {
-        /// The server.
+        /// The server whose logs are requested.
         server: ServerName,
         /// How many lines to return, counted from the end.
         lines: u32,
     },
     /// Requests a manifest of the files in a config set's directory.
     Tree {
-        /// The set.
+        /// The config set whose directory is scanned.
         set: SetName,
         /// Patterns of paths to exclude.
         ignore: Vec<String>,
@@ -38,12 +38,12 @@ pub enum AgentQueryKind {
     },
     /// Requests chunks of the last [`AgentQueryKind::Tree`] result: as many of the first ones as fit in one response.
     Pieces {
-        /// The set.
+        /// The config set that was scanned.
         set: SetName,
         /// The digests of the chunks.
         digests: Vec<Digest>,
     },
-    /// Starts an action, or polls for its result. Only for an agent that answered [`AgentQueryKind::identify`].
+    /// Starts an action, or polls for its result. Only for an agent that responded to [`AgentQueryKind::identify`].
     Act(Box<ActionRequest>),
     /// Requests the path of a set's directory, as one line. Agents know it from feature level 28 on.
     Directory(SetName),
@@ -66,7 +66,7 @@ pub enum AgentQueryKind {
 impl AgentQueryKind {
     /// Returns the query for the ID of the agent's process, which comes back as one line.
     ///
-    /// It has the form of a request for no chunks, so an agent that cannot decode actions still answers, with another
+    /// It has the form of a request for no chunks, so an agent that cannot decode actions still responds, with another
     /// kind of result.
     #[must_use]
     pub fn identify() -> Self {
@@ -74,7 +74,7 @@ impl AgentQueryKind {
     }
 
     /// Returns the query for the feature level that the agent can read, which comes back as one line. As with
-    /// [`Self::identify`], an agent below level 29 answers with another kind of result.
+    /// [`Self::identify`], an agent below level 29 responds with another kind of result.
     #[doc(hidden)]
     #[must_use]
     pub fn level() -> Self {
@@ -91,7 +91,7 @@ pub struct ActionRequest {
     pub agent: String,
     /// False if another agent process may already have started it.
     pub may_start: bool,
-    /// The server.
+    /// The server that the instance belongs to.
     pub server: ServerName,
     /// The fencing token of the instance.
     pub token: FencingToken,
@@ -150,7 +150,7 @@ pub enum AgentQueryResult {
     Failed {
         /// The stable code of the reason.
         code: String,
-        /// The reason.
+        /// Why the query failed, for people to read.
         why: String,
     },
     /// The encoded manifest of the directory.

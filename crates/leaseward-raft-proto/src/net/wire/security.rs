@@ -16,13 +16,13 @@ pub struct EnrolRequest {
     pub token: TokenName,
     /// The join token's secret.
     pub secret: Secret,
-    /// The machine.
+    /// The name of the machine to enrol.
     pub name: MachineName,
-    /// Its role. Default: the token's.
+    /// The machine's role. Default: the token's.
     pub role: Option<MachineRole>,
-    /// Its public key, as DER `SubjectPublicKeyInfo`.
+    /// The machine's public key, as DER `SubjectPublicKeyInfo`.
     pub public_key: Vec<u8>,
-    /// Its wall clock.
+    /// The machine's wall clock, which the node compares with its own.
     pub now: UnixMillis,
     /// Whether to check the request without using the token.
     pub dry_run: bool,

@@ -30,6 +30,6 @@ pub enum TimerResponse {
     Names(Vec<TimerName>),
     /// The timer if it exists, and its history, oldest first.
     Get(Option<Box<Timer>>, Vec<HistoryEntry>),
-    /// The time.
+    /// The responding node's wall clock.
     Clock(UnixMillis),
 }

@@ -53,12 +53,12 @@ impl Disk for RealDisk {
         let zeros = vec![0; 16 << 10];
         let mut written = 0;
         while written < size {
-            let piece = zeros.len().min((size - written) as usize);
-            if let Err(error) = file.write_all_at(&zeros[..piece], written) {
+            let chunk_bytes = zeros.len().min((size - written) as usize);
+            if let Err(error) = file.write_all_at(&zeros[..chunk_bytes], written) {
                 fs::remove_file(&path).ok();
                 return Err(error);
             }
-            written += piece as u64;
+            written += chunk_bytes as u64;
         }
         file.sync_all()?;
         Ok(Box::new(RealFile(file)))

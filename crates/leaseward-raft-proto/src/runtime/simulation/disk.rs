@@ -18,7 +18,7 @@ struct Content {
     /// Unsynced writes, oldest first.
     pending: Vec<(u64, Vec<u8>)>,
     /// Writes whose sync failed. Readers see them, but they never become durable.
-    forgotten: Vec<(u64, Vec<u8>)>,
+    failed_writes: Vec<(u64, Vec<u8>)>,
 }
 
 impl Content {
@@ -28,15 +28,15 @@ impl Content {
 
     fn volatile(&self) -> Vec<u8> {
         let mut bytes = self.durable.clone();
-        for (offset, written) in self.forgotten.iter().chain(&self.pending) {
-            lay_over(&mut bytes, 0, *offset, written);
+        for (offset, written) in self.failed_writes.iter().chain(&self.pending) {
+            overlay(&mut bytes, 0, *offset, written);
         }
         bytes
     }
 }
 
 /// Copies a write at `offset` into `bytes`, the part of the file that starts at `from`.
-fn lay_over(bytes: &mut [u8], from: usize, offset: u64, written: &[u8]) {
+fn overlay(bytes: &mut [u8], from: usize, offset: u64, written: &[u8]) {
     let start = (offset as usize).max(from);
     let end = (offset as usize + written.len()).min(from + bytes.len());
     if start < end {
@@ -71,13 +71,13 @@ struct Inner {
     durable_names: BTreeMap<String, Shared>,
     pending_names: Vec<NameChange>,
     /// Operations until the power fails.
-    fuel: Option<u64>,
+    operations_left: Option<u64>,
     dead: bool,
     operations: u64,
-    room: Option<u64>,
+    free_space: Option<u64>,
     sync_error: Option<i32>,
     dir_sync_error: Option<i32>,
-    lies: bool,
+    ignores_syncs: bool,
 }
 
 /// The disk. Clones share it.
@@ -91,7 +91,7 @@ impl SimDisk {
 
     /// The power fails after this many more operations.
     pub fn fail_after(&self, operations: u64) {
-        self.lock().fuel = Some(operations);
+        self.lock().operations_left = Some(operations);
     }
 
     /// The power fails now.
@@ -101,12 +101,12 @@ impl SimDisk {
 
     /// Cancels a scheduled power failure.
     pub fn keep_power(&self) {
-        self.lock().fuel = None;
+        self.lock().operations_left = None;
     }
 
     /// Limits the free space for new files.
     pub fn leave_room(&self, bytes: Option<u64>) {
-        self.lock().room = bytes;
+        self.lock().free_space = bytes;
     }
 
     /// Makes every sync fail with this errno, until it is cleared.
@@ -123,12 +123,12 @@ impl SimDisk {
     /// Treats the failure as a process crash: the next process sees the unsynced writes, which are not yet durable.
     pub fn only_the_process_died(&self) {
         let mut inner = self.lock();
-        (inner.dead, inner.fuel) = (false, None);
+        (inner.dead, inner.operations_left) = (false, None);
     }
 
     /// Makes every sync report success without persisting anything, until the power fails.
     pub fn lie_about_syncs(&self) {
-        self.lock().lies = true;
+        self.lock().ignores_syncs = true;
     }
 
     /// Returns how many operations there were so far.
@@ -143,14 +143,15 @@ impl SimDisk {
         let mut random = SmallRng::seed_from_u64(seed);
         let inner = self.lock();
         let mut names = inner.durable_names.clone();
-        let kept = random.gen_range(0..=inner.pending_names.len());
-        inner.pending_names[..kept].iter().for_each(|done| change(&mut names, done));
+        let surviving = random.gen_range(0..=inner.pending_names.len());
+        inner.pending_names[..surviving].iter().for_each(|done| change(&mut names, done));
+
         let mut survivors = BTreeMap::new();
         for (name, content) in &names {
             let content = content.lock().expect("lock is not poisoned");
             let mut bytes = content.durable.clone();
             for (offset, written) in &content.pending {
-                keep_some(&mut bytes, *offset as usize, written, &mut random);
+                persist_partially(&mut bytes, *offset as usize, written, &mut random);
             }
             let content = Arc::new(Mutex::new(Content::durable(bytes)));
             survivors.insert(name.clone(), content);
@@ -225,11 +226,11 @@ impl SimDisk {
             return Err(io::Error::other("simulated power failure"));
         }
         inner.operations += 1;
-        if let Some(fuel) = &mut inner.fuel {
-            if *fuel == 0 {
+        if let Some(operations_left) = &mut inner.operations_left {
+            if *operations_left == 0 {
                 inner.dead = true;
             } else {
-                *fuel -= 1;
+                *operations_left -= 1;
             }
         }
         Ok(())
@@ -239,7 +240,7 @@ impl SimDisk {
         if self.lock().dead { Err(io::Error::other("simulated power failure")) } else { Ok(()) }
     }
 
-    fn rename_or_so(&self, done: NameChange) -> io::Result<()> {
+    fn change_name(&self, done: NameChange) -> io::Result<()> {
         self.step()?;
         let mut inner = self.lock();
         change(&mut inner.names, &done);
@@ -250,16 +251,16 @@ impl SimDisk {
 }
 
 /// Each sector of a write survives whole, in part, or not at all.
-fn keep_some(bytes: &mut [u8], offset: usize, written: &[u8], random: &mut SmallRng) {
+fn persist_partially(bytes: &mut [u8], offset: usize, written: &[u8], random: &mut SmallRng) {
     let mut at = 0;
     while at < written.len() {
         let end = (at + SECTOR - (offset + at) % SECTOR).min(written.len());
-        let kept = match random.gen_range(0..8) {
+        let surviving = match random.gen_range(0..8) {
             0..=3 => end - at,
             4 => random.gen_range(0..=end - at),
             _ => 0,
         };
-        bytes[offset + at..offset + at + kept].copy_from_slice(&written[at..at + kept]);
+        bytes[offset + at..offset + at + surviving].copy_from_slice(&written[at..at + surviving]);
         at = end;
     }
 }
@@ -272,30 +273,30 @@ impl Disk for SimDisk {
     fn create_zeroed(&self, name: &str, size: u64) -> io::Result<Box<dyn DiskFile>> {
         {
             let mut inner = self.lock();
-            if let Some(room) = &mut inner.room {
-                if *room < size {
+            if let Some(free_space) = &mut inner.free_space {
+                if *free_space < size {
                     return Err(io::Error::from_raw_os_error(28));
                 }
-                *room -= size;
+                *free_space -= size;
             }
         }
         let content = Arc::new(Mutex::new(Content::durable(vec![0; size as usize])));
-        self.rename_or_so(NameChange::Create(name.to_owned(), Arc::clone(&content)))?;
+        self.change_name(NameChange::Create(name.to_owned(), Arc::clone(&content)))?;
         Ok(Box::new(SimFile { disk: self.clone(), content }))
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DiskFile>> {
-        let found = self.lock().names.get(name).cloned();
-        let content = found.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
+        let file = self.lock().names.get(name).cloned();
+        let content = file.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
         Ok(Box::new(SimFile { disk: self.clone(), content }))
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.rename_or_so(NameChange::Rename(from.to_owned(), to.to_owned()))
+        self.change_name(NameChange::Rename(from.to_owned(), to.to_owned()))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.rename_or_so(NameChange::Remove(name.to_owned()))
+        self.change_name(NameChange::Remove(name.to_owned()))
     }
 
     fn sync_dir(&self) -> io::Result<()> {
@@ -311,7 +312,7 @@ impl Disk for SimDisk {
     }
 
     fn free_bytes(&self) -> io::Result<u64> {
-        Ok(self.lock().room.unwrap_or(u64::MAX))
+        Ok(self.lock().free_space.unwrap_or(u64::MAX))
     }
 }
 
@@ -333,10 +334,10 @@ impl DiskFile for SimFile {
 
     fn read_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         let content = self.lock();
-        let found = content.durable.get(offset as usize..offset as usize + buffer.len());
-        buffer.copy_from_slice(found.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?);
-        for (at, written) in content.forgotten.iter().chain(&content.pending) {
-            lay_over(buffer, offset as usize, *at, written);
+        let stored = content.durable.get(offset as usize..offset as usize + buffer.len());
+        buffer.copy_from_slice(stored.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?);
+        for (at, written) in content.failed_writes.iter().chain(&content.pending) {
+            overlay(buffer, offset as usize, *at, written);
         }
         Ok(())
     }
@@ -354,22 +355,24 @@ impl DiskFile for SimFile {
             // As the kernel does it: the pages count as clean.
             let mut content = self.lock();
             let lost = std::mem::take(&mut content.pending);
-            content.forgotten.extend(lost);
+            content.failed_writes.extend(lost);
             return Err(io::Error::from_raw_os_error(errno));
         }
+
         self.disk.outcome()?;
-        if self.disk.lock().lies {
+        if self.disk.lock().ignores_syncs {
             return Ok(());
         }
+
         let mut content = self.lock();
         for (offset, written) in std::mem::take(&mut content.pending) {
-            lay_over(&mut content.durable, 0, offset, &written);
+            overlay(&mut content.durable, 0, offset, &written);
             // A later write to the same range replaces the lost data, in whole or in part.
-            for (at, lost) in &mut content.forgotten {
-                lay_over(lost, *at as usize, offset, &written);
+            for (at, lost) in &mut content.failed_writes {
+                overlay(lost, *at as usize, offset, &written);
             }
             let end = offset + written.len() as u64;
-            content.forgotten.retain(|(at, lost)| *at < offset || at + lost.len() as u64 > end);
+            content.failed_writes.retain(|(at, lost)| *at < offset || at + lost.len() as u64 > end);
         }
         Ok(())
     }

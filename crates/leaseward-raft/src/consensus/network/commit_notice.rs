@@ -6,7 +6,8 @@
 //! Invariants:
 //! - A notice is dropped only if the log has the entry that replaces it. Otherwise it is sent after [`LINGER`].
 //! - openraft counts a dropped notice as a response. So at most one is dropped for each real response, it claims no
-//!   more of the follower's log than that did, and it overstates the last contact by less than [`CONTACT_WITHIN`].
+//!   more of the follower's log than that did, and it overstates the last contact by less than
+//!   [`CONTACT_INTERVAL_MAX`].
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -25,10 +26,10 @@ const LINGER: Duration = Duration::from_millis(1);
 /// A burst is this many appends in a row that a notice could have waited for. Occasional writes never wait.
 const BURST: u32 = 16;
 
-const CONTACT_WITHIN: Duration = Duration::from_millis(10);
+const CONTACT_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
 /// For how long after a forwarded request a follower gets each notice at once.
-const READS_FOR: Duration = Duration::from_millis(100);
+const READER_TTL: Duration = Duration::from_millis(100);
 
 /// The followers whose clients wait until a commit is applied there. Clones share them.
 #[derive(Clone, Default)]
@@ -41,7 +42,7 @@ impl Readers {
     }
 
     pub(super) fn contains(&self, node: NodeId) -> bool {
-        self.0.lock().expect("lock is not poisoned").get(&node).is_some_and(|at| at.elapsed() < READS_FOR)
+        self.0.lock().expect("lock is not poisoned").get(&node).is_some_and(|at| at.elapsed() < READER_TTL)
     }
 }
 
@@ -70,7 +71,7 @@ impl Burst {
         let Some((last, sent)) = self.matched.take() else { return false };
         self.length >= BURST
             && previous == Some(last)
-            && sent.elapsed() < CONTACT_WITHIN
+            && sent.elapsed() < CONTACT_INTERVAL_MAX
             && (timeout(LINGER, log.appended_after(last.index)).await.is_ok() || SafetyRule::CommitNotice.is_disabled())
     }
 }
@@ -87,7 +88,7 @@ mod tests {
             (20, Duration::ZERO, 8, true, Duration::ZERO),
             (20, Duration::ZERO, 7, false, LINGER),
             (3, Duration::ZERO, 7, false, Duration::ZERO),
-            (20, CONTACT_WITHIN, 8, false, Duration::ZERO),
+            (20, CONTACT_INTERVAL_MAX, 8, false, Duration::ZERO),
         ] {
             let (log, mut burst) = (LogSync::default(), Burst::default());
             log.begin(&[Entry { position: at(last), payload: Payload::Blank }]).await.expect("a new log");

@@ -9,7 +9,7 @@ use openraft::error::{Fatal, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
 
 use crate::consensus::outgoing_snapshots::Outgoing;
-use crate::limits::{SNAPSHOT_INSTALL_BYTES_PER_SECOND, SNAPSHOT_PIECE_BYTES};
+use crate::limits::{SNAPSHOT_CHUNK_TIMEOUT_MIN, SNAPSHOT_INSTALL_BYTES_PER_SECOND, SNAPSHOT_PIECE_BYTES};
 use crate::net::links::Links;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::runtime::background::may_block;
@@ -33,52 +33,62 @@ impl SnapshotSender {
         self,
         vote: Vote,
         snapshot: Snapshot<TypeConfig>,
-        within: Duration,
+        time_limit: Duration,
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
         // An immediate retry would fail too, and any error but `Unreachable` makes openraft retry without a pause.
-        let later = |error: &(dyn std::error::Error + 'static)| {
+        let retry_later = |error: &(dyn std::error::Error + 'static)| {
             StreamingError::Unreachable(Unreachable::from(openraft::AnyError::error(error.to_string())))
         };
-        let piece_within = within.max(Duration::from_secs(5));
-        let call = async |ask: &RpcRequest, within: Duration| {
-            self.links.call(self.node, &self.address, Purpose::Bulk, ask, within).await.map_err(|e| later(&e))
+        let chunk_timeout = time_limit.max(SNAPSHOT_CHUNK_TIMEOUT_MIN);
+        let call = async |request: &RpcRequest, time_limit: Duration| {
+            self.links
+                .call(self.node, &self.address, Purpose::Bulk, request, time_limit)
+                .await
+                .map_err(|e| retry_later(&e))
         };
         let unreadable = |error: std::io::Error| {
             self.outgoing.suspect_damage();
-            later(&error)
+            retry_later(&error)
         };
+
         let file = may_block(|| File::open(&snapshot.snapshot.path)).map_err(unreadable)?;
         let size = file.metadata().map_err(unreadable)?.len();
         let transfer = format!("{}-{size}", snapshot.meta.snapshot_id);
         let last_index = snapshot.meta.last_log_id.map_or(0, |last| last.index);
-        self.outgoing.goes_on(self.node, last_index);
-        let RpcResponse::SnapshotAt(mut at) =
-            call(&RpcRequest::SnapshotBegin { vote, transfer: transfer.clone(), size }, piece_within).await?
-        else {
-            return Err(later(&UnexpectedResponse("SnapshotBegin".into())));
+        self.outgoing.record_chunk(self.node, last_index);
+
+        // The receiver reports how much of this transfer it already has.
+        let begin = RpcRequest::SnapshotBegin { vote, transfer: transfer.clone(), size };
+        let mut at = match call(&begin, chunk_timeout).await? {
+            RpcResponse::SnapshotAt(at) => at,
+            other => return Err(retry_later(&UnexpectedResponse(format!("{other:?} to SnapshotBegin")))),
         };
+
         while at < size {
             let mut bytes = vec![0; SNAPSHOT_PIECE_BYTES.min((size - at) as usize)];
             may_block(|| file.read_exact_at(&mut bytes, at)).map_err(unreadable)?;
             let length = bytes.len() as u64;
-            match call(&RpcRequest::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }, piece_within)
+            match call(&RpcRequest::SnapshotPiece { transfer: transfer.clone(), offset: at, bytes }, chunk_timeout)
                 .await?
             {
                 RpcResponse::Done => {
                     at += length;
-                    self.outgoing.goes_on(self.node, last_index);
+                    self.outgoing.record_chunk(self.node, last_index);
                 }
-                other => return Err(later(&UnexpectedResponse(format!("{other:?}")))),
+                other => return Err(retry_later(&UnexpectedResponse(format!("{other:?} to SnapshotPiece")))),
             }
         }
+
+        // The receiver reads the whole file before it responds, so the timeout grows with the size.
         let last = snapshot.meta.last_log_id.map(Into::into);
         let membership = StoredMembership::from(&snapshot.meta.last_membership);
-        let installed_within = piece_within + Duration::from_secs(size / SNAPSHOT_INSTALL_BYTES_PER_SECOND);
-        match call(&RpcRequest::SnapshotEnd { vote, transfer, last, membership }, installed_within).await? {
+        let install_timeout = chunk_timeout + Duration::from_secs(size / SNAPSHOT_INSTALL_BYTES_PER_SECOND);
+        match call(&RpcRequest::SnapshotEnd { vote, transfer, last, membership }, install_timeout).await? {
             RpcResponse::SnapshotInstalled { vote } => Ok(SnapshotResponse::new(vote.into())),
             other => {
+                // The receiver may have found the file corrupt, so have housekeeping verify this node's copy.
                 self.outgoing.suspect_damage();
-                Err(later(&UnexpectedResponse(format!("{other:?}"))))
+                Err(retry_later(&UnexpectedResponse(format!("{other:?} to SnapshotEnd"))))
             }
         }
     }

@@ -11,7 +11,7 @@ use std::time::Duration;
 use crate::runtime::clock::Reading;
 
 /// While there are key leases, the leader has a quorum confirm it this often.
-const PROBE_EACH: Duration = Duration::from_millis(200);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The silence that counts as an outage. A client that renews the shortest lease in time has twice as long left.
 const SILENT_AFTER: Duration = Duration::from_millis(650);
@@ -38,7 +38,7 @@ impl Outage {
 
     /// Returns whether to start a confirmation round. Report its end to [`Outage::probe_ended`].
     pub(super) fn starts_probe(&mut self, now: Reading) -> bool {
-        let is_old = |at: Option<Reading>| at.is_none_or(|at| now.since(at) >= PROBE_EACH);
+        let is_old = |at: Option<Reading>| at.is_none_or(|at| now.since(at) >= PROBE_INTERVAL);
         let starts = !self.is_probing && is_old(self.confirmed) && is_old(self.probed);
         if starts {
             (self.is_probing, self.probed) = (true, Some(now));

@@ -10,7 +10,7 @@ use crate::runtime::clock::Reading;
 
 /// Two renewals count if they are the TTL divided by this apart. Those of a machine that has since rebooted may have
 /// been delayed on their way, but they arrive together.
-const APART_SHARE: u32 = 8;
+const SPACING_DIVISOR: u32 = 8;
 
 #[derive(Default)]
 pub(super) struct Rivals {
@@ -27,10 +27,10 @@ impl Rivals {
             self.renewed.remove(machine);
             return;
         };
-        match self.renewed.get_mut(machine).filter(|(known, _)| *known == claim) {
+        match self.renewed.get_mut(machine).filter(|(tracked, _)| *tracked == claim) {
             None => _ = self.renewed.insert(machine.clone(), (claim, Some(now))),
             Some((_, first)) => {
-                if first.take_if(|first| now.since(*first) >= ttl / APART_SHARE).is_some() {
+                if first.take_if(|first| now.since(*first) >= ttl / SPACING_DIVISOR).is_some() {
                     self.due.push((machine.clone(), claim));
                 }
             }

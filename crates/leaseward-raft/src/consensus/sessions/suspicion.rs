@@ -17,7 +17,7 @@ use crate::runtime::clock::Reading;
 const SUSPECT_EIGHTHS: u32 = 5;
 
 /// The most changes that are proposed at a time. An overloaded leader may suspect thousands of machines at once.
-const JUDGING_MAX: usize = 256;
+const PENDING_SUSPICIONS_MAX: usize = 256;
 
 /// A change in whether a machine is suspected.
 pub(super) struct Suspicion {
@@ -53,14 +53,14 @@ impl Checks {
 
 impl Table {
     /// Returns the machines that have become suspect and those that renew again, each once.
-    pub(super) fn judge(&mut self, now: Reading) -> Vec<Suspicion> {
+    pub(super) fn update_suspicions(&mut self, now: Reading) -> Vec<Suspicion> {
         self.checks.due(now).into_iter().filter_map(|session| self.check(session, now)).collect()
     }
 
     fn check(&mut self, session: SessionId, now: Reading) -> Option<Suspicion> {
         self.checks.cancel(session);
-        let Owner::Machine(name) = &self.seen.session(session)?.owner else { return None };
-        let was_suspected = self.seen.machine(name)?.suspected.is_some();
+        let Owner::Machine(name) = &self.last_state.session(session)?.owner else { return None };
+        let was_suspected = self.last_state.machine(name)?.suspected.is_some();
         let (deadline, ttl) = *self.sessions.get(&session)?;
 
         // Suspicion begins after five eighths of the TTL, and ends only with a recent renewal under this leadership.
@@ -74,7 +74,7 @@ impl Table {
         let is_trusted = !was_suspected && !self.pending_suspicions.contains(&session);
         self.checks.schedule(session, now.raw + if is_trusted { limit.saturating_sub(silent) } else { Duration::ZERO });
 
-        let may_propose = self.pending_suspicions.len() < JUDGING_MAX && !self.closing.contains(&session);
+        let may_propose = self.pending_suspicions.len() < PENDING_SUSPICIONS_MAX && !self.closing.contains(&session);
         (suspected != was_suspected && may_propose && self.pending_suspicions.insert(session)).then(|| Suspicion {
             machine: name.clone(),
             session,

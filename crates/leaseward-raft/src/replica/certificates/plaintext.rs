@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A session that was opened or renewed in plaintext is listed until it would have expired. So is one that may have
 //!   been, before this node started.
-//! - A periodic probe is listed until it has missed its next turn.
+//! - A periodic probe is listed until it has missed its next interval.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -41,7 +41,7 @@ impl Default for PlaintextUse {
 }
 
 impl PlaintextUse {
-    fn note_probe(&mut self, ip: IpAddr, route: &'static str) {
+    fn record_probe(&mut self, ip: IpAddr, route: &'static str) {
         self.probes.retain(|_, (at, _)| at.elapsed() <= PROBE_INTERVAL_MAX);
         let interval = self.probes.get(&(ip, route)).map_or(Duration::ZERO, |(at, _)| at.elapsed());
         self.probes.insert((ip, route), (Instant::now(), interval));
@@ -55,6 +55,7 @@ impl PlaintextUse {
             Some(session) => format!("{ip} (session {} of {})", session.id, session.owner.name()),
             None => ip.to_string(),
         });
+
         let probes = self.probes.iter().filter(|(_, (at, interval))| at.elapsed() < *interval + PLAINTEXT_LISTED_FOR);
         let uptime_ms = self.started.elapsed().as_millis() as u64;
         let unseen = state.sessions().filter(|(id, session)| {
@@ -63,10 +64,13 @@ impl PlaintextUse {
                 && session.ttl_ms.min(leaseward_state::limits::TTL_MS_MAX) > uptime_ms
                 && session.opened_at.0 + uptime_ms < wall_millis()
         });
+
         requests
             .chain(probes.map(|((ip, route), _)| format!("{ip} ({route})")))
             .chain(
-                unseen.map(|(id, it)| format!("possibly session {id} of {}, from before a restart", it.owner.name())),
+                unseen.map(|(id, entry)| {
+                    format!("possibly session {id} of {}, from before a restart", entry.owner.name())
+                }),
             )
             .take(LISTED_MAX)
             .collect()
@@ -91,7 +95,7 @@ impl Replica {
 
     /// Records a plaintext request, and the session that depends on it.
     pub fn note_plaintext(&self, origin: &Origin, session: Option<SessionId>) {
-        self.parts.certificates.note_plaintext(origin, session);
+        self.parts.certificates.record_plaintext(origin, session);
     }
 
     /// Records that a session's holder has moved to TLS.
@@ -104,36 +108,36 @@ impl Replica {
     /// Records a plaintext health check or scrape.
     pub fn note_plaintext_probe(&self, origin: &Origin, route: &'static str) {
         if let Some(ip) = origin.ip() {
-            self.parts.certificates.plaintext.lock().expect("lock is not poisoned").note_probe(ip, route);
+            self.parts.certificates.plaintext.lock().expect("lock is not poisoned").record_probe(ip, route);
         }
     }
 
     /// Describes the recent plaintext callers of all nodes. A node that does not respond is listed too.
     pub async fn plaintext_callers(&self) -> BTreeSet<String> {
         let others = self.status().membership.nodes.into_iter().filter(|(id, _)| *id != self.node());
-        let asked = others.map(|(id, node)| async move {
+        let calls = others.map(|(id, node)| async move {
             match self.ask(id, Purpose::Control, &RpcRequest::PlaintextCallers, PROBE_TIMEOUT).await {
                 Ok(RpcResponse::PlaintextCallers(callers)) => callers,
                 _ => vec![format!("unknown callers of node {}, which does not respond", node.name)],
             }
         });
-        join_all(asked).await.into_iter().flatten().chain(self.parts.certificates.plaintext_callers()).collect()
+        join_all(calls).await.into_iter().flatten().chain(self.parts.certificates.plaintext_callers()).collect()
     }
 }
 
 impl Certificates {
     fn requires_tls(&self) -> bool {
-        let own = self.tls.as_ref().and_then(Tls::mode);
+        let local_mode = self.tls.as_ref().and_then(Tls::mode);
         // A restored cluster has no certificate yet, and can be inspected on loopback.
-        let follows_state = own.is_some() || self.node.settings().transport == Transport::PlainAnywhere;
-        own == Some(TlsMode::Require) || follows_state && self.view.state().tls().trust.mode == TlsMode::Require
+        let follows_state = local_mode.is_some() || self.node.settings().transport == Transport::PlainAnywhere;
+        local_mode == Some(TlsMode::Require) || follows_state && self.view.state().tls().trust.mode == TlsMode::Require
     }
 
     pub(crate) fn accepts_plaintext(&self, origin: &Origin) -> bool {
         !self.requires_tls() && (self.node.settings().transport == Transport::PlainAnywhere || origin.is_loopback())
     }
 
-    pub(crate) fn note_plaintext(&self, origin: &Origin, session: Option<SessionId>) {
+    pub(crate) fn record_plaintext(&self, origin: &Origin, session: Option<SessionId>) {
         let Some(ip) = origin.ip() else { return };
         let mut used = self.plaintext.lock().expect("lock is not poisoned");
         if used.last.len() > used.prune_at {
@@ -166,7 +170,7 @@ mod tests {
             request,
         });
         for _ in 0..2 {
-            used.note_probe([10, 0, 0, 9].into(), "/metrics");
+            used.record_probe([10, 0, 0, 9].into(), "/metrics");
             sleep(minute).await;
         }
         assert_eq!(

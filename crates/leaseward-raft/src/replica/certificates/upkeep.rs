@@ -23,11 +23,11 @@ const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Runs until the node is gone.
 pub(crate) async fn run(weak: Weak<Certificates>, tls: Tls) {
-    let (mut worked, mut warned) = (Instant::now(), false);
+    let (mut last_success, mut warned) = (Instant::now(), false);
     while let Some(certificates) = weak.upgrade() {
         match certificates.maintain(&tls).await {
-            Ok(()) => (worked, warned) = (Instant::now(), false),
-            Err(error) if !warned && worked.elapsed() > WARN_AFTER => {
+            Ok(()) => (last_success, warned) = (Instant::now(), false),
+            Err(error) if !warned && last_success.elapsed() > WARN_AFTER => {
                 warned = true;
                 warn!(%error, "cannot update this node's TLS credentials; retrying");
             }
@@ -44,24 +44,27 @@ impl Certificates {
             return Ok(());
         }
         tls.adopt(Arc::clone(&self.view.state().tls().trust)).await?;
-        let own = tls.enrolled()?;
-        let (certificate, hosts) = (&own.certificate, self.hosts());
-        if let Some(current) = &own.trust.current {
+
+        let credentials = tls.enrolled()?;
+        let (certificate, hosts) = (&credentials.certificate, self.hosts());
+        if let Some(current) = &credentials.trust.current {
             self.fetch_key(tls, current).await?;
             // The second case follows a correction of the clock.
             let is_wrong = certificate.hosts != hosts || certificate.starts.0 > wall_millis();
-            if is_wrong || self.must_renew(&own.trust, &certificate.subject, &own.status()) {
-                let new = self.issue(&own.trust, &certificate.subject, &certificate.public_key, &hosts).await?;
+            if is_wrong || self.must_renew(&credentials.trust, &certificate.subject, &credentials.status()) {
+                let new = self.issue(&credentials.trust, &certificate.subject, &certificate.public_key, &hosts).await?;
                 tls.with_files(move |files| files.save_certificate(&new)).await?;
                 info!("certificate renewed");
             }
         }
-        if let Some(next) = &own.trust.next {
+        if let Some(next) = &credentials.trust.next {
             self.fetch_key(tls, next).await?;
         }
+
         if self.view.leader().is_some() {
-            let own = tls.enrolled()?;
-            self.report(&own.certificate.subject, own.status()).await?;
+            // Read again, because the certificate may just have been renewed.
+            let credentials = tls.enrolled()?;
+            self.report(&credentials.certificate.subject, credentials.status()).await?;
         }
         if self.view.leading().is_some() && self.view.state().can_advance_rotation() {
             self.change_tls(TlsChange::AdvanceRotation, None).await?;

@@ -16,13 +16,13 @@ use crate::replica::forward::Forwarder;
 use crate::tls::TlsError;
 
 /// A membership change may be what repairs a cluster that cannot commit, so it waits only this long for its record.
-const RECORDED_WITHIN: Duration = Duration::from_secs(1);
+const AUDIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Replica {
     /// Returns the command with its principal, if it is administrative and the cluster can record that.
     #[must_use]
-    pub fn attributed(&self, command: Command, who: impl FnOnce() -> Principal) -> Command {
-        self.parts.forwarder.attributed(command, who)
+    pub fn attributed(&self, command: Command, principal: impl FnOnce() -> Principal) -> Command {
+        self.parts.forwarder.attributed(command, principal)
     }
 
     /// Returns the command so that it takes effect only while `credential` permits it. Without a credential, or below
@@ -33,9 +33,9 @@ impl Replica {
         &self,
         command: Command,
         credential: Option<Credential>,
-        who: impl FnOnce() -> Principal,
+        principal: impl FnOnce() -> Principal,
     ) -> Command {
-        self.parts.forwarder.authorized(command, credential, who)
+        self.parts.forwarder.authorized(command, credential, principal)
     }
 
     /// Checks, by this node's state, that a membership change removes no node whose machine runs servers.
@@ -48,8 +48,8 @@ impl Replica {
     }
 
     /// Records the request for a membership change, and makes the change.
-    pub async fn change_members_as(&self, change: MemberChange, who: Principal) -> RpcResponse {
-        self.change_members_with(change, who, None).await
+    pub async fn change_members_as(&self, change: MemberChange, principal: Principal) -> RpcResponse {
+        self.change_members_with(change, principal, None).await
     }
 
     /// Like [`Replica::change_members_as`], unless the credential is no longer valid when the request is recorded.
@@ -57,17 +57,17 @@ impl Replica {
     pub async fn change_members_with(
         &self,
         change: MemberChange,
-        who: Principal,
+        principal: Principal,
         credential: Option<Credential>,
     ) -> RpcResponse {
         let was_recorded = self.parts.forwarder.level() >= PRINCIPALS;
-        if let Err(refusal) = self.parts.forwarder.audit_member_change(&change, who.clone(), credential).await {
+        if let Err(refusal) = self.parts.forwarder.audit_member_change(&change, principal.clone(), credential).await {
             return refusal.into();
         }
         let response = self.ask_self(RpcRequest::Members(change.clone())).await;
         // This change may be the one that turns recording on.
         if !was_recorded && change == MemberChange::FinishUpgrade && self.read().await.is_ok() {
-            self.parts.forwarder.audit_member_change(&change, who, None).await.ok();
+            self.parts.forwarder.audit_member_change(&change, principal, None).await.ok();
         }
         response
     }
@@ -81,23 +81,23 @@ impl Forwarder {
         if is_new { self.node.settings().feature_level } else { state.feature_level() }
     }
 
-    pub(crate) fn attributed(&self, command: Command, who: impl FnOnce() -> Principal) -> Command {
-        if command.is_of_programs() || self.level() < PRINCIPALS { command } else { command.by(who()) }
+    pub(crate) fn attributed(&self, command: Command, principal: impl FnOnce() -> Principal) -> Command {
+        if command.is_of_programs() || self.level() < PRINCIPALS { command } else { command.by(principal()) }
     }
 
     pub(crate) fn authorized(
         &self,
         command: Command,
         credential: Option<Credential>,
-        who: impl FnOnce() -> Principal,
+        principal: impl FnOnce() -> Principal,
     ) -> Command {
         match credential.filter(|_| self.level() >= SAFEGUARDS) {
             // Nothing records this caller, and finding its user costs a system call.
             Some(Credential::Absent) if command.is_of_programs() => {
                 command.authorized(Principal::Anonymous(String::new()), Credential::Absent)
             }
-            Some(credential) => command.authorized(who(), credential),
-            None => self.attributed(command, who),
+            Some(credential) => command.authorized(principal(), credential),
+            None => self.attributed(command, principal),
         }
     }
 
@@ -105,12 +105,13 @@ impl Forwarder {
     pub(crate) async fn audit_member_change(
         &self,
         change: &MemberChange,
-        who: Principal,
+        principal: Principal,
         credential: Option<Credential>,
     ) -> Result<(), TlsError> {
         if self.level() < PRINCIPALS {
             return Ok(());
         }
+
         let (action, node) = match *change {
             MemberChange::Promote(id) => ("promote_node", Some(id)),
             MemberChange::Demote(id) => ("demote_node", Some(id)),
@@ -121,12 +122,13 @@ impl Forwarder {
         };
         let name = |id| self.view.membership().nodes.remove(&id).map_or_else(|| format!("{id}"), |node| node.name);
         let object = node.map_or_else(|| "cluster".to_owned(), |id| format!("node/{}", name(id)));
-        let note = Command::Note(Action { action: action.to_owned(), object: object.clone() });
-        let note = self.authorized(note, credential, || who.clone());
-        match timeout(RECORDED_WITHIN, self.propose(note.into(), true)).await {
+
+        let record = Command::Note(Action { action: action.to_owned(), object: object.clone() });
+        let record = self.authorized(record, credential, || principal.clone());
+        match timeout(AUDIT_TIMEOUT, self.propose(record.into(), true)).await {
             Ok(Ok(Committed { reply: Reply::Refused(refusal @ Refusal::Denied(_)), .. })) => return Err(refusal.into()),
             Ok(Ok(_)) => {}
-            _ => warn!(principal = %who, action, object, "the audit log may lack this membership request"),
+            _ => warn!(%principal, action, object, "the audit log may lack this membership request"),
         }
         Ok(())
     }

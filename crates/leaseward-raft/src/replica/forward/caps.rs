@@ -10,14 +10,16 @@ use leaseward_state::{Code, Command};
 pub(super) fn check(command: &Command, database: &Database) -> Result<(), CodedError> {
     let Database { max_ttl, max_grace, .. } = *database;
     let ms = |max: Duration| max.as_millis().try_into().unwrap_or(u64::MAX);
-    let (what, asked, setting, max) = match (command.ttl_above(ms(max_ttl)), command.delay_above(ms(max_grace))) {
-        (Some(asked), _) => ("a session TTL", asked, "max_ttl", max_ttl),
-        (None, Some((what, asked))) => (what, asked, "max_grace", max_grace),
+    let (quantity, requested, setting, max) = match (command.ttl_above(ms(max_ttl)), command.delay_above(ms(max_grace)))
+    {
+        (Some(requested), _) => ("a session TTL", requested, "max_ttl", max_ttl),
+        (None, Some((quantity, requested))) => (quantity, requested, "max_grace", max_grace),
         (None, None) => return Ok(()),
     };
-    let asked = Duration::from_millis(asked);
-    let why = format!(
-        "{what} of {asked:?} exceeds leasing.{setting} ({max:?}): shorten it, or raise that setting on every node"
+    let requested = Duration::from_millis(requested);
+    let reason = format!(
+        "{quantity} of {requested:?} exceeds leasing.{setting} ({max:?}): shorten it, or raise that setting on every \
+         node"
     );
-    Err(CodedError::new(Code::ExceedsRecoveryWait, why))
+    Err(CodedError::new(Code::ExceedsRecoveryWait, reason))
 }

@@ -9,28 +9,28 @@ use leaseward_state::SessionId;
 use leaseward_state::feature::REMAINING_TIME;
 use tokio::time::{Instant, timeout};
 
-use super::ATTEMPT;
+use super::ATTEMPT_TIMEOUT;
 use crate::net::wire::{RpcRequest, RpcResponse};
 use crate::replica::Replica;
 
 impl Replica {
     /// Returns the time until each of these sessions expires, for display. Sessions that have ended are left out.
     ///
-    /// On a follower, the result is empty if the leader does not respond `within` this time, or if the cluster is below
-    /// feature level 21. Cancel safe.
-    pub async fn remaining(&self, sessions: Vec<SessionId>, within: Duration) -> BTreeMap<SessionId, Duration> {
+    /// On a follower, the result is empty if the leader does not respond `time_limit` this time, or if the cluster is
+    /// below feature level 21. Cancel safe.
+    pub async fn remaining(&self, sessions: Vec<SessionId>, time_limit: Duration) -> BTreeMap<SessionId, Duration> {
         let Some((leader, info)) = self.parts.view.leader().filter(|_| !sessions.is_empty()) else {
             return BTreeMap::new();
         };
         if leader == self.parts.node.id() {
-            return self.sessions().map(|here| here.remaining_of(&sessions)).unwrap_or_default();
+            return self.sessions().map(|local| local.remaining_of(&sessions)).unwrap_or_default();
         }
         if self.published().borrow().state.feature_level() < REMAINING_TIME {
             return BTreeMap::new();
         }
         let (request, sent) = (RpcRequest::Remaining(sessions), Instant::now());
-        let call = self.parts.node.call(leader, &info.peer_address, &request, ATTEMPT);
-        let Ok(Ok(RpcResponse::Remaining(all))) = timeout(within, call).await else { return BTreeMap::new() };
+        let call = self.parts.node.call(leader, &info.peer_address, &request, ATTEMPT_TIMEOUT);
+        let Ok(Ok(RpcResponse::Remaining(all))) = timeout(time_limit, call).await else { return BTreeMap::new() };
         let round_trip = sent.elapsed();
         all.into_iter().map(|(id, left)| (id, left.saturating_sub(round_trip))).collect()
     }

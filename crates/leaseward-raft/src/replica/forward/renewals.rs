@@ -38,7 +38,7 @@ const RETRY_DIVISOR: u32 = 5;
 const BATCH_MAX: usize = RENEWED_NAMED_MAX / 4;
 
 /// How often the machines that no longer renew through this node are pruned.
-const PRUNE_EACH: Duration = Duration::from_secs(5);
+const PRUNE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The renewals that wait for a batch.
 pub(super) struct RenewalQueue(mpsc::Sender<Queued>);
@@ -64,12 +64,12 @@ impl RenewalQueue {
             if let Attempt::Done(renewed) = attempt {
                 return Some(renewed);
             }
-            let within = machine_ttl? / RETRY_DIVISOR;
+            let time_limit = machine_ttl? / RETRY_DIVISOR;
             let retry = async {
-                sleep(within / 10).await;
+                sleep(time_limit / 10).await;
                 self.attempt(&renewal, machine_ttl).await
             };
-            attempt = timeout_at(arrived + within, retry).await.ok()??;
+            attempt = timeout_at(arrived + time_limit, retry).await.ok()??;
         }
     }
 
@@ -120,7 +120,7 @@ struct Arrivals {
 impl Arrivals {
     /// Records a machine's renewal, and returns when it must be sent.
     fn send_by(&mut self, session: SessionId, ttl: Duration, now: Instant) -> Instant {
-        if now - self.pruned >= PRUNE_EACH {
+        if now - self.pruned >= PRUNE_INTERVAL {
             self.last.retain(|_, (at, ttl)| now - *at < *ttl);
             self.pruned = now;
         }
@@ -148,7 +148,7 @@ async fn run<F: Future<Output = Option<Vec<Renewed>>>>(
             _ = queue.recv_many(&mut batch, BATCH_MAX - waiting) => {
                 let now = Instant::now();
                 let send_by =
-                    |it: &Queued| it.machine_ttl.map_or(now, |ttl| arrivals.send_by(it.renewal.session, ttl, now));
+                    |next: &Queued| next.machine_ttl.map_or(now, |ttl| arrivals.send_by(next.renewal.session, ttl, now));
                 // Only a closed queue yields nothing.
                 let Some(due) = batch[waiting..].iter().map(send_by).min() else { return };
                 if due > now && batch.len() < BATCH_MAX {

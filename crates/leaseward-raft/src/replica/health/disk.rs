@@ -14,7 +14,7 @@ use rustix::fs::StatVfs;
 use tokio::time::Instant;
 use tracing::{error, info};
 
-use crate::limits::{DISK_PROBE_EACH, FREE_INODES_MIN};
+use crate::limits::{DISK_PROBE_INTERVAL, FREE_INODES_MIN};
 use crate::runtime::background;
 
 pub(crate) struct DiskWatch {
@@ -41,7 +41,7 @@ impl DiskWatch {
     }
 
     /// Returns for how long the probe has been waiting for the disk.
-    pub(super) fn probe_waits(&self) -> Duration {
+    pub(super) fn probe_wait_time(&self) -> Duration {
         self.probe().as_ref().filter(|(_, sync)| !sync.is_finished()).map_or(Duration::ZERO, |(at, _)| at.elapsed())
     }
 
@@ -69,7 +69,7 @@ impl DiskWatch {
             return;
         }
         let mut probe = self.probe();
-        if probe.as_ref().is_none_or(|(at, sync)| sync.is_finished() && at.elapsed() >= DISK_PROBE_EACH) {
+        if probe.as_ref().is_none_or(|(at, sync)| sync.is_finished() && at.elapsed() >= DISK_PROBE_INTERVAL) {
             let dir = self.dir.clone();
             // Only the time counts. The log reports I/O errors.
             let sync = spawn_blocking(move || drop(File::open(dir).and_then(|dir| dir.sync_all())));

@@ -13,7 +13,7 @@ use tokio::time::sleep;
 use tracing::{error, info};
 
 use crate::consensus::confirm::is_quorum;
-use crate::limits::{COMPARE_DIGESTS_EACH, DISPUTES_MAX};
+use crate::limits::{DIGEST_COMPARE_INTERVAL, DISPUTES_MAX};
 use crate::net::wire::{RpcRequest, RpcResponse};
 use crate::replica::health::Health;
 use crate::replica::health::marker::{Divergence, MARKER};
@@ -40,12 +40,16 @@ enum Verdict {
     Unknown,
 }
 
-fn judge(membership: &Membership, own: u64, digests: &BTreeMap<NodeId, u64>) -> Verdict {
-    let holders = |digest: u64| digests.iter().filter(|(_, has)| **has == digest).map(|(id, _)| *id).collect();
+fn evaluate(membership: &Membership, own_digest: u64, digests: &BTreeMap<NodeId, u64>) -> Verdict {
+    let holders =
+        |digest: u64| digests.iter().filter(|(_, reported)| **reported == digest).map(|(id, _)| *id).collect();
     match digests.values().find(|digest| is_quorum(membership, &holders(**digest))) {
-        Some(agreed) if *agreed == own => Verdict::Confirmed,
+        Some(agreed) if *agreed == own_digest => Verdict::Confirmed,
         Some(_) => Verdict::Outvoted,
-        None => digests.iter().find(|(_, has)| **has != own).map_or(Verdict::Unknown, |(id, _)| Verdict::Disputed(*id)),
+        None => digests
+            .iter()
+            .find(|(_, reported)| **reported != own_digest)
+            .map_or(Verdict::Unknown, |(id, _)| Verdict::Disputed(*id)),
     }
 }
 
@@ -54,8 +58,9 @@ pub(crate) async fn run(weak: Weak<Health>) {
     let mut disputes = 0;
     while let Some(index) = weak.upgrade().filter(|health| !health.is_halted()).map(|health| health.view.applied()) {
         // Meanwhile the others apply that entry too.
-        sleep(COMPARE_DIGESTS_EACH).await;
+        sleep(DIGEST_COMPARE_INTERVAL).await;
         let Some(health) = weak.upgrade() else { return };
+
         match health.compare_digests(index).await {
             Verdict::Confirmed => {
                 disputes = 0;
@@ -111,18 +116,18 @@ impl Health {
 
     async fn compare_digests(&self, index: u64) -> Verdict {
         let is_supported = self.view.feature_level() >= STATE_DIGESTS && !broken(Rule::Digest);
-        let Some(own) = self.digests.at(index).filter(|_| is_supported) else { return Verdict::Unknown };
-        let (membership, me, ask) = (self.view.membership(), self.node.id(), &RpcRequest::Digest(index));
+        let Some(own_digest) = self.digests.at(index).filter(|_| is_supported) else { return Verdict::Unknown };
+        let (membership, own_id, request) = (self.view.membership(), self.node.id(), &RpcRequest::Digest(index));
         let voters: BTreeSet<_> = membership.voters.iter().flatten().collect();
-        let others = membership.nodes.iter().filter(|(id, _)| **id != me && voters.contains(id));
+        let others = membership.nodes.iter().filter(|(id, _)| **id != own_id && voters.contains(id));
         let calls = others.map(|(id, node)| async move {
-            match self.node.call(*id, &node.peer_address, ask, PROBE_TIMEOUT).await {
+            match self.node.call(*id, &node.peer_address, request, PROBE_TIMEOUT).await {
                 Ok(RpcResponse::Digest(Some(digest))) => Some((*id, digest)),
                 _ => None,
             }
         });
-        let digests = join_all(calls).await.into_iter().flatten().chain([(me, own)]).collect();
-        judge(&membership, own, &digests)
+        let digests = join_all(calls).await.into_iter().flatten().chain([(own_id, own_digest)]).collect();
+        evaluate(&membership, own_digest, &digests)
     }
 
     /// Halts the node if the current leader's log, of which these are ascending positions, lacks a committed entry.
@@ -135,8 +140,8 @@ impl Health {
         let applied = self.view.current().applied.position;
         // A deposed leader may name entries of its successor, or entries that were never committed.
         let positions = positions.filter(|at| (at.term, at.node) <= (vote.term, vote.node));
-        let found = core.log.contradiction(applied, positions);
-        let Some(at) = found.filter(|_| core.log.promise().allows(vote) && !broken(Rule::Committed)) else {
+        let contradiction = core.log.contradiction(applied, positions);
+        let Some(at) = contradiction.filter(|_| core.log.promise().allows(vote) && !broken(Rule::Committed)) else {
             return Ok(());
         };
         let why = format!(
@@ -172,7 +177,8 @@ mod tests {
     #[test]
     fn only_a_quorum_decides_which_digest_is_right() {
         let membership = Membership { voters: vec![BTreeSet::from([1, 2, 3])], ..Membership::default() };
-        let verdict = |digests: &[u64]| judge(&membership, digests[0], &(1..).zip(digests.iter().copied()).collect());
+        let verdict =
+            |digests: &[u64]| evaluate(&membership, digests[0], &(1..).zip(digests.iter().copied()).collect());
         assert_eq!(verdict(&[7]), Verdict::Unknown);
         assert_eq!(verdict(&[7, 8, 7]), Verdict::Confirmed);
         assert_eq!(verdict(&[7, 8, 8]), Verdict::Outvoted);

@@ -8,7 +8,7 @@ use crate::storage::cluster_id::ClusterId;
 /// The file in the data directory that says why the node stopped.
 pub(crate) const MARKER: &str = "diverged";
 
-/// The file in the data directory that has the ID of the generation for which the node has stood down.
+/// The file in the data directory that has the ID of the generation that superseded this node.
 pub(crate) const SUPERSEDED: &str = "superseded";
 
 /// Why the state of this node must not be served.
@@ -26,14 +26,14 @@ impl Divergence {
         Self { why, is_final, superseded_by: None }
     }
 
-    pub(super) fn superseded(later: u128, data: &Path) -> Self {
+    pub(super) fn superseded(successor: u128, data: &Path) -> Self {
         let why = format!(
             "this node has stood down, because its cluster was recovered as generation {}{} (LW0602)",
-            ClusterId::of(later).generation().0,
+            ClusterId::of(successor).generation().0,
             // An embedded node stops, and its error has the fix.
             Hosting::of(data).pick(": run `leaseward join` here, with a --replace token", "")
         );
-        Self { why, is_final: true, superseded_by: Some(later) }
+        Self { why, is_final: true, superseded_by: Some(successor) }
     }
 
     /// Returns what an earlier run recorded in this data directory.
@@ -44,11 +44,12 @@ impl Divergence {
             Err(error) => Some(Err(error.to_string())),
         };
         if let Some(text) = read(SUPERSEDED) {
-            let later = text.and_then(|text| u128::from_str_radix(text.trim(), 16).map_err(|error| error.to_string()));
+            let successor =
+                text.and_then(|text| u128::from_str_radix(text.trim(), 16).map_err(|error| error.to_string()));
             let unreadable = |error| Self::new(format!("cannot read the file `{SUPERSEDED}`: {error} (LW0602)"), true);
-            return Some(later.map_or_else(unreadable, |later| Self::superseded(later, data)));
+            return Some(successor.map_or_else(unreadable, |successor| Self::superseded(successor, data)));
         }
-        let why = read(MARKER)?.unwrap_or_else(|error| format!("cannot read the file `{MARKER}`: {error} (LW0617)"));
-        Some(Self::new(why, true))
+        let reason = read(MARKER)?.unwrap_or_else(|error| format!("cannot read the file `{MARKER}`: {error} (LW0617)"));
+        Some(Self::new(reason, true))
     }
 }

@@ -27,8 +27,8 @@ use crate::storage::cluster_id::{ClusterId, ClusterRelation};
 use crate::storage::identity::write_durably;
 use crate::stored::Membership;
 
-/// A node that has stood down keeps calling its peers, so that the later cluster keeps reporting it.
-const REMIND_EACH: Duration = Duration::from_secs(10);
+/// A superseded node keeps calling its peers, so that the later cluster keeps reporting it.
+const PEER_CALL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Bounds the memory that callers can take.
 const CALLERS_MAX: usize = 64;
@@ -42,41 +42,42 @@ pub(crate) async fn run(weak: Weak<Health>, on_disk: Membership) {
         }
         let (Some(health), (address, refusal)) = (weak.upgrade(), refusals.borrow_and_update().clone()) else { return };
         let own = ClusterId::of(health.node.identity().cluster);
-        let later = legacy::cluster_in(&refusal).filter(|it| own.meets(ClusterId::of(*it)) == ClusterRelation::Later);
-        if let Some(later) = later.filter(|_| !SafetyRule::StandDown.is_disabled()) {
-            health.stand_down(later, &address).await;
+        let successor =
+            legacy::cluster_in(&refusal).filter(|id| own.meets(ClusterId::of(*id)) == ClusterRelation::Later);
+        if let Some(successor) = successor.filter(|_| !SafetyRule::StandDown.is_disabled()) {
+            health.stop_superseded(successor, &address).await;
         }
     }
 
     while let Some(health) = weak.upgrade() {
-        // The core may have been starting just as the node stood down.
+        // The core may have been starting just as the node was superseded.
         let core = health.view.core().map(|core| core.log.clone());
         let nodes = if core.is_some() { health.view.membership().nodes } else { on_disk.nodes.clone() };
         if let Some(log) = core {
             log.shut_down().await;
         }
         let peers = nodes.iter().filter(|(id, _)| **id != health.node.id());
-        join_all(peers.map(|(id, it)| health.node.call(*id, &it.peer_address, &RpcRequest::Status, PROBE_TIMEOUT)))
+        join_all(peers.map(|(id, peer)| health.node.call(*id, &peer.peer_address, &RpcRequest::Status, PROBE_TIMEOUT)))
             .await;
         drop(health);
-        sleep(REMIND_EACH).await;
+        sleep(PEER_CALL_INTERVAL).await;
     }
 }
 
 impl Health {
-    /// Returns the ID of the generation for which this node has stood down.
+    /// Returns the ID of the generation that superseded this node.
     pub(crate) fn superseded_by(&self) -> Option<u128> {
         self.divergence.borrow().as_ref()?.superseded_by
     }
 
-    async fn stand_down(&self, later: u128, address: &str) {
-        let divergence = Divergence::superseded(later, &self.node.settings().data);
+    async fn stop_superseded(&self, successor: u128, address: &str) {
+        let divergence = Divergence::superseded(successor, &self.node.settings().data);
         error!(peer = address, "{}", divergence.why);
         self.divergence.send_replace(Some(divergence));
         // Wakes the tasks that wait for a core that will not start.
         self.core_started.send_modify(|_| ());
 
-        let (data, text) = (self.node.settings().data.clone(), format!("{later:032x}\n"));
+        let (data, text) = (self.node.settings().data.clone(), format!("{successor:032x}\n"));
         if let Ok(Err(error)) = background::blocking(move || write_durably(&data, SUPERSEDED, text.as_bytes())).await {
             error!(%error, "cannot record that this node has stood down; do not restart it with its data directory");
         }
@@ -88,20 +89,20 @@ impl Health {
 pub(crate) struct EarlierCallers(Mutex<BTreeMap<String, Instant>>);
 
 impl EarlierCallers {
-    pub(crate) fn note(&self, name: String) {
-        let known = self.recent();
-        let mut all = self.0.lock().expect("lock is not poisoned");
-        if known.contains(&name) {
-            all.insert(name, Instant::now());
-        } else if known.len() < CALLERS_MAX {
+    pub(crate) fn record(&self, name: String) {
+        let recent = self.recent();
+        let mut callers = self.0.lock().expect("lock is not poisoned");
+        if recent.contains(&name) {
+            callers.insert(name, Instant::now());
+        } else if recent.len() < CALLERS_MAX {
             warn!(node = name, "refused a node that has the data of an earlier generation; replace its disk");
-            all.insert(name, Instant::now());
+            callers.insert(name, Instant::now());
         }
     }
 
     pub(crate) fn recent(&self) -> Vec<String> {
-        let mut all = self.0.lock().expect("lock is not poisoned");
-        all.retain(|_, at| at.elapsed() < REMIND_EACH * 3);
-        all.keys().cloned().collect()
+        let mut callers = self.0.lock().expect("lock is not poisoned");
+        callers.retain(|_, at| at.elapsed() < PEER_CALL_INTERVAL * 3);
+        callers.keys().cloned().collect()
     }
 }

@@ -36,28 +36,30 @@ pub(crate) fn refused(code: Code, why: String) -> StartError {
 /// Records the backend in a new directory, and compares it with that of any other.
 pub(crate) fn check_backend(data: &DataDir, database: Option<&Database>) -> Result<(), StartError> {
     if data.join(CONVERTING).exists() {
-        let why =
+        let reason =
             format!("the conversion of {} was interrupted: repeat `leaseward leasing convert`", data.path().display());
-        return Err(refused(Code::BackendMismatch, why));
+        return Err(refused(Code::BackendMismatch, reason));
     }
-    let (wanted, found) = (database.map_or(Backend::Raft, |_| Backend::Postgres), Backend::of(data.path())?);
-    if data.identity().is_some() && wanted != found {
-        let why = format!(
-            "the leasing backend is set to {wanted}, but {} belongs to a {found} cluster: correct [leasing], or run \
-             `leaseward leasing convert`",
+
+    let configured = database.map_or(Backend::Raft, |_| Backend::Postgres);
+    let stored = Backend::of(data.path())?;
+    if data.identity().is_some() && configured != stored {
+        let reason = format!(
+            "the leasing backend is set to {configured}, but {} belongs to a {stored} cluster: correct [leasing], or \
+             run `leaseward leasing convert`",
             data.path().display()
         );
-        return Err(refused(Code::BackendMismatch, why));
+        return Err(refused(Code::BackendMismatch, reason));
     }
-    Ok(data.set_backend(wanted)?)
+    Ok(data.set_backend(configured)?)
 }
 
 fn occupied(database: &Database) -> StartError {
-    let why = format!(
+    let reason = format!(
         "{database} already holds a cluster: join it, use another schema, or run `leaseward leasing recover` if all \
          of its nodes are lost"
     );
-    refused(Code::AlreadyExists, why)
+    refused(Code::AlreadyExists, reason)
 }
 
 /// Creates the schema for a new cluster, unless the database holds one.
@@ -108,10 +110,11 @@ pub(crate) async fn attach(
         data.has_begun().map_err(|error| StartError::Io { what: "cannot record the new cluster".into(), error })?;
         return Ok(own);
     }
+
     // The node also starts during an outage: its agent has servers to adopt.
-    let mut brief = Tables::new(database.clone(), BULK_WITHIN);
-    set_attempt_timeout(&mut brief, query_timeout(settings.timing));
-    let head = brief.head().await.ok().flatten();
+    let mut temporary_tables = Tables::new(database.clone(), BULK_WITHIN);
+    set_attempt_timeout(&mut temporary_tables, query_timeout(settings.timing));
+    let head = temporary_tables.head().await.ok().flatten();
     let is_later =
         |head: &Head| ClusterId::of(own.cluster).meets(ClusterId::of(head.reign.cluster)) == ClusterRelation::Later;
     match head.filter(|head| is_later(head) && head.halted.is_none() && !head.is_copy && !head.lacks_rows) {
@@ -123,7 +126,7 @@ pub(crate) async fn attach(
 /// Moves a node to the later generation in the tables, if that lists it.
 async fn adopt(
     data: &mut DataDir,
-    own: &Identity,
+    identity: &Identity,
     name: &str,
     tables: &mut Tables,
     head: &Head,
@@ -131,14 +134,15 @@ async fn adopt(
     let image = offline::load(tables, head, data.path()).await?;
     let image =
         image.ok_or_else(|| DatabaseError::Unavailable("the snapshot was replaced while it was read".into()))?;
-    if image.membership.nodes.get(&own.node).is_none_or(|node| node.name != name) {
-        let why =
+    if image.membership.nodes.get(&identity.node).is_none_or(|node| node.name != name) {
+        let reason =
             format!("the recovered cluster has no node {name}: stop it, and {}", Hosting::of(data.path()).rejoin());
-        return Err(refused(Code::Quarantined, why));
+        return Err(refused(Code::Quarantined, reason));
     }
-    set_aside(data.path(), Some(own.generation), &[])
+
+    set_aside(data.path(), Some(identity.generation), &[])
         .map_err(|error| StartError::Io { what: "cannot move the old state aside".into(), error })?;
     let generation = ClusterId::of(image.cluster).generation().0;
     info!(generation, "the cluster was recovered; joining its new generation");
-    Ok(data.claim(image.cluster, own.node, generation)?)
+    Ok(data.claim(image.cluster, identity.node, generation)?)
 }

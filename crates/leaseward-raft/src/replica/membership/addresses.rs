@@ -32,23 +32,27 @@ fn moved(recorded: &NodeInfo, actual: &NodeInfo) -> Option<NodeInfo> {
 pub(crate) async fn run(weak: Weak<Members>, on_disk: Membership, join: Vec<String>) {
     let mut is_first = true;
     while let Some(members) = weak.upgrade() {
-        let (me, own, admitted) =
+        let (own_id, own, admitted) =
             (members.node.id(), members.node.settings().node_info(), members.view.core().is_some());
         let mut nodes = if admitted { members.view.membership().nodes } else { on_disk.nodes.clone() };
-        let differs = |nodes: &BTreeMap<_, _>| nodes.get(&me).is_some_and(|recorded| moved(recorded, &own).is_some());
+        let differs =
+            |nodes: &BTreeMap<_, _>| nodes.get(&own_id).is_some_and(|recorded| moved(recorded, &own).is_some());
         // Until the change is applied, a peer may not have it.
         let has_moved = differs(&nodes) || differs(&members.view.current().applied.membership.membership.nodes);
-        nodes.remove(&me);
-        let known: BTreeSet<_> = nodes.values().map(|node| &node.peer_address).collect();
+
+        nodes.remove(&own_id);
+        let member_addresses: BTreeSet<_> = nodes.values().map(|node| &node.peer_address).collect();
         let listed: BTreeSet<_> = join.iter().filter(|address| **address != own.peer_address).collect();
-        let is_alone = !std::mem::take(&mut is_first) && !known.is_empty() && members.view.leader().is_none();
+        let is_alone =
+            !std::mem::take(&mut is_first) && !member_addresses.is_empty() && members.view.leader().is_none();
         if (has_moved || is_alone) && members.health.quarantined().is_none() {
             // A node that has not moved only looks for peers that have.
-            let targets = if has_moved { &known | &listed } else { &listed - &known };
+            let targets = if has_moved { &member_addresses | &listed } else { &listed - &member_addresses };
             let request = RpcRequest::Announce { info: own.clone(), admitted };
             join_all(targets.into_iter().map(|to| timeout(HELLO_TIMEOUT, members.announce(to, &request)))).await;
-            members.record_address(me, &own).await;
+            members.record_address(own_id, &own).await;
         }
+
         drop(members);
         sleep(ANNOUNCE_EACH).await;
     }

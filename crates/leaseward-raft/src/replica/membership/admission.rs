@@ -40,38 +40,41 @@ const NO_NODE_TO_JOIN: &str =
 
 /// The progress of the startup check for a disk rollback.
 struct RollbackCheck {
-    me: NodeId,
+    own_id: NodeId,
     /// The membership on this node's disk, and that of each peer with a newer log. Voters change while a node is down.
     views: BTreeMap<NodeId, Membership>,
     /// This node, and the peers that know of no entry that it has lost.
-    answered: BTreeSet<NodeId>,
+    confirmed: BTreeSet<NodeId>,
 }
 
 impl RollbackCheck {
     fn is_enough(&self) -> bool {
-        self.views.values().any(|view| match view.voters.iter().any(|voters| voters.contains(&self.me)) {
-            true => is_quorum(view, &self.answered),
-            false => view.voters.iter().flatten().any(|id| self.answered.contains(id)),
+        self.views.values().any(|view| match view.voters.iter().any(|voters| voters.contains(&self.own_id)) {
+            true => is_quorum(view, &self.confirmed),
+            false => view.voters.iter().flatten().any(|id| self.confirmed.contains(id)),
         })
     }
 
     /// Returns all other nodes, with their addresses.
     fn others(&self) -> BTreeMap<NodeId, &str> {
         let nodes = self.views.values().flat_map(|view| &view.nodes);
-        nodes.filter(|(id, _)| **id != self.me).map(|(id, node)| (*id, node.peer_address.as_str())).collect()
+        nodes.filter(|(id, _)| **id != self.own_id).map(|(id, node)| (*id, node.peer_address.as_str())).collect()
     }
 
-    /// Returns the voters that have not responded, and with `all` also the standbys.
-    fn missed(&self, all: bool) -> BTreeMap<NodeId, &str> {
+    /// Returns the voters that have not responded, and with `with_standbys` also the standbys.
+    fn missed(&self, with_standbys: bool) -> BTreeMap<NodeId, &str> {
         let votes = |id| self.views.values().flat_map(|view| &view.voters).any(|voters| voters.contains(&id));
         let mut missed = self.others();
-        missed.retain(|id, _| !self.answered.contains(id) && (all || votes(*id)));
+        missed.retain(|id, _| !self.confirmed.contains(id) && (with_standbys || votes(*id)));
         missed
     }
 
-    /// Records a peer's membership, if the peer is not quarantined and has entries after `known`, the index of ours.
-    fn learn(&mut self, status: NodeStatus, known: u64) {
-        if status.node != self.me && status.quarantined.is_none() && status.last_index.max(status.applied_index) > known
+    /// Records a peer's membership, if the peer is not quarantined and has entries after `known_index`, the index of
+    /// ours.
+    fn learn(&mut self, status: NodeStatus, known_index: u64) {
+        if status.node != self.own_id
+            && status.quarantined.is_none()
+            && status.last_index.max(status.applied_index) > known_index
         {
             self.views.insert(status.node, status.membership);
         }
@@ -91,42 +94,48 @@ impl Members {
         if broken(Rule::Recall) {
             return true;
         }
+
         // With a database, no commit depends on this node's disk. One round then shows whether it is a running node's
         // copy.
         let holds_log = weak.upgrade().is_none_or(|this| this.node.database().is_none());
-        let Some((me, timing)) = weak.upgrade().map(|this| (this.node.id(), this.node.settings().timing)) else {
+        let Some((own_id, timing)) = weak.upgrade().map(|this| (this.node.id(), this.node.settings().timing)) else {
             return false;
         };
         let own = &opened.membership;
         let (is_only_voter, join) = match own.voters.is_empty() {
             true => (false, join),
-            false => (own.voters.iter().flatten().all(|id| *id == me), &[][..]),
+            false => (own.voters.iter().flatten().all(|id| *id == own_id), &[][..]),
         };
         if holds_log && own.voters.is_empty() && join.is_empty() {
             let Some(this) = weak.upgrade() else { return false };
             this.health.quarantine(format!(
-                "node {me} has lost its log, and {} lists no peer that could report which entries it acknowledged",
+                "node {own_id} has lost its log, and {} lists no peer that could report which entries it acknowledged",
                 this.node.settings().hosting().peer_list()
             ));
             return false;
         }
+
         let last_index = opened.log.last().map_or(0, |last| last.index);
-        let mut check =
-            RollbackCheck { me, views: BTreeMap::from([(me, own.clone())]), answered: BTreeSet::from([me]) };
+        let mut check = RollbackCheck {
+            own_id,
+            views: BTreeMap::from([(own_id, own.clone())]),
+            confirmed: BTreeSet::from([own_id]),
+        };
         // The peers that cannot tell yet whether another process runs as this node. The check waits for them.
-        let mut unclear: BTreeMap<NodeId, Instant> = BTreeMap::new();
-        let (begun, mut warned, mut is_retry) = (Instant::now(), false, false);
+        let mut undecided: BTreeMap<NodeId, Instant> = BTreeMap::new();
+        let (started, mut warned, mut is_retry) = (Instant::now(), false, false);
         // Peers respond slowly when many nodes restart together, so the timeout doubles in each round. A sole voter
         // makes only one attempt.
-        let mut within = if is_only_voter { ROUND_TIMEOUT_MAX.max(timing.election_max) } else { ROUND_TIMEOUT };
+        let mut time_limit = if is_only_voter { ROUND_TIMEOUT_MAX.max(timing.election_max) } else { ROUND_TIMEOUT };
+
         loop {
             let Some(this) = weak.upgrade() else { return false };
-            let (members, request) = (&*this, &RpcRequest::Recall { node: me, last_index });
+            let (members, request) = (&*this, &RpcRequest::Recall { node: own_id, last_index });
             let calls = check.missed(is_only_voter).into_iter().map(|(id, address)| async move {
-                let response = members.node.call(id, address, request, within).await;
+                let response = members.node.call(id, address, request, time_limit).await;
                 let is_superseded = match &response {
                     Err(CallError::Refused { code, why }) if holds_log && *code == Code::WrongCluster => {
-                        members.is_superseded(address, why, within).await
+                        members.is_superseded(address, why, time_limit).await
                     }
                     _ => false,
                 };
@@ -134,8 +143,9 @@ impl Members {
             });
             // Most starts need only the first round, so it requests no status from the known peers.
             let others = if std::mem::replace(&mut is_retry, true) { check.others() } else { BTreeMap::new() };
-            let (responses, statuses) = tokio::join!(join_all(calls), this.statuses(&others, join, within));
-            let asked: BTreeSet<NodeId> = responses.iter().map(|(id, ..)| *id).collect();
+            let (responses, statuses) = tokio::join!(join_all(calls), this.statuses(&others, join, time_limit));
+            let queried: BTreeSet<NodeId> = responses.iter().map(|(id, ..)| *id).collect();
+
             for status in statuses {
                 check.learn(status, opened.membership_as_of);
             }
@@ -145,31 +155,33 @@ impl Members {
                         if let Some(acknowledged) = acknowledged.filter(|index| *index > last_index) {
                             let advice = if is_only_voter { NO_NODE_TO_JOIN } else { "" };
                             this.health.quarantine(format!(
-                                "node {me} acknowledged entry {acknowledged}, but its log ends at {last_index}: \
+                                "node {own_id} acknowledged entry {acknowledged}, but its log ends at {last_index}: \
                                  this data directory was restored from a backup, copied, or lost writes{advice}"
                             ));
                             return false;
                         }
-                        check.answered.insert(id);
-                        unclear.remove(&id);
+                        check.confirmed.insert(id);
+                        undecided.remove(&id);
                     }
                     Err(CallError::Refused { code, why }) if code == Code::Quarantined || is_superseded => {
                         this.health.quarantine(why);
                         return false;
                     }
                     Err(CallError::Refused { code, .. }) if code == Code::NodeInstanceUnclear => {
-                        unclear.insert(id, Instant::now());
+                        undecided.insert(id, Instant::now());
                     }
                     Ok(_) | Err(_) => {}
                 }
             }
-            unclear.retain(|_, at| at.elapsed() < SILENT_MAX);
+
+            undecided.retain(|_, at| at.elapsed() < SILENT_MAX);
             // A voter that was just discovered may be the one that knows of a lost entry.
-            let are_all_asked = check.missed(false).keys().all(|id| asked.contains(id));
-            if (!holds_log || check.is_enough()) && are_all_asked && unclear.is_empty() {
+            let are_all_queried = check.missed(false).keys().all(|id| queried.contains(id));
+            if (!holds_log || check.is_enough()) && are_all_queried && undecided.is_empty() {
                 return true;
             }
-            if begun.elapsed() >= RECALL_MISSED_AFTER && !std::mem::replace(&mut warned, true) {
+
+            if started.elapsed() >= RECALL_MISSED_AFTER && !std::mem::replace(&mut warned, true) {
                 warn!(
                     missed = ?check.missed(false).keys(),
                     ?join,
@@ -178,21 +190,24 @@ impl Members {
                     this.node.settings().hosting().rejoin()
                 );
             }
+
+            // The pause must not keep the node alive.
             drop(this);
-            within = (within * 2).min(ROUND_TIMEOUT_MAX);
+            time_limit = (time_limit * 2).min(ROUND_TIMEOUT_MAX);
             sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Returns the statuses that arrive in time from `nodes`, and from this cluster's nodes at the `join` addresses.
-    async fn statuses(&self, nodes: &BTreeMap<NodeId, &str>, join: &[String], within: Duration) -> Vec<NodeStatus> {
+    async fn statuses(&self, nodes: &BTreeMap<NodeId, &str>, join: &[String], time_limit: Duration) -> Vec<NodeStatus> {
         let hello = self.node.client_hello();
-        let known = nodes.iter().map(|(id, address)| self.node.call(*id, address, &RpcRequest::Status, within));
-        let named = join.iter().map(|address| {
-            timeout(within, exchange(self.node.links().connector(), address, &hello, &RpcRequest::Status))
+        let member_calls =
+            nodes.iter().map(|(id, address)| self.node.call(*id, address, &RpcRequest::Status, time_limit));
+        let join_calls = join.iter().map(|address| {
+            timeout(time_limit, exchange(self.node.links().connector(), address, &hello, &RpcRequest::Status))
         });
-        let (known, named) = tokio::join!(join_all(known), join_all(named));
-        let responses = known.into_iter().chain(named.into_iter().flatten());
+        let (member_calls, join_calls) = tokio::join!(join_all(member_calls), join_all(join_calls));
+        let responses = member_calls.into_iter().chain(join_calls.into_iter().flatten());
         responses
             .filter_map(|response| if let Ok(RpcResponse::Status(status)) = response { Some(*status) } else { None })
             .collect()
@@ -200,10 +215,10 @@ impl Members {
 
     /// Returns whether the peer that sent this refusal belongs to a later generation of this cluster, created by a
     /// restore. An unrelated cluster proves nothing: the peer may have lost its disk and bootstrapped again.
-    async fn is_superseded(&self, address: &str, refusal: &str, within: Duration) -> bool {
+    async fn is_superseded(&self, address: &str, refusal: &str, time_limit: Duration) -> bool {
         // A refusal has no field for the cluster ID, but a client that expects no particular cluster receives it.
         let (own, hello) = (self.node.identity().cluster, Hello { cluster: None, ..self.node.client_hello() });
-        let peer = timeout(within, Connection::open_with(self.node.links().connector(), address, &hello)).await;
+        let peer = timeout(time_limit, Connection::open_with(self.node.links().connector(), address, &hello)).await;
         is_later_generation(own, peer.ok().and_then(Result::ok).map(|peer| peer.cluster()), refusal)
     }
 }
@@ -247,7 +262,7 @@ mod tests {
 
     /// Node 1 knows only voter 6, which is lost. Node 2 has responded.
     fn check() -> RollbackCheck {
-        RollbackCheck { me: 1, views: BTreeMap::from([(1, members(&[6]))]), answered: BTreeSet::from([1, 2]) }
+        RollbackCheck { own_id: 1, views: BTreeMap::from([(1, members(&[6]))]), confirmed: BTreeSet::from([1, 2]) }
     }
 
     #[test]
@@ -269,7 +284,7 @@ mod tests {
         let mut check = check();
         check.learn(status(2, &[1, 2, 3, 4, 5], 20), 10);
         assert!(!check.is_enough());
-        check.answered.insert(3);
+        check.confirmed.insert(3);
         assert!(check.is_enough());
     }
 

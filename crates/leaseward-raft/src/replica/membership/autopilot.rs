@@ -60,9 +60,9 @@ struct PeerHealth {
     /// When the node last responded, or was first probed in this term.
     last_response: Instant,
     /// Since when the node has responded to every probe.
-    steady: Option<Instant>,
+    reachable_since: Option<Instant>,
     /// Whether the node responded and then became unreachable in this term.
-    faltered: bool,
+    had_outage: bool,
     /// Since when connections to the node have been refused.
     refused: Option<Instant>,
     /// Whether the node was logged as unreachable.
@@ -82,7 +82,7 @@ enum ProbeResult {
 /// Runs until the node is gone.
 pub(crate) async fn run(weak: Weak<Members>) {
     let mut observed_term: Option<Term> = None;
-    let mut known: BTreeMap<NodeId, PeerHealth> = BTreeMap::new();
+    let mut peers: BTreeMap<NodeId, PeerHealth> = BTreeMap::new();
     let mut recent = RecentContent::default();
     loop {
         sleep(ASK_NODES_EACH).await;
@@ -90,15 +90,15 @@ pub(crate) async fn run(weak: Weak<Members>) {
         let Some(core) = members.view.core() else { continue };
         let term = members.view.leading();
         if term != observed_term {
-            known.clear();
+            peers.clear();
             (observed_term, recent) = (term, RecentContent::default());
         }
         let Some(term) = term else { continue };
         let membership = members.view.membership();
-        members.probe_peers(&membership, &mut known, &mut recent).await;
+        members.probe_peers(&membership, &mut peers, &mut recent).await;
         let state = members.view.state();
-        if let Some(choice) = members.choose_voters(core, &membership, &known, &state) {
-            members.apply_choice(core, (&membership, &known), choice, term).await;
+        if let Some(choice) = members.choose_voters(core, &membership, &peers, &state) {
+            members.apply_choice(core, (&membership, &peers), choice, term).await;
         }
     }
 }
@@ -108,15 +108,14 @@ impl Members {
     async fn probe_peers(
         &self,
         membership: &Membership,
-        known: &mut BTreeMap<NodeId, PeerHealth>,
+        peers: &mut BTreeMap<NodeId, PeerHealth>,
         recent: &mut RecentContent,
     ) {
-        known.retain(|id, _| membership.nodes.contains_key(id));
-        let mut asked = TaskSet::new();
+        peers.retain(|id, _| membership.nodes.contains_key(id));
+        let mut probes = TaskSet::new();
         for (id, node) in membership.nodes.iter().filter(|(id, _)| **id != self.node.id()) {
             let (links, id, address) = (self.node.links().clone(), *id, node.peer_address.clone());
-
-            asked.spawn(async move {
+            probes.spawn(async move {
                 let result = match links.call(id, &address, Purpose::Control, &RpcRequest::Status, PROBE_TIMEOUT).await
                 {
                     Ok(RpcResponse::Status(status)) if status.quarantined.is_none() => ProbeResult::Status(status),
@@ -130,24 +129,26 @@ impl Members {
                 (id, result)
             });
         }
+
         let name = |id: &NodeId| membership.nodes.get(id).map_or("", |node| node.name.as_str());
         let state = || self.view.state();
         loop {
             // Probing an unreachable node takes a second or two, so sampling continues meanwhile.
-            let answered = match timeout(ASK_NODES_EACH, asked.join_next()).await {
-                Ok(Some(answered)) => answered,
+            let probed = match timeout(ASK_NODES_EACH, probes.join_next()).await {
+                Ok(Some(probed)) => probed,
                 Ok(None) => return,
                 Err(_) => {
                     recent.sample(&state());
                     continue;
                 }
             };
-            let Ok((id, result)) = answered else { continue };
+            let Ok((id, result)) = probed else { continue };
+
             let now = Instant::now();
-            let node = known.entry(id).or_insert(PeerHealth {
+            let node = peers.entry(id).or_insert(PeerHealth {
                 last_response: now,
-                steady: None,
-                faltered: false,
+                reachable_since: None,
+                had_outage: false,
                 refused: None,
                 missed: false,
                 content: None,
@@ -158,20 +159,20 @@ impl Members {
                         info!(node = id, name = name(&id), after = ?node.last_response.elapsed(), "node is reachable again");
                     }
                     node.last_response = now;
-                    node.steady.get_or_insert(now);
+                    node.reachable_since.get_or_insert(now);
                     node.refused = None;
                     let needed = recent.needed(&state());
                     node.content = Some(status.content_complete).filter(|content| *content >= needed);
                 }
                 silent => {
                     // A new node does not respond until it has opened its directory, which is no failure.
-                    node.faltered |= node.steady.take().is_some();
+                    node.had_outage |= node.reachable_since.take().is_some();
                     node.content = None;
                     node.refused = matches!(silent, ProbeResult::Refused).then(|| node.refused.unwrap_or(now));
                     if !node.missed && node.last_response.elapsed() >= MISSED_AFTER {
                         node.missed = true;
-                        let gone = node.refused.is_some();
-                        warn!(node = id, name = name(&id), gone, "node is unreachable");
+                        let is_refusing = node.refused.is_some();
+                        warn!(node = id, name = name(&id), gone = is_refusing, "node is unreachable");
                     }
                 }
             }
@@ -182,45 +183,48 @@ impl Members {
         &self,
         core: &Core,
         membership: &Membership,
-        known: &BTreeMap<NodeId, PeerHealth>,
+        peers: &BTreeMap<NodeId, PeerHealth>,
         state: &State,
     ) -> Option<VoterChoice> {
         let policy = state.policy();
         let silence = Duration::from_millis(policy.voter_silence_ms);
         let voters = membership.voters.last()?;
         let caught_up = self.view.caught_up(core);
+
         let candidate = |(id, info): (&NodeId, &NodeInfo)| {
             let votes = voters.contains(id);
-            let mine = *id == self.node.id();
-            let known = known.get(id);
+            let is_self = *id == self.node.id();
+            let peer = peers.get(id);
             let dead = MachineName::new(info.name.clone())
                 .is_ok_and(|name| state.machine(&name).is_some_and(|machine| machine.confirmed_dead));
-            let reachability = match known {
-                _ if mine => Reachability::Up,
+            let reachability = match peer {
+                _ if is_self => Reachability::Up,
                 None => Reachability::Unreachable,
-                Some(known) if known.steady.is_some() => Reachability::Up,
-                Some(known) if dead || known.last_response.elapsed() >= silence => Reachability::Lost,
-                Some(known) if known.refused.is_some_and(|since| since.elapsed() >= silence / GONE_SHARE) => {
+                Some(peer) if peer.reachable_since.is_some() => Reachability::Up,
+                Some(peer) if dead || peer.last_response.elapsed() >= silence => Reachability::Lost,
+                Some(peer) if peer.refused.is_some_and(|since| since.elapsed() >= silence / GONE_SHARE) => {
                     Reachability::Refusing
                 }
                 Some(_) => Reachability::Unreachable,
             };
+
             // Content that is newer than the node's report must be in the log.
             let is_complete = |content: Revision| {
                 let mut changed = state.sets().filter(|(_, set)| set.modified > content);
                 changed.all(|(_, set)| set.content_beyond_log() <= content)
             };
-            let ready = known.is_some_and(|known| {
-                let steady =
-                    !known.faltered || known.steady.is_some_and(|since| since.elapsed() >= silence / STEADY_SHARE);
-                steady && caught_up.contains(id) && known.content.is_some_and(is_complete)
+            let ready = peer.is_some_and(|peer| {
+                let is_stable = !peer.had_outage
+                    || peer.reachable_since.is_some_and(|since| since.elapsed() >= silence / STEADY_SHARE);
+                is_stable && caught_up.contains(id) && peer.content.is_some_and(is_complete)
             });
             // The leader does not probe itself, but must be able to regain a lost vote.
-            let ready = ready || mine && is_complete(self.health.status().content_complete);
+            let ready = ready || is_self && is_complete(self.health.status().content_complete);
+
             VoterCandidate {
                 id: *id,
                 name: info.name.clone(),
-                standing: info.standing,
+                eligibility: info.standing,
                 votes,
                 reachability,
                 ready: ready && !votes,
@@ -228,6 +232,7 @@ impl Members {
             }
         };
         let candidates: Vec<VoterCandidate> = membership.nodes.iter().map(candidate).collect();
+
         if !core.log.needs_majority() {
             return choose_all(&candidates);
         }
@@ -255,35 +260,37 @@ impl Members {
         false
     }
 
-    /// Applies a choice that was made for the membership `among`. The leader never removes its own vote: with that
+    /// Applies a choice that was made for `membership`. The leader never removes its own vote: with that
     /// entry it would neither campaign nor vote for a shorter log. If no voter takes over, the new voters are added
     /// first.
     async fn apply_choice(
         &self,
         core: &Core,
-        (among, known): (&Membership, &BTreeMap<NodeId, PeerHealth>),
+        (membership, peers): (&Membership, &BTreeMap<NodeId, PeerHealth>),
         choice: VoterChoice,
         term: Term,
     ) {
         let VoterChoice { mut voters, mut settled, mut why } = choice;
         if !voters.contains(&self.node.id()) {
             // All writes would wait during a transfer to a node that has just died.
-            let is_reachable = |id: &NodeId| known.get(id).is_some_and(|known| known.steady.is_some());
+            let is_reachable = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.reachable_since.is_some());
             let targets = voters.iter().copied().filter(is_reachable).collect();
-            if self.view.membership() != *among || self.transfer_to_any(core, among, &targets).await {
+            if self.view.membership() != *membership || self.transfer_to_any(core, membership, &targets).await {
                 return;
             }
             voters.insert(self.node.id());
-            if among.voters == [voters.clone()] {
+            if membership.voters == [voters.clone()] {
                 return warn!(why, "cannot transfer leadership to another voter; retrying");
             }
             (settled, why) = (None, format!("{why}: the leader remains a voter until leadership is transferred"));
         }
+
         let Ok(_one_at_a_time) = self.changing.try_lock() else { return };
         // An operator may have changed the membership during the probes.
-        if self.view.membership() != *among || self.view.leading() != Some(term) {
+        if self.view.membership() != *membership || self.view.leading() != Some(term) {
             return;
         }
+
         let mut steps = vec![ChangeMembers::ReplaceAllVoters(voters.clone())];
         if let Some((id, old)) = settled {
             let mut info = self.view.membership().nodes.get(&id).cloned().unwrap_or_default();
@@ -296,17 +303,18 @@ impl Members {
                 (ChangeMembers::RemoveNodes(_), Some((_, old))) => self.remove_node(old).await,
                 (step, _) => self.change(step).await,
             };
-            if let Err(answer) = changed {
-                warn!(?answer, why, "cannot change the voters; retrying");
+            if let Err(response) = changed {
+                warn!(answer = ?response, why, "cannot change the voters; retrying");
                 return;
             }
         }
+
         let nodes = self.view.membership().nodes;
         let name = |id: &NodeId| nodes.get(id).map_or_else(|| id.to_string(), |node| node.name.clone());
         let voters: Vec<String> = voters.iter().map(name).collect();
         info!(?voters, why, "voters changed");
-        let note = Command::NoteVoters { voters, why, term };
-        if let Err(error) = self.forwarder.propose_here(note.into()).await {
+        let command = Command::NoteVoters { voters, why, term };
+        if let Err(error) = self.forwarder.propose_here(command.into()).await {
             warn!(%error, "cannot record the voter change in the event history");
         }
     }

@@ -24,13 +24,13 @@ use crate::stored::Membership;
 use crate::types::{Batch, NodeId, NodeInfo, VotingEligibility};
 
 /// The timeout of a change, which may still commit later.
-const CHANGE_WITHIN: Duration = Duration::from_secs(10);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A new leader learns the log positions of the reachable nodes within this time.
-const KNOWN_WITHIN: Duration = Duration::from_secs(3);
+const POSITIONS_TIMEOUT: Duration = Duration::from_secs(3);
 
-fn failed(code: Code, why: impl Into<String>) -> RpcResponse {
-    RpcResponse::Failed { code: code.into(), why: why.into() }
+fn failed(code: Code, reason: impl Into<String>) -> RpcResponse {
+    RpcResponse::Failed { code: code.into(), why: reason.into() }
 }
 
 pub(super) fn no_leader() -> RpcResponse {
@@ -55,47 +55,47 @@ impl Members {
             return refused;
         }
         let membership = self.view.membership();
-        let namesakes: Vec<NodeId> =
+        let same_name_ids: Vec<NodeId> =
             membership.nodes.iter().filter(|(_, node)| node.name == info.name).map(|(id, _)| *id).collect();
         let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
         info.replaces = None;
-        for namesake in namesakes {
-            let votes = voters.contains(&namesake);
+        for old_id in same_name_ids {
+            let votes = voters.contains(&old_id);
             if votes && !replace {
                 let setting = self.node.settings().hosting().pick("cluster.replace = true", "`Builder::replace`");
-                let why = format!(
-                    "node {namesake} is already a voter named {}; if its disk is lost, join with {setting}",
+                let reason = format!(
+                    "node {old_id} is already a voter named {}; if its disk is lost, join with {setting}",
                     info.name
                 );
-                return failed(Code::NodeNameTaken, why);
+                return failed(Code::NodeNameTaken, reason);
             }
-            if self.view.is_healthy(namesake).await {
-                let why = format!(
-                    "node {namesake} named {} is still running and cannot be replaced: stop it first, or choose \
+            if self.view.is_healthy(old_id).await {
+                let reason = format!(
+                    "node {old_id} named {} is still running and cannot be replaced: stop it first, or choose \
                      another name",
                     info.name
                 );
-                return failed(Code::NodeNameTaken, why);
+                return failed(Code::NodeNameTaken, reason);
             }
             if votes {
-                info.replaces = Some(namesake);
-            } else if let Err(answer) = self.change(ChangeMembers::RemoveNodes(BTreeSet::from([namesake]))).await {
-                return answer;
+                info.replaces = Some(old_id);
+            } else if let Err(response) = self.change(ChangeMembers::RemoveNodes(BTreeSet::from([old_id]))).await {
+                return response;
             }
         }
         // The entry has no command, so it needs no time.
-        let nothing = Batch { at: UnixMillis(0), elapsed: ClusterMillis(0), requests: Vec::new() };
-        let Ok(Ok((node, _))) = timeout(CHANGE_WITHIN, core.log.append(nothing)).await else { return no_leader() };
+        let empty_batch = Batch { at: UnixMillis(0), elapsed: ClusterMillis(0), requests: Vec::new() };
+        let Ok(Ok((node, _))) = timeout(CHANGE_TIMEOUT, core.log.append(empty_batch)).await else { return no_leader() };
         info!(node, name = info.name, standing = ?info.standing, "adding a node to the cluster");
         match self.change(ChangeMembers::AddNodes(BTreeMap::from([(node, info)]))).await {
             Ok(()) => RpcResponse::Joined { cluster: self.node.identity().cluster, node },
-            Err(answer) => answer,
+            Err(response) => response,
         }
     }
 
     pub(crate) async fn change(&self, change: ChangeMembers<NodeId, NodeInfo>) -> Result<(), RpcResponse> {
         let Some(core) = self.view.core() else { return Err(no_leader()) };
-        match timeout(CHANGE_WITHIN, core.log.change_members(change)).await {
+        match timeout(CHANGE_TIMEOUT, core.log.change_members(change)).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(NotCommitted::NoLeader)) => Err(no_leader()),
             Ok(Err(NotCommitted::Unknown)) => Err(failed(
@@ -124,13 +124,13 @@ impl Members {
         let _one_at_a_time = self.changing.lock().await;
         let membership = self.view.membership();
         let voters: BTreeSet<NodeId> = membership.voters.iter().flatten().copied().collect();
-        let known = |id: &NodeId| membership.nodes.contains_key(id);
+        let is_member = |id: &NodeId| membership.nodes.contains_key(id);
         let outcome = match change {
-            MemberChange::Promote(id) | MemberChange::Demote(id) | MemberChange::Remove(id) if !known(&id) => {
+            MemberChange::Promote(id) | MemberChange::Demote(id) | MemberChange::Remove(id) if !is_member(&id) => {
                 return failed(Code::NotFound, format!("there is no node {id}"));
             }
             MemberChange::Replace { old, by } => {
-                if let Some(unknown) = [old, by].iter().find(|id| !known(id)) {
+                if let Some(unknown) = [old, by].iter().find(|id| !is_member(id)) {
                     return failed(Code::NotFound, format!("there is no node {unknown}"));
                 }
                 if voters.contains(&by) {
@@ -152,8 +152,8 @@ impl Members {
             MemberChange::Promote(id) => self.set_eligibility(&membership, id, VotingEligibility::Voter).await,
             MemberChange::Demote(id) | MemberChange::Remove(id) => {
                 if voters.contains(&id) {
-                    if let Err(answer) = self.keeps_quorum(core, &membership, id).await {
-                        return answer;
+                    if let Err(response) = self.keeps_quorum(core, &membership, id).await {
+                        return response;
                     }
                     if !voters_without(&membership, id).contains(&self.node.id()) {
                         return failed(
@@ -161,8 +161,8 @@ impl Members {
                             "this change would remove the leader's vote: retry once another node is the leader",
                         );
                     }
-                    if let Err(answer) = self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await {
-                        return answer;
+                    if let Err(response) = self.change(ChangeMembers::RemoveVoters(BTreeSet::from([id]))).await {
+                        return response;
                     }
                 }
                 match change {
@@ -173,7 +173,7 @@ impl Members {
             MemberChange::FinishUpgrade => return self.finish_upgrade().await,
             MemberChange::Transfer(to) => return self.transfer(&voters, &membership, to).await,
         };
-        outcome.map_or_else(|answer| answer, |()| RpcResponse::Done)
+        outcome.map_or_else(|response| response, |()| RpcResponse::Done)
     }
 
     /// Transfers leadership if the change demotes or removes this leader, which would otherwise keep leading without a
@@ -189,30 +189,30 @@ impl Members {
             return Ok(false);
         }
         self.keeps_quorum(core, &self.view.membership(), *id).await?;
-        self.hand_over(|_| true).await.map(|_| true)
+        self.offer_leadership(|_| true).await.map(|_| true)
     }
 
-    /// Offers leadership to each caught-up voter in turn, if `is_wanted` holds for it. Returns the new leader.
+    /// Offers leadership to each caught-up voter in turn, if `is_eligible` holds for it. Returns the new leader.
     ///
     /// # Errors
     /// The reason why the last transfer failed.
-    pub(crate) async fn hand_over(
+    pub(crate) async fn offer_leadership(
         &self,
-        is_wanted: impl Fn(NodeId) -> bool + Send + Sync,
+        is_eligible: impl Fn(NodeId) -> bool + Send + Sync,
     ) -> Result<NodeId, RpcResponse> {
         let Some(core) = self.view.core() else { return Err(no_leader()) };
         let (membership, caught_up) = (self.view.membership(), self.view.caught_up(core));
         let others = membership.voters.iter().flatten().copied().filter(|id| *id != self.node.id());
         let mut refused = failed(Code::TransferFailed, "cannot transfer leadership: no other voter has caught up");
         for id in others.filter(|id| caught_up.contains(id)).collect::<BTreeSet<_>>() {
-            if !is_wanted(id) {
+            if !is_eligible(id) {
                 continue;
             }
             match self.change_members(MemberChange::Transfer(Some(id))).await {
                 RpcResponse::Done => return Ok(id),
-                answer => {
-                    debug!(to = id, ?answer, "leadership transfer failed");
-                    refused = answer;
+                response => {
+                    debug!(to = id, answer = ?response, "leadership transfer failed");
+                    refused = response;
                 }
             }
         }
@@ -241,9 +241,9 @@ impl Members {
         &self,
         membership: &Membership,
         id: NodeId,
-        standing: VotingEligibility,
+        eligibility: VotingEligibility,
     ) -> Result<(), RpcResponse> {
-        let info = NodeInfo { standing, ..membership.nodes.get(&id).cloned().unwrap_or_default() };
+        let info = NodeInfo { standing: eligibility, ..membership.nodes.get(&id).cloned().unwrap_or_default() };
         self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, info)]))).await
     }
 
@@ -254,24 +254,25 @@ impl Members {
         if left.is_empty() {
             return Err(failed(Code::WouldLoseQuorum, "the last voter cannot be removed"));
         }
-        let answers = async |id: NodeId| {
+        let is_reachable = async |id: NodeId| {
             let Some(node) = membership.nodes.get(&id) else { return false };
             self.node.probe(id, &node.peer_address).await
         };
         let others = left.iter().copied().filter(|id| *id != self.node.id());
-        let answered = join_all(others.map(async |id| (id, answers(id).await))).await;
+        let probes = join_all(others.map(async |id| (id, is_reachable(id).await))).await;
         let own = usize::from(left.contains(&self.node.id()));
-        let answering = own + answered.iter().filter(|(_, answers)| *answers).count();
-        let known_by = Instant::now() + KNOWN_WITHIN;
+        let reachable = own + probes.iter().filter(|(_, is_reachable)| *is_reachable).count();
+        let deadline = Instant::now() + POSITIONS_TIMEOUT;
         let healthy = loop {
             let caught_up = self.view.caught_up(core);
-            let well = answered.iter().filter(|(id, answers)| *answers && caught_up.contains(id)).count();
-            if own + well >= self.node.voters_needed(left.len()) {
+            let healthy_peers =
+                probes.iter().filter(|(id, is_reachable)| *is_reachable && caught_up.contains(id)).count();
+            if own + healthy_peers >= self.node.voters_needed(left.len()) {
                 return Ok(());
             }
             // A new leader does not know the followers' positions yet.
-            if answering < self.node.voters_needed(left.len()) || Instant::now() >= known_by {
-                break own + well;
+            if reachable < self.node.voters_needed(left.len()) || Instant::now() >= deadline {
+                break own + healthy_peers;
             }
             sleep(Duration::from_millis(5)).await;
         };
@@ -325,10 +326,10 @@ impl Members {
         let term = core.log.metrics().borrow().current_term;
         // A guard, because a caller that disconnects cancels this future.
         let silence = HeartbeatPause::begin(core);
-        let asked = self.node.call(target, &address, &RpcRequest::TakeOver { term }, Duration::from_secs(2)).await;
+        let response = self.node.call(target, &address, &RpcRequest::TakeOver { term }, Duration::from_secs(2)).await;
         // Writes need not wait for a target that does not respond.
-        let _paused = asked.is_ok().then_some(paused);
-        if let Ok(RpcResponse::Failed { code, why }) = asked {
+        let _paused = response.is_ok().then_some(paused);
+        if let Ok(RpcResponse::Failed { code, why }) = response {
             return RpcResponse::Failed { code, why: format!("cannot transfer leadership to node {target}: {why}") };
         }
         let mut metrics = core.log.metrics();
@@ -339,7 +340,7 @@ impl Members {
         .await
         .is_ok();
         drop(silence);
-        match (handed_over, asked) {
+        match (handed_over, response) {
             (true, _) => RpcResponse::Done,
             (false, Err(error)) => failed(
                 Code::TransferFailed,

@@ -50,6 +50,7 @@ pub(crate) async fn is_founder(
     let list = u128::from_le_bytes(*hash.as_bytes().first_chunk().expect("a hash has 32 bytes"));
     let hello = Hello { protocol: PROTOCOL, cluster: Some(list), node: None, instance, purpose: Purpose::Client };
     info!(?addresses, "waiting for every listed node before forming a new cluster");
+
     let decide = async {
         let (began, mut warned) = (Instant::now(), false);
         loop {
@@ -65,6 +66,7 @@ pub(crate) async fn is_founder(
                     Err(error) => problems.push(format!("{address}: {error}")),
                 }
             }
+
             if problems.is_empty() && waiting.iter().find(|(_, can_found)| *can_found) == Some(&(instance, true)) {
                 return true;
             }
@@ -75,6 +77,7 @@ pub(crate) async fn is_founder(
             sleep(Duration::from_millis(200)).await;
         }
     };
+
     tokio::select! {
         founds = decide => founds,
         () = listener::run(listener, Arc::new(Unformed { list, can_found, instance, tls })) => false,

@@ -24,7 +24,7 @@ use crate::runtime::BoxedFuture;
 use crate::settings::Settings;
 
 /// A leader calls every node four times a second, and a node without a leader does so about once a second.
-const LISTEN_FOR: Duration = Duration::from_secs(2);
+const LISTEN_DURATION: Duration = Duration::from_secs(2);
 
 const RETRY_AFTER: Duration = Duration::from_millis(200);
 
@@ -70,24 +70,25 @@ pub fn check_no_cluster<'a>(
     peers: &'a [String],
 ) -> BoxedFuture<'a, Result<(), StartError>> {
     Box::pin(async move {
-        let found = match port {
+        let evidence = match port {
             None => running_peer(settings, peers).await,
             Some(port) => tokio::select! {
-                found = async { sleep(LISTEN_FOR).await; running_peer(settings, peers).await } => found,
+                evidence = async { sleep(LISTEN_DURATION).await; running_peer(settings, peers).await } => evidence,
                 caller = first_caller(port) => {
                     let caller = caller.map_err(|error| StartError::Io { what: "cannot listen".into(), error })?;
                     Some(format!("a machine of an existing cluster calls its address from {}", caller.ip()))
                 }
             },
         };
-        let Some(found) = found else { return Ok(()) };
-        let why = format!(
-            "{} has no data, and will not create a second cluster, because {found}. To rejoin, use `Builder::peers` \
+
+        let Some(evidence) = evidence else { return Ok(()) };
+        let reason = format!(
+            "{} has no data, and will not create a second cluster, because {evidence}. To rejoin, use `Builder::peers` \
              and `Builder::replace`; after `init_tls`, add `Builder::join_token` with a token from \
              `Cluster::create_replacement_token`. To start over, stop the other nodes first",
             settings.name
         );
-        Err(refused(Code::AlreadyExists, why))
+        Err(refused(Code::AlreadyExists, reason))
     })
 }
 
@@ -109,7 +110,8 @@ async fn running_peer(settings: &Settings, peers: &[String]) -> Option<String> {
 /// Waits until a machine of some cluster connects. Programs and health checks do not count.
 async fn first_caller(port: &std::net::TcpListener) -> io::Result<SocketAddr> {
     port.set_nonblocking(true)?;
-    let (port, mut callers) = (TcpListener::from_std(port.try_clone()?)?, TaskSet::new());
+    let port = TcpListener::from_std(port.try_clone()?)?;
+    let mut callers = TaskSet::new();
     loop {
         tokio::select! {
             accepted = port.accept() => {

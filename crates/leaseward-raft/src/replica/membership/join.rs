@@ -25,7 +25,7 @@ pub(crate) const WARN_AFTER: Duration = Duration::from_secs(10);
 
 /// Tries the addresses in turn until one accepts this node. There is no timeout: the cluster may be starting too.
 /// `cluster` is the one in this node's database, if it has a database.
-pub(crate) async fn ask(
+pub(crate) async fn request_join(
     settings: &Settings,
     connector: &Connector,
     addresses: &[String],
@@ -38,6 +38,7 @@ pub(crate) async fn ask(
     let request = RpcRequest::Join { info, replace, feature_level: settings.feature_level };
     let (began, mut warned) = (Instant::now(), false);
     info!(?addresses, "joining the cluster");
+
     loop {
         let (mut quarantined, mut last) = (Vec::new(), String::new());
         for address in addresses {
@@ -64,6 +65,7 @@ pub(crate) async fn ask(
                 Err(error) => last = format!("{address}: {error}"),
             }
         }
+
         if quarantined.len() == addresses.len()
             && let Some(why) = quarantined.pop()
         {
@@ -102,7 +104,7 @@ mod tests {
     /// A cluster that refuses joins with each of these codes in turn, and then accepts.
     struct Busy {
         codes: Vec<&'static str>,
-        asked: AtomicUsize,
+        requests: AtomicUsize,
     }
 
     impl Serve for Busy {
@@ -111,7 +113,7 @@ mod tests {
         }
 
         async fn answer(self: Arc<Self>, _: Arc<Hello>, _: RpcRequest) -> RpcResponse {
-            match self.codes.get(self.asked.fetch_add(1, Ordering::Relaxed)) {
+            match self.codes.get(self.requests.fetch_add(1, Ordering::Relaxed)) {
                 Some(code) => RpcResponse::Failed { code: (*code).into(), why: "w".into() },
                 None => RpcResponse::Joined { cluster: 7, node: 4 },
             }
@@ -125,23 +127,25 @@ mod tests {
     }
 
     async fn joins(codes: &[&'static str]) -> Result<Joined, StartError> {
-        let here = "127.0.0.1:0".parse().expect("an address");
-        let socket = tokio::net::TcpListener::bind(here).await.expect("a free port");
+        let loopback = "127.0.0.1:0".parse().expect("an address");
+        let socket = tokio::net::TcpListener::bind(loopback).await.expect("a free port");
         let address = socket.local_addr().expect("an address").to_string();
-        let cluster = Arc::new(Busy { codes: codes.to_vec(), asked: AtomicUsize::new(0) });
+        let cluster = Arc::new(Busy { codes: codes.to_vec(), requests: AtomicUsize::new(0) });
         let serving = tokio::spawn(listener::run(socket, cluster));
-        let settings = Settings::new("n", "unused", here);
-        let joined =
-            timeout(Duration::from_secs(20), ask(&settings, &settings.transport.into(), &[address], false, None, 3))
-                .await
-                .expect("it ends");
+        let settings = Settings::new("n", "unused", loopback);
+        let joined = timeout(
+            Duration::from_secs(20),
+            request_join(&settings, &settings.transport.into(), &[address], false, None, 3),
+        )
+        .await
+        .expect("it ends");
         serving.abort();
         joined
     }
 
     #[tokio::test]
     async fn join_is_retried_during_a_leader_change() {
-        let joined = joins(&["LW0501", "LW0609", "LW0502"]).await.expect("let in");
+        let joined = joins(&["LW0501", "LW0609", "LW0502"]).await.expect("admitted");
         assert_eq!((joined.cluster, joined.node), (7, 4));
     }
 

@@ -1,7 +1,8 @@
 //! Decides when a node that has started counts in its cluster, so that a rolling deploy may stop the next one.
 //!
 //! Invariants:
-//! - A leader must have called this node. Its own calls prove nothing, because its address may be unknown to the others.
+//! - A leader must have called this node. Its own calls prove nothing, because its address may be unknown to the
+//!   others.
 //! - The membership is judged only until it has passed once. The changes for the next node make no other one unready.
 
 use std::collections::BTreeSet;
@@ -19,14 +20,14 @@ use crate::types::{NodeId, VotingEligibility};
 pub enum Unready {
     /// No leader keeps its state current.
     Unreached,
-    /// Its predecessor is still a member, or a change of the voters is in progress.
+    /// The node's predecessor is still a member, or a change of the voters is in progress.
     Replacing,
-    /// It stands by, although the cluster lacks a voter.
+    /// It is a standby, although the cluster lacks a voter.
     Unpromoted,
 }
 
 impl Unready {
-    /// Describes it.
+    /// Returns why the node is not ready, for people to read.
     #[must_use]
     pub fn text(self) -> &'static str {
         match self {
@@ -68,15 +69,16 @@ impl Members {
     }
 }
 
-/// Checks that the node `me` has taken its predecessor's place. Returns whether it is a standby that may get a vote.
-fn may_be_promoted(membership: &Membership, me: NodeId, replaces_lost: bool) -> Result<bool, Unready> {
-    let own = membership.nodes.get(&me).ok_or(Unready::Unreached)?;
+/// Checks that the node `own_id` has taken its predecessor's place. Returns whether it is a standby that may get a
+/// vote.
+fn may_be_promoted(membership: &Membership, own_id: NodeId, replaces_lost: bool) -> Result<bool, Unready> {
+    let own = membership.nodes.get(&own_id).ok_or(Unready::Unreached)?;
     let ([voters], None) = (&membership.voters[..], own.replaces) else { return Err(Unready::Replacing) };
-    let stands_by = !voters.contains(&me) && own.standing != VotingEligibility::Learner;
+    let is_standby = !voters.contains(&own_id) && own.standing != VotingEligibility::Learner;
 
     // A predecessor with another name is known by its address.
-    let had_address = |id: &NodeId| membership.nodes.get(id).is_some_and(|it| it.peer_address == own.peer_address);
-    if stands_by && replaces_lost && voters.iter().any(had_address) { Err(Unready::Replacing) } else { Ok(stands_by) }
+    let had_address = |id: &NodeId| membership.nodes.get(id).is_some_and(|node| node.peer_address == own.peer_address);
+    if is_standby && replaces_lost && voters.iter().any(had_address) { Err(Unready::Replacing) } else { Ok(is_standby) }
 }
 
 /// Returns whether autopilot is going to promote a standby. It keeps an odd number of voters, up to `voters_max`.

@@ -25,9 +25,11 @@ pub(crate) async fn run(weak: Weak<Members>) {
         let Some(members) = weak.upgrade() else { return };
         let silence = members.view.leader_contact().ago().unwrap_or_else(|| began.elapsed());
         let is_led = members.view.leading().is_some() || silence < REMOVED_AFTER;
+        // Act only on a change: a leader contacts a removed node, or the peers confirm the removal.
         if is_led != is_removed || !is_led && !members.is_removed().await {
             continue;
         }
+
         is_removed = !is_led;
         let node = members.node.id();
         let why = is_removed.then(|| format!("node {node} was removed from the cluster"));
@@ -46,19 +48,21 @@ pub(crate) async fn run(weak: Weak<Members>) {
 impl Members {
     /// Probes the peers until it finds the leader. Returns whether the leader's membership lacks this node.
     async fn is_removed(&self) -> bool {
-        let own = self.health.status();
-        let (mut nodes, mut asked) = (own.membership.nodes, BTreeSet::from([own.node]));
+        let status = self.health.status();
+        let (mut nodes, mut queried) = (status.membership.nodes, BTreeSet::from([status.node]));
         while let Some((id, info)) =
-            nodes.iter().find(|(id, _)| !asked.contains(*id)).map(|(id, info)| (*id, info.clone()))
+            nodes.iter().find(|(id, _)| !queried.contains(*id)).map(|(id, info)| (*id, info.clone()))
         {
-            asked.insert(id);
+            queried.insert(id);
             let response = self.node.call(id, &info.peer_address, &RpcRequest::Status, PROBE_TIMEOUT).await;
             if matches!(&response, Err(CallError::Refused { code, .. }) if *code == Code::CertificateRevoked) {
                 return true;
             }
+
             let Ok(RpcResponse::Status(response)) = response else { continue };
-            if response.leader == Some(response.node) && response.quarantined.is_none() && response.term >= own.term {
-                return !response.membership.nodes.contains_key(&own.node);
+            if response.leader == Some(response.node) && response.quarantined.is_none() && response.term >= status.term
+            {
+                return !response.membership.nodes.contains_key(&status.node);
             }
             // The leader may have joined after this node was removed.
             for (id, info) in response.membership.nodes {

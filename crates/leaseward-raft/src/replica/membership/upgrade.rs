@@ -50,23 +50,25 @@ impl Members {
                 }
             };
         }
-        let most = readable.values().copied().max().unwrap_or(0);
-        let behind: Vec<_> = readable.iter().filter(|(_, level)| **level < most).collect();
+
+        let highest = readable.values().copied().max().unwrap_or(0);
+        let behind: Vec<_> = readable.iter().filter(|(_, level)| **level < highest).collect();
         if !behind.is_empty() && !broken(Rule::Upgrade) {
             let names: Vec<_> = behind.iter().map(|(name, level)| format!("{name} supports level {level}")).collect();
-            return failed(format!("not every node supports feature level {most}: {}", names.join(", ")));
+            return failed(format!("not every node supports feature level {highest}: {}", names.join(", ")));
         }
+
         match self
             .forwarder
-            .propose_here(Command::RaiseFeatureLevel { to: most, term }.into())
+            .propose_here(Command::RaiseFeatureLevel { to: highest, term }.into())
             .await
             .map(|done| done.reply)
         {
             Ok(Reply::Done) => {
-                info!(level = most, "upgrade finished: every node supports this feature level");
+                info!(level = highest, "upgrade finished: every node supports this feature level");
                 RpcResponse::Done
             }
-            Ok(Reply::Refused(why)) => RpcResponse::Failed { code: why.code().into(), why: why.to_string() },
+            Ok(Reply::Refused(reason)) => RpcResponse::Failed { code: reason.code().into(), why: reason.to_string() },
             Ok(_) | Err(_) => RpcResponse::Failed {
                 code: Code::OutcomeUnknown.into(),
                 why: "cannot confirm that the feature level was raised; the outcome is unknown".into(),

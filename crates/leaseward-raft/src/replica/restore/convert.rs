@@ -24,12 +24,12 @@ use crate::storage::identity::Backend;
 
 const REPLACING: &str = "a restored backup is replacing this cluster";
 
-fn still_runs(who: &str) -> StartError {
-    refused(Code::BackendMismatch, format!("{who} is still running: stop the agent of every node first"))
+fn still_runs(name: &str) -> StartError {
+    refused(Code::BackendMismatch, format!("{name} is still running: stop the agent of every node first"))
 }
 
-fn needs_recovery(why: &str) -> StartError {
-    refused(Code::DatabaseLostCommits, format!("{why}: run `leaseward leasing recover` first"))
+fn needs_recovery(reason: &str) -> StartError {
+    refused(Code::DatabaseLostCommits, format!("{reason}: run `leaseward leasing recover` first"))
 }
 
 impl StoppedNode {
@@ -39,12 +39,12 @@ impl StoppedNode {
         self.identity()?;
         let unfinished = match self.converting()? {
             Some((other, _)) if other != to => {
-                let why =
+                let reason =
                     format!("a conversion was interrupted: finish it with `leaseward leasing convert --to {other}`");
-                return Err(refused(Code::BackendMismatch, why));
+                return Err(refused(Code::BackendMismatch, reason));
             }
             None if Backend::of(self.data.path())? == to => return Ok(None),
-            found => found.map(|(_, cluster)| cluster),
+            stored => stored.map(|(_, cluster)| cluster),
         };
         match to {
             Backend::Raft => self.leave_database().await.map(Some),
@@ -74,8 +74,10 @@ impl StoppedNode {
         let mut head = self.head().await?.ok_or_else(|| needs_recovery("the cluster's tables are missing or empty"))?;
         let (local, applied) = self.local().await?;
         if !is_converted(&head) {
-            if let Verdict::Evident(why) | Verdict::Witnessed(why) = self.verdict(&head, applied).await? {
-                return Err(needs_recovery(&why));
+            if let Verdict::VisibleToAll(reason) | Verdict::VisibleLocally(reason) =
+                self.verdict(&head, applied).await?
+            {
+                return Err(needs_recovery(&reason));
             }
             if self.has_leader(&head).await? {
                 return Err(still_runs("the cluster"));
@@ -90,20 +92,23 @@ impl StoppedNode {
                 return Err(changed_meanwhile());
             }
         }
+
         let Image { cluster: old, index, state, membership } = self.load_all(&head).await?;
         // Nodes that read different logs must not get the same ID.
         let salt = blake3::hash(&codec::encode(&(old, head.reign.term, head.reign.leader, index, state.now())));
         let salt = u128::from_le_bytes(*salt.as_bytes().first_chunk().expect("a hash has 32 bytes"));
         let cluster = ClusterId::of(old).restored(Generation(generation_of(old) + 1), salt).id();
+
         let own = self.identity()?;
         let is_ahead =
-            own.generation > generation_of(old) || local.is_some_and(|own| own.state.revision() > state.revision());
+            own.generation > generation_of(old) || local.is_some_and(|local| local.state.revision() > state.revision());
         if is_ahead && own.cluster != cluster {
-            let why = "this node has commits that the converted tables lack: stop every node, move the converted \
+            let reason = "this node has commits that the converted tables lack: stop every node, move the converted \
                        nodes' data away, empty the table `head`, and run `leaseward leasing recover` here with a \
                        --generation above every one that was printed";
-            return Err(refused(Code::DatabaseLostCommits, why.into()));
+            return Err(refused(Code::DatabaseLostCommits, reason.into()));
         }
+
         let (replaces, node) = (Some(old), own.node);
         Ok(Transition {
             cluster,
@@ -128,28 +133,33 @@ impl StoppedNode {
 
     /// `unfinished` is the ID that an interrupted attempt may have installed.
     async fn leave_raft(&mut self, unfinished: Option<u128>) -> Result<Option<Transition>, StartError> {
-        let (own, (local, _)) = (self.identity()?, self.local().await?);
-        let sole = local.filter(|local| local.membership.voters.iter().flatten().eq([&own.node]));
+        let own = self.identity()?;
+        let (local, _) = self.local().await?;
+        let sole_voter = local.filter(|local| local.membership.voters.iter().flatten().eq([&own.node]));
         self.tables.create_schema().await?;
         let head = self.head().await?;
-        let follows = |found: u128| match unfinished {
-            Some(target) => found == target || generation_of(found) > generation_of(target),
-            None => sole.is_none() && generation_of(found) > own.generation,
+
+        // If the tables already hold the new generation, this node only has to enter it.
+        let is_successor = |stored: u128| match unfinished {
+            Some(target) => stored == target || generation_of(stored) > generation_of(target),
+            None => sole_voter.is_none() && generation_of(stored) > own.generation,
         };
-        if let Some(head) = head.as_ref().filter(|head| follows(head.reign.cluster) && !is_converted(head)) {
+        if let Some(head) = head.as_ref().filter(|head| is_successor(head.reign.cluster) && !is_converted(head)) {
             self.load_all(head).await?;
             self.mark_converting(Backend::Postgres, head.reign.cluster)?;
             self.enter(head.reign.cluster, own.node)?;
             return self.mark_converted(Backend::Postgres).map(|()| None);
         }
-        let Some(Image { index, state, mut membership, .. }) = sole else {
-            let why = "this node is not the only voter, so it may lack commits. While the Raft cluster runs, use \
+
+        let Some(Image { index, state, mut membership, .. }) = sole_voter else {
+            let reason = "this node is not the only voter, so it may lack commits. While the Raft cluster runs, use \
                        `leaseward node demote` on all nodes but one, and convert that one first";
-            return Err(refused(Code::BackendMismatch, why.into()));
+            return Err(refused(Code::BackendMismatch, reason.into()));
         };
-        if let Some(found) = Divergence::recorded(self.data.path()) {
-            return Err(refused(Code::Quarantined, format!("this node has stopped serving: {}", found.why)));
+        if let Some(divergence) = Divergence::recorded(self.data.path()) {
+            return Err(refused(Code::Quarantined, format!("this node has stopped serving: {}", divergence.why)));
         }
+
         // A restored node has no name before its first start.
         if let Some(node) = membership.nodes.get_mut(&own.node).filter(|node| node.peer_address.is_empty()) {
             *node = self.settings.node_info();
@@ -159,6 +169,7 @@ impl StoppedNode {
         if let Some((name, _)) = peers.iter().find(|(_, peer)| *peer != Peer::Silent) {
             return Err(still_runs(name));
         }
+
         if let Some(head) = &head {
             self.retire(head, own.generation).await?;
         }
@@ -178,13 +189,13 @@ impl StoppedNode {
 
     /// Halts the tables of a generation before `own`.
     async fn retire(&mut self, head: &Head, own: u16) -> Result<(), StartError> {
-        let found = generation_of(head.reign.cluster);
-        if found >= own {
-            let why = format!(
-                "the database holds generation {found}, and this data directory only {own}: to replace the database's \
-                 state, restore a backup with a --generation above {found}"
+        let stored = generation_of(head.reign.cluster);
+        if stored >= own {
+            let reason = format!(
+                "the database holds generation {stored}, and this data directory only {own}: to replace the database's \
+                 state, restore a backup with a --generation above {stored}"
             );
-            return Err(refused(Code::BackendMismatch, why));
+            return Err(refused(Code::BackendMismatch, reason));
         }
         if self.has_leader(head).await? {
             return Err(still_runs("the cluster in the database"));

@@ -23,7 +23,7 @@ use crate::storage::cluster_id::ClusterId;
 use crate::stored::Membership;
 use crate::types::NodeId;
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What is known of another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -59,7 +59,7 @@ impl Peers {
         if SafetyRule::AskPeers.is_disabled() {
             return Ok(None);
         }
-        judge(&self.query().await).map_err(|why| refused(Code::AlreadyExists, why))
+        latest_generation(&self.query().await).map_err(|reason| refused(Code::AlreadyExists, reason))
     }
 
     /// Returns whether a node has a leader.
@@ -75,7 +75,7 @@ impl Peers {
     async fn query_one(&self, address: &str) -> Peer {
         let mut refusal = None;
         for connector in &self.connectors {
-            match self.ask(connector, address).await {
+            match self.query_with(connector, address).await {
                 // This caller presents no certificate, so it is the node's that belongs to another cluster.
                 Err(CallError::Refused { code, .. })
                     if code == Code::WrongCa && matches!(connector, Connector::Program(..)) =>
@@ -84,31 +84,31 @@ impl Peers {
                 }
                 Err(error @ CallError::Refused { .. }) => _ = refusal.get_or_insert(error.to_string()),
                 Err(_) => {}
-                Ok(Peer::Refuses(why)) => return Peer::Refuses(refusal.unwrap_or(why)),
+                Ok(Peer::Refuses(reason)) => return Peer::Refuses(refusal.unwrap_or(reason)),
                 Ok(peer) => return peer,
             }
         }
         refusal.map_or(Peer::Silent, Peer::Refuses)
     }
 
-    async fn ask(&self, connector: &Connector, address: &str) -> Result<Peer, CallError> {
+    async fn query_with(&self, connector: &Connector, address: &str) -> Result<Peer, CallError> {
         let instance = random::unique();
         let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
-        let opened = timeout(ANSWER_WITHIN, Connection::open_with(connector, address, &hello)).await;
+        let opened = timeout(RESPONSE_TIMEOUT, Connection::open_with(connector, address, &hello)).await;
         let connection = opened.map_err(|_| CallError::Timeout)??;
-        let found = ClusterId::of(connection.cluster());
-        if found.lineage() != ClusterId::of(self.cluster).lineage() {
+        let peer_cluster = ClusterId::of(connection.cluster());
+        if peer_cluster.lineage() != ClusterId::of(self.cluster).lineage() {
             return Ok(Peer::Silent);
         }
 
         // It completed the handshake, so it runs, however slow it is.
-        let unclear = |response| match response {
+        let unexpected = |response| match response {
             Ok(RpcResponse::Failed { code, why }) => Peer::Refuses(format!("{code}: {why}")),
             _ => Peer::Refuses("it sent no response".to_owned()),
         };
-        let (status, generation) = match connection.call(&RpcRequest::Status, ANSWER_WITHIN).await {
-            Ok(RpcResponse::Status(status)) => (*status, found.generation().0),
-            other => return Ok(unclear(other)),
+        let (status, generation) = match connection.call(&RpcRequest::Status, RESPONSE_TIMEOUT).await {
+            Ok(RpcResponse::Status(status)) => (*status, peer_cluster.generation().0),
+            other => return Ok(unexpected(other)),
         };
         if status.quarantined.is_some() {
             return Ok(Peer::Halted { generation, revision: status.revision });
@@ -116,16 +116,16 @@ impl Peers {
 
         // The status still names a leader that is long gone. A renewal succeeds only with a quorum.
         let waiting = Peer::Waiting { generation, node: status.node, membership: status.membership };
-        Ok(match connection.call(&RpcRequest::Renew(Vec::new()), 2 * ANSWER_WITHIN).await {
+        Ok(match connection.call(&RpcRequest::Renew(Vec::new()), 2 * RESPONSE_TIMEOUT).await {
             Ok(RpcResponse::Renewed(Some(_))) => Peer::Serving,
             Ok(RpcResponse::Renewed(None) | RpcResponse::Failed { .. }) => waiting,
-            other => unclear(other),
+            other => unexpected(other),
         })
     }
 }
 
 /// Returns the latest generation of the nodes, or why no new one may start.
-fn judge(peers: &[(String, Peer)]) -> Result<Option<Generation>, String> {
+fn latest_generation(peers: &[(String, Peer)]) -> Result<Option<Generation>, String> {
     const FIX: &str = "start or join this node instead, or first stop the agent of every node";
     if let Some((name, _)) = peers.iter().find(|(_, peer)| *peer == Peer::Serving) {
         return Err(format!("{name} has a leader, so a new generation would discard a working cluster: {FIX}"));
@@ -135,8 +135,8 @@ fn judge(peers: &[(String, Peer)]) -> Result<Option<Generation>, String> {
     for (name, peer) in peers {
         match peer {
             Peer::Silent | Peer::Serving => {}
-            Peer::Refuses(why) => {
-                return Err(format!("{name} is running, and may have a leader ({why}): stop its agent first"));
+            Peer::Refuses(reason) => {
+                return Err(format!("{name} is running, and may have a leader ({reason}): stop its agent first"));
             }
             Peer::Halted { generation, .. } => latest = latest.max(Some(*generation)),
             Peer::Waiting { generation, node, membership } => {
@@ -159,7 +159,7 @@ mod tests {
     fn only_nodes_that_cannot_have_a_leader_allow_a_new_generation() {
         let membership = Membership { voters: vec![[1, 2, 3].into()], ..Membership::default() };
         let waiting = |node| Peer::Waiting { generation: 4, node, membership: membership.clone() };
-        let verdict = |peers: [Peer; 2]| judge(&peers.map(|peer| ("n".to_owned(), peer))).ok();
+        let verdict = |peers: [Peer; 2]| latest_generation(&peers.map(|peer| ("n".to_owned(), peer))).ok();
 
         assert_eq!(verdict([Peer::Silent, Peer::Silent]), Some(None));
         assert_eq!(verdict([waiting(2), waiting(2)]), Some(Some(Generation(4))), "one node at two addresses");

@@ -33,25 +33,27 @@ impl StoppedNode {
     /// a `generation` is given.
     pub async fn begin_recovery(&mut self, generation: Option<Generation>) -> Result<Option<Transition>, StartError> {
         check_backend(&self.data, Some(&self.database))?;
-        let own = self.data.identity().map(|own| own.cluster);
+        let own_cluster = self.data.identity().map(|own_cluster| own_cluster.cluster);
         let (local, applied) = self.local().await?;
         let local = local.filter(|_| Divergence::recorded(self.data.path()).is_none());
         self.tables.create_schema().await?;
-        let (head, mut stored) = (self.head().await?, None);
+
+        let head = self.head().await?;
+        let mut stored = None;
         if let Some(head) = &head {
             if is_converted(head) {
-                let why = "the cluster was converted to Raft, so a recovery would create a second one: run `leaseward \
-                           leasing convert --to raft`, or restore a backup";
-                return Err(refused(Code::BackendMismatch, why.into()));
+                let reason = "the cluster was converted to Raft, so a recovery would create a second one: run \
+                              `leaseward leasing convert --to raft`, or restore a backup";
+                return Err(refused(Code::BackendMismatch, reason.into()));
             }
             match self.verdict(head, applied).await? {
                 Verdict::Intact if self.has_leader(head).await? => {
-                    let why = "the cluster is running, and its database is intact: start or join this node instead";
-                    return Err(refused(Code::AlreadyExists, why.into()));
+                    let reason = "the cluster is running, and its database is intact: start or join this node instead";
+                    return Err(refused(Code::AlreadyExists, reason.into()));
                 }
-                Verdict::Intact if own.is_some() && generation.is_none() => return Ok(None),
-                Verdict::Witnessed(why) => drop(self.halt(head, &why).await?),
-                Verdict::Intact | Verdict::Evident(_) => {}
+                Verdict::Intact if own_cluster.is_some() && generation.is_none() => return Ok(None),
+                Verdict::VisibleLocally(reason) => drop(self.halt(head, &reason).await?),
+                Verdict::Intact | Verdict::VisibleToAll(_) => {}
             }
             stored = match self.load(head).await {
                 Err(error) if local.is_some() && error.code() == Code::DatabaseSetup => {
@@ -61,23 +63,28 @@ impl StoppedNode {
                 loaded => loaded?,
             };
         }
-        let revisions = [&stored, &local].map(|image| image.as_ref().map(|image| image.state.revision()));
-        let is_from_database = revisions[0] >= revisions[1];
+
+        let [stored_revision, local_revision] =
+            [&stored, &local].map(|image| image.as_ref().map(|image| image.state.revision()));
+        let is_from_database = stored_revision >= local_revision;
         let (best, other) = if is_from_database { (stored, local) } else { (local, stored) };
-        let nothing =
+        let no_state =
             "neither this node nor the database has the cluster's state: use another node, or restore a backup";
-        let best = best.ok_or_else(|| refused(Code::NotFound, nothing.into()))?;
+        let best = best.ok_or_else(|| refused(Code::NotFound, no_state.into()))?;
 
         let memberships: Vec<_> = other.iter().chain([&best]).map(|image| &image.membership).collect();
         let peers = self.poll_until_halted(best.cluster, &memberships).await;
-        let (node, membership) = match own {
+        let (node, membership) = match own_cluster {
             Some(_) => (self.check_listed(&best.membership)?, best.membership),
-            None => (FIRST, self.alone(&peers)?),
+            None => (FIRST, self.sole_membership(&peers)?),
         };
+
         let replaces = head.as_ref().map(|head| head.reign.cluster);
-        let highest = own.into_iter().chain(replaces).map(generation_of).max().unwrap_or_default();
+        let highest = own_cluster.into_iter().chain(replaces).map(generation_of).max().unwrap_or_default();
         let generation = choose_generation(highest, best.state.revision(), &peers, generation)?;
+        // A dry run, so that a state that cannot be carried over fails before the wait.
         next_state(&best.state, generation.0, best.state.now())?;
+
         if let Some(head) = &head {
             let halted = self.halt(head, RECOVERING).await?;
             if is_converted(&halted) || halted.last_index != head.last_index {
@@ -128,69 +135,72 @@ impl StoppedNode {
     }
 
     /// Returns the membership of a cluster whose nodes are all lost.
-    fn alone(&self, peers: &[(String, Peer)]) -> Result<Membership, StartError> {
+    fn sole_membership(&self, peers: &[(String, Peer)]) -> Result<Membership, StartError> {
         if let Some((name, _)) = peers.iter().find(|(_, peer)| *peer != Peer::Silent) {
-            let why =
+            let reason =
                 format!("this data directory is empty, but {name} is running: recover there, then join this node");
-            return Err(refused(Code::DatabaseLostCommits, why));
+            return Err(refused(Code::DatabaseLostCommits, reason));
         }
         let nodes = BTreeMap::from([(FIRST, self.settings.node_info())]);
         Ok(Membership { voters: vec![BTreeSet::from([FIRST])], nodes })
     }
 }
 
-/// Returns the generation that continues from the revision `kept`. This node and the tables know of `highest`.
+/// Returns the generation that continues from the revision `own_revision`. This node and the tables know of `highest`.
 fn choose_generation(
     mut highest: u16,
-    kept: Revision,
+    own_revision: Revision,
     peers: &[(String, Peer)],
-    asked: Option<Generation>,
+    requested: Option<Generation>,
 ) -> Result<Generation, StartError> {
     let mut silent = Vec::new();
     for (name, peer) in peers {
         match peer {
             Peer::Silent => silent.push(name.as_str()),
             Peer::Serving | Peer::Waiting { .. } => {
-                let why = format!(
+                let reason = format!(
                     "{name} has not stopped serving, and may use another primary: fence the old primary and let \
                      {name} reach this database, or stop its agent"
                 );
-                return Err(refused(Code::DatabaseLostCommits, why));
+                return Err(refused(Code::DatabaseLostCommits, reason));
             }
-            Peer::Refuses(why) => {
-                let why = format!("{name} is running, but does not report its state ({why}): stop its agent");
-                return Err(refused(Code::DatabaseLostCommits, why));
+            Peer::Refuses(reason) => {
+                let reason = format!("{name} is running, but does not report its state ({reason}): stop its agent");
+                return Err(refused(Code::DatabaseLostCommits, reason));
             }
-            Peer::Halted { revision, .. } if *revision > kept => {
-                let why = format!(
-                    "{name} is further ahead (revision {revision}; {kept} here): start this node's agent, and recover \
-                     on {name}"
+            Peer::Halted { revision, .. } if *revision > own_revision => {
+                let reason = format!(
+                    "{name} is further ahead (revision {revision}; {own_revision} here): start this node's agent, and \
+                     recover on {name}"
                 );
-                return Err(refused(Code::DatabaseLostCommits, why));
+                return Err(refused(Code::DatabaseLostCommits, reason));
             }
             Peer::Halted { generation, .. } => highest = highest.max(*generation),
         }
     }
+
     let next = highest.saturating_add(1);
-    let why = match asked {
-        Some(asked) if asked.0 > highest => return Ok(asked),
+    let reason = match requested {
+        Some(requested) if requested.0 > highest => return Ok(requested),
         None if silent.is_empty() => return Ok(Generation(next)),
-        Some(asked) => format!("the generation must be higher than {highest}; got {}", asked.0),
+        Some(requested) => format!("the generation must be higher than {highest}; got {}", requested.0),
         None => format!(
             "no response from {}, which may still serve or know a later generation. Start the agent there. If it is \
              certain to be down, pass --generation {next}, or more if an earlier recovery printed {next} or more",
             silent.join(", ")
         ),
     };
-    Err(refused(Code::BadValue, why))
+    Err(refused(Code::BadValue, reason))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn chosen(peer: Peer, asked: Option<u16>) -> Option<u16> {
-        choose_generation(2, Revision(10), &[("n2".into(), peer)], asked.map(Generation)).ok().map(|chosen| chosen.0)
+    fn chosen(peer: Peer, requested: Option<u16>) -> Option<u16> {
+        choose_generation(2, Revision(10), &[("n2".into(), peer)], requested.map(Generation))
+            .ok()
+            .map(|chosen| chosen.0)
     }
 
     #[test]
@@ -202,7 +212,7 @@ mod tests {
 
     #[test]
     fn the_operator_can_vouch_only_for_a_silent_node() {
-        assert_eq!([None, Some(2), Some(9)].map(|asked| chosen(Peer::Silent, asked)), [None, None, Some(9)]);
+        assert_eq!([None, Some(2), Some(9)].map(|requested| chosen(Peer::Silent, requested)), [None, None, Some(9)]);
         for peer in
             [Peer::Serving, Peer::Refuses(String::new()), Peer::Halted { generation: 2, revision: Revision(11) }]
         {

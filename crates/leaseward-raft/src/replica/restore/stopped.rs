@@ -61,7 +61,7 @@ pub struct Transition {
     pub recorded_wait: Duration,
     /// The nodes of the new generation.
     pub membership: Membership,
-    /// This node.
+    /// This node's ID in the new generation.
     pub node: NodeId,
     pub(super) index: u64,
 }
@@ -88,8 +88,8 @@ pub(super) fn is_converted(head: &Head) -> bool {
 }
 
 pub(super) fn changed_meanwhile() -> StartError {
-    let why = "a command on another node changed the tables: run this one again to see if it is still needed";
-    refused(Code::OutdatedView, why.into())
+    let reason = "a command on another node changed the tables: run this one again to see if it is still needed";
+    refused(Code::OutdatedView, reason.into())
 }
 
 impl StoppedNode {
@@ -102,8 +102,8 @@ impl StoppedNode {
 
     /// Returns the identity in the data directory.
     pub fn identity(&self) -> Result<Identity, StartError> {
-        let why = || format!("{} holds no node's data: check `node.data`", self.data.path().display());
-        self.data.identity().cloned().ok_or_else(|| refused(Code::NotFound, why()))
+        let reason = || format!("{} holds no node's data: check `node.data`", self.data.path().display());
+        self.data.identity().cloned().ok_or_else(|| refused(Code::NotFound, reason()))
     }
 
     fn io(&self, error: std::io::Error) -> StartError {
@@ -114,51 +114,53 @@ impl StoppedNode {
     pub(super) async fn head(&mut self) -> Result<Option<Head>, StartError> {
         let Some(head) = self.tables.head().await? else { return Ok(None) };
         if head.version > SCHEMA_VERSION {
-            let why = format!("the database has schema version {}: use the release that wrote it", head.version);
-            return Err(refused(Code::NewerFormat, why));
+            let reason = format!("the database has schema version {}: use the release that wrote it", head.version);
+            return Err(refused(Code::NewerFormat, reason));
         }
         let lineage = |cluster| ClusterId::of(cluster).lineage();
-        if self.data.identity().is_some_and(|own| lineage(own.cluster) != lineage(head.reign.cluster)) {
-            let why =
+        if self.data.identity().is_some_and(|identity| lineage(identity.cluster) != lineage(head.reign.cluster)) {
+            let reason =
                 format!("the tables in {} belong to another cluster: check the URL and the schema", self.database);
-            return Err(refused(Code::WrongCluster, why));
+            return Err(refused(Code::WrongCluster, reason));
         }
         Ok(Some(head))
     }
 
     /// Halts the tables, unless they are halted already. Returns the row, which no leader can change from then on.
-    pub(super) async fn halt(&mut self, seen: &Head, why: &str) -> Result<Head, StartError> {
-        self.tables.halt(seen.reign.cluster, why).await?;
-        let head = self.head().await?.filter(|head| head.reign.cluster == seen.reign.cluster && head.halted.is_some());
+    pub(super) async fn halt(&mut self, observed: &Head, reason: &str) -> Result<Head, StartError> {
+        self.tables.halt(observed.reign.cluster, reason).await?;
+        let head =
+            self.head().await?.filter(|head| head.reign.cluster == observed.reign.cluster && head.halted.is_some());
         head.ok_or_else(changed_meanwhile)
     }
 
     /// Returns whether a leader writes to the tables.
-    pub(super) async fn has_leader(&mut self, seen: &Head) -> Result<bool, StartError> {
-        if seen.halted.is_some() {
+    pub(super) async fn has_leader(&mut self, observed: &Head) -> Result<bool, StartError> {
+        if observed.halted.is_some() {
             return Ok(false);
         }
         sleep(self.settings.timing.election_max).await;
-        Ok(self.head().await?.is_some_and(|head| head.beat != seen.beat))
+        Ok(self.head().await?.is_some_and(|head| head.beat != observed.beat))
     }
 
     /// Checks the tables as this node would at its start. `applied` is the last entry of its stored state.
     pub(super) async fn verdict(&mut self, head: &Head, applied: Option<LogPosition>) -> Result<Verdict, StartError> {
-        let found = head.reign.cluster;
-        let (cluster, known) = match self.data.identity().filter(|own| own.generation >= generation_of(found)) {
-            Some(own) => {
-                let known = mark::read(self.data.path(), own.cluster).into_iter().chain(applied);
-                (own.cluster, known.max_by_key(|at| at.index))
-            }
-            None => (found, None),
-        };
-        Ok(offline::check(&mut self.tables, cluster, known, self.database.lossless_failover).await?)
+        let stored_cluster = head.reign.cluster;
+        let (cluster, last_committed) =
+            match self.data.identity().filter(|identity| identity.generation >= generation_of(stored_cluster)) {
+                Some(identity) => {
+                    let last_committed = mark::read(self.data.path(), identity.cluster).into_iter().chain(applied);
+                    (identity.cluster, last_committed.max_by_key(|at| at.index))
+                }
+                None => (stored_cluster, None),
+            };
+        Ok(offline::check(&mut self.tables, cluster, last_committed, self.database.lossless_failover).await?)
     }
 
     /// Returns the node's state, if it has received one, with the last entry that it had applied.
     pub(super) async fn local(&self) -> Result<(Option<Image>, Option<LogPosition>), StartError> {
-        let Some(own) = self.data.identity() else { return Ok((None, None)) };
-        match read_image(&self.data, own).await {
+        let Some(identity) = self.data.identity() else { return Ok((None, None)) };
+        match read_image(&self.data, identity).await {
             Ok((image, applied)) => Ok((Some(image), applied)),
             Err(error) if error.code() == Code::NotFound => Ok((None, None)),
             Err(error) => Err(error),
@@ -170,12 +172,13 @@ impl StoppedNode {
     }
 
     pub(super) fn check_listed(&self, membership: &Membership) -> Result<NodeId, StartError> {
-        let (node, name) = (self.identity()?.node, &self.settings.name);
+        let node = self.identity()?.node;
+        let name = &self.settings.name;
         if membership.nodes.get(&node).is_none_or(|listed| listed.name != *name) {
-            let why = format!(
+            let reason = format!(
                 "the cluster has no node {name} with the ID {node}: use another node, then join this one again"
             );
-            return Err(refused(Code::Quarantined, why));
+            return Err(refused(Code::Quarantined, reason));
         }
         Ok(node)
     }
@@ -186,9 +189,9 @@ impl StoppedNode {
     }
 
     pub(super) fn peers(&self, cluster: u128, memberships: &[&Membership]) -> Peers {
-        let me = self.data.identity().map(|own| (own.node, &self.settings.name));
+        let own_node = self.data.identity().map(|identity| (identity.node, &self.settings.name));
         let nodes = memberships.iter().flat_map(|membership| &membership.nodes);
-        let others = nodes.filter(|(id, node)| Some((**id, &node.name)) != me);
+        let others = nodes.filter(|(id, node)| Some((**id, &node.name)) != own_node);
         let names = others.map(|(_, node)| (node.peer_address.clone(), node.name.clone())).collect();
         Peers { cluster, connectors: vec![self.connector.clone()], names }
     }
@@ -223,8 +226,10 @@ impl StoppedNode {
     /// Moves the data directory to a generation, without any state.
     pub(super) fn enter(&mut self, cluster: u128, node: NodeId) -> Result<(), StartError> {
         match self.data.identity() {
-            Some(own) if own.cluster == cluster => return Ok(()),
-            Some(own) => _ = set_aside(self.data.path(), Some(own.generation), &[]).map_err(|error| self.io(error))?,
+            Some(identity) if identity.cluster == cluster => return Ok(()),
+            Some(identity) => {
+                _ = set_aside(self.data.path(), Some(identity.generation), &[]).map_err(|error| self.io(error))?;
+            }
             None => self.data.set_backend(Backend::Postgres)?,
         }
         self.data.has_begun().map_err(|error| self.io(error))?;

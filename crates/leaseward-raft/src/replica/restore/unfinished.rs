@@ -62,21 +62,21 @@ fn refused(why: String) -> StartError {
 /// # Errors
 /// [`StartError`] with `LW0616`, and the command that finishes it.
 pub fn check_finished(dir: &Path) -> Result<(), StartError> {
-    let shown = dir.display();
-    if [RECOVERING, RESTORING, REPLACING].iter().any(|it| dir.join(it).exists())
+    let path = dir.display();
+    if [RECOVERING, RESTORING, REPLACING].iter().any(|marker| dir.join(marker).exists())
         && Hosting::of(dir) == Hosting::Embedded
     {
         let call = if dir.join(RECOVERING).exists() { "recover" } else { "restore" };
-        return Err(refused(format!("`Builder::{call}` has not finished in {shown}: let it finish, or repeat it")));
+        return Err(refused(format!("`Builder::{call}` has not finished in {path}: let it finish, or repeat it")));
     }
     if dir.join(RECOVERING).exists() {
         return Err(refused(format!(
-            "the recovery in {shown} has not finished: run `leaseward node recover {shown}` again"
+            "the recovery in {path} has not finished: run `leaseward node recover {path}` again"
         )));
     }
     if dir.join(RESTORING).exists() || dir.join(REPLACING).exists() {
         let fix = "let it finish, or repeat `leaseward backup restore` or `leaseward node recover` with the same --to";
-        return Err(refused(format!("the restore into {shown} has not finished: {fix}")));
+        return Err(refused(format!("the restore into {path} has not finished: {fix}")));
     }
     Ok(())
 }
@@ -144,10 +144,12 @@ impl Unfinished {
 
     /// Leaves the directory of a restore empty again, if nothing has been restored into it.
     pub fn give_up(self) {
-        let own = [RESTORING, "LOCK", "VERSION"];
+        let created = [RESTORING, "LOCK", "VERSION"];
         let mut entries = fs::read_dir(self.path()).into_iter().flatten().flatten().map(|entry| entry.file_name());
-        if self.marker == RESTORING && entries.all(|name| name == "lost+found" || own.iter().any(|own| name == *own)) {
-            own.iter().rev().for_each(|name| drop(fs::remove_file(self.data.join(name))));
+        if self.marker == RESTORING
+            && entries.all(|name| name == "lost+found" || created.iter().any(|file| name == *file))
+        {
+            created.iter().rev().for_each(|name| drop(fs::remove_file(self.data.join(name))));
         }
     }
 
@@ -185,11 +187,15 @@ impl OldNode {
     /// Returns whether a directory is a machine's, and not an unrelated one or that of an interrupted restore.
     #[must_use]
     pub fn is_in(dir: &Path) -> bool {
-        let has = |part: &str| dir.join(part).exists();
-        let is_kept = |name: &std::ffi::OsStr| KEPT_PARTS.iter().any(|it| name == *it);
+        let has_part = |part: &str| dir.join(part).exists();
+        let is_kept = |name: &std::ffi::OsStr| KEPT_PARTS.iter().any(|part| name == *part);
         let names = || fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.file_name());
         let has_only_kept = names().all(|name| is_kept(&name)) && names().any(|name| name != "lost+found");
-        !has(RESTORING) && (has("LOCK") && has("VERSION") || has("agent/cluster") || has("tls/trust") || has_only_kept)
+        !has_part(RESTORING)
+            && (has_part("LOCK") && has_part("VERSION")
+                || has_part("agent/cluster")
+                || has_part("tls/trust")
+                || has_only_kept)
     }
 
     /// Locks the directory.
@@ -207,7 +213,7 @@ impl OldNode {
     pub fn set_aside(&self) -> Result<Option<PathBuf>, StartError> {
         let dir = self.0.path();
         SledStore::close_unused(&dir.join("state"));
-        set_aside(dir, self.0.identity().map(|own| own.generation), &NODE_PARTS).map_err(failed(dir))
+        set_aside(dir, self.0.identity().map(|identity| identity.generation), &NODE_PARTS).map_err(failed(dir))
     }
 
     /// As [`OldNode::set_aside`], for a restore. No node starts here from now on, until that restore has finished.

@@ -27,12 +27,12 @@ use crate::runtime::clock::wall_millis;
 use crate::storage::cluster_id::{ClusterId, ClusterRelation};
 use crate::tls::TlsError;
 
-fn denied(why: impl std::fmt::Display) -> TlsError {
-    TlsError::new(Code::PermissionDenied, why)
+fn denied(reason: impl std::fmt::Display) -> TlsError {
+    TlsError::new(Code::PermissionDenied, reason)
 }
 
 impl PeerServer {
-    /// Returns who a caller is. `None` if it presented no credentials.
+    /// Returns a caller's principal. `None` if it presented no credentials.
     pub(super) fn identify(&self, caller: &Caller) -> Result<Option<Principal>, TlsError> {
         match &caller.credential {
             Credential::Invalid(error) => Err(error.clone()),
@@ -53,8 +53,8 @@ impl PeerServer {
                 let Subject { name, role, .. } = &certificate.subject;
                 if !self.accepts_key(&certificate.subject) {
                     let fix = self.node.settings().hosting().pick("run `leaseward join` again", "give it a new one");
-                    let why = format!("the certificate of {name} is revoked or not enrolled: {fix}");
-                    return Err(TlsError::new(Code::CertificateRevoked, why));
+                    let reason = format!("the certificate of {name} is revoked or not enrolled: {fix}");
+                    return Err(TlsError::new(Code::CertificateRevoked, reason));
                 }
                 Ok(Some(if role.is_node() { Principal::Node(name.clone()) } else { Principal::Member(name.clone()) }))
             }
@@ -64,7 +64,7 @@ impl PeerServer {
     fn accepts_key(&self, subject: &Subject) -> bool {
         let state = self.view.state();
         match state.enrolment(&subject.key) {
-            Some(known) => !known.revoked && known.subject == *subject,
+            Some(enrolment) => !enrolment.revoked && enrolment.subject == *subject,
             None if state.tls().trust.current.is_none() => true,
             // A node that is behind must accept a leader that enrolled while it was away.
             None => self.view.state_age().is_none_or(|age| age > self.node.settings().timing.election_max * 2),
@@ -87,7 +87,7 @@ impl PeerServer {
         }
         match (self.identify(caller)?, hello.node) {
             _ if matches!(caller.credential, Credential::Plaintext) => {
-                self.forbids(&caller.origin, hello, None).map_or(Ok(()), |why| Err(denied(why)))
+                self.forbids(&caller.origin, hello, None).map_or(Ok(()), |reason| Err(denied(reason)))
             }
             (_, None) => Ok(()),
             (Some(Principal::Node(name)), Some(id)) => match self.view.membership().nodes.get(&id) {
@@ -103,58 +103,65 @@ impl PeerServer {
         }
     }
 
-    /// Tells a node of an earlier generation so, even if its certificate has been revoked, so that it stands down. The
+    /// Tells a node of an earlier generation so, even if its certificate has been revoked, so that it stops. The
     /// ID is no secret: an anonymous caller is welcomed with it.
     fn refuse_earlier_generation(&self, caller: &Caller, hello: &Hello) -> Result<(), TlsError> {
-        let own = self.node.identity().cluster;
-        let relation = hello.cluster.map(|theirs| ClusterId::of(own).meets(ClusterId::of(theirs)));
+        let own_cluster = self.node.identity().cluster;
+        let relation = hello.cluster.map(|peer_cluster| ClusterId::of(own_cluster).meets(ClusterId::of(peer_cluster)));
         if hello.node.is_none() || relation != Some(ClusterRelation::Earlier) || self.node.database().is_some() {
             return Ok(());
         }
         // Only a caller that could be a node becomes a problem, which is announced.
         let name = match &caller.credential {
-            Credential::Machine(it) => it.subject.role.is_node().then(|| it.subject.name.to_string()),
+            Credential::Machine(certificate) => {
+                certificate.subject.role.is_node().then(|| certificate.subject.name.to_string())
+            }
             Credential::Plaintext if self.identify(caller).is_err() => return Ok(()),
             Credential::Plaintext if self.forbids(&caller.origin, hello, None).is_some() => return Ok(()),
             Credential::Plaintext => caller.origin.ip().map(|ip| ip.to_string()),
             Credential::Anonymous | Credential::Program(_) | Credential::Invalid(_) => None,
         };
-        name.into_iter().for_each(|name| self.health.earlier_callers.note(name));
-        Err(TlsError::new(Code::WrongCluster, legacy::wrong_cluster(own)))
+        name.into_iter().for_each(|name| self.health.earlier_callers.record(name));
+        Err(TlsError::new(Code::WrongCluster, legacy::wrong_cluster(own_cluster)))
     }
 
     /// Authorizes a request, and handles it.
-    pub(super) async fn answer_caller(
+    pub(super) async fn handle_caller(
         self: Arc<Self>,
         caller: &Caller,
         from: &Hello,
         mut request: RpcRequest,
     ) -> Result<RpcResponse, TlsError> {
-        let who = self.identify(caller)?;
+        let principal = self.identify(caller)?;
         if matches!(caller.credential, Credential::Plaintext) {
-            return self.answer_plaintext(&caller.origin, from, request).await;
+            return self.handle_plaintext(&caller.origin, from, request).await;
         }
+
         let state = self.view.state();
         // Only a node is admitted with a node ID. It forwards joins whose name it has checked.
         let is_forwarded_join = from.node.is_some() && matches!(request, RpcRequest::Join { .. });
-        if !is_forwarded_join && !permits(&state, who.as_ref(), &request) {
-            return Err(match who {
-                Some(who) => denied(format!("{who} may not send this request")),
+        if !is_forwarded_join && !permits(&state, principal.as_ref(), &request) {
+            return Err(match principal {
+                Some(principal) => denied(format!("{principal} may not send this request")),
                 None => TlsError::new(Code::Unauthenticated, "this cluster requires an access token"),
             });
         }
-        match (&who, &mut request) {
+
+        match (&principal, &mut request) {
             (Some(node @ Principal::Node(_)), _) if from.node.is_none() => {
                 request = self.attribute(request, None, || node.clone()).await?;
             }
             (Some(Principal::Node(_)) | None, _) => {}
-            (Some(who), RpcRequest::Propose(proposal)) => restrict(&state, who, &caller.credential, proposal)?,
+            (Some(principal), RpcRequest::Propose(proposal)) => {
+                restrict(&state, principal, &caller.credential, proposal)?;
+            }
             // This node cannot tell who owns a session that it has not applied yet.
-            (_, RpcRequest::Renew(all)) if all.iter().any(|renewal| renewal.session.0 > state.revision().0) => {
+            (_, RpcRequest::Renew(batch)) if batch.iter().any(|renewal| renewal.session.0 > state.revision().0) => {
                 return Ok(RpcResponse::Renewed(None));
             }
             _ => {}
         }
+
         // A long poll must not keep an old state in memory.
         drop(state);
         match (request, &caller.credential) {
@@ -177,17 +184,17 @@ impl PeerServer {
             ) => {
                 let response = tokio::select! {
                     biased;
-                    response = Arc::clone(&self).answer(from, request.clone()) => response,
+                    response = Arc::clone(&self).handle(from, request.clone()) => response,
                     error = self.token_revoked(caller) => return Err(error),
                 };
                 // The caller may have been revoked during the long poll.
-                let who = self.identify(caller)?;
-                if let (Some(who), Some((set, version))) = (who, disclosed_version(&request, &response)) {
-                    self.check_watch(&who, &set, version).await?;
+                let principal = self.identify(caller)?;
+                if let (Some(principal), Some((set, version))) = (principal, disclosed_version(&request, &response)) {
+                    self.check_watch(&principal, &set, version).await?;
                 }
                 Ok(response)
             }
-            (request, _) => Ok(self.answer(from, request).await),
+            (request, _) => Ok(self.handle(from, request).await),
         }
     }
 
@@ -203,22 +210,24 @@ impl PeerServer {
         std::future::pending().await
     }
 
-    async fn answer_plaintext(
+    async fn handle_plaintext(
         self: Arc<Self>,
         origin: &Origin,
         from: &Hello,
         mut request: RpcRequest,
     ) -> Result<RpcResponse, TlsError> {
-        if let Some(why) = self.forbids(origin, from, Some(&request)) {
-            return Err(denied(why));
+        if let Some(reason) = self.forbids(origin, from, Some(&request)) {
+            return Err(denied(reason));
         }
-        self.certificates.note_plaintext(origin, None);
+        self.certificates.record_plaintext(origin, None);
         if from.node.is_some() {
-            return Ok(self.answer(from, request).await);
+            return Ok(self.handle(from, request).await);
         }
+
         if let Some(refusal) = self.refuse_without_token(&request) {
             return Ok(refusal);
         }
+
         let check_owner =
             |command: &Command| self.view.state().check_owner(&Principal::Anonymous(String::new()), command);
         // Agents and programs have no token on a plaintext connection, so their commands need none.
@@ -233,24 +242,26 @@ impl PeerServer {
                 opens_session = command.opens_session();
                 credential.take_if(|_| command.is_of_programs());
             }
-            RpcRequest::Renew(all) => {
-                all.iter().try_for_each(|renewal| check_owner(&Command::EndSession { session: renewal.session }))?;
-                all.iter().for_each(|renewal| self.certificates.note_plaintext(origin, Some(renewal.session)));
+            RpcRequest::Renew(batch) => {
+                batch.iter().try_for_each(|renewal| check_owner(&Command::EndSession { session: renewal.session }))?;
+                batch.iter().for_each(|renewal| self.certificates.record_plaintext(origin, Some(renewal.session)));
             }
             _ => {}
         }
+
         request = self.attribute(request, credential, || origin.principal(&self.node.settings().name)).await?;
         let reads_secrets =
-            matches!(&request, RpcRequest::Poll(poll) if poll.get().is_ok_and(|it| it.rules().is_secret()));
-        let response = Arc::clone(&self).answer(from, request).await;
+            matches!(&request, RpcRequest::Poll(poll) if poll.get().is_ok_and(|poll| poll.rules().is_secret()));
+        let response = Arc::clone(&self).handle(from, request).await;
         // Checked last, because the first token may be created while the poll waits.
         if reads_secrets && self.view.state().access().is_on() {
             return Err(denied(
                 "access control is enabled: reading keys needs TLS, with an access token or as a member",
             ));
         }
+
         if let (true, RpcResponse::Proposed(Outcome::Committed { revision, .. })) = (opens_session, &response) {
-            self.certificates.note_plaintext(origin, Some(SessionId(revision.0)));
+            self.certificates.record_plaintext(origin, Some(SessionId(revision.0)));
         }
         Ok(response)
     }
@@ -260,16 +271,16 @@ impl PeerServer {
         &self,
         request: RpcRequest,
         credential: Option<access::Credential>,
-        who: impl FnOnce() -> Principal,
+        principal: impl FnOnce() -> Principal,
     ) -> Result<RpcRequest, TlsError> {
         Ok(match request {
             RpcRequest::Propose(proposal) => RpcRequest::Propose(Request {
-                command: self.forwarder.authorized(proposal.command, credential, who),
+                command: self.forwarder.authorized(proposal.command, credential, principal),
                 ..proposal
             }),
             RpcRequest::Members(change) => {
                 self.view.check_removal(&change)?;
-                Box::pin(self.forwarder.audit_member_change(&change, who(), credential)).await?;
+                Box::pin(self.forwarder.audit_member_change(&change, principal(), credential)).await?;
                 RpcRequest::Members(change)
             }
             other => other,
@@ -277,11 +288,11 @@ impl PeerServer {
     }
 
     /// Refuses to reveal the manifest of a version with private files, whose digests would give access to them.
-    async fn check_watch(&self, who: &Principal, set: &SetName, version: VersionOrder) -> Result<(), TlsError> {
+    async fn check_watch(&self, principal: &Principal, set: &SetName, version: VersionOrder) -> Result<(), TlsError> {
         let state = self.view.state();
         let is_restricted = state.tls().trust.restricts_reads
-            && matches!(who, Principal::Program(_))
-            && !state.grants(who, &Permission::Publish(set.clone()));
+            && matches!(principal, Principal::Program(_))
+            && !state.grants(principal, &Permission::Publish(set.clone()));
         if !is_restricted {
             return Ok(());
         }
@@ -289,9 +300,9 @@ impl PeerServer {
             || TlsError::new(Code::Unavailable, format!("this node cannot read the manifest of config/{set}"));
         let content = self.content.publish_check().and_then(Weak::upgrade).ok_or_else(unknown)?;
         if content.has_private_files(version.manifest).await.ok_or_else(unknown)? {
-            let why =
+            let reason =
                 format!("config/{set} has private files, so watching it needs publisher:{set}, operator or admin");
-            return Err(denied(why));
+            return Err(denied(reason));
         }
         Ok(())
     }
@@ -310,19 +321,26 @@ fn disclosed_version(request: &RpcRequest, response: &RpcResponse) -> Option<(Se
 }
 
 /// Makes a proposal one of a member or a program.
-fn restrict(state: &State, who: &Principal, credential: &Credential, proposal: &mut Request) -> Result<(), TlsError> {
-    state.authorize(who, &proposal.command)?;
+fn restrict(
+    state: &State,
+    principal: &Principal,
+    credential: &Credential,
+    proposal: &mut Request,
+) -> Result<(), TlsError> {
+    state.authorize(principal, &proposal.command)?;
     // Otherwise a caller could read, or plant, the stored reply of another.
     if let Some(key) = &mut proposal.key {
-        let scoped = blake3::hash(&codec::encode(&(who, key.client)));
+        let scoped = blake3::hash(&codec::encode(&(principal, key.client)));
         key.client = u128::from_le_bytes(*scoped.as_bytes().first_chunk().expect("a hash has 32 bytes"));
     }
-    let (command, who) = (proposal.command.clone(), who.clone());
+    let (command, principal) = (proposal.command.clone(), principal.clone());
     proposal.command = match credential {
-        _ if state.feature_level() < SAFEGUARDS => command.by(who),
-        Credential::Program(bearer) => command.authorized(who, bearer.credential()),
-        Credential::Machine(certificate) => command.authorized(who, access::Credential::Key(certificate.subject.key)),
-        _ => command.by(who),
+        _ if state.feature_level() < SAFEGUARDS => command.by(principal),
+        Credential::Program(bearer) => command.authorized(principal, bearer.credential()),
+        Credential::Machine(certificate) => {
+            command.authorized(principal, access::Credential::Key(certificate.subject.key))
+        }
+        _ => command.by(principal),
     };
     Ok(())
 }

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::consensus::wakeups::Topic;
 use crate::net::wire::{MemberChange, RpcRequest, RpcResponse, SetView, VersionOrder};
-use crate::replica::rpc::{PeerServer, VIEW_WITHIN, failed};
+use crate::replica::rpc::{LONG_POLL_TIMEOUT, PeerServer, failed};
 use crate::types::NodeInfo;
 
 /// Returns what programs should have of a set.
@@ -44,24 +44,25 @@ impl PeerServer {
         self.on_leader(may_forward, &request, self.members.change_members(change)).await
     }
 
-    /// Runs `here` if this node leads. Otherwise forwards the request to the leader, once.
+    /// Runs `local` if this node leads. Otherwise forwards the request to the leader, once.
     pub(crate) async fn on_leader(
         &self,
         may_forward: bool,
         request: &RpcRequest,
-        here: impl Future<Output = RpcResponse>,
+        local: impl Future<Output = RpcResponse>,
     ) -> RpcResponse {
         self.view.await_leadership().await;
         let leader = self.view.leader();
-        let me = self.node.id();
-        if self.view.leading().is_some() && leader.as_ref().is_none_or(|(id, _)| *id == me) {
-            return here.await;
+        let own_id = self.node.id();
+        if self.view.leading().is_some() && leader.as_ref().is_none_or(|(id, _)| *id == own_id) {
+            return local.await;
         }
-        match leader.filter(|(id, _)| *id != me) {
+
+        match leader.filter(|(id, _)| *id != own_id) {
             Some((id, info)) if may_forward => {
-                let within = Duration::from_secs(12);
+                let time_limit = Duration::from_secs(12);
                 self.node
-                    .call(id, &info.peer_address, request, within)
+                    .call(id, &info.peer_address, request, time_limit)
                     .await
                     .unwrap_or_else(|error| failed(Code::Unavailable, error.to_string()))
             }
@@ -79,14 +80,14 @@ impl PeerServer {
         RpcResponse::Set(SetView { version, ..set_view(&state, set) })
     }
 
-    pub(super) async fn set_view(&self, set: &SetName, known: Option<Revision>) -> RpcResponse {
-        if let Some(known) = known {
+    pub(super) async fn set_view(&self, set: &SetName, known_revision: Option<Revision>) -> RpcResponse {
+        if let Some(known_revision) = known_revision {
             // A deletion is a change too. A client that is ahead of this node must not get an older version.
             let has_changed = |state: &State| match state.set(set) {
-                Some(found) => found.modified > known,
-                None => known > Revision(0) && state.revision() > known,
+                Some(config_set) => config_set.modified > known_revision,
+                None => known_revision > Revision(0) && state.revision() > known_revision,
             };
-            match timeout(VIEW_WITHIN, self.view.subscribe([Topic::Sets]).until(has_changed)).await {
+            match timeout(LONG_POLL_TIMEOUT, self.view.subscribe([Topic::Sets]).until(has_changed)).await {
                 Ok(Some(state)) => return RpcResponse::Set(set_view(&state, set)),
                 Ok(None) => return failed(Code::Unavailable, "the node is shutting down"),
                 // Confirm with the leader that nothing changed. A node with a stalled disk still forwards renewals, so
@@ -94,6 +95,7 @@ impl PeerServer {
                 Err(_) => {}
             }
         }
+
         match self.forwarder.read().await {
             Ok(published) => RpcResponse::Set(set_view(&published.state, set)),
             Err(error) => failed(Code::Unavailable, error.to_string()),

@@ -14,10 +14,10 @@ use crate::types::NodeId;
 pub(super) async fn handle_vote(core: &RaftLog, vote: Vote, last: Option<LogPosition>) -> RpcResponse {
     let request = VoteRequest { vote: vote.into(), last_log_id: last.map(Into::into) };
     match core.raft.vote(request).await {
-        Ok(answer) => RpcResponse::Voted {
-            vote: answer.vote.into(),
-            last: answer.last_log_id.map(Into::into),
-            granted: answer.vote_granted,
+        Ok(response) => RpcResponse::Voted {
+            vote: response.vote.into(),
+            last: response.last_log_id.map(Into::into),
+            granted: response.vote_granted,
             // Rule R4: read after the vote is promised, so that no older leader gets a later acknowledgement.
             heard_ago: core.log.word().ago(),
         },
@@ -35,7 +35,7 @@ pub(super) async fn take_over(server: &PeerServer, core: &Core, term: u64) -> Rp
     }
     match core.log.take_over(term, server.node.settings().timing.heartbeat).await {
         Ok(()) => RpcResponse::Done,
-        Err(why) => failed(Code::TransferFailed, why),
+        Err(reason) => failed(Code::TransferFailed, reason),
     }
 }
 
@@ -76,15 +76,16 @@ impl PeerServer {
         let core = match &core.log {
             Log::Raft(log) => log,
             Log::Database(log) => {
-                let heard = Instant::now();
+                let received_at = Instant::now();
                 let (applied, is_newest) = log.receive(vote, previous, entries).await;
                 if let Some(committed) = committed.filter(|_| is_newest) {
                     self.view.leader_contact().leader();
-                    self.view.freshness().heard(committed.index, heard, self.view.applied());
+                    self.view.freshness().record_commit(committed.index, received_at, self.view.applied());
                 }
                 return RpcResponse::Appended(Appended::Partial(applied));
             }
         };
+
         self.view.leader_contact().vote(&vote);
         // A leader commits only what its own disk has (`log_sync.rs`).
         self.view.peer_acks().learn(committed.map(|at| (vote.node, at.index)).as_slice());
@@ -92,6 +93,7 @@ impl PeerServer {
         if vote.committed && core.log.promise().allows(&vote) {
             self.view.leader_contact().leader();
         }
+
         // openraft checks this only in debug builds, and a deposed leader of an earlier release may send it.
         if entries.first().is_some_and(|first| first.position.index != previous.map_or(0, |at| at.index + 1)) {
             return failed(Code::Internal, "append rejected: the entries do not follow the given previous entry");
@@ -104,7 +106,8 @@ impl PeerServer {
         if let Err(halted) = self.health.check_leaders_log(core, &vote, positions.into_iter()).await {
             return halted;
         }
-        let heard = Instant::now();
+
+        let received_at = Instant::now();
         let request = AppendEntriesRequest {
             vote: vote.into(),
             prev_log_id: previous.map(Into::into),
@@ -112,24 +115,26 @@ impl PeerServer {
             leader_commit: committed.map(Into::into),
         };
         match core.raft.append_entries(request).await {
-            Ok(answer) => RpcResponse::Appended(match answer {
+            Ok(response) => RpcResponse::Appended(match response {
                 AppendEntriesResponse::Success => {
                     // A heartbeat that is sent during a slow append carries no commit index.
-                    if let Some(upto) = committed {
-                        self.view.freshness().heard(upto.index, heard, self.view.applied());
+                    if let Some(position) = committed {
+                        self.view.freshness().record_commit(position.index, received_at, self.view.applied());
                     }
-                    self.heard_leader(Appended::Success)
+                    self.record_leader_contact(Appended::Success)
                 }
-                AppendEntriesResponse::PartialSuccess(at) => self.heard_leader(Appended::Partial(at.map(Into::into))),
-                AppendEntriesResponse::Conflict => self.heard_leader(Appended::Conflict),
+                AppendEntriesResponse::PartialSuccess(at) => {
+                    self.record_leader_contact(Appended::Partial(at.map(Into::into)))
+                }
+                AppendEntriesResponse::Conflict => self.record_leader_contact(Appended::Conflict),
                 AppendEntriesResponse::HigherVote(vote) => Appended::HigherVote(vote.into()),
             }),
             Err(error) => failed(Code::Internal, error.to_string()),
         }
     }
 
-    fn heard_leader(&self, answer: Appended) -> Appended {
+    fn record_leader_contact(&self, response: Appended) -> Appended {
         self.view.leader_contact().leader();
-        answer
+        response
     }
 }

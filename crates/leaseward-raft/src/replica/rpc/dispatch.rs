@@ -18,7 +18,7 @@ use crate::runtime::clock::wall_millis;
 fn boxed<'a>(
     handler: impl Future<Output = Result<RpcResponse, (Code, String)>> + Send + 'a,
 ) -> BoxedFuture<'a, RpcResponse> {
-    Box::pin(handler.unwrap_or_else(|(code, why)| failed(code, why)))
+    Box::pin(handler.unwrap_or_else(|(code, reason)| failed(code, reason)))
 }
 
 impl PeerServer {
@@ -28,7 +28,7 @@ impl PeerServer {
             (Some(core), None) => Ok(core),
             // Peers may add a removed node again.
             (Some(core), _) if from.node.is_some() && !self.health.is_halted() => Ok(core),
-            (_, Some(why)) => Err((Code::Quarantined, why)),
+            (_, Some(reason)) => Err((Code::Quarantined, reason)),
             (None, None) => Err((Code::Unavailable, "this node is still starting".to_owned())),
         }
     }
@@ -37,12 +37,13 @@ impl PeerServer {
     ///
     /// The future of `dispatch` is as large as its largest handler. Proposals, and the requests that agents keep
     /// pending, therefore have futures of their own.
-    pub(crate) fn answer(self: Arc<Self>, from: &Hello, request: RpcRequest) -> BoxedFuture<'_, RpcResponse> {
+    pub(crate) fn handle(self: Arc<Self>, from: &Hello, request: RpcRequest) -> BoxedFuture<'_, RpcResponse> {
         if let (Some(node), RpcRequest::Propose(_) | RpcRequest::ReadPoint) = (from.node, &request)
             && let Some(log) = self.view.core().and_then(|core| core.log.raft())
         {
             log.readers.record(node);
         }
+
         match request {
             RpcRequest::Propose(request) => boxed(async move {
                 self.core_for(from)?;
@@ -73,7 +74,7 @@ impl PeerServer {
             }),
             RpcRequest::Timers(query) => boxed(async move {
                 self.core_for(from)?;
-                self.answer_timers(query).await.map(RpcResponse::Timers)
+                self.handle_timers(query).await.map(RpcResponse::Timers)
             }),
             RpcRequest::Questions { machine } => {
                 Box::pin(async move { RpcResponse::Question(self.agent_queries.next(&machine).await) })
@@ -125,7 +126,7 @@ impl PeerServer {
 
             RpcRequest::SnapshotBegin { transfer, size, .. } => active()?.snapshot_begin(transfer, size).await,
             RpcRequest::SnapshotPiece { transfer, offset, bytes } => {
-                active()?.snapshot_piece(transfer, offset, bytes).await
+                active()?.snapshot_chunk(transfer, offset, bytes).await
             }
             RpcRequest::SnapshotEnd { vote, transfer, last, membership } => {
                 self.snapshot_end(raft()?, vote, &transfer, last, membership).await
@@ -139,8 +140,8 @@ impl PeerServer {
             RpcRequest::AwaitGrant(session) => active()?.await_grant(session).await,
             // A node with a database names the cluster that it found there.
             RpcRequest::Join { .. } if self.node.database().is_some() && from.cluster.is_none() => {
-                let why = "this cluster uses PostgreSQL for leasing: join with --pg URL, or set leasing.backend";
-                return Err((Code::BackendMismatch, why.to_owned()));
+                let reason = "this cluster uses PostgreSQL for leasing: join with --pg URL, or set leasing.backend";
+                return Err((Code::BackendMismatch, reason.to_owned()));
             }
             RpcRequest::Join { info, replace, feature_level } => {
                 active()?.handle_join(info, replace, feature_level, may_forward).await
@@ -151,7 +152,7 @@ impl PeerServer {
             RpcRequest::GetBlob(digest) => content().blob(digest).await,
             RpcRequest::GetFrames(digests) => content().frames(digests).await,
             RpcRequest::Delta { set, base, next } => content().delta(&set, base, next).await,
-            RpcRequest::PutBlobs(all) => content().store(|blobs, _| blobs.put(all)).await,
+            RpcRequest::PutBlobs(batch) => content().store(|blobs, _| blobs.put(batch)).await,
             RpcRequest::PutFrames(frames) => content().store(|blobs, sender| blobs.put_frames(sender, frames)).await,
             RpcRequest::PutDelta(delta) => content().store(|blobs, sender| blobs.put_delta(sender, delta)).await,
 
@@ -161,13 +162,14 @@ impl PeerServer {
             | RpcRequest::Drained { .. }
             | RpcRequest::Timers(_)
             | RpcRequest::Poll(_)
-            | RpcRequest::Questions { .. } => unreachable!("`answer` handles these requests"),
+            | RpcRequest::Questions { .. } => unreachable!("`handle` serves these requests"),
             RpcRequest::ServiceOrder { machine, service } => {
-                RpcResponse::ServiceOrder(active()?.poll(ServicePoll(machine, service)).await?.into_released().1)
+                let (_, order) = active()?.poll(ServicePoll(machine, service)).await?.into_released();
+                RpcResponse::ServiceOrder(order)
             }
-            RpcRequest::Told { machine, about } => RpcResponse::Told(self.agent_queries.ask(machine, about).await),
+            RpcRequest::Told { machine, about } => RpcResponse::Told(self.agent_queries.submit(machine, about).await),
             RpcRequest::Answered { id, told } => {
-                self.agent_queries.answered(id, told);
+                self.agent_queries.complete(id, told);
                 RpcResponse::Done
             }
         })

@@ -6,7 +6,7 @@ use tokio::time::timeout;
 
 use crate::consensus::wakeups::Topic;
 use crate::net::wire::{LeaseView, RpcResponse};
-use crate::replica::rpc::{PeerServer, VIEW_WITHIN, failed};
+use crate::replica::rpc::{LONG_POLL_TIMEOUT, PeerServer, failed};
 
 fn grant<'a>(state: &'a State, lease: &LeaseName) -> Option<&'a Grant> {
     state.lease(lease).and_then(Lease::grant)
@@ -27,10 +27,11 @@ impl PeerServer {
             let has_changed =
                 |state: &State| state.revision() > revision && grant(state, lease).map(|grant| grant.token) != token;
             let changes = self.view.subscribe([Topic::Lease(lease.clone())]);
-            if let Ok(Some(state)) = timeout(VIEW_WITHIN, changes.until(has_changed)).await {
+            if let Ok(Some(state)) = timeout(LONG_POLL_TIMEOUT, changes.until(has_changed)).await {
                 return view(&state, lease);
             }
         }
+
         match self.forwarder.read().await {
             Ok(now) => view(&now.state, lease),
             Err(error) => failed(Code::Unavailable, error.to_string()),
@@ -42,7 +43,7 @@ impl PeerServer {
         let is_decided = |state: &State| {
             state.revision().0 >= id.0 && state.session(id).is_none_or(|session| !session.leases.is_empty())
         };
-        match timeout(VIEW_WITHIN, self.view.subscribe([Topic::Session(id)]).until(is_decided)).await {
+        match timeout(LONG_POLL_TIMEOUT, self.view.subscribe([Topic::Session(id)]).until(is_decided)).await {
             Ok(None) => failed(Code::Unavailable, "the node is shutting down"),
             waited => RpcResponse::Yes(waited.is_ok()),
         }

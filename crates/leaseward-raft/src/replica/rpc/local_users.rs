@@ -47,19 +47,20 @@ impl PeerServer {
     }
 
     /// Returns why a connection may not send this hello, or this request.
-    pub(crate) fn forbids(&self, origin: &Origin, hello: &Hello, ask: Option<&RpcRequest>) -> Option<String> {
+    pub(crate) fn forbids(&self, origin: &Origin, hello: &Hello, request: Option<&RpcRequest>) -> Option<String> {
         if self.trusts_local_users() || origin.is_privileged() {
             return None;
         }
-        let is_allowed = hello.node.is_none() && ask.is_none_or(|ask| is_unprivileged(&self.view.current().state, ask));
+        let is_allowed =
+            hello.node.is_none() && request.is_none_or(|request| is_unprivileged(&self.view.current().state, request));
         (!is_allowed).then(|| origin.refusal())
     }
 }
 
-fn is_unprivileged(state: &State, ask: &RpcRequest) -> bool {
-    match ask {
-        RpcRequest::Propose(request) => {
-            state.is_of_lease_holders(&request.command) && !state.disturbs_agents(&request.command)
+fn is_unprivileged(state: &State, request: &RpcRequest) -> bool {
+    match request {
+        RpcRequest::Propose(proposal) => {
+            state.is_of_lease_holders(&proposal.command) && !state.disturbs_agents(&proposal.command)
         }
         RpcRequest::Renew(renewals) => renewals.iter().map(|renewal| renewal.session).all(|session| {
             state.session_machine(session).is_none() && !state.disturbs_agents(&Command::EndSession { session })

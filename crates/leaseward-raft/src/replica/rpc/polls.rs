@@ -7,7 +7,7 @@ use leaseward_state::{Code, MachineName, Revision, State};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::net::wire::{MachineView, RpcResponse};
-use crate::replica::rpc::{PeerServer, VIEW_WITHIN, failed};
+use crate::replica::rpc::{LONG_POLL_TIMEOUT, PeerServer, failed};
 use crate::rules::{Rule, broken};
 
 /// Returns what a machine should do and have, under the revision that changed it last.
@@ -20,12 +20,12 @@ impl PeerServer {
     /// Waits as the poll requires, and returns the state for its response.
     pub(super) async fn state_for(&self, poll: &dyn Poll) -> Result<Arc<State>, (Code, String)> {
         // A slow read shortens the wait, so that the response still precedes the client's timeout.
-        let deadline = Instant::now() + VIEW_WITHIN;
+        let deadline = Instant::now() + LONG_POLL_TIMEOUT;
         if poll.is_linearizable() && !broken(Rule::View) {
             self.forwarder.read().await.map_err(|error| (Code::Unavailable, error.to_string()))?;
         }
         let topics = poll.topics_in(&self.view.state());
-        match timeout_at(deadline, self.view.subscribe(topics).until(|state| poll.has_news(state))).await {
+        match timeout_at(deadline, self.view.subscribe(topics).until(|state| poll.has_update(state))).await {
             Ok(None) => Err((Code::Unavailable, "the node is shutting down".to_owned())),
             _ => Ok(self.view.state()),
         }
@@ -35,13 +35,13 @@ impl PeerServer {
         self.state_for(&poll).await.map(|state| poll.respond(&state))
     }
 
-    pub(super) async fn drained(&self, machine: &MachineName, known: bool) -> RpcResponse {
+    pub(super) async fn drained(&self, machine: &MachineName, was_drained: bool) -> RpcResponse {
         let is_drained = |state: &State| {
             let cordon = state.machine(machine).and_then(|machine| machine.cordoned.as_ref());
             cordon.is_some_and(|cordon| cordon.drains)
         };
         let changes = self.view.subscribe([Topic::Machine(machine.clone())]);
-        timeout(VIEW_WITHIN, changes.until(|now| is_drained(now) != known)).await.ok();
+        timeout(LONG_POLL_TIMEOUT, changes.until(|now| is_drained(now) != was_drained)).await.ok();
         // The response must be linearizable. A lagging voter would send clients back to a drained machine, and a
         // partitioned one would never report the drain.
         match self.forwarder.read().await {

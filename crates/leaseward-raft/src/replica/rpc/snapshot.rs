@@ -30,11 +30,11 @@ impl PeerServer {
             snapshots.forget_incoming(&transfer).ok();
             std::fs::metadata(snapshots.incoming(&transfer)).map_or(0, |meta| meta.len())
         };
-        let have = background::blocking(resume).await.unwrap_or(0);
-        RpcResponse::SnapshotAt(if have <= size { have } else { 0 })
+        let received = background::blocking(resume).await.unwrap_or(0);
+        RpcResponse::SnapshotAt(if received <= size { received } else { 0 })
     }
 
-    pub(super) async fn snapshot_piece(&self, transfer: String, offset: u64, bytes: Vec<u8>) -> RpcResponse {
+    pub(super) async fn snapshot_chunk(&self, transfer: String, offset: u64, bytes: Vec<u8>) -> RpcResponse {
         if !is_plain(&transfer) || bytes.len() > SNAPSHOT_PIECE_BYTES {
             return failed(Code::MalformedMessage, "the snapshot chunk is too large or has an invalid transfer ID");
         }
@@ -67,12 +67,13 @@ impl PeerServer {
         if let Err(halted) = self.health.check_leaders_log(core, &vote, last.into_iter()).await {
             return halted;
         }
+
         let path = self.snapshots.incoming(transfer);
-        let (snapshots, whole) = (self.snapshots.clone(), path.clone());
+        let (snapshots, received_path) = (self.snapshots.clone(), path.clone());
         let read = background::blocking(move || {
             // A chunk whose response was lost may not be synced yet.
-            std::fs::File::open(&whole)?.sync_all()?;
-            snapshots.read(&whole).map(|(head, _)| head)
+            std::fs::File::open(&received_path)?.sync_all()?;
+            snapshots.read(&received_path).map(|(head, _)| head)
         });
         let read = read.await;
         let head = match read {
@@ -84,6 +85,7 @@ impl PeerServer {
                 return failed(Code::CorruptData, error.to_string());
             }
         };
+
         // The core purges the log during the installation, so the snapshot gets its final name first. Otherwise a crash
         // could leave neither. An outdated snapshot is not adopted, and the core ignores it.
         let snapshots = self.snapshots.clone();
@@ -98,6 +100,7 @@ impl PeerServer {
             Ok(snapshot) => snapshot,
             Err(error) => return failed(Code::DiskFull, error.to_string()),
         };
+
         let meta = SnapshotMeta {
             last_log_id: last.map(Into::into),
             last_membership: membership.into(),

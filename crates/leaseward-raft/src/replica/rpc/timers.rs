@@ -8,23 +8,23 @@ use tokio::time::timeout;
 
 use crate::consensus::wakeups::Topic;
 use crate::net::wire::timer::{TimerQuery, TimerResponse};
-use crate::replica::rpc::{PeerServer, VIEW_WITHIN};
+use crate::replica::rpc::{LONG_POLL_TIMEOUT, PeerServer};
 use crate::runtime::clock::wall_millis;
 
 /// Returns whether a member or a program may send the request.
-pub(super) fn permits(state: &State, who: &Principal, query: &TimerQuery) -> bool {
+pub(super) fn permits(state: &State, principal: &Principal, query: &TimerQuery) -> bool {
     match query {
-        TimerQuery::Needed(machine) => matches!(who, Principal::Member(own) if own == machine),
-        TimerQuery::Orders(session, known) => TimerPoll(*session, *known).permits(state, who),
+        TimerQuery::Needed(machine) => matches!(principal, Principal::Member(own) if own == machine),
+        TimerQuery::Orders(session, known) => TimerPoll(*session, *known).permits(state, principal),
         // A spec's environment and a run's output may contain secrets.
-        TimerQuery::Get(_) if state.tls().trust.restricts_reads => state.grants(who, &Permission::Operate),
-        TimerQuery::Get(_) | TimerQuery::Names => state.grants(who, &Permission::Look),
+        TimerQuery::Get(_) if state.tls().trust.restricts_reads => state.grants(principal, &Permission::Operate),
+        TimerQuery::Get(_) | TimerQuery::Names => state.grants(principal, &Permission::Look),
         TimerQuery::Clock => false,
     }
 }
 
 impl PeerServer {
-    pub(super) async fn answer_timers(&self, query: TimerQuery) -> Result<TimerResponse, (Code, String)> {
+    pub(super) async fn handle_timers(&self, query: TimerQuery) -> Result<TimerResponse, (Code, String)> {
         let read = async || match self.forwarder.read().await {
             Ok(now) => Ok(now.state),
             Err(error) => Err((Code::Unavailable, error.to_string())),
@@ -32,7 +32,7 @@ impl PeerServer {
         Ok(match query {
             TimerQuery::Needed(machine) => {
                 timeout(
-                    VIEW_WITHIN,
+                    LONG_POLL_TIMEOUT,
                     self.view.subscribe([Topic::Timers]).until(|state| state.has_timers_for(&machine)),
                 )
                 .await

@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::consensus::confirm::{Confirmer, Rounds};
-use crate::consensus::disk_pace::DiskPace;
+use crate::consensus::disk_speed::DiskSpeed;
 use crate::consensus::election::{self, Elections};
 use crate::consensus::leader_contact::Ballots;
 use crate::consensus::leader_probe::LeaderProbe;
@@ -44,30 +44,30 @@ pub(super) struct LogStarter<'a> {
 }
 
 impl LogStarter<'_> {
-    /// Starts the log, which announces in `reign` when this node leads. With a database, the ballots stay empty, so a
-    /// new leader gives every session a full TTL (rule R4).
+    /// Starts the log, which announces in `leadership` when this node leads. With a database, the ballots stay empty,
+    /// so a new leader gives every session a full TTL (rule R4).
     pub(super) async fn start(
         &self,
         opened: Opened,
-
-        reign: watch::Sender<Option<Term>>,
+        leadership: watch::Sender<Option<Term>>,
     ) -> Result<(Log, Confirmer), String> {
         let Some(database) = self.node.database().cloned() else {
-            return self.start_raft(opened, reign).await;
+            return self.start_raft(opened, leadership).await;
         };
         let node = Node {
             database,
             settings: self.node.settings().clone(),
             identity: self.node.identity().clone(),
             links: self.node.links().clone(),
-            heard: Arc::clone(self.view.leader_contact()),
+            leader_contact: Arc::clone(self.view.leader_contact()),
             fresh: Arc::clone(self.view.freshness()),
             snapshots: self.snapshots.clone(),
             sync_times: Arc::clone(&self.view.log_store().writer().sync_times),
             published: self.view.published(),
-            reign,
+            leadership,
         };
-        let (log, (confirmer, waiters)) = (Arc::new(DatabaseLog::new(node, opened.machine)), Confirmer::queue());
+        let log = Arc::new(DatabaseLog::new(node, opened.machine));
+        let (confirmer, waiters) = Confirmer::queue();
         let (run, fatal) = (AssertUnwindSafe(Arc::clone(&log).run(waiters)), Arc::clone(&self.node.settings().fatal));
         self.health.spawn_until_halted(async move {
             run.catch_unwind().await.unwrap_or_else(|_| fatal("the database log panicked"));
@@ -75,11 +75,16 @@ impl LogStarter<'_> {
         Ok((Log::Database(log), confirmer))
     }
 
-    async fn start_raft(&self, opened: Opened, reign: watch::Sender<Option<Term>>) -> Result<(Log, Confirmer), String> {
+    async fn start_raft(
+        &self,
+        opened: Opened,
+        leadership: watch::Sender<Option<Term>>,
+    ) -> Result<(Log, Confirmer), String> {
         let Opened { log, machine, membership, .. } = opened;
-        if election::has_rivals(self.node.id(), &membership) && log.resign(self.node.id()) {
+        if election::has_other_voters(self.node.id(), &membership) && log.resign(self.node.id()) {
             self.view.leader_contact().lost_leader();
         }
+
         let heartbeat = self.node.settings().timing.heartbeat.as_millis() as u64;
         let config = Config {
             cluster_name: "leaseward".into(),
@@ -101,9 +106,10 @@ impl LogStarter<'_> {
             Ok(config) => Arc::new(Config { election_timeout_min: 1, election_timeout_max: 2, ..config }),
             Err(error) => return Err(format!("invalid openraft configuration: {error}")),
         };
+
         let (metrics, readers) = (log.sync().core_metrics(), Readers::default());
         let Executors { consensus, general } = self.node.executors();
-        let (workers, pace) = (Workers::of(general.clone()), DiskPace::default());
+        let (workers, disk_speed) = (Workers::new(general.clone()), DiskSpeed::default());
         let network = Network {
             links: self.node.links().clone(),
             ballots: self.ballots.clone(),
@@ -114,7 +120,7 @@ impl LogStarter<'_> {
             readers: readers.clone(),
             general: general.clone(),
             workers: workers.clone(),
-            pace: pace.clone(),
+            disk_speed: disk_speed.clone(),
         };
         let raft = match consensus.run(Box::pin(Raft::new(self.node.id(), config, network, log.clone(), machine))).await
         {
@@ -122,6 +128,7 @@ impl LogStarter<'_> {
             Err(error) => return Err(format!("cannot start the consensus core: {error}")),
         };
         metrics.get_or_init(|| raft.metrics());
+
         if self.bootstrap {
             let members = BTreeMap::from([(self.node.id(), self.node.settings().node_info())]);
             match raft.initialize(members).await {
@@ -131,33 +138,35 @@ impl LogStarter<'_> {
                 Err(error) => return Err(format!("cannot bootstrap the cluster: {error}")),
             }
         }
+
         let rounds = Rounds {
             node: self.node.id(),
             raft: raft.clone(),
             log: log.clone(),
             time_limit: self.node.settings().timing.election_max.max(DISK_WAIT_MIN),
             links: self.node.links().clone(),
-            memory: Arc::clone(self.view.peer_acks()),
+            peer_acks: Arc::clone(self.view.peer_acks()),
         };
         let elections = Elections {
             node: self.node.id(),
             raft: raft.clone(),
             log: log.clone(),
             links: self.node.links().clone(),
-            heard: Arc::clone(self.view.leader_contact()),
+            leader_contact: Arc::clone(self.view.leader_contact()),
             timing: self.node.settings().timing,
             started: Instant::now(),
             workers,
         };
-        let (links, contact) = (elections.links.clone(), Arc::clone(&elections.heard));
+        let (links, contact) = (elections.links.clone(), Arc::clone(&elections.leader_contact));
         let probe = LeaderProbe { node: elections.node, links, contact, timing: elections.timing };
+
         let confirmer = consensus.enter(|| {
             self.health.spawn_until_halted(probe.run(raft.metrics()));
-            self.node.spawn(leader_ready::follow(raft.clone(), reign));
+            self.node.spawn(leader_ready::follow(raft.clone(), leadership));
             self.health.spawn_until_halted(elections.clone().run());
             Confirmer::start(rounds)
         });
         self.node.spawn(housekeeping::watchdog(raft.clone(), self.node.settings().fatal.clone()));
-        Ok((Log::Raft(Arc::new(RaftLog { raft, log, elections, readers, pace })), confirmer))
+        Ok((Log::Raft(Arc::new(RaftLog { raft, log, elections, readers, disk_speed })), confirmer))
     }
 }

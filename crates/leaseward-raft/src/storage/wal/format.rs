@@ -35,9 +35,9 @@ const BATCH_MAX: u64 = u64::MAX / 2;
 pub enum RecordKind {
     /// The head of a segment.
     Head = 1,
-    /// An entry.
+    /// An entry of the Raft log.
     Entry = 2,
-    /// A vote.
+    /// The node's vote.
     Vote = 3,
     /// How far entries are known to be committed.
     Committed = 4,
@@ -66,7 +66,7 @@ impl RecordKind {
 pub struct Record {
     /// What it holds.
     pub kind: RecordKind,
-    /// Its encoded content.
+    /// The record's encoded content.
     pub payload: Vec<u8>,
 }
 
@@ -84,7 +84,7 @@ impl Record {
 
 /// Appends the records of one batch to `out`. Returns the range of each payload in `out`.
 pub(super) fn write_batch(out: &mut Vec<u8>, batch: u64, records: &[Record]) -> Vec<Range<usize>> {
-    let mut places = Vec::with_capacity(records.len());
+    let mut locations = Vec::with_capacity(records.len());
     for (i, record) in records.iter().enumerate() {
         let flags = if i + 1 == records.len() { LAST } else { 0 };
         let length = (record.payload.len() as u32).to_le_bytes();
@@ -93,14 +93,15 @@ pub(super) fn write_batch(out: &mut Vec<u8>, batch: u64, records: &[Record]) -> 
         rest[8] = record.kind as u8;
         rest[9] = VERSION;
         rest[10] = flags;
+
         out.extend_from_slice(&length);
         out.extend_from_slice(&checksum(&length, &rest, &record.payload).to_le_bytes());
         out.extend_from_slice(&rest);
         let start = out.len();
         out.extend_from_slice(&record.payload);
-        places.push(start..out.len());
+        locations.push(start..out.len());
     }
-    places
+    locations
 }
 
 fn checksum(length: &[u8], rest: &[u8], payload: &[u8]) -> u32 {
@@ -124,7 +125,7 @@ pub(super) enum Tail {
     /// It ends in a batch that was never acknowledged.
     Torn,
     /// It has corruption that occurred after the sync.
-    Rotten,
+    Corrupt,
     /// It has a record of a version that this build does not know.
     Newer,
 }
@@ -150,17 +151,19 @@ fn parse(bytes: &[u8], at: usize) -> Parsed {
     if length > RECORD_BYTES_MAX || head[..HEAD_BYTES].iter().all(|byte| *byte == 0) {
         return Parsed::Nothing;
     }
+
     let start = at + HEAD_BYTES;
     let Some(payload) = bytes.get(start..start + length) else { return Parsed::Nothing };
     let expected = u32::from_le_bytes([head[4], head[5], head[6], head[7]]);
     if checksum(&head[..4], &head[8..], payload) != expected {
         return Parsed::Nothing;
     }
+
     let batch = u64::from_le_bytes(head[8..16].try_into().expect("eight bytes"));
     match RecordKind::from_code(head[16]) {
         Some(kind) if head[17] == VERSION && batch <= BATCH_MAX => {
-            let found = ScannedRecord { kind, batch, last: head[18] & LAST != 0, payload: start..start + length };
-            Parsed::Record(found, start + length)
+            let scanned = ScannedRecord { kind, batch, last: head[18] & LAST != 0, payload: start..start + length };
+            Parsed::Record(scanned, start + length)
         }
         _ => Parsed::Newer,
     }
@@ -170,7 +173,7 @@ fn parse(bytes: &[u8], at: usize) -> Parsed {
 pub(crate) fn read_entry(file: &dyn DiskFile, offset: u64, length: usize) -> io::Result<Vec<u8>> {
     let mut record = vec![0; HEAD_BYTES + length];
     file.read_at(&mut record, offset - HEAD_BYTES as u64)?;
-    let is_intact = matches!(parse(&record, 0), Parsed::Record(found, end) if found.kind == RecordKind::Entry && end == record.len());
+    let is_intact = matches!(parse(&record, 0), Parsed::Record(scanned, end) if scanned.kind == RecordKind::Entry && end == record.len());
     if !is_intact && !broken(Rule::Checksum) {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
@@ -187,18 +190,19 @@ pub(super) fn scan(bytes: &[u8]) -> Scan {
     let mut end = 0;
     let tail = loop {
         match parse(bytes, end) {
-            Parsed::Record(found, next) => {
-                records.push(found);
+            Parsed::Record(scanned, next) => {
+                records.push(scanned);
                 end = next;
             }
             Parsed::Newer => break Tail::Newer,
             Parsed::Nothing if is_zeroed(&bytes[end..]) => break unfinished(&records),
-            Parsed::Nothing => break judge(bytes, end, &records),
+            Parsed::Nothing => break classify_tail(bytes, end, &records),
         }
     };
+
     if tail == Tail::Torn {
         // A batch is acknowledged completely or not at all, so drop the records of the unfinished one.
-        while records.last().is_some_and(|found| !found.last) {
+        while records.last().is_some_and(|scanned| !scanned.last) {
             let dropped = records.pop().expect("the loop condition found a last record");
             end = dropped.payload.start - HEAD_BYTES;
         }
@@ -208,17 +212,17 @@ pub(super) fn scan(bytes: &[u8]) -> Scan {
 
 /// A segment that ends in zeros may still end inside a batch.
 fn unfinished(records: &[ScannedRecord]) -> Tail {
-    if records.last().is_some_and(|found| !found.last) { Tail::Torn } else { Tail::Clean }
+    if records.last().is_some_and(|scanned| !scanned.last) { Tail::Torn } else { Tail::Clean }
 }
 
-fn judge(bytes: &[u8], hole: usize, records: &[ScannedRecord]) -> Tail {
+fn classify_tail(bytes: &[u8], hole: usize, records: &[ScannedRecord]) -> Tail {
     // The batch that the damaged record belongs to.
-    let damaged = records.last().map_or(0, |found| if found.last { found.batch + 1 } else { found.batch });
+    let damaged = records.last().map_or(0, |scanned| if scanned.last { scanned.batch + 1 } else { scanned.batch });
     for at in hole + 1..bytes.len().saturating_sub(HEAD_BYTES) {
-        if let Parsed::Record(found, _) = parse(bytes, at)
-            && found.batch > damaged
+        if let Parsed::Record(scanned, _) = parse(bytes, at)
+            && scanned.batch > damaged
         {
-            return Tail::Rotten;
+            return Tail::Corrupt;
         }
     }
     Tail::Torn
@@ -255,32 +259,32 @@ mod tests {
 
     #[test]
     fn damage_before_a_later_batch_is_corruption_and_in_the_last_batch_a_torn_tail() {
-        let whole = segment(&[&["a", "bb"], &["ccc"], &["d", "e"]]);
-        let clean = scan(&whole);
+        let intact = segment(&[&["a", "bb"], &["ccc"], &["d", "e"]]);
+        let clean = scan(&intact);
         assert_eq!((clean.records.len(), clean.tail), (5, Tail::Clean));
         let last_batch = clean.records[3].payload.start - HEAD_BYTES;
         for at in 0..clean.end {
-            let mut damaged = whole.clone();
+            let mut damaged = intact.clone();
             damaged[at] ^= 0x40;
-            let found = scan(&damaged);
+            let scanned = scan(&damaged);
             if at < last_batch {
-                assert_eq!(found.tail, Tail::Rotten, "byte {at}");
+                assert_eq!(scanned.tail, Tail::Corrupt, "byte {at}");
             } else {
-                assert_eq!((found.tail, found.records.len()), (Tail::Torn, 3), "byte {at}");
+                assert_eq!((scanned.tail, scanned.records.len()), (Tail::Torn, 3), "byte {at}");
             }
         }
     }
 
     #[test]
-    fn a_batch_counts_whole_or_not_at_all() {
-        let whole = segment(&[&["a"], &["b", "c"]]);
-        let end = scan(&whole).end;
+    fn batch_is_atomic() {
+        let intact = segment(&[&["a"], &["b", "c"]]);
+        let end = scan(&intact).end;
         for cut in 0..end {
-            let mut torn = whole.clone();
+            let mut torn = intact.clone();
             torn[cut..].fill(0);
-            let found = scan(&torn);
-            assert!(found.records.len() != 2, "half a batch after a cut at {cut}");
-            assert!(matches!(found.tail, Tail::Torn | Tail::Clean));
+            let scanned = scan(&torn);
+            assert!(scanned.records.len() != 2, "half a batch after a cut at {cut}");
+            assert!(matches!(scanned.tail, Tail::Torn | Tail::Clean));
         }
     }
 }

@@ -25,16 +25,16 @@ const UNPREPARED: &str = "wal-now.tmp";
 /// The cluster and the node that a log belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WalIdentity {
-    /// The cluster.
+    /// The ID of the cluster that the log belongs to.
     pub cluster: u128,
-    /// The node.
+    /// The ID of the node that writes the log.
     pub node: u64,
 }
 
 /// The location of an entry's bytes in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryLocation {
-    /// The segment.
+    /// The number of the segment that holds the record.
     pub segment: u64,
     /// Where its payload begins, in bytes.
     pub offset: u64,
@@ -69,7 +69,7 @@ pub enum WalError {
          write"
     )]
     Rotten {
-        /// The segment.
+        /// The segment's file name.
         segment: String,
         /// The offset at which the corruption was found.
         offset: u64,
@@ -80,7 +80,7 @@ pub enum WalError {
     /// A segment belongs to another node or cluster.
     #[error("{segment} belongs to node {found_node} of cluster {found_cluster:032x}")]
     Foreign {
-        /// The segment.
+        /// The segment's file name.
         segment: String,
         /// The node in its header.
         found_node: u64,
@@ -175,39 +175,39 @@ impl Wal {
         let file: Arc<dyn DiskFile> = Arc::from(self.disk.open(name)?);
         let mut bytes = vec![0; file.size()? as usize];
         file.read_at(&mut bytes, 0)?;
-        let found = scan(&bytes);
+        let scanned = scan(&bytes);
 
         // Only the last segment can end in a torn write: each earlier one was synced before the next was started.
-        let is_torn = match found.tail {
+        let is_torn = match scanned.tail {
             Tail::Clean => false,
             Tail::Newer => return Err(WalError::Newer(name.to_owned())),
             Tail::Torn if last => true,
-            Tail::Torn | Tail::Rotten => {
-                return Err(WalError::Rotten { segment: name.to_owned(), offset: found.end as u64 });
+            Tail::Torn | Tail::Corrupt => {
+                return Err(WalError::Rotten { segment: name.to_owned(), offset: scanned.end as u64 });
             }
         };
 
         // Check the header before any repair. A segment of another node is not ours to change, and the records of a
         // newer format can look like a torn write.
-        let head = found.records.first().map(|head| self.read_head(name, &bytes[head.payload.clone()], first));
+        let head = scanned.records.first().map(|head| self.read_head(name, &bytes[head.payload.clone()], first));
         let head = head.transpose()?;
 
         if is_torn {
             warn!(
                 segment = name,
-                at = found.end,
+                at = scanned.end,
                 "truncating a torn write at the end of the log; it was never acknowledged"
             );
-            let zeros = vec![0; bytes.len() - found.end];
-            file.write_at(&zeros, found.end as u64)?;
+            let zeros = vec![0; bytes.len() - scanned.end];
+            file.write_at(&zeros, scanned.end as u64)?;
         }
-        if let (Some(newest), true) = (found.records.last(), last) {
+        if let (Some(newest), true) = (scanned.records.last(), last) {
             // The previous process may have died before this batch was synced, or because the sync failed. In that case
             // the page cache still shows data that the kernel will never write. So rewrite and sync the batch before
             // relying on it. No earlier batch can be affected.
-            let of_batch = found.records.iter().find(|record| record.batch == newest.batch);
-            let start = of_batch.map_or(found.end, |first| first.payload.start - HEAD_BYTES);
-            file.write_at(&bytes[start..found.end], start as u64)?;
+            let first_in_batch = scanned.records.iter().find(|record| record.batch == newest.batch);
+            let start = first_in_batch.map_or(scanned.end, |first| first.payload.start - HEAD_BYTES);
+            file.write_at(&bytes[start..scanned.end], start as u64)?;
             file.sync()?;
         }
 
@@ -230,8 +230,8 @@ impl Wal {
 
         // Replay the records on top of the header's values.
         let mut segment =
-            Segment { name: name.to_owned(), sequence: head.sequence, file, end: found.end as u64, last_index: 0 };
-        for record in &found.records[1..] {
+            Segment { name: name.to_owned(), sequence: head.sequence, file, end: scanned.end as u64, last_index: 0 };
+        for record in &scanned.records[1..] {
             self.next_batch = record.batch + 1;
             let payload = &bytes[record.payload.clone()];
             let damaged = |_| WalError::Rotten { segment: name.to_owned(), offset: record.payload.start as u64 };
@@ -239,14 +239,14 @@ impl Wal {
                 RecordKind::Head => return Err(WalError::Hole(format!("{name} has two headers"))),
                 RecordKind::Entry => {
                     let entry: Entry = codec::decode("entry", payload).map_err(damaged)?;
-                    let place = EntryLocation {
+                    let location = EntryLocation {
                         segment: head.sequence,
                         offset: record.payload.start as u64,
                         length: payload.len() as u32,
                     };
                     segment.last_index = segment.last_index.max(entry.position.index);
                     let index = entry.position.index;
-                    recovered.entries.insert(index, (entry.position, place));
+                    recovered.entries.insert(index, (entry.position, location));
                     recovered.memberships.remove(&index);
                     if let Payload::Membership(membership) = entry.payload {
                         recovered.memberships.insert(index, membership);
@@ -264,7 +264,7 @@ impl Wal {
                 RecordKind::PurgeTo => self.purged = Some(codec::decode("purge", payload).map_err(damaged)?),
             }
         }
-        self.next_batch = self.next_batch.max(found.records.last().map_or(1, |record| record.batch + 1));
+        self.next_batch = self.next_batch.max(scanned.records.last().map_or(1, |record| record.batch + 1));
         self.segments.push(segment);
         Ok(())
     }
@@ -282,6 +282,7 @@ impl Wal {
                 found_cluster: head.identity.cluster,
             });
         }
+
         if segment_name(head.sequence) != name {
             return Err(WalError::Hole(format!("the header of {name} has the wrong segment number {}", head.sequence)));
         }
@@ -314,14 +315,14 @@ impl Wal {
         let batch = self.next_batch;
         self.next_batch += 1;
         let mut bytes = Vec::with_capacity(size as usize);
-        let places = write_batch(&mut bytes, batch, records);
+        let locations = write_batch(&mut bytes, batch, records);
 
         let segment = self.segments.last_mut().expect("a log has a segment");
         segment.file.write_at(&bytes, segment.end)?;
         segment.file.sync()?;
 
         // Update the bookkeeping only after the sync, so that it never describes records that may be lost.
-        let places = places
+        let locations = locations
             .into_iter()
             .map(|payload| EntryLocation {
                 segment: segment.sequence,
@@ -331,23 +332,24 @@ impl Wal {
             .collect();
         segment.end += bytes.len() as u64;
         self.track_records(records);
-        Ok(places)
+        Ok(locations)
     }
 
     /// Tracks the values for the next segment's header, and the last index in the current segment.
     fn track_records(&mut self, records: &[Record]) {
-        let own = "a record encoded by this process decodes";
+        let decodes = "a record encoded by this process decodes";
         for record in records {
             match record.kind {
                 RecordKind::Head | RecordKind::TruncateFrom => {}
                 RecordKind::Entry => {
-                    let position: LogPosition = codec::decode("position", &record.payload[..24]).expect(own);
+                    // An encoded entry starts with its position: three 8-byte numbers.
+                    let position: LogPosition = codec::decode("position", &record.payload[..24]).expect(decodes);
                     let segment = self.segments.last_mut().expect("a log has a segment");
                     segment.last_index = segment.last_index.max(position.index);
                 }
-                RecordKind::Vote => self.vote = Some(codec::decode("vote", &record.payload).expect(own)),
-                RecordKind::Committed => self.committed = codec::decode("committed", &record.payload).expect(own),
-                RecordKind::PurgeTo => self.purged = Some(codec::decode("purge", &record.payload).expect(own)),
+                RecordKind::Vote => self.vote = Some(codec::decode("vote", &record.payload).expect(decodes)),
+                RecordKind::Committed => self.committed = codec::decode("committed", &record.payload).expect(decodes),
+                RecordKind::PurgeTo => self.purged = Some(codec::decode("purge", &record.payload).expect(decodes)),
             }
         }
     }
@@ -357,7 +359,7 @@ impl Wal {
         let name = segment_name(sequence);
         let size = self.segment_bytes.max(batch_bytes + 4096);
         // A file created here has its own temporary name, so that a concurrent preallocation cannot replace it.
-        let prepared = self.disk.open(PREPARED).ok().filter(|file| file.size().is_ok_and(|found| found >= size));
+        let prepared = self.disk.open(PREPARED).ok().filter(|file| file.size().is_ok_and(|actual| actual >= size));
         let (file, from) = match prepared {
             Some(file) => (file, PREPARED),
             None => (self.disk.create_zeroed(UNPREPARED, size)?, UNPREPARED),

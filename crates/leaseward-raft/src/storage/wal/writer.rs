@@ -15,12 +15,12 @@ use tracing::{error, warn};
 
 use super::format::{Record, RecordKind};
 use super::segments::{EntryLocation, Wal};
-use crate::limits::{DISK_WAIT_MIN, STALL_WARNED_EACH};
+use crate::limits::{DISK_WAIT_MIN, STALL_WARNING_INTERVAL};
 use crate::runtime::disk::{Disk, DiskFile};
 use crate::timings::SyncTimes;
 
 /// The capacity of the thread's queue. Callers block while it is full.
-const QUEUE: usize = 4_096;
+const QUEUE_CAPACITY: usize = 4_096;
 
 /// Called with the outcome of a write: the locations of its records.
 pub(super) type WriteCallback = Box<dyn FnOnce(io::Result<Vec<EntryLocation>>) + Send>;
@@ -29,7 +29,7 @@ pub(super) type WriteCallback = Box<dyn FnOnce(io::Result<Vec<EntryLocation>>) +
 pub(super) type Fatal = Arc<dyn Fn(&str) + Send + Sync>;
 
 enum Job {
-    Write { records: Vec<Record>, then: WriteCallback },
+    Write { records: Vec<Record>, callback: WriteCallback },
     Purged,
     Ping(oneshot::Sender<()>),
     Stop,
@@ -106,13 +106,15 @@ impl Writer {
             preparing: None,
             prepared_after: None,
         };
+
         #[cfg(feature = "simulation")]
         if let Some(host) = crate::runtime::simulation::host() {
             let (jobs, queue) = tokio::sync::mpsc::unbounded_channel();
             tokio::spawn(thread.run_simulated(queue, host));
             return Ok(Self { jobs: Jobs::Task(jobs), files, lazy, stats, sync_times, thread: Mutex::new(None) });
         }
-        let (jobs, queue) = sync_channel(QUEUE);
+
+        let (jobs, queue) = sync_channel(QUEUE_CAPACITY);
         let run = move || {
             let mut thread = thread;
             while let Ok(first) = queue.recv() {
@@ -125,13 +127,13 @@ impl Writer {
         Ok(Self { jobs: Jobs::Thread(jobs), files, lazy, stats, sync_times, thread: Mutex::new(Some(thread)) })
     }
 
-    /// Writes the records as one batch, possibly together with others, and calls `then` once they are durable.
+    /// Writes the records as one batch, possibly together with others, and calls `callback` once they are durable.
     /// Blocks while the queue is full.
-    pub fn write(&self, records: Vec<Record>, then: Box<dyn FnOnce(io::Result<Vec<EntryLocation>>) + Send>) {
-        if let Err(refused) = self.jobs.send(Job::Write { records, then })
-            && let Job::Write { then, .. } = refused
+    pub fn write(&self, records: Vec<Record>, callback: Box<dyn FnOnce(io::Result<Vec<EntryLocation>>) + Send>) {
+        if let Err(refused) = self.jobs.send(Job::Write { records, callback })
+            && let Job::Write { callback, .. } = refused
         {
-            then(Err(io::Error::other("the log is closed")));
+            callback(Err(io::Error::other("the log is closed")));
         }
     }
 
@@ -212,9 +214,9 @@ impl Thread {
         let mut next = Some(first);
         while let Some(job) = next {
             match job {
-                Job::Write { records, then } => {
+                Job::Write { records, callback } => {
                     bytes += records.iter().map(|record| record.payload.len()).sum::<usize>();
-                    waiting.push((records, then));
+                    waiting.push((records, callback));
                 }
                 Job::Purged => purge = true,
                 Job::Ping(reached) => _ = reached.send(()),
@@ -265,10 +267,10 @@ impl Thread {
         let mut records = Vec::new();
         let mut counts = Vec::with_capacity(jobs.len());
         let mut callbacks = Vec::with_capacity(jobs.len());
-        for (job, then) in jobs {
+        for (job, callback) in jobs {
             counts.push(job.len());
             records.extend(job);
-            callbacks.push(then);
+            callbacks.push(callback);
         }
         // The lazy record goes last, so that the locations before it line up with the jobs.
         if let Some(lazy) = self.lazy.lock().expect("lock is not poisoned").take() {
@@ -280,18 +282,18 @@ impl Thread {
 
         // No caller is notified before the sync has ended. The jobs succeed or fail together.
         match self.commit(&records) {
-            Ok(mut places) => {
-                debug_assert_eq!(places.len(), records.len(), "each record has one location, in order");
+            Ok(mut locations) => {
+                debug_assert_eq!(locations.len(), records.len(), "each record has one location, in order");
                 self.stats.syncs.fetch_add(1, Ordering::Relaxed);
                 self.stats.records.fetch_add(records.len() as u64, Ordering::Relaxed);
-                for (then, count) in callbacks.into_iter().zip(counts) {
-                    let rest = places.split_off(count);
-                    then(Ok(std::mem::replace(&mut places, rest)));
+                for (callback, count) in callbacks.into_iter().zip(counts) {
+                    let rest = locations.split_off(count);
+                    callback(Ok(std::mem::replace(&mut locations, rest)));
                 }
             }
             Err(error) => {
-                for then in callbacks {
-                    then(Err(io::Error::new(error.kind(), error.to_string())));
+                for callback in callbacks {
+                    callback(Err(io::Error::new(error.kind(), error.to_string())));
                 }
             }
         }
@@ -299,8 +301,8 @@ impl Thread {
 
     fn commit(&mut self, records: &[Record]) -> io::Result<Vec<EntryLocation>> {
         // A failure is permanent: see `fail`.
-        if let Some(why) = &self.failed {
-            return Err(io::Error::other(why.clone()));
+        if let Some(reason) = &self.failed {
+            return Err(io::Error::other(reason.clone()));
         }
         debug_assert!(
             records.iter().all(|record| record.kind != RecordKind::Head),
@@ -312,7 +314,7 @@ impl Thread {
         let took = began.elapsed();
         self.stats.sync_us.fetch_add(took.as_micros() as u64, Ordering::Relaxed);
         self.sync_times.observe(took);
-        if took > DISK_WAIT_MIN && self.stall_warned.is_none_or(|at| at.elapsed() > STALL_WARNED_EACH) {
+        if took > DISK_WAIT_MIN && self.stall_warned.is_none_or(|at| at.elapsed() > STALL_WARNING_INTERVAL) {
             self.stall_warned = Some(began);
             let took_ms = took.as_millis() as u64;
             warn!(
@@ -324,9 +326,9 @@ impl Thread {
 
         // Publish a new segment's file before the callers learn of locations in it.
         match committed {
-            Ok(places) => {
-                self.after_commit(places.last().map(|place| place.segment));
-                Ok(places)
+            Ok(locations) => {
+                self.after_commit(locations.last().map(|location| location.segment));
+                Ok(locations)
             }
             Err(error) => {
                 self.fail(&error);
@@ -339,15 +341,15 @@ impl Thread {
     /// What is durable is then unknown, and a later sync may still report success.
     fn fail(&mut self, error: &io::Error) {
         let code = if error.kind() == io::ErrorKind::StorageFull { Code::DiskFull } else { Code::Io };
-        let why = format!("{code}: the log cannot be written: {error}");
+        let reason = format!("{code}: the log cannot be written: {error}");
         error!(code = code.as_str(), %error, "the log cannot be written; no further entries will be acknowledged");
-        self.failed = Some(why.clone());
-        (self.fatal)(&why);
+        self.failed = Some(reason.clone());
+        (self.fatal)(&reason);
     }
 
     fn after_commit(&mut self, segment: Option<u64>) {
-        let known = self.files.lock().expect("lock is not poisoned").len();
-        if self.wal.segment_count() != known {
+        let published_count = self.files.lock().expect("lock is not poisoned").len();
+        if self.wal.segment_count() != published_count {
             self.publish_files();
         }
         if self.preparing.as_ref().is_some_and(JoinHandle::is_finished) {

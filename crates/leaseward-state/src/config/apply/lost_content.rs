@@ -19,7 +19,7 @@ impl State {
     pub fn without_manifests(&self, lost: &BTreeSet<Digest>) -> Self {
         let mut state = self.clone();
         for (name, set) in self.sets() {
-            state.config.sets.all.loading().insert(name.clone(), without(set, lost));
+            state.config.sets.all.loading().insert(name.clone(), without_lost_versions(set, lost));
         }
         state.config.count_bytes();
         state
@@ -28,24 +28,27 @@ impl State {
     /// Returns the versions that the last [`State::without_manifests`] removed.
     pub fn omitted_versions(&self) -> impl Iterator<Item = (&SetName, u64)> {
         self.sets().flat_map(|(name, set)| {
-            set.bad.iter().filter(|(_, why)| *why == OMITTED).map(move |(number, _)| (name, *number))
+            set.bad.iter().filter(|(_, reason)| *reason == OMITTED).map(move |(number, _)| (name, *number))
         })
     }
 }
 
-fn without(whole: &ConfigSet, lost: &BTreeSet<Digest>) -> ConfigSet {
-    let mut set = whole.clone();
-    set.bad.retain(|_, why| why != OMITTED);
-    let is_lost = |number: u64| whole.versions.get(&number).is_some_and(|version| lost.contains(&version.manifest));
-    for number in whole.versions.keys().copied().filter(|number| is_lost(*number)) {
+fn without_lost_versions(original: &ConfigSet, lost: &BTreeSet<Digest>) -> ConfigSet {
+    let mut set = original.clone();
+    set.bad.retain(|_, reason| reason != OMITTED);
+
+    let is_lost = |number: u64| original.versions.get(&number).is_some_and(|version| lost.contains(&version.manifest));
+    for number in original.versions.keys().copied().filter(|number| is_lost(*number)) {
         set.versions.remove(&number);
         set.bad.insert(number, OMITTED.to_owned());
     }
     set.head = set.versions.get_max().map_or(0, |(number, _)| *number);
+
     for pin in set.pins.values_mut() {
         // A pin without a version leaves the member's files as they are.
         pin.version.take_if(|number| is_lost(*number));
     }
+
     // A restore returns to the base of a rollout. Without a base it halts the rollout for the operator.
     set.rollout.take_if(|_| set.head == 0);
     if let Some(rollout) = set.rollout.as_mut().map(Arc::make_mut) {
@@ -55,5 +58,6 @@ fn without(whole: &ConfigSet, lost: &BTreeSet<Digest>) -> ConfigSet {
             rollout.base = 0;
         }
     }
+
     set
 }

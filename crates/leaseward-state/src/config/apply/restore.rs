@@ -17,14 +17,18 @@ use crate::token::{Revision, UnixMillis};
 const AUTHOR: &str = "leaseward backup restore";
 
 pub(super) fn restore_sets(state: &mut State, backup: &State, events: &mut Vec<Event>) {
-    let (revision, lives) = (state.revision(), u64::from(state.generation().0 - backup.generation().0));
+    let revision = state.revision();
+    let generations = u64::from(state.generation().0 - backup.generation().0);
     // The members' reports describe the previous generation.
     state.config.syncs = Table::default();
+
     let sets: Vec<_> = state.sets().map(|(name, set)| (name.clone(), set.clone())).collect();
     for (name, mut set) in sets {
-        // A rollout that was under way is given up: its version may have turned out to be bad after the backup.
-        let common = backup.had_instead_of(&name, &set, set.settled()).unwrap_or_else(|| set.settled());
-        if let Some(number) = add_restored_version(&mut set, common, lives, backup.revision(), revision, state.now()) {
+        // A rollout that was in progress is abandoned: its version may have turned out to be bad after the backup.
+        let common = backup.fallback_version(&name, &set, set.settled()).unwrap_or_else(|| set.settled());
+        if let Some(number) =
+            add_restored_version(&mut set, common, generations, backup.revision(), revision, state.now())
+        {
             prune_versions(state, &name, &mut set);
             let message = set.newest().map(|newest| newest.message.clone()).unwrap_or_default();
             events.push(Event::SetPublished { set: name.clone(), version: number, author: AUTHOR.to_owned(), message });
@@ -32,6 +36,7 @@ pub(super) fn restore_sets(state: &mut State, backup: &State, events: &mut Vec<E
         set.modified = revision;
         state.config.sets.all.insert(name, set);
     }
+
     state.config.count_bytes();
 }
 
@@ -40,13 +45,13 @@ pub(super) fn restore_sets(state: &mut State, backup: &State, events: &mut Vec<E
 fn add_restored_version(
     set: &mut ConfigSet,
     common: u64,
-    lives: u64,
+    generations: u64,
     from: Revision,
     revision: Revision,
     now: UnixMillis,
 ) -> Option<u64> {
     let version = set.versions.get(&common).or_else(|| set.versions.get(&set.head))?;
-    let number = set.head + lives * ANEW_VERSIONS;
+    let number = set.head + generations * ANEW_VERSIONS;
     let next = Version {
         number,
         parent: version.number,
@@ -57,6 +62,7 @@ fn add_restored_version(
         delta: None,
         ..Version::clone(version)
     };
+
     // If no member had a version yet, an operator must review the rollout first.
     set.rollout = set.rollout.take().filter(|rollout| rollout.base == 0).map(|_| {
         Arc::new(Rollout {
@@ -70,15 +76,17 @@ fn add_restored_version(
             stepped: revision,
         })
     });
+
     // The backup holds the full content of these versions.
-    let whole = set.versions.iter().map(|(number, version)| {
+    let versions = set.versions.iter().map(|(number, version)| {
         let version = match version.delta {
             None => Arc::clone(version),
             Some(_) => Arc::new(Version { delta: None, ..Version::clone(version) }),
         };
         (*number, version)
     });
-    set.versions = whole.collect();
+    set.versions = versions.collect();
+
     set.versions.insert(number, Arc::new(next));
     set.head = number;
     Some(number)

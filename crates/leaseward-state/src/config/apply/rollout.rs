@@ -17,7 +17,8 @@ use crate::config::spec::SetSpec;
 use crate::event::{Event, RolloutChange};
 use crate::extension::resolve_extension;
 use crate::feature::{
-    DRAINS_IN_TURN, FIRST_GOES_ROUND, LIVE_IS_GOOD, PINS_PROVE_NOTHING, REFUSED_IS_NO_WAY_BACK, UNPIN_REMOVED_MACHINES,
+    FIRST_VERSION_ROLLOUT, PINS_HOLD_ROLLOUT, ROLL_BACK_TO_LIVE_VERSION, ROLLBACK_SKIPS_REJECTED, SEQUENTIAL_DRAINS,
+    UNPIN_REMOVED_MACHINES,
 };
 use crate::limits::{NAMES_MAX, SETS_MAX, TEXT_BYTES_MAX};
 use crate::name::{MachineName, SetName};
@@ -37,6 +38,7 @@ pub(crate) fn put_set(
     if state.set(name).is_none() && state.config.sets.all.len() >= SETS_MAX {
         return Err(Refusal::TooMany { what: "config sets".into(), max: SETS_MAX as u64 });
     }
+
     let mut set = state.set(name).cloned().unwrap_or_else(|| ConfigSet::new(state.revision()));
     if let Some(expected) = if_version
         && expected != set.spec_version
@@ -46,10 +48,12 @@ pub(crate) fn put_set(
     }
     let (extension, _) = resolve_extension("config", name.as_str(), state.set_extension(name), extension)?;
     extension.check(spec)?;
+
     state.config.extensions.set(name, extension);
     set.spec = Arc::new(spec.clone());
     set.spec_version += 1;
     let version = set.spec_version;
+
     // A smaller `keep_versions` frees space at once, not with the next version.
     prune_versions(state, name, &mut set);
     store_set(state, name, set);
@@ -66,13 +70,16 @@ pub(crate) fn pin_set(
     events: &mut Vec<Event>,
 ) -> Outcome {
     let mut set = state.set(name).cloned().ok_or_else(|| not_found("config", name))?;
-    let lifts = pin.is_none() && state.feature_level() >= UNPIN_REMOVED_MACHINES;
+
+    // A pin can outlive its machine, and must still be removable.
+    let is_unpin = pin.is_none() && state.feature_level() >= UNPIN_REMOVED_MACHINES;
     if let Some(machine) = machine
         && state.machine(machine).is_none()
-        && !(lifts && set.pins.contains_key(&Some(machine.clone())))
+        && !(is_unpin && set.pins.contains_key(&Some(machine.clone())))
     {
         return Err(not_found("machine", machine));
     }
+
     if let Some(pin) = pin {
         if pin.by.len() + pin.why.len() > TEXT_BYTES_MAX {
             return Err(Refusal::Invalid(format!(
@@ -88,13 +95,15 @@ pub(crate) fn pin_set(
             return Err(Refusal::TooMany { what: "pins per config set".into(), max: NAMES_MAX as u64 });
         }
     }
+
     let before = match pin {
         Some(pin) => set.pins.insert(machine.cloned(), pin.clone()),
         None => set.pins.remove(&machine.cloned()),
     };
     if before.is_some() && pin.is_none() {
-        keep_until_their_turn(state, name, &mut set, machine);
+        retain_unpinned_versions(state, name, &mut set, machine);
     }
+
     if before.as_ref() != pin {
         store_set(state, name, set);
         events.push(Event::SetPinned { set: name.clone(), machine: machine.cloned(), pin: pin.cloned() });
@@ -104,17 +113,18 @@ pub(crate) fn pin_set(
 
 /// Lets members unpinned during a rollout keep their version, because the pin may have protected them from its base.
 /// Excludes the rollout's own version and rolled-back versions, which they had only through the pin.
-fn keep_until_their_turn(state: &State, name: &SetName, set: &mut ConfigSet, of: Option<&MachineName>) {
-    let Some(rollout) = set.rollout.as_ref().filter(|_| state.feature_level() >= PINS_PROVE_NOTHING) else { return };
+fn retain_unpinned_versions(state: &State, name: &SetName, set: &mut ConfigSet, unpinned: Option<&MachineName>) {
+    let Some(rollout) = set.rollout.as_ref().filter(|_| state.feature_level() >= PINS_HOLD_ROLLOUT) else { return };
     let mut rollout = Rollout::clone(rollout);
     for (machine, _) in state.members_of(name, set) {
-        let is_let_go = of.is_none_or(|of| of == machine) && set.pin_of(machine).is_none();
-        let may_stay =
-            |has: &u64| *has != rollout.version && set.versions.contains_key(has) && !set.bad.contains_key(has);
-        let has = state.sync(name, machine).map(|sync| sync.applied).filter(may_stay);
-        match has.filter(|_| is_let_go && !rollout.released.contains(machine)) {
-            Some(has) if has == rollout.base => drop(rollout.kept.remove(machine)),
-            Some(has) => drop(rollout.kept.insert(machine.clone(), has)),
+        let is_unpinned = unpinned.is_none_or(|unpinned| unpinned == machine) && set.pin_of(machine).is_none();
+        let may_stay = |applied: &u64| {
+            *applied != rollout.version && set.versions.contains_key(applied) && !set.bad.contains_key(applied)
+        };
+        let applied = state.sync(name, machine).map(|sync| sync.applied).filter(may_stay);
+        match applied.filter(|_| is_unpinned && !rollout.released.contains(machine)) {
+            Some(applied) if applied == rollout.base => drop(rollout.kept.remove(machine)),
+            Some(applied) => drop(rollout.kept.insert(machine.clone(), applied)),
             None => {}
         }
     }
@@ -127,12 +137,12 @@ pub(crate) fn resync(state: &mut State, name: &SetName, machines: &[MachineName]
     if let Some(unknown) = machines.iter().find(|machine| state.machine(machine).is_none()) {
         return Err(not_found("machine", unknown));
     }
-    let all: Vec<MachineName> = match machines {
+    let targets: Vec<MachineName> = match machines {
         [] => state.members_of(name, &set).map(|(name, _)| name.clone()).collect(),
-        some => some.to_vec(),
+        listed => listed.to_vec(),
     };
     set.resync.retain(|machine, _| state.machine(machine).is_some());
-    for machine in all {
+    for machine in targets {
         *set.resync.entry(machine).or_insert(0) += 1;
     }
     store_set(state, name, set);
@@ -148,11 +158,13 @@ pub(crate) fn resync(state: &mut State, name: &SetName, machines: &[MachineName]
 /// 0 and cannot be rolled back.
 pub(super) fn begin_rollout(state: &State, set: &mut ConfigSet, base: u64, events: &mut Vec<Event>, name: &SetName) {
     let running = set.rollout.take();
-    if base == 0 && state.feature_level() < FIRST_GOES_ROUND {
+    if base == 0 && state.feature_level() < FIRST_VERSION_ROLLOUT {
         return;
     }
-    let is_good =
-        |running: &Rollout| state.feature_level() >= LIVE_IS_GOOD && state.is_live_everywhere(name, set, running);
+
+    let is_good = |running: &Rollout| {
+        state.feature_level() >= ROLL_BACK_TO_LIVE_VERSION && state.is_live_everywhere(name, set, running)
+    };
     let (base, kept) = match &running {
         Some(running) if is_good(running) => (running.version, BTreeMap::new()),
         // A member with the partly rolled-out version keeps it until the new rollout reaches that member.
@@ -161,18 +173,20 @@ pub(super) fn begin_rollout(state: &State, set: &mut ConfigSet, base: u64, event
             kept.extend(running.released.iter().map(|machine| (machine.clone(), running.version)));
             (running.base, kept)
         }
-        None => match state.had_instead_of(name, set, base).filter(|_| state.feature_level() >= REFUSED_IS_NO_WAY_BACK)
-        {
-            // These members keep their order: one may be installing it now, and its version number must not decrease.
-            Some(had) => {
-                let refusing =
-                    state.members_of(name, set).filter(|(machine, _)| state.has_refused(name, machine, base));
-                (had, refusing.map(|(machine, _)| (machine.clone(), base)).collect())
+        None => {
+            match state.fallback_version(name, set, base).filter(|_| state.feature_level() >= ROLLBACK_SKIPS_REJECTED) {
+                // These members keep their order: one may be installing it now, and its version number must not decrease.
+                Some(fallback) => {
+                    let rejecting =
+                        state.members_of(name, set).filter(|(machine, _)| state.has_rejected(name, machine, base));
+                    (fallback, rejecting.map(|(machine, _)| (machine.clone(), base)).collect())
+                }
+                None => (base, BTreeMap::new()),
             }
-            None => (base, BTreeMap::new()),
-        },
+        }
     };
-    if set.spec.rollout.is_at_once() && !drains_in_turn(state, set, base) {
+
+    if set.spec.rollout.is_at_once() && !drains_sequentially(state, set, base) {
         return;
     }
     set.rollout = Some(Arc::new(new_rollout(state, set.head, base, kept)));
@@ -211,15 +225,16 @@ pub(crate) fn step_rollout(
                 machines.iter().filter(|machine| rollout.released.insert((*machine).clone())).cloned().collect();
             RolloutChange::Released(new)
         }
-        RolloutStep::Halt(why) => {
-            rollout.halted = Some(cut(why));
-            RolloutChange::Halted(cut(why))
+        RolloutStep::Halt(reason) => {
+            rollout.halted = Some(truncate_text(reason));
+            RolloutChange::Halted(truncate_text(reason))
         }
-        RolloutStep::RollBack(why) => {
-            return roll_back(state, name, set, &rollout, &cut(why), "leaseward", events);
+        RolloutStep::RollBack(reason) => {
+            return roll_back(state, name, set, &rollout, &truncate_text(reason), "leaseward", events);
         }
         RolloutStep::Finish => RolloutChange::Finished,
     };
+
     Ok(store_rollout(state, name, set, rollout, change, events))
 }
 
@@ -235,12 +250,13 @@ pub(crate) fn steer_rollout(
     if by.len() > TEXT_BYTES_MAX {
         return Err(Refusal::Invalid(format!("`by` must be at most {TEXT_BYTES_MAX} bytes")));
     }
+
     let (set, mut rollout) = rollout_of(state, name, version)?;
     let change = match steer {
         RolloutAction::Halt => {
-            let why = format!("halted by {by}");
-            rollout.halted = Some(why.clone());
-            RolloutChange::Halted(why)
+            let reason = format!("halted by {by}");
+            rollout.halted = Some(reason.clone());
+            RolloutChange::Halted(reason)
         }
         RolloutAction::Resume => {
             rollout.halted = None;
@@ -248,20 +264,21 @@ pub(crate) fn steer_rollout(
             rollout.forgiven.extend(failed);
             RolloutChange::Resumed(by.to_owned())
         }
-        RolloutAction::Abort if state.feature_level() >= DRAINS_IN_TURN && set.is_way_back(rollout.version) => {
-            let why = "cannot abort this rollout: it is already a rollback";
-            return Err(Refusal::Invalid(why.to_owned()));
+        RolloutAction::Abort if state.feature_level() >= SEQUENTIAL_DRAINS && set.is_way_back(rollout.version) => {
+            let reason = "cannot abort this rollout: it is already a rollback";
+            return Err(Refusal::Invalid(reason.to_owned()));
         }
-        RolloutAction::Abort if state.feature_level() >= FIRST_GOES_ROUND && rollout.base == 0 => {
-            let why = format!(
+        RolloutAction::Abort if state.feature_level() >= FIRST_VERSION_ROLLOUT && rollout.base == 0 => {
+            let reason = format!(
                 "config/{name} has no version to roll back to: halt the rollout, or publish a corrected \
                      version"
             );
-            return Err(Refusal::Invalid(why));
+            return Err(Refusal::Invalid(reason));
         }
         RolloutAction::Abort => return roll_back(state, name, set, &rollout, "aborted", by, events),
         RolloutAction::Finish => RolloutChange::Finished,
     };
+
     Ok(store_rollout(state, name, set, rollout, change, events))
 }
 
@@ -275,8 +292,8 @@ fn store_rollout(
     events: &mut Vec<Event>,
 ) -> Reply {
     let version = rollout.version;
-    let goes_on = Rollout { stepped: state.revision(), stepped_at: state.now(), ..rollout };
-    set.rollout = (change != RolloutChange::Finished).then(|| Arc::new(goes_on));
+    let resumed = Rollout { stepped: state.revision(), stepped_at: state.now(), ..rollout };
+    set.rollout = (change != RolloutChange::Finished).then(|| Arc::new(resumed));
     store_set(state, name, set);
     events.push(Event::RolloutChanged { set: name.clone(), version, change });
     Reply::Done
@@ -294,19 +311,19 @@ fn rollout_of(state: &State, name: &SetName, version: u64) -> Result<(ConfigSet,
 }
 
 /// Returns whether one machine after another leaves its load balancer for a version of this set that follows `base`.
-fn drains_in_turn(state: &State, set: &ConfigSet, base: u64) -> bool {
-    set.spec.drain.applies_after(base) && state.feature_level() >= DRAINS_IN_TURN
+fn drains_sequentially(state: &State, set: &ConfigSet, base: u64) -> bool {
+    set.spec.drain.applies_after(base) && state.feature_level() >= SEQUENTIAL_DRAINS
 }
 
 /// Returns the members to roll back, with the version that each keeps until its step.
 fn members_to_roll_back(state: &State, name: &SetName, rollout: &Rollout) -> BTreeMap<MachineName, u64> {
     let machines: BTreeSet<&MachineName> = rollout.released.iter().chain(rollout.kept.keys()).collect();
-    let has = |machine: &MachineName| {
+    let retained_version = |machine: &MachineName| {
         let applied = state.sync(name, machine)?.applied;
         let is_newest = applied == rollout.version && rollout.released.contains(machine);
         (is_newest || rollout.kept.get(machine) == Some(&applied)).then(|| (machine.clone(), applied))
     };
-    machines.into_iter().filter_map(has).collect()
+    machines.into_iter().filter_map(retained_version).collect()
 }
 
 /// Gives all members the base's content under a new number: at once, or in steps if machines must drain from their load
@@ -316,16 +333,17 @@ fn roll_back(
     name: &SetName,
     mut set: ConfigSet,
     rollout: &Rollout,
-    why: &str,
+    reason: &str,
     by: &str,
     events: &mut Vec<Event>,
 ) -> Outcome {
     let Some(base) = set.versions.get(&rollout.base).cloned() else {
         return Err(Refusal::NotFound { kind: "config".into(), name: format!("{name} v{}", rollout.base) });
     };
-    set.bad.insert(rollout.version, why.to_owned());
+
+    set.bad.insert(rollout.version, reason.to_owned());
     set.head += 1;
-    let message = format!("back to v{}: v{} {why}", rollout.base, rollout.version);
+    let message = format!("back to v{}: v{} {reason}", rollout.base, rollout.version);
     let version = Version {
         number: set.head,
         parent: rollout.version,
@@ -335,10 +353,12 @@ fn roll_back(
         revision: state.revision(),
         ..Version::clone(&base)
     };
+
     let number = set.head;
     // A rollback may exceed the cluster's quota, because it must not wait for free space.
     keep_version(state, name, &mut set, version);
-    let kept = if drains_in_turn(state, &set, rollout.base) {
+
+    let kept = if drains_sequentially(state, &set, rollout.base) {
         members_to_roll_back(state, name, rollout)
     } else {
         BTreeMap::new()
@@ -346,11 +366,12 @@ fn roll_back(
     set.rollout = (!kept.is_empty()).then(|| Arc::new(new_rollout(state, number, rollout.base, kept)));
     prune_versions(state, name, &mut set);
     store_set(state, name, set);
+
     let (set, author) = (name.clone(), by.to_owned());
     events.push(Event::RolloutChanged {
         set: set.clone(),
         version: rollout.version,
-        change: RolloutChange::RolledBack(why.to_owned()),
+        change: RolloutChange::RolledBack(reason.to_owned()),
     });
     events.push(Event::SetPublished { set, version: number, author, message });
     Ok(Reply::Versions(vec![(name.clone(), number)]))
@@ -361,6 +382,6 @@ pub(super) fn store_set(state: &mut State, name: &SetName, mut set: ConfigSet) {
     state.config.sets.all.insert(name.clone(), set);
 }
 
-fn cut(text: &str) -> String {
+fn truncate_text(text: &str) -> String {
     text.chars().take(1024).collect()
 }

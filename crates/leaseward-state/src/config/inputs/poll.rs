@@ -71,13 +71,14 @@ impl InputsPoll {
 }
 
 impl Poll for InputsPoll {
-    fn permits(&self, state: &State, who: &Principal) -> bool {
+    fn permits(&self, state: &State, principal: &Principal) -> bool {
         if let Some(machine) = &self.machine {
-            return matches!(who, Principal::Member(own) if own == machine);
+            return matches!(principal, Principal::Member(own) if own == machine);
         }
         let mut named = self.reads.keys.iter().chain(&self.reads.prefixes);
-        let access = state.key_access_of(who);
-        state.grants(who, &Permission::Look) && named.all(|name| access.may_read(&KeyRange::prefix(name.as_str())))
+        let access = state.key_access_of(principal);
+        state.grants(principal, &Permission::Look)
+            && named.all(|name| access.may_read(&KeyRange::prefix(name.as_str())))
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -103,8 +104,10 @@ impl Poll for InputsPoll {
         };
         let InputReads { machines, servers, services, keys, prefixes } = &self.reads;
         let placed = || inputs.servers.values().chain(inputs.services.values());
-        let hosts = placed().chain(placed().flat_map(|it| &it.instances)).filter_map(|it| it.machine.as_ref());
-        let server_names = servers.names.iter().chain(placed().filter_map(|it| it.server.as_ref()));
+        let hosts = placed()
+            .chain(placed().flat_map(|placement| &placement.instances))
+            .filter_map(|placement| placement.machine.as_ref());
+        let server_names = servers.names.iter().chain(placed().filter_map(|placement| placement.server.as_ref()));
         let has_instances =
             servers.names.iter().flat_map(|name| name.parse::<ServerName>()).any(|name| state.is_per_machine(&name));
 
@@ -123,7 +126,7 @@ impl Poll for InputsPoll {
         if topics.len() > TOPICS_MAX { self.topics() } else { topics }
     }
 
-    fn has_news(&self, state: &State) -> bool {
+    fn has_update(&self, state: &State) -> bool {
         self.seen.is_none() || self.probe(state).map(|(fingerprint, _)| fingerprint) != self.seen
     }
 }
@@ -134,11 +137,11 @@ impl Respond for InputsPoll {
 
     fn respond(&self, state: &State) -> Self::Response {
         let (fingerprint, inputs) = self.probe(state)?;
-        let whole = || TemplateInputs { machines: machine_inputs(state, &self.reads.machines), ..inputs };
+        let full_inputs = || TemplateInputs { machines: machine_inputs(state, &self.reads.machines), ..inputs };
         Some(InputsView {
             revision: state.revision(),
             fingerprint,
-            inputs: (self.seen != Some(fingerprint)).then(whole),
+            inputs: (self.seen != Some(fingerprint)).then(full_inputs),
             settle_ms: state.set_extension(&self.set).map_or(0, |added| added.settle_ms),
         })
     }

@@ -65,6 +65,7 @@ pub(super) fn workload_inputs(
         services: select(&reads.services, state.services().map(|(name, _)| name), |name| service_input(state, name)),
         ..TemplateInputs::default()
     };
+
     (inputs.prefixes, inputs.denied) = state.policy_prefixes(set).iter().cloned().partition(|prefix| may_read(prefix));
     match read_keys(state, reads, &inputs, key_bytes_max) {
         Ok(keys) => inputs.keys = keys,
@@ -75,12 +76,12 @@ pub(super) fn workload_inputs(
 
 fn select<'a, N: FromStr + 'a>(
     reads: &TableReads,
-    all: impl Iterator<Item = &'a N>,
+    all_names: impl Iterator<Item = &'a N>,
     input: impl Fn(&N) -> Option<PlacedInput>,
 ) -> BTreeMap<String, PlacedInput> {
     let entry = |name: &N| input(name).map(|found| (found.name.clone(), found));
     if reads.all {
-        return all.filter_map(entry).collect();
+        return all_names.filter_map(entry).collect();
     }
     reads.names.iter().filter_map(|name| entry(&name.parse::<N>().ok()?)).collect()
 }
@@ -90,7 +91,7 @@ fn placed(state: &State, name: &str, phase: &str, machine: Option<&MachineName>,
         name: name.into(),
         machine: machine.map(ToString::to_string),
         address: machine.and_then(|name| state.machine(name)).map(|machine| machine.profile.address.clone()),
-        addresses: host.iter().flat_map(|server| &server.spec.addresses).map(|it| it.ip.clone()).collect(),
+        addresses: host.iter().flat_map(|server| &server.spec.addresses).map(|address| address.ip.clone()).collect(),
         state: phase.into(),
         ..PlacedInput::default()
     }
@@ -105,6 +106,7 @@ fn server_input(state: &State, name: &ServerName) -> Option<PlacedInput> {
     };
     let phase = if is_serving(state, name) { "running" } else { server_state(server) };
     let mut input = placed(state, name.as_str(), phase, machine, Some(server));
+
     if state.is_per_machine(name) {
         input.instances =
             state.instances(name).into_iter().filter_map(|(name, ..)| server_input(state, name)).collect();
@@ -122,11 +124,11 @@ fn server_state(server: &Server) -> &'static str {
         Placement::Unplaced { .. } => "unplaced",
         Placement::Expired(expired) if expired.fence.is_some() => "fenced",
         Placement::Expired(_) => "fencing",
-        Placement::Assigned(at) => match &at.status {
+        Placement::Assigned(assignment) => match &assignment.status {
             status if status.is_suspended() => "suspended",
             ServerStatus::Stuck { step, .. } if step != HookStep::PreStop.name() => "stuck",
             _ if server.wanted == Wanted::Stopped => "stopping",
-            _ if at.moving.is_some() => "moving",
+            _ if assignment.moving.is_some() => "moving",
             ServerStatus::Ordered => "ordered",
             ServerStatus::Preparing { .. } => "preparing",
             ServerStatus::Starting { .. } => "starting",
@@ -139,18 +141,21 @@ fn server_state(server: &Server) -> &'static str {
 }
 
 fn service_input(state: &State, name: &ServiceName) -> Option<PlacedInput> {
-    let at = state.service(name)?.activation.as_ref();
-    let host = at.and_then(|at| state.server(&at.server));
-    let phase = match at {
+    let activation = state.service(name)?.activation.as_ref();
+    let host = activation.and_then(|activation| state.server(&activation.server));
+    let phase = match activation {
         None => "inactive",
-        Some(at) if at.fencing || host.and_then(Server::assignment).is_none() => "fencing",
-        Some(at) if at.ending.is_some() => "deactivating",
-        Some(at) if at.claim.is_none() => "pending",
-        Some(at) if at.active_since.is_none() => "activating",
+        Some(activation) if activation.fencing || host.and_then(Server::assignment).is_none() => "fencing",
+        Some(activation) if activation.ending.is_some() => "deactivating",
+        Some(activation) if activation.claim.is_none() => "pending",
+        Some(activation) if activation.active_since.is_none() => "activating",
         Some(_) => "active",
     };
-    let server = at.map(|at| at.server.to_string());
-    Some(PlacedInput { server, ..placed(state, name.as_str(), phase, at.map(|at| &at.machine), host) })
+    let server = activation.map(|activation| activation.server.to_string());
+    Some(PlacedInput {
+        server,
+        ..placed(state, name.as_str(), phase, activation.map(|activation| &activation.machine), host)
+    })
 }
 
 fn read_keys(
@@ -164,6 +169,7 @@ fn read_keys(
     for range in single.chain(scope.readable_parts(&reads.prefixes).into_iter().map(KeyRange::prefix)) {
         for kv in state.kv().scan(&range, 0).map_err(|_| KeysFault::Importing)? {
             let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).ok();
+            // Ranges may overlap, so a key that is in the result already is not counted again.
             if text(&kv.key).is_none_or(|name| keys.insert(name, text(&kv.value)).is_none()) {
                 bytes += kv.size();
             }

@@ -40,7 +40,10 @@ impl State {
     #[must_use]
     pub fn version_may_read(&self, set: &SetName, number: u64, prefix: &str) -> bool {
         self.set(set).and_then(|set| set.versions.get(&number)).is_some_and(|version| {
-            self.config.rights.get(&(set.clone(), version.manifest)).is_none_or(|it| is_under(prefix, &it.prefixes))
+            self.config
+                .rights
+                .get(&(set.clone(), version.manifest))
+                .is_none_or(|rights| is_under(prefix, &rights.prefixes))
         })
     }
 
@@ -49,13 +52,13 @@ impl State {
     /// # Errors
     /// [`Refusal::Denied`].
     #[doc(hidden)]
-    pub fn check_publisher(&self, who: &Principal, command: &Command) -> Result<(), Refusal> {
+    pub fn check_publisher(&self, caller: &Principal, command: &Command) -> Result<(), Refusal> {
         for PublishSet { set, .. } in publications(command) {
-            if let Some(own) = limited_to(self, who)
-                && let Some(prefix) = self.policy_prefixes(set).iter().find(|prefix| !is_under(prefix, &own))
+            if let Some(readable) = limited_to(self, caller)
+                && let Some(prefix) = self.policy_prefixes(set).iter().find(|prefix| !is_under(prefix, &readable))
             {
                 return Err(Refusal::Denied(format!(
-                    "{who} may not publish config/{set}, whose templates can read the keys under `{prefix}`: use a \
+                    "{caller} may not publish config/{set}, whose templates can read the keys under `{prefix}`: use a \
                      token that also has keys-read:{prefix}"
                 )));
             }
@@ -65,8 +68,8 @@ impl State {
 }
 
 /// Returns a caller's prefixes, or `None` if it reads every key. A caller that may publish without a token does.
-fn limited_to(state: &State, who: &Principal) -> Option<Vec<String>> {
-    Some(state.key_access(who.token()?).readable()?.cloned().collect())
+fn limited_to(state: &State, principal: &Principal) -> Option<Vec<String>> {
+    Some(state.key_access(principal.token()?).readable()?.cloned().collect())
 }
 
 fn publications(command: &Command) -> Vec<&PublishSet> {
@@ -78,11 +81,11 @@ fn publications(command: &Command) -> Vec<&PublishSet> {
 }
 
 /// Records the rights of the caller whose command has just been applied.
-pub(crate) fn record_publisher(state: &mut State, who: &Principal, command: &Command) {
+pub(crate) fn record_publisher(state: &mut State, principal: &Principal, command: &Command) {
     for publish in publications(command) {
-        let token = who.token().filter(|_| state.feature_level() >= AUDITED_KEYS).cloned();
-        let prefixes = match limited_to(state, who) {
-            Some(own) if state.feature_level() >= TEMPLATE_INPUTS => own,
+        let token = principal.token().filter(|_| state.feature_level() >= AUDITED_KEYS).cloned();
+        let prefixes = match limited_to(state, principal) {
+            Some(readable) if state.feature_level() >= TEMPLATE_INPUTS => readable,
             None if token.is_some() => vec![String::new()],
             _ => return,
         };
@@ -95,17 +98,18 @@ pub(crate) fn record_publisher(state: &mut State, who: &Principal, command: &Com
 
 /// Ends the key rights of the versions that a revoked token published. A new token of that name does not renew them.
 pub(crate) fn end_rights(state: &mut State, token: &TokenName) {
-    let own = state.config.rights.iter().filter(|(_, rights)| rights.token.as_ref() == Some(token));
-    for key in own.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
+    let entries = state.config.rights.iter().filter(|(_, rights)| rights.token.as_ref() == Some(token));
+    for key in entries.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
         state.config.rights.insert(key, Arc::new(PublisherRights { prefixes: Vec::new(), token: None }));
     }
 }
 
 /// Deletes the rights of a set's manifests that no version has any more.
 pub(crate) fn prune_rights(state: &mut State, name: &SetName) {
-    let is_kept = |manifest| state.set(name).is_some_and(|set| set.versions.values().any(|it| it.manifest == manifest));
-    let own = state.config.rights.range((name.clone(), Digest([0; 32]))..=(name.clone(), Digest([u8::MAX; 32])));
-    let unused: Vec<_> = own.map(|(key, _)| key).filter(|key| !is_kept(key.1)).cloned().collect();
+    let is_retained =
+        |manifest| state.set(name).is_some_and(|set| set.versions.values().any(|version| version.manifest == manifest));
+    let entries = state.config.rights.range((name.clone(), Digest([0; 32]))..=(name.clone(), Digest([u8::MAX; 32])));
+    let unused: Vec<_> = entries.map(|(key, _)| key).filter(|key| !is_retained(key.1)).cloned().collect();
     for key in unused {
         state.config.rights.remove(&key);
     }

@@ -22,17 +22,22 @@ pub(super) fn compact(store: &mut KvStore, revision: i64) -> Result<(), KvError>
 
 /// Runs after every command, of any capability.
 pub(super) fn follow(state: &mut State) {
-    let (now, limits, store) = (state.elapsed(), history_limits(state), &mut state.kv);
-    let (revision, (settling, since)) = (store.revision(), store.head.settling);
+    let now = state.elapsed();
+    let limits = history_limits(state);
+    let store = &mut state.kv;
+    let revision = store.revision();
+    let (settling, since) = store.head.settling;
     if revision == 1 || store.head.import.is_some() {
         return;
     }
+
     if store.head.settled < revision
         && (now.0.saturating_sub(since.0) >= SETTLED_AFTER_MS || store.head.written >= SETTLED_AFTER_BYTES)
     {
         let head = store.head.edit();
         (head.settled, head.settling, head.written) = (settling, (revision, now), 0);
     }
+
     let oldest = revision - limits.revisions.cast_signed();
     if oldest > store.compacted() {
         store.head.edit().compacted = Some(oldest);
@@ -41,7 +46,7 @@ pub(super) fn follow(state: &mut State) {
 }
 
 /// Runs after a transaction has put this many bytes. Each put may later cause a tombstone, so it pays for two records.
-pub(super) fn make_room(store: &mut KvStore, limits: HistoryLimits, written: u64) {
+pub(super) fn sweep_after_write(store: &mut KvStore, limits: HistoryLimits, written: u64) {
     store.head.edit().written += written;
     sweep(store, limits, 2 * written / RECORD_OVERHEAD_BYTES);
 }
@@ -55,12 +60,12 @@ fn sweep(store: &mut KvStore, limits: HistoryLimits, records: u64) {
             return;
         }
         let head = store.head.edit();
-        let Some(at) = store.history.sweep(head.swept, end) else {
+        let Some(position) = store.history.sweep(head.swept, end) else {
             head.swept = (end, 0);
             head.compacted = head.compacted.max(Some(end));
             return;
         };
-        head.swept = (at.0, at.1 + 1);
-        head.compacted = head.compacted.max(Some(at.0 + 1));
+        head.swept = (position.0, position.1 + 1);
+        head.compacted = head.compacted.max(Some(position.0 + 1));
     }
 }

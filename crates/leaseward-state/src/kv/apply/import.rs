@@ -37,14 +37,14 @@ pub(super) fn step(state: &mut State, import: i64, step: &ImportStep) -> Result<
         return Err(refused(format!("import {import} has ended, or another import has replaced it")));
     }
     match step {
-        ImportStep::Keys(all) => add_keys(&mut state.kv, all)?,
+        ImportStep::Keys(pairs) => add_keys(&mut state.kv, pairs)?,
         ImportStep::Lease { id: 0, .. } => return Err(Refusal::Invalid("an imported lease needs an ID".into())),
         ImportStep::Lease { id, ttl } => _ = leases::grant(state, *id, *ttl, None)?,
         ImportStep::Finish { revision } => {
-            let least = state.kv.history.last().0.max(1);
-            if !(least..=IMPORTED_REVISION_MAX).contains(revision) {
-                let why = format!("the revision of this import must be {least} to {IMPORTED_REVISION_MAX}");
-                return Err(Refusal::Invalid(why));
+            let min_revision = state.kv.history.last().0.max(1);
+            if !(min_revision..=IMPORTED_REVISION_MAX).contains(revision) {
+                let reason = format!("the revision of this import must be {min_revision} to {IMPORTED_REVISION_MAX}");
+                return Err(Refusal::Invalid(reason));
             }
             open(&mut state.kv, *revision);
             let expired = leases::orphans(&state.kv);
@@ -58,19 +58,19 @@ pub(super) fn step(state: &mut State, import: i64, step: &ImportStep) -> Result<
     Ok(())
 }
 
-fn add_keys(store: &mut KvStore, all: &[KeyValue]) -> Result<(), Refusal> {
+fn add_keys(store: &mut KvStore, pairs: &[KeyValue]) -> Result<(), Refusal> {
     let mut keys = BTreeSet::new();
-    for kv in all {
+    for kv in pairs {
         let is_valid = !kv.key.is_empty()
             && kv.version > 0
             && [1, kv.create_revision, kv.mod_revision, IMPORTED_REVISION_MAX].is_sorted();
         if !is_valid || !keys.insert(&kv.key) || store.get(&kv.key).is_some() {
-            let why = "is empty or repeated, or has an invalid version or revision";
-            return Err(Refusal::Invalid(format!("the imported key {:?} {why}", kv.key)));
+            let reason = "is empty or repeated, or has an invalid version or revision";
+            return Err(Refusal::Invalid(format!("the imported key {:?} {reason}", kv.key)));
         }
     }
-    check_quota(store, all.iter().map(KeyValue::size).sum())?;
-    all.iter().for_each(|kv| store.history.push(kv.clone()));
+    check_quota(store, pairs.iter().map(KeyValue::size).sum())?;
+    pairs.iter().for_each(|kv| store.history.push(kv.clone()));
     Ok(())
 }
 

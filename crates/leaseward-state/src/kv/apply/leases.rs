@@ -7,7 +7,7 @@ use crate::kv::command::{granted_ms, granted_ttl};
 use crate::kv::error::KvError;
 use crate::kv::spec::Bytes;
 use crate::kv::{KeyLease, KvStore};
-use crate::limits::keys::{FEW_LEASES, KEY_LEASES_MAX, KEY_TTL_SECONDS, RESERVED_LEASES};
+use crate::limits::keys::{KEY_LEASES_MAX, KEY_TTL_SECONDS, RESERVE_THRESHOLD_LEASES, RESERVED_LEASES};
 use crate::limits::{MACHINES_MAX, SESSIONS_MAX, TTL_MS_MAX};
 use crate::name::TokenName;
 use crate::refusal::Refusal;
@@ -24,12 +24,15 @@ pub(super) fn grant(state: &mut State, id: i64, ttl: i64, owner: Option<&TokenNa
     } else if ttl_ms > max_ms {
         return Err(Refusal::Ttl { ttl_ms, min_ms: granted_ms(0), max_ms });
     }
+
     if state.kv.lease(id).is_some() {
         return Err(KvError::LeaseExists(id).into());
     }
-    if !has_room(&state.kv, owner) || state.sessions.len() >= SESSIONS_MAX - 2 * MACHINES_MAX {
+    // Key leases leave sessions free for machines and for lease holders.
+    if !has_capacity(&state.kv, owner) || state.sessions.len() >= SESSIONS_MAX - 2 * MACHINES_MAX {
         return Err(KvError::TooManyLeases.into());
     }
+
     let id = if id == 0 { new_id(state).ok_or(KvError::TooManyLeases)? } else { id };
     let session = new_session(state, Owner::Client("key lease".into()), ttl_ms.min(TTL_MS_MAX), &mut Vec::new())?;
     // Only this kind of session may last longer than a day.
@@ -40,10 +43,11 @@ pub(super) fn grant(state: &mut State, id: i64, ttl: i64, owner: Option<&TokenNa
 }
 
 /// At the limit, only a token with few leases gets another.
-fn has_room(store: &KvStore, owner: Option<&TokenName>) -> bool {
-    let has_few = || store.leases.iter().filter(|(_, it)| it.owner.as_ref() == owner).nth(FEW_LEASES - 1).is_none();
+fn has_capacity(store: &KvStore, owner: Option<&TokenName>) -> bool {
+    let is_below_threshold =
+        || store.leases.iter().filter(|(_, it)| it.owner.as_ref() == owner).nth(RESERVE_THRESHOLD_LEASES - 1).is_none();
     let count = store.leases.len();
-    count < KEY_LEASES_MAX || owner.is_some() && count < KEY_LEASES_MAX + RESERVED_LEASES && has_few()
+    count < KEY_LEASES_MAX || owner.is_some() && count < KEY_LEASES_MAX + RESERVED_LEASES && is_below_threshold()
 }
 
 /// The entry's revision makes the ID unique in this cluster. The time makes it unlikely that another cluster has used

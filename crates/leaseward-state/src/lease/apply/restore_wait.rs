@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use super::pass_on;
+use super::grant_to_next_waiter;
 use crate::access::EDIT_LEASES;
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
@@ -89,19 +89,19 @@ pub(super) fn end_restore_wait(state: &mut State, events: &mut Vec<Event>) -> Re
 
 /// The operator's confirmation also covers the grants in the backup, whose delays have their own timers.
 fn resume_leases(state: &mut State, by_operator: bool, events: &mut Vec<Event>) {
-    let is_of_clients = |name: &LeaseName| {
+    let is_client_lease = |name: &LeaseName| {
         let runs_command = state.timer_of(name).is_some_and(|(_, timer)| !timer.spec.command.is_empty());
         is_withheld(state, name) && name.server().is_none() && state.service_of(name).is_none() && !runs_command
     };
     let delayed = state.leases().filter(|(name, lease)| {
         let is_old =
             matches!(lease.state, LeaseState::Delayed { token, .. } if token.generation() < state.generation());
-        lease.state == WITHHELD || by_operator && is_old && is_of_clients(name)
+        lease.state == WITHHELD || by_operator && is_old && is_client_lease(name)
     });
     let delayed: Vec<_> = delayed.map(|(name, _)| name.clone()).collect();
     state.leases.bounds.edit().wait_until = None;
     events.push(Event::LeasesResumed { by_operator });
     for name in delayed {
-        pass_on(state, &name, events);
+        grant_to_next_waiter(state, &name, events);
     }
 }

@@ -39,7 +39,8 @@ pub(crate) fn apply_drain(state: &mut State, command: &DrainCommand, events: &mu
         }
         DrainCommand::End { machine, id, obstacles, .. } => {
             let drain = state.drain(machine).filter(|drain| drain.id == *id && !drain.has_failed).cloned();
-            let Some((drain, cordon)) = drain.zip(state.machine(machine).and_then(|it| it.cordoned.clone())) else {
+            let Some((drain, cordon)) = drain.zip(state.machine(machine).and_then(|machine| machine.cordoned.clone()))
+            else {
                 return Err(Refusal::Outdated(format!("machine/{machine}: the drain has ended or was repeated")));
             };
 
@@ -66,13 +67,15 @@ pub(super) fn track_moves(state: &mut State, events: &[Event]) {
         return;
     }
     for (machine, drain) in state.machines.drains.clone().iter() {
-        let is_here = |name| state.server(name).and_then(Server::assignment).is_some_and(|at| at.machine == *machine);
+        let is_here = |name| {
+            state.server(name).and_then(Server::assignment).is_some_and(|assignment| assignment.machine == *machine)
+        };
         let begun = events.iter().filter_map(|event| match event {
             Event::ServerMoving { server, cause: Cause::Drained, .. } if is_here(server) => Some(server),
             _ => None,
         });
-        let all = drain.moving.iter().chain(begun.filter(|name| !drain.moving.contains(name)));
-        let moving: Vec<_> = all.filter(|name| is_in_transit(state, name)).cloned().collect();
+        let servers = drain.moving.iter().chain(begun.filter(|name| !drain.moving.contains(name)));
+        let moving: Vec<_> = servers.filter(|name| is_in_transit(state, name)).cloned().collect();
         if moving != drain.moving {
             let drain = DrainProgress { moving, ..DrainProgress::clone(drain) };
             state.machines.drains.insert(machine.clone(), Arc::new(drain));
@@ -82,7 +85,7 @@ pub(super) fn track_moves(state: &mut State, events: &[Event]) {
 
 fn is_in_transit(state: &State, name: &ServerName) -> bool {
     state.server(name).filter(|server| server.wanted == Wanted::Running).is_some_and(|server| match &server.placement {
-        Placement::Assigned(at) => !at.ready || at.moving.is_some(),
+        Placement::Assigned(assignment) => !assignment.ready || assignment.moving.is_some(),
         Placement::Unplaced { .. } | Placement::Expired(_) => true,
         Placement::Failed { .. } => false,
     })

@@ -32,12 +32,12 @@ pub(super) fn identify(state: &mut State, name: &MachineName, incarnation: &Inca
     if host.len() + incarnation.boot_id.len() > TEXT_BYTES_MAX {
         return Err(Refusal::Invalid(format!("a host ID and a boot ID must total at most {TEXT_BYTES_MAX} bytes")));
     }
-    let known = &state.machine(name).ok_or_else(|| not_found("machine", name))?.incarnation;
+    let current = &state.machine(name).ok_or_else(|| not_found("machine", name))?.incarnation;
     let mut record = record_of(state, name);
 
-    if incarnation == known {
+    if incarnation == current {
         host.clone_into(&mut record.host);
-    } else if !incarnation.follows(known) {
+    } else if !incarnation.follows(current) {
         // The facts about a boot outlast the restarts of its agent.
         let is_same = |claim: &mut Claim| claim.incarnation.boot_id == incarnation.boot_id && claim.host == host;
         let earlier = record.claims.extract_if(.., is_same).next();
@@ -60,9 +60,9 @@ pub(super) fn confirm_rivals(state: &mut State, name: &MachineName, upto: Revisi
     Reply::Done
 }
 
-/// Refuses another host while a server may still run on the one that had the name. Until then the name must stay with
+/// Refuses another host while a server may still run on the host that had the name. Until then the name must stay with
 /// that host, because its address is what a fence hook powers off.
-pub(super) fn check_host(state: &State, known: &Machine, open: &OpenMachine) -> Result<(), Refusal> {
+pub(super) fn check_host(state: &State, machine: &Machine, open: &OpenMachine) -> Result<(), Refusal> {
     if state.feature_level() < ENDURANCE || SafetyRule::OtherHost.is_disabled() {
         return Ok(());
     }
@@ -70,11 +70,11 @@ pub(super) fn check_host(state: &State, known: &Machine, open: &OpenMachine) -> 
     // A new boot ID alone may be a reboot. Together with another address, it counts as another host.
     let record = record_of(state, &open.machine);
     let claim = record.claims.iter().find(|claim| claim.incarnation == open.incarnation);
-    let is_new_boot = known.incarnation.boot_id != open.incarnation.boot_id
-        && known.incarnation.knows_boot()
-        && open.incarnation.knows_boot();
+    let is_new_boot = machine.incarnation.boot_id != open.incarnation.boot_id
+        && machine.incarnation.has_boot_id()
+        && open.incarnation.has_boot_id();
     let is_other_host = claim.is_some_and(|claim| record.is_other_host(claim))
-        || is_new_boot && known.profile.address != open.profile.address;
+        || is_new_boot && machine.profile.address != open.profile.address;
 
     match super::unfenced_server(state, &open.machine).filter(|_| is_other_host) {
         None => Ok(()),

@@ -43,8 +43,8 @@ pub(crate) fn label_machine(
 /// Records the labels that an agent declares, and returns its profile with the overrides applied.
 pub(super) fn declare_profile(state: &mut State, name: &MachineName, profile: &MachineProfile) -> MachineProfile {
     let mut profile = profile.clone();
-    if let Some(known) = state.machines.labels.get(name) {
-        let sources = LabelSources { declared: profile.labels, overrides: known.overrides.clone() };
+    if let Some(existing) = state.machines.labels.get(name) {
+        let sources = LabelSources { declared: profile.labels, overrides: existing.overrides.clone() };
         profile.labels = sources.effective();
         store_labels(state, name, sources);
     }

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use super::group::send;
+use super::group::order_move;
 use super::in_use;
 use crate::event::Event;
 use crate::name::{MachineName, ServerName, ServiceName};
@@ -41,19 +41,20 @@ impl<'a> Specs<'a> {
 
     /// Returns the services that a server needs in order to start, directly or not.
     fn needed_by(&self, name: &ServerName) -> BTreeSet<&'a ServiceName> {
-        let (mut needed, mut seen, mut open) = (BTreeSet::new(), BTreeSet::new(), vec![name.clone()]);
-        while let Some(name) = open.pop() {
+        let (mut needed, mut seen, mut pending) = (BTreeSet::new(), BTreeSet::new(), vec![name.clone()]);
+        while let Some(name) = pending.pop() {
             let Some((spec, service)) = self.server(&name).filter(|_| seen.insert(name)) else { continue };
             let options = spec.options();
-            open.extend(options.after.into_iter().chain(options.with));
-            open.extend(service.into_iter().flat_map(|service| self.candidates(service)).cloned());
+            pending.extend(options.after.into_iter().chain(options.with));
+            pending.extend(service.into_iter().flat_map(|service| self.candidates(service)).cloned());
             needed.extend(service);
         }
         needed
     }
 
     fn check_acyclic(&self, service: &ServiceName) -> Result<(), Refusal> {
-        let Some(host) = self.candidates(service).iter().find(|it| self.needed_by(it).contains(service)) else {
+        let Some(host) = self.candidates(service).iter().find(|candidate| self.needed_by(candidate).contains(service))
+        else {
             return Ok(());
         };
         Err(Refusal::Invalid(format!(
@@ -71,7 +72,7 @@ pub(super) fn check_companion(
     added: &ServerExtension,
     group: &[&ServerName],
 ) -> Result<(), Refusal> {
-    let invalid = |why| Err(Refusal::Invalid(why));
+    let invalid = |reason| Err(Refusal::Invalid(reason));
     match &added.with_service {
         // Without any companion in the cluster, no server can wait for a service or move with one.
         None if state.accompanied_services().next().is_none() => return Ok(()),
@@ -120,17 +121,18 @@ pub(crate) fn stop_companions(state: &mut State, events: &mut Vec<Event>) -> boo
     let mut left = Vec::new();
     for service in state.accompanied_services() {
         for (name, server) in state.companions(service) {
-            if let Some(at) = server.assignment().filter(|at| server.wanted == Wanted::Running && at.moving.is_none())
-                && state.active_machine(service) != Some(&at.machine)
+            if let Some(assignment) =
+                server.assignment().filter(|assignment| server.wanted == Wanted::Running && assignment.moving.is_none())
+                && state.active_machine(service) != Some(&assignment.machine)
             {
-                left.push((name.clone(), server.clone(), destination(state, service, server, &at.machine)));
+                left.push((name.clone(), server.clone(), destination(state, service, server, &assignment.machine)));
             }
         }
     }
 
     let is_any = !left.is_empty();
     for (name, server, to) in left {
-        send(state, &name, server, &to, events);
+        order_move(state, &name, server, &to, events);
     }
     is_any
 }
@@ -138,12 +140,14 @@ pub(crate) fn stop_companions(state: &mut State, events: &mut Vec<Event>) -> boo
 /// Returns where a companion is expected next, for its status and history. It starts wherever the service does.
 fn destination(state: &State, service: &ServiceName, server: &Server, from: &MachineName) -> Destination {
     let home = state.service(service).and_then(|service| state.server(&service.home)?.assignment());
-    let machine = home.map_or(from, |at| at.moving.as_ref().map_or(&at.machine, |to| &to.machine)).clone();
+    let machine = home
+        .map_or(from, |assignment| assignment.moving.as_ref().map_or(&assignment.machine, |to| &to.machine))
+        .clone();
     let cause = if machine == *from {
         Cause::Dependency
     } else if state.link_fault(from, &server.spec).is_some_and(|link| link.fault.severity() > Severity::Unproven) {
         Cause::NetworkLost
-    } else if state.machine(from).and_then(|it| it.cordoned.as_ref()).is_some_and(|cordon| cordon.drains) {
+    } else if state.machine(from).and_then(|machine| machine.cordoned.as_ref()).is_some_and(|cordon| cordon.drains) {
         Cause::Drained
     } else {
         Cause::Grouped

@@ -1,7 +1,7 @@
-//! Failover targets: a machine prepares to run a server whose machine is suspected, and is told when that is no
+//! Failover targets: a machine prepares to run a server whose machine is suspected, and is notified when that is no
 //! longer needed.
 
-use super::{cut, known_server, store_server};
+use super::{require_server, store_server, truncate_text};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::feature::TARGETS_ARE_NOTIFIED;
@@ -18,8 +18,8 @@ pub(crate) fn prepare(
     to: &MachineName,
     events: &mut Vec<Event>,
 ) -> Outcome {
-    let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
-    let server = known_server(state, name)?;
+    let outdated = |reason: &str| Refusal::Outdated(format!("server/{name}: {reason}"));
+    let server = require_server(state, name)?;
 
     // The server may have moved, or its machine recovered, since the leader planned this.
     let Placement::Assigned(assignment) = &server.placement else {
@@ -58,12 +58,12 @@ pub(crate) fn report_prepared(
     lacking: Option<&str>,
     events: &mut Vec<Event>,
 ) -> Outcome {
-    let server = known_server(state, name)?;
+    let server = require_server(state, name)?;
     let outdated = || Refusal::Outdated(format!("server/{name}: machine/{machine} is not its failover target"));
     let target =
         server.heir().filter(|target| target.machine == *machine && target.token == token).ok_or_else(outdated)?;
 
-    let readiness = lacking.map_or(Readiness::Ready, |what| Readiness::Lacking(cut(what)));
+    let readiness = lacking.map_or(Readiness::Ready, |what| Readiness::Lacking(truncate_text(what)));
     if target.readiness == readiness {
         return Ok(Reply::Done);
     }

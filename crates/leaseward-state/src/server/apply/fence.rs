@@ -1,6 +1,6 @@
 //! Expires the assignments of lost machines, and records the proofs that their instances are dead.
 
-use super::{known_server, set_placement, store_server};
+use super::{require_server, set_placement, store_server};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::lease::apply::put_lease;
@@ -29,8 +29,8 @@ impl State {
 
             // Without a known machine that fits, assume the weakest one that does.
             let weakest = FenceEarned { level: server.spec.requires_fence, watchdog_ms: None };
-            let known = self.machines().filter_map(|(_, machine)| lacks_grace(machine)).max();
-            if known.unwrap_or_else(|| server.spec.effective_grace_ms(weakest).is_none()) {
+            let any_lacks_grace = self.machines().filter_map(|(_, machine)| lacks_grace(machine)).max();
+            if any_lacks_grace.unwrap_or_else(|| server.spec.effective_grace_ms(weakest).is_none()) {
                 let mut server = Server::clone(server);
                 let why = "lost commits may have moved it: check that it runs on no machine, then resume it".into();
                 server.paused = Some(Pause { why, until: None });
@@ -79,9 +79,9 @@ pub(super) fn expire_server(
 
     // No timer reopens a server's lease, whatever the delay. It stays closed until the instance is fenced.
     let lease = name.lease();
-    if let Some(mut found) = state.lease(&lease).cloned() {
-        found.state = LeaseState::Delayed { token: assignment.token, delay_ms: 0 };
-        put_lease(state, &lease, found);
+    if let Some(mut record) = state.lease(&lease).cloned() {
+        record.state = LeaseState::Delayed { token: assignment.token, delay_ms: 0 };
+        put_lease(state, &lease, record);
     }
     state.sessions.remove_lease(&lease, assignment.session, state.revision());
 
@@ -102,8 +102,8 @@ pub(crate) fn settle(
     fence: Option<&FenceProof>,
     events: &mut Vec<Event>,
 ) -> Outcome {
-    let outdated = |why: &str| Refusal::Outdated(format!("server/{name}: {why}"));
-    let Placement::Expired(expired) = known_server(state, name)?.placement.clone() else {
+    let outdated = |reason: &str| Refusal::Outdated(format!("server/{name}: {reason}"));
+    let Placement::Expired(expired) = require_server(state, name)?.placement.clone() else {
         return Err(outdated("the server has no expired assignment"));
     };
     if expired.token != token {
@@ -141,7 +141,7 @@ pub(crate) fn prove_dead(
     proof: &FenceProof,
     events: &mut Vec<Event>,
 ) -> Outcome {
-    match &known_server(state, name)?.placement {
+    match &require_server(state, name)?.placement {
         Placement::Expired(expired) if expired.token == token && expired.fence.is_none() => {
             let expired = Expired { fence: Some(proof.clone()), ..expired.clone() };
             let machine = expired.machine.clone();

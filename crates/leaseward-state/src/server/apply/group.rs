@@ -2,7 +2,7 @@
 //!
 //! Invariant: one entry moves a whole group, so a leader change cannot leave half of it behind.
 
-use super::{in_use, known_server, store_server};
+use super::{in_use, require_server, store_server};
 use crate::event::Event;
 use crate::limits::GROUP_MEMBERS_MAX;
 use crate::name::ServerName;
@@ -21,13 +21,13 @@ pub(super) fn indexed_options(state: &State, spec: &ServerSpec) -> ServerOptions
 
 /// Returns the relations as they would be with this spec, if they are valid.
 pub(super) fn relations_with(state: &State, name: &ServerName, spec: &ServerSpec) -> Result<Relations, Refusal> {
-    let invalid = |why| Err(Refusal::Invalid(why));
+    let invalid = |reason| Err(Refusal::Invalid(reason));
     let mut relations = state.servers.relations.clone();
     relations.set(name, &indexed_options(state, spec));
 
     // The stored relations have no cycle, so a new one must pass through this server.
     for (key, edges) in [("after", &relations.after.names), ("with", &relations.with.names)] {
-        for other in edges.of(name) {
+        for other in edges.neighbours(name) {
             if other == name || edges.reachable(other).contains(&name) {
                 return invalid(format!("`{key}` forms a cycle from {name} through {other}: remove one of its links"));
             }
@@ -43,7 +43,7 @@ pub(super) fn relations_with(state: &State, name: &ServerName, spec: &ServerSpec
         return Err(Refusal::TooMany { what: "servers in one group".into(), max: GROUP_MEMBERS_MAX as u64 });
     }
     for member in &group {
-        let spec = if *member == name { spec } else { &known_server(state, member)?.spec };
+        let spec = if *member == name { spec } else { &require_server(state, member)?.spec };
         if let Some(other) = spec.apart_from.iter().find(|other| other != member && group.contains(other)) {
             return invalid(format!(
                 "`with` keeps {member} and {other} on one machine, but `anti_affinity` separates them: remove one"
@@ -55,7 +55,7 @@ pub(super) fn relations_with(state: &State, name: &ServerName, spec: &ServerSpec
 
 pub(super) fn check_unreferenced(state: &State, name: &ServerName) -> Result<(), Refusal> {
     for (key, relation) in [("after", &state.servers.relations.after), ("with", &state.servers.relations.with)] {
-        if let Some(other) = relation.named_by.of(name).next() {
+        if let Some(other) = relation.named_by.neighbours(name).next() {
             let key = if state.is_per_machine(name) { "after` or `with" } else { key };
             return Err(in_use(name, &format!("server/{other} names it in `{key}`: change or remove {other} first")));
         }
@@ -69,8 +69,10 @@ pub(super) fn move_group(state: &mut State, name: &ServerName, to: &Destination,
     for (member, mut server) in owned(others) {
         let has_crashed = server.failures.last().is_some_and(|last| Some(last.token) == server.last_token);
         match &mut server.placement {
-            Placement::Assigned(at) if at.machine == to.machine && at.moving.is_none() => {}
-            Placement::Assigned(_) if server.wanted == Wanted::Running => send(state, &member, server, to, events),
+            Placement::Assigned(assignment) if assignment.machine == to.machine && assignment.moving.is_none() => {}
+            Placement::Assigned(_) if server.wanted == Wanted::Running => {
+                order_move(state, &member, server, to, events);
+            }
             Placement::Unplaced { next } => {
                 // The member whose crash moves the group keeps the crash as its cause.
                 let caused_move = to.cause == Cause::Grouped && next.is_none() && has_crashed;
@@ -88,12 +90,12 @@ pub(super) fn restart_dependents(state: &mut State, name: &ServerName, events: &
     for (name, server) in
         owned(dependents.filter(|(_, server)| server.is_staying() && state.pause_of(server).is_none()))
     {
-        let Some(machine) = server.assignment().map(|at| at.machine.clone()) else { continue };
-        send(state, &name, server, &Destination { machine, cause: Cause::Dependency, back_to: None }, events);
+        let Some(machine) = server.assignment().map(|assignment| assignment.machine.clone()) else { continue };
+        order_move(state, &name, server, &Destination { machine, cause: Cause::Dependency, back_to: None }, events);
     }
 }
 
-pub(super) fn send(
+pub(super) fn order_move(
     state: &mut State,
     name: &ServerName,
     mut server: Server,
@@ -102,9 +104,9 @@ pub(super) fn send(
 ) {
     debug_assert_eq!(server.wanted, Wanted::Running, "a stopped server is not ordered to move");
 
-    let Placement::Assigned(at) = &mut server.placement else { return };
-    at.moving = Some(to.clone());
-    state.machines.orders_changed(&at.machine, state.revision());
+    let Placement::Assigned(assignment) = &mut server.placement else { return };
+    assignment.moving = Some(to.clone());
+    state.machines.orders_changed(&assignment.machine, state.revision());
     store_server(state, name, server);
     events.push(Event::ServerMoving { server: name.clone(), to: to.machine.clone(), cause: to.cause });
 }

@@ -1,6 +1,6 @@
 //! Records tolerated misses of health checks, the stops of a prune, and why an instance has stopped.
 
-use super::{cut, edit_marks, known_server, set_wanted};
+use super::{edit_marks, require_server, set_wanted, truncate_text};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::feature::SHARED_HOSTS;
@@ -20,10 +20,10 @@ impl DocRow for ServerMarks {
 pub(crate) fn mark_server(state: &mut State, command: &ServerCommand, events: &mut Vec<Event>) -> Outcome {
     match command {
         ServerCommand::TolerateMiss { machine, server, why } => {
-            if known_server(state, server)?.assignment().is_none_or(|at| at.machine != *machine) {
+            if require_server(state, server)?.assignment().is_none_or(|at| at.machine != *machine) {
                 return Err(Refusal::Outdated(format!("server/{server} is not on {machine}")));
             }
-            edit_marks(state, server, |marks| marks.tolerated_miss = Some(cut(why)));
+            edit_marks(state, server, |marks| marks.tolerated_miss = Some(truncate_text(why)));
             Ok(Reply::Done)
         }
         ServerCommand::StopForRemoval(server) => {
@@ -32,7 +32,8 @@ pub(crate) fn mark_server(state: &mut State, command: &ServerCommand, events: &m
             Ok(reply)
         }
         ServerCommand::ExplainExit { machine, server, token } => {
-            if known_server(state, server)?.assignment().is_none_or(|at| at.machine != *machine || at.token != *token) {
+            if require_server(state, server)?.assignment().is_none_or(|at| at.machine != *machine || at.token != *token)
+            {
                 return Err(Refusal::Outdated(format!("server/{server} is not on {machine} under token {token}")));
             }
             mark_interrupted(state, server);
@@ -59,7 +60,7 @@ pub(super) fn mark_interrupted(state: &mut State, name: &ServerName) {
     }
 }
 
-/// Forgets why the last instance has stopped.
-pub(super) fn forget_stop(state: &mut State, name: &ServerName) {
+/// Clears the reason that the last instance stopped.
+pub(super) fn clear_stop_reason(state: &mut State, name: &ServerName) {
     edit_marks(state, name, |marks| (marks.is_idle, marks.is_interrupted) = (false, false));
 }

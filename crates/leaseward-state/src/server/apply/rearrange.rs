@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use super::group::send;
-use super::{known_server, set_placement};
+use super::group::order_move;
+use super::{require_server, set_placement};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::feature::REPLICAS;
@@ -59,7 +59,7 @@ pub(crate) fn rearrange(state: &mut State, command: &Rearrange, events: &mut Vec
 
             // A preempted server is ordered to stop as for a restart. `record_stop` then drops this destination.
             let next = next.unwrap_or(Destination { machine, cause: Cause::Dependency, back_to: None });
-            send(state, name, server, &next, events);
+            order_move(state, name, server, &next, events);
         } else if matches!(server.placement, Placement::Unplaced { .. }) {
             set_placement(state, name, Placement::Unplaced { next });
         }
@@ -67,12 +67,12 @@ pub(crate) fn rearrange(state: &mut State, command: &Rearrange, events: &mut Vec
     Ok(Reply::Done)
 }
 
-fn outdated(name: &ServerName, why: &str) -> Refusal {
-    Refusal::Outdated(format!("server/{name}: {why}"))
+fn outdated(name: &ServerName, reason: &str) -> Refusal {
+    Refusal::Outdated(format!("server/{name}: {reason}"))
 }
 
 fn check_wanted<'a>(state: &'a State, name: &ServerName, to: Option<&MachineName>) -> Result<&'a Server, Refusal> {
-    let server = known_server(state, name)?;
+    let server = require_server(state, name)?;
     if server.wanted != Wanted::Running || state.pause_of(server).is_some() {
         return Err(outdated(name, "the server is stopped or paused"));
     }
@@ -96,8 +96,8 @@ fn check_departure(state: &State, Departure { server: name, token, version, to }
 
 /// Exempts the present violations, as the cluster reaches [`REPLICAS`].
 pub(crate) fn exempt_misplaced(state: &mut State) {
-    let found: Vec<_> = state.misplacements().into_iter().map(|(name, rules)| (name.clone(), rules)).collect();
-    for (name, violations) in found {
+    let misplaced: Vec<_> = state.misplacements().into_iter().map(|(name, rules)| (name.clone(), rules)).collect();
+    for (name, violations) in misplaced {
         let token = state.server(&name).and_then(|server| server.last_token);
         state.servers.exemptions.set(&name, Exemption { token, violations });
     }
@@ -113,7 +113,7 @@ pub(super) fn review_exemption(state: &mut State, name: &ServerName, new: &Serve
 
 /// Records the machine of a failure that `server` does not list yet. A series is long once it has used up
 /// `restart.cluster`, or has filled the history. Until then, the history has all its machines.
-pub(super) fn record_try(state: &mut State, name: &ServerName, server: &Server, machine: &MachineName) {
+pub(super) fn record_tried_machine(state: &mut State, name: &ServerName, server: &Server, machine: &MachineName) {
     let policy = &server.spec.restart;
     let has_limit = (1..=FAILURES_KEPT_MAX).contains(&(policy.cluster as usize));
     let since = if has_limit { state.now().0.saturating_sub(policy.cluster_per_ms) } else { 0 };
@@ -127,7 +127,7 @@ pub(super) fn record_try(state: &mut State, name: &ServerName, server: &Server, 
     // The least recently tried machine comes first. A short series clears the list.
     let mut machines = Vec::new();
     if is_long && state.feature_level() >= REPLICAS {
-        machines.extend(state.tried_machines(name).iter().filter(|known| state.machine(known).is_some()).cloned());
+        machines.extend(state.tried_machines(name).iter().filter(|tried| state.machine(tried).is_some()).cloned());
         for latest in series().map(|failure| &failure.machine).chain([machine]) {
             machines.retain(|other| other != latest);
             machines.push(latest.clone());

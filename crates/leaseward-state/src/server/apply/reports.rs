@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::marks::{mark_idle, mark_interrupted};
-use super::{cut, known_server, set_placement, store_server};
+use super::{require_server, set_placement, store_server, truncate_text};
 use crate::command::{Outcome, Reply, ServerReport};
 use crate::event::Event;
 use crate::lease::GrantEnd;
@@ -16,7 +16,7 @@ use crate::name::ServerName;
 use crate::refusal::Refusal;
 use crate::server::apply::group::restart_dependents;
 use crate::server::apply::instances::follow_report;
-use crate::server::apply::rearrange::record_try;
+use crate::server::apply::rearrange::record_tried_machine;
 use crate::server::{
     Assignment, Cause, Certificate, Destination, Failure, FenceProof, HookStep, Placement, Server, ServerStatus, Wanted,
 };
@@ -30,7 +30,7 @@ pub(crate) fn report_server(
     report: &ServerReport,
     events: &mut Vec<Event>,
 ) -> Outcome {
-    let server = known_server(state, name)?;
+    let server = require_server(state, name)?;
 
     // A certificate proves the death of the instance that it names, of no other.
     let given = match report {
@@ -59,7 +59,7 @@ pub(crate) fn report_server(
                 _ => return Err(stale()),
             };
 
-            // The first proof stands. A further one succeeds, so that the agent can safely repeat its report.
+            // The first proof is kept. A further one succeeds, so that the agent can safely repeat its report.
             if expired.fence.is_none() {
                 let mut expired = expired.clone();
                 expired.fence = Some(proof.clone());
@@ -128,7 +128,7 @@ fn report_assigned(
         }
         // The agent restarts the server in place, so the assignment and its token remain.
         ServerReport::Crashed { restarts, why } => {
-            let status = ServerStatus::Restarting { why: cut(why) };
+            let status = ServerStatus::Restarting { why: truncate_text(why) };
             if assignment.status == status && assignment.restarts == *restarts {
                 return;
             }
@@ -180,20 +180,20 @@ fn record_stop(
     name: &ServerName,
     mut server: Server,
     assignment: Assignment,
-    why: Option<&str>,
+    reason: Option<&str>,
     certificate: Option<&Certificate>,
     events: &mut Vec<Event>,
 ) {
     // Neither the cluster nor a failure has stopped it, so its agent has: for a shutdown, or ahead of the deadline.
-    if why.is_none() && server.wanted == Wanted::Running && assignment.moving.is_none() {
+    if reason.is_none() && server.wanted == Wanted::Running && assignment.moving.is_none() {
         mark_interrupted(state, name);
     }
 
     // A server that cannot start after a move returns to the machine where it worked.
-    let back = assignment.back_to.clone().filter(|_| why.is_some());
-    let back = back.map(|machine| Destination { machine, cause: Cause::RolledBack, back_to: None });
+    let rollback = assignment.back_to.clone().filter(|_| reason.is_some());
+    let rollback = rollback.map(|machine| Destination { machine, cause: Cause::RolledBack, back_to: None });
     // A preempted server has no claim to its machine.
-    let next = assignment.moving.clone().or(back).filter(|_| state.preempted_by(name).is_none());
+    let next = assignment.moving.clone().or(rollback).filter(|_| state.preempted_by(name).is_none());
     server.placement = Placement::Unplaced { next };
     store_server(state, name, server);
 
@@ -211,7 +211,7 @@ fn record_stop(
         server: name.clone(),
         machine: assignment.machine,
         token: assignment.token,
-        why: cut(why.unwrap_or(&exit)),
+        why: truncate_text(reason.unwrap_or(&exit)),
     });
 }
 
@@ -222,7 +222,7 @@ pub(super) fn count_failure(
     server: &mut Server,
     assignment: &Assignment,
     attempt: u32,
-    why: &str,
+    reason: &str,
     machine_lost: bool,
 ) {
     let counted = |failure: &Failure| failure.token == assignment.token && failure.attempt == attempt;
@@ -230,16 +230,16 @@ pub(super) fn count_failure(
         return;
     }
 
-    // `record_try` needs the history without this failure.
+    // `record_tried_machine` needs the history without this failure.
     if !machine_lost {
-        record_try(state, name, server, &assignment.machine);
+        record_tried_machine(state, name, server, &assignment.machine);
     }
     server.failures.push(Failure {
         token: assignment.token,
         attempt,
         machine: assignment.machine.clone(),
         at: state.now(),
-        why: cut(why),
+        why: truncate_text(reason),
         machine_lost,
     });
 

@@ -37,12 +37,12 @@ pub(super) fn check_addresses(
     let parse = |ip: &str| ip.parse::<IpAddr>().ok().filter(|_| state.feature_level() >= ADDRESS_PREFIXES);
     let is_same = |a: &str, b: &str| a == b || parse(a).is_some_and(|a| Some(a) == parse(b));
     for (i, address) in spec.addresses.iter().enumerate() {
-        let has = |spec: &ServerSpec| spec.addresses.iter().any(|other| is_same(&other.ip, &address.ip));
+        let has_address = |spec: &ServerSpec| spec.addresses.iter().any(|other| is_same(&other.ip, &address.ip));
         if spec.addresses[..i].iter().any(|other| is_same(&other.ip, &address.ip)) {
             return Err(Refusal::Invalid(format!("address {} is listed twice", address.ip)));
         }
         let mut others = state.servers().filter(|(other, _)| *other != name);
-        if let Some((other, _)) = others.find(|(_, other)| has(&other.spec)) {
+        if let Some((other, _)) = others.find(|(_, other)| has_address(&other.spec)) {
             return Err(Refusal::InUse {
                 kind: "address".into(),
                 name: address.ip.clone(),
@@ -63,15 +63,15 @@ pub(super) fn check_standby(spec: &ServerSpec, added: &ServerExtension) -> Resul
             "a control script cannot run `standby_check`: remove it, or `manager = \"ssh\"`",
         ),
     ];
-    let conflict = conflicts.into_iter().find_map(|(applies, why)| applies.then_some(why));
-    check.broken_rule().or(conflict).map_or(Ok(()), |why| Err(Refusal::Invalid(why.into())))
+    let conflict = conflicts.into_iter().find_map(|(applies, reason)| applies.then_some(reason));
+    check.broken_rule().or(conflict).map_or(Ok(()), |reason| Err(Refusal::Invalid(reason.into())))
 }
 
 /// Only a server that is free to choose its machine is ever displaced.
 pub(super) fn check_preemptible(added: &ServerExtension) -> Result<(), Refusal> {
     if added.preemptible && (added.per_machine || added.with_service.is_some()) {
-        let why = "a server that is `per_machine` or runs `with` a service is never displaced: remove `preemptible`";
-        return Err(Refusal::Invalid(why.into()));
+        let reason = "a server that is `per_machine` or runs `with` a service is never displaced: remove `preemptible`";
+        return Err(Refusal::Invalid(reason.into()));
     }
     Ok(())
 }

@@ -40,23 +40,27 @@ impl State {
     /// Returns the instances of a per-machine server, in the order of its `candidates`, and then by name.
     #[doc(hidden)]
     #[must_use]
-    pub fn instances(&self, of: &ServerName) -> Vec<(&ServerName, &Server, &Instance)> {
-        let Some(definition) = self.server(of) else { return Vec::new() };
-        let near =
-            self.servers.instances.range(of.clone()..).take_while(|(name, _)| name.as_str().starts_with(of.as_str()));
-        let own = near.filter(|(_, instance)| instance.of == *of);
-        let mut all: Vec<_> = own.filter_map(|(name, it)| Some((name, self.server(name)?, &**it))).collect();
+    pub fn instances(&self, definition_name: &ServerName) -> Vec<(&ServerName, &Server, &Instance)> {
+        let Some(definition) = self.server(definition_name) else { return Vec::new() };
+        let with_prefix = self
+            .servers
+            .instances
+            .range(definition_name.clone()..)
+            .take_while(|(name, _)| name.as_str().starts_with(definition_name.as_str()));
+        let matching = with_prefix.filter(|(_, instance)| instance.of == *definition_name);
+        let mut instances: Vec<_> = matching.filter_map(|(name, it)| Some((name, self.server(name)?, &**it))).collect();
         let listed = self.listed_machines(&definition.spec);
-        all.sort_by_cached_key(|(.., it)| listed.iter().position(|other| *other == it.machine).unwrap_or(usize::MAX));
-        all
+        instances
+            .sort_by_cached_key(|(.., it)| listed.iter().position(|other| *other == it.machine).unwrap_or(usize::MAX));
+        instances
     }
 
     /// Returns a per-machine server's instance on a machine, if it has one.
     #[doc(hidden)]
     #[must_use]
-    pub fn instance_on(&self, of: &ServerName, machine: &MachineName) -> Option<&ServerName> {
-        let (name, instance) = self.servers.instances.get_key_value(&instance_name(of, machine).ok()?)?;
-        (instance.of == *of).then_some(name)
+    pub fn instance_on(&self, definition_name: &ServerName, machine: &MachineName) -> Option<&ServerName> {
+        let (name, instance) = self.servers.instances.get_key_value(&instance_name(definition_name, machine).ok()?)?;
+        (instance.of == *definition_name).then_some(name)
     }
 
     pub(crate) fn listed_machines<'a>(&'a self, spec: &'a ServerSpec) -> &'a [MachineName] {
@@ -67,9 +71,9 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn selects(&self, spec: &ServerSpec, machine: &MachineName) -> bool {
-        let (listed, Some(known)) = (self.listed_machines(spec), self.machine(machine)) else { return false };
+        let (listed, Some(record)) = (self.listed_machines(spec), self.machine(machine)) else { return false };
         (listed.is_empty() || listed.contains(machine))
-            && spec.labels.iter().all(|(key, value)| known.profile.labels.get(key) == Some(value))
+            && spec.labels.iter().all(|(key, value)| record.profile.labels.get(key) == Some(value))
     }
 
     /// Returns the servers that may host a service, in order. A per-machine server stands for all its instances.
@@ -89,10 +93,10 @@ impl State {
     /// Returns the per-machine servers that a server names in `after` or `with`.
     #[doc(hidden)]
     pub fn local_prerequisites<'a>(&'a self, name: &ServerName) -> impl Iterator<Item = &'a ServerName> + use<'a> {
-        self.servers.relations.after.names.of(self.defined_as(name)).filter(|other| self.is_per_machine(other))
+        self.servers.relations.after.names.neighbours(self.defined_as(name)).filter(|other| self.is_per_machine(other))
     }
 
-    /// Returns one of those that has no healthy instance on `machine`.
+    /// Returns a local prerequisite that has no healthy instance on `machine`.
     #[doc(hidden)]
     #[must_use]
     pub fn local_blocker(&self, name: &ServerName, machine: &MachineName) -> Option<&ServerName> {
@@ -101,12 +105,14 @@ impl State {
     }
 
     fn location(&self, name: &ServerName) -> Option<&MachineName> {
-        self.instance(name).map(|it| &it.machine).or_else(|| Some(&self.server(name)?.assignment()?.machine))
+        self.instance(name)
+            .map(|instance| &instance.machine)
+            .or_else(|| Some(&self.server(name)?.assignment()?.machine))
     }
 
     /// Returns the servers that start directly before this one. A per-machine server stands for its local instance.
     pub(crate) fn direct_prerequisites(&self, name: &ServerName) -> Vec<&ServerName> {
-        let named = self.servers.relations.after.names.of(self.defined_as(name));
+        let named = self.servers.relations.after.names.neighbours(self.defined_as(name));
         let resolve = |other| match self.is_per_machine(other) {
             true => self.instance_on(other, self.location(name)?),
             false => Some(other),
@@ -116,12 +122,12 @@ impl State {
 
     /// The inverse of [`State::direct_prerequisites`].
     pub(crate) fn direct_dependents(&self, name: &ServerName) -> Vec<&ServerName> {
-        let naming = self.servers.relations.after.named_by.of(self.defined_as(name));
+        let referrers = self.servers.relations.after.named_by.neighbours(self.defined_as(name));
         let Some(Instance { machine, .. }) = self.instance(name) else {
-            return naming.flat_map(|other| self.expand(other)).collect();
+            return referrers.flat_map(|other| self.expand(other)).collect();
         };
         let resolve =
             |other| self.instance_on(other, machine).or((self.location(other) == Some(machine)).then_some(other));
-        naming.filter_map(resolve).collect()
+        referrers.filter_map(resolve).collect()
     }
 }

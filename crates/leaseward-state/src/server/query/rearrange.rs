@@ -19,39 +19,47 @@ impl State {
             let staying = self.servers().filter(|(_, server)| server.is_staying());
             staying.filter_map(|(name, server)| Some((name, &server.spec, &server.assignment()?.machine)))
         };
+
+        // `apart_from` may name a per-machine server, so an instance is also indexed under its definition's name.
         let neighbours = LazyCell::new(|| {
-            let names = staying().flat_map(|(name, _, at)| [((at, name), name), ((at, self.defined_as(name)), name)]);
+            let names = staying().flat_map(|(name, _, machine_name)| {
+                [((machine_name, name), name), ((machine_name, self.defined_as(name)), name)]
+            });
             names.collect::<BTreeMap<_, _>>()
         });
-        let mut found = BTreeMap::<_, BTreeSet<_>>::new();
-        for (name, spec, at) in staying() {
+
+        let mut violations = BTreeMap::<_, BTreeSet<_>>::new();
+        for (name, spec, machine_name) in staying() {
             let listed = if spec.candidates.is_empty() { &self.policy().candidates } else { &spec.candidates };
-            if !listed.is_empty() && !listed.contains(at) {
-                found.entry(name).or_default().insert(Violation::Candidates);
+            if !listed.is_empty() && !listed.contains(machine_name) {
+                violations.entry(name).or_default().insert(Violation::Candidates);
             }
+
             for (key, value) in &spec.labels {
-                if self.machine(at).is_some_and(|machine| machine.profile.labels.get(key) != Some(value)) {
-                    found.entry(name).or_default().insert(Violation::Label(key.clone(), value.clone()));
+                if self.machine(machine_name).is_some_and(|machine| machine.profile.labels.get(key) != Some(value)) {
+                    violations.entry(name).or_default().insert(Violation::Label(key.clone(), value.clone()));
                 }
             }
+
             for other in &spec.apart_from {
-                let Some(other) = neighbours.get(&(at, other)).copied().filter(|other| *other != name) else {
+                let Some(other) = neighbours.get(&(machine_name, other)).copied().filter(|other| *other != name) else {
                     continue;
                 };
-                found.entry(name).or_default().insert(Violation::AntiAffinity(other.clone()));
-                found.entry(other).or_default().insert(Violation::AntiAffinity(name.clone()));
+                violations.entry(name).or_default().insert(Violation::AntiAffinity(other.clone()));
+                violations.entry(other).or_default().insert(Violation::AntiAffinity(name.clone()));
             }
         }
-        found
+
+        violations
     }
 
     /// Returns whether a violation is older than feature level 24, so that it causes no move.
     #[doc(hidden)]
     #[must_use]
     pub fn tolerates(&self, name: &ServerName, violation: &Violation) -> bool {
-        let known = self.servers.exemptions.get(name).zip(self.server(name));
+        let exemption = self.servers.exemptions.get(name).zip(self.server(name));
         self.feature_level() < REPLICAS
-            || known.is_some_and(|(it, server)| it.token == server.last_token && it.violations.contains(violation))
+            || exemption.is_some_and(|(it, server)| it.token == server.last_token && it.violations.contains(violation))
     }
 
     /// Returns why the leader moved or stopped a server in this entry, if it was a `Rearrange`.
@@ -61,7 +69,7 @@ impl State {
         self.servers.planned_moves.get(&(name.clone(), revision)).map(|found| &**found)
     }
 
-    /// Returns the servers for which room was made since their last start, each with the machine.
+    /// Returns the servers for which capacity was freed since their last start, each with the machine.
     #[doc(hidden)]
     pub fn room_claims(&self) -> impl Iterator<Item = &(ServerName, MachineName)> {
         self.servers.planned_moves.iter().filter_map(|((_, revision), planned)| {
@@ -78,7 +86,10 @@ impl State {
     #[must_use]
     pub fn preempted_by(&self, name: &ServerName) -> Option<&ServerName> {
         let server = self.server(name)?;
-        if server.assignment().is_some_and(|at| at.moving.as_ref().is_none_or(|to| to.cause != Cause::Dependency)) {
+        if server
+            .assignment()
+            .is_some_and(|assignment| assignment.moving.as_ref().is_none_or(|to| to.cause != Cause::Dependency))
+        {
             return None;
         }
         let later = self.servers.planned_moves.range((name.clone(), server.last_token?.revision())..);

@@ -9,7 +9,7 @@ use crate::limits::{SERVICE_BLOCKED_AFTER, SERVICE_STABLE_MS, STABLE_AFTER_MS};
 use crate::name::{ServerName, ServiceName};
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
-use crate::server::apply::cut;
+use crate::server::apply::truncate_text;
 use crate::service::guard::ServiceGuard;
 use crate::service::{Service, ServiceChange, ServiceEvent, ServiceReport, ServiceSpec};
 use crate::token::ClusterMillis;
@@ -29,11 +29,12 @@ pub(super) struct Edit {
 
 impl Edit {
     pub(super) fn new(name: &ServiceName, mut service: Service, mut guard: ServiceGuard, now: ClusterMillis) -> Self {
-        let healthy = service.activation.as_ref().filter(|at| at.ending.is_none());
-        let active_ms = healthy.and_then(|at| at.active_since).map(|since| now.0.saturating_sub(since.0));
+        let healthy = service.activation.as_ref().filter(|activation| activation.ending.is_none());
+        let active_ms =
+            healthy.and_then(|activation| activation.active_since).map(|since| now.0.saturating_sub(since.0));
         if active_ms >= Some(SERVICE_STABLE_MS) {
             service.failures.retain(|_, failure| failure.blocked);
-            guard.forget_crashes();
+            guard.clear_crashes();
         }
         let was_untried = guard.is_untried;
         // Unless this change shows otherwise.
@@ -42,13 +43,13 @@ impl Edit {
     }
 
     pub(super) fn emit(&mut self, change: ServiceChange) {
-        let host = self.service.activation.as_ref().map(|at| (at.server.clone(), at.token));
+        let host = self.service.activation.as_ref().map(|activation| (activation.server.clone(), activation.token));
         self.events.push(Event::Service(Box::new(ServiceEvent { service: self.name.clone(), host, change })));
     }
 
     /// Adds the outcome of a round to the history. The service has no activation then.
     pub(super) fn emit_round_outcome(&mut self, outcome: &str) {
-        self.emit(ServiceChange::Inactive(cut(outcome)));
+        self.emit(ServiceChange::Inactive(truncate_text(outcome)));
     }
 
     pub(super) fn outdated(&self) -> Refusal {
@@ -66,15 +67,19 @@ impl Edit {
         self.service.spec = Arc::new(spec.clone());
         self.service.version += 1;
         self.service.failures.clear();
-        self.guard = ServiceGuard::of_new_spec();
+        self.guard = ServiceGuard::for_new_spec();
         if !candidates.contains(&self.service.home) {
             self.service.home = candidates.first().unwrap_or(&spec.candidates[0]).clone();
         }
         self.emit(ServiceChange::Defined(self.service.version));
 
         match &mut self.service.activation {
-            Some(at) if !candidates.contains(&at.server) => self.deactivate("its host is no longer a candidate"),
-            Some(at) if at.spec.activates_alike(spec) => at.spec = Arc::clone(&self.service.spec),
+            Some(activation) if !candidates.contains(&activation.server) => {
+                self.deactivate("its host is no longer a candidate");
+            }
+            Some(activation) if activation.spec.activates_alike(spec) => {
+                activation.spec = Arc::clone(&self.service.spec);
+            }
             _ => self.deactivate("its spec changed"),
         }
     }
@@ -82,40 +87,42 @@ impl Edit {
     pub(super) fn report(&mut self, attempt: u32, report: &ServiceReport) -> Result<(), Refusal> {
         // Once the host is being killed, only its proof of death ends the activation.
         let outdated = self.outdated();
-        let Some(at) = self.service.activation.as_mut().filter(|at| !at.fencing) else { return Err(outdated) };
-        let (is_activating, is_ending) = (at.active_since.is_none(), at.ending.is_some());
+        let Some(activation) = self.service.activation.as_mut().filter(|activation| !activation.fencing) else {
+            return Err(outdated);
+        };
+        let (is_activating, is_ending) = (activation.active_since.is_none(), activation.ending.is_some());
 
         match report {
-            ServiceReport::Claim if at.claim.is_none() => {
-                at.claim = Some(attempt);
+            ServiceReport::Claim if activation.claim.is_none() => {
+                activation.claim = Some(attempt);
                 self.emit(ServiceChange::Activating);
             }
-            _ if at.claim != Some(attempt) => return Err(outdated),
+            _ if activation.claim != Some(attempt) => return Err(outdated),
             // The reply to the first claim was lost.
             ServiceReport::Claim if is_activating => {}
             ServiceReport::Activated if is_activating => {
-                at.active_since = Some(self.now);
+                activation.active_since = Some(self.now);
                 self.emit(ServiceChange::Activated);
             }
             // `activate` was never executed, so there is nothing to deactivate.
-            ServiceReport::NotStarted(why) if is_activating => {
+            ServiceReport::NotStarted(reason) if is_activating => {
                 self.service.recovering |= !is_ending;
-                self.count_failure(why);
-                self.finish(why);
+                self.count_failure(reason);
+                self.finish(reason);
             }
-            ServiceReport::ActivateFailed(why) if !is_ending => {
+            ServiceReport::ActivateFailed(reason) if !is_ending => {
                 // An agent that has restarted cannot know that the check passed earlier.
                 self.guard.is_untried = self.was_untried && self.active_ms < Some(SERVICE_STABLE_MS);
-                self.fail(why);
+                self.fail(reason);
             }
-            ServiceReport::Unhealthy(why) if !is_ending => self.fail(why),
+            ServiceReport::Unhealthy(reason) if !is_ending => self.fail(reason),
             ServiceReport::Deactivated if is_ending => self.finish("deactivate succeeded"),
             // The service may still be active, and only killing the host is sure to end it.
-            ServiceReport::DeactivateFailed(why) if is_ending => self.fence(why),
+            ServiceReport::DeactivateFailed(reason) if is_ending => self.fence(reason),
             ServiceReport::HostExited if is_ending => self.finish("its host exited"),
             // The service died with its host. The grant remains, for the host's next start attempt to claim.
             ServiceReport::HostExited => {
-                (at.claim, at.active_since) = (None, None);
+                (activation.claim, activation.active_since) = (None, None);
                 self.emit(ServiceChange::HostExited);
                 self.host_crashed();
             }
@@ -126,73 +133,82 @@ impl Edit {
 
     /// Blames the spec for a crash of the host, unless the service had been active for a while.
     pub(super) fn host_crashed(&mut self) {
-        if let Some(at) = self.service.activation.as_ref().filter(|_| self.active_ms < Some(STABLE_AFTER_MS)) {
+        if let Some(activation) = self.service.activation.as_ref().filter(|_| self.active_ms < Some(STABLE_AFTER_MS)) {
             self.guard.is_untried = self.was_untried;
-            self.guard.host_crashed(&at.server);
+            self.guard.host_crashed(&activation.server);
         }
     }
 
     pub(super) fn time_out(&mut self, is_host_ready: bool) -> Result<(), Refusal> {
         match &self.service.activation {
-            Some(at) if at.claim.is_none() && is_host_ready => {
+            Some(activation) if activation.claim.is_none() && is_host_ready => {
                 let advice = "upgrade it if it is of an earlier release; a control script cannot host services";
-                self.fail(&format!("the agent on {} did not accept the grant: {advice}", at.machine));
+                self.fail(&format!("the agent on {} did not accept the grant: {advice}", activation.machine));
             }
-            Some(at) if at.claim.is_none() => self.fail("its host did not become ready in time"),
-            Some(at) if at.ending.is_some() && !at.fencing => self.fence("the agent did not deactivate it in time"),
+            Some(activation) if activation.claim.is_none() => self.fail("its host did not become ready in time"),
+            Some(activation) if activation.ending.is_some() && !activation.fencing => {
+                self.fence("the agent did not deactivate it in time");
+            }
             _ => return Err(self.outdated()),
         }
         Ok(())
     }
 
     /// Asks the agent to deactivate the service. An unclaimed grant ends at once.
-    pub(super) fn deactivate(&mut self, why: &str) {
+    pub(super) fn deactivate(&mut self, reason: &str) {
         match &mut self.service.activation {
-            Some(at) if at.claim.is_none() || SafetyRule::ServiceDeactivate.is_disabled() => self.finish(why),
-            Some(at) if at.ending.is_none() => {
-                at.ending = Some(cut(why));
-                self.emit(ServiceChange::Deactivating(cut(why)));
+            Some(activation) if activation.claim.is_none() || SafetyRule::ServiceDeactivate.is_disabled() => {
+                self.finish(reason);
+            }
+            Some(activation) if activation.ending.is_none() => {
+                activation.ending = Some(truncate_text(reason));
+                self.emit(ServiceChange::Deactivating(truncate_text(reason)));
             }
             _ => {}
         }
     }
 
     /// Ends the activation. The caller knows that nothing of it runs.
-    pub(super) fn finish(&mut self, why: &str) {
+    pub(super) fn finish(&mut self, reason: &str) {
         debug_assert!(self.service.activation.is_some(), "an activation ends only once");
 
-        self.emit(ServiceChange::Inactive(cut(why)));
+        self.emit(ServiceChange::Inactive(truncate_text(reason)));
         self.service.activation = None;
     }
 
-    fn fail(&mut self, why: &str) {
+    fn fail(&mut self, reason: &str) {
         self.service.recovering = true;
-        self.count_failure(why);
-        self.deactivate(why);
+        self.count_failure(reason);
+        self.deactivate(reason);
     }
 
-    fn fence(&mut self, why: &str) {
-        if let Some(at) = &mut self.service.activation {
-            debug_assert!(at.ending.is_some(), "a host is killed only after a request to deactivate");
+    fn fence(&mut self, reason: &str) {
+        if let Some(activation) = &mut self.service.activation {
+            debug_assert!(activation.ending.is_some(), "a host is killed only after a request to deactivate");
 
-            at.fencing = true;
+            activation.fencing = true;
             // A move that kills its host is the operator's doing, and does not repeat itself.
-            if self.service.recovering && at.spec == self.service.spec {
-                self.guard.host_killed(&at.server);
+            if self.service.recovering && activation.spec == self.service.spec {
+                self.guard.host_killed(&activation.server);
             }
         }
-        self.count_failure(why);
-        self.emit(ServiceChange::Fencing(cut(why)));
+        self.count_failure(reason);
+        self.emit(ServiceChange::Fencing(truncate_text(reason)));
     }
 
     /// Counts a failure once per activation. That of a replaced spec says nothing about the new one.
-    fn count_failure(&mut self, why: &str) {
-        let Some(at) = self.service.activation.as_ref().filter(|at| at.spec == self.service.spec) else { return };
-        let failure = self.service.failures.entry(at.server.clone()).or_default();
-        if failure.token.replace(at.token) != Some(at.token) {
+    fn count_failure(&mut self, reason: &str) {
+        let Some(activation) =
+            self.service.activation.as_ref().filter(|activation| activation.spec == self.service.spec)
+        else {
+            return;
+        };
+        let failure = self.service.failures.entry(activation.server.clone()).or_default();
+        if failure.token.replace(activation.token) != Some(activation.token) {
             failure.count = failure.count.saturating_add(1);
         }
-        failure.why = cut(why);
-        failure.blocked = at.fencing && (at.active_since.is_none() || failure.count >= SERVICE_BLOCKED_AFTER);
+        failure.why = truncate_text(reason);
+        failure.blocked =
+            activation.fencing && (activation.active_since.is_none() || failure.count >= SERVICE_BLOCKED_AFTER);
     }
 }

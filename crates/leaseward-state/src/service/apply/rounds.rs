@@ -9,7 +9,7 @@ use crate::name::{ServerName, ServiceName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::rules::SafetyRule;
-use crate::server::apply::cut;
+use crate::server::apply::truncate_text;
 use crate::service::replication::command::{DutyResult, ReplicaAction, ReplicaCommand};
 use crate::service::replication::{Duty, HostRun, Position, ReplicaRecord, Replication};
 use crate::service::spec::ServiceExtension;
@@ -32,7 +32,7 @@ pub(crate) fn apply_replica(state: &mut State, command: &ReplicaCommand, events:
 
             // The operator accepts the data of the current instance, so a restart voids the choice.
             if state.has_position(name) && !stays {
-                record.forced = record.replicas.get(to).and_then(|it| it.run.clone());
+                record.forced = record.replicas.get(to).and_then(|replica| replica.run.clone());
                 record.winner = None;
             }
             edit
@@ -63,20 +63,20 @@ pub(crate) fn apply_replica(state: &mut State, command: &ReplicaCommand, events:
     Ok(Reply::Done)
 }
 
-fn roll_back(state: &State, record: &mut Replication, edit: &mut Edit, why: &str) -> Option<()> {
-    let switchover = record.switchover.as_mut().filter(|it| record.is_open && !it.is_abandoned)?;
+fn roll_back(state: &State, record: &mut Replication, edit: &mut Edit, reason: &str) -> Option<()> {
+    let switchover = record.switchover.as_mut().filter(|switchover| record.is_open && !switchover.is_abandoned)?;
     switchover.is_abandoned = true;
     switchover.returns = state.stop_awaits_replica(&edit.name, &switchover.from.server);
     // The old primary has not failed, so no replica stands in for it, even after it stops.
-    let token = record.primary.take().map(|it| it.token);
+    let token = record.primary.take().map(|primary| primary.token);
     let target = std::mem::replace(&mut edit.service.home, switchover.from.server.clone());
     // A stop has waited for any candidate.
     let targets = if switchover.returns { state.service_candidates(&edit.service.spec) } else { vec![target] };
     for target in targets.into_iter().filter(|target| *target != switchover.from.server) {
         let failure = edit.service.failures.entry(target).or_default();
-        (failure.count, failure.token, failure.why) = (failure.count.saturating_add(1), token, cut(why));
+        (failure.count, failure.token, failure.why) = (failure.count.saturating_add(1), token, truncate_text(reason));
     }
-    edit.emit_round_outcome(&format!("stopped waiting for a new primary: {why}"));
+    edit.emit_round_outcome(&format!("stopped waiting for a new primary: {reason}"));
     Some(())
 }
 
@@ -85,18 +85,18 @@ fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResu
 
     // A result counts only for the instance and the request that it answers.
     let replica = record.replicas.get_mut(&run.server);
-    let replica = replica.filter(|it| it.run.as_ref() == Some(run) && it.duty == Some(duty))?;
+    let replica = replica.filter(|replica| replica.run.as_ref() == Some(run) && replica.duty == Some(duty))?;
     replica.error = None;
 
     match (duty, result) {
-        (Duty::Check(_), DutyResult::Failed(why)) => {
-            (replica.fault, replica.lag) = (Some(cut(why)), None);
+        (Duty::Check(_), DutyResult::Failed(reason)) => {
+            (replica.fault, replica.lag) = (Some(truncate_text(reason)), None);
             // An operator pauses a server to work on it, which a repair would undo. The agent repeats its report.
             replica.has_followed = is_paused || SafetyRule::FollowRepair.is_disabled();
         }
         (Duty::Check(_), &DutyResult::Healthy(lag)) => (replica.fault, replica.lag) = (None, lag),
-        (_, DutyResult::Failed(why)) => {
-            replica.error = Some(cut(why));
+        (_, DutyResult::Failed(reason)) => {
+            replica.error = Some(truncate_text(reason));
             replica.reset_position();
         }
         (Duty::Follow(_), DutyResult::Followed) => replica.has_followed = true,
@@ -107,7 +107,7 @@ fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResu
             }
 
             // This position was read after these replicas had stopped, and none is ahead of its primary.
-            for stopped in record.replicas.values_mut().filter(|it| it.is_stopped) {
+            for stopped in record.replicas.values_mut().filter(|replica| replica.is_stopped) {
                 (stopped.bound, stopped.is_stale) = (Some(lowest(position, stopped.bound)), true);
             }
         }
@@ -120,9 +120,10 @@ fn report(record: &mut Replication, run: &HostRun, duty: Duty, result: &DutyResu
             let position = lowest(position, replica.won_with);
             (replica.position, replica.bound) = (Some(position), Some(position));
             // The old primary of a planned move has every write, so the other candidates need not report.
-            if record.switchover.as_ref().is_some_and(|it| it.from == *run) && position >= record.floor {
+            if record.switchover.as_ref().is_some_and(|switchover| switchover.from == *run) && position >= record.floor
+            {
                 record.floor = position;
-                record.replicas.values_mut().for_each(|it| it.bound = Some(lowest(position, it.bound)));
+                record.replicas.values_mut().for_each(|replica| replica.bound = Some(lowest(position, replica.bound)));
             }
         }
         _ => return None,
@@ -138,14 +139,16 @@ fn lowest(position: Position, limit: Option<Position>) -> Position {
 pub(super) fn promote(state: &mut State, edit: &mut Edit, to: &ServerName) -> Result<(), Refusal> {
     debug_assert!(edit.service.activation.is_none(), "a round is won only while the service is inactive");
 
-    let Some(added) = state.service_extension(&edit.name).filter(|it| it.position.is_some()) else { return Ok(()) };
-    let record = state.replication(&edit.name).filter(|it| it.may_promote(to, added.may_miss));
+    let Some(added) = state.service_extension(&edit.name).filter(|extension| extension.position.is_some()) else {
+        return Ok(());
+    };
+    let record = state.replication(&edit.name).filter(|record| record.may_promote(to, added.may_miss));
     let mut record = record.ok_or_else(|| edit.outdated())?.clone();
 
     record.forced.take_if(|run| run.server != *to);
-    let how = if record.forced.is_some() { "is promoted by force" } else { "wins the round" };
+    let outcome = if record.forced.is_some() { "is promoted by force" } else { "wins the round" };
     let missing = record.missing().flat_map(|(name, _)| [", without ", name.as_str()]).collect::<String>();
-    edit.emit_round_outcome(&format!("{to} {how}: {}{missing}", record.describe_positions()));
+    edit.emit_round_outcome(&format!("{to} {outcome}: {}{missing}", record.describe_positions()));
 
     if let Some(winner) = record.replicas.get_mut(to) {
         (record.winner, winner.won_with) = (winner.run.clone(), winner.position);
@@ -170,7 +173,7 @@ pub(super) fn redefine(state: &mut State, name: &ServiceName, new: &ServiceExten
     };
 
     // Positions from different commands may not be comparable. The new epoch voids the reports in flight.
-    if old.position.as_ref().map(|it| &it.command) != new.position.as_ref().map(|it| &it.command) {
+    if old.position.as_ref().map(|hook| &hook.command) != new.position.as_ref().map(|hook| &hook.command) {
         (record.is_recorded, record.reached, record.epoch) = (false, None, state.revision());
         for replica in record.replicas.values_mut() {
             replica.reset_position();
@@ -178,12 +181,12 @@ pub(super) fn redefine(state: &mut State, name: &ServiceName, new: &ServiceExten
         }
     }
 
-    if old.follow.as_ref().map(|it| &it.command) != new.follow.as_ref().map(|it| &it.command) {
-        record.primary.iter_mut().for_each(|it| it.since = state.revision());
+    if old.follow.as_ref().map(|hook| &hook.command) != new.follow.as_ref().map(|hook| &hook.command) {
+        record.primary.iter_mut().for_each(|primary| primary.since = state.revision());
         record.replicas.values_mut().for_each(ReplicaRecord::reset_following);
     }
 
-    for run in record.replicas.values().filter_map(|it| it.run.as_ref()) {
+    for run in record.replicas.values().filter_map(|replica| replica.run.as_ref()) {
         state.machines.orders_changed(&run.machine, state.revision());
     }
     state.services.replication.set(name, record);
@@ -228,12 +231,15 @@ fn store(state: &mut State, name: &ServiceName, record: Replication) {
     }
 
     // Comparing in both directions finds the replicas that were added, and those that were removed.
-    for (one, other) in [(&*old, &new), (&new, &*old)] {
-        let changed = one.replicas.iter().filter(|(server, it)| {
-            other.replicas.get(*server).is_none_or(|was| (was.duty, &was.run) != (it.duty, &it.run))
+    for (side, other) in [(&*old, &new), (&new, &*old)] {
+        let changed = side.replicas.iter().filter(|(server, replica)| {
+            other
+                .replicas
+                .get(*server)
+                .is_none_or(|counterpart| (counterpart.duty, &counterpart.run) != (replica.duty, &replica.run))
         });
-        let leaving = one.leaving().or(one.returning()).filter(|_| one.switchover != other.switchover);
-        for run in changed.filter_map(|(_, it)| it.run.as_ref()).chain(leaving) {
+        let leaving = side.leaving().or(side.returning()).filter(|_| side.switchover != other.switchover);
+        for run in changed.filter_map(|(_, replica)| replica.run.as_ref()).chain(leaving) {
             state.machines.orders_changed(&run.machine, state.revision());
         }
     }

@@ -16,13 +16,15 @@ use crate::state::State;
 /// Returns the record as it should be now, or `None` if the service needs none.
 pub(super) fn track(state: &State, name: &ServiceName, mut record: Replication) -> Option<Replication> {
     let service = state.service(name)?;
-    let added = state.service_extension(name).filter(|it| it.position.is_some() || it.follow.is_some())?;
+    let added =
+        state.service_extension(name).filter(|extension| extension.position.is_some() || extension.follow.is_some())?;
 
     // After a restore, the service may have moved since the activation that the backup knows.
-    let at = service.activation.as_ref().filter(|at| at.token.generation() == state.generation());
-    let claimed = at.and_then(|at| {
-        let (server, machine) = (at.server.clone(), at.machine.clone());
-        Some((at, HostRun { server, machine, token: at.server_token, attempt: at.claim? }))
+    let activation =
+        service.activation.as_ref().filter(|activation| activation.token.generation() == state.generation());
+    let claimed = activation.and_then(|activation| {
+        let (server, machine) = (activation.server.clone(), activation.machine.clone());
+        Some((activation, HostRun { server, machine, token: activation.server_token, attempt: activation.claim? }))
     });
 
     // The order matters: later steps read the instances, and the duties name the epoch that earlier steps advance.
@@ -40,7 +42,7 @@ pub(super) fn track(state: &State, name: &ServiceName, mut record: Replication) 
         let can_win = tracker.candidates.contains(server) && (!record.is_open || record.may_promote(server, 0));
         can_win && !service.recovering && state.stop_awaits_replica(name, server)
     });
-    record.switchover.iter_mut().for_each(|it| it.returns = returns);
+    record.switchover.iter_mut().for_each(|switchover| switchover.returns = returns);
     Some(record)
 }
 
@@ -70,14 +72,14 @@ impl Tracker<'_> {
         }
 
         for (name, replica) in &mut record.replicas {
-            let run = self.state.server(name).and_then(Server::assignment).and_then(|at| {
+            let run = self.state.server(name).and_then(Server::assignment).and_then(|assignment| {
                 let run = HostRun {
                     server: name.clone(),
-                    machine: at.machine.clone(),
-                    token: at.token,
-                    attempt: at.restarts,
+                    machine: assignment.machine.clone(),
+                    token: assignment.token,
+                    attempt: assignment.restarts,
                 };
-                match at.status {
+                match assignment.status {
                     ServerStatus::Running { .. } | ServerStatus::Unhealthy { .. } => Some(run),
                     // An agent that adopts a server reports it as starting.
                     ServerStatus::Starting { .. } if replica.run.as_ref() == Some(&run) => Some(run),
@@ -99,19 +101,19 @@ impl Tracker<'_> {
 
     /// Starts over under a new primary.
     fn primary(&self, record: &mut Replication) {
-        let Some((at, run)) = self.activated() else { return };
-        if record.primary.as_ref().is_some_and(|it| it.token == at.token && it.run == *run) {
+        let Some((activation, run)) = self.activated() else { return };
+        if record.primary.as_ref().is_some_and(|primary| primary.token == activation.token && primary.run == *run) {
             return;
         }
 
         // The winning position is the floor until the primary reports its own. A forced promotion may lower it.
-        let won_with = record.replicas.get(&run.server).and_then(|it| it.won_with);
+        let won_with = record.replicas.get(&run.server).and_then(|replica| replica.won_with);
         if record.forced.take_if(|forced| forced == run).is_some() || won_with.is_some() {
             record.floor = won_with.unwrap_or_default();
         }
 
         // A former candidate is not told of another primary, so it receives nothing more.
-        let has_moved = record.primary.as_ref().is_none_or(|it| it.run.server != run.server);
+        let has_moved = record.primary.as_ref().is_none_or(|primary| primary.run.server != run.server);
         record.replicas.retain(|name, _| !has_moved || *name == run.server || self.candidates.contains(name));
         for replica in record.replicas.values_mut() {
             replica.reset_following();
@@ -119,7 +121,7 @@ impl Tracker<'_> {
         }
 
         record.reached = None;
-        record.primary = Some(Primary { run: run.clone(), token: at.token, since: self.state.revision() });
+        record.primary = Some(Primary { run: run.clone(), token: activation.token, since: self.state.revision() });
         (record.is_recorded, record.is_restored, record.epoch) = (false, false, self.state.revision());
     }
 
@@ -127,13 +129,13 @@ impl Tracker<'_> {
     fn bounds(&self, record: &mut Replication) {
         let is_active = self.activated().is_some();
         for (name, replica) in &mut record.replicas {
-            let Some((at, _)) = &self.claimed else { break };
+            let Some((activation, _)) = &self.claimed else { break };
             if self.may_run(name) {
                 replica.may_have_data |= replica.run.is_some() || self.added.follow.is_none();
                 replica.is_stopped = false;
                 replica.is_stale &= !is_active || replica.run.is_none();
                 // Like a last primary, a winner that dies during `activate` is not awaited for its own writes.
-                replica.bound.take_if(|_| is_active || *name != at.server);
+                replica.bound.take_if(|_| is_active || *name != activation.server);
             } else if is_active && !replica.is_stopped {
                 // Its bound must be read after the stop, so the new epoch voids earlier reads.
                 (replica.is_stopped, record.epoch) = (true, self.state.revision());
@@ -157,17 +159,18 @@ impl Tracker<'_> {
         let assigned = |server: &ServerName, token| {
             self.state.server(server).and_then(Server::assignment).filter(|host| host.token == token)
         };
-        if let Some((at, run)) = &self.claimed {
+        if let Some((activation, run)) = &self.claimed {
             let cause = assigned(&run.server, run.token).and_then(|host| Some(host.moving.as_ref()?.cause));
-            let is_sound = !self.service.recovering || cause == Some(Cause::Dependency);
-            let is_planned = is_sound && at.active_since.is_some() && at.ending.is_some() && !at.fencing;
+            let is_healthy = !self.service.recovering || cause == Some(Cause::Dependency);
+            let is_planned =
+                is_healthy && activation.active_since.is_some() && activation.ending.is_some() && !activation.fencing;
             record.switchover =
                 is_planned.then(|| Switchover { from: run.clone(), is_abandoned: false, returns: false });
         }
 
         record.switchover = record.switchover.take().filter(|Switchover { from, is_abandoned, .. }| {
-            let lasts = assigned(&from.server, from.token).is_some() && (!is_abandoned || record.is_running(from));
-            lasts && self.added.position.is_some() && !SafetyRule::MoveCatchUp.is_disabled()
+            let is_ongoing = assigned(&from.server, from.token).is_some() && (!is_abandoned || record.is_running(from));
+            is_ongoing && self.added.position.is_some() && !SafetyRule::MoveCatchUp.is_disabled()
         });
 
         // The old spec is needed only while that instance waits for its restart.
@@ -180,7 +183,9 @@ impl Tracker<'_> {
         let is_fenced = self.state.unfenced_hosts(self.service).next().is_none();
         let is_inactive = match &self.service.activation {
             None => is_fenced,
-            Some(at) => SafetyRule::RoundAfterFence.is_disabled() && (at.ending.is_some() || !is_fenced),
+            Some(activation) => {
+                SafetyRule::RoundAfterFence.is_disabled() && (activation.ending.is_some() || !is_fenced)
+            }
         };
         let is_open = is_inactive && self.added.position.is_some();
         if record.is_open == is_open {
@@ -219,9 +224,9 @@ impl Tracker<'_> {
 
         for (name, replica) in &mut record.replicas {
             let is_follower = self.added.follow.is_some() && self.candidates.contains(name);
-            let primary = record.primary.as_ref().filter(|it| is_follower && it.run.server != *name);
-            let follow = primary.filter(|_| !replica.has_followed).map(|it| Duty::Follow(it.since));
-            let check = primary.filter(|_| must_check).map(|it| Duty::Check(it.since));
+            let primary = record.primary.as_ref().filter(|primary| is_follower && primary.run.server != *name);
+            let follow = primary.filter(|_| !replica.has_followed).map(|primary| Duty::Follow(primary.since));
+            let check = primary.filter(|_| must_check).map(|primary| Duty::Check(primary.since));
             let duty = if replica.run.is_none() {
                 None
             } else if record.is_open {

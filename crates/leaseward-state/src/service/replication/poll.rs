@@ -41,7 +41,7 @@ pub struct ReplicaOrder {
     pub run: HostRun,
     /// The duty.
     pub duty: Duty,
-    /// Its command.
+    /// The hook that carries out the duty.
     pub hook: ReplicaHook,
     /// The service's variables.
     pub environment: BTreeMap<String, String>,
@@ -71,8 +71,8 @@ impl ReplicaPoll {
 }
 
 impl Poll for ReplicaPoll {
-    fn permits(&self, _: &State, who: &Principal) -> bool {
-        matches!(who, Principal::Member(own) if *own == self.0)
+    fn permits(&self, _: &State, principal: &Principal) -> bool {
+        matches!(principal, Principal::Member(own) if *own == self.0)
     }
 
     fn is_unprivileged(&self) -> bool {
@@ -87,7 +87,7 @@ impl Poll for ReplicaPoll {
         vec![Topic::Machine(self.0.clone())]
     }
 
-    fn has_news(&self, state: &State) -> bool {
+    fn has_update(&self, state: &State) -> bool {
         self.revision(state) >= self.1
     }
 }

@@ -38,35 +38,40 @@ impl State {
     pub fn is_following(&self, name: &ServiceName, server: &ServerName) -> bool {
         // During `activate`, the records still describe the previous primary.
         let is_activating = self.activation(name).is_some_and(|at| at.claim.is_some() && at.active_since.is_none());
-        let replica = self.replication(name).and_then(|it| it.replicas.get(server));
+        let replica = self.replication(name).and_then(|record| record.replicas.get(server));
         self.service_extension(name).is_none_or(|added| added.follow.is_none())
-            || !is_activating && replica.is_some_and(|it| it.has_followed && it.fault.is_none())
+            || !is_activating && replica.is_some_and(|replica| replica.has_followed && replica.fault.is_none())
     }
 
     /// Returns whether a server is on a machine that is being drained.
     #[doc(hidden)]
     #[must_use]
     pub fn is_on_draining_machine(&self, server: &ServerName) -> bool {
-        let machine = self.server(server).and_then(|it| self.machine(&it.assignment()?.machine));
-        machine.and_then(|it| it.cordoned.as_ref()).is_some_and(|cordon| cordon.drains)
+        let machine = self.server(server).and_then(|server| self.machine(&server.assignment()?.machine));
+        machine.and_then(|machine| machine.cordoned.as_ref()).is_some_and(|cordon| cordon.drains)
     }
 
-    /// Returns the target for an automatic planned move of an active service, among the servers that `suits` accepts.
+    /// Returns the target for an automatic planned move of an active service, among those that `is_suitable` accepts.
     ///
     /// # Errors
     /// Why there is none. The text contains no output of a command.
     #[doc(hidden)]
-    pub fn successor(&self, name: &ServiceName, suits: impl Fn(&ServerName) -> bool) -> Result<ServerName, String> {
-        let (service, at) = self.service(name).zip(self.activation(name)).ok_or("it is not active")?;
+    pub fn successor(
+        &self,
+        name: &ServiceName,
+        is_suitable: impl Fn(&ServerName) -> bool,
+    ) -> Result<ServerName, String> {
+        let (service, activation) = self.service(name).zip(self.activation(name)).ok_or("it is not active")?;
         if service.spec.policy == MigrationPolicy::Manual {
             return Err("its policy is manual".into());
         }
-        if self.is_paused(&at.server) {
+        if self.is_paused(&activation.server) {
             return Err("a pause or maintenance suspends automatic moves".into());
         }
-        let is_stable = at.active_since.is_some_and(|since| self.elapsed().0 >= since.0 + SERVICE_STABLE_MS);
+
+        let is_stable = activation.active_since.is_some_and(|since| self.elapsed().0 >= since.0 + SERVICE_STABLE_MS);
         let mut obstacles = Vec::new();
-        for server in self.service_candidates(&service.spec).into_iter().filter(|server| *server != at.server) {
+        for server in self.service_candidates(&service.spec).into_iter().filter(|server| *server != activation.server) {
             let machine = self.ready_host(&server).and_then(|host| self.machine(&host.machine));
             let obstacle = match (machine, service.failures.get(&server)) {
                 (None, _) => "is not running",
@@ -76,12 +81,13 @@ impl State {
                 (_, Some(_)) if !is_stable => "failed to take it less than a minute ago",
                 _ if self.is_paused(&server) => "is paused",
                 _ if self.is_on_draining_machine(&server) => "is being drained",
-                _ if !suits(&server) => "is on a machine that does not suit the service's companions",
+                _ if !is_suitable(&server) => "is on a machine that does not suit the service's companions",
                 _ if !self.is_following(name, &server) => "does not follow the primary",
                 _ => return Ok(server),
             };
             obstacles.push(format!("{server} {obstacle}"));
         }
+
         Err(if obstacles.is_empty() { "it has no other candidate".into() } else { obstacles.join(", ") })
     }
 
@@ -89,9 +95,12 @@ impl State {
     /// The stop could otherwise destroy the only copy of the latest writes.
     pub(crate) fn stop_awaits_replica(&self, name: &ServiceName, host: &ServerName) -> bool {
         let (Some(service), Some(server)) = (self.service(name), self.server(host)) else { return false };
-        let at =
-            server.assignment().filter(|at| !matches!(at.status, ServerStatus::Stopping | ServerStatus::Stuck { .. }));
-        let Some(cause) = at.map(|at| at.moving.as_ref().map(|to| to.cause)) else { return false };
+        let assignment = server
+            .assignment()
+            .filter(|assignment| !matches!(assignment.status, ServerStatus::Stopping | ServerStatus::Stuck { .. }));
+        let Some(cause) = assignment.map(|assignment| assignment.moving.as_ref().map(|to| to.cause)) else {
+            return false;
+        };
         let is_deliberate = !server.is_staying() && !matches!(cause, Some(Cause::NetworkLost | Cause::Dependency));
         let moves = service.spec.policy == MigrationPolicy::ExactlyOnce && !self.is_paused(host);
         let is_target =
@@ -108,15 +117,17 @@ impl State {
         self.services
             .replication
             .values()
-            .any(|it| it.leaving().or(it.returning()).is_some_and(|from| from.server == *server))
+            .any(|record| record.leaving().or(record.returning()).is_some_and(|from| from.server == *server))
     }
 
     /// Keeps the current spec in the orders of a primary's host, if the new one would restart it. Returns whether it
     /// did; the caller then orders the restart, which waits for a planned move.
     pub(crate) fn hold_spec(&mut self, name: &ServerName, new: &ServerSpec) -> bool {
-        let server = self.server(name).filter(|it| !it.spec.runs_alike(new) && self.held_spec(name).is_none());
-        let Some((server, at)) = server.and_then(|it| Some((it, it.assignment()?))) else { return false };
-        let held = Some((name.clone(), at.token, server.spec.clone()));
+        let server = self.server(name).filter(|server| !server.spec.runs_alike(new) && self.held_spec(name).is_none());
+        let Some((server, assignment)) = server.and_then(|server| Some((server, server.assignment()?))) else {
+            return false;
+        };
+        let held = Some((name.clone(), assignment.token, server.spec.clone()));
         let is_primary = |it: &&ServiceName| self.has_position(it) && self.service_holder(it) == Some(name);
         let services: Vec<_> = self.services.replication.keys().filter(is_primary).cloned().collect();
         for service in &services {
@@ -129,7 +140,7 @@ impl State {
 
     /// Returns the replaced spec of a server that is waiting for its restart.
     pub(crate) fn held_spec(&self, server: &ServerName) -> Option<&ServerSpec> {
-        let mut held = self.services.replication.values().filter_map(|it| it.held_spec.as_ref());
+        let mut held = self.services.replication.values().filter_map(|record| record.held_spec.as_ref());
         held.find(|(host, ..)| host == server).map(|(.., spec)| spec)
     }
 }

@@ -125,7 +125,7 @@ pub(super) fn end_attempt(
     // Only the last attempt decides whether the timer is failing, and not if an operator cut it short.
     let is_cut_short = is_stopped && matches!(outcome, Outcome::Interrupted | Outcome::Lost);
     if is_bad && !retried && !is_cut_short {
-        raise(state, Notification::new(EventKind::TimerFailed, "timer", name.as_str()).because(outcome.as_str()));
+        raise(state, Notification::new(EventKind::TimerFailed, "timer", name.as_str()).with_reason(outcome.as_str()));
     }
     if !retried && !is_cut_short && std::mem::replace(&mut timer.failing, is_bad) != is_bad {
         let event = if is_bad { TimerEvent::Failing(outcome) } else { TimerEvent::Recovered };

@@ -34,8 +34,8 @@ pub(crate) fn stop_run(state: &mut State, name: &TimerName, only: Option<Occurre
     };
 
     // Dropping the attempts that have left the history keeps the record bounded.
-    let kept = state.timer_history(name).filter_map(token_of).filter(|it| state.is_attempt_stopped(name, *it));
-    let attempts: BTreeSet<_> = kept.chain([token]).collect();
+    let stopped = state.timer_history(name).filter_map(token_of).filter(|token| state.is_attempt_stopped(name, *token));
+    let attempts: BTreeSet<_> = stopped.chain([token]).collect();
     state.timers.stops.set(name, StoppedRuns { attempts });
 
     // A run that waits for a retry has no worker to report its end, so it ends here.

@@ -12,7 +12,7 @@ use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::server::ServerStatus;
-use crate::server::apply::cut;
+use crate::server::apply::truncate_text;
 use crate::session::Owner;
 use crate::state::State;
 use crate::token::ClusterMillis;
@@ -34,14 +34,18 @@ impl DocRow for MachineMounts {
 }
 
 impl MountStatus {
-    /// Returns it as it is recorded, with its texts cut to the limit.
+    /// Returns it as it is recorded, with its texts truncated to the limit.
     #[must_use]
     pub fn bounded(self) -> Self {
-        let mount = self.mount.map(|it| FoundMount { place: cut(&it.place), command: cut(&it.command), ..it });
-        let identity = self.identity.map(|it| DiskIdentity {
-            uuid: cut(&it.uuid),
-            hardware: it.hardware.iter().take(HARDWARE_IDS_MAX).map(|id| cut(id)).collect(),
-            host: cut(&it.host),
+        let mount = self.mount.map(|mount| FoundMount {
+            place: truncate_text(&mount.place),
+            command: truncate_text(&mount.command),
+            ..mount
+        });
+        let identity = self.identity.map(|identity| DiskIdentity {
+            uuid: truncate_text(&identity.uuid),
+            hardware: identity.hardware.iter().take(HARDWARE_IDS_MAX).map(|id| truncate_text(id)).collect(),
+            host: truncate_text(&identity.host),
         });
         Self { mount, identity, ..self }
     }
@@ -83,7 +87,7 @@ fn store(state: &mut State, machine: &MachineName, new: MachineMounts) {
 }
 
 fn edit(state: &mut State, machine: &MachineName, change: impl FnOnce(&mut MachineMounts)) {
-    let before = state.units.machine_mounts.get(machine).map(|it| MachineMounts::clone(it)).unwrap_or_default();
+    let before = state.units.machine_mounts.get(machine).map(|record| MachineMounts::clone(record)).unwrap_or_default();
     let mut after = before.clone();
     change(&mut after);
     if after != before {
@@ -99,7 +103,7 @@ pub(super) fn follow(state: &mut State, event: &Event) {
         Event::ServerDefined { server, .. } | Event::ServerRemoved { server } => {
             let is_affected = index(state, server, report_due(state));
             if is_affected {
-                forget_unwanted(state);
+                prune_statuses(state);
             }
         }
         // The servers are not new, so an upgrade does not make their failovers wait for reports.
@@ -130,8 +134,8 @@ pub(super) fn follow(state: &mut State, event: &Event) {
         } => {
             let Some(disks) = state.units.server_disks.get(server).cloned() else { return };
             edit(state, machine, |record| {
-                let own = record.statuses.iter_mut().filter(|(device, _)| disks.devices.contains(*device));
-                own.for_each(|(_, status)| status.mount = None);
+                let statuses = record.statuses.iter_mut().filter(|(device, _)| disks.devices.contains(*device));
+                statuses.for_each(|(_, status)| status.mount = None);
             });
         }
         _ => {}
@@ -154,7 +158,7 @@ fn index(state: &mut State, name: &ServerName, due: ClusterMillis) -> bool {
 }
 
 /// A machine that no longer checks a device must report on it afresh if the device returns.
-fn forget_unwanted(state: &mut State) {
+fn prune_statuses(state: &mut State) {
     for machine in state.units.machine_mounts.clone().keys() {
         let orders = mount_orders(state, machine);
         edit(state, machine, |record| {

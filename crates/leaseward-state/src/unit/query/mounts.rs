@@ -42,8 +42,8 @@ impl fmt::Display for StrayMount<'_> {
     }
 }
 
-fn conflict(one: Option<&DiskIdentity>, other: Option<&DiskIdentity>) -> Option<bool> {
-    one?.conflicts_with(other?)
+fn conflict(first: Option<&DiskIdentity>, second: Option<&DiskIdentity>) -> Option<bool> {
+    first?.conflicts_with(second?)
 }
 
 fn status<'a>(state: &'a State, machine: &MachineName, device: &str) -> Option<&'a MountStatus> {
@@ -51,7 +51,7 @@ fn status<'a>(state: &'a State, machine: &MachineName, device: &str) -> Option<&
 }
 
 fn is_connected(state: &State, machine: &MachineName) -> bool {
-    state.machine(machine).is_some_and(|it| it.session.is_some())
+    state.machine(machine).is_some_and(|machine| machine.session.is_some())
 }
 
 /// Returns the servers that have exclusive disks.
@@ -66,8 +66,8 @@ pub fn stray_mounts<'a>(state: &'a State, name: &ServerName) -> Vec<StrayMount<'
     let is_host = |machine: &MachineName| server.assignment().is_some_and(|at| at.machine == *machine);
     let mut strays = Vec::new();
     for device in &disks.devices {
-        for (machine, own) in reports(state, server, device).filter(|(machine, _)| !is_host(machine)) {
-            let (Some(mount), identity) = (&own.mount, own.identity.as_ref()) else { continue };
+        for (machine, reported) in reports(state, server, device).filter(|(machine, _)| !is_host(machine)) {
+            let (Some(mount), identity) = (&reported.mount, reported.identity.as_ref()) else { continue };
             let sharing = sharing(state, server, device, machine);
             if sharing != Sharing::Own {
                 let (is_connected, is_provisional) = (is_connected(state, machine), sharing == Sharing::Awaited);
@@ -83,8 +83,8 @@ fn reports<'a>(
     server: &'a Server,
     device: &'a str,
 ) -> impl Iterator<Item = (&'a MachineName, &'a MountStatus)> {
-    let all = state.units.machine_mounts.iter().filter_map(move |(at, it)| Some((at, it.statuses.get(device)?)));
-    all.filter(move |(machine, _)| is_concerned(state, server, machine))
+    let statuses = state.units.machine_mounts.iter().filter_map(move |(at, it)| Some((at, it.statuses.get(device)?)));
+    statuses.filter(move |(machine, _)| must_check_disks(state, server, machine))
 }
 
 /// Whether another candidate has the disk that one machine has.
@@ -98,12 +98,12 @@ enum Sharing {
 
 /// A disk that cannot be compared counts as shared, unless others show that each machine has its own.
 fn sharing(state: &State, server: &Server, device: &str, machine: &MachineName) -> Sharing {
-    let identity = status(state, machine, device).and_then(|own| own.identity.as_ref());
+    let identity = status(state, machine, device).and_then(|reported| reported.identity.as_ref());
     let others = || reports(state, server, device).filter(|(other, _)| *other != machine);
-    let has = |result| others().any(|(_, other)| conflict(identity, other.identity.as_ref()) == result);
-    if has(Some(true)) {
+    let any_result = |result| others().any(|(_, other)| conflict(identity, other.identity.as_ref()) == result);
+    if any_result(Some(true)) {
         Sharing::Shared
-    } else if !has(None) || has(Some(false)) {
+    } else if !any_result(None) || any_result(Some(false)) {
         Sharing::Own
     } else if others().any(|(at, other)| other.identity.is_none() && is_connected(state, at)) {
         Sharing::Awaited
@@ -121,12 +121,12 @@ pub(in crate::unit) fn may_mount_at_boot(
 ) -> bool {
     // Below feature level 29 no disk is compared, and those of a per-machine server never are.
     let Some(server) = state.server(name).filter(|_| state.units.server_disks.contains_key(name)) else { return true };
-    status(state, machine, device).is_some_and(|own| own.is_boot_mount)
+    status(state, machine, device).is_some_and(|reported| reported.is_boot_mount)
         && sharing(state, server, device, machine) == Sharing::Own
 }
 
 /// Returns whether a machine must check a server's disks: it is a candidate, or it had the server last.
-pub(in crate::unit) fn is_concerned(state: &State, server: &Server, machine: &MachineName) -> bool {
+pub(in crate::unit) fn must_check_disks(state: &State, server: &Server, machine: &MachineName) -> bool {
     state.selects(&server.spec, machine) || server.last_machine.as_ref() == Some(machine)
 }
 
@@ -136,10 +136,10 @@ pub(super) fn mount_obstacle<'a>(state: &'a State, name: &ServerName, to: &Machi
         return None;
     }
     for stray in stray_mounts(state, name) {
-        let own = status(state, to, stray.device);
-        let blocks = match own {
+        let reported = status(state, to, stray.device);
+        let blocks = match reported {
             _ if stray.machine == to => !stray.mount.is_adoptable,
-            Some(own) => conflict(stray.identity, own.identity.as_ref()) != Some(false),
+            Some(reported) => conflict(stray.identity, reported.identity.as_ref()) != Some(false),
             None => true,
         };
         if blocks {
@@ -153,7 +153,7 @@ pub(super) fn mount_obstacle<'a>(state: &'a State, name: &ServerName, to: &Machi
     // Otherwise a mount would draw the server to its machine, before the others have shown that it is harmless.
     let devices = &state.units.server_disks.get(name)?.devices;
     let is_unidentified = |device: &&String| {
-        status(state, to, device).is_some_and(|own| own.identity.is_none()) && is_compared(state, device)
+        status(state, to, device).is_some_and(|reported| reported.identity.is_none()) && is_compared(state, device)
     };
     let comparing = devices.iter().find(is_unidentified).map(|device| UnitObstacle::Comparing(device));
     comparing.or_else(|| awaited_report(state, name).map(|(device, machine, _)| UnitObstacle::Pending(device, machine)))
@@ -161,7 +161,11 @@ pub(super) fn mount_obstacle<'a>(state: &'a State, name: &ServerName, to: &Machi
 
 /// Returns whether any machine has a device mounted without the lease, or would mount it at boot.
 pub(in crate::unit) fn is_compared(state: &State, device: &str) -> bool {
-    state.units.machine_mounts.values().any(|it| it.statuses.get(device).is_some_and(MountStatus::needs_comparison))
+    state
+        .units
+        .machine_mounts
+        .values()
+        .any(|record| record.statuses.get(device).is_some_and(MountStatus::needs_comparison))
 }
 
 /// Returns a device and a candidate whose first report on it is not due yet, with the time at which it is.
@@ -170,11 +174,12 @@ pub(super) fn awaited_report<'a>(
     name: &ServerName,
 ) -> Option<(&'a str, &'a MachineName, ClusterMillis)> {
     let (disks, server) = state.units.server_disks.get(name).zip(state.server(name))?;
-    let is_live = |machine: &&MachineName| state.machine(machine).is_some_and(|it| it.suspected.is_none());
+    let is_live = |machine: &&MachineName| state.machine(machine).is_some_and(|machine| machine.suspected.is_none());
     agent_candidates(state, server).filter(is_live).find_map(|machine| {
-        let of_session = state.units.machine_mounts.get(machine).and_then(|it| it.due);
-        let device = disks.devices.iter().find(|it| of_session.is_some() || status(state, machine, it).is_none())?;
-        let due = disks.due.max(of_session.unwrap_or_default());
+        let session_due = state.units.machine_mounts.get(machine).and_then(|record| record.due);
+        let device =
+            disks.devices.iter().find(|device| session_due.is_some() || status(state, machine, device).is_none())?;
+        let due = disks.due.max(session_due.unwrap_or_default());
         (due > state.elapsed()).then_some((device.as_str(), machine, due))
     })
 }

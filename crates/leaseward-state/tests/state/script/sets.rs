@@ -7,39 +7,39 @@ use leaseward_state::config::rollout::{Pin, RolloutAction, RolloutStep};
 use leaseward_state::config::spec::{SetHook, SetSpec};
 use leaseward_state::{Command, MachineName, SessionId, SetName, State, Term};
 
-use super::parse::Words;
+use super::parse::Args;
 
-type Read<T> = Result<T, Box<dyn Error>>;
+type ParseResult<T> = Result<T, Box<dyn Error>>;
 
-/// Returns the command that a line asks for, if it is one about sets.
-pub(super) fn command(name: &str, words: &mut Words, term: Term) -> Read<Option<Command>> {
+/// Parses a line, if it is a config set command.
+pub(super) fn command(name: &str, args: &mut Args, term: Term) -> ParseResult<Option<Command>> {
     Ok(Some(match name {
-        "put-set" => put(words)?,
-        "program" => program(words)?,
+        "put-set" => put(args)?,
+        "program" => program(args)?,
         "pin" => {
-            let set = SetName::new(words.next("set")?)?;
-            let machine = match words.next("machine")?.as_str() {
+            let set = SetName::new(args.next("set")?)?;
+            let machine = match args.next("machine")?.as_str() {
                 "all" => None,
                 name => Some(MachineName::new(name)?),
             };
-            let version = words.rest().first().map(|version| version.parse().ok());
+            let version = args.rest().first().map(|version| version.parse().ok());
             let pin = version.map(|version| Pin { version, by: "ann".into(), why: "a test".into() });
             Command::PinSet { set, machine, pin }
         }
-        "resync" => Command::Resync { set: SetName::new(words.next("set")?)?, machines: machines(words)? },
+        "resync" => Command::Resync { set: SetName::new(args.next("set")?)?, machines: machines(args)? },
         "roll-release" | "roll-halt" | "roll-back" | "roll-finish" => {
-            let (set, version) = (SetName::new(words.next("set")?)?, words.next_number("version")?);
+            let (set, version) = (SetName::new(args.next("set")?)?, args.next_number("version")?);
             let step = match name {
-                "roll-release" => RolloutStep::Release(machines(words)?),
-                "roll-halt" => RolloutStep::Halt(words.next("reason")?),
-                "roll-back" => RolloutStep::RollBack(words.next("reason")?),
+                "roll-release" => RolloutStep::Release(machines(args)?),
+                "roll-halt" => RolloutStep::Halt(args.next("reason")?),
+                "roll-back" => RolloutStep::RollBack(args.next("reason")?),
                 _ => RolloutStep::Finish,
             };
             Command::StepRollout { set, version, step, term }
         }
         "steer" => {
-            let (set, version) = (SetName::new(words.next("set")?)?, words.next_number("version")?);
-            let steer = match words.next("action")?.as_str() {
+            let (set, version) = (SetName::new(args.next("set")?)?, args.next_number("version")?);
+            let steer = match args.next("action")?.as_str() {
                 "halt" => RolloutAction::Halt,
                 "resume" => RolloutAction::Resume,
                 "abort" => RolloutAction::Abort,
@@ -51,48 +51,48 @@ pub(super) fn command(name: &str, words: &mut Words, term: Term) -> Read<Option<
     }))
 }
 
-fn machines(words: &mut Words) -> Read<Vec<MachineName>> {
-    words.rest().iter().map(|name| Ok(MachineName::new(name.as_str())?)).collect()
+fn machines(args: &mut Args) -> ParseResult<Vec<MachineName>> {
+    args.rest().iter().map(|name| Ok(MachineName::new(name.as_str())?)).collect()
 }
 
 /// `program SESSION SET:FILE APPLIED step=2 rejected=3 why=…`.
-fn program(words: &mut Words) -> Read<Command> {
-    let session = SessionId(words.next_number("session")?);
-    let follows = words.next("SET:FILE")?;
+fn program(args: &mut Args) -> ParseResult<Command> {
+    let session = SessionId(args.next_number("session")?);
+    let follows = args.next("SET:FILE")?;
     let (set, file) = follows.split_once(':').ok_or("SET:FILE")?;
-    let applied = words.next_number("version")?;
-    let step = words.key("step").map_or(Ok(1), |step| step.parse())?;
-    let why = words.key("why").unwrap_or_default();
-    let rejected = words.key("rejected").map(|version| version.parse()).transpose()?;
+    let applied = args.next_number("version")?;
+    let step = args.key("step").map_or(Ok(1), |step| step.parse())?;
+    let why = args.key("why").unwrap_or_default();
+    let rejected = args.key("rejected").map(|version| version.parse()).transpose()?;
     let rejected = rejected.map(|version| RejectedVersion { version, why });
     let report = ProgramReport { set: SetName::new(set)?, file: file.to_owned(), applied, rejected };
     Ok(Command::ReportProgram { session, step, report })
 }
 
-fn put(words: &mut Words) -> Read<Command> {
-    let name = words.next("set")?;
+fn put(args: &mut Args) -> ParseResult<Command> {
+    let name = args.next("set")?;
     let (name, if_version) = match name.split_once('@') {
         Some((name, version)) => (name.to_owned(), Some(version.parse()?)),
         None => (name, None),
     };
     let mut spec = SetSpec::default();
-    spec.rollout.staged = words.flag("staged");
-    if let Some(count) = words.key("canaries") {
+    spec.rollout.staged = args.flag("staged");
+    if let Some(count) = args.key("canaries") {
         spec.rollout.canaries = count.parse()?;
     }
-    if let Some(count) = words.key("max-unavailable") {
+    if let Some(count) = args.key("max-unavailable") {
         spec.rollout.max_unavailable = count.parse()?;
     }
-    if let Some(keep) = words.key("keep") {
+    if let Some(keep) = args.key("keep") {
         spec.keep_versions = keep.parse()?;
     }
-    if let Some(millis) = words.key("scan") {
+    if let Some(millis) = args.key("scan") {
         spec.scan_each_ms = millis.parse()?;
     }
-    spec.check = words.key("check").map(|program| SetHook { command: vec![program], timeout_ms: 1000 });
-    spec.ignore = words.key("ignore").into_iter().collect();
-    spec.members = words.key("label").map(|value| ("label".into(), value)).into_iter().collect();
-    spec.quota_bytes = words.key("quota").map(|bytes| bytes.parse()).transpose()?;
+    spec.check = args.key("check").map(|program| SetHook { command: vec![program], timeout_ms: 1000 });
+    spec.ignore = args.key("ignore").into_iter().collect();
+    spec.members = args.key("label").map(|value| ("label".into(), value)).into_iter().collect();
+    spec.quota_bytes = args.key("quota").map(|bytes| bytes.parse()).transpose()?;
     Ok(Command::PutSet { set: SetName::new(name)?, spec: Box::new(spec), if_version })
 }
 
@@ -101,7 +101,7 @@ pub(super) fn wanted(state: &State, set_name: &SetName) -> String {
     let Some(set) = state.set(set_name) else { return "no such set\n".into() };
     let mut out = String::new();
     for (name, machine) in state.machines() {
-        let words = match state.wanted_version(set_name, set, name, machine) {
+        let args = match state.wanted_version(set_name, set, name, machine) {
             None => "nothing".to_owned(),
             Some(wanted) => {
                 let live = wanted.live.map_or("what it has".to_owned(), |version| format!("v{}", version.number));
@@ -110,7 +110,7 @@ pub(super) fn wanted(state: &State, set_name: &SetName) -> String {
                 format!("{live}{staged}{attempt}")
             }
         };
-        out += &format!("{name}: {words}\n");
+        out += &format!("{name}: {args}\n");
     }
     out
 }

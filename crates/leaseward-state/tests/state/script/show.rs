@@ -22,10 +22,10 @@ fn unwrap(text: &str, name: &str) -> String {
     let opening = format!("{name}(");
     let mut out = String::new();
     let mut rest = text;
-    while let Some(at) = rest.find(&opening) {
-        let inner = &rest[at + opening.len()..];
+    while let Some(start) = rest.find(&opening) {
+        let inner = &rest[start + opening.len()..];
         let end = inner.find(')').expect("a newtype closes");
-        out.push_str(&rest[..at]);
+        out.push_str(&rest[..start]);
         out.push_str(inner[..end].trim_matches('"'));
         rest = &inner[end + 1..];
     }
@@ -81,11 +81,11 @@ pub(crate) fn state(state: &State) -> String {
     }
     for (name, set) in state.sets() {
         let versions: Vec<_> = set.versions.values().map(|version| (version.number, version.parent)).collect();
-        let kept = match versions.as_slice() {
+        let version_list = match versions.as_slice() {
             [first, .., last] if versions.len() > 4 => format!("{} versions, {first:?} to {last:?}", versions.len()),
             all => format!("{all:?}"),
         };
-        out += &format!("config {name} head={} {kept}\n", set.head);
+        out += &format!("config {name} head={} {version_list}\n", set.head);
         if set.spec_version > 0 {
             out += &format!("  policy v{}\n", set.spec_version);
         }
@@ -95,8 +95,8 @@ pub(crate) fn state(state: &State) -> String {
         for (machine, pin) in &set.pins {
             out += &format!("  {} {}\n", plain(machine), plain(pin));
         }
-        for (version, why) in &set.bad {
-            out += &format!("  v{version} failed: {why}\n");
+        for (version, reason) in &set.bad {
+            out += &format!("  v{version} failed: {reason}\n");
         }
     }
     for ((set, machine), sync) in state.syncs() {

@@ -19,12 +19,19 @@ pub(super) fn stretches<'a>(old: &'a [Chunk], new: &'a [Chunk]) -> Vec<(&'a [Chu
     let anchors = cuts(new).into_iter().filter_map(|(sizes, now)| before.get(&sizes)?.zip(now));
     let mut ends: Vec<(usize, usize)> = anchors.chain([(0, 0), (old.len(), new.len())]).collect();
     ends.sort_unstable();
+
     let chunks = old.len().min(new.len());
-    let paired = || ends.windows(2).map(|ends| (ends[1].0 - ends[0].0).min(ends[1].1 - ends[0].1)).sum::<usize>();
+    let paired = || {
+        ends.array_windows::<2>()
+            .map(|&[(old_start, new_start), (old_end, new_end)]| (old_end - old_start).min(new_end - new_start))
+            .sum::<usize>()
+    };
     if !ends.is_sorted_by_key(|(_, now)| now) || ends.len() < chunks / 32 || paired() < chunks - chunks / 8 {
         return vec![(old, new)];
     }
-    ends.windows(2).map(|ends| (&old[ends[0].0..ends[1].0], &new[ends[0].1..ends[1].1])).collect()
+    ends.array_windows::<2>()
+        .map(|&[(old_start, new_start), (old_end, new_end)]| (&old[old_start..old_end], &new[new_start..new_end]))
+        .collect()
 }
 
 /// Maps each pair of consecutive chunk sizes to the position of the boundary between them, or to `None` if the pair
@@ -49,10 +56,10 @@ mod tests {
     }
 
     #[test]
-    fn anchors_that_may_mislead_cut_nothing() {
-        assert_eq!(count(0..20, (500..520).chain(0..20)), 20, "it grew at its head");
-        assert_eq!(count(0..20, (10..20).chain(0..10)), 1, "its halves changed places");
-        assert_eq!(count(0..20, (500..517).chain(0..3)), 1, "all that kept its size went to the end");
+    fn misleading_anchors_are_not_used() {
+        assert_eq!(count(0..20, (500..520).chain(0..20)), 20, "data was prepended");
+        assert_eq!(count(0..20, (10..20).chain(0..10)), 1, "the halves were swapped");
+        assert_eq!(count(0..20, (500..517).chain(0..3)), 1, "all anchors moved to the end");
         assert_eq!(count(0..400, (500..690).chain(200..202).chain(700..908)), 1, "one in hundreds");
     }
 }

@@ -13,14 +13,14 @@ use crate::error::{Error, Result};
 use crate::limits::{BLOB_ZSTD_LEVEL, DELTA_LARGE_BYTES, DELTA_TABLE_BYTES_MAX, DELTA_ZSTD_LEVEL};
 
 /// The size of the match table at the blob compression level, as a power of two.
-const HASH_LOG_USUAL: u32 = 14;
+const HASH_LOG_DEFAULT: u32 = 14;
 
-/// Compresses `pieces`, which total `size` bytes, against `prefix` into a frame of at most `most` bytes.
+/// Compresses `inputs`, which total `size` bytes, against `prefix` into a frame of at most `max_bytes`.
 pub(super) fn compress_with_prefix(
     prefix: &[u8],
-    pieces: impl IntoIterator<Item = Result<impl AsRef<[u8]>>>,
+    inputs: impl IntoIterator<Item = Result<impl AsRef<[u8]>>>,
     size: usize,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Vec<u8>, Stop> {
     let failed = |error: std::io::Error| match error.kind() {
         std::io::ErrorKind::FileTooLarge => Stop::TooLong,
@@ -28,12 +28,14 @@ pub(super) fn compress_with_prefix(
     };
     let is_large = prefix.len() + size > DELTA_LARGE_BYTES;
     let level = if is_large { BLOB_ZSTD_LEVEL } else { DELTA_ZSTD_LEVEL };
-    let bounded = Bounded { out: Vec::new(), most };
+    let bounded = BoundedWriter { out: Vec::new(), max_bytes };
     let mut encoder = zstd::stream::write::Encoder::with_ref_prefix(bounded, level, prefix).map_err(failed)?;
+
     // The window reaches from the last byte back to the first one of the prefix.
     let window = (prefix.len() + size).max(1 << 10).next_power_of_two().trailing_zeros();
     encoder.set_pledged_src_size(Some(size as u64)).map_err(failed)?;
     encoder.window_log(window).map_err(failed)?;
+
     // The level's default table covers a few hundred kilobytes. Up to a few megabytes, a larger table is fast and finds
     // more than long-distance matching, which is the only option beyond that.
     if prefix.len() > DELTA_TABLE_BYTES_MAX {
@@ -41,23 +43,24 @@ pub(super) fn compress_with_prefix(
     } else if is_large {
         // The table indexes every third position of the prefix.
         let entries = (prefix.len() / 4).next_power_of_two().trailing_zeros();
-        encoder.set_parameter(CParameter::HashLog(entries.max(HASH_LOG_USUAL))).map_err(failed)?;
+        encoder.set_parameter(CParameter::HashLog(entries.max(HASH_LOG_DEFAULT))).map_err(failed)?;
     }
-    for piece in pieces {
-        encoder.write_all(piece?.as_ref()).map_err(failed)?;
+
+    for input in inputs {
+        encoder.write_all(input?.as_ref()).map_err(failed)?;
     }
     Ok(encoder.finish().map_err(failed)?.out)
 }
 
-/// A writer that fails once it would exceed `most` bytes.
-struct Bounded {
+/// A writer that fails once it would exceed `max_bytes`.
+struct BoundedWriter {
     out: Vec<u8>,
-    most: usize,
+    max_bytes: usize,
 }
 
-impl Write for Bounded {
+impl Write for BoundedWriter {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        if self.out.len() + bytes.len() > self.most {
+        if self.out.len() + bytes.len() > self.max_bytes {
             return Err(std::io::ErrorKind::FileTooLarge.into());
         }
         self.out.write(bytes)

@@ -13,7 +13,7 @@ use super::{only_in, plain_bytes};
 use crate::format::tables::DigestSet;
 use crate::limits::{DELTA_PART_BYTES, DELTA_PLAIN_BYTES_MAX};
 
-/// A chunk of the old version, a new one, or a new one with the one that it replaces.
+/// An old chunk, a new chunk, or both if the new chunk replaces the old.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pair {
     pub(super) old: Option<Chunk>,
@@ -26,13 +26,13 @@ pub(super) fn bytes(pairs: &[Pair]) -> u64 {
 }
 
 /// Returns the new chunks.
-pub(super) fn made(pairs: &[Pair]) -> Vec<Chunk> {
+pub(super) fn new_chunks(pairs: &[Pair]) -> Vec<Chunk> {
     pairs.iter().filter_map(|pair| pair.new).collect()
 }
 
 /// Returns whether the new chunks replace enough old bytes to count as an edit.
 pub(super) fn is_edit(pairs: &[Pair]) -> bool {
-    let new = plain_bytes(&made(pairs));
+    let new = plain_bytes(&new_chunks(pairs));
     super::is_edit(bytes(pairs) - new, new)
 }
 
@@ -49,16 +49,17 @@ pub(super) fn parts(base: &Manifest, next: &Manifest) -> Vec<Vec<Pair>> {
             parts.add(&old, &new);
         }
     }
+
     if !rest.is_empty() {
-        let mut gone = only_in(base, next);
-        gone.retain(|chunk| !used.contains(&chunk.digest));
-        if plain_bytes(&rest) > parts.room {
+        let mut removed = only_in(base, next);
+        removed.retain(|chunk| !used.contains(&chunk.digest));
+        if plain_bytes(&rest) > parts.remaining_bytes {
             // Start a new part, so that leaving these chunks out does not also drop an edit.
-            parts.room = 0;
+            parts.remaining_bytes = 0;
         }
-        parts.add(&gone, &rest);
+        parts.add(&removed, &rest);
     }
-    parts.all
+    parts.groups
 }
 
 /// Returns, for each file of `next`, the chunks that it had in `base` and has lost, and its chunks in `wanted`, which
@@ -86,16 +87,16 @@ pub(crate) fn replaced<'a>(
 
 /// Splits `new` into runs of about `run_bytes`. Each comes with the old chunks at the same relative position, plus
 /// `margin` chunks on each side, because the two versions have different boundaries.
-pub(crate) fn side_by_side<'a>(
+pub(crate) fn aligned_runs<'a>(
     (old, new): (&'a [Chunk], &'a [Chunk]),
     run_bytes: u64,
     margin: usize,
 ) -> impl Iterator<Item = (&'a [Chunk], &'a [Chunk])> {
     let runs = plain_bytes(old).max(plain_bytes(new)).div_ceil(run_bytes).max(1);
     let cuts = |chunks: &[Chunk]| {
-        let (each, mut bytes, mut cuts) = (plain_bytes(chunks).div_ceil(runs).max(1), 0, Vec::new());
+        let (bytes_per_run, mut bytes, mut cuts) = (plain_bytes(chunks).div_ceil(runs).max(1), 0, Vec::new());
         for (at, chunk) in chunks.iter().enumerate() {
-            cuts.resize((bytes / each) as usize + 1, at);
+            cuts.resize((bytes / bytes_per_run) as usize + 1, at);
             bytes += u64::from(chunk.size);
         }
         cuts.resize(runs as usize + 1, chunks.len());
@@ -119,9 +120,9 @@ const _: () =
 
 #[derive(Default)]
 struct Parts {
-    all: Vec<Vec<Pair>>,
+    groups: Vec<Vec<Pair>>,
     /// The bytes that still fit in the last part.
-    room: u64,
+    remaining_bytes: u64,
 }
 
 impl Parts {
@@ -134,19 +135,19 @@ impl Parts {
         } else if old_bytes + new_bytes <= DELTA_PLAIN_BYTES_MAX as u64 {
             self.push(old, new);
         } else {
-            side_by_side((old, new), RUN_BYTES, RUN_MARGIN).for_each(|(old, new)| self.push(old, new));
+            aligned_runs((old, new), RUN_BYTES, RUN_MARGIN).for_each(|(old, new)| self.push(old, new));
         }
     }
 
     /// Puts chunks into one part.
     fn push(&mut self, old: &[Chunk], new: &[Chunk]) {
         let bytes = plain_bytes(old) + plain_bytes(new);
-        if bytes > self.room {
-            self.all.push(Vec::new());
-            self.room = DELTA_PART_BYTES;
+        if bytes > self.remaining_bytes {
+            self.groups.push(Vec::new());
+            self.remaining_bytes = DELTA_PART_BYTES;
         }
-        self.room = self.room.saturating_sub(bytes);
-        let Some(part) = self.all.last_mut() else { return };
+        self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes);
+        let Some(part) = self.groups.last_mut() else { return };
         if let (&[old], &[new]) = (old, new) {
             return part.push(Pair { old: Some(old), new: Some(new) });
         }

@@ -46,7 +46,7 @@ pub(super) struct Splice {
     /// Bytes kept at the end.
     pub(super) tail: u32,
     /// Bytes inserted between them.
-    pub(super) put: u32,
+    pub(super) inserted: u32,
 }
 
 impl Splice {
@@ -57,7 +57,7 @@ impl Splice {
 
     /// Returns the size of the resulting chunk.
     fn size(self) -> u64 {
-        [self.head, self.put, self.tail].map(u64::from).iter().sum()
+        [self.head, self.inserted, self.tail].map(u64::from).iter().sum()
     }
 }
 
@@ -66,7 +66,7 @@ pub(super) fn encode(
     base: &EncodedManifest,
     next: &EncodedManifest,
     read: &ReadChunk<'_>,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Body, Stop> {
     let mut parts = pairing::parts(base, next);
     if parts.iter().map(|pairs| pairing::bytes(pairs)).sum::<u64>() > DELTA_PARTS_BYTES_MAX {
@@ -76,24 +76,28 @@ pub(super) fn encode(
     // Edits save the most, so they get the space first.
     parts.sort_by_key(|pairs| !pairing::is_edit(pairs));
     let (edits, new) = parts.split_at(parts.partition_point(|pairs| pairing::is_edit(pairs)));
-    let (writer, may_leave_out) = (Writer::new(base, &parts, read, most), form == Form::SomeParts);
-    let mut written = writer.parts(edits, if may_leave_out { most.saturating_mul(DELTA_EFFORT) } else { most })?;
-    let room = |written: &[EncodedPart<'_>]| most.checked_sub(written.iter().map(|(_, bytes)| bytes.len()).sum());
-    if let Some(room) = room(&written).filter(|_| written.len() == edits.len()) {
-        written.extend(writer.parts(new, room)?);
+    let writer = Writer::new(base, &parts, read, max_bytes);
+    let may_leave_out = form == Form::SomeParts;
+    let mut written =
+        writer.parts(edits, if may_leave_out { max_bytes.saturating_mul(DELTA_EFFORT) } else { max_bytes })?;
+    let capacity =
+        |written: &[EncodedPart<'_>]| max_bytes.checked_sub(written.iter().map(|(_, bytes)| bytes.len()).sum());
+    if let Some(capacity) = capacity(&written).filter(|_| written.len() == edits.len()) {
+        written.extend(writer.parts(new, capacity)?);
     }
 
     let body = |form, written: &[EncodedPart<'_>]| {
-        let made: Vec<Chunk> = written.iter().flat_map(|(pairs, _)| pairing::made(pairs)).collect();
+        let produced: Vec<Chunk> = written.iter().flat_map(|(pairs, _)| pairing::new_chunks(pairs)).collect();
         let chunks = written.iter().map(|(_, bytes)| bytes.as_slice()).collect::<Vec<_>>().concat();
-        let room = most.saturating_sub(HEADER + chunks.len());
-        let manifest = compress_with_prefix(&with_names(base, &made), [Ok(next.text())], next.text().len(), room)?;
-        Ok(Body { form, manifest, chunks, chunk_bytes: plain_bytes(&made) })
+        let capacity = max_bytes.saturating_sub(HEADER + chunks.len());
+        let manifest =
+            compress_with_prefix(&manifest_prefix(base, &produced), [Ok(next.text())], next.text().len(), capacity)?;
+        Ok(Body { form, manifest, chunks, chunk_bytes: plain_bytes(&produced) })
     };
-    let is_all = written.len() == parts.len() && room(&written).is_some();
-    let complete = if is_all { body(Form::Parts, &written) } else { Err(Stop::TooLong) };
+    let has_every_part = written.len() == parts.len() && capacity(&written).is_some();
+    let complete = if has_every_part { body(Form::Parts, &written) } else { Err(Stop::TooLong) };
     // Leave a quarter of the space for the manifest, which must contain the digests of all omitted chunks.
-    keep_what_saves(&mut written, most / 4 * 3);
+    retain_useful_parts(&mut written, max_bytes / 4 * 3);
     match complete {
         Err(Stop::TooLong) if may_leave_out && !written.is_empty() => body(Form::SomeParts, &written),
         complete => complete,
@@ -103,13 +107,13 @@ pub(super) fn encode(
 /// The pairs of a part, and its stored form.
 type EncodedPart<'a> = (&'a [Pair], Vec<u8>);
 
-/// Keeps the parts that fit in `room` and are probably smaller than their chunks as blobs. Text compresses to about a
-/// third.
-fn keep_what_saves(written: &mut Vec<EncodedPart<'_>>, mut room: usize) {
+/// Keeps the parts that fit in `capacity` and are probably smaller than their chunks as blobs. Text compresses to about
+/// a third.
+fn retain_useful_parts(written: &mut Vec<EncodedPart<'_>>, mut capacity: usize) {
     written.retain(|(pairs, bytes)| {
-        let stays = bytes.len() <= room && 4 * bytes.len() as u64 <= plain_bytes(&pairing::made(pairs));
-        room -= if stays { bytes.len() } else { 0 };
-        stays
+        let is_useful = bytes.len() <= capacity && 4 * bytes.len() as u64 <= plain_bytes(&pairing::new_chunks(pairs));
+        capacity -= if is_useful { bytes.len() } else { 0 };
+        is_useful
     });
 }
 
@@ -120,7 +124,7 @@ struct Writer<'a> {
     /// with two sizes.
     numbers: HashMap<(Digest, u32), u32>,
     /// The maximum size of an encoded part.
-    most: usize,
+    max_bytes: usize,
     /// Held while a large part is in memory, so that there is only one.
     large: Mutex<()>,
 }
@@ -128,26 +132,27 @@ struct Writer<'a> {
 /// A splice with its removed and inserted bytes.
 struct Cut {
     splice: Splice,
-    taken: Vec<u8>,
-    put: Vec<u8>,
+    removed: Vec<u8>,
+    inserted: Vec<u8>,
 }
 
 impl<'a> Writer<'a> {
-    fn new(base: &EncodedManifest, parts: &[Vec<Pair>], read: &'a ReadChunk<'a>, most: usize) -> Self {
+    fn new(base: &EncodedManifest, parts: &[Vec<Pair>], read: &'a ReadChunk<'a>, max_bytes: usize) -> Self {
         let old = parts.iter().flatten().filter_map(|pair| pair.old);
         let mut numbers: HashMap<_, u32> = old.map(|chunk| ((chunk.digest, chunk.size), 0)).collect();
         for (number, chunk) in (1..).zip(base.chunks()) {
-            if let Some(noted) = numbers.get_mut(&(chunk.digest, chunk.size)) {
-                *noted = number;
+            if let Some(slot) = numbers.get_mut(&(chunk.digest, chunk.size)) {
+                *slot = number;
             }
         }
-        Self { read, numbers, most, large: Mutex::default() }
+        Self { read, numbers, max_bytes, large: Mutex::default() }
     }
 
     /// Encodes parts until `effort` bytes have been produced, including discarded ones. Returns the parts within the
     /// delta's size limit.
     fn parts<'p>(&self, parts: &'p [Vec<Pair>], effort: usize) -> Result<Vec<EncodedPart<'p>>> {
-        let cost = |written: &Option<EncodedPart<'_>>| written.as_ref().map_or(self.most, |(_, bytes)| bytes.len());
+        let cost =
+            |written: &Option<EncodedPart<'_>>| written.as_ref().map_or(self.max_bytes, |(_, bytes)| bytes.len());
         let spent = AtomicUsize::new(0);
         // This is evaluated in order as threads take parts, so only earlier parts can stop one from starting.
         let parts = parts.iter().map(|pairs| (spent.load(Ordering::Relaxed) < effort).then_some(pairs));
@@ -162,12 +167,13 @@ impl<'a> Writer<'a> {
             spent.fetch_add(cost(&written), Ordering::Relaxed);
             Ok(written)
         })?;
+
         // Keep only the parts that a single thread would have encoded, so that equal trees give equal deltas.
-        let mut left = effort;
+        let mut remaining = effort;
         written.retain(|part| {
-            let is_begun = left > 0;
-            left = left.saturating_sub(cost(part));
-            is_begun
+            let is_started = remaining > 0;
+            remaining = remaining.saturating_sub(cost(part));
+            is_started
         });
         Ok(written.into_iter().flatten().collect())
     }
@@ -178,29 +184,32 @@ impl<'a> Writer<'a> {
         let cut = |pair: &Pair| self.cut(*pair);
         let mut cuts: Vec<Cut> =
             if is_large { parallel::map(pairs.iter(), cut) } else { pairs.iter().map(cut).collect() }?;
-        let mut prefix = Vec::with_capacity(cuts.iter().map(|cut| cut.taken.len()).sum());
+
+        let mut prefix = Vec::with_capacity(cuts.iter().map(|cut| cut.removed.len()).sum());
         for cut in &mut cuts {
-            prefix.extend(std::mem::take(&mut cut.taken));
+            prefix.extend(std::mem::take(&mut cut.removed));
         }
-        let (splices, size) = (cuts.iter().map(|cut| cut.splice).collect(), cuts.iter().map(|cut| cut.put.len()).sum());
-        let frame = compress_with_prefix(&prefix, cuts.into_iter().map(|cut| Ok(cut.put)), size, self.most)?;
-        let check = check_of(pairs.iter().filter_map(|pair| Some(pair.new?.digest)));
+        let (splices, size) =
+            (cuts.iter().map(|cut| cut.splice).collect(), cuts.iter().map(|cut| cut.inserted.len()).sum());
+        let frame = compress_with_prefix(&prefix, cuts.into_iter().map(|cut| Ok(cut.inserted)), size, self.max_bytes)?;
+        let check = digest_checksum(pairs.iter().filter_map(|pair| Some(pair.new?.digest)));
         Ok(Part { splices, frame: &frame, check }.write())
     }
 
     fn cut(&self, pair: Pair) -> Result<Cut> {
-        let (old, new) = (read_any(self.read, pair.old)?, read_any(self.read, pair.new)?);
+        let old = read_any(self.read, pair.old)?;
+        let new = read_any(self.read, pair.new)?;
         let number = pair.old.map_or(0, |old| self.numbers[&(old.digest, old.size)]);
         let (head, tail) = common_ends(&old, &new);
         if 2 * (head + tail) <= new.len() {
             // Much of the chunk is new and may resemble the unchanged bytes, so compress it against the whole old
             // chunk.
-            let splice = Splice { old: number, head: 0, tail: 0, put: new.len() as u32 };
-            return Ok(Cut { splice, taken: old, put: new });
+            let splice = Splice { old: number, head: 0, tail: 0, inserted: new.len() as u32 };
+            return Ok(Cut { splice, removed: old, inserted: new });
         }
         let splice =
-            Splice { old: number, head: head as u32, tail: tail as u32, put: (new.len() - head - tail) as u32 };
-        Ok(Cut { splice, taken: old[splice.middle(&old)].to_vec(), put: new[splice.middle(&new)].to_vec() })
+            Splice { old: number, head: head as u32, tail: tail as u32, inserted: (new.len() - head - tail) as u32 };
+        Ok(Cut { splice, removed: old[splice.middle(&old)].to_vec(), inserted: new[splice.middle(&new)].to_vec() })
     }
 }
 
@@ -212,17 +221,17 @@ fn release(bytes: u64) {
 }
 
 /// Returns the lengths of the common prefix and of the common suffix after it.
-fn common_ends(one: &[u8], other: &[u8]) -> (usize, usize) {
+fn common_ends(first: &[u8], second: &[u8]) -> (usize, usize) {
     /// The bytes compared at a time.
     const BLOCK: usize = 256;
-    fn same<T: PartialEq>(one: impl Iterator<Item = T>, other: impl Iterator<Item = T>) -> usize {
-        one.zip(other).take_while(|(one, other)| one == other).count()
+    fn same<T: PartialEq>(first: impl Iterator<Item = T>, second: impl Iterator<Item = T>) -> usize {
+        first.zip(second).take_while(|(first, second)| first == second).count()
     }
-    let head = BLOCK * same(one.chunks_exact(BLOCK), other.chunks_exact(BLOCK));
-    let head = head + same(one.iter().skip(head), other.iter().skip(head));
-    let (one, other) = (&one[head..], &other[head..]);
-    let tail = BLOCK * same(one.rchunks_exact(BLOCK), other.rchunks_exact(BLOCK));
-    (head, tail + same(one.iter().rev().skip(tail), other.iter().rev().skip(tail)))
+    let head = BLOCK * same(first.chunks_exact(BLOCK), second.chunks_exact(BLOCK));
+    let head = head + same(first.iter().skip(head), second.iter().skip(head));
+    let (first, second) = (&first[head..], &second[head..]);
+    let tail = BLOCK * same(first.rchunks_exact(BLOCK), second.rchunks_exact(BLOCK));
+    (head, tail + same(first.iter().rev().skip(tail), second.iter().rev().skip(tail)))
 }
 
 pub(super) fn decode(
@@ -233,55 +242,61 @@ pub(super) fn decode(
 ) -> Result<EncodedManifest> {
     let old: Vec<Option<Chunk>> = std::iter::once(None).chain(base.chunks().map(Some)).collect();
     let parts = split(delta, &old)?;
-    let mut made = Vec::new();
+    let mut produced = Vec::new();
     for part in parts {
-        let chunks = part.make(&old, read)?;
-        made.extend(chunks.iter().map(|(digest, bytes)| Chunk { digest: *digest, size: bytes.len() as u32 }));
+        let chunks = part.apply(&old, read)?;
+        produced.extend(chunks.iter().map(|(digest, bytes)| Chunk { digest: *digest, size: bytes.len() as u32 }));
         keep(chunks)?;
         release(part.splices.iter().map(|splice| splice.size()).sum());
     }
-    let next = delta.manifest(&with_names(base, &made), base)?;
+
+    // The parts must produce the chunks that the manifest adds, or a subset if parts were left out.
+    let next = delta.manifest(&manifest_prefix(base, &produced), base)?;
     let mut fresh = only_in(&next, base);
     fresh.sort_unstable_by_key(|chunk| chunk.digest);
-    made.sort_unstable_by_key(|chunk| chunk.digest);
+    produced.sort_unstable_by_key(|chunk| chunk.digest);
     if !delta.is_complete() {
-        fresh.retain(|chunk| made.binary_search_by_key(&chunk.digest, |made| made.digest).is_ok());
+        fresh.retain(|chunk| produced.binary_search_by_key(&chunk.digest, |produced| produced.digest).is_ok());
     }
-    if made == fresh { Ok(next) } else { Err(bad("the chunks do not match the manifest")) }
+    if produced == fresh { Ok(next) } else { Err(bad("the chunks do not match the manifest")) }
 }
 
 /// Returns the parts of a delta, if each splice fits its chunk of `old` and all stay within the limits.
 fn split<'a>(delta: &Delta<'a>, old: &[Option<Chunk>]) -> Result<Vec<Part<'a>>> {
-    let (mut parts, mut left) = (Vec::new(), delta.chunks);
-    let (mut read, mut made, mut names) = (0, 0, 0);
-    while !left.is_empty() {
-        let part = Part::read(&mut left).ok_or_else(|| bad("truncated part"))?;
+    let (mut parts, mut remaining) = (Vec::new(), delta.chunks);
+    let (mut read, mut produced, mut chunk_count) = (0, 0, 0);
+    while !remaining.is_empty() {
+        let part = Part::read(&mut remaining).ok_or_else(|| bad("truncated part"))?;
         if part.splices.is_empty() {
             return Err(bad("a part is empty"));
         }
-        let before = read + made;
+
+        let before = read + produced;
         for splice in &part.splices {
             let chunk = old.get(splice.old as usize).ok_or_else(|| bad("a splice refers to a nonexistent chunk"))?;
             let size = chunk.map_or(0, |chunk| u64::from(chunk.size));
-            if splice.size() - u64::from(splice.put) > size || splice.size() > CHUNK_BYTES_MAX as u64 {
+            if splice.size() - u64::from(splice.inserted) > size || splice.size() > CHUNK_BYTES_MAX as u64 {
                 return Err(bad("a splice does not fit its chunk"));
             }
-            (read, made, names) = (read + size, made + splice.size(), names + usize::from(splice.size() > 0));
+            (read, produced, chunk_count) =
+                (read + size, produced + splice.size(), chunk_count + usize::from(splice.size() > 0));
         }
-        let is_too_much = read + made - before > DELTA_PLAIN_BYTES_MAX as u64 || read + made > DELTA_PARTS_BYTES_MAX;
-        if is_too_much || names * NAME_BYTES > BLOB_BYTES_MAX {
+
+        let exceeds_limits =
+            read + produced - before > DELTA_PLAIN_BYTES_MAX as u64 || read + produced > DELTA_PARTS_BYTES_MAX;
+        if exceeds_limits || chunk_count * DIGEST_CHARS > BLOB_BYTES_MAX {
             return Err(bad("the declared size exceeds the limit"));
         }
         parts.push(part);
     }
-    if made == delta.chunk_bytes { Ok(parts) } else { Err(bad("length mismatch")) }
+    if produced == delta.chunk_bytes { Ok(parts) } else { Err(bad("length mismatch")) }
 }
 
 impl<'a> Part<'a> {
     /// Encodes the part: the number of splices, each splice's four numbers and the frame's length, all in LEB128; then
     /// the frame, and the check as 4 little-endian bytes.
     pub(super) fn write(&self) -> Vec<u8> {
-        let splices = self.splices.iter().flat_map(|splice| [splice.old, splice.head, splice.tail, splice.put]);
+        let splices = self.splices.iter().flat_map(|splice| [splice.old, splice.head, splice.tail, splice.inserted]);
         let mut bytes = Vec::new();
         for mut number in [self.splices.len() as u32].into_iter().chain(splices).chain([self.frame.len() as u32]) {
             while number >= 0x80 {
@@ -293,26 +308,27 @@ impl<'a> Part<'a> {
         [&bytes, self.frame, &self.check.to_le_bytes()].concat()
     }
 
-    /// Decodes a part from the start of `left`, and advances `left`.
-    fn read(left: &mut &'a [u8]) -> Option<Self> {
+    /// Decodes a part from the start of `remaining`, and advances `remaining`.
+    fn read(remaining: &mut &'a [u8]) -> Option<Self> {
         let mut number = || {
-            let last = left.iter().take(5).position(|byte| *byte < 0x80)?;
-            let digits = left.split_off(..=last)?.iter().rev();
+            let last = remaining.iter().take(5).position(|byte| *byte < 0x80)?;
+            let digits = remaining.split_off(..=last)?.iter().rev();
             u32::try_from(digits.fold(0, |number, byte| number << 7 | u64::from(byte & 0x7f))).ok()
         };
         let mut splices = Vec::new();
         for _ in 0..number()? {
-            splices.push(Splice { old: number()?, head: number()?, tail: number()?, put: number()? });
+            splices.push(Splice { old: number()?, head: number()?, tail: number()?, inserted: number()? });
         }
         let length = number()? as usize;
-        let (frame, check) = (left.split_off(..length)?, left.split_off(..4)?);
+        let frame = remaining.split_off(..length)?;
+        let check = remaining.split_off(..4)?;
         Some(Self { splices, frame, check: u32::from_le_bytes(check.try_into().ok()?) })
     }
 
     /// Returns the chunks that the part produces. [`split`] has checked that it fits `old`.
-    fn make(&self, old: &[Option<Chunk>], read: &ReadChunk<'_>) -> Result<Vec<(Digest, Vec<u8>)>> {
-        let taken = |splice: &Splice| old[splice.old as usize].map_or(0, |old| old.size - splice.head - splice.tail);
-        let mut prefix = Vec::with_capacity(self.splices.iter().map(taken).sum::<u32>() as usize);
+    fn apply(&self, old: &[Option<Chunk>], read: &ReadChunk<'_>) -> Result<Vec<(Digest, Vec<u8>)>> {
+        let removed = |splice: &Splice| old[splice.old as usize].map_or(0, |old| old.size - splice.head - splice.tail);
+        let mut prefix = Vec::with_capacity(self.splices.iter().map(removed).sum::<u32>() as usize);
         let mut edited = Vec::new();
         for splice in &self.splices {
             let bytes = read_any(read, old[splice.old as usize])?;
@@ -321,31 +337,34 @@ impl<'a> Part<'a> {
                 edited.push((splice, bytes));
             }
         }
-        let put = expand(self.frame, &prefix, self.splices.iter().map(|splice| splice.put as usize).sum())?;
+
+        let inserted = expand(self.frame, &prefix, self.splices.iter().map(|splice| splice.inserted as usize).sum())?;
         drop(prefix);
-        let (mut left, mut made) = (put.as_slice(), Vec::with_capacity(edited.len()));
+        let (mut remaining, mut produced) = (inserted.as_slice(), Vec::with_capacity(edited.len()));
         for (splice, old) in edited {
-            let (Range { start, end }, (put, rest)) = (splice.middle(&old), left.split_at(splice.put as usize));
-            let new = [&old[..start], put, &old[end..]].concat();
-            made.push((digest_of(&new), new));
-            left = rest;
+            let (Range { start, end }, (inserted, rest)) =
+                (splice.middle(&old), remaining.split_at(splice.inserted as usize));
+            let new = [&old[..start], inserted, &old[end..]].concat();
+            produced.push((digest_of(&new), new));
+            remaining = rest;
         }
-        if check_of(made.iter().map(|(digest, _)| *digest)) != self.check {
+
+        if digest_checksum(produced.iter().map(|(digest, _)| *digest)) != self.check {
             return Err(bad("chunk digest mismatch"));
         }
-        Ok(made)
+        Ok(produced)
     }
 }
 
 /// The length of a digest in a manifest.
-const NAME_BYTES: usize = 64;
+const DIGEST_CHARS: usize = 64;
 
 /// Returns the compression prefix for the new manifest: the old manifest, then each new chunk's size and digest as in
 /// the line of a small file.
-fn with_names(base: &EncodedManifest, made: &[Chunk]) -> Vec<u8> {
-    let mut text = Vec::with_capacity(base.text().len() + made.len() * (NAME_BYTES + 8));
+fn manifest_prefix(base: &EncodedManifest, produced: &[Chunk]) -> Vec<u8> {
+    let mut text = Vec::with_capacity(base.text().len() + produced.len() * (DIGEST_CHARS + 8));
     text.extend_from_slice(base.text());
-    for chunk in made {
+    for chunk in produced {
         text.extend_from_slice(itoa::Buffer::new().format(chunk.size).as_bytes());
         text.push(b' ');
         text.extend_from_slice(chunk.digest.hex().as_bytes());
@@ -353,8 +372,8 @@ fn with_names(base: &EncodedManifest, made: &[Chunk]) -> Vec<u8> {
     text
 }
 
-fn check_of(names: impl Iterator<Item = Digest>) -> u32 {
-    names.fold(0, |crc, name| crc32c::crc32c_append(crc, &name.0))
+fn digest_checksum(digests: impl Iterator<Item = Digest>) -> u32 {
+    digests.fold(0, |crc, digest| crc32c::crc32c_append(crc, &digest.0))
 }
 
 fn read_any(read: &ReadChunk<'_>, chunk: Option<Chunk>) -> Result<Vec<u8>> {

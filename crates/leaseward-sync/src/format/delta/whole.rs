@@ -16,17 +16,18 @@ pub(super) fn encode(
     base: &EncodedManifest,
     next: &EncodedManifest,
     read: &ReadChunk<'_>,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Body, Stop> {
-    let (gone, fresh) = (only_in(base, next), only_in(next, base));
-    let size = plain_bytes(&fresh);
-    if plain_bytes(&gone) + size > DELTA_PLAIN_BYTES_MAX as u64 {
+    let (removed, added) = (only_in(base, next), only_in(next, base));
+    let size = plain_bytes(&added);
+    if plain_bytes(&removed) + size > DELTA_PLAIN_BYTES_MAX as u64 {
         return Err(Stop::TooLong);
     }
-    let manifest = compress_with_prefix(base.text(), [Ok(next.text())], next.text().len(), most)?;
+
+    let manifest = compress_with_prefix(base.text(), [Ok(next.text())], next.text().len(), max_bytes)?;
     let chunks = match size {
         0 => Vec::new(),
-        _ => compress_with_prefix(&joined(&gone, read)?, fresh.into_iter().map(read), size as usize, most)?,
+        _ => compress_with_prefix(&joined(&removed, read)?, added.into_iter().map(read), size as usize, max_bytes)?,
     };
     Ok(Body { form: Form::Whole, manifest, chunks, chunk_bytes: size })
 }
@@ -38,25 +39,26 @@ pub(super) fn decode(
     keep: &mut KeepChunks<'_>,
 ) -> Result<EncodedManifest> {
     let next = delta.manifest(base.text(), base)?;
-    let (gone, fresh) = (only_in(base, &next), only_in(&next, base));
-    let size = plain_bytes(&fresh);
-    if size != delta.chunk_bytes || plain_bytes(&gone) + size > DELTA_PLAIN_BYTES_MAX as u64 {
+    let (removed, added) = (only_in(base, &next), only_in(&next, base));
+    let size = plain_bytes(&added);
+    if size != delta.chunk_bytes || plain_bytes(&removed) + size > DELTA_PLAIN_BYTES_MAX as u64 {
         return Err(bad("the chunks do not match the manifest"));
     }
-    if fresh.is_empty() {
+    if added.is_empty() {
         return if delta.chunks.is_empty() {
             Ok(next)
         } else {
             Err(bad("found chunks that the manifest does not reference"))
         };
     }
-    let plain = expand(delta.chunks, &joined(&gone, read)?, size as usize)?;
-    let mut left = plain.as_slice();
-    let cut = |chunk: Chunk| match left.split_off(..chunk.size as usize) {
+
+    let plain = expand(delta.chunks, &joined(&removed, read)?, size as usize)?;
+    let mut remaining = plain.as_slice();
+    let cut = |chunk: Chunk| match remaining.split_off(..chunk.size as usize) {
         Some(bytes) if digest_of(bytes) == chunk.digest => Ok((chunk.digest, bytes.to_vec())),
         _ => Err(bad(format!("digest mismatch for chunk {}", chunk.digest))),
     };
-    keep(fresh.into_iter().map(cut).collect::<Result<_>>()?)?;
+    keep(added.into_iter().map(cut).collect::<Result<_>>()?)?;
     Ok(next)
 }
 

@@ -15,7 +15,10 @@ use crate::digest_of;
 use crate::error::{Error, Result, at};
 use crate::fs::dir::{Dir, Kind, Parents, hash_file, is_unreachable, kind};
 use crate::install::tree::Stamp;
-use crate::limits::{FOUND_BYTES_MAX, FOUND_EARLIER_MAX};
+use crate::limits::{EARLIER_BACKUPS_MAX, FOUND_BYTES_MAX};
+
+/// Linux's `NAME_MAX`.
+const FILE_NAME_BYTES_MAX: usize = 255;
 
 /// The metadata of a path, or `None` if it does not exist.
 type PathState = Option<PathMetadata>;
@@ -37,16 +40,19 @@ pub(super) struct Baseline(BTreeMap<String, PathState>);
 
 impl Baseline {
     /// Records the metadata of `paths`. Call this before reading them, so that any later change is detected.
-    pub(super) fn look<'a>(root: &Dir, paths: impl Iterator<Item = &'a str>) -> Result<Self> {
+    pub(super) fn record<'a>(root: &Dir, paths: impl Iterator<Item = &'a str>) -> Result<Self> {
         let mut parents = Parents::new(root);
-        paths.map(|path| Ok((path.to_owned(), look(&mut parents, path, is_young)?))).collect::<Result<_>>().map(Self)
+        paths
+            .map(|path| Ok((path.to_owned(), read_state(&mut parents, path, is_recent)?)))
+            .collect::<Result<_>>()
+            .map(Self)
     }
 
-    /// Like [`Self::look`], but skips paths that cannot be examined: programs may remove ignored files at any moment.
+    /// Like [`Self::record`], but skips paths that cannot be examined: programs may remove ignored files at any moment.
     pub(super) fn record_reachable(root: &Dir, paths: Vec<&str>) -> Self {
         let mut parents = Parents::new(root);
-        let looked = |path: &str| Some((path.to_owned(), look(&mut parents, path, is_young).ok()?));
-        Self(paths.into_iter().filter_map(looked).collect())
+        let read_entry = |path: &str| Some((path.to_owned(), read_state(&mut parents, path, is_recent).ok()?));
+        Self(paths.into_iter().filter_map(read_entry).collect())
     }
 
     /// Adds the entries of `other` for `paths`.
@@ -60,10 +66,10 @@ impl Baseline {
     /// [`Error::Changed`] with the first path that has.
     pub(super) fn check(&self, root: &Dir) -> Result<()> {
         let mut parents = Parents::new(root);
-        for (path, then) in &self.0 {
-            let was_young = then.as_ref().is_some_and(|then| then.digest.is_some());
+        for (path, recorded) in &self.0 {
+            let was_recent = recorded.as_ref().is_some_and(|recorded| recorded.digest.is_some());
             // A path that cannot be examined counts as changed.
-            if !look(&mut parents, path, |_| was_young).is_ok_and(|now| now == *then) {
+            if !read_state(&mut parents, path, |_| was_recent).is_ok_and(|now| now == *recorded) {
                 return Err(Error::Changed { path: root.path().join(path) });
             }
         }
@@ -71,22 +77,22 @@ impl Baseline {
     }
 }
 
-fn is_young(stamp: &Stamp) -> bool {
+fn is_recent(stamp: &Stamp) -> bool {
     !stamp.is_old_enough()
 }
 
-/// Returns the metadata of a path. `reads` decides from a file's stamp whether to hash the file too.
-fn look(parents: &mut Parents<'_>, path: &str, reads: impl Fn(&Stamp) -> bool) -> Result<PathState> {
-    let (dir, name) = match parents.of(path) {
+/// Returns the metadata of a path. `should_hash` decides from a file's stamp whether to hash the file too.
+fn read_state(parents: &mut Parents<'_>, path: &str, should_hash: impl Fn(&Stamp) -> bool) -> Result<PathState> {
+    let (dir, name) = match parents.resolve(path) {
         // Without its parent directory, the path counts as missing.
         Err(error) if is_unreachable(&error) => return Ok(None),
-        found => found?,
+        result => result?,
     };
     let Some(stat) = dir.stat(name)? else { return Ok(None) };
     let kind = kind(&stat);
-    let stamp = if kind == Kind::Directory { Stamp::default() } else { Stamp::of(&stat) };
+    let stamp = if kind == Kind::Directory { Stamp::default() } else { Stamp::from_stat(&stat) };
     let digest = match kind {
-        Kind::File if reads(&stamp) => Some(hash_file(&mut dir.file(name)?, &dir.path().join(name))?),
+        Kind::File if should_hash(&stamp) => Some(hash_file(&mut dir.file(name)?, &dir.path().join(name))?),
         _ => None,
     };
     Ok(Some(PathMetadata { kind, mode: stat.st_mode & 0o7777, owner: (stat.st_uid, stat.st_gid), stamp, digest }))
@@ -98,11 +104,11 @@ pub(super) struct DriftedFiles {
     /// Files that the version replaces.
     pub(super) replaced: Vec<(String, bool)>,
     /// Files that the version removes. Each can be backed up, and does not count against the shared size limit.
-    pub(super) gone: Vec<(String, bool)>,
+    pub(super) removed: Vec<(String, bool)>,
 }
 
 /// Returns the file name of a path's backup.
-fn flat(path: &str) -> String {
+fn backup_name(path: &str) -> String {
     path.replace('%', "%25").replace('/', "%2F")
 }
 
@@ -110,48 +116,57 @@ fn flat(path: &str) -> String {
 pub(super) fn can_back_up(path: &str, stat: &Stat) -> bool {
     let is_read_by_others =
         kind(stat) == Kind::File && stat.st_mode & 0o077 != 0 && stat.st_size as u64 <= FOUND_BYTES_MAX;
-    (is_read_by_others || kind(stat) == Kind::Symlink) && flat(path).len() <= 255
+    (is_read_by_others || kind(stat) == Kind::Symlink) && backup_name(path).len() <= FILE_NAME_BYTES_MAX
 }
 
-/// Durably backs up drifted files to the directory `into`. Earlier backups are deleted, unless `stays` is set. Files
-/// that are or were owner-only, and replaced files beyond the size limit, are only logged.
-pub(super) fn back_up(root: &Dir, drifted: &DriftedFiles, state_dir: &Dir, into: &str, stays: bool) -> Result<()> {
-    if drifted.replaced.is_empty() && drifted.gone.is_empty() {
+/// Durably backs up drifted files to the directory `into`. Earlier backups are deleted, unless `keeps_earlier` is set.
+/// Files that are or were owner-only, and replaced files beyond the size limit, are only logged.
+pub(super) fn back_up(
+    root: &Dir,
+    drifted: &DriftedFiles,
+    state_dir: &Dir,
+    into: &str,
+    keeps_earlier: bool,
+) -> Result<()> {
+    if drifted.replaced.is_empty() && drifted.removed.is_empty() {
         return Ok(());
     }
-    if !stays {
+
+    if !keeps_earlier {
         state_dir.remove_tree(into)?;
     }
-    let aside = child_or_new(state_dir, into)?;
-    let mut left = FOUND_BYTES_MAX;
-    let gone = drifted.gone.iter().map(|path| (path, true));
-    for ((path, is_private), goes) in gone.chain(drifted.replaced.iter().map(|path| (path, false))) {
-        let mut own = FOUND_BYTES_MAX;
-        let left = if goes { &mut own } else { &mut left };
-        let kept = if *is_private { None } else { copy(root, path, &aside, left)? };
+    let backup_dir = child_or_new(state_dir, into)?;
+
+    let mut budget = FOUND_BYTES_MAX;
+    let removed = drifted.removed.iter().map(|path| (path, true));
+    for ((path, is_private), is_removed) in removed.chain(drifted.replaced.iter().map(|path| (path, false))) {
+        let mut own_budget = FOUND_BYTES_MAX;
+        let budget = if is_removed { &mut own_budget } else { &mut budget };
+        let backup = if *is_private { None } else { copy(root, path, &backup_dir, budget)? };
         let path = root.path().join(path);
-        tracing::warn!(path = %path.display(), kept = kept.map(|kept| kept.display().to_string()),
+        tracing::warn!(path = %path.display(), kept = backup.map(|backup| backup.display().to_string()),
             "the version replaces or removes a drifted file");
     }
-    aside.sync()?;
+
+    backup_dir.sync()?;
     state_dir.sync()
 }
 
-/// Backs up one file within the byte budget `left`. Returns the path of the copy, or `None` if the file is skipped.
-fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<std::path::PathBuf>> {
-    let (mut parents, flat) = (Parents::new(root), flat(path));
-    let Ok((dir, name)) = parents.of(path) else { return Ok(None) };
+/// Backs up one file within `budget` bytes. Returns the path of the copy, or `None` if the file is skipped.
+fn copy(root: &Dir, path: &str, backup_dir: &Dir, budget: &mut u64) -> Result<Option<std::path::PathBuf>> {
+    let (mut parents, file_name) = (Parents::new(root), backup_name(path));
+    let Ok((dir, name)) = parents.resolve(path) else { return Ok(None) };
     let Some(stat) = dir.stat(name)? else { return Ok(None) };
     let size = stat.st_size as u64;
-    if !can_back_up(path, &stat) || size > *left {
+    if !can_back_up(path, &stat) || size > *budget {
         return Ok(None);
     }
 
-    let to = aside.path().join(&flat);
-    if aside.stat(&flat)?.is_some() {
+    let to = backup_dir.path().join(&file_name);
+    if backup_dir.stat(&file_name)?.is_some() {
         // An earlier attempt left a backup. Keep it if its content differs.
-        let is_same = fingerprint(aside, &flat).is_some_and(|kept| Some(kept) == fingerprint(dir, name));
-        if is_same { aside.unlink(&flat) } else { keep_earlier(aside, &flat) }?;
+        let is_same = fingerprint(backup_dir, &file_name).is_some_and(|backup| Some(backup) == fingerprint(dir, name));
+        if is_same { backup_dir.unlink(&file_name) } else { rotate_backup(backup_dir, &file_name) }?;
     }
 
     if kind(&stat) == Kind::Symlink {
@@ -166,17 +181,17 @@ fn copy(root: &Dir, path: &str, aside: &Dir, left: &mut u64) -> Result<Option<st
         opened => opened?,
     };
     // Only the agent's user can read the copy.
-    let mut file = aside.create(&flat)?;
+    let mut file = backup_dir.create(&file_name)?;
     // A file that grows during the copy is cut off at the budget.
-    let copied = std::io::copy(&mut std::io::Read::take(&mut from, *left), &mut file);
+    let copied = std::io::copy(&mut std::io::Read::take(&mut from, *budget), &mut file);
     match copied.and_then(|bytes| file.sync_all().map(|()| bytes)) {
         Ok(bytes) => {
-            *left -= bytes;
+            *budget -= bytes;
             Ok(Some(to))
         }
         Err(error) => {
             // A partial copy is useless, and the disk may be full.
-            let _ = aside.unlink(&flat);
+            let _ = backup_dir.unlink(&file_name);
             Err(Error::io("copy", &to, error))
         }
     }
@@ -192,16 +207,16 @@ fn fingerprint(dir: &Dir, name: &str) -> Option<(Kind, Digest)> {
 }
 
 /// Moves a backup into the first of the directories `%1`, `%2` … that has no file of that name, or deletes it if all
-/// have one. These names cannot collide with a backup, because [`flat`] escapes `%`.
-fn keep_earlier(aside: &Dir, flat: &str) -> Result<()> {
-    for number in 1..=FOUND_EARLIER_MAX {
-        let earlier = child_or_new(aside, &format!("%{number}"))?;
-        if earlier.stat(flat)?.is_none() {
-            aside.move_to(flat, &earlier, flat)?;
+/// have one. These names cannot collide with a backup, because [`backup_name`] escapes `%`.
+fn rotate_backup(backup_dir: &Dir, file_name: &str) -> Result<()> {
+    for number in 1..=EARLIER_BACKUPS_MAX {
+        let earlier = child_or_new(backup_dir, &format!("%{number}"))?;
+        if earlier.stat(file_name)?.is_none() {
+            backup_dir.move_to(file_name, &earlier, file_name)?;
             return earlier.sync();
         }
     }
-    aside.unlink(flat)
+    backup_dir.unlink(file_name)
 }
 
 fn child_or_new(dir: &Dir, name: &str) -> Result<Dir> {

@@ -27,21 +27,21 @@ impl InPlace {
     /// as unmanaged.
     pub(super) fn read_interrupted(&mut self) -> Result<()> {
         for number in self.numbers()? {
-            if let Some(begun) = read_journal(&self.state_dir, &format!("{INTERRUPTED_PREFIX}{number}")) {
-                self.add_interrupted(begun);
+            if let Some(switch) = read_journal(&self.state_dir, &format!("{INTERRUPTED_PREFIX}{number}")) {
+                self.add_interrupted(switch);
             }
         }
         Ok(())
     }
 
-    fn add_interrupted(&mut self, begun: SwitchJournal) {
-        self.unsynced_paths.extend(begun.ops.iter().map(|op| op.path().to_owned()));
-        self.interrupted.push(begun);
+    fn add_interrupted(&mut self, switch: SwitchJournal) {
+        self.unsynced_paths.extend(switch.ops.iter().map(|op| op.path().to_owned()));
+        self.interrupted.push(switch);
     }
 
     /// Records that the journal's switch is incomplete.
-    pub(super) fn mark_interrupted(&mut self, begun: SwitchJournal) {
-        self.add_interrupted(begun);
+    pub(super) fn mark_interrupted(&mut self, switch: SwitchJournal) {
+        self.add_interrupted(switch);
         self.is_journaled = true;
     }
 
@@ -51,8 +51,8 @@ impl InPlace {
             let numbers = self.numbers()?;
             // Write a new file instead of renaming the journal, which may be gone if the failure was in syncing its
             // removal.
-            let half = format!("{INTERRUPTED_PREFIX}{}", numbers.last().map_or(0, |last| last + 1));
-            write_durably(&self.state_dir, &half, &journal(newest))?;
+            let record_name = format!("{INTERRUPTED_PREFIX}{}", numbers.last().map_or(0, |last| last + 1));
+            write_durably(&self.state_dir, &record_name, &journal(newest))?;
 
             // Limit the records: days of retries would each leave the same one.
             let surplus = (numbers.len() + 1).saturating_sub(HALVES_MAX);

@@ -55,12 +55,12 @@ fn decode_paths(bytes: &[u8]) -> BTreeSet<String> {
     paths.filter_map(|path| String::from_utf8(path.to_vec()).ok()).collect()
 }
 
-pub(super) fn journal(begun: &SwitchJournal) -> Vec<u8> {
-    let tree = encode(&begun.manifest);
-    let mut bytes = begun.version.to_le_bytes().to_vec();
+pub(super) fn journal(switch: &SwitchJournal) -> Vec<u8> {
+    let tree = encode(&switch.manifest);
+    let mut bytes = switch.version.to_le_bytes().to_vec();
     bytes.extend((tree.len() as u64).to_le_bytes());
     bytes.extend(tree);
-    for op in &begun.ops {
+    for op in &switch.ops {
         // A path cannot contain NUL.
         let text = match op {
             Op::Directory(path, mode) => format!("d{mode} {path}\0"),
@@ -92,9 +92,9 @@ fn decode_journal(bytes: &[u8]) -> Option<SwitchJournal> {
     let length = usize::try_from(u64::from_le_bytes(head[8..].try_into().ok()?)).ok()?;
     let (manifest, ops) = rest.split_at_checked(length)?;
     let mut ops = ops.split(|byte| *byte == 0).filter(|op| !op.is_empty());
-    let ops = ops.try_fold(Vec::new(), |mut all, op| {
-        all.push(decode_op(std::str::from_utf8(op).ok()?)?);
-        Some(all)
+    let ops = ops.try_fold(Vec::new(), |mut decoded, op| {
+        decoded.push(decode_op(std::str::from_utf8(op).ok()?)?);
+        Some(decoded)
     })?;
     Some(SwitchJournal { version, manifest: decode(manifest).ok()?, ops })
 }
@@ -136,7 +136,7 @@ fn decode_version(bytes: &[u8]) -> Option<(u64, Manifest)> {
 pub(crate) fn fuzz(bytes: &[u8]) -> bool {
     let paths = decode_paths(bytes);
     assert_eq!(decode_paths(&encode_paths(&paths)), paths);
-    let Some(found) = decode_journal(bytes) else { return decode_version(bytes).is_some() };
-    assert_eq!(decode_journal(&journal(&found)).as_ref(), Some(&found));
+    let Some(switch) = decode_journal(bytes) else { return decode_version(bytes).is_some() };
+    assert_eq!(decode_journal(&journal(&switch)).as_ref(), Some(&switch));
     true
 }

@@ -21,7 +21,7 @@ use super::{InPlace, RollbackChunks, StagedFiles, difference};
 use crate::error::{Error, Result, at};
 use crate::format::delta::plain_bytes;
 use crate::fs::access::{self, LocalAccess};
-use crate::fs::dir::{Dir, Kind, Parents, give, is_unreachable, kind, read_piece};
+use crate::fs::dir::{Dir, Kind, Parents, chown, is_unreachable, kind, read_range};
 use crate::fs::xattr;
 use crate::install::tree::DriftKind;
 use crate::limits::{BLOCK_BYTES, PACKED_BYTES_MORE, RENDERED_BYTES_MAX, SYNC_EACH_MAX};
@@ -29,28 +29,28 @@ use crate::{Applied, BlobStore, Space, digest_of};
 
 impl InPlace {
     /// Returns the entries for `path` in the live version and in interrupted switches.
-    fn known<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a ManifestEntry, &'a Manifest)> {
+    fn entries_at<'a>(&'a self, path: &'a str) -> impl Iterator<Item = (&'a ManifestEntry, &'a Manifest)> {
         let live = self.live.iter().map(|(_, manifest)| manifest);
-        let all = live.chain(self.interrupted.iter().map(|half| &half.manifest));
-        all.filter_map(move |manifest| Some((manifest.entry(path)?, manifest)))
+        let manifests = live.chain(self.interrupted.iter().map(|switch| &switch.manifest));
+        manifests.filter_map(move |manifest| Some((manifest.entry(path)?, manifest)))
     }
 
     /// Returns whether a new version may replace `path` whatever its content: the live version has it, or an earlier
     /// version had it and it was left in place.
     fn is_in_live(&self, path: &str) -> bool {
         let live = self.live.as_ref();
-        live.is_some_and(|(_, manifest)| manifest.entry(path).is_some()) || self.left.contains(path)
+        live.is_some_and(|(_, manifest)| manifest.entry(path).is_some()) || self.left_in_place.contains(path)
     }
 
     /// Returns whether an interrupted switch may have changed `path`. A path that has since been mounted over does not
     /// count: it cannot be rewritten, and must not block a rollback.
     fn may_be_unsynced(&self, root: &Dir, path: &str) -> bool {
-        self.unsynced_paths.contains(path) && root.refuse_across(path).is_ok()
+        self.unsynced_paths.contains(path) && root.refuse_mount_crossing(path).is_ok()
     }
 
     /// Returns whether `path` has the content of a known version, or an operator has approved its replacement.
-    fn is_ours(&self, root: &Dir, path: &str) -> Result<bool> {
-        for (entry, manifest) in self.known(path) {
+    fn is_managed(&self, root: &Dir, path: &str) -> Result<bool> {
+        for (entry, manifest) in self.entries_at(path) {
             if !matches!(difference(root, entry, manifest, None)?, Some(DriftKind::Missing | DriftKind::Content)) {
                 return Ok(true);
             }
@@ -63,29 +63,29 @@ impl InPlace {
     pub(super) fn changed<'a>(&self, root: &Dir, manifest: &'a Manifest) -> Result<Vec<&'a ManifestEntry>> {
         let mut changed = Vec::new();
         for entry in &manifest.entries {
-            let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(&entry.path) });
+            let unmanaged_error = || Err(Error::TargetNotOurs { path: self.target.join(&entry.path) });
             match difference(root, entry, manifest, self.owners.of(&entry.path))? {
                 // The content is right, but its directory entry may not be durable, so write it again.
                 None if self.may_be_unsynced(root, &entry.path) => {}
                 None => continue,
                 Some(DriftKind::Missing) => {}
-                Some(DriftKind::Content) if self.is_in_the_way(root, entry)? => return not_ours(),
+                Some(DriftKind::Content) if self.is_obstructed(root, entry)? => return unmanaged_error(),
                 Some(DriftKind::Content) if self.is_program_file(root, entry)? => match entry.node {
                     // The directory's entries would have no place.
-                    ManifestNode::Directory { .. } => return not_ours(),
+                    ManifestNode::Directory { .. } => return unmanaged_error(),
                     _ => continue,
                 },
-                Some(_) if self.is_in_live(&entry.path) || self.is_ours(root, &entry.path)? => {}
+                Some(_) if self.is_in_live(&entry.path) || self.is_managed(root, &entry.path)? => {}
                 // A program has written this ignored path, so its file stays.
                 Some(_) if self.ignore.ignores(&entry.path) => continue,
                 // A directory that was there before keeps its mode and owner.
                 Some(DriftKind::Mode | DriftKind::Owner) if matches!(entry.node, ManifestNode::Directory { .. }) => {
                     continue;
                 }
-                Some(_) => return not_ours(),
+                Some(_) => return unmanaged_error(),
             }
             if !matches!(entry.node, ManifestNode::Directory { .. }) {
-                root.refuse_across(&entry.path)?;
+                root.refuse_mount_crossing(&entry.path)?;
             }
             changed.push(entry);
         }
@@ -94,25 +94,25 @@ impl InPlace {
 
     /// Returns whether a program has written its own file where the version has something.
     fn is_program_file(&self, root: &Dir, entry: &ManifestEntry) -> Result<bool> {
-        Ok(self.ignore.ignores(&entry.path) && !self.is_ours(root, &entry.path)?)
+        Ok(self.ignore.ignores(&entry.path) && !self.is_managed(root, &entry.path)?)
     }
 
     /// Returns whether the version has a file where the disk has a directory with entries that may not be removed.
-    fn is_in_the_way(&self, root: &Dir, entry: &ManifestEntry) -> Result<bool> {
+    fn is_obstructed(&self, root: &Dir, entry: &ManifestEntry) -> Result<bool> {
         if matches!(entry.node, ManifestNode::Directory { .. }) {
             return Ok(false);
         }
-        let found = match root.child(&entry.path) {
+        let directory = match root.child(&entry.path) {
             Err(error) if is_unreachable(&error) => return Ok(false),
-            found => found?,
+            result => result?,
         };
-        let mut is_in_the_way = false;
-        found.visit_all(&mut |path, _, _, _| {
+        let mut is_obstructed = false;
+        directory.visit_all(&mut |path, _, _, _| {
             let path = format!("{}/{path}", entry.path);
-            is_in_the_way = is_in_the_way || self.ignore.ignores(&path) || self.removal(root, &path)?.is_none();
+            is_obstructed = is_obstructed || self.ignore.ignores(&path) || self.removal(root, &path)?.is_none();
             Ok(())
         })?;
-        Ok(is_in_the_way)
+        Ok(is_obstructed)
     }
 
     /// Durably writes the new files to `stage`, saves the rollback data, and returns the steps of the switch.
@@ -125,31 +125,31 @@ impl InPlace {
         source: &mut dyn FnMut(Digest) -> Result<Vec<u8>>,
         cache: &BlobStore,
     ) -> Result<StagedFiles> {
-        let old = self.live.iter().map(|(_, live)| live).chain(self.interrupted.iter().map(|half| &half.manifest));
+        let old = self.live.iter().map(|(_, live)| live).chain(self.interrupted.iter().map(|switch| &switch.manifest));
         let old: BTreeSet<&str> = old.flat_map(|tree| &tree.entries).map(|entry| entry.path.as_str()).collect();
         let paths = manifest.entries.iter().map(|entry| entry.path.as_str()).chain(old.iter().copied());
         // Take the baseline before reading any file, so that the switch detects every edit made after a read.
-        let (own, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.ignore.ignores(path));
-        let (mut staged_metadata, own) =
-            (Baseline::look(root, others.into_iter())?, Baseline::record_reachable(root, own));
+        let (ignored, others): (Vec<_>, Vec<_>) = paths.partition(|path| self.ignore.ignores(path));
+        let mut staged_metadata = Baseline::record(root, others.into_iter())?;
+        let ignored = Baseline::record_reachable(root, ignored);
 
-        let (mut drifted, mut drifted_gone, mut left) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let (mut drifted, mut drifted_removed, mut left_in_place) = (Vec::new(), Vec::new(), BTreeSet::new());
         let mut puts = Vec::new();
         let mut done = Applied::default();
-        let mut back = RollbackChunks::default();
+        let mut rollback_chunks = RollbackChunks::default();
         let changed = self.changed(root, manifest)?;
         // Programs may keep writing ignored files, except those that the switch replaces.
-        staged_metadata.add(own, changed.iter().map(|entry| entry.path.as_str()));
+        staged_metadata.add(ignored, changed.iter().map(|entry| entry.path.as_str()));
 
         // Write each new file under its step number, and save the content that it replaces for a rollback.
-        let each = changed.len() <= SYNC_EACH_MAX;
+        let syncs_each_file = changed.len() <= SYNC_EACH_MAX;
         self.written.expect(changed.iter().map(|entry| plain_bytes(entry.node.chunks())).sum());
         for entry in changed {
             let number = puts.len() as u64;
             let name = number.to_string();
             match &entry.node {
                 ManifestNode::Directory { mode } => {
-                    self.save_for_rollback(root, &entry.path, cache, &mut back)?;
+                    self.save_for_rollback(root, &entry.path, cache, &mut rollback_chunks)?;
                     drifted.extend(self.drifted_file(root, &entry.path)?);
                     puts.push(Op::Directory(entry.path.clone(), *mode));
                     continue;
@@ -174,47 +174,47 @@ impl InPlace {
 
                     // The mode comes last, once the group is right. A read-only mode would also forbid attributes.
                     if let Some(owner) = self.owners.of(&entry.path) {
-                        give(&file, owner.user, owner.group, &path)?;
+                        chown(&file, owner.user, owner.group, &path)?;
                     }
                     if let Some(xattrs) = manifest.xattrs_of(&entry.path) {
                         xattr::write(&file, xattrs, &path)?;
                     }
-                    LocalAccess::for_file(root, &entry.path)?.give(&file, *mode, &path)?;
+                    LocalAccess::for_file(root, &entry.path)?.apply_to(&file, *mode, &path)?;
                     access::set_mode(&file, *mode, &path)?;
-                    if each {
+                    if syncs_each_file {
                         file.sync_all().map_err(at("sync", &path))?;
                     }
                     done.written += 1;
                 }
             }
 
-            self.save_for_rollback(root, &entry.path, cache, &mut back)?;
+            self.save_for_rollback(root, &entry.path, cache, &mut rollback_chunks)?;
             drifted.extend(self.drifted_file(root, &entry.path)?);
             puts.push(Op::Put(number, entry.path.clone()));
         }
 
-        let wanted: BTreeMap<&str, &ManifestNode> =
+        let new_nodes: BTreeMap<&str, &ManifestNode> =
             manifest.entries.iter().map(|entry| (entry.path.as_str(), &entry.node)).collect();
         // Entries below a path that becomes a file must be removed first. The others are removed last, so that readers
         // never miss a file that an old one refers to. Reverse order empties a directory before removing it.
         let (mut first, mut last) = (Vec::new(), Vec::new());
-        let is_left = |path: &&&str| !wanted.contains_key(**path) && !self.ignore.ignores(path);
-        for path in old.iter().rev().filter(is_left) {
+        let is_dropped = |path: &&&str| !new_nodes.contains_key(**path) && !self.ignore.ignores(path);
+        for path in old.iter().rev().filter(is_dropped) {
             let Some(op) = self.removal(root, path)? else {
-                left.extend(self.drifted_file(root, path)?.map(|(path, _)| path));
+                left_in_place.extend(self.drifted_file(root, path)?.map(|(path, _)| path));
                 continue;
             };
             if let Op::Remove(path) = &op {
-                self.save_for_rollback(root, path, cache, &mut back)?;
-                drifted_gone.extend(self.drifted_file(root, path)?);
+                self.save_for_rollback(root, path, cache, &mut rollback_chunks)?;
+                drifted_removed.extend(self.drifted_file(root, path)?);
             }
-            let mut above = path.match_indices('/').filter_map(|(end, _)| wanted.get(&path[..end]));
-            let is_below_a_file = above.any(|node| !matches!(node, ManifestNode::Directory { .. }));
+            let mut ancestors = path.match_indices('/').filter_map(|(end, _)| new_nodes.get(&path[..end]));
+            let is_below_a_file = ancestors.any(|node| !matches!(node, ManifestNode::Directory { .. }));
             if is_below_a_file { first.push(op) } else { last.push(op) }
         }
 
         // The staged files must be durable before a journal refers to them.
-        if each {
+        if syncs_each_file {
             stage.sync()?;
             // Recovery finds the files through the staging directory's own entry.
             root.sync()?;
@@ -225,29 +225,30 @@ impl InPlace {
         done.linked = manifest.totals().0.saturating_sub(done.written);
         let ops = [first, puts, last].concat();
         refuse_immutable(root, &ops)?;
-        self.back = back;
-        let drifted = DriftedFiles { replaced: drifted, gone: drifted_gone };
-        Ok(StagedFiles { version, manifest: manifest.clone(), ops, done, staged_metadata, drifted, left })
+        self.rollback_chunks = rollback_chunks;
+        let drifted = DriftedFiles { replaced: drifted, removed: drifted_removed };
+        Ok(StagedFiles { version, manifest: manifest.clone(), ops, done, staged_metadata, drifted, left_in_place })
     }
 
     /// Returns the drifted files that an interrupted switch has yet to replace or remove. Like staging, refuses to
     /// replace an unmanaged file or to remove a file that cannot be backed up.
-    pub(super) fn drifted_since(&self, root: &Dir, begun: &SwitchJournal) -> Result<DriftedFiles> {
+    pub(super) fn drifted_since(&self, root: &Dir, switch: &SwitchJournal) -> Result<DriftedFiles> {
         let mut drifted = DriftedFiles::default();
-        for op in &begun.ops {
+        for op in &switch.ops {
             let path = op.path();
-            let not_ours = || Err(Error::TargetNotOurs { path: self.target.join(path) });
-            let is_unmanaged = || Ok::<_, Error>(!self.is_in_live(path) && !self.is_ours(root, path)?);
-            let stands = || matches!(Parents::new(root).of(path).and_then(|(dir, name)| dir.stat(name)), Ok(Some(_)));
-            match begun.manifest.entry(path) {
-                Some(entry) if difference(root, entry, &begun.manifest, None)? != Some(DriftKind::Content) => {}
-                Some(entry) if is_unmanaged()? || self.is_program_file(root, entry)? => return not_ours(),
+            let unmanaged_error = || Err(Error::TargetNotOurs { path: self.target.join(path) });
+            let is_unmanaged = || Ok::<_, Error>(!self.is_in_live(path) && !self.is_managed(root, path)?);
+            let exists =
+                || matches!(Parents::new(root).resolve(path).and_then(|(dir, name)| dir.stat(name)), Ok(Some(_)));
+            match switch.manifest.entry(path) {
+                Some(entry) if difference(root, entry, &switch.manifest, None)? != Some(DriftKind::Content) => {}
+                Some(entry) if is_unmanaged()? || self.is_program_file(root, entry)? => return unmanaged_error(),
                 Some(_) => drifted.replaced.extend(self.drifted_file(root, path)?),
-                None if matches!(op, Op::RemoveDirectory(_)) || !stands() => {}
-                None if is_unmanaged()? => return not_ours(),
+                None if matches!(op, Op::RemoveDirectory(_)) || !exists() => {}
+                None if is_unmanaged()? => return unmanaged_error(),
                 None => match self.drifted_file(root, path)? {
-                    Some(_) if self.removal(root, path)?.is_none() => return not_ours(),
-                    found => drifted.gone.extend(found),
+                    Some(_) if self.removal(root, path)?.is_none() => return unmanaged_error(),
+                    file => drifted.removed.extend(file),
                 },
             }
         }
@@ -258,7 +259,7 @@ impl InPlace {
     /// content, or has drifted and can be backed up.
     fn removal(&self, root: &Dir, path: &str) -> Result<Option<Op>> {
         let mut is_missing = true;
-        for (entry, manifest) in self.known(path) {
+        for (entry, manifest) in self.entries_at(path) {
             match (&entry.node, difference(root, entry, manifest, None)?) {
                 (_, Some(DriftKind::Missing)) => {}
                 (_, Some(DriftKind::Content)) => is_missing = false,
@@ -277,14 +278,14 @@ impl InPlace {
 
         // The path has drifted, so remove it only if its content can be backed up.
         let mut parents = Parents::new(root);
-        let (dir, name) = parents.of(path)?;
+        let (dir, name) = parents.resolve(path)?;
         let Some(stat) = dir.stat(name)? else { return Ok(None) };
         if kind(&stat) == Kind::Directory {
             return Ok(Some(Op::RemoveDirectory(path.to_owned())));
         }
-        let was_private = self.known(path).any(|(entry, _)| is_private(entry));
-        let is_read = kind(&stat) != Kind::File || dir.file(name).is_ok();
-        if was_private || !is_read || !can_back_up(path, &stat) {
+        let was_private = self.entries_at(path).any(|(entry, _)| is_private(entry));
+        let is_readable = kind(&stat) != Kind::File || dir.file(name).is_ok();
+        if was_private || !is_readable || !can_back_up(path, &stat) {
             tracing::warn!(path, "drifted file was removed from the set but cannot be backed up; leaving it in place");
             return Ok(None);
         }
@@ -293,15 +294,15 @@ impl InPlace {
 
     /// Returns the path if its content has drifted, and whether the set has it as an owner-only file.
     fn drifted_file(&self, root: &Dir, path: &str) -> Result<Option<(String, bool)>> {
-        if self.ignore.ignores(path) || !self.is_in_live(path) || self.is_ours(root, path)? {
+        if self.ignore.ignores(path) || !self.is_in_live(path) || self.is_managed(root, path)? {
             return Ok(None);
         }
-        if self.known(path).next().is_none() {
+        if self.entries_at(path).next().is_none() {
             // An earlier version left it in place.
             return Ok(Some((path.to_owned(), false)));
         }
-        let is_private = self.known(path).any(|(entry, _)| is_private(entry));
-        for (entry, manifest) in self.known(path) {
+        let is_private = self.entries_at(path).any(|(entry, _)| is_private(entry));
+        for (entry, manifest) in self.entries_at(path) {
             if difference(root, entry, manifest, None)? == Some(DriftKind::Content) {
                 return Ok(Some((path.to_owned(), is_private)));
             }
@@ -312,13 +313,14 @@ impl InPlace {
     /// Returns the space in `cache` for the files that `manifest` replaces or removes, which a rollback needs. `stored`
     /// gives the stored size of each chunk.
     pub(super) fn rollback_space(&self, manifest: &Manifest, cache: &BlobStore, stored: &StoredBytes<'_>) -> Space {
-        let goes = |old: &&ManifestEntry| match manifest.entry(&old.path) {
+        let is_replaced = |old: &&ManifestEntry| match manifest.entry(&old.path) {
             Some(new) => new != *old,
             None => !self.ignore.ignores(&old.path),
         };
-        let gone = self.live.iter().flat_map(|(_, live)| &live.entries).filter(goes).filter(|old| !is_private(old));
+        let replaced =
+            self.live.iter().flat_map(|(_, live)| &live.entries).filter(is_replaced).filter(|old| !is_private(old));
         let (mut seen, mut space) = (BTreeSet::new(), Space::default());
-        for (path, offset, chunk) in gone.flat_map(pieces) {
+        for (path, offset, chunk) in replaced.flat_map(chunk_locations) {
             if !cache.contains(chunk.digest)
                 && seen.insert(chunk.digest)
                 && let Some(bytes) = stored(path, offset, chunk)
@@ -333,15 +335,21 @@ impl InPlace {
 
     /// Saves the chunks of a file for a rollback. They go to `cache`, except those of an owner-only file, which may be
     /// a secret and stays in memory. The memory limit is enough for one version's secrets.
-    fn save_for_rollback(&self, root: &Dir, path: &str, cache: &BlobStore, back: &mut RollbackChunks) -> Result<()> {
+    fn save_for_rollback(
+        &self,
+        root: &Dir,
+        path: &str,
+        cache: &BlobStore,
+        rollback_chunks: &mut RollbackChunks,
+    ) -> Result<()> {
         let Some(old) = self.live.as_ref().and_then(|(_, manifest)| manifest.entry(path)) else { return Ok(()) };
-        for (path, offset, chunk) in pieces(old) {
+        for (path, offset, chunk) in chunk_locations(old) {
             let Some(bytes) = read_intact_chunk(root, path, offset, chunk)? else { continue };
             if !is_private(old) {
                 cache.put(chunk.digest, &bytes)?;
-            } else if back.bytes + u64::from(chunk.size) <= RENDERED_BYTES_MAX {
-                back.bytes += u64::from(chunk.size);
-                back.chunks.insert(chunk.digest, bytes);
+            } else if rollback_chunks.bytes + u64::from(chunk.size) <= RENDERED_BYTES_MAX {
+                rollback_chunks.bytes += u64::from(chunk.size);
+                rollback_chunks.chunks.insert(chunk.digest, bytes);
             }
         }
         Ok(())
@@ -352,7 +360,7 @@ impl InPlace {
 pub(super) type StoredBytes<'a> = dyn Fn(&str, u64, Chunk) -> Option<u64> + 'a;
 
 /// Returns the chunks of a file, each with the file's path and the chunk's offset.
-fn pieces(entry: &ManifestEntry) -> impl Iterator<Item = (&str, u64, Chunk)> {
+fn chunk_locations(entry: &ManifestEntry) -> impl Iterator<Item = (&str, u64, Chunk)> {
     entry.node.chunks().iter().scan(0, |end, chunk| {
         let offset = std::mem::replace(end, *end + u64::from(chunk.size));
         Some((entry.path.as_str(), offset, *chunk))
@@ -362,7 +370,7 @@ fn pieces(entry: &ManifestEntry) -> impl Iterator<Item = (&str, u64, Chunk)> {
 /// Reads a chunk from an installed file. Returns `None` if the bytes no longer match its digest.
 pub(super) fn read_intact_chunk(root: &Dir, path: &str, offset: u64, chunk: Chunk) -> Result<Option<Vec<u8>>> {
     let file = root.file(path).ok().filter(|file| file.metadata().is_ok_and(|meta| meta.is_file()));
-    let bytes = file.map(|file| read_piece(&file, offset, chunk.size, Path::new(path))).transpose()?;
+    let bytes = file.map(|file| read_range(&file, offset, chunk.size, Path::new(path))).transpose()?;
     Ok(bytes.filter(|bytes| digest_of(bytes) == chunk.digest))
 }
 
@@ -378,11 +386,11 @@ fn is_private(entry: &ManifestEntry) -> bool {
 pub(super) fn refuse_mounts(root: &Dir, ops: &[Op]) -> Result<()> {
     for op in ops {
         match op {
-            Op::Put(_, path) => root.refuse_across(path)?,
-            Op::Directory(path, _) if let Ok(stands) = root.child(path) => refuse_read_only(&stands)?,
-            Op::Remove(path) | Op::Directory(path, _) => match Parents::new(root).of(path) {
+            Op::Put(_, path) => root.refuse_mount_crossing(path)?,
+            Op::Directory(path, _) if let Ok(existing) = root.child(path) => refuse_read_only(&existing)?,
+            Op::Remove(path) | Op::Directory(path, _) => match Parents::new(root).resolve(path) {
                 // An entry on another file system can be removed, but a mount point cannot.
-                Ok((above, name)) => above.refuse_across(name).and_then(|()| refuse_read_only(above))?,
+                Ok((parent, name)) => parent.refuse_mount_crossing(name).and_then(|()| refuse_read_only(parent))?,
                 Err(error) if is_unreachable(&error) => {}
                 Err(error) => return Err(error),
             },
@@ -394,7 +402,7 @@ pub(super) fn refuse_mounts(root: &Dir, ops: &[Op]) -> Result<()> {
 
 /// Refuses a directory on a read-only mount. Staging has just written to the target, so the mount is inside it.
 fn refuse_read_only(dir: &Dir) -> Result<()> {
-    match rustix::fs::fstatvfs(dir).is_ok_and(|found| found.f_flag.contains(StatVfsMountFlags::RDONLY)) {
+    match rustix::fs::fstatvfs(dir).is_ok_and(|stat| stat.f_flag.contains(StatVfsMountFlags::RDONLY)) {
         true => Err(Error::OtherFileSystem { path: dir.path().to_owned() }),
         false => Ok(()),
     }

@@ -13,7 +13,7 @@ use super::STAGE;
 use super::journal::Op;
 use crate::error::{Error, Result, at};
 use crate::fs::access::LocalAccess;
-use crate::fs::dir::{CHANGEABLE, Dir, Inode, Kind, Parents, is_unreachable, kind};
+use crate::fs::dir::{Dir, Inode, Kind, OWNER_RWX, Parents, is_unreachable, kind};
 
 /// The state of a switch's paths before its first step.
 pub(super) struct Undo {
@@ -30,20 +30,22 @@ fn backup_name(step: usize) -> String {
 }
 
 /// Turns the error for a missing or inaccessible directory into `None`.
-fn reachable<T>(found: Result<T>) -> Result<Option<T>> {
-    match found {
+fn reachable<T>(result: Result<T>) -> Result<Option<T>> {
+    match result {
         Err(error) if is_unreachable(&error) => Ok(None),
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }
 
 impl Undo {
     pub(super) fn prepare(root: Dir, ops: &[Op]) -> Result<Self> {
-        let (stage, mut files, mut directories) = (root.child(STAGE)?, Vec::new(), BTreeMap::new());
+        let stage = root.child(STAGE)?;
+        let mut files = Vec::new();
+        let mut directories = BTreeMap::new();
         let mut parents = Parents::new(&root);
         for (step, op) in ops.iter().enumerate() {
             let (path, mut old) = (op.path(), None);
-            if let Some((dir, name)) = reachable(parents.of(path))?
+            if let Some((dir, name)) = reachable(parents.resolve(path))?
                 && dir.stat(name)?.is_some_and(|stat| kind(&stat) != Kind::Directory)
             {
                 // If the file system refuses the link, only an undo of this step fails.
@@ -51,11 +53,12 @@ impl Undo {
                 old = dir.inode(name)?;
             }
             files.push((old, if let Op::Put(number, _) = op { stage.inode(number.to_string())? } else { None }));
+
             for path in path.match_indices('/').map(|(end, _)| &path[..end]).chain([path]) {
                 if !directories.contains_key(path)
                     && let Some(dir) = reachable(root.child(path))?
                 {
-                    directories.insert(path.to_owned(), (dir.own_stat()?, LocalAccess::of(&dir, dir.path())?));
+                    directories.insert(path.to_owned(), (dir.own_stat()?, LocalAccess::read(&dir, dir.path())?));
                 }
             }
         }
@@ -69,12 +72,14 @@ impl Undo {
         if crate::fs::dir::failing::UNDO.get() {
             return Err(Error::io("restore", self.root.path(), rustix::io::Errno::IO));
         }
+
+        // A read-only directory must be writable while its entries are restored.
         for path in self.directories.keys().map(String::as_str).chain(ops.iter().map(Op::path)) {
             let Some(dir) = reachable(self.root.child(path))? else { continue };
             let mode = dir.own_stat()?.st_mode & 0o7777;
-            if mode & CHANGEABLE != CHANGEABLE {
+            if mode & OWNER_RWX != OWNER_RWX {
                 // If this fails, the switch could not change the directory either.
-                let _ = dir.set_mode(mode | CHANGEABLE);
+                let _ = dir.set_mode(mode | OWNER_RWX);
             }
         }
 
@@ -83,12 +88,13 @@ impl Undo {
 
         // Restore the directories last and deepest first, because their modes may forbid the changes above.
         for (path, (old, access)) in self.directories.iter().rev() {
-            let (dir, mode) = (self.root.child(path)?, old.st_mode & 0o7777);
+            let dir = self.root.child(path)?;
+            let mode = old.st_mode & 0o7777;
             let now = dir.own_stat()?;
             if (now.st_uid, now.st_gid) != (old.st_uid, old.st_gid) {
-                dir.give_to(old.st_uid, old.st_gid)?;
+                dir.set_owner(old.st_uid, old.st_gid)?;
             }
-            if access.give(&dir, mode, dir.path())? || now.st_mode != old.st_mode {
+            if access.apply_to(&dir, mode, dir.path())? || now.st_mode != old.st_mode {
                 dir.set_mode(mode)?;
             }
             dir.sync()?;
@@ -99,10 +105,11 @@ impl Undo {
     fn restore(&self, step: usize, op: &Op) -> Result<()> {
         let ((old, new), was_directory) = (self.files[step], self.directories.contains_key(op.path()));
         let mut parents = Parents::new(&self.root);
-        let (dir, name) = match parents.of(op.path()) {
+        let (dir, name) = match parents.resolve(op.path()) {
             Err(error) if is_unreachable(&error) && old.is_none() => return Ok(()),
-            found => found?,
+            result => result?,
         };
+
         let now = dir.inode(name)?;
         let is_free = match op {
             _ if now.is_none() => true,
@@ -117,6 +124,7 @@ impl Undo {
             // The step was not taken, or a program has written the path since.
             _ => false,
         };
+
         if is_free && was_directory {
             dir.mkdir(name)?;
         } else if is_free && old.is_some() {
@@ -130,14 +138,16 @@ impl Undo {
 pub(super) fn refuse_immutable(root: &Dir, ops: &[Op]) -> Result<()> {
     let mut parents = Parents::new(root);
     for op in ops.iter().filter(|op| matches!(op, Op::Put(..) | Op::Remove(_))) {
-        let Some((dir, name)) = reachable(parents.of(op.path()))? else { continue };
-        let has = |name: &str, flags: StatxAttributes| {
+        let Some((dir, name)) = reachable(parents.resolve(op.path()))? else { continue };
+        let has_flags = |name: &str, flags: StatxAttributes| {
             statx(dir, name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())
-                .is_ok_and(|found| found.stx_attributes.intersects(flags))
+                .is_ok_and(|stat| stat.stx_attributes.intersects(flags))
         };
-        if has(name, StatxAttributes::IMMUTABLE | StatxAttributes::APPEND) || has(".", StatxAttributes::IMMUTABLE) {
-            let why = "the file or its directory is immutable or append-only; clear the flag with `chattr -ia`";
-            let cause = std::io::Error::new(std::io::ErrorKind::PermissionDenied, why);
+        if has_flags(name, StatxAttributes::IMMUTABLE | StatxAttributes::APPEND)
+            || has_flags(".", StatxAttributes::IMMUTABLE)
+        {
+            let reason = "the file or its directory is immutable or append-only; clear the flag with `chattr -ia`";
+            let cause = std::io::Error::new(std::io::ErrorKind::PermissionDenied, reason);
             return Err(Error::io("replace", dir.path().join(name), cause));
         }
     }

@@ -24,11 +24,11 @@ use crate::digest_of;
 use crate::error::{Error, Result, at};
 use crate::format::delta::plain_bytes;
 use crate::fs::access::{self, LocalAccess};
-use crate::fs::dir::{CHANGEABLE, Dir, Kind, Parents, read_piece};
+use crate::fs::dir::{Dir, Kind, OWNER_RWX, Parents, read_range};
 use crate::fs::owner::{Owners, finish_directory};
 use crate::fs::writeback::Writeback;
 use crate::fs::xattr;
-use crate::limits::{SYNC_EACH_MAX, SYNCS_AT_ONCE, UNSYNCED_MAX};
+use crate::limits::{SYNC_EACH_MAX, SYNC_THREADS, UNSYNCED_MAX};
 use crate::progress::Progress;
 
 /// Supplies the chunks that no local file contains.
@@ -38,9 +38,9 @@ pub(crate) type Source<'a> = dyn FnMut(Digest) -> Result<ChunkBytes> + 'a;
 #[derive(Debug)]
 pub(crate) enum ChunkBytes {
     /// Verified against the digest.
-    Proven(Arc<Vec<u8>>),
+    Verified(Arc<Vec<u8>>),
     /// Not known to be verified.
-    Claimed(Vec<u8>),
+    Unverified(Vec<u8>),
 }
 
 impl Deref for ChunkBytes {
@@ -48,8 +48,8 @@ impl Deref for ChunkBytes {
 
     fn deref(&self) -> &[u8] {
         match self {
-            Self::Proven(bytes) => bytes,
-            Self::Claimed(bytes) => bytes,
+            Self::Verified(bytes) => bytes,
+            Self::Unverified(bytes) => bytes,
         }
     }
 }
@@ -72,15 +72,15 @@ pub(crate) struct ReplacedAccess(Vec<(String, Kind, LocalAccess)>);
 impl ReplacedAccess {
     /// Returns and records the attributes at a path of the live tree.
     pub(crate) fn read(&mut self, live: Option<&Dir>, path: &str, kind: Kind) -> Result<Option<LocalAccess>> {
-        let found = live.map_or(Ok(None), |live| LocalAccess::at(live, path, kind))?;
-        self.0.extend(found.clone().map(|found| (path.to_owned(), kind, found)));
-        Ok(found)
+        let attributes = live.map_or(Ok(None), |live| LocalAccess::at(live, path, kind))?;
+        self.0.extend(attributes.clone().map(|attributes| (path.to_owned(), kind, attributes)));
+        Ok(attributes)
     }
 
     /// Fails with [`Error::Changed`] if a switch would undo a change to these attributes.
     pub(crate) fn check(&self, live: &Dir) -> Result<()> {
-        self.0.iter().try_for_each(|(path, kind, then)| match LocalAccess::at(live, path, *kind)? {
-            Some(now) if now != *then => Err(Error::Changed { path: live.path().join(path) }),
+        self.0.iter().try_for_each(|(path, kind, recorded)| match LocalAccess::at(live, path, *kind)? {
+            Some(now) if now != *recorded => Err(Error::Changed { path: live.path().join(path) }),
             _ => Ok(()),
         })
     }
@@ -109,7 +109,7 @@ pub(crate) struct Build<'a> {
     /// about once. `None` if the whole file system is synced instead.
     pub(crate) unsynced: Option<Vec<(OwnedFd, PathBuf)>>,
     /// State files that describe the tree and are synced with it.
-    pub(crate) noted: Vec<(OwnedFd, PathBuf)>,
+    pub(crate) state_files: Vec<(OwnedFd, PathBuf)>,
     pub(crate) writeback: Writeback,
 }
 
@@ -117,15 +117,15 @@ impl Build<'_> {
     /// Builds and syncs the tree. Returns the stamp that each file had when its content was known to be correct.
     pub(crate) fn run(&mut self, manifest: &Arc<EncodedManifest>) -> Result<ExpectedTree> {
         // Remove outdated entries from a prelinked tree first, because new entries need their names.
-        let mut kept = match self.prelinked {
+        let mut prelinked_entries = match self.prelinked {
             Some(prelinked) => prelinked.clear(self.root, manifest, self.plan, self.source_trees, self.steps)?,
             None => PrelinkedEntries::default(),
         };
 
         // Choose between one `fsync` per inode and one `syncfs` before writing: the former keeps each file open.
-        let each = kept.fresh(&self.plan.actions) < SYNC_EACH_MAX
-            && (self.steps.others_write() || !self.root.is_quickly_synced()?);
-        self.unsynced = each.then(Vec::new);
+        let syncs_each_file = prelinked_entries.fresh(&self.plan.actions) < SYNC_EACH_MAX
+            && (self.steps.is_writeback_busy() || !self.root.has_fast_syncfs()?);
+        self.unsynced = syncs_each_file.then(Vec::new);
         let fresh = manifest.entries.iter().zip(&self.plan.actions).filter(|(_, action)| **action == Action::Write);
         self.written.expect(fresh.map(|(entry, _)| plain_bytes(entry.node.chunks())).sum());
 
@@ -137,27 +137,29 @@ impl Build<'_> {
         let mut from: Vec<Parents<'_>> =
             source_trees.iter().map(|source_tree| Parents::new(&source_tree.root)).collect();
         for (i, entry) in manifest.entries.iter().enumerate() {
-            if kept.is_in_place(i) {
+            if prelinked_entries.is_in_place(i) {
                 reused[i] = true;
                 if self.keep_directory_access(entry)? {
-                    kept.mark_changed(&entry.path);
+                    prelinked_entries.mark_changed(&entry.path);
                 }
                 if let Action::Link(origin) = self.plan.actions[i] {
                     let source_tree = &source_trees[origin.tree];
                     // A file that has changed gets no valid stamp, so the check before the switch rejects it.
-                    let proven =
-                        source_tree.proven[origin.entry].and_then(|proven| match source_tree.assumed[origin.entry] {
-                            true => Some(proven),
+                    let verified = source_tree.verified[origin.entry].and_then(|verified| {
+                        match source_tree.assumed[origin.entry] {
+                            true => Some(verified),
                             false => {
-                                source_tree.prove_again((origin.entry, proven), &mut parents, &entry.path, self.owners)
+                                source_tree.reverify((origin.entry, verified), &mut parents, &entry.path, self.owners)
                             }
-                        });
-                    expected[i] = proven.unwrap_or_default();
+                        }
+                    });
+                    expected[i] = verified.unwrap_or_default();
                     self.done.linked += 1;
                 }
                 continue;
             }
-            let (dir, name) = parents.of(&entry.path)?;
+
+            let (dir, name) = parents.resolve(&entry.path)?;
             match &entry.node {
                 ManifestNode::Directory { .. } => {
                     self.steps.before(Step::MakeDirectory)?;
@@ -169,7 +171,7 @@ impl Build<'_> {
                     dir.symlink(target, name)?;
                 }
                 ManifestNode::File { .. } => {
-                    let (linked, twin) = match self.plan.actions[i] {
+                    let (linked, duplicate) = match self.plan.actions[i] {
                         // An assumed file is unverified. The final check covers that only for prelinked entries.
                         Action::Link(origin) if source_trees[origin.tree].assumed[origin.entry] => {
                             return Err(Error::Changed { path: dir.path().join(name) });
@@ -178,26 +180,27 @@ impl Build<'_> {
                             (None, Some(origin))
                         }
                         Action::Link(origin) => {
-                            let proven = kept.moved(origin).or(source_trees[origin.tree].proven[origin.entry]);
-                            (self.link(dir, name, (origin, proven), &mut from[origin.tree])?, Some(origin))
+                            let verified =
+                                prelinked_entries.moved(origin).or(source_trees[origin.tree].verified[origin.entry]);
+                            (self.link(dir, name, (origin, verified), &mut from[origin.tree])?, Some(origin))
                         }
                         _ => (None, None),
                     };
                     let xattrs = manifest.xattrs_of(&entry.path);
                     reused[i] = linked.is_some();
-                    expected[i] = linked.map_or_else(|| self.write(dir, name, (entry, xattrs), twin), Ok)?;
+                    expected[i] = linked.map_or_else(|| self.write(dir, name, (entry, xattrs), duplicate), Ok)?;
                 }
             }
         }
 
         // Directory modes come after the entries, because a mode may forbid writing. The record comes before the sync,
         // so that it is durable before the tree can become live.
-        self.finish_directories(manifest, &kept)?;
+        self.finish_directories(manifest, &prelinked_entries)?;
         self.steps.before(Step::SaveRecord)?;
-        self.save_record(&Record::unproven(Arc::clone(manifest)))?;
+        self.save_record(&Record::unverified(Arc::clone(manifest)))?;
 
         self.steps.before(Step::SyncTree)?;
-        let mut expected = ExpectedTree { stamps: expected, reused, look: None };
+        let mut expected = ExpectedTree { stamps: expected, reused, last_check: None };
         if self.prelinked.is_none() {
             // A full build syncs for so long that a concurrent check would expire before the switch.
             self.sync()?;
@@ -206,16 +209,16 @@ impl Build<'_> {
 
         // Check the tree during the sync, so that a switch that follows at once can skip its own check.
         let (root, owners) = (self.root, self.owners);
-        let (synced, look) = std::thread::scope(|scope| {
+        let (synced, check) = std::thread::scope(|scope| {
             // If the thread cannot start, the switch runs the check.
-            let looking = std::thread::Builder::new()
+            let checker = std::thread::Builder::new()
                 .spawn_scoped(scope, || TreeCheck::at(root, manifest, &expected, owners))
                 .ok();
             let synced = self.sync();
-            (synced, looking.and_then(|looking| looking.join().unwrap_or_else(|panic| resume_unwind(panic))))
+            (synced, checker.and_then(|checker| checker.join().unwrap_or_else(|panic| resume_unwind(panic))))
         });
         synced?;
-        expected.look = look;
+        expected.last_check = check;
         Ok(expected)
     }
 
@@ -225,45 +228,46 @@ impl Build<'_> {
         let ManifestNode::Directory { mode } = entry.node else { return Ok(false) };
         let Some(access) = self.replaced.read(self.live, &entry.path, Kind::Directory)? else { return Ok(false) };
         let dir = self.root.child(&entry.path)?;
-        access.give(&dir, mode | CHANGEABLE, dir.path())
+        access.apply_to(&dir, mode | OWNER_RWX, dir.path())
     }
 
-    /// Returns whether a file has the attributes for `path` in `dir`. One from another path or version has its own.
+    /// Returns whether a file has the attributes for `path` in `dir`. A file from another path or version may not.
     fn has_right_access(&mut self, origin: Origin, dir: &Dir, path: &str) -> Result<bool> {
         let source_tree = &self.source_trees[origin.tree];
         let from = &source_tree.record.manifest.entries[origin.entry].path;
         if from == path && self.live.is_some_and(|live| live.path() == source_tree.root.path()) {
             return Ok(true);
         }
-        let Some(own) = LocalAccess::at(&source_tree.root, from, Kind::File)? else { return Ok(false) };
+        let Some(source_access) = LocalAccess::at(&source_tree.root, from, Kind::File)? else { return Ok(false) };
         Ok(match self.replaced.read(self.live, path, Kind::File)? {
-            Some(replaced) => own == replaced,
-            None => !own.has_acl() && !LocalAccess::of(dir, dir.path())?.has_acl(),
+            Some(replaced) => source_access == replaced,
+            None => !source_access.has_acl() && !LocalAccess::read(dir, dir.path())?.has_acl(),
         })
     }
 
     /// Makes the tree, its record and the state file durable.
     fn sync(&mut self) -> Result<()> {
-        let sync = |some: &[(OwnedFd, PathBuf)]| -> Result<()> {
-            some.iter().try_for_each(|(file, path)| rustix::fs::fsync(file).map_err(at("sync", path)))
+        let sync = |files: &[(OwnedFd, PathBuf)]| -> Result<()> {
+            files.iter().try_for_each(|(file, path)| rustix::fs::fsync(file).map_err(at("sync", path)))
         };
         if let Some(mut unsynced) = self.unsynced.take() {
-            unsynced.append(&mut self.noted);
-            unsynced.push(self.parent.to_be_synced()?);
+            unsynced.append(&mut self.state_files);
+            unsynced.push(self.parent.sync_handle()?);
             // Sync concurrently. The order does not matter, because the switch waits for all of them.
             std::thread::scope(|scope| {
-                let each = unsynced.len().div_ceil(SYNCS_AT_ONCE).max(1);
-                let others: Vec<_> = unsynced.chunks(each).map(|some| scope.spawn(move || sync(some))).collect();
-                let own = self.root.sync();
+                let per_thread = unsynced.len().div_ceil(SYNC_THREADS).max(1);
+                let others: Vec<_> =
+                    unsynced.chunks(per_thread).map(|files| scope.spawn(move || sync(files))).collect();
+                let root_synced = self.root.sync();
                 let joined = others.into_iter().map(|other| other.join().unwrap_or_else(|panic| resume_unwind(panic)));
-                joined.fold(own, Result::and)
+                joined.fold(root_synced, Result::and)
             })?;
         } else {
             self.root.sync_file_system()?;
             self.writeback.end().map_err(at("write to the file system of", self.root.path()))?;
             // `syncfs` covers only one file system.
             if !self.root.is_on_device_of(self.state_dir)? {
-                sync(&self.noted)?;
+                sync(&self.state_files)?;
             }
         }
         Ok(())
@@ -273,15 +277,15 @@ impl Build<'_> {
     fn save_record(&mut self, record: &Record) -> Result<()> {
         // Sync the record at once in two cases: it replaces the record of an existing tree, which a crash must not
         // leave torn; or it is on another file system, which `syncfs` does not cover.
-        let alone = self.state_dir.stat(self.record)?.is_some()
+        let syncs_separately = self.state_dir.stat(self.record)?.is_some()
             || self.unsynced.is_none() && !self.root.is_on_device_of(self.state_dir)?;
-        if alone {
+        if syncs_separately {
             return record.save(self.state_dir, self.record);
         }
         let file = record.put(self.state_dir, self.record)?;
         if let Some(unsynced) = &mut self.unsynced {
             unsynced.push((file.into(), self.state_dir.path().join(self.record)));
-            unsynced.push(self.state_dir.to_be_synced()?);
+            unsynced.push(self.state_dir.sync_handle()?);
         }
         Ok(())
     }
@@ -303,14 +307,15 @@ impl Build<'_> {
         &mut self,
         dir: &Dir,
         name: &str,
-        (origin, proven): (Origin, Option<Stamp>),
+        (origin, verified): (Origin, Option<Stamp>),
         from: &mut Parents<'_>,
     ) -> Result<Option<Stamp>> {
         let source_tree = &self.source_trees[origin.tree];
         let path = &source_tree.record.manifest.entries[origin.entry].path;
-        let proven = proven.and_then(|proven| source_tree.prove_again((origin.entry, proven), from, path, self.owners));
-        let Some(proven) = proven else { return Ok(None) };
-        let Ok((from, from_name)) = from.of(path) else { return Ok(None) };
+        let verified =
+            verified.and_then(|verified| source_tree.reverify((origin.entry, verified), from, path, self.owners));
+        let Some(verified) = verified else { return Ok(None) };
+        let Ok((from, from_name)) = from.resolve(path) else { return Ok(None) };
 
         self.steps.before(Step::LinkFile)?;
         if !self.steps.can_link() || !dir.hard_link(name, from, from_name)? {
@@ -318,7 +323,9 @@ impl Build<'_> {
         }
 
         // An edit between the verification and the link shows in the inode number, size or mtime.
-        if let Some(linked) = dir.stat(name)?.as_ref().map(Stamp::of).filter(|linked| linked.same_data(&proven)) {
+        if let Some(linked) =
+            dir.stat(name)?.as_ref().map(Stamp::from_stat).filter(|linked| linked.same_data(&verified))
+        {
             self.done.linked += 1;
             return Ok(Some(linked));
         }
@@ -326,13 +333,13 @@ impl Build<'_> {
         Ok(None)
     }
 
-    /// Writes a file and returns its stamp. `twin` is a local file with the same content that could not be linked.
+    /// Writes a file and returns its stamp. `duplicate` is a local file with the same content that could not be linked.
     fn write(
         &mut self,
         dir: &Dir,
         name: &str,
         (entry, xattrs): (&ManifestEntry, Option<&Xattrs>),
-        twin: Option<Origin>,
+        duplicate: Option<Origin>,
     ) -> Result<Stamp> {
         let ManifestNode::File { mode, digest, chunks, .. } = &entry.node else {
             unreachable!("only files are written")
@@ -345,7 +352,7 @@ impl Build<'_> {
         let mut hasher = blake3::Hasher::new();
         let mut offset = 0;
         for chunk in chunks {
-            let bytes = self.chunk(*chunk, twin.map(|twin| (twin, offset)))?;
+            let bytes = self.chunk(*chunk, duplicate.map(|duplicate| (duplicate, offset)))?;
             offset += u64::from(chunk.size);
             self.steps.before(Step::WriteChunk)?;
             file.write_all(&bytes).map_err(at("write", &path))?;
@@ -367,36 +374,36 @@ impl Build<'_> {
         // Set the mode last: it must not open the file to the wrong group, and a read-only mode forbids attributes.
         self.steps.before(Step::FinishFile)?;
         if let Some(owner) = self.owners.of(&entry.path) {
-            crate::fs::dir::give(&file, owner.user, owner.group, &path)?;
+            crate::fs::dir::chown(&file, owner.user, owner.group, &path)?;
         }
         if let Some(xattrs) = xattrs {
             xattr::write(&file, xattrs, &path)?;
         }
         if let Some(access) = self.replaced.read(self.live, &entry.path, Kind::File)? {
-            access.give(&file, *mode, &path)?;
+            access.apply_to(&file, *mode, &path)?;
         }
         access::set_mode(&file, *mode, &path)?;
         self.done.written += 1;
 
         // Take the stamp after the last change, since each change above advances ctime.
-        let stamp = Stamp::of(&rustix::fs::fstat(&file).map_err(at("stat", &path))?);
+        let stamp = Stamp::from_stat(&rustix::fs::fstat(&file).map_err(at("stat", &path))?);
         self.register_for_sync(|| Ok(file.into()), &path)?;
         Ok(stamp)
     }
 
-    /// Returns the verified bytes of a chunk. Tries the location in the plan, then the same offset in `twin`, and only
-    /// then the source.
-    fn chunk(&mut self, chunk: Chunk, twin: Option<(Origin, u64)>) -> Result<ChunkBytes> {
-        for (origin, offset) in self.plan.chunks.get(&chunk.digest).copied().into_iter().chain(twin) {
+    /// Returns the verified bytes of a chunk. Tries the location in the plan, then the same offset in `duplicate`, and
+    /// only then the source.
+    fn chunk(&mut self, chunk: Chunk, duplicate: Option<(Origin, u64)>) -> Result<ChunkBytes> {
+        for (origin, offset) in self.plan.chunks.get(&chunk.digest).copied().into_iter().chain(duplicate) {
             if let Ok(bytes) = self.read_local_chunk(origin, offset, chunk)
                 && digest_of(&bytes) == chunk.digest
             {
-                return Ok(ChunkBytes::Claimed(bytes));
+                return Ok(ChunkBytes::Unverified(bytes));
             }
         }
         let bytes = (self.source)(chunk.digest)?;
-        let is_proven = matches!(bytes, ChunkBytes::Proven(_)) || digest_of(&bytes) == chunk.digest;
-        if bytes.len() != chunk.size as usize || !is_proven {
+        let is_verified = matches!(bytes, ChunkBytes::Verified(_)) || digest_of(&bytes) == chunk.digest;
+        if bytes.len() != chunk.size as usize || !is_verified {
             let (path, why) = (PathBuf::from("the source"), "digest or length mismatch");
             return Err(Error::BlobCorrupt { path, digest: chunk.digest, why });
         }
@@ -406,14 +413,14 @@ impl Build<'_> {
     fn read_local_chunk(&self, origin: Origin, offset: u64, chunk: Chunk) -> Result<Vec<u8>> {
         let source_tree = &self.source_trees[origin.tree];
         let relative = &source_tree.record.manifest.entries[origin.entry].path;
-        read_piece(&source_tree.root.file(relative)?, offset, chunk.size, Path::new(relative))
+        read_range(&source_tree.root.file(relative)?, offset, chunk.size, Path::new(relative))
     }
 
     /// Sets the owners and modes of directories, deepest first, because a mode may forbid access to the entries below.
-    fn finish_directories(&mut self, manifest: &Manifest, kept: &PrelinkedEntries) -> Result<()> {
+    fn finish_directories(&mut self, manifest: &Manifest, prelinked_entries: &PrelinkedEntries) -> Result<()> {
         for (i, entry) in manifest.entries.iter().enumerate().rev() {
             let ManifestNode::Directory { mode } = &entry.node else { continue };
-            if kept.is_done(i, &entry.path) {
+            if prelinked_entries.is_done(i, &entry.path) {
                 continue;
             }
             let dir = finish_directory(self.root, &entry.path, *mode, self.owners.of(&entry.path))?;

@@ -44,15 +44,15 @@ pub struct Verdict {
 /// Returns what recovery decides, given the recorded state and the root inodes found at the live, next and previous
 /// paths.
 #[must_use]
-pub fn decide(noted: &RecordedState, [live, next, previous]: [Option<u64>; 3]) -> Verdict {
-    let root = |inode| RootId { inode, born: (0, 0) };
-    let standing = |tree: Tree| TreeId { version: tree.version, manifest: Digest([0; 32]), root: root(tree.root) };
-    let tree = |standing: TreeId| Tree { version: standing.version, root: standing.root.inode };
+pub fn decide(recorded: &RecordedState, [live, next, previous]: [Option<u64>; 3]) -> Verdict {
+    let root = |inode| RootId { inode, birth_time: (0, 0) };
+    let tree_id = |tree: Tree| TreeId { version: tree.version, manifest: Digest([0; 32]), root: root(tree.root) };
+    let tree = |tree_id: TreeId| Tree { version: tree_id.version, root: tree_id.root.inode };
     let state = State {
-        phase: if noted.staged { Phase::Staged } else { Phase::Idle },
-        live: noted.live.map(standing),
-        previous: noted.previous.map(standing),
-        next: noted.next.map(standing),
+        phase: if recorded.staged { Phase::Staged } else { Phase::Idle },
+        live: recorded.live.map(tree_id),
+        previous: recorded.previous.map(tree_id),
+        next: recorded.next.map(tree_id),
     };
     let found = FoundRoots { live: live.map(root), next: next.map(root), previous: previous.map(root) };
     let verdict = recover::decide(&state, found);

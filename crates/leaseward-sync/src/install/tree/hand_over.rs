@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use leaseward_state::config::Manifest;
 
-use super::preserve::named;
+use super::preserve::managed_paths;
 use super::record::{self, Record};
 use super::slot::{Phase, Slots, State, TreeId, root_id};
 use super::{Applier, Names, SetDirs};
@@ -26,8 +26,8 @@ pub(crate) fn refuse_unmanaged_files<'a>(
     versions: impl Iterator<Item = &'a Manifest>,
     ignore: &Patterns,
 ) -> Result<()> {
-    let ours: HashSet<&str> = versions.flat_map(named).collect();
-    root.visit_all(&mut |path, _, _, _| match ours.contains(path) || ignore.ignores(path) {
+    let managed: HashSet<&str> = versions.flat_map(managed_paths).collect();
+    root.visit_all(&mut |path, _, _, _| match managed.contains(path) || ignore.ignores(path) {
         true => Ok(()),
         false => Err(Error::TargetNotOurs { path: root.path().join(path) }),
     })
@@ -41,12 +41,12 @@ impl Applier {
 
     /// Clears the tree layout's state and removes every tree except the live one, which the files layout now manages.
     pub(crate) fn hand_over(mut self) -> Result<()> {
-        let Names { next, previous, gone, held, .. } = self.names.clone();
-        let beside = [next.as_str(), &previous, &gone, &held];
+        let Names { next, previous, trash, held, .. } = self.names.clone();
+        let siblings = [next.as_str(), &previous, &trash, &held];
         self.refuse_binds(false)?;
-        mounts::refuse_below(&self.parent, &beside)?;
+        mounts::refuse_below(&self.parent, &siblings)?;
         self.write_state(State::EMPTY)?;
-        for name in beside {
+        for name in siblings {
             self.keep_if_in_use(name)?;
             self.parent.remove_tree(name)?;
         }
@@ -61,7 +61,7 @@ impl Applier {
         };
         let manifest = EncodedManifest::new(manifest);
         let live = TreeId { version, manifest: manifest.name(), root };
-        Record::unproven(Arc::new(manifest)).save(&self.state_dir, &record::name(version, live.manifest))?;
+        Record::unverified(Arc::new(manifest)).save(&self.state_dir, &record::name(version, live.manifest))?;
         let live = Some(live);
         self.write_state(State { phase: Phase::Idle, live, previous: None, next: None })
     }

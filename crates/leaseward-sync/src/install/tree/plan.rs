@@ -46,7 +46,7 @@ pub(crate) struct SourceTree {
     pub(crate) root: Dir,
     pub(crate) record: Arc<Record>,
     /// For each entry: the stamp that the file had when its content was verified, if it was.
-    pub(crate) proven: Vec<Option<Stamp>>,
+    pub(crate) verified: Vec<Option<Stamp>>,
     /// For each entry: whether the stamp comes from the record unchecked. The check before the switch must confirm it.
     pub(crate) assumed: Vec<bool>,
 }
@@ -73,8 +73,9 @@ impl Plan {
 
 impl SourceTree {
     pub(crate) fn new(root: Dir, record: Arc<Record>) -> Self {
-        let (proven, assumed) = (vec![None; record.manifest.entries.len()], vec![false; record.manifest.entries.len()]);
-        Self { root, record, proven, assumed }
+        let (verified, assumed) =
+            (vec![None; record.manifest.entries.len()], vec![false; record.manifest.entries.len()]);
+        Self { root, record, verified, assumed }
     }
 
     /// Returns whether any file is assumed to be unchanged, without having been checked.
@@ -82,66 +83,67 @@ impl SourceTree {
         self.assumed.contains(&true)
     }
 
-    /// Trusts the recorded stamps of the files in `staying` without a `stat`, where they equal the stamps in the
+    /// Trusts the recorded stamps of the files in `unchanged` without a `stat`, where they equal the stamps in the
     /// prelinked tree (`prelinked_stamps`).
-    pub(crate) fn assume(&mut self, staying: &[Option<usize>], prelinked_stamps: &[Stamp]) {
-        for old in staying.iter().flatten().copied() {
+    pub(crate) fn assume(&mut self, unchanged: &[Option<usize>], prelinked_stamps: &[Stamp]) {
+        for old in unchanged.iter().flatten().copied() {
             let stamp = self.record.stamps[old];
             if stamp != Stamp::default() && prelinked_stamps[old] == stamp {
-                (self.proven[old], self.assumed[old]) = (Some(stamp), true);
+                (self.verified[old], self.assumed[old]) = (Some(stamp), true);
             }
         }
     }
 
-    /// Verifies each unverified file that could be reused: those that keep their path according to [`staying`], and
-    /// those that contain a digest in `wanted`. A file that cannot be read stays unverified.
-    pub(crate) fn prove(&mut self, staying: &[Option<usize>], wanted: &DigestSet, owners: &Owners) {
+    /// Verifies each unverified file that could be reused: those that keep their path according to `unchanged`, and
+    /// those that contain a digest in `needed`. A file that cannot be read stays unverified.
+    pub(crate) fn verify_reusable(&mut self, unchanged: &[Option<usize>], needed: &DigestSet, owners: &Owners) {
         let mut parents = Parents::new(&self.root);
-        let mut stays = vec![false; self.record.manifest.entries.len()];
-        for old in staying.iter().flatten() {
-            stays[*old] = true;
+        let mut is_unchanged = vec![false; self.record.manifest.entries.len()];
+        for old in unchanged.iter().flatten() {
+            is_unchanged[*old] = true;
         }
         for (i, entry) in self.record.manifest.entries.iter().enumerate() {
-            if self.proven[i].is_some() {
+            if self.verified[i].is_some() {
                 continue;
             }
             let ManifestNode::File { digest, mode, chunks, .. } = &entry.node else { continue };
-            let lends = || wanted.contains(digest) || chunks.iter().any(|chunk| wanted.contains(&chunk.digest));
-            if stays[i] || lends() {
-                let looks = (*mode, owners.of(&entry.path), self.record.manifest.xattrs_of(&entry.path));
+            let has_needed_content =
+                || needed.contains(digest) || chunks.iter().any(|chunk| needed.contains(&chunk.digest));
+            if is_unchanged[i] || has_needed_content() {
+                let attributes = (*mode, owners.of(&entry.path), self.record.manifest.xattrs_of(&entry.path));
                 let stamp = &self.record.stamps[i];
-                self.proven[i] = prove_file(&mut parents, &entry.path, looks, *digest, stamp).ok().flatten();
+                self.verified[i] = verify_file(&mut parents, &entry.path, attributes, *digest, stamp).ok().flatten();
             }
         }
     }
 
     /// Verifies a file again through `path`, in any tree that links the same inode, and returns its current stamp.
-    /// Hashes the file only if its stamp differs from `proven`. Returns `None` if it has changed or cannot be read.
-    pub(crate) fn prove_again(
+    /// Hashes the file only if its stamp differs from `verified`. Returns `None` if it has changed or cannot be read.
+    pub(crate) fn reverify(
         &self,
-        (entry, proven): (usize, Stamp),
+        (entry, verified): (usize, Stamp),
         parents: &mut Parents<'_>,
         path: &str,
         owners: &Owners,
     ) -> Option<Stamp> {
-        let found = &self.record.manifest.entries[entry];
-        let ManifestNode::File { digest, mode, .. } = &found.node else { return None };
-        let looks = (*mode, owners.of(&found.path), self.record.manifest.xattrs_of(&found.path));
-        let now = prove_file(parents, path, looks, *digest, &proven).ok().flatten()?;
-        (now.inode == proven.inode).then_some(now)
+        let source_entry = &self.record.manifest.entries[entry];
+        let ManifestNode::File { digest, mode, .. } = &source_entry.node else { return None };
+        let attributes = (*mode, owners.of(&source_entry.path), self.record.manifest.xattrs_of(&source_entry.path));
+        let now = verify_file(parents, path, attributes, *digest, &verified).ok().flatten()?;
+        (now.inode == verified.inode).then_some(now)
     }
 }
 
 /// Returns, for each entry of `new`, the index of the file in `old` with the same path, content, mode and attributes.
 /// Both manifests are sorted, so one merge pass is enough and no table of paths is needed.
-pub(crate) fn staying(new: &Manifest, old: &Manifest) -> Vec<Option<usize>> {
+pub(crate) fn unchanged_files(new: &Manifest, old: &Manifest) -> Vec<Option<usize>> {
     let mut at = 0;
     let mut find = |entry: &ManifestEntry| {
-        while old.entries.get(at).is_some_and(|found| found.path < entry.path) {
+        while old.entries.get(at).is_some_and(|source_entry| source_entry.path < entry.path) {
             at += 1;
         }
-        let found = old.entries.get(at).filter(|found| found.path == entry.path)?;
-        let same = match (&entry.node, &found.node) {
+        let source_entry = old.entries.get(at).filter(|source_entry| source_entry.path == entry.path)?;
+        let same = match (&entry.node, &source_entry.node) {
             (
                 ManifestNode::File { mode, digest, .. },
                 ManifestNode::File { mode: old_mode, digest: old_digest, .. },
@@ -154,14 +156,14 @@ pub(crate) fn staying(new: &Manifest, old: &Manifest) -> Vec<Option<usize>> {
 }
 
 /// Returns the current stamp of the file at `path`, if its content, mode, owner and attributes are as required.
-fn prove_file(
+fn verify_file(
     parents: &mut Parents<'_>,
     path: &str,
     (mode, owner, xattrs): (u32, Option<Owner>, Option<&Xattrs>),
     digest: Digest,
     stamp: &Stamp,
 ) -> Result<Option<Stamp>> {
-    let (dir, name) = parents.of(path)?;
+    let (dir, name) = parents.resolve(path)?;
     let Some(stat) = dir.stat(name)? else { return Ok(None) };
     if kind(&stat) != Kind::File || !has_mode((dir, name.as_ref()), &stat, mode) {
         return Ok(None);
@@ -176,7 +178,7 @@ fn prove_file(
         return Ok(None);
     }
 
-    let now = Stamp::of(&stat);
+    let now = Stamp::from_stat(&stat);
     if now == *stamp {
         return Ok(Some(now));
     }
@@ -185,20 +187,20 @@ fn prove_file(
     let mut file = dir.file(name)?;
     let same = hash_file(&mut file, &dir.path().join(name))? == digest;
     let after = rustix::fs::fstat(&file).map_err(crate::error::at("stat", dir.path().join(name)))?;
-    Ok((same && Stamp::of(&after) == now).then_some(now))
+    Ok((same && Stamp::from_stat(&after) == now).then_some(now))
 }
 
 /// Returns the file and chunk digests of the entries in `manifest` for which `is_found` is false.
 pub(crate) fn unmet(manifest: &Manifest, is_found: impl Fn(usize) -> bool) -> DigestSet {
-    let mut wanted = DigestSet::default();
+    let mut needed = DigestSet::default();
     for (i, entry) in manifest.entries.iter().enumerate() {
         let ManifestNode::File { digest, chunks, .. } = &entry.node else { continue };
         if !is_found(i) {
-            wanted.insert(*digest);
-            wanted.extend(chunks.iter().map(|chunk| chunk.digest));
+            needed.insert(*digest);
+            needed.extend(chunks.iter().map(|chunk| chunk.digest));
         }
     }
-    wanted
+    needed
 }
 
 impl Plan {
@@ -221,10 +223,10 @@ pub(crate) fn plan(manifest: &Manifest, source_trees: &[SourceTree], owners: &Ow
 
     // Match files at the same path first, so that a renamed file cannot take an inode that an unchanged path needs.
     for (tree, source_tree) in source_trees.iter().enumerate() {
-        for (action, old) in plan.actions.iter_mut().zip(staying(manifest, &source_tree.record.manifest)) {
+        for (action, old) in plan.actions.iter_mut().zip(unchanged_files(manifest, &source_tree.record.manifest)) {
             if *action == Action::Write
                 && let Some(entry) = old
-                && let Some(stamp) = source_tree.proven[entry]
+                && let Some(stamp) = source_tree.verified[entry]
                 && used.insert(stamp.inode)
             {
                 *action = Action::Link(Origin { tree, entry });
@@ -282,40 +284,40 @@ struct ReuseIndex<'a> {
 type ReuseKey<'a> = (Digest, u32, Option<Owner>, Option<&'a Xattrs>);
 
 impl<'a> ReuseIndex<'a> {
-    fn new(source_trees: &'a [SourceTree], owners: &Owners, wanted: &DigestSet) -> Self {
+    fn new(source_trees: &'a [SourceTree], owners: &Owners, needed: &DigestSet) -> Self {
         let mut index = Self { source_trees, contents: HashMap::new() };
         for (tree, source_tree) in source_trees.iter().enumerate() {
-            for (entry, found) in source_tree.record.manifest.entries.iter().enumerate() {
-                let ManifestNode::File { mode, digest, .. } = &found.node else { continue };
-                let Some(stamp) = source_tree.proven[entry] else { continue };
-                if wanted.contains(digest) {
-                    let looks = source_tree.record.manifest.xattrs_of(&found.path);
-                    let look = (*digest, *mode, owners.of(&found.path), looks);
-                    index.contents.entry(look).or_default().push((Origin { tree, entry }, stamp.inode));
+            for (entry, source_entry) in source_tree.record.manifest.entries.iter().enumerate() {
+                let ManifestNode::File { mode, digest, .. } = &source_entry.node else { continue };
+                let Some(stamp) = source_tree.verified[entry] else { continue };
+                if needed.contains(digest) {
+                    let xattrs = source_tree.record.manifest.xattrs_of(&source_entry.path);
+                    let key = (*digest, *mode, owners.of(&source_entry.path), xattrs);
+                    index.contents.entry(key).or_default().push((Origin { tree, entry }, stamp.inode));
                 }
             }
         }
         index
     }
 
-    fn with_content(&self, look: ReuseKey<'a>) -> impl Iterator<Item = (Origin, u64)> + '_ {
-        self.contents.get(&look).into_iter().flatten().copied()
+    fn with_content(&self, key: ReuseKey<'a>) -> impl Iterator<Item = (Origin, u64)> + '_ {
+        self.contents.get(&key).into_iter().flatten().copied()
     }
 
-    fn chunks(&self, wanted: &DigestSet) -> DigestMap<(Origin, u64)> {
+    fn chunks(&self, needed: &DigestSet) -> DigestMap<(Origin, u64)> {
         let mut chunks = DigestMap::default();
         for (tree, source_tree) in self.source_trees.iter().enumerate() {
-            for (entry, found) in source_tree.record.manifest.entries.iter().enumerate() {
-                let ManifestNode::File { chunks: pieces, .. } = &found.node else { continue };
-                if source_tree.proven[entry].is_none() {
+            for (entry, source_entry) in source_tree.record.manifest.entries.iter().enumerate() {
+                let ManifestNode::File { chunks: file_chunks, .. } = &source_entry.node else { continue };
+                if source_tree.verified[entry].is_none() {
                     continue;
                 }
                 let mut offset = 0;
-                for piece in pieces {
-                    if wanted.contains(&piece.digest) {
-                        chunks.entry(piece.digest).or_insert((Origin { tree, entry }, offset));
+                for chunk in file_chunks {
+                    if needed.contains(&chunk.digest) {
+                        chunks.entry(chunk.digest).or_insert((Origin { tree, entry }, offset));
                     }
-                    offset += u64::from(piece.size);
+                    offset += u64::from(chunk.size);
                 }
             }
         }

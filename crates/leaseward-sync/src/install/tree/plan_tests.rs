@@ -10,15 +10,15 @@ use crate::{EncodedManifest, digest_of};
 
 /// Returns a tree of files, `path=content`, and directories, `path/`. Each word of a content is one chunk; `#` begins a
 /// mode.
-fn tree(words: &str) -> Manifest {
+fn tree(spec: &str) -> Manifest {
     let mut manifest = Manifest::default();
-    for word in words.split(", ").filter(|word| !word.is_empty()) {
-        let (path, node) = match word.split_once('=') {
-            None => (word, ManifestNode::Directory { mode: 0o755 }),
+    for item in spec.split(", ").filter(|item| !item.is_empty()) {
+        let (path, node) = match item.split_once('=') {
+            None => (item, ManifestNode::Directory { mode: 0o755 }),
             Some((path, content)) => {
                 let (content, mode) = content.split_once('#').unwrap_or((content, "644"));
                 let chunk =
-                    |word: &str| Chunk { digest: digest_of(word.as_bytes()), size: u32::try_from(word.len()).unwrap() };
+                    |item: &str| Chunk { digest: digest_of(item.as_bytes()), size: u32::try_from(item.len()).unwrap() };
                 let chunks: Vec<Chunk> = content.split('+').map(chunk).collect();
                 let size = chunks.iter().map(|chunk| u64::from(chunk.size)).sum();
                 let mode = u32::from_str_radix(mode, 8).unwrap();
@@ -35,11 +35,11 @@ fn tree(words: &str) -> Manifest {
 }
 
 /// Returns a source tree whose files have the given inodes. 0 means that the file is unverified.
-fn source_tree(words: &str, inodes: &[u64]) -> SourceTree {
-    let record = Record::unproven(Arc::new(EncodedManifest::new(tree(words))));
+fn source_tree(spec: &str, inodes: &[u64]) -> SourceTree {
+    let record = Record::unverified(Arc::new(EncodedManifest::new(tree(spec))));
     let mut source_tree = SourceTree::new(Dir::open(std::path::Path::new("/")).unwrap(), Arc::new(record));
-    for (proven, inode) in source_tree.proven.iter_mut().zip(inodes) {
-        *proven = (*inode != 0).then(|| Stamp { inode: *inode, ..Stamp::default() });
+    for (verified, inode) in source_tree.verified.iter_mut().zip(inodes) {
+        *verified = (*inode != 0).then(|| Stamp { inode: *inode, ..Stamp::default() });
     }
     source_tree
 }
@@ -62,40 +62,40 @@ fn check(new: &str, source_trees: &[SourceTree], expected: Expect) {
     }
     let named: BTreeMap<String, String> = new
         .split(", ")
-        .filter_map(|word| word.split_once('='))
+        .filter_map(|item| item.split_once('='))
         .flat_map(|(_, content)| content.split('#').next().unwrap().split('+'))
-        .filter_map(|word| {
-            let (origin, offset) = planned.chunks.get(&digest_of(word.as_bytes()))?;
-            Some((word.to_owned(), format!("{}@{offset}", path_of(origin))))
+        .filter_map(|item| {
+            let (origin, offset) = planned.chunks.get(&digest_of(item.as_bytes()))?;
+            Some((item.to_owned(), format!("{}@{offset}", path_of(origin))))
         })
         .collect();
-    assert_eq!(named.len(), planned.chunks.len(), "nothing is looked for that nobody wants");
-    for (word, place) in named {
-        let _ = writeln!(description, "chunk {word} from {place}");
+    assert_eq!(named.len(), planned.chunks.len(), "only needed chunks are located");
+    for (item, location) in named {
+        let _ = writeln!(description, "chunk {item} from {location}");
     }
     let _ = writeln!(description, "{} to fetch, {} inodes", planned.fetch.len(), planned.need.inodes);
     expected.assert_eq(&description);
 }
 
 #[test]
-fn a_file_stays_only_with_its_path_content_mode_and_attributes() {
+fn unchanged_requires_equal_path_content_mode_and_attributes() {
     let old = tree("a=1, b=2, b-c=3, d, d/e=4, f=5, h=7");
     let mut new = tree("a=1, b=other, b-c=3#600, d, d/e=4, e=1, f, h=7");
-    let stays = |new: &Manifest, old: &Manifest| {
-        let found = staying(new, old);
+    let unchanged = |new: &Manifest, old: &Manifest| {
+        let found = unchanged_files(new, old);
         let paths = new.entries.iter().zip(found).filter_map(|(entry, old)| Some((entry.path.clone(), old?)));
         paths.collect::<Vec<_>>()
     };
     let all = [("a".to_owned(), 0), ("d/e".to_owned(), 4), ("h".to_owned(), 6)];
-    assert_eq!(stays(&new, &old), all);
-    assert_eq!(stays(&new, &Manifest::default()), []);
-    assert_eq!(staying(&Manifest::default(), &old), []);
+    assert_eq!(unchanged(&new, &old), all);
+    assert_eq!(unchanged(&new, &Manifest::default()), []);
+    assert_eq!(unchanged_files(&Manifest::default(), &old), []);
     // The old files' attributes are unknown.
     new.xattrs = Some(BTreeMap::new());
-    assert_eq!(stays(&new, &old), []);
-    let mut kept = old.clone();
-    kept.xattrs = Some([("h".to_owned(), [("user.a".to_owned(), b"1".to_vec())].into())].into());
-    assert_eq!(stays(&new, &kept), all[..2]);
+    assert_eq!(unchanged(&new, &old), []);
+    let mut with_xattrs = old.clone();
+    with_xattrs.xattrs = Some([("h".to_owned(), [("user.a".to_owned(), b"1".to_vec())].into())].into());
+    assert_eq!(unchanged(&new, &with_xattrs), all[..2]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use std::ffi::OsStr;
 use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 use rustix::fs::Stat;
 
-use super::plan::{Plan, SourceTree, plan, staying, unmet};
+use super::plan::{Plan, SourceTree, plan, unchanged_files, unmet};
 use super::preserve::has_published_content;
 use super::slot::{TreeId, root_id};
 use super::{Applier, Names, Needs, drift};
@@ -55,7 +55,7 @@ impl Applier {
             // Installing the new version matters more than a fast rollback.
             Err(Error::NotEnoughSpace { need, free, .. })
                 if need.bytes > free.bytes
-                    && need.bytes - free.bytes <= self.kept_bytes()
+                    && need.bytes - free.bytes <= self.reclaimable_bytes()
                     && need.inodes <= free.inodes =>
             {
                 tracing::info!(target = %self.names.live, %need, %free,
@@ -82,17 +82,17 @@ impl Applier {
 
         // Start with the live tree: most of its files match their stamps and need no hashing.
         let mut source_trees = Vec::new();
-        if self.target_is_ours()? {
+        if self.is_target_managed()? {
             source_trees.extend(self.source_tree(&self.slots.state().live, &self.names.live)?);
         }
         let owners = &self.owners;
         let prelinked_stamps = self.prelinked_stamps()?;
         for source_tree in &mut source_trees {
-            let stays = staying(manifest, &source_tree.record.manifest);
+            let unchanged = unchanged_files(manifest, &source_tree.record.manifest);
             if let Some(prelinked_stamps) = prelinked_stamps {
-                source_tree.assume(&stays, prelinked_stamps);
+                source_tree.assume(&unchanged, prelinked_stamps);
             }
-            source_tree.prove(&stays, &unmet(manifest, |entry| stays[entry].is_some()), owners);
+            source_tree.verify_reusable(&unchanged, &unmet(manifest, |entry| unchanged[entry].is_some()), owners);
         }
         let mut planned = plan(manifest, &source_trees, owners);
 
@@ -101,8 +101,8 @@ impl Applier {
         // its content may be there under another path.
         if planned.fetch.keys().any(|digest| !is_held(*digest)) {
             source_trees.extend(self.source_tree(&self.slots.state().previous, &self.root_of(&self.names.previous))?);
-            let wanted = planned.unmet(manifest);
-            source_trees.iter_mut().for_each(|source_tree| source_tree.prove(&[], &wanted, owners));
+            let needed = planned.unmet(manifest);
+            source_trees.iter_mut().for_each(|source_tree| source_tree.verify_reusable(&[], &needed, owners));
             planned = plan(manifest, &source_trees, owners);
         }
 
@@ -111,19 +111,19 @@ impl Applier {
     }
 
     /// Estimates the bytes that deleting the previous tree would free.
-    fn kept_bytes(&self) -> u64 {
+    fn reclaimable_bytes(&self) -> u64 {
         let state = self.slots.state();
         let record = |tree: Option<TreeId>| tree.and_then(|tree| self.record(&tree));
-        let (Some(kept), Some(live)) = (record(state.previous), record(state.live)) else { return 0 };
+        let (Some(previous), Some(live)) = (record(state.previous), record(state.live)) else { return 0 };
         // Files with equal content share an inode.
         let shared: DigestSet = files(&live.manifest).map(|(digest, _)| digest).collect();
-        files(&kept.manifest).filter(|(digest, _)| !shared.contains(digest)).map(|(_, size)| size).sum()
+        files(&previous.manifest).filter(|(digest, _)| !shared.contains(digest)).map(|(_, size)| size).sum()
     }
 
     /// Refuses if any of the set's trees contains a mount, because a switch moves or removes all of them.
     pub(super) fn refuse_mounts(&self) -> Result<()> {
-        let Names { live, next, previous, gone, .. } = &self.names;
-        mounts::refuse_below(&self.parent, &[live, next, previous, gone])
+        let Names { live, next, previous, trash, .. } = &self.names;
+        mounts::refuse_below(&self.parent, &[live, next, previous, trash])
     }
 
     /// Opens the directory `name` as a source of files, if it still is `tree` and its record is readable.
@@ -139,7 +139,7 @@ impl Applier {
     /// Refuses a target that holds unmanaged files which the version would destroy. Returns whether the target exists.
     pub(super) fn refuse_unmanaged_target(&self, manifest: &Manifest) -> Result<bool> {
         let exists = root_id(&self.parent, &self.names.live)?.is_some();
-        if exists && !self.target_is_ours()? && !self.may_replace(manifest)? {
+        if exists && !self.is_target_managed()? && !self.may_replace(manifest)? {
             return Err(Error::TargetNotOurs { path: self.parent.path().join(&self.names.live) });
         }
         if exists {
@@ -182,7 +182,7 @@ impl Applier {
     /// plan is detected when it is linked or read.
     pub(super) fn plan_of(&mut self, name: Digest, manifest: &Manifest) -> Result<(Plan, Vec<SourceTree>, bool)> {
         match self.planned.take() {
-            Some(planned) if planned.manifest == name && planned.exists == self.target_is_ours()? => {
+            Some(planned) if planned.manifest == name && planned.exists == self.is_target_managed()? => {
                 let CachedPlan { plan, source_trees, exists, .. } = planned;
                 space::fits(plan.need, &self.parent, self.reserve)?;
                 Ok((plan, source_trees, exists))
@@ -195,16 +195,16 @@ impl Applier {
 /// Returns the first ignored file in the live tree that conflicts with `entry` of the next version.
 fn conflicting_file(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: &Patterns) -> Result<Option<String>> {
     let is_directory = |entry: &ManifestEntry| matches!(entry.node, ManifestNode::Directory { .. });
-    let is_program_file = |path: &str, place: (&Dir, &OsStr), stat: &Stat| {
-        kind(stat) != Kind::Directory && ignore.ignores(path) && !has_published_content(live, path, place, stat)
+    let is_program_file = |path: &str, location: (&Dir, &OsStr), stat: &Stat| {
+        kind(stat) != Kind::Directory && ignore.ignores(path) && !has_published_content(live, path, location, stat)
     };
 
     let at = entry.path.as_str();
     let mut first = None;
-    let looked = match is_directory(entry) {
-        true if ignore.ignores(at) => Parents::new(root).of(at).and_then(|(dir, name)| {
-            let found = dir.stat(name)?.filter(|stat| is_program_file(at, (dir, name.as_ref()), stat));
-            first = found.map(|_| at.to_owned());
+    let searched = match is_directory(entry) {
+        true if ignore.ignores(at) => Parents::new(root).resolve(at).and_then(|(dir, name)| {
+            let program_file = dir.stat(name)?.filter(|stat| is_program_file(at, (dir, name.as_ref()), stat));
+            first = program_file.map(|_| at.to_owned());
             Ok(())
         }),
         // Programs create their own directories, and keep using those that a version removed.
@@ -220,7 +220,7 @@ fn conflicting_file(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: 
         _ => Ok(()),
     };
 
-    match looked {
+    match searched {
         Err(error) if !is_unreachable(&error) => Err(error),
         _ => Ok(first),
     }

@@ -13,14 +13,14 @@ use leaseward_state::config::{Manifest, ManifestNode};
 
 use super::Applier;
 use super::plan::{Action, Origin, Plan, SourceTree};
-use super::record::{Stamp, look};
+use super::record::{Stamp, read_stamp};
 use super::slot::{RootId, TreeId, root_id};
 use super::step::{Step, Steps};
 use crate::EncodedManifest;
 #[cfg(test)]
 use crate::error::Error;
 use crate::error::Result;
-use crate::fs::dir::{CHANGEABLE, Dir, Parents};
+use crate::fs::dir::{Dir, OWNER_RWX, Parents};
 use crate::fs::owner::finish_directory;
 
 /// A hard-linked copy of the live tree at the staging path.
@@ -68,19 +68,19 @@ impl PrelinkedEntries {
 
     /// Returns how many files and directories must be written or changed, and therefore synced.
     pub(crate) fn fresh(&self, actions: &[Action]) -> usize {
-        let made = |(entry, action): (usize, &Action)| {
+        let needs_sync = |(entry, action): (usize, &Action)| {
             matches!(action, Action::Write | Action::Directory) && !self.is_in_place(entry)
         };
-        actions.iter().enumerate().filter(|each| made(*each)).count() + self.changed.len()
+        actions.iter().enumerate().filter(|item| needs_sync(*item)).count() + self.changed.len()
     }
 }
 
-fn above(path: &str) -> &str {
-    path.rsplit_once('/').map_or("", |(above, _)| above)
+fn parent_of(path: &str) -> &str {
+    path.rsplit_once('/').map_or("", |(parent, _)| parent)
 }
 
 /// Removes outdated entries from a prelinked tree.
-struct Clearing<'a> {
+struct Pruner<'a> {
     root: &'a Dir,
     steps: &'a mut Steps,
     /// The manifest of the prelinked tree.
@@ -88,15 +88,15 @@ struct Clearing<'a> {
     changed: HashSet<String>,
 }
 
-impl Clearing<'_> {
+impl Pruner<'_> {
     /// Marks the parent directory of `path` as changed, and makes it writable.
     fn touch(&mut self, path: &str) -> Result<()> {
-        let dir = above(path);
+        let dir = parent_of(path);
         let entries = &self.manifest.entries;
         let Ok(at) = entries.binary_search_by(|entry| entry.path.as_str().cmp(dir)) else { return Ok(()) };
         let ManifestNode::Directory { mode } = entries[at].node else { return Ok(()) };
-        if self.changed.insert(dir.to_owned()) && mode & CHANGEABLE != CHANGEABLE {
-            self.root.child(dir)?.set_mode(CHANGEABLE)?;
+        if self.changed.insert(dir.to_owned()) && mode & OWNER_RWX != OWNER_RWX {
+            self.root.child(dir)?.set_mode(OWNER_RWX)?;
         }
         Ok(())
     }
@@ -122,7 +122,7 @@ impl PrelinkedTree {
         source_trees: &[SourceTree],
         steps: &mut Steps,
     ) -> Result<PrelinkedEntries> {
-        let mut clearing = Clearing { root, steps, manifest: &self.manifest, changed: HashSet::new() };
+        let mut pruner = Pruner { root, steps, manifest: &self.manifest, changed: HashSet::new() };
         let mut is_in_place = vec![false; manifest.entries.len()];
 
         // The first source tree is the one that was copied, unless the plan is outdated.
@@ -134,9 +134,9 @@ impl PrelinkedTree {
                 is_reused[*entry] = true;
             }
         }
-        let mut live = live.map(|source_tree| (Parents::new(&source_tree.root), &source_tree.proven));
+        let mut live = live.map(|source_tree| (Parents::new(&source_tree.root), &source_tree.verified));
 
-        let mut left = manifest.entries.len();
+        let mut remaining = manifest.entries.len();
         // Walk backwards, so that a directory's entries are removed before it is. Both manifests are sorted, so one
         // merge pass is enough.
         for (i, entry) in self.manifest.entries.iter().enumerate().rev() {
@@ -145,14 +145,14 @@ impl PrelinkedTree {
                 // The file was not prelinked.
                 continue;
             }
-            while left > 0 && manifest.entries[left - 1].path > entry.path {
-                left -= 1;
+            while remaining > 0 && manifest.entries[remaining - 1].path > entry.path {
+                remaining -= 1;
             }
-            let at = left.checked_sub(1).filter(|at| manifest.entries[*at].path == entry.path);
-            let stays = at.is_some_and(|at| match (plan.actions[at], &entry.node) {
+            let at = remaining.checked_sub(1).filter(|at| manifest.entries[*at].path == entry.path);
+            let is_unchanged = at.is_some_and(|at| match (plan.actions[at], &entry.node) {
                 (Action::Link(origin), ManifestNode::File { .. }) => {
-                    let proven = source_trees[origin.tree].proven[origin.entry];
-                    proven.is_some_and(|proven| proven.same_data(&self.stamps[i]))
+                    let verified = source_trees[origin.tree].verified[origin.entry];
+                    verified.is_some_and(|verified| verified.same_data(&self.stamps[i]))
                 }
                 (Action::Symlink, node) => manifest.entries[at].node == *node,
                 // Keep the directory even if its mode changes, so that its entries can stay.
@@ -160,33 +160,33 @@ impl PrelinkedTree {
                 _ => false,
             });
 
-            match at.filter(|_| stays) {
+            match at.filter(|_| is_unchanged) {
                 Some(at) => {
                     is_in_place[at] = true;
                     if manifest.entries[at].node != entry.node {
-                        clearing.changed.insert(entry.path.clone());
+                        pruner.changed.insert(entry.path.clone());
                     }
                 }
                 None if is_reused[i]
-                    && let Some((live, proven)) = &mut live =>
+                    && let Some((live, verified)) = &mut live =>
                 {
                     // Unlinking changes ctime. Refresh the stamp, or the file would have to be hashed.
-                    let before = look(live, &entry.path);
-                    clearing.remove(&entry.path)?;
-                    let after = look(live, &entry.path);
-                    if proven[i] == Some(before) && after.same_data(&before) {
+                    let before = read_stamp(live, &entry.path);
+                    pruner.remove(&entry.path)?;
+                    let after = read_stamp(live, &entry.path);
+                    if verified[i] == Some(before) && after.same_data(&before) {
                         moved.insert(i, after);
                     }
                 }
-                None => clearing.remove(&entry.path)?,
+                None => pruner.remove(&entry.path)?,
             }
         }
 
         // The build adds the missing entries, so their directories must be writable and must be synced.
         for (entry, _) in manifest.entries.iter().zip(&is_in_place).filter(|(_, is_in_place)| !**is_in_place) {
-            clearing.touch(&entry.path)?;
+            pruner.touch(&entry.path)?;
         }
-        Ok(PrelinkedEntries { is_in_place, changed: clearing.changed, moved })
+        Ok(PrelinkedEntries { is_in_place, changed: pruner.changed, moved })
     }
 }
 
@@ -229,7 +229,7 @@ impl Applier {
         let (mut to, mut from) = (Parents::new(&next), Parents::new(root));
         let mut linked = vec![Stamp::default(); stamps.len()];
         for (i, entry) in manifest.entries.iter().enumerate() {
-            let (dir, name) = to.of(&entry.path)?;
+            let (dir, name) = to.resolve(&entry.path)?;
             match &entry.node {
                 ManifestNode::Directory { .. } => {
                     self.steps.before(Step::MakeDirectory)?;
@@ -241,16 +241,16 @@ impl Applier {
                 }
                 ManifestNode::File { .. } => {
                     // Linking changes ctime and would hide an edit, so compare the stamp just before.
-                    if stamps[i] == Stamp::default() || look(&mut from, &entry.path) != stamps[i] {
+                    if stamps[i] == Stamp::default() || read_stamp(&mut from, &entry.path) != stamps[i] {
                         stamps[i] = Stamp::default();
                         continue;
                     }
-                    let (here, here_name) = from.of(&entry.path)?;
+                    let (live_dir, live_name) = from.resolve(&entry.path)?;
                     self.steps.before(Step::LinkFile)?;
-                    if !self.steps.can_link() || !dir.hard_link(name, here, here_name)? {
+                    if !self.steps.can_link() || !dir.hard_link(name, live_dir, live_name)? {
                         continue;
                     }
-                    let after = dir.stat(name)?.as_ref().map_or_else(Stamp::default, Stamp::of);
+                    let after = dir.stat(name)?.as_ref().map_or_else(Stamp::default, Stamp::from_stat);
                     stamps[i] = if after.same_data(&stamps[i]) { after } else { Stamp::default() };
                     linked[i] = after;
                 }
@@ -267,8 +267,8 @@ impl Applier {
         // An apply syncs only the entries that it changes, so the copy must be durable before it is offered.
         self.steps.before(Step::SyncTree)?;
         next.sync_file_system()?;
-        let found = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
-        Ok(PrelinkedTree { live, root: found, manifest: Arc::clone(manifest), stamps: linked })
+        let next_root = root_id(&self.parent, &self.names.next)?.ok_or_else(|| self.changed(&self.names.next))?;
+        Ok(PrelinkedTree { live, root: next_root, manifest: Arc::clone(manifest), stamps: linked })
     }
 
     /// Returns the stamps of the prelinked tree, if it is still a copy of the live tree.
@@ -285,7 +285,7 @@ impl Applier {
 
     fn is_copy_of_live(&self, prelinked: &PrelinkedTree) -> Result<bool> {
         Ok(self.slots.state().live == Some(prelinked.live)
-            && self.target_is_ours()?
+            && self.is_target_managed()?
             && root_id(&self.parent, &self.names.next)? == Some(prelinked.root))
     }
 }

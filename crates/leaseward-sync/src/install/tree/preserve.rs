@@ -25,7 +25,7 @@ use rustix::io::Errno;
 use super::drift::{DriftKind, differs};
 use super::record::{ExpectedTree, Stamp};
 use super::step::{Step, Steps};
-use super::unlocked::unlocked;
+use super::unlocked::with_writable_parent;
 use crate::error::{Error, Result};
 use crate::fs::access::LocalAccess;
 use crate::fs::dir::{Dir, Inode, Kind, Parents, is_unreachable, kind, link_target};
@@ -44,7 +44,7 @@ struct PreservedInode {
 pub(super) struct Trees<'a> {
     pub(super) from: &'a Dir,
     pub(super) to: &'a Dir,
-    pub(super) aside: (&'a Dir, &'a str),
+    pub(super) scratch: (&'a Dir, &'a str),
 }
 
 /// A path and its last component. The component is needed because distinct non-UTF-8 names can have the same lossy
@@ -54,7 +54,7 @@ type Key = (String, OsString);
 /// The ignored paths that were preserved, and those that the file system refused to link.
 #[derive(Debug, Default)]
 pub(super) struct PreservedPaths {
-    taken: BTreeMap<Key, PreservedInode>,
+    inodes: BTreeMap<Key, PreservedInode>,
     refused: BTreeSet<Key>,
     /// The stamps before and after linking, for files that already had other links. One of those may be a managed file.
     relinked: Vec<(Stamp, Stamp)>,
@@ -64,29 +64,29 @@ pub(super) struct PreservedPaths {
 #[derive(Debug)]
 pub(super) struct UnmovablePath {
     path: PathBuf,
-    rights: [Option<(u32, u32, u32)>; 2],
+    permissions: [Option<(u32, u32, u32)>; 2],
 }
 
 impl UnmovablePath {
     /// Returns the path that blocked a switch, if `error` is [`Error::NotCarried`].
-    pub(super) fn of(error: &Error) -> Option<Self> {
+    pub(super) fn from_error(error: &Error) -> Option<Self> {
         let Error::NotCarried { path } = error else { return None };
-        Some(Self { path: path.clone(), rights: Self::rights(path) })
+        Some(Self { path: path.clone(), permissions: Self::permissions(path) })
     }
 
     /// Repeats the switch's refusal, unless the path is no longer ignored, is gone, or its owners or modes have
     /// changed.
     pub(super) fn refuse_again(&self, target: &Path, ignore: &Patterns) -> Result<()> {
         let is_ignored = self.path.strip_prefix(target).is_ok_and(|path| ignore.ignores(&path.to_string_lossy()));
-        match is_ignored && self.rights[0].is_some() && Self::rights(&self.path) == self.rights {
+        match is_ignored && self.permissions[0].is_some() && Self::permissions(&self.path) == self.permissions {
             true => Err(Error::NotCarried { path: self.path.clone() }),
             false => Ok(()),
         }
     }
 
-    fn rights(path: &Path) -> [Option<(u32, u32, u32)>; 2] {
-        let of = |path| rustix::fs::lstat(path).ok().map(|stat| (stat.st_uid, stat.st_gid, stat.st_mode));
-        [of(path), path.parent().and_then(of)]
+    fn permissions(path: &Path) -> [Option<(u32, u32, u32)>; 2] {
+        let owner_and_mode = |path| rustix::fs::lstat(path).ok().map(|stat| (stat.st_uid, stat.st_gid, stat.st_mode));
+        [owner_and_mode(path), path.parent().and_then(owner_and_mode)]
     }
 }
 
@@ -95,7 +95,7 @@ impl PreservedPaths {
     pub(super) fn begin(trees: Trees<'_>, manifest: &Manifest, ignore: &Patterns, steps: &mut Steps) -> Result<Self> {
         let mut preserved = Self::default();
         if !ignore.is_empty() {
-            preserved.take_all(trees, &named(manifest), ignore, steps)?;
+            preserved.preserve_all(trees, &managed_paths(manifest), ignore, steps)?;
             preserved.refuse_left_behind(trees.from)?;
         }
         Ok(preserved)
@@ -105,15 +105,15 @@ impl PreservedPaths {
     /// be neither linked nor moved.
     fn refuse_left_behind(&self, from: &Dir) -> Result<()> {
         let is_denied = |error: &Error| matches!(error, Error::Io { source, .. } if source.kind() == PermissionDenied);
-        let mut directories = self.taken.iter().filter(|(_, taken)| taken.directory).map(|(key, _)| key);
-        let shut = directories.find(|(path, _)| from.child(path).is_err_and(|error| is_denied(&error)));
+        let mut directories = self.inodes.iter().filter(|(_, preserved)| preserved.directory).map(|(key, _)| key);
+        let unreadable = directories.find(|(path, _)| from.child(path).is_err_and(|error| is_denied(&error)));
         let is_stuck = |(path, name): &&Key| {
             matches!(
-                below(from, path, |dir| Ok(dir.stat(name)?.map(|stat| may_move_out_of(dir, &stat)))),
+                with_parent(from, path, |dir| Ok(dir.stat(name)?.map(|stat| may_move_out_of(dir, &stat)))),
                 Ok(Some(false))
             )
         };
-        match shut.or_else(|| self.refused.iter().find(is_stuck)) {
+        match unreadable.or_else(|| self.refused.iter().find(is_stuck)) {
             Some((path, _)) => Err(Error::NotCarried { path: from.path().join(path) }),
             None => Ok(()),
         }
@@ -133,7 +133,7 @@ impl PreservedPaths {
         let files = manifest.entries.iter().filter(|entry| !matches!(entry.node, ManifestNode::Directory { .. }));
         for path in files.map(|entry| entry.path.as_str()).filter(|path| ignore.ignores(path)) {
             let name = OsStr::new(path.rsplit('/').next().unwrap_or(path));
-            let Some(to) = below(trees.to, path, |into| into.inode(name))? else { continue };
+            let Some(to) = with_parent(trees.to, path, |into| into.inode(name))? else { continue };
             let keep = |dir: &Dir| {
                 let Some(stat) = dir.stat(name)?.filter(|stat| kind(stat) != Kind::Directory) else { return Ok(None) };
                 // Also track a file that both trees share, because its program may replace it at any moment.
@@ -142,10 +142,10 @@ impl PreservedPaths {
                 {
                     return Ok(None);
                 }
-                self.taken.insert((path.to_owned(), name.to_owned()), PreservedInode { to, directory: false });
-                self.take(trees, path, dir, name, &stat, steps).map(Some)
+                self.inodes.insert((path.to_owned(), name.to_owned()), PreservedInode { to, directory: false });
+                self.preserve(trees, path, dir, name, &stat, steps).map(Some)
             };
-            below(trees.from, path, keep)?;
+            with_parent(trees.from, path, keep)?;
         }
         Ok(())
     }
@@ -156,13 +156,13 @@ impl PreservedPaths {
         if self.relinked.is_empty() {
             return;
         }
-        expected.look = None;
-        let mut places: HashMap<u64, Vec<usize>> = HashMap::new();
+        expected.last_check = None;
+        let mut by_inode: HashMap<u64, Vec<usize>> = HashMap::new();
         for (i, stamp) in expected.stamps.iter().enumerate() {
-            places.entry(stamp.inode).or_default().push(i);
+            by_inode.entry(stamp.inode).or_default().push(i);
         }
         for (before, after) in &self.relinked {
-            for i in places.get(&before.inode).into_iter().flatten() {
+            for i in by_inode.get(&before.inode).into_iter().flatten() {
                 if expected.stamps[*i] == *before {
                     expected.stamps[*i] = *after;
                 }
@@ -182,11 +182,11 @@ impl PreservedPaths {
         if ignore.is_empty() {
             return Ok(());
         }
-        let named = named(manifest);
+        let managed_paths = managed_paths(manifest);
         self.refused.clear();
         for _ in 0..CARRY_PASSES_MAX {
-            let removed = self.remove_gone(trees, steps)?;
-            if !self.take_all(trees, &named, ignore, steps)? && !removed {
+            let removed = self.remove_deleted(trees, steps)?;
+            if !self.preserve_all(trees, &managed_paths, ignore, steps)? && !removed {
                 break;
             }
         }
@@ -196,20 +196,20 @@ impl PreservedPaths {
     /// Moves the files that could not be linked from the old tree to the new one. Call this only once the switch can no
     /// longer be undone, because the old tree loses the files.
     pub(super) fn move_refused(&self, from: &Dir, to: &Dir) {
-        let mut stay = self.refused.iter().filter_map(|key| {
-            let path = &key.0;
-            let work = || match self.taken.get(key) {
-                Some(taken) => swap(from, to, key, taken.to),
+        let mut unmoved = self.refused.iter().filter_map(|key| {
+            let (path, name) = key;
+            let work = || match self.inodes.get(key) {
+                Some(preserved) => swap(from, to, key, preserved.to),
                 None => {
                     make_parents(from, to, path)?;
-                    Parents::new(from).of(path)?.0.move_to(&key.1, Parents::new(to).of(path)?.0, &key.1)
+                    Parents::new(from).resolve(path)?.0.move_to(name, Parents::new(to).resolve(path)?.0, name)
                 }
             };
-            let moved = unlocked(from, path, || unlocked(to, path, work));
-            ignore_races(moved.map(|()| true)).err().map(|error| (&key.0, error))
+            let moved = with_writable_parent(from, path, || with_writable_parent(to, path, work));
+            ignore_races(moved.map(|()| true)).err().map(|error| (path, error))
         });
-        if let Some((path, error)) = stay.next() {
-            let others = stay.count();
+        if let Some((path, error)) = unmoved.next() {
+            let others = unmoved.count();
             tracing::warn!(tree = %from.path().display(), path, %error, others,
                 "cannot move an ignored file to the new version; it remains in the previous tree");
         }
@@ -218,45 +218,50 @@ impl PreservedPaths {
     /// Frees disk space by unlinking, in the retained old tree, the ignored files that programs have since removed or
     /// replaced in the new one. Paths in the old manifest stay.
     pub(super) fn release(&mut self, from: &Dir, to: &Dir, old: &Manifest) -> Result<()> {
-        let named = named(old);
-        let mut gone = Vec::new();
-        for (key, taken) in self.taken.iter().filter(|(_, taken)| !taken.directory) {
+        let managed_paths = managed_paths(old);
+        let mut deleted = Vec::new();
+        for (key, preserved) in self.inodes.iter().filter(|(_, preserved)| !preserved.directory) {
             let (path, name) = key;
-            if !named.contains(path.as_str()) && below(to, path, |dir| dir.inode(name))? != Some(taken.to) {
-                gone.push((key.clone(), taken.to));
+            if !managed_paths.contains(path.as_str())
+                && with_parent(to, path, |dir| dir.inode(name))? != Some(preserved.to)
+            {
+                deleted.push((key.clone(), preserved.to));
             }
         }
-        for (key, inode) in gone {
-            if below(from, &key.0, |dir| dir.inode(&key.1))? == Some(inode) {
-                unlocked(from, &key.0, || Parents::new(from).of(&key.0)?.0.unlink(&key.1))?;
+
+        for (key, inode) in deleted {
+            let (path, name) = &key;
+            if with_parent(from, path, |dir| dir.inode(name))? == Some(inode) {
+                with_writable_parent(from, path, || Parents::new(from).resolve(path)?.0.unlink(name))?;
             }
-            self.taken.remove(&key);
+            self.inodes.remove(&key);
         }
         Ok(())
     }
 
     /// Preserves every ignored path of the old tree. Returns whether anything changed.
-    fn take_all(
+    fn preserve_all(
         &mut self,
         trees: Trees<'_>,
-        named: &HashSet<&str>,
+        managed_paths: &HashSet<&str>,
         ignore: &Patterns,
         steps: &mut Steps,
     ) -> Result<bool> {
-        let mut busy = false;
+        let mut has_changed = false;
         trees.from.visit_mount(&mut |path, dir, name, stat| {
-            let is_the_sets = named.contains(path) && !self.taken.contains_key(&(path.to_owned(), name.to_owned()));
-            if !ignore.ignores(path) || is_the_sets {
+            let is_managed =
+                managed_paths.contains(path) && !self.inodes.contains_key(&(path.to_owned(), name.to_owned()));
+            if !ignore.ignores(path) || is_managed {
                 return Ok(());
             }
-            busy |= ignore_races(self.take(trees, path, dir, name, stat, steps))?;
+            has_changed |= ignore_races(self.preserve(trees, path, dir, name, stat, steps))?;
             Ok(())
         })?;
-        Ok(busy)
+        Ok(has_changed)
     }
 
     /// Brings one path of the new tree up to date with the old tree. Returns whether anything changed.
-    fn take(
+    fn preserve(
         &mut self,
         trees: Trees<'_>,
         path: &str,
@@ -267,38 +272,41 @@ impl PreservedPaths {
     ) -> Result<bool> {
         let key = (path.to_owned(), name.to_owned());
         let directory = kind(stat) == Kind::Directory;
-        let here = below(trees.to, path, |into| into.inode(name))?;
+        let existing = with_parent(trees.to, path, |into| into.inode(name))?;
 
-        let taken = match (self.taken.get(&key), here) {
+        let preserved = match (self.inodes.get(&key), existing) {
             // The path is new.
             (None, None) => {
                 make_parents(trees.from, trees.to, path)?;
                 let mut parents = Parents::new(trees.to);
-                let (into, part) = parents.of(path)?;
-                if !unlocked(trees.to, path, || make(into, part, path, dir, name, stat))? {
+                let (into, part) = parents.resolve(path)?;
+                if !with_writable_parent(trees.to, path, || link_or_recreate(into, part, path, dir, name, stat))? {
                     if matches!(kind(stat), Kind::File | Kind::Special) {
                         self.refused.insert(key);
                     }
                     return Ok(false);
                 }
                 if kind(stat) == Kind::File && stat.st_nlink > 1 {
-                    let (before, after) = (Stamp::of(stat), dir.stat(name)?.as_ref().map(Stamp::of));
+                    let before = Stamp::from_stat(stat);
+                    let after = dir.stat(name)?.as_ref().map(Stamp::from_stat);
                     self.relinked.extend(after.filter(|after| after.same_data(&before)).map(|after| (before, after)));
                 }
                 into.inode(name)?
             }
             // A program replaced the path in the old tree, and has not touched it in the new one.
-            (Some(taken), Some(here)) if taken.to == here && is_other(*taken, trees, path, dir, name, stat)? => {
-                match (taken.directory, directory) {
+            (Some(preserved), Some(existing))
+                if preserved.to == existing && was_replaced(*preserved, trees, path, dir, name, stat)? =>
+            {
+                match (preserved.directory, directory) {
                     // The directory's entries are handled one by one.
-                    (true, true) => Some(taken.to),
+                    (true, true) => Some(preserved.to),
                     (false, false) => {
-                        let put = || replace_preserved(trees, path, dir, name, stat, taken.to, steps);
-                        let put = unlocked(trees.to, path, put)?;
-                        if put.is_none() {
+                        let replace = || replace_preserved(trees, path, dir, name, stat, preserved.to, steps);
+                        let replace = with_writable_parent(trees.to, path, replace)?;
+                        if replace.is_none() {
                             self.refused.insert(key.clone());
                         }
-                        put
+                        replace
                     }
                     // The file type changed. The next pass removes the old entry first.
                     _ => return Ok(true),
@@ -307,63 +315,75 @@ impl PreservedPaths {
             _ => return Ok(false),
         };
 
-        let Some(to) = taken else { return Ok(false) };
-        self.taken.insert(key, PreservedInode { to, directory });
+        let Some(to) = preserved else { return Ok(false) };
+        self.inodes.insert(key, PreservedInode { to, directory });
         Ok(true)
     }
 
     /// Removes the paths that programs removed from the old tree, deepest first. Returns whether there were any.
-    fn remove_gone(&mut self, trees: Trees<'_>, steps: &mut Steps) -> Result<bool> {
-        let gone = |(path, name): &Key, taken: &PreservedInode| match below(trees.from, path, |dir| dir.stat(name)) {
-            Ok(found) => Ok(found.is_none_or(|found| (kind(&found) == Kind::Directory) != taken.directory)),
+    fn remove_deleted(&mut self, trees: Trees<'_>, steps: &mut Steps) -> Result<bool> {
+        let is_deleted = |(path, name): &Key, preserved: &PreservedInode| match with_parent(trees.from, path, |dir| {
+            dir.stat(name)
+        }) {
+            Ok(stat) => Ok(stat.is_none_or(|stat| (kind(&stat) == Kind::Directory) != preserved.directory)),
             // The path cannot be examined, so keep it.
             Err(error) if is_unreachable(&error) => Ok(false),
             Err(error) => Err(error),
         };
-        let mut all = Vec::new();
-        for (key, taken) in self.taken.iter().rev() {
-            if gone(key, taken)? {
-                all.push((key.clone(), *taken));
+
+        let mut deleted = Vec::new();
+        for (key, preserved) in self.inodes.iter().rev() {
+            if is_deleted(key, preserved)? {
+                deleted.push((key.clone(), *preserved));
             }
         }
-        for (key, taken) in &all {
-            let take = || remove_preserved(trees, &key.0, &key.1, *taken, steps);
-            ignore_races(unlocked(trees.to, &key.0, take).map(|()| true))?;
-            self.taken.remove(key);
+
+        for (key, preserved) in &deleted {
+            let (path, name) = key;
+            let remove_entry = || remove_preserved(trees, path, name, *preserved, steps);
+            ignore_races(with_writable_parent(trees.to, path, remove_entry).map(|()| true))?;
+            self.inodes.remove(key);
         }
-        Ok(!all.is_empty())
+        Ok(!deleted.is_empty())
     }
 }
 
 /// Returns whether the agent may move `file` out of `dir`. It can make a directory that it owns writable for that.
 fn may_move_out_of(dir: &Dir, file: &Stat) -> bool {
-    let (Ok(own), me) = (dir.own_stat(), rustix::process::geteuid()) else { return true };
+    let (Ok(dir_stat), euid) = (dir.own_stat(), rustix::process::geteuid()) else { return true };
     let is_denied = accessat(dir, ".", Access::WRITE_OK, AtFlags::EACCESS) == Err(Errno::ACCESS);
-    let is_sticky = own.st_mode & 0o1000 != 0 && file.st_uid != me.as_raw() && !me.is_root();
-    own.st_uid == me.as_raw() || !(is_denied || is_sticky)
+    let is_sticky = dir_stat.st_mode & 0o1000 != 0 && file.st_uid != euid.as_raw() && !euid.is_root();
+    dir_stat.st_uid == euid.as_raw() || !(is_denied || is_sticky)
 }
 
 /// Returns whether the old tree's entry differs from the one that was preserved.
-fn is_other(taken: PreservedInode, trees: Trees<'_>, path: &str, dir: &Dir, name: &OsStr, stat: &Stat) -> Result<bool> {
-    match (kind(stat), taken.directory) {
+fn was_replaced(
+    preserved: PreservedInode,
+    trees: Trees<'_>,
+    path: &str,
+    dir: &Dir,
+    name: &OsStr,
+    stat: &Stat,
+) -> Result<bool> {
+    match (kind(stat), preserved.directory) {
         (Kind::Directory, directory) => Ok(!directory),
         // Symbolic links are recreated, so compare their targets. The new tree's entry may not be a link.
         (Kind::Symlink, false) => {
-            let wanted = link_target(dir, name)?;
-            Ok(below(trees.to, path, |into| link_target(into, name).map(Some))
-                .map_or(true, |found| found != Some(wanted)))
+            let target = link_target(dir, name)?;
+            Ok(with_parent(trees.to, path, |into| link_target(into, name).map(Some))
+                .map_or(true, |actual| actual != Some(target)))
         }
-        _ => Ok(dir.inode(name)?.is_some_and(|there| there != taken.to)),
+        _ => Ok(dir.inode(name)?.is_some_and(|inode| inode != preserved.to)),
     }
 }
 
 /// Returns whether the entry at `path` has the content that `version` installed.
-pub(crate) fn has_published_content(version: &Manifest, path: &str, place: (&Dir, &OsStr), stat: &Stat) -> bool {
-    let found = version.entry(path).map(|put| differs(&put.node, (None, None), place, stat, None));
-    matches!(found, Some(Ok(drift)) if drift != Some(DriftKind::Content))
+pub(crate) fn has_published_content(version: &Manifest, path: &str, location: (&Dir, &OsStr), stat: &Stat) -> bool {
+    let comparison = version.entry(path).map(|entry| differs(&entry.node, (None, None), location, stat, None));
+    matches!(comparison, Some(Ok(drift)) if drift != Some(DriftKind::Content))
 }
 
-pub(super) fn named(manifest: &Manifest) -> HashSet<&str> {
+pub(super) fn managed_paths(manifest: &Manifest) -> HashSet<&str> {
     manifest.entries.iter().map(|entry| entry.path.as_str()).collect()
 }
 
@@ -378,8 +398,12 @@ fn ignore_races(done: Result<bool>) -> Result<bool> {
 }
 
 /// Calls `find` with the parent directory of `path`. Returns `None` if that directory does not exist.
-pub(super) fn below<T>(tree: &Dir, path: &str, find: impl FnOnce(&Dir) -> Result<Option<T>>) -> Result<Option<T>> {
-    match Parents::new(tree).of(path).and_then(|(dir, _)| find(dir)) {
+pub(super) fn with_parent<T>(
+    tree: &Dir,
+    path: &str,
+    find: impl FnOnce(&Dir) -> Result<Option<T>>,
+) -> Result<Option<T>> {
+    match Parents::new(tree).resolve(path).and_then(|(dir, _)| find(dir)) {
         // A symbolic link is in the way.
         Err(Error::IllegalTree { .. }) => Ok(None),
         Err(Error::Io { source, .. })
@@ -387,12 +411,12 @@ pub(super) fn below<T>(tree: &Dir, path: &str, find: impl FnOnce(&Dir) -> Result
         {
             Ok(None)
         }
-        found => found,
+        result => result,
     }
 }
 
 /// Recreates or hard-links the entry `name` of `dir` as `part` in `into`. Returns whether that was possible.
-fn make(into: &Dir, part: &str, path: &str, dir: &Dir, name: &OsStr, stat: &Stat) -> Result<bool> {
+fn link_or_recreate(into: &Dir, part: &str, path: &str, dir: &Dir, name: &OsStr, stat: &Stat) -> Result<bool> {
     match kind(stat) {
         // Programs may use any file name, but non-UTF-8 names are supported only for entries that can be hard-linked.
         Kind::Directory | Kind::Symlink if name.to_str().is_none() => {
@@ -416,37 +440,38 @@ fn replace_preserved(
     old: Inode,
     steps: &mut Steps,
 ) -> Result<Option<Inode>> {
-    let (beside, spare) = trees.aside;
+    let (scratch_dir, scratch_name) = trees.scratch;
     steps.before(Step::Carry)?;
-    beside.remove_tree(spare)?;
-    let made = match kind(stat) {
-        Kind::Symlink => beside.symlink(&link_target(dir, name)?, spare).map(|()| true)?,
-        _ => beside.hard_link(spare, dir, name)?,
+    scratch_dir.remove_tree(scratch_name)?;
+    let created = match kind(stat) {
+        Kind::Symlink => scratch_dir.symlink(&link_target(dir, name)?, scratch_name).map(|()| true)?,
+        _ => scratch_dir.hard_link(scratch_name, dir, name)?,
     };
-    let Some(ours) = beside.inode(spare)?.filter(|_| made) else { return Ok(None) };
+    let Some(new_inode) = scratch_dir.inode(scratch_name)?.filter(|_| created) else { return Ok(None) };
 
     // Exchange instead of renaming over the path. A program may write it at the same moment, and only an exchange shows
     // which inode was displaced.
     let mut parents = Parents::new(trees.to);
-    let (into, _) = parents.of(path)?;
-    let (mut in_hand, mut expected) = (ours, old);
+    let (into, _) = parents.resolve(path)?;
+    let (mut in_scratch, mut expected) = (new_inode, old);
     for _ in 0..CARRY_SWAPS_MAX {
         steps.before(Step::Carry)?;
-        into.exchange_with(name, beside, spare)?;
-        let Some(out) = beside.inode(spare)?.filter(|out| *out != expected) else { break };
+        into.exchange_with(name, scratch_dir, scratch_name)?;
+        let Some(out) = scratch_dir.inode(scratch_name)?.filter(|out| *out != expected) else { break };
         // A program has just installed a newer file, so swap that one back in.
-        (in_hand, expected) = (out, in_hand);
+        (in_scratch, expected) = (out, in_scratch);
     }
 
     steps.before(Step::Carry)?;
-    beside.remove_tree(spare)?;
-    Ok(Some(ours))
+    scratch_dir.remove_tree(scratch_name)?;
+    Ok(Some(new_inode))
 }
 
 /// Exchanges the two trees' entries at a path, unless a program has replaced the inode `old` in the new tree.
 fn swap(from: &Dir, to: &Dir, (path, name): &Key, old: Inode) -> Result<()> {
-    let (mut theirs, mut ours) = (Parents::new(from), Parents::new(to));
-    let ((dir, _), (into, _)) = (theirs.of(path)?, ours.of(path)?);
+    let (mut old_parents, mut new_parents) = (Parents::new(from), Parents::new(to));
+    let (dir, _) = old_parents.resolve(path)?;
+    let (into, _) = new_parents.resolve(path)?;
     if into.inode(name)? != Some(old) {
         return Ok(());
     }
@@ -463,59 +488,60 @@ fn remove_preserved(
     trees: Trees<'_>,
     path: &str,
     name: &OsStr,
-    taken: PreservedInode,
+    preserved: PreservedInode,
     steps: &mut Steps,
 ) -> Result<()> {
     let mut parents = Parents::new(trees.to);
-    let (into, _) = parents.of(path)?;
-    if into.inode(name)? != Some(taken.to) {
+    let (into, _) = parents.resolve(path)?;
+    if into.inode(name)? != Some(preserved.to) {
         return Ok(());
     }
     steps.before(Step::Carry)?;
-    if taken.directory {
+    if preserved.directory {
         return into.remove_empty(name).map(drop);
     }
 
     // Move the file aside instead of unlinking it, so that a file which a program has just written can be put back.
-    let (beside, spare) = trees.aside;
-    beside.remove_tree(spare)?;
-    into.move_to(name, beside, spare)?;
-    if beside.inode(spare)?.is_some_and(|found| found != taken.to) {
+    let (scratch_dir, scratch_name) = trees.scratch;
+    scratch_dir.remove_tree(scratch_name)?;
+    into.move_to(name, scratch_dir, scratch_name)?;
+    if scratch_dir.inode(scratch_name)?.is_some_and(|inode| inode != preserved.to) {
         // A program has just installed a newer file, so put it back. If the path exists again, that file is newer
         // still.
-        match beside.move_to(spare, into, name) {
+        match scratch_dir.move_to(scratch_name, into, name) {
             Err(Error::Io { source, .. }) if source.kind() == std::io::ErrorKind::AlreadyExists => {}
             done => return done,
         }
     }
     steps.before(Step::Carry)?;
-    beside.remove_tree(spare)
+    scratch_dir.remove_tree(scratch_name)
 }
 
 /// Makes the directories above `path` as they are in `from`, where they are missing.
 pub(super) fn make_parents(from: &Dir, to: &Dir, path: &str) -> Result<()> {
     for (end, _) in path.match_indices('/') {
-        let above = &path[..end];
+        let ancestor = &path[..end];
         let mut parents = Parents::new(to);
-        let (into, part) = parents.of(above)?;
+        let (into, part) = parents.resolve(ancestor)?;
         if into.stat(part)?.is_none() {
-            let made = unlocked(to, above, || into.mkdir(part))?;
-            copy_metadata(&made, (from, above), &from.child(above)?.own_stat()?)?;
+            let created = with_writable_parent(to, ancestor, || into.mkdir(part))?;
+            copy_metadata(&created, (from, ancestor), &from.child(ancestor)?.own_stat()?)?;
         }
     }
     Ok(())
 }
 
 /// Gives a new directory the owner, mode and attributes of the one at `path` in `from`.
-pub(super) fn copy_metadata(made: &Dir, (from, path): (&Dir, &str), stat: &Stat) -> Result<()> {
+pub(super) fn copy_metadata(created: &Dir, (from, path): (&Dir, &str), stat: &Stat) -> Result<()> {
     let (owner, group) = (rustix::fs::Uid::from_raw(stat.st_uid), rustix::fs::Gid::from_raw(stat.st_gid));
     // Only root may change the owner. An unprivileged agent can still set the group, if it is a member.
-    let _ = rustix::fs::fchown(made, Some(owner), Some(group)).or_else(|_| rustix::fs::fchown(made, None, Some(group)));
+    let _ = rustix::fs::fchown(created, Some(owner), Some(group))
+        .or_else(|_| rustix::fs::fchown(created, None, Some(group)));
     let mode = stat.st_mode & 0o7777;
     if let Some(access) = LocalAccess::at(from, path, Kind::Directory)? {
-        access.give(made, mode, made.path())?;
+        access.apply_to(created, mode, created.path())?;
     }
     // With another group, the set-group-ID bit would give new entries the wrong group.
-    let is_of_group = made.own_stat()?.st_gid == stat.st_gid;
-    made.set_mode(if is_of_group { mode } else { mode & !0o2000 })
+    let has_same_group = created.own_stat()?.st_gid == stat.st_gid;
+    created.set_mode(if has_same_group { mode } else { mode & !0o2000 })
 }

@@ -9,7 +9,7 @@ use rustix::fs::{Timespec, Timestamps, UTIME_NOW, UTIME_OMIT};
 use tokio::time::Instant;
 
 use super::slot::TreeId;
-use super::unlocked::unlocked;
+use super::unlocked::with_writable_parent;
 use crate::error::{Error, Result, at};
 pub(crate) use crate::format::record::{Record, Stamp};
 use crate::fs::access::has_mode;
@@ -77,26 +77,26 @@ pub(crate) struct ExpectedTree {
     /// For each entry: whether it was prelinked or linked instead of created. Its mode and owner must be checked too.
     pub(crate) reused: Vec<bool>,
     /// A check that has already found the tree as expected.
-    pub(crate) look: Option<TreeCheck>,
+    pub(crate) last_check: Option<TreeCheck>,
 }
 
 /// The result and start time of a successful [`check_tree`].
 #[derive(Debug)]
 pub(crate) struct TreeCheck {
-    began: Instant,
+    started: Instant,
     stamps: Vec<Stamp>,
 }
 
 impl TreeCheck {
     /// Checks the tree. Returns `None` unless every entry is as expected.
     pub(crate) fn at(root: &Dir, tree: &Manifest, expected: &ExpectedTree, owners: &Owners) -> Option<Self> {
-        let began = Instant::now();
-        check_tree(root, tree, expected, owners).ok().map(|stamps| Self { began, stamps })
+        let started = Instant::now();
+        check_tree(root, tree, expected, owners).ok().map(|stamps| Self { started, stamps })
     }
 
     /// Returns the stamps, if the check is recent enough to stand in for another.
     pub(crate) fn if_recent(self) -> Option<Vec<Stamp>> {
-        (self.began.elapsed() <= TREE_CHECK_VALID_FOR).then_some(self.stamps)
+        (self.started.elapsed() <= TREE_CHECK_VALID_FOR).then_some(self.stamps)
     }
 }
 
@@ -108,13 +108,13 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, o
     let mut stamps = Vec::with_capacity(tree.entries.len());
     for (i, entry) in tree.entries.iter().enumerate() {
         let mut stamp = Stamp::default();
-        let mut look = || -> Result<bool> {
-            let (dir, name) = parents.of(&entry.path)?;
+        let mut is_as_expected = || -> Result<bool> {
+            let (dir, name) = parents.resolve(&entry.path)?;
             if let ManifestNode::Symlink { target } = &entry.node {
                 return Ok(link_target(dir, name.as_ref())? == *target);
             }
             let Some(stat) = dir.stat(name)? else { return Ok(false) };
-            let is_ours = |mode| {
+            let has_mode_and_owner = |mode| {
                 has_mode((dir, name.as_ref()), &stat, mode)
                     && owners
                         .of(&entry.path)
@@ -123,16 +123,16 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, o
             let (mode, same) = match entry.node {
                 ManifestNode::Directory { mode } => (mode, kind(&stat) == Kind::Directory),
                 ManifestNode::File { mode, .. } => {
-                    stamp = Stamp::of(&stat);
+                    stamp = Stamp::from_stat(&stat);
                     (mode, kind(&stat) == Kind::File && stamp == expected.stamps[i])
                 }
                 ManifestNode::Symlink { .. } => unreachable!("symbolic links are handled above"),
             };
-            Ok(same && (!expected.reused[i] || is_ours(mode)))
+            Ok(same && (!expected.reused[i] || has_mode_and_owner(mode)))
         };
 
         // An entry that cannot be examined counts as changed.
-        if !look().unwrap_or(false) {
+        if !is_as_expected().unwrap_or(false) {
             return Err(Error::Changed { path: root.path().join(&entry.path) });
         }
         stamps.push(stamp);
@@ -140,46 +140,46 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, o
     Ok(stamps)
 }
 
-/// Unlinks the files of the old tree `gone` that share an inode with `root`, and refreshes their `stamps`, because
+/// Unlinks the files of the old tree `old_root` that share an inode with `root`, and refreshes their `stamps`, because
 /// unlinking changes ctime. A file that did not match its stamp just before was modified, and loses its stamp.
-pub(crate) fn unlink_shared(root: &Dir, gone: Option<&Dir>, tree: &Manifest, stamps: &mut [Stamp]) -> Result<()> {
-    let mut here = Parents::new(root);
-    let mut there = gone.map(|gone| (gone, Parents::new(gone)));
+pub(crate) fn unlink_shared(root: &Dir, old_root: Option<&Dir>, tree: &Manifest, stamps: &mut [Stamp]) -> Result<()> {
+    let mut live_parents = Parents::new(root);
+    let mut old_parents = old_root.map(|old_root| (old_root, Parents::new(old_root)));
 
     // First the files that have the same path in both trees, which is nearly all of them.
     for (entry, stamp) in tree.entries.iter().zip(stamps.iter_mut()) {
         if !matches!(entry.node, ManifestNode::File { .. }) {
             continue;
         }
-        if look(&mut here, &entry.path) != *stamp {
+        if read_stamp(&mut live_parents, &entry.path) != *stamp {
             *stamp = Stamp::default();
             continue;
         }
-        let Some((gone, there)) = &mut there else { continue };
-        let Ok((dir, name)) = there.of(&entry.path) else { continue };
-        if dir.stat(name)?.is_some_and(|found| found.st_ino == stamp.inode) {
-            unlocked(gone, &entry.path, || dir.unlink(name))?;
-            let after = look(&mut here, &entry.path);
+        let Some((old_root, old_parents)) = &mut old_parents else { continue };
+        let Ok((dir, name)) = old_parents.resolve(&entry.path) else { continue };
+        if dir.stat(name)?.is_some_and(|stat| stat.st_ino == stamp.inode) {
+            with_writable_parent(old_root, &entry.path, || dir.unlink(name))?;
+            let after = read_stamp(&mut live_parents, &entry.path);
             *stamp = if after.same_data(stamp) { after } else { Stamp::default() };
         }
     }
 
-    let Some((gone, _)) = there else { return Ok(()) };
+    let Some((old_root, _)) = old_parents else { return Ok(()) };
     // Few files remain: those that changed, and those that moved. Find the moved ones by inode.
-    let mut places: HashMap<u64, usize> = stamps.iter().enumerate().map(|(at, stamp)| (stamp.inode, at)).collect();
-    places.remove(&Stamp::default().inode);
-    let unlinked = gone.visit_mount(&mut |path, dir, name, stat| {
-        let Some(at) = places.get(&stat.st_ino).copied().filter(|_| kind(stat) == Kind::File) else { return Ok(()) };
+    let mut by_inode: HashMap<u64, usize> = stamps.iter().enumerate().map(|(at, stamp)| (stamp.inode, at)).collect();
+    by_inode.remove(&Stamp::default().inode);
+    let unlinked = old_root.visit_mount(&mut |path, dir, name, stat| {
+        let Some(at) = by_inode.get(&stat.st_ino).copied().filter(|_| kind(stat) == Kind::File) else { return Ok(()) };
         let (stamp, now) = (&mut stamps[at], &tree.entries[at].path);
-        let is_it = look(&mut here, now) == *stamp;
-        unlocked(gone, path, || dir.unlink(name))?;
-        let after = look(&mut here, now);
-        *stamp = if is_it && after.same_data(stamp) { after } else { Stamp::default() };
+        let is_unchanged = read_stamp(&mut live_parents, now) == *stamp;
+        with_writable_parent(old_root, path, || dir.unlink(name))?;
+        let after = read_stamp(&mut live_parents, now);
+        *stamp = if is_unchanged && after.same_data(stamp) { after } else { Stamp::default() };
         Ok(())
     });
     if let Err(error) = unlinked {
         // The whole tree is removed next. Files whose ctime changes then are hashed again.
-        tracing::debug!(tree = %gone.path().display(), %error,
+        tracing::debug!(tree = %old_root.path().display(), %error,
             "cannot unlink moved files from the old tree; they will be hashed again");
     }
     Ok(())
@@ -200,15 +200,16 @@ pub(crate) fn settle_stamps(root: &Dir, tree: &Manifest, stamps: &mut [Stamp], p
 fn read_stamps(root: &Dir, tree: &Manifest) -> Vec<Stamp> {
     let mut parents = Parents::new(root);
     let file = |node: &ManifestNode| matches!(node, ManifestNode::File { .. });
-    let look =
-        |entry: &ManifestEntry| if file(&entry.node) { look(&mut parents, &entry.path) } else { Stamp::default() };
-    tree.entries.iter().map(look).collect()
+    let stamp_entry = |entry: &ManifestEntry| {
+        if file(&entry.node) { read_stamp(&mut parents, &entry.path) } else { Stamp::default() }
+    };
+    tree.entries.iter().map(stamp_entry).collect()
 }
 
 /// Returns the stamp of a file, or the default stamp if the file cannot be examined.
-pub(crate) fn look(parents: &mut Parents<'_>, path: &str) -> Stamp {
-    let found = parents.of(path).and_then(|(dir, name)| dir.stat(name));
-    found.ok().flatten().as_ref().map_or_else(Stamp::default, Stamp::of)
+pub(crate) fn read_stamp(parents: &mut Parents<'_>, path: &str) -> Stamp {
+    let stat = parents.resolve(path).and_then(|(dir, name)| dir.stat(name));
+    stat.ok().flatten().as_ref().map_or_else(Stamp::default, Stamp::from_stat)
 }
 
 /// Waits until the file system stamps changes with a later time than the newest of `stamps`.
@@ -219,7 +220,7 @@ fn settle(probe: &Dir, stamps: &[Stamp]) -> Result<()> {
         let same = Timespec { tv_sec: 0, tv_nsec: UTIME_OMIT };
         let times = Timestamps { last_access: same, last_modification: now };
         rustix::fs::futimens(probe, &times).map_err(at("touch", probe.path()))?;
-        if Stamp::of(&probe.own_stat()?).ctime > newest {
+        if Stamp::from_stat(&probe.own_stat()?).ctime > newest {
             return Ok(());
         }
         std::thread::sleep(std::time::Duration::from_millis(1));

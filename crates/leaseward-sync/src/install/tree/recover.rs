@@ -36,19 +36,19 @@ pub(crate) struct Verdict {
 ///
 /// A staged tree is live if its root is at the live path: a rename does not change a root's identity.
 pub(crate) fn decide(state: &State, found: FoundRoots) -> Verdict {
-    let stands = |tree: Option<TreeId>, at: Option<RootId>| tree.filter(|tree| Some(tree.root) == at);
-    let switched = if state.phase == Phase::Staged { stands(state.next, found.live) } else { None };
+    let found_at = |tree: Option<TreeId>, at: Option<RootId>| tree.filter(|tree| Some(tree.root) == at);
+    let switched = if state.phase == Phase::Staged { found_at(state.next, found.live) } else { None };
     if switched.is_none() {
-        let live = stands(state.live, found.live);
-        return Verdict { live, previous: stands(state.previous, found.previous), keep_next: false };
+        let live = found_at(state.live, found.live);
+        return Verdict { live, previous: found_at(state.previous, found.previous), keep_next: false };
     }
-    let displaced = stands(state.live, found.next);
-    let kept = stands(state.live, found.previous);
-    Verdict { live: switched, previous: displaced.or(kept), keep_next: displaced.is_some() }
+    let displaced = found_at(state.live, found.next);
+    let retained = found_at(state.live, found.previous);
+    Verdict { live: switched, previous: displaced.or(retained), keep_next: displaced.is_some() }
 }
 
 /// The maximum number of undeletable old trees that are renamed out of the way.
-const LEFT_MAX: usize = 16;
+const UNDELETABLE_MAX: usize = 16;
 
 impl Applier {
     /// Completes or discards an interrupted apply, based on the state file and the directories on disk.
@@ -75,7 +75,7 @@ impl Applier {
         let unstaged = State { phase: Phase::Idle, next: None, ..state };
         if is_unknown {
             // A mount over a tree that was not switched only hides it, and may be removed again.
-            let is_hidden = was_not_switched && self.parent.is_across(&self.names.live)?;
+            let is_hidden = was_not_switched && self.parent.crosses_mount(&self.names.live)?;
             let candidates = if was_not_switched { &unstaged } else { &state };
             verdict.live = if is_hidden { state.live } else { self.adopt(candidates)? };
         }
@@ -113,7 +113,7 @@ impl Applier {
                 Ok(()) => {}
             }
         }
-        for name in [self.names.next.clone(), self.names.gone.clone()] {
+        for name in [self.names.next.clone(), self.names.trash.clone()] {
             self.clear(&name)?;
         }
 
@@ -138,7 +138,7 @@ impl Applier {
         let root = self.parent.child(&self.names.live)?;
         self.remove_sharing_tree(&self.names.next.clone(), &root, &record, &mut stamps)?;
         self.steps.before(Step::RemoveTree)?;
-        self.parent.remove_tree(&self.names.gone)?;
+        self.parent.remove_tree(&self.names.trash)?;
         self.save_stamps(live, &root, &record.manifest, stamps)
     }
 
@@ -149,9 +149,9 @@ impl Applier {
         for tree in [state.next, state.live].into_iter().flatten() {
             let Some(record) = Record::load(&self.state_dir, &tree) else { continue };
             if equal(&root, &record.manifest, &self.ignore)?
-                && let Some(found) = root_id(&self.parent, &self.names.live)?
+                && let Some(target_root) = root_id(&self.parent, &self.names.live)?
             {
-                return Ok(Some(TreeId { root: found, ..tree }));
+                return Ok(Some(TreeId { root: target_root, ..tree }));
             }
         }
         Ok(None)
@@ -161,7 +161,7 @@ impl Applier {
     pub(super) fn delete_previous(&mut self) -> Result<()> {
         let state = *self.slots.state();
         // Rename the tree durably before deleting it, so that a crash cannot leave a partial tree as the previous one.
-        self.put_aside_previous()?;
+        self.rename_previous_for_deletion()?;
         self.steps.before(Step::SyncParent)?;
         self.parent.sync()?;
         self.write_state(State { previous: None, ..state })?;
@@ -172,18 +172,18 @@ impl Applier {
         self.parent.remove_tree(&self.names.next)?;
 
         let record = state.live.and_then(|live| Some((live, self.record(&live)?)));
-        let Some((live, record)) = record else { return self.parent.remove_tree(&self.names.gone) };
+        let Some((live, record)) = record else { return self.parent.remove_tree(&self.names.trash) };
         let root = self.parent.child(&self.names.live)?;
         let mut stamps = record.stamps.clone();
-        self.remove_sharing_tree(&self.names.gone.clone(), &root, &record, &mut stamps)?;
+        self.remove_sharing_tree(&self.names.trash.clone(), &root, &record, &mut stamps)?;
         self.save_stamps(live, &root, &record.manifest, stamps)
     }
 
     /// Deletes the older retained tree.
     fn retire_previous(&mut self) -> Result<()> {
-        self.put_aside_previous()?;
+        self.rename_previous_for_deletion()?;
         self.steps.before(Step::RemoveTree)?;
-        self.parent.remove_tree(&self.names.gone)
+        self.parent.remove_tree(&self.names.trash)
     }
 
     /// Frees a name by deleting its tree. If that fails, as with an immutable file, renames the tree instead: an old
@@ -196,11 +196,11 @@ impl Applier {
             Err(error @ Error::OtherFileSystem { .. }) => return Err(error),
             Err(error) => error,
         };
-        for number in 1..=LEFT_MAX {
-            let left = format!("{name}-left-{number}");
-            if self.parent.stat(&left)?.is_none() {
-                self.parent.rename(name, &left)?;
-                tracing::warn!(path = %self.parent.path().join(left).display(), %error,
+        for number in 1..=UNDELETABLE_MAX {
+            let leftover = format!("{name}-left-{number}");
+            if self.parent.stat(&leftover)?.is_none() {
+                self.parent.rename(name, &leftover)?;
+                tracing::warn!(path = %self.parent.path().join(leftover).display(), %error,
                     "cannot remove an old tree; fix the cause and remove it manually");
                 return Ok(());
             }
@@ -209,12 +209,12 @@ impl Applier {
     }
 
     /// Renames the older retained tree for deletion, so that a partly deleted tree never counts as the previous one.
-    pub(super) fn put_aside_previous(&mut self) -> Result<()> {
-        self.clear(&self.names.gone.clone())?;
+    pub(super) fn rename_previous_for_deletion(&mut self) -> Result<()> {
+        self.clear(&self.names.trash.clone())?;
         self.keep_if_in_use(&self.names.previous)?;
         if self.parent.stat(&self.names.previous)?.is_some() {
             self.steps.before(Step::RetirePrevious)?;
-            self.parent.rename(&self.names.previous, &self.names.gone)?;
+            self.parent.rename(&self.names.previous, &self.names.trash)?;
         }
         Ok(())
     }
@@ -222,14 +222,14 @@ impl Applier {
     /// Deletes the records of all trees other than the live and the previous one.
     pub(super) fn drop_records(&mut self) -> Result<()> {
         let state = self.slots.state();
-        let kept: Vec<String> = [state.live, state.previous]
+        let retained: Vec<String> = [state.live, state.previous]
             .into_iter()
             .flatten()
             .map(|tree| record::name(tree.version, tree.manifest))
             .collect();
         for name in self.state_dir.names()? {
             let Some(text) = name.to_str() else { continue };
-            if record::is_name(text) && !kept.iter().any(|kept| kept == text) {
+            if record::is_name(text) && !retained.iter().any(|retained| retained == text) {
                 self.steps.before(Step::DropRecords)?;
                 self.state_dir.unlink(text)?;
             }

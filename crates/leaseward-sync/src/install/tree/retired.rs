@@ -7,10 +7,10 @@
 
 use std::path::Path;
 
-use super::{Applier, Names, above};
+use super::{Applier, Names, parent_of};
 use crate::error::Result;
 use crate::fs::cwd;
-use crate::fs::dir::{CHANGEABLE, Dir, Kind, kind};
+use crate::fs::dir::{Dir, Kind, OWNER_RWX, kind};
 use crate::fs::mounts;
 
 /// The name of a retired tree in its private directory.
@@ -48,7 +48,7 @@ impl Applier {
         });
         if let Err(error) = enclosed {
             let _ = parent.remove_empty(next);
-            let is_closed = parent.child(name).and_then(|tree| tree.set_mode(CHANGEABLE)).is_ok();
+            let is_closed = parent.child(name).and_then(|tree| tree.set_mode(OWNER_RWX)).is_ok();
             tracing::warn!(path = %parent.path().join(name).display(), %error, is_closed,
                 "cannot move the previous tree into a private directory");
         }
@@ -65,8 +65,8 @@ impl Applier {
         if !self.is_in_use(name)? {
             return Ok(());
         }
-        let kept = self.parent.child(&self.names.in_use).or_else(|_| self.parent.mkdir(&self.names.in_use))?;
-        move_tree(&self.parent, name, &kept, &stat.st_ino.to_string())
+        let in_use_dir = self.parent.child(&self.names.in_use).or_else(|_| self.parent.mkdir(&self.names.in_use))?;
+        move_tree(&self.parent, name, &in_use_dir, &stat.st_ino.to_string())
     }
 }
 
@@ -74,22 +74,24 @@ impl Applier {
 fn move_tree(from: &Dir, name: &str, to: &Dir, new_name: &str) -> Result<()> {
     from.move_to(name, to, new_name).or_else(|_| {
         let tree = from.child(name)?;
-        tree.set_mode(tree.own_stat()?.st_mode & 0o7777 | CHANGEABLE)?;
+        tree.set_mode(tree.own_stat()?.st_mode & 0o7777 | OWNER_RWX)?;
         from.move_to(name, to, new_name)
     })
 }
 
 /// Removes the trees beside `target` that processes have left. They may outlast a change to the files layout.
 pub(crate) fn remove_unused(target: &Path) -> Result<()> {
-    let Some(Names { in_use, .. }) = Names::new(target).ok().filter(|it| above(target).join(&it.in_use).exists())
+    let Some(Names { in_use, .. }) =
+        Names::new(target).ok().filter(|names| parent_of(target).join(&names.in_use).exists())
     else {
         return Ok(());
     };
-    let parent = Dir::open(above(target))?;
-    let (kept, users) = (parent.child(&in_use)?, cwd::within(parent.path(), &[&in_use])?);
-    for name in kept.names()? {
+    let parent = Dir::open(parent_of(target))?;
+    let in_use_dir = parent.child(&in_use)?;
+    let users = cwd::within(parent.path(), &[&in_use])?;
+    for name in in_use_dir.names()? {
         if !users.iter().any(|user| user.path.starts_with(Path::new(&in_use).join(&name))) {
-            kept.remove_tree(name)?;
+            in_use_dir.remove_tree(name)?;
         }
     }
     parent.remove_empty(in_use).map(drop)
@@ -99,7 +101,7 @@ pub(crate) fn remove_unused(target: &Path) -> Result<()> {
 /// count, because a member that is reported as drifted holds up `leaseward wait`.
 pub(crate) fn stale_process(target: &Path) -> Result<Option<String>> {
     let Ok(Names { previous, held, in_use, .. }) = Names::new(target) else { return Ok(None) };
-    Ok(cwd::within(above(target), &[&previous, &held, &in_use])?.iter().find_map(|user| {
+    Ok(cwd::within(parent_of(target), &[&previous, &held, &in_use])?.iter().find_map(|user| {
         Some(format!(
             "the working directory of process {} ({}) is an old version: restart it; to avoid this, set layout=files \
              or reload.restart=true",

@@ -32,7 +32,7 @@ const TREE: usize = 1 + 8 + 32 + 8 + 16;
 pub(crate) struct RootId {
     pub(crate) inode: u64,
     /// Birth time in seconds and nanoseconds; 0 where the file system keeps none.
-    pub(crate) born: (i64, i64),
+    pub(crate) birth_time: (i64, i64),
 }
 
 /// The identity of a tree that is on disk or being built.
@@ -87,6 +87,7 @@ impl Slots {
             // The process that created the file may have crashed before syncing the directory.
             dir.sync()?;
         }
+
         let file = File::options().read(true).write(true).open(&path).map_err(at("open", &path))?;
         let read = |slot: u64| {
             let mut bytes = [0; USED];
@@ -149,7 +150,7 @@ impl Slots {
     }
 
     /// Changes the state in memory only. A later [`Slots::write`] makes it durable.
-    pub(crate) fn note(&mut self, state: State) {
+    pub(crate) fn set_in_memory(&mut self, state: State) {
         debug_assert!(
             self.written.is_some_and(|written| written.phase == Phase::Staged && written.next == state.live),
             "recovery can derive the live tree only if the file names it as staged"
@@ -184,6 +185,7 @@ fn encode(generation: u64, state: &State) -> [u8; USED] {
         Phase::Staged => 2,
     };
     bytes.extend_from_slice(&[VERSION, phase]);
+
     for tree in [&state.live, &state.previous, &state.next] {
         let Some(tree) = tree else {
             bytes.extend_from_slice(&[0; TREE]);
@@ -193,16 +195,18 @@ fn encode(generation: u64, state: &State) -> [u8; USED] {
         bytes.extend_from_slice(&tree.version.to_le_bytes());
         bytes.extend_from_slice(&tree.manifest.0);
         bytes.extend_from_slice(&tree.root.inode.to_le_bytes());
-        bytes.extend_from_slice(&tree.root.born.0.to_le_bytes());
-        bytes.extend_from_slice(&tree.root.born.1.to_le_bytes());
+        bytes.extend_from_slice(&tree.root.birth_time.0.to_le_bytes());
+        bytes.extend_from_slice(&tree.root.birth_time.1.to_le_bytes());
     }
+
+    // The checksum covers everything after its own field.
     let crc = crc32c::crc32c(&bytes[8..]);
     bytes[4..8].copy_from_slice(&crc.to_le_bytes());
     bytes.try_into().expect("the sizes above add up")
 }
 
 fn decode(bytes: &[u8; USED]) -> Option<(u64, State)> {
-    let word = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
+    let u64_at = |at: usize| u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"));
     if bytes[..4] != MAGIC || bytes[4..8] != crc32c::crc32c(&bytes[8..]).to_le_bytes() || bytes[16] != VERSION {
         return None;
     }
@@ -211,35 +215,36 @@ fn decode(bytes: &[u8; USED]) -> Option<(u64, State)> {
         2 => Phase::Staged,
         _ => return None,
     };
+
     let tree = |i: usize| {
         let at = 18 + i * TREE;
         (bytes[at] == 1).then(|| TreeId {
-            version: word(at + 1),
+            version: u64_at(at + 1),
             manifest: Digest(bytes[at + 9..at + 41].try_into().expect("32 bytes")),
-            root: RootId { inode: word(at + 41), born: (word(at + 49) as i64, word(at + 57) as i64) },
+            root: RootId { inode: u64_at(at + 41), birth_time: (u64_at(at + 49) as i64, u64_at(at + 57) as i64) },
         })
     };
-    Some((word(8), State { phase, live: tree(0), previous: tree(1), next: tree(2) }))
+    Some((u64_at(8), State { phase, live: tree(0), previous: tree(1), next: tree(2) }))
 }
 
 /// Returns the identity of the directory `name`, or `None` if it is missing. Fails if the entry is not a directory.
 pub(crate) fn root_id(dir: &Dir, name: &str) -> Result<Option<RootId>> {
     use rustix::fs::{AtFlags, StatxFlags, statx};
     let flags = StatxFlags::TYPE | StatxFlags::INO | StatxFlags::BTIME;
-    let found = match statx(dir, Path::new(name), AtFlags::SYMLINK_NOFOLLOW, flags) {
-        Ok(found) => found,
+    let stat = match statx(dir, Path::new(name), AtFlags::SYMLINK_NOFOLLOW, flags) {
+        Ok(stat) => stat,
         Err(rustix::io::Errno::NOENT) => return Ok(None),
         Err(error) => return Err(Error::io("stat", dir.path().join(name), error)),
     };
-    if rustix::fs::FileType::from_raw_mode(found.stx_mode.into()) != rustix::fs::FileType::Directory {
+    if rustix::fs::FileType::from_raw_mode(stat.stx_mode.into()) != rustix::fs::FileType::Directory {
         return Err(Error::TargetNotOurs { path: dir.path().join(name) });
     }
-    let born = if found.stx_mask & StatxFlags::BTIME.bits() == 0 {
+    let birth_time = if stat.stx_mask & StatxFlags::BTIME.bits() == 0 {
         (0, 0)
     } else {
-        (found.stx_btime.tv_sec, found.stx_btime.tv_nsec.into())
+        (stat.stx_btime.tv_sec, stat.stx_btime.tv_nsec.into())
     };
-    Ok(Some(RootId { inode: found.stx_ino, born }))
+    Ok(Some(RootId { inode: stat.stx_ino, birth_time }))
 }
 
 /// Returns whether the bytes begin with a slot, ignoring its checksum. Panics if it does not round-trip.
@@ -258,7 +263,7 @@ mod tests {
     use super::*;
 
     fn tree(n: u8) -> TreeId {
-        let root = RootId { inode: n.into(), born: (7, n.into()) };
+        let root = RootId { inode: n.into(), birth_time: (7, n.into()) };
         TreeId { version: n.into(), manifest: Digest([n; 32]), root }
     }
 
@@ -298,7 +303,7 @@ mod tests {
         assert!(slots.put(state(2)).unwrap());
         assert_eq!(*slots.state(), state(1));
         slots.write(state(1)).unwrap();
-        assert!(!slots.put(state(1)).unwrap(), "it says so now");
+        assert!(!slots.put(state(1)).unwrap(), "the state is now written");
         assert_eq!(*Slots::open(&dir).unwrap().state(), state(1));
     }
 

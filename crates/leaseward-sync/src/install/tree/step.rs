@@ -36,7 +36,7 @@ pub(crate) struct Steps {
     pub(crate) no_links: bool,
     /// Simulates a machine on which no other process writes.
     #[cfg(test)]
-    pub(crate) alone: bool,
+    pub(crate) no_other_writers: bool,
 }
 
 impl std::fmt::Debug for Steps {
@@ -68,15 +68,15 @@ impl Steps {
 
     /// Returns whether other processes' unwritten data could make `syncfs` slow.
     #[cfg(test)]
-    pub(crate) fn others_write(&self) -> bool {
-        !self.alone
+    pub(crate) fn is_writeback_busy(&self) -> bool {
+        !self.no_other_writers
     }
 
     /// Returns whether other processes' unwritten data could make `syncfs` slow.
     #[cfg(not(test))]
     #[expect(clippy::unused_self, reason = "tests override the result")]
-    pub(crate) fn others_write(&self) -> bool {
-        crate::fs::space::others_write()
+    pub(crate) fn is_writeback_busy(&self) -> bool {
+        crate::fs::space::is_writeback_busy()
     }
 
     /// Called before each operation on the disk.

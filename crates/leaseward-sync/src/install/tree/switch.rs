@@ -23,7 +23,7 @@ use super::step::Step;
 use super::{Applied, Applier, StagedTree};
 use crate::EncodedManifest;
 use crate::error::{Error, Result};
-use crate::fs::dir::{CHANGEABLE, Dir};
+use crate::fs::dir::{Dir, OWNER_RWX};
 use crate::fs::mounts;
 
 impl Applier {
@@ -37,7 +37,7 @@ impl Applier {
         // replaced or mounted over in that time.
         self.refuse_mounts()?;
         self.refuse_unmanaged_target(&manifest)?;
-        if exists && !self.target_is_ours()? {
+        if exists && !self.is_target_managed()? {
             // An unmanaged tree may not be retained, so a mount made since the plan would be emptied.
             self.refuse_binds(true)?;
         }
@@ -49,16 +49,16 @@ impl Applier {
         let mut preserved = None;
         if exists {
             // Free the scratch name, which is used to swap in files that programs replace during the switch.
-            self.clear(&self.names.gone.clone())?;
+            self.clear(&self.names.trash.clone())?;
             let from = self.parent.child(&self.names.live)?;
-            let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
-            let begun = PreservedPaths::begin(trees, &manifest, &self.ignore, &mut self.steps)?;
-            begun.refresh_stamps(&mut expected);
-            preserved = Some(begun);
+            let trees = Trees { from: &from, to: &root, scratch: (&self.parent, &self.names.trash) };
+            let paths = PreservedPaths::begin(trees, &manifest, &self.ignore, &mut self.steps)?;
+            paths.refresh_stamps(&mut expected);
+            preserved = Some(paths);
         }
         if exists && let Some(live) = self.parent.stat(&self.names.live)? {
             // The root gets its exact mode only now: it had to stay writable, and entries must not inherit its group.
-            if live.st_mode & 0o7000 != 0 || live.st_mode & CHANGEABLE != CHANGEABLE {
+            if live.st_mode & 0o7000 != 0 || live.st_mode & OWNER_RWX != OWNER_RWX {
                 root.set_mode(live.st_mode & 0o7777)?;
             }
         }
@@ -69,15 +69,16 @@ impl Applier {
         if exists {
             replaced.check(&self.parent.child(&self.names.live)?)?;
         }
-        let stamps = match expected.look.take().and_then(TreeCheck::if_recent) {
+        let stamps = match expected.last_check.take().and_then(TreeCheck::if_recent) {
             Some(stamps) => stamps,
             None => check_tree(&root, &manifest, &expected, &self.owners)?,
         };
 
         // Programs' files replace published placeholders only after the check, which would report them as changes.
         if let Some(preserved) = preserved.as_mut().filter(|_| !self.ignore.is_empty()) {
-            let (from, old) = (self.parent.child(&self.names.live)?, self.live_manifest());
-            let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
+            let from = self.parent.child(&self.names.live)?;
+            let old = self.live_manifest();
+            let trees = Trees { from: &from, to: &root, scratch: (&self.parent, &self.names.trash) };
             let versions = (old.as_deref().map(|old| &**old), &**manifest);
             preserved.keep_changed(trees, versions, &self.ignore, &mut self.steps)?;
         }
@@ -92,17 +93,17 @@ impl Applier {
 
         // The old tree is now at the staging path. The switch is durable once the parent is synced; until then, any
         // failure exchanges the trees back.
-        let (mut left, mut is_retained) = (None, false);
+        let (mut pending_moves, mut is_retained) = (None, false);
         let complete = || -> Result<Option<TreeId>> {
             if let Some(mut preserved) = preserved {
                 // Repeat the changes that programs made in the old tree between the linking and the exchange.
                 let from = self.parent.child(&self.names.next)?;
-                let trees = Trees { from: &from, to: &root, aside: (&self.parent, &self.names.gone) };
+                let trees = Trees { from: &from, to: &root, scratch: (&self.parent, &self.names.trash) };
                 preserved.follow(trees, &manifest, &self.ignore, &mut self.steps)?;
-                left = Some((preserved, from));
+                pending_moves = Some((preserved, from));
             }
 
-            self.put_aside_previous()?;
+            self.rename_previous_for_deletion()?;
             let displaced = root_id(&self.parent, &self.names.next)?;
             let previous = before.live.filter(|live| Some(live.root) == displaced);
             // An unmanaged tree may have ignored files that could not be preserved.
@@ -130,15 +131,15 @@ impl Applier {
         if is_retained {
             self.enclose(&self.names.previous);
         }
-        if let Some((preserved, from)) = left {
+        if let Some((preserved, from)) = pending_moves {
             preserved.move_refused(&from, &root);
             self.preserved = previous.is_some().then_some(preserved);
         }
 
         // Recovery derives this state from `Staged` and the directories, so writing it is deferred to `finish`.
-        self.slots.note(State { phase: Phase::Idle, live: Some(next), previous, next: None });
+        self.slots.set_in_memory(State { phase: Phase::Idle, live: Some(next), previous, next: None });
         self.planned = None;
-        self.cache_record(Some((next, Arc::new(Record::unproven(manifest)))));
+        self.cache_record(Some((next, Arc::new(Record::unverified(manifest)))));
         self.unfinished = Some(stamps);
         Ok(done)
     }
@@ -183,7 +184,7 @@ impl Applier {
         let Some(live) = state.live else { return Ok(()) };
         let Some(record) = self.record(&live) else { return Ok(()) };
         let root = self.parent.child(&self.names.live)?;
-        self.remove_sharing_tree(&self.names.gone.clone(), &root, &record, &mut stamps)?;
+        self.remove_sharing_tree(&self.names.trash.clone(), &root, &record, &mut stamps)?;
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(&self.names.next)?;
         self.drop_records()?;
@@ -196,7 +197,7 @@ impl Applier {
 
     /// Returns whether every live file has a stamp. If not, a file was modified around the switch, or
     /// [`Applier::finish`] has not completed.
-    pub(crate) fn is_proven(&self) -> bool {
+    pub(crate) fn is_verified(&self) -> bool {
         let record = self.slots.state().live.and_then(|live| self.record(&live));
         record.is_none_or(|record| {
             let mut files = record.manifest.entries.iter().zip(&record.stamps);
@@ -214,7 +215,8 @@ impl Applier {
         let Some(record) = self.record(&previous) else { return Ok(()) };
         let root = self.root_of(&self.names.previous);
         let Some(preserved) = &mut self.preserved else { return Ok(()) };
-        let (from, to) = (self.parent.child(root)?, self.parent.child(&self.names.live)?);
+        let from = self.parent.child(root)?;
+        let to = self.parent.child(&self.names.live)?;
         preserved.release(&from, &to, &record.manifest)
     }
 
@@ -227,9 +229,10 @@ impl Applier {
         stamps: &mut [Stamp],
     ) -> Result<()> {
         mounts::refuse_below(&self.parent, &[name])?;
-        let gone = if self.parent.stat(name)?.is_some() { Some(self.parent.child(self.root_of(name))?) } else { None };
+        let old_root =
+            if self.parent.stat(name)?.is_some() { Some(self.parent.child(self.root_of(name))?) } else { None };
         self.steps.before(Step::RemoveTree)?;
-        unlink_shared(root, gone.as_ref(), &record.manifest, stamps)?;
+        unlink_shared(root, old_root.as_ref(), &record.manifest, stamps)?;
         self.steps.before(Step::RemoveTree)?;
         self.parent.remove_tree(name)
     }
@@ -243,10 +246,10 @@ impl Applier {
         mut stamps: Vec<Stamp>,
     ) -> Result<()> {
         self.steps.before(Step::Stamp)?;
-        let probe = self.parent.mkdir(&self.names.gone)?;
+        let probe = self.parent.mkdir(&self.names.trash)?;
         let settled = settle_stamps(root, manifest, &mut stamps, &probe);
         self.steps.before(Step::RemoveTree)?;
-        self.parent.remove_tree(&self.names.gone)?;
+        self.parent.remove_tree(&self.names.trash)?;
         settled?;
         let record = Arc::new(Record { manifest: Arc::clone(manifest), stamps });
         self.cache_record(Some((live, Arc::clone(&record))));

@@ -8,26 +8,29 @@
 use std::io::ErrorKind;
 
 use crate::error::{Error, Result};
-use crate::fs::dir::{CHANGEABLE, Dir};
+use crate::fs::dir::{Dir, OWNER_RWX};
 
 /// Runs `work`. If permission is denied, makes the parent directory of `path` writable and runs `work` again, so `work`
 /// must be safe to retry.
-pub(super) fn unlocked<T>(tree: &Dir, path: &str, mut work: impl FnMut() -> Result<T>) -> Result<T> {
-    let refused = match work() {
+pub(super) fn with_writable_parent<T>(tree: &Dir, path: &str, mut work: impl FnMut() -> Result<T>) -> Result<T> {
+    let denied = match work() {
         Err(Error::Io { doing, path, source }) if source.kind() == ErrorKind::PermissionDenied => {
             Error::Io { doing, path, source }
         }
-        done => return done,
+        result => return result,
     };
-    let above = path.rsplit_once('/').map_or(".", |(above, _)| above);
-    let locked = tree.child(above).and_then(|dir| Ok((dir.own_stat()?.st_mode & 0o7777, dir)));
-    let Ok((mode, dir)) = locked else { return Err(refused) };
-    if mode & CHANGEABLE == CHANGEABLE || dir.set_mode(mode | CHANGEABLE).is_err() {
-        return Err(refused);
+
+    // If the mode is not the cause or cannot be changed, return the original error.
+    let parent = path.rsplit_once('/').map_or(".", |(parent, _)| parent);
+    let parent_dir = tree.child(parent).and_then(|dir| Ok((dir.own_stat()?.st_mode & 0o7777, dir)));
+    let Ok((mode, dir)) = parent_dir else { return Err(denied) };
+    if mode & OWNER_RWX == OWNER_RWX || dir.set_mode(mode | OWNER_RWX).is_err() {
+        return Err(denied);
     }
-    let done = work();
+
+    let result = work();
     if let Err(error) = dir.set_mode(mode) {
         tracing::warn!(path = %dir.path().display(), %error, "cannot restore the directory's mode");
     }
-    done
+    result
 }

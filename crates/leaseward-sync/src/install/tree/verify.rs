@@ -18,8 +18,8 @@ impl Applier {
     /// [`crate::Error::IllegalTree`] for names that are not UTF-8.
     pub fn verify(&self) -> Result<Vec<Drift>> {
         let Some(live) = &self.slots.state().live else { return Ok(Vec::new()) };
-        let Some(record) = self.record(live) else { return Ok(vec![Drift::of("", DriftKind::Missing)]) };
-        if let Some(drift) = self.target_is_no_directory()? {
+        let Some(record) = self.record(live) else { return Ok(vec![Drift::new("", DriftKind::Missing)]) };
+        if let Some(drift) = self.target_drift()? {
             return Ok(vec![drift]);
         }
         drift::compare(&self.parent.child(&self.names.live)?, &record.manifest, &self.ignore, &self.owners, None)
@@ -31,31 +31,31 @@ impl Applier {
     /// # Errors
     /// As [`Applier::verify`].
     pub fn scan(&mut self) -> Result<Vec<Drift>> {
-        self.look(false)
+        self.find_drift(false)
     }
 
     /// Like [`Applier::verify`], and also clears the stamp of a file that is corrupt despite unchanged metadata, so
     /// that the next apply does not reuse it.
     pub(crate) fn verify_all(&mut self) -> Result<Vec<Drift>> {
-        let found = self.look(true)?;
-        if !found.is_empty() {
+        let drifts = self.find_drift(true)?;
+        if !drifts.is_empty() {
             // The cached plan and the prelinked tree may refer to the corrupt inode.
             (self.planned, self.prelinked) = (None, None);
         }
-        Ok(found)
+        Ok(drifts)
     }
 
     /// Compares the live tree with its record. With `rehash`, discards the stamps first, so every file is hashed.
-    fn look(&mut self, rehash: bool) -> Result<Vec<Drift>> {
+    fn find_drift(&mut self, rehash: bool) -> Result<Vec<Drift>> {
         let Some(live) = self.slots.state().live else { return Ok(Vec::new()) };
-        if let Some(drift) = self.target_is_no_directory()? {
+        if let Some(drift) = self.target_drift()? {
             return Ok(vec![drift]);
         }
         if root_id(&self.parent, &self.names.live)? != Some(live.root) {
             // The directory was replaced, so the stamps do not apply.
             return self.verify();
         }
-        let Some(mut record) = self.record(&live) else { return Ok(vec![Drift::of("", DriftKind::Missing)]) };
+        let Some(mut record) = self.record(&live) else { return Ok(vec![Drift::new("", DriftKind::Missing)]) };
 
         // Drop the cached reference, so that `make_mut` updates the stamps in place instead of copying them.
         self.cache_record(None);
@@ -65,16 +65,16 @@ impl Applier {
         if rehash {
             stamps.fill(Stamp::default());
         }
-        let found = drift::compare(&root, &manifest, &self.ignore, &self.owners, Some(stamps));
+        let drifts = drift::compare(&root, &manifest, &self.ignore, &self.owners, Some(stamps));
         self.cache_record(Some((live, record)));
-        found
+        drifts
     }
 
     /// Returns the drift of a target that is missing or is no longer a directory, such as a link.
-    fn target_is_no_directory(&self) -> Result<Option<Drift>> {
+    fn target_drift(&self) -> Result<Option<Drift>> {
         Ok(match self.parent.stat(&self.names.live)? {
-            None => Some(Drift::of("", DriftKind::Missing)),
-            Some(stat) if kind(&stat) != Kind::Directory => Some(Drift::found("", DriftKind::Content, &stat)),
+            None => Some(Drift::new("", DriftKind::Missing)),
+            Some(stat) if kind(&stat) != Kind::Directory => Some(Drift::with_stat("", DriftKind::Content, &stat)),
             Some(_) => None,
         })
     }

@@ -11,8 +11,8 @@ use leaseward_state::config::Digest;
 
 use super::{OpenSet, ReloadMarker, SetTask, TaskState};
 use crate::error::{Error, Result};
+use crate::fs::location::{TargetLocation, resolved};
 use crate::fs::owner::Owners;
-use crate::fs::place::{TargetLocation, resolved};
 use crate::member::cache::Cache;
 use crate::member::disk::Disk;
 use crate::member::fetch::{Failure, blocking};
@@ -23,14 +23,14 @@ use crate::patterns::Patterns;
 impl SetTask {
     /// Claims the set's directory, so that no other set uses it. An open set already has its claim.
     pub(super) async fn claim(&self) -> Result<(), Failure> {
-        if self.now.opened.is_some() {
+        if self.state.opened.is_some() {
             return Ok(());
         }
-        let Err(by) = self.claims.take(&self.set, resolved(self.dirs.target.clone()).await) else { return Ok(()) };
-        let is_given_back = !self.wanted.borrow().contains_key(&by);
+        let Err(by) = self.claims.claim(&self.set, resolved(self.dirs.target.clone()).await) else { return Ok(()) };
+        let is_being_released = !self.wanted.borrow().contains_key(&by);
         let taken = Error::TargetTaken { path: self.dirs.target.clone(), by: by.to_string() };
         // A set that was just deleted is about to release the directory, so retry without rejecting the version.
-        Err(match is_given_back {
+        Err(match is_being_released {
             true => Failure::Source { why: taken.to_string(), is_answered: false },
             false => taken.into(),
         })
@@ -39,45 +39,54 @@ impl SetTask {
     /// Returns whether the set is open and its path now resolves elsewhere. The next attempt reports that or reopens
     /// it.
     pub(super) async fn has_moved(&self) -> bool {
-        let (Some(opened), target) = (&self.now.opened, self.dirs.target.clone()) else { return false };
+        let (Some(opened), target) = (&self.state.opened, self.dirs.target.clone()) else { return false };
         opened
-            .with(move |disk| Ok(disk.locate_target(&target)))
+            .with_disk(move |disk| Ok(disk.locate_target(&target)))
             .await
-            .is_ok_and(|location| location != TargetLocation::Here)
+            .is_ok_and(|location| location != TargetLocation::Unchanged)
     }
 
     /// Returns the open set with the wanted layout and policy, opening or reopening it if necessary.
     pub(super) async fn open(&mut self, want: &WantedSet) -> Result<OpenSet, Failure> {
         let layout = want.spec.layout;
-        if let Some(opened) = &self.now.opened {
+        if let Some(opened) = &self.state.opened {
             let target = self.dirs.target.clone();
-            let is_asked = self.now.attempt.is_some_and(|last| last != want.attempt);
-            match opened.with(move |disk| Ok((disk.locate_target(&target), disk.layout() == layout))).await? {
-                (TargetLocation::Here, true) => {
+            let is_requested = self.state.attempt.is_some_and(|last| last != want.attempt);
+            match opened.with_disk(move |disk| Ok((disk.locate_target(&target), disk.layout() == layout))).await? {
+                (TargetLocation::Unchanged, true) => {
                     let opened = opened.clone();
-                    self.keep(want, &opened).await?;
+                    self.apply_policy(want, &opened).await?;
                     return Ok(opened);
                 }
-                (TargetLocation::Displaced, _) if !is_asked => {
+                (TargetLocation::Displaced, _) if !is_requested => {
                     // Scan the directory once it is back.
-                    self.now.may_have_drifted = true;
+                    self.state.may_have_drifted = true;
                     return Err(Error::TargetMoved { path: self.dirs.target.clone() }.into());
                 }
                 _ => {}
             }
 
             // The layout changed, or the path resolves elsewhere. Dropping the old state releases the set's lock.
-            let TaskState { last, live, attempt, is_request_pending, is_out, turn, had_version, served_before, .. } =
-                std::mem::take(&mut self.now);
-            // The live version stays live, even if the set cannot be reopened. A machine that is out of service
-            // keeps its drain slot, or another could leave too.
-            self.now = TaskState {
+            let TaskState {
                 last,
                 live,
                 attempt,
                 is_request_pending,
-                is_out,
-                turn,
+                is_drained,
+                drain_slot,
+                had_version,
+                served_before,
+                ..
+            } = std::mem::take(&mut self.state);
+            // The live version stays live, even if the set cannot be reopened. A machine that is out of service
+            // keeps its drain slot, or another could leave too.
+            self.state = TaskState {
+                last,
+                live,
+                attempt,
+                is_request_pending,
+                is_drained,
+                drain_slot,
                 had_version,
                 served_before,
                 ..TaskState::default()
@@ -85,60 +94,61 @@ impl SetTask {
             self.claim().await?;
         }
 
-        let (dirs, reserve, room) = (self.dirs.clone(), self.reserve, Arc::clone(&self.room));
+        let (dirs, reserve, memory_budget) = (self.dirs.clone(), self.reserve, Arc::clone(&self.memory_budget));
         let ignore = Patterns::new(&want.spec.ignore)?;
-        let (opened, live, is_half) = blocking(move || {
+        let (opened, live, is_interrupted) = blocking(move || {
             if let Some(parent) = dirs.target.parent() {
                 std::fs::create_dir_all(parent).map_err(crate::error::at("create directory", parent))?;
             }
             let disk = Disk::open(&dirs, layout, &ignore, reserve)?;
             // The set's lock is now held, so a recorded hook belongs to an agent that is gone.
             kill_orphaned_hook(&dirs.state_dir);
-            let cache = Cache::open(&dirs.state_dir.join("blobs"), reserve, room)?;
-            let (live, is_half) = (disk.live(), disk.live().is_none() && disk.last_complete().is_some());
-            Ok((OpenSet { disk: Arc::new(Mutex::new(disk)), cache: Arc::new(cache) }, live, is_half))
+            let cache = Cache::open(&dirs.state_dir.join("blobs"), reserve, memory_budget)?;
+            let (live, is_interrupted) = (disk.live(), disk.live().is_none() && disk.last_complete().is_some());
+            Ok((OpenSet { disk: Arc::new(Mutex::new(disk)), cache: Arc::new(cache) }, live, is_interrupted))
         })
         .await?;
 
-        self.now.live = live;
-        self.now.had_version |= is_half;
-        self.now.was_cut_short = ReloadMarker::of(&self.dirs).was_cut_short();
+        self.state.live = live;
+        self.state.had_version |= is_interrupted;
+        self.state.was_reload_interrupted = ReloadMarker::new(&self.dirs).was_reload_interrupted();
         // The files may have drifted while the set was closed.
-        self.now.may_have_drifted = true;
+        self.state.may_have_drifted = true;
         // An earlier run may have left blobs in the cache. This digest matches no version, so they are cleaned up.
-        self.now.cached_for = Some(Digest([0; 32]));
-        self.keep(want, &opened).await?;
-        self.now.opened = Some(opened.clone());
+        self.state.cached_for = Some(Digest([0; 32]));
+        self.apply_policy(want, &opened).await?;
+        self.state.opened = Some(opened.clone());
         Ok(opened)
     }
 
     /// Applies the `ignore` and `owner` policies to the open set, after durably recording its patterns and secrets
     /// marker.
-    async fn keep(&mut self, want: &WantedSet, opened: &OpenSet) -> Result<()> {
-        let (ignore, named) = (Patterns::new(&want.spec.ignore)?, want.spec.owner.clone());
-        self.note_ignored(want).await?;
+    async fn apply_policy(&mut self, want: &WantedSet, opened: &OpenSet) -> Result<()> {
+        let ignore = Patterns::new(&want.spec.ignore)?;
+        let owner_policy = want.spec.owner.clone();
+        self.record_ignored(want).await?;
 
-        let known = self.now.found.clone();
-        let of_secrets = want.spec.key.is_some().then(|| self.dirs.clone());
-        let found = opened.with(move |disk| {
-            of_secrets.as_ref().map_or(Ok(()), secrets::note)?;
-            let found = match named {
+        let cached = self.state.resolved_owners.clone();
+        let secret_dirs = want.spec.key.is_some().then(|| self.dirs.clone());
+        let resolved_owners = opened.with_disk(move |disk| {
+            secret_dirs.as_ref().map_or(Ok(()), secrets::mark)?;
+            let resolved_owners = match owner_policy {
                 None => None,
-                Some(name) => match (Owners::find(&name), known) {
+                Some(name) => match (Owners::find(&name), cached) {
                     (Ok(owners), _) => Some((name, owners)),
                     // The name service may be down, so keep the IDs that this policy resolved to before.
                     (Err(_), Some((before, owners))) if before == name => Some((name, owners)),
                     (Err(error), _) => return Err(error),
                 },
             };
-            disk.keep(ignore, found.as_ref().map_or_else(Owners::default, |(_, owners)| owners.clone()));
-            Ok(found)
+            disk.set_rules(ignore, resolved_owners.as_ref().map_or_else(Owners::default, |(_, owners)| owners.clone()));
+            Ok(resolved_owners)
         });
-        self.now.found = found.await?;
+        self.state.resolved_owners = resolved_owners.await?;
 
-        let ignored = self.now.ignored.replace(want.spec.ignore.clone());
+        let ignored = self.state.ignored.replace(want.spec.ignore.clone());
         // Paths have changed between ignored and managed, so they need a scan.
-        self.now.may_have_drifted |= ignored.is_some_and(|before| before != want.spec.ignore);
+        self.state.may_have_drifted |= ignored.is_some_and(|before| before != want.spec.ignore);
         Ok(())
     }
 }

@@ -11,8 +11,8 @@ use leaseward_state::config::SyncState;
 use tokio::time::{Instant, interval_at, sleep};
 
 use super::SetTask;
-use super::upkeep::remark;
-use crate::limits::{GIVEN_WITHIN, PROGRESS_EACH, STEP_SHOWN_AFTER, SYNC_SHOWN_BYTES_MIN};
+use super::maintenance::directory_drift;
+use crate::limits::{GIVEN_WITHIN, PROGRESS_EACH, STEP_SHOWN_AFTER, SYNC_REPORT_BYTES_MIN};
 use crate::member::fetch::Failure;
 use crate::member::running::{Running, Step};
 use crate::member::{Report, WantedSet};
@@ -26,33 +26,35 @@ impl SetTask {
         work: impl Future<Output = T>,
     ) -> T {
         let mut work = std::pin::pin!(work);
-        let mut heard = running.listen();
+        let mut steps = running.listen();
         let mut is_reported = false;
-        let (began, mut counted) = (Instant::now(), 0);
-        let mut tick = interval_at(began + PROGRESS_EACH, PROGRESS_EACH);
-        let mut has_run = false;
+        let (started, mut last_done) = (Instant::now(), 0);
+        let mut tick = interval_at(started + PROGRESS_EACH, PROGRESS_EACH);
+        let mut has_hook_started = false;
+
         loop {
-            let step = heard.borrow_and_update().clone().filter(|_| !is_reported);
-            has_run |= step.is_some();
-            let long = async {
+            let step = steps.borrow_and_update().clone().filter(|_| !is_reported);
+            has_hook_started |= step.is_some();
+            let hook_is_slow = async {
                 match &step {
                     Some(_) => sleep(STEP_SHOWN_AFTER).await,
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
                 done = &mut work => return done,
-                Ok(()) = heard.changed() => is_reported = false,
+                Ok(()) = steps.changed() => is_reported = false,
                 // Writing is complete before any hook runs.
-                _ = tick.tick(), if !has_run => {
+                _ = tick.tick(), if !has_hook_started => {
                     let (done, total) = running.written.read();
-                    let has_moved = std::mem::replace(&mut counted, done) != done;
-                    if has_moved && (done < total || total >= SYNC_SHOWN_BYTES_MIN) {
-                        let elapsed_ms = began.elapsed().as_millis() as u64;
+                    let has_advanced = std::mem::replace(&mut last_done, done) != done;
+                    if has_advanced && (done < total || total >= SYNC_REPORT_BYTES_MIN) {
+                        let elapsed_ms = started.elapsed().as_millis() as u64;
                         self.progress(SyncState::Fetching { version, done, total, elapsed_ms }, version).await;
                     }
                 }
-                () = long => {
+                () = hook_is_slow => {
                     if let Some(Step { step, command, timeout_ms }) = step {
                         let elapsed_ms = STEP_SHOWN_AFTER.as_millis() as u64;
                         self.progress(SyncState::Running { version, step, command, elapsed_ms, timeout_ms }, version).await;
@@ -67,29 +69,30 @@ impl SetTask {
     /// content.
     pub(super) async fn failed(&mut self, want: &WantedSet, failure: &Failure) {
         let version = match (want.live, want.staged) {
-            (Some(live), Some(staged)) if self.now.settled == Some(live) => staged.number,
+            (Some(live), Some(staged)) if self.state.settled == Some(live) => staged.number,
             (Some(live), _) => live.number,
             (None, staged) => staged.map_or(0, |staged| staged.number),
         };
 
         let why = failure.to_string();
-        if self.now.last_logged.as_ref() == Some(&why) {
+        if self.state.last_logged.as_ref() == Some(&why) {
             tracing::debug!(set = %self.set, version, why, "version still not applied");
         } else {
             tracing::warn!(set = %self.set, version, why, "version not applied");
-            self.now.last_logged = Some(why.clone());
+            self.state.last_logged = Some(why.clone());
         }
 
         let why = match failure {
             Failure::Local(_) => why,
             Failure::Source { is_answered: false, .. } => {
-                self.now.content_missing = None;
+                self.state.content_missing = None;
                 return;
             }
             Failure::Source { .. } => {
-                self.now.stays.clear_rejection();
-                let known = self.now.content_missing.filter(|(missed, _)| *missed == version);
-                let (_, since) = *self.now.content_missing.insert(known.unwrap_or_else(|| (version, Instant::now())));
+                self.state.rejection.clear_rejection();
+                let missing_since = self.state.content_missing.filter(|(missed, _)| *missed == version);
+                let (_, since) =
+                    *self.state.content_missing.insert(missing_since.unwrap_or_else(|| (version, Instant::now())));
                 if since.elapsed() < GIVEN_WITHIN {
                     return;
                 }
@@ -103,12 +106,12 @@ impl SetTask {
     /// Reports progress, unless this version was rejected. The rejection remains the status until the version is
     /// applied.
     pub(super) async fn progress(&mut self, state: SyncState, version: u64) {
-        let refused = self.now.last.as_ref().is_some_and(
+        let refused = self.state.last.as_ref().is_some_and(
             |last| matches!(&last.state, SyncState::Rejected { version: refused, .. } if *refused == version),
         );
         // A version that is rendered again stays applied. Otherwise each change would restart a rollout's bake time.
-        let is_applied = self.now.following.version.is_some_and(|followed| followed.number == version)
-            && self.now.last.as_ref().is_some_and(|last| last.applied == version && last.terms == self.terms);
+        let is_applied = self.state.following.version.is_some_and(|followed| followed.number == version)
+            && self.state.last.as_ref().is_some_and(|last| last.applied == version && last.terms == self.terms);
         // A retry after the source failed does not go back from "on disk".
         if !refused && !is_applied && !self.stays_during_rejection(version) {
             self.report(state).await;
@@ -117,20 +120,22 @@ impl SetTask {
 
     pub(super) async fn report(&mut self, mut state: SyncState) {
         if state == SyncState::Applied
-            && let Some(opened) = &self.now.opened
-            && let Ok(Some(stale)) = opened.with(|disk| disk.stale_reader()).await
+            && let Some(opened) = &self.state.opened
+            && let Ok(Some(stale)) = opened.with_disk(|disk| disk.stale_reader()).await
         {
-            state = SyncState::Drifted { paths: vec![remark(&stale)], all: 1 };
+            state = SyncState::Drifted { paths: vec![directory_drift(&stale)], all: 1 };
         }
-        let applied = self.now.live.map_or(0, |live| live.version);
+
+        let applied = self.state.live.map_or(0, |live| live.version);
         // While sync is disabled, the operator is responsible for the directory's content.
-        let has = state == SyncState::Disabled && !self.has_nothing().await || self.has_had_version();
-        self.gate.has_version(&self.set, has);
+        let has_version = state == SyncState::Disabled && !self.is_target_empty().await || self.has_had_version();
+        self.gate.has_version(&self.set, has_version);
+
         let report = Report { set: self.set.clone(), applied, state, terms: self.terms.clone() };
-        if self.now.last.as_ref() != Some(&report) {
+        if self.state.last.as_ref() != Some(&report) {
             // A closed receiver does not stop the sync.
             let _ = self.reports.send(report.clone()).await;
-            self.now.last = Some(report);
+            self.state.last = Some(report);
         }
     }
 }

@@ -14,11 +14,13 @@ use leaseward_state::config::Digest;
 use leaseward_state::config::spec::SetHook;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
-use super::due::ReloadMarker;
+use super::reload_marker::ReloadMarker;
 use super::{OpenSet, Outcome, SetTask};
 use crate::error::Error;
 use crate::format::tables::DigestMap;
-use crate::limits::{INPUT_FAILURE_GRACE, LASTS_FROM, REPAIR_PAUSE_MAX, RERENDER_EACH, RESTART_SETTLES};
+use crate::limits::{
+    BACKOFF_RESET_AFTER, INPUT_FAILURE_GRACE, REPAIR_BACKOFF_MAX, RERENDER_INTERVAL, RESTART_SETTLE_TIME,
+};
 use crate::member::backoff::{Pace, Throttle};
 use crate::member::fetch::Failure;
 use crate::member::prepare::PreparedVersion;
@@ -30,7 +32,7 @@ pub(super) struct Following {
     /// That version, as published.
     pub(super) version: Option<WantedVersion>,
     /// Its rendered chunks, with which drift is repaired while it cannot be rendered.
-    pub(super) made: Arc<DigestMap<Arc<Vec<u8>>>>,
+    pub(super) generated: Arc<DigestMap<Arc<Vec<u8>>>>,
     /// The files whose reload failed, with the hook and the reason.
     unloadable: Option<(Digest, Option<SetHook>, String)>,
     /// When an unchanged render last led to a scan for drift.
@@ -44,17 +46,17 @@ impl SetTask {
     pub(super) fn advance_inputs(&mut self, want: Option<&WantedSet>) {
         let want = want.filter(|want| want.spec.templates);
         if want.is_none_or(|want| want.live.is_none()) {
-            self.now.following = Following::default();
+            self.state.following = Following::default();
         }
         let wanted = want.into_iter().flat_map(|want| [want.live, want.staged]);
-        let kept: Vec<_> = wanted.chain([self.now.following.version]).flatten().collect();
-        let changed = self.inputs.advance(&kept);
-        self.now.settled.take_if(|settled| changed.contains(settled));
+        let retained: Vec<_> = wanted.chain([self.state.following.version]).flatten().collect();
+        let changed = self.inputs.advance(&retained);
+        self.state.settled.take_if(|settled| changed.contains(settled));
     }
 
     /// Returns a wait that ends when inputs have changed and the next switch is allowed.
     pub(super) fn inputs_changed(&self) -> impl Future<Output = ()> + use<> {
-        let (inputs, until) = (Arc::clone(&self.inputs), self.now.following.switches.closed_until());
+        let (inputs, until) = (Arc::clone(&self.inputs), self.state.following.switches.closed_until());
         async move {
             if let Some(until) = until {
                 sleep_until(until).await;
@@ -67,29 +69,31 @@ impl SetTask {
     /// moving server has no machine for a moment, and a rejection would halt or roll back a rollout.
     pub(super) async fn retries_before_report(&mut self, want: &WantedSet, failure: &Failure) -> bool {
         let may_pass = matches!(failure, Failure::Local(Error::Unusable { .. } | Error::CheckFailed { .. }));
-        let failed = want.live.filter(|live| self.now.settled != Some(*live)).or(want.staged);
+        let failed = want.live.filter(|live| self.state.settled != Some(*live)).or(want.staged);
         let Some(failed) = failed.filter(|failed| may_pass && self.inputs.follows(*failed)) else { return false };
-        self.now.failing.take_if(|(version, _)| *version != failed);
-        let until = self.now.failing.get_or_insert((failed, Instant::now())).1 + INPUT_FAILURE_GRACE;
+
+        self.state.failing.take_if(|(version, _)| *version != failed);
+        let (_, since) = *self.state.failing.get_or_insert((failed, Instant::now()));
+        let until = since + INPUT_FAILURE_GRACE;
         let changed = timeout_at(until, self.inputs_changed());
         Instant::now() < until && self.unless_superseded(want, changed).await.is_none_or(|changed| changed.is_ok())
     }
 
     /// Records that these files of a version are live.
-    pub(super) fn note_rendered(&mut self, goal: WantedVersion, prepared: &PreparedVersion) {
+    pub(super) fn record_rendered(&mut self, goal: WantedVersion, prepared: &PreparedVersion) {
         let version = self.inputs.follows(goal).then_some(goal);
-        let following = &mut self.now.following;
+        let following = &mut self.state.following;
         if following.version != version {
             *following = Following { version, ..Following::default() };
         }
         if version.is_some() {
-            (following.made, following.unloadable) = (Arc::clone(&prepared.made), None);
+            (following.generated, following.unloadable) = (Arc::clone(&prepared.generated), None);
         }
     }
 
     /// Returns whether a version is live, and reads the cluster.
     pub(super) fn is_following(&self, goal: WantedVersion) -> bool {
-        self.now.live.is_some_and(|live| live.version == goal.number) && self.inputs.follows(goal)
+        self.state.live.is_some_and(|live| live.version == goal.number) && self.inputs.follows(goal)
     }
 
     /// Replaces the files of the live version with `prepared`, which differs from them.
@@ -99,85 +103,85 @@ impl SetTask {
         (goal, mut prepared): (WantedVersion, PreparedVersion),
         opened: &OpenSet,
     ) -> Result<Outcome, Failure> {
-        self.now.following.version = Some(goal);
-        if let Some((files, hook, why)) = &self.now.following.unloadable
+        self.state.following.version = Some(goal);
+        if let Some((files, hook, reason)) = &self.state.following.unloadable
             && (*files, hook) == (prepared.wanted.manifest, &want.spec.reload)
         {
-            return Err(Error::ReloadFailed { why: why.clone(), stays: false }.into());
+            return Err(Error::ReloadFailed { why: reason.clone(), stays: false }.into());
         }
 
         let restarts = want.spec.reload.as_ref().is_some_and(|hook| hook.action().restart);
-        let pause = self.now.following.restarts.undone(REPAIR_PAUSE_MAX).filter(|_| restarts);
-        if pause.is_some_and(|pause| pause > LASTS_FROM) {
-            let why = "the templates' inputs change after every restart, so the next restart is delayed: read nothing \
+        let pause = self.state.following.restarts.undone(REPAIR_BACKOFF_MAX).filter(|_| restarts);
+        if pause.is_some_and(|pause| pause > BACKOFF_RESET_AFTER) {
+            let reason = "the templates' inputs change after every restart, so the next restart is delayed: read nothing \
                        that the restart changes, or reload with a signal";
-            return Err(Error::ReloadFailed { why: why.to_owned(), stays: true }.into());
+            return Err(Error::ReloadFailed { why: reason.to_owned(), stays: true }.into());
         }
 
         // Wait for a slot before staging. The inputs may change during the wait, so render again afterwards.
         let source = Arc::clone(&self.inputs.source);
-        let turn = async {
+        let slot = async {
             if let Some(pause) = pause {
                 sleep(pause).await;
             }
             source.turn(&want.spec).await
         };
-        let Some(turn) = self.unless_superseded(want, turn).await else { return Ok(Outcome::Superseded) };
-        if turn.is_some() || pause.is_some() {
+        let Some(slot) = self.unless_superseded(want, slot).await else { return Ok(Outcome::Superseded) };
+        if slot.is_some() || pause.is_some() {
             self.inputs.expire(goal);
             let Some(newer) = self.fetch(want, goal, opened).await? else { return Ok(Outcome::Superseded) };
-            if self.now.live == Some(newer.wanted) {
+            if self.state.live == Some(newer.wanted) {
                 return self.keep_files(want, (goal, &newer), opened).await;
             }
             prepared = newer;
         }
 
-        self.now.following.switches.spend(RERENDER_EACH);
+        self.state.following.switches.spend(RERENDER_INTERVAL);
         if !self.stage(want, &prepared, opened).await?
             || !self.still_wanted(|now| (now.live, &now.spec) == (want.live, &want.spec))
-            || self.drains(want) && !self.leave_for(goal, want).await
+            || self.drains(want) && !self.drain_for(goal, want).await
             || self.has_moved().await
         {
             return Ok(Outcome::Superseded);
         }
 
         // Check the slot last, because staging and draining may have outlasted it.
-        if let Some(turn) = &turn {
+        if let Some(slot) = &slot {
             tokio::select! {
                 biased;
-                () = turn.lost() => return Err(Failure::Source { why: "lost the drain slot".into(), is_answered: false }),
+                () = slot.lost() => return Err(Failure::Source { why: "lost the drain slot".into(), is_answered: false }),
                 () = std::future::ready(()) => {}
             }
         }
 
         // A failed reload rejects these files, not the version.
-        let refused = self.now.refused.take();
-        let switched = self.switch_or_again(want, (goal, &prepared), opened).await;
-        let failed = std::mem::replace(&mut self.now.refused, refused);
-        self.now.following.unloadable = failed.map(|failed| (prepared.wanted.manifest, failed.reload, failed.why));
-        self.come_back_if_ready();
+        let refused = self.state.refused.take();
+        let switched = self.switch_or_restage(want, (goal, &prepared), opened).await;
+        let failed = std::mem::replace(&mut self.state.refused, refused);
+        self.state.following.unloadable = failed.map(|failed| (prepared.wanted.manifest, failed.reload, failed.why));
+        self.undrain_if_ready();
 
-        if restarts && turn.is_some() {
+        if restarts && slot.is_some() {
             // Keep the slot during this wait, so that no member acts on the state of a restarting server.
-            self.unless_superseded(want, sleep(RESTART_SETTLES)).await;
-            self.now.following.restarts.done();
+            self.unless_superseded(want, sleep(RESTART_SETTLE_TIME)).await;
+            self.state.following.restarts.done();
         }
-        drop(turn);
+        drop(slot);
         if let Outcome::Superseded = switched? {
             return Ok(Outcome::Superseded);
         }
 
         tracing::info!(set = %self.set, version = goal.number, "template inputs changed; files updated");
-        self.note_rendered(goal, &prepared);
-        self.now.settled = Some(goal);
-        self.now.last_logged.take_if(|_| want.live == Some(goal));
-        (self.now.may_have_drifted, self.now.not_repaired) = (false, None);
+        self.record_rendered(goal, &prepared);
+        self.state.settled = Some(goal);
+        self.state.last_logged.take_if(|_| want.live == Some(goal));
+        (self.state.may_have_drifted, self.state.not_repaired) = (false, None);
 
         // Start the new watch before the cleanup, so that no edit is missed.
-        let old_watch = self.now.watch.take();
-        self.now.authors = Arc::default();
+        let old_watch = self.state.watch.take();
+        self.state.authors = Arc::default();
         self.restart_watch(opened).await;
-        self.rest(want).await;
+        self.delay_cleanup(want).await;
         self.finish(opened, old_watch).await;
         if want.live == Some(goal) && want.staged.is_none() {
             self.clean(want, goal, opened).await;
@@ -192,31 +196,37 @@ impl SetTask {
         (goal, prepared): (WantedVersion, &PreparedVersion),
         opened: &OpenSet,
     ) -> Result<Outcome, Failure> {
-        self.note_rendered(goal, prepared);
+        self.record_rendered(goal, prepared);
         // Frequent changes must neither cause a scan each, nor postpone scans for ever.
-        let each = Duration::from_millis(want.spec.scan_each_ms);
+        let interval = Duration::from_millis(want.spec.scan_each_ms);
         let is_scanned =
-            self.now.following.scanned.is_some_and(|at| at.elapsed() < each) && !*self.now.needs_scan.get_mut();
-        if !is_scanned || self.now.has_failed || ReloadMarker::of(&self.dirs).is_noted() {
-            self.now.following.scanned = self.now.following.version.map(|_| Instant::now());
+            self.state.following.scanned.is_some_and(|at| at.elapsed() < interval) && !*self.state.needs_scan.get_mut();
+        if !is_scanned || self.state.has_failed || ReloadMarker::new(&self.dirs).is_pending() {
+            self.state.following.scanned = self.state.following.version.map(|_| Instant::now());
             return self.settle(want, goal, opened).await;
         }
-        self.now.settled = Some(goal);
+        self.state.settled = Some(goal);
         Ok(Outcome::Settled)
     }
 
     /// Updates the live version's files while another version cannot be installed. Returns why that failed.
     pub(super) async fn rerender_live_version(&mut self, want: &WantedSet) -> Option<Failure> {
-        let (opened, stays) = (self.now.opened.clone()?, self.now.following.version?);
-        if [want.live, self.now.settled].contains(&Some(stays)) || !self.is_following(stays) || self.has_moved().await {
+        let opened = self.state.opened.clone()?;
+        let live_version = self.state.following.version?;
+        if [want.live, self.state.settled].contains(&Some(live_version))
+            || !self.is_following(live_version)
+            || self.has_moved().await
+        {
             return None;
         }
-        let outcome = match self.fetch(want, stays, &opened).await.transpose()? {
-            Ok(same) if self.now.live == Some(same.wanted) => self.keep_files(want, (stays, &same), &opened).await,
-            Ok(prepared) => self.rerender(want, (stays, prepared), &opened).await,
+        let outcome = match self.fetch(want, live_version, &opened).await.transpose()? {
+            Ok(same) if self.state.live == Some(same.wanted) => {
+                self.keep_files(want, (live_version, &same), &opened).await
+            }
+            Ok(prepared) => self.rerender(want, (live_version, prepared), &opened).await,
             Err(failure) => Err(failure),
         };
-        self.end_turn();
+        self.release_drain_slot();
         outcome.err()
     }
 

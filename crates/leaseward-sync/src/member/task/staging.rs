@@ -24,7 +24,7 @@ impl SetTask {
         staged: WantedVersion,
         opened: &OpenSet,
     ) -> Result<Outcome, Failure> {
-        if opened.with(|disk| Ok(disk.staged())).await? == Some(staged.number) {
+        if opened.with_disk(|disk| Ok(disk.staged())).await? == Some(staged.number) {
             self.report(SyncState::OnDisk { version: staged.number }).await;
             return Ok(Outcome::Settled);
         }
@@ -34,7 +34,7 @@ impl SetTask {
             Ok(false) => return Ok(Outcome::Superseded),
             Err(failure) => return Ok(Outcome::Failed(failure)),
         }
-        self.now.last_logged = None;
+        self.state.last_logged = None;
         self.report(SyncState::OnDisk { version: staged.number }).await;
         Ok(Outcome::Settled)
     }
@@ -47,11 +47,11 @@ impl SetTask {
         opened: &OpenSet,
     ) -> Result<Option<PreparedVersion>, Failure> {
         if !self.is_following(goal) {
-            // Its last values may be older than those of the live files.
+            // This version's cached template inputs may be older than those of the live files.
             self.inputs.expire(goal);
         }
 
-        let keeps = self.now.cached_for.replace(goal.manifest).is_some_and(|other| other != goal.manifest);
+        let has_leftovers = self.state.cached_for.replace(goal.manifest).is_some_and(|other| other != goal.manifest);
         let progress = Arc::new(Progress::default());
         let fetch = Fetch {
             source: Arc::clone(&self.source),
@@ -60,8 +60,8 @@ impl SetTask {
             set: self.set.clone(),
             parallel: self.parallel,
             // A repair is small and is tried only once, so it must not fail because the local voter's copy is gone.
-            relies_on_here: !self.now.has_failed && self.now.live.is_none_or(|live| live.version != goal.number),
-            keeps: keeps.then(|| wanted_manifests(want)),
+            uses_local_voter: !self.state.has_failed && self.state.live.is_none_or(|live| live.version != goal.number),
+            retained_manifests: has_leftovers.then(|| wanted_manifests(want)),
             gate: CacheGate::default(),
             progress: Arc::clone(&progress),
         };
@@ -70,9 +70,9 @@ impl SetTask {
         // Blocking threads may still be working on a cancelled fetch.
         fetch.gate.close().await;
         if let Ok(Some(prepared)) = &fetched
-            && prepared.is_all_here
+            && prepared.is_all_local
         {
-            self.now.content_missing = None;
+            self.state.content_missing = None;
         }
         fetched
     }
@@ -85,14 +85,14 @@ impl SetTask {
         progress: &Progress,
     ) -> Result<Option<PreparedVersion>, Failure> {
         let member = self.member(want);
-        let began = Instant::now();
-        let mut watching = self.wanted.clone();
+        let started = Instant::now();
+        let mut wanted_rx = self.wanted.clone();
         let set = self.set.clone();
         let mut fetching = std::pin::pin!(member.fetch(fetch, goal));
         // Drop the returned guard, which locks the channel.
         let mut superseded =
-            std::pin::pin!(async { drop(watching.wait_for(|wanted| wanted.get(&set) != Some(want)).await) });
-        let mut tick = interval_at(began + PROGRESS_AFTER, PROGRESS_EACH);
+            std::pin::pin!(async { drop(wanted_rx.wait_for(|wanted| wanted.get(&set) != Some(want)).await) });
+        let mut tick = interval_at(started + PROGRESS_AFTER, PROGRESS_EACH);
 
         loop {
             tokio::select! {
@@ -100,12 +100,12 @@ impl SetTask {
                 () = &mut superseded => return Ok(None),
                 _ = tick.tick() => {
                     let (done, total) = progress.read();
-                    let elapsed_ms = began.elapsed().as_millis() as u64;
+                    let elapsed_ms = started.elapsed().as_millis() as u64;
                     let state = SyncState::Fetching { version: goal.number, done, total, elapsed_ms };
                     self.progress(state, goal.number).await;
-                    if self.now.leaves.is_none_or(|(_, left_for)| left_for != goal) {
+                    if self.state.drain_started.is_none_or(|(_, left_for)| left_for != goal) {
                         // The machine may have drained for an earlier version. It can serve during this slow fetch.
-                        self.come_back_if_ready();
+                        self.undrain_if_ready();
                     }
                 }
             }
@@ -138,10 +138,10 @@ impl SetTask {
 
         let (member, prepared, opened) = (self.member(want), prepared.clone(), opened.clone());
         let (running, version) = (member.running.clone(), prepared.wanted.version);
-        let (watching, set, want) = (self.wanted.clone(), self.set.clone(), want.clone());
-        let PreparedVersion { is_all_here, relies_on_here, .. } = prepared;
+        let (wanted_rx, set, want) = (self.wanted.clone(), self.set.clone(), want.clone());
+        let PreparedVersion { is_all_local, uses_local_voter, .. } = prepared;
         let staged = blocking(move || {
-            let now = || watching.has_changed().ok().and_then(|_| watching.borrow().get(&set).cloned());
+            let now = || wanted_rx.has_changed().ok().and_then(|_| wanted_rx.borrow().get(&set).cloned());
             let is_awaited = || now().is_some_and(|now| awaits_check(&now, &want, version));
             prepared.stage(&opened, &member, &|| now().as_ref() == Some(&want), &is_awaited)
         });
@@ -149,12 +149,12 @@ impl SetTask {
         match self.with_progress(&running, version, staged).await {
             // No voter supplied a chunk that had not fit in the cache. That is not the version's fault, and is reported
             // only if it persists.
-            Err(error @ Error::BlobMissing { .. }) if !is_all_here => {
+            Err(error @ Error::BlobMissing { .. }) if !is_all_local => {
                 Err(Failure::Source { why: error.to_string(), is_answered: true })
             }
             // Nor is the local voter's bad copy, and a rejection could roll back every member. The next attempt uses
             // the other voters.
-            Err(error @ (Error::BlobMissing { .. } | Error::BlobCorrupt { .. })) if relies_on_here => {
+            Err(error @ (Error::BlobMissing { .. } | Error::BlobCorrupt { .. })) if uses_local_voter => {
                 Err(Failure::Source { why: error.to_string(), is_answered: true })
             }
             staged => Ok(staged?),
@@ -162,9 +162,10 @@ impl SetTask {
     }
 }
 
-/// Returns whether a check that began for the wanted state `then` is still needed. It is if the version has only moved
-/// from staged to live.
-fn awaits_check(now: &WantedSet, then: &WantedSet, number: u64) -> bool {
-    let it = |want: &WantedSet| want.live.into_iter().chain(want.staged).find(|version| version.number == number);
-    it(now) == it(then) && now.spec.check == then.spec.check
+/// Returns whether a check that began for the wanted state `original` is still needed. It is if the version has only
+/// moved from staged to live.
+fn awaits_check(now: &WantedSet, original: &WantedSet, number: u64) -> bool {
+    let find_version =
+        |want: &WantedSet| want.live.into_iter().chain(want.staged).find(|version| version.number == number);
+    find_version(now) == find_version(original) && now.spec.check == original.spec.check
 }

@@ -13,7 +13,7 @@ use leaseward_state::config::{Digest, SetStep};
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-use super::due::ReloadMarker;
+use super::reload_marker::ReloadMarker;
 use super::{FailedReload, OpenSet, Outcome, SetTask};
 use crate::EncodedManifest;
 use crate::error::{Error, Result};
@@ -31,7 +31,7 @@ use crate::member::{WantedSet, WantedVersion};
 impl SetTask {
     /// Like [`Self::switch`]. If the live tree was edited since staging, stages the version once more, checking every
     /// file and fetching the content of those that changed.
-    pub(super) async fn switch_or_again(
+    pub(super) async fn switch_or_restage(
         &mut self,
         want: &WantedSet,
         (goal, prepared): (WantedVersion, &PreparedVersion),
@@ -57,11 +57,11 @@ impl SetTask {
     /// Switches to a staged version whose files equal the loaded ones, without a reload. If the files were edited in
     /// the meantime, the attempt starts over.
     pub(super) async fn renumber(&mut self, opened: &OpenSet) -> Result<Outcome, Failure> {
-        let done = opened.with(|disk| disk.switch().map(drop)).await;
-        self.now.live = opened.with(|disk| Ok(disk.live())).await?;
+        let done = opened.with_disk(|disk| disk.switch().map(drop)).await;
+        self.state.live = opened.with_disk(|disk| Ok(disk.live())).await?;
         match done {
             Err(Error::Changed { .. }) => {
-                self.now.may_have_drifted = true;
+                self.state.may_have_drifted = true;
                 Ok(Outcome::Superseded)
             }
             done => Ok(done.map(|()| Outcome::Settled)?),
@@ -81,84 +81,88 @@ impl SetTask {
         opened: &OpenSet,
         switches: bool,
     ) -> Result<(), Failure> {
-        let (member, working, due) = (self.member(want), opened.clone(), ReloadMarker::of(&self.dirs));
+        let member = self.member(want);
+        let open_set = opened.clone();
+        let marker = ReloadMarker::new(&self.dirs);
         let running = member.running.clone();
-        let before = self.now.live.map_or(0, |live| live.version);
-        let elsewhere = self.elsewhere(want);
+        let before = self.state.live.map_or(0, |live| live.version);
+        let fallback_source = self.fallback_source(want);
 
         // Mark a drained reload before it starts, so that the machine stays out if the agent crashes during it.
-        let is_out = self.now.leaves.is_some() && want.spec.reload.is_some();
-        if is_out {
-            due.note_out(true);
+        let is_drained = self.state.drain_started.is_some() && want.spec.reload.is_some();
+        if is_drained {
+            marker.set_drained(true);
         }
 
         // The switch, the reload and any rollback run as one blocking job under the disk lock, so cancelling this
         // future cannot separate them.
         let done = blocking(move || {
-            let mut disk = working.disk.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut disk = open_set.disk.lock().unwrap_or_else(PoisonError::into_inner);
             let reloads = member.spec.reload.is_some();
 
             // The marker must be durable before the switch, or a crash after the switch would skip the reload.
-            let was = if switches { rollback_target(&disk, &due) } else { was_loaded(&disk, &due) };
+            let previous = if switches { rollback_target(&disk, &marker) } else { previously_loaded(&disk, &marker) };
             if switches {
                 if reloads {
-                    due.note(was.as_ref().map(|(live, _)| *live))?;
+                    marker.write(previous.as_ref().map(|(live, _)| *live))?;
                 }
                 disk.switch()?;
             }
 
             let Err(why) = load(&member, &disk, goal.number, before) else {
-                return if reloads { due.forget().map(|()| Ok(())) } else { Ok(Ok(())) };
+                return if reloads { marker.remove().map(|()| Ok(())) } else { Ok(Ok(())) };
             };
 
             // The reload failed. The marker stays unless the previous version is loaded again, so that a reload is
             // retried.
             let files = disk.live().map(|live| live.manifest);
-            let stays = was.as_ref().is_none_or(|(live, _)| disk.live() == Some(*live));
-            let back = was.filter(|_| !stays);
-            if back.is_some_and(|back| roll_back(&member, &mut disk, (&working.cache, &elsewhere), goal.number, back)) {
-                due.forget()?;
+            let stays = previous.as_ref().is_none_or(|(live, _)| disk.live() == Some(*live));
+            let rollback = previous.filter(|_| !stays);
+            if rollback.is_some_and(|rollback| {
+                roll_back(&member, &mut disk, (&open_set.cache, &fallback_source), goal.number, rollback)
+            }) {
+                marker.remove()?;
             }
             Ok(Err((Error::ReloadFailed { why, stays }, files)))
         });
         let done = self.with_progress(&running, goal.number, done).await;
 
-        if std::mem::take(&mut self.now.was_cut_short) || is_out {
-            ReloadMarker::of(&self.dirs).note_out(false);
+        if std::mem::take(&mut self.state.was_reload_interrupted) || is_drained {
+            ReloadMarker::new(&self.dirs).set_drained(false);
         }
         match &done {
             // Back off only if the reload is still pending, not after a successful rollback.
-            Ok(Err(_)) if is_out && ReloadMarker::of(&self.dirs).is_noted() => {
-                self.now.failed_drains.done();
+            Ok(Err(_)) if is_drained && ReloadMarker::new(&self.dirs).is_pending() => {
+                self.state.failed_drains.done();
                 // Count the failure now. After a long pause, the backoff would take the action to have held.
-                self.now.failed_drains.undone(Duration::ZERO);
+                self.state.failed_drains.undone(Duration::ZERO);
             }
-            _ => self.now.failed_drains = Pace::default(),
+            _ => self.state.failed_drains = Pace::default(),
         }
 
         // After a failure, only the disk knows which version is live.
-        let live = opened.with(|disk| Ok(disk.live())).await?;
-        self.now.live = live;
+        let live = opened.with_disk(|disk| Ok(disk.live())).await?;
+        self.state.live = live;
         let Err((error, files)) = done? else { return Ok(()) };
 
         // A version that stays live is reloaded again. One that was rolled back is retried only on request.
         if let Error::ReloadFailed { why, stays: false } = &error {
             let (terms, reload) = (self.terms.clone(), want.spec.reload.clone());
             let files = files.filter(|_| self.inputs.follows(goal));
-            self.now.refused = Some(FailedReload { version: goal, terms, reload, files, why: why.clone() });
+            self.state.refused = Some(FailedReload { version: goal, terms, reload, files, why: why.clone() });
         }
-        self.now.settled = None;
+        self.state.settled = None;
         self.finish(opened, None).await;
         Err(Failure::Local(error))
     }
 
     /// Returns a blocking source for the chunks that a rollback needs and this disk no longer has.
-    pub(super) fn elsewhere(&self, want: &WantedSet) -> impl Fn(Digest) -> Result<ChunkBytes> + Send + 'static {
+    pub(super) fn fallback_source(&self, want: &WantedSet) -> impl Fn(Digest) -> Result<ChunkBytes> + Send + 'static {
         let (source, handle, is_secret) = (Arc::clone(&self.source), Handle::current(), want.spec.key.is_some());
-        let (until, made) = (OnceLock::new(), Arc::clone(&self.now.following.made));
+        let (until, generated) = (OnceLock::new(), Arc::clone(&self.state.following.generated));
         move |digest| {
-            if let Some(bytes) = made.get(&digest) {
-                return Ok(ChunkBytes::Proven(Arc::clone(bytes)));
+            if let Some(bytes) = generated.get(&digest) {
+                return Ok(ChunkBytes::Verified(Arc::clone(bytes)));
             }
             // The digests of decrypted content must not leave this machine.
             if is_secret {
@@ -176,17 +180,17 @@ impl SetTask {
         goal: WantedVersion,
         opened: &OpenSet,
     ) -> Result<Outcome, Failure> {
-        if want.spec.reload.is_some() && ReloadMarker::of(&self.dirs).is_noted() {
+        if want.spec.reload.is_some() && ReloadMarker::new(&self.dirs).is_pending() {
             tracing::info!(set = %self.set, version = goal.number,
                 "the last reload did not complete; running it again");
-            if self.drains(want) && !self.leave_for(goal, want).await {
+            if self.drains(want) && !self.drain_for(goal, want).await {
                 return Ok(Outcome::Superseded);
             }
             self.load(want, goal, opened, false).await?;
         }
-        self.now.settled = Some(goal);
+        self.state.settled = Some(goal);
         // Edits made while another version was wanted may have gone unnoticed, so scan.
-        self.now.may_have_drifted = true;
+        self.state.may_have_drifted = true;
         self.restart_watch(opened).await;
         Ok(Outcome::Settled)
     }
@@ -204,32 +208,33 @@ fn load(member: &Member, disk: &Disk, version: u64, before: u64) -> Result<(), S
 
 /// Returns the rollback target for a switch. After an incomplete switch, prefers the version in the marker, because the
 /// last complete version may be the one that was being rolled back.
-fn rollback_target(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
-    let after_half = || noted(disk, due).or_else(|| disk.last_complete()).or_else(|| disk.previous_manifest());
-    disk.whole().or_else(after_half)
+fn rollback_target(disk: &Disk, marker: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
+    let after_interruption =
+        || marked_version(disk, marker).or_else(|| disk.last_complete()).or_else(|| disk.previous_manifest());
+    disk.live_with_manifest().or_else(after_interruption)
 }
 
 /// Returns the version that was loaded before the pending reload.
-fn was_loaded(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
-    if due.before().is_some() { noted(disk, due) } else { disk.previous_manifest() }
+fn previously_loaded(disk: &Disk, marker: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
+    if marker.before().is_some() { marked_version(disk, marker) } else { disk.previous_manifest() }
 }
 
 /// Returns the version that the marker names, if its manifest is on this machine.
-fn noted(disk: &Disk, due: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
-    let before = due.before()?;
+fn marked_version(disk: &Disk, marker: &ReloadMarker) -> Option<(Live, Arc<EncodedManifest>)> {
+    let before = marker.before()?;
     disk.last_complete().into_iter().chain(disk.previous_manifest()).find(|(live, _)| *live == before)
 }
 
 /// Stages a version that is or was live.
 pub(super) fn stage_again(
     disk: &mut Disk,
-    (cache, elsewhere): (&Cache, &dyn Fn(Digest) -> Result<ChunkBytes>),
+    (cache, fallback_source): (&Cache, &dyn Fn(Digest) -> Result<ChunkBytes>),
     (version, manifest): &(Live, Arc<EncodedManifest>),
 ) -> Result<()> {
     // The published content of drifted files is no longer on this disk, and must be fetched.
     let mut source = |digest| match cache.get(digest) {
-        Ok(got) => Ok(ChunkBytes::Proven(got)),
-        Err(_) => elsewhere(digest),
+        Ok(cached) => Ok(ChunkBytes::Verified(cached)),
+        Err(_) => fallback_source(digest),
     };
     disk.stage(*version, manifest, &mut source, cache)
 }
@@ -239,16 +244,16 @@ pub(super) fn stage_again(
 fn roll_back(
     member: &Member,
     disk: &mut Disk,
-    (cache, elsewhere): (&Cache, &dyn Fn(Digest) -> Result<ChunkBytes>),
+    (cache, fallback_source): (&Cache, &dyn Fn(Digest) -> Result<ChunkBytes>),
     failed: u64,
     (before, manifest): (Live, Arc<EncodedManifest>),
 ) -> bool {
     disk.set_rolling_back(true);
-    let back = stage_again(disk, (cache, elsewhere), &(before, manifest))
+    let rollback = stage_again(disk, (cache, fallback_source), &(before, manifest))
         .and_then(|()| disk.switch())
         .map_err(|error| error.to_string());
     disk.set_rolling_back(false);
-    match back.and_then(|_| load(member, disk, before.version, failed)) {
+    match rollback.and_then(|_| load(member, disk, before.version, failed)) {
         Ok(()) => {
             tracing::warn!(set = %member.set, version = failed, back_to = before.version, "reload failed; rolled back");
             true

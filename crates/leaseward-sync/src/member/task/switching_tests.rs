@@ -10,13 +10,13 @@ use crate::fs::dir::failing;
 use crate::patterns::Patterns;
 use crate::{SetDirs, scan};
 
-struct Place {
+struct Fixture {
     temp: TempDir,
     dirs: SetDirs,
     cache: Cache,
 }
 
-impl Place {
+impl Fixture {
     fn new() -> Self {
         let temp = tempfile::tempdir().unwrap();
         let dirs = SetDirs { target: temp.path().join("etc"), state_dir: temp.path().join("state") };
@@ -36,7 +36,7 @@ impl Place {
         let scanned = scan(&tree).unwrap();
         let manifest = Arc::clone(scanned.spelled());
         let wanted = Live { version, manifest: manifest.name() };
-        let mut source = |digest| scanned.read(digest).map(|bytes| ChunkBytes::Proven(Arc::new(bytes)));
+        let mut source = |digest| scanned.read(digest).map(|bytes| ChunkBytes::Verified(Arc::new(bytes)));
         disk.stage(wanted, &manifest, &mut source, &self.cache).unwrap();
         wanted
     }
@@ -49,59 +49,63 @@ impl Place {
     }
 
     /// Makes a switch fail after its files are in place, on a disk that also fails the undo.
-    fn fails_halfway(&self, disk: &mut Disk, version: u64) {
+    fn interrupt_switch(&self, disk: &mut Disk, version: u64) {
         self.stage(disk, version);
         failing::after(1);
         failing::UNDO.set(true);
         disk.switch().unwrap_err();
         failing::UNDO.set(false);
         failing::after(usize::MAX);
-        assert_eq!(disk.live(), None, "neither version is wholly there");
+        assert_eq!(disk.live(), None, "neither version is complete");
     }
 }
 
 #[test]
 fn rollback_after_an_incomplete_switch_targets_the_last_live_version() {
-    for is_noted in [true, false] {
-        let place = Place::new();
-        let (mut disk, due) = (place.open(), ReloadMarker::of(&place.dirs));
-        place.apply(&mut disk, 1);
-        let two = place.apply(&mut disk, 2);
-        if is_noted {
-            due.note(rollback_target(&disk, &due).map(|(live, _)| live)).unwrap();
+    for is_pending in [true, false] {
+        let fixture = Fixture::new();
+        let (mut disk, marker) = (fixture.open(), ReloadMarker::new(&fixture.dirs));
+        fixture.apply(&mut disk, 1);
+        let v2 = fixture.apply(&mut disk, 2);
+        if is_pending {
+            marker.write(rollback_target(&disk, &marker).map(|(live, _)| live)).unwrap();
         }
         for version in [3, 3, 4] {
-            place.fails_halfway(&mut disk, version);
-            assert_eq!(rollback_target(&disk, &due).map(|(live, _)| live), Some(two), "{version}, noted: {is_noted}");
+            fixture.interrupt_switch(&mut disk, version);
+            assert_eq!(
+                rollback_target(&disk, &marker).map(|(live, _)| live),
+                Some(v2),
+                "{version}, pending: {is_pending}"
+            );
         }
     }
 }
 
 #[test]
 fn rollback_does_not_target_a_partly_rolled_back_version() {
-    let place = Place::new();
-    let (mut disk, due) = (place.open(), ReloadMarker::of(&place.dirs));
-    let two = place.apply(&mut disk, 2);
-    due.note(rollback_target(&disk, &due).map(|(live, _)| live)).unwrap();
+    let fixture = Fixture::new();
+    let (mut disk, marker) = (fixture.open(), ReloadMarker::new(&fixture.dirs));
+    let v2 = fixture.apply(&mut disk, 2);
+    marker.write(rollback_target(&disk, &marker).map(|(live, _)| live)).unwrap();
     // Its reload failed.
-    place.apply(&mut disk, 3);
-    place.fails_halfway(&mut disk, 2);
-    assert_eq!(rollback_target(&disk, &due).map(|(live, _)| live), Some(two));
+    fixture.apply(&mut disk, 3);
+    fixture.interrupt_switch(&mut disk, 2);
+    assert_eq!(rollback_target(&disk, &marker).map(|(live, _)| live), Some(v2));
 }
 
 #[test]
 fn reload_marker_is_replaced_atomically() {
-    let place = Place::new();
-    let (disk, due) = (place.open(), ReloadMarker::of(&place.dirs));
+    let fixture = Fixture::new();
+    let (disk, marker) = (fixture.open(), ReloadMarker::new(&fixture.dirs));
     let live = |version| Live { version, manifest: crate::digest_of(b"any") };
-    due.note(Some(live(1))).unwrap();
-    let (note, old) = (place.dirs.state_dir.join("reload-due"), place.temp.path().join("old"));
-    fs::hard_link(&note, &old).unwrap();
-    due.note(Some(live(2))).unwrap();
-    assert_eq!(due.before(), Some(live(2)));
+    marker.write(Some(live(1))).unwrap();
+    let (marker_path, old) = (fixture.dirs.state_dir.join("reload-due"), fixture.temp.path().join("old"));
+    fs::hard_link(&marker_path, &old).unwrap();
+    marker.write(Some(live(2))).unwrap();
+    assert_eq!(marker.before(), Some(live(2)));
     let old = fs::read_to_string(old).unwrap();
-    assert!(old.starts_with("1 "), "it was written in its place: {old:?}");
-    due.forget().unwrap();
-    assert!(!due.is_noted());
+    assert!(old.starts_with("1 "), "the marker was overwritten in place: {old:?}");
+    marker.remove().unwrap();
+    assert!(!marker.is_pending());
     drop(disk);
 }

@@ -35,9 +35,9 @@ const NAME: &str = "ignored";
 pub(super) struct IgnoreRecord {
     /// Identifies the set's incarnation, which a restore or a recreation changes. An operator's retry request changes
     /// it too, which errs on the side of keeping files.
-    life: String,
+    incarnation: String,
     patterns: Vec<String>,
-    forgotten: Vec<String>,
+    lost: Vec<String>,
 }
 
 impl IgnoreRecord {
@@ -51,16 +51,17 @@ impl IgnoreRecord {
     }
 
     fn decode(text: &str) -> Self {
-        let mut words = text.split_terminator('\0');
-        let life = words.next().unwrap_or_default().to_owned();
-        let marked = |mark| words.clone().filter_map(|word| word.strip_prefix(mark)).map(str::to_owned).collect();
-        Self { life, patterns: marked('+'), forgotten: marked('-') }
+        let mut fields = text.split_terminator('\0');
+        let incarnation = fields.next().unwrap_or_default().to_owned();
+        let marked = |mark| fields.clone().filter_map(|field| field.strip_prefix(mark)).map(str::to_owned).collect();
+        Self { incarnation, patterns: marked('+'), lost: marked('-') }
     }
 
     fn encode(&self) -> String {
-        let marked =
-            |mark, patterns: &[String]| patterns.iter().map(|it| format!("{mark}{it}\0")).collect::<Vec<_>>().concat();
-        format!("{}\0{}{}", self.life, marked('+', &self.patterns), marked('-', &self.forgotten))
+        let marked = |mark, patterns: &[String]| {
+            patterns.iter().map(|pattern| format!("{mark}{pattern}\0")).collect::<Vec<_>>().concat()
+        };
+        format!("{}\0{}{}", self.incarnation, marked('+', &self.patterns), marked('-', &self.lost))
     }
 
     fn write(&self, state_dir: &Path) -> Result<()> {
@@ -69,35 +70,38 @@ impl IgnoreRecord {
 
     /// Returns the record after `want` is applied. It is empty for a set without current or lost patterns.
     fn after(&self, want: &WantedSet) -> Self {
-        let (life, patterns) = (format!("{} {}", want.restores, want.attempt), Links::patterns_in(&want.spec.ignore));
-        let lost = self.patterns.iter().filter(|_| life != self.life);
-        let forgotten = self.forgotten.iter().chain(lost).filter(|it| !patterns.contains(it)).cloned().collect();
-        Self { life: if patterns.is_empty() { String::new() } else { life }, patterns, forgotten }
+        let (incarnation, patterns) =
+            (format!("{} {}", want.restores, want.attempt), Links::patterns_in(&want.spec.ignore));
+        let newly_lost = self.patterns.iter().filter(|_| incarnation != self.incarnation);
+        let lost = self.lost.iter().chain(newly_lost).filter(|pattern| !patterns.contains(pattern)).cloned().collect();
+        Self { incarnation: if patterns.is_empty() { String::new() } else { incarnation }, patterns, lost }
     }
 }
 
 impl SetTask {
     /// Durably records the set's `ignore` patterns.
-    pub(super) async fn note_ignored(&mut self, want: &WantedSet) -> Result<()> {
-        if self.now.opened.is_none() {
+    pub(super) async fn record_ignored(&mut self, want: &WantedSet) -> Result<()> {
+        if self.state.opened.is_none() {
             let state_dir = self.dirs.state_dir.clone();
-            self.now.noted = blocking(move || IgnoreRecord::read(&state_dir)).await?;
+            self.state.ignore_record = blocking(move || IgnoreRecord::read(&state_dir)).await?;
         }
-        self.note(self.now.noted.after(want)).await
+        self.save_ignore_record(self.state.ignore_record.after(want)).await
     }
 
     /// Drops the lost patterns, once no program's file matches them. New files at those paths then count as drift.
-    pub(super) async fn forget_unignored(&mut self) {
-        if let Err(error) = self.note(IgnoreRecord { forgotten: Vec::new(), ..self.now.noted.clone() }).await {
+    pub(super) async fn drop_lost_patterns(&mut self) {
+        if let Err(error) =
+            self.save_ignore_record(IgnoreRecord { lost: Vec::new(), ..self.state.ignore_record.clone() }).await
+        {
             tracing::warn!(set = %self.set, %error,
                 "cannot clear the record of lost ignore patterns; their files stay protected");
         }
     }
 
-    async fn note(&mut self, noted: IgnoreRecord) -> Result<()> {
-        if noted != self.now.noted {
+    async fn save_ignore_record(&mut self, record: IgnoreRecord) -> Result<()> {
+        if record != self.state.ignore_record {
             let state_dir = self.dirs.state_dir.clone();
-            self.now.noted = blocking(move || noted.write(&state_dir).map(|()| noted)).await?;
+            self.state.ignore_record = blocking(move || record.write(&state_dir).map(|()| record)).await?;
         }
         Ok(())
     }
@@ -110,49 +114,52 @@ impl SetTask {
         next: Option<Arc<EncodedManifest>>,
         opened: &OpenSet,
     ) -> Result<()> {
-        if self.now.noted.forgotten.is_empty() {
+        if self.state.ignore_record.lost.is_empty() {
             return Ok(());
         }
-        let (forgotten, ignore) = (self.now.noted.forgotten.clone(), Patterns::new(&want.spec.ignore)?);
-        opened.with(move |disk| refuse_loss(disk, next.as_deref(), &forgotten, &ignore)).await
+        let lost = self.state.ignore_record.lost.clone();
+        let ignore = Patterns::new(&want.spec.ignore)?;
+        opened.with_disk(move |disk| refuse_loss(disk, next.as_deref(), &lost, &ignore)).await
     }
 }
 
-fn refuse_loss(disk: &Disk, next: Option<&EncodedManifest>, forgotten: &[String], ignore: &Patterns) -> Result<()> {
+fn refuse_loss(disk: &Disk, next: Option<&EncodedManifest>, lost: &[String], ignore: &Patterns) -> Result<()> {
     let target = disk.target();
     // A target that is not a directory is repaired or refused elsewhere.
     let Ok(root) = Dir::open(&target) else { return Ok(()) };
-    let (was, live) = (Patterns::new(forgotten)?, disk.last_complete());
+    let lost_rules = Patterns::new(lost)?;
+    let live = disk.last_complete();
     let versions = || live.iter().map(|(_, live)| &**live).chain(next).map(|version| -> &Manifest { version });
 
-    let mut look = |path: &str, dir: &Dir, name: &OsStr, stat: &Stat| {
+    let mut check_entry = |path: &str, dir: &Dir, name: &OsStr, stat: &Stat| {
         let is_program_file = || match kind(stat) {
             // An unreadable directory may hold a program's files.
             Kind::Directory => dir.child(name).and_then(|below| below.names()).is_err_and(
                 |error| matches!(error, Error::Io { source, .. } if source.kind() == ErrorKind::PermissionDenied),
             ),
             _ => {
-                was.ignores(path) && !versions().any(|version| has_published_content(version, path, (dir, name), stat))
+                lost_rules.ignores(path)
+                    && !versions().any(|version| has_published_content(version, path, (dir, name), stat))
             }
         };
         match !ignore.ignores(path) && is_program_file() {
-            true => Err(Error::Unignored { path: target.join(path), patterns: forgotten.join(", ") }),
+            true => Err(Error::Unignored { path: target.join(path), patterns: lost.join(", ") }),
             false => Ok(()),
         }
     };
 
     if disk.layout() == Layout::Tree {
-        return root.visit_mount(&mut look);
+        return root.visit_mount(&mut check_entry);
     }
 
     // The files layout touches only the paths of these versions.
     let mut parents = Parents::new(&root);
     for path in versions().flat_map(|version| &version.entries).map(|entry| entry.path.as_str()) {
-        let found = parents.of(path).and_then(|(dir, name)| match dir.stat(name)? {
-            Some(stat) => look(path, dir, name.as_ref(), &stat),
+        let checked = parents.resolve(path).and_then(|(dir, name)| match dir.stat(name)? {
+            Some(stat) => check_entry(path, dir, name.as_ref(), &stat),
             None => Ok(()),
         });
-        found.or_else(|error| if is_unreachable(&error) { Ok(()) } else { Err(error) })?;
+        checked.or_else(|error| if is_unreachable(&error) { Ok(()) } else { Err(error) })?;
     }
     Ok(())
 }

@@ -52,7 +52,7 @@ impl Scope {
 
     /// Returns whether a dotted path, such as `labels.rack`, has no value. An absent entry of the cluster does not
     /// count, because it may not have been fetched; [`Record::absent`] has those that matter.
-    pub(super) fn lacks(&self, path: &str) -> bool {
+    pub(super) fn is_undefined(&self, path: &str) -> bool {
         let is_tracked = TABLES.iter().any(|(name, _)| path.split('.').next() == Some(*name));
         let mut value = self.context(&Recorder::default());
         for (depth, part) in path.split('.').enumerate() {
@@ -118,8 +118,8 @@ impl std::fmt::Debug for Tracked {
 impl Tracked {
     fn keys_under(&self, prefix: &str, record: &mut Record) -> Vec<(&str, &str)> {
         record.reads.prefixes.insert(prefix.to_owned());
-        self.inputs.keys_under(prefix).unwrap_or_else(|why| {
-            record.fault.get_or_insert(why);
+        self.inputs.keys_under(prefix).unwrap_or_else(|reason| {
+            record.fault.get_or_insert(reason);
             Vec::new()
         })
     }
@@ -127,26 +127,27 @@ impl Tracked {
 
 impl Object for Tracked {
     fn get_value(self: &Arc<Self>, key: &Value) -> Option<Value> {
-        let (name, inputs) = (key.as_str()?, &self.inputs);
+        let name = key.as_str()?;
+        let inputs = &self.inputs;
         let mut record = self.recorder.lock();
         let Record { reads, absent, fault } = &mut *record;
-        let (names, found) = match self.table {
+        let (names, value) = match self.table {
             Table::Machines => (&mut reads.machines.names, inputs.machines.get(name).map(Value::from_serialize)),
             Table::Servers => (&mut reads.servers.names, inputs.servers.get(name).map(Value::from_serialize)),
             Table::Services => (&mut reads.services.names, inputs.services.get(name).map(Value::from_serialize)),
             Table::Keys => {
-                let found = inputs.key(name).unwrap_or_else(|why| {
-                    fault.get_or_insert(why);
+                let value = inputs.key(name).unwrap_or_else(|reason| {
+                    fault.get_or_insert(reason);
                     None
                 });
-                (&mut reads.keys, found.map(Value::from))
+                (&mut reads.keys, value.map(Value::from))
             }
         };
         names.insert(name.to_owned());
-        if found.is_none() {
+        if value.is_none() {
             absent.insert((self.name, name.to_owned()));
         }
-        found
+        value
     }
 
     fn enumerate(self: &Arc<Self>) -> Enumerator {

@@ -66,7 +66,8 @@ fn environment() -> Environment<'static> {
     environment.set_fuel(Some(TEMPLATE_STEPS_MAX));
     // By default, the engine escapes the values in a file that is named `*.html` or `*.yml`.
     environment.set_auto_escape_callback(|_| AutoEscape::None);
-    // The engine is strict with a value, and not with its items.
+
+    // The engine rejects an undefined value, but not an undefined item of a list or map.
     environment.set_formatter(|out, state, value| {
         has_all_items(state, value)?;
         escape_formatter(out, state, value)
@@ -76,8 +77,11 @@ fn environment() -> Environment<'static> {
         has_all_items(state, &Value::from(values.0.clone()))?;
         filters::format(state, text, values)
     });
+
     minijinja_contrib::add_to_environment(&mut environment);
     environment.set_unknown_method_callback(methods::call);
+
+    // These come last, so that they replace built-in filters and tests of the same name.
     for filter in FILTERS.into_iter().flatten() {
         for name in filter.names() {
             environment.add_filter(name, move |state: &State<'_, '_>, values: Rest<Value>| filter.call(state, &values));

@@ -7,15 +7,15 @@ use leaseward_state::internal::InputReads;
 
 use super::context::Scope;
 use super::engine::whitespace_options;
-use super::filler::{receive, send};
+use super::renderer::{receive, send};
 use super::vars::resolve;
-use super::{Facts, fill_in};
+use super::{Facts, render_template};
 
 /// Renders a trusted template with untrusted variables.
 pub fn fuzz_render(template: &str, variables: &[(&str, &str)]) -> Result<Vec<u8>, String> {
     let vars = variables.iter().map(|&(name, value)| (name.to_owned(), serde_json::Value::from(value))).collect();
     let scope = Scope { vars, ..Scope::default() };
-    fill_in(template.as_bytes(), &Arc::default(), &scope, false, &mut InputReads::default())
+    render_template(template.as_bytes(), &Arc::default(), &scope, false, &mut InputReads::default())
 }
 
 /// Returns whether the bytes are a file of variables. Panics if that depends on the machine.
@@ -41,7 +41,7 @@ pub fn fuzz_pipe(bytes: &[u8]) -> bool {
     let fits = |length: u64| if length <= bytes.len() as u64 { Ok(()) } else { Err(io::Error::other("too long")) };
     let (mut rest, mut sent) = (bytes, Vec::<u8>::new());
     while let Ok((kind, payload)) = receive(&mut rest, fits) {
-        send(&mut sent, kind, &payload).expect("a vector has room");
+        send(&mut sent, kind, &payload).expect("writing to a vector cannot fail");
     }
     assert!(bytes.starts_with(&sent));
     !sent.is_empty()

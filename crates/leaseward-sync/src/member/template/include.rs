@@ -17,7 +17,7 @@ use minijinja::{Environment, Error, ErrorKind};
 use super::engine::whitespace_options;
 use crate::limits::TEMPLATE_INCLUDE_PATH_BYTES_MAX;
 
-/// The text of each path that a template has asked for, or `None` if the set has no such file.
+/// The text of each path that a template has requested, or `None` if the set has no such file.
 pub(super) type Files = BTreeMap<String, Option<String>>;
 
 /// The files of one render.
@@ -26,17 +26,17 @@ pub(super) struct Includes {
     /// The path of the template that is rendered.
     pub(super) path: String,
     files: Files,
-    lacking: Mutex<BTreeSet<String>>,
+    missing: Mutex<BTreeSet<String>>,
 }
 
 impl Includes {
     pub(super) fn new(path: String, files: Files) -> Arc<Self> {
-        Arc::new(Self { path, files, lacking: Mutex::default() })
+        Arc::new(Self { path, files, missing: Mutex::default() })
     }
 
-    /// Returns the paths that the render asked for, and that the member has yet to look up.
-    pub(super) fn lacking(&self) -> BTreeSet<String> {
-        self.lacking.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Returns the paths that the render requested, and that the member has yet to look up.
+    pub(super) fn missing(&self) -> BTreeSet<String> {
+        self.missing.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     pub(super) fn add_to(self: &Arc<Self>, environment: &mut Environment<'_>) {
@@ -62,7 +62,7 @@ impl Includes {
         if self.files.contains_key(path) {
             return self.text(path);
         }
-        self.lacking.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned());
+        self.missing.lock().unwrap_or_else(PoisonError::into_inner).insert(path.to_owned());
         Some(String::new())
     }
 

@@ -7,10 +7,10 @@ use leaseward_state::config::spec::SetSpec;
 use leaseward_state::config::{Digest, Manifest, ManifestNode};
 use leaseward_state::internal::{InputReads, TemplateInputs};
 
-use super::{Facts, Filler, Filling};
+use super::{Facts, Filler, RenderSession};
 use crate::error::{Error, Result};
 use crate::format::secret::Keys;
-use crate::member::render::{OverlaidManifest, TEMPLATE, lay, render, sources};
+use crate::member::render::{OverlaidManifest, TEMPLATE, apply_overlays, render, sources};
 use crate::{DigestMap, DigestSet};
 
 /// A version with one machine's overlays applied, ready to render.
@@ -20,7 +20,7 @@ pub struct Preview {
     spec: SetSpec,
     facts: Facts,
     /// The published path of each file to show, by its path on the member.
-    shown: BTreeMap<String, String>,
+    selected: BTreeMap<String, String>,
     chunks: DigestSet,
 }
 
@@ -41,24 +41,25 @@ impl Preview {
     /// Selects the file that the member has at `only`, or else every file that comes from a template or an overlay.
     #[must_use]
     pub fn new(version: &Manifest, spec: SetSpec, facts: Facts, only: Option<&str>) -> Self {
-        let tree = if spec.overlays { lay(version, &facts, spec.templates) } else { version.clone().into() };
+        let tree = if spec.overlays { apply_overlays(version, &facts, spec.templates) } else { version.clone().into() };
         let mut needed: Vec<_> = sources(&tree.manifest, &spec).collect();
-        let mut shown = BTreeMap::new();
+        let mut selected = BTreeMap::new();
         for entry in &tree.manifest.entries {
             let path = entry.path.strip_suffix(TEMPLATE).filter(|_| spec.templates).unwrap_or(&entry.path);
             let source = tree.from.get(&entry.path).unwrap_or(&entry.path);
             if only.map_or(path != source, |only| only == path || only == entry.path) {
-                shown.insert(path.to_owned(), source.clone());
+                selected.insert(path.to_owned(), source.clone());
                 needed.push(entry);
             }
         }
-        let mut all = DigestSet::default();
+
+        let mut digests = DigestSet::default();
         for entry in needed {
             if let ManifestNode::File { chunks, .. } = &entry.node {
-                all.extend(chunks.iter().map(|chunk| chunk.digest));
+                digests.extend(chunks.iter().map(|chunk| chunk.digest));
             }
         }
-        Self { tree, spec, facts, shown, chunks: all }
+        Self { tree, spec, facts, selected, chunks: digests }
     }
 
     /// Returns the chunks that [`Preview::render`] needs, apart from those of included files.
@@ -71,9 +72,9 @@ impl Preview {
     /// # Errors
     /// The error with which the member's rendering would fail, or [`Error::BlobMissing`].
     pub fn render(self, blobs: &DigestMap<Vec<u8>>, keys: &Keys, filler: &Filler) -> Result<Vec<PreviewFile>> {
-        let why = "they read the cluster; use `leaseward config render`";
+        let reason = "they read the cluster; use `leaseward config render`";
         render_preview(&self, None, blobs, keys, filler)?
-            .ok_or_else(|| Error::unusable("cannot preview the templates", why))
+            .ok_or_else(|| Error::unusable("cannot preview the templates", reason))
     }
 }
 
@@ -88,23 +89,30 @@ pub fn render_preview(
     keys: &Keys,
     filler: &Filler,
 ) -> Result<Option<Vec<PreviewFile>>> {
-    let (filler, _lifeline) = filler.tie()?;
+    let (filler, _lifeline) = filler.with_lifeline()?;
     let mut read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
     let mut reads = InputReads::default();
-    let filling = Filling::new(&preview.facts, Some(&filler)).with_inputs(inputs.cloned().unwrap_or_default());
-    let done = render(preview.tree.clone(), &preview.spec, filling.recording(&mut reads), keys, &mut read);
+    let session = RenderSession::new(&preview.facts, Some(&filler)).with_inputs(inputs.cloned().unwrap_or_default());
+    let rendered = render(preview.tree.clone(), &preview.spec, session.recording(&mut reads), keys, &mut read);
     if inputs.is_none() && reads != InputReads::default() {
         return Ok(None);
     }
-    let done = done?;
-    let node = |path: &str| done.manifest.entry(path).map(|entry| &entry.node);
+    let rendered = rendered?;
+
+    let node = |path: &str| rendered.manifest.entry(path).map(|entry| &entry.node);
     let mut files = Vec::new();
-    for (path, source) in preview.shown.clone() {
+    for (path, source) in preview.selected.clone() {
         let Some(ManifestNode::File { mode, chunks, .. }) = node(&path) else { continue };
         let mut bytes = Vec::new();
         for chunk in chunks {
-            bytes.extend(done.made.get(&chunk.digest).map_or_else(|| read(chunk.digest), |made| Ok(made.to_vec()))?);
+            bytes.extend(
+                rendered
+                    .generated
+                    .get(&chunk.digest)
+                    .map_or_else(|| read(chunk.digest), |generated| Ok(generated.to_vec()))?,
+            );
         }
+
         let mut parents = path.match_indices('/').filter_map(|(end, _)| node(&path[..end]));
         let is_private = preview.spec.key.is_some()
             || mode & 0o077 == 0

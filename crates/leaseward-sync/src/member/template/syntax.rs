@@ -3,7 +3,7 @@
 use leaseward_state::config::{ManifestEntry, ManifestNode};
 
 use super::vars::{self, VARS};
-use super::{Facts, Filler, Filling};
+use super::{Facts, Filler, RenderSession};
 use crate::Scanned;
 use crate::error::{Error, Result};
 use crate::format::secret::{Key, is_sealed};
@@ -64,16 +64,17 @@ impl Source {
 /// # Errors
 /// [`Error::Unusable`], which names every invalid template; the errors of `sources`; [`Error::Io`].
 pub fn check_syntax(sources: impl IntoIterator<Item = Result<Source>>, filler: Option<&Filler>) -> Result<()> {
-    let (facts, tied) = (Facts::default(), filler.map(Filler::tie).transpose()?);
-    let mut filling = Filling::new(&facts, tied.as_ref().map(|(filler, _lifeline)| filler));
+    let facts = Facts::default();
+    let renderer = filler.map(Filler::with_lifeline).transpose()?;
+    let mut session = RenderSession::new(&facts, renderer.as_ref().map(|(filler, _lifeline)| filler));
     let mut invalid = Vec::new();
     for source in sources {
         let Source { path, bytes, is_secret } = source?;
-        let why = match is_vars(&path) {
+        let reason = match is_vars(&path) {
             true => vars::resolve(&bytes, &facts, is_secret).err(),
-            false => filling.check(&bytes, is_secret).map_err(|error| Error::io("check template", &path, error))?,
+            false => session.check(&bytes, is_secret).map_err(|error| Error::io("check template", &path, error))?,
         };
-        invalid.extend(why.map(|why| format!("{path}: {why}")));
+        invalid.extend(reason.map(|reason| format!("{path}: {reason}")));
     }
     if invalid.is_empty() {
         return Ok(());

@@ -20,6 +20,7 @@ pub(crate) fn resolve(bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Va
         return Err(format!("the file has more than {VARS_BYTES_MAX} bytes: move long texts to included files"));
     }
     let text = std::str::from_utf8(bytes).map_err(|_| "the file is not UTF-8".to_owned())?;
+
     let quote = |text: &str| match is_secret {
         true => String::new(),
         false => format!(" ({})", &text[..text.floor_char_boundary(OUTPUT_BYTES_MAX / 2)]),
@@ -30,25 +31,30 @@ pub(crate) fn resolve(bytes: &[u8], facts: &Facts, is_secret: bool) -> Result<Va
         let example = if is_section { r#"["@zone=east"]"# } else { r#"name = "text""# };
         format!("line {}: invalid TOML{}; write it like {example}", before.split('\n').count(), quote(error.message()))
     })?;
+
     let (mut vars, mut sections) = (Vars::new(), Vec::new());
     for (name, value) in table {
-        let invalid = |why: &str| format!("{why}{}", quote(&name));
+        let invalid = |reason: &str| format!("{reason}{}", quote(&name));
         let value = convert(value, 0).map_err(invalid)?;
         if !name.starts_with('@') && !name.contains('=') {
             vars.insert(name, value);
             continue;
         }
-        let selector = name.strip_prefix('@').and_then(|it| it.split_once('='));
+
+        // Validate the section even if it is for other machines.
+        let selector = name.strip_prefix('@').and_then(|rest| rest.split_once('='));
         let selector = selector.filter(|(key, _)| !key.is_empty() && key.trim() == *key);
-        let (Some((key, wanted)), Value::Object(section)) = (selector, value) else {
+        let (Some((key, expected)), Value::Object(section)) = (selector, value) else {
             return Err(invalid(r#"a section must be written as ["@LABEL=VALUE"] or ["@machine=NAME"]"#));
         };
-        let own = if key == "machine" { Some(&facts.machine) } else { facts.labels.get(key) };
-        if own.is_some_and(|own| own == wanted) {
+        let actual = if key == "machine" { Some(&facts.machine) } else { facts.labels.get(key) };
+        if actual.is_some_and(|actual| actual == expected) {
             sections.push(((key == "machine", name.clone()), section));
         }
     }
-    sections.sort_by(|one, other| one.0.cmp(&other.0));
+
+    // Later sections win: labels by name, then the machine.
+    sections.sort_by(|(rank, _), (other_rank, _)| rank.cmp(other_rank));
     sections.into_iter().for_each(|(_, section)| merge(&mut vars, section));
     Ok(vars)
 }
@@ -76,8 +82,8 @@ fn convert(value: toml::Value, depth: usize) -> Result<Value, &'static str> {
 fn merge(vars: &mut Vars, section: Vars) {
     for (name, value) in section {
         match (vars.entry(name).or_insert(Value::Null), value) {
-            (Value::Object(below), Value::Object(above)) => merge(below, above),
-            (below, above) => *below = above,
+            (Value::Object(base), Value::Object(overlay)) => merge(base, overlay),
+            (base, overlay) => *base = overlay,
         }
     }
 }
@@ -121,8 +127,8 @@ mod tests {
             (&*deep(40), "too deeply"),
             (&*deep(50_000), "line 1"),
         ] {
-            let why = resolve(text.as_bytes(), &Facts::default(), true).unwrap_err();
-            assert!(why.contains(expected) && !why.contains("hush"), "{why}");
+            let reason = resolve(text.as_bytes(), &Facts::default(), true).unwrap_err();
+            assert!(reason.contains(expected) && !reason.contains("hush"), "{reason}");
         }
     }
 }

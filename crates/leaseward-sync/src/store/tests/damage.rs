@@ -5,12 +5,12 @@ use super::*;
 #[test]
 fn corrupt_blob_is_detected_reported_and_repaired_by_a_put() {
     let temp = tempfile::tempdir().unwrap();
-    let kept = store(&temp);
+    let blob_store = store(&temp);
     let (digest, bytes) = blob(1);
-    kept.put(digest, &bytes).unwrap();
+    blob_store.put(digest, &bytes).unwrap();
     let path = file_of(&temp, digest);
     let good = fs::read(&path).unwrap();
-    let frame = kept.get_frame(digest).unwrap();
+    let frame = blob_store.get_frame(digest).unwrap();
     assert_eq!(good[..frame.len()], frame);
     let mut damages = vec![vec![], good[..frame.len() - 1].to_vec()];
     damages.extend((0..frame.len()).map(|i| {
@@ -20,41 +20,44 @@ fn corrupt_blob_is_detected_reported_and_repaired_by_a_put() {
     }));
     for bad in damages {
         fs::write(&path, &bad).unwrap();
-        for error in [kept.get(digest).unwrap_err(), kept.get_frame(digest).unwrap_err()] {
+        for error in [blob_store.get(digest).unwrap_err(), blob_store.get_frame(digest).unwrap_err()] {
             assert_eq!(error.code(), "LW0802");
             assert!(error.to_string().contains(path.to_str().unwrap()), "{error}");
         }
     }
-    assert_eq!((kept.missing(&[digest]), kept.lacking(&[digest]), kept.losses()), (vec![digest], vec![digest], 1));
-    kept.put(digest, &bytes).unwrap();
-    assert_eq!(kept.get(digest).unwrap(), bytes);
-    assert!(kept.missing(&[digest]).is_empty());
-    drop(kept);
-    let kept = store(&temp);
-    assert_eq!(kept.get(digest).unwrap(), bytes, "the newer copy stands");
+    assert_eq!(
+        (blob_store.missing(&[digest]), blob_store.lacking(&[digest]), blob_store.losses()),
+        (vec![digest], vec![digest], 1)
+    );
+    blob_store.put(digest, &bytes).unwrap();
+    assert_eq!(blob_store.get(digest).unwrap(), bytes);
+    assert!(blob_store.missing(&[digest]).is_empty());
+    drop(blob_store);
+    let blob_store = store(&temp);
+    assert_eq!(blob_store.get(digest).unwrap(), bytes, "the newer copy wins");
     // An intact frame under the wrong digest.
     let (other, more) = blob(2);
-    kept.put(other, &more).unwrap();
+    blob_store.put(other, &more).unwrap();
     let (from, to) = (file_of(&temp, other), file_of(&temp, digest));
-    let other_frame = kept.get_frame(other).unwrap();
+    let other_frame = blob_store.get_frame(other).unwrap();
     assert_eq!(other_frame.len(), frame.len());
     let mut swapped = fs::read(&to).unwrap();
     swapped[..frame.len()].copy_from_slice(&fs::read(&from).unwrap()[..frame.len()]);
     fs::write(&to, swapped).unwrap();
-    assert_eq!(kept.get(digest).unwrap_err().code(), "LW0802");
+    assert_eq!(blob_store.get(digest).unwrap_err().code(), "LW0802");
 }
 
 #[test]
 fn every_damage_of_a_table_sets_the_pack_aside_and_the_store_opens() {
     let temp = tempfile::tempdir().unwrap();
-    let kept = store(&temp);
+    let blob_store = store(&temp);
     let blobs: Vec<_> = (0..3).map(blob).collect();
-    kept.put_many(&blobs[..2]).unwrap();
-    kept.put(blobs[2].0, &blobs[2].1).unwrap();
+    blob_store.put_many(&blobs[..2]).unwrap();
+    blob_store.put(blobs[2].0, &blobs[2].1).unwrap();
     let (path, digests) = (file_of(&temp, blobs[0].0), names(&blobs));
     let good = fs::read(&path).unwrap();
-    let table = kept.get_frame(digests[0]).unwrap().len() + kept.get_frame(digests[1]).unwrap().len();
-    drop(kept);
+    let table = blob_store.get_frame(digests[0]).unwrap().len() + blob_store.get_frame(digests[1]).unwrap().len();
+    drop(blob_store);
     let mut damages = vec![vec![], good[..table].to_vec(), good[..good.len() - 1].to_vec(), [&[0], &*good].concat()];
     damages.extend((table..good.len()).map(|i| {
         let mut bad = good.clone();
@@ -63,13 +66,13 @@ fn every_damage_of_a_table_sets_the_pack_aside_and_the_store_opens() {
     }));
     for bad in damages {
         fs::write(&path, &bad).unwrap();
-        let kept = store(&temp);
-        assert_eq!(kept.missing(&digests), digests[..2], "and the other pack is whole");
-        assert_eq!(kept.get(digests[0]).unwrap_err().code(), "LW0801");
+        let blob_store = store(&temp);
+        assert_eq!(blob_store.missing(&digests), digests[..2], "the other pack is intact");
+        assert_eq!(blob_store.get(digests[0]).unwrap_err().code(), "LW0801");
         assert!(!path.exists());
-        let aside = files(&temp, DAMAGED);
-        assert_eq!(fs::read(&aside[0]).unwrap(), bad, "somebody may want to look at it");
-        fs::remove_file(&aside[0]).unwrap();
+        let moved = files(&temp, DAMAGED);
+        assert_eq!(fs::read(&moved[0]).unwrap(), bad, "the pack is kept for inspection");
+        fs::remove_file(&moved[0]).unwrap();
     }
     // A cache deletes a corrupt pack instead of keeping it for inspection.
     fs::write(&path, &good[1..]).unwrap();
@@ -133,19 +136,19 @@ fn temporarily_unreadable_blob_is_not_replaced() {
     let first = store(&temp);
     let (digest, bytes) = blob(1);
     first.put(digest, &bytes).unwrap();
-    let (path, aside) = (file_of(&temp, digest), temp.path().join("aside"));
+    let (path, moved) = (file_of(&temp, digest), temp.path().join("aside"));
     // Simulate an error such as too many open files, which says nothing about the pack.
-    fs::rename(&path, &aside).unwrap();
-    std::os::unix::fs::symlink(&aside, &path).unwrap();
+    fs::rename(&path, &moved).unwrap();
+    std::os::unix::fs::symlink(&moved, &path).unwrap();
     assert!(first.put_loose(&[(digest, frame::pack(&bytes).unwrap())]).is_err());
     assert_eq!((files(&temp, LOOSE).len(), first.contains(digest)), (0, true));
-    fs::rename(&aside, &path).unwrap();
+    fs::rename(&moved, &path).unwrap();
     drop(first);
     assert_eq!(store(&temp).get(digest).unwrap(), bytes, "it was durable, and still is");
 }
 
 #[test]
-fn a_good_copy_takes_the_place_of_a_damaged_one_also_after_a_crash() {
+fn repair_of_a_corrupt_blob_survives_a_crash() {
     let temp = tempfile::tempdir().unwrap();
     let first = store(&temp);
     let (digest, bytes) = blob(1);
@@ -156,7 +159,7 @@ fn a_good_copy_takes_the_place_of_a_damaged_one_also_after_a_crash() {
     fs::write(&path, bad).unwrap();
     first.put_loose(&[(digest, frame::pack(&bytes).unwrap())]).unwrap();
     assert_eq!(first.get(digest).unwrap(), bytes);
-    assert!(!first.contains(digest), "a crash would forget the good one");
+    assert!(!first.contains(digest), "a crash would lose the intact copy");
     first.put(digest, &bytes).unwrap();
     drop(first);
     assert_eq!(store(&temp).get(digest).unwrap(), bytes);

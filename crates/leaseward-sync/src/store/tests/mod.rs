@@ -6,8 +6,8 @@ use std::sync::atomic::Ordering;
 
 use super::*;
 
+mod compaction;
 mod damage;
-mod moving;
 mod settling;
 
 fn blob(n: u32) -> (Digest, Vec<u8>) {
@@ -28,9 +28,9 @@ fn names(blobs: &[(Digest, Vec<u8>)]) -> Vec<Digest> {
 }
 
 /// Returns a store's files with this suffix.
-fn files(temp: &tempfile::TempDir, ending: &str) -> Vec<PathBuf> {
+fn files(temp: &tempfile::TempDir, suffix: &str) -> Vec<PathBuf> {
     let all = fs::read_dir(temp.path()).unwrap().map(|entry| entry.unwrap().path());
-    let mut found: Vec<_> = all.filter(|path| path.extension().is_some_and(|found| found == ending)).collect();
+    let mut found: Vec<_> = all.filter(|path| path.extension().is_some_and(|found| found == suffix)).collect();
     found.sort();
     found
 }
@@ -40,7 +40,7 @@ fn file_of(temp: &tempfile::TempDir, digest: Digest) -> PathBuf {
 }
 
 #[test]
-fn blobs_are_kept_found_listed_and_removed() {
+fn blobs_are_stored_read_listed_and_removed() {
     let temp = tempfile::tempdir().unwrap();
     let first = store(&temp);
     let blobs: Vec<_> = (0..200).map(blob).collect();
@@ -64,15 +64,15 @@ fn blobs_are_kept_found_listed_and_removed() {
 }
 
 #[test]
-fn the_wire_form_goes_from_store_to_store() {
-    let (here, there) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (here, there) = (store(&here), store(&there));
+fn frames_transfer_between_stores() {
+    let (source_dir, target_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (source_dir, target_dir) = (store(&source_dir), store(&target_dir));
     let (digest, bytes) = blob(1);
-    here.put(digest, &bytes).unwrap();
-    let wire = here.get_frame(digest).unwrap();
+    source_dir.put(digest, &bytes).unwrap();
+    let wire = source_dir.get_frame(digest).unwrap();
     assert!(wire.len() < bytes.len());
-    there.put_frame(digest, &wire).unwrap();
-    assert_eq!(there.get(digest).unwrap(), bytes);
+    target_dir.put_frame(digest, &wire).unwrap();
+    assert_eq!(target_dir.get(digest).unwrap(), bytes);
 }
 
 #[test]
@@ -102,7 +102,7 @@ fn threads_may_put_the_same_blobs() {
     });
     assert_eq!(store.digests().len(), 20);
     assert!((0..20).all(|n| store.contains(blob(n).0)));
-    assert_eq!(files(&temp, PACK).len(), 20, "what nobody needs is removed");
+    assert_eq!(files(&temp, PACK).len(), 20, "unused packs are removed");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn abandoned_batch_leaves_no_files() {
         let mut batch = Batch::new(&store);
         batch.push(digest, &frame, None).unwrap();
         let fail = |written: WrittenPack| {
-            let name = |standing| temp.path().join(name_of(written.number, standing));
+            let name = |state| temp.path().join(name_of(written.number, state));
             let _ = fs::rename(name(PackState::Loose), name(PackState::Named));
             Err(Error::BlobMissing { digest })
         };
@@ -148,7 +148,7 @@ fn newest_copy_wins_after_a_restart() {
 }
 
 #[test]
-fn a_pack_that_was_read_last_is_closed_when_it_is_removed() {
+fn removing_a_pack_closes_its_cached_file() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let (digest, bytes) = blob(1);
@@ -156,7 +156,7 @@ fn a_pack_that_was_read_last_is_closed_when_it_is_removed() {
     store.get(digest).unwrap();
     assert!(store.last_read().is_some());
     store.remove(digest).unwrap();
-    assert!(store.last_read().is_none(), "its room would not come back");
+    assert!(store.last_read().is_none(), "the pack's space would not be freed");
 }
 
 #[test]

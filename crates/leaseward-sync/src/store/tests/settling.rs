@@ -7,7 +7,7 @@ use crate::fs::dir::failing;
 use crate::limits::PACKS_OPEN_MAX;
 
 #[test]
-fn loose_blobs_are_read_and_not_counted_on_until_they_settle() {
+fn loose_blobs_are_readable_but_not_durable() {
     let temp = tempfile::tempdir().unwrap();
     let first = store(&temp);
     let blobs: Vec<_> = (0..20).map(blob).collect();
@@ -16,7 +16,7 @@ fn loose_blobs_are_read_and_not_counted_on_until_they_settle() {
     first.put_loose(&frames[..10]).unwrap();
     put_plain(&first, &blobs[10..]).unwrap();
     assert_eq!(first.lacking(&digests), []);
-    assert_eq!(first.missing(&digests), digests, "nobody may count on them");
+    assert_eq!(first.missing(&digests), digests, "the blobs are not durable");
     for (digest, bytes) in &blobs {
         assert_eq!(first.get(*digest).unwrap(), *bytes);
     }
@@ -46,14 +46,14 @@ fn uncompressed_blob_is_compressed_before_it_is_stored_or_sent() {
     store.put_loose(&[(digest, frame::pack_later(&text).unwrap())]).unwrap();
     assert_eq!(store.get(digest).unwrap(), text);
     assert_eq!(store.get_frame(digest).unwrap(), packed, "others get it over a network");
-    let bytes_of = |ending| -> Vec<u64> {
-        files(&temp, ending).iter().map(|path| std::fs::metadata(path).unwrap().len()).collect()
+    let bytes_of = |suffix| -> Vec<u64> {
+        files(&temp, suffix).iter().map(|path| std::fs::metadata(path).unwrap().len()).collect()
     };
     assert!(bytes_of(LOOSE)[0] > text.len() as u64);
     store.settle().unwrap();
     assert!(store.contains(digest));
-    let kept = bytes_of(PACK);
-    assert!(kept.len() == 1 && kept[0] < text.len() as u64 / 10, "{kept:?}");
+    let stored_bytes = bytes_of(PACK);
+    assert!(stored_bytes.len() == 1 && stored_bytes[0] < text.len() as u64 / 10, "{stored_bytes:?}");
     assert_eq!(bytes_of(LOOSE), [0; 0]);
     assert_eq!((store.get(digest).unwrap(), store.get_frame(digest).unwrap()), (text, packed));
 }
@@ -74,7 +74,7 @@ fn uncompressed_blob_stays_so_without_space_for_a_copy() {
 }
 
 #[test]
-fn a_name_that_is_not_yet_durable_does_not_count() {
+fn pack_is_not_durable_until_its_rename_is() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
     let blobs = [blob(1)];
@@ -82,7 +82,7 @@ fn a_name_that_is_not_yet_durable_does_not_count() {
     let number = *store.index().packs.keys().next().unwrap();
     // Run `settle` up to the directory sync.
     store.name(number).unwrap();
-    assert!(!store.contains(blobs[0].0), "a power cut could still take it");
+    assert!(!store.contains(blobs[0].0), "a power cut could still lose the blob");
     assert_eq!(store.get(blobs[0].0).unwrap(), blobs[0].1);
     store.put(blobs[0].0, &blobs[0].1).unwrap();
     assert!(store.contains(blobs[0].0));
@@ -125,25 +125,25 @@ fn settled_blob_is_durable_despite_concurrent_puts() {
         });
     }
     store.settle().unwrap();
-    assert_eq!(files(&temp, LOOSE).len(), 0, "twins are removed, or settled");
+    assert_eq!(files(&temp, LOOSE).len(), 0, "duplicates are removed or settled");
 }
 
 #[test]
 fn next_settle_completes_a_failed_one() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
-    let (one, other) = ([blob(1), blob(2)], [blob(3)]);
-    put_plain(&store, &one).unwrap();
-    put_plain(&store, &other).unwrap();
+    let (first_batch, second_batch) = ([blob(1), blob(2)], [blob(3)]);
+    put_plain(&store, &first_batch).unwrap();
+    put_plain(&store, &second_batch).unwrap();
     // The second pack cannot be renamed.
     let number = *store.index().packs.keys().max().unwrap();
-    let in_the_way = temp.path().join(name_of(number, PackState::Named));
-    fs::write(&in_the_way, "").unwrap();
+    let obstacle = temp.path().join(name_of(number, PackState::Named));
+    fs::write(&obstacle, "").unwrap();
     assert!(store.settle().is_err());
-    let all = names(&[one.as_slice(), other.as_slice()].concat());
+    let all = names(&[first_batch.as_slice(), second_batch.as_slice()].concat());
     assert_eq!(store.missing(&all), all, "their names are not durable");
-    assert!(one.iter().chain(&other).all(|(digest, bytes)| store.get(*digest).unwrap() == *bytes));
-    fs::remove_file(&in_the_way).unwrap();
+    assert!(first_batch.iter().chain(&second_batch).all(|(digest, bytes)| store.get(*digest).unwrap() == *bytes));
+    fs::remove_file(&obstacle).unwrap();
     store.settle().unwrap();
     assert_eq!(store.missing(&all), []);
     // A pack that has been removed in the meantime does not block the others.
@@ -165,12 +165,12 @@ fn failed_sync_is_retried_on_a_new_file() {
     let good = store.index().packs.get_mut(&number).unwrap().file.replace(unsyncable());
     assert!(store.settle().is_err());
     store.index().packs.get_mut(&number).unwrap().file = good;
-    let doubted = fs::metadata(&path).unwrap().ino();
+    let unsynced = fs::metadata(&path).unwrap().ino();
     put_plain(&store, &blobs).unwrap();
     store.settle().unwrap();
     assert_eq!((store.missing(&names(&blobs)), store.losses()), (vec![], 0));
     let inode = |digest| fs::metadata(file_of(&temp, digest)).unwrap().ino();
-    assert!(blobs.iter().all(|(digest, bytes)| inode(*digest) != doubted && store.get(*digest).unwrap() == *bytes));
+    assert!(blobs.iter().all(|(digest, bytes)| inode(*digest) != unsynced && store.get(*digest).unwrap() == *bytes));
     assert_eq!((files(&temp, LOOSE).len(), files(&temp, PACK).len()), (0, 2));
 }
 
@@ -232,7 +232,7 @@ fn packs_are_rewritten_after_a_failed_directory_sync() {
         assert_eq!(
             store.missing(&names(&blobs)),
             names(&blobs),
-            "{packs} packs, sync {fails}: nobody may count on them"
+            "{packs} packs, sync {fails}: the blobs are not durable"
         );
         let inodes = || -> BTreeSet<u64> {
             let all = fs::read_dir(temp.path()).unwrap().map(|entry| entry.unwrap().metadata().unwrap().ino());
@@ -241,11 +241,11 @@ fn packs_are_rewritten_after_a_failed_directory_sync() {
         // Keep the files open, so that no new file can reuse an inode number.
         let open: Vec<_> =
             fs::read_dir(temp.path()).unwrap().map(|entry| fs::File::open(entry.unwrap().path())).collect();
-        let doubted = inodes();
+        let unsynced = inodes();
         store.settle().unwrap();
         assert_eq!((store.missing(&names(&blobs)), store.losses()), (vec![], 0));
         assert!(
-            inodes().is_disjoint(&doubted),
+            inodes().is_disjoint(&unsynced),
             "{packs} packs, sync {fails}: another sync of the same ones proves nothing"
         );
         assert!(blobs.iter().all(|(digest, bytes)| store.get(*digest).unwrap() == *bytes));
@@ -258,9 +258,9 @@ fn packs_are_rewritten_after_a_failed_directory_sync() {
 fn failed_sync_in_a_compaction_also_fails_for_settle() {
     let temp = tempfile::tempdir().unwrap();
     let store = store(&temp);
-    let worn: Vec<_> = (0..10).map(blob).collect();
-    store.put_many(&worn).unwrap();
-    worn[..8].iter().for_each(|(digest, _)| store.remove(*digest).unwrap());
+    let sparse: Vec<_> = (0..10).map(blob).collect();
+    store.put_many(&sparse).unwrap();
+    sparse[..8].iter().for_each(|(digest, _)| store.remove(*digest).unwrap());
     let new = [blob(100)];
     put_plain(&store, &new).unwrap();
     // Run `settle` up to the directory sync.
@@ -269,10 +269,10 @@ fn failed_sync_in_a_compaction_also_fails_for_settle() {
     let before = files(&temp, PACK);
     failing::after(0);
     store.compact().unwrap_err();
-    assert_eq!(files(&temp, PACK), before, "what was to be moved is where it was");
-    assert!(worn[8..].iter().all(|(digest, bytes)| store.contains(*digest) && store.get(*digest).unwrap() == *bytes));
+    assert_eq!(files(&temp, PACK), before, "the blobs stay in their old pack");
+    assert!(sparse[8..].iter().all(|(digest, bytes)| store.contains(*digest) && store.get(*digest).unwrap() == *bytes));
     let name = file_of(&temp, new[0].0);
     store.settle().unwrap();
     assert!(store.contains(new[0].0));
-    assert_ne!(file_of(&temp, new[0].0), name, "its name may be lost, whatever the next sync says");
+    assert_ne!(file_of(&temp, new[0].0), name, "the rename may be lost even if the next sync succeeds");
 }

@@ -34,7 +34,8 @@ const WAIT_MAX: Duration = Duration::from_secs(5);
 /// Has the running daemon hand over its servers, and waits for the result.
 pub(crate) async fn request_hand_over(socket: Option<&Path>) -> Result<(), Diagnostic> {
     let socket = socket.unwrap_or(Path::new(DEFAULT_SOCKET));
-    let failed = |why: &str| Diagnostic::new(Code::HandOverFailed, "cannot hand over this machine's servers").why(why);
+    let failed =
+        |reason: &str| Diagnostic::new(Code::HandOverFailed, "cannot hand over this machine's servers").cause(reason);
     let mut response = String::new();
     let exchange = async {
         let path = SocketPath::new(socket)?;
@@ -47,8 +48,8 @@ pub(crate) async fn request_hand_over(socket: Option<&Path>) -> Result<(), Diagn
             .hint("run this as root, and check that the agent runs with the same --control-socket")
     })?;
     if response != OK {
-        let why = if response.is_empty() { "the agent closed the connection" } else { &response };
-        return Err(failed(why).hint("the servers fail over when their leases expire; see journalctl -u leaseward"));
+        let reason = if response.is_empty() { "the agent closed the connection" } else { &response };
+        return Err(failed(reason).hint("the servers fail over when their leases expire; see journalctl -u leaseward"));
     }
     printer::line("servers handed over; restart the agent to run servers here again");
     Ok(())
@@ -85,7 +86,7 @@ async fn serve_one(listener: &UnixListener, parts: watch::Receiver<Option<Parts>
     let failure = hand_over(parts).await.err();
     match &failure {
         None => info!("servers handed over"),
-        Some(why) => error!(why, "{}: cannot hand over this machine's servers", Code::HandOverFailed),
+        Some(reason) => error!(why = reason, "{}: cannot hand over this machine's servers", Code::HandOverFailed),
     }
     stream.write_all(failure.as_deref().unwrap_or(OK).as_bytes()).await
 }
@@ -95,7 +96,7 @@ async fn hand_over(parts: watch::Receiver<Option<Parts>>) -> Result<(), String> 
     let Some(agent) = parts.agent else { return Ok(()) };
     notify::send("STATUS=Hand-over requested; runs no servers until restarted").await;
     agent.hand_over().await.map_err(|error| match error {
-        leaseward::Error::Failed { why, .. } => why,
+        leaseward::Error::Failed { why: reason, .. } => reason,
         other => other.to_string(),
     })
 }

@@ -74,11 +74,11 @@ impl Run {
     async fn open(&self, consensus: Handle) -> Result<Voter, Diagnostic> {
         let Shared { settings, tls, .. } = &*self.shared;
         if self.had_identity && !has_identity(settings) {
-            let what = format!(
+            let message = format!(
                 "{} has lost its identity; check its mount, or restart the agent",
                 settings.node.data.display()
             );
-            return Err(Diagnostic::new(Code::CorruptData, what));
+            return Err(Diagnostic::new(Code::CorruptData, message));
         }
 
         let (mut replica, start) = settings.replica();
@@ -106,7 +106,7 @@ impl Run {
                 info!(api = %settings.node.listen, peers = %settings.peer_listen(), node = replica.node(), "voter started");
                 phase.send_replace(Phase::Running(replica.clone()));
                 tokio::select! {
-                    why = replica.failed() => Some(Diagnostic::new(Code::NodeFailed, why)),
+                    reason = replica.failed() => Some(Diagnostic::new(Code::NodeFailed, reason)),
                     () = stop.cancelled() => None,
                     () = own_node.offer(voter) => None,
                 }

@@ -235,10 +235,10 @@ fn stopped_run_keeps_its_lease_until_it_ends_and_is_never_retried() {
         let mut world = World::new(|spec| (spec.retries, spec.retry_delay_ms) = (3, 0));
         let token = world.start(HOUR).unwrap().token;
         let poll = TimerStopsPoll(world.session(), BTreeMap::new());
-        assert!(!poll.has_news(&world.state));
+        assert!(!poll.has_update(&world.state));
         world.apply(StopRun { timer: name(), run: None });
-        assert!(poll.has_news(&world.state));
-        assert!(!TimerStopsPoll(poll.0, poll.respond(&world.state)).has_news(&world.state));
+        assert!(poll.has_update(&world.state));
+        assert!(!TimerStopsPoll(poll.0, poll.respond(&world.state)).has_update(&world.state));
         assert_eq!(world.state.token(&name().lease()), Some(token));
         world.apply(world.report(outcome));
         world.apply(Command::EndDelay { lease: name().lease(), token, term: TERM });
@@ -363,7 +363,7 @@ fn operators_grace_survives_a_programs_restart_and_delays_a_restore() {
         panic!("no session")
     };
     world.apply(TimerCommand::Offer { session, sequence: 0, timers: [name()].into() });
-    assert_eq!(crate::voter::backup::restore::copies_end_within(&world.state).as_secs(), 90);
+    assert_eq!(crate::voter::backup::restore::instance_stop_time(&world.state).as_secs(), 90);
 }
 
 #[test]

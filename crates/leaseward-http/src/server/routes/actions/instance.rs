@@ -49,25 +49,29 @@ impl<'a> Instance<'a> {
         verb: &'static str,
     ) -> Result<Self, Fault> {
         let found = state.server(server).ok_or_else(|| not_found("server", server))?;
-        check_single(state, server, verb).map_err(|refusal| api.refused(&refusal))?;
+        check_single(state, server, verb).map_err(|refusal| api.refusal_fault(&refusal))?;
         if state.feature_level() < SERVER_OPTIONS {
-            return Err(api.refused(&Refusal::FeatureLevel { needs: SERVER_OPTIONS, level: state.feature_level() }));
+            return Err(
+                api.refusal_fault(&Refusal::FeatureLevel { needs: SERVER_OPTIONS, level: state.feature_level() })
+            );
         }
         let Some(at) = found.assignment() else {
             let why = format!("{verb} needs a running server, and this one is not running");
-            return Err(api.refused(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));
+            return Err(api.refusal_fault(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));
         };
+
         let (machine, token) = (at.machine.clone(), at.token);
         if write.dry_run {
             let sentence = format!("would request {verb} for {server} on {machine}");
-            return Err(Fault::Foreseen(Box::new(Prediction { sentence, ..prediction(state, verb.to_owned(), &[]) })));
+            return Err(Fault::DryRun(Box::new(Prediction { sentence, ..prediction(state, verb.to_owned(), &[]) })));
         }
+
         let instance = Self { api, verb, server: server.clone(), machine, token, agent: String::new() };
         match api.replica.told(instance.machine.clone(), AgentQueryKind::identify()).await {
             Some(AgentQueryResult::Lines(id)) => Ok(Self { agent: id.concat(), ..instance }),
-            Some(AgentQueryResult::Failed { code, why }) => Err(instance.failed(&code, &why)),
-            Some(_) => Err(instance.failed(Code::ServerActionFailed.as_str(), "its agent is too old; upgrade it")),
-            None => Err(instance.failed(Code::AgentUnreachable.as_str(), "no agent responded")),
+            Some(AgentQueryResult::Failed { code, why }) => Err(instance.fault(&code, &why)),
+            Some(_) => Err(instance.fault(Code::ServerActionFailed.as_str(), "its agent is too old; upgrade it")),
+            None => Err(instance.fault(Code::AgentUnreachable.as_str(), "no agent responded")),
         }
     }
 
@@ -78,33 +82,33 @@ impl<'a> Instance<'a> {
 
     /// The same for a request that named `server`, which may stand for several instances.
     pub(super) async fn record_for(&self, write: &Write, server: &ServerName) -> Result<Ticket, Fault> {
-        let state = self.api.read_now().await?;
-        let may_start = self.api.kept(write, 0, &state).is_none();
+        let state = self.api.read_linearizable().await?;
+        let may_start = self.api.stored_reply(write, 0, &state).is_none();
         if state.token(&self.server.lease()) != Some(self.token) {
-            return Err(self.failed(Code::OutdatedView.as_str(), "the server has just stopped or moved"));
+            return Err(self.fault(Code::OutdatedView.as_str(), "the server has just stopped or moved"));
         }
-        let note = Command::Note(Action { action: self.verb.to_owned(), object: format!("server/{server}") });
-        Ok(Ticket { id: self.api.commit(write, 0, Vec::new(), note).await?.0, may_start })
+        let audit_record = Command::Note(Action { action: self.verb.to_owned(), object: format!("server/{server}") });
+        Ok(Ticket { id: self.api.commit_single(write, audit_record).await?.0, may_start })
     }
 
     /// Polls the agent until the action has ended.
     pub(super) async fn run(&self, ticket: Ticket, action: ServerAction) -> Result<AgentQueryResult, Fault> {
         let (agent, server, token) = (self.agent.clone(), self.server.clone(), self.token);
         let request = ActionRequest { id: ticket.id, agent, may_start: ticket.may_start, server, token, action };
-        let (query, mut heard) = (AgentQueryKind::Act(Box::new(request)), Instant::now());
-        while heard.elapsed() < ACTION_ABANDONED_AFTER {
+        let (query, mut last_response) = (AgentQueryKind::Act(Box::new(request)), Instant::now());
+        while last_response.elapsed() < ACTION_ABANDONED_AFTER {
             match self.api.replica.told(self.machine.clone(), query.clone()).await {
-                Some(AgentQueryResult::Pending) => heard = Instant::now(),
+                Some(AgentQueryResult::Pending) => last_response = Instant::now(),
                 Some(AgentQueryResult::Failed { code, .. }) if code == Code::Overloaded => break,
-                Some(AgentQueryResult::Failed { code, why }) => return Err(self.failed(&code, &why)),
+                Some(AgentQueryResult::Failed { code, why }) => return Err(self.fault(&code, &why)),
                 Some(result) => return Ok(result),
                 None => {}
             }
         }
-        Err(self.failed(Code::OutcomeUnknown.as_str(), "lost contact with the agent; the action may have run"))
+        Err(self.fault(Code::OutcomeUnknown.as_str(), "lost contact with the agent; the action may have run"))
     }
 
-    fn failed(&self, code: &str, why: &str) -> Fault {
-        problem::with_code(code, format!("{} for {} on {}: {why}", self.verb, self.server, self.machine)).into()
+    fn fault(&self, code: &str, reason: &str) -> Fault {
+        problem::with_code(code, format!("{} for {} on {}: {reason}", self.verb, self.server, self.machine)).into()
     }
 }

@@ -27,7 +27,7 @@ pub(super) enum Reachability {
 pub(super) struct VoterCandidate {
     pub(super) id: NodeId,
     pub(super) name: String,
-    pub(super) standing: VotingEligibility,
+    pub(super) eligibility: VotingEligibility,
     pub(super) votes: bool,
     pub(super) reachability: Reachability,
     /// The node responds steadily, and has caught up on the log and the content.
@@ -52,102 +52,130 @@ pub(super) struct VoterChoice {
     pub(super) why: String,
 }
 
-/// Returns the voters to change to, if they differ from the current ones. With `calm`, no voter is replaced for being
-/// unreachable.
-pub(super) fn choose(seats: &[VoterCandidate], leader: NodeId, bounds: Bounds, calm: bool) -> Option<VoterChoice> {
-    let voters: BTreeSet<NodeId> = seats.iter().filter(|seat| seat.votes).map(|seat| seat.id).collect();
-    let is_up = |id: &&NodeId| seats.iter().any(|seat| seat.id == **id && seat.reachability == Reachability::Up);
+/// Returns the voters to change to, if they differ from the current ones. With `in_maintenance`, no voter is replaced
+/// for being unreachable.
+pub(super) fn choose(
+    candidates: &[VoterCandidate],
+    leader: NodeId,
+    bounds: Bounds,
+    in_maintenance: bool,
+) -> Option<VoterChoice> {
+    let voters: BTreeSet<NodeId> =
+        candidates.iter().filter(|candidate| candidate.votes).map(|candidate| candidate.id).collect();
+    let is_up = |id: &&NodeId| {
+        candidates.iter().any(|candidate| candidate.id == **id && candidate.reachability == Reachability::Up)
+    };
     let has_quorum = |voters: &BTreeSet<NodeId>| voters.iter().filter(is_up).count() * 2 > voters.len();
-    let mut takeovers = seats.iter().filter_map(|heir| take_over(seats, &voters, heir));
+
+    let mut takeovers = candidates.iter().filter_map(|replacement| take_over(candidates, &voters, replacement));
     if let Some(choice) = takeovers.find(|choice| has_quorum(&choice.voters)) {
         return Some(choice);
     }
-    let absent = |seat: &VoterCandidate, gone: bool| match seat.reachability {
+
+    let absent = |candidate: &VoterCandidate, counts_refusing: bool| match candidate.reachability {
         Reachability::Up | Reachability::Unreachable => false,
-        Reachability::Refusing => gone && !calm,
-        Reachability::Lost => !calm,
+        Reachability::Refusing => counts_refusing && !in_maintenance,
+        Reachability::Lost => !in_maintenance,
     };
     // A voter that refuses connections keeps its vote unless a ready node can take it.
-    let without_gone = pick(seats, leader, bounds, |seat| absent(seat, true));
-    let with_gone = pick(seats, leader, bounds, |seat| absent(seat, false));
-    let chosen = if without_gone.len() >= with_gone.len() { without_gone } else { with_gone };
+    let without_refusing = pick(candidates, leader, bounds, |candidate| absent(candidate, true));
+    let with_refusing = pick(candidates, leader, bounds, |candidate| absent(candidate, false));
+    let chosen = if without_refusing.len() >= with_refusing.len() { without_refusing } else { with_refusing };
+
     let shrinks_too_far = chosen.len() < voters.len() && chosen.len() < bounds.min;
     if chosen == voters || shrinks_too_far || !has_quorum(&chosen) {
         return None;
     }
-    let why = reason(seats, &voters, &chosen);
+    let why = reason(candidates, &voters, &chosen);
     Some(VoterChoice { voters: chosen, settled: None, why })
 }
 
 /// Returns a change of voters for a backend that needs no majority: every eligible node votes, reachable or not.
-pub(super) fn choose_all(seats: &[VoterCandidate]) -> Option<VoterChoice> {
-    let voters: BTreeSet<NodeId> = seats.iter().filter(|seat| seat.votes).map(|seat| seat.id).collect();
-    seats.iter().find_map(|heir| take_over(seats, &voters, heir)).or_else(|| {
-        let fit = seats.iter().filter(|seat| (seat.votes || seat.ready) && seat.standing != VotingEligibility::Learner);
-        let chosen: BTreeSet<NodeId> = fit.map(|seat| seat.id).collect();
-        let why = reason(seats, &voters, &chosen);
+pub(super) fn choose_all(candidates: &[VoterCandidate]) -> Option<VoterChoice> {
+    let voters: BTreeSet<NodeId> =
+        candidates.iter().filter(|candidate| candidate.votes).map(|candidate| candidate.id).collect();
+    candidates.iter().find_map(|replacement| take_over(candidates, &voters, replacement)).or_else(|| {
+        let eligible = candidates.iter().filter(|candidate| {
+            (candidate.votes || candidate.ready) && candidate.eligibility != VotingEligibility::Learner
+        });
+        let chosen: BTreeSet<NodeId> = eligible.map(|candidate| candidate.id).collect();
+        let why = reason(candidates, &voters, &chosen);
         (chosen != voters && !chosen.is_empty()).then_some(VoterChoice { voters: chosen, settled: None, why })
     })
 }
 
-/// Returns the change in which `seat` replaces another node, as soon as it is ready. If it votes already, an earlier
-/// replacement was interrupted, and the old node is still a member.
-fn take_over(seats: &[VoterCandidate], voters: &BTreeSet<NodeId>, seat: &VoterCandidate) -> Option<VoterChoice> {
-    let old = seat.replaces.filter(|_| seat.ready || seat.votes)?;
+/// Returns the change in which `candidate` replaces another node, as soon as it is ready. If it votes already, an
+/// earlier replacement was interrupted, and the old node is still a member.
+fn take_over(
+    candidates: &[VoterCandidate],
+    voters: &BTreeSet<NodeId>,
+    candidate: &VoterCandidate,
+) -> Option<VoterChoice> {
+    let old = candidate.replaces.filter(|_| candidate.ready || candidate.votes)?;
     let mut after = voters.clone();
-    if after.remove(&old) && seat.standing != VotingEligibility::Learner {
-        after.insert(seat.id);
+    if after.remove(&old) && candidate.eligibility != VotingEligibility::Learner {
+        after.insert(candidate.id);
     }
-    let why = match seats.iter().find(|seat| seat.id == old) {
-        Some(other) if other.name != seat.name => format!("{} replaces {}", seat.name, other.name),
-        _ => format!("{} rejoined with a new disk", seat.name),
+    let why = match candidates.iter().find(|candidate| candidate.id == old) {
+        Some(other) if other.name != candidate.name => format!("{} replaces {}", candidate.name, other.name),
+        _ => format!("{} rejoined with a new disk", candidate.name),
     };
-    (!after.is_empty()).then_some(VoterChoice { voters: after, settled: Some((seat.id, old)), why })
+    (!after.is_empty()).then_some(VoterChoice { voters: after, settled: Some((candidate.id, old)), why })
 }
 
 fn pick(
-    seats: &[VoterCandidate],
+    candidates: &[VoterCandidate],
     leader: NodeId,
     bounds: Bounds,
     absent: impl Fn(&VoterCandidate) -> bool,
 ) -> BTreeSet<NodeId> {
-    let fit = |seat: &&VoterCandidate| {
-        let can = if seat.votes { !absent(seat) } else { seat.ready && seat.replaces.is_none() };
-        can && seat.standing != VotingEligibility::Learner
+    let eligible = |candidate: &&VoterCandidate| {
+        let is_available =
+            if candidate.votes { !absent(candidate) } else { candidate.ready && candidate.replaces.is_none() };
+        is_available && candidate.eligibility != VotingEligibility::Learner
     };
-    let mut fit: Vec<&VoterCandidate> = seats.iter().filter(fit).collect();
+    let mut eligible: Vec<&VoterCandidate> = candidates.iter().filter(eligible).collect();
+
     // If there are too many, drop an unreachable voter first. Without a reachable one instead, the next failure would
     // stop the cluster.
-    fit.sort_by_key(|seat| {
+    eligible.sort_by_key(|candidate| {
         (
-            seat.id != leader,
-            !seat.votes,
-            seat.reachability != Reachability::Up,
-            seat.standing == VotingEligibility::Witness,
-            seat.id,
+            candidate.id != leader,
+            !candidate.votes,
+            candidate.reachability != Reachability::Up,
+            candidate.eligibility == VotingEligibility::Witness,
+            candidate.id,
         )
     });
-    let most = fit.len().min(bounds.max);
-    let odd = if most.is_multiple_of(2) { most.saturating_sub(1) } else { most };
-    fit.into_iter().take(odd).map(|seat| seat.id).collect()
+
+    // An even number of voters tolerates no more failures than the odd number below it.
+    let count = eligible.len().min(bounds.max);
+    let odd = if count.is_multiple_of(2) { count.saturating_sub(1) } else { count };
+    eligible.into_iter().take(odd).map(|candidate| candidate.id).collect()
 }
 
-fn reason(seats: &[VoterCandidate], before: &BTreeSet<NodeId>, after: &BTreeSet<NodeId>) -> String {
-    let names = |is: &dyn Fn(&VoterCandidate) -> bool| {
-        let names: Vec<&str> = seats.iter().filter(|seat| is(seat)).map(|seat| seat.name.as_str()).collect();
+fn reason(candidates: &[VoterCandidate], before: &BTreeSet<NodeId>, after: &BTreeSet<NodeId>) -> String {
+    let names = |predicate: &dyn Fn(&VoterCandidate) -> bool| {
+        let names: Vec<&str> = candidates
+            .iter()
+            .filter(|candidate| predicate(candidate))
+            .map(|candidate| candidate.name.as_str())
+            .collect();
         names.join(" and ")
     };
-    let left = |seat: &VoterCandidate| before.contains(&seat.id) && !after.contains(&seat.id);
-    let away = |seat: &VoterCandidate| matches!(seat.reachability, Reachability::Refusing | Reachability::Lost);
-    let may_not = names(&|seat| left(seat) && seat.standing == VotingEligibility::Learner);
-    let lost = names(&|seat| left(seat) && away(seat));
-    let came = names(&|seat| after.contains(&seat.id) && !before.contains(&seat.id));
-    match (may_not.is_empty(), lost.is_empty(), came.is_empty()) {
-        (false, ..) => format!("demoted {may_not}"),
-        (_, false, false) => format!("lost contact with {lost}, replaced by {came}"),
+    let is_removed = |candidate: &VoterCandidate| before.contains(&candidate.id) && !after.contains(&candidate.id);
+    let is_down =
+        |candidate: &VoterCandidate| matches!(candidate.reachability, Reachability::Refusing | Reachability::Lost);
+    let demoted = names(&|candidate| is_removed(candidate) && candidate.eligibility == VotingEligibility::Learner);
+    let lost = names(&|candidate| is_removed(candidate) && is_down(candidate));
+    let promoted = names(&|candidate| after.contains(&candidate.id) && !before.contains(&candidate.id));
+
+    match (demoted.is_empty(), lost.is_empty(), promoted.is_empty()) {
+        (false, ..) => format!("demoted {demoted}"),
+        (_, false, false) => format!("lost contact with {lost}, replaced by {promoted}"),
         (_, false, true) => format!("lost contact with {lost}; no replacement is available"),
-        (_, true, false) => format!("promoted {came}"),
-        (_, true, true) => format!("moved {} to standby to keep an odd number of voters", names(&left)),
+        (_, true, false) => format!("promoted {promoted}"),
+        (_, true, true) => format!("moved {} to standby to keep an odd number of voters", names(&is_removed)),
     }
 }
 
@@ -157,39 +185,39 @@ mod tests {
 
     use super::*;
 
-    const USUAL: Bounds = Bounds { min: 1, max: 5 };
+    const DEFAULT_BOUNDS: Bounds = Bounds { min: 1, max: 5 };
 
     /// Parses nodes. `3`: a reachable voter; `3s`: a ready standby; `3?`: briefly unreachable; `3g`: refuses
     /// connections; `3x`: lost. A final `w` makes it a witness, `l` a learner, and `b` a standby that is not ready.
-    fn seats(text: &str) -> Vec<VoterCandidate> {
+    fn candidates(text: &str) -> Vec<VoterCandidate> {
         text.split(' ')
-            .map(|word| {
-                let has = |sign: char| word.contains(sign);
+            .map(|token| {
+                let has_flag = |flag: char| token.contains(flag);
                 VoterCandidate {
-                    id: word.chars().take_while(char::is_ascii_digit).collect::<String>().parse().expect("a number"),
-                    name: format!("n{}", word.trim_end_matches(|c: char| !c.is_ascii_digit())),
-                    standing: match (has('w'), has('l')) {
+                    id: token.chars().take_while(char::is_ascii_digit).collect::<String>().parse().expect("a number"),
+                    name: format!("n{}", token.trim_end_matches(|c: char| !c.is_ascii_digit())),
+                    eligibility: match (has_flag('w'), has_flag('l')) {
                         (true, _) => VotingEligibility::Witness,
                         (_, true) => VotingEligibility::Learner,
                         _ => VotingEligibility::Voter,
                     },
-                    votes: !has('s') && !has('b'),
-                    reachability: match (has('?'), has('g'), has('x')) {
+                    votes: !has_flag('s') && !has_flag('b'),
+                    reachability: match (has_flag('?'), has_flag('g'), has_flag('x')) {
                         (true, ..) => Reachability::Unreachable,
                         (_, true, _) => Reachability::Refusing,
                         (.., true) => Reachability::Lost,
                         _ => Reachability::Up,
                     },
-                    ready: has('s'),
+                    ready: has_flag('s'),
                     replaces: None,
                 }
             })
             .collect()
     }
 
-    fn says(text: &str, bounds: Bounds) -> String {
-        match choose(&seats(text), 1, bounds, false) {
-            None => "as it is".into(),
+    fn describe_choice(text: &str, bounds: Bounds) -> String {
+        match choose(&candidates(text), 1, bounds, false) {
+            None => "no change".into(),
             Some(choice) => {
                 let voters: Vec<_> = choice.voters.iter().map(ToString::to_string).collect();
                 format!("{}: {}", voters.join(" "), choice.why)
@@ -198,22 +226,22 @@ mod tests {
     }
 
     #[test]
-    fn the_number_of_voters_is_odd_and_the_lost_are_replaced() {
-        for (seen, expected) in [
-            ("1", "as it is"),
-            ("1 2s", "as it is"),
-            ("1 2s 3b", "as it is"),
+    fn voter_count_is_odd_and_lost_voters_are_replaced() {
+        for (nodes, expected) in [
+            ("1", "no change"),
+            ("1 2s", "no change"),
+            ("1 2s 3b", "no change"),
             ("1 2s 3s", "1 2 3: promoted n2 and n3"),
             ("1 2s 3s 4s", "1 2 3: promoted n2 and n3"),
-            ("1 2 3 4s", "as it is"),
+            ("1 2 3 4s", "no change"),
             ("1 2 3 4s 5s", "1 2 3 4 5: promoted n4 and n5"),
-            ("1 2 3 4 5 6s 7s", "as it is"),
+            ("1 2 3 4 5 6s 7s", "no change"),
             ("1 2", "1: moved n2 to standby to keep an odd number of voters"),
             ("1 2 3 4", "1 2 3: moved n4 to standby to keep an odd number of voters"),
             ("1 2? 3 4", "1 3 4: moved n2 to standby to keep an odd number of voters"),
-            ("1 2 3?", "as it is"),
-            ("1 2 3? 4s", "as it is"),
-            ("1 2 3g", "as it is"),
+            ("1 2 3?", "no change"),
+            ("1 2 3? 4s", "no change"),
+            ("1 2 3g", "no change"),
             ("1 2 3g 4s", "1 2 4: lost contact with n3, replaced by n4"),
             ("1 2 3x 4s", "1 2 4: lost contact with n3, replaced by n4"),
             ("1 2 3x 4b", "1: lost contact with n3; no replacement is available"),
@@ -221,106 +249,110 @@ mod tests {
             ("1 2 3 4x 5", "1 2 3: lost contact with n4; no replacement is available"),
             ("1 2 3 4x 5x", "1 2 3: lost contact with n4 and n5; no replacement is available"),
             ("1 2 3l", "1: demoted n3"),
-            ("1 2s 3sl", "as it is"),
+            ("1 2s 3sl", "no change"),
         ] {
-            assert_eq!(says(seen, USUAL), expected, "{seen}");
+            assert_eq!(describe_choice(nodes, DEFAULT_BOUNDS), expected, "{nodes}");
         }
     }
 
     #[test]
     fn learner_replaces_no_voter_if_the_rest_would_be_no_quorum() {
-        for (seen, goes) in [("1 2 3 4sl", true), ("1 2 3? 4sl", false)] {
-            let mut seats = seats(seen);
-            seats[3].replaces = Some(2);
-            assert_eq!(choose(&seats, 1, USUAL, false).is_some(), goes, "{seen}");
+        for (nodes, is_replaced) in [("1 2 3 4sl", true), ("1 2 3? 4sl", false)] {
+            let mut candidates = candidates(nodes);
+            candidates[3].replaces = Some(2);
+            assert_eq!(choose(&candidates, 1, DEFAULT_BOUNDS, false).is_some(), is_replaced, "{nodes}");
         }
         // The blocked replacement does not delay that of the unreachable voter.
-        let mut seats = seats("1 2 3? 4sl 5s");
-        (seats[3].replaces, seats[4].replaces) = (Some(2), Some(3));
-        assert_eq!(choose(&seats, 1, USUAL, false).map(|choice| choice.voters), Some([1, 2, 5].into()));
+        let mut candidates = candidates("1 2 3? 4sl 5s");
+        (candidates[3].replaces, candidates[4].replaces) = (Some(2), Some(3));
+        assert_eq!(choose(&candidates, 1, DEFAULT_BOUNDS, false).map(|choice| choice.voters), Some([1, 2, 5].into()));
     }
 
     #[test]
     fn a_witness_votes_only_if_it_makes_the_number_odd() {
-        assert_eq!(says("1 2s 3sw", USUAL), "1 2 3: promoted n2 and n3");
-        assert_eq!(says("1 2s 3sw 4s", USUAL), "1 2 4: promoted n2 and n4");
-        assert_eq!(says("1 2 3w 4s", USUAL), "as it is", "who votes well goes on");
-        assert_eq!(says("1 2x 3w 4s", USUAL), "1 3 4: lost contact with n2, replaced by n4");
+        assert_eq!(describe_choice("1 2s 3sw", DEFAULT_BOUNDS), "1 2 3: promoted n2 and n3");
+        assert_eq!(describe_choice("1 2s 3sw 4s", DEFAULT_BOUNDS), "1 2 4: promoted n2 and n4");
+        assert_eq!(describe_choice("1 2 3w 4s", DEFAULT_BOUNDS), "no change", "a healthy voter keeps its vote");
+        assert_eq!(describe_choice("1 2x 3w 4s", DEFAULT_BOUNDS), "1 3 4: lost contact with n2, replaced by n4");
     }
 
     #[test]
     fn change_needs_a_reachable_majority_and_stays_within_its_bounds() {
-        assert_eq!(says("1 2? 3? 4x 5x", USUAL), "as it is", "one of three is up");
-        assert_eq!(says("1 2 3x", Bounds { min: 3, max: 5 }), "as it is");
-        assert_eq!(says("1 2 3x 4s", Bounds { min: 3, max: 5 }), "1 2 4: lost contact with n3, replaced by n4");
-        assert_eq!(says("1 2 3 4s 5s", Bounds { min: 1, max: 3 }), "as it is");
+        assert_eq!(describe_choice("1 2? 3? 4x 5x", DEFAULT_BOUNDS), "no change", "one of three is up");
+        assert_eq!(describe_choice("1 2 3x", Bounds { min: 3, max: 5 }), "no change");
         assert_eq!(
-            says("1 2 3 4 5", Bounds { min: 1, max: 3 }),
+            describe_choice("1 2 3x 4s", Bounds { min: 3, max: 5 }),
+            "1 2 4: lost contact with n3, replaced by n4"
+        );
+        assert_eq!(describe_choice("1 2 3 4s 5s", Bounds { min: 1, max: 3 }), "no change");
+        assert_eq!(
+            describe_choice("1 2 3 4 5", Bounds { min: 1, max: 3 }),
             "1 2 3: moved n4 and n5 to standby to keep an odd number of voters"
         );
     }
 
     #[test]
     fn maintenance_replaces_no_voter_but_still_adds_new_ones() {
-        let calm = |text: &str| choose(&seats(text), 1, USUAL, true).map(|choice| choice.voters);
-        assert_eq!(calm("1 2 3x 4s"), None);
-        assert_eq!(calm("1 2s 3s"), Some(BTreeSet::from([1, 2, 3])));
+        let choose_in_maintenance =
+            |text: &str| choose(&candidates(text), 1, DEFAULT_BOUNDS, true).map(|choice| choice.voters);
+        assert_eq!(choose_in_maintenance("1 2 3x 4s"), None);
+        assert_eq!(choose_in_maintenance("1 2s 3s"), Some(BTreeSet::from([1, 2, 3])));
     }
 
     #[test]
-    fn who_comes_back_with_a_new_disk_takes_its_own_place_at_once() {
-        let mut seen = seats("1 2 3? 4s");
-        seen[3].replaces = Some(3);
-        let choice = choose(&seen, 1, USUAL, false).expect("it does");
+    fn node_with_a_new_disk_replaces_itself_at_once() {
+        let mut nodes = candidates("1 2 3? 4s");
+        nodes[3].replaces = Some(3);
+        let choice = choose(&nodes, 1, DEFAULT_BOUNDS, false).expect("a replacement");
         assert_eq!((choice.voters, choice.settled), (BTreeSet::from([1, 2, 4]), Some((4, 3))));
         assert_eq!(choice.why, "n4 replaces n3");
-        seen[3].name = "n3".into();
-        assert_eq!(choose(&seen, 1, USUAL, false).expect("it does").why, "n3 rejoined with a new disk");
-        seen[3].ready = false;
-        assert_eq!(choose(&seen, 1, USUAL, false), None, "not before it has everything");
+        nodes[3].name = "n3".into();
+        assert_eq!(choose(&nodes, 1, DEFAULT_BOUNDS, false).expect("a replacement").why, "n3 rejoined with a new disk");
+        nodes[3].ready = false;
+        assert_eq!(choose(&nodes, 1, DEFAULT_BOUNDS, false), None, "not before it has caught up");
     }
 
     /// Five nodes, lost one after another in any order that spares the leader, shrink to one.
     #[test]
     fn five_nodes_that_are_lost_one_by_one_shrink_to_one() {
-        let mut seen = seats("1 2 3 4 5");
+        let mut nodes = candidates("1 2 3 4 5");
         for (lost, expected) in [(5, 3), (3, 3), (4, 1), (2, 1)] {
-            seen[lost - 1].reachability = Reachability::Lost;
-            seen[lost - 1].ready = false;
+            nodes[lost - 1].reachability = Reachability::Lost;
+            nodes[lost - 1].ready = false;
             for _ in 0..3 {
-                if let Some(choice) = choose(&seen, 1, USUAL, false) {
-                    for seat in &mut seen {
-                        seat.votes = choice.voters.contains(&seat.id);
-                        seat.ready = !seat.votes && seat.reachability == Reachability::Up;
+                if let Some(choice) = choose(&nodes, 1, DEFAULT_BOUNDS, false) {
+                    for candidate in &mut nodes {
+                        candidate.votes = choice.voters.contains(&candidate.id);
+                        candidate.ready = !candidate.votes && candidate.reachability == Reachability::Up;
                     }
                 }
             }
-            let voters = seen.iter().filter(|seat| seat.votes).count();
+            let voters = nodes.iter().filter(|candidate| candidate.votes).count();
             assert_eq!(voters, expected, "after the loss of n{lost}");
             assert!(
-                seen.iter().all(|seat| !seat.votes || seat.reachability == Reachability::Up),
-                "nobody who is lost votes"
+                nodes.iter().all(|candidate| !candidate.votes || candidate.reachability == Reachability::Up),
+                "no lost node votes"
             );
         }
     }
 
-    fn any_seat(id: NodeId) -> impl Strategy<Value = VoterCandidate> {
+    fn any_candidate(id: NodeId) -> impl Strategy<Value = VoterCandidate> {
         let reachability = prop_oneof![
             Just(Reachability::Up),
             Just(Reachability::Unreachable),
             Just(Reachability::Refusing),
             Just(Reachability::Lost)
         ];
-        let standing = prop_oneof![
+        let eligibility = prop_oneof![
             Just(VotingEligibility::Voter),
             Just(VotingEligibility::Witness),
             Just(VotingEligibility::Learner)
         ];
-        (reachability, standing, any::<bool>(), any::<bool>()).prop_map(
-            move |(reachability, standing, votes, ready)| VoterCandidate {
+        (reachability, eligibility, any::<bool>(), any::<bool>()).prop_map(
+            move |(reachability, eligibility, votes, ready)| VoterCandidate {
                 id,
                 name: format!("n{id}"),
-                standing,
+                eligibility,
                 votes,
                 reachability,
                 ready: ready && !votes && reachability == Reachability::Up,
@@ -331,30 +363,30 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_it_sees_it_keeps_its_rules_and_comes_to_rest(
-            mut seats in (2..9_u64).prop_flat_map(|n| (2..=n).map(any_seat).collect::<Vec<_>>()),
-            max in 0..4_usize, calm: bool,
+        fn choice_keeps_the_invariants_and_converges(
+            mut candidates in (2..9_u64).prop_flat_map(|n| (2..=n).map(any_candidate).collect::<Vec<_>>()),
+            max in 0..4_usize, in_maintenance: bool,
         ) {
-            seats.push(VoterCandidate {
-                id: 1, name: "n1".into(), standing: VotingEligibility::Voter, votes: true,
+            candidates.push(VoterCandidate {
+                id: 1, name: "n1".into(), eligibility: VotingEligibility::Voter, votes: true,
                 reachability: Reachability::Up, ready: false,
                 replaces: None,
             });
             let bounds = Bounds { min: 1, max: max * 2 + 1 };
-            if let Some(choice) = choose(&seats, 1, bounds, calm) {
-                let of = |id: &NodeId| seats.iter().find(|seat| seat.id == *id).expect("it is a node");
+            if let Some(choice) = choose(&candidates, 1, bounds, in_maintenance) {
+                let by_id = |id: &NodeId| candidates.iter().find(|candidate| candidate.id == *id).expect("it is a node");
                 prop_assert!(choice.voters.len() % 2 == 1 && choice.voters.len() <= bounds.max);
                 prop_assert!(choice.voters.contains(&1));
-                prop_assert!(choice.voters.iter().all(|id| of(id).votes || of(id).ready));
-                prop_assert!(choice.voters.iter().all(|id| of(id).standing != VotingEligibility::Learner));
-                let up = choice.voters.iter().filter(|id| of(id).reachability == Reachability::Up).count();
+                prop_assert!(choice.voters.iter().all(|id| by_id(id).votes || by_id(id).ready));
+                prop_assert!(choice.voters.iter().all(|id| by_id(id).eligibility != VotingEligibility::Learner));
+                let up = choice.voters.iter().filter(|id| by_id(id).reachability == Reachability::Up).count();
                 prop_assert!(up * 2 > choice.voters.len());
-                for seat in &mut seats {
-                    seat.ready = !seat.votes && seat.ready || seat.votes && seat.reachability == Reachability::Up;
-                    seat.votes = choice.voters.contains(&seat.id);
-                    seat.ready &= !seat.votes;
+                for candidate in &mut candidates {
+                    candidate.ready = !candidate.votes && candidate.ready || candidate.votes && candidate.reachability == Reachability::Up;
+                    candidate.votes = choice.voters.contains(&candidate.id);
+                    candidate.ready &= !candidate.votes;
                 }
-                prop_assert_eq!(choose(&seats, 1, bounds, calm), None, "it comes to rest");
+                prop_assert_eq!(choose(&candidates, 1, bounds, in_maintenance), None, "the choice converges");
             }
         }
     }

@@ -17,17 +17,17 @@ fn noise(length: usize) -> String {
 }
 
 #[test]
-fn a_version_that_does_not_fit_is_refused_with_the_numbers() {
+fn space_error_reports_needed_and_free_space() {
     let Some(disk) = SmallDisk::new("size=2m") else { return };
     let machine = machine_on(&disk);
     let mut applier = machine.open();
-    let one = Published::new(&[("a", "1")]);
-    put(&mut applier, 1, &one).unwrap();
-    let error = put(&mut applier, 2, &Published::new(&[("a", &noise(4 << 20))])).unwrap_err();
+    let v1 = Published::new(&[("a", "1")]);
+    install(&mut applier, 1, &v1).unwrap();
+    let error = install(&mut applier, 2, &Published::new(&[("a", &noise(4 << 20))])).unwrap_err();
     let Error::NotEnoughSpace { path, need, free } = &error else { panic!("{error}") };
     assert!(path.starts_with(disk.path()), "{error}");
     assert!(need.bytes > 4 << 20 && free.bytes < 2 << 20, "{error}");
-    assert_eq!(machine.tree(), one.manifest);
+    assert_eq!(machine.tree(), v1.manifest);
 }
 
 #[test]
@@ -45,16 +45,16 @@ fn previous_tree_is_deleted_if_that_frees_enough_space() {
     let prepare =
         |applier: &mut Applier, version: &Published| applier.plan_for(name(version), &version.manifest, &|_| false);
     for number in 1..=2 {
-        put(&mut applier, number as u64, &version(number, 1 << 20)).unwrap();
+        install(&mut applier, number as u64, &version(number, 1 << 20)).unwrap();
         applier.finish().unwrap();
     }
     let error = prepare(&mut applier, &version(3, 5 << 19)).unwrap_err();
     assert_eq!((error.code(), applier.previous().unwrap().version), ("LW0803", 1), "it would not be enough");
-    let three = version(3, 1 << 20);
-    prepare(&mut applier, &three).unwrap();
+    let v3 = version(3, 1 << 20);
+    prepare(&mut applier, &v3).unwrap();
     assert_eq!((applier.live().unwrap().version, applier.previous()), (2, None));
-    put(&mut applier, 3, &three).unwrap();
-    assert_eq!((machine.tree(), applier.previous().unwrap().version), (three.manifest, 2));
+    install(&mut applier, 3, &v3).unwrap();
+    assert_eq!((machine.tree(), applier.previous().unwrap().version), (v3.manifest, 2));
 }
 
 #[test]
@@ -63,27 +63,27 @@ fn inode_shortage_is_detected_before_writing() {
     let machine = machine_on(&disk);
     let names: Vec<String> = (0..60).map(|i| format!("f{i}")).collect();
     let version = Published::new(&names.iter().map(|name| (name.as_str(), "")).collect::<Vec<_>>());
-    assert_eq!(put(&mut machine.open(), 1, &version).unwrap_err().code(), "LW0803");
+    assert_eq!(install(&mut machine.open(), 1, &version).unwrap_err().code(), "LW0803");
     assert!(!machine.dirs.target.exists());
 }
 
 #[test]
-fn a_disk_that_fills_up_meanwhile_leaves_the_old_version_and_no_litter() {
+fn full_disk_during_a_build_keeps_the_old_version_and_cleans_up() {
     let Some(disk) = SmallDisk::new("size=4m") else { return };
     let machine = machine_on(&disk);
     let mut applier = machine.open();
-    let (one, two) = (Published::new(&[("a", "1")]), Published::new(&[("a", &noise(1 << 20)), ("b", "2")]));
-    put(&mut applier, 1, &one).unwrap();
+    let (v1, v2) = (Published::new(&[("a", "1")]), Published::new(&[("a", &noise(1 << 20)), ("b", "2")]));
+    install(&mut applier, 1, &v1).unwrap();
     let mut filler = None;
     let error = applier
-        .apply(2, &two.manifest, &mut |digest| {
+        .apply(2, &v2.manifest, &mut |digest| {
             filler.get_or_insert_with(|| disk.fill());
-            two.give(digest)
+            v2.read_chunk(digest)
         })
         .unwrap_err();
     assert_eq!(error.code(), "LW0605", "{error}");
     assert!(error.is_retryable());
-    assert_eq!(machine.tree(), one.manifest);
+    assert_eq!(machine.tree(), v1.manifest);
     assert_eq!(applier.live().unwrap().version, 1);
     let names = Dir::open(&disk.path().join("etc")).unwrap().names().unwrap();
     assert_eq!(names, ["app"]);
@@ -91,40 +91,40 @@ fn a_disk_that_fills_up_meanwhile_leaves_the_old_version_and_no_litter() {
     drop(applier);
     let mut applier = machine.open();
     SmallDisk::empty(&filler.unwrap());
-    put(&mut applier, 2, &two).unwrap();
-    assert_eq!(machine.tree(), two.manifest);
+    install(&mut applier, 2, &v2).unwrap();
+    assert_eq!(machine.tree(), v2.manifest);
 }
 
 #[test]
 fn full_disk_at_any_point_leaves_the_old_or_the_new_version_live() {
-    let (one, two) = (
+    let (v1, v2) = (
         Published::new(&[("a", "1"), ("gone/b", "1")]),
         Published::new(&[("a", &noise(40_000)), ("new/c", "2"), ("d", "-> a")]),
     );
-    for room in 0.. {
+    for free_pages in 0.. {
         let Some(disk) = SmallDisk::new("size=2m") else { return };
         let machine = machine_on(&disk);
         let mut applier = machine.open();
-        put(&mut applier, 1, &one).unwrap();
+        install(&mut applier, 1, &v1).unwrap();
         let mut filler = None;
         // The space check has passed by the time the source is called.
-        let outcome = applier.apply(2, &two.manifest, &mut |digest| {
-            filler.get_or_insert_with(|| disk.fill_but(room));
-            two.give(digest)
+        let outcome = applier.apply(2, &v2.manifest, &mut |digest| {
+            filler.get_or_insert_with(|| disk.fill_except(free_pages));
+            v2.read_chunk(digest)
         });
         drop(applier);
         let mut applier = machine.open();
-        let live = if outcome.is_ok() { &two } else { &one };
+        let live = if outcome.is_ok() { &v2 } else { &v1 };
         assert_eq!(
             (machine.tree(), applier.live().unwrap().manifest),
             (live.manifest.clone(), name(live)),
-            "with {room} pages"
+            "with {free_pages} pages"
         );
         SmallDisk::empty(&filler.unwrap());
-        put(&mut applier, 2, &two).unwrap();
-        assert_eq!(machine.tree(), two.manifest);
+        install(&mut applier, 2, &v2).unwrap();
+        assert_eq!(machine.tree(), v2.manifest);
         if outcome.is_ok() {
-            assert!(room > 10, "nothing was written: it fits into {room} pages");
+            assert!(free_pages > 10, "nothing was written: it fits into {free_pages} pages");
             return;
         }
     }

@@ -26,7 +26,7 @@ fn hostile_manifests_are_refused_before_anything_is_written() {
 }
 
 #[test]
-fn a_directory_that_is_swapped_for_a_link_while_we_build_is_not_followed() {
+fn link_swapped_in_during_a_build_is_not_followed() {
     let victim = tempfile::tempdir().unwrap();
     fs::create_dir(victim.path().join("deep")).unwrap();
     let machine = Machine::new();
@@ -47,7 +47,7 @@ fn a_directory_that_is_swapped_for_a_link_while_we_build_is_not_followed() {
                 true
             })
             .unwrap();
-        let error = put(&mut applier, 1, &version).unwrap_err();
+        let error = install(&mut applier, 1, &version).unwrap_err();
         assert!(matches!(error.code(), "LW0804" | "LW0600" | "LW0807"), "{error}");
         let outside = scan(victim.path()).unwrap();
         assert_eq!(outside.manifest().entries.len(), 1, "something was written outside");
@@ -62,55 +62,55 @@ fn live_directory_replaced_by_a_link_is_not_reused() {
     write(outside.path(), &[("deep/a", "same"), ("secret", "s")]);
     let machine = Machine::new();
     let mut applier = machine.open();
-    put(&mut applier, 1, &Published::new(&[("sub/deep/a", "same"), ("b", "1")])).unwrap();
+    install(&mut applier, 1, &Published::new(&[("sub/deep/a", "same"), ("b", "1")])).unwrap();
     fs::remove_dir_all(machine.path("sub")).unwrap();
     symlink(outside.path(), machine.path("sub")).unwrap();
-    let two = Published::new(&[("sub/deep/a", "same"), ("b", "2")]);
-    put(&mut applier, 2, &two).unwrap();
-    assert_eq!(machine.tree(), two.manifest);
+    let v2 = Published::new(&[("sub/deep/a", "same"), ("b", "2")]);
+    install(&mut applier, 2, &v2).unwrap();
+    assert_eq!(machine.tree(), v2.manifest);
     assert_ne!(inode(&machine.path("sub/deep/a")), inode(&outside.path().join("deep/a")));
-    put(&mut applier, 3, &Published::new(&[("b", "3")])).unwrap();
+    install(&mut applier, 3, &Published::new(&[("b", "3")])).unwrap();
     assert!(outside.path().join("secret").exists(), "removing the old tree went through the link");
 }
 
 #[test]
 fn unmanaged_target_is_refused_unless_empty_or_equal() {
-    let one = Published::new(&[("a", "1")]);
+    let v1 = Published::new(&[("a", "1")]);
     let machine = Machine::new();
     write(&machine.dirs.target, &[("a", "somebody's")]);
-    let error = put(&mut machine.open(), 1, &one).unwrap_err();
+    let error = install(&mut machine.open(), 1, &v1).unwrap_err();
     assert_eq!(error.code(), "LW0805");
     assert_eq!(fs::read_to_string(machine.path("a")).unwrap(), "somebody's");
     write(&machine.dirs.target, &[("a", "1")]);
-    put(&mut machine.open(), 1, &one).unwrap();
+    install(&mut machine.open(), 1, &v1).unwrap();
     drop(machine.open());
     assert_eq!(machine.siblings(), ["app"]);
 
     let machine = Machine::new();
     fs::create_dir(&machine.dirs.target).unwrap();
     fs::set_permissions(&machine.dirs.target, fs::Permissions::from_mode(0o750)).unwrap();
-    put(&mut machine.open(), 1, &one).unwrap();
-    assert_eq!(machine.tree(), one.manifest);
+    install(&mut machine.open(), 1, &v1).unwrap();
+    assert_eq!(machine.tree(), v1.manifest);
     assert_eq!(fs::metadata(&machine.dirs.target).unwrap().mode() & 0o777, 0o750, "the operator's mode stays");
 
     let machine = Machine::new();
     symlink("/etc", &machine.dirs.target).unwrap();
     assert_eq!(Applier::open(&machine.dirs).unwrap_err().code(), "LW0805");
-    let ours = SetDirs { target: machine.temp.path().join("etc/.x.leaseward-prev"), ..machine.dirs.clone() };
-    assert_eq!(Applier::open(&ours).unwrap_err().code(), "LW0804");
+    let reserved = SetDirs { target: machine.temp.path().join("etc/.x.leaseward-prev"), ..machine.dirs.clone() };
+    assert_eq!(Applier::open(&reserved).unwrap_err().code(), "LW0804");
 }
 
 #[test]
 fn wrong_bytes_from_the_source_never_reach_the_live_tree() {
     let machine = Machine::new();
     let mut applier = machine.open();
-    let (one, two) = (Published::new(&[("a", "1")]), Published::new(&[("a", "2")]));
-    put(&mut applier, 1, &one).unwrap();
-    let error = applier.apply(2, &two.manifest, &mut |_| Ok(b"3".to_vec())).unwrap_err();
+    let (v1, v2) = (Published::new(&[("a", "1")]), Published::new(&[("a", "2")]));
+    install(&mut applier, 1, &v1).unwrap();
+    let error = applier.apply(2, &v2.manifest, &mut |_| Ok(b"3".to_vec())).unwrap_err();
     assert_eq!(error.code(), "LW0802");
-    assert_eq!(machine.tree(), one.manifest);
+    assert_eq!(machine.tree(), v1.manifest);
     assert_eq!(machine.siblings(), ["app"]);
-    put(&mut applier, 2, &two).unwrap();
+    install(&mut applier, 2, &v2).unwrap();
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn chunks_that_do_not_match_the_file_digest_are_refused() {
         digest.0[0] ^= 1;
     }
     let machine = Machine::new();
-    assert_eq!(put(&mut machine.open(), 1, &version).unwrap_err().code(), "LW0804");
+    assert_eq!(install(&mut machine.open(), 1, &version).unwrap_err().code(), "LW0804");
     assert!(machine.siblings().is_empty());
 }
 
@@ -130,16 +130,16 @@ fn undeletable_old_tree_blocks_no_version() {
     let machine = Machine::new();
     let mut applier = machine.open();
     let version = |n: u64| Published::new(&[("a", n.to_string().as_str())]);
-    put(&mut applier, 1, &version(1)).unwrap();
+    install(&mut applier, 1, &version(1)).unwrap();
     // Nest directories deeper than a tree may be.
     fs::create_dir_all(machine.path(&"d/".repeat(200))).unwrap();
     for number in 2..=5 {
-        put(&mut applier, number, &version(number)).unwrap();
+        install(&mut applier, number, &version(number)).unwrap();
         applier.finish().ok();
         assert_eq!(fs::read_to_string(machine.path("a")).unwrap(), number.to_string());
     }
-    let left: Vec<_> = machine.siblings().into_iter().filter(|name| name.contains("-left-")).collect();
-    assert_eq!(left.len(), 1, "it is out of the way: {left:?}");
+    let leftovers: Vec<_> = machine.siblings().into_iter().filter(|name| name.contains("-left-")).collect();
+    assert_eq!(leftovers.len(), 1, "the old tree was renamed: {leftovers:?}");
     drop(applier);
-    put(&mut machine.open(), 6, &version(6)).unwrap();
+    install(&mut machine.open(), 6, &version(6)).unwrap();
 }

@@ -1,11 +1,11 @@
 //! Tests the tree layout on real directories.
 
-mod ahead;
-mod carried;
-mod death;
+mod crash;
 mod full;
 mod hostile;
 mod mounted;
+mod prelinking;
+mod preserved;
 mod readers;
 mod replaced;
 mod reuse;
@@ -31,7 +31,7 @@ pub(super) struct Published {
 
 impl Published {
     /// Publishes the content of `dir`.
-    pub(super) fn of(dir: &Path) -> Self {
+    pub(super) fn from_dir(dir: &Path) -> Self {
         let scanned = scan(dir).unwrap();
         let chunks = scanned.digests().map(|digest| (digest, scanned.read(digest).unwrap())).collect();
         Self { manifest: scanned.manifest().clone(), chunks }
@@ -41,10 +41,10 @@ impl Published {
     pub(super) fn new(files: &[(&str, &str)]) -> Self {
         let temp = tempfile::tempdir().unwrap();
         write(temp.path(), files);
-        Self::of(temp.path())
+        Self::from_dir(temp.path())
     }
 
-    pub(super) fn give(&self, digest: Digest) -> Result<Vec<u8>> {
+    pub(super) fn read_chunk(&self, digest: Digest) -> Result<Vec<u8>> {
         self.chunks.get(&digest).cloned().ok_or(Error::BlobMissing { digest })
     }
 }
@@ -109,8 +109,8 @@ impl Machine {
     }
 }
 
-pub(super) fn put(applier: &mut Applier, number: u64, version: &Published) -> Result<Applied> {
-    applier.apply(number, &version.manifest, &mut |digest| version.give(digest))
+pub(super) fn install(applier: &mut Applier, number: u64, version: &Published) -> Result<Applied> {
+    applier.apply(number, &version.manifest, &mut |digest| version.read_chunk(digest))
 }
 
 pub(super) fn inode(path: &Path) -> u64 {
@@ -130,24 +130,24 @@ fn apply_reproduces_modes_links_and_empty_directories() {
     for (path, mode) in [("bin/run", 0o755), ("conf/a", 0o400), ("conf", 0o550), ("empty", 0o700)] {
         fs::set_permissions(source.path().join(path), fs::Permissions::from_mode(mode)).unwrap();
     }
-    let version = Published::of(source.path());
+    let version = Published::from_dir(source.path());
     let machine = Machine::new();
     let mut applier = machine.open();
     assert_eq!(applier.live(), None);
-    put(&mut applier, 1, &version).unwrap();
+    install(&mut applier, 1, &version).unwrap();
     assert_eq!(machine.tree(), version.manifest);
     assert_eq!(applier.verify().unwrap(), vec![]);
     assert_eq!(applier.live().unwrap().version, 1);
-    assert_eq!(put(&mut applier, 1, &version).unwrap(), Applied::default(), "nothing to do");
+    assert_eq!(install(&mut applier, 1, &version).unwrap(), Applied::default(), "nothing to do");
     drop(applier);
     assert_eq!(machine.open().live().unwrap().version, 1);
     assert_eq!(machine.siblings(), ["app"]);
 }
 
 #[test]
-fn a_fresh_state_file_is_not_written_at_rest() {
+fn state_file_is_not_written_while_idle() {
     let machine = Machine::new();
-    put(&mut machine.open(), 1, &Published::new(&[("a", "1")])).unwrap();
+    install(&mut machine.open(), 1, &Published::new(&[("a", "1")])).unwrap();
     let state = machine.dirs.state_dir.join("state");
     let before = fs::metadata(&state).unwrap().ctime_nsec();
     drop(machine.open());
@@ -165,7 +165,7 @@ fn two_processes_do_not_apply_one_set() {
 fn verification_names_every_difference() {
     let machine = Machine::new();
     let mut applier = machine.open();
-    put(&mut applier, 1, &Published::new(&[("a", "1"), ("b", "1"), ("c", "1"), ("d", "-> a")])).unwrap();
+    install(&mut applier, 1, &Published::new(&[("a", "1"), ("b", "1"), ("c", "1"), ("d", "-> a")])).unwrap();
     fs::write(machine.path("a"), "2").unwrap();
     fs::set_permissions(machine.path("b"), fs::Permissions::from_mode(0o600)).unwrap();
     fs::remove_file(machine.path("c")).unwrap();
@@ -187,9 +187,9 @@ fn verification_names_every_difference() {
 fn directory_swapped_in_before_the_switch_is_not_replaced() {
     let machine = Machine::new();
     let mut applier = machine.open();
-    let (one, two) = (Published::new(&[("a", "1")]), Published::new(&[("a", "2")]));
-    applier.apply(1, &one.manifest, &mut |digest| one.give(digest)).unwrap();
-    applier.stage(2, &two.manifest, &mut |digest| two.give(digest)).unwrap();
+    let (v1, v2) = (Published::new(&[("a", "1")]), Published::new(&[("a", "2")]));
+    applier.apply(1, &v1.manifest, &mut |digest| v1.read_chunk(digest)).unwrap();
+    applier.stage(2, &v2.manifest, &mut |digest| v2.read_chunk(digest)).unwrap();
     // The directory is replaced during the check hook or the drain.
     fs::rename(&machine.dirs.target, machine.temp.path().join("old")).unwrap();
     write(&machine.dirs.target, &[("a", "a backup")]);
@@ -201,18 +201,18 @@ fn directory_swapped_in_before_the_switch_is_not_replaced() {
 fn silently_corrupt_file_is_rewritten_after_full_verification() {
     let machine = Machine::new();
     let mut applier = machine.open();
-    let one = Published::new(&[("a", "1"), ("b", "1")]);
-    applier.apply(1, &one.manifest, &mut |digest| one.give(digest)).unwrap();
+    let v1 = Published::new(&[("a", "1"), ("b", "1")]);
+    applier.apply(1, &v1.manifest, &mut |digest| v1.read_chunk(digest)).unwrap();
     let damaged = machine.dirs.target.join("a");
     fs::write(&damaged, "?").unwrap();
     // Bit rot changes no timestamp.
     let live = applier.slots.state().live.unwrap();
     let mut record = Record::clone(&applier.record(&live).unwrap());
-    record.stamps[0] = Stamp::of(&applier.parent.child("app").unwrap().stat("a").unwrap().unwrap());
+    record.stamps[0] = Stamp::from_stat(&applier.parent.child("app").unwrap().stat("a").unwrap().unwrap());
     applier.cache_record(Some((live, Arc::new(record))));
     assert_eq!(applier.scan().unwrap(), []);
     assert_eq!(applier.verify_all().unwrap()[0].path, "a");
-    applier.rebuild(1, &one.manifest, &mut |digest| one.give(digest)).unwrap();
+    applier.rebuild(1, &v1.manifest, &mut |digest| v1.read_chunk(digest)).unwrap();
     assert_eq!(fs::read_to_string(&damaged).unwrap(), "1");
     assert_eq!(applier.verify_all().unwrap(), []);
 }

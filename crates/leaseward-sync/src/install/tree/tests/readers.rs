@@ -10,14 +10,14 @@ const FILES: usize = 20;
 /// The result of one read of the tree.
 #[derive(Debug, PartialEq)]
 enum Observation {
-    One(String),
+    Consistent(String),
     Torn,
     /// The opened version has been deleted, so the reader opens the path again.
     Missing,
 }
 
 /// Opens the directory once and reads every file through it.
-fn look(target: &Path) -> Observation {
+fn observe(target: &Path) -> Observation {
     let Ok(dir) = Dir::open(target) else { return Observation::Missing };
     let mut seen: Option<String> = None;
     for i in 0..FILES {
@@ -29,7 +29,7 @@ fn look(target: &Path) -> Observation {
         }
         seen = Some(text);
     }
-    Observation::One(seen.unwrap())
+    Observation::Consistent(seen.unwrap())
 }
 
 fn version(n: usize) -> Published {
@@ -42,25 +42,25 @@ fn version(n: usize) -> Published {
 fn a_reader_that_opens_the_directory_once_sees_one_version() {
     let machine = Machine::new();
     let mut applier = machine.open();
-    put(&mut applier, 1, &version(1)).unwrap();
-    let (done, looks) = (AtomicBool::new(false), AtomicUsize::new(0));
+    install(&mut applier, 1, &version(1)).unwrap();
+    let (done, reads) = (AtomicBool::new(false), AtomicUsize::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| {
             while !done.load(Ordering::Relaxed) {
-                match look(&machine.dirs.target) {
-                    Observation::One(_) => looks.fetch_add(1, Ordering::Relaxed),
+                match observe(&machine.dirs.target) {
+                    Observation::Consistent(_) => reads.fetch_add(1, Ordering::Relaxed),
                     Observation::Missing => 0,
-                    Observation::Torn => panic!("two versions in one look"),
+                    Observation::Torn => panic!("one read saw two versions"),
                 };
             }
         });
         for n in 2..=201 {
-            put(&mut applier, n as u64, &version(n)).unwrap();
-            assert_eq!(look(&machine.dirs.target), Observation::One(n.to_string()));
+            install(&mut applier, n as u64, &version(n)).unwrap();
+            assert_eq!(observe(&machine.dirs.target), Observation::Consistent(n.to_string()));
         }
         done.store(true, Ordering::Relaxed);
     });
-    assert!(looks.load(Ordering::Relaxed) > 200, "the reader hardly ran");
+    assert!(reads.load(Ordering::Relaxed) > 200, "the reader hardly ran");
 }
 
 #[test]
@@ -79,7 +79,7 @@ fn reader_check_catches_a_writer_that_renames_file_by_file() {
     std::thread::scope(|scope| {
         scope.spawn(|| {
             for _ in 0..1_000_000 {
-                if look(&target) == Observation::Torn {
+                if observe(&target) == Observation::Torn {
                     torn.store(true, Ordering::Relaxed);
                     return;
                 }

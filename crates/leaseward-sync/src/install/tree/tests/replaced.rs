@@ -5,11 +5,11 @@ use std::process::{Command, Stdio};
 use super::*;
 
 fn apply(applier: &mut Applier, version: u64) {
-    put(applier, version, &Published::new(&[("d/a", &version.to_string())])).unwrap();
+    install(applier, version, &Published::new(&[("d/a", &version.to_string())])).unwrap();
 }
 
 #[test]
-fn trees_beside_the_live_one_are_private() {
+fn sibling_trees_are_private() {
     let machine = Machine::new();
     let path = |name: &str| machine.temp.path().join(format!("etc/.app.leaseward-{name}"));
     let mode = |name| path(name).metadata().unwrap().mode() & 0o777;
@@ -58,6 +58,6 @@ fn failure_after_the_exchange_brings_the_old_tree_back() {
     apply(&mut applier, 1);
     let obstacle = machine.temp.path().join("etc/.app.leaseward-prev");
     applier.steps.hook = Some(Box::new(move |step| step != Step::KeepPrevious || fs::create_dir(&obstacle).is_ok()));
-    put(&mut applier, 2, &Published::new(&[("d/a", "2")])).unwrap_err();
+    install(&mut applier, 2, &Published::new(&[("d/a", "2")])).unwrap_err();
     assert_eq!((applier.live().unwrap().version, applier.verify().unwrap()), (1, vec![]));
 }

@@ -9,7 +9,7 @@ const FILES: &[(&str, &str)] = &[("a", "1")];
 
 #[test]
 fn failed_first_switch_applies_nothing_until_the_cause_is_removed() {
-    let (one, two) = (Published::new(FILES), Published::new(&[("a", "2")]));
+    let (v1, v2) = (Published::new(FILES), Published::new(&[("a", "2")]));
     for (errno, cause) in [(Errno::XDEV, "overlayfs"), (Errno::BUSY, "mount point"), (Errno::PERM, "owner")] {
         let machine = Machine::new();
         let contents = || ["a", "log"].map(|name| fs::read_to_string(machine.path(name)).unwrap());
@@ -18,26 +18,26 @@ fn failed_first_switch_applies_nothing_until_the_cause_is_removed() {
         let mut applier = machine.open();
         applier.keep(Patterns::new(&["log".to_owned()]).unwrap(), None);
         failing::EXCHANGE.set(Some(errno));
-        let error = put(&mut applier, 1, &one).unwrap_err();
+        let error = install(&mut applier, 1, &v1).unwrap_err();
         failing::EXCHANGE.set(None);
         let text = error.to_string();
         assert!(error.is_repairable() && text.contains(cause) && text.contains("layout=files"), "{text}");
         assert_eq!(applier.live(), None, "{errno}");
         assert_eq!(contents(), ["1", "kept"]);
         assert_eq!(machine.siblings(), ["app"]);
-        put(&mut applier, 1, &one).unwrap();
-        put(&mut applier, 2, &two).unwrap();
+        install(&mut applier, 1, &v1).unwrap();
+        install(&mut applier, 2, &v2).unwrap();
         assert_eq!(contents(), ["2", "kept"]);
     }
 }
 
 #[test]
 fn interrupted_recovery_does_not_make_a_staged_version_live() {
-    let one = Published::new(FILES);
+    let v1 = Published::new(FILES);
     for fatal in 1_usize.. {
         let machine = Machine::new();
         write(&machine.dirs.target, FILES);
-        machine.open().stage(1, &one.manifest, &mut |digest| one.give(digest)).unwrap();
+        machine.open().stage(1, &v1.manifest, &mut |digest| v1.read_chunk(digest)).unwrap();
         let mut step = 0;
         let hook = move |_| {
             step += 1;

@@ -3,20 +3,20 @@
 use super::*;
 use crate::fs::dir::failing;
 
-/// Starts from `before` and fails each sync in turn. Returns how many failed. With `alone`, no other process writes to
-/// the disk.
-fn each_fails(before: Option<&Published>, wanted: &Published, alone: bool) -> usize {
+/// Starts from `before` and fails each sync in turn. Returns how many failed. With `no_other_writers`, nothing else
+/// writes to the disk.
+fn fail_each_sync(before: Option<&Published>, wanted: &Published, no_other_writers: bool) -> usize {
     let mut is_after = false;
     for fails in 0.. {
         let machine = Machine::new();
         failing::after(usize::MAX);
         let mut applier = machine.open();
-        applier.steps.alone = alone;
+        applier.steps.no_other_writers = no_other_writers;
         if let Some(before) = before {
-            put(&mut applier, 1, before).unwrap();
+            install(&mut applier, 1, before).unwrap();
         }
         failing::after(fails);
-        let outcome = put(&mut applier, 2, wanted);
+        let outcome = install(&mut applier, 2, wanted);
         if failing::count() <= fails {
             assert!(outcome.is_ok() && fails > 0, "{outcome:?}");
             return fails;
@@ -28,7 +28,7 @@ fn each_fails(before: Option<&Published>, wanted: &Published, alone: bool) -> us
             assert_eq!(machine.tree(), wanted.manifest, "sync {fails}");
             continue;
         }
-        assert!(!is_after, "a sync before this one failed, and nobody noticed");
+        assert!(!is_after, "an earlier sync failure was ignored");
         assert_eq!(applier.live().map(|live| live.version), before.map(|_| 1), "sync {fails}: it is not durable");
         match before {
             Some(before) => assert_eq!(machine.tree(), before.manifest, "sync {fails}: the old version is live"),
@@ -36,8 +36,8 @@ fn each_fails(before: Option<&Published>, wanted: &Published, alone: bool) -> us
         }
         // The work is repeated, because a failed sync is not trusted.
         failing::after(usize::MAX);
-        put(&mut applier, 2, wanted).unwrap();
-        assert!(failing::count() > 1, "sync {fails}: another one proves nothing of what was there");
+        install(&mut applier, 2, wanted).unwrap();
+        assert!(failing::count() > 1, "sync {fails}: a repeated sync does not prove durability");
         assert_eq!((applier.live().unwrap().version, machine.tree()), (2, wanted.manifest.clone()), "sync {fails}");
         assert_eq!(applier.verify().unwrap(), vec![], "sync {fails}");
         drop(applier);
@@ -56,12 +56,12 @@ fn failed_sync_keeps_the_old_version_live() {
     };
     // Per-file syncs and `syncfs`, for a first version and a later one.
     let failed = [
-        each_fails(None, &few("2"), false),
-        each_fails(Some(&few("1")), &few("2"), false),
-        each_fails(None, &few("2"), true),
-        each_fails(Some(&few("1")), &few("2"), true),
-        each_fails(None, &many("2"), false),
-        each_fails(Some(&many("1")), &many("2"), false),
+        fail_each_sync(None, &few("2"), false),
+        fail_each_sync(Some(&few("1")), &few("2"), false),
+        fail_each_sync(None, &few("2"), true),
+        fail_each_sync(Some(&few("1")), &few("2"), true),
+        fail_each_sync(None, &many("2"), false),
+        fail_each_sync(Some(&many("1")), &many("2"), false),
     ];
     assert!(failed.iter().all(|failed| *failed >= 2), "{failed:?}");
 }

@@ -48,16 +48,18 @@ impl Function {
             Some((last, others)) if last.is_kwargs() => (others, pairs(last)?),
             _ => (arguments, Vec::new()),
         };
+
         let parameters = || self.parameters.split_whitespace();
-        let refuse = |what: &str| invalid(format!("{what}; it takes ({})", self.parameters.replace(' ', ", ")));
+        let refuse = |problem: &str| invalid(format!("{problem}; it takes ({})", self.parameters.replace(' ', ", ")));
         let mut named: Vec<_> = parameters().take_while(|name| *name != "*").zip(positional.iter().cloned()).collect();
         let rest = &positional[named.len()..];
         if !rest.is_empty() && !self.parameters.contains('*') {
             return Err(refuse("too many arguments"));
         }
+
         for (keyword, value) in keywords {
             match parameters().find(|name| keyword.as_str() == Some(*name)) {
-                Some(name) if named.iter().all(|(given, _)| *given != name) => named.push((name, value)),
+                Some(name) if named.iter().all(|(bound_name, _)| *bound_name != name) => named.push((name, value)),
                 _ => return Err(refuse(&format!("the argument `{keyword}` is unknown or repeated"))),
             }
         }
@@ -80,13 +82,13 @@ impl Call<'_, '_, '_> {
     }
 
     pub(super) fn required(&self, name: &str) -> Result<&Value> {
-        let found = self.named.iter().find(|(given, _)| *given == name);
-        found.map(|(_, value)| value).ok_or_else(|| invalid(format!("the argument `{name}` is missing")))
+        let argument = self.named.iter().find(|(bound_name, _)| *bound_name == name);
+        argument.map(|(_, value)| value).ok_or_else(|| invalid(format!("the argument `{name}` is missing")))
     }
 
     /// Returns an argument unless it is absent or `none`.
     pub(super) fn optional(&self, name: &str) -> Option<&Value> {
-        self.named.iter().find(|(given, value)| *given == name && !value.is_none()).map(|(_, value)| value)
+        self.named.iter().find(|(bound_name, value)| *bound_name == name && !value.is_none()).map(|(_, value)| value)
     }
 
     pub(super) fn text_or(&self, name: &str, default: &str) -> String {
@@ -103,8 +105,8 @@ impl Call<'_, '_, '_> {
     }
 }
 
-pub(super) fn invalid(why: impl std::fmt::Display) -> Error {
-    Error::new(ErrorKind::InvalidOperation, why.to_string())
+pub(super) fn invalid(reason: impl std::fmt::Display) -> Error {
+    Error::new(ErrorKind::InvalidOperation, reason.to_string())
 }
 
 pub(super) fn is_list(value: &Value) -> bool {

@@ -42,9 +42,9 @@ pub(super) const TESTS: &[Function] = &[
 pub(super) fn attributes(state: &State<'_, '_>, list: &Value, attribute: Option<&Value>) -> Result {
     let Some(attribute) = attribute else { return Ok(list.clone()) };
     let named = Kwargs::from_iter([("attribute", attribute.clone())]);
-    let found = Value::from(filters::map(state, list.clone(), Rest(vec![named.into()]))?);
-    has_all_items(state, &found)?;
-    Ok(found)
+    let values = Value::from(filters::map(state, list.clone(), Rest(vec![named.into()]))?);
+    has_all_items(state, &values)?;
+    Ok(values)
 }
 
 fn extreme(call: &Call, wanted: Ordering) -> Result {
@@ -104,8 +104,8 @@ fn dict_to_items(call: &Call) -> Result {
 fn items_to_dict(call: &Call) -> Result {
     let [key, value] = field_names(call);
     let field = |item: &Value, name: &str| {
-        let found = item.get_attr(name).ok().filter(|found| !found.is_undefined());
-        found.ok_or_else(|| invalid(format!("an item has no `{name}`")))
+        let attribute = item.get_attr(name).ok().filter(|attribute| !attribute.is_undefined());
+        attribute.ok_or_else(|| invalid(format!("an item has no `{name}`")))
     };
     call.value.try_iter()?.map(|item| Ok((field(&item, &key)?, field(&item, &value)?))).collect()
 }
@@ -125,11 +125,12 @@ fn flatten(list: Vec<Value>, levels: usize, skip_nulls: bool) -> Result<Vec<Valu
 
 /// Returns the distinct items of two lists that `keep` accepts, given whether each list has the item.
 fn select(call: &Call, keep: fn(bool, bool) -> bool) -> Result {
-    let (left, right) = (items(call.value)?, items(call.required("other")?)?);
+    let left = items(call.value)?;
+    let right = items(call.required("other")?)?;
     let [in_left, in_right] = [&left, &right].map(|list| list.iter().collect::<BTreeSet<_>>());
     let mut seen = BTreeSet::new();
-    let all = left.iter().chain(&right).filter(|item| seen.insert(*item));
-    Ok(all.filter(|item| keep(in_left.contains(item), in_right.contains(item))).cloned().collect())
+    let distinct = left.iter().chain(&right).filter(|item| seen.insert(*item));
+    Ok(distinct.filter(|item| keep(in_left.contains(item), in_right.contains(item))).cloned().collect())
 }
 
 fn product(call: &Call) -> Result {
@@ -147,5 +148,5 @@ fn extract(call: &Call) -> Result {
         key => key.into_iter().cloned().collect(),
     };
     let first = call.required("container")?.get_item(call.value)?;
-    Ok(more.iter().fold(first, |found, key| found.get_item(key).unwrap_or_default()))
+    Ok(more.iter().fold(first, |container, key| container.get_item(key).unwrap_or_default()))
 }

@@ -52,6 +52,7 @@ impl Style {
         } else {
             return serde_json::to_string(value).map_err(invalid);
         };
+
         let [outer, inner] = [depth, depth + 1].map(|depth| match self.indent {
             Some(width) if !parts.is_empty() => format!("\n{}", " ".repeat(width.saturating_mul(depth))),
             _ => String::new(),

@@ -1,4 +1,5 @@
-//! Python's methods of strings, lists and maps: MiniJinja's `pycompat`, and those that it lacks or answers differently.
+//! Python's methods of strings, lists and maps: MiniJinja's `pycompat`, and those that it lacks or implements
+//! differently.
 
 use minijinja::{ErrorKind, State, Value};
 use minijinja_contrib::pycompat::unknown_method_callback;
@@ -16,12 +17,14 @@ const STRING_METHODS: &[Function] = &[
         Ok(text.strip_suffix(&call.required("suffix")?.to_string()).unwrap_or(&text).into())
     }),
     strict("partition", "sep", |call| {
-        let (text, separator) = (call.text(), call.required("sep")?.to_string());
+        let text = call.text();
+        let separator = call.required("sep")?.to_string();
         let parts = text.split_once(&separator).map(|(before, after)| [before, separator.as_str(), after]);
         Ok(Value::from_iter(parts.unwrap_or([text.as_str(), "", ""])))
     }),
     strict("rpartition", "sep", |call| {
-        let (text, separator) = (call.text(), call.required("sep")?.to_string());
+        let text = call.text();
+        let separator = call.required("sep")?.to_string();
         let parts = text.rsplit_once(&separator).map(|(before, after)| [before, separator.as_str(), after]);
         Ok(Value::from_iter(parts.unwrap_or(["", "", text.as_str()])))
     }),
@@ -59,6 +62,7 @@ pub(super) fn call(state: &State<'_, '_>, value: &Value, name: &str, arguments: 
         }
         has_all_items(state, &Value::from(arguments.to_vec()))?;
     }
+
     let has_only =
         |text: &str, wanted: fn(char) -> bool, other: fn(char) -> bool| text.contains(wanted) && !text.contains(other);
     match (value.as_str(), name, arguments) {
@@ -99,7 +103,9 @@ fn width(call: &Call) -> Result<usize> {
 
 /// Pads to a width. `left` takes the number of missing characters and the width, and returns how many go first.
 fn pad(call: &Call, left: fn(usize, usize) -> usize) -> Result {
-    let (text, fill, width) = (call.text(), call.text_or("fillchar", " "), width(call)?);
+    let text = call.text();
+    let fill = call.text_or("fillchar", " ");
+    let width = width(call)?;
     let gap = width.saturating_sub(text.chars().count());
     let left = left(gap, width);
     Ok([fill.repeat(left), text, fill.repeat(gap - left)].concat().into())

@@ -8,7 +8,7 @@ use minijinja::Value;
 use minijinja::value::Object;
 
 use super::call::{Call, Function, Result, invalid, strict};
-use crate::limits::TEMPLATE_PATTERNS_KEPT;
+use crate::limits::TEMPLATE_REGEX_CACHE_MAX;
 
 pub(super) const FILTERS: &[Function] = &[
     strict("regex_replace", "pattern replacement ignorecase multiline count mandatory_count", replace),
@@ -34,15 +34,17 @@ impl Object for Compiled {}
 
 fn compile(call: &Call, parameter: &str) -> Result<Arc<Regex>> {
     let flag = |name: &str, inline: &'static str| if call.flag(name) { inline } else { "" };
-    let given = call.required(parameter)?.to_string();
-    let pattern = [flag("ignorecase", "(?i)"), flag("multiline", "(?m)"), &translate(&given, &call.text())].concat();
+    let source = call.required(parameter)?.to_string();
+    let pattern = [flag("ignorecase", "(?i)"), flag("multiline", "(?m)"), &translate(&source, &call.text())].concat();
+
     let cache = call.state.get_or_set_temp_object("patterns", Compiled::default);
     let mut cache = cache.0.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(regex) = cache.get(&pattern) {
         return Ok(Arc::clone(regex));
     }
-    let regex = Arc::new(Regex::new(&pattern).map_err(|error| invalid(format!("invalid pattern {given:?}: {error}")))?);
-    if cache.len() < TEMPLATE_PATTERNS_KEPT {
+    let regex =
+        Arc::new(Regex::new(&pattern).map_err(|error| invalid(format!("invalid pattern {source:?}: {error}")))?);
+    if cache.len() < TEMPLATE_REGEX_CACHE_MAX {
         cache.insert(pattern, Arc::clone(&regex));
     }
     Ok(regex)
@@ -79,7 +81,7 @@ fn translate(pattern: &str, text: &str) -> String {
 
 fn first_match(call: &Call) -> Result<Option<usize>> {
     let text = call.text();
-    Ok(compile(call, "pattern")?.find(text.as_str()).map_err(invalid)?.map(|found| found.start()))
+    Ok(compile(call, "pattern")?.find(text.as_str()).map_err(invalid)?.map(|matched| matched.start()))
 }
 
 /// Reads `\1` or `\g<name>` at the start of `text`. Returns the number of the group, and the remaining text.
@@ -100,53 +102,59 @@ fn reference<'a>(regex: &Regex, text: &'a str) -> Result<Option<(usize, &'a str)
     }
 }
 
-fn group<'t>(found: &Captures<'t, str>, number: usize) -> Option<&'t str> {
-    Some(found.get(number)?.as_str())
+fn group<'t>(captures: &Captures<'t, str>, number: usize) -> Option<&'t str> {
+    Some(captures.get(number)?.as_str())
 }
 
-fn expand(regex: &Regex, found: &Captures<'_, str>, mut replacement: &str, out: &mut String) -> Result<()> {
+fn expand(regex: &Regex, captures: &Captures<'_, str>, mut replacement: &str, out: &mut String) -> Result<()> {
     while let Some(first) = replacement.chars().next() {
-        let (piece, rest) = match (reference(regex, replacement)?, replacement.split_at_checked(2)) {
-            (Some((number, rest)), _) => (group(found, number).unwrap_or_default(), rest),
+        let (segment, rest) = match (reference(regex, replacement)?, replacement.split_at_checked(2)) {
+            (Some((number, rest)), _) => (group(captures, number).unwrap_or_default(), rest),
             (_, Some(("\\n", rest))) => ("\n", rest),
             (_, Some(("\\r", rest))) => ("\r", rest),
             (_, Some(("\\t", rest))) => ("\t", rest),
             (_, Some(("\\\\", rest))) => ("\\", rest),
             _ => replacement.split_at(first.len_utf8()),
         };
-        out.push_str(piece);
+        out.push_str(segment);
         replacement = rest;
     }
     Ok(())
 }
 
 fn replace(call: &Call) -> Result {
-    let (regex, text, replacement) = (compile(call, "pattern")?, call.text(), call.text_or("replacement", ""));
+    let regex = compile(call, "pattern")?;
+    let text = call.text();
+    let replacement = call.text_or("replacement", "");
     let limit = call.count("count")?.filter(|count| *count > 0).unwrap_or(usize::MAX);
     let (mut out, mut copied, mut count) = (String::new(), 0, 0);
-    for found in regex.captures_iter(text.as_str()).take(limit) {
-        let found = found.map_err(invalid)?;
-        let Some(whole) = found.get(0) else { continue };
+    for captures in regex.captures_iter(text.as_str()).take(limit) {
+        let captures = captures.map_err(invalid)?;
+        let Some(whole) = captures.get(0) else { continue };
         out.push_str(text.get(copied..whole.start()).unwrap_or_default());
-        expand(&regex, &found, &replacement, &mut out)?;
+        expand(&regex, &captures, &replacement, &mut out)?;
         (copied, count) = (whole.end(), count + 1);
     }
+
     match call.count("mandatory_count")? {
-        Some(wanted @ 1..) if wanted != count => Err(invalid(format!("expected {wanted} matches, found {count}"))),
+        Some(expected @ 1..) if expected != count => {
+            Err(invalid(format!("expected {expected} matches, found {count}")))
+        }
         _ => Ok((out + &text[copied..]).into()),
     }
 }
 
 fn search(call: &Call) -> Result {
-    let (regex, text) = (compile(call, "regex")?, call.text());
-    let Some(found) = regex.captures(text.as_str()).map_err(invalid)? else { return Ok(Value::from(())) };
+    let regex = compile(call, "regex")?;
+    let text = call.text();
+    let Some(captures) = regex.captures(text.as_str()).map_err(invalid)? else { return Ok(Value::from(())) };
     if call.rest.is_empty() {
-        return Ok(group(&found, 0).into());
+        return Ok(group(&captures, 0).into());
     }
     let mut groups = Vec::new();
     for name in call.rest {
         match reference(&regex, name.as_str().unwrap_or_default())? {
-            Some((number, "")) => groups.push(Value::from(group(&found, number))),
+            Some((number, "")) => groups.push(Value::from(group(&captures, number))),
             _ => return Err(invalid(r"name a group as '\\1' or '\\g<name>'")),
         }
     }
@@ -154,15 +162,16 @@ fn search(call: &Call) -> Result {
 }
 
 fn find_all(call: &Call) -> Result {
-    let (regex, text) = (compile(call, "regex")?, call.text());
-    let mut all: Vec<Value> = Vec::new();
-    for found in regex.captures_iter(text.as_str()) {
-        let found = found.map_err(invalid)?;
-        let value = |number: usize| Value::from(group(&found, number).unwrap_or_default());
-        all.push(match regex.captures_len() {
+    let regex = compile(call, "regex")?;
+    let text = call.text();
+    let mut results: Vec<Value> = Vec::new();
+    for captures in regex.captures_iter(text.as_str()) {
+        let captures = captures.map_err(invalid)?;
+        let value = |number: usize| Value::from(group(&captures, number).unwrap_or_default());
+        results.push(match regex.captures_len() {
             groups @ (1 | 2) => value(groups - 1),
             groups => (1..groups).map(value).collect(),
         });
     }
-    Ok(all.into())
+    Ok(results.into())
 }

@@ -123,7 +123,8 @@ fn version_parts(version: &Value) -> Result<Vec<VersionPart>> {
 }
 
 fn version(call: &Call) -> Result {
-    let (left, right) = (version_parts(call.value)?, version_parts(call.required("version")?)?);
+    let left = version_parts(call.value)?;
+    let right = version_parts(call.required("version")?)?;
     if std::mem::discriminant(&left[0]) != std::mem::discriminant(&right[0]) {
         return Err(invalid("only one of the versions begins with a number; remove a prefix such as `v`"));
     }

@@ -10,7 +10,7 @@ fn render(template: &str) -> Result<String, minijinja::Error> {
 }
 
 #[test]
-fn expressions_give_what_ansible_gives() {
+fn expressions_match_ansible() {
     let mut differences = Vec::new();
     for case in include_str!("ansible.txt").trim_end().split("\n\n").skip(1) {
         let (expression, expected) = case.split_once('\n').unwrap();
@@ -59,8 +59,8 @@ fn bad_call_names_the_function_and_the_cause() {
         ("'v2' is version('1', '>')", "remove a prefix"),
         ("[].append(1)", "namespace()"),
     ] {
-        let why = render(&format!("{{{{ {expression} }}}}")).unwrap_err().to_string();
-        assert!(why.contains(expected), "{why}");
+        let reason = render(&format!("{{{{ {expression} }}}}")).unwrap_err().to_string();
+        assert!(reason.contains(expected), "{reason}");
     }
 }
 

@@ -83,6 +83,7 @@ fn comment(call: &Call) -> Result {
     let (text, decoration) = (call.text(), call.text_or("decoration", decoration));
     let bare = decoration.trim_end();
     let line = |name: &str, default: &str| Some(call.text_or(name, default)).filter(|line| !line.is_empty());
+
     let mut lines = Vec::from_iter(line("beginning", beginning));
     if let Some(prefix) = line("prefix", bare) {
         let prefix = if prefix == "\n" { String::new() } else { prefix };

@@ -105,6 +105,7 @@ fn string(text: &str, in_brackets: bool) -> String {
         };
         return format!("\"{}\"", text.chars().map(escape).collect::<String>());
     }
+
     let is_syntax = text.starts_with(|c: char| " #,[]{}&*!|>'\"%@`".contains(c))
         || ["- ", "? ", "---", "..."].iter().any(|start| text.starts_with(*start))
         || matches!(text, "-" | "?" | "=" | "<<")
@@ -139,19 +140,21 @@ fn typed(text: &str) -> Option<Value> {
         "false" | "False" | "FALSE" | "no" | "No" | "NO" | "off" | "Off" | "OFF" => return Some(false.into()),
         _ => {}
     }
+
     let sign: i8 = if text.starts_with('-') { -1 } else { 1 };
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     if !unsigned.starts_with(|c: char| c.is_ascii_digit() || c == '.') {
         return None;
     }
+
     let number = unsigned.replace('_', "").to_ascii_lowercase();
-    let whole = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)].into_iter().find_map(|(prefix, radix)| {
+    let integer = [("0x", 16), ("0b", 2), ("0o", 8), ("0", 8), ("", 10)].into_iter().find_map(|(prefix, radix)| {
         let digits = number.strip_prefix(prefix).filter(|digits| !digits.starts_with(['+', '-']))?;
         i128::from_str_radix(digits, radix).ok()
     });
     let float = if matches!(number.as_str(), ".inf" | ".nan") { &number[1..] } else { number.as_str() };
-    match whole {
-        Some(whole) => Some((whole * i128::from(sign)).into()),
+    match integer {
+        Some(integer) => Some((integer * i128::from(sign)).into()),
         None => Some((float.parse::<f64>().ok()? * f64::from(sign)).into()),
     }
 }
@@ -160,6 +163,7 @@ fn read(text: &str) -> Result {
     // The anchor and the children of each unfinished collection.
     let mut open: Vec<(usize, Vec<Value>)> = Vec::new();
     let (mut anchors, mut documents) = (BTreeMap::<usize, Value>::new(), Vec::new());
+
     for event in Parser::new_from_str(text) {
         let (anchor, value) = match event.map_err(invalid)?.0 {
             Event::SequenceStart(anchor, ..) | Event::MappingStart(anchor, ..) => {
@@ -179,9 +183,12 @@ fn read(text: &str) -> Result {
             }
             _ => continue,
         };
+
+        // A finished value joins the innermost open collection, or else is a whole document.
         anchors.insert(anchor, value.clone());
         open.last_mut().map_or(&mut documents, |(_, children)| children).push(value);
     }
+
     if documents.len() > 1 {
         return Err(invalid("the text has more than one document"));
     }
@@ -190,10 +197,10 @@ fn read(text: &str) -> Result {
 
 /// Builds a map from alternating keys and values. Its own entries override those that `<<` merges in.
 fn mapping(children: &[Value]) -> Result {
-    let (mut merged, mut own) = (Vec::new(), Vec::new());
+    let (mut merged, mut explicit) = (Vec::new(), Vec::new());
     for [key, value] in children.as_chunks::<2>().0 {
         if key.as_str() != Some("<<") {
-            own.push((key.clone(), value.clone()));
+            explicit.push((key.clone(), value.clone()));
             continue;
         }
         let maps = if is_list(value) { items(value)? } else { vec![value.clone()] };
@@ -201,5 +208,5 @@ fn mapping(children: &[Value]) -> Result {
             merged.extend(pairs(map)?);
         }
     }
-    Ok(merged.into_iter().chain(own).collect())
+    Ok(merged.into_iter().chain(explicit).collect())
 }

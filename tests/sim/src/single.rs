@@ -1,0 +1,87 @@
+//! Runs one seed in this process, and prints one line of JSON and any failure.
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use leaseward_sim::clocks::SECOND;
+use leaseward_sim::entropy;
+use leaseward_sim::mutant::Mutant;
+use leaseward_sim::report::replay;
+use leaseward_sim::scenario::Scenario;
+use rustix::time::{ClockId, clock_gettime};
+use serde_json::json;
+use tracing_subscriber::fmt;
+use tracing_subscriber::prelude::*;
+
+use super::Options;
+
+/// Lines of the trace that are shown with a violation.
+const LINES_SHOWN: usize = 60;
+
+/// A run takes seconds. One that exceeds this timeout fails as hung.
+const RUN_TIMEOUT: Duration = Duration::from_secs(300);
+
+pub(super) fn run(seed: u64, options: &Options) -> ExitCode {
+    assert!(entropy::is_deterministic(), "the standard library still draws from the operating system");
+    let name = options.scenario.as_deref().unwrap_or("chaos");
+    let Some(scenario) = Scenario::named(name) else {
+        eprintln!("there is no scenario {name}");
+        return ExitCode::from(2);
+    };
+    let mutant = options.broken.as_deref().map(|rule| Mutant::named(rule).ok_or(rule));
+    let mutant = match mutant.transpose() {
+        Ok(mutant) => mutant,
+        Err(rule) => {
+            eprintln!("there is no rule {rule}");
+            return ExitCode::from(2);
+        }
+    };
+    let replay_command = replay(seed, name, options.broken.as_deref());
+    exit_on_timeout(format!(
+        "seed {seed} of {name} hangs: nothing came of it in {RUN_TIMEOUT:?}\nreplay it: {replay_command}"
+    ));
+    if let Some(filter) = options.log.clone() {
+        // No filter with hash maps: each one that is made changes the order in all later ones, and so the run.
+        tracing_subscriber::registry().with(filter).with(fmt::layer().without_time().with_ansi(false)).init();
+    }
+    let harness = scenario.run(seed, mutant, options.trace);
+    // CPU time, so that the figure is the same on a busy machine.
+    let cpu_time = clock_gettime(ClockId::ProcessCPUTime);
+    let cpu_time = Duration::new(cpu_time.tv_sec as u64, cpu_time.tv_nsec as u32).as_secs_f64();
+    let violation = harness.checker.violation();
+    let steps: u64 = harness.world.machines.iter().map(|machine| machine.steps).sum();
+    if let Some(message) = &violation {
+        if !options.trace {
+            for line in harness.world.trace.newest(LINES_SHOWN) {
+                eprintln!("{line}");
+            }
+        }
+        eprintln!("seed {seed} of {name}: {message}");
+        eprintln!("replay it: {replay_command}");
+    }
+    let figures = json!({
+        "scenario": name,
+        "seed": seed,
+        "trace": format!("{:016x}", harness.world.trace.hash()),
+        "events": harness.world.trace.events(),
+        "steps": steps,
+        "simulated_s": harness.world.now as f64 / SECOND as f64,
+        "cpu_s": cpu_time,
+        "counts": harness.checker.counts(),
+        "violation": violation,
+    });
+    println!("{figures}");
+    // The hosts are dropped with their tasks, which takes as long as the run: nothing is left to learn from it.
+    let failed = violation.is_some();
+    std::mem::forget(harness.world.machines);
+    if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
+}
+
+/// Ends the process if the run hangs. The simulation does not notice the timer.
+fn exit_on_timeout(violation: String) {
+    std::thread::spawn(move || {
+        std::thread::sleep(RUN_TIMEOUT);
+        eprintln!("{violation}");
+        std::process::exit(1);
+    });
+}
