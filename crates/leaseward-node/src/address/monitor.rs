@@ -27,6 +27,9 @@ const READ_PAUSE: Duration = Duration::from_millis(20);
 /// Delay before a failed reading is repeated.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Delay before a failed job starts again.
+const JOB_RETRY_DELAY: Duration = Duration::from_secs(1);
+
 /// A background task on one interface.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Job {
@@ -106,21 +109,29 @@ impl Addresses {
         }
     }
 
+    /// Runs a job until cancelled, and restarts it after an error. A link that goes down and up between two readings
+    /// fails the job's socket, although the monitor sees no change.
     async fn run_job(self, link: Link, job: Job) {
         let interface = &link.name;
-        match job {
-            Job::Conflicts { is_ipv4 } => {
-                if let Err(error) = self.watch_conflicts(&link, is_ipv4).await {
-                    warn!(interface, %error, "cannot watch for address conflicts");
+        let mut last_error = None;
+        let mut is_new = |error: &io::Error| last_error.replace(error.to_string()) != last_error;
+        loop {
+            match job {
+                Job::Conflicts { is_ipv4 } => {
+                    if let Some(error) = self.watch_conflicts(&link, is_ipv4).await.err().filter(&mut is_new) {
+                        warn!(interface, %error, "cannot watch for address conflicts");
+                    }
                 }
-            }
-            Job::Gateway { source, gateway } => {
-                let report = |is_reachable| self.record_gateway(interface, is_reachable);
-                if let Err(error) = neighbours::probe_gateway(&link, source, gateway, report).await {
-                    warn!(interface, %gateway, %error, "cannot probe the gateway; only the link state counts");
+                Job::Gateway { source, gateway } => {
+                    let report = |is_reachable| self.record_gateway(interface, is_reachable);
+                    let outcome = neighbours::probe_gateway(&link, source, gateway, report).await;
+                    if let Some(error) = outcome.err().filter(&mut is_new) {
+                        warn!(interface, %gateway, %error, "cannot probe the gateway; only the link state counts");
+                    }
                     report(true);
                 }
             }
+            sleep(JOB_RETRY_DELAY).await;
         }
     }
 }
@@ -191,6 +202,30 @@ impl Monitor<'_> {
             self.jobs
                 .entry(key)
                 .or_insert_with(|| self.tasks.spawn(self.addresses.clone().run_job(link.clone(), key.job)));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_job_is_restarted() {
+        let dir = tempfile::tempdir().unwrap();
+        let addresses = Addresses::new(dir.path().to_owned(), [].into());
+        let loopback = read_links().await.unwrap().get("lo").unwrap().clone();
+        // Without a source address, each run fails at once and reports the gateway as reachable.
+        let job = Job::Gateway { source: None, gateway: [127, 0, 0, 2].into() };
+        tokio::spawn(addresses.clone().run_job(loopback, job));
+
+        let deadline = Instant::now() + 30 * JOB_RETRY_DELAY;
+        for run in 1..=2 {
+            addresses.record_gateway("lo", false);
+            while !addresses.state().silent_gateways.is_empty() {
+                assert!(Instant::now() < deadline, "run {run} did not start");
+                sleep(READ_PAUSE).await;
+            }
         }
     }
 }
