@@ -145,7 +145,12 @@ async fn propose_all(
         });
     }
 
-    while let Some(Ok((command, outcome))) = in_flight.join_next().await {
+    while let Some(joined) = in_flight.join_next().await {
+        // After a panic, the command may not have committed, so the caller must plan again.
+        let Ok((command, outcome)) = joined else {
+            all_committed = false;
+            continue;
+        };
         match outcome {
             Ok(committed) => match committed.reply {
                 Reply::Refused(refusal) => {
