@@ -92,7 +92,9 @@ pub(super) fn page(code: &str) -> Page {
         Some(Code::Quarantined) => (503, "node is quarantined", true, "try another node, and check this node's log"),
         Some(Code::DiskFull) => (507, "disk is full", true, "free space on the node's disk"),
         Some(Code::WouldLoseQuorum) => (409, "quorum would be lost", false, "bring voters back or add one first"),
-        Some(Code::TransferFailed) => (409, "leadership changed", true, "check which node is the leader, then retry"),
+        Some(Code::TransferFailed) => {
+            (409, "leadership transfer failed", true, "choose a healthy voter: leaseward node ls")
+        }
         Some(Code::FeatureLevelTooLow) => {
             (409, "feature level too low", false, "update every node first, then finish the upgrade")
         }

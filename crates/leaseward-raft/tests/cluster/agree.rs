@@ -256,3 +256,17 @@ async fn command_that_no_node_could_decode_stays_out_of_the_log() {
     }
     open_session(leader, 60_000).await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfer_to_a_stopped_voter_names_it_as_unreachable() {
+    let mut cluster = Cluster::new(3).await;
+    let stopped = (cluster.leader().await + 1) % 3;
+    let transfer = MemberChange::Transfer(Some(cluster.node(stopped).node()));
+    cluster.stop(stopped).await;
+    // After this write, the target also lags.
+    open_session(cluster.node(cluster.leader().await), 60_000).await;
+
+    let response = cluster.node(cluster.leader().await).ask_self(RpcRequest::Members(transfer)).await;
+    let cause = format!("node {} is unreachable", cluster.settings(stopped).name);
+    assert!(format!("{response:?}").contains(&cause), "{response:?}");
+}

@@ -299,12 +299,13 @@ impl Members {
         if target == self.node.id() {
             return RpcResponse::Done;
         }
-        let Some(address) = membership.nodes.get(&target).map(|node| node.peer_address.clone()) else {
+        let Some(NodeInfo { name, peer_address, .. }) = membership.nodes.get(&target) else {
             return failed(Code::NotFound, format!("there is no node {target}"));
         };
         if !voters.contains(&target) {
-            return failed(Code::TransferFailed, format!("cannot transfer leadership: node {target} is not a voter"));
+            return failed(Code::TransferFailed, format!("cannot transfer leadership: node {name} is not a voter"));
         }
+
         let until = async |condition: &(dyn Fn() -> bool + Sync)| {
             while !condition() {
                 sleep(Duration::from_millis(5)).await;
@@ -318,20 +319,25 @@ impl Members {
             paused
         });
         let Ok(paused) = caught_up.await else {
-            return failed(
-                Code::TransferFailed,
-                format!("cannot transfer leadership: timed out waiting for node {target} to catch up"),
-            );
+            let cause = if self.view.is_healthy(target).await {
+                format!("timed out waiting for node {name} to catch up")
+            } else {
+                format!("node {name} is unreachable or quarantined")
+            };
+            return failed(Code::TransferFailed, format!("cannot transfer leadership: {cause}"));
         };
+
         let term = core.log.metrics().borrow().current_term;
         // A guard, because a caller that disconnects cancels this future.
         let silence = HeartbeatPause::begin(core);
-        let response = self.node.call(target, &address, &RpcRequest::TakeOver { term }, Duration::from_secs(2)).await;
+        let response =
+            self.node.call(target, peer_address, &RpcRequest::TakeOver { term }, Duration::from_secs(2)).await;
         // Writes need not wait for a target that does not respond.
         let _paused = response.is_ok().then_some(paused);
         if let Ok(RpcResponse::Failed { code, why }) = response {
-            return RpcResponse::Failed { code, why: format!("cannot transfer leadership to node {target}: {why}") };
+            return RpcResponse::Failed { code, why: format!("cannot transfer leadership to node {name}: {why}") };
         }
+
         let mut metrics = core.log.metrics();
         let handed_over = timeout(
             Duration::from_secs(2) + 3 * self.view.commit_allowance(),
@@ -342,12 +348,11 @@ impl Members {
         drop(silence);
         match (handed_over, response) {
             (true, _) => RpcResponse::Done,
-            (false, Err(error)) => failed(
-                Code::TransferFailed,
-                format!("cannot transfer leadership: node {target} is unreachable: {error}"),
-            ),
+            (false, Err(error)) => {
+                failed(Code::TransferFailed, format!("cannot transfer leadership: node {name} is unreachable: {error}"))
+            }
             (false, Ok(_)) => {
-                failed(Code::TransferFailed, format!("timed out waiting for node {target} to be elected leader"))
+                failed(Code::TransferFailed, format!("timed out waiting for node {name} to be elected leader"))
             }
         }
     }
