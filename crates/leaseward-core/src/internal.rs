@@ -29,7 +29,8 @@ pub use crate::webhook::{Undelivered, check_webhook, webhook_origin};
 /// The list of problems, and the descriptions that it shares with the API's views.
 pub mod problems {
     pub use crate::problems::advice::{
-        database_risks, fence_hook_warning, open_access_warning, reload_warning, reload_warning_among,
+        check_timeout_warning, database_risks, fence_hook_warning, open_access_warning, reload_warning,
+        reload_warning_among,
     };
     pub use crate::problems::kinds::{KINDS, Kind};
     pub use crate::problems::objects::{OVERDUE_MS, overdue_ms, restore_wait};

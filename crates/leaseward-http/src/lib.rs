@@ -75,6 +75,8 @@ pub mod internal {
     pub use crate::desired::schema::json_schema;
     pub use crate::desired::secrets::{assume_hidden_values, mask_variables};
     pub use crate::desired::validate::{LoadedSpec, SpecReport, SpecSource, validate_specs};
+    pub use leaseward_core::internal::problems::check_timeout_warning;
+
     pub use crate::desired::variables::variable_warning;
     pub use crate::desired::{Kind, Spec};
     pub use crate::kv::import::BATCH_LEASES_MAX;

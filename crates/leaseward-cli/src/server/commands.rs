@@ -331,6 +331,7 @@ async fn warn_about_spec(session: &Session, name: &str, spec: &ServerSpec, is_un
         leaseward_http::fence_hook_warning(name, spec),
         leaseward_http::delegation_warning(name, spec),
         leaseward_http::internal::variable_warning(name, spec),
+        leaseward_http::internal::check_timeout_warning(name, spec),
     ];
     for set in &spec.needs_sets {
         let Ok(route) = Route::set(set) else { continue };

@@ -136,6 +136,14 @@ pub fn fence_hook_warning(server: &str, spec: &ServerSpec) -> Option<String> {
     })
 }
 
+/// Returns a warning if a server's health check has no time to pass. Released versions accept such a spec.
+#[must_use]
+pub fn check_timeout_warning(server: &str, spec: &ServerSpec) -> Option<String> {
+    (spec.check.as_ref()?.timeout_ms == 0).then(|| {
+        format!("`check.timeout` of server {server} is 0s, so a healthy server can fail its check; set a longer one")
+    })
+}
+
 /// Returns a warning if a set's reload cannot reach its server. `servers` are all of the cluster's, by name.
 #[must_use]
 pub fn reload_warning<'a>(
@@ -184,4 +192,22 @@ fn shrinking_warning(state: &State, nodes: usize) -> Option<String> {
          voters_min=3`"
             .to_owned()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use leaseward_state::server::{HealthCheck, Probe};
+
+    use super::*;
+
+    #[test]
+    fn only_a_zero_check_timeout_draws_a_warning() {
+        let mut spec = ServerSpec::new(["app"]);
+        assert_eq!(check_timeout_warning("web", &spec), None);
+        for (timeout_ms, warns) in [(0, true), (100, false)] {
+            let probe = Probe::Command(vec!["true".into()]);
+            spec.check = Some(HealthCheck { probe, interval_ms: 1_000, timeout_ms, misses: 3 });
+            assert_eq!(check_timeout_warning("web", &spec).is_some(), warns);
+        }
+    }
 }
