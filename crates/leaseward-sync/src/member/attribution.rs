@@ -187,7 +187,8 @@ static PERMITS_TAKEN: AtomicUsize = AtomicUsize::new(0);
 impl GroupPermit {
     fn try_acquire() -> Option<Self> {
         let more = |taken: usize| (taken < ATTRIBUTED_SETS_MAX).then_some(taken + 1);
-        PERMITS_TAKEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok().then_some(Self)
+        // Constructed only on success, because dropping a permit returns it.
+        PERMITS_TAKEN.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).ok().map(|_| Self)
     }
 }
 
@@ -278,6 +279,12 @@ pub(crate) fn fuzz(bytes: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn refused_permit_frees_no_slot() {
+        let permits: Vec<_> = (0..2 * ATTRIBUTED_SETS_MAX).filter_map(|_| GroupPermit::try_acquire()).collect();
+        assert_eq!(permits.len(), ATTRIBUTED_SETS_MAX);
+    }
 
     fn raw(pid: i32, kind: u8, handle: &[u8], name: &[u8]) -> Vec<u8> {
         let length = 24 + 12 + 8 + handle.len() + name.len() + 1;
