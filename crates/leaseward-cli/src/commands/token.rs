@@ -72,7 +72,7 @@ pub(crate) async fn run(session: &Session, command: TokenCommand) -> Result<(), 
             let route = Route::token(&name)?;
             let tokens: Value = session.api.list("/v1/tokens").await?;
             let is_last =
-                tokens["items"].as_array().is_some_and(|items| items.iter().all(|token| token["name"] == *name));
+                tokens["items"].as_array().is_some_and(|items| matches!(&items[..], [only] if only["name"] == *name));
             session.confirm(&match is_last {
                 true => {
                     format!("{name} is the last token: without it, clients that can reach the API may get full access.")
@@ -102,8 +102,9 @@ pub(crate) fn read_invitation(path: &Path) -> Result<Invitation, Diagnostic> {
 pub(crate) fn write_secret(path: &Path, text: &str) -> Result<(), Diagnostic> {
     let write = || {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
-        writeln!(file, "{}", text.trim_end())?;
-        file.sync_all()
+        let written = writeln!(file, "{}", text.trim_end()).and_then(|()| file.sync_all());
+        // An incomplete file would make the next attempt fail.
+        written.inspect_err(|_| drop(std::fs::remove_file(path)))
     };
     write().map_err(|error| Diagnostic::new(Code::LocalFile, format!("cannot write {}: {error}", path.display())))
 }
