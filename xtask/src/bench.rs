@@ -11,7 +11,7 @@ pub(crate) const STATE_MACHINE: &str = "leaseward-state-bench";
 pub(crate) fn run(arguments: &[String]) -> bool {
     let (debug, names): (Vec<_>, Vec<_>) = arguments.iter().partition(|argument| *argument == "--debug");
     if names.len() != 1 || names[0].starts_with('-') {
-        eprintln!("usage: cargo xtask bench NAME [--debug]; docs/benchmarks.md lists the names");
+        eprintln!("usage: cargo xtask bench NAME [--debug]; benches/README.md lists the names");
         return false;
     }
     let profile = if debug.is_empty() { "release" } else { "debug" };

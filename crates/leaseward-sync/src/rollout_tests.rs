@@ -331,7 +331,7 @@ fn lost_first_batch_blocks_a_rollout_without_canaries() {
 }
 
 #[test]
-fn unreleased_version_bakes_once_a_member_may_have_it() {
+fn pinned_set_pauses_the_rollout_and_keeps_its_canary() {
     let mut cluster = Cluster::new(&["a", "b", "c"], RolloutRule { canaries: 1, ..RolloutRule::default() });
     assert_eq!(cluster.step(0), "a");
     cluster.pin(None, Some(1));

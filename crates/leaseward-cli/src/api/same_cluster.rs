@@ -1,5 +1,5 @@
 //! Refuses a list of addresses that belong to different clusters, before any request is sent. The same probes
-//! choose the node to ask first.
+//! choose the node to query first.
 
 use std::sync::atomic::Ordering;
 
@@ -15,7 +15,7 @@ use super::leaderless::lacks_leader;
 use crate::output::diagnostic::Diagnostic;
 
 impl Api {
-    /// Asks all addresses, once per command. A node that is much slower than the first is not compared.
+    /// Probes all addresses, once per command. A node that is much slower than the first is not compared.
     pub(super) async fn check_same_cluster(&self) -> Result<(), Diagnostic> {
         if !self.target.is_listed || self.target.api.len() < 2 {
             return Ok(());

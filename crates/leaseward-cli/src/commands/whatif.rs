@@ -1,4 +1,4 @@
-//! `leaseward whatif` and dry-run output: prints the predicted effect on servers.
+//! `leaseward whatif`: prints the predicted effect on servers.
 
 use leaseward_http::model::Prediction;
 use leaseward_state::Code;

@@ -279,7 +279,7 @@ pub(crate) fn set_cordon(
     Ok(Reply::Done)
 }
 
-/// Changes the leader's own cordon. An operator's cordon is unaffected.
+/// Cordons a machine for the leader. Refused if it has a cordon already, which may be an operator's.
 pub(crate) fn quarantine(state: &mut State, name: &MachineName, cordon: &Cordon, events: &mut Vec<Event>) -> Outcome {
     let machine = state.machine(name).ok_or_else(|| not_found("machine", name))?;
     if machine.cordoned.is_some() {

@@ -119,7 +119,7 @@ fn bind_api_socket(path: &Path) -> Option<StdUnixListener> {
     bound.ok().flatten()
 }
 
-/// Returns a listener that does not block, unless another process listens there. A dead agent's socket is replaced.
+/// Returns a non-blocking listener, or `None` if another process listens. A dead agent's socket is replaced.
 pub(super) fn bind_socket(path: &Path) -> io::Result<Option<StdUnixListener>> {
     if SocketPath::new(path).and_then(|path| UnixStream::connect(path.address())).is_ok() {
         return Ok(None);

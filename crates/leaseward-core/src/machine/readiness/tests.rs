@@ -157,7 +157,7 @@ async fn drain_waits_a_bounded_time_for_each_load_balancer() {
     readiness.now().checkers.record(Checker::Agent([127, 0, 0, 1].into()), false);
     let set = SetName::new("app").unwrap();
     let began = Instant::now();
-    // A load balancer that stops probing is no longer waited for.
+    // A load balancer that has not seen the drain is awaited until the time limit.
     readiness.leave(&set, CHECKER_GONE / 2).await;
     assert_eq!(began.elapsed(), CHECKER_GONE / 2);
     // Without probes, no load balancer is known to have seen the drain.

@@ -1,4 +1,4 @@
-//! Collects the nodes that a restore or a recovery must ask, and the credentials for that.
+//! Collects the nodes that a restore or a recovery must query, and the credentials for that.
 
 use std::collections::BTreeMap;
 use std::path::Path;

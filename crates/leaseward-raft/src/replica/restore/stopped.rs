@@ -183,7 +183,7 @@ impl StoppedNode {
         Ok(node)
     }
 
-    /// Asks every other node of these memberships. Returns each with its name.
+    /// Queries every other node of these memberships. Returns each with its name.
     pub(super) async fn query_peers(&self, cluster: u128, memberships: &[&Membership]) -> Vec<(String, Peer)> {
         self.peers(cluster, memberships).query().await
     }
@@ -198,14 +198,17 @@ impl StoppedNode {
 
     /// Returns the target of an unfinished conversion.
     pub(super) fn converting(&self) -> Result<Option<(Backend, u128)>, StartError> {
-        let text = match fs::read_to_string(self.data.join(CONVERTING)) {
+        let marker = self.data.join(CONVERTING);
+        let text = match fs::read_to_string(&marker) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            text => text.map_err(|error| self.io(error))?,
+            text => {
+                text.map_err(|error| StartError::Io { what: format!("cannot read {}", marker.display()), error })?
+            }
         };
         let target = [Backend::Raft, Backend::Postgres]
             .into_iter()
             .find_map(|to| Some((to, u128::from_str_radix(text.strip_prefix(&to.to_string())?.trim(), 16).ok()?)));
-        let damaged = || refused(Code::CorruptData, format!("{} is damaged", self.data.join(CONVERTING).display()));
+        let damaged = || refused(Code::CorruptData, format!("{} is damaged", marker.display()));
         target.map(Some).ok_or_else(damaged)
     }
 
