@@ -79,6 +79,8 @@ struct Inner {
     writes_left: Option<(u64, bool)>,
     /// Whether a crash at a disk operation kills only the process.
     disk_kills: bool,
+    /// The crashes at a disk operation since [`Host::reset_disk_crashes`].
+    disk_crashes: usize,
     /// When its watchdog resets it. As a separate device, it counts true time through any suspend or stall.
     resets_at: Option<At>,
 }
@@ -105,6 +107,7 @@ impl Host {
             boots: 0,
             writes_left: None,
             disk_kills: false,
+            disk_crashes: 0,
             resets_at: None,
         };
         Arc::new_cyclic(|this| Self {
@@ -221,15 +224,26 @@ impl Host {
     /// second case, the disk keeps all writes, durable or not.
     #[must_use]
     pub fn take_disk_crash(&self) -> Option<Lost> {
-        let inner = self.lock();
+        let mut inner = self.lock();
         if !inner.disk.is_dead() {
             return None;
         }
+        inner.disk_crashes += 1;
         if !inner.disk_kills {
             return Some(Lost::Power);
         }
         inner.disk.only_the_process_died();
         Some(Lost::Process)
+    }
+
+    /// Counts the crashes at a disk operation, including one that the harness has not handled yet.
+    pub(crate) fn disk_crashes(&self) -> usize {
+        let inner = self.lock();
+        inner.disk_crashes + usize::from(inner.disk.is_dead())
+    }
+
+    pub(crate) fn reset_disk_crashes(&self) {
+        self.lock().disk_crashes = 0;
     }
 
     /// Adds a line to the trace.

@@ -53,7 +53,11 @@ pub(crate) fn intact_backups(host: &Host) -> Vec<(UnixMillis, PathBuf)> {
 
 pub(crate) fn check(host: &Host, checker: &Checker, now: At) {
     let (total, intact) = (files(host).count(), intact_backups(host).len());
-    if total != intact || total > KEEP {
+    if total <= KEEP {
+        host.reset_disk_crashes();
+    }
+    // A new backup must be durable before an old one is removed, so each crash between the two steps leaves one more.
+    if total != intact || total > KEEP + host.disk_crashes() {
         checker.violated(now, &format!("{} has {total} backups, of which {intact} are intact", host.name()));
     }
 }
