@@ -278,12 +278,14 @@ impl Inner {
     fn send(&mut self, id: u64, side: usize, now: At, packet: Option<Vec<u8>>) {
         let Some(pair) = self.streams.get(&id) else { return };
         let (from, to) = (pair.ends[side].host, pair.ends[1 - side].host);
-        let at = self.transmitted_at(from, to, now, packet.as_ref().map_or(0, Vec::len)) + self.delay(from, to);
+        let bytes = packet.as_ref().map_or(0, Vec::len);
+        let at = self.transmitted_at(from, to, now, bytes) + self.delay(from, to);
         let Some(pair) = self.streams.get_mut(&id) else { return };
         let end = &mut pair.ends[side];
         end.last_at = end.last_at.max(at);
         end.sent.push_back(packet);
         let at = end.last_at;
+        tracing::trace!(sent_ms = now / MS, from, to, stream = id, bytes, delay_ms = (at - now) / MS, "packet");
         self.push(at, Event::Bytes(id, side));
     }
 
