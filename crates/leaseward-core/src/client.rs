@@ -25,6 +25,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod lockout;
 pub(crate) mod negotiate;
 pub(crate) mod recheck;
+mod renewal;
 mod renewal_thread;
 mod sharing;
 
@@ -467,7 +468,12 @@ impl Client {
     /// # Errors
     /// [`CallError`] if the connection fails, `timeout` elapses, or the node does not serve renewals.
     pub async fn renew(&self, renewals: Vec<Renewal>, timeout: Duration) -> Result<Option<Vec<Renewed>>, CallError> {
-        match self.request_in_turn(&RpcRequest::Renew(renewals), timeout).await? {
+        self.renewal_results(self.request_in_turn(&RpcRequest::Renew(renewals), timeout).await?).await
+    }
+
+    /// Takes a response with its turn, and leaves the node unless it has renewed the sessions.
+    async fn renewal_results(&self, response: (RpcResponse, usize)) -> Result<Option<Vec<Renewed>>, CallError> {
+        match response {
             (RpcResponse::Renewed(renewed), turn) => {
                 if renewed.is_none() {
                     self.rotate(turn).await;

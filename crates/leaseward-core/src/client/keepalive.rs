@@ -224,7 +224,7 @@ async fn renew_until_ended(
 
         // A slower response counts as lost. If the node has lost power, the renewal must reach another one before the
         // leader suspects this session.
-        match client.renew(vec![renewal], period.max(RESPONSE_TIMEOUT_MIN)).await {
+        match client.renew_if_responsive(vec![renewal], period.max(RESPONSE_TIMEOUT_MIN)).await {
             Ok(Some(responses)) => match responses.into_iter().next() {
                 Some(alive @ Renewed::Alive { .. }) => publish.send_modify(|status| {
                     status.validity.set_ttl(ttl);

@@ -1,12 +1,13 @@
 //! Tests the shared renewals against a node that grants every lease.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use leaseward_raft_proto::net::connection::CallError;
 use leaseward_raft_proto::net::listener::{self, Serve};
 use leaseward_raft_proto::net::transport::Transport;
-use leaseward_raft_proto::net::wire::{Hello, Outcome, Renewed, RpcRequest, RpcResponse, Welcome};
+use leaseward_raft_proto::net::wire::{Hello, Outcome, Renewal, Renewed, RpcRequest, RpcResponse, Welcome};
 use leaseward_state::lease::Grant;
 use leaseward_state::{FencingToken, LeaseName, Reply, Revision, SessionId, UnixMillis};
 use leaseward_test_support::wait::until;
@@ -35,6 +36,7 @@ enum Fault {
 #[derive(Default)]
 struct Node {
     sessions: AtomicU64,
+    ignores_pings: AtomicBool,
     faults: Mutex<Vec<(SessionId, Fault)>>,
     batches: Mutex<Vec<Vec<SessionId>>>,
 }
@@ -73,6 +75,7 @@ impl Serve for Node {
         let sessions: Vec<_> = match request {
             RpcRequest::Renew(renewals) => renewals.iter().map(|renewal| renewal.session).collect(),
             RpcRequest::Propose(_) => return self.grant(),
+            RpcRequest::Ping if self.ignores_pings.load(Ordering::Relaxed) => std::future::pending().await,
             _ => return RpcResponse::Done,
         };
         self.batches.lock().unwrap().push(sessions.clone());
@@ -189,4 +192,19 @@ mod timed {
             healthy.check().unwrap();
         }
     }
+}
+
+#[tokio::test]
+async fn late_renewal_leaves_a_dead_node_early_and_waits_for_a_slow_one() {
+    let renew = async |is_dead| {
+        let (node, cluster) = start().await;
+        let lease = acquire(&cluster, HOUR).await;
+        node.inject(&lease, Fault::Silent);
+        node.ignores_pings.store(is_dead, Ordering::Relaxed);
+        let renewal = Renewal { session: lease.session(), known: Revision(0) };
+        cluster.client().renew_if_responsive(vec![renewal], 8 * SECOND).await
+    };
+    let (dead, slow) = tokio::join!(renew(true), renew(false));
+    assert!(matches!(dead, Err(CallError::Silent)), "{dead:?}");
+    assert!(matches!(slow, Err(CallError::Timeout)), "{slow:?}");
 }
