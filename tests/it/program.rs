@@ -97,7 +97,7 @@ fn program(mut limits: ConfigWatch<Limits>) -> (mpsc::UnboundedReceiver<Received
             sender.send((new.version, new.value.max, Instant::now())).ok();
             match new.value.max {
                 max if max > MAX_ACCEPTED => {
-                    limits.rejected(new.version, format!("{max} is more than {MAX_ACCEPTED}")).await?
+                    limits.rejected(new.version, format!("{max} is more than {MAX_ACCEPTED}")).await?;
                 }
                 _ => limits.applied(new.version).await?,
             }
