@@ -15,9 +15,15 @@ use tokio::time::Instant;
 
 const MACHINES: usize = 3;
 
-/// Includes the publish. A delta from the silent voter would cost a member 5 s, and each request for content 20 s. A
-/// member needs half its TTL to leave a silent voter, so these tests use a short one.
-const WITHIN: Duration = Duration::from_millis(4_500);
+/// The time to upload and commit a version. It depends on the load, but waiting for the silent voter would take 30 s.
+const COMMITTED_WITHIN: Duration = Duration::from_secs(15);
+
+/// The time from the commit until every member has a small version. Waiting for a delta from the silent voter would take
+/// 5 s. A member needs half its TTL to leave a silent voter, so these tests use a short one.
+const DELTA_WITHIN: Duration = Duration::from_millis(4_500);
+
+/// The same for a large version. Waiting for content from the silent voter would take 20 s.
+const CONTENT_WITHIN: Duration = Duration::from_secs(10);
 
 /// Makes a directory of incompressible files, which fit neither a log entry nor a delta.
 fn large(lab: &Lab, name: &str) -> PathBuf {
@@ -40,9 +46,9 @@ fn small(lab: &Lab, name: &str) -> PathBuf {
 }
 
 /// Publishes through a voter that responds.
-fn publish(lab: &Lab, through: usize, set: &str, from: &Path) {
+fn publish(lab: &Lab, through: usize, set: &str, from: &Path, flags: &[&str]) {
     let mut command = lab.command(&["config", "publish", set, "--yes", "--from"]);
-    command.arg(from).env("LEASEWARD_ADDR", lab.api(through).to_string());
+    command.arg(from).args(flags).env("LEASEWARD_ADDR", lab.api(through).to_string());
     let output = command.output().expect("the binary starts");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
@@ -64,22 +70,28 @@ async fn until_synced_everywhere(lab: &Lab, set: &str, from: &Path) {
 /// Publishes versions that use each delivery path, before and after `silence` makes a voter silent.
 async fn check_delivery(lab: &Lab, silence: impl AsyncFnOnce(&Lab, usize)) {
     for (set, from) in [("little", small(lab, "one")), ("much", large(lab, "first"))] {
-        publish(lab, 0, set, &from);
+        publish(lab, 0, set, &from, &[]);
         until_synced_everywhere(lab, set, &from).await;
     }
     // A third of the members request a delta from this voter first.
     let first = (0..3).min_by_key(|voter| lab.peer(*voter).to_string()).expect("there are some");
     silence(lab, first).await;
     let through = (first + 1) % 3;
-    for (set, from) in [("little", small(lab, "two")), ("much", large(lab, "second")), ("little", small(lab, "three"))]
-    {
+    for (set, from, within) in [
+        ("little", small(lab, "two"), DELTA_WITHIN),
+        ("much", large(lab, "second"), CONTENT_WITHIN),
+        ("little", small(lab, "three"), DELTA_WITHIN),
+    ] {
         let began = Instant::now();
-        publish(lab, through, set, &from);
-        let published = began.elapsed();
+        publish(lab, through, set, &from, &["--no-wait"]);
+        let commit = began.elapsed();
+        assert!(commit < COMMITTED_WITHIN, "the commit of {set} took {commit:?}");
+
+        let committed = Instant::now();
         until_synced_everywhere(lab, set, &from).await;
-        let took = began.elapsed();
-        println!("{set}: published after {published:?}, everywhere after {took:?}");
-        assert!(took < WITHIN, "{set} took {took:?}");
+        let delivery = committed.elapsed();
+        println!("{set}: committed in {commit:?}, delivered in {delivery:?}");
+        assert!(delivery < within, "the delivery of {set} took {delivery:?}");
     }
 }
 
@@ -116,10 +128,10 @@ async fn member_configured_with_one_voter_uses_the_others_when_it_is_stopped() {
     fs::write(&settings, text).expect("written");
     lab.kill_agent(0);
     lab.start_machine(0);
-    publish(&lab, 0, "little", &small(&lab, "one"));
+    publish(&lab, 0, "little", &small(&lab, "one"), &[]);
     lab.signal_voter(configured, Signal::STOP);
     // The command ends when the member has reported the version.
-    publish(&lab, other, "little", &small(&lab, "two"));
+    publish(&lab, other, "little", &small(&lab, "two"), &[]);
 }
 
 /// Longer than a second, and shorter than any timeout of the CLI.
