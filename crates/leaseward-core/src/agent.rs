@@ -45,7 +45,7 @@ use crate::agent::own_node::OwnNode;
 use crate::agent::resume::{SavedSession, SessionFile};
 use crate::agent::ttl::TtlChange;
 use crate::client::Client;
-use crate::client::keepalive::Keeper;
+use crate::client::keepalive::{Keeper, KeeperOptions};
 use crate::error::{Error, Result};
 use crate::limits::REPORTS_WAITING_MAX;
 use crate::machine::handle::Requests;
@@ -408,7 +408,12 @@ impl Agent {
         if let Some(saved) = &previous
             && let Some(incarnation) = saved.incarnation()
             && saved.ttl_ms > 0
-            && let resuming = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl))
+            && let resuming = session::resume(
+                &self.client,
+                saved.session(),
+                saved.safe_ttl(self.config.ttl),
+                KeeperOptions::default(),
+            )
             && let Some(keeper) = self.own_node.log_outage(self.config.ttl, resuming).await
         {
             info!(

@@ -25,7 +25,7 @@ pub(crate) mod lifecycle;
 pub(crate) mod lockout;
 pub(crate) mod negotiate;
 pub(crate) mod recheck;
-mod renewal;
+pub(crate) mod renewal;
 mod renewal_thread;
 mod sharing;
 

@@ -3,12 +3,18 @@
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
+use std::time::Duration;
+
+use leaseward_state::SessionId;
+
 pub use crate::agent::address_book::AddressBook;
 pub use crate::agent::identity::saved_machine_name;
 pub use crate::agent::own_node::OwnNode;
 pub use crate::authorities::{Authorities, certificate_expiries, expiring_certificates};
 use crate::client::Client;
+use crate::client::clock::Moment;
 pub use crate::client::cluster_id::{pin_conflict, read_id};
+use crate::client::keepalive::{Keeper, KeeperOptions};
 pub use crate::client::lockout::{Admission, lockout_repair, try_certificate};
 use crate::cluster::{self, Cluster};
 pub use crate::notify::leader::{LostVersions, run_notifications};
@@ -45,4 +51,10 @@ pub mod problems {
 #[must_use]
 pub fn named_cluster(client: Client, name: &str) -> Cluster {
     cluster::named(client, name.to_owned())
+}
+
+/// Like [`Keeper::start`], and renews as the manager of a machine with a control script does.
+#[must_use]
+pub fn control_script_keeper(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keeper {
+    Keeper::start_with(KeeperOptions::control_script(), client, session, ttl, sent)
 }

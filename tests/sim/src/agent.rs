@@ -13,7 +13,7 @@ use leaseward::client::Client;
 use leaseward::client::clock::Moment;
 use leaseward::client::keepalive::{Keeper, SessionStatus};
 use leaseward::{FencingToken, MachineName, ServerName, SetName};
-use leaseward_core::internal::run_services;
+use leaseward_core::internal::{control_script_keeper, run_services};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::net::wire::{MachineView, Renewal, Renewed};
 use leaseward_raft::runtime::clock::{ClockKind, read};
@@ -67,6 +67,11 @@ pub struct Config {
     pub workloads: &'static [Workload],
     /// The rule that it breaks.
     pub mutant: Option<Mutant>,
+}
+
+/// Every second agent renews its session as a machine with a control script does, and has its stop budget.
+pub(crate) fn has_control_script(host: &Host) -> bool {
+    host.id().is_multiple_of(2)
 }
 
 /// Returns the program.
@@ -187,7 +192,7 @@ impl Agent {
                     self.config.ttl,
                 ));
             }
-            return Keeper::start(self.client.clone(), SessionId(session), self.config.ttl, sent);
+            return self.keeper(SessionId(session), sent);
         }
         let all_dead = self.kill_all().await || self.config.mutant == Some(Mutant::Sweep);
         let watchdog_ms = (!self.config.mounts.is_empty()).then_some(WATCHDOG.as_millis() as u64);
@@ -204,10 +209,15 @@ impl Agent {
             if let Ok(Reply::Session(session)) = self.client.write(Command::OpenMachine(open.clone())).await {
                 self.checker.save_session(id, boot, session.0);
                 self.host.log(&format!("opens session {session}"));
-                return Keeper::start(self.client.clone(), session, self.config.ttl, sent);
+                return self.keeper(session, sent);
             }
             sleep(Duration::from_millis(100)).await;
         }
+    }
+
+    fn keeper(&self, session: SessionId, sent: Moment) -> Keeper {
+        let start = if has_control_script(&self.host) { control_script_keeper } else { Keeper::start };
+        start(self.client.clone(), session, self.config.ttl, sent)
     }
 
     async fn resume(&self, session: SessionId) -> Option<Moment> {

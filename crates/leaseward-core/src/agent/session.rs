@@ -14,7 +14,7 @@ use tracing::{debug, warn};
 use super::identity::identify;
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::Keeper;
+use crate::client::keepalive::{Keeper, KeeperOptions};
 use crate::error::Error;
 use crate::limits::resume_timeout;
 
@@ -30,14 +30,19 @@ const UNREACHABLE_WARNED_AFTER: Duration = Duration::from_secs(5);
 const IDENTIFY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Renews a saved session, relying on `ttl`. Returns `None` if it has ended, and retries while there is no answer.
-pub(crate) async fn resume(client: &Client, session: SessionId, ttl: Duration) -> Option<Keeper> {
+pub(crate) async fn resume(
+    client: &Client,
+    session: SessionId,
+    ttl: Duration,
+    options: KeeperOptions,
+) -> Option<Keeper> {
     loop {
         let sent = Moment::now();
         if let Ok(Some(responses)) =
             client.renew(vec![Renewal { session, known: Revision(0) }], resume_timeout(ttl)).await
         {
             let is_alive = matches!(responses.first(), Some(Renewed::Alive { .. }));
-            return is_alive.then(|| Keeper::start(client.clone(), session, ttl, sent));
+            return is_alive.then(|| Keeper::start_with(options, client.clone(), session, ttl, sent));
         }
         sleep(RETRY_AFTER / 2).await;
     }

@@ -13,7 +13,7 @@ use crate::agent::queries;
 use crate::client::Client;
 use crate::client::balance::Balancer;
 use crate::client::clock::Moment;
-use crate::client::keepalive::Keeper;
+use crate::client::keepalive::{Keeper, KeeperOptions};
 use crate::fetch::VoterSource;
 use crate::server::agent::views::follow_views;
 use crate::timer::agent::until_needed;
@@ -81,5 +81,5 @@ pub fn content(client: &Client) -> Box<dyn Source> {
 #[doc(hidden)]
 #[must_use]
 pub fn keeper(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Keeper {
-    Keeper::start_checking(ttl, client, session, ttl, sent)
+    Keeper::start_with(KeeperOptions { clock_check: ttl, ..KeeperOptions::default() }, client, session, ttl, sent)
 }

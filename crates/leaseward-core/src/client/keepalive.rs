@@ -22,6 +22,7 @@ use tracing::{debug, warn};
 
 use crate::client::Client;
 use crate::client::clock::{Moment, Validity};
+use crate::client::renewal::LateRenewal;
 use crate::limits::{CLOCK_STEP_CHECK, RENEWALS_PER_TTL};
 
 /// The holder's latest view of its session.
@@ -88,6 +89,27 @@ impl SessionStatus {
     }
 }
 
+/// The settings in which keepers differ.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct KeeperOptions {
+    /// The interval between checks for a step of the wall clock.
+    pub(crate) clock_check: Duration,
+    pub(crate) late_renewal: LateRenewal,
+}
+
+impl KeeperOptions {
+    /// For the session of a machine with a control script.
+    pub(crate) fn control_script() -> Self {
+        Self { late_renewal: LateRenewal::Ping, ..Self::default() }
+    }
+}
+
+impl Default for KeeperOptions {
+    fn default() -> Self {
+        Self { clock_check: CLOCK_STEP_CHECK, late_renewal: LateRenewal::Wait }
+    }
+}
+
 /// Renews a session in the background. Dropping it stops the renewals and lets the session expire.
 #[derive(Debug)]
 pub struct Keeper {
@@ -112,12 +134,12 @@ impl Keeper {
     /// If called outside a Tokio runtime.
     #[must_use]
     pub fn start(client: Client, session: SessionId, ttl: Duration, sent: Moment) -> Self {
-        Self::start_checking(CLOCK_STEP_CHECK, client, session, ttl, sent)
+        Self::start_with(KeeperOptions::default(), client, session, ttl, sent)
     }
 
-    /// As [`Keeper::start`], and checks for a step of the wall clock at intervals of `check`.
-    pub(crate) fn start_checking(
-        check: Duration,
+    /// As [`Keeper::start`], with other options.
+    pub(crate) fn start_with(
+        options: KeeperOptions,
         client: Client,
         session: SessionId,
         ttl: Duration,
@@ -129,8 +151,8 @@ impl Keeper {
         let task = spawn(async move {
             tokio::select! {
                 biased;
-                () = renew_until_ended(client, session, ttls, &publish, &early) => {}
-                () = watch_clock(&publish, &early, check) => {}
+                () = renew_until_ended(client, session, options.late_renewal, ttls, &publish, &early) => {}
+                () = watch_clock(&publish, &early, options.clock_check) => {}
             }
         });
         Self { session, ttl, status, now, task }
@@ -211,6 +233,7 @@ pub(super) fn retry_pause(period: Duration) -> Duration {
 async fn renew_until_ended(
     client: Client,
     session: SessionId,
+    late: LateRenewal,
     ttls: watch::Receiver<Duration>,
     publish: &watch::Sender<SessionStatus>,
     now: &Notify,
@@ -224,7 +247,7 @@ async fn renew_until_ended(
 
         // A slower response counts as lost. If the node has lost power, the renewal must reach another one before the
         // leader suspects this session.
-        match client.renew_if_responsive(vec![renewal], period.max(RESPONSE_TIMEOUT_MIN)).await {
+        match client.renew_with(late, vec![renewal], period.max(RESPONSE_TIMEOUT_MIN)).await {
             Ok(Some(responses)) => match responses.into_iter().next() {
                 Some(alive @ Renewed::Alive { .. }) => publish.send_modify(|status| {
                     status.validity.set_ttl(ttl);

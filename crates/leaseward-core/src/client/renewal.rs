@@ -1,14 +1,11 @@
-//! Sends scheduled renewals, and tells a dead node from a slow one.
+//! Sends a keeper's renewals, and decides when to leave a node that does not respond.
 //!
-//! A renewal may take a quarter of the TTL. Waiting that long for a node that has lost power would leave too little time
-//! to renew through another one, if the network also delays and loses packets.
-//!
-//! Invariant: a renewal causes at most one ping, and only if it is late, so that many clients cannot swamp a slow node.
+//! Invariant: a renewal causes at most one ping, and only if it is late and its keeper uses [`LateRenewal::Ping`].
 
 use std::time::Duration;
 
 use leaseward_raft_proto::net::connection::{CallError, Connection};
-use leaseward_raft_proto::net::wire::{Renewal, Renewed, RpcRequest, RpcResponse};
+use leaseward_raft_proto::net::wire::{Renewal, Renewed, RpcRequest};
 use tokio::time::sleep;
 
 use crate::client::Client;
@@ -16,30 +13,37 @@ use crate::client::Client;
 /// A shorter silence may be a retransmission or a busy node.
 const SILENCE_MIN: Duration = Duration::from_secs(1);
 
+/// What a keeper does while a renewal has no response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LateRenewal {
+    /// Waits for the whole timeout. Holders that can number in the thousands must do so: their pings and reconnections
+    /// would keep an overloaded cluster from recovering.
+    Wait,
+    /// Pings the node, and leaves a silent one after half of the timeout, if that is [`SILENCE_MIN`] or more. This
+    /// is for a machine with a control script, which begins to stop a third of the TTL before its deadline. The whole
+    /// timeout would leave it too little time to renew elsewhere, if the network also delays and loses packets.
+    Ping,
+}
+
 impl Client {
-    /// As [`Client::renew`], but leaves a silent node early.
-    pub(super) async fn renew_if_responsive(
+    /// As [`Client::renew`], but may leave a silent node early.
+    pub(super) async fn renew_with(
         &self,
+        late: LateRenewal,
         renewals: Vec<Renewal>,
         timeout: Duration,
     ) -> Result<Option<Vec<Renewed>>, CallError> {
-        let response = self.renew_on(&self.connection().await?, renewals, timeout).await?;
-        self.renewal_results(response).await
-    }
+        if late == LateRenewal::Wait || timeout / 2 < SILENCE_MIN {
+            return self.renew(renewals, timeout).await;
+        }
 
-    /// As [`Client::request_on`], but leaves a silent node after half of `timeout`, if that is [`SILENCE_MIN`] or more.
-    pub(super) async fn renew_on(
-        &self,
-        connection: &Connection,
-        renewals: Vec<Renewal>,
-        timeout: Duration,
-    ) -> Result<(RpcResponse, usize), CallError> {
+        let connection = self.connection().await?;
         let request = RpcRequest::Renew(renewals);
         let turn = self.turn();
         tokio::select! {
             biased;
-            response = self.request_on(connection, &request, timeout) => response,
-            true = is_silent(connection, timeout / 2), if timeout / 2 >= SILENCE_MIN => {
+            response = self.request_on(&connection, &request, timeout) => self.renewal_results(response?).await,
+            true = is_silent(&connection, timeout / 2) => {
                 self.rotate(turn).await;
                 Err(CallError::Silent)
             }

@@ -1,6 +1,6 @@
 //! Injects only the faults of `docs/reference/tolerated-faults.md`, and fails at the first stop or lost lease.
 //!
-//! Every holder is judged by the largest stop budget, a third of the TTL. Hosts have no names, logs or CPU limit, and
+//! A run fails as soon as a session has only its holder's stop budget left. Hosts have no names, logs or CPU limit, and
 //! agents are models. So DNS, unread logs, key-value load and planned restarts are left to the chaos harness.
 
 use std::time::Duration;
@@ -99,7 +99,7 @@ fn run(harness: &mut Harness, actions: Vec<Action>) {
                 set(harness, fault, host, false);
             }
             Action::Wait(time) => {
-                let stop_reason = |harness: &Harness| harness.checker.stop_reason(servers, leases, ttl / 3);
+                let stop_reason = |harness: &Harness| harness.checker.stop_reason(servers, leases, ttl);
                 harness.step_until(time.as_nanos() as At, |harness| stop_reason(harness).is_some());
                 if let Some(reason) = stop_reason(harness) {
                     harness.checker.violated(harness.world.now, &reason);

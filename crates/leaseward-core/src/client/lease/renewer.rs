@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use leaseward_os::internal::{TaskSet, spawn_on};
 use leaseward_raft_proto::net::connection::CallError;
-use leaseward_raft_proto::net::wire::RpcResponse;
+use leaseward_raft_proto::net::wire::{RpcRequest, RpcResponse};
 use tokio::time::{Instant, sleep_until};
 use tracing::debug;
 
@@ -187,7 +187,8 @@ async fn request(client: &Client, batch: &[Arc<Tenure>]) -> Result<bool, CallErr
     let Some(period) = held.iter().map(|tenure| tenure.period()).min() else { return Ok(false) };
     // Rule R1: the clock is read before the request is sent.
     let sent = Moment::now();
-    let (response, turn) = client.renew_on(&connection, renewals, period.max(RESPONSE_TIMEOUT_MIN)).await?;
+    let (response, turn) =
+        client.request_on(&connection, &RpcRequest::Renew(renewals), period.max(RESPONSE_TIMEOUT_MIN)).await?;
     match response {
         RpcResponse::Renewed(Some(results)) if results.len() == held.len() => {
             held.into_iter().zip(results).for_each(|(tenure, renewed)| tenure.record(sent, renewed));

@@ -19,6 +19,8 @@ use super::Lease;
 use super::schedule::Schedule;
 use crate::client::Client;
 use crate::client::clock::Moment;
+use crate::client::keepalive::KeeperOptions;
+use crate::client::renewal::LateRenewal;
 use crate::cluster::Cluster;
 use crate::error::LostReason;
 use crate::limits::RENEWAL_BATCH_MAX;
@@ -195,16 +197,21 @@ mod timed {
 }
 
 #[tokio::test]
-async fn late_renewal_leaves_a_dead_node_early_and_waits_for_a_slow_one() {
-    let renew = async |is_dead| {
+async fn late_renewal_leaves_early_only_if_it_pings_and_the_node_is_dead() {
+    let renew = async |late, is_dead| {
         let (node, cluster) = start().await;
         let lease = acquire(&cluster, HOUR).await;
         node.inject(&lease, Fault::Silent);
         node.ignores_pings.store(is_dead, Ordering::Relaxed);
         let renewal = Renewal { session: lease.session(), known: Revision(0) };
-        cluster.client().renew_if_responsive(vec![renewal], 8 * SECOND).await
+        cluster.client().renew_with(late, vec![renewal], 8 * SECOND).await
     };
-    let (dead, slow) = tokio::join!(renew(true), renew(false));
+    let (dead, slow, by_default) = tokio::join!(
+        renew(LateRenewal::Ping, true),
+        renew(LateRenewal::Ping, false),
+        renew(KeeperOptions::default().late_renewal, true)
+    );
     assert!(matches!(dead, Err(CallError::Silent)), "{dead:?}");
     assert!(matches!(slow, Err(CallError::Timeout)), "{slow:?}");
+    assert!(matches!(by_default, Err(CallError::Timeout)), "{by_default:?}");
 }

@@ -28,7 +28,7 @@ use crate::agent::session;
 use crate::agent::ttl::TtlChange;
 use crate::client::Client;
 use crate::client::clock::Moment;
-use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::client::keepalive::{Keeper, KeeperOptions, SessionStatus};
 use crate::cluster::Cluster;
 use crate::error::{Error, Result};
 use crate::limits::REPORTS_WAITING_MAX;
@@ -195,9 +195,10 @@ impl Manager {
         // A machine without a boot ID gets a constant one, so that the cluster never concludes that it has rebooted.
         let boot_id = if boot_id == "-" { Incarnation::unknown_boot(&self.config.machine) } else { boot_id };
         let ttl_ms = u64::try_from(self.config.ttl.as_millis()).unwrap_or(u64::MAX);
+        let options = KeeperOptions::control_script();
         let previous = self.file.load(&boot_id);
         if let Some(saved) = &previous {
-            let resume = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl));
+            let resume = session::resume(&self.client, saved.session(), saved.safe_ttl(self.config.ttl), options);
             // The wait is bounded, because the servers must be stopped if the cluster does not respond in time.
             if let Ok(Some(keeper)) = timeout(crate::limits::resume_timeout(self.config.ttl), resume).await {
                 info!(machine = %self.config.machine, session = %keeper.session(), "session resumed");
@@ -240,7 +241,7 @@ impl Manager {
                         "session opened at fence level F0: server deadlines are not enforced; if the machine is lost, \
                          failover waits for each server's `grace` or an operator's confirmation (LW0377)"
                     );
-                    return (Keeper::start(self.client.clone(), session, self.config.ttl, sent), None);
+                    return (Keeper::start_with(options, self.client.clone(), session, self.config.ttl, sent), None);
                 }
                 Ok(other) => warn!(?other, "unexpected response while opening a session"),
                 Err(error) => warn!(%error, "cannot open a session; retrying"),
