@@ -6,6 +6,7 @@ use std::sync::{Arc, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use leaseward_raft::codec::encoded_len;
 use leaseward_raft::limits::STORE_BATCH_RECORDS;
 use leaseward_raft::storage::sled_store::SledStore;
 use leaseward_raft::storage::store::{AppliedTo, Change, MemoryStore, StateStore};
@@ -316,8 +317,13 @@ fn store_that_cannot_close_blocks_no_other_and_is_replaced() {
     let mut store = sled(&state);
     // sled writes a large page to a file of its own. If that fails, it never writes the current buffer.
     std::fs::remove_dir_all(state.join("blobs")).expect("removed");
-    let large = [(RecordKey::Lease(LeaseName::new("large").expect("a name")), Some(lease(20_000)))];
-    store.write(&large, &applied(1)).expect_err("a large page cannot be written");
+    // A page is large from 128 KiB. sled applies a batch in random order, so the only pages that it is sure to write
+    // are the halves of a split, with 8 values or more. The store divides this record into 128 values.
+    let record = lease(40_000);
+    assert!(8 * (encoded_len(&record) / 128) > 128 << 10, "the record is too small");
+    let large = [(RecordKey::Lease(LeaseName::new("large").expect("a name")), Some(record))];
+    let error = store.write(&large, &applied(1)).expect_err("a large page cannot be written");
+    assert!(error.to_string().contains("No such file"), "{error}");
     drop(store);
     let (done, finished) = mpsc::channel();
     thread::spawn(move || {
