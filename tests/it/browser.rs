@@ -12,6 +12,10 @@ use leaseward_test_support::left_out;
 use leaseward_tests::Lab;
 use serde_json::{Value, json};
 
+/// Chromium's errors for a script whose page was replaced before it returned.
+const NAVIGATION_ERRORS: [&str; 3] =
+    ["Inspected target navigated", "Execution context was destroyed", "Cannot find default execution context"];
+
 /// A headless browser, controlled over its pipes. It is killed when this value is dropped.
 pub(crate) struct Browser {
     child: Child,
@@ -62,6 +66,10 @@ impl Browser {
 
     /// Sends a command to the browser, and records the page errors that arrive meanwhile.
     pub(crate) fn call(&mut self, method: &str, params: &Value) -> Value {
+        self.try_call(method, params).unwrap_or_else(|error| panic!("{method}: {error}"))
+    }
+
+    fn try_call(&mut self, method: &str, params: &Value) -> Result<Value, String> {
         self.request_id += 1;
         let mut request = json!({ "id": self.request_id, "method": method, "params": params });
         if !self.session.is_null() {
@@ -84,17 +92,35 @@ impl Browser {
                 _ => {}
             }
             if message["id"] == self.request_id {
-                assert!(message["error"].is_null(), "{method}: {message}");
-                return message["result"].clone();
+                return message
+                    .get("error")
+                    .map_or_else(|| Ok(message["result"].clone()), |error| Err(error.to_string()));
             }
         }
     }
 
     pub(crate) fn evaluate(&mut self, script: &str) -> Value {
+        self.try_evaluate(script).unwrap_or_else(|| panic!("the page was replaced during {script}"))
+    }
+
+    /// Returns `None` if a navigation interrupts the script, so that a wait can continue on the new page.
+    fn try_evaluate(&mut self, script: &str) -> Option<Value> {
         let params = json!({ "expression": script, "returnByValue": true, "awaitPromise": true });
-        let response = self.call("Runtime.evaluate", &params);
+        let response = match self.try_call("Runtime.evaluate", &params) {
+            Err(error) if NAVIGATION_ERRORS.iter().any(|text| error.contains(text)) => return None,
+            response => response.expect("the browser runs the script"),
+        };
         assert!(response["exceptionDetails"].is_null(), "{response}");
-        response["result"]["value"].clone()
+        Some(response["result"]["value"].clone())
+    }
+
+    /// Reloads the page and waits for the new one, so that the old one cannot satisfy a later wait.
+    pub(crate) async fn reload(&mut self, lab: &Lab) {
+        self.evaluate("window.isOld = true");
+        // The promise never resolves: the navigation interrupts it.
+        let script = "window.isOld ? (window.pending = new Promise(() => location.reload())) \
+                      : document.readyState === 'complete'";
+        self.until_true(lab, script).await;
     }
 
     /// Opens another page of the console, as a link does.
@@ -105,7 +131,9 @@ impl Browser {
     }
 
     pub(crate) fn text(&mut self) -> String {
-        self.evaluate("document.body?.innerText ?? ''").as_str().unwrap_or_default().to_owned()
+        let script = "document.body?.innerText ?? ''";
+        let text = self.try_evaluate(script).unwrap_or_else(|| self.evaluate(script));
+        text.as_str().unwrap_or_default().to_owned()
     }
 
     /// Waits until the page has all of this, and returns its text.
@@ -125,7 +153,7 @@ impl Browser {
     pub(crate) async fn until_true(&mut self, lab: &Lab, expression: &str) {
         let browser = std::sync::Mutex::new(self);
         let poll =
-            async |_: &Lab| (browser.lock().expect("no thread panics").evaluate(expression) == true).then_some(());
+            async |_: &Lab| (browser.lock().expect("no thread panics").try_evaluate(expression)? == true).then_some(());
         let result = tokio::time::timeout(leaseward_tests::WAIT_MAX / 2, lab.until_some(expression, poll)).await;
         assert!(result.is_ok(), "never {expression} in:\n{}", browser.into_inner().expect("no poll panicked").text());
     }

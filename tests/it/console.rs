@@ -298,7 +298,7 @@ async fn console_shows_health_and_events_also_on_a_phone() {
     browser.evaluate("document.querySelector('[data-key=older]').click()");
     browser.until(&lab, &["Events (history)", "job-0", "newest →"]).await;
     assert!(!browser.text().contains("job-59"));
-    browser.call("Page.reload", &json!({}));
+    browser.reload(&lab).await;
     browser.until(&lab, &["Events (history)", "job-0"]).await;
     browser.evaluate("document.querySelector('[data-key=newest]').click()");
     browser.until(&lab, &["Events (live)", "job-59"]).await;
@@ -372,7 +372,7 @@ async fn console_shows_member_details_and_progress_and_supports_the_keyboard() {
     let in_same_row = "[...document.querySelectorAll('tr')].some((row) => row.innerText.includes('- two = 2') && row.innerText.includes('+ two = bad'))";
     browser.until_true(&lab, in_same_row).await;
     assert_eq!(browser.evaluate("location.hash"), "#/config/app/diff/1/2?view=split");
-    browser.call("Page.reload", &json!({}));
+    browser.reload(&lab).await;
     browser.until_true(&lab, in_same_row).await;
     browser.screenshot("side-by-side");
 
