@@ -1,12 +1,13 @@
-"""Writes Rust code that compiles only while a release's public API exists. See tests/compat/README.md.
+"""Adds a release's public API to the Rust code that compiles only while that API exists. See tests/compat/README.md.
 
-Usage: rust_api.py JSON_DIR OUT_DIR, where JSON_DIR has rustdoc's JSON for each library crate, with hidden items.
+Usage: rust_api.py JSON_DIR, where JSON_DIR has rustdoc's JSON for each library crate, with hidden items.
 """
 
 import json
+import re
 import sys
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -48,8 +49,9 @@ class Item:
 class Api:
     """The crates of one release."""
 
-    def __init__(self, folder: Path) -> None:
-        """Reads the crates, and finds every public path."""
+    def __init__(self, folder: Path, checked: set[str]) -> None:
+        """Reads the crates, and finds every public path. `checked` has the paths that earlier checks are about."""
+        self.checked = checked
         self.crates: dict[str, Json] = {
             file.stem: json.loads(file.read_text()) for file in sorted(folder.glob("leaseward*.json"))
         }
@@ -93,8 +95,8 @@ class Api:
                 yield child["name"], Item(module.crate, number)
 
     def path(self, item: Item) -> str:
-        """Returns the shortest public path of an item."""
-        return min(self.paths[item], key=len)
+        """Returns the shortest public path of an item. A checked one comes first, so that a rename adds no checks."""
+        return min(self.paths[item], key=lambda path: (path not in self.checked, len(path)))
 
     def type(self, crate: str, kind: Json, own: str) -> str:
         """Returns a type as source code, with `_` for each part that cannot be written. `own` stands for `Self`."""
@@ -233,12 +235,32 @@ class Writer:
             self.code.append(f"{macro}!({path}, ({inputs}) -> {output});")
 
 
+def union(lines: Iterable[str]) -> list[str]:
+    """Returns each check once, in order. The names of one module share a line, and so do the traits of one type."""
+    separators = {"paths": " ", "implements": " + "}
+    lists: dict[tuple[str, str], set[str]] = {}
+    checks = set()
+    for line in lines:
+        if match := re.fullmatch(r"(paths|implements)!\((\S+): (.*)\);", line):
+            lists.setdefault((match[1], match[2]), set()).update(match[3].split(separators[match[1]]))
+        else:
+            checks.add(line)
+    for (macro, subject), names in lists.items():
+        checks.add(f"{macro}!({subject}: {separators[macro].join(sorted(names))});")
+    return sorted(checks)
+
+
 def main() -> None:
-    """Writes `rust.in` and `rust-generic.md`."""
-    source, target = map(Path, sys.argv[1:])
-    writer = Writer(Api(source))
-    (target / "rust.in").write_text("".join(f"{line}\n" for line in writer.code))
-    (target / "rust-generic.md").write_text("".join(f"- [`{link}`]\n" for link in writer.links))
+    """Adds the release's checks to `rust.in` and `rust-generic.md`. It removes none."""
+    code, links = (Path(__file__).with_name(name) for name in ["rust.in", "rust-generic.md"])
+    old_code, old_links = code.read_text(), links.read_text()
+    checked = set(re.findall(r"^(?:implements|constant|\w*signature)!\((\w+(?:::\w+)*)", old_code, re.MULTILINE))
+    writer = Writer(Api(Path(sys.argv[1]), checked))
+    for file, lines in [
+        (code, old_code.splitlines() + writer.code),
+        (links, old_links.splitlines() + [f"- [`{link}`]" for link in writer.links]),
+    ]:
+        file.write_text("".join(f"{line}\n" for line in union(lines)))
 
 
 if __name__ == "__main__":

@@ -2,6 +2,7 @@
 
 mod data;
 mod documents;
+mod embedded;
 mod upgrade;
 
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use std::process::Command;
 use leaseward_tests::{Lab, binary};
 use serde_json::Value;
 
-const RELEASES: [&str; 4] = ["6acb461", "c21254e2", "07c39ee1", "9a650033"];
+const RELEASES: [&str; 5] = ["6acb461", "c21254e2", "07c39ee1", "9a650033", "14e99d1f"];
 
 fn recorded(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("compat").join(name)

@@ -295,6 +295,7 @@ mod tests {
     use std::io::Write as _;
 
     use super::*;
+    use crate::shim::protocol::Work;
 
     #[test]
     fn log_tail_includes_the_rotated_file() {
@@ -307,6 +308,21 @@ mod tests {
         open_log(&path, 1).unwrap().write_all(b"started again\n").unwrap();
         assert_eq!(crate::supervisor::logs(dir.path(), &server, 3).unwrap(), ["crashed", "started", "started again"]);
         assert_eq!(crate::supervisor::logs(dir.path(), &server, 1).unwrap(), ["started again"]);
+    }
+
+    /// An upgraded agent adopts a running unit through these records, and kills the unit if it cannot read them.
+    #[test]
+    fn records_of_a_unit_that_a_release_started_are_read() {
+        let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/compat/14e99d1f/unit");
+        let files = Files::new(&dir, "web");
+        let Work::Server { unit_run: Some(run), .. } = read::<LiveRecord>(&files.live()).unwrap().order.work else {
+            panic!("the record has lost its unit")
+        };
+        assert_eq!((run.unit.as_str(), run.inherits_start_timeout), ("nginx.service", true));
+        let Work::Server { spec, .. } = crate::resources::record(&files).unwrap().unwrap().order.work else {
+            panic!("the record has lost its server")
+        };
+        assert_eq!(spec.addresses[0].ip, "10.0.0.50");
     }
 
     #[test]

@@ -1,12 +1,10 @@
 //! Names every public item of the baseline releases, as listed by rustdoc's JSON output for those commits.
+//! `rust_api.py` adds each release to the lists.
 //!
 //! If this crate does not compile, a released program breaks too: restore the item, and leave the lists alone.
 //! Generic methods and trait methods cannot be named without types, so `cargo doc` checks them as links:
 //!
-#![doc = include_str!("../6acb461/rust-generic.md")]
-#![doc = include_str!("../c21254e2/rust-generic.md")]
-#![doc = include_str!("../07c39ee1/rust-generic.md")]
-#![doc = include_str!("../9a650033/rust-generic.md")]
+#![doc = include_str!("../rust-generic.md")]
 #![allow(unused, deprecated, irrefutable_let_patterns, clippy::all, reason = "items are named, not used")]
 
 /// A struct has exactly these fields. One more would break the programs that construct it.
@@ -111,7 +109,4 @@ macro_rules! implements {
     };
 }
 
-include!("../6acb461/rust.in");
-include!("../c21254e2/rust.in");
-include!("../07c39ee1/rust.in");
-include!("../9a650033/rust.in");
+include!("../rust.in");

@@ -1,5 +1,6 @@
 //! Starts nodes from what the releases since 07c39ee1 stored: documents in CBOR, keys, replicas, notifications and
-//! template inputs. Since 9a650033 they also have problems, watched followers and scheduled backups.
+//! template inputs. Since 9a650033 they also have problems, watched followers and scheduled backups. Since 14e99d1f
+//! they have an address with a prefix, a disk that is mounted without the lease, and a lost quorum.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -196,6 +197,11 @@ macro_rules! for_each_release {
             async fn from_9a650033() {
                 super::$test("9a650033").await;
             }
+
+            #[tokio::test]
+            async fn from_14e99d1f() {
+                super::$test("14e99d1f").await;
+            }
         }
     )+};
 }
@@ -231,10 +237,19 @@ async fn backup_is_restored_with_everything(release: &'static str) {
     node.check_restored().await;
 }
 
-/// Nothing of the node is left, and the client still trusts only the recorded CA.
 #[tokio::test]
-async fn scheduled_backup_is_restored_with_its_ca() {
-    let Some(node) = Node::new("9a650033", "raft", "") else { return };
+async fn scheduled_backup_of_9a650033_is_restored_with_its_ca() {
+    restore_scheduled_backup("9a650033").await;
+}
+
+#[tokio::test]
+async fn scheduled_backup_of_14e99d1f_is_restored_with_its_ca() {
+    restore_scheduled_backup("14e99d1f").await;
+}
+
+/// Nothing of the node is left, and the client still trusts only the recorded CA.
+async fn restore_scheduled_backup(release: &'static str) {
+    let Some(node) = Node::new(release, "raft", "") else { return };
     node.copy_scheduled_backup();
     node.site.works(
         "rm -r n1
