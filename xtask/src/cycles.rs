@@ -19,8 +19,7 @@ struct Module<'a> {
     uses: Vec<Path<'a>>,
 }
 
-/// Returns the cycles among `files`, which maps paths below a crate's `src` to their product code.
-pub(crate) fn find(files: &BTreeMap<String, String>) -> Vec<String> {
+fn graph(files: &BTreeMap<String, String>) -> Graph<'_> {
     let modules: BTreeMap<_, _> = files.iter().map(|(file, code)| (module_path(file), parse(code))).collect();
     let mut graph = Graph::new();
     for (from, module) in &modules {
@@ -28,6 +27,19 @@ pub(crate) fn find(files: &BTreeMap<String, String>) -> Vec<String> {
         let targets = found.flat_map(|(files, item)| files.into_iter().map(move |to| (to, item)));
         graph.insert(from.clone(), targets.filter(|(to, _)| !from.starts_with(to)).collect());
     }
+    graph
+}
+
+/// Returns the top-level modules that each of `files` depends on.
+pub(crate) fn imported_modules(files: &BTreeMap<String, String>) -> BTreeMap<&str, BTreeSet<&str>> {
+    let graph = graph(files);
+    let imported = |file| graph[&module_path(file)].keys().filter_map(|module| module.first().copied()).collect();
+    files.keys().map(|file| (file.as_str(), imported(file))).collect()
+}
+
+/// Returns the cycles among `files`, which maps paths below a crate's `src` to their product code.
+pub(crate) fn find(files: &BTreeMap<String, String>) -> Vec<String> {
+    let graph = graph(files);
     let mut reported = BTreeSet::new();
     let mut cycles: Vec<_> = graph.keys().filter_map(|start| shortest_cycle(&graph, start)).collect();
     cycles.retain(|cycle| reported.insert(BTreeSet::from_iter(cycle.clone())));

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use crate::{cycles, layers};
+
 /// Library names, each with the folder or file that may use it.
 const RESTRICTED_NAMES: &[(&str, &str)] = &[
     ("sled", "crates/leaseward-raft/src/storage/sled_store.rs"),
@@ -39,16 +41,24 @@ pub(crate) fn problems(root: &Path) -> Vec<String> {
             let name = path.strip_prefix(root).unwrap_or(&path).display().to_string();
             problems.extend(file_problems(&name, &text));
             if let Some((package, file)) = name.split_once("/src/") {
-                crates.entry(package.into()).or_default().insert(file.into(), product_code(&name, &text));
+                let code = if package == "xtask" { without_tests(&text) } else { product_code(&name, &text) };
+                crates.entry(package.into()).or_default().insert(file.into(), code);
             }
             if name.contains("/src/") && !name.starts_with("xtask") {
                 codes.extend(codes_in(&text));
             }
         }
     }
+    let architecture = fs::read_to_string(root.join("docs/ARCHITECTURE.md")).unwrap_or_default();
     for (package, files) in crates {
-        problems
-            .extend(crate::cycles::find(&files).iter().map(|cycle| format!("{package} has an import cycle: {cycle}")));
+        problems.extend(cycles::find(&files).iter().map(|cycle| format!("{package} has an import cycle: {cycle}")));
+        match package.strip_prefix("crates/").map(|name| layers::listed(&architecture, name)) {
+            Some(Ok(listed)) => {
+                problems.extend(layers::problems(&listed, &files).iter().map(|found| format!("{package}: {found}")));
+            }
+            Some(Err(reason)) => problems.push(reason),
+            None => {}
+        }
     }
     problems.extend(without_page(root, &codes));
     problems
@@ -95,7 +105,6 @@ fn file_problems(name: &str, text: &str) -> Vec<String> {
         }
     }
     let code = product_code(name, text);
-    problems.extend(crate::layers::problems(name, &code));
     if let Some(marker) = HIDDEN.iter().find(|marker| code.contains(**marker) && !name.contains("/legacy")) {
         problems
             .push(format!("{name} spells `{marker}`, which belongs to `legacy`: give the value a field of its own"));
@@ -111,9 +120,10 @@ fn file_problems(name: &str, text: &str) -> Vec<String> {
 
 /// Returns the lines of a file that ship: no tests, comments or attributes.
 pub(crate) fn product_code(name: &str, text: &str) -> String {
-    if !name.starts_with("crates/") || name.contains("tests") {
-        return String::new();
-    }
+    if name.starts_with("crates/") && !name.contains("tests") { without_tests(text) } else { String::new() }
+}
+
+fn without_tests(text: &str) -> String {
     let lines = text.lines().take_while(|line| !line.ends_with("mod tests {")).map(str::trim_start);
     lines.filter(|line| !line.starts_with("//") && !line.starts_with("#[")).collect::<Vec<_>>().join("\n")
 }

@@ -1,4 +1,4 @@
-//! Thin wrappers around Linux: clocks, processes, cgroups, resource limits and the hardware watchdog.
+//! Thin wrappers around Linux: clocks, processes, cgroups, mounts, resource limits and the hardware watchdog.
 
 pub(crate) mod cgroup;
 pub mod clock;
@@ -6,9 +6,11 @@ pub(crate) mod disk;
 pub(crate) mod env_file;
 pub(crate) mod family;
 pub mod file_limit;
+pub(crate) mod fstab;
 pub(crate) mod kernel;
 pub(crate) mod lock;
 pub(crate) mod log_pipe;
+pub(crate) mod mounts;
 pub(crate) mod output;
 pub(crate) mod process;
 pub(crate) mod spawn;

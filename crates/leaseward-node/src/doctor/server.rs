@@ -17,7 +17,8 @@ use super::host::{nftables, privileges};
 use super::program::{self, Lookup};
 use crate::address::inspect;
 use crate::os::env_file;
-use crate::resources::mount::{self, fstab, stray};
+use crate::os::{fstab, mounts};
+use crate::resources::mount::{self, stray};
 use crate::shim::DEFAULT_PATH;
 use crate::supervisor::prepare;
 
@@ -216,7 +217,7 @@ fn presence(configured: &Mount) -> Finding {
     }
 
     // A local device must exist. A source that starts with `//` is a CIFS share.
-    let device = mount::device(source);
+    let device = mounts::device(source);
     if device.is_absolute() && !source.starts_with("//") {
         return match device.metadata() {
             Ok(_) => ok(NAME, format!("{source} is present")),

@@ -111,7 +111,7 @@ pub fn guard_updates(bytes: &[u8]) -> bool {
 
 /// Parses an `fstab` and a script's `#!` line.
 pub fn doctor_files(text: &str) -> bool {
-    let (mounts, programs) = (crate::resources::mount::fstab::parse(text), parse_shebang(text));
+    let (mounts, programs) = (crate::os::fstab::parse(text), parse_shebang(text));
     assert!(
         mounts.iter().all(|entry| !entry.source.starts_with('#') || text.contains("\\043")),
         "a comment is a mount"

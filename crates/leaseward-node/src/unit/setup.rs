@@ -12,8 +12,8 @@ use leaseward_state::server::Mount;
 use super::dependents::{self, Dependent};
 use super::names::escape_path;
 use super::systemd::{self, Properties};
-use crate::resources::mount::fstab::{self, is_same_disk};
-use crate::resources::mount::{device, resolve_point};
+use crate::os::fstab::{self, is_same_disk};
+use crate::os::mounts::{device, resolve_point};
 
 /// The templates that write to a disk before systemd mounts it.
 const DISK_SERVICES: [&str; 2] = ["systemd-fsck@", "systemd-makefs@"];

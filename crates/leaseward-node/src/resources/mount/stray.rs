@@ -11,10 +11,10 @@ use leaseward_state::text::needs_escape;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 
 use super::disk::Disk;
-use super::fstab::{self, is_same_disk};
 use super::identity::Identities;
 use super::namespaces::{self, Namespace};
 use super::{Mounted, holders, resolve_point, table};
+use crate::os::fstab::{self, is_same_disk};
 use crate::os::process::processes;
 
 /// One agent's view of the disks of its servers.

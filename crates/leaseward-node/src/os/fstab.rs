@@ -4,7 +4,7 @@ use std::path::Path;
 
 use leaseward_state::server::Mount;
 
-use super::{device, unescape};
+use super::mounts::{device, unescape};
 
 /// One line of the file.
 #[derive(Debug, Clone, PartialEq, Eq)]
