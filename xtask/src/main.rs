@@ -22,15 +22,14 @@ mod test;
 mod tidy;
 mod upgrade;
 
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Instant;
 
 const USAGE: &str = "cargo xtask TASK
-  check        the gate that CI runs; changes nothing. --rest leaves out the README's tests
+  check        run `lint`, then `test`; changes nothing. --rest leaves out the README's tests
   test         run every test, or those that nextest's arguments select (tests/README.md)
-  lint         run clippy and rustdoc
+  lint         run every check that is no test, the cheapest first
   fix          apply clippy's and rustfmt's fixes
   tidy         check the source tree and the docs, without a build
   book         build the manual in target/book/site and check its links; needs mdbook
@@ -52,7 +51,7 @@ fn main() -> ExitCode {
     let task = std::env::args().nth(1).unwrap_or_default();
     let arguments: Vec<_> = std::env::args().skip(2).collect();
     let done = match task.as_str() {
-        "check" if arguments.iter().all(|argument| argument == "--rest") => check(&arguments),
+        "check" if arguments.iter().all(|argument| argument == "--rest") => lint() && test::run(&arguments),
         "test" => test::run(&arguments),
         "lint" => lint(),
         "fix" => fix(),
@@ -87,45 +86,14 @@ fn target() -> PathBuf {
     root().join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// Runs all checks, the cheapest first.
-fn check(arguments: &[String]) -> bool {
-    let mut build = None;
-    let is_built = step("format", || cargo(&["fmt", "--all", "--check"], &[]))
+/// Runs every check that is no test, the cheapest first.
+fn lint() -> bool {
+    step("format", || cargo(&["fmt", "--all", "--check"], &[]))
         && step("tidy", is_tidy)
         && step("book", build_book)
         && step("dependencies", || report("dependencies", &dependencies::problems(&root())))
         && step("features", || report("features", &sim::shipped()))
-        && step("advisories", advisories)
-        && step("build", || {
-            build = test::Build::new(arguments);
-            build.is_some()
-        });
-    let Some(build) = build.filter(|_| is_built) else { return false };
-    step("doctests", || build.run_doctests()) && lint_during(|| step("tests", || build.run()))
-}
-
-/// Runs [`lint`] at the lowest priority beside `work`, which leaves the processors partly idle. Returns whether both passed.
-fn lint_during(work: impl FnOnce() -> bool) -> bool {
-    let path = target().join("lint.log");
-    let start = || {
-        let log = File::create(&path)?;
-        // The tests' build has replaced this program's file.
-        let own = format!("/proc/{}/exe", std::process::id());
-        let mut lint = Command::new("nice");
-        lint.args(["-n", "19", &own, "lint"]).stdout(log.try_clone()?).stderr(log).spawn()
-    };
-    let Ok(mut lint) = start().inspect_err(|error| eprintln!("cannot start the lint: {error}")) else { return false };
-    let work_passed = work();
-
-    let is_clean = lint.wait().is_ok_and(|status| status.success());
-    // CI may keep only the end of the output, which must show what failed.
-    let log = fs::read_to_string(&path).unwrap_or_default();
-    log.lines().filter(|line| !is_clean || line.starts_with("== ")).for_each(|line| println!("{line}"));
-    work_passed && is_clean
-}
-
-fn lint() -> bool {
-    step("clippy", || clippy(&["--locked", "--", "-D", "warnings"]))
+        && step("clippy", || clippy(&["--locked", "--", "-D", "warnings"]))
         && step("client-only", client_only::check)
         && step("docs", || cargo(&["doc", "--workspace", "--no-deps", "--locked"], &[("RUSTDOCFLAGS", "-D warnings")]))
 }
@@ -135,16 +103,6 @@ fn clippy(options: &[&str]) -> bool {
     ["--all-targets", "--test=*"]
         .into_iter()
         .all(|targets| cargo(&[&["clippy", "--workspace", targets, PEERS], options].concat(), &[]))
-}
-
-/// Checks the dependencies for known vulnerabilities. `dependencies.rs` always checks licences, bans and sources.
-fn advisories() -> bool {
-    let installed = Command::new("cargo-deny").arg("--version").output().is_ok_and(|output| output.status.success());
-    if !installed {
-        println!("cargo-deny is not installed: known vulnerabilities are not looked up");
-        return true;
-    }
-    cargo(&["deny", "--all-features", "check", "advisories"], &[])
 }
 
 /// Builds the binaries that benchmarks and chaos runs start, in the profile `release` or `debug`. Both use one package

@@ -67,7 +67,7 @@ fn output(command: &mut Command) -> Result<String, String> {
 }
 
 /// Builds the binary alone, so that it has no test features, and returns its path.
-fn build(profile: &str, triple: Option<&str>) -> Result<PathBuf, String> {
+pub(crate) fn build(profile: &str, triple: Option<&str>) -> Result<PathBuf, String> {
     let mut arguments = vec!["build", "--locked", "--package", "leaseward-cli"];
     arguments.extend((profile == "release").then_some("--release"));
     arguments.extend(triple.into_iter().flat_map(|triple| ["--target", triple]));

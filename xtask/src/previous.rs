@@ -7,7 +7,17 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::clear_package_env;
+use crate::{clear_package_env, root, target};
+
+/// Returns the commits of the baseline releases, oldest first.
+pub(crate) fn baselines() -> impl DoubleEndedIterator<Item = &'static str> {
+    include_str!("../../tests/compat/BASELINES").lines()
+}
+
+/// Builds a commit of this repository unless it is cached. Prints why that failed, and returns whether it succeeded.
+pub(crate) fn build(commit: &str) -> bool {
+    binary(&root(), &target(), commit).inspect_err(|reason| eprintln!("{reason}")).is_ok()
+}
 
 /// Makes a debug build of a commit unless it is cached. Returns the binary's path, or an error message.
 pub(crate) fn binary(root: &Path, target: &Path, commit: &str) -> Result<PathBuf, String> {

@@ -4,7 +4,7 @@
 
 use std::process::Command;
 
-use crate::{cargo, target};
+use crate::package;
 
 /// The accepted size of the binary's code on x86-64, in bytes. Read "Keep the build small" in CONTRIBUTING.md before
 /// you raise it.
@@ -16,11 +16,7 @@ pub(crate) fn check() -> Result<(), String> {
         println!("left out: the size of the code is recorded only for x86-64");
         return Ok(());
     }
-    if !cargo(&["build", "--locked", "--bin", "leaseward"], &[]) {
-        return Err("the build failed".into());
-    }
-
-    let listed = Command::new("size").arg("-A").arg(target().join("debug/leaseward")).output();
+    let listed = Command::new("size").arg("-A").arg(package::build("debug", None)?).output();
     let listed = listed.map_err(|error| format!("cannot run `size`: {error}; install binutils"))?;
     let bytes = code_bytes(&String::from_utf8_lossy(&listed.stdout)).ok_or("`size` found no code in the binary")?;
     println!("the binary has {bytes} bytes of code, {}% of the accepted size", bytes * 100 / ACCEPTED_BYTES);

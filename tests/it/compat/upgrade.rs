@@ -13,17 +13,16 @@ use serde_json::Value;
 
 use super::{etcd_call, field, output};
 
-/// Returns the binary that `cargo xtask` has built for a release.
+/// Returns the binary that `cargo xtask` has built for a release, in the directory `LEASEWARD_RELEASES`.
 fn released(release: &str) -> Option<PathBuf> {
     let commit = include_str!("../../compat/BASELINES").lines().find(|commit| commit.starts_with(release));
-    let program = std::env::current_exe().expect("the test's own path");
-    let target = program.ancestors().nth(3).expect("the target directory");
-    let binary = target.join(format!("previous/leaseward-debug-{}", commit.expect("a baseline")));
-    if !binary.is_file() {
+    let name = format!("leaseward-debug-{}", commit.expect("a baseline"));
+    let binary = std::env::var_os("LEASEWARD_RELEASES").map(|dir| PathBuf::from(dir).join(name));
+    let binary = binary.filter(|binary| binary.is_file());
+    if binary.is_none() {
         left_out!("it needs the binary of {release}: cargo xtask upgrade");
-        return None;
     }
-    Some(binary)
+    binary
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
