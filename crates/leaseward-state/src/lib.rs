@@ -54,6 +54,8 @@ pub mod refusal;
 mod rules;
 #[cfg(feature = "mutants")]
 pub mod rules;
+#[cfg(test)]
+mod seeded;
 pub mod server;
 pub mod service;
 pub mod session;

@@ -131,6 +131,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::seeded::config())]
+
         #[test]
         fn every_clone_behaves_as_its_own_deque(steps in prop::collection::vec((0..3_usize, 0..10_u8), 0..200)) {
             let mut clones: [(Queue<usize>, VecDeque<usize>); 3] = Default::default();

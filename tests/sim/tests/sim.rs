@@ -1,7 +1,6 @@
 //! What CI asks of the simulation: that it replays, that some seeds hold, and that each broken rule is noticed.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus, Output};
@@ -19,6 +18,14 @@ const DETECTION_SEEDS_MAX: u64 = 16;
 /// Whether to run every seed, as `.ci/slow` does. The gate covers each scenario, fault and rule at least once.
 fn is_slow_run() -> bool {
     std::env::var_os("LEASEWARD_SLOW").is_some()
+}
+
+/// Returns the first of the slow suite's further seeds, which `LEASEWARD_SEED` selects.
+fn first_new_seed() -> u64 {
+    /// Keeps a small value away from the fixed seeds.
+    const OFFSET: u64 = 1_000_000;
+    let seed: u64 = std::env::var("LEASEWARD_SEED").map_or(0, |text| text.parse().expect("LEASEWARD_SEED is a number"));
+    OFFSET + seed % 1_000_000_000_000
 }
 
 fn sim(seed: u64, scenario: &str, broken: Option<&str>) -> Output {
@@ -106,13 +113,11 @@ fn print_uncaptured(text: &str) {
 
 #[test]
 fn same_seed_gives_the_same_trace() {
-    let drawn = RandomState::new().hash_one(std::process::id());
-    let any = scenario::ALL[drawn as usize % scenario::ALL.len()].name;
+    let new = first_new_seed();
+    let any = scenario::ALL[new as usize % scenario::ALL.len()].name;
     // In the first, a disk error names its path.
     let fixed = [(493_719_049, "chaos"), (7, "calm"), (7, "chaos"), (7, "all-workloads")];
-    for (seed, scenario) in
-        fixed.into_iter().chain([(drawn % 1_000_000_000, any)]).take(if is_slow_run() { usize::MAX } else { 1 })
-    {
+    for (seed, scenario) in fixed.into_iter().chain([(new, any)]).take(if is_slow_run() { usize::MAX } else { 1 }) {
         let trace = |seed| figures(&sim(seed, scenario, None))["trace"].clone();
         let first = trace(seed);
         print_uncaptured(&format!("seed {seed} of {scenario}: trace {first}"));
@@ -136,7 +141,7 @@ mod heavy {
 
     #[test]
     fn these_seeds_hold_and_a_few_new_ones() {
-        let new = RandomState::new().hash_one(std::process::id()) % 1_000_000_000;
+        let new = first_new_seed();
         let mut work: Vec<(u64, &str)> = scenario::ALL.iter().map(|scenario| (1, scenario.name)).collect();
         // The other two cover its faults and its overlaps.
         work.retain(|(_, scenario)| is_slow_run() || *scenario != "tolerated-long");

@@ -27,7 +27,9 @@ mod units;
 mod validation;
 mod world;
 
-/// Returns the seeds of a random test: a few, or many in the slow suite.
+/// Returns the seeds of a random test: a few, or many in the slow suite. They start at `LEASEWARD_SEED`, or at 0.
 fn seeds(quick: u64, slow: u64) -> std::ops::Range<u64> {
-    0..if std::env::var_os("LEASEWARD_SLOW").is_some() { slow } else { quick }
+    let first: u64 =
+        std::env::var("LEASEWARD_SEED").map_or(0, |text| text.parse().expect("LEASEWARD_SEED is a number"));
+    first..first + if std::env::var_os("LEASEWARD_SLOW").is_some() { slow } else { quick }
 }

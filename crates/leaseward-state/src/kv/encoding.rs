@@ -136,6 +136,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::seeded::config())]
+
         #[test]
         fn bytes_are_those_of_serde(
             [key, value, create_revision, mod_revision, version, lease] in prop::array::uniform6(number()),

@@ -278,6 +278,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::seeded::config())]
+
         #[test]
         fn every_kept_revision_reads_as_a_copy_of_the_keys(steps in prop::collection::vec((1..4_u8, 0..12_u8), 0..50)) {
             let (mut history, mut swept) = (History::default(), (0, 0));

@@ -115,6 +115,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::seeded::config())]
+
         #[test]
         fn every_clone_finds_exactly_its_own_items(
             steps in prop::collection::vec((0..3_usize, 0..10_u8, 0..16_u8), 0..100),

@@ -144,6 +144,8 @@ mod tests {
     const KEPT: usize = 8;
 
     proptest! {
+        #![proptest_config(crate::seeded::config())]
+
         #[test]
         fn cache_keeps_the_same_replies_as_a_list(
             steps in prop::collection::vec((0..3_u64, 0..20_u64, any::<bool>(), 0..10_u8), 0..100),

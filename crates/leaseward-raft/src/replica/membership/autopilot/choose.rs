@@ -182,6 +182,7 @@ fn reason(candidates: &[VoterCandidate], before: &BTreeSet<NodeId>, after: &BTre
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use proptest::test_runner::RngSeed;
 
     use super::*;
 
@@ -361,7 +362,16 @@ mod tests {
         )
     }
 
+    /// Returns the settings of a property test. Its cases depend only on `LEASEWARD_SEED`, which is 0 by default.
+    fn seeded() -> ProptestConfig {
+        let seed = std::env::var("LEASEWARD_SEED").map_or(0, |text| text.parse().expect("LEASEWARD_SEED is a number"));
+        // A file of saved failures would change the cases of later runs.
+        ProptestConfig { rng_seed: RngSeed::Fixed(seed), failure_persistence: None, ..ProptestConfig::default() }
+    }
+
     proptest! {
+        #![proptest_config(seeded())]
+
         #[test]
         fn choice_keeps_the_invariants_and_converges(
             mut candidates in (2..9_u64).prop_flat_map(|n| (2..=n).map(any_candidate).collect::<Vec<_>>()),
