@@ -650,23 +650,33 @@ mod tests {
         reporter.abort();
     }
 
-    /// A quarantined node accepts connections and responds quickly, but serves nothing until an operator acts.
-    #[tokio::test]
-    async fn client_skips_a_quarantined_node() {
-        let (quarantined, healthy) = (node(true).await, node(false).await);
-        let client = || Client::new(vec![quarantined.clone(), healthy.clone()], Transport::PlainLoopback);
-        let lease = LeaseName::new("l").unwrap();
-        let command = || Command::Revoke { lease: lease.clone(), token: None };
-        client().write(command()).await.expect("the healthy node accepts the write");
-        let response = client().ask(&RpcRequest::ReadPoint, Duration::from_secs(5)).await;
-        assert_eq!(response.expect("the healthy node responds"), RpcResponse::Done);
-        let renews = client();
-        renews.renew(Vec::new(), Duration::from_secs(5)).await.expect_err("of the first one");
-        assert_eq!(renews.renew(Vec::new(), Duration::from_secs(5)).await.expect("of the next one"), Some(Vec::new()));
-        // Without another node, the error gives the cause.
-        let alone = Client::new(vec![quarantined.clone()], Transport::PlainLoopback);
-        let error =
-            alone.write_within(command(), Duration::from_millis(300)).await.expect_err("no node accepts the request");
-        assert_eq!(error.code(), "LW0603");
+    /// The refusal must arrive within a short timeout.
+    mod timed {
+        use super::*;
+
+        /// A quarantined node accepts connections and responds quickly, but serves nothing until an operator acts.
+        #[tokio::test]
+        async fn client_skips_a_quarantined_node() {
+            let (quarantined, healthy) = (node(true).await, node(false).await);
+            let client = || Client::new(vec![quarantined.clone(), healthy.clone()], Transport::PlainLoopback);
+            let lease = LeaseName::new("l").unwrap();
+            let command = || Command::Revoke { lease: lease.clone(), token: None };
+            client().write(command()).await.expect("the healthy node accepts the write");
+            let response = client().ask(&RpcRequest::ReadPoint, Duration::from_secs(5)).await;
+            assert_eq!(response.expect("the healthy node responds"), RpcResponse::Done);
+            let renews = client();
+            renews.renew(Vec::new(), Duration::from_secs(5)).await.expect_err("of the first one");
+            assert_eq!(
+                renews.renew(Vec::new(), Duration::from_secs(5)).await.expect("of the next one"),
+                Some(Vec::new())
+            );
+            // Without another node, the error gives the cause.
+            let alone = Client::new(vec![quarantined.clone()], Transport::PlainLoopback);
+            let error = alone
+                .write_within(command(), Duration::from_millis(300))
+                .await
+                .expect_err("no node accepts the request");
+            assert_eq!(error.code(), "LW0603");
+        }
     }
 }

@@ -390,23 +390,6 @@ mod tests {
         fn gone(&self, _: &Hello) {}
     }
 
-    #[tokio::test]
-    async fn dead_voter_costs_one_request_and_not_its_timeout() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let alive = listener.local_addr().unwrap().to_string();
-        let serving = tokio::spawn(listener::run(listener, Arc::new(CompleteVoter)));
-        let dead = leaseward_test_support::ports::free_address().to_string();
-        let source = VoterSource::new(&Client::new(vec![dead, alive], Transport::PlainLoopback));
-        let began = Instant::now();
-        // Each of the voters is tried first once.
-        for rotation in [0, 1] {
-            assert_eq!(source.fetch_many(&[Digest([7; 32])], rotation).await.unwrap().given.len(), 1);
-        }
-        let after = began.elapsed();
-        serving.abort();
-        assert!(after < BLOBS_TIMEOUT / 4, "it took {after:?}");
-    }
-
     /// A voter that accepts requests, but responds only once the test allows it.
     struct UnresponsiveVoter(tokio::sync::watch::Receiver<bool>);
 
@@ -431,40 +414,6 @@ mod tests {
         let (protocol, purpose) =
             (leaseward_raft_proto::net::wire::PROTOCOL, leaseward_raft_proto::net::wire::Purpose::Client);
         Hello { protocol, cluster: None, node: None, instance: 1, purpose }
-    }
-
-    #[tokio::test]
-    async fn unresponsive_voter_costs_a_second_once_and_is_used_again_when_it_responds() {
-        let (resume, resumed) = tokio::sync::watch::channel(false);
-        let stalled = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let healthy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let addresses = [&stalled, &healthy].map(|listener| listener.local_addr().unwrap().to_string());
-        let serving = [
-            tokio::spawn(listener::run(stalled, Arc::new(UnresponsiveVoter(resumed)))),
-            tokio::spawn(listener::run(healthy, Arc::new(CompleteVoter))),
-        ];
-        let source = VoterSource::new(&Client::new(addresses.to_vec(), Transport::PlainLoopback));
-        let unresponsive = |source: &VoterSource| source.voters(0).last().map(|voter| voter.next_probe().is_some());
-        let mut took = Vec::new();
-        // Each voter is tried first several times.
-        for rotation in 0..6 {
-            let began = Instant::now();
-            assert_eq!(source.fetch_many(&[Digest([7; 32])], rotation).await.unwrap().given.len(), 1);
-            took.push(began.elapsed());
-        }
-        let slow = took.iter().filter(|took| **took > Duration::from_millis(500)).count();
-        assert!(slow == 1 && took.iter().all(|took| *took < BLOBS_TIMEOUT / 4), "{took:?}");
-        assert_eq!(unresponsive(&source), Some(true));
-        resume.send_replace(true);
-        let responsive = async {
-            // Only a member's fetches trigger the probes of an unresponsive voter.
-            while unresponsive(&source) == Some(true) {
-                source.fetch_many(&[Digest([7; 32])], 0).await.unwrap();
-                tokio::task::yield_now().await;
-            }
-        };
-        tokio::time::timeout(SILENT_LOOK_EACH * 5, responsive).await.expect("the voter is probed again");
-        serving.iter().for_each(tokio::task::JoinHandle::abort);
     }
 
     /// Bytes of each blob of a [`LargeBlobVoter`] voter.
@@ -523,28 +472,6 @@ mod tests {
         VoterSource { blobs_timeout: Duration::from_secs(1), ..source }
     }
 
-    #[tokio::test]
-    async fn slow_local_link_discards_no_response() {
-        let voter = Arc::default();
-        let source = behind_links(&voter, &[Duration::from_secs(2); 3]).await;
-        let fetch = |rotation| source.fetch_many(&[Digest([7; 32])], rotation);
-        let (one, two, three) = tokio::join!(fetch(0), fetch(1), fetch(2));
-        assert_eq!([one, two, three, fetch(0).await].map(Result::err), [None, None, None, None]);
-        assert_eq!(voter.0.load(Ordering::Relaxed), 4);
-    }
-
-    #[tokio::test]
-    async fn slow_voter_is_abandoned_for_a_fast_one_and_then_tried_later() {
-        let voter = Arc::default();
-        let source = behind_links(&voter, &[Duration::from_secs(8), Duration::ZERO]).await;
-        let fast = source.client.addresses()[1].clone();
-        let slow_first = usize::from(source.voters(0)[0].address == fast);
-        for rotation in slow_first..slow_first + 3 {
-            assert_eq!(source.fetch_many(&[Digest([7; 32])], rotation).await.unwrap().who, fast);
-        }
-        assert_eq!(voter.0.load(Ordering::Relaxed), 4, "one request was abandoned");
-    }
-
     /// A voter that returns unrequested blobs.
     struct FaultyVoter;
 
@@ -564,41 +491,122 @@ mod tests {
         fn gone(&self, _: &Hello) {}
     }
 
-    #[tokio::test]
-    async fn voter_that_returns_unrequested_blobs_is_skipped_and_tried_last_for_a_while() {
-        let faulty = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let healthy = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let [faulty_address, healthy_address] =
-            [&faulty, &healthy].map(|listener| listener.local_addr().unwrap().to_string());
-        let serving = [
-            tokio::spawn(listener::run(faulty, Arc::new(FaultyVoter))),
-            tokio::spawn(listener::run(healthy, Arc::new(CompleteVoter))),
-        ];
-        let requested = [Digest([7; 32])];
-        let source = |all: &[&String]| {
-            let addresses = all.iter().map(|address| (*address).clone()).collect();
-            VoterSource::new(&Client::new(addresses, Transport::PlainLoopback))
-        };
-        let both = source(&[&faulty_address, &healthy_address]);
-        for rotation in [0, 1] {
-            let fetched = both.fetch_many(&requested, rotation).await.unwrap();
-            assert_eq!((fetched.who, fetched.given[0].0), (healthy_address.clone(), requested[0]));
+    /// A voter that stalls for a second counts as unresponsive.
+    mod timed {
+        use super::*;
+
+        #[tokio::test]
+        async fn dead_voter_costs_one_request_and_not_its_timeout() {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let alive = listener.local_addr().unwrap().to_string();
+            let serving = tokio::spawn(listener::run(listener, Arc::new(CompleteVoter)));
+            let dead = leaseward_test_support::ports::free_address().to_string();
+            let source = VoterSource::new(&Client::new(vec![dead, alive], Transport::PlainLoopback));
+            let began = Instant::now();
+            // Each of the voters is tried first once.
+            for rotation in [0, 1] {
+                assert_eq!(source.fetch_many(&[Digest([7; 32])], rotation).await.unwrap().given.len(), 1);
+            }
+            let after = began.elapsed();
+            serving.abort();
+            assert!(after < BLOBS_TIMEOUT / 4, "it took {after:?}");
         }
-        let order = |source: &VoterSource, rotation| -> Vec<String> {
-            source.voters(rotation).iter().map(|voter| voter.address.clone()).collect()
-        };
-        for rotation in 0..3 {
-            assert_eq!(order(&both, rotation), [healthy_address.clone(), faulty_address.clone()]);
+
+        #[tokio::test]
+        async fn unresponsive_voter_costs_a_second_once_and_is_used_again_when_it_responds() {
+            let (resume, resumed) = tokio::sync::watch::channel(false);
+            let stalled = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let healthy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let addresses = [&stalled, &healthy].map(|listener| listener.local_addr().unwrap().to_string());
+            let serving = [
+                tokio::spawn(listener::run(stalled, Arc::new(UnresponsiveVoter(resumed)))),
+                tokio::spawn(listener::run(healthy, Arc::new(CompleteVoter))),
+            ];
+            let source = VoterSource::new(&Client::new(addresses.to_vec(), Transport::PlainLoopback));
+            let unresponsive = |source: &VoterSource| source.voters(0).last().map(|voter| voter.next_probe().is_some());
+            let mut took = Vec::new();
+            // Each voter is tried first several times.
+            for rotation in 0..6 {
+                let began = Instant::now();
+                assert_eq!(source.fetch_many(&[Digest([7; 32])], rotation).await.unwrap().given.len(), 1);
+                took.push(began.elapsed());
+            }
+            let slow = took.iter().filter(|took| **took > Duration::from_millis(500)).count();
+            assert!(slow == 1 && took.iter().all(|took| *took < BLOBS_TIMEOUT / 4), "{took:?}");
+            assert_eq!(unresponsive(&source), Some(true));
+            resume.send_replace(true);
+            let responsive = async {
+                // Only a member's fetches trigger the probes of an unresponsive voter.
+                while unresponsive(&source) == Some(true) {
+                    source.fetch_many(&[Digest([7; 32])], 0).await.unwrap();
+                    tokio::task::yield_now().await;
+                }
+            };
+            tokio::time::timeout(SILENT_LOOK_EACH * 5, responsive).await.expect("the voter is probed again");
+            serving.iter().for_each(tokio::task::JoinHandle::abort);
         }
-        let alone = source(&[&faulty_address]);
-        let error = alone.fetch_many(&requested, 0).await.unwrap_err();
-        assert!(error.why.contains(&faulty_address) && error.why.contains("none of the requested blobs"), "{error}");
-        serving.iter().for_each(tokio::task::JoinHandle::abort);
-        // The caller detects wrong bytes when it verifies them. No voter stays at the end of the list for ever.
-        both.refuse(&healthy_address, "its content has another name");
-        assert!(both.voters(0).iter().all(|voter| voter.is_refused()));
-        tokio::time::pause();
-        tokio::time::advance(REFUSED_FOR).await;
-        assert!(both.voters(0).iter().all(|voter| !voter.is_refused()));
+
+        #[tokio::test]
+        async fn slow_local_link_discards_no_response() {
+            let voter = Arc::default();
+            let source = behind_links(&voter, &[Duration::from_secs(2); 3]).await;
+            let fetch = |rotation| source.fetch_many(&[Digest([7; 32])], rotation);
+            let (one, two, three) = tokio::join!(fetch(0), fetch(1), fetch(2));
+            assert_eq!([one, two, three, fetch(0).await].map(Result::err), [None, None, None, None]);
+            assert_eq!(voter.0.load(Ordering::Relaxed), 4);
+        }
+
+        #[tokio::test]
+        async fn slow_voter_is_abandoned_for_a_fast_one_and_then_tried_later() {
+            let voter = Arc::default();
+            let source = behind_links(&voter, &[Duration::from_secs(8), Duration::ZERO]).await;
+            let fast = source.client.addresses()[1].clone();
+            let slow_first = usize::from(source.voters(0)[0].address == fast);
+            for rotation in slow_first..slow_first + 3 {
+                assert_eq!(source.fetch_many(&[Digest([7; 32])], rotation).await.unwrap().who, fast);
+            }
+            assert_eq!(voter.0.load(Ordering::Relaxed), 4, "one request was abandoned");
+        }
+
+        #[tokio::test]
+        async fn voter_that_returns_unrequested_blobs_is_skipped_and_tried_last_for_a_while() {
+            let faulty = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let healthy = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let [faulty_address, healthy_address] =
+                [&faulty, &healthy].map(|listener| listener.local_addr().unwrap().to_string());
+            let serving = [
+                tokio::spawn(listener::run(faulty, Arc::new(FaultyVoter))),
+                tokio::spawn(listener::run(healthy, Arc::new(CompleteVoter))),
+            ];
+            let requested = [Digest([7; 32])];
+            let source = |all: &[&String]| {
+                let addresses = all.iter().map(|address| (*address).clone()).collect();
+                VoterSource::new(&Client::new(addresses, Transport::PlainLoopback))
+            };
+            let both = source(&[&faulty_address, &healthy_address]);
+            for rotation in [0, 1] {
+                let fetched = both.fetch_many(&requested, rotation).await.unwrap();
+                assert_eq!((fetched.who, fetched.given[0].0), (healthy_address.clone(), requested[0]));
+            }
+            let order = |source: &VoterSource, rotation| -> Vec<String> {
+                source.voters(rotation).iter().map(|voter| voter.address.clone()).collect()
+            };
+            for rotation in 0..3 {
+                assert_eq!(order(&both, rotation), [healthy_address.clone(), faulty_address.clone()]);
+            }
+            let alone = source(&[&faulty_address]);
+            let error = alone.fetch_many(&requested, 0).await.unwrap_err();
+            assert!(
+                error.why.contains(&faulty_address) && error.why.contains("none of the requested blobs"),
+                "{error}"
+            );
+            serving.iter().for_each(tokio::task::JoinHandle::abort);
+            // The caller detects wrong bytes when it verifies them. No voter stays at the end of the list for ever.
+            both.refuse(&healthy_address, "its content has another name");
+            assert!(both.voters(0).iter().all(|voter| voter.is_refused()));
+            tokio::time::pause();
+            tokio::time::advance(REFUSED_FOR).await;
+            assert!(both.voters(0).iter().all(|voter| !voter.is_refused()));
+        }
     }
 }

@@ -76,24 +76,6 @@ fn assert_unreachable(client: &net::Client, start: BootInstant) {
 }
 
 #[test]
-fn claim_fails_while_the_holder_responds() {
-    let Some(fixture) = Fixture::new() else { return };
-    let (mut a, mut b) = (fixture.agent("a"), fixture.agent("b"));
-    for ip in [V4, V6] {
-        a.request_ok(&format!("claim pay-1 {ip} - 60000 0"));
-        let refused = b.request(&format!("claim pay-1 {ip} - 60000 0"));
-        assert!(refused.starts_with("LW0350 ") && refused.contains(&fixture.net.mac("a")), "{refused}");
-        assert_eq!((fixture.net.address_line("b", ip), is_empty(&fixture.records("b"))), (None, true));
-
-        a.request_ok("release pay-1");
-        b.request_ok(&format!("probe {ip}"));
-        assert_eq!(fixture.net.address_line("b", ip), None, "a probe changes nothing");
-        b.request_ok(&format!("claim pay-1 {ip} - 60000 0"));
-        b.request_ok("release pay-1");
-    }
-}
-
-#[test]
 fn foreign_local_address_is_not_modified() {
     let Some(fixture) = Fixture::new() else { return };
     let mut a = fixture.agent("a");
@@ -107,35 +89,6 @@ fn foreign_local_address_is_not_modified() {
         assert_eq!(a.request_ok("sweep"), "");
         assert!(fixture.net.address_line("a", ip).is_some());
     }
-}
-
-#[test]
-fn release_aborts_a_pending_claim() {
-    let Some(fixture) = Fixture::new() else { return };
-    let mut a = fixture.agent("a");
-    a.request_ok(&format!("claim pay-1 {V4} - 60000 0"));
-    let addresses = Addresses::new(fixture.records("b"), BTreeMap::new());
-    let server = ServerName::new("pay-1").unwrap();
-    let address = FloatingAddress {
-        ip: V4.to_owned(),
-        interface: None,
-        announce: Announce::BeforeStart,
-        tickle: false,
-        network_fence: false,
-    };
-    let scenario = async {
-        let until = BootInstant::now() + WAIT_MAX;
-        let mut claim = Box::pin(addresses.claim(&server, FencingToken(8), &address, until, WAIT_MAX));
-        // By then the claim has found the holder, and waits for it to go.
-        let result = tokio::time::timeout(Duration::from_millis(200), &mut claim).await;
-        assert!(result.is_err(), "{result:?}");
-        addresses.release(&server).await.unwrap();
-        a.request_ok("release pay-1");
-        claim.await.unwrap_err().code()
-    };
-    let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(scenario);
-    assert_eq!(fixture.net.within("b", run), "LW0356");
-    assert!(fixture.net.address_line("b", V4).is_none() && is_empty(&fixture.records("b")));
 }
 
 #[test]
@@ -369,5 +322,52 @@ mod timed {
         assert_eq!(fixture.net.address_line("a", V6), None);
         a.request_ok("extend pay-1 9500");
         assert!(fixture.net.address_line("a", V6).is_some() && fixture.net.address_line("a", V4).is_some());
+    }
+
+    #[test]
+    fn claim_fails_while_the_holder_responds() {
+        let Some(fixture) = Fixture::new() else { return };
+        let (mut a, mut b) = (fixture.agent("a"), fixture.agent("b"));
+        for ip in [V4, V6] {
+            a.request_ok(&format!("claim pay-1 {ip} - 60000 0"));
+            let refused = b.request(&format!("claim pay-1 {ip} - 60000 0"));
+            assert!(refused.starts_with("LW0350 ") && refused.contains(&fixture.net.mac("a")), "{refused}");
+            assert_eq!((fixture.net.address_line("b", ip), is_empty(&fixture.records("b"))), (None, true));
+
+            a.request_ok("release pay-1");
+            b.request_ok(&format!("probe {ip}"));
+            assert_eq!(fixture.net.address_line("b", ip), None, "a probe changes nothing");
+            b.request_ok(&format!("claim pay-1 {ip} - 60000 0"));
+            b.request_ok("release pay-1");
+        }
+    }
+
+    #[test]
+    fn release_aborts_a_pending_claim() {
+        let Some(fixture) = Fixture::new() else { return };
+        let mut a = fixture.agent("a");
+        a.request_ok(&format!("claim pay-1 {V4} - 60000 0"));
+        let addresses = Addresses::new(fixture.records("b"), BTreeMap::new());
+        let server = ServerName::new("pay-1").unwrap();
+        let address = FloatingAddress {
+            ip: V4.to_owned(),
+            interface: None,
+            announce: Announce::BeforeStart,
+            tickle: false,
+            network_fence: false,
+        };
+        let scenario = async {
+            let until = BootInstant::now() + WAIT_MAX;
+            let mut claim = Box::pin(addresses.claim(&server, FencingToken(8), &address, until, WAIT_MAX));
+            // By then the claim has found the holder, and waits for it to go.
+            let result = tokio::time::timeout(Duration::from_millis(200), &mut claim).await;
+            assert!(result.is_err(), "{result:?}");
+            addresses.release(&server).await.unwrap();
+            a.request_ok("release pay-1");
+            claim.await.unwrap_err().code()
+        };
+        let run = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(scenario);
+        assert_eq!(fixture.net.within("b", run), "LW0356");
+        assert!(fixture.net.address_line("b", V4).is_none() && is_empty(&fixture.records("b")));
     }
 }

@@ -29,6 +29,7 @@ impl Node {
         let address = leaseward_test_support::ports::free_address();
         let settings = Settings {
             timing: Timing::fast(),
+            propose_within: WAIT_MAX,
             free_bytes_min: 0,
             fatal: Arc::new(|reason| panic!("{reason}")),
             ..Settings::new("n", dir.path(), address)

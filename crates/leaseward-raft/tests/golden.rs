@@ -4,7 +4,12 @@
 //! run this test with `UPDATE_GOLDENFILES=1`. The resulting diff must contain only additions.
 
 mod golden_samples;
-mod permissions;
+
+/// Each call opens a TLS connection, which must not time out.
+#[path = "."]
+mod timed {
+    mod permissions;
+}
 
 use std::fmt::{Debug, Write as _};
 use std::sync::Arc;

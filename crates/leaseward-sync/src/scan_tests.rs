@@ -97,60 +97,73 @@ fn a_file_that_changes_between_scan_and_read_is_an_error() {
     assert_eq!(scanned.read(digest_of(b"other")).unwrap_err().code(), "LW0801");
 }
 
-#[test]
-fn stat_cache_rereads_only_changed_files_even_if_disguised() {
-    let (dir, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let cache_path = cache.path().join("seen/one");
-    fs::create_dir(dir.path().join("d")).unwrap();
-    fs::write(dir.path().join("d/a"), "good").unwrap();
-    fs::write(dir.path().join("b"), "b").unwrap();
-    // A recently changed file is not cached, because it could change again within the same clock tick.
-    let young = scan_again(dir.path(), false, &cache_path).unwrap();
-    young.remember(&cache_path).unwrap();
-    assert!(!cache_path.exists());
-    for _ in 0..600 {
-        let scanned = scan_again(dir.path(), false, &cache_path).unwrap();
-        scanned.remember(&cache_path).unwrap();
-        if scanned.read_now().count() == 0 {
-            break;
+/// The first scan must find the files recently changed.
+mod timed {
+    use super::*;
+
+    #[test]
+    fn stat_cache_rereads_only_changed_files_even_if_disguised() {
+        let (dir, cache) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let cache_path = cache.path().join("seen/one");
+        fs::create_dir(dir.path().join("d")).unwrap();
+        fs::write(dir.path().join("d/a"), "good").unwrap();
+        fs::write(dir.path().join("b"), "b").unwrap();
+        // A recently changed file is not cached, because it could change again within the same clock tick.
+        let young = scan_again(dir.path(), false, &cache_path).unwrap();
+        young.remember(&cache_path).unwrap();
+        assert!(!cache_path.exists());
+        for _ in 0..600 {
+            let scanned = scan_again(dir.path(), false, &cache_path).unwrap();
+            scanned.remember(&cache_path).unwrap();
+            if scanned.read_now().count() == 0 {
+                break;
+            }
+            std::thread::sleep(std::time::Duration::from_millis(50));
         }
-        std::thread::sleep(std::time::Duration::from_millis(50));
+        let full_scan = scan(dir.path()).unwrap();
+        let again = scan_again(dir.path(), false, &cache_path).unwrap();
+        assert_eq!(again.manifest(), full_scan.manifest());
+        fs::rename(dir.path().join("d"), dir.path().join("e")).unwrap();
+        let renamed = scan_again(dir.path(), false, &cache_path).unwrap();
+        assert_eq!(renamed.manifest(), scan(dir.path()).unwrap().manifest());
+        let has_stable_inodes = Dir::open(dir.path()).unwrap().device_with_stable_inodes().unwrap().is_some();
+        assert_eq!(
+            renamed.read_now().count(),
+            usize::from(!has_stable_inodes),
+            "files of a renamed directory are unchanged"
+        );
+        fs::rename(dir.path().join("e"), dir.path().join("d")).unwrap();
+
+        // The file is not read: the cached entry is trusted.
+        let mut record = crate::install::tree::Record::decode(&fs::read(&cache_path).unwrap()).unwrap();
+        let mut manifest = record.manifest.manifest().clone();
+        let ManifestNode::File { digest, chunks, .. } = &mut manifest.entries.last_mut().unwrap().node else {
+            panic!()
+        };
+        *digest = digest_of(b"evil");
+        chunks[0].digest = *digest;
+        record.manifest = Arc::new(EncodedManifest::new(manifest));
+        fs::write(&cache_path, record.encode()).unwrap();
+        let cached = scan_again(dir.path(), false, &cache_path).unwrap();
+        assert!(cached.digests().any(|digest| digest == digest_of(b"evil")));
+        assert_eq!(cached.read(digest_of(b"evil")).unwrap_err().code(), "LW0807", "and never sent unread");
+
+        // Edits are detected even with the old times and size, and a corrupt cache is ignored.
+        let times = fs::metadata(dir.path().join("d/a")).unwrap();
+        fs::write(dir.path().join("d/a"), "evil").unwrap();
+        let file = File::options().write(true).open(dir.path().join("d/a")).unwrap();
+        file.set_modified(times.modified().unwrap()).unwrap();
+        fs::set_permissions(dir.path().join("b"), fs::Permissions::from_mode(0o600)).unwrap();
+        assert_eq!(
+            scan_again(dir.path(), false, &cache_path).unwrap().manifest(),
+            scan(dir.path()).unwrap().manifest()
+        );
+        let mut torn = fs::read(&cache_path).unwrap();
+        torn[30] ^= 1;
+        fs::write(&cache_path, torn).unwrap();
+        assert_eq!(
+            scan_again(dir.path(), false, &cache_path).unwrap().manifest(),
+            scan(dir.path()).unwrap().manifest()
+        );
     }
-    let full_scan = scan(dir.path()).unwrap();
-    let again = scan_again(dir.path(), false, &cache_path).unwrap();
-    assert_eq!(again.manifest(), full_scan.manifest());
-    fs::rename(dir.path().join("d"), dir.path().join("e")).unwrap();
-    let renamed = scan_again(dir.path(), false, &cache_path).unwrap();
-    assert_eq!(renamed.manifest(), scan(dir.path()).unwrap().manifest());
-    let has_stable_inodes = Dir::open(dir.path()).unwrap().device_with_stable_inodes().unwrap().is_some();
-    assert_eq!(
-        renamed.read_now().count(),
-        usize::from(!has_stable_inodes),
-        "files of a renamed directory are unchanged"
-    );
-    fs::rename(dir.path().join("e"), dir.path().join("d")).unwrap();
-
-    // The file is not read: the cached entry is trusted.
-    let mut record = crate::install::tree::Record::decode(&fs::read(&cache_path).unwrap()).unwrap();
-    let mut manifest = record.manifest.manifest().clone();
-    let ManifestNode::File { digest, chunks, .. } = &mut manifest.entries.last_mut().unwrap().node else { panic!() };
-    *digest = digest_of(b"evil");
-    chunks[0].digest = *digest;
-    record.manifest = Arc::new(EncodedManifest::new(manifest));
-    fs::write(&cache_path, record.encode()).unwrap();
-    let cached = scan_again(dir.path(), false, &cache_path).unwrap();
-    assert!(cached.digests().any(|digest| digest == digest_of(b"evil")));
-    assert_eq!(cached.read(digest_of(b"evil")).unwrap_err().code(), "LW0807", "and never sent unread");
-
-    // Edits are detected even with the old times and size, and a corrupt cache is ignored.
-    let times = fs::metadata(dir.path().join("d/a")).unwrap();
-    fs::write(dir.path().join("d/a"), "evil").unwrap();
-    let file = File::options().write(true).open(dir.path().join("d/a")).unwrap();
-    file.set_modified(times.modified().unwrap()).unwrap();
-    fs::set_permissions(dir.path().join("b"), fs::Permissions::from_mode(0o600)).unwrap();
-    assert_eq!(scan_again(dir.path(), false, &cache_path).unwrap().manifest(), scan(dir.path()).unwrap().manifest());
-    let mut torn = fs::read(&cache_path).unwrap();
-    torn[30] ^= 1;
-    fs::write(&cache_path, torn).unwrap();
-    assert_eq!(scan_again(dir.path(), false, &cache_path).unwrap().manifest(), scan(dir.path()).unwrap().manifest());
 }

@@ -125,38 +125,43 @@ mod tests {
         client.connection().await.unwrap().node()
     }
 
-    #[tokio::test]
-    async fn a_failed_poll_takes_a_detour_without_moving_the_owner() {
-        let (owner, polls) = clients().await;
-        let first = node(&owner).await;
-        polls.ask_once(&RpcRequest::Status, Duration::from_millis(10)).await.unwrap_err();
-        let machine = leaseward_state::MachineName::new("m").unwrap();
-        assert!(polls.poll_query(&machine, Duration::from_millis(10)).await.is_err());
-        assert_eq!(node(&polls).await, first, "a busy node is no reason for another connection");
-        polls.ask_once(&RpcRequest::Ping, Duration::from_millis(10)).await.unwrap_err();
-        assert_eq!((node(&owner).await, node(&polls).await), (first, 1 - first));
-        *polls.shared.sharing.get().unwrap().detour_until.lock().unwrap() = Some(Instant::now());
-        assert_eq!(node(&polls).await, first);
-        assert!(polls.shared.connection.lock().await.is_none());
-    }
+    /// A connection that is slow to open moves the client to the other node.
+    mod timed {
+        use super::*;
 
-    #[tokio::test]
-    async fn a_failed_renewal_ends_the_polls_at_that_node() {
-        let (owner, polls) = clients().await;
-        let first = node(&owner).await;
-        let poll = polls.ask_once(&RpcRequest::Ping, Duration::from_secs(20));
-        let (polled, _) = tokio::join!(poll, owner.renew(Vec::new(), Duration::from_millis(10)));
-        assert!(matches!(polled, Err(CallError::Broken(_))), "{polled:?}");
-        assert_eq!((node(&polls).await, polls.owner().is_some()), (1 - first, true));
-    }
+        #[tokio::test]
+        async fn a_failed_poll_takes_a_detour_without_moving_the_owner() {
+            let (owner, polls) = clients().await;
+            let first = node(&owner).await;
+            polls.ask_once(&RpcRequest::Status, Duration::from_millis(10)).await.unwrap_err();
+            let machine = leaseward_state::MachineName::new("m").unwrap();
+            assert!(polls.poll_query(&machine, Duration::from_millis(10)).await.is_err());
+            assert_eq!(node(&polls).await, first, "a busy node is no reason for another connection");
+            polls.ask_once(&RpcRequest::Ping, Duration::from_millis(10)).await.unwrap_err();
+            assert_eq!((node(&owner).await, node(&polls).await), (first, 1 - first));
+            *polls.shared.sharing.get().unwrap().detour_until.lock().unwrap() = Some(Instant::now());
+            assert_eq!(node(&polls).await, first);
+            assert!(polls.shared.connection.lock().await.is_none());
+        }
 
-    #[tokio::test]
-    async fn only_small_query_results_use_the_shared_connection() {
-        let (owner, polls) = clients().await;
-        let shared = owner.connection().await.unwrap();
-        for (bytes, is_shared) in [(SHARED_BYTES_MAX, false), (10, true)] {
-            polls.send_query_result(&shared, 1, AgentQueryResult::Lines(vec!["x".repeat(bytes)])).await.unwrap();
-            assert_eq!(shared.bytes_heard() > 0, is_shared);
+        #[tokio::test]
+        async fn a_failed_renewal_ends_the_polls_at_that_node() {
+            let (owner, polls) = clients().await;
+            let first = node(&owner).await;
+            let poll = polls.ask_once(&RpcRequest::Ping, Duration::from_secs(20));
+            let (polled, _) = tokio::join!(poll, owner.renew(Vec::new(), Duration::from_millis(10)));
+            assert!(matches!(polled, Err(CallError::Broken(_))), "{polled:?}");
+            assert_eq!((node(&polls).await, polls.owner().is_some()), (1 - first, true));
+        }
+
+        #[tokio::test]
+        async fn only_small_query_results_use_the_shared_connection() {
+            let (owner, polls) = clients().await;
+            let shared = owner.connection().await.unwrap();
+            for (bytes, is_shared) in [(SHARED_BYTES_MAX, false), (10, true)] {
+                polls.send_query_result(&shared, 1, AgentQueryResult::Lines(vec!["x".repeat(bytes)])).await.unwrap();
+                assert_eq!(shared.bytes_heard() > 0, is_shared);
+            }
         }
     }
 }

@@ -53,6 +53,7 @@ impl Voters {
         let data = self.dir.path().join(format!("n{i}"));
         let settings = Settings {
             timing: Timing::fast(),
+            propose_within: WAIT_MAX / 3,
             segment_bytes: 256 << 10,
             free_bytes_min: 0,
             ..Settings::new(format!("n{i}"), data.clone(), peer)
@@ -90,68 +91,6 @@ impl Voters {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_removed_without_a_quorum() {
-    let voters = Voters::three().await;
-    let content = &voters.contents[0];
-    let first = put(&content.store, "unreferenced");
-    assert_eq!(content.collect().await.unwrap(), 2, "with a quorum, the blobs are removed");
-    assert_eq!(has(&content.store, first), [false; 2]);
-
-    let second = put(&content.store, "a newer version may reference it");
-    for replica in &voters.replicas[1..] {
-        replica.stop().await;
-    }
-    assert!(content.collect().await.is_err(), "the collection used a stale state");
-    assert_eq!(has(&content.store, second), [true; 2]);
-    voters.replicas[0].stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blobs_of_a_version_committed_during_a_sweep_stay_on_a_quorum() {
-    let voters = Voters::three().await;
-    let put_on_all =
-        |text: &str| voters.contents.iter().fold([Digest([0; 32]); 2], |_, content| put(&content.store, text));
-    let (published, left) = (put_on_all("left over, and named again"), put_on_all("left over"));
-    // Each voter has read the state, and sweeps only after the version is committed.
-    let before = BTreeSet::new();
-    let ready = voters.contents[0].ready(None, published[0]).await.unwrap();
-    let set = SetName::new("app").unwrap();
-    let (files, bytes) = (ready.files, ready.bytes);
-    let set = PublishSet { set, parent: None, manifest: published[0], files, bytes, delta: ready.delta };
-    let command = Command::Publish { sets: vec![set], author: "ann".into(), message: String::new() };
-    voters.replicas[0].propose(command.into()).await.unwrap();
-    let mut holders = 0;
-    for content in &voters.contents {
-        sweep(&content.store, &before, HashSet::new(), &content.pins).unwrap();
-        holders += usize::from(has(&content.store, published) == [true; 2]);
-        assert_eq!(has(&content.store, left), [false; 2]);
-    }
-    assert!(holders >= 2, "{holders} of three voters have the retained version");
-    voters.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voter_with_a_full_disk_refetches_only_when_space_grows() {
-    let voters = Voters::three().await;
-    let (source, with_space) = (&voters.contents[0], &voters.contents[2]);
-    let names = put(&source.store, "it does not fit");
-    commit(&voters, "app", names[0]).await;
-    let state = with_space.replica.read().await.unwrap().state;
-    let store = Arc::new(BlobStore::open(&voters.dir.path().join("full")).unwrap().with_floor(u64::MAX));
-    let full = QuorumContent { store, ..with_space.clone() };
-    let was_requested = async || timeout(Duration::ZERO, source.demand.notified()).await.is_ok();
-    assert!(!full.complete(&state, &mut VersionKeys::new()).await);
-    // The voter notices a request for a blob that it lacks.
-    source.store.remove(names[0]).unwrap();
-    was_requested().await;
-    assert!(!full.complete(&state, &mut VersionKeys::new()).await);
-    assert!(!was_requested().await, "the voter fetched blobs that it cannot store");
-    put(&source.store, "it does not fit");
-    assert!(with_space.complete(&state, &mut VersionKeys::new()).await, "the same voter, with free space");
-    voters.stop().await;
-}
-
 /// Commits a version whose content was uploaded to one voter.
 async fn commit(voters: &Voters, set: &str, manifest: Digest) {
     let set = PublishSet { set: SetName::new(set).unwrap(), parent: None, manifest, files: 1, bytes: 15, delta: None };
@@ -168,18 +107,6 @@ async fn blobs_of_backup(voters: &Voters, content: &QuorumContent) -> u64 {
     let file = voters.dir.path().join("backup");
     std::fs::write(&file, bytes).unwrap();
     crate::voter::backup::verify(&file).unwrap().blobs
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voter_with_a_full_disk_makes_a_complete_backup() {
-    let voters = Voters::three().await;
-    for (set, source) in ["one", "other"].into_iter().zip(&voters.contents) {
-        commit(&voters, set, put(&source.store, set)[0]).await;
-    }
-    let store = Arc::new(BlobStore::open(&voters.dir.path().join("full")).unwrap().with_floor(u64::MAX));
-    let full = QuorumContent { store, ..voters.contents[2].clone() };
-    assert_eq!(blobs_of_backup(&voters, &full).await, 4);
-    voters.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -229,25 +156,6 @@ impl Blobs for FaultyBlobs {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voter_that_returns_unrequested_blobs_blocks_no_fetch() {
-    let serving = |i: usize, content: &QuorumContent| -> Arc<dyn Blobs> {
-        if i == 1 { Arc::new(FaultyBlobs(Vec::new())) } else { Arc::new(content.local()) }
-    };
-    let voters = Voters::serving(3, serving).await;
-    let digests = put(&voters.contents[2].store, "only the third one has it");
-    let content = &voters.contents[0];
-    // Each of the other voters is tried first once.
-    let left = timeout(WAIT_MAX, content.fetch(digests.to_vec())).await.expect("the fetch ends").unwrap();
-    assert_eq!(left, []);
-    let unknown = Digest([9; 32]);
-    let left = timeout(WAIT_MAX, content.fetch(vec![unknown])).await.expect("the fetch ends").unwrap();
-    assert_eq!(left, [unknown]);
-    let other = leaseward_sync::digest_of(b"unrequested");
-    assert_eq!(content.lacking(&[other]).await, [other], "an unrequested blob was stored");
-    voters.stop().await;
-}
-
 fn random_bytes(seed: u32, bytes: usize) -> Vec<u8> {
     (0..bytes / 32).flat_map(|i| leaseward_sync::digest_of(format!("{seed} {i}").as_bytes()).0).collect()
 }
@@ -269,42 +177,6 @@ fn put_tree(store: &BlobStore, dir: &Path) -> Vec<Digest> {
     blobs.into_iter().map(|(digest, _)| digest).collect()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn voters_that_cannot_apply_a_delta_are_sent_the_blobs() {
-    let voters = Voters::three().await;
-    let base = put_random_tree(&voters.contents[0].store, 1);
-    for content in &voters.contents[1..] {
-        put_random_tree(&content.store, 1);
-        content.store.remove(base[1]).unwrap();
-    }
-    let next = put_random_tree(&voters.contents[0].store, 2);
-    assert!(voters.contents[0].ready(Some(Some((1, base[0]))), next[0]).await.unwrap().delta.is_none());
-    assert!(voters.contents[1..].iter().any(|content| content.store.missing(&next).is_empty()));
-    voters.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn accepted_delta_is_no_proof_that_a_voter_holds_the_version() {
-    let serving =
-        |_, content: &QuorumContent| -> Arc<dyn Blobs> { Arc::new(FaultyBlobs(put_random_tree(&content.store, 1))) };
-    let voters = Voters::serving(3, serving).await;
-    let [base, next] = [1, 2].map(|seed| put_random_tree(&voters.contents[0].store, seed)[0]);
-    let refused = voters.contents[0].ready(Some(Some((1, base))), next).await.unwrap_err();
-    assert!(refused.to_string().contains("failed to store the content on a majority of voters"), "{refused}");
-    voters.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn small_delta_with_large_output_is_applied_by_a_quorum_before_its_commit() {
-    let files = crate::limits::MADE_LATER_BYTES_MAX as usize / 2 / FILE_BYTES + 1;
-    assert_sent_out_of_band(files, 0).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn incomplete_delta_is_not_put_in_a_log_entry() {
-    assert_sent_out_of_band(20, 5 << 20).await;
-}
-
 const FILE_BYTES: usize = 250_000;
 
 /// Checks that the second of two versions is on a quorum once it is prepared. Each of the `files` is edited and
@@ -324,25 +196,6 @@ async fn assert_sent_out_of_band(files: usize, new_bytes: usize) {
     voters.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn forwarded_blobs_arrive_before_the_commit_while_a_voter_is_down() {
-    let voters = Voters::three().await;
-    voters.replicas[1].stop().await;
-    for seed in [1, 2] {
-        let blobs = put_random_tree(&voters.contents[0].store, seed);
-        voters.contents[0].forward(&blobs);
-        let arrived = async {
-            while !voters.contents[2].store.lacking(&blobs).is_empty() {
-                sleep(Duration::from_millis(10)).await;
-            }
-        };
-        timeout(WAIT_MAX, arrived).await.expect("it is forwarded");
-        voters.contents[0].make_quorum(&blobs).await.unwrap();
-        assert_eq!(voters.contents[2].store.missing(&blobs), [], "durable by the commit");
-    }
-    voters.stop().await;
-}
-
 /// Publishes a text as the next version of a set through the first voter. Returns whether it is a delta in its entry.
 async fn publish(voters: &Voters, text: &str) -> bool {
     let (replica, content) = (&voters.replicas[0], &voters.contents[0]);
@@ -358,89 +211,243 @@ async fn publish(voters: &Voters, text: &str) -> bool {
     is_delta
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn short_history_never_builds_on_a_version_that_a_quorum_cannot_rebuild() {
-    let voters = Voters::three().await;
-    let set = SetName::new("app").unwrap();
-    let spec = Box::new(SetSpec { keep_versions: 2, ..SetSpec::default() });
-    voters.replicas[0].propose(Command::PutSet { set: set.clone(), spec, if_version: None }.into()).await.unwrap();
-    // No voter applies the deltas. The first version is complete in the log, and the second builds on it.
-    let mut deltas = Vec::new();
-    for text in ["1", "2", "3", "4"] {
-        deltas.push(publish(&voters, text).await);
+/// These tests have several voters, among which a short stall starts an election.
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn nothing_is_removed_without_a_quorum() {
+        let voters = Voters::three().await;
+        let content = &voters.contents[0];
+        let first = put(&content.store, "unreferenced");
+        assert_eq!(content.collect().await.unwrap(), 2, "with a quorum, the blobs are removed");
+        assert_eq!(has(&content.store, first), [false; 2]);
+
+        let second = put(&content.store, "a newer version may reference it");
+        for replica in &voters.replicas[1..] {
+            replica.stop().await;
+        }
+        assert!(content.collect().await.is_err(), "the collection used a stale state");
+        assert_eq!(has(&content.store, second), [true; 2]);
+        voters.replicas[0].stop().await;
     }
-    // The third version drops the first from the state, so it goes to a quorum. The fourth can build on it.
-    assert_eq!(deltas, [true, true, false, true]);
-    let third = put(&voters.contents[0].store, "3");
-    let holders = voters.contents.iter().filter(|content| has(&content.store, third) == [true; 2]).count();
-    assert!(holders >= 2, "{holders} of three voters hold the base of the newest version");
-    // Once a quorum reports that it has built and synced everything, deltas can follow one another again.
-    let catch_up_tasks: Vec<_> =
-        voters.contents[..2].iter().map(|content| tokio::spawn(content.clone().catch_up())).collect();
-    for text in ["5", "6"] {
-        let newest = voters.replicas[0].read().await.unwrap().state.set(&set).unwrap().newest().unwrap().revision;
-        let held = async {
-            while voters.replicas[..2].iter().any(|replica| replica.status().content_complete < newest) {
-                sleep(Duration::from_millis(10)).await;
-            }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn blobs_of_a_version_committed_during_a_sweep_stay_on_a_quorum() {
+        let voters = Voters::three().await;
+        let put_on_all =
+            |text: &str| voters.contents.iter().fold([Digest([0; 32]); 2], |_, content| put(&content.store, text));
+        let (published, left) = (put_on_all("left over, and named again"), put_on_all("left over"));
+        // Each voter has read the state, and sweeps only after the version is committed.
+        let before = BTreeSet::new();
+        let ready = voters.contents[0].ready(None, published[0]).await.unwrap();
+        let set = SetName::new("app").unwrap();
+        let (files, bytes) = (ready.files, ready.bytes);
+        let set = PublishSet { set, parent: None, manifest: published[0], files, bytes, delta: ready.delta };
+        let command = Command::Publish { sets: vec![set], author: "ann".into(), message: String::new() };
+        voters.replicas[0].propose(command.into()).await.unwrap();
+        let mut holders = 0;
+        for content in &voters.contents {
+            sweep(&content.store, &before, HashSet::new(), &content.pins).unwrap();
+            holders += usize::from(has(&content.store, published) == [true; 2]);
+            assert_eq!(has(&content.store, left), [false; 2]);
+        }
+        assert!(holders >= 2, "{holders} of three voters have the retained version");
+        voters.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn voter_with_a_full_disk_refetches_only_when_space_grows() {
+        let voters = Voters::three().await;
+        let (source, with_space) = (&voters.contents[0], &voters.contents[2]);
+        let names = put(&source.store, "it does not fit");
+        commit(&voters, "app", names[0]).await;
+        let state = with_space.replica.read().await.unwrap().state;
+        let store = Arc::new(BlobStore::open(&voters.dir.path().join("full")).unwrap().with_floor(u64::MAX));
+        let full = QuorumContent { store, ..with_space.clone() };
+        let was_requested = async || timeout(Duration::ZERO, source.demand.notified()).await.is_ok();
+        assert!(!full.complete(&state, &mut VersionKeys::new()).await);
+        // The voter notices a request for a blob that it lacks.
+        source.store.remove(names[0]).unwrap();
+        was_requested().await;
+        assert!(!full.complete(&state, &mut VersionKeys::new()).await);
+        assert!(!was_requested().await, "the voter fetched blobs that it cannot store");
+        put(&source.store, "it does not fit");
+        assert!(with_space.complete(&state, &mut VersionKeys::new()).await, "the same voter, with free space");
+        voters.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn voter_with_a_full_disk_makes_a_complete_backup() {
+        let voters = Voters::three().await;
+        for (set, source) in ["one", "other"].into_iter().zip(&voters.contents) {
+            commit(&voters, set, put(&source.store, set)[0]).await;
+        }
+        let store = Arc::new(BlobStore::open(&voters.dir.path().join("full")).unwrap().with_floor(u64::MAX));
+        let full = QuorumContent { store, ..voters.contents[2].clone() };
+        assert_eq!(blobs_of_backup(&voters, &full).await, 4);
+        voters.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn voter_that_returns_unrequested_blobs_blocks_no_fetch() {
+        let serving = |i: usize, content: &QuorumContent| -> Arc<dyn Blobs> {
+            if i == 1 { Arc::new(FaultyBlobs(Vec::new())) } else { Arc::new(content.local()) }
         };
-        timeout(WAIT_MAX, held).await.expect("two of three hold everything");
-        assert!(publish(&voters, text).await, "v{text}");
+        let voters = Voters::serving(3, serving).await;
+        let digests = put(&voters.contents[2].store, "only the third one has it");
+        let content = &voters.contents[0];
+        // Each of the other voters is tried first once.
+        let left = timeout(WAIT_MAX, content.fetch(digests.to_vec())).await.expect("the fetch ends").unwrap();
+        assert_eq!(left, []);
+        let unknown = Digest([9; 32]);
+        let left = timeout(WAIT_MAX, content.fetch(vec![unknown])).await.expect("the fetch ends").unwrap();
+        assert_eq!(left, [unknown]);
+        let other = leaseward_sync::digest_of(b"unrequested");
+        assert_eq!(content.lacking(&[other]).await, [other], "an unrequested blob was stored");
+        voters.stop().await;
     }
-    catch_up_tasks.iter().for_each(tokio::task::JoinHandle::abort);
-    voters.stop().await;
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn shortening_the_history_first_puts_a_retained_version_on_a_quorum() {
-    let voters = Voters::three().await;
-    let (set, content) = (SetName::new("app").unwrap(), &voters.contents[0]);
-    for text in ["1", "2", "3", "4"] {
-        assert!(publish(&voters, text).await, "v{text} is a delta from the previous version");
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn voters_that_cannot_apply_a_delta_are_sent_the_blobs() {
+        let voters = Voters::three().await;
+        let base = put_random_tree(&voters.contents[0].store, 1);
+        for content in &voters.contents[1..] {
+            put_random_tree(&content.store, 1);
+            content.store.remove(base[1]).unwrap();
+        }
+        let next = put_random_tree(&voters.contents[0].store, 2);
+        assert!(voters.contents[0].ready(Some(Some((1, base[0]))), next[0]).await.unwrap().delta.is_none());
+        assert!(voters.contents[1..].iter().any(|content| content.store.missing(&next).is_empty()));
+        voters.stop().await;
     }
-    let holders = || {
-        let newest = put(&content.store, "4");
-        voters.contents.iter().filter(|content| has(&content.store, newest) == [true; 2]).count()
-    };
-    // No voter applies the deltas. Every version follows from the first, which is complete in the log.
-    assert_eq!(content.may_keep(&set, 5).await.unwrap(), 4);
-    assert_eq!(holders(), 1, "the first version is still retained");
-    assert_eq!(content.may_keep(&set, 2).await.unwrap(), 4);
-    assert!(holders() >= 2, "the retained deltas would have no base");
-    voters.stop().await;
-}
 
-/// Under constant publishing, a learner always lacks the newest content.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn learners_are_promoted_during_constant_publishing() {
-    let mut voters = Voters::start(1).await;
-    let serving = |_, content: &QuorumContent| -> Arc<dyn Blobs> { Arc::new(content.local()) };
-    let (set, keep) = (SetName::new("app").unwrap(), 20);
-    let spec = Box::new(SetSpec { keep_versions: keep, ..SetSpec::default() });
-    voters.replicas[0].propose(Command::PutSet { set, spec, if_version: None }.into()).await.unwrap();
-    // The first version is complete in the log, and is later dropped from it.
-    let mut number = 0;
-    while number <= keep {
-        number += 1;
-        publish(&voters, &format!("version {number}")).await;
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn accepted_delta_is_no_proof_that_a_voter_holds_the_version() {
+        let serving = |_, content: &QuorumContent| -> Arc<dyn Blobs> {
+            Arc::new(FaultyBlobs(put_random_tree(&content.store, 1)))
+        };
+        let voters = Voters::serving(3, serving).await;
+        let [base, next] = [1, 2].map(|seed| put_random_tree(&voters.contents[0].store, seed)[0]);
+        let refused = voters.contents[0].ready(Some(Some((1, base))), next).await.unwrap_err();
+        assert!(refused.to_string().contains("failed to store the content on a majority of voters"), "{refused}");
+        voters.stop().await;
     }
-    for _ in 0..2 {
-        voters.join(serving).await;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn small_delta_with_large_output_is_applied_by_a_quorum_before_its_commit() {
+        let files = crate::limits::MADE_LATER_BYTES_MAX as usize / 2 / FILE_BYTES + 1;
+        assert_sent_out_of_band(files, 0).await;
     }
-    let catch_up_tasks: Vec<_> =
-        voters.contents.iter().map(|content| tokio::spawn(content.clone().catch_up())).collect();
-    let publishing = async {
-        loop {
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn incomplete_delta_is_not_put_in_a_log_entry() {
+        assert_sent_out_of_band(20, 5 << 20).await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn forwarded_blobs_arrive_before_the_commit_while_a_voter_is_down() {
+        let voters = Voters::three().await;
+        voters.replicas[1].stop().await;
+        for seed in [1, 2] {
+            let blobs = put_random_tree(&voters.contents[0].store, seed);
+            voters.contents[0].forward(&blobs);
+            let arrived = async {
+                while !voters.contents[2].store.lacking(&blobs).is_empty() {
+                    sleep(Duration::from_millis(10)).await;
+                }
+            };
+            timeout(WAIT_MAX, arrived).await.expect("it is forwarded");
+            voters.contents[0].make_quorum(&blobs).await.unwrap();
+            assert_eq!(voters.contents[2].store.missing(&blobs), [], "durable by the commit");
+        }
+        voters.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn short_history_never_builds_on_a_version_that_a_quorum_cannot_rebuild() {
+        let voters = Voters::three().await;
+        let set = SetName::new("app").unwrap();
+        let spec = Box::new(SetSpec { keep_versions: 2, ..SetSpec::default() });
+        voters.replicas[0].propose(Command::PutSet { set: set.clone(), spec, if_version: None }.into()).await.unwrap();
+        // No voter applies the deltas. The first version is complete in the log, and the second builds on it.
+        let mut deltas = Vec::new();
+        for text in ["1", "2", "3", "4"] {
+            deltas.push(publish(&voters, text).await);
+        }
+        // The third version drops the first from the state, so it goes to a quorum. The fourth can build on it.
+        assert_eq!(deltas, [true, true, false, true]);
+        let third = put(&voters.contents[0].store, "3");
+        let holders = voters.contents.iter().filter(|content| has(&content.store, third) == [true; 2]).count();
+        assert!(holders >= 2, "{holders} of three voters hold the base of the newest version");
+        // Once a quorum reports that it has built and synced everything, deltas can follow one another again.
+        let catch_up_tasks: Vec<_> =
+            voters.contents[..2].iter().map(|content| tokio::spawn(content.clone().catch_up())).collect();
+        for text in ["5", "6"] {
+            let newest = voters.replicas[0].read().await.unwrap().state.set(&set).unwrap().newest().unwrap().revision;
+            let held = async {
+                while voters.replicas[..2].iter().any(|replica| replica.status().content_complete < newest) {
+                    sleep(Duration::from_millis(10)).await;
+                }
+            };
+            timeout(WAIT_MAX, held).await.expect("two of three hold everything");
+            assert!(publish(&voters, text).await, "v{text}");
+        }
+        catch_up_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+        voters.stop().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn shortening_the_history_first_puts_a_retained_version_on_a_quorum() {
+        let voters = Voters::three().await;
+        let (set, content) = (SetName::new("app").unwrap(), &voters.contents[0]);
+        for text in ["1", "2", "3", "4"] {
+            assert!(publish(&voters, text).await, "v{text} is a delta from the previous version");
+        }
+        let holders = || {
+            let newest = put(&content.store, "4");
+            voters.contents.iter().filter(|content| has(&content.store, newest) == [true; 2]).count()
+        };
+        // No voter applies the deltas. Every version follows from the first, which is complete in the log.
+        assert_eq!(content.may_keep(&set, 5).await.unwrap(), 4);
+        assert_eq!(holders(), 1, "the first version is still retained");
+        assert_eq!(content.may_keep(&set, 2).await.unwrap(), 4);
+        assert!(holders() >= 2, "the retained deltas would have no base");
+        voters.stop().await;
+    }
+
+    /// Under constant publishing, a learner always lacks the newest content.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn learners_are_promoted_during_constant_publishing() {
+        let mut voters = Voters::start(1).await;
+        let serving = |_, content: &QuorumContent| -> Arc<dyn Blobs> { Arc::new(content.local()) };
+        let (set, keep) = (SetName::new("app").unwrap(), 20);
+        let spec = Box::new(SetSpec { keep_versions: keep, ..SetSpec::default() });
+        voters.replicas[0].propose(Command::PutSet { set, spec, if_version: None }.into()).await.unwrap();
+        // The first version is complete in the log, and is later dropped from it.
+        let mut number = 0;
+        while number <= keep {
             number += 1;
             publish(&voters, &format!("version {number}")).await;
         }
-    };
-    tokio::select! {
-        () = publishing => {}
-        // A node that was briefly unresponsive must wait ten seconds for its promotion.
-        voted = timeout(WAIT_MAX * 2, voters.all_vote()) => voted.expect("all of them vote"),
+        for _ in 0..2 {
+            voters.join(serving).await;
+        }
+        let catch_up_tasks: Vec<_> =
+            voters.contents.iter().map(|content| tokio::spawn(content.clone().catch_up())).collect();
+        let publishing = async {
+            loop {
+                number += 1;
+                publish(&voters, &format!("version {number}")).await;
+            }
+        };
+        tokio::select! {
+            () = publishing => {}
+            // A node that was briefly unresponsive must wait ten seconds for its promotion.
+            voted = timeout(WAIT_MAX * 2, voters.all_vote()) => voted.expect("all of them vote"),
+        }
+        println!("they vote after {number} versions");
+        catch_up_tasks.iter().for_each(tokio::task::JoinHandle::abort);
+        voters.stop().await;
     }
-    println!("they vote after {number} versions");
-    catch_up_tasks.iter().for_each(tokio::task::JoinHandle::abort);
-    voters.stop().await;
 }

@@ -217,41 +217,6 @@ async fn request_for_unbuilt_content_ends_the_wait() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn committed_but_unbuilt_content_is_not_reported_missing() {
-    let mut world = World::new().await;
-    world.publish(["1", "shared"], true).await;
-    for (number, read) in [(2, "a blob"), (3, "a manifest"), (4, "all of it"), (5, "a blob of a stored manifest")] {
-        // The voter that had all the content is gone, so only the log entry remains.
-        let digests = world.publish([&number.to_string(), "shared"], false).await;
-        if read != "a blob of a stored manifest" {
-            world.remove_blobs(&[digests.manifest]);
-        }
-        world.remove_blobs(&[digests.a]);
-        let content = world.content();
-        let (builder, state) = (content.clone(), world.state());
-        timeout(Duration::ZERO, builder.demand.notified()).await.ok();
-        let building = tokio::spawn(async move {
-            builder.demand.notified().await;
-            builder.complete(&state, &mut VersionKeys::new()).await
-        });
-        let done = match read {
-            "a blob" | "a blob of a stored manifest" => content.get(digests.a).await.map(drop),
-            "a manifest" => content.manifest(digests.manifest).await.map(drop),
-            // The publisher retries through another voter.
-            _ => content.ready(Some(world.head), digests.manifest).await.map(drop),
-        };
-        assert!(done.is_ok(), "reading {read} must wait for the build: {done:?}");
-        content.demand.notify_one();
-        assert!(building.await.unwrap());
-    }
-    let unknown = Digest([9; 32]);
-    let began = tokio::time::Instant::now();
-    assert_eq!(world.content().get(unknown).await.unwrap_err().code(), "LW0801");
-    assert!(began.elapsed() < crate::limits::MADE_WITHIN, "nothing was waited for");
-    world.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn version_is_not_fetched_while_a_delta_is_being_applied() {
     let mut world = World::new().await;
     let VersionBlobs { a, .. } = world.publish(["a", "b"], true).await;
@@ -267,4 +232,44 @@ async fn version_is_not_fetched_while_a_delta_is_being_applied() {
     drop(building);
     assert_eq!(completing.await.unwrap(), 0, "no blob was fetched");
     world.voters.replicas[0].stop().await;
+}
+
+/// A read waits only two seconds for a build.
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn committed_but_unbuilt_content_is_not_reported_missing() {
+        let mut world = World::new().await;
+        world.publish(["1", "shared"], true).await;
+        for (number, read) in [(2, "a blob"), (3, "a manifest"), (4, "all of it"), (5, "a blob of a stored manifest")] {
+            // The voter that had all the content is gone, so only the log entry remains.
+            let digests = world.publish([&number.to_string(), "shared"], false).await;
+            if read != "a blob of a stored manifest" {
+                world.remove_blobs(&[digests.manifest]);
+            }
+            world.remove_blobs(&[digests.a]);
+            let content = world.content();
+            let (builder, state) = (content.clone(), world.state());
+            timeout(Duration::ZERO, builder.demand.notified()).await.ok();
+            let building = tokio::spawn(async move {
+                builder.demand.notified().await;
+                builder.complete(&state, &mut VersionKeys::new()).await
+            });
+            let done = match read {
+                "a blob" | "a blob of a stored manifest" => content.get(digests.a).await.map(drop),
+                "a manifest" => content.manifest(digests.manifest).await.map(drop),
+                // The publisher retries through another voter.
+                _ => content.ready(Some(world.head), digests.manifest).await.map(drop),
+            };
+            assert!(done.is_ok(), "reading {read} must wait for the build: {done:?}");
+            content.demand.notify_one();
+            assert!(building.await.unwrap());
+        }
+        let unknown = Digest([9; 32]);
+        let began = tokio::time::Instant::now();
+        assert_eq!(world.content().get(unknown).await.unwrap_err().code(), "LW0801");
+        assert!(began.elapsed() < crate::limits::MADE_WITHIN, "nothing was waited for");
+        world.stop().await;
+    }
 }

@@ -72,7 +72,7 @@ async fn receive(frames: &[u8]) -> (CloseReason, Vec<Frame>) {
     (close_reason, frames.filter(|frame| *frame != Frame::Ping).collect())
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn connections_transfer_more_than_their_window_and_half_close() {
     let accept = both();
     let mut clients = TaskSet::new();
@@ -103,7 +103,7 @@ async fn connections_transfer_more_than_their_window_and_half_close() {
     timeout(Duration::from_secs(20), clients.join_all()).await.expect("in time");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unread_connection_does_not_block_the_others() {
     let accept = both();
     let mut slow = connect(&accept, 0).await;
@@ -120,7 +120,7 @@ async fn unread_connection_does_not_block_the_others() {
     assert_eq!(timeout(Duration::from_secs(1), exchange).await.expect("in time"), *b"renew");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unreachable_voter_closes_only_its_connection() {
     let accept = both();
     let mut dead = connect(&accept, 9).await;

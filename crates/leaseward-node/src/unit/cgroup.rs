@@ -155,7 +155,7 @@ mod tests {
     #[test]
     fn without_cgroup_kill_the_freezer_ends_a_forking_tree() {
         let Ok(path) = cgroup::make_for_hook() else {
-            return println!("left out: it needs root and cgroup v2");
+            return leaseward_test_support::left_out!("it needs root and cgroup v2");
         };
         let mount = cgroup::mounted(&fs::read_to_string("/proc/self/mounts").unwrap()).unwrap();
         let group = Cgroup { name: format!("/{}", path.strip_prefix(&mount).unwrap().display()), mount };

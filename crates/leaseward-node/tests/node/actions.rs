@@ -71,20 +71,15 @@ async fn next_agent_resumes_a_suspended_server_when_its_pause_ends() {
     supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
 }
 
-mod timed {
-    use super::*;
-
-    #[tokio::test]
-    async fn exec_dies_at_the_servers_deadline() {
-        let fixture = Fixture::new(None);
-        let (supervisor, _, mut events) = supervise(&fixture).await;
-        let deadline = BootInstant::now() + Duration::from_secs(3);
-        supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
-        let victim =
-            format!("setsid {} attack victim {}/stamps-0 &", fixture.lab().display(), fixture.path().display());
-        supervisor.exec(&server_name(), TOKEN, script(&victim, WAIT_MAX)).await.unwrap();
-        fixture.stamps_of_all(0);
-        event_summaries(&mut events, "deadline passed").await;
-        assert_eq!(fixture.survivors(0), 0);
-    }
+#[tokio::test]
+async fn exec_dies_at_the_servers_deadline() {
+    let fixture = Fixture::new(None);
+    let (supervisor, _, mut events) = supervise(&fixture).await;
+    let deadline = BootInstant::now() + Duration::from_secs(3);
+    supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
+    let victim = format!("setsid {} attack victim {}/stamps-0 &", fixture.lab().display(), fixture.path().display());
+    supervisor.exec(&server_name(), TOKEN, script(&victim, WAIT_MAX)).await.unwrap();
+    fixture.stamps_of_all(0);
+    event_summaries(&mut events, "deadline passed").await;
+    assert_eq!(fixture.survivors(0), 0);
 }

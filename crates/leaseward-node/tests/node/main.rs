@@ -3,12 +3,17 @@
 #[path = "../support/mod.rs"]
 mod support;
 
-mod actions;
 mod alone;
-mod crash_recovery;
 mod guarded;
-mod mounts;
-mod resources;
-mod restart;
-mod strays;
-mod supervise;
+
+/// The supervisor gives a shim one second to respond, and a disk half of that. Some tests also set short deadlines.
+#[path = "."]
+mod timed {
+    mod actions;
+    mod crash_recovery;
+    mod mounts;
+    mod resources;
+    mod restart;
+    mod strays;
+    mod supervise;
+}

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::support::node::{TOKEN, event_summaries, log_line, next, order, server_name, shell, supervise};
 use crate::support::resources::{ScratchFs, add_hooks, hook, lines, mounted, tmpfs};
-use crate::support::{Fixture, WAIT_MAX, is_alive, is_root, wait_for};
+use crate::support::{Fixture, WAIT_MAX, WAIT_MAX_MS, is_alive, is_root, wait_for};
 
 const GRACEFUL: StopMode = StopMode::Graceful { grace: WAIT_MAX };
 
@@ -363,7 +363,7 @@ async fn only_listed_exit_codes_prove_a_fence() {
     let cases: [(_, Option<&[u8]>, _); 5] =
         [(4, None, true), (4, Some(&[0]), false), (0, Some(&[0]), true), (7, Some(&[7]), true), (0, Some(&[7]), false)];
     for (exit, codes, proves) in cases {
-        let plain = hook(&format!("exit {exit}"), 5_000);
+        let plain = hook(&format!("exit {exit}"), WAIT_MAX_MS);
         let fence = codes.map_or(plain.clone(), |codes| plain.with_success_codes(codes));
         let outcome = leaseward_node::hook::run_fence(&server_name(), &fence, Default::default(), dir.path()).await;
         assert_eq!(outcome.is_ok(), proves, "exit {exit} with {codes:?}");
@@ -374,7 +374,7 @@ async fn only_listed_exit_codes_prove_a_fence() {
 async fn unlisted_exit_code_of_a_stop_hook_keeps_the_server_stuck() {
     let fixture = Fixture::new(None);
     let mut spec = shell("exec sleep 60");
-    spec.hooks.insert(HookStep::PostStop, hook("exit 4", 5_000).with_success_codes(&[0]));
+    spec.hooks.insert(HookStep::PostStop, hook("exit 4", WAIT_MAX_MS).with_success_codes(&[0]));
     let (supervisor, _, mut events) = supervise(&fixture).await;
     supervisor.start(order(spec)).await.unwrap();
     event_summaries(&mut events, "ready").await;

@@ -160,21 +160,15 @@ async fn tcp_and_hanging_command_checks_are_evaluated() {
     wait_for("the check's child to die", WAIT_MAX, || (!is_alive(pid)).then_some(()));
 }
 
-mod timed {
-    use super::*;
-
-    #[tokio::test]
-    async fn unextended_server_ends_at_its_deadline() {
-        let fixture = Fixture::new(None);
-        let (supervisor, _, mut events) = supervise(&fixture).await;
-        let deadline = BootInstant::now() + Duration::from_secs(2);
-        supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
-        event_summaries(&mut events, "ready").await;
-        let (_, NodeEventKind::Exited { certificate, restarts_in: None, .. }) = next(&mut events).await else {
-            panic!()
-        };
-        let delay = BootInstant(certificate.proven_at_boottime_ns).saturating_since(deadline);
-        assert!(delay > Duration::ZERO && delay < Duration::from_secs(2), "{delay:?}");
-        assert_eq!(next(&mut events).await.1, NodeEventKind::DeadlinePassed { certificate });
-    }
+#[tokio::test]
+async fn unextended_server_ends_at_its_deadline() {
+    let fixture = Fixture::new(None);
+    let (supervisor, _, mut events) = supervise(&fixture).await;
+    let deadline = BootInstant::now() + Duration::from_secs(2);
+    supervisor.start(StartOrder { deadline, ..order(shell("exec sleep 60")) }).await.unwrap();
+    event_summaries(&mut events, "ready").await;
+    let (_, NodeEventKind::Exited { certificate, restarts_in: None, .. }) = next(&mut events).await else { panic!() };
+    let delay = BootInstant(certificate.proven_at_boottime_ns).saturating_since(deadline);
+    assert!(delay > Duration::ZERO && delay < Duration::from_secs(2), "{delay:?}");
+    assert_eq!(next(&mut events).await.1, NodeEventKind::DeadlinePassed { certificate });
 }

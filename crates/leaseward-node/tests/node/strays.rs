@@ -3,7 +3,7 @@
 use leaseward_node::internal::MountScanner;
 use leaseward_state::internal::{MountOrder, MountStatus};
 
-use crate::mounts::{Loop, needs_root};
+use super::mounts::{Loop, needs_root};
 use crate::support::Fixture;
 use crate::support::resources::{ScratchFs, run};
 

@@ -20,7 +20,9 @@ use crate::support::node::{
     TOKEN, config, event_summaries, later, log_line, order, server_name, shell, spec, supervise,
 };
 use crate::support::resources::hook;
-use crate::support::{Fixture, NOBODY, WAIT_MAX, is_alive, is_root, open, signal, wait_for, wait_for_exit};
+use crate::support::{
+    Fixture, NOBODY, WAIT_MAX, WAIT_MAX_MS, is_alive, is_root, open, signal, wait_for, wait_for_exit,
+};
 
 #[tokio::test]
 async fn stopped_server_leaves_a_certificate_and_no_process() {
@@ -131,7 +133,7 @@ async fn spec_change_that_needs_no_restart_applies_at_once() {
     let started = supervisor.start(order(spec.clone())).await.unwrap();
     event_summaries(&mut events, "ready").await;
     let marker = fixture.path().join("hook-output");
-    spec.hooks.insert(HookStep::PostStop, hook(&format!("echo fixed > {}", marker.display()), 5_000));
+    spec.hooks.insert(HookStep::PostStop, hook(&format!("echo fixed > {}", marker.display()), WAIT_MAX_MS));
     // This check always fails, which shows that it is in force.
     let probe = Probe::Command(vec!["false".to_owned()]);
     let failing = HealthCheck { probe, interval_ms: 10, timeout_ms: 1_000, misses: 1 };

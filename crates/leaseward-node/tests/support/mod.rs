@@ -21,7 +21,10 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 
 /// The timeout of any test step, on a slow machine.
-pub(crate) const WAIT_MAX: Duration = Duration::from_secs(20);
+pub(crate) const WAIT_MAX: Duration = Duration::from_millis(WAIT_MAX_MS);
+
+/// [`WAIT_MAX`], for the timeouts of a spec that must not fire.
+pub(crate) const WAIT_MAX_MS: u64 = 20_000;
 
 /// The ID of the unprivileged user.
 pub(crate) const NOBODY: u32 = 65_534;

@@ -6,10 +6,11 @@ use leaseward_node::{Adopted, BootInstant, Error, NodeConfig, NodeEvent, NodeEve
 use leaseward_state::name::{MachineName, ServerName};
 use leaseward_state::server::{RestartPolicy, ServerSpec};
 use leaseward_state::token::FencingToken;
+use leaseward_test_support::wait::Wait;
 use tokio::sync::mpsc::Receiver;
 use tokio::time::timeout;
 
-use super::{Fixture, WAIT_MAX};
+use super::{Fixture, WAIT_MAX, WAIT_MAX_MS};
 
 pub(crate) const TOKEN: FencingToken = FencingToken(7);
 
@@ -36,8 +37,8 @@ pub(crate) fn config(fixture: &Fixture) -> NodeConfig {
 pub(crate) fn spec(command: &[&str]) -> ServerSpec {
     ServerSpec {
         environment: [("COLOUR".to_owned(), "blue".to_owned())].into(),
-        start_timeout_ms: 5_000,
-        stop_grace_ms: 1_000,
+        start_timeout_ms: WAIT_MAX_MS,
+        stop_grace_ms: WAIT_MAX_MS / 2,
         restart: RestartPolicy { in_place: 2, per_ms: 60_000, backoff_ms: vec![0, 20], ..RestartPolicy::default() },
         ..ServerSpec::new(command.iter().copied())
     }
@@ -53,13 +54,13 @@ pub(crate) fn order(spec: ServerSpec) -> StartOrder {
 
 pub(crate) async fn supervise(fixture: &Fixture) -> (Supervisor, Vec<Adopted>, Receiver<NodeEvent>) {
     // The previous supervisor of this test may still hold the directory's lock.
-    for _ in 0..1_000 {
+    let mut wait = Wait::within(WAIT_MAX);
+    loop {
         match Supervisor::open(config(fixture)).await {
-            Err(Error::Busy { .. }) => tokio::time::sleep(Duration::from_millis(1)).await,
+            Err(Error::Busy { .. }) => assert!(wait.again().await, "the directory stays busy"),
             opened => return opened.unwrap(),
         }
     }
-    panic!("the directory stays busy");
 }
 
 pub(crate) async fn next(events: &mut Receiver<NodeEvent>) -> (u32, NodeEventKind) {

@@ -6,6 +6,8 @@ use std::process::Command;
 use leaseward_state::server::{Hook, HookStep, Mount, ServerSpec};
 use leaseward_test_support::system_command;
 
+use super::WAIT_MAX_MS;
+
 /// A file system of this test's own, so that the machine's are not touched. Dropping it removes it with all its mounts.
 pub(crate) struct ScratchFs(PathBuf);
 
@@ -54,7 +56,7 @@ pub(crate) fn hook(script: &str, timeout_ms: u64) -> Hook {
 /// Adds a script at each of these steps.
 pub(crate) fn add_hooks(spec: &mut ServerSpec, steps: &[HookStep], script: &str) {
     for step in steps {
-        spec.hooks.insert(*step, hook(script, 5_000));
+        spec.hooks.insert(*step, hook(script, WAIT_MAX_MS));
     }
 }
 

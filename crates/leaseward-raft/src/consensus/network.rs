@@ -431,13 +431,6 @@ mod tests {
         .await
     }
 
-    #[tokio::test]
-    async fn slow_append_is_sent_once_while_heartbeats_continue() {
-        for pause in [0, 200, 400] {
-            sent_once(Duration::from_millis(pause)).await;
-        }
-    }
-
     async fn sent_once(pause: Duration) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
@@ -473,21 +466,6 @@ mod tests {
         assert_eq!(busy.appends.load(Ordering::Relaxed), 2);
     }
 
-    #[tokio::test]
-    async fn nothing_is_sent_under_an_old_vote_after_a_newer_promise() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("bound").to_string();
-        tokio::spawn(listener::run(listener, Arc::new(Busy::default())));
-        let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
-        for (promised, is_sent) in [((3, 1), true), ((4, 2), false)] {
-            peer.network.promise.raise(openraft::Vote::new(promised.0, promised.1).into());
-            let vote = openraft::Vote::new_committed(3, 1);
-            let request = AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-            let response = peer.append_entries(request, RPCOption::new(Duration::from_secs(20))).await;
-            assert_eq!(response.is_ok(), is_sent, "{response:?}");
-        }
-    }
-
     /// A follower that has the log up to an entry.
     struct Follower {
         last_index: u64,
@@ -513,72 +491,103 @@ mod tests {
         fn gone(&self, _: &Hello) {}
     }
 
-    #[tokio::test]
-    async fn new_leader_probes_a_follower_without_entries() {
-        let at = |index| LogPosition { term: 3, node: 1, index };
-        for (last_index, expected, expected_last, sent) in [
-            (2_000, Appended::Success, 999, 0),
-            (100, Appended::Conflict, 500, 0),
-            (700, Appended::Success, 1_000, 500),
-        ] {
-            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-            let address = listener.local_addr().expect("bound").to_string();
-            let follower = Arc::new(Follower { last_index, entries: AtomicUsize::default() });
-            tokio::spawn(listener::run(listener, Arc::clone(&follower)));
-            let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
-            let vote = Vote::from(openraft::Vote::new_committed(3, 1));
-            let time_limit = Duration::from_secs(10);
-            let entries = |indices: std::ops::RangeInclusive<u64>| {
-                indices.map(|index| Entry { position: at(index), payload: Payload::Blank }).collect()
-            };
-            let reported =
-                peer.append(vote, Some(at(500)), entries(501..=1_000), None, time_limit).await.expect("a response");
-            assert_eq!(reported, (RpcResponse::Appended(expected), Some(at(expected_last))), "up to {last_index}");
-            assert_eq!(follower.entries.load(Ordering::Relaxed), sent, "up to {last_index}");
-            // Entries that follow a known match are sent without a probe.
-            if expected_last > 500 {
-                peer.append(vote, Some(at(expected_last)), entries(expected_last + 1..=1_100), None, time_limit)
-                    .await
-                    .expect("a response");
-                assert_eq!(follower.entries.load(Ordering::Relaxed) as u64, sent as u64 + 1_100 - expected_last);
+    /// A connection must open within its timeout, because these tests do not retry a failed request.
+    mod timed {
+        use super::*;
+
+        #[tokio::test]
+        async fn slow_append_is_sent_once_while_heartbeats_continue() {
+            for pause in [0, 200, 400] {
+                sent_once(Duration::from_millis(pause)).await;
             }
         }
-    }
 
-    #[tokio::test]
-    async fn entry_that_removes_a_vote_is_sent_only_once_committed() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("bound").to_string();
-        tokio::spawn(listener::run(listener, Arc::new(Follower { last_index: 9, entries: AtomicUsize::default() })));
-        let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
-        let at = |index| LogPosition { term: 3, node: 1, index };
-        let partial_success = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
-        let (core, reported) = watch::channel(RaftMetrics::new_initial(1));
-        peer.network.metrics.get_or_init(|| reported);
-        // The follower is node 2. Entry 8 sets `voters`, and the leader's core reports `now` as the current voters.
-        for (voters, now, term, first, committed, expected) in [
-            ([1, 3, 4], 2, 3, 7, 7, partial_success(7)),
-            ([1, 3, 4], 2, 3, 8, 7, partial_success(7)),
-            ([1, 3, 4], 3, 3, 8, 8, AppendEntriesResponse::Success),
-            ([1, 2, 4], 2, 3, 8, 7, AppendEntriesResponse::Success),
-            ([1, 3, 4], 3, 4, 8, 7, partial_success(7)),
-            ([1, 3, 4], 2, 4, 8, 7, AppendEntriesResponse::Success),
-        ] {
-            let now = openraft::Membership::new(vec![[1, now, 4].into()], ());
-            core.send_modify(|reported| {
-                reported.membership_config = Arc::new(openraft::StoredMembership::new(None, now));
-            });
-            let nodes = (1..=4).map(|id| (id, NodeInfo::default())).collect();
-            let members = Payload::Membership(Membership { voters: vec![voters.into()], nodes });
-            let entries = [(7, Payload::Blank), (8, members)].into_iter().filter(|(index, _)| *index >= first);
-            let request = AppendEntriesRequest {
-                vote: openraft::Vote::new_committed(term, 1),
-                prev_log_id: Some(at(first - 1).into()),
-                entries: entries.map(|(index, payload)| Entry { position: at(index), payload }.into()).collect(),
-                leader_commit: Some(at(committed).into()),
-            };
-            let reported = peer.append_entries(request, RPCOption::new(Duration::from_secs(8))).await;
-            assert_eq!(reported.expect("a response"), expected, "{voters:?} {term} {first} {committed}");
+        #[tokio::test]
+        async fn nothing_is_sent_under_an_old_vote_after_a_newer_promise() {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            let address = listener.local_addr().expect("bound").to_string();
+            tokio::spawn(listener::run(listener, Arc::new(Busy::default())));
+            let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+            for (promised, is_sent) in [((3, 1), true), ((4, 2), false)] {
+                peer.network.promise.raise(openraft::Vote::new(promised.0, promised.1).into());
+                let vote = openraft::Vote::new_committed(3, 1);
+                let request =
+                    AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+                let response = peer.append_entries(request, RPCOption::new(Duration::from_secs(20))).await;
+                assert_eq!(response.is_ok(), is_sent, "{response:?}");
+            }
+        }
+
+        #[tokio::test]
+        async fn new_leader_probes_a_follower_without_entries() {
+            let at = |index| LogPosition { term: 3, node: 1, index };
+            for (last_index, expected, expected_last, sent) in [
+                (2_000, Appended::Success, 999, 0),
+                (100, Appended::Conflict, 500, 0),
+                (700, Appended::Success, 1_000, 500),
+            ] {
+                let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+                let address = listener.local_addr().expect("bound").to_string();
+                let follower = Arc::new(Follower { last_index, entries: AtomicUsize::default() });
+                tokio::spawn(listener::run(listener, Arc::clone(&follower)));
+                let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+                let vote = Vote::from(openraft::Vote::new_committed(3, 1));
+                let time_limit = Duration::from_secs(10);
+                let entries = |indices: std::ops::RangeInclusive<u64>| {
+                    indices.map(|index| Entry { position: at(index), payload: Payload::Blank }).collect()
+                };
+                let reported =
+                    peer.append(vote, Some(at(500)), entries(501..=1_000), None, time_limit).await.expect("a response");
+                assert_eq!(reported, (RpcResponse::Appended(expected), Some(at(expected_last))), "up to {last_index}");
+                assert_eq!(follower.entries.load(Ordering::Relaxed), sent, "up to {last_index}");
+                // Entries that follow a known match are sent without a probe.
+                if expected_last > 500 {
+                    peer.append(vote, Some(at(expected_last)), entries(expected_last + 1..=1_100), None, time_limit)
+                        .await
+                        .expect("a response");
+                    assert_eq!(follower.entries.load(Ordering::Relaxed) as u64, sent as u64 + 1_100 - expected_last);
+                }
+            }
+        }
+
+        #[tokio::test]
+        async fn entry_that_removes_a_vote_is_sent_only_once_committed() {
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+            let address = listener.local_addr().expect("bound").to_string();
+            tokio::spawn(listener::run(
+                listener,
+                Arc::new(Follower { last_index: 9, entries: AtomicUsize::default() }),
+            ));
+            let mut peer = peer(Links::new(Transport::PlainLoopback, 1, 1, 9), address).await;
+            let at = |index| LogPosition { term: 3, node: 1, index };
+            let partial_success = |index| AppendEntriesResponse::PartialSuccess(Some(at(index).into()));
+            let (core, reported) = watch::channel(RaftMetrics::new_initial(1));
+            peer.network.metrics.get_or_init(|| reported);
+            // The follower is node 2. Entry 8 sets `voters`, and the leader's core reports `now` as the current voters.
+            for (voters, now, term, first, committed, expected) in [
+                ([1, 3, 4], 2, 3, 7, 7, partial_success(7)),
+                ([1, 3, 4], 2, 3, 8, 7, partial_success(7)),
+                ([1, 3, 4], 3, 3, 8, 8, AppendEntriesResponse::Success),
+                ([1, 2, 4], 2, 3, 8, 7, AppendEntriesResponse::Success),
+                ([1, 3, 4], 3, 4, 8, 7, partial_success(7)),
+                ([1, 3, 4], 2, 4, 8, 7, AppendEntriesResponse::Success),
+            ] {
+                let now = openraft::Membership::new(vec![[1, now, 4].into()], ());
+                core.send_modify(|reported| {
+                    reported.membership_config = Arc::new(openraft::StoredMembership::new(None, now));
+                });
+                let nodes = (1..=4).map(|id| (id, NodeInfo::default())).collect();
+                let members = Payload::Membership(Membership { voters: vec![voters.into()], nodes });
+                let entries = [(7, Payload::Blank), (8, members)].into_iter().filter(|(index, _)| *index >= first);
+                let request = AppendEntriesRequest {
+                    vote: openraft::Vote::new_committed(term, 1),
+                    prev_log_id: Some(at(first - 1).into()),
+                    entries: entries.map(|(index, payload)| Entry { position: at(index), payload }.into()).collect(),
+                    leader_commit: Some(at(committed).into()),
+                };
+                let reported = peer.append_entries(request, RPCOption::new(Duration::from_secs(8))).await;
+                assert_eq!(reported.expect("a response"), expected, "{voters:?} {term} {first} {committed}");
+            }
         }
     }
 }

@@ -168,79 +168,75 @@ async fn leader_contact_alone_does_not_make_a_followers_state_fresh() {
     assert!(follower.state_age() >= old, "{:?}", follower.state_age());
 }
 
-mod timed {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn session_expires_on_time_once_renewals_stop() {
-        const TTL: Duration = Duration::from_secs(2);
-        let cluster = Cluster::new(3).await;
-        let leader = cluster.leader().await;
-        let node = cluster.node(leader).clone();
-        let session = open_session(&node, TTL.as_millis() as u64).await;
-        let renewal = Renewal { session, known: Revision(0) };
-        for _ in 0..25 {
-            let renewed = node.renew(vec![renewal.clone()]).await.expect("it leads");
-            assert!(matches!(renewed[0], Renewed::Alive { .. }));
-            sleep(TTL / 20).await;
-        }
-        let sent = Instant::now();
-        node.renew(vec![renewal.clone()]).await.expect("it leads");
-        let mut published = node.published();
-        timeout(WAIT_MAX, published.wait_for(|p| p.state.session(session).is_none()))
-            .await
-            .expect("it ends")
-            .expect("still running");
-        let lifetime = sent.elapsed();
-        assert!(lifetime >= TTL, "it ended {lifetime:?} after its last renewal, before its time");
-        println!("overshoot {:?}", lifetime - TTL);
-        assert!(matches!(node.renew(vec![renewal]).await.expect("it leads")[0], Renewed::Over));
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn session_expires_no_sooner_than_a_ttl_after_its_last_renewal() {
+    const TTL: Duration = Duration::from_secs(2);
+    let cluster = Cluster::new(3).await;
+    let leader = cluster.leader().await;
+    let node = cluster.node(leader).clone();
+    let session = open_session(&node, TTL.as_millis() as u64).await;
+    let renewal = Renewal { session, known: Revision(0) };
+    for _ in 0..25 {
+        let renewed = node.renew(vec![renewal.clone()]).await.expect("it leads");
+        assert!(matches!(renewed[0], Renewed::Alive { .. }));
+        sleep(TTL / 20).await;
     }
+    let sent = Instant::now();
+    node.renew(vec![renewal.clone()]).await.expect("it leads");
+    let mut published = node.published();
+    timeout(WAIT_MAX, published.wait_for(|p| p.state.session(session).is_none()))
+        .await
+        .expect("it ends")
+        .expect("still running");
+    let lifetime = sent.elapsed();
+    assert!(lifetime >= TTL, "it ended {lifetime:?} after its last renewal, before its time");
+    println!("overshoot {:?}", lifetime - TTL);
+    assert!(matches!(node.renew(vec![renewal]).await.expect("it leads")[0], Renewed::Over));
+}
 
-    /// Rule R4: a deadline counts from the voters' last acknowledgement to the old leader, not from the election, and
-    /// never ends too early.
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn new_leader_expires_no_session_early() {
-        const TTL: Duration = Duration::from_millis(1_000);
-        let mut cluster = Cluster::new(3).await;
-        for round in 0..5 {
-            let leader = cluster.leader().await;
-            // All voters have an older acknowledgement time, so what follows must be recorded too.
-            cluster.node(leader).read().await.expect("readable");
+/// Rule R4: a deadline counts from the voters' last acknowledgement to the old leader, not from the election, and
+/// never ends too early.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_leader_expires_no_session_early() {
+    const TTL: Duration = Duration::from_millis(1_000);
+    let mut cluster = Cluster::new(3).await;
+    for round in 0..5 {
+        let leader = cluster.leader().await;
+        // All voters have an older acknowledgement time, so what follows must be recorded too.
+        cluster.node(leader).read().await.expect("readable");
+        sleep(TTL * 4 / 10).await;
+        let requested_at = Instant::now();
+        let session = open_session(cluster.node(leader), TTL.as_millis() as u64).await;
+        // The session is either only opened or also renewed, and its TTL has either just begun or nearly passed.
+        let mut sent = requested_at;
+        if round % 2 == 1 {
             sleep(TTL * 4 / 10).await;
-            let requested_at = Instant::now();
-            let session = open_session(cluster.node(leader), TTL.as_millis() as u64).await;
-            // The session is either only opened or also renewed, and its TTL has either just begun or nearly passed.
-            let mut sent = requested_at;
-            if round % 2 == 1 {
-                sleep(TTL * 4 / 10).await;
-                let renewal = Renewal { session, known: Revision(0) };
-                sent = Instant::now();
-                let renewed = cluster.node(leader).renew(vec![renewal]).await.expect("it leads");
-                assert!(matches!(renewed[0], Renewed::Alive { .. }));
-            }
-            if round > 2 {
-                sleep(TTL * 7 / 10).await;
-            }
-            let (was_leader, stopped_at) = (cluster.node(leader).leading().is_some(), Instant::now());
-            cluster.stop(leader).await;
-            let next = cluster.leader().await;
-            let mut published = cluster.node(next).published();
-            let expired = published.wait_for(|p| p.state.session(session).is_none());
-            timeout(WAIT_MAX, expired).await.expect("it ends").expect("still running");
-            let (lifetime, since_stop) = (sent.elapsed(), stopped_at.elapsed());
-            println!("round {round}: it ended {lifetime:?} after its renewal, {since_stop:?} after the leader's end");
-            // The holder's validity under rule R1.
-            assert!(lifetime >= TTL.mul_f64(0.999 / 1.001), "rule R4: it ended {lifetime:?} after its last renewal");
-            // On a busy machine, the leadership may have changed by then.
-            assert!(
-                !was_leader || since_stop >= TTL / 2,
-                "rule R4: it ended {since_stop:?} after the leader, before a client could renew"
-            );
-            cluster.start(leader).await;
-            let new = cluster.node(next).node();
-            eventually("it follows", || cluster.node(leader).status().leader == Some(new)).await;
+            let renewal = Renewal { session, known: Revision(0) };
+            sent = Instant::now();
+            let renewed = cluster.node(leader).renew(vec![renewal]).await.expect("it leads");
+            assert!(matches!(renewed[0], Renewed::Alive { .. }));
         }
+        if round > 2 {
+            sleep(TTL * 7 / 10).await;
+        }
+        let (was_leader, stopped_at) = (cluster.node(leader).leading().is_some(), Instant::now());
+        cluster.stop(leader).await;
+        let next = cluster.leader().await;
+        let mut published = cluster.node(next).published();
+        let expired = published.wait_for(|p| p.state.session(session).is_none());
+        timeout(WAIT_MAX, expired).await.expect("it ends").expect("still running");
+        let (lifetime, since_stop) = (sent.elapsed(), stopped_at.elapsed());
+        println!("round {round}: it ended {lifetime:?} after its renewal, {since_stop:?} after the leader's end");
+        // The holder's validity under rule R1.
+        assert!(lifetime >= TTL.mul_f64(0.999 / 1.001), "rule R4: it ended {lifetime:?} after its last renewal");
+        // On a busy machine, the leadership may have changed by then.
+        assert!(
+            !was_leader || since_stop >= TTL / 2,
+            "rule R4: it ended {since_stop:?} after the leader, before a client could renew"
+        );
+        cluster.start(leader).await;
+        let new = cluster.node(next).node();
+        eventually("it follows", || cluster.node(leader).status().leader == Some(new)).await;
     }
 }
 

@@ -1,7 +1,12 @@
 //! Three nodes in one process, with real disks and real sockets.
 
-mod agree;
-mod disks;
 mod nodes;
-mod restored;
-mod upgrade;
+
+/// A stall of half a second starts an election, and most of these tests rely on knowing the leader.
+#[path = "."]
+mod timed {
+    mod agree;
+    mod disks;
+    mod restored;
+    mod upgrade;
+}

@@ -269,6 +269,9 @@ impl OutputTail {
 mod tests {
     use super::*;
 
+    /// The timeout of a hook that must end by itself.
+    const TIMEOUT_MS: u64 = 20_000;
+
     fn run(command: &[&str], timeout_ms: u64, target: &Path, tree: &Path) -> Result<(), String> {
         let hook = SetHook { command: command.iter().map(|argument| (*argument).to_owned()).collect(), timeout_ms };
         let environment = BTreeMap::from([("LEASEWARD_SET", "app".to_owned())]);
@@ -279,9 +282,9 @@ mod tests {
     #[test]
     fn hook_reports_its_failure_and_times_out() {
         let root = Path::new("/");
-        assert_eq!(run(&["true"], 5_000, root, root), Ok(()));
+        assert_eq!(run(&["true"], TIMEOUT_MS, root, root), Ok(()));
         let reason =
-            run(&["sh", "-c", "echo one; echo $LEASEWARD_SET two >&2; exit 3"], 5_000, root, root).unwrap_err();
+            run(&["sh", "-c", "echo one; echo $LEASEWARD_SET two >&2; exit 3"], TIMEOUT_MS, root, root).unwrap_err();
         assert!(reason.contains("exited with 3; output: one | app two"), "{reason}");
         let started = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
         let reason = run(&["sh", "-c", "sleep 60 & sleep 60"], 200, root, root).unwrap_err();
@@ -291,7 +294,7 @@ mod tests {
         assert!(run(&["/nonexistent"], 200, root, root).is_err());
         // The output of an encrypted set's hook is withheld.
         let argv = ["sh", "-c", "printf 'line %s: hunter2' 1; exit 1"];
-        let hook = SetHook { command: argv.map(str::to_owned).into(), timeout_ms: 5_000 };
+        let hook = SetHook { command: argv.map(str::to_owned).into(), timeout_ms: TIMEOUT_MS };
         let state = tempfile::tempdir().unwrap();
         let state_dir = state.path();
         let secret =
@@ -302,8 +305,8 @@ mod tests {
             "{reason}"
         );
         // A daemon that holds the output is not waited for.
-        assert_eq!(run(&["sh", "-c", "sleep 5 &"], 5_000, root, root), Ok(()));
-        let reason = run(&["sh", "-c", "echo in $0; sleep 5 & exit 1", "use"], 5_000, root, root).unwrap_err();
+        assert_eq!(run(&["sh", "-c", "sleep 30 &"], TIMEOUT_MS, root, root), Ok(()));
+        let reason = run(&["sh", "-c", "echo in $0; sleep 30 & exit 1", "use"], TIMEOUT_MS, root, root).unwrap_err();
         assert!(reason.ends_with("exited with 1; output: in use"), "{reason}");
     }
 
@@ -323,7 +326,7 @@ mod tests {
         std::fs::hard_link(live.join("f"), next.join("f")).unwrap();
         for path in ["{tree}", live.to_str().unwrap()] {
             let script = format!("cd '{path}' && echo x >> f && rm f && echo y > f && touch new && grep -q y f");
-            assert_eq!(run(&["sh", "-c", &script], 5_000, &live, &next), Ok(()));
+            assert_eq!(run(&["sh", "-c", &script], TIMEOUT_MS, &live, &next), Ok(()));
             for dir in [&live, &next] {
                 assert_eq!(std::fs::read_to_string(dir.join("f")).unwrap(), "as it was", "{path}");
                 assert!(!dir.join("new").exists(), "{path}");
@@ -340,18 +343,18 @@ mod tests {
             std::fs::write(dir.join("f"), text).unwrap();
         }
         let script = format!("grep -q new {0}/f", live.display());
-        let seen = run(&["sh", "-c", &script], 5_000, &live, &next);
+        let seen = run(&["sh", "-c", &script], TIMEOUT_MS, &live, &next);
         if rustix::process::geteuid().is_root() {
             assert_eq!(seen, Ok(()));
         } else {
             leaseward_test_support::left_out!("a mount namespace needs root");
             assert!(seen.unwrap_err().contains("{tree}"), "the error names the fix for an unprivileged user");
         }
-        assert_eq!(run(&["grep", "-q", "new", "{tree}/f"], 5_000, &live, &next), Ok(()));
+        assert_eq!(run(&["grep", "-q", "new", "{tree}/f"], TIMEOUT_MS, &live, &next), Ok(()));
         assert_eq!(std::fs::read_to_string(live.join("f")).unwrap(), "old");
         // The check sees the first version at the target, although the target does not exist yet.
         std::fs::remove_dir_all(&live).unwrap();
-        let seen = run(&["sh", "-c", &script], 5_000, &live, &next);
+        let seen = run(&["sh", "-c", &script], TIMEOUT_MS, &live, &next);
         assert_eq!(seen.is_ok(), rustix::process::geteuid().is_root(), "{seen:?}");
         assert!(!live.exists(), "something is left where the first version will be");
     }

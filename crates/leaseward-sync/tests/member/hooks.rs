@@ -255,36 +255,6 @@ async fn version_rolled_back_during_a_drain_never_becomes_live() {
     assert_eq!(fixture.read("app/a"), "1");
 }
 
-#[tokio::test]
-async fn frequent_versions_share_one_drain_timeout() {
-    let mut fixture = Fixture::new();
-    fixture.set_policy("app", |spec| (spec.drain, spec.drain_ms) = (DrainRule::Always, 600));
-    fixture.want("app", fixture.voter.publish(1, &[("a", "1")]));
-    fixture.applied("app", 1).await;
-    fixture.gate.until_in_service().await;
-    fixture.gate.1.store(true, Ordering::Relaxed);
-    let calls_before = fixture.gate.0.lock().unwrap().len();
-    for number in 2.. {
-        assert!(number < 100, "no version is applied: {:?}", fixture.states());
-        fixture.want("app", fixture.voter.publish(number, &[("a", &number.to_string())]));
-        // Wait until this version is staged. Otherwise none ever would be on a slow disk.
-        let ready = fixture.until(|report| report.applied > 1 || report.state == SyncState::Draining).await;
-        if ready.applied > 1 {
-            break;
-        }
-        let any_applied = fixture.until(|report| report.applied > 1);
-        if tokio::time::timeout(std::time::Duration::from_millis(100), any_applied).await.is_ok() {
-            break;
-        }
-    }
-    fixture.gate.until_in_service().await;
-    let calls = fixture.gate.0.lock().unwrap()[calls_before..].to_vec();
-    assert!(
-        calls.iter().filter(|calls| **calls == "come back").count() <= 1,
-        "the machine drains repeatedly: {calls:?}"
-    );
-}
-
 /// The machine keeps the old version, and must free the drain slot for the others.
 #[tokio::test]
 async fn machine_returns_to_its_load_balancer_after_a_failed_switch() {
@@ -363,4 +333,39 @@ async fn slow_repair_reports_drift_until_the_machine_drains() {
     let next = fixture.until(|_| true).await;
     assert!(matches!(next.state, SyncState::Drifted { .. }), "{:?}", fixture.states());
     fixture.until_file("app/a", "bad").await;
+}
+
+/// A stall that outlasts the drain timeout lets a later version start another drain.
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn frequent_versions_share_one_drain_timeout() {
+        let mut fixture = Fixture::new();
+        fixture.set_policy("app", |spec| (spec.drain, spec.drain_ms) = (DrainRule::Always, 600));
+        fixture.want("app", fixture.voter.publish(1, &[("a", "1")]));
+        fixture.applied("app", 1).await;
+        fixture.gate.until_in_service().await;
+        fixture.gate.1.store(true, Ordering::Relaxed);
+        let calls_before = fixture.gate.0.lock().unwrap().len();
+        for number in 2.. {
+            assert!(number < 100, "no version is applied: {:?}", fixture.states());
+            fixture.want("app", fixture.voter.publish(number, &[("a", &number.to_string())]));
+            // Wait until this version is staged. Otherwise none ever would be on a slow disk.
+            let ready = fixture.until(|report| report.applied > 1 || report.state == SyncState::Draining).await;
+            if ready.applied > 1 {
+                break;
+            }
+            let any_applied = fixture.until(|report| report.applied > 1);
+            if tokio::time::timeout(std::time::Duration::from_millis(100), any_applied).await.is_ok() {
+                break;
+            }
+        }
+        fixture.gate.until_in_service().await;
+        let calls = fixture.gate.0.lock().unwrap()[calls_before..].to_vec();
+        assert!(
+            calls.iter().filter(|calls| **calls == "come back").count() <= 1,
+            "the machine drains repeatedly: {calls:?}"
+        );
+    }
 }
