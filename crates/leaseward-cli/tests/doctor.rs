@@ -1,5 +1,7 @@
 //! Tests `leaseward doctor` on this machine, as the current user and, when that is root, also as an unprivileged user.
 
+#[path = "support/binary.rs"]
+mod binary;
 #[path = "doctor/machine_check.rs"]
 mod machine_check;
 #[path = "doctor/sandbox.rs"]
@@ -36,7 +38,7 @@ impl Fixture {
     fn new(user: Option<u32>) -> Self {
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).expect("opened");
-        fs::copy(env!("CARGO_BIN_EXE_leaseward"), dir.path().join("leaseward")).expect("copied");
+        fs::copy(binary::path(), dir.path().join("leaseward")).expect("copied");
         let data = dir.path().join("data");
         fs::create_dir(&data).expect("made");
         std::os::unix::fs::chown(&data, user, user).expect("given");
@@ -222,6 +224,9 @@ mod alone {
                 );
                 assert!(["F1", "F2", "F3"].contains(&level), "{report}");
             } else {
+                if root {
+                    left_out!("the network fence needs nft");
+                }
                 assert_eq!(fence["measured"], false);
                 let skip_reason = fence["left_out"].as_str().expect("a reason");
                 assert!(root || skip_reason.contains("run as root"), "{skip_reason}");

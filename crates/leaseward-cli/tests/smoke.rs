@@ -3,6 +3,8 @@
 //! These tests are part of the README's suite, so they need no root and no program beyond a minimal Debian system.
 //! The machines of `dev` have a short TTL, so the tests that run a server are in `timed`.
 
+#[path = "support/binary.rs"]
+mod binary;
 #[path = "support/cluster.rs"]
 mod cluster;
 
@@ -25,7 +27,7 @@ fn processes_with(text: &str) -> usize {
 /// Returns a `leaseward dev` that ends by itself.
 fn dev(home: &Path) -> Command {
     let mut dev = Command::new("timeout");
-    dev.args(["120", env!("CARGO_BIN_EXE_leaseward"), "dev", "--exit-after-demo"]);
+    dev.arg("120").arg(binary::path()).args(["dev", "--exit-after-demo"]);
     dev.env("HOME", home).env_remove("XDG_CONFIG_HOME");
     dev
 }

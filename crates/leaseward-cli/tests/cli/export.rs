@@ -99,7 +99,7 @@ struct Voter {
 }
 
 fn command(home: &Path, line: &str) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward"));
+    let mut command = Command::new(crate::binary::path());
     command.args(line.split_whitespace()).current_dir(home).stdin(Stdio::null());
     command.env_clear().env("HOME", home).env("PATH", "/usr/bin:/bin").env("LEASEWARD_TIMEOUT", "60s");
     command.env("LEASEWARD_ADDR", format!("unix:{}/api", home.display())).env("LEASEWARD_STABLE_FOR", "0s");

@@ -60,7 +60,7 @@ impl Fake {
 
     /// Returns a command that calls this API, in a directory of its own.
     pub(crate) fn command(&self, arguments: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward"));
+        let mut command = Command::new(crate::binary::path());
         command
             .args(arguments)
             .current_dir(self.home.path())

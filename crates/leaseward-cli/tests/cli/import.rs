@@ -71,7 +71,7 @@ fn folder(files: &[(&str, &str)]) -> TempDir {
 /// Runs the binary, and returns its standard output and error.
 #[track_caller]
 fn run(dir: &TempDir, line: &str, exit: i32) -> String {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward"));
+    let mut command = Command::new(crate::binary::path());
     let output = command.args(line.split(' ')).current_dir(dir).env_clear().output().expect("it runs");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert_eq!(output.status.code(), Some(exit), "{line}: {text}");

@@ -3,6 +3,8 @@
 #[path = "../../src/args.rs"]
 #[allow(dead_code, unreachable_pub, unused_imports, reason = "only the shape of the commands is used")]
 mod args;
+#[path = "../support/binary.rs"]
+mod binary;
 mod fake;
 #[path = "../../src/timestamp.rs"]
 mod timestamp;

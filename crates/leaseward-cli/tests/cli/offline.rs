@@ -4,7 +4,7 @@ use std::process::{Command, Output};
 
 fn leaseward(arguments: &[&str]) -> Output {
     let home = tempfile::tempdir().expect("a directory");
-    Command::new(env!("CARGO_BIN_EXE_leaseward"))
+    Command::new(crate::binary::path())
         .args(arguments)
         .env_clear()
         .env("HOME", home.path())
@@ -87,7 +87,7 @@ fn unreachable_cluster_exits_with_6_and_a_hint() {
 fn context_flag_overrides_an_address_in_the_environment() {
     let home = tempfile::tempdir().expect("a directory");
     let stderr_of = |arguments: &[&str]| {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward"));
+        let mut command = Command::new(crate::binary::path());
         command.args(arguments).env_clear().env("HOME", home.path()).env("LEASEWARD_ADDR", "127.0.0.1:1");
         stderr(&command.output().expect("it starts"))
     };
@@ -140,7 +140,7 @@ fn unknown_setting_is_refused_with_a_suggestion() {
 fn contexts_are_persisted() {
     let home = tempfile::tempdir().expect("a directory");
     let run = |arguments: &[&str]| {
-        Command::new(env!("CARGO_BIN_EXE_leaseward"))
+        Command::new(crate::binary::path())
             .args(arguments)
             .env_clear()
             .env("HOME", home.path())
@@ -183,7 +183,7 @@ fn unreadable_contexts_file_is_an_error_and_is_not_overwritten() {
     let file = home.path().join("leaseward/contexts.toml");
     std::fs::create_dir(home.path().join("leaseward")).expect("created");
     std::fs::write(&file, b"# caf\xe9\n").expect("written");
-    let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward"));
+    let mut command = Command::new(crate::binary::path());
     command.args(["context", "add", "a", "127.0.0.1:1"]).env_clear().env("XDG_CONFIG_HOME", home.path());
     let output = command.output().expect("it starts");
     assert!(stderr(&output).contains("LW0100"), "{}", stderr(&output));

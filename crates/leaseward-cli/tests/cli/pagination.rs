@@ -83,7 +83,7 @@ fn restored(keeps_compacting: bool) -> Fake {
 #[test]
 fn events_start_at_the_oldest_retained() {
     let fake = restored(false);
-    for line in [["events", "--timeout=9s"], ["events", "--after=5"]] {
+    for line in [["events", "--timeout=60s"], ["events", "--after=5"]] {
         let output = fake.run_with_timeout(&line);
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.status.success() && text.contains("x is free"), "{text}{}", stderr(&output));

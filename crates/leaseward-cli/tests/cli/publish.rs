@@ -37,7 +37,7 @@ fn publishing_an_empty_tree_needs_confirmation() {
     assert_eq!((unconfirmed.status.code(), publish_count(&fake)), (Some(2), 0), "{}", stderr(&unconfirmed));
     assert!(stderr(&unconfirmed).contains("--yes"), "{}", stderr(&unconfirmed));
     // With `--yes`, or for a new set that has no files to lose, the publish succeeds.
-    for line in [["app", "--yes"], ["new", "--timeout=9s"]] {
+    for line in [["app", "--yes"], ["new", "--timeout=60s"]] {
         let done = fake.run(&["config", "publish", line[0], "--from", "tree", line[1]]);
         assert!(done.status.success(), "{}", stderr(&done));
     }

@@ -21,7 +21,7 @@ impl Drop for Agent {
 }
 
 fn leaseward(home: &Path) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_leaseward"));
+    let mut command = Command::new(crate::binary::path());
     command.env_clear().env("HOME", home).stdout(Stdio::piped()).stderr(Stdio::piped());
     command
 }

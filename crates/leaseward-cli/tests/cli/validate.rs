@@ -9,7 +9,6 @@ use leaseward_http::internal::{Kind, Spec, SpecSource, validate_specs};
 use leaseward_test_support::left_out;
 use tempfile::TempDir;
 
-const BINARY: &str = env!("CARGO_BIN_EXE_leaseward");
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const SERVER: &str = "command = ['true']";
 
@@ -23,8 +22,12 @@ fn folder(files: &[(&str, &str)]) -> TempDir {
 }
 
 fn validate(dir: &TempDir, path: &str, exit: i32) -> String {
-    let output =
-        Command::new(BINARY).args(["validate", "-f", path]).current_dir(dir).env_clear().output().expect("it runs");
+    let output = Command::new(crate::binary::path())
+        .args(["validate", "-f", path])
+        .current_dir(dir)
+        .env_clear()
+        .output()
+        .expect("it runs");
     let report = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(exit), "{report}");
     report
@@ -117,7 +120,7 @@ fn real_validator_accepts_every_example_and_rejects_bad_specs() {
         return left_out!("it needs Python 3.11 with jsonschema");
     }
     let script = format!("{ROOT}/tests/clients/spec_schemas.py");
-    let output = Command::new("python3").arg(script).args([ROOT, BINARY]).output().unwrap();
+    let output = Command::new("python3").arg(script).arg(ROOT).arg(crate::binary::path()).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
@@ -128,7 +131,7 @@ mod reference {
     #[test]
     fn shipped_schemas_match_the_types() {
         for kind in ["server", "service", "timer", "set", "notify", "policy"] {
-            let output = Command::new(BINARY).args(["validate", "--schema", kind]).output().unwrap();
+            let output = Command::new(crate::binary::path()).args(["validate", "--schema", kind]).output().unwrap();
             expect_file![format!("{ROOT}/config/schemas/{kind}.schema.json")]
                 .assert_eq(&String::from_utf8_lossy(&output.stdout));
         }

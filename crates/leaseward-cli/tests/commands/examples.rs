@@ -137,52 +137,6 @@ fn error_pages_name_only_real_commands() {
     assert!(failures.is_empty() && checked > 40, "of {checked}: {failures:#?}");
 }
 
-#[test]
-fn every_help_example_works() {
-    let mut all_examples: Vec<String> = Vec::new();
-    walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
-        for line in examples(command) {
-            let runs_elsewhere = is_setup_example(&line) || test_with_other_server(&line).is_some();
-            if !all_examples.contains(&line) && !runs_elsewhere && !LAST.contains(&line.as_str()) {
-                all_examples.push(line);
-            }
-        }
-    });
-    let cluster = TestCluster::start();
-    let mut failures = Vec::new();
-    cluster.reset();
-    let mut to_undo = None;
-    for line in &all_examples {
-        if let Some(previous) = to_undo {
-            cluster.undo(previous);
-        }
-        to_undo = Some(line.as_str()).filter(|line| !line.split(' ').take(3).any(|word| READ_ONLY.contains(&word)));
-        if let Some((_, beginning)) = LONG_RUNNING.iter().find(|(endless, _)| endless == line) {
-            if let Err(printed) = cluster.run_until_output(line, beginning) {
-                failures.push(format!("{line}\n  ended, or never said {beginning:?}: {printed:?}"));
-            }
-            continue;
-        }
-        let before: Vec<_> = SETUP.iter().filter(|(begins, _)| line.starts_with(begins)).collect();
-        for (_, before) in before {
-            let done = cluster.run(before);
-            assert!(done.status.success(), "before {line}: {}", String::from_utf8_lossy(&done.stderr));
-        }
-        failures.extend(failure(&cluster, &renumbered(&cluster, line)));
-    }
-    cluster.lose_machine("m3");
-    for line in LAST {
-        failures.extend(failure(&cluster, line));
-    }
-    assert!(
-        failures.is_empty(),
-        "{} of {} examples:\n{}",
-        failures.len(),
-        all_examples.len() + LAST.len(),
-        failures.join("\n")
-    );
-}
-
 /// Returns the integration test that runs an example which needs PostgreSQL, etcd or a directory in `/etc`.
 fn test_with_other_server(line: &str) -> Option<&'static str> {
     if line.starts_with("leaseward leasing ") && !line.contains(" ddl") {
@@ -210,31 +164,6 @@ fn is_setup_example(line: &str) -> bool {
     line.split(' ').nth(1).is_some_and(|command| ["init", "join", "cert"].contains(&command))
 }
 
-#[test]
-fn every_setup_example_works_on_a_private_host() {
-    let script = include_str!("setup-examples");
-    walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
-        for line in examples(command).iter().filter(|line| is_setup_example(line)) {
-            assert!(script.lines().any(|step| step == line), "setup-examples lacks: {line}");
-        }
-    });
-    let bin = std::path::Path::new(env!("CARGO_BIN_EXE_leaseward")).with_file_name("");
-    let home = tempfile::tempdir().unwrap();
-    let isolated = |script: &str| {
-        let mut shell = std::process::Command::new("unshare");
-        shell
-            .args(["-rmnupf", "--mount-proc", "--kill-child", "bash", "-ec", script])
-            .current_dir(home.path())
-            .env_clear();
-        shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", bin.display())).output()
-    };
-    if !isolated("ip link add type veth; openssl version").is_ok_and(|probe| probe.status.success()) {
-        return left_out!("it needs user namespaces, ip and openssl");
-    }
-    let output = isolated(script).unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-}
-
 /// Rewrites versions 1 and 2 in an example to their current numbers. The set is recreated often, and its numbering
 /// continues.
 fn renumbered(cluster: &TestCluster, line: &str) -> String {
@@ -258,4 +187,80 @@ fn failure(cluster: &TestCluster, line: &str) -> Option<String> {
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     (!output.status.success())
         .then(|| format!("{line}\n  {}\n{}{}", output.status, text(&output.stdout), text(&output.stderr)))
+}
+
+/// These clusters have the default elections, and their machines the default TTL of 3 s.
+mod timed {
+    use super::*;
+
+    #[test]
+    fn every_help_example_works() {
+        let mut all_examples: Vec<String> = Vec::new();
+        walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
+            for line in examples(command) {
+                let runs_elsewhere = is_setup_example(&line) || test_with_other_server(&line).is_some();
+                if !all_examples.contains(&line) && !runs_elsewhere && !LAST.contains(&line.as_str()) {
+                    all_examples.push(line);
+                }
+            }
+        });
+        let cluster = TestCluster::start();
+        let mut failures = Vec::new();
+        cluster.reset();
+        let mut to_undo = None;
+        for line in &all_examples {
+            if let Some(previous) = to_undo {
+                cluster.undo(previous);
+            }
+            to_undo = Some(line.as_str()).filter(|line| !line.split(' ').take(3).any(|word| READ_ONLY.contains(&word)));
+            if let Some((_, beginning)) = LONG_RUNNING.iter().find(|(endless, _)| endless == line) {
+                if let Err(printed) = cluster.run_until_output(line, beginning) {
+                    failures.push(format!("{line}\n  ended, or never said {beginning:?}: {printed:?}"));
+                }
+                continue;
+            }
+            let before: Vec<_> = SETUP.iter().filter(|(begins, _)| line.starts_with(begins)).collect();
+            for (_, before) in before {
+                let done = cluster.run(before);
+                assert!(done.status.success(), "before {line}: {}", String::from_utf8_lossy(&done.stderr));
+            }
+            failures.extend(failure(&cluster, &renumbered(&cluster, line)));
+        }
+        cluster.lose_machine("m3");
+        for line in LAST {
+            failures.extend(failure(&cluster, line));
+        }
+        assert!(
+            failures.is_empty(),
+            "{} of {} examples:\n{}",
+            failures.len(),
+            all_examples.len() + LAST.len(),
+            failures.join("\n")
+        );
+    }
+
+    #[test]
+    fn every_setup_example_works_on_a_private_host() {
+        let script = include_str!("setup-examples");
+        walk(&crate::args::Arguments::command(), "leaseward", &mut |_, command| {
+            for line in examples(command).iter().filter(|line| is_setup_example(line)) {
+                assert!(script.lines().any(|step| step == line), "setup-examples lacks: {line}");
+            }
+        });
+        let bin = crate::binary::path().with_file_name("");
+        let home = tempfile::tempdir().unwrap();
+        let isolated = |script: &str| {
+            let mut shell = std::process::Command::new("unshare");
+            shell
+                .args(["-rmnupf", "--mount-proc", "--kill-child", "bash", "-ec", script])
+                .current_dir(home.path())
+                .env_clear();
+            shell.env("PATH", format!("{}:/usr/sbin:/usr/bin:/sbin:/bin", bin.display())).output()
+        };
+        if !isolated("ip link add type veth; openssl version").is_ok_and(|probe| probe.status.success()) {
+            return left_out!("it needs user namespaces, ip and openssl");
+        }
+        let output = isolated(script).unwrap();
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    }
 }

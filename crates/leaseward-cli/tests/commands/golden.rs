@@ -127,45 +127,50 @@ fn is_step(line: &str) -> bool {
     })
 }
 
-#[test]
-fn every_command_prints_what_it_printed() {
-    let cluster = TestCluster::start();
-    cluster.reset();
-    for (name, line) in QUERIES {
-        let mut golden = format!("$ {line}\n");
-        // The order of events is not guaranteed, so an explanation with events differs between runs.
-        let explains = name.starts_with("explain");
-        let counted = name.starts_with("machine") || name.starts_with("lease");
-        let forms: &[&str] = if explains { &["table", "json"] } else { &["table", "wide", "json", "yaml", "name"] };
-        for form in forms {
-            let output = cluster.run(&format!("{line} -o {form}"));
-            let printed = String::from_utf8_lossy(&output.stdout).into_owned();
-            assert!(output.status.success(), "{line} -o {form}: {}", String::from_utf8_lossy(&output.stderr));
-            let printed = match *form {
-                "table" | "wide" => table(&printed),
-                "name" => prose(&printed),
-                form => document(form, &printed, counted),
-            };
-            let printed =
-                if matches!(*name, "node_ls" | "status" | "version_check") { sort_nodes(printed) } else { printed };
-            writeln!(golden, "\n-o {form}\n{}", printed.trim_end()).expect("a text grows");
-            cluster.run(RELEASE);
+/// An election, or the expiry of a machine's 3 s session, would change the output.
+mod timed {
+    use super::*;
+
+    #[test]
+    fn every_command_prints_what_it_printed() {
+        let cluster = TestCluster::start();
+        cluster.reset();
+        for (name, line) in QUERIES {
+            let mut golden = format!("$ {line}\n");
+            // The order of events is not guaranteed, so an explanation with events differs between runs.
+            let explains = name.starts_with("explain");
+            let counted = name.starts_with("machine") || name.starts_with("lease");
+            let forms: &[&str] = if explains { &["table", "json"] } else { &["table", "wide", "json", "yaml", "name"] };
+            for form in forms {
+                let output = cluster.run(&format!("{line} -o {form}"));
+                let printed = String::from_utf8_lossy(&output.stdout).into_owned();
+                assert!(output.status.success(), "{line} -o {form}: {}", String::from_utf8_lossy(&output.stderr));
+                let printed = match *form {
+                    "table" | "wide" => table(&printed),
+                    "name" => prose(&printed),
+                    form => document(form, &printed, counted),
+                };
+                let printed =
+                    if matches!(*name, "node_ls" | "status" | "version_check") { sort_nodes(printed) } else { printed };
+                writeln!(golden, "\n-o {form}\n{}", printed.trim_end()).expect("a text grows");
+                cluster.run(RELEASE);
+            }
+            expect_file![format!("../golden/{name}.txt")].assert_eq(&golden);
         }
-        expect_file![format!("../golden/{name}.txt")].assert_eq(&golden);
-    }
-    let mut golden = String::new();
-    for line in ACTIONS {
-        let output = cluster.run(line);
-        write!(golden, "$ {line}\n{}", table(&String::from_utf8_lossy(&output.stdout))).expect("a text grows");
-        // The steps of an operation are printed as they happen, and two may be merged.
-        let printed = String::from_utf8_lossy(&output.stderr).into_owned();
-        // The hint about owners appears unless root runs the test.
-        let is_owner_warning = |line: &str| line.contains("the files' owners are not kept");
-        let messages: Vec<_> = printed.lines().filter(|line| !is_step(line) && !is_owner_warning(line)).collect();
-        for line in prose(&messages.join("\n")).lines() {
-            writeln!(golden, "2> {line}").expect("a text grows");
+        let mut golden = String::new();
+        for line in ACTIONS {
+            let output = cluster.run(line);
+            write!(golden, "$ {line}\n{}", table(&String::from_utf8_lossy(&output.stdout))).expect("a text grows");
+            // The steps of an operation are printed as they happen, and two may be merged.
+            let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+            // The hint about owners appears unless root runs the test.
+            let is_owner_warning = |line: &str| line.contains("the files' owners are not kept");
+            let messages: Vec<_> = printed.lines().filter(|line| !is_step(line) && !is_owner_warning(line)).collect();
+            for line in prose(&messages.join("\n")).lines() {
+                writeln!(golden, "2> {line}").expect("a text grows");
+            }
+            writeln!(golden, "exit {}\n", output.status.code().unwrap_or(-1)).expect("a text grows");
         }
-        writeln!(golden, "exit {}\n", output.status.code().unwrap_or(-1)).expect("a text grows");
+        expect_file!["../golden/done.txt"].assert_eq(&golden);
     }
-    expect_file!["../golden/done.txt"].assert_eq(&golden);
 }

@@ -1,6 +1,6 @@
 //! Runs the program in a scratch directory, with a one-node cluster and optionally with system calls refused.
 
-use std::ffi::{c_int, c_ulong};
+use std::ffi::{OsStr, c_int, c_ulong};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -30,12 +30,13 @@ pub(crate) struct Sandbox {
 }
 
 impl Sandbox {
-    /// Writes the settings `node.toml`, with `machine` as its `[machine]` section.
+    /// Writes the settings `node.toml`, with `machine` as its `[machine]` section. The TTL survives a busy machine.
     pub(crate) fn new(machine: &str) -> Self {
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
         let (api, peer) = (free_address().to_string(), free_address());
         let settings = format!(
-            "[node]\nname = 'm1'\nlisten = '{api}'\npeer_listen = '{peer}'\ndata = '@/data'\n[machine]\n{machine}"
+            "[node]\nname = 'm1'\nlisten = '{api}'\npeer_listen = '{peer}'\ndata = '@/data'\n\
+             [timing]\nlease_ttl = '10s'\n[machine]\n{machine}"
         );
         let sandbox = Self { dir, api, agent: None, refused: None, wrapper: Vec::new() };
         sandbox.write("node.toml", &settings);
@@ -64,9 +65,10 @@ impl Sandbox {
     }
 
     pub(crate) fn command(&self, line: &str) -> Command {
-        let mut words = self.wrapper.iter().copied().chain([env!("CARGO_BIN_EXE_leaseward")]).chain(line.split(' '));
+        let binary = crate::binary::path();
+        let mut words = self.wrapper.iter().map(OsStr::new).chain([binary.as_os_str()]);
         let mut command = Command::new(words.next().expect("a program"));
-        command.args(words).current_dir(self.dir.path()).stdin(Stdio::null()).env_clear();
+        command.args(words).args(line.split(' ')).current_dir(self.dir.path()).stdin(Stdio::null()).env_clear();
         command.env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").env("HOME", self.dir.path());
         command.env("LEASEWARD_ADDR", &self.api).env("LEASEWARD_CONFIG", self.path("node.toml"));
         if let Some((call, errno)) = self.refused {

@@ -24,8 +24,6 @@ const SPEC: &str =
 fn container() -> Sandbox {
     let mut sandbox = Sandbox::new("");
     sandbox.refused = Some((UNSHARE, Errno::PERM));
-    let settings = fs::read_to_string(sandbox.path("node.toml")).expect("readable");
-    sandbox.write("node.toml", &format!("{settings}[timing]\nlease_ttl = '10s'"));
     sandbox.write("server", SERVER);
     sandbox.write("daemons", "");
     sandbox.write("pay.toml", SPEC);
@@ -176,7 +174,7 @@ fn run_needs_an_explicit_flag() {
     let refusal = sandbox.expect(125, "run --lease a -- touch ran");
     assert!(["LW0322", "seccomp", "--allow-unfenced"].iter().all(|part| refusal.contains(part)), "{refusal}");
     assert!(!sandbox.path("ran").exists());
-    assert!(sandbox.expect(1, "run --lease a --allow-unfenced -- false").contains("warning: fence level F0"));
+    assert!(sandbox.expect(1, "run --lease a --ttl 10s --allow-unfenced -- false").contains("warning: fence level F0"));
 
     let mut run = sandbox.command("run --lease a --ttl 10s --allow-unfenced -- ./server");
     let run = run.stderr(Stdio::piped()).spawn().unwrap();

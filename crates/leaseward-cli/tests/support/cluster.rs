@@ -82,7 +82,7 @@ fn work(home: &Path) -> PathBuf {
 }
 
 fn shell(home: &Path, line: &str) -> Command {
-    let binary = Path::new(env!("CARGO_BIN_EXE_leaseward"));
+    let binary = crate::binary::path();
     let bin = binary.parent().expect("it is in a directory");
     let mut command = Command::new("sh");
     command

@@ -350,12 +350,12 @@ fn compare(configuration: &Configuration, import: &Import, counts: &mut Counts) 
 
 #[test]
 fn no_primary_stays_down_where_pacemaker_runs_it() {
+    // Its package installs a second cluster manager, so the gate does not have it.
+    leaseward_test_support::only_in_slow_suite!();
     if !has_program("crm_simulate") {
         return;
     }
-    // The three single seeds have a group that must displace a server while only part of it runs.
-    let is_slow = std::env::var_os("LEASEWARD_SLOW").is_some();
-    let seeds: Vec<u64> = if is_slow { (0..500).collect() } else { (0..10).chain([81, 200, 320]).collect() };
+    let seeds: Vec<u64> = (0..500).collect();
     let (mut counts, mut failed) = (Counts::default(), Vec::new());
     for &seed in &seeds {
         let configuration = Configuration::new(&mut Rng(seed));
