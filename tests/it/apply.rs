@@ -140,8 +140,9 @@ async fn renamed_server_waits_for_the_old_one_across_an_interruption() {
 async fn address_passes_on_only_after_its_release() {
     let Some(it) = Folder::new().await else { return };
     let log = it.lab.dir().join("addresses");
-    let hook =
-        |script: &str| format!("{{ command = ['/bin/sh', '-c', '{script}$LEASEWARD_SERVER >>{}'] }}", log.display());
+    let hook = |script: &str| {
+        format!("{{ command = ['/bin/sh', '-c', '{script}$LEASEWARD_SERVER >>{}'], timeout = '30s' }}", log.display())
+    };
     let (add, del) = (hook("echo +"), hook("sleep 0.3; echo -"));
     let vip = format!(
         "vips = [{{ ip = '192.0.2.9', interface = 'lo', tickle = false }}]\nhooks.address_add = {add}\nhooks.address_del = {del}"

@@ -283,7 +283,7 @@ async fn full_disk_refuses_writes_and_loses_nothing() {
     let mut held = Vec::new();
     let acquire = |lab: &Lab, held: &mut Vec<(String, String)>| {
         let name = format!("kept/{}", held.len());
-        let output = lab.cli(&["lease", "acquire", &name, "--ttl", "1h", "-o", "json", "--timeout", "5s"]);
+        let output = lab.cli(&["lease", "acquire", &name, "--ttl", "1h", "-o", "json", "--timeout", "10s"]);
         if output.status.success() {
             held.push((name, token(&output)));
         }

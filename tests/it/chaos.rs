@@ -2,7 +2,6 @@
 //! `cargo xtask chaos` for long runs.
 
 use std::fs;
-use std::hash::{BuildHasher, RandomState};
 use std::io::Write;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -14,11 +13,11 @@ use leaseward_test_support::tolerated::{Kind, TTL_LONG};
 use leaseward_tests::aged::Age;
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, Fault, NEMESES, Nemesis, Target, schedule};
 use leaseward_tests::chaos::report::Report;
-use leaseward_tests::chaos::{Plan, WORKLOADS, Workload, left_out, missing, run, tolerated};
+use leaseward_tests::chaos::{Plan, WORKLOADS, left_out, missing, run, tolerated};
 use leaseward_tests::hosts::outage::Timing;
 use leaseward_tests::hosts::{HOSTS, Hosts, Setup, clock};
 use leaseward_tests::stamps::Stamps;
-use leaseward_tests::{binary, is_root, owns_machine, print_logs_of, victim};
+use leaseward_tests::{binary, is_root, owns_machine, print_logs_of, seed, victim};
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -26,8 +25,8 @@ use tokio::time::Instant;
 /// The budget of a gate.
 const RUN_TIME: Duration = Duration::from_secs(34);
 
-/// The faults of every run: those that the fault matrix names, and similar ones.
-const CORE_FAULTS: [Nemesis; 12] = [
+/// The faults of a short run: those that the fault matrix names, and similar ones. `.ci/slow` has the rest.
+const SHORT_RUN_FAULTS: [Nemesis; 15] = [
     Nemesis::Partition,
     Nemesis::Narrow,
     Nemesis::Latency,
@@ -40,20 +39,12 @@ const CORE_FAULTS: [Nemesis; 12] = [
     Nemesis::OneWay,
     Nemesis::Clients,
     Nemesis::Pause,
-];
-
-/// The faults that rotate, a few in each run, because all of them take too long for the gate. `upgrade` needs
-/// another release, which `.ci/slow` has.
-const ROTATING_FAULTS: [Nemesis; 7] = [
-    Nemesis::Flap,
-    Nemesis::Loss,
-    Nemesis::Slow,
     Nemesis::KillShims,
     Nemesis::PauseShims,
     Nemesis::Restart,
-    Nemesis::Churn,
 ];
-const ROTATING_PER_RUN: usize = 3;
+
+const CANNOT_RUN: &str = "needs root, loop devices, nft, tc, fsfreeze and mkfs.ext4";
 
 /// The output directory of a run. It is deleted on drop, unless the test fails. Then the end of each log is printed,
 /// and the report last, so that truncated output still shows the cause.
@@ -104,11 +95,6 @@ fn run_output_is_kept_only_on_failure() {
     fs::remove_dir_all(saved_dir).expect("our own");
 }
 
-fn first_seed() -> u64 {
-    let drawn = || RandomState::new().hash_one(std::process::id()) % 1_000_000_000;
-    std::env::var("LEASEWARD_SEED").map_or_else(|_| drawn(), |text| text.parse().expect("a number"))
-}
-
 /// Asserts that a run found nothing, and that every checker had operations to check.
 fn assert_passed(report: &Report, out: &mut OutputDir) {
     out.report = report.to_string();
@@ -123,10 +109,13 @@ fn assert_passed(report: &Report, out: &mut OutputDir) {
 /// Returns the plan of a short run: the first seed from this one on in which every fault occurs at least once.
 fn short(from: u64, out: &Path) -> Plan {
     let workloads = WORKLOADS.map(|(_, workload)| workload).to_vec();
-    let rotating =
-        ROTATING_FAULTS.into_iter().cycle().skip((from % ROTATING_FAULTS.len() as u64) as usize).take(ROTATING_PER_RUN);
-    let mut nemeses: Vec<Nemesis> = CORE_FAULTS.into_iter().chain(rotating).collect();
-    nemeses.retain(|nemesis| left_out(*nemesis, &workloads).is_none());
+    let mut nemeses = SHORT_RUN_FAULTS.to_vec();
+    for nemesis in SHORT_RUN_FAULTS {
+        if let Some(missing) = left_out(nemesis, &workloads) {
+            left_out!("{} needs {missing}", nemesis.name());
+            nemeses.retain(|other| *other != nemesis);
+        }
+    }
     let has_all = |seed: &u64| {
         let planned = schedule(*seed, &nemeses, HOSTS.len(), RUN_TIME, 2);
         let is_scheduled = |nemesis: &Nemesis| {
@@ -150,73 +139,9 @@ fn short(from: u64, out: &Path) -> Plan {
 }
 
 #[test]
-fn short_runs_rotate_through_every_nemesis() {
-    let planned: Vec<Nemesis> =
-        (0..ROTATING_FAULTS.len() as u64).flat_map(|from| short(from, Path::new("")).nemeses).collect();
-    let never = NEMESES
-        .iter()
-        .filter(|(_, nemesis)| !planned.contains(nemesis) && left_out(*nemesis, &[Workload::Servers]).is_none());
-    assert_eq!(never.map(|(name, _)| *name).collect::<Vec<_>>(), ["pause-host", "disk-full", "upgrade"]);
-}
-
-mod heavy {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn routine_events_log_no_error_and_repeat_no_warning() {
-        let mut out = OutputDir::new();
-        let plan = tolerated::Plan {
-            with_database: false,
-            seed: first_seed(),
-            duration: Duration::ZERO,
-            ttl: TTL_LONG,
-            age: None,
-            only: Some(vec![Kind::PlannedRestart, Kind::LeaderTransfer, Kind::LeaderPort]),
-            exceeds: false,
-            checks_logs: true,
-            out: out.path().to_owned(),
-        };
-        let Some(report) = tolerated::run(&plan).await else { return };
-        out.report = json!(report).to_string();
-        assert_eq!((report.failure, report.by_kind.len()), (None, 3));
-    }
-
-    /// The faults that test the agent's independence of its voter. `.ci/slow aged` has every kind, and far more data.
-    async fn aged_cluster_keeps_its_servers(with_database: bool) {
-        let kinds = vec![Kind::DiskFull, Kind::PlannedRestart, Kind::LogStall, Kind::DnsOutage];
-        let mut out = OutputDir::new();
-        let plan = tolerated::Plan {
-            with_database,
-            seed: first_seed(),
-            duration: Duration::ZERO,
-            ttl: TTL_LONG,
-            age: Some(Age::SHORT),
-            only: Some(kinds.clone()),
-            exceeds: false,
-            checks_logs: false,
-            out: out.path().to_owned(),
-        };
-        let Some(report) = tolerated::run(&plan).await else { return };
-        out.report = json!(report).to_string();
-        assert_eq!(report.failure, None);
-        assert_eq!(report.by_kind.len(), kinds.len());
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_aged_cluster_tolerates_faults() {
-        if !leaseward_tests::is_slow_run() {
-            return left_out!("ageing a cluster takes minutes; set LEASEWARD_SLOW=1");
-        }
-        aged_cluster_keeps_its_servers(false).await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_aged_cluster_tolerates_faults_on_postgres() {
-        if !leaseward_tests::is_slow_run() {
-            return left_out!("ageing a second cluster takes long; set LEASEWARD_SLOW=1");
-        }
-        aged_cluster_keeps_its_servers(true).await;
-    }
+fn short_run_leaves_only_these_faults_to_the_slow_suite() {
+    let absent = NEMESES.iter().filter(|(_, nemesis)| !SHORT_RUN_FAULTS.contains(nemesis)).map(|(name, _)| *name);
+    assert_eq!(absent.collect::<Vec<_>>(), ["flap", "loss", "slow", "pause-host", "disk-full", "churn", "upgrade"]);
 }
 
 mod timed {
@@ -279,6 +204,66 @@ mod timed {
         };
         hosts.until("it has ended", has_ended).await;
     }
+
+    mod heavy {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn routine_events_log_no_error_and_repeat_no_warning() {
+            let mut out = OutputDir::new();
+            let plan = tolerated::Plan {
+                with_database: false,
+                seed: seed(),
+                duration: Duration::ZERO,
+                ttl: TTL_LONG,
+                age: None,
+                only: Some(vec![Kind::PlannedRestart, Kind::LeaderTransfer, Kind::LeaderPort]),
+                exceeds: false,
+                checks_logs: true,
+                out: out.path().to_owned(),
+            };
+            let Some(report) = tolerated::run(&plan).await else { return left_out!("{CANNOT_RUN}") };
+            out.report = json!(report).to_string();
+            assert_eq!((report.failure, report.by_kind.len()), (None, 3));
+        }
+
+        /// The faults that test the agent's independence of its voter. `.ci/slow aged` has every kind, and more data.
+        async fn aged_cluster_keeps_its_servers(with_database: bool) {
+            let kinds = vec![Kind::DiskFull, Kind::PlannedRestart, Kind::LogStall, Kind::DnsOutage];
+            let mut out = OutputDir::new();
+            let plan = tolerated::Plan {
+                with_database,
+                seed: seed(),
+                duration: Duration::ZERO,
+                ttl: TTL_LONG,
+                age: Some(Age::SHORT),
+                only: Some(kinds.clone()),
+                exceeds: false,
+                checks_logs: false,
+                out: out.path().to_owned(),
+            };
+            let Some(report) = tolerated::run(&plan).await else { return left_out!("{CANNOT_RUN}") };
+            out.report = json!(report).to_string();
+            assert_eq!(report.failure, None);
+            assert_eq!(report.by_kind.len(), kinds.len());
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn an_aged_cluster_tolerates_faults() {
+            if !leaseward_tests::is_slow_run() {
+                return left_out!("ageing a cluster takes minutes; set LEASEWARD_SLOW=1");
+            }
+            aged_cluster_keeps_its_servers(false).await;
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn an_aged_cluster_tolerates_faults_on_postgres() {
+            if !leaseward_tests::is_slow_run() {
+                return left_out!("ageing a second cluster takes long; set LEASEWARD_SLOW=1");
+            }
+            aged_cluster_keeps_its_servers(true).await;
+        }
+    }
 }
 
 mod alone {
@@ -287,16 +272,10 @@ mod alone {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_short_run_finds_nothing() {
         let mut out = OutputDir::new();
-        let plan = short(first_seed(), out.path());
-        let rotating: Vec<_> = plan
-            .nemeses
-            .iter()
-            .filter(|nemesis| ROTATING_FAULTS.contains(nemesis))
-            .map(|nemesis| nemesis.name())
-            .collect();
+        let plan = short(seed(), out.path());
         // Bypass the test's output capture, so that a successful run shows this too.
-        writeln!(std::io::stderr(), "chaos: seed {}, this time with {}", plan.seed, rotating.join(", ")).ok();
-        let Some(report) = run(&plan).await else { return };
+        writeln!(std::io::stderr(), "chaos: seed {}", plan.seed).ok();
+        let Some(report) = run(&plan).await else { return left_out!("{CANNOT_RUN}") };
         assert_passed(&report, &mut out);
         assert!(report.clocks_verified > 0, "no wall clock was stepped: {:?}", report.faults);
     }
@@ -309,7 +288,7 @@ mod alone {
         nemeses.extend([Nemesis::Partition, Nemesis::Power]);
         // Every kind is planned once before any repeats.
         let has_all = |seed: &u64| schedule(*seed, &nemeses, hosts, duration, overlap).len() >= nemeses.len();
-        let seed = (first_seed()..).take(10_000).find(has_all).expect("some seed has all of them");
+        let seed = (seed()..).take(10_000).find(has_all).expect("some seed has all of them");
         writeln!(std::io::stderr(), "chaos on postgres: seed {seed}").ok();
         let plan = Plan {
             hosts,
@@ -322,7 +301,7 @@ mod alone {
             out: out.path().to_owned(),
             previous: None,
         };
-        let Some(report) = run(&plan).await else { return };
+        let Some(report) = run(&plan).await else { return left_out!("{CANNOT_RUN}") };
         assert_passed(&report, &mut out);
         for nemesis in plan.nemeses {
             assert!(report.faults.contains_key(nemesis.name()), "{nemesis:?} never happened");

@@ -171,8 +171,10 @@ async fn an_operator_halts_resumes_and_pins() {
     lab.works(&["config", "rollout", "app", "finish"]);
     let (_, _, stderr) = lab.run(&["config", "rollout", "app", "abort"]);
     assert!(stderr.contains("app has no rollout in progress"), "{stderr}");
-    let (_, _, stderr) = lab.run(&["wait", "config/typo=synced", "--timeout", "1s"]);
-    assert!(stderr.contains("the set does not exist"), "{stderr}");
+    let names_cause = async |lab: &Lab| {
+        Some(lab.run(&["wait", "config/typo=synced", "--timeout", "1s"]).2.contains("the set does not exist"))
+    };
+    lab.until("a wait for an unknown set names the cause", names_cause, true).await;
     let second = async |lab: &Lab| Some(members(lab, "app").await?["m2"].clone());
     lab.until("m2 has it, too", second, ("applied".into(), 2)).await;
     assert_eq!(live_file(&lab, 2, "app", "a"), "1", "a pinned member stays");

@@ -4,8 +4,7 @@
 use std::fs;
 use std::path::PathBuf;
 
-use leaseward_tests::{Lab, Plan};
-use rand::RngCore;
+use leaseward_tests::{Lab, Plan, fill_with_noise};
 use rustix::process::Signal;
 
 use crate::config::{lab, members, published};
@@ -111,7 +110,7 @@ async fn resync_request_survives_a_policy_change() {
 async fn lost_content_is_reported_until_it_is_published_again() {
     let mut lab = Lab::start(Plan { voters: 1, machines: 0, ..Plan::default() }).await;
     let (source, mut noise) = (lab.dir().join("noise"), vec![0; 1 << 20]);
-    rand::thread_rng().fill_bytes(&mut noise);
+    fill_with_noise(&mut noise);
     fs::create_dir(&source).and_then(|()| fs::write(source.join("a"), noise)).expect("written");
     let publish = ["config", "publish", "app", "--from", source.to_str().expect("text")];
     lab.works(&publish);

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use leaseward_raft::limits::PRINTED_WITHIN;
 use leaseward_test_support::left_out;
+use leaseward_tests::short_times::assert_within;
 use leaseward_tests::{Lab, Plan, eventually, is_root};
 use rustix::fs::XattrFlags;
 use rustix::process::{Pid, Signal, kill_process_group};
@@ -320,18 +321,6 @@ async fn unadoptable_drift_does_not_block_that_of_other_members() {
 }
 
 #[tokio::test]
-async fn failed_adoption_reports_its_cause_through_any_node() {
-    let lab = replicated_lab(1).await;
-    lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
-    lab.until("it has the first", async |lab| members(lab, "app").await, all_at(1, 1)).await;
-    std::os::unix::fs::symlink("/etc", lab.set_dir(0, "app").join("out")).expect("linked");
-    let begun = Instant::now();
-    let (_, _, stderr) = lab.run(&["config", "publish", "app", "--from-member", "m1"]);
-    assert!(stderr.contains("LW0804") && stderr.contains("app/out"), "{stderr}");
-    assert!(begun.elapsed() < PRINTED_WITHIN, "the error came at once, not after the timeout");
-}
-
-#[tokio::test]
 async fn recreated_set_or_machine_is_reported_again() {
     let lab = lab(2).await;
     lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
@@ -401,6 +390,9 @@ async fn extended_attributes_are_synced_and_checked_for_drift() {
     fs::create_dir(&from).expect("a directory");
     fs::write(from.join("app.conf"), "same").expect("written");
     let set = |path: &Path, value: &[u8]| rustix::fs::setxattr(path, "user.origin", value, XattrFlags::empty());
+    if !is_root() {
+        left_out!("naming the process that changed a file needs root");
+    }
     if let Err(error) = set(&from.join("app.conf"), b"one") {
         left_out!("{} keeps no extended attributes: {error}", from.display());
         return;
@@ -578,4 +570,20 @@ async fn each_set_of_one_commit_that_members_refuse_is_named() {
     let (code, _, stderr) = lab.run(&["config", "publish", "one", "--from", from, "--also", &format!("two={from}")]);
     let is_named = |set: &str| stderr.lines().any(|line| line.contains("LW0") && line.contains(&format!(" {set} v1")));
     assert!(code == Some(1) && is_named("one") && is_named("two"), "{stderr}");
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn failed_adoption_reports_its_cause_through_any_node() {
+        let lab = replicated_lab(1).await;
+        lab.works(&["config", "put", "app", "app.conf", "--text", "first"]);
+        lab.until("it has the first", async |lab| members(lab, "app").await, all_at(1, 1)).await;
+        std::os::unix::fs::symlink("/etc", lab.set_dir(0, "app").join("out")).expect("linked");
+        let begun = Instant::now();
+        let (_, _, stderr) = lab.run(&["config", "publish", "app", "--from-member", "m1"]);
+        assert!(stderr.contains("LW0804") && stderr.contains("app/out"), "{stderr}");
+        assert_within("the error arrives", begun, PRINTED_WITHIN);
+    }
 }

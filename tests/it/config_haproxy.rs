@@ -5,6 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use leaseward_test_support::left_out;
+use leaseward_tests::short_times::assert_within;
 use leaseward_tests::{Lab, WAIT_MAX, eventually, free_port, is_root, is_slow_run};
 use reqwest::Method;
 use serde_json::json;
@@ -99,7 +100,7 @@ async fn every_move_is_reloaded_on_three_members() {
         let began = Instant::now();
         let response = lab.call(Method::POST, &format!("/v1/servers/web/move?to={to}"), None).await;
         while !(0..3).all(has_loaded) {
-            assert!(began.elapsed() < WAIT_MAX, "the move to {to} was not reloaded: {response:?}");
+            assert_within(&format!("the move to {to} ({response:?}) is reloaded"), began, WAIT_MAX);
             sleep(Duration::from_millis(1)).await;
         }
         times.push(began.elapsed().as_millis());

@@ -9,8 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use leaseward_sync::limits::RENDERED_BYTES_MAX;
-use leaseward_tests::{Lab, Plan, WAIT_MAX};
-use rand::RngCore as _;
+use leaseward_tests::{Lab, Plan, WAIT_MAX, fill_with_noise};
 
 /// The size of the large, incompressible file.
 const LARGE: usize = 64 << 20;
@@ -63,7 +62,7 @@ async fn large_file_is_published_and_pulled_in_bounded_memory() {
     let [from, sealed_from, pulled, tar, shown, output_file] =
         ["from", "sealed", "pulled", "set.tar", "shown", "said"].map(|name| lab.dir().join(name));
     let mut large = vec![0; LARGE];
-    rand::thread_rng().fill_bytes(&mut large);
+    fill_with_noise(&mut large);
     for dir in [&from, &sealed_from] {
         fs::create_dir(dir).expect("a directory");
         fs::write(dir.join("large"), &large).expect("written");
@@ -92,10 +91,6 @@ async fn large_file_is_published_and_pulled_in_bounded_memory() {
     let pull = ["config", "pull", "vault", "--to", text(&opened), "--key", text(&key)];
     assert!(peak(&lab, &pull, &output_file).await <= BUFFERED_MAX);
     assert!(fs::read(opened.join("large")).expect("opened") == large, "other bytes were opened");
-    // Decrypting the file once more takes long in a debug build.
-    if !leaseward_tests::is_slow_run() {
-        return;
-    }
     let opened = lab.dir().join("opened.tar");
     let pull = ["config", "pull", "vault", "--tar", text(&opened), "--key", text(&key)];
     assert!(peak(&lab, &pull, &output_file).await <= BUFFERED_MAX);
@@ -133,7 +128,7 @@ async fn voters_and_members_sync_a_large_set_in_bounded_memory() {
     fs::create_dir(&from).expect("a directory");
     let mut part = vec![0; SET_MIB << 18];
     for name in ["a", "b", "c", "d"] {
-        rand::thread_rng().fill_bytes(&mut part);
+        fill_with_noise(&mut part);
         fs::write(from.join(name), &part).expect("written");
     }
     let pids = [lab.voter_pid(0), lab.agent_pid(0)];

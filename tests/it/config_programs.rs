@@ -110,129 +110,6 @@ pub(crate) async fn checked(port: u16) -> String {
     if response == "up\n" { "ready up\n".to_owned() } else { response }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_request_fails_during_a_rollout_behind_haproxy() {
-    let Some(haproxy) = haproxy() else {
-        left_out!("haproxy is not installed");
-        return;
-    };
-    let ports: Vec<(u16, u16)> = (0..3).map(|_| (free_port(), free_port())).collect();
-    let settings: Vec<String> = ports
-        .iter()
-        .map(|(service, checks)| format!("readiness = \"127.0.0.1:{checks}\"\nsession_ports = [{service}]"))
-        .collect();
-    let lab = lab(&settings).await;
-    // The reload briefly breaks the service, so a member that is not drained causes errors.
-    let reload =
-        "mv $LEASEWARD_TARGET/page $LEASEWARD_TARGET/gone; sleep 0.1; mv $LEASEWARD_TARGET/gone $LEASEWARD_TARGET/page";
-    lab.works(&[
-        "config",
-        "policy",
-        "web",
-        "drain=always",
-        "drain_wait=20s",
-        // Draining members update one at a time by default, so they are never all out at once.
-        &format!("reload.command=[\"sh\", \"-c\", \"{reload}\"]"),
-    ]);
-    published(&lab, "web", &[("page", "v1")]);
-    lab.until("every member serves the first version", async |lab| members(lab, "web").await, all_at("applied", 1, 3))
-        .await;
-    let mut backends = Vec::new();
-    for (machine, (service, _)) in ports.iter().enumerate() {
-        backends.push(Backend::start(*service, lab.set_dir(machine, "web")).await);
-    }
-    // They are new, and were in no load balancer so far.
-    for (_, checks) in &ports {
-        eventually("it may get requests", async || checked(*checks).await == "ready up\n").await;
-    }
-    let front = free_port();
-    let servers: String = ports
-        .iter()
-        .enumerate()
-        .map(|(i, (service, checks))| {
-            format!("  server m{} 127.0.0.1:{service} check agent-check agent-port {checks} agent-inter 200ms inter 500ms\n", i + 1)
-        })
-        .collect();
-    let text = format!(
-        "global\n  log stderr local0 err\ndefaults\n  mode http\n  timeout connect 2s\n  timeout client 10s\n  timeout server 10s\n\
-         listen web\n  bind 127.0.0.1:{front}\n  balance roundrobin\n  retries 0\n{servers}"
-    );
-    let file = lab.dir().join("haproxy.cfg");
-    fs::write(&file, text).expect("written");
-    let _haproxy = Program::start(Command::new(haproxy).args(["-db", "-f"]).arg(&file));
-    eventually("the load balancer serves", async || page(front).await.as_deref() == Some("v1")).await;
-
-    let (stop, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-    let failed = Arc::new(Mutex::new(Vec::new()));
-    let began = Instant::now();
-    let mut clients = Vec::new();
-    for _ in 0..4 {
-        let (stop, failed, served) = (Arc::clone(&stop), Arc::clone(&failed), Arc::clone(&served));
-        clients.push(tokio::spawn(async move {
-            while !stop.load(Ordering::Relaxed) {
-                match get_body(front).await {
-                    Ok(_) => drop(served.fetch_add(1, Ordering::Relaxed)),
-                    Err(error) => failed.lock().expect("no panic").push((began.elapsed(), error)),
-                }
-                // Each connection occupies a port for a minute. Without a pause, slow rollouts would exhaust the ports.
-                sleep(Duration::from_millis(10)).await;
-            }
-        }));
-    }
-    for version in 2..=3 {
-        assert_eq!(published(&lab, "web", &[("page", &format!("v{version}"))]), version);
-        lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", version, 3)).await;
-    }
-    // A pin of all members, and its removal, take effect without a rollout.
-    for (args, version) in [(&["pin", "web", "--version", "2", "-m", "back"][..], 2), (&["unpin", "web"], 3)] {
-        lab.works(&[&["config"], args].concat());
-        lab.until(
-            "the members drained one at a time",
-            async |lab| members(lab, "web").await,
-            all_at("applied", version, 3),
-        )
-        .await;
-    }
-    // Machines that serve are given other sets, whose first versions break the service, too.
-    for (set, drain) in [("more", "drain=always"), ("once", "drain=first")] {
-        let breaks = format!("cd $LEASEWARD_TARGET/../web; {}", reload.replace("$LEASEWARD_TARGET/", ""));
-        let breaks = format!("reload.command=[\"sh\", \"-c\", \"{breaks}\"]");
-        lab.works(&["config", "policy", set, drain, "drain_wait=20s", &breaks]);
-        published(&lab, set, &[("file", "v1")]);
-        lab.until("the first went round", async |lab| members(lab, set).await, all_at("applied", 1, 3)).await;
-    }
-    // Every member gets the version during its bake time, and it is then rolled back.
-    lab.works(&["config", "policy", "web", "rollout.canaries=3", "rollout.bake=1h"]);
-    assert_eq!(published(&lab, "web", &[("page", "v4")]), 4);
-    lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", 4, 3)).await;
-    lab.works(&["config", "rollout", "web", "abort"]);
-    lab.until("it is taken back", async |lab| members(lab, "web").await, all_at("applied", 5, 3)).await;
-    eventually("every member serves the previous version", async || page(front).await.as_deref() == Some("v3")).await;
-    stop.store(true, Ordering::Relaxed);
-    for client in clients {
-        client.await.expect("it ends");
-    }
-    let (served, failed) = (served.load(Ordering::Relaxed), std::mem::take(&mut *failed.lock().expect("no panic")));
-    println!(
-        "{served} requests served, {} failed, during five rollouts of three members, a pin and the way back",
-        failed.len()
-    );
-    let (count, first) = (failed.len(), failed.iter().take(3).collect::<Vec<_>>());
-    assert_eq!(count, 0, "requests failed within {:?}, {served} were served: {first:?}", began.elapsed());
-    assert!(served > 200, "there was no load: {served}");
-
-    // Draining a machine also takes it out of the load balancer.
-    let checks = ports[0].1;
-    assert_eq!(checked(checks).await, "ready up\n");
-    lab.works(&["machine", "drain", "m1", "-m", "firmware"]);
-    eventually("a drained machine leaves it", async || checked(checks).await == "drain\n").await;
-    lab.works(&["machine", "resume", "m1"]);
-    eventually("and comes back", async || checked(checks).await == "ready up\n").await;
-    let events = lab.list_at(0, "/v1/events?kinds=config&prefix=web").await.unwrap_or_default();
-    let drained = events.iter().filter(|event| event["data"]["phase"] == "draining").count();
-    assert!(drained >= 12, "each member left its load balancer for each version: {drained}");
-}
-
 fn nginx() -> Option<PathBuf> {
     Some(PathBuf::from("/usr/sbin/nginx")).filter(|path| path.is_file())
 }
@@ -309,7 +186,7 @@ impl Web {
              add_header X-Nginx v{version}; }} }}\n"
         );
         let haproxy = format!(
-            "global\n  log stderr local0 err\ndefaults\n  mode http\n  option http-server-close\n  http-reuse never\n  timeout connect 5s\n  \
+            "global\n  log stderr local0 err\ndefaults\n  mode http\n  option http-server-close\n  http-reuse never\n  timeout connect 20s\n  \
              timeout client 20s\n  timeout server 20s\nlisten web\n  bind 127.0.0.1:{front}\n  \
              http-response set-header X-Haproxy %[str(front),map({live}/versions.map,none)]\n  server back 127.0.0.1:{back}\n"
         );
@@ -408,4 +285,136 @@ async fn nginx_and_haproxy_reload_under_load_without_failed_requests() {
     let served = served.load(Ordering::Relaxed);
     println!("{served} requests served while {VERSIONS_UNDER_LOAD} versions were read, none failed");
     assert!(served > 100, "there was no load: {served}");
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn no_request_fails_during_a_rollout_behind_haproxy() {
+        let Some(haproxy) = haproxy() else {
+            left_out!("haproxy is not installed");
+            return;
+        };
+        let ports: Vec<(u16, u16)> = (0..3).map(|_| (free_port(), free_port())).collect();
+        let settings: Vec<String> = ports
+            .iter()
+            .map(|(service, checks)| format!("readiness = \"127.0.0.1:{checks}\"\nsession_ports = [{service}]"))
+            .collect();
+        let lab = lab(&settings).await;
+        // The reload briefly breaks the service, so a member that is not drained causes errors.
+        let reload = "mv $LEASEWARD_TARGET/page $LEASEWARD_TARGET/gone; sleep 0.1; \
+                      mv $LEASEWARD_TARGET/gone $LEASEWARD_TARGET/page";
+        lab.works(&[
+            "config",
+            "policy",
+            "web",
+            "drain=always",
+            "drain_wait=20s",
+            // Draining members update one at a time by default, so they are never all out at once.
+            &format!("reload.command=[\"sh\", \"-c\", \"{reload}\"]"),
+        ]);
+        published(&lab, "web", &[("page", "v1")]);
+        lab.until(
+            "every member serves the first version",
+            async |lab| members(lab, "web").await,
+            all_at("applied", 1, 3),
+        )
+        .await;
+        let mut backends = Vec::new();
+        for (machine, (service, _)) in ports.iter().enumerate() {
+            backends.push(Backend::start(*service, lab.set_dir(machine, "web")).await);
+        }
+        // They are new, and were in no load balancer so far.
+        for (_, checks) in &ports {
+            eventually("it may get requests", async || checked(*checks).await == "ready up\n").await;
+        }
+        let front = free_port();
+        let servers: String = ports
+            .iter()
+            .enumerate()
+            .map(|(i, (service, checks))| {
+                format!("  server m{} 127.0.0.1:{service} check agent-check agent-port {checks} agent-inter 200ms inter 500ms\n", i + 1)
+            })
+            .collect();
+        let text = format!(
+            "global\n  log stderr local0 err\ndefaults\n  mode http\n  timeout connect 2s\n  timeout client 10s\n  timeout server 10s\n\
+             listen web\n  bind 127.0.0.1:{front}\n  balance roundrobin\n  retries 0\n{servers}"
+        );
+        let file = lab.dir().join("haproxy.cfg");
+        fs::write(&file, text).expect("written");
+        let _haproxy = Program::start(Command::new(haproxy).args(["-db", "-f"]).arg(&file));
+        eventually("the load balancer serves", async || page(front).await.as_deref() == Some("v1")).await;
+
+        let (stop, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let failed = Arc::new(Mutex::new(Vec::new()));
+        let began = Instant::now();
+        let mut clients = Vec::new();
+        for _ in 0..4 {
+            let (stop, failed, served) = (Arc::clone(&stop), Arc::clone(&failed), Arc::clone(&served));
+            clients.push(tokio::spawn(async move {
+                while !stop.load(Ordering::Relaxed) {
+                    match get_body(front).await {
+                        Ok(_) => drop(served.fetch_add(1, Ordering::Relaxed)),
+                        Err(error) => failed.lock().expect("no panic").push((began.elapsed(), error)),
+                    }
+                    // Each connection occupies a port for a minute. Without a pause, slow rollouts would use them up.
+                    sleep(Duration::from_millis(10)).await;
+                }
+            }));
+        }
+        for version in 2..=3 {
+            assert_eq!(published(&lab, "web", &[("page", &format!("v{version}"))]), version);
+            lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", version, 3)).await;
+        }
+        // A pin of all members, and its removal, take effect without a rollout.
+        for (args, version) in [(&["pin", "web", "--version", "2", "-m", "back"][..], 2), (&["unpin", "web"], 3)] {
+            lab.works(&[&["config"], args].concat());
+            lab.until(
+                "the members drained one at a time",
+                async |lab| members(lab, "web").await,
+                all_at("applied", version, 3),
+            )
+            .await;
+        }
+        // Machines that serve are given other sets, whose first versions break the service, too.
+        for (set, drain) in [("more", "drain=always"), ("once", "drain=first")] {
+            let breaks = format!("cd $LEASEWARD_TARGET/../web; {}", reload.replace("$LEASEWARD_TARGET/", ""));
+            let breaks = format!("reload.command=[\"sh\", \"-c\", \"{breaks}\"]");
+            lab.works(&["config", "policy", set, drain, "drain_wait=20s", &breaks]);
+            published(&lab, set, &[("file", "v1")]);
+            lab.until("the first went round", async |lab| members(lab, set).await, all_at("applied", 1, 3)).await;
+        }
+        // Every member gets the version during its bake time, and it is then rolled back.
+        lab.works(&["config", "policy", "web", "rollout.canaries=3", "rollout.bake=1h"]);
+        assert_eq!(published(&lab, "web", &[("page", "v4")]), 4);
+        lab.until("it went round", async |lab| members(lab, "web").await, all_at("applied", 4, 3)).await;
+        lab.works(&["config", "rollout", "web", "abort"]);
+        lab.until("it is taken back", async |lab| members(lab, "web").await, all_at("applied", 5, 3)).await;
+        eventually("every member serves the previous version", async || page(front).await.as_deref() == Some("v3"))
+            .await;
+        stop.store(true, Ordering::Relaxed);
+        for client in clients {
+            client.await.expect("it ends");
+        }
+        let (served, failed) = (served.load(Ordering::Relaxed), std::mem::take(&mut *failed.lock().expect("no panic")));
+        println!(
+            "{served} requests served, {} failed, during five rollouts of three members, a pin and the way back",
+            failed.len()
+        );
+        let (count, first) = (failed.len(), failed.iter().take(3).collect::<Vec<_>>());
+        assert_eq!(count, 0, "requests failed within {:?}, {served} were served: {first:?}", began.elapsed());
+        assert!(served > 200, "there was no load: {served}");
+
+        // Draining a machine also takes it out of the load balancer.
+        let checks = ports[0].1;
+        assert_eq!(checked(checks).await, "ready up\n");
+        lab.works(&["machine", "drain", "m1", "-m", "firmware"]);
+        eventually("a drained machine leaves it", async || checked(checks).await == "drain\n").await;
+        lab.works(&["machine", "resume", "m1"]);
+        eventually("and comes back", async || checked(checks).await == "ready up\n").await;
+        let events = lab.list_at(0, "/v1/events?kinds=config&prefix=web").await.unwrap_or_default();
+        let drained = events.iter().filter(|event| event["data"]["phase"] == "draining").count();
+        assert!(drained >= 12, "each member left its load balancer for each version: {drained}");
+    }
 }

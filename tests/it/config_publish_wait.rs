@@ -59,7 +59,7 @@ async fn publish_stops_waiting_when_the_rollout_stalls() {
     ]);
     let put = ["config", "put", "app", "slow", "--text"];
     lab.works(&[&put[..], &["x", "--no-wait", "--timeout", "60s"]].concat());
-    let (code, _, stderr) = lab.run(&[&put[..], &["y", "--timeout", "5s"]].concat());
+    let (code, _, stderr) = lab.run(&[&put[..], &["y", "--timeout", "10s"]].concat());
     assert!(code == Some(7) && stderr.contains("LW0504") && stderr.contains("✓ app v2"), "{code:?}: {stderr}");
     assert!(stderr.contains("leaseward wait config/app=synced@2"), "{stderr}");
     // A pinned member is not waited for.

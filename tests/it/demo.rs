@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use std::io::{BufRead, BufReader};
 
+use leaseward_tests::short_times::assert_within;
 use leaseward_tests::{binary, signal};
 use rustix::process::Signal;
 
@@ -24,7 +25,7 @@ fn dev_reports_a_port_in_use_at_once() {
     let output = dev.args(["dev", "--port", &port.to_string()]).env("HOME", home.path()).output().expect("it starts");
     let stderr = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && stderr.contains(&format!("cannot listen on 127.0.0.1:{port}")), "{stderr}");
-    assert!(began.elapsed() < Duration::from_secs(10), "it waited for a cluster that could not come up");
+    assert_within("it gives up on a cluster that cannot start", began, Duration::from_secs(10));
 }
 
 /// Returns how many processes were started for this directory.

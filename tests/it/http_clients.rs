@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use leaseward_http::model;
 use leaseward_test_support::left_out;
+use leaseward_tests::short_times::assert_within;
 use leaseward_tests::site::Site;
 use leaseward_tests::{Lab, Plan, eventually};
 use reqwest::Method;
@@ -136,40 +137,6 @@ fn acquire(lab: &Lab, lease: &str, ttl: &str) -> String {
     lab.works(&["lease", "acquire", lease, "--ttl", ttl, "-o", "field=.token"]).trim().to_owned()
 }
 
-on_both_backends!(every_node_reports_the_remaining_time);
-async fn every_node_reports_the_remaining_time(base: Plan) {
-    let lab = Lab::start(base).await;
-    acquire(&lab, "job", "1m");
-    let session = lab.get::<model::Lease>("/v1/leases/job").await.and_then(|lease| lease.session).expect("a session");
-    let remaining = async |voter: usize, path: &str| {
-        let read = async |lab: &Lab| {
-            let body = lab.get_at(voter, path).await?;
-            body.pointer("/items/0").unwrap_or(&body)["remaining"].as_str()?.parse::<model::Duration>().ok()
-        };
-        lab.until_some(&format!("voter {voter} reports the time at {path}"), read).await.millis()
-    };
-    for voter in 0..lab.voter_count() {
-        for path in ["leases/job", "leases", &format!("sessions/{}", session.0), "sessions"] {
-            for consistency in ["linearizable", "stale"] {
-                let left = remaining(voter, &format!("/v1/{path}?consistency={consistency}")).await;
-                assert!((1..=60_000).contains(&left), "{path}: {left}");
-            }
-        }
-        // A stall or an election extends the deadline, so one comparison may fail.
-        eventually("the node reports less than the leader did before", async || {
-            let before = remaining(lab.leader().await, "/v1/leases/job").await;
-            remaining(voter, "/v1/leases/job").await < before
-        })
-        .await;
-    }
-
-    let follower = (lab.leader().await + 1) % lab.voter_count();
-    (0..lab.voter_count()).filter(|voter| *voter != follower).for_each(|voter| lab.signal_voter(voter, Signal::STOP));
-    let begun = Instant::now();
-    assert_eq!(lab.get_at(follower, "/v1/leases/job?consistency=stale").await.expect("the lease")["state"], "held");
-    assert!(begun.elapsed() < Duration::from_secs(3));
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clean_release_is_not_reported_as_a_missed_renewal() {
     let lab = Lab::start(Plan { voters: 1, ..Plan::default() }).await;
@@ -238,5 +205,42 @@ mod timed {
         for holder in &mut survivors {
             holder.stops_within(TTL, &marker).await;
         }
+    }
+
+    on_both_backends!(every_node_reports_the_remaining_time);
+    async fn every_node_reports_the_remaining_time(base: Plan) {
+        let lab = Lab::start(base).await;
+        acquire(&lab, "job", "1m");
+        let session =
+            lab.get::<model::Lease>("/v1/leases/job").await.and_then(|lease| lease.session).expect("a session");
+        let remaining = async |voter: usize, path: &str| {
+            let read = async |lab: &Lab| {
+                let body = lab.get_at(voter, path).await?;
+                body.pointer("/items/0").unwrap_or(&body)["remaining"].as_str()?.parse::<model::Duration>().ok()
+            };
+            lab.until_some(&format!("voter {voter} reports the time at {path}"), read).await.millis()
+        };
+        for voter in 0..lab.voter_count() {
+            for path in ["leases/job", "leases", &format!("sessions/{}", session.0), "sessions"] {
+                for consistency in ["linearizable", "stale"] {
+                    let left = remaining(voter, &format!("/v1/{path}?consistency={consistency}")).await;
+                    assert!((1..=60_000).contains(&left), "{path}: {left}");
+                }
+            }
+            // A stall or an election extends the deadline, so one comparison may fail.
+            eventually("the node reports less than the leader did before", async || {
+                let before = remaining(lab.leader().await, "/v1/leases/job").await;
+                remaining(voter, "/v1/leases/job").await < before
+            })
+            .await;
+        }
+
+        let follower = (lab.leader().await + 1) % lab.voter_count();
+        (0..lab.voter_count())
+            .filter(|voter| *voter != follower)
+            .for_each(|voter| lab.signal_voter(voter, Signal::STOP));
+        let begun = Instant::now();
+        assert_eq!(lab.get_at(follower, "/v1/leases/job?consistency=stale").await.expect("the lease")["state"], "held");
+        assert_within("a node without a leader responds", begun, Duration::from_secs(3));
     }
 }

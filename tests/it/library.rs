@@ -20,7 +20,7 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 async fn embedded() -> (TempDir, Cluster) {
     let dir = tempfile::tempdir().expect("a directory");
-    let builder = Cluster::builder().node("n1").data_dir(dir.path().join("node")).fast();
+    let builder = Cluster::builder().node("n1").data_dir(dir.path().join("node"));
     let cluster = builder.listen(([127, 0, 0, 1], 0).into()).start().await.expect("it starts");
     (dir, cluster)
 }
@@ -47,7 +47,7 @@ async fn low_level_calls_need_no_other_crate() {
 
     let (dir, listen) = (tempfile::tempdir().unwrap(), ([127, 0, 0, 1], leaseward_tests::free_port()).into());
     let mut settings = Settings::new("n1", dir.path(), listen);
-    settings.timing = Timing::fast();
+    settings.timing = Timing::default();
     let voter = Voter::start_with(settings, Start::Bootstrap, StartOptions::default(), HOUR).await.unwrap();
     Replica::ready(voter.replica()).await;
     let client = Client::with_connector(vec![listen.to_string()], Connector::Plain(Transport::PlainLoopback));

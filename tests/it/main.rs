@@ -71,6 +71,7 @@ mod services;
 mod ssh;
 mod sync;
 mod timed;
+mod timed_rule;
 mod timers;
 mod tls;
 mod user_text;

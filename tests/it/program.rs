@@ -108,77 +108,6 @@ fn program(mut limits: ConfigWatch<Limits>) -> (mpsc::UnboundedReceiver<Received
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn program_applies_each_valid_version_and_the_monitor_shows_it() {
-    let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
-    assert_eq!(published(&lab, "max = 1\n", "hello"), 1);
-    let limits = followed(&lab).await.expect("it is there");
-    assert_eq!((limits.current().version, limits.current().value.max), (1, 1));
-    lab.until("the monitor lists the program", program_statuses, green(1)).await;
-    let (mut received, task) = program(limits);
-
-    assert_eq!(published(&lab, "max = 2\n", "hello"), 2);
-    let committed = Instant::now();
-    let (version, max, at) = within("the second arrives", received.recv()).await.expect("the program is running");
-    assert_eq!((version, max), (2, 2));
-    let after = at.saturating_duration_since(committed);
-    println!("v2 was there {after:?} after its publisher knew");
-    assert!(after < Duration::from_secs(2), "a waiting program is notified at once, not at its next poll: {after:?}");
-    lab.until("it is applied", program_statuses, green(2)).await;
-
-    // The program ignores a version that does not parse, and the monitor shows it as rejected.
-    assert_eq!(published(&lab, "# a typo\nmax = \"many\"\n", "hello"), 3);
-    let reason = "invalid type: string \"many\", expected u32 at line 2 column 7";
-    lab.until("it is refused", program_statuses, red(2, 3, reason)).await;
-    let table = works(&lab, &["config", "monitor", SET]);
-    assert!(table.contains("PROGRAM") && table.contains(&format!("v3: {reason}")), "{table}");
-    works(&lab, &["wait", "config/app=synced", "--timeout", "30s"]);
-
-    // The leader dies, and the program continues by itself.
-    let leader = lab.leader().await;
-    lab.kill_voter(leader);
-    lab.leader().await;
-    assert_eq!(published(&lab, "max = 4\n", "hello"), 4);
-    let (version, max, _) = within("the fourth arrives", received.recv()).await.expect("the program is running");
-    assert_eq!((version, max), (4, 4), "nothing came of the third");
-    lab.until("it is applied under the new leader", program_statuses, green(4)).await;
-    lab.start_voter(leader);
-
-    // Another file changed: the program gets no update, and still counts as up to date.
-    assert_eq!(published(&lab, "max = 4\n", "good morning"), 5);
-    lab.until("it is up to date", program_statuses, green(5)).await;
-    assert!(received.try_recv().is_err(), "nothing is new to it");
-
-    // The program itself rejects this version.
-    assert_eq!(published(&lab, "max = 1000\n", "good morning"), 6);
-    assert_eq!(within("the sixth arrives", received.recv()).await.expect("the program is running").0, 6);
-    lab.until("it is refused", program_statuses, red(5, 6, "1000 is more than 100")).await;
-    assert_eq!(published(&lab, "max = 1000\n", "good evening"), 7);
-    lab.until("the same again is refused again", program_statuses, red(5, 7, "1000 is more than 100")).await;
-    assert_eq!(published(&lab, "max = 8\n", "good evening"), 8);
-    assert_eq!(
-        within("the eighth arrives", received.recv()).await.expect("the program is running").1,
-        8,
-        "and not the seventh"
-    );
-    lab.until("the program is healthy", program_statuses, green(8)).await;
-
-    // Its session is ended, so it opens another.
-    let list = monitor(&lab).await.expect("a list");
-    let session = list["programs"][0]["session"].as_str().expect("a session").to_owned();
-    lab.call(Method::DELETE, &format!("/v1/sessions/{session}"), None).await.expect("a response");
-    let another = async |lab: &Lab| {
-        let list = monitor(lab).await?;
-        list["programs"][0]["session"].as_str().filter(|now| *now != session).map(drop)
-    };
-    lab.until_some("the monitor lists the program again", another).await;
-    assert_eq!(program_statuses(&lab).await, Some(green(8)));
-
-    drop(received);
-    within("it ends", task).await.expect("no panic").expect("no error meanwhile");
-    lab.until("the monitor no longer lists the program", program_statuses, Vec::new()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unwatchable_file_is_refused_at_once() {
     let lab = Lab::start(Plan::default()).await;
     let refused = async |description: &str| match followed(&lab).await {
@@ -256,7 +185,7 @@ async fn program_with_an_embedded_node_receives_versions() {
     let data = tempfile::tempdir().expect("a directory");
     let listen = format!("127.0.0.1:{}", free_port()).parse().expect("an address");
     let node = Cluster::builder().node("host").data_dir(data.path()).listen(listen).peers([lab.peer(0).to_string()]);
-    let cluster = within("the node is in service", node.fast().start()).await.expect("it starts");
+    let cluster = within("the node is in service", node.start()).await.expect("it starts");
     let mut limits = within("it follows", cluster.config::<Limits>(SET, "limits.toml")).await.expect("it is there");
     assert_eq!(limits.current().value.max, 1);
     published(&lab, "max = 2\n", "");
@@ -335,5 +264,79 @@ mod timed {
         let reacquired =
             within("a response", cluster.lease("alone").expect("a name").try_acquire()).await.expect("it responds");
         assert!(reacquired.is_some(), "it was given back");
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn program_applies_each_valid_version_and_the_monitor_shows_it() {
+        let mut lab = Lab::start(Plan { machines: 1, ..Plan::default() }).await;
+        assert_eq!(published(&lab, "max = 1\n", "hello"), 1);
+        let limits = followed(&lab).await.expect("it is there");
+        assert_eq!((limits.current().version, limits.current().value.max), (1, 1));
+        lab.until("the monitor lists the program", program_statuses, green(1)).await;
+        let (mut received, task) = program(limits);
+
+        assert_eq!(published(&lab, "max = 2\n", "hello"), 2);
+        let committed = Instant::now();
+        let (version, max, at) = within("the second arrives", received.recv()).await.expect("the program is running");
+        assert_eq!((version, max), (2, 2));
+        let after = at.saturating_duration_since(committed);
+        println!("v2 was there {after:?} after its publisher knew");
+        assert!(
+            after < Duration::from_secs(2),
+            "a waiting program is notified at once, not at its next poll: {after:?}"
+        );
+        lab.until("it is applied", program_statuses, green(2)).await;
+
+        // The program ignores a version that does not parse, and the monitor shows it as rejected.
+        assert_eq!(published(&lab, "# a typo\nmax = \"many\"\n", "hello"), 3);
+        let reason = "invalid type: string \"many\", expected u32 at line 2 column 7";
+        lab.until("it is refused", program_statuses, red(2, 3, reason)).await;
+        let table = works(&lab, &["config", "monitor", SET]);
+        assert!(table.contains("PROGRAM") && table.contains(&format!("v3: {reason}")), "{table}");
+        works(&lab, &["wait", "config/app=synced", "--timeout", "30s"]);
+
+        // The leader dies, and the program continues by itself.
+        let leader = lab.leader().await;
+        lab.kill_voter(leader);
+        lab.leader().await;
+        assert_eq!(published(&lab, "max = 4\n", "hello"), 4);
+        let (version, max, _) = within("the fourth arrives", received.recv()).await.expect("the program is running");
+        assert_eq!((version, max), (4, 4), "nothing came of the third");
+        lab.until("it is applied under the new leader", program_statuses, green(4)).await;
+        lab.start_voter(leader);
+
+        // Another file changed: the program gets no update, and still counts as up to date.
+        assert_eq!(published(&lab, "max = 4\n", "good morning"), 5);
+        lab.until("it is up to date", program_statuses, green(5)).await;
+        assert!(received.try_recv().is_err(), "nothing is new to it");
+
+        // The program itself rejects this version.
+        assert_eq!(published(&lab, "max = 1000\n", "good morning"), 6);
+        assert_eq!(within("the sixth arrives", received.recv()).await.expect("the program is running").0, 6);
+        lab.until("it is refused", program_statuses, red(5, 6, "1000 is more than 100")).await;
+        assert_eq!(published(&lab, "max = 1000\n", "good evening"), 7);
+        lab.until("the same again is refused again", program_statuses, red(5, 7, "1000 is more than 100")).await;
+        assert_eq!(published(&lab, "max = 8\n", "good evening"), 8);
+        assert_eq!(
+            within("the eighth arrives", received.recv()).await.expect("the program is running").1,
+            8,
+            "and not the seventh"
+        );
+        lab.until("the program is healthy", program_statuses, green(8)).await;
+
+        // Its session is ended, so it opens another.
+        let list = monitor(&lab).await.expect("a list");
+        let session = list["programs"][0]["session"].as_str().expect("a session").to_owned();
+        lab.call(Method::DELETE, &format!("/v1/sessions/{session}"), None).await.expect("a response");
+        let another = async |lab: &Lab| {
+            let list = monitor(lab).await?;
+            list["programs"][0]["session"].as_str().filter(|now| *now != session).map(drop)
+        };
+        lab.until_some("the monitor lists the program again", another).await;
+        assert_eq!(program_statuses(&lab).await, Some(green(8)));
+
+        drop(received);
+        within("it ends", task).await.expect("no panic").expect("no error meanwhile");
+        lab.until("the monitor no longer lists the program", program_statuses, Vec::new()).await;
     }
 }

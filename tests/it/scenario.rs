@@ -148,6 +148,7 @@ pub(crate) fn token_of(server: &Value) -> u64 {
 }
 
 pub(crate) fn after(description: &str, since: u64, instance: &Instance, at_most: Duration) {
+    leaseward_tests::short_times::require_module();
     let took = Duration::from_nanos(instance.first.saturating_sub(since));
     println!("{description}: back after {took:?}");
     assert!(took <= at_most, "{description}: back only after {took:?}; {at_most:?} are allowed");

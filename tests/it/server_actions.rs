@@ -87,7 +87,7 @@ async fn kill_skips_the_graceful_stop_and_is_no_failure() {
     site.works(kill);
     site.works("test ! -e pre_stop; test ! -e term; leaseward server start web");
     site.until("rm up").await;
-    site.fails("leaseward server stop web --timeout 5s", "LW0504");
+    site.fails("leaseward server stop web --timeout 10s", "LW0504");
     site.until("test -e pre_stop; test -e term").await;
     site.works(kill);
     site.works(kill);
@@ -157,7 +157,8 @@ async fn config_reaches_nginx_and_its_standby() {
     };
     let serves = |text: &str| format!("test $(curl -sm 5 127.0.0.1:{port}) = {text}");
     let nginx = format!("exec nginx -e stderr -p . -c {}/nginx.conf", set_dir(&site, "$LEASEWARD_MACHINE"));
-    let check = format!("check = {{ type = 'tcp', address = '127.0.0.1:{port}', interval = '200ms' }}");
+    let check =
+        format!("check = {{ type = 'tcp', address = '127.0.0.1:{port}', interval = '200ms', timeout = '20s' }}");
     define(&site, &nginx, &format!("config = ['app']\ncandidates = ['n1', 'm2']\nreload_signal = 'HUP'\n{check}"));
     // The server waits for the first version, so that version must not wait for the server.
     site.works(&format!("leaseward config policy app reload.server=web; {APPLY} --no-wait; {}", put("first")));
@@ -192,7 +193,8 @@ async fn starting_server_is_reloaded_once_it_is_ready() {
     define(
         &site,
         &script,
-        "config = ['app']\ncheck = { type = 'command', command = ['ls', 'ready'], interval = '200ms' }",
+        "config = ['app']\n\
+         check = { type = 'command', command = ['ls', 'ready'], interval = '200ms', timeout = '20s' }",
     );
     site.works("leaseward config policy app reload.server=web reload.signal=HUP; leaseward config put app a --text 1");
     site.works(&format!("{APPLY} --no-wait"));
@@ -239,6 +241,9 @@ async fn config_hooks_run_as_their_user() {
     site.works(&format!(r#"leaseward config policy app 'check.command=["sh","-c","{script}"]' check.user=absent"#));
     site.fails("leaseward config put app a --text 1", "there is no user `absent`");
     site.works("chmod a+x . n1 n1/agent; leaseward config policy app check.user=daemon");
+    if !is_root() {
+        left_out!("running a hook as another user needs root");
+    }
     let expected = if is_root() { site.works("echo as daemon ~daemon $(id -G daemon) two") } else { "as root".into() };
     site.fails("leaseward config put app a --text two", &expected);
 }

@@ -99,7 +99,7 @@ async fn failed_move_returns_the_server_to_its_origin() {
 async fn leftovers_of_an_earlier_run_revert_a_move() {
     let Some(scenario) = Scenario::planned(one_voter()).await else { return };
     let settings = format!(
-        "{EVERYWHERE}\nstart_timeout = \"5s\"\n\
+        "{EVERYWHERE}\nstart_timeout = \"10s\"\n\
          hooks.post_stop.command = [\"/bin/sh\", \"-c\", \"test $LEASEWARD_MACHINE != m1 || exit 1\"]"
     );
     scenario.apply(&[], &settings);

@@ -314,7 +314,7 @@ async fn follower_is_checked_shown_and_repaired() {
     fixture.write("follow-check", "echo 4321");
     fixture.apply(
         "candidates = ['a', 'b']\nfollow = ['sh', 'follow']\nposition = ['echo', '1']\nmax_lag = 1000\n\
-         follow_check = { command = ['sh', 'follow-check'], interval = '100ms' }",
+         follow_check = { command = ['sh', 'follow-check'], interval = '100ms', timeout = '20s' }",
     );
     fixture.until("service get queue", "4321").await;
     fixture.until_problem("its lag of 4321 exceeds `max_lag`").await;

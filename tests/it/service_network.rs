@@ -121,7 +121,7 @@ async fn address_conflicts_and_a_flushed_fence_are_reported() {
         assert!(hosts.network().command(host, Path::new("sh")).args(["-ec", script]).status().unwrap().success());
     };
     apply(&hosts, &[FLOATING, FLOATING_V6], "requires_fence = 'F3'");
-    assert_eq!(hosts.cluster().unwrap()["health"], "ok");
+    hosts.until("the cluster is healthy", async |hosts| hosts.cluster().is_some_and(|it| it["health"] == "ok")).await;
     run("h1", "nft flush ruleset");
     shows(&hosts, "status", "machine h1: the network fence was flushed").await;
     hosts.must(&["server", "move", "web", "--to", "h2"]);

@@ -239,38 +239,6 @@ async fn a_member_that_was_down_catches_up(base: Plan) {
     synced(&lab);
 }
 
-#[tokio::test]
-async fn leader_that_dies_during_a_publish_leaves_all_or_nothing() {
-    let mut lab = lab(1).await;
-    let source = large(&lab, "large", 1);
-    let leader = lab.leader().await;
-    let mut publishing = publishing(&lab, &source);
-    lab.kill_voter(leader);
-    assert_eq!(publishing.try_wait().expect("it can be waited for"), None, "that was not in the middle");
-    let output = publishing.wait_with_output().expect("it ends");
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    println!("leader killed while publishing: {} {}", output.status, stderr.trim());
-    lab.start_voter(leader);
-
-    let version = published(&lab, &source);
-    let versions = agreed_history(&lab).await;
-    if output.status.success() {
-        assert_eq!(version, 2, "what was acknowledged is there");
-    }
-    assert_eq!(versions.len() as u64, version, "{versions:?}");
-    assert!(version <= 2, "once for each request: {versions:?}");
-    assert!(versions.iter().all(|(_, manifest)| *manifest == versions[0].1), "{versions:?}");
-    until_synced_everywhere(&lab, 1, &source).await;
-    // Every voter's copy is complete: each serves every file.
-    for voter in 0..3 {
-        let complete = async |lab: &Lab| {
-            let output = lab.cli(&["config", "get", SET, "part/149", "--addr", &lab.api(voter).to_string()]);
-            Some(output.stdout == fs::read(source.join("part/149")).ok()?)
-        };
-        lab.until("every voter can serve it", complete, true).await;
-    }
-}
-
 /// A voter whose content store takes nothing new: where its next packs would be, there are files.
 pub(crate) struct Blocked {
     packs: Vec<PathBuf>,
@@ -522,4 +490,40 @@ async fn cached_files_are_sent_to_a_cluster_that_lacks_them() {
     assert!(summary.contains(" 0 of ") || summary.contains(" 1 of "), "nothing is requested by digest: {summary}");
     let live_tree = async |lab: &Lab| Some(tree(&lab.set_dir(0, SET)));
     other.until("it is there", live_tree, tree(&dir)).await;
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn leader_that_dies_during_a_publish_leaves_all_or_nothing() {
+        let mut lab = lab(1).await;
+        let source = large(&lab, "large", 1);
+        let leader = lab.leader().await;
+        let mut publishing = publishing(&lab, &source);
+        lab.kill_voter(leader);
+        assert_eq!(publishing.try_wait().expect("it can be waited for"), None, "that was not in the middle");
+        let output = publishing.wait_with_output().expect("it ends");
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        println!("leader killed while publishing: {} {}", output.status, stderr.trim());
+        lab.start_voter(leader);
+
+        let version = published(&lab, &source);
+        let versions = agreed_history(&lab).await;
+        if output.status.success() {
+            assert_eq!(version, 2, "what was acknowledged is there");
+        }
+        assert_eq!(versions.len() as u64, version, "{versions:?}");
+        assert!(version <= 2, "once for each request: {versions:?}");
+        assert!(versions.iter().all(|(_, manifest)| *manifest == versions[0].1), "{versions:?}");
+        until_synced_everywhere(&lab, 1, &source).await;
+        // Every voter's copy is complete: each serves every file.
+        for voter in 0..3 {
+            let complete = async |lab: &Lab| {
+                let output = lab.cli(&["config", "get", SET, "part/149", "--addr", &lab.api(voter).to_string()]);
+                Some(output.stdout == fs::read(source.join("part/149")).ok()?)
+            };
+            lab.until("every voter can serve it", complete, true).await;
+        }
+    }
 }

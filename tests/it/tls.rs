@@ -59,8 +59,10 @@ async fn init_and_join_build_a_closed_cluster_and_can_be_repeated() {
     assert_eq!(site.works(files), before);
 
     assert_eq!(site.works("leaseward config put app a --text one >&2; cat m1/agent/config/app/a"), "one");
-    assert_eq!(site.works("leaseward run --allow-unfenced --lease job -- echo ran"), "ran");
-    site.works("leaseward --addr unix:n2/agent.sock --ca-file n2/tls/ca.pem run --allow-unfenced --lease job -- true");
+    assert_eq!(site.works("leaseward run --allow-unfenced --lease job --ttl 1m -- echo ran"), "ran");
+    site.works(
+        "leaseward --addr unix:n2/agent.sock --ca-file n2/tls/ca.pem run --allow-unfenced --lease job --ttl 1m -- true",
+    );
     site.fails(&format!("leaseward lease ls --addr http://{}", site.api("n1")), "LW0426");
     site.fails(&format!("leaseward lease ls --addr {} --ca-file n1/tls/ca.pem", site.api("n1")), "LW0401");
     assert_eq!(leaseward::Cluster::connect(&site.peer("n1")).await.err().unwrap().code(), "LW0426");

@@ -240,34 +240,6 @@ async fn two_machines_and_a_witness_are_three_voters() {
     commit(&lab, "still").await;
 }
 
-/// openraft logs eighty lines a second about a dead peer.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leader_logs_the_loss_and_return_of_a_peer_once_each() {
-    let mut lab = Lab::start(Plan::default()).await;
-    // The lines about the initial change of voters do not count.
-    let settled = async |lab: &Lab| Some(lab.get::<Value>("/v1/events").await?.to_string().contains("voters_changed"));
-    lab.until("the others vote", settled, true).await;
-    let leader = lab.leader().await;
-    let dead = (leader + 1) % 3;
-    let log = lab.dir().join("log").join(format!("n{}.log", leader + 1));
-    let count_in_log = move |pattern: &str| {
-        let text = std::fs::read_to_string(&log).expect("it is there");
-        text.lines().filter(|line| line.contains(pattern)).count()
-    };
-    let before = count_in_log("");
-    lab.kill_voter(dead);
-    lab.until("it is missed", async |_| Some(count_in_log("node is unreachable")), 1).await;
-    // The log grows meanwhile, and each entry is one more to send to the dead peer.
-    for round in 0..50 {
-        commit(&lab, &format!("meanwhile/{round}")).await;
-    }
-    lab.start_voter(dead);
-    lab.until("the node is reachable", async |_| Some(count_in_log("node is reachable again")), 1).await;
-    assert_eq!(count_in_log("node is unreachable"), 1);
-    let lines = count_in_log("") - before;
-    assert!(lines <= 6, "{lines} lines");
-}
-
 #[tokio::test]
 async fn demoted_leader_steps_down_and_can_vote_again() {
     let lab = Lab::start(Plan::default()).await;
@@ -338,5 +310,34 @@ mod timed {
         scenario.until_runs_past(&new, healed + TTL.as_nanos() as u64).await;
         assert_eq!(scenario.stamps.exclusive().len(), 2, "the ones that came back moved {NAME}");
         assert!(Duration::from_nanos(healed - cut) > TTL);
+    }
+
+    /// openraft logs eighty lines a second about a dead peer.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn leader_logs_the_loss_and_return_of_a_peer_once_each() {
+        let mut lab = Lab::start(Plan::default()).await;
+        // The lines about the initial change of voters do not count.
+        let settled =
+            async |lab: &Lab| Some(lab.get::<Value>("/v1/events").await?.to_string().contains("voters_changed"));
+        lab.until("the others vote", settled, true).await;
+        let leader = lab.leader().await;
+        let dead = (leader + 1) % 3;
+        let log = lab.dir().join("log").join(format!("n{}.log", leader + 1));
+        let count_in_log = move |pattern: &str| {
+            let text = std::fs::read_to_string(&log).expect("it is there");
+            text.lines().filter(|line| line.contains(pattern)).count()
+        };
+        let before = count_in_log("");
+        lab.kill_voter(dead);
+        lab.until("it is missed", async |_| Some(count_in_log("node is unreachable")), 1).await;
+        // The log grows meanwhile, and each entry is one more to send to the dead peer.
+        for round in 0..50 {
+            commit(&lab, &format!("meanwhile/{round}")).await;
+        }
+        lab.start_voter(dead);
+        lab.until("the node is reachable", async |_| Some(count_in_log("node is reachable again")), 1).await;
+        assert_eq!(count_in_log("node is unreachable"), 1);
+        let lines = count_in_log("") - before;
+        assert!(lines <= 6, "{lines} lines");
     }
 }

@@ -167,7 +167,7 @@ impl Hosts {
     /// # Panics
     /// As [`Hosts::timed`].
     pub async fn set_up(setup: Setup) -> Option<Self> {
-        crate::short_ttl::check_ttl_setting(&setup.timing.ttl);
+        crate::short_times::check_ttl_setting(&setup.timing.ttl);
         if !is_root() {
             left_out!("needs root");
             return None;

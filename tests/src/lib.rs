@@ -15,7 +15,7 @@ pub mod processes;
 pub mod recipes;
 pub mod relay;
 mod requests;
-pub mod short_ttl;
+pub mod short_times;
 pub mod site;
 pub mod sockets;
 pub mod stamps;
@@ -25,6 +25,7 @@ pub mod stamps;
 #[doc = include_str!("../../docs/how-to/embed.md")]
 mod embedding_guide {}
 
+use std::cell::RefCell;
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -34,6 +35,8 @@ use std::time::Duration;
 pub use leaseward_test_support::ports::{free_address as local, free_port};
 use leaseward_test_support::tolerated::{TTL_LONG, TTL_MIN};
 pub use leaseward_test_support::wait::{Wait, eventually};
+use rand::rngs::StdRng;
+use rand::{RngCore as _, SeedableRng as _};
 use relay::Relay;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
@@ -105,7 +108,7 @@ impl Plan {
     #[must_use]
     #[track_caller]
     pub fn short_ttl(self) -> Self {
-        short_ttl::require_module();
+        short_times::require_module();
         Self { ttl: self.ttl_min(), ..self }
     }
 
@@ -169,6 +172,23 @@ pub fn is_slow_run() -> bool {
     std::env::var_os("LEASEWARD_SLOW").is_some()
 }
 
+/// Returns the seed of the tests' random choices: `LEASEWARD_SEED`, which `.ci/slow` draws for each run, or else a constant.
+///
+/// # Panics
+/// If the variable is not a number.
+#[must_use]
+pub fn seed() -> u64 {
+    std::env::var("LEASEWARD_SEED").map_or(4_711, |text| text.parse().expect("LEASEWARD_SEED is a number"))
+}
+
+/// Fills a buffer with incompressible bytes. Each call gives other bytes, in a sequence that [`seed`] determines.
+pub fn fill_with_noise(buffer: &mut [u8]) {
+    thread_local! {
+        static NOISE: RefCell<StdRng> = RefCell::new(StdRng::seed_from_u64(seed()));
+    }
+    NOISE.with_borrow_mut(|noise| noise.fill_bytes(buffer));
+}
+
 /// Returns whether this process is root. A test that needs privileges reports a skip otherwise.
 #[must_use]
 pub fn is_root() -> bool {
@@ -190,7 +210,7 @@ impl Lab {
     /// If it is not within [`WAIT_MAX`]; the logs of all processes are printed then.
     pub async fn start(plan: Plan) -> Self {
         assert!(plan.ttl >= plan.ttl_min(), "a TTL of {:?} is outside the tolerated faults", plan.ttl);
-        short_ttl::check_ttl(plan.ttl);
+        short_times::check_ttl(plan.ttl);
         // Short: the sockets below it have short names.
         let dir = tempfile::Builder::new().prefix("lw").tempdir().expect("a directory");
         fs::create_dir_all(dir.path().join("log")).expect("a directory");

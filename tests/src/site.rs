@@ -67,7 +67,7 @@ impl Site {
     pub fn flags(&mut self, name: &str) -> String {
         let listen = if self.ports.contains_key(name) { self.api(name) } else { self.renumber(name) };
         let ttl = self.lease_ttl;
-        crate::short_ttl::check_ttl_setting(ttl);
+        crate::short_times::check_ttl_setting(ttl);
         format!("--name {name} --listen {listen} --data {name} --config {name}.toml --lease-ttl {ttl} --no-start")
     }
 

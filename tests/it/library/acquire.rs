@@ -20,33 +20,6 @@ pub(super) async fn relayed(cluster: &Cluster) -> (Relay, Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn abandoned_request_is_withdrawn_at_every_stage() {
-    let (_dir, cluster) = embedded().await;
-    let _held = cluster.lease("job").unwrap().ttl(HOUR).acquire().await.unwrap();
-    // With `HoldResponses`, the first write is applied, but its response never arrives.
-    for (before, after) in [(Link::Open, Link::Open), (Link::Open, Link::Broken), (Link::HoldResponses, Link::Broken)] {
-        for is_dropped in [true, false] {
-            let ((relay, remote), cancel) = (relayed(&cluster).await, CancellationToken::new());
-            relay.set(Source::Client, before);
-            let waiting =
-                tokio::spawn(remote.lease("job").unwrap().ttl(HOUR).until_cancelled(cancel.clone()).acquire());
-            until_queued(&cluster, 1).await;
-            relay.set(Source::Client, after);
-            if is_dropped {
-                waiting.abort();
-                waiting.await.unwrap_err();
-            } else {
-                cancel.cancel();
-                let ended = timeout(leaseward::limits::WRITE_WITHIN * 3 / 4, waiting).await;
-                assert!(matches!(ended, Ok(Ok(Err(Error::NotGranted)))), "{ended:?}");
-            }
-            relay.set(Source::Client, Link::Open);
-            until_queued(&cluster, 0).await;
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grant_to_a_dropped_request_is_released() {
     let (_dir, cluster) = embedded().await;
     let (relay, remote) = relayed(&cluster).await;
@@ -95,46 +68,6 @@ async fn cancelling_one_token_of_a_lease_affects_no_other() {
     assert!(other.is_cancelled());
 }
 
-/// Hands a lease to a waiter after 1.5 s, and returns how often the waiter has renewed.
-async fn renewals_of_a_waiter(cluster: &Cluster) -> u64 {
-    let request = cluster.lease("job").expect("a name").ttl(HOUR);
-    let first = request.clone().acquire().await.expect("granted");
-    let revision = async || cluster.client().status().await.expect("a status").revision;
-    let before = revision().await;
-    let waiting = tokio::spawn(request.acquire());
-    leaseward_tests::eventually("the waiter is queued", async || revision().await > before).await;
-    sleep(Duration::from_millis(1_500)).await;
-    first.release().await.expect("released");
-    // Sooner than a long poll times out.
-    let second = timeout(Duration::from_secs(7), waiting).await.expect("in time").expect("no panic").expect("granted");
-    second.standing().borrow().renewals
-}
-
-#[tokio::test]
-async fn waiter_is_notified_and_confirms_by_a_renewal() {
-    let (_dir, cluster) = embedded().await;
-    let renewals = renewals_of_a_waiter(&cluster).await;
-    assert!((1..5).contains(&renewals), "{renewals}");
-}
-
-#[tokio::test]
-async fn waiter_polls_a_node_of_an_earlier_level() {
-    use leaseward::types::{Settings, Start};
-
-    let (dir, listen) = (tempfile::tempdir().unwrap(), ([127, 0, 0, 1], free_port()).into());
-    let mut settings = Settings::new("n1", dir.path(), listen);
-    settings.feature_level = 18;
-    let voter = leaseward::voter::Voter::start(settings, Start::Bootstrap).await.unwrap();
-    voter.replica().ready().await;
-    let timer = Cluster::connect(&listen.to_string()).await.unwrap().timer("job");
-    assert_eq!(timer.trigger().await.unwrap_err().code(), "LW0107");
-    let cluster = Cluster::connect(&listen.to_string()).await.unwrap();
-    assert!(renewals_of_a_waiter(&cluster).await >= 2);
-    assert_eq!(cluster.holder("job").await.unwrap_err().code(), "LW0107");
-    assert_eq!(cluster.publish("app").unwrap().file("a", "a").await.unwrap_err().code(), "LW0107");
-    voter.stop().await;
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn holder_watch_leaves_a_frozen_node() {
     let lab = Lab::start(Plan::default()).await;
@@ -148,4 +81,78 @@ async fn holder_watch_leaves_a_frozen_node() {
     assert_eq!(cluster.holder("job").await.unwrap(), Some(holder));
     lease.release().await.unwrap();
     assert_eq!(with_timeout(watch.changed()).await.unwrap(), None);
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn abandoned_request_is_withdrawn_at_every_stage() {
+        let (_dir, cluster) = embedded().await;
+        let _held = cluster.lease("job").unwrap().ttl(HOUR).acquire().await.unwrap();
+        // With `HoldResponses`, the first write is applied, but its response never arrives.
+        for (before, after) in
+            [(Link::Open, Link::Open), (Link::Open, Link::Broken), (Link::HoldResponses, Link::Broken)]
+        {
+            for is_dropped in [true, false] {
+                let ((relay, remote), cancel) = (relayed(&cluster).await, CancellationToken::new());
+                relay.set(Source::Client, before);
+                let waiting =
+                    tokio::spawn(remote.lease("job").unwrap().ttl(HOUR).until_cancelled(cancel.clone()).acquire());
+                until_queued(&cluster, 1).await;
+                relay.set(Source::Client, after);
+                if is_dropped {
+                    waiting.abort();
+                    waiting.await.unwrap_err();
+                } else {
+                    cancel.cancel();
+                    let ended = timeout(leaseward::limits::WRITE_WITHIN * 3 / 4, waiting).await;
+                    assert!(matches!(ended, Ok(Ok(Err(Error::NotGranted)))), "{ended:?}");
+                }
+                relay.set(Source::Client, Link::Open);
+                until_queued(&cluster, 0).await;
+            }
+        }
+    }
+
+    /// Hands a lease to a waiter after 1.5 s, and returns how often the waiter has renewed.
+    async fn renewals_of_a_waiter(cluster: &Cluster) -> u64 {
+        let request = cluster.lease("job").expect("a name").ttl(HOUR);
+        let first = request.clone().acquire().await.expect("granted");
+        let revision = async || cluster.client().status().await.expect("a status").revision;
+        let before = revision().await;
+        let waiting = tokio::spawn(request.acquire());
+        leaseward_tests::eventually("the waiter is queued", async || revision().await > before).await;
+        sleep(Duration::from_millis(1_500)).await;
+        first.release().await.expect("released");
+        // Sooner than a long poll times out.
+        let second =
+            timeout(Duration::from_secs(7), waiting).await.expect("in time").expect("no panic").expect("granted");
+        second.standing().borrow().renewals
+    }
+
+    #[tokio::test]
+    async fn waiter_is_notified_and_confirms_by_a_renewal() {
+        let (_dir, cluster) = embedded().await;
+        let renewals = renewals_of_a_waiter(&cluster).await;
+        assert!((1..5).contains(&renewals), "{renewals}");
+    }
+
+    #[tokio::test]
+    async fn waiter_polls_a_node_of_an_earlier_level() {
+        use leaseward::types::{Settings, Start};
+
+        let (dir, listen) = (tempfile::tempdir().unwrap(), ([127, 0, 0, 1], free_port()).into());
+        let mut settings = Settings::new("n1", dir.path(), listen);
+        settings.feature_level = 18;
+        let voter = leaseward::voter::Voter::start(settings, Start::Bootstrap).await.unwrap();
+        voter.replica().ready().await;
+        let timer = Cluster::connect(&listen.to_string()).await.unwrap().timer("job");
+        assert_eq!(timer.trigger().await.unwrap_err().code(), "LW0107");
+        let cluster = Cluster::connect(&listen.to_string()).await.unwrap();
+        assert!(renewals_of_a_waiter(&cluster).await >= 2);
+        assert_eq!(cluster.holder("job").await.unwrap_err().code(), "LW0107");
+        assert_eq!(cluster.publish("app").unwrap().file("a", "a").await.unwrap_err().code(), "LW0107");
+        voter.stop().await;
+    }
 }

@@ -75,27 +75,6 @@ async fn token_reaches_only_its_prefix_and_streams_end_with_their_access() {
 }
 
 #[tokio::test]
-async fn isolated_leader_renews_nothing_and_ends_the_watches_that_need_a_leader() {
-    let cluster = TestCluster::start(3).await.unwrap();
-    let leader = cluster.leader().await.unwrap();
-    let (_server, client) = serve(&cluster.node(leader)).await;
-    let (id, strict) = (client.grant(600).await.unwrap().id, client.with("hasleader", "true"));
-    let (mut lenient, mut watch) = (client.watch(prefix("a")).await.unwrap(), strict.watch(prefix("a")).await.unwrap());
-    assert!(lenient.next().await.unwrap().created && watch.next().await.unwrap().created);
-
-    cluster.isolate(leader);
-    assert_eq!(refusal(with_timeout(watch.next()).await), "14 no leader");
-    let keepalive = pb::LeaseKeepAliveRequest { id };
-    let (renewed, read) = tokio::join!(client.call::<_, ()>("Lease/LeaseKeepAlive", &keepalive), client.get("a/1"));
-    assert_eq!([refusal(renewed), refusal(read)], ["14 no leader"; 2]);
-    client.range(&pb::RangeRequest { key: "a/1".into(), serializable: true, ..Default::default() }).await.unwrap();
-
-    cluster.heal();
-    eventually("a write succeeds", async || client.put("a/1", "").await.is_ok()).await;
-    assert!(!with_timeout(lenient.next()).await.unwrap().events.is_empty());
-}
-
-#[tokio::test]
 async fn idle_watch_survives_a_compaction_and_a_large_revision_comes_in_fragments() {
     let (_dir, cluster) = embedded().await;
     let (server, client) = serve(&cluster).await;
@@ -192,4 +171,30 @@ async fn progress_is_not_reported_below_the_start_of_a_watcher() {
     let next = with_timeout(watch.next()).await.unwrap();
     assert_eq!(next.cancel_reason, "etcdserver: mvcc: required revision has been compacted");
     cluster.shutdown().await;
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn isolated_leader_renews_nothing_and_ends_the_watches_that_need_a_leader() {
+        let cluster = TestCluster::start(3).await.unwrap();
+        let leader = cluster.leader().await.unwrap();
+        let (_server, client) = serve(&cluster.node(leader)).await;
+        let (id, strict) = (client.grant(600).await.unwrap().id, client.with("hasleader", "true"));
+        let (mut lenient, mut watch) =
+            (client.watch(prefix("a")).await.unwrap(), strict.watch(prefix("a")).await.unwrap());
+        assert!(lenient.next().await.unwrap().created && watch.next().await.unwrap().created);
+
+        cluster.isolate(leader);
+        assert_eq!(refusal(with_timeout(watch.next()).await), "14 no leader");
+        let keepalive = pb::LeaseKeepAliveRequest { id };
+        let (renewed, read) = tokio::join!(client.call::<_, ()>("Lease/LeaseKeepAlive", &keepalive), client.get("a/1"));
+        assert_eq!([refusal(renewed), refusal(read)], ["14 no leader"; 2]);
+        client.range(&pb::RangeRequest { key: "a/1".into(), serializable: true, ..Default::default() }).await.unwrap();
+
+        cluster.heal();
+        eventually("a write succeeds", async || client.put("a/1", "").await.is_ok()).await;
+        assert!(!with_timeout(lenient.next()).await.unwrap().events.is_empty());
+    }
 }

@@ -27,11 +27,6 @@ async fn output(name: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn lease() {
-    assert_eq!(output("lease").await, ["the holder is first", "second has to wait", "first works", "second works"]);
-}
-
-#[tokio::test]
 async fn singleton() {
     let term = |name| [format!("{name} dispatches"), format!("{name} stands down: released by the holder")];
     assert_eq!(output("singleton").await, ["first", "second"].map(term).concat());
@@ -42,14 +37,23 @@ async fn config() {
     assert_eq!(output("config").await, ["v1 in memory: max = 10", "v2 in memory: max = 20", "v2 on disk: max = 20"]);
 }
 
-#[tokio::test]
-async fn agent() {
-    assert_eq!(output("agent").await, ["rendered for m1", "the server runs", "the server has stopped"]);
-}
+mod timed {
+    use super::*;
 
-#[tokio::test]
-async fn timer() {
-    let lines = output("timer").await;
-    let due = lines[0].strip_prefix("attempt 1 of invoices@").expect("a run ID");
-    assert_eq!(lines[1..], [format!("attempt 2 of invoices@{due}")]);
+    #[tokio::test]
+    async fn lease() {
+        assert_eq!(output("lease").await, ["the holder is first", "second has to wait", "first works", "second works"]);
+    }
+
+    #[tokio::test]
+    async fn agent() {
+        assert_eq!(output("agent").await, ["rendered for m1", "the server runs", "the server has stopped"]);
+    }
+
+    #[tokio::test]
+    async fn timer() {
+        let lines = output("timer").await;
+        let due = lines[0].strip_prefix("attempt 1 of invoices@").expect("a run ID");
+        assert_eq!(lines[1..], [format!("attempt 2 of invoices@{due}")]);
+    }
 }

@@ -2,6 +2,7 @@
 
 use leaseward::http::serve;
 use leaseward::{AgentConfig, Cluster};
+use leaseward_test_support::tolerated::TTL_LONG;
 use leaseward_tests::site::Site;
 use leaseward_tests::{binary, eventually};
 use tokio::net::TcpStream;
@@ -32,7 +33,7 @@ async fn embedded_node_serves_the_api_and_console_until_shutdown() {
     with_timeout(tokio::io::copy(&mut open, &mut tokio::io::sink())).await.unwrap();
     eventually("the port is closed", async || TcpStream::connect(server.address()).await.is_err()).await;
     let restarted = Cluster::builder().node("n1").data_dir(dir.path().join("node")).listen(([127, 0, 0, 1], 0).into());
-    restarted.fast().start().await.expect("the data directory is free").shutdown().await;
+    restarted.start().await.expect("the data directory is free").shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -55,6 +56,7 @@ async fn embedded_node_and_member_use_certificates_and_roles() {
 
     let config = |name: &str| AgentConfig {
         real_time: false,
+        ttl: TTL_LONG,
         ..AgentConfig::new(name.parse().unwrap(), site.path("m1/agent"), binary())
     };
     let member = Cluster::connect_member(&site.peer("n1"), site.path("m1/tls")).await.unwrap();

@@ -92,7 +92,7 @@ async fn partitioned_task_ends_before_the_next_grant_and_returns_later() {
     let (_dir, cluster) = embedded().await;
     let ((relay, remote), (singleton, mut terms)) = (relayed(&cluster).await, scripted_task());
     // The delay keeps a stall of this process from reordering the abort and the grant.
-    let request = remote.lease("job").unwrap().ttl(TTL_LONG).lock_delay(Duration::from_secs(1));
+    let request = remote.lease("job").unwrap().ttl(TTL_LONG).lock_delay(TTL_LONG);
     let _handle = request.singleton(singleton);
     let term = with_timeout(terms.recv()).await.unwrap();
     term.act.send(Action::Hang).unwrap();

@@ -12,7 +12,7 @@ use leaseward_tests::eventually;
 use super::{Trio, code, commits, job, shut_down, until_voters, within};
 
 fn on_any_port(data: &Path) -> Builder {
-    Cluster::builder().data_dir(data).listen(([127, 0, 0, 1], 0).into()).fast()
+    Cluster::builder().data_dir(data).listen(([127, 0, 0, 1], 0).into())
 }
 
 #[tokio::test]

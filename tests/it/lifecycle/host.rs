@@ -82,7 +82,7 @@ async fn failed_write_stops_the_node_but_not_its_host() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
-    let node = Cluster::builder().data_dir(dir.path()).listen(([127, 0, 0, 1], free_port()).into()).fast();
+    let node = Cluster::builder().data_dir(dir.path()).listen(([127, 0, 0, 1], free_port()).into());
     let cluster = node.clone().start().await.unwrap();
     commits(&cluster).await;
     let before = getrlimit(Resource::Fsize);
@@ -121,28 +121,6 @@ async fn failed_write_ends_the_daemon_with_status_70_and_a_reason() {
 }
 
 #[tokio::test]
-async fn unreachable_peer_does_not_flood_the_log() {
-    if !is_own_process("unreachable_peer_does_not_flood_the_log") {
-        return;
-    }
-    let mut cluster = TestCluster::start(3).await.unwrap();
-    let file = cluster.dir().join("log");
-    let console = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(File::create(&file).unwrap());
-    let unfiltered = tracing_subscriber::fmt::layer().with_writer(std::io::sink);
-    tracing_subscriber::registry().with(console.with_filter(LevelFilter::INFO)).with(unfiltered).init();
-    let log = || fs::read_to_string(&file).unwrap();
-    // One node starts after the subscriber is set, and two started before.
-    cluster.restart(0).await.unwrap();
-    commits(&cluster.node(0)).await;
-    let before = log().len();
-    cluster.kill((cluster.leader().await.unwrap() + 1) % 3).await;
-    eventually("the leader reports the peer", async || log()[before..].contains("node is unreachable")).await;
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let since = &log()[before..];
-    assert!(!since.contains("openraft") && since.lines().count() < 30, "{since}");
-}
-
-#[tokio::test]
 async fn tls_neither_sets_nor_uses_the_default_provider_of_rustls() {
     if !is_own_process("tls_neither_sets_nor_uses_the_default_provider_of_rustls") {
         return;
@@ -168,5 +146,31 @@ async fn tls_neither_sets_nor_uses_the_default_provider_of_rustls() {
         cli.current_dir(tls).args(["lease", "ls", "--ca-file", "ca.pem", "--token-file", "admin.token", "--addr"]);
         assert!(cli.arg(api.address().to_string()).output().await.unwrap().status.success());
         shut_down(&[second, first]).await;
+    }
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn unreachable_peer_does_not_flood_the_log() {
+        if !is_own_process("timed::unreachable_peer_does_not_flood_the_log") {
+            return;
+        }
+        let mut cluster = TestCluster::start(3).await.unwrap();
+        let file = cluster.dir().join("log");
+        let console = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(File::create(&file).unwrap());
+        let unfiltered = tracing_subscriber::fmt::layer().with_writer(std::io::sink);
+        tracing_subscriber::registry().with(console.with_filter(LevelFilter::INFO)).with(unfiltered).init();
+        let log = || fs::read_to_string(&file).unwrap();
+        // One node starts after the subscriber is set, and two started before.
+        cluster.restart(0).await.unwrap();
+        commits(&cluster.node(0)).await;
+        let before = log().len();
+        cluster.kill((cluster.leader().await.unwrap() + 1) % 3).await;
+        eventually("the leader reports the peer", async || log()[before..].contains("node is unreachable")).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let since = &log()[before..];
+        assert!(!since.contains("openraft") && since.lines().count() < 30, "{since}");
     }
 }

@@ -11,28 +11,6 @@ use tokio::time::Instant;
 use super::{code, commits, job, within};
 
 #[tokio::test]
-async fn lease_is_lost_before_the_next_holder_gets_it_and_leadership_moves() {
-    let cluster = TestCluster::start(3).await.unwrap();
-    let leader = cluster.leader().await.unwrap();
-    let (old, other) = (cluster.node(leader), cluster.node((leader + 1) % 3));
-    let replica = old.voter().unwrap().replica().clone();
-    let budget = Duration::from_secs(1);
-    let lease = job(&old).stop_budget(budget).acquire().await.unwrap();
-    let began = Instant::now();
-    let next = async {
-        let _next = job(&other).acquire().await.unwrap();
-        assert_eq!(lease.check().unwrap_err().reason, LostReason::ShutDown);
-        assert!(began.elapsed() >= budget);
-    };
-    within(async { tokio::join!(old.shutdown(), old.shutdown(), next) }).await;
-    assert_ne!(replica.status().leader, Some(replica.node()), "it stepped down before it stopped");
-    assert_eq!(old.stopped().await.code(), "LW0630");
-    assert_eq!(code(job(&old).acquire().await), "LW0630");
-    assert_eq!(code(old.nodes().await), "LW0630");
-    assert_eq!(code(old.create_join_token("n9").await), "LW0630");
-}
-
-#[tokio::test]
 async fn remote_handle_ends_its_waiters_and_releases_its_leases() {
     let cluster = TestCluster::start(1).await.unwrap();
     let remote = Cluster::connect(&cluster.addresses()).await.unwrap();
@@ -82,13 +60,39 @@ async fn lease_is_not_released_while_its_work_blocks() {
     assert_eq!(worker.await.unwrap().unwrap_err().reason, LostReason::ShutDown);
 }
 
-#[tokio::test]
-async fn shutdown_returns_without_a_quorum() {
-    let cluster = TestCluster::start(3).await.unwrap();
-    let leader = cluster.leader().await.unwrap();
-    let node = cluster.node(leader);
-    let lease = job(&node).acquire().await.unwrap();
-    cluster.isolate(leader);
-    within(node.shutdown()).await;
-    assert!(lease.check().is_err() && node.voter().is_none());
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn lease_is_lost_before_the_next_holder_gets_it_and_leadership_moves() {
+        let cluster = TestCluster::start(3).await.unwrap();
+        let leader = cluster.leader().await.unwrap();
+        let (old, other) = (cluster.node(leader), cluster.node((leader + 1) % 3));
+        let replica = old.voter().unwrap().replica().clone();
+        let budget = Duration::from_secs(1);
+        let lease = job(&old).stop_budget(budget).acquire().await.unwrap();
+        let began = Instant::now();
+        let next = async {
+            let _next = job(&other).acquire().await.unwrap();
+            assert_eq!(lease.check().unwrap_err().reason, LostReason::ShutDown);
+            assert!(began.elapsed() >= budget);
+        };
+        within(async { tokio::join!(old.shutdown(), old.shutdown(), next) }).await;
+        assert_ne!(replica.status().leader, Some(replica.node()), "it stepped down before it stopped");
+        assert_eq!(old.stopped().await.code(), "LW0630");
+        assert_eq!(code(job(&old).acquire().await), "LW0630");
+        assert_eq!(code(old.nodes().await), "LW0630");
+        assert_eq!(code(old.create_join_token("n9").await), "LW0630");
+    }
+
+    #[tokio::test]
+    async fn shutdown_returns_without_a_quorum() {
+        let cluster = TestCluster::start(3).await.unwrap();
+        let leader = cluster.leader().await.unwrap();
+        let node = cluster.node(leader);
+        let lease = job(&node).acquire().await.unwrap();
+        cluster.isolate(leader);
+        within(node.shutdown()).await;
+        assert!(lease.check().is_err() && node.voter().is_none());
+    }
 }

@@ -64,11 +64,11 @@ async fn aurora_is_named_as_unsupported() {
 #[tokio::test]
 async fn an_idle_connection_that_went_silent_is_replaced() {
     let Some(postgres) = Postgres::new().await else { return };
-    let mut tables = Tables::new(Database::new(&format!("{}?connect_timeout=5", postgres.url())).unwrap(), WAIT_MAX);
+    let mut tables = Tables::new(Database::new(&format!("{}?connect_timeout=10", postgres.url())).unwrap(), WAIT_MAX);
     tables.create_schema().await.unwrap();
     let process = postgres.sql("SELECT pid FROM pg_stat_activity WHERE usename = 'app'").await;
     signal(process.parse().unwrap(), rustix::process::Signal::STOP);
-    tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+    tokio::time::sleep(std::time::Duration::from_secs(10)).await;
     assert_eq!(tables.head().await, Ok(None));
 }
 

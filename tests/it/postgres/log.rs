@@ -41,16 +41,6 @@ async fn kill_each_leader(lab: &mut Lab) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_transferred_or_taken_over() {
-    let Some(postgres) = Postgres::new().await else { return };
-    let mut lab = Lab::start(pair(postgres.leasing())).await;
-    let before = lab.leader().await;
-    lab.client().ask(&RpcRequest::Members(MemberChange::Transfer(None)), WAIT_MAX).await.unwrap();
-    assert_ne!(lab.leader().await, before);
-    kill_each_leader(&mut lab).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_works_through_pgbouncer_in_transaction_mode() {
     let program = Path::new("/usr/sbin/pgbouncer");
     if !program.exists() {
@@ -145,4 +135,18 @@ async fn a_copy_of_a_running_node_is_quarantined() {
     let reason = tokio::time::timeout(WAIT_MAX, copy.ready_or_kept_out()).await.unwrap().unwrap_err();
     assert!(reason.contains("copied data directory"), "{reason}");
     copy.stop().await;
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn leadership_is_transferred_or_taken_over() {
+        let Some(postgres) = Postgres::new().await else { return };
+        let mut lab = Lab::start(pair(postgres.leasing())).await;
+        let before = lab.leader().await;
+        lab.client().ask(&RpcRequest::Members(MemberChange::Transfer(None)), WAIT_MAX).await.unwrap();
+        assert_ne!(lab.leader().await, before);
+        kill_each_leader(&mut lab).await;
+    }
 }

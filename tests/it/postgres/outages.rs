@@ -31,26 +31,6 @@ async fn a_long_outage_stops_servers_in_time_and_they_return() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn commits_of_a_tenth_of_the_ttl_stop_nothing() {
-    let Some(postgres) = Postgres::new().await else { return };
-    let Some(scenario) = Scenario::planned(Plan { ttl: Duration::from_secs(15), ..pair(postgres.leasing()) }).await
-    else {
-        return;
-    };
-    scenario.apply(&[], "");
-    let instance = scenario.newest().await;
-    let slow =
-        "CREATE FUNCTION slow() RETURNS trigger AS 'BEGIN PERFORM pg_sleep(1.5); RETURN NULL; END' LANGUAGE plpgsql;
-        CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON leaseward.head INITIALLY DEFERRED
-        FOR EACH ROW EXECUTE FUNCTION slow()";
-    postgres.sql(slow).await;
-    let slowed = boot_ns();
-    request(&scenario.lab, "written").acquire().await.unwrap().release().await.unwrap();
-    scenario.until_runs_past(&instance, slowed + 16_000_000_000).await;
-    assert_eq!(scenario.stamps.exclusive().len(), 1);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_lock_of_an_abandoned_transaction_is_broken() {
     let Some(postgres) = Postgres::new().await else { return };
     let mut lab = Lab::start(pair(postgres.leasing())).await;
@@ -61,26 +41,6 @@ async fn the_lock_of_an_abandoned_transaction_is_broken() {
     lab.kill_voter(leader);
     eventually("the transaction is terminated", async || dead.is_closed()).await;
     request(&lab, "next").acquire().await.unwrap().release().await.unwrap();
-}
-
-/// Rules R2 and R6.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frozen_database_neither_renews_nor_expires_a_session() {
-    let Some(postgres) = Postgres::new().await else { return };
-    // With this machine, the term outlasts the session.
-    let lab = Lab::start(Plan { machines: 1, ttl: Duration::from_secs(40), ..pair(postgres.leasing()) }).await;
-    let (client, open) = (lab.client(), Command::OpenSession { name: "idle".into(), ttl_ms: 4_000 });
-    let Reply::Session(session) = client.write(open).await.unwrap() else { panic!("no session") };
-    let renew = async || client.renew(vec![Renewal { session, known: Revision(0) }], WAIT_MAX).await.ok().flatten();
-    postgres.signal(Signal::STOP);
-    let until = boot_ns() + 5_000_000_000;
-    while boot_ns() < until {
-        assert_eq!(renew().await, None);
-        sleep(Duration::from_millis(50)).await;
-    }
-    postgres.signal(Signal::CONT);
-    let renewed = lab.until_some("a leader renews", async |_| renew().await).await;
-    assert!(matches!(renewed[..], [Renewed::Alive { .. }]), "{renewed:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,5 +101,45 @@ mod timed {
         postgres.start().await;
         scenario.until_runs_past(&instance, stopped + 11_000_000_000).await;
         assert_eq!(scenario.stamps.exclusive().len(), 1);
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn commits_of_a_tenth_of_the_ttl_stop_nothing() {
+        let Some(postgres) = Postgres::new().await else { return };
+        let Some(scenario) = Scenario::planned(Plan { ttl: Duration::from_secs(15), ..pair(postgres.leasing()) }).await
+        else {
+            return;
+        };
+        scenario.apply(&[], "");
+        let instance = scenario.newest().await;
+        let slow =
+            "CREATE FUNCTION slow() RETURNS trigger AS 'BEGIN PERFORM pg_sleep(1.5); RETURN NULL; END' LANGUAGE plpgsql;
+            CREATE CONSTRAINT TRIGGER slow AFTER UPDATE ON leaseward.head INITIALLY DEFERRED
+            FOR EACH ROW EXECUTE FUNCTION slow()";
+        postgres.sql(slow).await;
+        let slowed = boot_ns();
+        request(&scenario.lab, "written").acquire().await.unwrap().release().await.unwrap();
+        scenario.until_runs_past(&instance, slowed + 16_000_000_000).await;
+        assert_eq!(scenario.stamps.exclusive().len(), 1);
+    }
+
+    /// Rules R2 and R6.
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn a_frozen_database_neither_renews_nor_expires_a_session() {
+        let Some(postgres) = Postgres::new().await else { return };
+        // With this machine, the term outlasts the session.
+        let lab = Lab::start(Plan { machines: 1, ttl: Duration::from_secs(40), ..pair(postgres.leasing()) }).await;
+        let (client, open) = (lab.client(), Command::OpenSession { name: "idle".into(), ttl_ms: 4_000 });
+        let Reply::Session(session) = client.write(open).await.unwrap() else { panic!("no session") };
+        let renew = async || client.renew(vec![Renewal { session, known: Revision(0) }], WAIT_MAX).await.ok().flatten();
+        postgres.signal(Signal::STOP);
+        let until = boot_ns() + 5_000_000_000;
+        while boot_ns() < until {
+            assert_eq!(renew().await, None);
+            sleep(Duration::from_millis(50)).await;
+        }
+        postgres.signal(Signal::CONT);
+        let renewed = lab.until_some("a leader renews", async |_| renew().await).await;
+        assert!(matches!(renewed[..], [Renewed::Alive { .. }]), "{renewed:?}");
     }
 }

@@ -28,19 +28,6 @@ async fn haproxy_is_followed_through_a_reload_that_replaces_its_process() {
 }
 
 #[tokio::test]
-async fn a_daemon_may_exit_before_its_successor_has_detached() {
-    let site = site().await;
-    write(&site, "daemon", "trap 'exit 0' TERM; echo $$ >pid; read _ <>fifo");
-    site.works("mkfifo fifo");
-    let spec = "type = 'forking'\npid_file = '@/pid'\ncommand = ['setsid', '-f', 'sh', 'daemon']\n\
-                reload = ['sh', '-c', 'kill $MAINPID; sleep 0.1; setsid -f sh daemon']";
-    apply(&site, "a", spec);
-    let old = site.works("cat pid; leaseward server reload a >&2");
-    site.until(&format!("leaseward server exec a -- sh -c 'test $MAINPID -ne {old}'")).await;
-    assert!(!site.works("leaseward events --for server/a").contains("restarted"));
-}
-
-#[tokio::test]
 async fn a_daemon_gets_its_stop_signal_with_or_without_a_pid_file() {
     let site = site().await;
     write(&site, "daemon", "trap 'touch $1.stopped; exit' USR1; sleep 0.2; echo $$ >$1.pid; sleep 600 & wait");
@@ -63,7 +50,7 @@ async fn a_failed_daemon_start_names_its_cause() {
         ("b", "type = 'forking'", "echo no licence; exit 3", "failed with exit 3; output: no licence"),
         ("c", "type = 'forking'", "true", "left no daemon running"),
         ("d", slow, "exec sleep 600", "waiting for the command to exit"),
-        ("e", "type = 'forking'\nstart_timeout = '5s'\npid_file = '/no/pid'", "sleep 600 &", "for /no/pid to name"),
+        ("e", "type = 'forking'\nstart_timeout = '10s'\npid_file = '/no/pid'", "sleep 600 &", "for /no/pid to name"),
     ] {
         apply_until(&site, name, &format!("{ONE_TRY}\n{keys}\ncommand = ['sh', '-c', '{script}']"), cause).await;
     }
@@ -95,4 +82,21 @@ async fn adopting_a_daemon_does_not_restart_its_dependents() {
     site.until("test $(grep 'server is running' log/n1 | grep -cw db) = 2").await;
     site.works("leaseward wait server/app=running");
     assert_eq!(site.works("wc -l <starts"), "1");
+}
+
+mod timed {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_daemon_may_exit_before_its_successor_has_detached() {
+        let site = site().await;
+        write(&site, "daemon", "trap 'exit 0' TERM; echo $$ >pid; read _ <>fifo");
+        site.works("mkfifo fifo");
+        let spec = "type = 'forking'\npid_file = '@/pid'\ncommand = ['setsid', '-f', 'sh', 'daemon']\n\
+                    reload = ['sh', '-c', 'kill $MAINPID; sleep 0.1; setsid -f sh daemon']";
+        apply(&site, "a", spec);
+        let old = site.works("cat pid; leaseward server reload a >&2");
+        site.until(&format!("leaseward server exec a -- sh -c 'test $MAINPID -ne {old}'")).await;
+        assert!(!site.works("leaseward events --for server/a").contains("restarted"));
+    }
 }

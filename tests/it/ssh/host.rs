@@ -148,7 +148,7 @@ impl Host {
 
     /// Installs `leaseward remote agent` on it, with this TTL.
     pub(super) fn install_remote_agent(&self, ttl_ms: u64) {
-        leaseward_tests::short_ttl::check_ttl(std::time::Duration::from_millis(ttl_ms));
+        leaseward_tests::short_times::check_ttl(std::time::Duration::from_millis(ttl_ms));
         let data = self.path("data");
         let text = format!(
             "[node]\ndata = \"{}\"\n[timing]\nlease_ttl = \"{ttl_ms}ms\"\n[machine]\nrun_dir = \"{}\"\n",

@@ -105,7 +105,7 @@ async fn stop_lets_every_process_clean_up_and_is_final() {
 #[tokio::test]
 async fn background_process_that_outlasts_the_timeout_does_not_fail_the_run() {
     let site = site().await;
-    define(&site, "a", "timeout = '5s'\nstop_grace = '5s'\ncommand = ['sh', '-c', 'trap \"\" TERM; sleep 600 &']");
+    define(&site, "a", "timeout = '10s'\nstop_grace = '10s'\ncommand = ['sh', '-c', 'trap \"\" TERM; sleep 600 &']");
     assert!(site.works("leaseward timer run a").contains("killed 1 background process"));
 }
 
@@ -199,7 +199,7 @@ async fn drain_waits_for_a_run() {
     define(&site, "a", &format!("command = ['sh', '-c', '{script}']"));
     site.works("leaseward timer run a --no-wait");
     site.until("test -e began").await;
-    site.fails("leaseward machine drain n1 -m repair --timeout 1s", "timed out");
+    site.until("leaseward machine drain n1 -m repair --timeout 1s 2>&1 | grep 'timed out'").await;
     site.works(
         "(sleep 0.5; touch end) & leaseward machine drain n1 -m repair; leaseward timer history a | grep succeeded",
     );

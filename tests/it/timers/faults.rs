@@ -99,32 +99,6 @@ async fn leader_change_at_the_due_time_and_an_outage_lose_no_run(base: Plan) {
     assert!(history(&lab, "run-once").await.iter().any(covers));
 }
 
-#[tokio::test]
-async fn leader_with_a_wrong_clock_starts_no_run() {
-    if let Some(missing) = missing() {
-        return left_out!("needs {missing}");
-    }
-    let Some(mut hosts) = Hosts::set_up(Setup { wall_clocks: true, ..Setup::default() }).await else { return };
-    hosts.lead(0).await;
-    hosts.must(&["api", "PUT", "/v1/timers/job", r#"{"every": "1s", "command": ["true"]}"#]);
-    let last = |hosts: &Hosts| {
-        let timer: leaseward_http::model::Timer = serde_json::from_value(hosts.get("/v1/timers/job")?).ok()?;
-        Some(timer.last?.due?.unix_millis() as u64)
-    };
-    hosts.until_some("a run", async |hosts| last(hosts)).await;
-    hosts.wall_clock(0).set(1_800, 0);
-    let is_logged = async |hosts: &Hosts| {
-        hosts.lead(0).await;
-        let mut logs = std::fs::read_dir(hosts.dir().join("log")).expect("the logs").flatten();
-        logs.any(|log| std::fs::read_to_string(log.path()).is_ok_and(|text| text.contains("timers are on hold")))
-    };
-    hosts.until("the leader notices", is_logged).await;
-    hosts.lead(1).await;
-    let now = wall_millis();
-    let due = hosts.until_some("runs continue", async |hosts| last(hosts).filter(|due| *due > now)).await;
-    assert!(due <= wall_millis());
-}
-
 mod timed {
     use super::*;
 
@@ -147,5 +121,31 @@ mod timed {
         lab.until_some("the server executes", async |_| server.newest().filter(|instance| instance.last > stopped))
             .await;
         assert_eq!(server.instances().len(), 1, "the server was restarted");
+    }
+
+    #[tokio::test]
+    async fn leader_with_a_wrong_clock_starts_no_run() {
+        if let Some(missing) = missing() {
+            return left_out!("needs {missing}");
+        }
+        let Some(mut hosts) = Hosts::set_up(Setup { wall_clocks: true, ..Setup::default() }).await else { return };
+        hosts.lead(0).await;
+        hosts.must(&["api", "PUT", "/v1/timers/job", r#"{"every": "1s", "command": ["true"]}"#]);
+        let last = |hosts: &Hosts| {
+            let timer: leaseward_http::model::Timer = serde_json::from_value(hosts.get("/v1/timers/job")?).ok()?;
+            Some(timer.last?.due?.unix_millis() as u64)
+        };
+        hosts.until_some("a run", async |hosts| last(hosts)).await;
+        hosts.wall_clock(0).set(1_800, 0);
+        let is_logged = async |hosts: &Hosts| {
+            hosts.lead(0).await;
+            let mut logs = std::fs::read_dir(hosts.dir().join("log")).expect("the logs").flatten();
+            logs.any(|log| std::fs::read_to_string(log.path()).is_ok_and(|text| text.contains("timers are on hold")))
+        };
+        hosts.until("the leader notices", is_logged).await;
+        hosts.lead(1).await;
+        let now = wall_millis();
+        let due = hosts.until_some("runs continue", async |hosts| last(hosts).filter(|due| *due > now)).await;
+        assert!(due <= wall_millis());
     }
 }

@@ -8,6 +8,7 @@ use leaseward::Cluster;
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::tls::{Tls, TlsFiles};
 use leaseward_test_support::left_out;
+use leaseward_tests::WAIT_MAX;
 use leaseward_tests::site::Site;
 
 use super::start_server;
@@ -43,7 +44,7 @@ async fn renewal_and_rotation_under_load_lose_no_lease_and_restart_no_server() {
             while !done.load(Ordering::Relaxed) {
                 // A new connection each time, so that every phase sees handshakes.
                 let fresh = Cluster::with_client(program.client().another());
-                fresh.lease("busy").unwrap().acquire().await.unwrap().release().await.unwrap();
+                fresh.lease("busy").unwrap().ttl(WAIT_MAX).acquire().await.unwrap().release().await.unwrap();
                 cycles += 1;
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -173,7 +174,7 @@ async fn nodes_with_an_operators_certificates_form_a_cluster_and_reload_them() {
     let embedded = node.tls(site.path("pki/c")).start().await.unwrap();
     site.works(&format!("leaseward context add own {} --ca-file root.pem; leaseward context use own", site.api("a")));
     site.until_three_vote("a").await;
-    embedded.lease("job").unwrap().acquire().await.unwrap().release().await.unwrap();
+    embedded.lease("job").unwrap().ttl(WAIT_MAX).acquire().await.unwrap().release().await.unwrap();
     site.fails(&format!("leaseward lease ls --addr http://{}", site.api("a")), "LW0426");
     site.until("leaseward status | grep CN=Old").await;
     site.works(&issue("b"));

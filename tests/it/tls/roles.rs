@@ -61,7 +61,7 @@ async fn administrative_writes_name_their_principal_once() {
     let mut site = Site::new();
     site.init("").await;
     let program = site.program("ops", "operator").await;
-    site.works("leaseward lease acquire job; leaseward --token-file ops.token machine cordon n1 -m test");
+    site.works("leaseward lease acquire job --ttl 1h; leaseward --token-file ops.token machine cordon n1 -m test");
     program.client().write(Command::Revoke { lease: "job".parse().unwrap(), token: None }).await.unwrap();
     site.until(
         "grep lease/job n1/audit.log; grep -F \"[$(leaseward lease get job -o field=.modified),\" n1/audit.position",

@@ -161,7 +161,7 @@ impl DelayQueue {
 }
 
 fn forward(mut ends: [File; 2], latency: Latency, should_stop: &AtomicBool, forwarded: &AtomicU64) {
-    let mut random = SmallRng::seed_from_u64(boot_ns());
+    let mut random = SmallRng::seed_from_u64(crate::seed());
     let mut queues = [DelayQueue::default(), DelayQueue::default()];
     let mut buffer = vec![0; FRAME_BYTES_MAX];
     while !should_stop.load(Ordering::Relaxed) {

@@ -59,7 +59,7 @@ impl Machines {
 
     /// As [`Self::client`], with the running cluster. `ttl` is that of the machines' sessions.
     pub async fn start(programs: &[&str], ttl: Duration) -> Option<Self> {
-        crate::short_ttl::check_ttl(ttl);
+        crate::short_times::check_ttl(ttl);
         let mut machines = Self::client(programs)?;
         for (name, ip) in MACHINES.into_iter().zip(ADDRESSES) {
             machines.add(name, ip);
