@@ -44,6 +44,9 @@ jobs:
       # The checkout belongs to the runner's user.
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
       - run: .ci/run
 
   slow:
@@ -55,7 +58,7 @@ jobs:
       # The whole suite would exceed the six hours that a job may take.
       matrix:
         steps:
-          - size sim repeats crash power-cut
+          - advisories size sim repeats crash power-cut
           - chaos overlap postgres keys keys-postgres peer
           - tolerated tolerated-postgres exceeded load soak
           - aged aged-postgres restart replicas-postgresql replicas-redis
@@ -82,8 +85,7 @@ jobs:
           tool: cargo-nextest
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup toolchain install
-      - if: contains(matrix.steps, 'kubernetes')
-        uses: mamba-org/setup-micromamba@v2
+      - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
       - run: .ci/run --install

@@ -44,7 +44,7 @@ isolate() {
         touch "$package/installed"
     fi
     if [ ! -x "$binary" ]; then
-        echo "$binary does not exist; run 'cargo build --workspace'" >&2
+        echo "$binary does not exist; run 'cargo build'" >&2
         exit 2
     fi
 

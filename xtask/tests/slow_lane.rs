@@ -11,15 +11,18 @@ case "$0 $*" in
     *--for\ 10m*) echo 'left out: upgrade needs --previous BINARY' ;;
     *--exceed*) echo '"failure":"the server on h1 stopped"'; exit 1 ;;
     *'xtask sim'*) echo "$*" ;;
-    *'--profile slow' | *'xtask upgrade') echo "left out: it needs the binary of 6acb461" ;;
+    *'deny fetch'*) exit 1 ;;
+    *'--profile slow') echo "left out: it needs the binary of 6acb461"; echo "left out: a: it needs crm_simulate" ;;
+    *'xtask upgrade') echo "left out: it needs the binary of 6acb461" ;;
     tests/vm/nfs*) echo 'left out: the guest needs root' ;;
     *crash::*) echo 'test crash::no_acknowledged_write_is_lost ... left out: needs root' ;;
 esac
 "#;
 
-const FAKED: [&str; 13] = [
+const FAKED: [&str; 14] = [
     "apt-get",
     "cargo",
+    "cargo-deny",
     "cargo-fuzz",
     "tests/ansible/run",
     "tests/clients/etcd-upstream",
@@ -48,7 +51,11 @@ fn slow(dir: &Path, steps: &[&str]) -> (i32, Vec<String>) {
 #[test]
 fn only_a_step_that_ran_in_full_passes() {
     let dir = std::env::temp_dir().join(format!("leaseward-slow-{}", std::process::id()));
-    let real = [(".ci/slow", include_str!("../../.ci/slow")), ("tests/compat/BASELINES", "6acb461")];
+    let real = [
+        (".ci/slow", include_str!("../../.ci/slow")),
+        (".ci/tools.sh", include_str!("../../.ci/tools.sh")),
+        ("tests/compat/BASELINES", "6acb461"),
+    ];
     for (name, text) in FAKED.map(|name| (name, FAKE)).into_iter().chain(real) {
         let path = dir.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -60,6 +67,8 @@ fn only_a_step_that_ran_in_full_passes() {
     assert_eq!((code, summary.last().unwrap().as_str()), (1, "passed soak"), "a failure must not end the run");
     summary.retain(|line| !line.starts_with("passed"));
     let expected = [
+        "INCOMPLETE advisories",
+        "left out: cannot fetch the database of advisories",
         "FAILED overlap",
         "INCOMPLETE upgrade",
         "left out: it needs the binary of 6acb461",
