@@ -25,6 +25,11 @@ pub mod stamps;
 #[doc = include_str!("../../docs/how-to/embed.md")]
 mod embedding_guide {}
 
+// Compiles the README's Rust sample.
+#[cfg(doctest)]
+#[doc = include_str!("../../README.md")]
+mod readme {}
+
 use std::cell::RefCell;
 use std::fs::{self, File};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
