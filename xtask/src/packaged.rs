@@ -1,10 +1,13 @@
-//! Tests, without a build, that each product crate's package has the files that its code embeds.
+//! Tests, without a build, that each product crate's package has its registry page and the files that its code embeds,
+//! and no test program.
 
 use std::fs;
 use std::path::{Component, Path, PathBuf};
-use std::process::Command;
+
+use serde_json::Value;
 
 use crate::root;
+use crate::suites::cargo_output;
 use crate::tidy::{files, product_code};
 
 /// Returns the files that `code` in the file `source` embeds, with `..` resolved but links not followed.
@@ -27,15 +30,28 @@ fn embedded_paths_are_resolved() {
 }
 
 #[test]
-fn packages_contain_their_embedded_files() {
-    for entry in fs::read_dir(root().join("crates")).unwrap() {
-        let dir = entry.unwrap().path();
-        let mut list = Command::new(std::env::var("CARGO").unwrap_or_else(|_| "cargo".into()));
-        let list = list.args(["package", "--list", "--allow-dirty", "--offline"]).current_dir(&dir).output().unwrap();
-        assert!(list.status.success(), "{}", String::from_utf8_lossy(&list.stderr));
-        let packaged: Vec<_> = String::from_utf8_lossy(&list.stdout).lines().map(|file| dir.join(file)).collect();
+fn packages_have_a_registry_page_their_embedded_files_and_no_test_program() {
+    let metadata = cargo_output(&["metadata", "--locked", "--no-deps", "--format-version=1"]).unwrap();
+    let metadata: Value = serde_json::from_str(&metadata).unwrap();
+    let published: Vec<_> =
+        metadata["packages"].as_array().unwrap().iter().filter(|package| package["publish"].is_null()).collect();
+    let mut programs = Vec::new();
+    for package in published {
+        let (name, manifest) = (package["name"].as_str().unwrap(), package["manifest_path"].as_str().unwrap());
+        let dir = Path::new(manifest).parent().unwrap();
+        let list = cargo_output(&["package", "--list", "--allow-dirty", "--offline", "--package", name]).unwrap();
+        let packaged: Vec<_> = list.lines().map(|file| dir.join(file)).collect();
 
-        let mut needed = vec![dir.join("LICENSE-APACHE"), dir.join("LICENSE-MIT")];
+        // crates.io accepts at most five of each.
+        for key in ["keywords", "categories"] {
+            assert!((1..=5).contains(&package[key].as_array().unwrap().len()), "{name} needs one to five {key}");
+        }
+        let targets = package["targets"].as_array().unwrap().iter();
+        let targets = targets.filter(|target| target["kind"][0] == "bin" || target["kind"][0] == "test");
+        let shipped = targets.filter(|target| packaged.contains(&target["src_path"].as_str().unwrap().into()));
+        programs.extend(shipped.map(|target| target["name"].as_str().unwrap()));
+
+        let mut needed = ["LICENSE-APACHE", "LICENSE-MIT", "README.md"].map(|file| dir.join(file)).to_vec();
         for source in files(&dir.join("src"), "rs") {
             let name = source.strip_prefix(root()).unwrap().display().to_string();
             needed.extend(embedded(&source, &product_code(&name, &fs::read_to_string(&source).unwrap())));
@@ -47,4 +63,5 @@ fn packages_contain_their_embedded_files() {
         needed.retain(|file| !packaged.contains(file));
         assert!(needed.is_empty(), "{} is packaged without {needed:?}: link them into the crate", dir.display());
     }
+    assert_eq!(programs, ["leaseward"]);
 }

@@ -140,7 +140,7 @@ fn rebuilt(demo: &str, quick: &str) -> Vec<String> {
     changed.collect()
 }
 
-fn cargo_output(arguments: &[&str]) -> Result<String, String> {
+pub(crate) fn cargo_output(arguments: &[&str]) -> Result<String, String> {
     let output = cargo_command(arguments, &[]).output().map_err(|error| format!("cargo {}: {error}", arguments[0]))?;
     if !output.status.success() {
         return Err(format!("cargo {}: {}", arguments[0], String::from_utf8_lossy(&output.stderr).trim()));
