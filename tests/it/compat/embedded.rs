@@ -30,7 +30,7 @@ async fn backup_of_an_embedded_node_is_restored_with_everything() {
     assert!(request().try_acquire().await.unwrap().is_none());
     cluster.resume_leases().await.unwrap();
     let lease = within("the lease is granted", request().acquire()).await.unwrap();
-    assert!(lease.token().to_string().parse::<u64>().unwrap() > read("fencing-token").parse().unwrap());
+    assert!(lease.token().to_string().parse::<u64>().unwrap() > read("fencing-token").parse::<u64>().unwrap());
     worker.shutdown().await;
     cluster.shutdown().await;
 }
