@@ -194,7 +194,9 @@ END
     add_stubborn_unit part.service
     printf '%s\n' '[Unit]' 'PartOf=app.service' '[Service]' 'TimeoutStopSec=2' '[Install]' 'WantedBy=app.service' | put /etc/systemd/system/part.service.d/app.conf
     { printf '%s\n' '[Unit]' 'Requires=part.service' '[Install]' 'WantedBy=multi-user.target'; sleeper; } | add_unit indirect.service
-    on_all 'chmod +x /usr/local/bin/app && systemctl enable app part indirect && systemctl enable --now app.socket'
+    printf '%s\n' '[Unit]' 'Requires=app.service' '[Install]' 'WantedBy=multi-user.target' | add_unit stack.target
+    { printf '%s\n' '[Unit]' 'Requires=app.service' '[Install]' 'WantedBy=stack.target'; sleeper; } | add_unit worker.service
+    on_all 'chmod +x /usr/local/bin/app && systemctl enable app part indirect stack.target worker && systemctl enable --now app.socket'
 
     on m3 systemctl start part
     apply app 'unit = "app.service"' 'candidates = ["m1", "m2", "m3"]'
@@ -203,7 +205,7 @@ END
     on m3 systemctl stop part
     ok "apply warns of a service that nothing stops, and status of a dependent that already runs"
 
-    observe app part indirect
+    observe app part indirect worker
     eventually prints hello get 10.0.0.11:9000
     eventually has_processes m1 indirect
     await_guards app
@@ -213,12 +215,18 @@ END
     [ "$(property m3 app.socket ActiveState)" = inactive ]
     ok "the socket and the dependents start with the unit, and not on a standby"
 
+    eventually prints '^m1$' hosts_of worker
+    on m1 systemctl start stack.target
+    lw server restart app --yes >log 2>&1
+    eventually prints '^m1$' hosts_of worker
+    ok "a dependent returns although its target has stopped with the unit"
+
     not get 10.0.0.12:9000
     eventually prints '^failed$' property m2 app.socket ActiveState
     use_console m3
     lw server move app --to m2 --yes >log 2>&1
     eventually prints hello get 10.0.0.12:9000
-    for unit in part indirect; do eventually prints '^m2$' hosts_of $unit; done
+    for unit in part indirect worker; do eventually prints '^m2$' hosts_of $unit; done
     [ "$(property m1 app.socket ActiveState)" = inactive ]
     ok "they move with it, also to a standby whose socket has failed"
 

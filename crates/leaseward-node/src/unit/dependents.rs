@@ -10,6 +10,7 @@ use leaseward_state::internal::check_unit_name;
 use serde::{Deserialize, Serialize};
 
 use super::cgroup::Cgroup;
+use super::drop_ins::file_for;
 use super::names::{Lease, create_run_dir, read_record, write_record};
 use super::systemd::{self, Properties};
 
@@ -57,18 +58,60 @@ pub(super) fn find(unit: &str, properties: &Properties) -> Result<Vec<(Dependent
         discovered.extend(next);
     }
 
-    let targets =
-        |candidate: &Properties| candidate.pulled_in_by().into_iter().filter(|name| name.ends_with(".target"));
-    let reached = systemd::show_all(&Vec::from_iter(discovered.iter().flat_map(targets).collect::<BTreeSet<_>>()))?;
-    // During a boot, the targets still have their start jobs.
-    let is_reached = |name: String| reached.iter().any(|target| target.get("Id") == name && !target.is_down());
+    let own = discovered.iter().map(|candidate| candidate.get("Id")).chain([unit]).map(str::to_owned).collect();
+    let starters = Starters::find(&discovered, own, systemd::show_all)?;
     let dependents = discovered.into_iter().map(|candidate| {
         let unit = candidate.get("Id").to_owned();
         let cgroup = unit.ends_with(".service").then(|| Cgroup::for_unit(&unit, candidate.get("Slice"))).transpose()?;
-        let (is_enabled, stops_last) = (targets(&candidate).any(is_reached), properties.list("After").contains(&unit));
+        let (is_enabled, stops_last) = (starters.would_start(&candidate), properties.list("After").contains(&unit));
         Ok((Dependent { unit, cgroup, is_enabled, stops_last }, candidate))
     });
     dependents.collect()
+}
+
+/// The units that pull in some others, also indirectly.
+///
+/// That a target is down says little. One that requires a server's unit stops with it, and fails to start on a standby.
+pub(super) struct Starters(Vec<Properties>);
+
+impl Starters {
+    /// Leaves out the units in `own`: systemd starts whatever they pull in, and their state follows the lease.
+    pub(super) fn find(
+        units: &[Properties],
+        mut own: BTreeSet<String>,
+        show_all: impl Fn(&[String]) -> Result<Vec<Properties>, String>,
+    ) -> Result<Self, String> {
+        let (mut found, mut open) = (Vec::new(), Vec::from_iter(units.iter().flat_map(Properties::pulled_in_by)));
+        while !open.is_empty() {
+            open.retain(|name| own.insert(name.clone()));
+            let next = show_all(&open)?;
+            let undecided = next.iter().filter(|starter| !Self::is_origin(starter) && !starter.is_server());
+            open = undecided.flat_map(Properties::pulled_in_by).collect();
+            found.extend(next);
+        }
+        Ok(Self(found))
+    }
+
+    /// During a boot, the targets still have their start jobs.
+    fn is_origin(starter: &Properties) -> bool {
+        !starter.is_down() || starter.is_default()
+    }
+
+    /// Returns whether the default target or a unit that is up pulls in a unit, directly or through others.
+    pub(super) fn would_start(&self, unit: &Properties) -> bool {
+        let (mut visited, mut open) = (BTreeSet::new(), unit.pulled_in_by());
+        while let Some(name) = open.pop() {
+            let Some(starter) = self.0.iter().find(|starter| starter.get("Id") == name) else { continue };
+            // Another server's unit counts before it runs, if its guard holds this unit back until then.
+            if Self::is_origin(starter) || unit.has_drop_in(&file_for(&name)) {
+                return true;
+            }
+            if !starter.is_server() && visited.insert(name) {
+                open.extend(starter.pulled_in_by());
+            }
+        }
+        false
+    }
 }
 
 fn direct(properties: &Properties) -> Vec<String> {
@@ -103,5 +146,48 @@ pub(crate) fn systemctl_all<'a>(command: &[&str], dependents: impl IntoIterator<
     let units: Vec<_> = dependents.into_iter().map(|dependent| dependent.unit.as_str()).collect();
     if !units.is_empty() {
         let _ = systemd::call("systemctl", &[command, &["--"], &units].concat(), COMMAND_TIMEOUT);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Earlier lines win, so a unit is down unless it says otherwise.
+    fn is_enabled(dependent: &str, others: &[&str]) -> bool {
+        let parse = |text: &str| Properties(format!("{}\nActiveState=inactive", text.replace(", ", "\n")));
+        let show_all = |names: &[String]| {
+            let all = others.iter().copied().map(parse);
+            Ok(all.filter(|other| names.iter().any(|name| name == other.get("Id"))).collect())
+        };
+        let (dependent, own) = ([parse(dependent)], ["db.service".to_owned()].into());
+        Starters::find(&dependent, own, show_all).unwrap().would_start(&dependent[0])
+    }
+
+    #[test]
+    fn dependent_stays_enabled_while_its_target_is_down_with_the_unit() {
+        let (up, app) = ("Id=multi-user.target, ActiveState=active", "Id=app.target, WantedBy=multi-user.target");
+        assert!(is_enabled("WantedBy=app.target", &[app, up]));
+
+        let stopped = "Id=multi-user.target, RequiredBy=graphical.target";
+        let default = "Id=graphical.target, Names=graphical.target default.target";
+        assert!(is_enabled("WantedBy=app.target", &[app, stopped, default]));
+    }
+
+    #[test]
+    fn dependent_that_no_boot_would_start_is_not_enabled() {
+        let cycle = ["Id=restore.target, WantedBy=other.target", "Id=other.target, WantedBy=restore.target"];
+        assert!(!is_enabled("WantedBy=restore.target", &cycle));
+        assert!(!is_enabled("WantedBy=db.service", &["Id=db.service, ActiveState=active"]), "systemd starts it");
+    }
+
+    #[test]
+    fn other_server_enables_only_a_dependent_that_waits_for_it() {
+        let others = [
+            "Id=mq.service, DropInPaths=/a/zz-leaseward.conf, WantedBy=multi-user.target",
+            "Id=multi-user.target, ActiveState=active",
+        ];
+        assert!(is_enabled("WantedBy=mq.service, DropInPaths=/a/zz-leaseward-lease-mq.conf", &others));
+        assert!(!is_enabled("WantedBy=mq.service", &others));
     }
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 use leaseward_state::internal::{UnitTimeouts, is_exclusive_disk, unit_delegate};
 use leaseward_state::server::Mount;
 
-use super::dependents::{self, Dependent};
+use super::dependents::{self, Dependent, Starters};
 use super::names::escape_path;
 use super::systemd::{self, Properties};
 use crate::os::fstab::{self, is_same_disk};
@@ -45,6 +45,7 @@ pub fn inspect_setup(unit: &str, mounts: &[Mount]) -> Result<UnitSetup, String> 
     let properties = systemd::show(unit)?;
     let mut setup = UnitSetup::new(unit, &properties, mounts, &BTreeSet::new())?;
     setup.warnings.extend(unbound_helpers(unit, &properties, &setup.dependents)?);
+    setup.warnings.extend(manual_targets(unit, &properties, &setup.dependents)?);
     Ok(setup)
 }
 
@@ -178,6 +179,27 @@ fn unbound_helpers(unit: &str, properties: &Properties, dependents: &[Dependent]
         format!("{unit} starts {name}, which can then run on two machines: add PartOf={unit} to it")
     };
     Ok(systemd::show_all(&services)?.iter().filter(is_unbound).map(warning).collect())
+}
+
+/// Warns of the targets that start a dependent and stop with the unit, but that were only started by hand.
+fn manual_targets(unit: &str, properties: &Properties, dependents: &[Dependent]) -> Result<Vec<String>, String> {
+    let names: Vec<_> = dependents.iter().map(|dependent| dependent.unit.clone()).collect();
+    let shown = systemd::show_all(&names)?;
+    let stopped = [properties].into_iter().chain(&shown).flat_map(dependents::depending_on);
+    let stopped: BTreeSet<_> = stopped.filter(|name| name.ends_with(".target")).collect();
+    let targets = systemd::show_all(&Vec::from_iter(stopped))?;
+    let starters =
+        Starters::find(&targets, names.iter().cloned().chain([unit.to_owned()]).collect(), systemd::show_all)?;
+
+    let is_manual = |target: &&Properties| target.is_active() && !target.is_default() && !starters.would_start(target);
+    let warning = |target: &Properties| {
+        let (name, dependent) = (target.get("Id"), target.pulls_in().into_iter().find(|name| names.contains(name))?);
+        Some(format!(
+            "{name} stops with {unit} and is not enabled, so it will not start {dependent} again: run `systemctl \
+             add-wants multi-user.target {name}`"
+        ))
+    };
+    Ok(targets.iter().filter(is_manual).filter_map(warning).collect())
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const PROPERTIES: &str = "Id,LoadState,ActiveState,Result,Job,Type,RemainAfterExit,ExecStart,Slice,ControlGroup,MainPID,\
                           ExecMainCode,ExecMainStatus,DropInPaths,ConsistsOf,RefuseManualStart,RefuseManualStop,\
                           Requires,Wants,BindsTo,RequiredBy,RequisiteOf,WantedBy,BoundBy,TriggeredBy,After,Conflicts,\
-                          ConflictedBy,PropagatesStopTo,TimeoutStartUSec,TimeoutStopUSec,What,Where";
+                          ConflictedBy,PropagatesStopTo,TimeoutStartUSec,TimeoutStopUSec,What,Where,Names";
 
 /// The mode of a stop that waits for the units that are ordered after its own, and stops those that need it.
 pub(crate) const STOP_IN_ORDER: &str = "--job-mode=replace";
@@ -146,7 +146,16 @@ impl Properties {
 
     /// Returns whether the unit has the guard of a server.
     pub(crate) fn is_server(&self) -> bool {
-        self.get("DropInPaths").contains(&format!("/{GUARD_FILE}"))
+        self.has_drop_in(GUARD_FILE)
+    }
+
+    pub(crate) fn has_drop_in(&self, file: &str) -> bool {
+        self.list("DropInPaths").iter().any(|path| path.rsplit('/').next() == Some(file))
+    }
+
+    /// Returns whether this is the target that a boot starts.
+    pub(crate) fn is_default(&self) -> bool {
+        self.list("Names").iter().any(|name| name == "default.target")
     }
 
     pub(crate) fn timeouts(&self) -> UnitTimeouts {
