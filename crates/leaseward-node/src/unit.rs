@@ -19,4 +19,5 @@ pub(crate) mod inspect;
 pub(crate) mod names;
 pub(crate) mod run;
 pub(crate) mod setup;
+mod shared;
 pub(crate) mod systemd;

@@ -230,6 +230,28 @@ END
     [ "$(property m1 app.socket ActiveState)" = inactive ]
     ok "they move with it, also to a standby whose socket has failed"
 
+    sleeper | add_unit queue.service
+    { printf '%s\n' '[Unit]' 'Requires=app.service queue.service' '[Install]' 'WantedBy=multi-user.target'; sleeper; } | add_unit both.service
+    on_all systemctl enable both
+    eventually prints zz-leaseward property m2 both DropInPaths
+    apply queue 'unit = "queue.service"' 'candidates = ["m2", "m3"]'
+    grep -q 'warning.*both.service.*with = "app"' log
+    eventually runs queue queue m2
+    eventually prints '^m2$' hosts_of both
+    await_guards_on queue m2 m3
+    move queue m3
+    eventually mentions 'm2: both.service.*with = "queue"' lw status
+    [ -z "$(hosts_of both)" ]
+    move app m3
+    eventually prints '^m3$' hosts_of both
+    move app m2
+    move queue m2
+    eventually prints '^m2$' hosts_of both
+    eventually not mentions both.service lw status
+    on_all systemctl disable --now both
+    remove queue
+    ok "a dependent of two servers is a problem while they are apart, and returns with either"
+
     apply app 'unit = "app.service"' 'candidates = ["m1", "m2", "m3"]' 'restart = { in_place = 0 }'
     on m2 systemctl kill --signal KILL app
     for unit in part indirect; do eventually prints '^m1$' hosts_of $unit; done

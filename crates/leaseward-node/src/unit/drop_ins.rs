@@ -12,11 +12,18 @@ use leaseward_os::internal::{Durability, Replacement};
 
 use super::names::Lease;
 
+/// Begins the line of a guard that names the server. The guards of earlier releases have none.
+pub(super) const SERVER_LINE: &str = "# Server: ";
+
 /// A directory of units.
 #[derive(Debug, Clone)]
 pub(super) struct DropIns(pub(super) PathBuf);
 
 impl DropIns {
+    pub(super) fn system() -> Self {
+        Self("/etc/systemd/system".into())
+    }
+
     pub(super) fn path(&self, unit: &str, file: &str) -> PathBuf {
         self.0.join(format!("{unit}.d/{file}"))
     }
@@ -61,6 +68,10 @@ impl DropIns {
 
 fn failed(operation: &str, path: &Path) -> impl FnOnce(io::Error) -> String {
     move |error| format!("{operation} {}: {error}", path.display())
+}
+
+pub(super) fn server_of(guard: &str) -> Option<&str> {
+    guard.lines().find_map(|line| line.strip_prefix(SERVER_LINE))
 }
 
 /// Returns the guard of a server's unit.

@@ -16,19 +16,15 @@ use leaseward_state::internal::{UnitOrders, UnitServer, UnitStatus};
 use tracing::info;
 
 use super::dependents;
-use super::drop_ins::{self, DropIns};
+use super::drop_ins::{self, DropIns, SERVER_LINE, server_of};
 use super::inspect::{UnitInspection, inspect};
 use super::names::{GUARD_FILE, Lease};
 use super::setup::{UnitSetup, is_disk_unit};
+use super::shared;
 use super::systemd::{self, Properties};
-
-const UNITS: &str = "/etc/systemd/system";
 
 /// Begins a guard's first line, which names the agent's run directory. No two agents share one.
 const AGENT_LINE: &str = "# Written by the Leaseward agent of ";
-
-/// Begins the line that names the server. The guards of earlier releases have none.
-const SERVER_LINE: &str = "# Server: ";
 
 /// The periodic check and a start may install the same guard.
 static CHANGING: Mutex<()> = Mutex::new(());
@@ -54,7 +50,7 @@ pub(super) struct Guarded {
 impl UnitGuards {
     pub(crate) fn new(run_dir: &Path) -> Self {
         let run_dir = fs::canonicalize(run_dir).unwrap_or_else(|_| run_dir.to_owned());
-        Self { run_dir, drop_ins: DropIns(UNITS.into()) }
+        Self { run_dir, drop_ins: DropIns::system() }
     }
 
     /// Guards a unit, and returns what the cluster should know of it.
@@ -68,7 +64,8 @@ impl UnitGuards {
         let is_installed = properties.is_some_and(|properties| properties.get("LoadState") == "loaded");
         status.is_unguarded = inspection.needs_guard && is_installed;
         (status.fault, status.is_stray) = (inspection.fault, inspection.is_stray);
-        (status.hazard, status.timeouts) = (setup.hazards.into_iter().next(), setup.timeouts);
+        let stranded = || shared::stranded(&self.drop_ins, unit, &setup.dependents).into_iter().next();
+        (status.hazard, status.timeouts) = (setup.hazards.into_iter().next().or_else(stranded), setup.timeouts);
         if !was_leased && !is_leased() && !inspection.is_stray {
             status.stray_dependents = setup.running;
         }
@@ -203,10 +200,6 @@ impl UnitGuards {
         dependents::record(&Lease::on(unit), &[])?;
         self.drop_ins.remove(unit, GUARD_FILE)
     }
-}
-
-fn server_of(guard: &str) -> Option<&str> {
-    guard.lines().find_map(|line| line.strip_prefix(SERVER_LINE))
 }
 
 #[cfg(test)]

@@ -10,7 +10,9 @@ use leaseward_state::internal::{UnitTimeouts, is_exclusive_disk, unit_delegate};
 use leaseward_state::server::Mount;
 
 use super::dependents::{self, Dependent, Starters};
+use super::drop_ins::DropIns;
 use super::names::escape_path;
+use super::shared;
 use super::systemd::{self, Properties};
 use crate::os::fstab::{self, is_same_disk};
 use crate::os::mounts::{device, resolve_point};
@@ -46,6 +48,7 @@ pub fn inspect_setup(unit: &str, mounts: &[Mount]) -> Result<UnitSetup, String> 
     let mut setup = UnitSetup::new(unit, &properties, mounts, &BTreeSet::new())?;
     setup.warnings.extend(unbound_helpers(unit, &properties, &setup.dependents)?);
     setup.warnings.extend(manual_targets(unit, &properties, &setup.dependents)?);
+    setup.warnings.extend(shared::warnings(&DropIns::system(), unit, &setup.dependents));
     Ok(setup)
 }
 
