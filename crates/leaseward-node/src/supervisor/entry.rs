@@ -62,6 +62,10 @@ pub(super) enum Notice {
     MainProcess(u32),
     /// Init has begun or ended a wait for a stopped unit.
     Downtime(Downtime),
+    /// The processes may be stopped from now on, or are known to run. The sender is dropped once that is recorded.
+    Suspended(bool, oneshot::Sender<()>),
+    /// A call to suspend or resume the server failed a moment ago.
+    ResumeDue,
     /// Init has exited, but at fence level F0 other processes may remain.
     Unproven,
     Ended {
@@ -117,8 +121,8 @@ pub(super) struct Entry {
     pub(super) pause_unknown_until: BootInstant,
     /// Held during a reload, so that the OCF `monitor` action does not run at the same time.
     pub(super) reloading: Arc<Mutex<()>>,
-    /// Closes when the last call to suspend or resume the server has finished.
-    pub(super) suspension: Option<oneshot::Receiver<()>>,
+    /// Closes when the last call to suspend or resume the server has finished. True if that left a resume to be done.
+    pub(super) suspension: Option<watch::Receiver<bool>>,
     /// Callers that asked for a restart in place, while the old process is stopping.
     pub(super) restarting: Vec<oneshot::Sender<Result<(), String>>>,
     /// The same callers, while the new process is starting.

@@ -11,7 +11,7 @@ use leaseward_state::name::ServerName;
 use leaseward_state::server::{Reload, ServerSpec};
 use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
-use tokio::sync::{Mutex, oneshot};
+use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{error, info};
 
@@ -254,7 +254,7 @@ impl Owner {
         suspended: bool,
     ) -> impl Future<Output = Result<(), String>> + use<> {
         let files = Files::new(&self.config.run_dir, server.as_str());
-        let (done, is_done) = oneshot::channel();
+        let (done, is_done) = watch::channel(false);
         let entry = self.entries.get_mut(server).map(|entry| {
             entry.suspended = suspended;
             (entry.token, entry.suspension.replace(is_done))
@@ -264,8 +264,8 @@ impl Owner {
         async move {
             let _done = done;
             let Some((token, previous)) = entry else { return Ok(()) };
-            if let Some(previous) = previous {
-                let _ = previous.await;
+            if let Some(mut previous) = previous {
+                while previous.changed().await.is_ok() {}
             }
             // The marker tells init and the next agent that processes may be stopped.
             let (marker, context) = (files.suspended(), Context { socket: files.context(), token });

@@ -53,6 +53,7 @@ impl Owner {
             Notice::MountsRestored => self.start_checks(server),
             Notice::MainProcess(main) => self.record_main_process(server, main),
             Notice::Downtime(new) => self.record_downtime(server, new),
+            Notice::Suspended(..) | Notice::ResumeDue => {}
             Notice::Unproven => self.unproven(server),
             Notice::Ended { at, exit } => self.ended(server, at, exit),
             Notice::RestartDue => self.restart(server),
