@@ -7,6 +7,8 @@ use leaseward_node::limits::EXEC_OUTPUT_BYTES_MAX;
 use leaseward_node::{BootInstant, Error, Exec, StartOrder, StopMode};
 use leaseward_state::server::Exit;
 use leaseward_state::token::FencingToken;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 
 use crate::support::node::{TOKEN, event_summaries, log_line, order, server_name, shell, supervise};
 use crate::support::{Fixture, WAIT_MAX, wait_for};
@@ -68,6 +70,55 @@ async fn next_agent_resumes_a_suspended_server_when_its_pause_ends() {
     supervisor.hold([].into()).await.unwrap();
     wait_for("SIGCONT", WAIT_MAX, || (!is_stopped()).then_some(()));
     assert_eq!(event_summaries(&mut events, "ready").await, ["0: ready"]);
+    supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
+}
+
+/// Returns the state and the parent of a process.
+fn state_and_parent(pid: u32) -> (String, Pid) {
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
+    let mut fields = stat.rsplit_once(") ").unwrap().1.split(' ');
+    (fields.next().unwrap().to_owned(), Pid::from_raw(fields.next().unwrap().parse().unwrap()))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_counts_as_suspended_until_its_stalled_init_resumes_it() {
+    let fixture = Fixture::new(None);
+    let (supervisor, _, mut events) = supervise(&fixture).await;
+    let pid = supervisor.start(order(shell("exec sleep 60"))).await.unwrap().pid;
+    supervisor.hold([server_name()].into()).await.unwrap();
+    supervisor.suspend(&server_name(), TOKEN).await.unwrap();
+    event_summaries(&mut events, "unhealthy").await;
+
+    let (_, init) = state_and_parent(pid);
+    kill(init, Signal::SIGSTOP).unwrap();
+    supervisor.hold([].into()).await.unwrap();
+    let error = supervisor.resume(&server_name(), TOKEN).await.unwrap_err().to_string();
+    assert!(error.contains("leaseward-init process did not respond"), "{error}");
+    assert!(supervisor.is_suspended(&server_name(), TOKEN).await && events.is_empty());
+    assert_eq!(state_and_parent(pid).0, "T");
+
+    kill(init, Signal::SIGCONT).unwrap();
+    assert_eq!(event_summaries(&mut events, "ready").await, ["0: ready"]);
+    assert_ne!(state_and_parent(pid).0, "T");
+    supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_suspension_is_undone_although_the_pause_lasts() {
+    let fixture = Fixture::new(None);
+    let (supervisor, _, mut events) = supervise(&fixture).await;
+    let pid = supervisor.start(order(shell("exec sleep 60"))).await.unwrap().pid;
+    event_summaries(&mut events, "ready").await;
+    supervisor.hold([server_name()].into()).await.unwrap();
+
+    let (_, init) = state_and_parent(pid);
+    kill(init, Signal::SIGSTOP).unwrap();
+    supervisor.suspend(&server_name(), TOKEN).await.unwrap_err();
+    assert!(supervisor.is_suspended(&server_name(), TOKEN).await, "only init knows whether it has acted");
+
+    kill(init, Signal::SIGCONT).unwrap();
+    assert_eq!(event_summaries(&mut events, "ready").await, ["0: unhealthy", "0: ready"]);
+    assert_ne!(state_and_parent(pid).0, "T");
     supervisor.stop(&server_name(), TOKEN, StopMode::Force).await.unwrap();
 }
 

@@ -3,6 +3,8 @@
 //! Invariants:
 //! - An action applies only to the token that it names, and never changes a deadline.
 //! - Only a paused server is suspended. It continues when the pause ends or it is asked to stop.
+//! - A server counts as suspended from before init is asked to stop its processes, until init has confirmed that they
+//!   run. After a call that failed, the supervisor resumes the server until that succeeds.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +15,7 @@ use leaseward_state::token::FencingToken;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
-use tracing::{error, info};
+use tracing::{info, warn};
 
 use super::{Command, Owner};
 use crate::files::{self, Files};
@@ -22,9 +24,12 @@ use crate::os::stall;
 use crate::shim::context::{Call, Context, Exec, ExecFailure, ExecOutput};
 use crate::shim::ocf;
 use crate::supervisor::Supervisor;
-use crate::supervisor::entry::State;
+use crate::supervisor::entry::{Entry, Notice, State};
 use crate::unit::systemd;
 use crate::{Error, Result};
+
+/// The pause before a failed resume is repeated.
+const RESUME_RETRY: Duration = Duration::from_secs(1);
 
 /// A request about a running server. Its channel is dropped if the server does not run under the token.
 pub(in crate::supervisor) enum Action {
@@ -50,6 +55,43 @@ fn failed(action: &'static str, server: &ServerName) -> impl FnOnce(String) -> E
 async fn call<T: DeserializeOwned>(context: &Context, call: Call, limit: Duration) -> Result<T, String> {
     let response = timeout(limit.saturating_add(CONTEXT_CALL_MARGIN), context.call(call)).await;
     response.map_err(|_| "timed out; the server may still be starting")?.map_err(|error| error.to_string())
+}
+
+fn init_is_silent() -> String {
+    let seconds = CONTEXT_CALL_MARGIN.as_secs();
+    format!("its leaseward-init process did not respond within {seconds} s; the server is resumed as soon as it does")
+}
+
+/// Why init has not stopped or continued a server's processes.
+struct SuspensionFailure {
+    why: String,
+    /// Whether the processes are known to be as they were.
+    had_no_effect: bool,
+}
+
+/// Asks init to stop or continue the processes. A marker first tells init and the next agent that they may be stopped.
+async fn call_init(files: &Files, token: FencingToken, suspended: bool) -> Result<(), SuspensionFailure> {
+    let refused = |why| SuspensionFailure { why, had_no_effect: true };
+    let unknown = |why| SuspensionFailure { why, had_no_effect: false };
+    let (marker, context) = (files.suspended(), Context { socket: files.context(), token });
+    if suspended {
+        files::write(&marker, &token).map_err(|e| refused(format!("write {}: {e}", marker.display())))?;
+    }
+    let exchange = async {
+        let stream = context.connect().await.map_err(|error| refused(error.to_string()))?;
+        let response = context.exchange(stream, Call::SetSuspended(suspended), std::future::pending()).await;
+        response.map_err(|error| unknown(error.to_string()))?.map_err(refused)
+    };
+    timeout(CONTEXT_CALL_MARGIN, exchange).await.map_err(|_| unknown(init_is_silent()))?
+}
+
+fn needs_resume(entry: &Entry) -> bool {
+    entry.suspension.as_ref().is_some_and(|last| *last.borrow())
+}
+
+/// Returns whether `entry.suspended` is confirmed, and no call is about to change it.
+fn is_settled(entry: &Entry) -> bool {
+    entry.suspension.as_ref().is_none_or(|last| last.has_changed().is_err()) && !needs_resume(entry)
 }
 
 impl Supervisor {
@@ -153,17 +195,13 @@ impl Supervisor {
     /// Stops every process of a server with SIGSTOP. Waits briefly for [`Self::hold`] to name the server.
     ///
     /// # Errors
-    /// [`Error::NotHere`]; [`Error::Action`] if the server is not paused or not ready.
+    /// [`Error::NotHere`]; [`Error::Action`] if the server is not paused or not ready, or its init does not respond.
     pub async fn suspend(&self, server: &ServerName, token: FencingToken) -> Result<()> {
         let until = Instant::now() + CONTEXT_CALL_MARGIN;
         while !self.act(server, token, Action::Inspect).await?.is_paused && Instant::now() < until {
             sleep(PID_FILE_POLL).await;
         }
-        let suspended = self.act(server, token, |reply| Action::SetSuspended(true, reply)).await?;
-        if suspended.is_err() {
-            let _ = self.resume(server, token).await;
-        }
-        suspended.map_err(failed("suspend", server))
+        self.act(server, token, |reply| Action::SetSuspended(true, reply)).await?.map_err(failed("suspend", server))
     }
 
     /// Returns whether a server runs under this token and is suspended.
@@ -174,9 +212,11 @@ impl Supervisor {
     /// Continues a server if it is suspended.
     ///
     /// # Errors
-    /// [`Error::NotHere`]; [`Error::Action`].
+    /// [`Error::NotHere`]; [`Error::Action`] if it is still suspended. The supervisor then keeps trying.
     pub async fn resume(&self, server: &ServerName, token: FencingToken) -> Result<()> {
-        self.act(server, token, |reply| Action::SetSuspended(false, reply)).await?.map_err(failed("resume", server))
+        // The call may be queued behind others, whose timeouts must not add up for the caller.
+        let resumed = timeout(CONTEXT_CALL_MARGIN, self.act(server, token, |reply| Action::SetSuspended(false, reply)));
+        resumed.await.unwrap_or_else(|_| Ok(Err(init_is_silent())))?.map_err(failed("resume", server))
     }
 
     async fn act<T>(
@@ -221,7 +261,9 @@ impl Owner {
                 }
             }
 
-            Action::SetSuspended(suspend, reply) if suspend == entry.suspended => drop(reply.send(Ok(()))),
+            Action::SetSuspended(suspend, reply) if suspend == entry.suspended && is_settled(entry) => {
+                let _ = reply.send(Ok(()));
+            }
             Action::SetSuspended(true, reply) if !is_paused || !ready || entry.is_stopping() => {
                 let reason = if is_paused { "the server is starting or stopping" } else { "the server is not paused" };
                 let _ = reply.send(Err(reason.to_owned()));
@@ -238,12 +280,30 @@ impl Owner {
         let running = self.entries.iter().filter(|(_, entry)| matches!(entry.state, State::Running { .. }));
         let due = running.filter(|(server, entry)| entry.suspended && !self.is_paused(server));
         for server in due.map(|(server, _)| server.clone()).collect::<Vec<_>>() {
-            let resume = self.set_suspended(&server, false);
-            self.tasks.spawn(async move {
-                if let Err(why) = resume.await {
-                    error!(%server, why, "cannot resume the server; restart it");
-                }
-            });
+            self.spawn_resume(&server);
+        }
+    }
+
+    /// Resumes a server whose last call has failed, even if it is still paused.
+    pub(super) fn retry_resume(&mut self, server: &ServerName) {
+        let is_due = |entry: &Entry| matches!(entry.state, State::Running { .. }) && needs_resume(entry);
+        if self.entries.get(server).is_some_and(is_due) {
+            self.spawn_resume(server);
+        }
+    }
+
+    fn spawn_resume(&mut self, server: &ServerName) {
+        let resume = self.set_suspended(server, false);
+        self.tasks.spawn(async move { drop(resume.await) });
+    }
+
+    pub(super) fn record_suspended(&mut self, server: &ServerName, suspended: bool) {
+        let Some(entry) = self.entries.get_mut(server).filter(|entry| entry.suspended != suspended) else { return };
+        entry.suspended = suspended;
+        self.start_checks(server);
+        // The pause may have ended while the call waited for its turn.
+        if suspended && !self.is_paused(server) {
+            self.spawn_resume(server);
         }
     }
 
@@ -254,29 +314,58 @@ impl Owner {
         suspended: bool,
     ) -> impl Future<Output = Result<(), String>> + use<> {
         let files = Files::new(&self.config.run_dir, server.as_str());
-        let (done, is_done) = watch::channel(false);
-        let entry = self.entries.get_mut(server).map(|entry| {
-            entry.suspended = suspended;
-            (entry.token, entry.suspension.replace(is_done))
+        let (needs_retry, last) = watch::channel(false);
+        let (notices, name) = (self.notices.clone(), server.clone());
+        let work = self.entries.get_mut(server).map(|entry| {
+            let (is_retry, was_running) = (!suspended && needs_resume(entry), !entry.suspended && is_settled(entry));
+            (entry.token, entry.run, is_retry, was_running, entry.suspension.replace(last.clone()))
         });
-        info!(%server, "{} the server", if suspended { "suspending" } else { "resuming" });
-        self.start_checks(server);
+        if let Some((_, run, is_retry, ..)) = work {
+            if !is_retry {
+                info!(%server, "{} the server", if suspended { "suspending" } else { "resuming" });
+            }
+            let (notices, name, mut last) = (notices.clone(), name.clone(), last);
+            self.tasks.spawn(async move {
+                if last.wait_for(|is_due| *is_due).await.is_ok() {
+                    sleep(RESUME_RETRY).await;
+                    let _ = notices.send((name, run, Notice::ResumeDue)).await;
+                }
+            });
+        }
+
         async move {
-            let _done = done;
-            let Some((token, previous)) = entry else { return Ok(()) };
+            let Some((token, run, is_retry, was_running, previous)) = work else { return Ok(()) };
             if let Some(mut previous) = previous {
                 while previous.changed().await.is_ok() {}
             }
-            // The marker tells init and the next agent that processes may be stopped.
-            let (marker, context) = (files.suspended(), Context { socket: files.context(), token });
+            let record = |suspended| {
+                let ((recorded, is_recorded), notices, name) = (oneshot::channel(), notices.clone(), name.clone());
+                async move {
+                    let _ = notices.send((name, run, Notice::Suspended(suspended, recorded))).await;
+                    let _ = is_recorded.await;
+                }
+            };
+
             if suspended {
-                files::write(&marker, &token).map_err(|e| format!("write {}: {e}", marker.display()))?;
+                record(true).await;
             }
-            let result = call(&context, Call::SetSuspended(suspended), Duration::ZERO).await;
-            if !suspended {
-                let _ = stall::remove_file(marker);
+            let result = call_init(&files, token, suspended).await;
+
+            match &result {
+                Ok(()) if suspended => {}
+                Err(failure) if !(was_running && failure.had_no_effect) => {
+                    if !is_retry {
+                        warn!(server = %name, why = failure.why, "the server may be frozen; retrying to resume it");
+                    }
+                    needs_retry.send_replace(true);
+                }
+                // The processes run again, or were never stopped.
+                _ => {
+                    let _ = stall::remove_file(files.suspended());
+                    record(false).await;
+                }
             }
-            result
+            result.map_err(|failure| failure.why)
         }
     }
 }

@@ -53,7 +53,8 @@ impl Owner {
             Notice::MountsRestored => self.start_checks(server),
             Notice::MainProcess(main) => self.record_main_process(server, main),
             Notice::Downtime(new) => self.record_downtime(server, new),
-            Notice::Suspended(..) | Notice::ResumeDue => {}
+            Notice::Suspended(suspended, _recorded) => self.record_suspended(server, suspended),
+            Notice::ResumeDue => self.retry_resume(server),
             Notice::Unproven => self.unproven(server),
             Notice::Ended { at, exit } => self.ended(server, at, exit),
             Notice::RestartDue => self.restart(server),
