@@ -139,6 +139,21 @@ async fn suspend_freezes_until_resume_also_in_maintenance() {
 }
 
 #[tokio::test]
+async fn resume_fails_while_init_is_stalled() {
+    let site = site().await;
+    define(&site, "exec sleep 600", "");
+    site.works(APPLY);
+    let pid = site.works("leaseward server get web -o field=.pid");
+    let init = site.works(&format!("grep PPid /proc/{pid}/status | cut -f2"));
+    site.works(&format!("leaseward server suspend web; kill -STOP {init}"));
+    site.fails("leaseward server resume web", "leaseward-init");
+    site.works("leaseward server ls | grep suspended");
+    site.works(&format!("kill -CONT {init}"));
+    site.until("leaseward wait server/web=running").await;
+    site.works(&format!("grep 'State:.[RS]' /proc/{pid}/status"));
+}
+
+#[tokio::test]
 async fn config_reaches_nginx_and_its_standby() {
     let mut site = site().await;
     if site.run("command -v nginx; command -v curl").is_err() {

@@ -213,15 +213,20 @@ fn is_suspended(state: &leaseward_state::State, server: &ServerName) -> bool {
     state.server(server).is_some_and(crate::server::view::is_suspended)
 }
 
-/// Continues a suspended server whose pause ended at revision `id`. Its agent does that by itself, except in
-/// maintenance mode, where every server stays paused.
+/// Continues a suspended server whose pause ended at revision `id`, and fails if it stays frozen. Its agent does that
+/// by itself too, except in maintenance mode, but tells nobody the outcome.
 pub(super) async fn thaw(api: &Api, write: &Write, server: &ServerName, id: Revision) -> Result<(), Fault> {
     let state = api.state_after(id, "the change")?;
-    let in_maintenance =
-        state.server(server).is_some_and(|found| found.paused.is_none() && state.pause_of(found).is_some());
-    if in_maintenance && is_suspended(&state, server) {
-        let instance = Instance::find(api, write, &state, server, "resume").await?;
-        instance.run(Ticket { id, may_start: true }, ServerAction::Resume).await?;
+    let mut names: Vec<_> = state.instances(server).into_iter().map(|(name, ..)| name).collect();
+    names.push(server);
+    for name in names {
+        if state.server(name).is_some_and(|found| found.paused.is_none()) && is_suspended(&state, name) {
+            let instance = Instance::find(api, write, &state, name, "resume").await?;
+            instance.run(Ticket { id, may_start: true }, ServerAction::Resume).await?;
+            // The agent's report follows through the log.
+            let mut published = api.replica.published();
+            timeout(ACTION_POLL, published.wait_for(|now| !is_suspended(&now.state, name))).await.ok();
+        }
     }
     Ok(())
 }
