@@ -6,7 +6,7 @@
 //! - The level only rises, through an entry that the leader proposes after checking every node.
 
 /// The level that this build can read. A new cluster begins with it.
-pub const FEATURE_LEVEL: u32 = 29;
+pub const FEATURE_LEVEL: u32 = 30;
 
 /// From this level on, only a successor of the last agent ([`crate::session::Incarnation::follows`]) supersedes its
 /// session and has its sweep trusted. Earlier releases chose instance numbers at random.
@@ -213,3 +213,18 @@ pub(crate) const EARLIER_VERSIONS: u32 = 29;
 
 /// From this level on, a floating address may have a prefix, and two spellings of one address conflict.
 pub(crate) const ADDRESS_PREFIXES: u32 = 29;
+
+/// From this level on, a server without a failure limit is reported as failed while it is retried.
+#[doc(hidden)]
+pub const RETRIES: u32 = 30;
+
+/// From this level on, a server starts again on a machine that cannot release its mounts.
+pub(crate) const HELD_MOUNTS: u32 = 30;
+
+/// From this level on, the state records each run of a fence hook, and assigns nothing to its machine meanwhile.
+#[doc(hidden)]
+pub const FENCE_RUNS: u32 = 30;
+
+/// From this level on, a server may have a preference check.
+#[doc(hidden)]
+pub const PREFERENCES: u32 = 30;

@@ -168,6 +168,13 @@ pub const GROUP_MEMBERS_MAX: usize = 32;
 /// An instance that was ready and lasted this long ends a series of failures, in milliseconds.
 pub const STABLE_AFTER_MS: u64 = 10_000;
 
+/// Failures after which a server without a limit is reported as failed, once it has tried every machine.
+pub(crate) const FAILURES_REPORTED: usize = 6;
+
+/// How long the leader does not repeat a move off a broken link that a mount prevented, in milliseconds. The server
+/// serves no client meanwhile, so another attempt costs little.
+pub(crate) const LINK_MOVE_RETRY_MS: u64 = 60_000;
+
 /// A wall clock that gains or loses more than this many milliseconds between two entries was stepped. Synchronized
 /// leaders differ by less.
 pub(crate) const CLOCK_STEP_MS_MIN: u64 = 1_000;

@@ -7,6 +7,7 @@ pub(crate) mod backups;
 pub(crate) mod command;
 pub(crate) mod disk;
 pub(crate) mod drain;
+pub(crate) mod fence;
 pub(crate) mod host;
 pub(crate) mod poll;
 pub(crate) mod query;
@@ -109,6 +110,7 @@ pub(crate) struct Machines {
     hosts: Table<MachineName, Arc<host::HostRecord>>,
     /// The latest request of each machine's session for a TTL.
     ttl_changes: Table<MachineName, Arc<host::TtlChange>>,
+    fence_runs: Table<MachineName, Arc<fence::FenceRun>>,
     drains: Table<MachineName, Arc<DrainProgress>>,
     /// By the entry that ended the drain. Kept at least as long as that entry's events.
     drain_outcomes: Table<(MachineName, Revision), Arc<DrainOutcome>>,

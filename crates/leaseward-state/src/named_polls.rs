@@ -54,6 +54,7 @@ named_polls! {
     Keys(crate::kv::poll::KeysPoll) = since crate::feature::KEYS,
     Machine(crate::machine::poll::MachinePoll) = since QUERIES,
     NodeHealth(crate::machine::poll::NodeHealthPoll) = since crate::feature::ENDURANCE,
+    Preference(crate::standby::poll::PreferencePoll) = since crate::feature::PREFERENCES,
     Replica(crate::service::replication::poll::ReplicaPoll) = since crate::feature::REPLICAS,
     Service(crate::service::poll::ServicePoll) = since QUERIES,
     Standby(crate::standby::poll::StandbyPoll) = since crate::feature::REPLICAS,

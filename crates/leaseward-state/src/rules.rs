@@ -124,6 +124,24 @@ pub enum SafetyRule {
     AskPeers,
     /// A node is ready only once it has taken the place of its predecessor.
     Readiness,
+    /// A fence hook spares a machine that has come back.
+    FenceReturn,
+    /// No server is assigned to a machine while a fence hook runs against it.
+    FenceRun,
+    /// A server without a failure limit is never given up.
+    Retry,
+    /// A server starts again on a machine that cannot release its mounts.
+    HeldMount,
+    /// A server that waits for a prerequisite reserves no capacity that the prerequisite needs.
+    WaitingReservation,
+    /// A server that is down moves others of equal priority.
+    MakeRoom,
+    /// A voter that has not caught up is no spare.
+    VoterBehind,
+    /// A voter that another one cannot reach is no spare.
+    VoterLinks,
+    /// A server moves to a machine on which its preference check passes.
+    Preference,
 }
 
 #[cfg(feature = "mutants")]

@@ -20,11 +20,13 @@
 //!
 //! `instance.rs` and `apply/instances.rs` turn a per-machine server into one ordinary server for each machine.
 //! `rearrange.rs` and `apply/rearrange.rs` displace servers, and move those that violate their placement rules.
+//! `retry.rs` follows a server that has failed everywhere, and `held_mounts.rs` one whose mounts cannot be released.
 
 pub(crate) mod apply;
 pub(crate) mod command;
 pub(crate) mod delegation;
 pub(crate) mod durations;
+pub(crate) mod held_mounts;
 pub(crate) mod instance;
 pub(crate) mod marks;
 mod options;
@@ -32,6 +34,7 @@ pub(crate) mod poll;
 pub(crate) mod query;
 pub(crate) mod rearrange;
 mod relations;
+pub(crate) mod retry;
 mod signal;
 pub(crate) mod spec;
 
@@ -461,6 +464,8 @@ pub(crate) struct Servers {
     exemptions: Table<ServerName, Arc<rearrange::Exemption>>,
     tried: Table<ServerName, Arc<rearrange::TriedMachines>>,
     marks: Table<ServerName, Arc<marks::ServerMarks>>,
+    retries: Table<ServerName, Arc<retry::Retrying>>,
+    mount_holds: Table<ServerName, Arc<held_mounts::MountHold>>,
     /// Not stored: it follows from the specs.
     relations: Relations,
 }

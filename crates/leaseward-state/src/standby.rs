@@ -1,8 +1,9 @@
-//! Standby checks: whether each idle candidate machine is fit to take a server.
+//! Standby checks, which show whether each idle candidate machine is fit to take a server, and preference checks, which
+//! show whether any candidate is a good place for it.
 //!
 //! Invariants:
 //! - A result ends with its machine's session, and with a change of the check's command, user or variables.
-//! - The server's own machine is not checked, so a check never affects a running instance or its restart.
+//! - The server's own machine runs no standby check, so that check never affects a running instance or its restart.
 //! - A change to a machine's checks or results wakes its agent, at the latest when it reports. The agent reports only
 //!   when its result differs from the recorded one, so it also corrects a delayed report.
 //!
@@ -18,8 +19,9 @@ pub(crate) mod spec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use self::spec::CheckKind;
 use crate::doc::document;
-use crate::feature::REPLICAS;
+use crate::feature::{PREFERENCES, REPLICAS};
 use crate::name::{MachineName, ServerName};
 use crate::table::Table;
 use crate::token::{ClusterMillis, Revision};
@@ -46,9 +48,87 @@ document! {
     }
 }
 
-/// The standby checks and their results.
+document! {
+    /// A server's preference check, and its results.
+    struct Preference {
+        status: CheckStatus = since PREFERENCES,
+        results: BTreeMap<MachineName, CheckResult> = since PREFERENCES,
+    }
+}
+
+/// The checks and their results.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Standbys {
     checks: Table<ServerName, Arc<CheckStatus>>,
     results: Table<(ServerName, MachineName), Arc<CheckResult>>,
+    preferences: Table<ServerName, Arc<Preference>>,
+}
+
+impl Standbys {
+    fn status(&self, kind: CheckKind, server: &ServerName) -> Option<&CheckStatus> {
+        match kind {
+            CheckKind::Standby => self.checks.get(server).map(Arc::as_ref),
+            CheckKind::Preference => self.preferences.get(server).map(|preference| &preference.status),
+        }
+    }
+
+    fn result(&self, kind: CheckKind, server: &ServerName, machine: &MachineName) -> Option<&CheckResult> {
+        match kind {
+            CheckKind::Standby => self.results.get(&(server.clone(), machine.clone())).map(Arc::as_ref),
+            CheckKind::Preference => self.preferences.get(server)?.results.get(machine),
+        }
+    }
+
+    /// Returns the servers that have a check of this kind.
+    fn servers(&self, kind: CheckKind) -> Vec<&ServerName> {
+        match kind {
+            CheckKind::Standby => self.checks.keys().collect(),
+            CheckKind::Preference => self.preferences.keys().collect(),
+        }
+    }
+
+    /// Replaces a check, and keeps its results.
+    fn set_status(&mut self, kind: CheckKind, server: &ServerName, status: CheckStatus) {
+        match kind {
+            CheckKind::Standby => self.checks.insert(server.clone(), Arc::new(status)),
+            CheckKind::Preference => {
+                let results = self.preferences.get(server).map(|old| old.results.clone()).unwrap_or_default();
+                self.preferences.set(server, Preference { status, results });
+            }
+        }
+    }
+
+    /// Removes a check with its results. Returns whether there was one.
+    fn remove(&mut self, kind: CheckKind, server: &ServerName) -> bool {
+        if kind == CheckKind::Preference {
+            return self.preferences.remove(server).is_some();
+        }
+        let existed = self.checks.remove(server).is_some();
+        if existed {
+            self.results.remove_where(|(other, _), _| other == server);
+        }
+        existed
+    }
+
+    fn set_result(&mut self, kind: CheckKind, server: &ServerName, machine: &MachineName, result: CheckResult) {
+        match kind {
+            CheckKind::Standby => self.results.insert((server.clone(), machine.clone()), Arc::new(result)),
+            CheckKind::Preference => {
+                if let Some(preference) = self.preferences.get_mut(server) {
+                    Arc::make_mut(preference).results.insert(machine.clone(), result);
+                }
+            }
+        }
+    }
+
+    /// Returns whether there was a result.
+    fn remove_result(&mut self, kind: CheckKind, server: &ServerName, machine: &MachineName) -> bool {
+        match kind {
+            _ if self.result(kind, server, machine).is_none() => false,
+            CheckKind::Standby => self.results.remove(&(server.clone(), machine.clone())).is_some(),
+            CheckKind::Preference => {
+                self.preferences.get_mut(server).and_then(|it| Arc::make_mut(it).results.remove(machine)).is_some()
+            }
+        }
+    }
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod disk;
 pub(crate) mod drain;
+mod fence;
 mod host;
 pub(crate) mod label;
 pub(crate) mod network;
@@ -21,6 +22,7 @@ use crate::record::stored::stored;
 use crate::refusal::{Refusal, not_found};
 use crate::server::apply::failover_target::clear_failover_targets;
 use crate::server::apply::fence::prove_dead_on;
+use crate::server::apply::held_mounts::forget_failed_moves;
 use crate::server::apply::set_placement;
 use crate::server::{FenceEarned, FenceProof, Placement, Server};
 use crate::session::apply::{finish_sessions, new_session};
@@ -29,7 +31,7 @@ use crate::state::capability::{Capability, Hooks};
 use crate::state::{CAPABILITIES, State};
 use crate::token::SessionId;
 
-stored!(Machines: all, labels, networks, disks, hosts, ttl_changes, drains, drain_outcomes);
+stored!(Machines: all, labels, networks, disks, hosts, ttl_changes, drains, drain_outcomes, fence_runs);
 
 impl Capability for Machines {
     const HOOKS: Hooks = Hooks {
@@ -59,6 +61,10 @@ pub(crate) fn apply_machine(state: &mut State, command: &MachineCommand) -> Outc
         MachineCommand::SetTtl { machine, session, sequence, ttl_ms, waited_ms } => {
             ttl::set_ttl(state, machine, (*session, *sequence), *ttl_ms, *waited_ms)
         }
+        MachineCommand::BeginFence { machine, seen, timeout_ms, term } => {
+            fence::begin(state, machine, *seen, *timeout_ms, *term)
+        }
+        MachineCommand::EndFence { machine, until, .. } => fence::end(state, machine, *until),
     }
 }
 
@@ -272,6 +278,10 @@ pub(crate) fn set_cordon(
         events.push(Event::MachineCordoned { machine: name.clone(), cordon: cordon.cloned() });
     }
 
+    if is_drain {
+        forget_failed_moves(state, name);
+    }
+
     // A repeated drain keeps the progress of one that is in progress, but not of one that has failed.
     if !is_drain || state.drain(name).is_some_and(|drain| drain.has_failed) {
         state.machines.drains.remove(name);
@@ -357,6 +367,7 @@ fn edit_machine<'a>(state: &'a mut State, name: &MachineName) -> &'a mut Machine
 
 fn restore_machines(state: &mut State) {
     state.machines.ttl_changes.remove_where(|_, _| true);
+    state.machines.fence_runs.remove_where(|_, _| true);
     for name in state.machines.all.clone().keys() {
         let machine = edit_machine(state, name);
         (machine.suspected, machine.confirmed_dead) = (None, false);

@@ -1,13 +1,14 @@
-//! The commands with which an agent identifies its host, and changes the TTL of its session.
+//! The commands with which an agent identifies its host, and changes the TTL of its session, and those with which the
+//! leader records fence hooks.
 
 use serde::{Deserialize, Serialize};
 
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::ENDURANCE;
+use crate::feature::{ENDURANCE, FENCE_RUNS};
 use crate::name::MachineName;
 use crate::session::Incarnation;
-use crate::token::{Revision, SessionId, Term};
+use crate::token::{ClusterMillis, Revision, SessionId, Term};
 
 /// A command about a machine's identity or session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,11 +46,34 @@ pub enum MachineCommand {
         /// the old one, so that no server still has a deadline that the old TTL gave it.
         waited_ms: u64,
     },
+    /// Precedes a run of a fence hook. Refused if the machine has come back.
+    BeginFence {
+        /// The machine.
+        machine: MachineName,
+        /// The revision from which the leader decided it.
+        seen: Revision,
+        /// The longest time for which the hook can affect the machine, in milliseconds.
+        timeout_ms: u64,
+        /// The term of the leader that runs the hook.
+        term: Term,
+    },
+    /// Records that no fence hook runs against a machine any more.
+    EndFence {
+        /// The machine.
+        machine: MachineName,
+        /// The end of the run, as the leader saw it.
+        until: ClusterMillis,
+        /// The term of the leader that decided it.
+        term: Term,
+    },
 }
 
 impl Document for MachineCommand {
     fn level(&self) -> u32 {
-        ENDURANCE
+        match self {
+            Self::Identify { .. } | Self::ConfirmRivals { .. } | Self::SetTtl { .. } => ENDURANCE,
+            Self::BeginFence { .. } | Self::EndFence { .. } => FENCE_RUNS,
+        }
     }
 }
 
@@ -58,6 +82,8 @@ impl MachineCommand {
         match self {
             Self::Identify { machine, .. } => Proposer::Agent(Some(machine)).command("identify_host"),
             Self::ConfirmRivals { term, .. } => Proposer::Leader(*term).command("confirm_rivals"),
+            Self::BeginFence { term, .. } => Proposer::Leader(*term).command("begin_fence"),
+            Self::EndFence { term, .. } => Proposer::Leader(*term).command("end_fence"),
             Self::SetTtl { machine, ttl_ms, .. } => Proposer::Agent(Some(machine)).command("set_ttl").opens(*ttl_ms),
         }
     }

@@ -134,6 +134,12 @@ pub struct NodeHealth {
     pub backups: Option<super::backups::BackupReport>,
     /// Its latest period without a leader. `None` if it keeps no such record.
     pub renewal_gap: Option<crate::notify::quorum::RenewalGap>,
+    /// The IDs of the voters that it cannot reach.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreachable: Vec<u64>,
+    /// Why its latest snapshot did not reach a node, by the node's ID.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub failed_transfers: BTreeMap<u64, String>,
 }
 
 impl NodeHealth {

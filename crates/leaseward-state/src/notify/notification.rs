@@ -257,7 +257,7 @@ impl Notification {
             EventKind::Test => format!("test notification for {object}"),
             EventKind::Failover => format!("{object} is failing over from {from} to {to}"),
             EventKind::ServerMoved => format!("{object} is moving from {from} to {to}"),
-            EventKind::ServerFailed => format!("{object} failed and was given up"),
+            EventKind::ServerFailed => format!("{object} failed on every machine that it could try"),
             EventKind::ServiceHalted => format!("{object} was halted, because its hosts crash"),
             EventKind::MachineLost => format!("{object} was lost: its session expired"),
             EventKind::MachineRecovered => format!("{object} is connected again"),

@@ -4,10 +4,13 @@ pub(crate) mod companions;
 pub(crate) mod failover_target;
 pub(crate) mod fence;
 mod group;
+pub(crate) mod held_mounts;
 pub(crate) mod instances;
-pub(crate) mod marks;
+mod marks;
+pub(crate) mod named;
 pub(crate) mod rearrange;
 pub(crate) mod reports;
+mod retry;
 mod validate;
 
 use std::sync::Arc;
@@ -26,22 +29,24 @@ use super::{
 use crate::command::{Assign, Outcome, Reply};
 use crate::event::Event;
 use crate::extension::resolve_extension;
-use crate::feature::{PROVEN_DEAD_MOVES, REPLICAS, START_CLEARS_FAILURES};
+use crate::feature::{PREFERENCES, PROVEN_DEAD_MOVES, REPLICAS, START_CLEARS_FAILURES};
 use crate::lease::apply::grant_lease;
 use crate::lease::{LeaseState, Waiter};
 use crate::limits::{SERVERS_MAX, TEXT_BYTES_MAX};
+use crate::machine::fence::query::fence_run;
 use crate::name::{MachineName, ServerName};
 use crate::notify::moves::notify_move;
 use crate::policy::Pause;
 use crate::record::stored::{DocRow, stored};
 use crate::refusal::{Refusal, check_version, not_found};
+use crate::server::held_mounts::query::{held_on, mount_pin};
 use crate::server::marks::ServerMarks;
 use crate::server::spec::ServerExtension;
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 use crate::token::FencingToken;
 
-stored!(Servers: all, extensions, instances, planned_moves, exemptions, tried, marks; relations);
+stored!(Servers: all, extensions, instances, planned_moves, exemptions, tried, marks, retries, mount_holds; relations);
 
 impl Capability for Servers {
     const HOOKS: Hooks = Hooks {
@@ -97,11 +102,17 @@ pub(crate) fn put_server(
     let relations = relations_with(state, name, spec)?;
     check_companion(state, name, spec, &extension, &relations.group(name))?;
 
-    let server = match existing {
+    let mut server = match existing {
         Some(server) => Server { spec: spec.clone(), version, modified: state.revision(), ..Server::clone(server) },
         None => new_server(state, spec.clone()),
     };
     let machine = server.assignment().map(|assignment| assignment.machine.clone());
+
+    // The new spec may have removed the cause, so a server that is retried starts afresh.
+    if state.servers.retries.remove(name).is_some() {
+        server.failures.clear();
+        state.servers.tried.remove(name);
+    }
 
     // A primary's host keeps running with the old spec until its service has moved.
     let is_held = state.hold_spec(name, spec);
@@ -186,6 +197,8 @@ fn delete_server(state: &mut State, name: &ServerName, events: &mut Vec<Event>) 
     state.servers.exemptions.remove(name);
     state.servers.tried.remove(name);
     state.servers.marks.remove(name);
+    state.servers.retries.remove(name);
+    state.servers.mount_holds.remove(name);
     state.servers.relations.set_service(name, None);
     state.servers.relations.set(name, &ServerOptions::default());
     events.push(Event::ServerRemoved { server: name.clone() });
@@ -212,7 +225,8 @@ fn edit_marks(state: &mut State, name: &ServerName, edit: impl FnOnce(&mut Serve
 
 fn change_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &mut Vec<Event>) -> Outcome {
     let server = require_server(state, name)?;
-    let failed = matches!(server.placement, Placement::Failed { .. });
+    let is_given_up = matches!(server.placement, Placement::Failed { .. });
+    let failed = is_given_up || state.servers.retries.contains_key(name);
 
     // An operator's request is an operation, so it appears in the event history even if it changes nothing.
     events.push(Event::ServerWanted { server: name.clone(), wanted });
@@ -228,12 +242,13 @@ fn change_wanted(state: &mut State, name: &ServerName, wanted: Wanted, events: &
     }
 
     // Either request ends the failed state. Earlier failures then no longer count against the restart policy.
-    if failed {
+    if is_given_up {
         server.placement = Placement::Unplaced { next: None };
     }
     if failed || started_again {
         server.failures.clear();
         state.servers.tried.remove(name);
+        state.servers.retries.remove(name);
     }
 
     // A stop cancels a move in progress.
@@ -280,9 +295,14 @@ pub(crate) fn move_server(
         }
     }
 
+    if let Some(pin) = mount_pin(state, name).filter(|pin| pin.is_held && pin.machine != to) {
+        return Err(in_use(&format!("{pin}; free it first")));
+    }
+
     // The named server may be unplaced, so the group's rollback target comes from any member that is assigned.
     let origin = group.iter().find_map(|(_, member)| Some(member.assignment()?.machine.clone()));
     let back_to = origin.filter(|origin| rollback && origin != to);
+    let members: Vec<_> = group.iter().map(|(member, _)| *member).chain([name]).cloned().collect();
 
     let mut server = server.clone();
     let mut next = Destination { machine: to.clone(), cause: Cause::Moved, back_to: None };
@@ -307,6 +327,8 @@ pub(crate) fn move_server(
         Placement::Expired(_) => return Err(in_use("the previous instance is not fenced yet")),
         Placement::Failed { .. } => return Err(in_use("the server failed too often: start it again first")),
     }
+
+    members.iter().for_each(|member| held_mounts::forget_failed_move(state, member));
 
     // Other members may have to move even if this server is on the target already.
     events.push(Event::ServerMoving { server: name.clone(), to: to.clone(), cause: Cause::Moved });
@@ -370,6 +392,11 @@ pub(crate) fn relocate(
             let (machine, cause) = (to.machine.clone(), to.cause);
             events.push(Event::ServerMoving { server: name.clone(), to: machine, cause });
 
+            // The leader's other moves have causes of their own.
+            if cause == Cause::Moved && state.feature_level() >= PREFERENCES {
+                rearrange::record_preferred_move(state, name);
+            }
+
             // A restart on the same machine does not separate the group.
             if from != to.machine {
                 move_group(state, name, to, events);
@@ -382,8 +409,11 @@ pub(crate) fn relocate(
 
 /// Assigns a server to a machine. Checks only that the leader's view is current: the leader decides placement.
 pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec<Event>) -> Outcome {
+    let (earned, fence) = check_assignment(state, require_server(state, &assign.server)?, assign)?;
+
+    // An instance whose mounts are held still has the lease. It passes to the next one within this entry.
+    reports::end_held_instance(state, &assign.server, events);
     let server = require_server(state, &assign.server)?;
-    let (earned, fence) = check_assignment(state, server, assign)?;
 
     let lease = assign.server.lease();
     let to = Waiter {
@@ -401,6 +431,8 @@ pub(crate) fn assign_server(state: &mut State, assign: &Assign, events: &mut Vec
         _ => None,
     };
     let mut server = server.clone();
+    held_mounts::follow_assignment(state, &assign.server, &server, &assign.machine);
+    retry::record_run(state, &assign.server, false);
 
     // The old instance is gone or fenced, so the lease can be granted. Agents order instances by this token, so it must
     // exceed the previous one.
@@ -466,6 +498,10 @@ fn check_assignment(
         return Err(outdated("the machine's session has changed"));
     }
 
+    if fence_run(state, &assign.machine).is_some() {
+        return Err(outdated("a fence hook runs against the machine"));
+    }
+
     // A per-machine server is only a spec, and each of its instances is pinned to one machine.
     if state.is_per_machine(&assign.server)
         || state.instance(&assign.server).is_some_and(|instance| instance.machine != assign.machine)
@@ -492,6 +528,8 @@ fn check_assignment(
     let earned = FenceEarned { level: machine.profile.fence, watchdog_ms: machine.profile.watchdog_ms };
     let fence = match &server.placement {
         Placement::Unplaced { .. } => None,
+        // Only the mounts remain of the previous instance, and the next one takes them over.
+        _ if held_on(state, &assign.server) == Some(&assign.machine) => None,
         Placement::Expired(expired) => Some(
             expired
                 .fence
@@ -513,6 +551,7 @@ pub(crate) fn give_up(state: &mut State, name: &ServerName, reason: &str, events
         return Err(Refusal::Outdated(format!("server/{name} is no longer waiting for placement")));
     }
     set_placement(state, name, Placement::Failed { why: reason.to_owned() });
+    state.servers.retries.remove(name);
     events.push(Event::ServerFailed { server: name.clone(), why: reason.to_owned() });
     Ok(Reply::Done)
 }

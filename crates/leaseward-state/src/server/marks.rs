@@ -4,9 +4,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::{Document, document};
-use crate::feature::{PROBLEMS, SHARED_HOSTS};
+use crate::feature::{HELD_MOUNTS, PROBLEMS, RETRIES, SHARED_HOSTS};
 use crate::name::{MachineName, ServerName};
-use crate::token::FencingToken;
+use crate::token::{FencingToken, SessionId, Term};
 
 document! {
     pub(crate) struct ServerMarks {
@@ -18,6 +18,8 @@ document! {
         pub(super) is_idle: bool = since SHARED_HOSTS,
         /// Whether its latest instance has stopped only because its machine gave up or lost the lease.
         pub(super) is_interrupted: bool = since SHARED_HOSTS,
+        /// The first token since which only its latest machine has had it. Recorded only for a server with mounts.
+        pub(super) arrived: Option<FencingToken> = since HELD_MOUNTS,
     }
 }
 
@@ -44,6 +46,45 @@ pub enum ServerCommand {
         /// The token of the instance.
         token: FencingToken,
     },
+    /// Reports a server as failed, although it is still retried.
+    DeclareFailed {
+        /// The server.
+        server: ServerName,
+        /// Its last token, as the leader saw it.
+        token: FencingToken,
+        /// The reason.
+        why: String,
+        /// The term of the leader that decided it.
+        term: Term,
+    },
+    /// Ends the failed state of a server that has no failure limit.
+    Recover {
+        /// The server.
+        server: ServerName,
+        /// Its last token, as the leader saw it.
+        token: FencingToken,
+        /// The term of the leader that decided it.
+        term: Term,
+    },
+    /// The reply is `Reply::Version`, with the latest token whose instance may use the mounts.
+    HoldMounts(HeldMounts),
+}
+
+/// An agent's report that an instance is dead and torn down, except for mounts that it cannot release.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct HeldMounts {
+    /// The machine.
+    pub machine: MachineName,
+    /// The session of the machine's agent.
+    pub session: SessionId,
+    /// The server.
+    pub server: ServerName,
+    /// The token of the instance.
+    pub token: FencingToken,
+    /// Why the mounts cannot be released.
+    pub why: String,
+    /// Set if the instance ended by a failure.
+    pub failure: Option<String>,
 }
 
 impl Document for ServerCommand {
@@ -51,6 +92,8 @@ impl Document for ServerCommand {
         match self {
             Self::TolerateMiss { .. } | Self::StopForRemoval(_) => PROBLEMS,
             Self::ExplainExit { .. } => SHARED_HOSTS,
+            Self::DeclareFailed { .. } | Self::Recover { .. } => RETRIES,
+            Self::HoldMounts(_) => HELD_MOUNTS,
         }
     }
 }
@@ -60,6 +103,9 @@ impl ServerCommand {
         match self {
             Self::TolerateMiss { machine, .. } => Proposer::Agent(Some(machine)).command("report_miss"),
             Self::ExplainExit { machine, .. } => Proposer::Agent(Some(machine)).command("explain_exit"),
+            Self::HoldMounts(report) => Proposer::Agent(Some(&report.machine)).command("hold_mounts"),
+            Self::DeclareFailed { term, .. } => Proposer::Leader(*term).command("declare_failed"),
+            Self::Recover { term, .. } => Proposer::Leader(*term).command("recover_server"),
             Self::StopForRemoval(server) => {
                 Proposer::Operator.command("stop_for_removal").on("server", server.as_str()).in_transactions()
             }

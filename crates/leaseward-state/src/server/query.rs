@@ -5,6 +5,7 @@ mod rearrange;
 use std::sync::Arc;
 
 use super::apply::truncate_text;
+use super::held_mounts::query::held_on;
 use super::relations::reachable;
 use super::{Cause, Placement, Server, ServerStatus};
 use crate::name::{MachineName, ServerName, ServiceName};
@@ -139,7 +140,9 @@ impl State {
             let is_paused = server.is_staying() && self.pause_of(server).is_some();
             !is_paused && server.assignment().is_some_and(|other| !is_cut_off || other.machine == assignment.machine)
         };
-        self.dependents(name).into_iter().find(|(_, server)| blocks(server)).map(|(name, _)| name)
+        // A dependent of which only the mounts remain has stopped.
+        let mut dependents = self.dependents(name).into_iter();
+        dependents.find(|(other, server)| blocks(server) && held_on(self, other).is_none()).map(|(name, _)| name)
     }
 
     /// Returns a member of the server's group that must stop before the server can start on `machine`.

@@ -77,6 +77,8 @@ document! {
         pub room_for: Option<(ServerName, MachineName)> = since REPLICAS,
         /// Whether the server had no machine to go to.
         pub stops: bool = since REPLICAS,
+        /// Whether a preference check failed on its machine, and passed on the next.
+        pub is_preferred: bool = since crate::feature::PREFERENCES,
     }
 }
 

@@ -322,8 +322,8 @@ pub struct RestartPolicy {
     pub per_ms: u64,
     /// Waits before the restarts, in milliseconds; the last one repeats.
     pub backoff_ms: Vec<u64>,
-    /// Failures in the whole cluster within `cluster_per_ms`; after them it goes only to untried machines, and then
-    /// fails.
+    /// Failures in the whole cluster within `cluster_per_ms`; after them it goes only to untried machines, and is then
+    /// given up. With 0, it is never given up.
     pub cluster: u32,
     /// The window of `cluster`, in milliseconds.
     pub cluster_per_ms: u64,
@@ -335,7 +335,7 @@ impl Default for RestartPolicy {
             in_place: 3,
             per_ms: 10 * 60_000,
             backoff_ms: vec![0, 1_000, 2_000, 5_000, 10_000, 30_000],
-            cluster: 6,
+            cluster: 0,
             cluster_per_ms: 60 * 60_000,
         }
     }
@@ -369,6 +369,8 @@ document! {
         pub inherited_timeouts: InheritedTimeouts = since crate::feature::SHARED_HOSTS,
         /// The prefix lengths of the floating addresses that bring a route to their subnet.
         pub prefixes: BTreeMap<IpAddr, u8> = since crate::feature::ADDRESS_PREFIXES,
+        /// The check that makes a machine a better place for the server, whether or not the server runs there.
+        pub preference_check: Option<crate::standby::spec::StandbyCheck> = since crate::feature::PREFERENCES,
         #[cfg(test)]
         pub(crate) example: bool = since crate::feature::FEATURE_LEVEL,
     }

@@ -1,4 +1,4 @@
-//! Keeps the standby checks in step with specs and assignments, and records their results.
+//! Keeps the checks in step with specs and assignments, and records their results.
 //!
 //! A check needs feature level 24, so these rules change nothing below that level.
 
@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::command::ReportStandby;
-use super::{CheckResult, CheckStatus, Standbys};
+use super::spec::CheckKind;
+use super::{CheckResult, CheckStatus, Preference, Standbys};
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
 use crate::machine::apply::all_orders_changed;
@@ -23,7 +24,7 @@ use crate::token::ClusterMillis;
 /// The time for an agent to fetch a check and report on it, besides the check's own timeout.
 const REPORT_MARGIN_MS: u64 = 5_000;
 
-stored!(Standbys: checks, results);
+stored!(Standbys: checks, results, preferences);
 
 impl Capability for Standbys {
     const HOOKS: Hooks = Hooks {
@@ -43,8 +44,13 @@ impl DocRow for CheckResult {
     type Key = (ServerName, MachineName);
 }
 
+impl DocRow for Preference {
+    const TABLE: &str = "preference_checks";
+    type Key = ServerName;
+}
+
 pub(crate) fn report_standby(state: &mut State, report: &ReportStandby, events: &mut Vec<Event>) -> Outcome {
-    let ReportStandby { machine, session, server, epoch, failure } = report;
+    let ReportStandby { machine, session, server, epoch, failure, kind } = report;
     if state.machine(machine).and_then(|machine| machine.session) != Some(*session) {
         return Err(Refusal::NoSession { session: *session });
     }
@@ -52,23 +58,28 @@ pub(crate) fn report_standby(state: &mut State, report: &ReportStandby, events: 
     // Also after an outdated report: its agent then learns that the check has ended.
     state.machines.orders_changed(machine, state.revision());
 
-    let key = (server.clone(), machine.clone());
-    if state.is_standby(server, machine)
-        && state.standbys.checks.get(server).is_some_and(|status| status.epoch == *epoch)
-        && state.standbys.results.get(&key).is_none_or(|known| known.failure.is_some() != failure.is_some())
+    let known = state.standbys.result(*kind, server, machine);
+    if state.runs_check(*kind, server, machine)
+        && state.standbys.status(*kind, server).is_some_and(|status| status.epoch == *epoch)
+        && known.is_none_or(|known| known.failure.is_some() != failure.is_some())
     {
         let failure = failure.as_deref().map(truncate_text);
-        let lacking = |reason| Readiness::Lacking(format!("the standby check failed: {reason}"));
-        let readiness = failure.clone().map_or(Readiness::Ready, lacking);
-        events.push(Event::ServerPrepared { server: server.clone(), machine: machine.clone(), readiness });
-        state.standbys.results.insert(key, Arc::new(CheckResult { failure }));
+        // The event says whether the machine can take the server, which a preference does not change.
+        if *kind == CheckKind::Standby {
+            let lacking = |reason| Readiness::Lacking(format!("the standby check failed: {reason}"));
+            let readiness = failure.clone().map_or(Readiness::Ready, lacking);
+            events.push(Event::ServerPrepared { server: server.clone(), machine: machine.clone(), readiness });
+        }
+        state.standbys.set_result(*kind, server, machine, CheckResult { failure });
     }
     Ok(Reply::Done)
 }
 
 fn follow(state: &mut State, event: &Event) {
     match event {
-        Event::ServerDefined { server, .. } | Event::ServerRemoved { server } => follow_spec(state, server),
+        Event::ServerDefined { server, .. } | Event::ServerRemoved { server } => {
+            CheckKind::ALL.into_iter().for_each(|kind| follow_spec(state, kind, server));
+        }
         Event::ServerAssigned { server, .. }
         | Event::ServerReported { server, .. }
         | Event::ServerMoving { server, .. }
@@ -76,20 +87,24 @@ fn follow(state: &mut State, event: &Event) {
         | Event::ServerStopped { server, .. }
         | Event::ServerExpired { server, .. } => follow_hosts(state, server),
         Event::MachineLabelled { machine, .. } => {
-            state.standbys.checks.clone().keys().for_each(|server| refresh(state, server, machine, false));
+            all_checks(state).iter().for_each(|(kind, server)| refresh(state, *kind, server, machine, false));
         }
         Event::PolicyChanged { .. } => {
-            state.standbys.checks.clone().keys().for_each(|server| refresh_all(state, server, false));
+            all_checks(state).iter().for_each(|(kind, server)| refresh_all(state, *kind, server, false));
         }
         _ => {}
     }
 }
 
-fn follow_spec(state: &mut State, name: &ServerName) {
-    let check = state.server_extension(name).and_then(|added| added.standby_check.clone());
+fn all_checks(state: &State) -> Vec<(CheckKind, ServerName)> {
+    let of_kind = |kind| state.standbys.servers(kind).into_iter().map(move |server| (kind, server.clone()));
+    CheckKind::ALL.into_iter().flat_map(of_kind).collect()
+}
+
+fn follow_spec(state: &mut State, kind: CheckKind, name: &ServerName) {
+    let check = state.server_extension(name).and_then(|added| kind.of(added)).cloned();
     let Some((check, server)) = check.zip(state.server(name)) else {
-        if state.standbys.checks.remove(name).is_some() {
-            state.standbys.results.remove_where(|(server, _), _| server == name);
+        if state.standbys.remove(kind, name) {
             // A machine without a result may be in its first run.
             all_orders_changed(state);
         }
@@ -103,7 +118,7 @@ fn follow_spec(state: &mut State, name: &ServerName) {
     variables.insert("LEASEWARD_MOUNTS".into(), mounts.join(" "));
 
     // Only a change to what the check runs starts a new epoch.
-    let old = state.standbys.checks.get(name).cloned().unwrap_or_default();
+    let old = state.standbys.status(kind, name).cloned().unwrap_or_default();
     let is_new = old.command != check.command || old.user != check.user || old.variables != variables;
     let status = CheckStatus {
         epoch: if is_new { state.revision() } else { old.epoch },
@@ -114,12 +129,12 @@ fn follow_spec(state: &mut State, name: &ServerName) {
         hosts: old.hosts.clone(),
     };
 
-    state.standbys.checks.insert(name.clone(), Arc::new(status));
+    state.standbys.set_status(kind, name, status);
     follow_hosts(state, name);
-    refresh_all(state, name, is_new);
+    refresh_all(state, kind, name, is_new);
 }
 
-/// Exempts the server's machine from the check. A machine that the server has left counts as fit until it reports.
+/// Exempts the server's machine from the standby check. A machine that the server has left counts as fit until it reports.
 fn follow_hosts(state: &mut State, name: &ServerName) {
     let Some(old) = state.standbys.checks.get(name).cloned() else { return };
     let Some(server) = state.server(name) else { return };
@@ -141,31 +156,31 @@ fn follow_hosts(state: &mut State, name: &ServerName) {
     let status = CheckStatus { hosts: hosts.clone(), ..CheckStatus::clone(&old) };
     state.standbys.checks.insert(name.clone(), Arc::new(status));
     for machine in hosts.symmetric_difference(&old.hosts) {
-        if state.is_standby(name, machine) {
+        if state.runs_check(CheckKind::Standby, name, machine) {
             state.standbys.results.insert((name.clone(), machine.clone()), Arc::default());
         }
-        refresh(state, name, machine, false);
+        refresh(state, CheckKind::Standby, name, machine, false);
     }
 }
 
-fn refresh_all(state: &mut State, server: &ServerName, is_void: bool) {
+fn refresh_all(state: &mut State, kind: CheckKind, server: &ServerName, is_void: bool) {
     let machines: Vec<_> = state.machines().map(|(name, _)| name.clone()).collect();
-    machines.iter().for_each(|machine| refresh(state, server, machine, is_void));
+    machines.iter().for_each(|machine| refresh(state, kind, server, machine, is_void));
 }
 
 /// Drops a result that no longer counts, and wakes the agent if it runs the check or did so.
-fn refresh(state: &mut State, server: &ServerName, machine: &MachineName, is_void: bool) {
-    let is_standby = state.is_standby(server, machine);
-    let was_dropped =
-        (is_void || !is_standby) && state.standbys.results.remove(&(server.clone(), machine.clone())).is_some();
-    if is_standby || was_dropped {
+fn refresh(state: &mut State, kind: CheckKind, server: &ServerName, machine: &MachineName, is_void: bool) {
+    let runs_check = state.runs_check(kind, server, machine);
+    let was_dropped = (is_void || !runs_check) && state.standbys.remove_result(kind, server, machine);
+    if runs_check || was_dropped {
         state.machines.orders_changed(machine, state.revision());
     }
 }
 
 fn clear_machine_results(state: &mut State, session: &Session) {
     let Owner::Machine(machine) = &session.owner else { return };
-    let Standbys { checks, results } = &mut state.standbys;
+    let Standbys { checks, results, preferences } = &mut state.standbys;
+    preferences.edit_where(|it| it.results.contains_key(machine), |it| drop(it.results.remove(machine)));
     for server in checks.keys() {
         results.remove(&(server.clone(), machine.clone()));
     }

@@ -1,14 +1,15 @@
-//! The command with which an agent reports a standby check.
+//! The command with which an agent reports a standby or preference check.
 
 use serde::{Deserialize, Serialize};
 
+use super::spec::CheckKind;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::REPLICAS;
+use crate::feature::{PREFERENCES, REPLICAS};
 use crate::name::{MachineName, ServerName};
 use crate::token::{Revision, SessionId};
 
-/// Replaces the result of a server's standby check on one machine.
+/// Replaces the result of a server's check on one machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReportStandby {
     /// The machine.
@@ -21,11 +22,17 @@ pub struct ReportStandby {
     pub epoch: Revision,
     /// Why the check failed, with its output; `None` if it passed.
     pub failure: Option<String>,
+    /// The kind of the check.
+    #[serde(default, skip_serializing_if = "crate::doc::is_default")]
+    pub kind: CheckKind,
 }
 
 impl Document for ReportStandby {
     fn level(&self) -> u32 {
-        REPLICAS
+        match self.kind {
+            CheckKind::Standby => REPLICAS,
+            CheckKind::Preference => PREFERENCES,
+        }
     }
 }
 

@@ -1,10 +1,10 @@
-//! The poll with which an agent reads its standby checks, after its orders have changed.
+//! The polls with which an agent reads its checks, after its orders have changed.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::spec::StandbyCheck;
+use super::spec::{CheckKind, StandbyCheck};
 use crate::audit::Principal;
 use crate::name::{MachineName, ServerName};
 use crate::poll::{Poll, Respond};
@@ -49,7 +49,33 @@ impl Respond for StandbyPoll {
     type Response = (Revision, Vec<StandbyOrder>);
 
     fn respond(&self, state: &State) -> Self::Response {
-        (state.revision(), state.standby_orders(&self.0))
+        (state.revision(), check_orders(state, CheckKind::Standby, &self.0))
+    }
+}
+
+/// Reads a machine's preference checks. An agent of an earlier release would take them for standby checks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PreferencePoll(pub MachineName);
+
+impl Poll for PreferencePoll {
+    fn permits(&self, state: &State, principal: &Principal) -> bool {
+        StandbyPoll(self.0.clone()).permits(state, principal)
+    }
+
+    fn is_unprivileged(&self) -> bool {
+        true
+    }
+
+    fn is_linearizable(&self) -> bool {
+        false
+    }
+}
+
+impl Respond for PreferencePoll {
+    type Response = (Revision, Vec<StandbyOrder>);
+
+    fn respond(&self, state: &State) -> Self::Response {
+        (state.revision(), check_orders(state, CheckKind::Preference, &self.0))
     }
 }
 
@@ -58,21 +84,23 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn standby_orders(&self, machine: &MachineName) -> Vec<StandbyOrder> {
-        let checks = self.standbys.checks.iter().filter(|(server, _)| self.is_standby(server, machine));
-        checks
-            .filter_map(|(server, status)| {
-                Some(StandbyOrder {
-                    server: server.clone(),
-                    epoch: status.epoch,
-                    check: self.server_extension(server)?.standby_check.clone()?,
-                    variables: status.variables.clone(),
-                    passed: self
-                        .standbys
-                        .results
-                        .get(&(server.clone(), machine.clone()))
-                        .map(|result| result.failure.is_none()),
-                })
-            })
-            .collect()
+        check_orders(self, CheckKind::Standby, machine)
     }
+}
+
+/// Returns the checks of one kind that a machine should run.
+#[must_use]
+pub fn check_orders(state: &State, kind: CheckKind, machine: &MachineName) -> Vec<StandbyOrder> {
+    let servers = state.standbys.servers(kind).into_iter().filter(|server| state.runs_check(kind, server, machine));
+    let orders = servers.filter_map(|server| {
+        let status = state.standbys.status(kind, server)?;
+        Some(StandbyOrder {
+            server: server.clone(),
+            epoch: status.epoch,
+            check: kind.of(state.server_extension(server)?)?.clone(),
+            variables: status.variables.clone(),
+            passed: state.standbys.result(kind, server, machine).map(|result| result.failure.is_none()),
+        })
+    });
+    orders.collect()
 }

@@ -1,13 +1,15 @@
-//! Read-only queries about the results of standby checks.
+//! Read-only queries about the results of standby and preference checks.
 
 use std::fmt;
 use std::time::Duration;
 
+use super::spec::{CheckKind, StandbyCheck};
 use crate::legacy::error_text::split_hook_output;
 use crate::name::{MachineName, ServerName};
+use crate::server::spec::ServerExtension;
 use crate::state::State;
 
-/// What is known of a server's standby check on one machine. Its text omits the check's output.
+/// What is known of a server's check on one machine. Its text omits the check's output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Standby<'a> {
@@ -21,17 +23,42 @@ pub enum Standby<'a> {
     Silent,
 }
 
-impl fmt::Display for Standby<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl Standby<'_> {
+    /// Describes it as the result of a check of this kind.
+    #[must_use]
+    pub fn describe(self, kind: CheckKind) -> String {
+        let kind = kind.name();
         match self {
-            Self::Passed => f.write_str("the standby check passed"),
-            Self::Failed(reason, _) => write!(f, "the standby check failed: {reason}"),
-            Self::Pending => f.write_str("waiting for the first result of the standby check"),
-            Self::Silent => {
-                f.write_str("the standby check has no result: the agent has just started, or needs an upgrade")
-            }
+            Self::Passed => format!("the {kind} check passed"),
+            Self::Failed(reason, _) => format!("the {kind} check failed: {reason}"),
+            Self::Pending => format!("waiting for the first result of the {kind} check"),
+            Self::Silent => format!("the {kind} check has no result: the agent has just started, or needs an upgrade"),
         }
     }
+}
+
+impl fmt::Display for Standby<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.describe(CheckKind::Standby))
+    }
+}
+
+/// Returns the result of a server's check on a machine; `None` if the machine should not run it.
+#[must_use]
+pub fn check_result<'a>(
+    state: &'a State,
+    kind: CheckKind,
+    server: &ServerName,
+    machine: &MachineName,
+) -> Option<Standby<'a>> {
+    let status = state.standbys.status(kind, server).filter(|_| state.runs_check(kind, server, machine))?;
+    let result = state.standbys.result(kind, server, machine);
+    Some(match result.map(|result| result.failure.as_deref().map(split_hook_output)) {
+        Some(None) => Standby::Passed,
+        Some(Some((reason, output))) => Standby::Failed(reason, output),
+        None if state.elapsed() < status.due => Standby::Pending,
+        None => Standby::Silent,
+    })
 }
 
 impl State {
@@ -39,14 +66,7 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn standby(&self, server: &ServerName, machine: &MachineName) -> Option<Standby<'_>> {
-        let status = self.standbys.checks.get(server).filter(|_| self.is_standby(server, machine))?;
-        let result = self.standbys.results.get(&(server.clone(), machine.clone()));
-        Some(match result.map(|result| result.failure.as_deref().map(split_hook_output)) {
-            Some(None) => Standby::Passed,
-            Some(Some((reason, output))) => Standby::Failed(reason, output),
-            None if self.elapsed() < status.due => Standby::Pending,
-            None => Standby::Silent,
-        })
+        check_result(self, CheckKind::Standby, server, machine)
     }
 
     /// Returns the servers that have a standby check.
@@ -59,18 +79,31 @@ impl State {
     #[doc(hidden)]
     #[must_use]
     pub fn standby_wait(&self) -> Option<Duration> {
-        let left = self.standbys.checks.values().map(|status| status.due.0.saturating_sub(self.elapsed().0));
+        let preferences = self.standbys.preferences.values().map(|preference| &preference.status);
+        let checks = self.standbys.checks.values().map(|status| &**status).chain(preferences);
+        let left = checks.map(|status| status.due.0.saturating_sub(self.elapsed().0));
         left.filter(|left| *left > 0).min().map(Duration::from_millis)
     }
 
-    /// Returns whether a machine is a connected, idle candidate of a server that has a standby check.
-    pub(super) fn is_standby(&self, name: &ServerName, machine: &MachineName) -> bool {
+    /// Returns whether a machine should run a server's check: it is a connected candidate, and is not exempt.
+    pub(super) fn runs_check(&self, kind: CheckKind, name: &ServerName, machine: &MachineName) -> bool {
         let (Some(server), Some(record)) = (self.server(name), self.machine(machine)) else { return false };
         let spec = &server.spec;
         let listed = if spec.candidates.is_empty() { &self.policy().candidates } else { &spec.candidates };
-        self.standbys.checks.get(name).is_some_and(|status| !status.hosts.contains(machine))
+        self.standbys.status(kind, name).is_some_and(|status| !status.hosts.contains(machine))
             && record.session.is_some()
             && (listed.is_empty() || listed.contains(machine))
             && spec.labels.iter().all(|(key, value)| record.profile.labels.get(key) == Some(value))
+    }
+}
+
+impl CheckKind {
+    /// Returns a server's check of this kind.
+    #[must_use]
+    pub fn of(self, extension: &ServerExtension) -> Option<&StandbyCheck> {
+        match self {
+            Self::Standby => extension.standby_check.as_ref(),
+            Self::Preference => extension.preference_check.as_ref(),
+        }
     }
 }

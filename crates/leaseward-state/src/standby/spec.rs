@@ -1,4 +1,4 @@
-//! The stored form of `[standby_check]`.
+//! The stored form of `[standby_check]` and `[preference_check]`.
 
 use serde::{Deserialize, Serialize};
 
@@ -8,7 +8,39 @@ const INTERVAL_MS_MIN: u64 = 100;
 /// Bounds how long a result can be out of date.
 const DURATION_MS_MAX: u64 = 3_600_000;
 
-/// A command that tells whether an idle machine could take a server.
+/// What the result of a check means.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CheckKind {
+    /// An idle machine gets the server only if the check passes there.
+    #[default]
+    Standby,
+    /// The server runs where the check passes, if there is such a machine.
+    Preference,
+}
+
+impl CheckKind {
+    pub(crate) const ALL: [Self; 2] = [Self::Standby, Self::Preference];
+
+    /// Returns the key of the check in a spec.
+    #[must_use]
+    pub fn key(self) -> &'static str {
+        match self {
+            Self::Standby => "standby_check",
+            Self::Preference => "preference_check",
+        }
+    }
+
+    /// Returns the word that precedes "check" in messages.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Standby => "standby",
+            Self::Preference => "preference",
+        }
+    }
+}
+
+/// A command that tells whether a machine suits a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StandbyCheck {
     /// The program and its arguments.
@@ -28,25 +60,19 @@ pub struct StandbyCheck {
 impl StandbyCheck {
     /// Returns the first rule that the check breaks.
     #[must_use]
-    pub fn broken_rule(&self) -> Option<&'static str> {
+    pub fn broken_rule(&self, kind: CheckKind) -> Option<String> {
         let rules = [
             (
                 self.command.first().is_some_and(|program| program.starts_with('/')),
-                "`standby_check.command` must start with the absolute path of a program",
+                ".command` must start with the absolute path of a program",
             ),
-            (
-                !self.command.iter().chain(&self.user).any(|text| text.contains('\0')),
-                "`standby_check` must not contain a NUL byte",
-            ),
-            (self.user.as_deref() != Some(""), "`standby_check.user` is empty: name a user, or remove the key"),
-            (
-                (INTERVAL_MS_MIN..=DURATION_MS_MAX).contains(&self.interval_ms),
-                "`standby_check.interval` must be from 100ms to 1h",
-            ),
-            ((1..=DURATION_MS_MAX).contains(&self.timeout_ms), "`standby_check.timeout` must be from 1ms to 1h"),
-            (self.rise > 0, "`standby_check.rise` must be at least 1"),
-            (self.fall > 0, "`standby_check.fall` must be at least 1"),
+            (!self.command.iter().chain(&self.user).any(|text| text.contains('\0')), "` must not contain a NUL byte"),
+            (self.user.as_deref() != Some(""), ".user` is empty: name a user, or remove the key"),
+            ((INTERVAL_MS_MIN..=DURATION_MS_MAX).contains(&self.interval_ms), ".interval` must be from 100ms to 1h"),
+            ((1..=DURATION_MS_MAX).contains(&self.timeout_ms), ".timeout` must be from 1ms to 1h"),
+            (self.rise > 0, ".rise` must be at least 1"),
+            (self.fall > 0, ".fall` must be at least 1"),
         ];
-        rules.into_iter().find_map(|(holds, rule)| (!holds).then_some(rule))
+        rules.into_iter().find_map(|(holds, rule)| (!holds).then(|| format!("`{}{rule}", kind.key())))
     }
 }

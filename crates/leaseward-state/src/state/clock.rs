@@ -101,9 +101,10 @@ impl State {
                 machine.cordoned.as_ref().is_some_and(|cordon| cordon.until.is_some())
                     || machine.losses.iter().any(|at| at.0 >= since)
             })
-            || self.servers().any(|(_, server)| {
+            || self.servers().any(|(name, server)| {
                 let recent_ms = server.spec.start_timeout_ms.max(policy.poison_within_ms).max(STABLE_AFTER_MS);
                 server.paused.as_ref().is_some_and(|pause| pause.until.is_some())
+                    || self.has_failed_move(name)
                     || server.failures.iter().any(|failure| failure.at.0 >= since)
                     || server
                         .assignment()

@@ -12,6 +12,7 @@ use crate::machine::drain::{DrainCommand, DrainOutcome, DrainProgress};
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
+use crate::server::retry::query::retrying;
 use crate::server::{Cause, Placement, Server, Wanted};
 use crate::state::State;
 use crate::token::{ClusterMillis, Revision};
@@ -84,7 +85,8 @@ pub(super) fn track_moves(state: &mut State, events: &[Event]) {
 }
 
 fn is_in_transit(state: &State, name: &ServerName) -> bool {
-    state.server(name).filter(|server| server.wanted == Wanted::Running).is_some_and(|server| match &server.placement {
+    let is_expected = |server: &&Server| server.wanted == Wanted::Running && retrying(state, name).is_none();
+    state.server(name).filter(is_expected).is_some_and(|server| match &server.placement {
         Placement::Assigned(assignment) => !assignment.ready || assignment.moving.is_some(),
         Placement::Unplaced { .. } | Placement::Expired(_) => true,
         Placement::Failed { .. } => false,

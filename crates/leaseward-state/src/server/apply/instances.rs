@@ -21,6 +21,7 @@ use crate::policy::Pause;
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::server::instance::{Instance, InstanceAction, InstanceCommand, InstanceStatus, instance_name, is_below};
+use crate::server::retry::query::failure_of;
 use crate::server::spec::ServerExtension;
 use crate::server::{Failback, HookStep, Placement, Server, ServerOptions, ServerSpec, ServerStatus, Wanted};
 use crate::state::State;
@@ -145,6 +146,7 @@ fn renew(state: &mut State, name: &ServerName, events: &mut Vec<Event>) {
     adopt(state, name, events);
     let Some(mut server) = state.server(name).cloned() else { return };
     server.failures.clear();
+    state.servers.retries.remove(name);
     if matches!(server.placement, Placement::Failed { .. }) {
         server.placement = Placement::Unplaced { next: None };
     }
@@ -190,7 +192,7 @@ pub(super) fn redefine(state: &mut State, definition_name: &ServerName, events: 
 
         // A wrong check kills every instance that gets it, so it goes on trial like a new command.
         let is_equivalent = server.spec.runs_alike(&spec) && server.spec.check == spec.check;
-        let is_failing = status.has_failed || matches!(server.placement, Placement::Failed { .. });
+        let is_failing = status.has_failed || failure_of(state, &name).is_some();
         let is_queued = status.is_outdated && (status.restart.is_some() || is_failing);
         let is_outdated = !is_equivalent || is_queued || is_failing && server.spec != spec;
 
@@ -223,7 +225,7 @@ pub(super) fn follow_report(
     report: &ServerReport,
     events: &mut Vec<Event>,
 ) {
-    let Some(Instance { of: definition_name, status, .. }) = state.instance(name) else { return };
+    let Some(Instance { status, .. }) = state.instance(name) else { return };
     let is_failure = matches!(
         report,
         ServerReport::Crashed { .. } | ServerReport::NotStarted { .. } | ServerReport::Dead { failure: Some(_), .. }
@@ -232,7 +234,15 @@ pub(super) fn follow_report(
     // The run that was stopped for the update has ended, so the spec can change without a restart in place.
     if status.replaces == Some(token) && state.server(name).is_some_and(|server| server.assignment().is_none()) {
         renew(state, name, events);
-    } else if status.is_on_trial && is_failure {
+    } else if is_failure {
+        follow_failure(state, name);
+    }
+}
+
+/// Halts a rolling update if the server is an instance on trial.
+pub(super) fn follow_failure(state: &mut State, name: &ServerName) {
+    let Some(Instance { of: definition_name, status, .. }) = state.instance(name) else { return };
+    if status.is_on_trial {
         if !status.has_failed {
             let halted = Notification::new(EventKind::RolloutHalted, "server", definition_name.as_str());
             raise(state, halted.with_reason("instance_failed"));

@@ -14,6 +14,7 @@ use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
 use crate::server::rearrange::{Departure, Exemption, PlannedMove, Rearrange, TriedMachines};
+use crate::server::retry::query::failure_budget;
 use crate::server::{Cause, Destination, Placement, Server, ServerSpec, Wanted};
 use crate::state::State;
 use crate::token::Revision;
@@ -42,19 +43,14 @@ pub(crate) fn rearrange(state: &mut State, command: &Rearrange, events: &mut Vec
     }
     departures.iter().try_for_each(|departure| check_departure(state, departure))?;
 
-    // A record is needed while the history has its events, and until its server has started again.
-    for key @ (name, revision) in state.servers.planned_moves.clone().keys() {
-        if *revision <= state.compacted() && !state.has_not_started_since(name, *revision) {
-            state.servers.planned_moves.remove(key);
-        }
-    }
+    prune_planned_moves(state);
 
     for Departure { server: name, to, .. } in departures {
         let Some(server) = state.server(name).cloned() else { continue };
         let next = to.clone().map(|machine| Destination { machine, cause: Cause::Moved, back_to: None });
         if let Some(machine) = server.assignment().map(|at| at.machine.clone()) {
             let key = (name.clone(), state.revision());
-            let planned = PlannedMove { room_for: room_for.clone(), stops: to.is_none() };
+            let planned = PlannedMove { room_for: room_for.clone(), stops: to.is_none(), ..PlannedMove::default() };
             state.servers.planned_moves.insert(key, Arc::new(planned));
 
             // A preempted server is ordered to stop as for a restart. `record_stop` then drops this destination.
@@ -65,6 +61,22 @@ pub(crate) fn rearrange(state: &mut State, command: &Rearrange, events: &mut Vec
         }
     }
     Ok(Reply::Done)
+}
+
+/// A record is needed while the history has its events, and until its server has started again.
+fn prune_planned_moves(state: &mut State) {
+    for key @ (name, revision) in state.servers.planned_moves.clone().keys() {
+        if *revision <= state.compacted() && !state.has_not_started_since(name, *revision) {
+            state.servers.planned_moves.remove(key);
+        }
+    }
+}
+
+/// Records that the leader moves a server in this entry for a preference check.
+pub(super) fn record_preferred_move(state: &mut State, name: &ServerName) {
+    prune_planned_moves(state);
+    let planned = PlannedMove { is_preferred: true, ..PlannedMove::default() };
+    state.servers.planned_moves.insert((name.clone(), state.revision()), Arc::new(planned));
 }
 
 fn outdated(name: &ServerName, reason: &str) -> Refusal {
@@ -112,17 +124,13 @@ pub(super) fn review_exemption(state: &mut State, name: &ServerName, new: &Serve
 }
 
 /// Records the machine of a failure that `server` does not list yet. A series is long once it has used up
-/// `restart.cluster`, or has filled the history. Until then, the history has all its machines.
+/// its budget, or has filled the history. Until then, the history has all its machines.
 pub(super) fn record_tried_machine(state: &mut State, name: &ServerName, server: &Server, machine: &MachineName) {
     let policy = &server.spec.restart;
-    let has_limit = (1..=FAILURES_KEPT_MAX).contains(&(policy.cluster as usize));
-    let since = if has_limit { state.now().0.saturating_sub(policy.cluster_per_ms) } else { 0 };
+    let budget = failure_budget(state, policy);
+    let since = if budget.is_some() { state.now().0.saturating_sub(policy.cluster_per_ms) } else { 0 };
     let series = || server.failures.iter().filter(|failure| failure.at.0 >= since && !failure.machine_lost);
-    let is_long = if has_limit {
-        series().count() >= policy.cluster as usize
-    } else {
-        server.failures.len() >= FAILURES_KEPT_MAX
-    };
+    let is_long = budget.map_or(server.failures.len() >= FAILURES_KEPT_MAX, |budget| series().count() >= budget);
 
     // The least recently tried machine comes first. A short series clears the list.
     let mut machines = Vec::new();

@@ -4,9 +4,8 @@
 //! - A report applies only to the instance that its fencing token identifies.
 //! - A failure is counted once, however often it is reported.
 
-use std::collections::BTreeSet;
-
 use super::marks::{mark_idle, mark_interrupted};
+use super::retry::{keep_latest_failures, record_failure, record_run};
 use super::{require_server, set_placement, store_server, truncate_text};
 use crate::command::{Outcome, Reply, ServerReport};
 use crate::event::Event;
@@ -17,8 +16,9 @@ use crate::refusal::Refusal;
 use crate::server::apply::group::restart_dependents;
 use crate::server::apply::instances::follow_report;
 use crate::server::apply::rearrange::record_tried_machine;
+use crate::server::held_mounts::query::held_on;
 use crate::server::{
-    Assignment, Cause, Certificate, Destination, Failure, FenceProof, HookStep, Placement, Server, ServerStatus, Wanted,
+    Assignment, Cause, Destination, Failure, FenceProof, HookStep, Placement, Server, ServerStatus, Wanted,
 };
 use crate::state::State;
 use crate::token::FencingToken;
@@ -46,6 +46,10 @@ pub(crate) fn report_server(
         Placement::Assigned(assignment) if assignment.token == token => {
             let (server, assignment) = (server.clone(), assignment.clone());
             report_assigned(state, name, server, assignment, report, events);
+            // An agent reports an end only once the mounts are released.
+            if state.server(name).and_then(Server::assignment).is_none() {
+                state.servers.mount_holds.remove(name);
+            }
             follow_report(state, name, token, report, events);
             Ok(Reply::Done)
         }
@@ -64,6 +68,7 @@ pub(crate) fn report_server(
                 let mut expired = expired.clone();
                 expired.fence = Some(proof.clone());
                 let machine = expired.machine.clone();
+                state.servers.mount_holds.remove(name);
                 set_placement(state, name, Placement::Expired(expired));
                 state.machines.orders_changed(&machine, state.revision());
                 events.push(Event::ServerFenced { server: name.clone(), token, proof });
@@ -123,6 +128,7 @@ fn report_assigned(
             if matches!(status, ServerStatus::Running { .. }) {
                 assignment.ready = true;
                 assignment.back_to = None;
+                record_run(state, name, true);
             }
             server.placement = Placement::Assigned(assignment);
         }
@@ -146,7 +152,7 @@ fn report_assigned(
             if let Some(why) = failure {
                 count_failure(state, name, &mut server, &assignment, assignment.restarts, why, false);
             }
-            record_stop(state, name, server, assignment, failure.as_deref(), Some(certificate), events);
+            record_stop(state, name, server, assignment, failure.as_deref(), &certificate.exit.to_string(), events);
             return;
         }
         // The next owner of the floating addresses wakes these clients.
@@ -161,12 +167,12 @@ fn report_assigned(
         // These two free the lease without a certificate. The agent has retired the token before it reports, so no
         // instance can start under it later.
         ServerReport::Absent => {
-            record_stop(state, name, server, assignment, None, None, events);
+            record_stop(state, name, server, assignment, None, "no instance was running on the machine", events);
             return;
         }
         ServerReport::NotStarted { why } => {
             count_failure(state, name, &mut server, &assignment, assignment.restarts, why, false);
-            record_stop(state, name, server, assignment, Some(why), None, events);
+            record_stop(state, name, server, assignment, Some(why), why, events);
             return;
         }
     }
@@ -174,14 +180,23 @@ fn report_assigned(
     store_server(state, name, server);
 }
 
-/// The instance is dead and its lease is free.
+/// Ends the assignment of an instance of which only the mounts remain. The caller must assign the server again.
+pub(super) fn end_held_instance(state: &mut State, name: &ServerName, events: &mut Vec<Event>) {
+    let Some(server) = state.server(name).filter(|_| held_on(state, name).is_some()).cloned() else { return };
+    let Some(assignment) = server.assignment().cloned() else { return };
+    let token = assignment.token;
+    record_stop(state, name, server, assignment, None, "its mounts pass to the next instance", events);
+    follow_report(state, name, token, &ServerReport::Absent, events);
+}
+
+/// The instance is dead and its lease is free. `exit` describes an end that has no failure as its `reason`.
 fn record_stop(
     state: &mut State,
     name: &ServerName,
     mut server: Server,
     assignment: Assignment,
     reason: Option<&str>,
-    certificate: Option<&Certificate>,
+    exit: &str,
     events: &mut Vec<Event>,
 ) {
     // Neither the cluster nor a failure has stopped it, so its agent has: for a shutdown, or ahead of the deadline.
@@ -203,15 +218,11 @@ fn record_stop(
     state.machines.orders_changed(&assignment.machine, state.revision());
     events.push(Event::LeaseEnded { lease: name.lease(), token: assignment.token, why: GrantEnd::Released });
 
-    let exit = certificate.map_or_else(
-        || "no instance was running on the machine".to_owned(),
-        |certificate| certificate.exit.to_string(),
-    );
     events.push(Event::ServerStopped {
         server: name.clone(),
         machine: assignment.machine,
         token: assignment.token,
-        why: truncate_text(reason.unwrap_or(&exit)),
+        why: truncate_text(reason.unwrap_or(exit)),
     });
 }
 
@@ -233,6 +244,7 @@ pub(super) fn count_failure(
     // `record_tried_machine` needs the history without this failure.
     if !machine_lost {
         record_tried_machine(state, name, server, &assignment.machine);
+        record_failure(state, name, &assignment.machine, reason);
     }
     server.failures.push(Failure {
         token: assignment.token,
@@ -247,10 +259,7 @@ pub(super) fn count_failure(
     let policy = &server.spec.restart;
     if was_stable && policy.cluster == 0 && policy.in_place == 0 && server.spec.has_options() {
         // Only repeated failures on a machine cause a backoff. Each machine's latest failure preserves the retry order.
-        let mut seen = BTreeSet::new();
-        server.failures.reverse();
-        server.failures.retain(|failure| failure.machine_lost || seen.insert(failure.machine.clone()));
-        server.failures.reverse();
+        keep_latest_failures(server);
     }
 
     let surplus = server.failures.len().saturating_sub(FAILURES_KEPT_MAX);

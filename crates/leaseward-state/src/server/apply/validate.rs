@@ -8,6 +8,7 @@ use crate::name::ServerName;
 use crate::refusal::Refusal;
 use crate::server::spec::ServerExtension;
 use crate::server::{ManagerKind, ServerOptions, ServerSpec};
+use crate::standby::spec::CheckKind;
 use crate::state::State;
 
 /// An address follows one server.
@@ -55,16 +56,22 @@ pub(super) fn check_addresses(
 
 /// A standby check needs an agent to run it, and a server that is free to choose its machine.
 pub(super) fn check_standby(spec: &ServerSpec, added: &ServerExtension) -> Result<(), Refusal> {
-    let Some(check) = &added.standby_check else { return Ok(()) };
-    let conflicts = [
-        (added.per_machine, "with `per_machine`, no machine is a standby: replace `standby_check` with `check`"),
-        (
-            spec.manager == ManagerKind::Ssh,
-            "a control script cannot run `standby_check`: remove it, or `manager = \"ssh\"`",
-        ),
-    ];
-    let conflict = conflicts.into_iter().find_map(|(applies, reason)| applies.then_some(reason));
-    check.broken_rule().or(conflict).map_or(Ok(()), |reason| Err(Refusal::Invalid(reason.into())))
+    CheckKind::ALL.into_iter().try_for_each(|kind| {
+        let (Some(check), key) = (kind.of(added), kind.key()) else { return Ok(()) };
+        let conflict = match kind {
+            _ if spec.manager == ManagerKind::Ssh => {
+                Some(format!("a control script cannot run `{key}`: remove it, or `manager = \"ssh\"`"))
+            }
+            CheckKind::Standby if added.per_machine => {
+                Some("with `per_machine`, no machine is a standby: replace `standby_check` with `check`".to_owned())
+            }
+            CheckKind::Preference if added.per_machine || added.with_service.is_some() => Some(format!(
+                "a server that is `per_machine` or runs `with` a service does not choose its machine: remove `{key}`"
+            )),
+            _ => None,
+        };
+        check.broken_rule(kind).or(conflict).map_or(Ok(()), |reason| Err(Refusal::Invalid(reason)))
+    })
 }
 
 /// Only a server that is free to choose its machine is ever displaced.

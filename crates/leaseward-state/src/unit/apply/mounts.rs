@@ -6,13 +6,13 @@ use std::sync::Arc;
 use super::report_due;
 use crate::command::{Outcome, Reply};
 use crate::event::Event;
-use crate::feature::SHARED_HOSTS;
+use crate::feature::{FENCE_RUNS, SHARED_HOSTS};
 use crate::machine::apply::all_orders_changed;
 use crate::name::{MachineName, ServerName};
 use crate::record::stored::DocRow;
 use crate::refusal::Refusal;
-use crate::server::ServerStatus;
 use crate::server::apply::truncate_text;
+use crate::server::{FenceProof, HookStep, ServerStatus};
 use crate::session::Owner;
 use crate::state::State;
 use crate::token::ClusterMillis;
@@ -124,6 +124,16 @@ pub(super) fn follow(state: &mut State, event: &Event) {
         Event::MachineConfirmedDead { machine, .. } | Event::MachineRemoved { machine } => {
             edit(state, machine, |record| *record = MachineMounts::default());
         }
+        Event::ServerFenced { server, proof: FenceProof::Hook(_), .. } => {
+            // The hook has cut the machine off. One that has come back since reports its mounts itself.
+            let machine = state.server(server).and_then(|server| server.last_machine.clone());
+            if let Some(machine) = machine.filter(|it| state.machine(it).is_some_and(|it| it.session.is_none()))
+                && state.feature_level() >= FENCE_RUNS
+            {
+                let fenced = fenced_devices(state, server);
+                edit(state, &machine, |record| record.statuses.retain(|device, _| !fenced.contains(device)));
+            }
+        }
 
         // Only now has the server adopted the mount. A start that fails earlier leaves it behind.
         Event::ServerReported {
@@ -140,6 +150,13 @@ pub(super) fn follow(state: &mut State, event: &Event) {
         }
         _ => {}
     }
+}
+
+/// Returns the devices of a server, and of those with the same fence hook. Another hook may cut off only its own disks.
+fn fenced_devices(state: &State, name: &ServerName) -> BTreeSet<String> {
+    let hook = |name| state.server(name).and_then(|server| server.spec.hooks.get(&HookStep::Fence));
+    let fenced = state.units.server_disks.iter().filter(|(other, _)| hook(other) == hook(name));
+    fenced.flat_map(|(_, disks)| disks.devices.iter().cloned()).collect()
 }
 
 /// Updates the record of a server's disks. Returns whether it has or had any.

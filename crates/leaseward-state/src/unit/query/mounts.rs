@@ -14,6 +14,7 @@ use super::{UnitObstacle, agent_candidates};
 use crate::name::{MachineName, ServerName};
 use crate::rules::SafetyRule;
 use crate::server::Server;
+use crate::server::held_mounts::query::mount_holder;
 use crate::state::State;
 use crate::token::ClusterMillis;
 use crate::unit::mounts::{DiskIdentity, FoundMount, MountStatus};
@@ -138,7 +139,8 @@ pub(super) fn mount_obstacle<'a>(state: &'a State, name: &ServerName, to: &Machi
     for stray in stray_mounts(state, name) {
         let reported = status(state, to, stray.device);
         let blocks = match reported {
-            _ if stray.machine == to => !stray.mount.is_adoptable,
+            // What the server's last instance could not release is no obstacle to the next one.
+            _ if stray.machine == to => !stray.mount.is_adoptable && mount_holder(state, name) != Some(to),
             Some(reported) => conflict(stray.identity, reported.identity.as_ref()) != Some(false),
             None => true,
         };

@@ -1,0 +1,72 @@
+//! Tells which machine holds a server's mounts, and whether that has failed a move.
+
+use crate::limits::LINK_MOVE_RETRY_MS;
+use crate::name::{MachineName, ServerName};
+use crate::server::{Placement, Server};
+use crate::state::State;
+
+/// Returns the connected machine on which nothing but the mounts remains of a server's last instance.
+pub(crate) fn mount_holder<'a>(state: &'a State, name: &ServerName) -> Option<&'a MachineName> {
+    let session = state.servers.mount_holds.get(name)?.session?;
+    let machine = state.server(name)?.last_machine.as_ref()?;
+    (state.machine(machine)?.session == Some(session)).then_some(machine)
+}
+
+/// Returns the machine on which a server must start again, because its mounts keep it from being proven dead.
+#[must_use]
+pub fn held_on<'a>(state: &'a State, name: &ServerName) -> Option<&'a MachineName> {
+    let machine = mount_holder(state, name)?;
+    (state.server(name)?.assignment().is_some() || state.unfenced_since(name).is_some()).then_some(machine)
+}
+
+/// Returns why a running server's last move failed, while the leader does not try another.
+#[must_use]
+pub fn failed_move<'a>(state: &'a State, name: &ServerName) -> Option<&'a str> {
+    let hold = state.servers.mount_holds.get(name).filter(|hold| hold.has_failed_move)?;
+    let Server { spec, placement: Placement::Assigned(at), .. } = state.server(name)? else { return None };
+    let wait_ms = match state.link_fault(&at.machine, spec) {
+        Some(_) => LINK_MOVE_RETRY_MS,
+        None => spec.restart.cluster_per_ms,
+    };
+    (state.elapsed().0 < hold.at.0.saturating_add(wait_ms)).then_some(&hold.why)
+}
+
+/// A mount that keeps a server and its group on a machine.
+#[derive(Debug, Clone, Copy)]
+pub struct MountPin<'a> {
+    /// The server that has the mount.
+    pub server: &'a ServerName,
+    /// The machine.
+    pub machine: &'a MachineName,
+    /// Whether the server waits to start there again. Otherwise it runs, and an operator may try another move.
+    pub is_held: bool,
+    why: &'a str,
+}
+
+impl std::fmt::Display for MountPin<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // An `unmount` hook's output is not for every reader.
+        let (why, _) = crate::legacy::error_text::split_hook_output(self.why);
+        write!(f, "{} could not release the mount of {}: {why}", self.machine, self.server)
+    }
+}
+
+/// Returns the mount that keeps a server or its group on a machine. A machine that may be lost keeps nothing.
+#[must_use]
+pub fn mount_pin<'a>(state: &'a State, name: &ServerName) -> Option<MountPin<'a>> {
+    if state.servers.mount_holds.is_empty() {
+        return None;
+    }
+    state.named_server(name).into_iter().chain(state.group(name)).find_map(|(member, server)| {
+        let (hold, machine) = (state.servers.mount_holds.get(member)?, server.last_machine.as_ref()?);
+        let is_held = held_on(state, member).is_some();
+        let applies = is_held || failed_move(state, member).is_some() && state.machine(machine)?.suspected.is_none();
+        applies.then_some(MountPin { server: member, machine, is_held, why: &hold.why })
+    })
+}
+
+impl State {
+    pub(crate) fn has_failed_move(&self, name: &ServerName) -> bool {
+        failed_move(self, name).is_some()
+    }
+}
