@@ -1,11 +1,13 @@
-//! Decides when a drain has finished or missed its deadline. `plan/round/moves.rs` moves the servers.
+//! Decides when a drain has finished or failed. `plan/round/moves.rs` moves the servers.
 //!
 //! Invariant: a drain waits only for the work of its own machine.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_state::internal::{DRAIN_BASE, DRAIN_MARGIN, DrainCommand, cycle_time, timed_spec};
+use leaseward_state::internal::{
+    DRAIN_BASE, DRAIN_MARGIN, DrainCommand, cycle_time, failed_move, failure_of, mount_pin, timed_spec,
+};
 use leaseward_state::machine::Cordon;
 use leaseward_state::server::{Cause, Placement, Server, Wanted};
 use leaseward_state::timer::Timer;
@@ -22,7 +24,10 @@ pub fn end_drains(plan: &mut Plan, state: &State, idle: Duration, term: Term) {
     let (server_obstacles, mut tick) = (Obstacles::new(state), None);
     for (machine, drain) in state.drains().filter(|(_, drain)| !drain.has_failed) {
         let is_finished = awaited_servers(state, machine).next().is_none() && !state.runs_timers(machine);
-        if is_finished || drain.deadline <= elapsed {
+        let is_pinned = |name| mount_pin(state, name).is_some_and(|pin| failed_move(state, pin.server).is_some());
+        let is_hopeless =
+            awaited_servers(state, machine).all(|(name, _)| is_pinned(name)) && !state.runs_timers(machine);
+        if is_finished || is_hopeless || drain.deadline <= elapsed {
             let obstacles = (!is_finished).then(|| summary(drain_obstacles(state, &server_obstacles, machine)));
             plan.commands.push(DrainCommand::End { machine: machine.clone(), id: drain.id, obstacles, term }.into());
         } else {
@@ -52,7 +57,7 @@ pub fn awaited_servers<'a>(
 ) -> impl Iterator<Item = (&'a ServerName, &'a Server)> {
     let moving = state.drain(machine).map_or(&[][..], |drain| &drain.moving[..]);
     let is_off =
-        |server: &Server| server.wanted == Wanted::Stopped || matches!(server.placement, Placement::Failed { .. });
+        |(name, server): (&ServerName, &Server)| server.wanted == Wanted::Stopped || failure_of(state, name).is_some();
     state.servers().filter(move |(name, server)| {
         let has_left = match &server.placement {
             Placement::Assigned(assignment) if assignment.machine == *machine => return true,
@@ -64,8 +69,8 @@ pub fn awaited_servers<'a>(
         };
         // A server whose prerequisite needs an operator will not start as part of the drain.
         (has_left || moving.contains(name))
-            && !is_off(server)
-            && !state.prerequisites(name).iter().any(|(_, other)| is_off(other))
+            && !is_off((name, server))
+            && !state.prerequisites(name).into_iter().any(is_off)
     })
 }
 

@@ -27,7 +27,7 @@ pub mod internal {
     pub use crate::placement::companions::companion_obstacle;
     pub use crate::plan::instances::{InstancePlanner, InstanceRollout, InstanceSet};
     pub use crate::plan::service::retry::describe_crash_delay;
-    pub use crate::predict::rounds::predict_rounds;
+    pub use crate::predict::rounds::{predict_rounds, restart_objection};
 }
 
 // Released paths of modules that live elsewhere.

@@ -47,6 +47,9 @@ pub const BACKOFF_MIN: Duration = Duration::from_millis(100);
 /// The shortest window in which failures count towards that backoff, in milliseconds.
 pub const BACKOFF_WINDOW_MIN_MS: u64 = 60_000;
 
+/// The longest sum of those backoffs while a failed server tries each of its machines once.
+pub(crate) const RETRY_PASS_MAX: Duration = Duration::from_secs(30);
+
 /// An unclaimed grant of a service is withdrawn after this. It covers an election, or a quick restart of the host.
 pub const SERVICE_CLAIM_WITHIN: Duration = Duration::from_secs(10);
 
@@ -87,3 +90,25 @@ pub(crate) const OBSTACLES_NAMED_MAX: usize = 8;
 
 /// Characters of one obstacle, which may give a reason for each of thousands of machines.
 pub(crate) const OBSTACLE_CHARS_MAX: usize = 500;
+
+/// The first wait before a group's running members are stopped again for one that has failed everywhere. It doubles.
+pub(crate) const GROUP_RETRY_FIRST_MS: u64 = 60_000;
+
+/// How much longer than its interval a preference check must have been better elsewhere. A fault that all machines
+/// share is reported by each within one interval.
+pub(crate) const PREFERENCE_MARGIN: Duration = Duration::from_millis(250);
+
+/// The longest such wait, for checks that run rarely.
+pub(crate) const PREFERENCE_SETTLE_MAX: Duration = Duration::from_secs(5);
+
+/// Servers and groups that are down, above which they are placed one by one instead of jointly.
+pub(crate) const ARRANGED_MAX: usize = 64;
+
+/// Running servers or groups that may move for one that is down.
+pub(crate) const MOVES_MAX: usize = 4;
+
+/// Steps of the search for one server's place. A step checks one machine.
+pub(crate) const SEARCH_STEPS_MAX: usize = 20_000;
+
+/// Steps of all searches in one round, which may be repeated for as long as a server fits nowhere.
+pub(crate) const ROUND_STEPS_MAX: usize = 100_000;

@@ -5,6 +5,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeMap;
 
+use leaseward_state::internal::{held_on, mount_pin};
 use leaseward_state::server::{HookStep, Placement, ServerStatus, Wanted};
 use leaseward_state::{ServerName, State};
 
@@ -46,6 +47,13 @@ impl<'a> Obstacles<'a> {
 
         // These obstacles can be read from the state, which saves running the planner.
         match &server.placement {
+            // The server is about to start again, and the planner knows what it waits for.
+            _ if server.wanted == Wanted::Running && held_on(state, name).is_some() => {
+                return mount_pin(state, name).map(|pin| match self.planned.get_or_init(|| waits(state)).get(name) {
+                    Some(reason) => format!("{reason}; {pin}"),
+                    None => pin.to_string(),
+                });
+            }
             Placement::Expired(lost) if lost.fence.is_none() => {
                 return Some(match state.pause_of(server).filter(|_| server.wanted == Wanted::Running) {
                     Some(pause) => format!("paused: {}", pause.why),

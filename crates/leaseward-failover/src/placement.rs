@@ -3,9 +3,11 @@
 //! Invariant: the result is a pure function of the state and of the current plan's earlier assignments, so it is
 //! the same on every node.
 
+pub(crate) mod arrangement;
 pub(crate) mod companions;
 pub(crate) mod displacement;
 mod fitness;
+pub(crate) mod preference;
 mod priority;
 mod ranking;
 pub(crate) mod standby;
@@ -15,15 +17,16 @@ use std::fmt;
 use std::time::Duration;
 
 use leaseward_state::config::{MemberSync, SyncState};
+use leaseward_state::internal::{SafetyRule, failure_of, held_on, mount_pin};
 use leaseward_state::machine::MachineProfile;
 use leaseward_state::server::{
     Failure, FenceLevel, HookStep, ManagerKind, Placement, ResourceLimits, Server, ServerSpec, ServerStatus, Wanted,
 };
 use leaseward_state::{MachineName, ServerName, SetName, State, UnixMillis};
 
-pub(crate) use fitness::check_joining;
+pub(crate) use fitness::{FENCE_RUN, check_joining};
 pub use ranking::{Ranking, move_objection, rank};
-pub(crate) use ranking::{has_no_fit, rank_among, waiting_dependents};
+pub(crate) use ranking::{has_no_fit, rank_among};
 
 /// Why a machine cannot run a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -173,7 +176,7 @@ impl Load {
     #[must_use]
     pub fn at(state: &State, now: UnixMillis) -> Self {
         let mut load = Self::default();
-        let mut joining = Vec::new();
+        let (mut joining, mut waiting) = (Vec::new(), Vec::new());
         for (name, server) in state.servers() {
             // A lost instance may be alive until it is fenced, so anti-affinity must still see it.
             if let Placement::Expired(lost) = &server.placement
@@ -182,6 +185,13 @@ impl Load {
                 let machine_load = load.machines.entry(lost.machine.clone()).or_default();
                 machine_load.unfenced.insert(name.clone());
                 machine_load.has_anti_affinity |= !server.spec.apart_from.is_empty();
+            }
+
+            // It starts again where its mounts are, whatever else runs there by then.
+            if let Some(machine) = held_on(state, name).filter(|_| should_run(server) && server.assignment().is_none())
+            {
+                load.add(machine, name, server, false);
+                continue;
             }
 
             // A member that has yet to join its group is counted last, when the load of that machine is known.
@@ -224,9 +234,14 @@ impl Load {
             // deadlock. A companion reserves nothing, because its service's host may need the capacity first.
             if let Some(next) = next.filter(|_| server.wanted == Wanted::Running && state.companion_of(name).is_none())
             {
+                let is_blocked = state.start_blocker(name).is_some();
+                if is_blocked && server.assignment().is_none() {
+                    waiting.push(((name, server), &next.machine));
+                    continue;
+                }
                 load.add(&next.machine, name, server, false);
                 // Its prerequisite may need the start slot, or never start.
-                if state.start_blocker(name).is_none() {
+                if !is_blocked {
                     load.machines.entry(next.machine.clone()).or_default().incoming.insert(name.clone());
                 }
             }
@@ -236,10 +251,38 @@ impl Load {
         for (name, server, home) in joining {
             if check_joining(state, &load, (name, server), home).err().is_none_or(|reason| !reason.is_lasting()) {
                 load.add(home, name, server, false);
+                waiting.extend(state.start_blocker(name).map(|_| ((name, server), home)));
+            }
+        }
+
+        // A server that waits for others keeps its place only while they are about to run. Otherwise it could keep
+        // that place from them, or from any server, for ever.
+        waiting.iter().for_each(|(member, machine)| load.reserve(machine, *member));
+        for (member @ (name, _), machine) in waiting {
+            let is_near = state.prerequisites(name).into_iter().all(|other| load.is_about_to_run(state, other, name));
+            if !is_near && !SafetyRule::WaitingReservation.is_disabled() {
+                load.release_on(machine, member);
             }
         }
 
         load
+    }
+
+    /// Returns whether a prerequisite of `dependent` has a machine, or is on its way to one that can take it.
+    fn is_about_to_run(&self, state: &State, (name, server): Member<'_>, dependent: &ServerName) -> bool {
+        if server.is_staying() {
+            // A group needs its capacity for each attempt of a failing member.
+            return failure_of(state, name).is_none() || state.group(name).iter().any(|(other, _)| *other == dependent);
+        }
+        let next = match &server.placement {
+            Placement::Assigned(at) if !matches!(at.status, ServerStatus::Stuck { .. }) => at.moving.as_ref(),
+            Placement::Unplaced { next } => next.as_ref(),
+            _ => None,
+        };
+        let is_open = |to: &&MachineName| state.machine(to).is_some_and(|machine| machine.cordoned.is_none());
+        let to = home(state, name).or(next.map(|next| &next.machine).filter(is_open));
+        should_run(server)
+            && to.is_some_and(|to| !check_joining(state, self, (name, server), to).is_err_and(|why| why.is_lasting()))
     }
 
     /// Adds a server that is assigned to a machine, or moving there.
@@ -287,11 +330,6 @@ impl Load {
         }
     }
 
-    /// Frees the capacity that is reserved for a server.
-    fn release(&mut self, member: Member<'_>) {
-        self.machines.values_mut().for_each(|machine_load| machine_load.release(member));
-    }
-
     /// Reserves capacity, but no start slot.
     pub(crate) fn reserve(&mut self, machine: &MachineName, (name, server): Member<'_>) {
         self.add(machine, name, server, false);
@@ -310,7 +348,7 @@ impl Load {
         self.machines.get(machine).into_iter().flat_map(|machine_load| &machine_load.unfenced)
     }
 
-    fn has_server(&self, machine: &MachineName, name: &ServerName) -> bool {
+    pub(crate) fn has_server(&self, machine: &MachineName, name: &ServerName) -> bool {
         self.machines.get(machine).is_some_and(|machine_load| machine_load.servers.contains(name))
     }
 
@@ -345,10 +383,12 @@ pub(crate) fn members<'a>(state: &'a State, name: &'a ServerName, server: &'a Se
     group
 }
 
-/// Returns the machine on which a server's group runs and is to stay.
+/// Returns the machine on which a server's group runs and is to stay, or on which its mounts are held.
 pub(crate) fn home<'a>(state: &'a State, name: &ServerName) -> Option<&'a MachineName> {
-    let (_, server) = state.group(name).into_iter().find(|(_, server)| server.is_staying())?;
-    Some(&server.assignment()?.machine)
+    let group = state.group(name);
+    let staying = group.iter().find(|(_, server)| server.is_staying()).and_then(|(_, server)| server.assignment());
+    let held = || mount_pin(state, name).filter(|pin| pin.is_held && !group.is_empty()).map(|pin| pin.machine);
+    staying.map(|at| &at.machine).or_else(held)
 }
 
 /// Returns the candidates whose order counts for a group: those of the first member that has its own.

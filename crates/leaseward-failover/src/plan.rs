@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use leaseward_state::internal::server_grace_ms;
+use leaseward_state::internal::{failure_budget, server_grace_ms};
 use leaseward_state::server::{Cause, Expired, Failure, FenceProof, Placement, Server};
 use leaseward_state::{Command, FencingToken, MachineName, ServerName, State, Term, UnixMillis};
 
@@ -34,7 +34,7 @@ pub struct LeaderObservations {
     /// When the leader first saw each expired assignment.
     pub expired: BTreeMap<(ServerName, FencingToken), Duration>,
     /// Since when a server could return to the first of its candidates. An entry with the server's own machine says
-    /// since when it could leave a faulty link, or, for a companion, since when its service could move.
+    /// since when it could leave a faulty link or a failing preference check, or, for a companion, since when its service could move.
     pub could_return: BTreeMap<ServerName, (MachineName, Duration)>,
     /// The present, on the scale of [`State::now`].
     pub wall: UnixMillis,
@@ -116,6 +116,7 @@ pub(crate) fn plan_assuming(
     // A companion follows its service. A group is planned once, at the position of its earliest member.
     let mut planned_groups = BTreeSet::new();
     for (name, server) in servers {
+        round.advance_to((name, server));
         if let Some(service) = state.companion_of(name) {
             round::companions::plan(&mut round, service, (name, server));
             continue;
@@ -227,7 +228,7 @@ fn exhausted(state: &State, server: &Server) -> Option<String> {
     let window = state.now().0.saturating_sub(policy.cluster_per_ms);
     let recent: Vec<_> =
         server.failures.iter().filter(|failure| failure.at.0 >= window && !failure.machine_lost).collect();
-    if recent.len() < policy.cluster as usize || policy.cluster == 0 {
+    if recent.len() < failure_budget(state, policy)? {
         return None;
     }
     let last = recent.last()?;

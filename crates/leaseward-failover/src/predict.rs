@@ -10,11 +10,11 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_state::command::ServerReport;
+use leaseward_state::internal::{CheckKind, ReportStandby, Standby, check_orders, check_result};
 use leaseward_state::internal::{
     Duty, DutyResult, Position, ReplicaAction, ReportMounts, ReportUnits, Respond, UnitOrders, UnitsPoll, disk_servers,
     server_grace_ms, timed_spec, unit_obstacle, unit_servers,
 };
-use leaseward_state::internal::{ReportStandby, Standby};
 use leaseward_state::order::Action;
 use leaseward_state::server::{Cause, Certificate, Exit, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::service::{ServiceAction, ServiceReport};
@@ -184,10 +184,12 @@ impl DryRun {
                 }
             }
 
-            for order in start.standby_orders(machine) {
-                if start.standby(&order.server, machine) == Some(Standby::Pending) {
-                    let (machine, server, epoch) = (machine.clone(), order.server, order.epoch);
-                    self.apply(ReportStandby { machine, session, server, epoch, failure: None }.into());
+            for kind in [CheckKind::Standby, CheckKind::Preference] {
+                for order in check_orders(&start, kind, machine) {
+                    if check_result(&start, kind, &order.server, machine) == Some(Standby::Pending) {
+                        let (machine, server, epoch) = (machine.clone(), order.server, order.epoch);
+                        self.apply(ReportStandby { machine, session, server, epoch, failure: None, kind }.into());
+                    }
                 }
             }
         }

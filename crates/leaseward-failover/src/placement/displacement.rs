@@ -1,4 +1,4 @@
-//! Finds the cheapest way to free capacity for a server by displacing servers of lower priority.
+//! Finds the cheapest way to free capacity for a server by displacing others from one machine.
 //!
 //! Invariant: a result removes every obstacle on its machine, and would not do so without any one of its victims.
 //!
@@ -9,6 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
+use leaseward_state::internal::failed_move;
 use leaseward_state::network::Severity;
 use leaseward_state::server::{HookStep, Server, ServerStatus, Wanted};
 use leaseward_state::{MachineName, ServerName, State};
@@ -31,8 +32,8 @@ pub(crate) struct Displacement<'a> {
 pub(crate) struct Claim<'c> {
     pub(crate) members: &'c [Member<'c>],
     pub(crate) priority: i32,
-    /// Servers whose reservations are no obstacle to it.
-    pub(crate) ignored: &'c [Member<'c>],
+    /// Whether it may also move servers of its own priority, because it is down.
+    pub(crate) moves_equals: bool,
 }
 
 /// A server or group that could leave a machine.
@@ -78,6 +79,7 @@ pub(crate) fn are_movable(state: &State, members: &[Member<'_>]) -> bool {
             && (server.is_staying() || server.assignment().is_none() && state.unfenced_since(name).is_none())
             && state.instance(name).is_none()
             && state.companion_of(name).is_none()
+            && failed_move(state, name).is_none()
     })
 }
 
@@ -93,7 +95,7 @@ pub(crate) fn has_sets(state: &State, members: &[Member<'_>], machine: &MachineN
     members.iter().all(|(_, server)| !awaits_set(state, &server.spec, machine))
 }
 
-fn weight<'m>(members: impl IntoIterator<Item = &'m Member<'m>>) -> u64 {
+pub(super) fn weight<'m>(members: impl IntoIterator<Item = &'m Member<'m>>) -> u64 {
     members.into_iter().map(|(_, server)| u64::from(server.spec.weight)).sum()
 }
 
@@ -285,7 +287,7 @@ fn check_destination(
 }
 
 /// Returns whether a server will vacate a machine without an operator's help.
-fn is_leaving(state: &State, (name, server): Member<'_>, machine: &MachineName) -> bool {
+pub(super) fn is_leaving(state: &State, (name, server): Member<'_>, machine: &MachineName) -> bool {
     let is_stuck = |server: &Server| {
         let status = server.assignment().map(|assignment| &assignment.status);
         matches!(status, Some(ServerStatus::Stuck { step, .. }) if step != HookStep::PreStop.name())
@@ -309,12 +311,14 @@ fn select<'t, 'a>(
     occupancy: &'t Occupancy<'a>,
     stranded: &[&ServerName],
 ) -> Option<Vec<Victim<'t, 'a>>> {
-    // Only a strictly lower priority is displaced, so displacements form no cycle.
-    let lower = occupancy.tenants.iter().filter(|tenant| tenant.priority < claim.priority);
-    let mut options: Vec<Victim<'t, 'a>> = lower
-        .filter(|tenant| !tenant.members.iter().any(|(name, _)| is_member(claim.ignored, name)))
+    // Only a strictly lower priority is stopped, and an equal one moves to free capacity. So there is no cycle.
+    let is_lower = |tenant: &Tenant<'_>| tenant.priority < claim.priority;
+    let is_equal = |tenant: &Tenant<'_>| tenant.priority == claim.priority && claim.moves_equals;
+    let others = occupancy.tenants.iter().filter(|tenant| !is_member(claim.members, tenant.members[0].0));
+    let mut options: Vec<Victim<'t, 'a>> = others
+        .filter(|tenant| is_lower(tenant) || is_equal(tenant))
         .map(|tenant| (tenant, !tenant.may_move || stranded.contains(&tenant.members[0].0)))
-        .filter(|(tenant, stops)| !*stops || tenant.may_stop)
+        .filter(|(tenant, stops)| !*stops || tenant.may_stop && is_lower(tenant))
         .collect();
     if options.is_empty() && occupancy.leaving.is_empty() {
         return None;
@@ -329,7 +333,7 @@ fn select<'t, 'a>(
     // Tenants that conflict by anti-affinity must leave, whatever the capacity. If one cannot, the machine is no use.
     let (mut chosen, mut needed) = (Vec::<Victim<'t, 'a>>::new(), weight(claim.members));
     for other in load.servers_on(machine) {
-        if is_member(claim.members, other) || is_member(claim.ignored, other) || is_member(&occupancy.leaving, other) {
+        if is_member(claim.members, other) || is_member(&occupancy.leaving, other) {
             continue;
         }
         needed += u64::from(state.server(other)?.spec.weight);

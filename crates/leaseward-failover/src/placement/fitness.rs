@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use leaseward_state::internal::{SafetyRule, Standby, UnitObstacle, unit_obstacle};
+use leaseward_state::internal::{SafetyRule, Standby, UnitObstacle, fence_run, mount_pin, retrying, unit_obstacle};
 use leaseward_state::machine::Cordon;
 use leaseward_state::network::Severity;
 use leaseward_state::server::{Placement, Server};
@@ -13,6 +13,9 @@ use leaseward_state::{MachineName, ServerName, State};
 
 use super::standby::PENDING;
 use super::{Load, Member, Unfit, able, awaits_set, candidates, failures_on};
+
+/// Why nothing starts on a machine that has come back during its fence hook.
+pub(crate) const FENCE_RUN: &str = "waiting for the end of the fence hook that ran against it";
 
 /// Why a machine is unfit, with the text for reasons that [`Unfit`] cannot express.
 pub(crate) struct Rejection {
@@ -101,12 +104,21 @@ impl Request<'_> {
             pinned.map_or(Ok(()), |pinned| Err(Unfit::Pinned(pinned.clone()).into()))
         })?;
 
+        let pin =
+            mount_pin(state, subject_name).filter(|pin| pin.machine != name && (pin.is_held || !self.by_operator));
+        if let Some(pin) = pin {
+            return Err(Rejection { why: Unfit::Pinned(pin.machine.clone()), detail: Some(pin.to_string()) });
+        }
+
         let machine = state.machine(name).ok_or(Unfit::Unknown)?;
         if machine.session.is_none() {
             return Err(Unfit::NotConnected.into());
         }
         if machine.suspected.is_some() {
             return Err(Unfit::Suspected.into());
+        }
+        if fence_run(state, name).is_some() {
+            return Err(Rejection { why: Unfit::NotConnected, detail: Some(FENCE_RUN.into()) });
         }
         if let Some(cordon) = machine.cordoned.as_ref().filter(|cordon| !passes(cordon)) {
             return Err(Unfit::Cordoned(cordon.why.clone()).into());
@@ -165,7 +177,9 @@ impl Request<'_> {
                 None => Ok(()),
             },
         })?;
-        self.check_each(|(_, server)| match failures_on(state, server, name) as u32 {
+        self.check_each(|(member, server)| match failures_on(state, server, name) as u32 {
+            // It has failed on every machine, so its failures say nothing against this one.
+            _ if retrying(state, member).is_some() => Ok(()),
             failed if failed > server.spec.restart.in_place && !self.may_retry_on(server, name) => {
                 Err(Unfit::FailedThere(failed).into())
             }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use leaseward_state::internal::retrying;
 use leaseward_state::machine::Cordon;
 use leaseward_state::network::Severity;
 use leaseward_state::server::{Cause, Placement, Readiness, Server, Wanted};
@@ -9,8 +10,8 @@ use leaseward_state::{MachineName, ServerName, SetName, State};
 
 use super::fitness::{Rejection, Request};
 use super::{
-    Choice, Load, Member, Unfit, failures_on, has_healthy_links, last_failure, members, missing_sets, preferred,
-    will_receive_set,
+    Choice, Load, Member, Unfit, failures_on, has_healthy_links, last_failure, members, missing_sets, preference,
+    preferred, will_receive_set,
 };
 
 /// A [`Choice`] whose reasons also cover links and groups.
@@ -47,29 +48,10 @@ type Allowed<'a> = &'a dyn Fn(&MachineName) -> bool;
 /// Ranks as if only some machines existed.
 pub(crate) fn rank_among(state: &State, load: &Load, (name, server): Member<'_>, allowed: Allowed<'_>) -> Ranking {
     let members = &members(state, name, server);
-    let request = Request { state, load, subject: (name, server), members, by_operator: false };
-    let ranking = rank_request(request, allowed);
-    if !has_no_fit(&ranking.choice) {
-        return ranking;
-    }
-
-    // Dependents cannot start before these servers do, so try again without their reservations.
-    let waiting = waiting_dependents(state, members);
-    if waiting.is_empty() {
-        return ranking;
-    }
-    let mut load = load.clone();
-    waiting.into_iter().for_each(|dependent| load.release(dependent));
-    rank_request(Request { load: &load, ..request }, allowed)
+    rank_request(Request { state, load, subject: (name, server), members, by_operator: false }, allowed)
 }
 
-/// Returns the dependents that do not run. Their reservations are useless while these servers have no machine.
-pub(crate) fn waiting_dependents<'a>(state: &'a State, members: &[Member<'_>]) -> Vec<Member<'a>> {
-    let dependents = members.iter().flat_map(|(member, _)| state.dependents(member));
-    dependents.filter(|(_, dependent)| dependent.assignment().is_none()).collect()
-}
-
-/// Returns why an operator's move would stop a server or its group without being able to start it on `to`.
+/// Returns why an operator's move would stop a server or its group without being able to start or keep it on `to`.
 #[must_use]
 pub fn move_objection(state: &State, name: &ServerName, to: &MachineName) -> Option<String> {
     // The move of a companion is refused whatever the target.
@@ -82,7 +64,9 @@ pub fn move_objection(state: &State, name: &ServerName, to: &MachineName) -> Opt
     let subject = [(name, server)].into_iter().chain(members.iter().copied()).find(|(_, server)| would_stop(server))?;
     let ranking =
         rank_request(Request { state, load: &Load::of(state), subject, members, by_operator: true }, &|_| true);
-    ranking.choice.unfit.get(to).filter(|reason| !reason.is_passing() && **reason != Unfit::Unknown)?;
+    if ranking.choice.unfit.get(to).is_none_or(|reason| reason.is_passing() || *reason == Unfit::Unknown) {
+        return preference::objection(state, members, &subject.1.assignment()?.machine, to);
+    }
     ranking.reasons().find(|(machine, _)| *machine == to).map(|(_, reason)| reason)
 }
 
@@ -185,6 +169,9 @@ fn select(
 /// Applies the preferences, weakest first.
 fn order(request: Request<'_>, choice: &mut Choice) {
     let Request { state, members, subject: (name, server), .. } = request;
+    if preference::settle_time(state, members).is_some() {
+        choice.fit.sort_by_cached_key(|machine| preference::shortfall(state, members, machine));
+    }
     if members.iter().any(|(_, server)| !server.spec.addresses.is_empty()) {
         choice.fit.sort_by_cached_key(|machine| !has_healthy_links(state, members, machine));
     }
@@ -194,7 +181,10 @@ fn order(request: Request<'_>, choice: &mut Choice) {
         Placement::Unplaced { next: Some(next) } => Some(&next.machine),
         _ => None,
     };
-    if sent.is_none() && last_failure(server).is_some_and(|last| failures_on(state, server, &last.machine) > 0) {
+    if let Some(record) = retrying(state, name).filter(|_| server.assignment().is_none()) {
+        // The cause may end on any machine, so it tries them in turn.
+        choice.fit.sort_by_key(|machine| (record.tried.get(machine), latest_failure(server, machine)));
+    } else if sent.is_none() && last_failure(server).is_some_and(|last| failures_on(state, server, &last.machine) > 0) {
         prefer_untried(state, (name, server), choice);
     }
 
@@ -221,6 +211,11 @@ fn order(request: Request<'_>, choice: &mut Choice) {
     }
 }
 
+/// Returns the position of a machine's latest failure in a server's history.
+fn latest_failure(server: &Server, machine: &MachineName) -> Option<usize> {
+    server.failures.iter().rposition(|failure| failure.machine == *machine && !failure.machine_lost)
+}
+
 /// Orders the machines for a server that has just failed, so that it tries the others before it returns to one.
 fn prefer_untried(state: &State, (name, server): Member<'_>, choice: &mut Choice) {
     let times = |machine: &MachineName| failures_on(state, server, machine);
@@ -230,10 +225,7 @@ fn prefer_untried(state: &State, (name, server): Member<'_>, choice: &mut Choice
     choice.fit.sort_by_key(|machine| (times(machine), attempt_order.get(machine).copied()));
     if server.spec.restart.cluster == 0 {
         // It never gives up, so it tries the machines in turn.
-        let latest = |machine: &MachineName| {
-            server.failures.iter().rposition(|failure| failure.machine == *machine && !failure.machine_lost)
-        };
-        choice.fit.sort_by_key(latest);
+        choice.fit.sort_by_key(|machine| latest_failure(server, machine));
     }
 
     let is_untried =

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use leaseward_state::internal::{Standby, unit_obstacle};
+use leaseward_state::internal::{Standby, held_on, unit_obstacle};
 use leaseward_state::network::Severity;
 use leaseward_state::{MachineName, ServerName, ServiceName, State, Term};
 
@@ -39,7 +39,7 @@ pub(super) fn could_leave(state: &State, service: &ServiceName, member: Member<'
     state.active_machine(service).cloned()
 }
 
-/// Returns whether the companion's spec or standby check rules the machine out, or the machine lacks capacity.
+/// Returns whether the companion's spec, standby check or held mount rules the machine out, or the machine lacks capacity.
 fn is_ruled_out(state: &State, (name, server): Member<'_>, machine: &MachineName) -> bool {
     let is_waiting = server.assignment().is_none();
     let unable = state.machine(machine).and_then(|found| able(&server.spec, &found.profile).err());
@@ -51,5 +51,6 @@ fn is_ruled_out(state: &State, (name, server): Member<'_>, machine: &MachineName
         || unable.is_some_and(|reason| is_waiting || matches!(reason, Unfit::Label { .. }))
         || matches!(state.standby(name, machine), Some(Standby::Failed(..) | Standby::Silent))
         || unit_obstacle(state, name, machine).is_some_and(|reason| !reason.is_pending())
+        || held_on(state, name).is_some_and(|holder| holder != machine)
         || is_waiting && lacks_capacity()
 }

@@ -3,6 +3,7 @@
 //! Invariant: running members are stopped only for a machine that suits the whole group.
 
 use leaseward_state::feature::REPLICAS;
+use leaseward_state::internal::retrying;
 use leaseward_state::server::{Cause, Placement, Server, Wanted};
 use leaseward_state::{MachineName, State};
 
@@ -63,7 +64,7 @@ pub(super) fn evaluate<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> 
     // The group is on one machine. It leaves only for a pending member that cannot or should not start there.
     let others = || fit.iter().filter(|machine| *machine != home);
     for &(name, server) in group.iter().filter(|(_, server)| is_pending(server)) {
-        // A member that has used up `restart.cluster` may start only on a machine that it has not tried.
+        // A member that has used up its budget may start only on a machine that it has not tried.
         if retry::is_over_budget(state, (name, server)) {
             let untried = retry::rank_remaining(state, load, (name, server)).choice;
             let may_stay = untried.fit.contains(home) || untried.unfit.get(home).is_some_and(Unfit::is_passing);
@@ -91,6 +92,16 @@ pub(super) fn evaluate<'a>(state: &State, load: &Load, group: &[Member<'a>]) -> 
             // Neither waiting nor another attempt would let the member start here.
             _ if check_joining(state, load, (name, server), home).is_err_and(|reason| reason.is_lasting()) => {
                 (others().next(), Cause::Grouped)
+            }
+            // The member has failed everywhere. It is retried here, and now and then on the other machines.
+            Placement::Unplaced { next: None } if retrying(state, name).is_some() => {
+                let is_due = |to: &&MachineName| {
+                    !unfit.contains_key(*to)
+                        && !retry::is_worth_a_move(state, (name, server), home)
+                        && group.iter().all(|member| retry::is_worth_a_move(state, *member, to))
+                };
+                let last_attempt = |to: &&MachineName| retrying(state, name).and_then(|record| record.tried.get(*to));
+                (others().filter(is_due).min_by_key(last_attempt), Cause::Grouped)
             }
             // The member has just failed here. Stopping the others is worthwhile only for a machine on which it failed
             // less often, and which is no last resort.

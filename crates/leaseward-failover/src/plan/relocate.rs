@@ -4,6 +4,7 @@ use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use leaseward_state::internal::SafetyRule;
 use leaseward_state::machine::{Cordon, Machine};
 use leaseward_state::network::Severity;
 use leaseward_state::server::{Failback, Server};
@@ -12,9 +13,9 @@ use leaseward_state::{Command, MachineName, ServerName, State, Term, UnixMillis}
 use super::companions::could_leave;
 use super::{LeaderObservations, Plan, was_lost_with_most};
 use crate::limits::{CLOCK_AGAIN, QUARANTINED_PERCENT_MAX};
-use crate::placement::{Load, Member, Unfit, choose, has_healthy_links, members, preferred};
+use crate::placement::{Load, Member, Unfit, choose, failures_on, has_healthy_links, members, preference, preferred};
 
-/// Records since when servers could fail back, or leave a faulty link.
+/// Records since when servers could fail back, or leave a faulty link or a failing preference check.
 pub(super) fn observe(observed: &mut LeaderObservations, state: &State, now: Duration) {
     let load = LazyCell::new(|| Load::of(state));
     let movable: Vec<_> = state
@@ -25,6 +26,9 @@ pub(super) fn observe(observed: &mut LeaderObservations, state: &State, now: Dur
             }
             let machine = match (outage(state, server), server.spec.failback) {
                 (Some(_), _) if has_better_link(state, name, server) => server.assignment()?.machine.clone(),
+                (None, _) if preferred_target(state, || &load, (name, server)).is_some() => {
+                    server.assignment()?.machine.clone()
+                }
                 (None, Failback::AutoAfter(_)) => failback_target(state, &load, name, server)?,
                 _ => return None,
             };
@@ -55,11 +59,36 @@ pub(super) fn failback_target(state: &State, load: &Load, name: &ServerName, ser
             .iter()
             .any(|failure| failure.machine == *first && failure.at.0 >= window && !failure.machine_lost)
     };
-    if members.iter().any(failed_there) || !has_healthy_links(state, &members, first) {
+    let (open_checks, _) = preference::shortfall(state, &members, first);
+    if members.iter().any(failed_there) || !has_healthy_links(state, &members, first) || open_checks > 0 {
         return None;
     }
 
     can_move_to(state, load, name, server, first).then(|| first.clone())
+}
+
+/// Returns a machine that could take a running server now, and on which its preference checks do better.
+pub(super) fn preferred_target<'l>(
+    state: &State,
+    load: impl FnOnce() -> &'l Load,
+    (name, server): Member<'_>,
+) -> Option<MachineName> {
+    state.server_extension(name)?.preference_check.as_ref().filter(|_| !SafetyRule::Preference.is_disabled())?;
+    let from = &server.assignment().filter(|assignment| assignment.ready && assignment.moving.is_none())?.machine;
+    let members = members(state, name, server);
+    if preference::shortfall(state, &members, from).1 == 0 {
+        return None;
+    }
+
+    // A machine on which a start has just failed would only send the server back.
+    let choice = choose(state, load(), name, server);
+    let is_better = |to: &&MachineName| {
+        preference::is_better(state, &members, to, from)
+            && !choice.unfit.contains_key(*to)
+            && has_healthy_links(state, &members, to)
+            && members.iter().all(|(_, member)| failures_on(state, member, to) == 0)
+    };
+    choice.fit.iter().find(is_better).cloned()
 }
 
 /// Returns whether a running server could make an optional move to a machine. A last resort does not qualify.

@@ -1,15 +1,17 @@
-//! Sends a server that has used up `restart.cluster` to the machines that it has not tried yet.
+//! Sends a server that has used up its budget of failures to the machines that it has not tried yet.
 //!
 //! Invariant: each such attempt either succeeds or adds a tried machine, so the attempts end.
 
 use std::collections::BTreeSet;
 
 use leaseward_state::feature::REPLICAS;
+use leaseward_state::internal::retrying;
 use leaseward_state::server::{Cause, Placement};
 use leaseward_state::{MachineName, State};
 
 use super::exhausted;
-use crate::placement::{Load, Member, Ranking, last_failure, members, rank_among, should_run};
+use crate::limits::GROUP_RETRY_FIRST_MS;
+use crate::placement::{Load, Member, Ranking, failures_on, last_failure, members, rank_among, should_run};
 
 /// Returns whether a server has just failed beyond its budget, so that only untried machines remain for it.
 pub(super) fn is_over_budget(state: &State, (name, server): Member<'_>) -> bool {
@@ -19,6 +21,7 @@ pub(super) fn is_over_budget(state: &State, (name, server): Member<'_>) -> bool 
         && next.as_ref().is_none_or(|next| next.cause == Cause::Crashed)
         && last_failure(server).is_some()
         && exhausted(state, server).is_some()
+        && retrying(state, name).is_none()
         && state.pause_of(server).is_none()
         && state.preempted_by(name).is_none()
 }
@@ -36,7 +39,8 @@ pub(super) fn excluded<'a>(state: &'a State, members: &[Member<'a>]) -> BTreeSet
     if !members.iter().any(|member| is_over_budget(state, *member)) {
         return BTreeSet::new();
     }
-    let exhausted_members = members.iter().filter(|(_, server)| exhausted(state, server).is_some());
+    let exhausted_members =
+        members.iter().filter(|(name, server)| exhausted(state, server).is_some() && retrying(state, name).is_none());
     exhausted_members
         .flat_map(|member| state.tried_machines(member.0).iter().chain(failed_on(state, *member)))
         .collect()
@@ -46,4 +50,15 @@ pub(super) fn excluded<'a>(state: &'a State, members: &[Member<'a>]) -> BTreeSet
 pub(super) fn rank_remaining(state: &State, load: &Load, (name, server): Member<'_>) -> Ranking {
     let excluded = excluded(state, &members(state, name, server));
     rank_among(state, load, (name, server), &|machine| !excluded.contains(machine))
+}
+
+/// Returns whether a group's running members may be stopped, so that this member can start on a machine. After it has
+/// failed there, the wait doubles, because each attempt interrupts servers that work.
+pub(super) fn is_worth_a_move(state: &State, (name, server): Member<'_>, machine: &MachineName) -> bool {
+    let Some(record) = retrying(state, name) else { return failures_on(state, server, machine) == 0 };
+    record.tried.get(machine).is_none_or(|failed| {
+        let longest_ms = server.spec.restart.cluster_per_ms;
+        let wait_ms = failed.0.saturating_sub(record.since.0).min(longest_ms).max(GROUP_RETRY_FIRST_MS);
+        failed.0.saturating_add(wait_ms) <= state.elapsed().0
+    })
 }

@@ -4,17 +4,20 @@
 //! - A server starts only while its prerequisites run.
 //! - A member of a group starts only when no other member can be alive on another machine.
 
+mod arrange;
 pub(super) mod companions;
 mod displace;
 mod moves;
+mod recover;
 mod revise;
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::command::Assign;
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::{Violation, resumes_on};
+use leaseward_state::internal::{SafetyRule, Violation, held_on, is_retried, resumes_on};
 use leaseward_state::server::{Cause, Destination, FenceProof, HookStep, Placement, Wanted};
 use leaseward_state::{Command, MachineName, ServerName, State, Term};
 
@@ -39,6 +42,10 @@ pub(super) struct Round<'a> {
     /// The result of each search for capacity, by the first member of the group.
     capacity_waits: BTreeMap<ServerName, Option<String>>,
     misplaced: BTreeMap<&'a ServerName, BTreeSet<Violation>>,
+    arranged: Option<arrange::Arranged<'a>>,
+    /// The servers that wait for a prerequisite, and may have to keep their places from less important ones.
+    waiting_dependents: Vec<Member<'a>>,
+    may_make_room: OnceCell<bool>,
 }
 
 impl<'a> Round<'a> {
@@ -51,11 +58,48 @@ impl<'a> Round<'a> {
     ) -> Self {
         let (load, brake) = (Load::at(state, observed.wall), brake(state, observed, now));
         let (displacements, misplaced) = (DisplacementSearch::new(state), state.misplacements());
-        let (claimants, capacity_waits) = (BTreeSet::new(), BTreeMap::new());
-        let mut round =
-            Self { state, observed, now, term, brake, load, plan, displacements, claimants, capacity_waits, misplaced };
+        let is_waiting = |(name, server): &Member<'_>| {
+            matches!(server.placement, Placement::Unplaced { next: Some(_) })
+                && should_run(server)
+                && displacements.priorities.is_raised(name)
+                && state.start_blocker(name).is_some()
+        };
+        let waiting_dependents = state.servers().filter(is_waiting).collect();
+        let mut round = Self {
+            state,
+            observed,
+            now,
+            term,
+            brake,
+            load,
+            plan,
+            displacements,
+            claimants: BTreeSet::new(),
+            capacity_waits: BTreeMap::new(),
+            misplaced,
+            arranged: None,
+            waiting_dependents,
+            may_make_room: OnceCell::new(),
+        };
         displace::restore_claims(&mut round);
+        round.arranged = arrange::arrange(&mut round);
         round
+    }
+
+    /// Returns whether servers of equal priority can be in each other's way, and may move for each other.
+    fn may_make_room(&self) -> bool {
+        let state = self.state;
+        *self.may_make_room.get_or_init(|| {
+            let can_conflict = state.machines().any(|(_, machine)| machine.profile.capacity.is_some())
+                || state.servers().any(|(_, server)| !server.spec.apart_from.is_empty());
+            can_conflict && state.feature_level() >= REPLICAS && !SafetyRule::MakeRoom.is_disabled()
+        })
+    }
+
+    /// Prepares for a server. The caller goes through them by falling precedence.
+    pub(super) fn advance_to(&mut self, member: Member<'_>) {
+        displace::reserve_for_dependents(self, self.displacements.priorities.effective(member));
+        recover::end_failure(self, member);
     }
 
     pub(super) fn precedence(&self, member: Member<'_>) -> (i32, bool) {
@@ -71,8 +115,8 @@ impl<'a> Round<'a> {
         if self.has_rearranged(&[member]) {
             return;
         }
-        let (_, server) = member;
-        if server.assignment().is_none() {
+        let (name, server) = member;
+        if server.assignment().is_none() || held_on(self.state, name).is_some() {
             self.unassigned(member, &mut None);
         } else if !self.order_stop(member) {
             moves::plan_assigned(self, member);
@@ -132,8 +176,8 @@ impl<'a> Round<'a> {
             self.load.reserve_group(self.state, to, name);
         }
 
-        // A failback is optional, so it is rolled back if the server cannot start on the target.
-        let back_to = (cause == Cause::FailedBack).then(|| assignment.machine.clone());
+        // A failback and a preference are optional, so they are rolled back if the server cannot start on the target.
+        let back_to = matches!(cause, Cause::FailedBack | Cause::Moved).then(|| assignment.machine.clone());
         let to = Destination { machine: to.clone(), cause, back_to };
         self.plan.commands.push(Command::Relocate {
             server: name.clone(),
@@ -163,7 +207,11 @@ impl<'a> Round<'a> {
 
     /// Plans a server that has no machine. `home` is its group's machine, which the first placed member decides.
     fn unassigned(&mut self, member: Member<'_>, home: &mut Option<MachineName>) {
-        if let Err(reason) = self.try_start(member, home) {
+        let outcome = match held_on(self.state, member.0) {
+            Some(machine) => recover::resume(self, member, machine),
+            None => self.try_start(member, home),
+        };
+        if let Err(reason) = outcome {
             self.hold(member, reason);
         }
     }
@@ -175,6 +223,7 @@ impl<'a> Round<'a> {
         if let Placement::Expired(old) = &server.placement
             && old.fence.is_none()
             && !server.spec.hooks.contains_key(&HookStep::Fence)
+            && held_on(self.state, name).is_none()
             && self.brake.is_none()
             && self.state.pause_of(server).is_none()
             && let Ok(Some(proof)) = self.proof((name, server))
@@ -217,10 +266,15 @@ impl<'a> Round<'a> {
             return Err(why.clone());
         }
 
+        // Without a limit, the server is only reported as failed, and the next round retries it.
+        let out_of_attempts = self.out_of_attempts((name, server), is_sent);
+        if let Some(why) = out_of_attempts.clone().filter(|_| is_retried(state, &server.spec.restart)) {
+            recover::declare_failed(self, (name, server), why);
+            return Ok(());
+        }
+
         // An expired assignment is settled first. A later round can then give the server up.
-        if let Some(why) =
-            self.out_of_attempts((name, server), is_sent).or_else(|| poison(state, server).filter(|_| !is_sent))
-        {
+        if let Some(why) = out_of_attempts.or_else(|| poison(state, server).filter(|_| !is_sent)) {
             self.plan.commands.push(settle().unwrap_or(Command::GiveUp { server: name.clone(), why, term }));
             return Ok(());
         }
@@ -269,7 +323,8 @@ impl<'a> Round<'a> {
         if let Some(prerequisite) = state.start_blocker(name) {
             return Err(format!("waiting for {prerequisite} to run first"));
         }
-        for member in state.group(name) {
+        // Of a member whose mounts are held, nothing runs, and the group starts on its machine.
+        for member in state.group(name).into_iter().filter(|(member, _)| held_on(state, member).is_none()) {
             self.proof(member).map_err(|reason| format!("{} in its group: {reason}", member.0))?;
         }
         Ok(())
@@ -307,7 +362,7 @@ impl<'a> Round<'a> {
         Ok(())
     }
 
-    /// Returns why a server is given up: it has failed too often, and no eligible machine is left to try.
+    /// Returns why a server has failed: it has failed too often, and no eligible machine is left to try.
     fn out_of_attempts(&mut self, member: Member<'_>, is_sent: bool) -> Option<String> {
         let state = self.state;
         let (name, server) = member;
@@ -362,7 +417,9 @@ impl<'a> Round<'a> {
     /// Returns the machine on which a server can start now.
     fn pick(&mut self, (name, server): Member<'_>, home: Option<&MachineName>) -> Result<MachineName, String> {
         let ranking = retry::rank_remaining(self.state, &self.load, (name, server));
-        let best = home.or(ranking.choice.fit.first());
+        let arranged = self.arranged.as_mut().filter(|_| home.is_none());
+        let arranged = arranged.map_or(Ok(None), |arranged| arranged.choose(name, &ranking.choice));
+        let best = home.or(arranged.as_ref().ok().and_then(Option::as_ref)).or(ranking.choice.fit.first());
 
         let awaits = best.is_some_and(|machine| awaits_set(self.state, &server.spec, machine));
         let limit = self.state.policy().concurrent_starts;
@@ -398,6 +455,7 @@ impl<'a> Round<'a> {
             return Err(format!("{}: {reason}", next.machine));
         }
 
+        arranged.as_ref().map_err(Clone::clone)?;
         best.cloned().ok_or_else(|| match self.state.preempted_by(name) {
             Some(other) => format!("preempted by {other}; {}", describe_unfit(ranking.reasons())),
             None => describe_unfit(ranking.reasons()),
@@ -407,7 +465,7 @@ impl<'a> Round<'a> {
     fn back_off(&mut self, (name, server): Member<'_>, machine: &MachineName) -> Result<(), String> {
         let Some(token) = backoff::failed_token(server) else { return Ok(()) };
         let since = self.observed.expired.get(&(name.clone(), token)).copied().unwrap_or(self.now);
-        let delay = backoff::delay(self.state, server, machine);
+        let delay = backoff::delay(self.state, (name, server), machine);
         let left = (since + delay).saturating_sub(self.now);
         if left.is_zero() {
             return Ok(());

@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use leaseward_state::feature::REPLICAS;
+use leaseward_state::internal::failure_of;
 use leaseward_state::internal::{service_is_retried, stop_time, timed_spec};
 use leaseward_state::limits::SERVICE_STABLE_MS;
 use leaseward_state::server::{Placement, Wanted};
@@ -188,8 +189,8 @@ fn choose_among<'a>(
 
 fn reason_to_stay(state: &State, service: &Service, is_outranked: bool) -> Option<&'static str> {
     let home = state.server(&service.home)?;
-    let has_failed =
-        home.wanted == Wanted::Running && matches!(home.placement, Placement::Expired(_) | Placement::Failed { .. });
+    let has_failed = home.wanted == Wanted::Running
+        && (matches!(home.placement, Placement::Expired(_)) || failure_of(state, &service.home).is_some());
     match service.spec.policy {
         MigrationPolicy::Manual => Some("the policy is manual"),
         MigrationPolicy::FailureRecovery if !service.recovering && !has_failed && !is_outranked => {

@@ -19,6 +19,10 @@ fn address_only(backoff_ms: &[u64]) -> World {
 /// Fails the instance. Returns the next machine, and the delay in milliseconds.
 fn fail(world: &mut World) -> (String, u128) {
     world.dead("vip", Some("check failed"));
+    if world.plan_text().contains("Named") {
+        // The leader first reports the server as failed.
+        world.apply_plan();
+    }
     let delay = world.plan(Term(1)).again.unwrap_or_default();
     world.now += delay;
     world.apply_plan();
@@ -34,6 +38,7 @@ fn backoff_grows_across_machines_and_resets_after_a_stable_run() {
     }
     world.ready("vip");
     world.clock(10_000);
+    world.apply_plan();
     assert_eq!(fail(world), ("m1".into(), 0));
 }
 

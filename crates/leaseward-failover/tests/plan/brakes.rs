@@ -1,11 +1,13 @@
 //! Tests the safeguards: the delay after a mass failure, machine quarantine and poison servers.
 
 use expect_test::expect;
+use leaseward_state::internal::{MachineCommand, fence_run};
 use leaseward_state::machine::Cordon;
 use leaseward_state::server::Wanted;
+use leaseward_state::{Command, Reply, Term};
 
 use crate::constraints::{check, settle, world_with};
-use crate::world::{World, machines, ms};
+use crate::world::{World, machine, machines, ms};
 
 /// Loses machine after machine, each soon after server `a` was placed there.
 fn lose_hosts(world: &mut World, machines: &[&str]) {
@@ -169,4 +171,24 @@ fn quarantine_expires() {
     world.apply_plan();
     world.server("b", |_| ());
     check(&mut world, &expect!["assign b to m1 (Started)\n"]);
+}
+
+#[test]
+fn nothing_starts_on_a_machine_while_a_fence_hook_runs_against_it() {
+    let mut world = World::with_three_machines();
+    let begin = |world: &World| -> Command {
+        let (machine, seen) = (machine("m1"), world.state.revision());
+        MachineCommand::BeginFence { machine, seen, timeout_ms: 1_000, term: Term(1) }.into()
+    };
+    assert!(matches!(world.apply(begin(&world)), Reply::Refused(_)), "the machine is connected");
+
+    world.close("m1");
+    assert_eq!(world.apply(begin(&world)), Reply::Done);
+    world.restart_agent("m1");
+    world.server("a", |spec| spec.candidates = machines(&["m1"]));
+    world.reload().assert_plan("m1: waiting for the end of the fence hook");
+
+    let until = fence_run(&world.state, &machine("m1")).expect("it is recorded").until;
+    world.apply(MachineCommand::EndFence { machine: machine("m1"), until, term: Term(1) }.into());
+    assert_eq!(world.converge(), "+a@m1");
 }

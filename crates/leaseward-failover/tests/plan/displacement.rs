@@ -97,15 +97,14 @@ fn a_lost_link_displaces() {
 
 #[test]
 fn displacement_must_help_and_respects_pauses() {
-    let obstacles: [fn(&mut World); 9] = [
+    let obstacles: [fn(&mut World); 8] = [
         |world| world.pause("minor", pause()),
         |world| world.pause("db", pause()),
         |world| world.cordon("m2", "repair"),
-        |world| world.edit("minor", |spec, _| spec.priority = 9),
+        |world| world.edit("minor", |spec, _| spec.priority = 10),
         |world| world.edit("minor", |spec, _| spec.migrates = false),
         |world| world.edit("db", |spec, _| spec.weight = 2),
         |world| world.edit("db", |spec, _| spec.needs_sets = vec!["app".into()]),
-        |world| world.edit("db", |spec, _| relate(spec, &["minor"], None)),
         |world| {
             world.server("disk", |spec| spec.candidates = machines(&["m3"]));
             world.edit("db", |spec, _| relate(spec, &["disk"], None));
@@ -117,6 +116,14 @@ fn displacement_must_help_and_respects_pauses() {
         obstacle(&mut world);
         assert_eq!(world.converge(), "", "{number}");
     }
+}
+
+#[test]
+fn prerequisite_moves_for_its_dependent() {
+    let mut world = pair(1, &["m2", "m1"]);
+    world.close("m3");
+    world.edit("db", |spec, _| relate(spec, &["minor"], None));
+    assert_eq!(world.converge(), "-minor +minor@m1 +db@m2");
 }
 
 #[test]

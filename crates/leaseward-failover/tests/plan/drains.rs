@@ -27,7 +27,7 @@ fn running(servers: &[(&str, &str)]) -> World {
     world
 }
 
-fn begin(world: &mut World, name: &str, within_ms: u64) -> Revision {
+pub(crate) fn begin(world: &mut World, name: &str, within_ms: u64) -> Revision {
     let cordon = Cordon { why: "firmware".into(), drains: true, quarantine: false, until: None };
     assert_eq!(world.apply(DrainCommand::Begin { machine: machine(name), cordon, within_ms }.into()), Reply::Done);
     world.state.revision()

@@ -1,11 +1,12 @@
 //! Tests how mounts without the lease affect placement.
 
+use leaseward_failover::internal::restart_objection;
 use leaseward_failover::predict::foresee;
 use leaseward_state::command::ServerReport;
 use leaseward_state::internal::{
     DiskIdentity, FoundMount, MountStatus, ReportMounts, Respond, UnitsPoll, stray_mounts, unit_wait,
 };
-use leaseward_state::server::{FenceLevel, Mount, ServerSpec, Wanted};
+use leaseward_state::server::{FenceLevel, FenceProof, Mount, ServerSpec, Wanted};
 use leaseward_state::{Command, Reply, Term};
 
 use crate::world::{World, machine, machines, ms, server};
@@ -203,4 +204,26 @@ fn the_guard_leaves_a_boot_mount_alone_only_if_the_disk_is_the_machines_own() {
         report(&mut world, others);
         assert_eq!(own_devices(&world) == 1, is_own, "{others}");
     }
+}
+
+#[test]
+fn successful_fence_hook_clears_the_stray_of_its_machine() {
+    let mut world = running();
+    world.close("m1");
+    world.open_machine("m1", false);
+    report(&mut world, "m1:u! m2:u m3:u");
+    world.close("m1");
+    assert_eq!(strays(&world), "m1");
+
+    let token = world.state.server(&server("db")).and_then(|it| it.last_token).expect("it has run");
+    world.apply(Command::ProveDead { server: server("db"), token, proof: FenceProof::Hook("n".into()), term: Term(1) });
+    assert_eq!(world.converge(), "+db@m2");
+}
+
+#[test]
+fn restart_beside_a_stray_is_refused() {
+    let mut world = running();
+    assert_eq!(restart_objection(&world.state, &server("db")), None);
+    report(&mut world, "m1:u m2:u! m3:u");
+    assert!(restart_objection(&world.state, &server("db")).is_some_and(|why| why.contains("without the lease on m2")));
 }

@@ -77,17 +77,20 @@ fn step(world: &mut World, rng: &mut Rng, has_relations: bool) {
     }
 }
 
-/// Checks the end of an undisturbed run of unrelated servers.
-fn check_settled(before: &World, world: &World) {
+/// Checks the end of an undisturbed run. Only an unrelated server stays up whatever happens to the others.
+fn check_settled(before: &World, world: &World, has_relations: bool) {
     let (state, load) = (&world.state, Load::of(&world.state));
     for (name, now) in state.servers().filter(|(_, it)| it.wanted == Wanted::Running) {
         let old = before.state.server(name).expect("it exists");
-        if old.is_staying() {
+        if old.is_staying() && !has_relations {
             assert!(now.is_staying() || state.server_extension(name).is_some(), "{name} was stopped");
             assert!(old.paused.is_none() || now.is_staying() && old.last_token == now.last_token, "{name} is paused");
         }
         let is_down = matches!(now.placement, Placement::Unplaced { .. });
-        if now.paused.is_none() && now.failures.is_empty() && is_down {
+        let is_free = |it: &Server| it.paused.is_none() && it.failures.is_empty();
+        let group = state.group(name);
+        let waits = state.start_blocker(name).is_some() || group.iter().any(|(_, it)| !is_free(it) || it.is_staying());
+        if is_free(now) && is_down && !waits {
             assert_eq!(choose(state, &load, name, now).fit, [], "{name} could run");
         }
     }
@@ -115,9 +118,7 @@ fn random_placements_converge() {
             world.converge();
             let waits = world.plan_text();
             assert!(!waits.contains("to leave") && !waits.contains("waiting for room"), "{waits}");
-            if !has_relations {
-                check_settled(&before, world);
-            }
+            check_settled(&before, world, has_relations);
         }
     }
 }

@@ -54,7 +54,7 @@ fn the_last_machine_is_reached_with_any_budget() {
 fn a_broken_server_tries_each_eligible_machine_once_per_start() {
     let world = &mut twelve_machines();
     world.close("m5");
-    world.server("a", |_| ());
+    world.server("a", |spec| spec.restart.cluster = 6);
     for _ in 0..2 {
         let tried = attempts(world, |_, _| true);
         assert_eq!((tried.len(), BTreeSet::from_iter(&tried).len()), (11, 11));
@@ -98,8 +98,11 @@ fn a_group_follows_its_failing_member() {
 #[test]
 fn members_that_need_different_machines_do_not_alternate_forever() {
     let world = &mut World::with_three_machines();
-    world.server("db", |_| ());
-    world.server("app", |spec| relate(spec, &[], Some("db")));
+    world.server("db", |spec| spec.restart.cluster = 6);
+    world.server("app", |spec| {
+        relate(spec, &[], Some("db"));
+        spec.restart.cluster = 6;
+    });
     attempts(world, |name, machine_name| (name == "db") != (machine_name == "m1"));
     assert!(has_failed(world, "db") || has_failed(world, "app"));
 }

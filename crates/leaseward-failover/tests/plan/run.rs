@@ -1,5 +1,6 @@
 //! Runs the planner against machines that execute their orders, and builds specs with relations and addresses.
 
+use leaseward_state::internal::retrying;
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
 use leaseward_state::order::Action;
 use leaseward_state::server::{Announce, FloatingAddress, ServerSpec, ServerStatus};
@@ -85,6 +86,10 @@ impl World {
             } else if plan.commands.is_empty() {
                 let Some(again) = plan.again else { return log.join(" ") };
                 self.now += again;
+                // A server recovers by cluster time.
+                if self.state.servers().any(|(name, _)| retrying(&self.state, name).is_some()) {
+                    self.clock(again.as_millis() as u64);
+                }
             }
         }
         panic!("no convergence: {log:?}\n{}", self.plan_text());

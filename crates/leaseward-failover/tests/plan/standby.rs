@@ -2,7 +2,9 @@
 
 use leaseward_failover::placement::move_objection;
 use leaseward_failover::predict::{foresee, foresee_deaths};
-use leaseward_state::internal::{MachinePoll, Orders, ReportStandby, Respond, ServerExtension, Standby, StandbyCheck};
+use leaseward_state::internal::{
+    CheckKind, MachinePoll, Orders, ReportStandby, Respond, ServerExtension, Standby, StandbyCheck,
+};
 use leaseward_state::server::{Failback, ManagerKind, ServerSpec, Wanted};
 use leaseward_state::{Command, Reply, Revision, UnixMillis};
 
@@ -23,7 +25,8 @@ fn report(world: &World, name: &str, passed: bool) -> Command {
     let session = world.state.machine(&machine).and_then(|it| it.session).expect("it is connected");
     let order = world.state.standby_orders(&machine).remove(0);
     let failure = (!passed).then(|| "exit 1; output: secret".to_owned());
-    ReportStandby { machine, session, server: order.server, epoch: order.epoch, failure }.into()
+    ReportStandby { machine, session, server: order.server, epoch: order.epoch, failure, kind: CheckKind::Standby }
+        .into()
 }
 
 /// Applies reports such as `+m1 -m2`, and returns the resulting starts and stops.

@@ -3,12 +3,12 @@
 //! Invariant: a companion waits for fencing like any server. It waits for no start slot, brake or earlier backoff,
 //! because its service is already active, and may be unreachable without it.
 
-use leaseward_state::internal::{Standby, unit_obstacle, unit_of};
+use leaseward_state::internal::{Standby, held_on, is_retried, unit_obstacle, unit_of};
 use leaseward_state::server::{Placement, Server, ServerKind, Wanted};
 use leaseward_state::{Command, ServiceName};
 
 use super::moves::is_due;
-use super::{Round, displace};
+use super::{Round, displace, recover};
 use crate::placement::companions::{CompanionFit, companion_fit};
 use crate::placement::{Member, Unfit, check_joining};
 use crate::plan::companions::needed_move;
@@ -16,7 +16,9 @@ use crate::plan::service::{HandOver, hand_over};
 use crate::plan::{exhausted, poison};
 
 pub(in crate::plan) fn plan(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) {
-    if member.1.assignment().is_some() {
+    if held_on(round.state, member.0).is_some() {
+        round.unassigned(member, &mut None);
+    } else if member.1.assignment().is_some() {
         round.order_stop(member);
         prepare(round, service, member);
     } else if let Err(reason) = try_start(round, service, member) {
@@ -47,7 +49,11 @@ fn try_start(round: &mut Round<'_>, service: &ServiceName, member: Member<'_>) -
         let is_harmless = server.spec.options().kind == ServerKind::ResourcesOnly
             && server.spec.mounts.is_empty()
             && unit_of(state, name).is_none();
-        if let Some(why) = exhausted(state, server).or_else(|| poison(state, server).filter(|_| !is_harmless)) {
+        let mut exhausted = exhausted(state, server);
+        if let Some(why) = exhausted.take_if(|_| is_retried(state, &server.spec.restart)) {
+            recover::declare_failed(round, member, why);
+        }
+        if let Some(why) = exhausted.or_else(|| poison(state, server).filter(|_| !is_harmless)) {
             round.plan.commands.push(match &server.placement {
                 Placement::Expired(old) => Command::Settle { server: name.clone(), token: old.token, fence, term },
                 _ => Command::GiveUp { server: name.clone(), why, term },

@@ -1,10 +1,11 @@
-//! Plans drains, failbacks, moves off faulty links and failover preparation.
+//! Plans drains, failbacks, moves off faulty links, moves for a preference and failover preparation.
 //!
 //! Invariant: a running server is moved only if another machine can take it now, and never while it is paused. A
 //! drain moves one server at a time off each machine.
 
 use std::time::Duration;
 
+use leaseward_state::internal::{mount_pin, retrying};
 use leaseward_state::network::Severity;
 use leaseward_state::server::{
     Assignment, Cause, Failback, FailoverTarget, Placement, Readiness, Server, ServerStatus, Wanted,
@@ -15,9 +16,9 @@ use super::Round;
 use super::displace::free_capacity;
 use super::revise::{revise, violations};
 use crate::limits::{IMPAIRED_SETTLE, LINK_SETTLE};
-use crate::placement::{Member, choose, has_healthy_links, members, rank};
+use crate::placement::{Member, choose, has_healthy_links, members, preference, rank};
 use crate::plan::instances::InstanceSet;
-use crate::plan::relocate::{can_move_to, outage};
+use crate::plan::relocate::{can_move_to, outage, preferred_target};
 use crate::plan::{Plan, describe_unfit, group};
 
 /// Has the failover target prepare while the lease of a suspected machine runs out.
@@ -96,6 +97,8 @@ pub(super) fn plan_assigned(round: &mut Round<'_>, member: Member<'_>) {
         }
     } else if must_leave && !server.spec.migrates {
         round.wait(name, "automatic migration is disabled: move or stop the server".into());
+    } else if let Some(pin) = mount_pin(state, name).filter(|_| must_leave) {
+        round.wait(name, pin.to_string());
     } else if let Some(severity) = outage {
         leave_link(round, member, &assignment.machine, severity);
     } else if is_draining {
@@ -116,8 +119,14 @@ pub(super) fn plan_assigned(round: &mut Round<'_>, member: Member<'_>) {
                 );
             }
         }
+    } else if let Some(to) = preferred_target(state, || &round.load, member) {
+        // A fault that all machines share is reported by one after another, so the target may only seem better.
+        let since = round.observed.could_return.get(name).map_or(round.now, |(_, since)| *since);
+        if is_due(round, since + preference::settle_time(state, &members(state, name, server)).unwrap_or_default()) {
+            round.relocate(member, &to, Cause::Moved);
+        }
     } else if let Failback::AutoAfter(stable_ms) = server.spec.failback
-        && let Some((to, since)) = round.observed.could_return.get(name)
+        && let Some((to, since)) = round.observed.could_return.get(name).filter(|(to, _)| *to != assignment.machine)
         && is_due(round, *since + Duration::from_millis(stable_ms))
         // This plan may have given the capacity to other servers.
         && can_move_to(state, &round.load, name, server, to)
@@ -204,6 +213,7 @@ fn is_leaving(state: &State, machine: &MachineName) -> bool {
         Placement::Assigned(assignment) if assignment.machine == *machine => assignment.moving.is_some(),
         // The server was stopped during its move, so it will not start elsewhere.
         _ if server.wanted == Wanted::Stopped => false,
+        _ if retrying(state, name).is_some() => false,
         Placement::Assigned(assignment) => assignment.cause == Cause::Drained && !assignment.ready && is_own(name),
         Placement::Unplaced { next: Some(next) } => {
             next.cause == Cause::Drained

@@ -6,7 +6,7 @@
 
 use std::cmp::Reverse;
 
-use leaseward_state::internal::Violation;
+use leaseward_state::internal::{Violation, mount_pin};
 use leaseward_state::{MachineName, ServerName};
 
 use super::Round;
@@ -52,6 +52,9 @@ pub(super) fn revise(round: &mut Round<'_>, member: Member<'_>, from: &MachineNa
     if is_queued {
         return Err(format!("the limit of {limit} concurrent starts has been reached"));
     }
+    if let Some(pin) = mount_pin(state, name) {
+        return Err(pin.to_string());
+    }
     if !are_movable(state, &members) {
         return Err("waiting for a member of its group to stop".into());
     }
@@ -64,7 +67,9 @@ pub(super) fn revise(round: &mut Round<'_>, member: Member<'_>, from: &MachineNa
 
     // Members that already run on the target keep running.
     let elsewhere = members.iter().filter(|(_, server)| server.assignment().is_none_or(|at| at.machine != *to));
-    evict(round, from, &elsewhere.map(|member| (*member, Some(to))).collect::<Vec<_>>(), None);
+    let leaving: Vec<_> = elsewhere.map(|member| (*member, Some(to))).collect();
+    leaving.iter().for_each(|((member, _), _)| round.displacements.depart(member, from));
+    evict(round, &leaving, None);
     round.load.give(state, to, name, server);
     Ok(())
 }

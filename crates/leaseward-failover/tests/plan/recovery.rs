@@ -1,0 +1,140 @@
+//! Tests servers without a failure limit: they are reported as failed, and retried for ever.
+
+use leaseward_state::internal::{failure_of, retrying};
+use leaseward_state::server::{Placement, RestartPolicy, Wanted};
+use leaseward_state::{Event, Term};
+
+use crate::run::relate;
+use crate::world::{World, machines, ms, server};
+
+/// Runs the cluster for some seconds, in which a start fails wherever `fails` says. Returns the starts.
+fn run(world: &mut World, seconds: u64, fails: impl Fn(&str, &str) -> bool) -> Vec<String> {
+    let mut starts = Vec::new();
+    for _ in 0..seconds {
+        world.now += ms(1_000);
+        world.clock(1_000);
+        world.apply_plan();
+        for (name, record) in world.state.clone().servers() {
+            let Some(at) = record.assignment().filter(|at| !at.ready && at.moving.is_none()) else { continue };
+            starts.push(format!("{name}@{}", at.machine));
+            if fails(name.as_str(), at.machine.as_str()) {
+                world.not_started(name.as_str());
+            }
+        }
+        world.execute_orders(|| true);
+    }
+    starts
+}
+
+fn announcements(world: &World) -> usize {
+    world.state.ledger().filter(|recorded| matches!(recorded.event, Event::ServerFailed { .. })).count()
+}
+
+#[test]
+fn failed_server_is_announced_once_and_runs_within_a_minute_of_a_repair_of_any_machine() {
+    for count in [1, 3, 12] {
+        let mut broken = World::with_three_machines();
+        let all: Vec<_> = (1..=count).map(|number| format!("m{number}")).collect();
+        all.iter().for_each(|name| broken.machine_with(name, |_| ()));
+        broken.server("a", |spec| spec.candidates = machines(&Vec::from_iter(all.iter().map(String::as_str))));
+
+        run(&mut broken, 200, |_, _| true);
+        let attempts = run(&mut broken, 120, |_, _| true).len();
+        assert!(attempts <= 5 * count, "{attempts} attempts in two minutes on {count} machines");
+        assert!(failure_of(&broken.state, &server("a")).is_some_and(|why| why.ends_with("no such file")));
+        assert_eq!(announcements(&broken), 1);
+
+        for repaired in [&all[0], &all[count / 2], &all[count - 1]] {
+            let world = &mut broken.reload();
+            run(world, 60, |_, machine| machine != repaired);
+            assert_eq!(world.machine_of("a").as_ref(), Some(repaired), "of {count}");
+            run(world, 11, |_, _| false);
+            assert_eq!(failure_of(&world.state, &server("a")), None);
+        }
+    }
+}
+
+#[test]
+fn stored_limit_still_gives_up_and_a_new_default_restarts_nothing() {
+    let world = &mut World::with_three_machines();
+    world.server("kept", |spec| spec.restart.cluster = 6);
+    world.server("applied", |spec| spec.restart.cluster = 6);
+    run(world, 100, |name, _| name == "kept");
+    assert!(matches!(world.state.server(&server("kept")).unwrap().placement, Placement::Failed { .. }));
+
+    world.server("applied", |spec| spec.restart = RestartPolicy::default());
+    assert_eq!(run(world, 100, |_, _| false), [""; 0]);
+}
+
+#[test]
+fn start_or_new_spec_retries_at_once() {
+    let changes: [fn(&mut World); 2] =
+        [|world| world.set_wanted("a", Wanted::Running), |world| world.server("a", |spec| spec.weight = 2)];
+    for change in changes {
+        let world = &mut World::with_three_machines();
+        world.server("a", |_| ());
+        run(world, 100, |_, _| true);
+        change(world);
+        assert_eq!(retrying(&world.state, &server("a")), None);
+        assert_eq!(run(world, 1, |_, _| false), ["a@m1"]);
+    }
+}
+
+#[test]
+fn failing_member_of_a_running_group_displaces_another_server() {
+    for priority in [0, 5] {
+        let world = &mut World::sized([2, 2, 1]);
+        world.add("other", 0, 1, &["m2", "m3"]);
+        world.add("db", priority, 1, &["m1", "m2"]);
+        world.server("app", |spec| relate(spec, &[], Some("db")));
+        run(world, 60, |name, machine| name == "app" && machine == "m1");
+        assert_eq!(["db", "app", "other"].map(|name| world.machine_of(name).unwrap()), ["m2", "m2", "m3"]);
+    }
+}
+
+#[test]
+fn broken_member_interrupts_its_group_ever_more_rarely_and_finds_a_repaired_machine() {
+    let world = &mut World::with_three_machines();
+    world.server("db", |_| ());
+    world.server("app", |spec| relate(spec, &[], Some("db")));
+    let restarts = |starts: Vec<String>| starts.iter().filter(|start| start.starts_with("db")).count();
+    run(world, 30, |name, _| name == "app");
+
+    let mut repaired = world.clone();
+    let other = if world.machine_of("db").unwrap() == "m1" { "m2" } else { "m1" };
+    run(&mut repaired, 90, |name, machine| name == "app" && machine != other);
+    assert_eq!(repaired.machine_of("app").unwrap(), other);
+
+    assert!(restarts(run(world, 1_000, |name, _| name == "app")) <= 10);
+    assert!(restarts(run(world, 1_000, |name, _| name == "app")) <= 2);
+}
+
+#[test]
+fn members_that_need_different_machines_rarely_alternate() {
+    let world = &mut World::with_three_machines();
+    world.server("db", |_| ());
+    world.server("app", |spec| relate(spec, &[], Some("db")));
+    let fails = |name: &str, machine: &str| (name == "db") != (machine == "m1");
+    run(world, 300, fails);
+    let starts = run(world, 1_200, fails);
+    let interruptions = starts.iter().filter_map(|start| start.split_once('@')).filter(|(name, at)| !fails(name, at));
+    assert!(interruptions.count() <= 12, "{starts:?}");
+}
+
+#[test]
+fn server_that_crashed_its_hosts_is_retried_after_its_window() {
+    let world = &mut World::with_three_machines();
+    (4..=7).for_each(|number| world.machine_with(&format!("m{number}"), |_| ()));
+    world.server("a", |_| ());
+    for name in ["m1", "m2", "m3"] {
+        assert_eq!(world.converge(), format!("+a@{name}"));
+        world.clock(10_000);
+        world.close(name);
+    }
+    assert_eq!(world.converge(), "");
+    assert!(failure_of(&world.state, &server("a")).is_some_and(|why| why.starts_with("poison")));
+    assert_eq!(world.plan(Term(1)).commands, []);
+
+    world.clock(RestartPolicy::default().cluster_per_ms);
+    assert_eq!(world.converge(), "+a@m4");
+}
