@@ -30,8 +30,8 @@ use crate::os::stall;
 use crate::shim::protocol::Order;
 
 /// The suffixes of the records that lose their meaning in a reboot.
-pub(crate) const RECORDS: [&str; 9] =
-    ["live", "unfenced", "exit", "around", "hook", "prepare", "standby", "token", "address"];
+pub(crate) const RECORDS: [&str; 10] =
+    ["live", "unfenced", "exit", "around", "hook", "prepare", "standby", "preference", "token", "address"];
 
 /// Written by a shim before the server runs; deleted after the exit is recorded.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -138,9 +138,9 @@ impl Files {
         self.path("prepare")
     }
 
-    /// The record of a standby check that is running.
-    pub(crate) fn standby(&self) -> PathBuf {
-        self.path("standby")
+    /// The record of a standby or preference check that is running.
+    pub(crate) fn check(&self, kind: leaseward_state::internal::CheckKind) -> PathBuf {
+        self.path(kind.name())
     }
 
     pub(crate) fn live(&self) -> PathBuf {

@@ -22,6 +22,7 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -120,8 +121,42 @@ pub async fn run_fence(
     environment: BTreeMap<String, String>,
     dir: &Path,
 ) -> Result<(), String> {
+    run_fence_until(server, hook, environment, dir, std::future::pending()).await
+}
+
+/// As [`run_fence`], but kills the hook's process tree once `cancelled` completes, and returns when that is dead.
+///
+/// # Errors
+/// As [`run_fence`].
+pub async fn run_fence_until(
+    server: &ServerName,
+    hook: &Hook,
+    environment: BTreeMap<String, String>,
+    dir: &Path,
+    cancelled: impl Future<Output = ()>,
+) -> Result<(), String> {
     let (log, record) = (dir.join(format!("{server}.fence")), dir.join(format!("{server}.hook")));
-    StandaloneHook { step: HookStep::Fence, hook, environment, log, record }.run().await
+    let (cancel, until) = watch::channel(BootInstant(u64::MAX));
+    let mut run = pin!(StandaloneHook { step: HookStep::Fence, hook, environment, log, record }.run_until(Some(until)));
+    tokio::select! {
+        biased;
+        () = cancelled => drop(cancel.send(BootInstant(0))),
+        outcome = &mut run => return outcome,
+    }
+    run.await
+}
+
+/// Kills the fence hooks that an earlier process of this node left running.
+pub async fn kill_fence_leftovers(dir: &Path) {
+    let dir = dir.to_owned();
+    let records = spawn_blocking(move || Vec::from_iter(std::fs::read_dir(dir).into_iter().flatten().flatten())).await;
+    for record in records.unwrap_or_default().iter().map(std::fs::DirEntry::path) {
+        if record.extension().is_some_and(|extension| extension == "hook")
+            && let Err(why) = kill_leftovers(record).await
+        {
+            warn!(why, "cannot kill a fence hook of an earlier run");
+        }
+    }
 }
 
 /// A hook that is not tied to a run of its server: `prepare` or `fence`.
@@ -136,6 +171,10 @@ pub(crate) struct StandaloneHook<'a> {
 impl StandaloneHook<'_> {
     /// Runs the hook until it exits or times out. If the call is cancelled, the hook keeps running and stays recorded.
     pub(crate) async fn run(self) -> Result<(), String> {
+        self.run_until(None).await
+    }
+
+    async fn run_until(self, until: Option<watch::Receiver<BootInstant>>) -> Result<(), String> {
         let Self { step, hook, mut environment, log, record } = self;
         let mut argv = hook.argv().to_vec();
         argv.push(step.name().to_owned());
@@ -155,7 +194,7 @@ impl StandaloneHook<'_> {
             reports_leftovers: true,
             success_codes: hook.success_codes(),
         };
-        program.run(None).await.map_err(|failed| failed.why)
+        program.run(until).await.map_err(|failed| failed.why)
     }
 }
 

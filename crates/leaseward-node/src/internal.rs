@@ -3,18 +3,23 @@
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 
-use leaseward_state::ServerName;
+use std::collections::BTreeMap;
+
+use leaseward_state::internal::{CheckKind, StandbyOrder};
 use leaseward_state::server::Exit;
+use leaseward_state::{FencingToken, ServerName};
+use tokio::sync::watch;
 
 pub use crate::doctor::attack::unit::attack_units;
 pub use crate::doctor::unit::check as check_unit;
 use crate::files::{self, CauseRecord, Files};
 use crate::guarded::{Capture, GuardOrder, Guarded};
+pub use crate::hook::{kill_fence_leftovers, run_fence_until};
 pub use crate::os::disk::disk_faults;
 pub use crate::piped::run_piped;
-pub use crate::resources::mount::busy::busy_mounts;
 pub use crate::resources::mount::stray::MountScanner;
 pub use crate::spawn_error::SpawnError;
+pub use crate::supervisor::owner::held_mounts::HeldMounts;
 use crate::supervisor::{StartOrder, Started, Supervisor};
 pub use crate::unit::guard::UnitGuards;
 pub use crate::unit::inspect::{UnitInspection, inspect_unit};
@@ -73,4 +78,28 @@ pub async fn has_exited(command: &Guarded) -> bool {
 #[must_use]
 pub fn is_miss_tolerated(supervisor: &Supervisor, server: &ServerName) -> bool {
     supervisor.tolerated.borrow().contains(server)
+}
+
+/// Watches the instances of which only mounts remain, unless the cluster has refused to pass those on.
+#[must_use]
+pub fn held_mounts(supervisor: &Supervisor) -> watch::Receiver<BTreeMap<ServerName, HeldMounts>> {
+    supervisor.held_mounts.clone()
+}
+
+/// Gives the mounts of an instance to the one under `successor`. With `None`, no later instance may use them.
+pub async fn pass_mounts(
+    supervisor: &Supervisor,
+    server: ServerName,
+    token: FencingToken,
+    successor: Option<FencingToken>,
+) {
+    supervisor.pass_mounts(server, token, successor).await;
+}
+
+/// As [`Supervisor::check_standby`], for a check of either kind.
+///
+/// # Errors
+/// Why the check failed, with the end of its output.
+pub async fn run_check(supervisor: &Supervisor, kind: CheckKind, order: &StandbyOrder) -> Result<(), String> {
+    supervisor.run_check(kind, order).await
 }

@@ -298,6 +298,10 @@ pub const STUCK_LOOK: Duration = Duration::from_millis(50);
 /// How long a caller waits for a stuck teardown. A file system may be busy briefly.
 pub const STUCK_PATIENCE: Duration = Duration::from_secs(2);
 
+/// How long an unmount must have failed before the server starts again on its machine instead. It covers a program that
+/// uses the file system briefly, or that closes its files once the server is gone.
+pub(crate) const HELD_MOUNTS_PATIENCE: Duration = Duration::from_millis(2_500);
+
 /// Symbolic links that are followed to a mount point: as many as the kernel follows.
 pub(crate) const LINKS_FOLLOWED_MAX: usize = 40;
 

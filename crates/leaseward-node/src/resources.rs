@@ -10,6 +10,8 @@
 //! - [`ServerResources::down`] returns `Ok` only when everything is released. It holds the server's lock, so no shim
 //!   can start meanwhile.
 //! - A restart in place keeps the recorded resources and runs `pre_start` again. It fails if a mount was lost.
+//! - A record of an earlier token lists mounts that could not be released. They become this instance's, and those that
+//!   its spec lacks are still unmounted at its end.
 
 mod addresses;
 pub(crate) mod correction;
@@ -39,7 +41,7 @@ use crate::shim::ocf::Cleanup;
 use crate::shim::protocol::{Order, Work};
 use crate::shim::{DEFAULT_PATH, launch, lease_variables, ocf};
 use crate::unit::run::UnitRun;
-use mounts::MountRecord;
+use mounts::{FormerMount, MountRecord};
 
 /// The server's current deadline, which bounds work done for it. Zero cancels the work.
 pub(crate) type DeadlineWatch = watch::Receiver<BootInstant>;
@@ -68,6 +70,18 @@ pub(crate) struct Record {
     /// The run of a systemd unit that may have been started or adopted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     unit_run: Option<UnitRun>,
+    /// The mounts of an earlier spec that could not be released.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    former_mounts: Vec<FormerMount>,
+}
+
+impl Record {
+    /// Returns whether mounts may remain, and nothing else.
+    pub(crate) fn has_only_mounts(&self) -> bool {
+        let Work::Server { spec, .. } = &self.order.work else { return false };
+        let has_mounts = !spec.mounts.is_empty() || spec.hooks.contains_key(&HookStep::Unmount);
+        self.reached == SetupStage::Mounts && (has_mounts || !self.former_mounts.is_empty())
+    }
 }
 
 /// What the shim needs from the setup.
@@ -139,12 +153,15 @@ impl ServerResources {
     }
 
     async fn set_up(&self, until: &DeadlineWatch) -> Result<SetUp, Failure> {
-        if !has_resources(&self.spec, self.order.unit()) {
+        let mut before = self.record()?;
+        if before.is_none() && !has_resources(&self.spec, self.order.unit()) {
             return Ok(SetUp::default());
         }
 
-        let before = self.record()?;
         end_unit(before.as_ref()).await?;
+        if let Some(earlier) = before.as_mut().filter(|record| record.order.token != self.order.token) {
+            self.take_over_mounts(earlier, until).await?;
+        }
         let unit_run = self.prepare_unit().await?;
 
         // A restart in place keeps its mounts and addresses, provided that the mounts are intact.
@@ -156,7 +173,7 @@ impl ServerResources {
         }
 
         // Record each stage before it starts, so that a teardown finds whatever a crash leaves.
-        let mounts = before.map_or(Some(Vec::new()), |record| record.mounts);
+        let (mounts, former_mounts) = before.map_or((Some(Vec::new()), Vec::new()), |it| (it.mounts, it.former_mounts));
         let mut record = Record {
             order: self.order.clone(),
             reached: SetupStage::Mounts,
@@ -164,6 +181,7 @@ impl ServerResources {
             mounts,
             failed_setup: None,
             unit_run: None,
+            former_mounts,
         };
         if !is_set_up {
             self.record_setup(&mut record, SetupStage::Mounts)?;
@@ -235,6 +253,7 @@ impl ServerResources {
             self.release_addresses().await?;
             self.record_teardown(&mut record, SetupStage::Mounts);
         }
+        self.set_aside_former_mounts(&mut record);
         self.unmount_all(&record).await?;
         cgroup::remove(&self.order.server).await;
 

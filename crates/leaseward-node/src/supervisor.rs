@@ -12,7 +12,7 @@
 mod entry;
 pub(crate) mod health;
 pub(crate) mod log_rotation;
-mod owner;
+pub(crate) mod owner;
 pub(crate) mod prepare;
 pub(crate) mod probe;
 pub(crate) mod restart;
@@ -36,6 +36,7 @@ use leaseward_state::token::FencingToken;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
+use self::owner::held_mounts::HeldMounts;
 use crate::address::Addresses;
 use crate::error::{Error, io_error};
 use crate::hook::outcome::HookOutcome;
@@ -261,6 +262,7 @@ pub struct Supervisor {
     leftovers: watch::Receiver<BTreeMap<PathBuf, String>>,
     pub(crate) tolerated: watch::Receiver<BTreeSet<ServerName>>,
     pub(crate) inherited: watch::Sender<health::unit::Inherited>,
+    pub(crate) held_mounts: watch::Receiver<BTreeMap<ServerName, HeldMounts>>,
 }
 
 impl Supervisor {
@@ -286,12 +288,15 @@ impl Supervisor {
         };
         let (addresses, leftovers) = (owner.addresses.clone(), owner.leftovers.subscribe());
         let (tolerated, inherited) = (owner.tolerated.subscribe(), owner.inherited.clone());
+        owner.publish_held_mounts();
+        let held_mounts = owner.held_mounts.subscribe();
         let rotation = spawn(log_rotation::run(shared_config.log_dir.clone()));
         spawn(async move {
             owner.run(command_rx).await;
             rotation.abort();
         });
-        Ok((Self { commands, config: shared_config, addresses, leftovers, tolerated, inherited }, adopted, event_rx))
+        let config = shared_config;
+        Ok((Self { commands, config, addresses, leftovers, tolerated, inherited, held_mounts }, adopted, event_rx))
     }
 
     /// Watches the resources that may have outlived their lease: a warning for each, by the path of its record.
@@ -477,6 +482,10 @@ impl Supervisor {
     #[doc(hidden)]
     pub async fn stuck(&self) -> Vec<(ServerName, FencingToken)> {
         self.request(Command::AllStuck).await.unwrap_or_default()
+    }
+
+    pub(crate) async fn pass_mounts(&self, server: ServerName, token: FencingToken, successor: Option<FencingToken>) {
+        let _ = self.commands.send(Command::PassMounts(server, token, successor)).await;
     }
 
     /// Offers a server's current spec to a stuck teardown, which may take the failing hook from it.

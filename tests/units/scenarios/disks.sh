@@ -153,10 +153,11 @@ scenario_busy_mount() {
     eventually runs_on db m1
     pid=$(main_pid m1 db)
     on m1 systemd-run --quiet --unit=visitor --service-type=exec --working-directory=/srv/db tail -f /dev/null
-    fails_with 'held by process [0-9]+ \(tail\);' lw server move db --to m2 --yes
-    [ "$(main_pid m1 db)" = "$pid" ]
+    fails_with 'held by process [0-9]+ \(tail\)' lw server move db --to m2 --yes
+    eventually runs_on db m1
+    [ "$(main_pid m1 db)" != "$pid" ]
     on m1 systemctl stop visitor
     lw server move db --to m2 --yes >log 2>&1
     runs_on db m2
-    ok "another process in the mount refuses a move before the stop, and the unit's own does not"
+    ok "another process in the mount fails a move and the unit starts again, and the unit's own does not"
 }

@@ -6,7 +6,6 @@
 //!   Afterwards it is identified by the kernel's IDs: a name can resolve differently when a path to the disk is lost,
 //!   and a mount moves when a parent directory is renamed.
 
-pub(crate) mod busy;
 mod disk;
 mod expected;
 mod holders;

@@ -15,12 +15,14 @@ use serde::{Deserialize, Serialize};
 use tracing::warn;
 
 use super::{DeadlineWatch, Failure, Record, ServerResources, transient};
+use crate::hook::kill_leftovers;
 use crate::hook::outcome::HookOutcome;
 use crate::limits::MOUNTS_STACKED_MAX;
 use crate::resources::mount::{
     ExpectedMount, Identity, Mounted, Progress, holders, is_from, propagate_unmounts, prove_released, resolve_point,
     table,
 };
+use crate::shim::protocol::Work;
 
 /// A mount that may exist. Its identity is unknown while the mount command runs, or if the agent died meanwhile.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -37,6 +39,13 @@ pub(super) struct MountRecord {
     expected: Option<ExpectedMount>,
 }
 
+/// A mount of an earlier spec that may still exist.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct FormerMount {
+    mount: Mount,
+    record: MountRecord,
+}
+
 /// A mount to remove, and how to distinguish it from unrelated mounts at the same path.
 struct UnmountTarget<'a> {
     mount: &'a Mount,
@@ -47,10 +56,9 @@ struct UnmountTarget<'a> {
 }
 
 impl<'a> UnmountTarget<'a> {
-    /// `record` holds the recorded mounts of the server.
-    fn new(mount: &'a Mount, record: &'a Record, any: bool) -> Self {
-        let mount_record =
-            record.mounts.as_ref().map(|records| records.iter().rfind(|mount_record| mount_record.at == mount.at));
+    /// `records` are the mounts that were begun, if they are known.
+    fn new(mount: &'a Mount, records: Option<&[MountRecord]>, any: bool) -> Self {
+        let mount_record = records.map(|records| records.iter().rfind(|mount_record| mount_record.at == mount.at));
         let (point, progress) = match mount_record {
             Some(Some(MountRecord { seen: Some((point, seen)), .. })) => (point.clone(), Progress::Seen(seen.clone())),
             Some(Some(MountRecord { misplaced: true, .. })) => (resolve_point(&mount.at), Progress::Misplaced),
@@ -75,7 +83,59 @@ impl<'a> UnmountTarget<'a> {
     }
 }
 
+/// Returns whether two entries of a spec put the same file system in the same place.
+fn is_same_place(first: &Mount, second: &Mount) -> bool {
+    first.device == second.device && first.at == second.at
+}
+
+fn recorded_mounts(record: &Record) -> &[Mount] {
+    if let Work::Server { spec, .. } = &record.order.work { &spec.mounts } else { &[] }
+}
+
 impl ServerResources {
+    /// Prepares the mounts that an earlier instance could not release for this one. The setup then finds them mounted.
+    pub(super) async fn take_over_mounts(&self, earlier: &mut Record, until: &DeadlineWatch) -> Result<(), Failure> {
+        let ended = kill_leftovers(self.files.hook()).await;
+        ended.map_err(|reason| transient(HookStep::Mount, format!("an earlier hook {reason}")))?;
+
+        // An I/O error has made it read-only, and only a new mount would repair that.
+        let table = table().map_err(|e| transient(HookStep::Mount, format!("read the mount table: {e}")))?;
+        let mut expected = earlier.mounts.iter().flatten().filter_map(|mount| mount.expected.as_ref());
+        if let Some(reason) = expected.find_map(|mount| mount.read_only_fault(&table)) {
+            return Err(Failure::new(HookStep::Mount, HookOutcome::WrongHere, reason));
+        }
+
+        // New options apply as far as the file system can change them while it is mounted.
+        for mount in self.spec.mounts.iter().filter(|_| self.hook(HookStep::Mount).is_none()) {
+            let has_changed = |old: &Mount| is_same_place(old, mount) && old.options != mount.options;
+            let is_mounted = |entry: &Mounted| entry.point == resolve_point(&mount.at) && is_from(entry, mount);
+            if recorded_mounts(earlier).iter().any(has_changed) && table.iter().any(is_mounted) {
+                let options = [&["remount".to_owned(), "rw".to_owned()], &mount.options[..]].concat();
+                let command = mount_command(&Mount { options, ..mount.clone() });
+                if let Err(Failure { why, .. }) = self.run_builtin(HookStep::Mount, command, Some(until)).await {
+                    warn!(server = %self.order.server, at = mount.at, why, "the mount keeps its earlier options");
+                }
+            }
+        }
+
+        self.set_aside_former_mounts(earlier);
+        Ok(())
+    }
+
+    /// Moves the recorded mounts that this spec lacks to the record's former ones, and takes back those that it has.
+    pub(super) fn set_aside_former_mounts(&self, record: &mut Record) {
+        let is_current = |mount: &Mount| self.spec.mounts.iter().any(|current| is_same_place(current, mount));
+        let dropped: Vec<_> = recorded_mounts(record).iter().filter(|mount| !is_current(mount)).cloned().collect();
+        for mount in dropped {
+            let unknown = MountRecord { at: mount.at.clone(), seen: None, misplaced: false, expected: None };
+            let begun = record.mounts.as_mut().map(|records| records.extract_if(.., |it| it.at == mount.at).last());
+            record.former_mounts.extend(begun.unwrap_or(Some(unknown)).map(|record| FormerMount { mount, record }));
+        }
+        for former in Vec::from_iter(record.former_mounts.extract_if(.., |former| is_current(&former.mount))) {
+            record.mounts.iter_mut().for_each(|records| records.push(former.record.clone()));
+        }
+    }
+
     /// Mounts everything, with the `mount` hook or the built-in step. Each mount is recorded before it begins, and
     /// again once it exists.
     pub(super) async fn mount_all(&self, record: &mut Record, until: &DeadlineWatch) -> Result<(), Failure> {
@@ -171,8 +231,12 @@ impl ServerResources {
         let any = by_hook || self.hook(HookStep::Mount).is_some();
         let mut unmounted = Vec::new();
         for mount in self.spec.mounts.iter().rev() {
-            let target = UnmountTarget::new(mount, record, any);
+            let target = UnmountTarget::new(mount, record.mounts.as_deref(), any);
             unmounted.push((self.unmount(&target, by_hook).await?, target));
+        }
+        for FormerMount { mount, record } in record.former_mounts.iter().rev() {
+            let target = UnmountTarget::new(mount, Some(std::slice::from_ref(record)), false);
+            unmounted.push((self.unmount(&target, false).await?, target));
         }
 
         // Only now, because several of the mounts may be of one disk.

@@ -129,6 +129,17 @@ pub(super) struct Entry {
     pub(super) restarted: Vec<oneshot::Sender<Result<(), String>>>,
     pub(super) stopped: Vec<oneshot::Sender<Certificate>>,
     pub(super) start_waiters: Vec<oneshot::Sender<Result<Started>>>,
+    pub(super) mounts_fate: MountsFate,
+}
+
+/// What the cluster has decided on mounts that a teardown cannot release.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum MountsFate {
+    Undecided,
+    /// They are from an earlier instance, and a start under the entry's token takes them over.
+    Passed,
+    /// Another machine may have written to the disks since, so no instance may use them.
+    Stale,
 }
 
 /// The lifecycle state of an entry.
@@ -150,6 +161,10 @@ pub(super) enum State {
         /// The last failure of the teardown.
         stuck: Option<Failure>,
         backoff: Backoff,
+        /// Since when only mounts have been left.
+        mounts_left_since: Option<BootInstant>,
+        /// Whether the teardown waits for its next attempt.
+        is_pausing: bool,
     },
     /// Dead and torn down, with the state for the state file, if that is known.
     Over(Option<NodeManagerState>),
@@ -198,6 +213,7 @@ impl Entry {
             restarted: Vec::new(),
             stopped: Vec::new(),
             start_waiters: Vec::new(),
+            mounts_fate: MountsFate::Undecided,
         }
     }
 

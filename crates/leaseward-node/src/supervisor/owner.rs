@@ -8,6 +8,7 @@ mod actions;
 mod adopt;
 mod downtime;
 mod former;
+pub(crate) mod held_mounts;
 mod leftovers;
 mod lifecycle;
 mod setup;
@@ -28,10 +29,11 @@ use tokio::time::{Interval, MissedTickBehavior, interval};
 use tracing::{error, info, warn};
 
 use self::actions::Action;
+use self::held_mounts::HeldMounts;
 use self::leftovers::Leftovers;
 use self::setup::launch_in;
 use self::tokens::{PendingWrite, Tokens};
-use super::entry::{Entry, ExitReport, Notice, State, check, order};
+use super::entry::{Entry, ExitReport, MountsFate, Notice, State, check, order};
 use super::health::unit::Inherited;
 use super::{NodeConfig, NodeEvent, NodeEventKind, ServerReport, StartOrder, Started, StopMode};
 use crate::Result;
@@ -84,6 +86,8 @@ pub(super) enum Command {
         spec: Box<ServerSpec>,
     },
     Correct(ServerName, FencingToken, Box<ServerSpec>),
+    /// The second token gets the mounts of the first; `None` if none may.
+    PassMounts(ServerName, FencingToken, Option<FencingToken>),
     AllStuck(oneshot::Sender<Vec<(ServerName, FencingToken)>>),
     Status(oneshot::Sender<Vec<ServerReport>>),
     Stuck(ServerName, oneshot::Sender<Option<String>>),
@@ -144,6 +148,7 @@ pub(super) struct Owner {
     pub(super) leftovers: Leftovers,
     /// The servers whose latest [`NodeEventKind::Unhealthy`] was for a miss that their spec allows.
     pub(super) tolerated: watch::Sender<BTreeSet<ServerName>>,
+    pub(super) held_mounts: watch::Sender<BTreeMap<ServerName, HeldMounts>>,
     /// The lock on the run directory.
     _lock: File,
 }
@@ -178,6 +183,7 @@ impl Owner {
             state_files: BTreeMap::new(),
             leftovers: Leftovers::default(),
             tolerated: watch::Sender::default(),
+            held_mounts: watch::Sender::default(),
             _lock: lock,
         }
     }
@@ -190,6 +196,7 @@ impl Owner {
         self.tasks.spawn(async move { spares.refill_soon().await });
         loop {
             self.write_state_files();
+            self.publish_held_mounts();
             tokio::select! {
                 command = command_rx.recv() => match command {
                     Some(Command::Guard(device)) => {
@@ -277,6 +284,7 @@ impl Owner {
             }
             Command::Revise { server, token, spec } => self.revise(&server, token, *spec),
             Command::Correct(server, token, spec) => self.correct(&server, token, &spec),
+            Command::PassMounts(server, token, successor) => self.pass_mounts(&server, token, successor),
 
             Command::AllStuck(reply) => {
                 let stuck = self.entries.iter().filter(|(_, entry)| entry.stuck().is_some());
@@ -322,19 +330,25 @@ impl Owner {
                     entry.start_waiters.push(reply);
                     return;
                 }
+                // The new run has another number, so the teardown's next attempt does not begin.
+                State::Ending { is_pausing: true, .. } if entry.mounts_fate == MountsFate::Passed => 0,
                 State::Dying | State::Ending { .. } => {
                     let _ = reply.send(Err(Error::Stopping { server: server.to_string() }));
                     return;
                 }
+                State::Over(_) if entry.mounts_fate == MountsFate::Passed => 0,
                 State::Over(_) => entry.attempt + 1,
             },
             _ => 0,
         };
 
         debug_assert!(
-            self.entries.get(&server).is_none_or(|old| matches!(old.state, State::Over(_))),
-            "only an entry whose teardown is complete is replaced"
+            self.entries
+                .get(&server)
+                .is_none_or(|old| matches!(old.state, State::Over(_)) || old.mounts_fate == MountsFate::Passed),
+            "only an entry whose teardown is complete, or whose mounts were passed on, is replaced"
         );
+        self.forget_stuck_teardown(&server);
         let mut entry = Entry { unit, ..Entry::new(token, spec, deadline, attempt) };
         entry.start_waiters.push(reply);
         self.entries.insert(server.clone(), entry);

@@ -1,4 +1,4 @@
-//! Runs a server's standby check once, in the way of a `prepare` hook.
+//! Runs a server's standby or preference check once, in the way of a `prepare` hook.
 //!
 //! Invariant: a run that is cancelled or times out is killed with its process tree. The next run fails while that
 //! tree is alive, so hanging runs do not accumulate.
@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use leaseward_os::internal::{spawn, spawn_blocking};
-use leaseward_state::internal::StandbyOrder;
+use leaseward_state::internal::{CheckKind, StandbyOrder};
 use leaseward_state::server::HookStep;
 use tokio::sync::watch;
 
@@ -32,18 +32,22 @@ impl Supervisor {
     /// Why the check failed, with the end of its output.
     #[doc(hidden)]
     pub async fn check_standby(&self, order: &StandbyOrder) -> Result<(), String> {
+        self.run_check(CheckKind::Standby, order).await
+    }
+
+    pub(crate) async fn run_check(&self, kind: CheckKind, order: &StandbyOrder) -> Result<(), String> {
         let StandbyOrder { server, check, .. } = order;
         let mut environment = order.variables.clone();
         environment.entry("PATH".to_owned()).or_insert_with(|| DEFAULT_PATH.to_owned());
         let step_variables = [
             ("LEASEWARD_SERVER", server.as_str()),
             ("LEASEWARD_MACHINE", self.config.machine.as_str()),
-            ("LEASEWARD_STEP", "standby_check"),
+            ("LEASEWARD_STEP", kind.key()),
         ];
         environment.extend(step_variables.map(|(name, value)| (name.to_owned(), value.to_owned())));
 
         // Only the latest run is kept, so that the output cannot displace the server's own log.
-        let log = self.config.log_dir.join(format!("{server}.standby.out"));
+        let log = self.config.log_dir.join(format!("{server}.{}.out", kind.name()));
         let program = Program {
             step: HookStep::Prepare,
             label: check.command.first().cloned().unwrap_or_default(),
@@ -56,7 +60,7 @@ impl Supervisor {
             reports_leftovers: false,
             timeout: Duration::from_millis(check.timeout_ms),
             log: log.clone(),
-            record: Files::new(&self.config.run_dir, server.as_str()).standby(),
+            record: Files::new(&self.config.run_dir, server.as_str()).check(kind),
             guard: None,
         };
         let _ = spawn_blocking(move || std::fs::remove_file(log)).await;

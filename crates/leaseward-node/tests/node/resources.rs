@@ -371,6 +371,19 @@ async fn only_listed_exit_codes_prove_a_fence() {
 }
 
 #[tokio::test]
+async fn cancelled_fence_hook_proves_nothing_and_leaves_no_process() {
+    let dir = tempfile::tempdir().unwrap();
+    let pid_file = dir.path().join("child");
+    let fence = hook(&format!("sleep 600 & echo $! > {}; wait", pid_file.display()), 600_000);
+    let child = || lines(&pid_file).first()?.parse::<u32>().ok();
+    let has_started = until("the hook has a child", || child().is_some());
+    let name = server_name();
+    let run = leaseward_node::hook::run_fence_until(&name, &fence, Default::default(), dir.path(), has_started);
+    assert!(timeout(WAIT_MAX * 2, run).await.unwrap().is_err());
+    assert!(!is_alive(child().unwrap()));
+}
+
+#[tokio::test]
 async fn unlisted_exit_code_of_a_stop_hook_keeps_the_server_stuck() {
     let fixture = Fixture::new(None);
     let mut spec = shell("exec sleep 60");

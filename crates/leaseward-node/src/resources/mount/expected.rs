@@ -26,6 +26,12 @@ impl ExpectedMount {
         Self { point, identity, is_writable: false }
     }
 
+    /// Describes the fault if the mount is still there, but has become read-only.
+    pub(crate) fn read_only_fault(&self, table: &[Mounted]) -> Option<String> {
+        let mounted = table.iter().rfind(|mounted| mounted.is_same_mount(&self.identity))?;
+        (self.is_writable && !mounted.is_writable).then(|| self.fault(table))?
+    }
+
     /// Describes how the mount has been lost, if it has.
     pub(crate) fn fault(&self, table: &[Mounted]) -> Option<String> {
         let (at, recorded) = (self.point.display(), &self.identity);

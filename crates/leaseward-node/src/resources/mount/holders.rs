@@ -10,15 +10,6 @@ use crate::os::process::processes;
 /// Describes the processes that keep the mount at `point` busy, or returns an empty string if none is found. Blocks
 /// while it scans all processes.
 pub(crate) fn holders(point: &Path) -> String {
-    holders_among(point, |_| true, |_| true)
-}
-
-/// As [`holders`], with only some of the processes, and of the mounts below `point`.
-pub(super) fn holders_among(
-    point: &Path,
-    counts: impl Fn(u32) -> bool,
-    counts_mount: impl Fn(&Path) -> bool,
-) -> String {
     let inside = |path: &Path| path.starts_with(point);
     let mut names = Vec::new();
     for pid in processes().unwrap_or_default() {
@@ -32,7 +23,7 @@ pub(super) fn holders_among(
             let maps = fs::read_to_string(dir.join("maps")).unwrap_or_default();
             maps.lines().any(|line| line.find('/').is_some_and(|at| inside(Path::new(&line[at..]))))
         };
-        if (link("cwd") || link("root") || link("exe") || files() || mapped()) && counts(pid) {
+        if link("cwd") || link("root") || link("exe") || files() || mapped() {
             names.push(format!("{pid} ({})", name(pid)));
         }
     }
@@ -46,7 +37,7 @@ pub(super) fn holders_among(
     }
 
     // A nested mount keeps its parent busy even if no process uses either.
-    let is_below = |other: &Path| inside(other) && other != point && counts_mount(other);
+    let is_below = |other: &Path| inside(other) && other != point;
     for below in table().unwrap_or_default().iter().filter(|other| is_below(&other.point)) {
         description.push_str(&format!("; {} is mounted below it", below.point.display()));
     }

@@ -21,13 +21,14 @@ use crate::files::Files;
 use crate::limits::{FORMER_LOG_BYTES_MAX, FORMER_SERVER_RETENTION, FORMER_SERVER_RETENTION_MIN, FORMER_SERVERS_MAX};
 use crate::supervisor::entry::State;
 
-const LOGS: [&str; 5] = [".log", ".log.1", ".shim", ".shim.1", ".standby.out"];
+const LOGS: [&str; 6] = [".log", ".log.1", ".shim", ".shim.1", ".standby.out", ".preference.out"];
 
 /// The records that a finished run leaves.
 const FINISHED: [&str; 4] = [".token", ".exit", ".lock", ".cause"];
 
 /// The records of something that may still exist.
-const ACTIVE: [&str; 8] = [".live", ".sock", ".unfenced", ".around", ".ocf", ".hook", ".prepare", ".standby"];
+const ACTIVE: [&str; 9] =
+    [".live", ".sock", ".unfenced", ".around", ".ocf", ".hook", ".prepare", ".standby", ".preference"];
 
 /// The files of one server.
 #[derive(Debug, Default)]

@@ -24,7 +24,7 @@ use crate::hook::outcome::HookOutcome;
 use crate::limits::{SHIM_LOG_BYTES_MAX, STUCK_PAUSE, STUCK_PAUSE_MAX};
 use crate::os::clock::BootInstant;
 use crate::resources::correction::corrected;
-use crate::resources::{self, DeadlineWatch, Failure, ServerResources};
+use crate::resources::{self, DeadlineWatch, Failure, Record, ServerResources};
 use crate::shim::launch::spares::Spares;
 use crate::shim::launch::{self, Running};
 use crate::shim::protocol::{Order, Work};
@@ -48,11 +48,13 @@ impl Owner {
         };
         let files = Files::new(&self.config.run_dir, server.as_str());
         // An unreadable record means that resources may still be set up.
-        if matches!(resources::record(&files), Ok(None)) {
+        let record = resources::record(&files);
+        if matches!(record, Ok(None)) {
             self.report_exit(server, exit_report);
             return;
         }
-        entry.state = State::Ending { exit_report, stuck: None, backoff: Backoff::new(STUCK_PAUSE, STUCK_PAUSE_MAX) };
+        let (backoff, mounts_left_since) = (Backoff::new(STUCK_PAUSE, STUCK_PAUSE_MAX), only_mounts_left(record));
+        entry.state = State::Ending { exit_report, stuck: None, backoff, mounts_left_since, is_pausing: false };
         self.start_teardown(server);
     }
 
@@ -61,6 +63,9 @@ impl Owner {
         let Some(resources) = self.resources_of(server) else {
             return;
         };
+        if let Some(State::Ending { is_pausing, .. }) = self.entries.get_mut(server).map(|entry| &mut entry.state) {
+            *is_pausing = false;
+        }
         self.continue_teardown(server, async move { Notice::TeardownDone(resources.down().await) });
     }
 
@@ -95,7 +100,7 @@ impl Owner {
         let Some(entry) = self.entries.get_mut(server) else {
             return;
         };
-        let State::Ending { stuck, backoff, .. } = &mut entry.state else {
+        let State::Ending { stuck, backoff, mounts_left_since, is_pausing, .. } = &mut entry.state else {
             return;
         };
         // The cluster takes no status for an instance whose lease has ended, so the machine reports it.
@@ -120,6 +125,10 @@ impl Owner {
             }
             return;
         };
+
+        let files = Files::new(&self.config.run_dir, server.as_str());
+        *mounts_left_since = mounts_left_since.or_else(|| only_mounts_left(resources::record(&files)));
+        *is_pausing = true;
 
         let wait = backoff.fail();
         let has_changed = stuck.as_ref() != Some(&failure);
@@ -248,6 +257,11 @@ impl Owner {
             }
         }
     }
+}
+
+/// Returns the present if a record shows that nothing but mounts may remain.
+fn only_mounts_left(record: Result<Option<Record>, String>) -> Option<BootInstant> {
+    record.ok()??.has_only_mounts().then(BootInstant::now)
 }
 
 /// Returns the error for the callers that wait for a failed start.
