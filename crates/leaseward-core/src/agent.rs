@@ -250,13 +250,12 @@ impl Agent {
         let run: BoxedFuture<'static, ()> = Box::pin(async move {
             let (reports, report_queue) = mpsc::channel(REPORTS_WAITING_MAX);
             let reporter = spawn(crate::agent::reports::send(self.client.clone(), report_queue));
-            let (machine, dirs) =
-                (self.config.machine.clone(), (self.config.log_dir.clone(), self.config.run_dir.clone()));
+            let (machine, log_dir) = (self.config.machine.clone(), self.config.log_dir.clone());
             let readiness = Arc::clone(&self.config.readiness);
             let drained = spawn(readiness.follow(self.client.sharing(), machine.clone()));
             let actions = Actions::new(self.supervisor.clone(), self.kills.clone());
             let sets = config::agent::locations(&self.config);
-            let query_server = spawn(queries::serve(self.client.sharing(), machine, dirs, sets, actions));
+            let query_server = spawn(queries::serve(self.client.sharing(), machine, log_dir, sets, actions));
 
             let (configured_blobs, own_node) = (self.config.blobs.clone(), self.own_node.clone());
             let own_blobs = move || configured_blobs.clone().or_else(|| own_node.blobs());

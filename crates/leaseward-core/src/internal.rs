@@ -19,7 +19,9 @@ pub use crate::client::lockout::{Admission, lockout_repair, try_certificate};
 use crate::cluster::{self, Cluster};
 pub use crate::notify::leader::{LostVersions, run_notifications};
 pub use crate::notify::term::Sender;
+pub use crate::problems::links::watch_links;
 pub use crate::problems::quorum::watch_quorum;
+pub use crate::server::leader::fence_hook::{HookRunner, LostInstance, run_fence_hooks};
 pub use crate::service::agent::run_services;
 pub use crate::service::hosts::{HostCommand, HostPhase, ServiceHost, ServiceHosts};
 pub use crate::timer::dialect::{check_zone, make_portable, schedule_warnings};
@@ -40,7 +42,9 @@ pub mod problems {
     };
     pub use crate::problems::kinds::{KINDS, Kind};
     pub use crate::problems::objects::{OVERDUE_MS, overdue_ms, restore_wait};
-    pub use crate::problems::servers::{fit_counts, halt, is_stuck, is_unreachable, link_outage, status_text};
+    pub use crate::problems::servers::{
+        fit_counts, halt, is_reported_failed, is_stuck, is_unreachable, link_outage, status_text,
+    };
     pub use crate::problems::services::{ServiceStage, force_command, replica_failure, service_status};
     pub use crate::problems::survey::{NodeResponse, Survey, SurveyedNode};
     pub use crate::problems::text::duration_text;

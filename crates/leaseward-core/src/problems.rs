@@ -13,6 +13,7 @@
 pub(crate) mod advice;
 mod backups;
 pub(crate) mod kinds;
+pub(crate) mod links;
 pub(crate) mod local;
 mod nodes;
 pub(crate) mod objects;

@@ -89,6 +89,7 @@ impl Voter {
             tasks.spawn(content.clone().maintain_durable_store());
             tasks.spawn(audit_log::run(replica.published(), settings_data.clone()));
             tasks.spawn(crate::problems::local::run(replica.clone(), Hosting::of(&settings_data)));
+            tasks.spawn(crate::problems::links::watch_links(replica.clone()));
             tasks.spawn(crate::problems::quorum::watch_quorum(replica.clone(), settings_data.clone()));
             tasks.spawn(lead(replica.clone(), content, settings_data));
             Ok(Self { replica, content: shared, _tasks: tasks })

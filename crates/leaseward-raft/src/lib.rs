@@ -48,7 +48,7 @@ pub mod internal {
     pub use crate::replica::membership::readiness::Unready;
     pub use crate::replica::restore::peers::Peers;
     pub use crate::replica::restore::unfinished::{AWAITS_INIT, OldNode};
-    pub use crate::replica::stats::set_renewal_gap;
+    pub use crate::replica::stats::{set_renewal_gap, set_unreachable};
     pub use crate::replica::survivor::peers_of;
     pub use crate::replica::unopened::refuse_peers;
     pub use crate::replica::{check_ready, exclusion, hosting_of};

@@ -58,7 +58,7 @@ pub(super) async fn next(client: &Client, machine: &MachineName) -> (AgentQuery,
 pub(crate) async fn serve(
     client: Client,
     machine: MachineName,
-    (log_dir, run_dir): (PathBuf, PathBuf),
+    log_dir: PathBuf,
     sets: MemberConfig,
     mut actions: Actions,
 ) {
@@ -76,12 +76,11 @@ pub(crate) async fn serve(
             continue;
         }
 
-        if let AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. } | AgentQueryKind::BusyMounts(_) = query.about
-        {
+        if let AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. } = query.about {
             // A stuck systemd or file system must not delay the other queries.
             while polls.try_join_next().is_some() {}
-            let (client, run_dir) = (client.clone(), run_dir.clone());
-            let result = spawn_blocking(move || inspect(&query.about, &run_dir));
+            let client = client.clone();
+            let result = spawn_blocking(move || inspect(&query.about));
             polls.spawn(async move {
                 client.send_query_result(&from, query.id, result.await.unwrap_or(AgentQueryResult::NotHere)).await
             });
@@ -120,12 +119,11 @@ impl QueryHandler {
         match kind {
             _ if kind == AgentQueryKind::identify() => AgentQueryResult::Lines(vec![self.agent.clone()]),
             _ if kind == AgentQueryKind::level() => AgentQueryResult::Lines(vec![FEATURE_LEVEL.to_string()]),
-            AgentQueryKind::Act(_)
-            | AgentQueryKind::Unit(_)
-            | AgentQueryKind::UnitSetup { .. }
-            | AgentQueryKind::BusyMounts(_) => {
+            AgentQueryKind::Act(_) | AgentQueryKind::Unit(_) | AgentQueryKind::UnitSetup { .. } => {
                 failed(Code::Internal, "this query is answered in the background".to_owned())
             }
+            // A node of release 0.1.1 asks before a move, and refuses the move only for a line.
+            AgentQueryKind::BusyMounts(_) => AgentQueryResult::Lines(Vec::new()),
             AgentQueryKind::Printed { server, lines } => server_logs(&self.log_dir, &server, lines),
             AgentQueryKind::Tree { set, ignore, only, xattrs } => self.tree(set, &ignore, only.as_deref(), xattrs),
             AgentQueryKind::Directory(set) => {
@@ -192,11 +190,7 @@ fn failed(code: impl Into<String>, why: String) -> AgentQueryResult {
     AgentQueryResult::Failed { code: code.into(), why }
 }
 
-fn inspect(kind: &AgentQueryKind, run_dir: &Path) -> AgentQueryResult {
-    if let AgentQueryKind::BusyMounts(points) = kind {
-        return AgentQueryResult::Lines(leaseward_node::internal::busy_mounts(run_dir, points));
-    }
-
+fn inspect(kind: &AgentQueryKind) -> AgentQueryResult {
     let (AgentQueryKind::Unit(unit) | AgentQueryKind::UnitSetup { unit, .. }) = kind else {
         return AgentQueryResult::NotHere;
     };

@@ -64,6 +64,8 @@ kinds! {
     SERVER_SUSPENDED = "server_suspended", Warning, degrades: true, after: 3_600;
     SERVER_UNFENCED = "server_unfenced", Warning, degrades: true, after: 60;
     SERVER_UNHEALTHY = "server_unhealthy", Warning, degrades: true, after: 60;
+    MOVE_FAILED = "move_failed", Warning, degrades: false, after: 2;
+    PREFERENCE_FAILING = "preference_failing", Warning, degrades: true, after: 15;
     INSTANCE_MISSING = "instance_missing", Warning, degrades: true, after: 60;
     NO_FIT_STANDBY = "no_fit_standby", Warning, degrades: true, after: 15;
     UNIT_UNUSABLE = "unit_unusable", Warning, degrades: true, after: 60;
@@ -77,6 +79,8 @@ kinds! {
     NODE_UNREACHABLE = "node_unreachable", Warning, degrades: true, after: 60;
     EARLIER_GENERATION = "earlier_generation", Warning, degrades: true, after: 15;
     VOTER_STARTING = "voter_starting", Warning, degrades: true, after: 300;
+    VOTER_BEHIND = "voter_behind", Warning, degrades: true, after: 15;
+    VOTERS_APART = "voters_apart", Warning, degrades: true, after: 60;
     VOTERS_MISSING = "voters_missing", Warning, degrades: true, after: 300;
     SINGLE_VOTER = "single_voter", Warning, degrades: true, after: 60;
     DATABASE_UNUSABLE = "database_unusable", Warning, degrades: true, after: 15;

@@ -1,6 +1,6 @@
 //! Finds the problems of nodes and of the quorum.
 
-use leaseward_raft::Replica;
+use leaseward_raft::{NodeInfo, Replica};
 use leaseward_state::internal::notify::Problem;
 use leaseward_state::{Code, State, UnixMillis};
 
@@ -25,20 +25,21 @@ pub(super) fn no_leader(replica: &Replica, now_ms: u64) -> Problem {
 
 pub(super) fn find(survey: &Survey, state: &State, has_database: bool) -> Vec<Problem> {
     let (voters, others): (Vec<_>, Vec<_>) = survey.nodes.iter().partition(|node| node.votes);
-    let mut problems: Vec<_> = voters.iter().flat_map(|node| node_problems(survey, node, has_database)).collect();
+    let mut problems: Vec<_> = voters.iter().flat_map(|node| node_problems(survey, node)).collect();
     if let [alone] = voters[..]
         && others.iter().any(|node| !node.response.is_up)
     {
         let text = format!("{} is the only voter: losing it stops the cluster", alone.info.name);
         problems.push(kinds::SINGLE_VOTER.of_cluster("voters", text, LIST_NODES));
     }
-    problems.extend(others.iter().flat_map(|node| node_problems(survey, node, has_database)));
+    problems.extend(others.iter().flat_map(|node| node_problems(survey, node)));
+    problems.extend(survey.broken_links().into_iter().map(broken_link));
     problems.extend(missing_votes(voters.len(), &others, state.policy().voters_max, has_database));
     problems.extend(clock_offset(survey));
     problems
 }
 
-fn node_problems(survey: &Survey, node: &SurveyedNode, has_database: bool) -> Vec<Problem> {
+fn node_problems(survey: &Survey, node: &SurveyedNode) -> Vec<Problem> {
     let (name, response, mut problems) = (&node.info.name, &node.response, Vec::new());
     let coded =
         |kind: Kind, code: &str, text: String| kind.of("node", name, text).then(format!("leaseward explain {code}"));
@@ -47,12 +48,8 @@ fn node_problems(survey: &Survey, node: &SurveyedNode, has_database: bool) -> Ve
     } else if let Some((code, reason)) = &response.database_problem {
         let text = format!("node {name} cannot use the database, so it cannot lead: {reason} ({code})");
         problems.push(coded(kinds::DATABASE_UNUSABLE, code, text));
-    } else if node.votes && !has_database && is_starting(survey, node) {
-        problems.push(kinds::VOTER_STARTING.of(
-            "node",
-            name,
-            format!("voter {name} is still starting, and cannot vote yet"),
-        ));
+    } else if node.is_behind {
+        problems.push(behind(survey, node));
     }
 
     if response.is_disk_full {
@@ -92,11 +89,38 @@ fn down(survey: &Survey, node: &SurveyedNode) -> Problem {
     kind.of("node", name, text)
 }
 
-/// Until a node has replayed its log, it reports an empty one.
-fn is_starting(survey: &Survey, node: &SurveyedNode) -> bool {
-    let leader = survey.nodes.iter().find(|node| node.leads);
-    let leader_index = leader.and_then(|leader| Some(leader.response.status.as_ref()?.0.applied_index));
-    leader_index > Some(0) && node.lag >= leader_index
+/// Describes a voter that has not caught up, with the cause if one is known.
+fn behind(survey: &Survey, node: &SurveyedNode) -> Problem {
+    let (name, leader) = (&node.info.name, survey.nodes.iter().find(|node| node.leads));
+    let health = leader.map(|leader| &leader.response.health);
+    let is_cut_off = health.is_some_and(|health| health.unreachable.contains(&node.id));
+    let cause = is_cut_off
+        .then(|| "the leader cannot reach it".to_owned())
+        .or_else(|| health?.failed_transfers.get(&node.id).cloned())
+        .or_else(|| {
+            node.response.health.slow_disk.as_ref().map(|reason| format!("its disk is slow or stalled: {reason}"))
+        });
+    if let Some(cause) = cause {
+        return kinds::VOTER_BEHIND.of(
+            "node",
+            name,
+            format!("voter {name} cannot catch up, so it is no spare: {cause}"),
+        );
+    }
+
+    // Until a node has replayed its log, it reports an empty one.
+    let text = match node.response.status.as_ref().is_some_and(|(status, _)| status.last_index == 0) {
+        true => format!("voter {name} is still starting, and cannot vote yet"),
+        false => format!("voter {name} is still catching up, and is no spare yet"),
+    };
+    kinds::VOTER_STARTING.of("node", name, text)
+}
+
+fn broken_link((from, to): (&SurveyedNode, &SurveyedNode)) -> Problem {
+    let (from, NodeInfo { name, peer_address, .. }) = (&from.info.name, &to.info);
+    let text =
+        format!("voter {from} cannot reach voter {name} at {peer_address}, so the two may fail to elect a leader");
+    kinds::VOTERS_APART.of("node", from, text).on(name)
 }
 
 /// Names the nodes that should vote and do not yet, so that fewer may fail than there are nodes for.
@@ -129,15 +153,15 @@ fn clock_offset(survey: &Survey) -> Option<Problem> {
 
 #[cfg(test)]
 mod tests {
-    use leaseward_raft::{NodeInfo, VotingEligibility};
+    use leaseward_raft::VotingEligibility;
 
     use super::*;
     use crate::problems::survey::NodeResponse;
 
-    /// `1` votes, `2s` is a standby, `3sx` is one that does not respond, and `4l` is a learner.
+    /// `1` votes, `2s` is a standby, `3sx` is one that does not respond, `4l` is a learner, and `5b` is behind.
     fn survey(text: &str) -> Survey {
         let node = |flags: &str| SurveyedNode {
-            id: 1,
+            id: flags[..1].parse().unwrap(),
             info: NodeInfo {
                 name: format!("n{}", &flags[..1]),
                 peer_address: String::new(),
@@ -148,6 +172,7 @@ mod tests {
             leads: flags == "1",
             votes: !flags.contains(['s', 'l']),
             lag: None,
+            is_behind: flags.contains('b'),
             response: NodeResponse { is_up: !flags.contains('x'), ..NodeResponse::default() },
         };
         Survey { nodes: text.split(' ').map(node).collect() }
@@ -173,6 +198,26 @@ mod tests {
             ("1 2s 3sx", "single_voter:cluster/voters voter_lost:node/n3"),
         ] {
             assert_eq!(ids(nodes, false), expected, "{nodes}");
+        }
+    }
+
+    #[test]
+    fn voter_that_is_behind_is_no_spare_and_a_problem_with_its_cause() {
+        let mut nodes = survey("1 2 3b");
+        assert_eq!((nodes.spare_voters(2), ids("1 2 3b", false).as_str()), (0, "voter_starting:node/n3"));
+
+        nodes.nodes[0].response.health.failed_transfers.insert(3, "read-only file system".into());
+        let [problem] = &find(&nodes, &State::default(), false)[..] else { panic!("not one problem") };
+        assert!(problem.kind == "voter_behind" && problem.text.ends_with("read-only file system"), "{problem:?}");
+    }
+
+    #[test]
+    fn broken_link_costs_one_spare_unless_a_voter_of_it_is_down() {
+        for (text, needed, spare, problems) in [("1 2 3", 2, 0, 1), ("1 2 3 4 5", 3, 1, 1), ("1 2 3x 4 5", 3, 1, 0)] {
+            let mut nodes = survey(text);
+            (nodes.nodes[1].response.health.unreachable, nodes.nodes[2].response.health.unreachable) =
+                (vec![3], vec![2]);
+            assert_eq!((nodes.spare_voters(needed), nodes.broken_links().len()), (spare, problems), "{text}");
         }
     }
 

@@ -44,7 +44,7 @@ pub(super) fn machines(replica: &Replica, state: &State) -> Vec<Problem> {
         problems.push(kinds::DRAIN_FAILED.of(
             "machine",
             name,
-            format!("the drain of machine {name} missed its deadline"),
+            format!("the drain of machine {name} could not move every server"),
         ));
     }
 

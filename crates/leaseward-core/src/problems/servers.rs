@@ -5,9 +5,12 @@ use std::cell::LazyCell;
 use leaseward_failover::internal::{InstanceRollout, InstanceSet, Obstacles};
 use leaseward_failover::placement::{Load, Unfit, rank};
 use leaseward_state::internal::notify::Problem;
-use leaseward_state::internal::{is_serving, unit_downtime};
+use leaseward_state::internal::{
+    CheckKind, Standby, check_result, failed_move, failure_of, is_serving, mount_pin, retrying, server_grace_ms,
+    unit_downtime,
+};
 use leaseward_state::network::{FaultyLink, Severity};
-use leaseward_state::server::{Failure, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted};
+use leaseward_state::server::{Expired, Failure, FenceLevel, HookStep, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::kinds;
@@ -56,13 +59,15 @@ fn outage(
     };
     let logs = format!("leaseward server logs {name}");
     let at = match &server.placement {
-        Placement::Failed { why } => {
-            return Some(kinds::SERVER_FAILED.of("server", name, format!("server {name} failed: {why}")));
-        }
+        _ if is_reported_failed(state, name, server) => return failed(state, name),
+        Placement::Failed { .. } => return failed(state, name),
         // Every start and every move passes through this state, until the leader's next plan.
         Placement::Unplaced { .. } => {
             return is_wanted
                 .then(|| Problem { is_expected: obstacles.of(name).is_none(), ..blocked("has no machine") });
+        }
+        Placement::Expired(lost) if lost.fence.is_none() && needs_confirmation(state, name, server, lost) => {
+            return Some(blocked("has no machine").then(format!("leaseward machine confirm-dead {}", lost.machine)));
         }
         Placement::Expired(lost) => return (is_wanted || lost.fence.is_none()).then(|| blocked("has no machine")),
         Placement::Assigned(at) => at,
@@ -73,7 +78,8 @@ fn outage(
         status if is_stuck(status) => kind.of("server", name, format!("server {name}: {description}")),
         _ if is_unreachable(state, server) => blocked("may be down"),
         _ if !is_wanted => return None,
-        ServerStatus::Running { .. } => return None,
+        // It has failed until it has stayed up for a while.
+        ServerStatus::Running { .. } => return failed(state, name),
         status if status.is_suspended() => {
             let text = format!("server {name} is suspended, and serves nothing until it is resumed");
             kinds::SERVER_SUSPENDED.of("server", name, text).then(format!("leaseward server resume {name}"))
@@ -104,6 +110,32 @@ fn outage(
     })
 }
 
+/// Returns whether a server that is retried counts as failed now. Fencing, a stop and a stuck cleanup say more.
+#[must_use]
+pub fn is_reported_failed(state: &State, name: &ServerName, server: &Server) -> bool {
+    retrying(state, name).is_some()
+        && match &server.placement {
+            Placement::Assigned(at) => server.is_staying() && !matches!(at.status, ServerStatus::Running { .. }),
+            Placement::Unplaced { .. } | Placement::Failed { .. } => true,
+            Placement::Expired(_) => false,
+        }
+}
+
+/// Returns the problem of a server that counts as failed.
+fn failed(state: &State, name: &ServerName) -> Option<Problem> {
+    // The cause comes last, because a restricted reader's copy is cut at a hook's output.
+    let retried = if retrying(state, name).is_some() { ", and is being retried" } else { "" };
+    let text = format!("server {name} failed{retried}: {}", failure_of(state, name)?);
+    Some(kinds::SERVER_FAILED.of("server", name, text))
+}
+
+/// Returns whether only a fence hook, the machine's return or an operator can prove a lost instance dead.
+fn needs_confirmation(state: &State, name: &ServerName, server: &Server, lost: &Expired) -> bool {
+    server_grace_ms(state, name, lost.earned).is_none()
+        && state.pause_of(server).is_none()
+        && state.machine(&lost.machine).is_some_and(|machine| machine.session.is_none())
+}
+
 fn recent_failures(server: &Server, now_ms: u64) -> Vec<&Failure> {
     server
         .failures
@@ -130,8 +162,19 @@ fn risks(state: &State, name: &ServerName, server: &Server, now_ms: u64) -> Vec<
         );
     }
 
+    if let Some(pin) = failed_move(state, name).and_then(|_| mount_pin(state, name)) {
+        problems.push(kinds::MOVE_FAILED.of("server", name, format!("the move of server {name} failed: {pin}")));
+    }
+
+    if let Some(at) = server.assignment().filter(|_| server.is_staying())
+        && let Some(result @ Standby::Failed(..)) = check_result(state, CheckKind::Preference, name, &at.machine)
+    {
+        let text = format!("server {name} runs on {}, where {}", at.machine, result.describe(CheckKind::Preference));
+        problems.push(kinds::PREFERENCE_FAILING.of("server", name, text));
+    }
+
     let failures = recent_failures(server, now_ms);
-    let is_tried = server.wanted == Wanted::Running && !matches!(server.placement, Placement::Failed { .. });
+    let is_tried = server.wanted == Wanted::Running && failure_of(state, name).is_none();
     if let Some(Failure { at, machine, why, .. }) =
         failures.last().filter(|_| is_tried && failures.len() >= FLAPPING_FAILURES)
     {
@@ -222,7 +265,7 @@ pub fn halt(state: &State, at: &ServerName) -> String {
 }
 
 /// Counts the other machines that could take each running server that has a check. A machine also counts if it only
-/// waits for a start slot or a first result, or if the server would retry it.
+/// waits for a start slot or a first result, if the server would retry it, or if only a busy mount is in the way.
 #[must_use]
 pub fn fit_counts(state: &State) -> Vec<(&ServerName, usize)> {
     let load = LazyCell::new(|| Load::of(state));
@@ -241,7 +284,7 @@ pub fn fit_counts(state: &State) -> Vec<(&ServerName, usize)> {
             hosts.iter().flatten().filter_map(|host| state.server(host)?.assignment()).any(|at| at.machine == *machine)
         };
         let is_fit = |machine: &MachineName| {
-            matches!(choice.unfit.get(machine), None | Some(Unfit::Busy(_) | Unfit::FailedThere(_)))
+            matches!(choice.unfit.get(machine), None | Some(Unfit::Busy(_) | Unfit::FailedThere(_) | Unfit::Pinned(_)))
                 && (hosts.is_none() || has_host(machine))
         };
         Some((name, state.machines().filter(|(machine, _)| *machine != current && is_fit(machine)).count()))

@@ -12,9 +12,9 @@ use leaseward_raft::net::wire::{NodeStatus, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
 use leaseward_raft::{NodeId, NodeInfo, Replica, VotingEligibility};
 use leaseward_state::feature::{ENDURANCE, NODE_STATS, NODES_SAY_FULL};
-use leaseward_state::internal::{NodeHealth, NodeHealthPoll, Respond};
+use leaseward_state::internal::{NodeHealth, NodeHealthPoll, Respond, SafetyRule};
 use leaseward_state::{Code, Revision};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::limits::{CONTENT_LATE_AFTER, SURVEY_TIMEOUT};
 
@@ -38,6 +38,8 @@ pub struct SurveyedNode {
     pub votes: bool,
     /// How many entries the node is behind the leader, if both responded.
     pub lag: Option<u64>,
+    /// Whether it is a running voter that lacks committed entries, so that it could not help to commit another.
+    pub is_behind: bool,
     /// The node's response, or the default if the node is unreachable.
     pub response: NodeResponse,
 }
@@ -84,25 +86,73 @@ impl Survey {
             let (replica, leads) = (replica.clone(), leader == Some(id));
             let votes = votes(&membership.voters, id);
             probes.spawn(async move {
-                let response =
-                    if id == replica.node() { own_response(&replica) } else { query_node(&replica, id).await };
-                SurveyedNode { id, info, leads, votes: votes || leads, lag: None, response }
+                let response = response_of(&replica, id).await;
+                SurveyedNode { id, info, leads, votes: votes || leads, lag: None, is_behind: false, response }
             });
         }
 
-        let mut nodes = Vec::new();
-        while let Some(node) = probes.join_next().await {
-            nodes.extend(node);
-        }
-        nodes.sort_by_key(|node| node.id);
+        let mut survey = Self { nodes: probes.join_all().await };
+        survey.nodes.sort_by_key(|node| node.id);
 
-        let last_index = |node: &SurveyedNode| Some(node.response.status.as_ref()?.0.last_index);
-        let newest = nodes.iter().find(|node| node.leads).and_then(last_index);
-        for node in &mut nodes {
-            node.lag = newest.zip(last_index(node)).map(|(newest, index)| newest.saturating_sub(index));
+        // The leader's log grows during the survey, and a peer may have just come back. So a node that seems to be
+        // behind or cut off is asked again.
+        let leader = survey.nodes.iter().find(|node| node.leads).and_then(|node| node.response.status.as_ref());
+        let (newest, committed) = leader.map(|(status, _)| (status.last_index, status.applied_index)).unzip();
+        let has_log = replica.leasing().database.is_none() && !SafetyRule::VoterBehind.is_disabled();
+        let deadline = Instant::now() + SURVEY_TIMEOUT;
+        loop {
+            for node in &mut survey.nodes {
+                let last_index = node.response.status.as_ref().map(|(status, _)| status.last_index);
+                node.lag = newest.zip(last_index).map(|(newest, index)| newest.saturating_sub(index));
+                node.is_behind = has_log && node.votes && node.response.is_up && last_index < committed;
+            }
+            let cut_off: Vec<_> = survey.broken_links().into_iter().map(|(from, _)| from.id).collect();
+            let is_doubtful = |node: &SurveyedNode| node.is_behind || cut_off.contains(&node.id);
+            let doubtful: Vec<_> = (0..survey.nodes.len()).filter(|index| is_doubtful(&survey.nodes[*index])).collect();
+            if doubtful.is_empty() || Instant::now() >= deadline {
+                return survey;
+            }
+            sleep(SURVEY_TIMEOUT / 20).await;
+            for index in doubtful {
+                survey.nodes[index].response = response_of(replica, survey.nodes[index].id).await;
+            }
         }
-        Self { nodes }
     }
+
+    /// Returns each pair of running voters of which the first cannot reach the second. A pair appears once.
+    pub(super) fn broken_links(&self) -> Vec<(&SurveyedNode, &SurveyedNode)> {
+        let is_checked = !SafetyRule::VoterLinks.is_disabled();
+        let voters = || self.nodes.iter().filter(|node| node.votes && node.response.is_up && is_checked);
+        let misses = |from: &SurveyedNode, to: &SurveyedNode| from.response.health.unreachable.contains(&to.id);
+        let pairs = voters().flat_map(|from| voters().map(move |to| (from, to)));
+        pairs.filter(|(from, to)| misses(from, to) && (from.id < to.id || !misses(to, from))).collect()
+    }
+
+    /// Returns how many voters may fail, whichever they are, if the cluster needs `needed` of them.
+    #[must_use]
+    pub fn spare_voters(&self, needed: usize) -> usize {
+        let is_able = |node: &&SurveyedNode| {
+            let response = &node.response;
+            node.votes
+                && response.is_up
+                && !node.is_behind
+                && !response.is_disk_full
+                && response.database_problem.is_none()
+        };
+        let mut able: BTreeSet<_> = self.nodes.iter().filter(is_able).map(|node| node.id).collect();
+
+        // The voters that remain all reach each other, so any quorum of them elects a leader.
+        for (from, to) in self.broken_links() {
+            if able.contains(&from.id) {
+                able.remove(&to.id);
+            }
+        }
+        able.len().saturating_sub(needed)
+    }
+}
+
+async fn response_of(replica: &Replica, id: NodeId) -> NodeResponse {
+    if id == replica.node() { own_response(replica) } else { query_node(replica, id).await }
 }
 
 /// While the voters change, both the old and the new ones need a quorum, so only a node among both can be counted on.

@@ -14,6 +14,7 @@ mod corrections;
 pub(crate) mod disks;
 mod grants;
 pub(crate) mod hand_over;
+mod held_mounts;
 pub(crate) mod kills;
 mod leaving;
 pub(crate) mod network;
@@ -36,6 +37,7 @@ use leaseward_node::{Adopted, NodeEvent, StopMode, Supervisor};
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::command::ServerReport;
+use leaseward_state::internal::CheckKind;
 use leaseward_state::limits::CLIENTS_KEPT_MAX;
 use leaseward_state::order::{Action, Order};
 use leaseward_state::server::{Certificate, Connection, HookStep, ServerSpec, ServerStatus};
@@ -227,7 +229,11 @@ impl Reconciler<'_> {
         let (machine, session) = (self.config.machine.clone(), self.keeper.session());
         let reporter = reporter::Reporter { client: self.client.clone(), machine, session };
         helpers.spawn(units::follow(reporter.clone(), self.supervisor.clone(), views.clone(), self.keeper.standing()));
-        helpers.spawn(standby::follow(reporter, self.supervisor.clone(), views.clone(), self.keeper.standing()));
+        for kind in [CheckKind::Standby, CheckKind::Preference] {
+            let (reporter, supervisor) = (reporter.clone(), self.supervisor.clone());
+            helpers.spawn(standby::follow(kind, reporter, supervisor, views.clone(), self.keeper.standing()));
+        }
+        helpers.spawn(held_mounts::follow(reporter, self.supervisor.clone(), views.clone()));
         let mut client_scans = interval(CLIENTS_EVERY);
         client_scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
         helpers.spawn(extend_deadlines(self.supervisor.clone(), self.keeper.standing()));
@@ -356,6 +362,13 @@ impl Reconciler<'_> {
 
     /// Begins the next step that one order needs, if any.
     fn reconcile_order(&self, view: &MachineView, local: &mut LocalServers, steps: &mut TaskSet<Step>, order: &Order) {
+        // The cluster may count on this instance to take over an earlier one's mounts. Until it has them, a report of
+        // its end would free the server for other machines while the disk is mounted here.
+        let held = leaseward_node::internal::held_mounts(self.supervisor);
+        if held.borrow().get(&order.server).is_some_and(|mounts| mounts.token < order.token) {
+            return;
+        }
+
         // The log records an operator's kill as an ordinary stop. An announced kill holds back that stop, so that
         // `pre_stop` does not run. A confirmed kill does not wait for the step in progress.
         if let Some(kill) = self.kills.overriding(order) {
@@ -568,8 +581,7 @@ impl Reconciler<'_> {
             return;
         }
 
-        local.ending.insert((server.clone(), token));
-        if report {
+        if local.ending.insert((server.clone(), token)) && report {
             // A full queue may drop this status, because the report of the end follows.
             let status = ServerReport::Status { status: ServerStatus::Stopping, restarts: 0 };
             let command = Command::ReportServer { server: server.clone(), token, report: status };
@@ -582,7 +594,11 @@ impl Reconciler<'_> {
             if report {
                 retire(&supervisor, &server, token).await;
             }
-            let outcome = supervisor.stop(&server, token, mode).await;
+            // A kill does not wait for a stuck teardown, because a later order may need the agent's response.
+            let outcome = match mode {
+                StopMode::Force => supervisor.end(&server, token).await,
+                _ => supervisor.stop(&server, token, mode).await,
+            };
             Step::Stopped { server, token, outcome, report }
         });
     }

@@ -1,20 +1,23 @@
 //! Runs the failover planner, which places servers and services, and the fence hooks.
 
-mod fence_hook;
+pub(crate) mod fence_hook;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, LeaderClock};
+use leaseward_node::internal::{kill_fence_leftovers, run_fence_until};
 use leaseward_os::internal::spawn;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
 use leaseward_state::order::Order;
-use leaseward_state::server::{Placement, ServerStatus};
+use leaseward_state::server::{HookStep, Placement, ServerStatus};
 use leaseward_state::{Code, MachineName, State, UnixMillis};
 use tokio::sync::watch;
 use tracing::warn;
 
+use self::fence_hook::{HookRunner, LostInstance, run_fence_hooks};
 use crate::leader::LeaderContext;
 
 /// The directory for the output of fence hooks, under the node's data directory.
@@ -24,10 +27,34 @@ pub(crate) const FENCE_DIR: &str = "fence";
 pub(crate) async fn run(node: &LeaderContext) {
     let LeaderContext { replica, states, leadership, data, .. } = node;
     let (managers, clock) = (Agents { states: states.clone() }, MasterClock { start: KernelClock.now() });
+    let fence = async {
+        let dir = data.join(FENCE_DIR);
+        kill_fence_leftovers(&dir).await;
+        run_fence_hooks(replica, states.clone(), leadership.clone(), process_runner(dir)).await;
+    };
     tokio::select! {
-        () = fence_hook::run(replica, states.clone(), leadership.clone(), data.join(FENCE_DIR)) => {}
+        () = fence => {}
         () = master::run(replica.internal(), states.clone(), leadership.clone(), managers, clock) => {}
     }
+}
+
+/// Runs fence hooks as processes, with their output in `dir`.
+fn process_runner(dir: PathBuf) -> HookRunner {
+    Arc::new(move |LostInstance { server, token, machine, address, hook }, cancel| {
+        let environment = [
+            ("LEASEWARD_SERVER", server.to_string()),
+            ("LEASEWARD_MACHINE", machine.to_string()),
+            ("LEASEWARD_MACHINE_ADDRESS", address),
+            ("LEASEWARD_TOKEN", token.to_string()),
+            ("LEASEWARD_STEP", HookStep::Fence.name().to_owned()),
+            ("LEASEWARD_OPERATION_ID", format!("{server}:{token}:fence")),
+        ];
+        let (environment, dir) = (environment.map(|(key, value)| (key.to_owned(), value)).into(), dir.clone());
+
+        // The hook has its own task, which outlives the term in order to kill it.
+        let task = spawn(async move { run_fence_until(&server, &hook, environment, &dir, cancel.cancelled()).await });
+        Box::pin(async move { task.await.map_err(|error| error.to_string())? })
+    })
 }
 
 /// The planner's clock. Like the leader's, it never runs fast (rule R3), so no grace period is cut short.

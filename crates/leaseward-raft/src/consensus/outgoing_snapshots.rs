@@ -20,6 +20,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) struct Outgoing {
     sent: Arc<Mutex<BTreeMap<NodeId, (u64, Instant)>>>,
     is_suspect: Arc<AtomicBool>,
+    /// Why the latest transfer to each node failed.
+    failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
 }
 
 impl Outgoing {
@@ -33,6 +35,18 @@ impl Outgoing {
         if let Some((_, at)) = self.lock().get_mut(&node) {
             *at = Instant::now();
         }
+    }
+
+    /// Records the outcome of a transfer.
+    pub(crate) fn record_outcome(&self, to: NodeId, failure: Option<String>) {
+        let mut failures = self.failures.lock().expect("lock is not poisoned");
+        failures.remove(&to);
+        failures.extend(failure.map(|why| (to, why)));
+    }
+
+    /// Returns why the latest transfer to each node failed.
+    pub(crate) fn failures(&self) -> BTreeMap<NodeId, String> {
+        self.failures.lock().expect("lock is not poisoned").clone()
     }
 
     /// Returns the index after which the log must be retained for receivers that have not caught up. `positions` is

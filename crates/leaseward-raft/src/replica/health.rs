@@ -13,6 +13,7 @@ use leaseward_state::internal::NodeHealth;
 use tokio::sync::watch;
 use tracing::error;
 
+use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::consensus::state_digest::DigestHistory;
 use crate::limits::DISK_STALLED_AFTER;
 use crate::net::wire::NodeStatus;
@@ -32,6 +33,9 @@ pub(crate) struct Health {
     /// What the layers above report about their own work.
     reported: Mutex<NodeHealth>,
     pub(crate) earlier_callers: EarlierCallers,
+    pub(crate) outgoing: Outgoing,
+    /// Why the leader's latest snapshot could not be stored.
+    pub(crate) incoming_failure: Mutex<Option<String>>,
     core_started: watch::Sender<bool>,
     content: Arc<Content>,
     view: Arc<NodeView>,
@@ -46,10 +50,23 @@ impl Health {
         digests: DigestHistory,
         divergence: Option<Divergence>,
     ) -> Self {
-        let (quarantined, core_started, reported, earlier_callers) = Default::default();
+        let (quarantined, core_started, reported, earlier_callers, outgoing, incoming_failure) = Default::default();
         let disk = DiskWatch::new(node.settings().data.clone(), node.settings().free_bytes_min);
         let divergence = watch::Sender::new(divergence);
-        Self { quarantined, divergence, digests, disk, reported, earlier_callers, core_started, content, view, node }
+        Self {
+            quarantined,
+            divergence,
+            digests,
+            disk,
+            reported,
+            earlier_callers,
+            outgoing,
+            incoming_failure,
+            core_started,
+            content,
+            view,
+            node,
+        }
     }
 
     pub(crate) fn status(&self) -> NodeStatus {
@@ -140,7 +157,11 @@ impl Health {
 
     /// Returns what only this node can know.
     pub(crate) fn local(&self) -> NodeHealth {
-        NodeHealth { slow_disk: self.slow_disk(), ..self.reported().clone() }
+        NodeHealth {
+            slow_disk: self.slow_disk(),
+            failed_transfers: self.outgoing.failures(),
+            ..self.reported().clone()
+        }
     }
 
     pub(crate) fn disk(&self) -> &DiskWatch {

@@ -10,7 +10,6 @@ use tracing::{info, warn};
 
 use crate::consensus::cluster_time::ClusterTime;
 use crate::consensus::leader_contact::{Ballots, LastLeaderAck};
-use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::consensus::peer_acks::PeerTracker;
 use crate::consensus::proposer::Batcher;
 use crate::consensus::sessions::Sessions;
@@ -247,7 +246,7 @@ async fn start_core(
     let Parts { node, view, health, forwarder, members, .. } = &*parts;
     let ballots = Ballots::of(opened.log.word().clone());
     let (announce, leadership) = watch::channel(None);
-    let outgoing = Outgoing::default();
+    let outgoing = health.outgoing.clone();
     let starter =
         LogStarter { node, view, health, snapshots: &snapshots, outgoing: &outgoing, ballots: &ballots, bootstrap };
     let (log, confirmer) = match starter.start(opened, announce).await {

@@ -78,3 +78,8 @@ impl Replica {
 pub fn set_renewal_gap(replica: &Replica, gap: RenewalGap) {
     replica.parts.health.reported().renewal_gap = Some(gap);
 }
+
+/// Replaces the list of the voters that a node cannot reach, which its peers request.
+pub fn set_unreachable(replica: &Replica, voters: Vec<crate::NodeId>) {
+    replica.parts.health.reported().unreachable = voters;
+}

@@ -154,6 +154,7 @@ pub(crate) fn all_commands() -> Vec<Command> {
         ],
         vec![
             leaseward_state::internal::ReportStandby {
+                kind: leaseward_state::internal::CheckKind::Standby,
                 machine: machine(),
                 session: SessionId(1),
                 server: super::server(),

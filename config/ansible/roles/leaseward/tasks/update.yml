@@ -3,7 +3,7 @@
   when: inventory_hostname == leaseward_turn
   block:
     # Not `wait cluster=healthy`: this run may be the fix for an unrelated warning.
-    - name: Wait until every other voter is up
+    - name: Wait until every other voter is up and has caught up
       ansible.builtin.command: "{{ leaseward_cli }} status -o json"
       delegate_to: "{{ leaseward_seed }}"
       register: leaseward_status
@@ -14,6 +14,8 @@
       failed_when: >-
         leaseward_cluster.leader is none
         or leaseward_cluster.voters | rejectattr('up') | rejectattr('name', 'eq', leaseward_name) | list != []
+        or leaseward_cluster.problems | default([]) | selectattr('kind', 'in', ['voter_starting', 'voter_behind', 'voters_apart'])
+        | rejectattr('object', 'eq', 'node/' ~ leaseward_name) | list != []
 
     - name: Transfer leadership
       ansible.builtin.command: "{{ leaseward_cli }} node transfer-leader --yes"

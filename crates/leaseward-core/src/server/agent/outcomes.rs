@@ -108,6 +108,13 @@ impl Reconciler<'_> {
             Err(error @ (leaseward_node::Error::Remains { .. } | leaseward_node::Error::OtherTokenLives { .. })) => {
                 // The obstacle may persist while another machine could run the server. A stop gets its full time.
                 let since = local.defer(&order, None);
+                if let leaseward_node::Error::Remains { why, .. } = &error
+                    && local.stuck.insert(order.server.clone(), order.token) != Some(order.token)
+                {
+                    let status = ServerStatus::Stuck { step: "its previous instance".into(), why: why.clone() };
+                    let report = ServerReport::Status { status, restarts: 0 };
+                    self.report(local, order.server.clone(), order.token, report).await;
+                }
                 let hooks = spec.hooks.iter().filter(|(step, _)| step.is_stop_side());
                 let stop_ms = match &error {
                     leaseward_node::Error::Remains { .. } => 0,
@@ -163,6 +170,8 @@ impl Reconciler<'_> {
                     local.ended(&server, token);
                 }
             }
+            // The instance is dead, and the supervisor keeps releasing its resources.
+            Err(leaseward_node::Error::Remains { .. }) => drop(local.running.remove(&server)),
             // The server is no longer busy, so the next pass can repeat the stop.
             Err(error) => warn!(%server, %token, %error, "failed to stop server; retrying"),
         }

@@ -1,4 +1,4 @@
-//! Runs the standby checks of the servers that this machine could take over.
+//! Runs the standby and preference checks of the servers for which this machine is a candidate.
 //!
 //! Invariants:
 //! - A result is reported only while it differs from what the cluster has recorded.
@@ -9,11 +9,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use leaseward_node::Supervisor;
+use leaseward_node::internal::run_check;
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::net::wire::MachineView;
 use leaseward_state::ServerName;
-use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::{ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll};
+use leaseward_state::feature::{PREFERENCES, REPLICAS};
+use leaseward_state::internal::{CheckKind, PreferencePoll, ReportStandby, StandbyCheck, StandbyOrder, StandbyPoll};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
@@ -31,27 +32,38 @@ struct Worker {
     _task: TaskSet<()>,
 }
 
-/// Keeps one worker for each of the machine's checks, until cancelled.
+/// Keeps one worker for each of the machine's checks of one kind, until cancelled.
 pub(super) async fn follow(
+    kind: CheckKind,
     reporter: Reporter,
     supervisor: Supervisor,
     views: watch::Receiver<MachineView>,
     status: watch::Receiver<SessionStatus>,
 ) {
-    let mut polls = OrderPolls::new(&reporter.client, REPLICAS, views, status);
+    let level = if kind == CheckKind::Standby { REPLICAS } else { PREFERENCES };
+    let mut polls = OrderPolls::new(&reporter.client, level, views, status);
     let mut workers = BTreeMap::<ServerName, Worker>::new();
-    while let Some(orders) = polls.next(StandbyPoll(reporter.machine.clone())).await {
+    while let Some(orders) = match kind {
+        CheckKind::Standby => polls.next(StandbyPoll(reporter.machine.clone())).await,
+        CheckKind::Preference => polls.next(PreferencePoll(reporter.machine.clone())).await,
+    } {
         let mut old = std::mem::take(&mut workers);
         for order in orders {
             let worker = old.remove(&order.server);
-            workers.insert(order.server.clone(), Worker::update(worker, order, &reporter, &supervisor));
+            workers.insert(order.server.clone(), Worker::update(worker, kind, order, &reporter, &supervisor));
         }
     }
 }
 
 impl Worker {
     /// Passes an order to the old worker, or starts a new one if the check has changed.
-    fn update(old: Option<Self>, order: StandbyOrder, reporter: &Reporter, supervisor: &Supervisor) -> Self {
+    fn update(
+        old: Option<Self>,
+        kind: CheckKind,
+        order: StandbyOrder,
+        reporter: &Reporter,
+        supervisor: &Supervisor,
+    ) -> Self {
         let is_same = |old: &StandbyOrder| old.epoch == order.epoch && old.check == order.check;
         if let Some(old) = old.filter(|old| is_same(&old.order.borrow())) {
             old.order.send_replace(order);
@@ -62,7 +74,7 @@ impl Worker {
         let (sender, orders) = watch::channel(order.clone());
         let (publish, results) = watch::channel(None);
         task.spawn(async move {
-            tokio::join!(check(&supervisor, &order, publish), report(&reporter, orders, results));
+            tokio::join!(check(&supervisor, kind, &order, publish), report(&reporter, kind, orders, results));
         });
         Self { order: sender, _task: task }
     }
@@ -71,16 +83,16 @@ impl Worker {
 /// The result that counts, once a run has confirmed it.
 type Settled = Option<Result<(), String>>;
 
-async fn check(supervisor: &Supervisor, order: &StandbyOrder, publish: watch::Sender<Settled>) {
+async fn check(supervisor: &Supervisor, kind: CheckKind, order: &StandbyOrder, publish: watch::Sender<Settled>) {
     let mut verdict = Verdict { passed: order.passed, contradictions: 0 };
     loop {
         let before = verdict.passed;
-        let result = supervisor.check_standby(order).await;
+        let result = run_check(supervisor, kind, order).await;
         // The first confirmed result is published, and after that only a change of the verdict.
         if verdict.count(result.is_ok(), &order.check) && (before != verdict.passed || publish.borrow().is_none()) {
             match &result {
-                Ok(()) => info!(server = %order.server, "standby check passed"),
-                Err(why) => warn!(server = %order.server, %why, "standby check failed"),
+                Ok(()) => info!(server = %order.server, "{} check passed", kind.name()),
+                Err(why) => warn!(server = %order.server, %why, "{} check failed", kind.name()),
             }
             publish.send_replace(Some(result));
         }
@@ -88,16 +100,21 @@ async fn check(supervisor: &Supervisor, order: &StandbyOrder, publish: watch::Se
     }
 }
 
-async fn report(reporter: &Reporter, mut orders: watch::Receiver<StandbyOrder>, mut results: watch::Receiver<Settled>) {
+async fn report(
+    reporter: &Reporter,
+    kind: CheckKind,
+    mut orders: watch::Receiver<StandbyOrder>,
+    mut results: watch::Receiver<Settled>,
+) {
     loop {
         let StandbyOrder { server, epoch, passed, .. } = orders.borrow_and_update().clone();
         let result = results.borrow_and_update().clone();
         if let Some(result) = result.filter(|result| Some(result.is_ok()) != passed) {
             let (machine, session) = (reporter.machine.clone(), reporter.session);
-            let command = ReportStandby { machine, session, server, epoch, failure: result.err() };
+            let command = ReportStandby { machine, session, server, epoch, failure: result.err(), kind };
             // Reports are rare, so the connection is not kept.
             if let Err(error) = reporter.client.another_at_same_node().write_negotiated(command.into()).await {
-                debug!(%error, "failed to report a standby check; retrying");
+                debug!(%error, "failed to report a check; retrying");
             }
 
             // Only the orders confirm a report, so one rule repeats both a failed and a lost one.

@@ -37,7 +37,12 @@ impl SnapshotSender {
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<TypeConfig, Fatal<NodeId>>> {
         // An immediate retry would fail too, and any error but `Unreachable` makes openraft retry without a pause.
         let retry_later = |error: &(dyn std::error::Error + 'static)| {
+            self.outgoing.record_outcome(self.node, Some(error.to_string()));
             StreamingError::Unreachable(Unreachable::from(openraft::AnyError::error(error.to_string())))
+        };
+        let rejected = |response: RpcResponse, request: &str| match response {
+            RpcResponse::Failed { code, why } => retry_later(&std::io::Error::other(format!("{why} ({code})"))),
+            other => retry_later(&UnexpectedResponse(format!("{other:?} to {request}"))),
         };
         let chunk_timeout = time_limit.max(SNAPSHOT_CHUNK_TIMEOUT_MIN);
         let call = async |request: &RpcRequest, time_limit: Duration| {
@@ -48,7 +53,7 @@ impl SnapshotSender {
         };
         let unreadable = |error: std::io::Error| {
             self.outgoing.suspect_damage();
-            retry_later(&error)
+            retry_later(&std::io::Error::other(format!("the leader cannot read its snapshot: {error}")))
         };
 
         let file = may_block(|| File::open(&snapshot.snapshot.path)).map_err(unreadable)?;
@@ -61,7 +66,7 @@ impl SnapshotSender {
         let begin = RpcRequest::SnapshotBegin { vote, transfer: transfer.clone(), size };
         let mut at = match call(&begin, chunk_timeout).await? {
             RpcResponse::SnapshotAt(at) => at,
-            other => return Err(retry_later(&UnexpectedResponse(format!("{other:?} to SnapshotBegin")))),
+            other => return Err(rejected(other, "SnapshotBegin")),
         };
 
         while at < size {
@@ -75,7 +80,7 @@ impl SnapshotSender {
                     at += length;
                     self.outgoing.record_chunk(self.node, last_index);
                 }
-                other => return Err(retry_later(&UnexpectedResponse(format!("{other:?} to SnapshotPiece")))),
+                other => return Err(rejected(other, "SnapshotPiece")),
             }
         }
 
@@ -84,11 +89,14 @@ impl SnapshotSender {
         let membership = StoredMembership::from(&snapshot.meta.last_membership);
         let install_timeout = chunk_timeout + Duration::from_secs(size / SNAPSHOT_INSTALL_BYTES_PER_SECOND);
         match call(&RpcRequest::SnapshotEnd { vote, transfer, last, membership }, install_timeout).await? {
-            RpcResponse::SnapshotInstalled { vote } => Ok(SnapshotResponse::new(vote.into())),
+            RpcResponse::SnapshotInstalled { vote } => {
+                self.outgoing.record_outcome(self.node, None);
+                Ok(SnapshotResponse::new(vote.into()))
+            }
             other => {
                 // The receiver may have found the file corrupt, so have housekeeping verify this node's copy.
                 self.outgoing.suspect_damage();
-                Err(retry_later(&UnexpectedResponse(format!("{other:?} to SnapshotEnd"))))
+                Err(rejected(other, "SnapshotEnd"))
             }
         }
     }

@@ -4,7 +4,7 @@ use std::io;
 
 use leaseward_state::Code;
 use openraft::{Snapshot, SnapshotMeta};
-use tracing::warn;
+use tracing::{error, warn};
 
 use crate::limits::SNAPSHOT_PIECE_BYTES;
 use crate::net::wire::RpcResponse;
@@ -21,6 +21,20 @@ fn is_plain(name: &str) -> bool {
 }
 
 impl PeerServer {
+    /// Returns the response for a snapshot that cannot be stored. The leader retries at once, so each cause is logged once.
+    fn cannot_store(&self, error: &io::Error) -> RpcResponse {
+        let is_full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
+        let (code, why) =
+            (if is_full { Code::DiskFull } else { Code::Io }, format!("cannot store the snapshot: {error}"));
+        if self.health.incoming_failure.lock().expect("lock is not poisoned").replace(why.clone()).as_ref()
+            != Some(&why)
+        {
+            let directory = self.node.settings().data.display();
+            error!(code = code.as_str(), %error, %directory, "cannot store the leader's snapshot, so this node cannot catch up");
+        }
+        failed(code, why)
+    }
+
     pub(super) async fn snapshot_begin(&self, transfer: String, size: u64) -> RpcResponse {
         if !is_plain(&transfer) {
             return failed(Code::MalformedMessage, "invalid snapshot transfer ID");
@@ -48,8 +62,8 @@ impl PeerServer {
         };
         match background::blocking(write).await {
             Ok(Ok(())) => RpcResponse::Done,
-            Ok(Err(error)) => failed(Code::DiskFull, error.to_string()),
-            Err(error) => failed(Code::DiskFull, error.to_string()),
+            Ok(Err(error)) => self.cannot_store(&error),
+            Err(error) => failed(Code::Internal, error.to_string()),
         }
     }
 
@@ -78,7 +92,7 @@ impl PeerServer {
         let read = read.await;
         let head = match read {
             Ok(Ok(head)) => head,
-            Err(error) => return failed(Code::DiskFull, error.to_string()),
+            Err(error) => return failed(Code::Internal, error.to_string()),
             Ok(Err(error)) => {
                 warn!(%error, "cannot read the snapshot received from the leader; it will be transferred again");
                 background::blocking(move || std::fs::remove_file(path)).await.ok();
@@ -98,8 +112,9 @@ impl PeerServer {
         });
         let snapshot = match adopted.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
             Ok(snapshot) => snapshot,
-            Err(error) => return failed(Code::DiskFull, error.to_string()),
+            Err(error) => return self.cannot_store(&error),
         };
+        self.health.incoming_failure.lock().expect("lock is not poisoned").take();
 
         let meta = SnapshotMeta {
             last_log_id: last.map(Into::into),
