@@ -101,6 +101,37 @@ async fn standby_check_gates_placement_and_moves() {
 }
 
 #[tokio::test]
+async fn preference_check_moves_a_server_but_never_stops_it() {
+    let Some(lab) = lab(["", "", ""]).await else { return };
+    let keys = format!(
+        "candidates = ['m1', 'm2']\nenv.DIR = {:?}\n[preference_check]\ninterval = '100ms'\ntimeout = '20s'\n\
+         command = ['/bin/sh', '-c', 'test -e $DIR/$LEASEWARD_MACHINE.works']",
+        lab.dir()
+    );
+    apply(&lab, "web", &keys);
+    until_started(&lab, "web@m1").await;
+    eventually("status warns", async || lab.run(&["status"]).1.contains("preference check")).await;
+    until_started(&lab, "web@m1").await;
+
+    fs::write(lab.dir().join("m2.works"), "").expect("written");
+    until_started(&lab, "web@m1 web@m2").await;
+}
+
+#[tokio::test]
+async fn server_that_failed_everywhere_runs_after_the_repair() {
+    let Some(lab) = lab(["", "", ""]).await else { return };
+    let file = lab.dir().join("db.toml");
+    let spec =
+        "command = ['sh', '-c', 'test -e disk && exec sleep 600']\ncandidates = ['m1', 'm2']\nrestart.in_place = 0";
+    fs::write(&file, format!("{spec}\ncwd = '{}'", lab.dir().display())).expect("written");
+    lab.works(&["server", "apply", "-f", file.to_str().expect("text"), "--no-wait"]);
+    eventually("status reports the failure", async || lab.run(&["status"]).1.contains("server db failed")).await;
+
+    fs::write(lab.dir().join("disk"), "").expect("written");
+    lab.works(&["wait", "server/db=running", "--timeout", "2m"]);
+}
+
+#[tokio::test]
 async fn apply_shows_and_makes_moves_and_preemptions() {
     let Some(lab) = lab(["", "", ""]).await else { return };
     let applies = |name: &str, keys: &str, expected: &str| {

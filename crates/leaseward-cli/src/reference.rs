@@ -84,7 +84,9 @@ fn sample(file: &str, table: &str) -> String {
     let last: &str = match (file, table) {
         (_, "") => "",
         ("server", "check") => "[check]\ntype = 'command'\ncommand = ['/a']",
-        (_, "check" | "follow_check" | "standby_check" | "reload") => &format!("[{table}]\ncommand = ['/a']"),
+        (_, "check" | "follow_check" | "standby_check" | "preference_check" | "reload") => {
+            &format!("[{table}]\ncommand = ['/a']")
+        }
         // Any key of this table turns backups on.
         (_, "backup") => "[backup]\nenabled = true",
         (_, "ocf") => "[ocf]\nagent = 'heartbeat:Dummy'",

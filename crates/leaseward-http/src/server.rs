@@ -14,7 +14,6 @@ pub(crate) mod explain;
 mod history;
 pub(crate) mod instances;
 pub(crate) mod model;
-pub(crate) mod mounts;
 pub(crate) mod routes;
 pub(crate) mod spec;
 pub(crate) mod standby;

@@ -87,8 +87,8 @@ async fn is_in_state(session: &Session, route: &Route, kind: &str, state: &str) 
     match kind {
         "server" => {
             let Some(server) = not_found_as_none(api.get::<Server>(route).await)? else { return Ok(false) };
-            if server.phase == ServerPhase::Failed && state != server.phase.as_str() {
-                // A failed server stays failed until an operator starts it.
+            if server.phase == ServerPhase::Failed && !server.retrying && state != server.phase.as_str() {
+                // A server that was given up stays failed until an operator starts it.
                 return Err(
                     Diagnostic::new(Code::ServerFailed, format!("{} failed: {}", server.name, server.status)).exit(1)
                 );

@@ -13,7 +13,7 @@ use super::prune;
 use crate::args::apply::FolderArguments;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, column, field, line, note};
-use crate::server::specs::without_stored_defaults;
+use crate::server::specs::{has_former_failure_limit, note_former_failure_limit, without_stored_defaults};
 use crate::server::steady::Workload;
 use crate::session::Session;
 use crate::spec_secrets;
@@ -131,8 +131,13 @@ pub(super) async fn compare(
         let is_same = match (&live, &file, &hidden_keys) {
             (Some(_), Some(_), Some(keys)) => keys.is_empty(),
             (Some(live), Some(file), None) => {
-                !live.is_removing
-                    && canonical(&without_stored_defaults(&live.spec, &file.spec))? == canonical(&file.spec)?
+                let is_same = !live.is_removing
+                    && canonical(&without_stored_defaults(&live.spec, &file.spec))? == canonical(&file.spec)?;
+                let has_former_limit = is_same && has_former_failure_limit(&live.spec, &file.spec);
+                if has_former_limit && purpose == Purpose::Diff {
+                    note_former_failure_limit(&name);
+                }
+                is_same && (!has_former_limit || purpose == Purpose::Diff)
             }
             _ => false,
         };

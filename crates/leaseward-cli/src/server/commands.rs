@@ -24,7 +24,7 @@ use serde_json::Value;
 
 use super::operation;
 use super::output::{columns, history_lines};
-use super::specs::Specs;
+use super::specs::{Specs, has_former_failure_limit, note_former_failure_limit, without_stored_defaults};
 use super::steady::{Workload, failed, print_log_tail, wait_until_steady};
 use crate::api::not_found_as_none;
 use crate::api::route::Route;
@@ -199,7 +199,11 @@ async fn diff(session: &Session, file: &Path) -> Result<(), Diagnostic> {
     }
 
     let json = |spec: &Spec| serde_json::to_value(spec).ok();
-    let stored = old.as_ref().map(|old| super::specs::without_stored_defaults(old, &new));
+    let written = Spec::Server(spec);
+    if old.as_ref().is_some_and(|old| has_former_failure_limit(old, &written)) {
+        note_former_failure_limit(&name);
+    }
+    let stored = old.as_ref().map(|old| without_stored_defaults(old, &written));
     let mut old = stored.filter(|stored| json(stored) == json(&new)).or(old);
     mask_variables(old.as_mut(), Some(&mut new));
 

@@ -111,14 +111,29 @@ pub(crate) fn with_estimated_timeouts(file: &ServerFile) -> Option<ServerSpec> {
     Some(spec)
 }
 
-/// Returns a stored spec without the default timeouts that its file leaves to a unit.
-///
-/// Below feature level 29, such a file was stored with those defaults. An upgrade alone must not look like drift.
+/// Returns whether a stored spec has the failure limit that was the default below feature level 30, and its file has none.
+pub(crate) fn has_former_failure_limit(live: &Spec, file: &Spec) -> bool {
+    const FORMER_LIMIT: u32 = 6;
+    let limit = |spec: &ServerFile| spec.restart.as_ref()?.cluster;
+    matches!((live, file), (Spec::Server(live), Spec::Server(file)) if (limit(live), limit(file)) == (Some(FORMER_LIMIT), None))
+}
+
+/// Says what `diff` does not count as a difference, although `apply` changes it.
+pub(crate) fn note_former_failure_limit(name: &str) {
+    note!(
+        "server {name} still has `restart.cluster = 6`, the default of earlier releases; apply its file to remove that"
+    );
+}
+
+/// Returns a stored spec without the defaults that earlier releases stored for its file: the timeouts that it leaves
+/// to a unit, and the failure limit. An upgrade alone must not look like drift.
 pub(crate) fn without_stored_defaults(live: &Spec, file: &Spec) -> Spec {
+    let has_former_limit = has_former_failure_limit(live, file);
     let (Spec::Server(stored), Spec::Server(file)) = (live, file) else { return live.clone() };
     let (mut stored, inherited) = (stored.clone(), inherited_timeouts(file));
     stored.start_timeout.take_if(|timeout| inherited.start && timeout.millis() == START_TIMEOUT_MS);
     stored.stop_grace.take_if(|grace| inherited.stop && grace.millis() == STOP_GRACE_MS);
+    stored.restart.iter_mut().filter(|_| has_former_limit).for_each(|restart| restart.cluster = Some(0));
     Spec::Server(stored)
 }
 
@@ -127,10 +142,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_default_timeouts_of_a_unit_equal_unset_ones() {
+    fn only_former_defaults_equal_unset_keys() {
         let spec = |text: &str| Spec::Server(ServerFile::from_toml(&text.replace(", ", "\n")).unwrap());
         for (live, file, is_same) in [
             ("unit = 'a.service', start_timeout = '60s', stop_grace = '30s'", "unit = 'a.service'", true),
+            ("command = ['a'], restart.cluster = 6", "command = ['a']", true),
+            ("command = ['a'], restart.cluster = 6", "command = ['a'], restart.cluster = 0", false),
+            ("command = ['a'], restart.cluster = 5", "command = ['a']", false),
             ("unit = 'a.service', start_timeout = '61s'", "unit = 'a.service'", false),
             ("unit = 'a.service'", "unit = 'a.service', stop_grace = '30s'", false),
         ] {

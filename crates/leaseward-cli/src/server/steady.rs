@@ -118,11 +118,16 @@ impl Snapshot {
     }
 }
 
-/// Returns the error for a server that was given up.
+/// Returns the error for a server that has failed.
 pub(crate) fn failed(server: &Server) -> Diagnostic {
     let name = &server.name;
+    let when = if server.retrying {
+        "retry at once, instead of after the backoff"
+    } else {
+        "try again, once the cause is fixed"
+    };
     Diagnostic::new(Code::ServerFailed, format!("{name} failed: {}", server.status))
-        .hint(format!("leaseward server start {name}      try again, once the cause is fixed"))
+        .hint(format!("leaseward server start {name}      {when}"))
         .exit(1)
 }
 

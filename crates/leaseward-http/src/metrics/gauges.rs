@@ -200,7 +200,7 @@ fn keys(page: &mut Page, state: &ClusterState) {
 }
 
 fn servers(page: &mut Page, state: &ClusterState) {
-    let phases = state.servers().map(|(_, server)| server::view::label(server));
+    let phases = state.servers().map(|(name, server)| server::view::label(state, name, server));
     page.gauges("servers", "Servers by phase", ["phase"], count(SERVER_PHASES, phases));
     page.gauge(
         "servers_misplaced",
@@ -208,7 +208,7 @@ fn servers(page: &mut Page, state: &ClusterState) {
         state.misplacements().len() as f64,
     );
     let servers = state.servers().flat_map(|(name, server)| {
-        let current = server::view::label(server);
+        let current = server::view::label(state, name, server);
         SERVER_PHASES.iter().map(move |phase| ([name.as_str(), *phase], f64::from(*phase == current)))
     });
     page.gauges("server_state", "Whether the server is in this phase", ["server", "state"], servers);

@@ -28,7 +28,7 @@ pub struct PolicyFile {
     pub quarantine_window: Duration,
     /// How long a quarantine keeps new servers off a machine.
     pub quarantine: Duration,
-    /// Give up on a server after this many consecutive machines were lost soon after receiving it. 0: never.
+    /// Hold a server back after this many consecutive machines were lost soon after receiving it. 0: never.
     pub poison_after: u32,
     /// The time window for `poison_after`.
     pub poison_within: Duration,

@@ -58,7 +58,7 @@ async fn status(
     let problems = list(Sources { replica, state: &state, survey: &survey, lost_versions, has_leader });
 
     let leader = api.leader_name().filter(|_| has_leader);
-    let status = summary(replica, &state, nodes::nodes(&survey), leader, &leasing, &problems);
+    let status = summary(replica, &state, &survey, leader, &leasing, &problems);
     let report = StatusReport {
         node_stats: nodes::stats(&survey, status.leader.as_deref()),
         status,
@@ -72,15 +72,16 @@ async fn status(
 fn summary(
     replica: &Replica,
     state: &ClusterState,
-    nodes: Vec<Node>,
+    survey: &Survey,
     leader: Option<String>,
     leasing: &Leasing,
     problems: &[Problem],
 ) -> ClusterStatus {
     let (voters, learners): (Vec<_>, Vec<_>) =
-        nodes.into_iter().partition(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
+        nodes::nodes(survey).into_iter().partition(|node| matches!(node.role, NodeRole::Leader | NodeRole::Voter));
     let degrading: Vec<_> = problems.iter().filter(|it| it.degrades).collect();
-    let (health, sentence) = health(&voters, leader.as_deref(), &degrading, leasing);
+    let (health, sentence) =
+        health(&voters, survey.spare_voters(leasing.voters_needed), leader.as_deref(), &degrading, leasing);
 
     let mut in_sync = Count::default();
     for (name, set) in state.sets() {
@@ -105,7 +106,7 @@ fn summary(
         })),
         leases: count(state.leases().map(|(_, lease)| if lease.grant().is_some() { "held" } else { "delayed" })),
         sessions: state.sessions().count() as u64,
-        servers: count(state.servers().map(|(_, server)| server::view::label(server))),
+        servers: count(state.servers().map(|(name, server)| server::view::label(state, name, server))),
         sets: state.sets().count() as u64,
         in_sync,
         warnings: problems.iter().map(|it| it.text.clone()).collect(),
@@ -120,7 +121,13 @@ fn count<'a>(labels: impl Iterator<Item = &'a str>) -> BTreeMap<String, u64> {
     counts
 }
 
-fn health(voters: &[Node], leader: Option<&str>, problems: &[&Problem], leasing: &Leasing) -> (Health, String) {
+fn health(
+    voters: &[Node],
+    spare: usize,
+    leader: Option<&str>,
+    problems: &[&Problem],
+    leasing: &Leasing,
+) -> (Health, String) {
     let (total, down) = (voters.len(), voters.iter().filter(|node| !node.up).count());
     let Some(leader) = leader else {
         let sentence = match &leasing.problem {
@@ -136,8 +143,6 @@ fn health(voters: &[Node], leader: Option<&str>, problems: &[&Problem], leasing:
         return (Health::Down, sentence);
     };
 
-    let available = voters.iter().filter(|node| node.up && !leasing.node_problems.contains_key(&node.name)).count();
-    let spare = available.saturating_sub(leasing.voters_needed);
     if down > 0 {
         let tolerance = match spare {
             0 => "no further failure can be tolerated".to_owned(),

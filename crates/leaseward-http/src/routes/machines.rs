@@ -194,7 +194,6 @@ async fn drain(
     }
     let state = api.read_linearizable().await?;
     let conditions = if_match(&write, &machine);
-    crate::server::mounts::check_drain(&api, &write, &state, &machine).await?;
     let cordon = build_cordon(&api, model::Cordon { reason, lasting, quarantine }, true, false).await?;
     let command = if deadline.is_none() && (write.dry_run || state.feature_level() < QUERIES) {
         Command::Cordon { machine, cordon: Some(cordon) }

@@ -59,6 +59,7 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
                 Cause::NetworkLost => format!("{server} is moving to {to} because its machine lost a service network"),
                 Cause::Grouped => format!("{server} is moving to {to} with its group"),
                 Cause::Dependency => format!("{server} is stopping until what it depends on runs again"),
+                Cause::RolledBack => format!("{server} is returning to {to} because its move failed"),
                 Cause::FailedBack => format!("{server} is failing back to {to}"),
                 _ => format!("{server} is moving to {to}"),
             };
@@ -86,7 +87,7 @@ pub(crate) fn describe(event: &Event) -> (String, Value) {
             (text, json!({ "event": "prepared", "machine": machine, "readiness": label, "lacking": lacking }))
         }
         Event::ServerFailed { server, why } => {
-            (format!("{server} failed and will not be retried: {why}"), json!({ "event": "failed", "why": why }))
+            (format!("{server} has failed: {why}"), json!({ "event": "failed", "why": why }))
         }
         _ => Default::default(),
     }
@@ -99,6 +100,9 @@ pub(crate) fn planned_move(state: &State, recorded: &RecordedEvent) -> Option<(&
     Some(match &planned.room_for {
         Some((other, _)) if planned.stops => ("preempted", format!("{server} is stopping to make room for {other}")),
         Some((other, _)) => ("displaced", format!("{server} is moving to {to} to make room for {other}")),
+        None if planned.is_preferred => {
+            ("preferred", format!("{server} is moving to {to}, where its preference check passes"))
+        }
         None => ("misplaced", format!("{server} is moving to {to} to satisfy candidates, labels or anti-affinity")),
     })
 }

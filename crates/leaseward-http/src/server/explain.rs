@@ -1,9 +1,9 @@
 //! Explains a server's placement and health.
 
-use leaseward_core::internal::problems::is_unreachable;
+use leaseward_core::internal::problems::{is_reported_failed, is_unreachable};
 use leaseward_failover::internal::Obstacles;
 use leaseward_failover::placement::{Choice, Load, Ranking, rank};
-use leaseward_state::internal::{server_grace_ms, unit_downtime, unit_of};
+use leaseward_state::internal::{CheckKind, failed_move, mount_pin, retrying, server_grace_ms, unit_downtime, unit_of};
 use leaseward_state::server::{Cause, Expired, Placement, Readiness, Server, ServerStatus, Wanted};
 use leaseward_state::{Event, ServerName, State};
 
@@ -24,7 +24,9 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
     let obstacles = Obstacles::new(state);
     let misplaced = obstacles.misplaced().remove(name).map(|why| format!("the server is misplaced: {why}"));
     let (choice, wait) = (&ranking.choice, obstacles.of(name));
-    let summary = wait.as_ref().and_then(|why| blocked(state, name, server, choice, why));
+    let summary = is_reported_failed(state, name, server)
+        .then(|| format!("{name} has FAILED on every machine that it could try, and is being retried."))
+        .or_else(|| wait.as_ref().and_then(|why| blocked(state, name, server, choice, why)));
     let summary = summary.unwrap_or_else(|| sentence(name, server, choice));
     let mut explanation = begin(state, "server", name.as_str(), summary);
 
@@ -41,6 +43,9 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
                 Cause::Restarted => "an operator restarted the server",
                 Cause::Drained => "its previous machine was drained",
                 Cause::FailedBack => "its first candidate was available long enough for failback",
+                Cause::RolledBack if mount_pin(state, name).is_some() => {
+                    "a move failed, so the server started here again"
+                }
                 Cause::RolledBack => "the server failed to start on the target of a move",
                 Cause::NetworkLost => "its previous machine lost a service network",
                 Cause::Grouped | Cause::Dependency if state.companion_of(name).is_some() => {
@@ -95,6 +100,13 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
         Placement::Failed { why } => explanation.because(why.as_str()),
     }
 
+    if let Some(record) = retrying(state, name) {
+        explanation.because(record.why.as_str());
+    }
+    if let Some(pin) = failed_move(state, name).and_then(|_| mount_pin(state, name)) {
+        explanation.because(format!("the leader does not repeat the move for now: {pin}"));
+        explanation.hint(format!("leaseward server move {name} --to MACHINE"), "try again, once the mount is free");
+    }
     suspicion(&mut explanation, state, server);
     if let Some(unit) = unit_of(state, name) {
         explanation.because(format!(
@@ -129,11 +141,15 @@ pub(crate) fn explain(name: &ServerName, state: &State, leader: Option<&str>) ->
         Some(service) => {
             explanation.because(format!("the server runs only where service {service} is active"));
             explanation.hint(format!("leaseward explain service/{service}"), "see where the service is and can go");
-            for result in super::standby::results(state, name) {
+            for result in super::standby::results(state, CheckKind::Standby, name) {
                 explanation.fact(result.machine, result.status);
             }
         }
         None => add_eligibility(&mut explanation, state, name, server, &ranking),
+    }
+
+    for result in super::standby::results(state, CheckKind::Preference, name) {
+        explanation.fact(result.machine, result.status);
     }
 
     server_hints(&mut explanation, state, name, server, choice);
@@ -151,8 +167,12 @@ fn planned_cause(state: &State, name: &ServerName, cause: Cause) -> Option<Strin
             | Event::ServerAssigned { server, .. } if server == name)
     });
     let Some(last) = last else { return (cause == Cause::Moved).then(|| "the server was moved".to_owned()) };
-    Some(match &state.planned_move(name, last.revision)?.room_for {
-        Some((other, machine)) => format!("the server made room on {machine} for {other}, which has a higher priority"),
+    let planned = state.planned_move(name, last.revision)?;
+    Some(match &planned.room_for {
+        Some((other, machine)) => format!("the server made room on {machine} for {other}, which had no other place"),
+        None if planned.is_preferred => {
+            "its preference check failed on its previous machine, and passed here".to_owned()
+        }
         None => "its previous machine violated candidates, labels or anti-affinity".to_owned(),
     })
 }
@@ -241,7 +261,7 @@ fn sentence(name: &ServerName, server: &Server, choice: &Choice) -> String {
             "{name} is WAITING for fencing: the session of {} ended, and the instance there is not proven dead yet.",
             expired.machine
         ),
-        Placement::Failed { .. } => format!("{name} has FAILED and will not be retried until you act."),
+        Placement::Failed { .. } => format!("{name} has FAILED and was given up."),
     }
 }
 
@@ -310,7 +330,7 @@ fn relations(explanation: &mut Explanation, state: &State, name: &ServerName, se
     for (relation, others) in related {
         for (other, found) in others.into_iter().filter(|(other, _)| *other != name) {
             let place = found.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
-            explanation.fact(other, format!("{relation}; {}{place}", view::label(found)));
+            explanation.fact(other, format!("{relation}; {}{place}", view::label(state, other, found)));
         }
     }
     if let Some(other) = state.start_blocker(name).filter(|_| server.assignment().is_none()) {
@@ -361,6 +381,10 @@ fn server_hints(explanation: &mut Explanation, state: &State, name: &ServerName,
     }
 
     match &server.placement {
+        _ if is_reported_failed(state, name, server) => {
+            explanation.hint(format!("leaseward server logs {name}"), "see why it fails");
+            explanation.hint(format!("leaseward server start {name}"), "retry at once");
+        }
         Placement::Failed { .. } => {
             explanation.hint(format!("leaseward server start {name}"), "clear its failures and retry");
         }

@@ -37,18 +37,24 @@ fn summary(state: &State, set: &InstanceSet<'_>) -> (ServerPhase, String) {
     let is_off = !is_wanted && set.rows.iter().all(|(_, server, _)| server.wanted == Wanted::Stopped);
     let worst = set
         .live()
-        .filter(|(_, server, _)| view::phase(server) != ServerPhase::Running)
-        .max_by_key(|(_, server, _)| view::phase(server));
+        .filter(|(name, server, _)| view::current_phase(state, name, server) != ServerPhase::Running)
+        .max_by_key(|(name, server, _)| view::current_phase(state, name, server));
     let (phase, detail) = match (set.rollout(), worst) {
-        _ if is_off && set.rows.iter().all(|(_, server, _)| view::phase(server) == ServerPhase::Stopped) => {
+        _ if is_off
+            && set
+                .rows
+                .iter()
+                .all(|(name, server, _)| view::current_phase(state, name, server) == ServerPhase::Stopped) =>
+        {
             (ServerPhase::Stopped, None)
         }
         _ if is_off => (ServerPhase::Stopping, None),
         (InstanceRollout::Halted(at), _) => (ServerPhase::Failed, Some(format!("the rollout is {}", halt(state, &at)))),
         (InstanceRollout::Running(step) | InstanceRollout::Blocked(step), _) => (ServerPhase::Restarting, Some(step)),
-        (_, Some((name, server, _))) => {
-            (view::phase(server), Some(format!("{name}: {}", view::server(state, name, server).status)))
-        }
+        (_, Some((name, server, _))) => (
+            view::current_phase(state, name, server),
+            Some(format!("{name}: {}", view::server(state, name, server).status)),
+        ),
         _ if set.missing().iter().any(|(_, reason)| reason.is_none()) => (ServerPhase::Starting, None),
         _ if set.live().next().is_none() => (ServerPhase::Unplaced, None),
         _ => (ServerPhase::Running, None),

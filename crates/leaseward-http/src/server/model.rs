@@ -91,6 +91,9 @@ pub struct Server {
     /// Whether an operator has frozen the server's processes. Omitted if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub suspended: bool,
+    /// Whether the server has failed on every machine, and the leader keeps trying. Omitted if false.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub retrying: bool,
     /// The machine that holds the server's lease, or held it before being lost.
     pub machine: Option<String>,
     /// The fencing token on that machine.
@@ -110,6 +113,9 @@ pub struct Server {
     /// The results of the standby check on the connected, idle candidates. Omitted if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) standbys: Vec<StandbyResult>,
+    /// The results of the preference check on the connected candidates. Omitted if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) preferences: Vec<StandbyResult>,
     /// Recorded failures, oldest first.
     pub failures: Vec<ServerFailure>,
     /// The machine where the server last ran.
@@ -145,7 +151,7 @@ pub struct Heir {
     pub lacking: Option<String>,
 }
 
-/// The result of a server's standby check on one machine.
+/// The result of a server's standby or preference check on one machine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub(crate) struct StandbyResult {
     /// The machine.

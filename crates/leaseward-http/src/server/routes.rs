@@ -8,6 +8,7 @@ use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
+use leaseward_failover::internal::restart_objection;
 use leaseward_failover::placement::{Load, Unfit, candidates, move_objection, rank};
 use leaseward_failover::validate::{UnsatisfiableSpec, misfit};
 use leaseward_state::command::Condition;
@@ -33,7 +34,6 @@ use crate::response::{At, Fault, tagged};
 use crate::routes::ListParams;
 use crate::routes::operations::accepted;
 use crate::routes::policy::from_now;
-use crate::server::mounts::{check_move, check_stop};
 
 pub(crate) fn routes() -> OpenApiRouter<Api> {
     OpenApiRouter::new()
@@ -283,7 +283,6 @@ async fn relocate(
         let why = format!("{to} is not eligible: {why}");
         return Err(api.refusal_fault(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));
     }
-    check_move(&api, &write, &state, &server, &to).await?;
     let command = Command::Move { server, to, rollback: params.rollback.unwrap_or(true) };
     let (revision, _) = api.commit_single(&write, command).await?;
     accepted(&api, revision)
@@ -304,8 +303,15 @@ async fn restart(
 ) -> Result<At<Response>, Fault> {
     write.without_version()?;
     let server: ServerName = name(&server)?;
-    check_stop(&api, &write, &api.local_state(), vec![&server]).await?;
-    let command = Command::Restart { server };
+    let command = Command::Restart { server: server.clone() };
+
+    // A retry skips this check.
+    let state = api.read_linearizable().await?;
+    if api.stored_reply(&write, 0, &state).is_none()
+        && let Some(why) = restart_objection(&state, &server)
+    {
+        return Err(api.refusal_fault(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));
+    }
     let (revision, _) = api.commit_single(&write, command).await?;
     accepted(&api, revision)
 }
@@ -359,7 +365,6 @@ async fn failback(
         return Err(in_use(format!("no candidate is eligible: {why}")));
     };
 
-    check_move(&api, &write, &state, &server, &to).await?;
     let (revision, _) = api.commit_single(&write, Command::Move { server, to, rollback: true }).await?;
     accepted(&api, revision)
 }

@@ -85,6 +85,9 @@ pub struct ServerFile {
     /// The check that an idle machine must pass before it gets the server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) standby_check: Option<StandbyCheckFile>,
+    /// The check that runs on every candidate. The server runs where it passes, and stays up if it fails everywhere.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) preference_check: Option<StandbyCheckFile>,
     /// Maximum time until the first successful health check. Default: `60s`, or that of the `unit`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub start_timeout: Option<Duration>,
@@ -213,8 +216,8 @@ pub struct RestartFile {
     /// The time window for `in_place`. Default: `10m`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub per: Option<Duration>,
-    /// Failures within `cluster_per` after which the server tries each remaining machine, then stays failed. 0, or more
-    /// than 32, is unlimited. Default: `6`.
+    /// Failures within `cluster_per` after which the server tries each remaining machine, and is then given up. With 0,
+    /// or more than 32, it is retried for ever. Default: `0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<u32>,
     /// The time window for `cluster`. Default: `1h`.

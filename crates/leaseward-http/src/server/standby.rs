@@ -1,28 +1,28 @@
-//! Shows the results of standby checks.
+//! Shows the results of standby and preference checks.
 //!
 //! Invariant: a check's output ends its string, where the filter for restricted readers removes it.
 
-use leaseward_state::internal::{Standby, join_hook_output, unit_obstacle};
+use leaseward_state::internal::{CheckKind, Standby, check_result, join_hook_output, unit_obstacle};
 use leaseward_state::server::Wanted;
 use leaseward_state::{MachineName, ServerName, State};
 
 use super::model::StandbyResult;
 
-fn describe(result: Standby<'_>) -> String {
-    join_hook_output(result.to_string(), if let Standby::Failed(_, output) = result { output } else { "" })
+fn describe(kind: CheckKind, result: Standby<'_>) -> String {
+    join_hook_output(result.describe(kind), if let Standby::Failed(_, output) = result { output } else { "" })
 }
 
 /// Returns the result on each machine that should run a server's check.
-pub(super) fn results(state: &State, name: &ServerName) -> Vec<StandbyResult> {
-    if state.server_extension(name).is_none_or(|extension| extension.standby_check.is_none()) {
+pub(super) fn results(state: &State, kind: CheckKind, name: &ServerName) -> Vec<StandbyResult> {
+    if state.server_extension(name).is_none_or(|extension| kind.of(extension).is_none()) {
         return Vec::new();
     }
     let results = state.machines().filter_map(|(machine, _)| {
-        let result = state.standby(name, machine)?;
+        let result = check_result(state, kind, name, machine)?;
         Some(StandbyResult {
             machine: machine.to_string(),
             passed: result == Standby::Passed,
-            status: describe(result),
+            status: describe(kind, result),
         })
     });
     results.collect()
@@ -35,7 +35,8 @@ pub(super) fn move_blocker(state: &State, name: &ServerName, to: &MachineName) -
         let is_candidate = state.server(name).is_some_and(|server| state.selects(&server.spec, to))
             && state.machine(to).is_some_and(|machine| machine.session.is_some());
         let unit_blocker = unit_obstacle(state, name, to).filter(|_| is_candidate).map(|reason| reason.to_string());
-        unit_blocker.or_else(|| state.standby(name, to).filter(|result| *result != Standby::Passed).map(describe))
+        let unfit = state.standby(name, to).filter(|result| *result != Standby::Passed);
+        unit_blocker.or(unfit.map(|result| describe(CheckKind::Standby, result)))
     };
     blocker_of(name).or_else(|| {
         let mut group = state.group(name).into_iter().filter(|(_, server)| server.wanted == Wanted::Running);

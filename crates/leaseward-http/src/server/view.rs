@@ -1,7 +1,8 @@
 //! Builds the API's servers from the state.
 
+use leaseward_core::internal::problems::is_reported_failed;
 pub(crate) use leaseward_core::internal::problems::{is_stuck, link_outage, status_text as status};
-use leaseward_state::internal::{is_pruned, server_grace_ms};
+use leaseward_state::internal::{CheckKind, failure_of, is_pruned, retrying, server_grace_ms};
 use leaseward_state::server::{FailoverTarget, FenceEarned, Placement, Readiness, Server, ServerStatus, Wanted};
 use leaseward_state::{MachineName, ServerName, State};
 
@@ -9,7 +10,12 @@ use super::model::{self, ServerPhase};
 use super::spec::ServerFile;
 use crate::model::Duration;
 
-/// Returns a server's lifecycle phase.
+/// Returns the phase that the API shows. A server that is retried is failed during its attempts too.
+pub(crate) fn current_phase(state: &State, name: &ServerName, server: &Server) -> ServerPhase {
+    if is_reported_failed(state, name, server) { ServerPhase::Failed } else { phase(server) }
+}
+
+/// Returns a server's lifecycle phase. Its record does not show that it counts as failed while it is retried.
 #[must_use]
 pub fn phase(server: &Server) -> ServerPhase {
     match &server.placement {
@@ -47,8 +53,8 @@ pub(crate) fn is_suspended(server: &Server) -> bool {
 }
 
 /// Returns the word under which a server is counted: its phase, or `suspended`.
-pub(crate) fn label(server: &Server) -> &'static str {
-    if is_suspended(server) { "suspended" } else { phase(server).as_str() }
+pub(crate) fn label(state: &State, name: &ServerName, server: &Server) -> &'static str {
+    if is_suspended(server) { "suspended" } else { current_phase(state, name, server).as_str() }
 }
 
 /// Returns a server as the API shows it.
@@ -61,6 +67,9 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
     };
 
     let (status_text, pid) = match &server.placement {
+        _ if is_reported_failed(state, name, server) => {
+            (format!("being retried: {}", failure_of(state, name).unwrap_or_default()), None)
+        }
         Placement::Assigned(assignment) => status(&assignment.status),
         Placement::Unplaced { .. } if is_parked(state, name) => ("stopped until its machine is resumed".into(), None),
         Placement::Unplaced { next: Some(next) } => (format!("to be placed on {}", next.machine), None),
@@ -73,8 +82,10 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
     };
     let status_text = match (link_outage(state, server), state.start_blocker(name)) {
         (Some((_, link)), _) => format!("{status_text}, but {link}"),
-        (_, Some(other)) if phase(server) == ServerPhase::Unplaced => format!("waiting for {other} to run first"),
-        _ => match state.companion_of(name).filter(|_| phase(server) == ServerPhase::Unplaced) {
+        (_, Some(other)) if current_phase(state, name, server) == ServerPhase::Unplaced => {
+            format!("waiting for {other} to run first")
+        }
+        _ => match state.companion_of(name).filter(|_| current_phase(state, name, server) == ServerPhase::Unplaced) {
             Some(service) => format!("waiting to start where service {service} is active"),
             None => status_text,
         },
@@ -94,8 +105,9 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
             Wanted::Running => model::Wanted::Running,
             Wanted::Stopped => model::Wanted::Stopped,
         },
-        phase: phase(server),
+        phase: current_phase(state, name, server),
         suspended: is_suspended(server),
+        retrying: retrying(state, name).is_some(),
         paused: state.pause_of(server).map(Into::into),
         machine: machine.map(ToString::to_string),
         token: token.map(Into::into),
@@ -105,7 +117,8 @@ pub(crate) fn server(state: &State, name: &ServerName, server: &Server) -> model
         since: assignment.map(|assignment| assignment.at.into()),
         restarts: assignment.map_or(0, |assignment| assignment.restarts),
         heir: server.heir().map(heir),
-        standbys: super::standby::results(state, name),
+        standbys: super::standby::results(state, CheckKind::Standby, name),
+        preferences: super::standby::results(state, CheckKind::Preference, name),
         failures: server.failures.iter().map(failure).collect(),
         last_machine: server.last_machine.as_ref().map(ToString::to_string),
         worst_case: assignment.and_then(|assignment| worst_case(state, name, &assignment.machine)),

@@ -59,7 +59,7 @@ pub(crate) fn explain(name: &ServiceName, state: &State) -> Option<Explanation> 
 
     for (companion, server) in state.companions(name) {
         let place = server.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
-        let phase = crate::server::view::phase(server);
+        let phase = crate::server::view::current_phase(state, companion, server);
         explanation.fact(format!("server/{companion}"), format!("runs with the service: {}{place}", phase.as_str()));
     }
 
@@ -106,7 +106,8 @@ fn candidates(
 
         let place = server.assignment().map_or_else(String::new, |at| format!(" on {}", at.machine));
         let paused = if state.is_paused(candidate) { ", paused" } else { "" };
-        explanation.fact(&subject, format!("{role}: {}{place}{paused}", crate::server::view::phase(server).as_str()));
+        let label = crate::server::view::current_phase(state, candidate, server).as_str();
+        explanation.fact(&subject, format!("{role}: {label}{place}{paused}"));
         if let Some(reason) = companion_obstacle(state, name, candidate) {
             explanation.fact(&subject, reason);
         }

@@ -11,7 +11,7 @@ use crate::model::{DatabaseProblem, Node, NodeRole, NodeStats};
 
 /// Returns every node, by ascending ID.
 pub(crate) fn nodes(survey: &Survey) -> Vec<Node> {
-    let node = |SurveyedNode { id, info, leads, votes, lag, response }: &SurveyedNode| {
+    let node = |SurveyedNode { id, info, leads, votes, lag, response, .. }: &SurveyedNode| {
         let status = response.status.as_ref().map(|(status, _)| status);
         Node {
             id: *id,

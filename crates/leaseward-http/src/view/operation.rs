@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 
 use leaseward_failover::internal::{Obstacles, awaited_servers, running_timers};
 use leaseward_state::event::RecordedEvent;
+use leaseward_state::internal::failure_of;
 use leaseward_state::server::{Cause, Placement, Server, ServerStatus, Wanted};
 use leaseward_state::{Event, MachineName, Revision, ServerName, State, UnixMillis};
 
@@ -145,6 +146,10 @@ fn track(
         {
             break;
         }
+        if let Some(reason) = progress.cancelled_move(state, action, recorded) {
+            progress.finish(recorded, (OperationPhase::Failed, reason));
+            break;
+        }
         progress.track_pending(recorded);
         match action.server() {
             _ if progress.end.is_some() => {}
@@ -252,6 +257,23 @@ struct Progress {
 impl Progress {
     fn finish(&mut self, recorded: &RecordedEvent, end: Completion) {
         (self.end, self.end_at) = (Some(end), Some(recorded.at));
+    }
+
+    /// Returns the cause if this event cancels the move of one of the operation's servers, because of a mount.
+    fn cancelled_move(&self, state: &State, action: Action<'_>, recorded: &RecordedEvent) -> Option<String> {
+        let Event::ServerMoving { server, to, cause: Cause::RolledBack } = &recorded.event else { return None };
+        let is_moved = matches!(action, Action::Move(moved, _) if moved == server) && self.end.is_none();
+        if !is_moved && !self.pending.contains(server) {
+            return None;
+        }
+        let mut entry =
+            state.events_after(Revision(recorded.revision.0 - 1))?.take_while(|it| it.revision == recorded.revision);
+        entry.find_map(|other| match &other.event {
+            Event::ServerReported { server, status: ServerStatus::Stuck { why, .. }, .. } => {
+                Some(format!("{server} starts again on {to}, which cannot release its mount: {why}"))
+            }
+            _ => None,
+        })
     }
 
     fn track_pending(&mut self, recorded: &RecordedEvent) {
@@ -380,12 +402,12 @@ fn begins_outage(event: &Event) -> bool {
 /// Returns whether a server is expected to start without an operator.
 fn is_awaited(state: &State, name: &ServerName) -> bool {
     let is_running = |server: &Server| server.assignment().is_some_and(|at| at.ready);
-    state.server(name).is_some_and(|server| !is_off(server) && !is_running(server))
-        && !state.prerequisites(name).iter().any(|(_, other)| is_off(other))
+    state.server(name).is_some_and(|server| !is_off(state, name, server) && !is_running(server))
+        && !state.prerequisites(name).iter().any(|(other, server)| is_off(state, other, server))
 }
 
-fn is_off(server: &Server) -> bool {
-    server.wanted == Wanted::Stopped || matches!(server.placement, Placement::Failed { .. })
+fn is_off(state: &State, name: &ServerName, server: &Server) -> bool {
+    server.wanted == Wanted::Stopped || failure_of(state, name).is_some()
 }
 
 fn goal_holds(state: &State, action: Action<'_>) -> bool {

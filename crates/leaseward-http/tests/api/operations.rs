@@ -202,7 +202,7 @@ async fn missed_deadline_stays_a_failure_and_warns_until_the_machine_is_resumed(
     let (id, term) = (Revision(second["id"].as_str().unwrap().parse().unwrap()), node.leading().unwrap());
     let end = DrainCommand::End { machine: "m1".parse().unwrap(), id, obstacles: Some("server pay".into()), term };
     node.propose_internal(Command::from(end).into()).await.unwrap();
-    let warns = async || cluster.get("/v1/cluster").await.text.contains("missed its deadline");
+    let warns = async || cluster.get("/v1/cluster").await.text.contains("could not move every server");
     assert!(warns().await);
     cluster.post("/v1/machines/m1/resume", Value::Null).await.ok(200);
     assert!(!warns().await);

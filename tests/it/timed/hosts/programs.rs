@@ -276,21 +276,6 @@ async fn file_system_is_mounted_on_one_host_at_a_time() {
     apply(&hosts, "files", &settings);
     assert_eq!(hosts.phase("files", "running").await["machine"], HOSTS[0]);
 
-    // A shell in the directory would keep the stopped server from moving on.
-    let (mut shell, entered) = (hosts.network().command(HOSTS[0], Path::new("sh")), hosts.dir().join("entered"));
-    let shell = shell.args(["-c", r#"cd "$0" && : >"$1" && read line"#]).args([&at, &entered]);
-    let mut shell = shell.stdin(std::process::Stdio::piped()).spawn().expect("it starts");
-    hosts.until("the shell is in the directory", async |_| entered.exists()).await;
-    for command in [
-        &["server", "move", "files", "--to", HOSTS[1]][..],
-        &["server", "restart", "files"],
-        &["machine", "drain", HOSTS[0], "-m", "patch"],
-    ] {
-        let refusal = String::from_utf8(hosts.cli(&[command, &["--yes"]].concat()).stderr).expect("text");
-        assert!(refusal.contains("LW0413") && refusal.contains("(sh)"), "{command:?}: {refusal}");
-    }
-    shell.wait().expect("it ends with its input");
-
     let mounts = watch_mounts(&hosts, &at, [0, 1]);
     let requested_at = boot_ns();
     hosts.must(&["server", "move", "files", "--to", HOSTS[1]]);
@@ -324,6 +309,24 @@ async fn file_system_is_mounted_on_one_host_at_a_time() {
     assert_eq!(instances_on(&hosts, 0).len(), 3);
     hosts.plug_in(1);
     hosts.until_connected(3).await;
+
+    // A shell in the directory keeps the disk on its host, so the server returns there. A restart needs no unmount.
+    let (mut shell, entered) = (hosts.network().command(HOSTS[0], Path::new("sh")), hosts.dir().join("entered"));
+    let shell = shell.args(["-c", r#"cd "$0" && : >"$1" && read line"#]).args([&at, &entered]);
+    let mut shell = shell.stdin(Stdio::piped()).spawn().expect("it starts");
+    hosts.until("the shell is in the directory", async |_| entered.exists()).await;
+    for command in [&["server", "move", "files", "--to", HOSTS[2]][..], &["machine", "drain", HOSTS[0], "-m", "patch"]]
+    {
+        let output = hosts.cli(&[command, &["--yes"]].concat());
+        let error = String::from_utf8(output.stderr).expect("text");
+        assert!(!output.status.success() && error.contains("(sh)"), "{command:?}: {error}");
+        assert_eq!(hosts.phase("files", "running").await["machine"], HOSTS[0]);
+    }
+    hosts.must(&["machine", "uncordon", HOSTS[0]]);
+    hosts.must(&["server", "restart", "files"]);
+    shell.wait().expect("it ends with its input");
+    assert!(instances_on(&hosts, 0).len() > 3);
+
     assert!(disk.is_in_use());
     hosts.must(&["server", "stop", "files"]);
     assert!(!disk.is_in_use(), "the device is still in use");

@@ -3,7 +3,7 @@
 //! Invariants: a spec is shown with its defaults written out, except for optional additions such as the keys of its
 //! extension. An error names the key and the fix.
 
-use leaseward_state::internal::{InheritedTimeouts, ServerExtension, check_unit};
+use leaseward_state::internal::{self, InheritedTimeouts, ServerExtension, check_unit};
 use leaseward_state::limits::{START_TIMEOUT_MS, STOP_GRACE_MS};
 use leaseward_state::server::{
     CheckContext, Failback, FenceLevel, HealthCheck, ManagerKind, Probe, RestartPolicy, ServerKind, ServerSpec,
@@ -71,7 +71,9 @@ impl ServerFile {
             extension.unprobed.extend((vip.probe == Some(false)).then_some(ip));
             extension.prefixes.extend(prefix.map(|prefix| (ip, prefix)));
         }
-        extension.standby_check = self.standby_check.as_ref().map(StandbyCheckFile::to_check).transpose()?;
+        let to_check = |file: &Option<StandbyCheckFile>, kind| file.as_ref().map(|it| it.to_check(kind)).transpose();
+        extension.standby_check = to_check(&self.standby_check, internal::CheckKind::Standby)?;
+        extension.preference_check = to_check(&self.preference_check, internal::CheckKind::Preference)?;
         extension.with_service = self.with_service().map_err(invalid)?;
         Ok((spec, extension))
     }
@@ -95,6 +97,7 @@ impl ServerFile {
             }
         }
         file.standby_check = extension.standby_check.as_ref().map(StandbyCheckFile::from_check);
+        file.preference_check = extension.preference_check.as_ref().map(StandbyCheckFile::from_check);
         file
     }
 
@@ -326,7 +329,7 @@ impl RestartFile {
     fn to_policy(&self, runs_nothing: bool) -> Result<RestartPolicy, Box<Problem>> {
         let defaults = match runs_nothing {
             // There is nothing to restart, and the address must come back whenever the checked service does.
-            true => RestartPolicy { in_place: 0, cluster: 0, ..RestartPolicy::default() },
+            true => RestartPolicy { in_place: 0, ..RestartPolicy::default() },
             false => RestartPolicy::default(),
         };
         let backoff_ms = match &self.backoff {

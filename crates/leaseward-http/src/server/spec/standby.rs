@@ -1,15 +1,15 @@
-//! The `[standby_check]` table of a server spec, and its defaults.
+//! The `[standby_check]` and `[preference_check]` tables of a server spec, and their defaults.
 
-use leaseward_state::internal::StandbyCheck;
+use leaseward_state::internal::{CheckKind, StandbyCheck};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::model::{Duration, Problem};
 use crate::problem::invalid;
 
-/// A command that runs on each idle candidate machine. The server starts only where the command passes.
+/// A command that runs on candidate machines, and shows whether they suit the server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(deny_unknown_fields, expecting = "a standby check as { command = [\"/usr/local/bin/ready\"] }")]
+#[serde(deny_unknown_fields, expecting = "a check as { command = [\"/usr/local/bin/ready\"] }")]
 pub(crate) struct StandbyCheckFile {
     /// The absolute path of a program, and its arguments. It must exit with 0.
     command: Vec<String>,
@@ -22,16 +22,16 @@ pub(crate) struct StandbyCheckFile {
     /// Timeout of one run; at most 1h. Default: `5s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     timeout: Option<Duration>,
-    /// Consecutive successes that make a machine fit. Default: `2`.
+    /// Consecutive successes after which a failing check passes. Default: `2`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rise: Option<u32>,
-    /// Consecutive failures that make a machine unfit. Default: `3`.
+    /// Consecutive failures after which a passing check fails. Default: `3`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     fall: Option<u32>,
 }
 
 impl StandbyCheckFile {
-    pub(super) fn to_check(&self) -> Result<StandbyCheck, Box<Problem>> {
+    pub(super) fn to_check(&self, kind: CheckKind) -> Result<StandbyCheck, Box<Problem>> {
         let check = StandbyCheck {
             command: self.command.clone(),
             user: self.user.clone(),
@@ -40,7 +40,7 @@ impl StandbyCheckFile {
             rise: self.rise.unwrap_or(2),
             fall: self.fall.unwrap_or(3),
         };
-        check.broken_rule().map_or(Ok(check), |rule| Err(invalid(rule)))
+        check.broken_rule(kind).map_or(Ok(check), |rule| Err(invalid(rule)))
     }
 
     pub(super) fn from_check(check: &StandbyCheck) -> Self {
@@ -70,6 +70,17 @@ mod tests {
         assert_eq!(stored.1.standby_check.as_ref().map(|check| (check.rise, check.fall)), Some((7, 3)));
         let shown = ServerFile::from_stored("web", &stored.0, Some(&stored.1)).to_toml().unwrap();
         assert_eq!(ServerFile::from_toml(&shown).unwrap().to_stored().unwrap(), stored);
+    }
+
+    #[test]
+    fn preference_check_is_stored_beside_the_standby_check_and_names_its_own_keys() {
+        let both = |keys: &str| ServerFile::from_toml(&spec(&format!("command = ['/a']\n[preference_check]\n{keys}")));
+        let (stored, extension) = both("command = ['/b']").unwrap().to_stored().unwrap();
+        let commands = [&extension.standby_check, &extension.preference_check].map(|it| &it.as_ref().unwrap().command);
+        assert_eq!(commands, [&["/a"], &["/b"]]);
+        let shown = ServerFile::from_stored("web", &stored, Some(&extension)).to_toml().unwrap();
+        assert_eq!(ServerFile::from_toml(&shown).unwrap().to_stored().unwrap().1, extension);
+        assert!(both("command = ['b']").unwrap_err().detail.contains("`preference_check.command`"));
     }
 
     #[test]

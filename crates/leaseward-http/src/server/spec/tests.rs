@@ -62,7 +62,7 @@ fn complete_spec_round_trips() {
     .unwrap();
     let spec = file.to_spec().unwrap();
     assert_eq!((spec.start_timeout_ms, spec.stop_grace_ms, spec.grace_ms), (60_000, 10_000, Some(250)));
-    assert_eq!((spec.restart.in_place, spec.restart.cluster), (1, 6));
+    assert_eq!((spec.restart.in_place, spec.restart.cluster), (1, 0));
     assert_eq!(spec.check.as_ref().map(|check| (check.interval_ms, check.misses)), Some((5_000, 3)));
     let round_tripped = ServerFile::from_spec("pay-1", &spec);
     assert_eq!(round_tripped.to_spec().unwrap(), spec);

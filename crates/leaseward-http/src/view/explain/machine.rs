@@ -170,7 +170,7 @@ fn servers(explanation: &mut Explanation, state: &State, name: &MachineName, mac
             }
             _ => continue,
         }
-        if drains || server::view::phase(stored_server) != ServerPhase::Running {
+        if drains || server::view::current_phase(state, server, stored_server) != ServerPhase::Running {
             explanation.hint(format!("leaseward explain {subject}"), "see what the server waits for");
         }
     }
