@@ -2,7 +2,7 @@
 //!
 //! `lines` removes comments and expands includes, definitions and conditions. `tree` turns the lines into blocks, and
 //! `config` reads those into one machine's instances. `merge` joins the instances of all machines into servers, whose
-//! `checks` and `hooks` come from the tracked and the notify scripts.
+//! `checks` and `hooks` come from the tracked and the notify scripts. `weights` finds the tests whose weight matters.
 
 mod checks;
 mod command;
@@ -12,8 +12,10 @@ mod hooks;
 mod keywords;
 mod lines;
 mod merge;
+mod test;
 mod tree;
 mod view;
+mod weights;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

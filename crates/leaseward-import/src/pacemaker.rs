@@ -35,7 +35,7 @@ pub fn import_pacemaker(source: &Source) -> Result<Import, ImportError> {
     relations::read(&mut cib, &mut plan);
     location::read(&mut cib, &cluster, &mut plan);
     dependents::add_displacement(&mut cib, &mut plan);
-    dependents::limit_retries(&mut cib, &mut plan);
+    plan.drafts.iter_mut().for_each(dependents::widen_window);
     placement::choose(&mut cib, &cluster, &mut plan);
 
     let servers: Vec<_> = plan.drafts.into_iter().map(|draft| draft.server).collect();

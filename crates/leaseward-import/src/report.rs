@@ -184,10 +184,13 @@ impl Directives {
 
     /// Has no effect on a directive that another use has translated.
     pub(crate) fn not_needed(&mut self, id: Id, reason: &'static str) {
-        let settled = &mut self.entries[id.0].settled;
-        if !matches!(settled, Some((Outcome::Translated, _))) {
-            *settled = Some((Outcome::NotNeeded, reason.into()));
+        if !self.is_translated(id) {
+            self.entries[id.0].settled = Some((Outcome::NotNeeded, reason.into()));
         }
+    }
+
+    pub(crate) fn is_translated(&self, id: Id) -> bool {
+        matches!(self.entries[id.0].settled, Some((Outcome::Translated, _)))
     }
 
     pub(crate) fn needs_work(&mut self, id: Id, gap: Gap) {

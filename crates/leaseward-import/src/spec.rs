@@ -44,7 +44,8 @@ pub(crate) struct Server {
     pub(crate) mounts: Vec<Mount>,
     pub(crate) ocf: Option<Ocf>,
     pub(crate) check: Option<Check>,
-    pub(crate) standby_check: Option<StandbyCheck>,
+    pub(crate) standby_check: Option<MachineCheck>,
+    pub(crate) preference_check: Option<MachineCheck>,
     pub(crate) restart: Option<Restart>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) hooks: BTreeMap<&'static str, Hook>,
@@ -86,8 +87,9 @@ pub(crate) struct Check {
     pub(crate) misses: u64,
 }
 
+/// A `standby_check` or a `preference_check`.
 #[derive(Debug, Serialize)]
-pub(crate) struct StandbyCheck {
+pub(crate) struct MachineCheck {
     pub(crate) command: Vec<String>,
     pub(crate) user: Option<String>,
     pub(crate) interval: Millis,
@@ -100,7 +102,6 @@ pub(crate) struct StandbyCheck {
 pub(crate) struct Restart {
     pub(crate) in_place: Option<u32>,
     pub(crate) per: Option<Millis>,
-    pub(crate) cluster: Option<u32>,
     pub(crate) cluster_per: Option<Millis>,
 }
 

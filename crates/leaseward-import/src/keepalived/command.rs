@@ -31,17 +31,19 @@ pub(super) fn read(directive: &Directive, directives: &mut Directives) -> (Optio
     if argv.iter().any(|word| is_shell_operator(word)) {
         directives.needs_work(directive.id, gaps::SHELL_SYNTAX);
     }
-    if argv[1..]
-        .iter()
-        .flat_map(|word| word.split([' ', ';']))
-        .any(|word| word.trim_end_matches(".service") == "keepalived")
-    {
+    if names_keepalived(&argv) {
         directives.needs_work(directive.id, gaps::USES_KEEPALIVED);
     }
 
     // keepalived searches PATH, but hooks and standby checks need an absolute path.
     let search = (!argv[0].starts_with('/')).then(|| "/usr/bin/env".to_owned());
     (Some(search.into_iter().chain(argv).collect()), rest)
+}
+
+/// Returns whether a command has keepalived among its arguments.
+pub(super) fn names_keepalived(argv: &[String]) -> bool {
+    let mut words = argv.iter().skip(1).flat_map(|word| word.split([' ', ';']));
+    words.any(|word| word.trim_end_matches(".service") == "keepalived")
 }
 
 /// Returns whether a word of a command names a file that is copied with keepalived's own.

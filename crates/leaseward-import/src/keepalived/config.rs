@@ -72,7 +72,9 @@ impl Tracker {
 /// How much a tracker changes the priority. With 0, a failure makes the machine give up the instance.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Weight {
-    pub(super) amount: u8,
+    /// A positive amount is added while the test passes, and a negative one while it fails.
+    pub(super) amount: i16,
+    /// The test passes if its command fails.
     pub(super) is_reversed: bool,
 }
 
@@ -221,7 +223,7 @@ impl Reader<'_> {
                 (TrackerKind::Script, "script") => {
                     let (command, rest) = command::read(directive, self.directives);
                     tracker.command = command;
-                    self.translated(directive, "`check.command` and `standby_check.command`", rest.is_empty());
+                    self.translated(directive, "`command` of the checks", rest.is_empty());
                 }
                 (TrackerKind::Script, "interval") => {
                     let interval = self.number(directive, 1000, 0..=HOUR_MS, "`interval` of the checks")?;
@@ -233,10 +235,11 @@ impl Reader<'_> {
                     tracker.timeout_ms = timeout.filter(|timeout| *timeout > 0);
                 }
                 (TrackerKind::Script, "rise") => {
-                    tracker.rise = self.number(directive, 1, 1..=10_000, "`standby_check.rise`")?.unwrap_or(1);
+                    tracker.rise = self.number(directive, 1, 1..=10_000, "`rise` of the checks")?.unwrap_or(1);
                 }
                 (TrackerKind::Script, "fall") => {
-                    tracker.fall = self.number(directive, 1, 1..=10_000, "`check.misses`")?.unwrap_or(1);
+                    tracker.fall =
+                        self.number(directive, 1, 1..=10_000, "`fall` or `misses` of the checks")?.unwrap_or(1);
                 }
                 (TrackerKind::Script, "user") => tracker.user = self.account(directive, &directive.words[1..]),
                 (TrackerKind::Process, "process") => {
@@ -548,7 +551,7 @@ impl Reader<'_> {
         Ok(number)
     }
 
-    /// Reads `weight NUMBER [reverse]`. The sign does not matter: a failure always leaves the priority lower.
+    /// Reads `weight NUMBER [reverse]`.
     fn weight(&mut self, directive: &Directive, words: &[String]) -> Result<Option<Weight>, ImportError> {
         let words: Vec<_> = words.iter().map(String::as_str).collect();
         let (amount, is_reversed) = match words[..] {
@@ -560,11 +563,12 @@ impl Reader<'_> {
             }
         };
         self.refuse_placeholder(directive, amount)?;
-        let amount = amount.trim_start_matches('-').parse().ok();
+        let amount = amount.parse::<i16>().ok().filter(|amount| (-254..=254).contains(amount));
         if amount.is_none() {
             self.directives.needs_work(directive.id, gaps::BAD_VALUE);
         }
-        Ok(amount.map(|amount| Weight { amount, is_reversed }))
+        // `reverse` subtracts a positive weight while the command succeeds, which is while the test fails.
+        Ok(amount.map(|amount| Weight { amount: if is_reversed { -amount } else { amount }, is_reversed }))
     }
 
     /// Reads `USER [GROUP]`.

@@ -144,31 +144,18 @@ crate::report::gaps! {
         "the scripts are too long for a spec, so it lacks this one",
         "move the commands into a file",
         "reference/server-spec.md#validation";
-    WEIGHT:
-        "checks have no weights: if this one fails on every machine, the address keeps moving, with outages, where \
-         keepalived kept it. The spec also does not run it on standbys, and so has no `failback`",
-        "if it passes on a healthy backup, remove the weight and import again",
-        "how-to/from-keepalived.md#weights";
-    WEAK_WEIGHT:
-        "with this weight, priority and preemption, a failure did not move the address, but a failed check does",
-        "keep the check if a failure should move the address, and otherwise remove it",
-        "how-to/from-keepalived.md#weights";
-    REVERSE_WEIGHT:
-        "`reverse` prefers a machine on which the test fails, so the spec lacks it",
-        "write a check that passes where the address should be",
-        "how-to/from-keepalived.md#weights";
     TRACKER:
         "Leaseward does not track files, BFD sessions, source addresses or numbers of processes, so the address \
          stays when one fails",
-        "test the same in `check` and `standby_check`",
+        "test the same in `check` and `standby_check`, or in `preference_check` if it has a weight",
         "reference/placement.md#standby-checks";
     MIXED_TIMING:
         "all tests become one check, which waits as long as the most tolerant, so this one would move the address \
          more than 5 s later than in keepalived",
-        "choose `check.misses`, and `rise` and `fall` of `standby_check`, to suit all tests",
+        "choose `misses`, `rise` and `fall` of the checks to suit all tests",
         "how-to/from-keepalived.md#scripts";
     MATCHES_SHELL:
-        "this script searches command lines, and would find the shell that joins it with the other checks",
+        "this script searches command lines, and would find the shell that reverses it or joins it with others",
         "move the checks into one file",
         "how-to/from-keepalived.md#scripts";
     ONE_STOP_HOOK:

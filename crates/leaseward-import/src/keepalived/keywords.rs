@@ -49,7 +49,7 @@ const NOT_NEEDED: Table<&str> = &[
     ("dynamic_interfaces default_interface", "the agent watches the links of the addresses itself"),
     ("accept", "the machine that has the address accepts packets for it"),
     ("promote_secondaries", "the agent removes an address without affecting the others"),
-    ("init_fail", "a machine gets the server only after its standby check has passed"),
+    ("init_fail", "a machine counts as healthy only after its check has passed"),
     ("notification_email* smtp_* no_email_faults no_checker_emails", "it matters only with smtp_alert"),
     ("lvs_* checker_* rs_init_notifies nftables_ipvs* net_namespace_ipvs", "it matters only with virtual_server"),
     (

@@ -7,12 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use leaseward_state::server::{RestartPolicy, ServerSpec};
+use leaseward_state::server::ServerSpec;
 
 use super::cib::Cib;
-use super::plan::{Link, Plan};
+use super::plan::{Draft, Link, Plan};
 use super::{gaps, values};
-use crate::spec::{Millis, Server};
+use crate::spec::Millis;
 
 /// Returns a server and all that `next` leads to from it.
 fn reachable<I: Iterator<Item = usize>>(cib: &Cib<'_>, start: usize, next: impl Fn(usize) -> I) -> BTreeSet<usize> {
@@ -139,52 +139,24 @@ pub(super) fn check_machines(cib: &mut Cib<'_>, plan: &Plan<'_>, allowed: &[BTre
     }
 }
 
-/// Decides whether each server is ever given up.
-///
-/// Pacemaker restarts a resource for ever, unless it has a `migration-threshold` whose failures never expire. But a
-/// server that tries the machines in turn takes its group along, so it must stop trying if that interrupts a program.
-/// And a partly running group displaces other servers only for a member that has used up `restart.cluster`.
-pub(super) fn limit_retries(cib: &mut Cib<'_>, plan: &mut Plan<'_>) {
-    for members in plan.groups().values() {
-        let displaces = members.iter().any(|at| !plan.drafts[*at].apart.is_empty());
-        let spared = members.iter().filter(|at| members.len() > 1 && (displaces || !plan.drafts[**at].is_passive()));
-        // Only `after` stops a member when another one fails.
-        let stops_with = |at| reachable(cib, at, |at| plan.drafts[at].after.iter().copied());
-        let needed: Vec<_> =
-            spared.map(|at| if displaces { stops_with(*at) } else { prerequisites(cib, plan, *at) }).collect();
-
-        for at in members {
-            let draft = &mut plan.drafts[*at];
-            let is_passive = draft.is_passive();
-            if needed.iter().any(|servers| !servers.contains(at)) {
-                let restart = draft.server.restart.get_or_insert_default();
-                restart.cluster = Some(RestartPolicy::default().cluster);
-                // An address or a mount that keeps failing does so in its start, which Pacemaker does not repeat.
-                if restart.per.is_some() || restart.in_place.is_none() && !is_passive {
-                    cib.directives.needs_work(draft.id, gaps::RETRY_LIMIT);
-                }
-            } else if !is_passive {
-                // It is the default for a server without a program.
-                draft.server.restart.get_or_insert_default().cluster = Some(0);
-            }
-            widen_window(&mut draft.server);
-        }
-    }
-}
-
 /// Makes `restart.per` long enough for all restarts in place, or a server that fails slowly would never move.
 ///
 /// Until now it holds `failure-timeout`, which Pacemaker counts from the last failure, not from the first.
-fn widen_window(server: &mut Server) {
-    let Some(restart) = &mut server.restart else { return };
+pub(super) fn widen_window(draft: &mut Draft) {
+    // A server without a program is not restarted in place by default.
+    if draft.is_passive() && draft.server.restart.is_none() {
+        return;
+    }
+    let server = &mut draft.server;
+    let (in_place, per) = server.restart.as_ref().map_or((None, None), |restart| (restart.in_place, restart.per));
     let default_spec = ServerSpec::new([""]);
     let millis = |configured: Option<Millis>, default| configured.map_or(default, |duration| duration.0);
 
     let attempt = millis(server.start_timeout, default_spec.start_timeout_ms)
         + millis(server.stop_grace, default_spec.stop_grace_ms);
-    let attempts = u64::from(restart.in_place.unwrap_or(default_spec.restart.in_place)) + 1;
-    let window = attempts * attempt.max(millis(restart.per, 0));
-    if restart.per.is_some() || window > default_spec.restart.per_ms {
-        restart.per = Some(Millis(window.min(values::DURATION_MAX.0)));
+    let attempts = u64::from(in_place.unwrap_or(default_spec.restart.in_place)) + 1;
+    let window = attempts * attempt.max(millis(per, 0));
+    if per.is_some() || window > default_spec.restart.per_ms {
+        server.restart.get_or_insert_default().per = Some(Millis(window.min(values::DURATION_MAX.0)));
     }
 }

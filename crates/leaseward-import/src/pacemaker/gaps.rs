@@ -131,8 +131,8 @@ crate::report::gaps! {
         "test a move, and if necessary announce the address in a `post_start` hook",
         "reference/hooks.md#steps";
     BUSY_MOUNT:
-        "Pacemaker kills every process that uses this mount; here one outside the server, such as a shell, leaves a \
-         failed server stuck",
+        "Pacemaker kills every process that uses this mount; here one outside the server, such as a shell, keeps \
+         the server on its machine",
         "add an `unmount` hook that kills them, or keep other processes out of the directory",
         "how-to/from-pacemaker.md#busy-mounts";
 
@@ -152,10 +152,6 @@ crate::report::gaps! {
         "a failed stop is retried and fences no machine, so the server stays down until the stop succeeds",
         "alert on stuck servers, and power their machine off by hand",
         "reference/hooks.md#free-a-stuck-server";
-    RETRY_LIMIT:
-        "Pacemaker keeps retrying this resource; Leaseward tries its group on each candidate, and then it stays failed",
-        "alert on failed servers, or set `restart.cluster = 0` if the group may keep moving",
-        "how-to/from-pacemaker.md#repeated-failures";
     MULTIPLE_ACTIVE:
         "an instance that was started outside the cluster does not stop or block the server",
         "make sure that nothing else starts it, such as the boot of a machine",

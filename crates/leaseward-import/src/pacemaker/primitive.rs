@@ -133,7 +133,7 @@ fn meta_attribute(cib: &mut Cib<'_>, name: &str, Pair { id, value }: Pair<'_>, d
             Some(Millis(0)) => directives.not_needed(id, "it is off; failures count for `restart.per`"),
             Some(timeout) => {
                 server.restart.get_or_insert_default().per = Some(timeout);
-                directives.translated(id, "`restart.per`, and the server is never given up");
+                directives.translated(id, "`restart.per`");
             }
             None => directives.needs_work(id, gaps::BAD_VALUE),
         },

@@ -152,28 +152,138 @@ fn instances_are_merged_by_address_and_differences_are_reported() {
     }
 }
 
-#[test]
-fn weighted_test_needs_work_and_is_no_condition_for_starting() {
-    let (strong, weak) = (&["checks have no weights"][..], &["checks have no weights", "did not move the address"][..]);
-    for (weight, second, open) in [
-        ("weight -20", "priority 90", strong),
-        ("weight 11", "priority 90", strong),
-        ("weight -10", "priority 90", weak),
-        ("weight -20", "priority 90 ; nopreempt", weak),
-        ("weight 0", "priority 1 ; nopreempt", &[]),
-    ] {
-        let script = format!("script /bin/check ; {weight}");
-        let imported = import(&[with_script(&script, ""), with_script(&script, second)]);
-        imported.assert_open(open);
-        let has = ["check", "standby_check", "failback"].map(|key| !imported.spec("A")[key].is_null());
-        assert_eq!(has, [true, open.is_empty(), open.is_empty()], "{weight}");
-    }
-    let mixed = import(&[with_script("script /bin/check", "track_interface { eth1 weight 5 }")]);
-    assert_eq!(mixed.spec("A")["standby_check"]["command"], json!(["/bin/check"]));
+/// Imports a script with this weight, from a file for each machine's further lines.
+fn weighted(weight: &str, machines: &[&str]) -> Imported {
+    let script = format!("script /bin/check ; weight {weight}");
+    import(&machines.iter().map(|lines| with_script(&script, lines)).collect::<Vec<_>>())
+}
 
-    let reversed = import(&[with_script("script /bin/check ; weight 5 reverse", "")]);
-    reversed.assert_open(&["`reverse`"]);
-    assert_eq!(reversed.spec("A")["check"], Value::Null);
+/// Asserts that nothing needs work, that A has exactly these checks, and that its notes have these texts.
+#[track_caller]
+fn assert_checks(imported: &Imported, keys: &[&str], notes: &[&str]) {
+    imported.assert_open(&[]);
+    let (spec, report) = (imported.spec("A"), imported.0.report());
+    let found = ["check", "standby_check", "preference_check"].into_iter().filter(|key| !spec[key].is_null());
+    assert_eq!(found.collect::<Vec<_>>(), keys, "{report}");
+    let found: Vec<_> = imported.0.notes.iter().filter(|note| note.starts_with("A: ")).collect();
+    assert!(found.len() == notes.len() && found.iter().zip(notes).all(|(note, text)| note.contains(text)), "{report}");
+}
+
+#[test]
+fn weight_that_moved_the_address_becomes_a_preference() {
+    for (weight, machines) in [
+        ("-20", &["", "priority 90"][..]),
+        ("11", &["", "priority 90"]),
+        ("1", &["", ""]),
+        ("-2", &["priority 101", "", ""]),
+    ] {
+        assert_checks(&weighted(weight, machines), &["preference_check"], &[]);
+    }
+
+    for (own, tracked, keys) in [(0, -20, &["preference_check"][..]), (-20, 0, &["check", "standby_check"])] {
+        let file = with_script(&format!("script /bin/check ; weight {own}"), "")
+            .replace("{ s }", &format!("{{ s weight {tracked} }}"));
+        assert_checks(&import(&[&file, &file]), keys, &[]);
+    }
+
+    let script = "script /bin/check ; weight -20 ; interval 2 ; rise 4 ; fall 3 ; user nobody";
+    let spec = import(&[with_script(script, ""), with_script(script, "priority 90")]).spec("A");
+    let expected =
+        json!({ "command": ["/bin/check"], "user": "nobody", "interval": "2s", "timeout": "2s", "rise": 4, "fall": 3 });
+    assert_eq!(spec["preference_check"], expected);
+    assert_eq!([&spec["failback"], &spec["restart"]], [&json!("auto-after 3s"), &Value::Null]);
+}
+
+#[test]
+fn weight_that_never_moved_the_address_is_left_out_with_a_note() {
+    for (weight, machines, reason) in [
+        ("-10", &["", "priority 90"][..], "too small"),
+        // A priority stays between 1 and 254.
+        ("5", &["priority 254", "priority 253"], "too small"),
+        ("-200", &["", "priority 1"], "too small"),
+        ("-20", &["nopreempt", "priority 90 ; nopreempt"], "`nopreempt`"),
+        ("-20", &["priority 255", "priority 254"], "priority 255"),
+        ("-20", &["state MASTER"], "priority 255"),
+    ] {
+        let imported = weighted(weight, machines);
+        assert_checks(&imported, &[], &[reason]);
+        assert!(!imported.0.report().contains("of the checks"), "the script's lines are not translated");
+    }
+
+    let stops = with_script("script \"sh -c 'pidof app || pkill keepalived'\" ; weight 2", "priority 255");
+    import(&[stops]).assert_open(&["stops keepalived"]);
+}
+
+#[test]
+fn weight_that_sometimes_moved_the_address_is_kept_with_a_note() {
+    for (machines, note) in [
+        (&[""][..], "one file does not show"),
+        (&["nopreempt", "priority 90"], "only in some cases"),
+        (&["", "priority 90 ; nopreempt"], "only in some cases"),
+        (&["priority 255", "", "priority 90"], "only in some cases"),
+        (&["nopreempt", "nopreempt", "nopreempt"], "only in some cases"),
+    ] {
+        assert_checks(&weighted("-20", machines), &["preference_check"], &[note]);
+    }
+}
+
+#[test]
+fn several_weights_become_one_preference() {
+    for (script, link, is_joined, notes) in [
+        ("-20", "30", true, &["sums of the weights"][..]),
+        ("-6", "-6", true, &["only in some cases", "sums of the weights"]),
+        ("-20", "-6", false, &["too small"]),
+    ] {
+        let tracked = format!("track_interface {{ eth1 weight {link} }}");
+        let imported = weighted(script, &[&tracked, &format!("priority 90 ; {tracked}")]);
+        assert_checks(&imported, &["preference_check"], notes);
+        assert_eq!(imported.spec("A")["preference_check"]["command"][0] == "/bin/sh", is_joined);
+    }
+
+    let file =
+        with_script("script /bin/check", "track_process { p weight 5 }") + "vrrp_track_process p { process app }";
+    let spec = import(&[&file, &file]).spec("A");
+    let programs = ["check", "standby_check", "preference_check"].map(|key| spec[key]["command"][0].clone());
+    assert_eq!(programs, ["/bin/check", "/bin/check", "/usr/bin/pgrep"]);
+}
+
+#[test]
+fn sync_group_decides_whether_a_weight_counts() {
+    let (preference, required) = (&["preference_check"][..], &["check", "standby_check"][..]);
+    for (of_instance, of_group, keys, notes) in [
+        ("track_script { s }", "", &[][..], &["in a sync group"][..]),
+        ("track_script { s }", "sync_group_tracking_weight", preference, &[]),
+        ("track_interface { eth1 weight 5 }", "", required, &[]),
+        ("", "track_script { s }", preference, &[]),
+        ("priority 255", "track_script { s }", required, &[]),
+    ] {
+        let group = format!("vrrp_sync_group A {{\ngroup {{ A }}\n{of_group}\n}}\n");
+        let file = format!("vrrp_script s {{\nscript /bin/check\nweight 5\n}}\n{group}{}", instance(of_instance));
+        assert_checks(&import(&[&file, &file]), keys, notes);
+    }
+}
+
+#[test]
+fn weights_that_differ_between_machines_need_work() {
+    let file = |weight, lines| with_script(&format!("script /bin/check ; weight {weight}"), lines);
+    // The second machine lacks the test, requires it, or has the higher priority while it passes.
+    for second in [instance("priority 90"), file(0, "priority 90"), file(40, "priority 90")] {
+        import(&[file(-20, ""), second]).assert_open(&["files differ"]);
+    }
+}
+
+#[test]
+fn reversed_test_passes_where_its_script_fails() {
+    for (weight, key) in [("5", "preference_check"), ("-5", "preference_check"), ("0", "standby_check")] {
+        for (script, passes) in [("true ; timeout 60", false), ("false", true), ("\"sleep 30\" ; timeout 0.01", true)] {
+            let imported = import(&[with_script(&format!("script {script} ; fall 3 ; weight {weight} reverse"), "")]);
+            imported.assert_open(&[]);
+            let check = &imported.spec("A")[key];
+            assert_eq!(execute(&check["command"]).status.success(), passes, "{check}");
+            assert_eq!([&check["rise"], &check["fall"]], [3, 1]);
+        }
+    }
+    import(&[with_script("script \"pgrep -f app\" ; weight 5 reverse", "")]).assert_open(&["would find the shell"]);
 }
 
 #[test]

@@ -307,33 +307,21 @@ fn dependent_that_could_keep_its_primary_down_needs_work() {
 }
 
 #[test]
-fn server_is_given_up_only_to_spare_its_group() {
-    for (options, alone, open) in [
-        ("", json!({ "cluster": 0 }), &["stays failed"][..]),
-        ("migration-threshold=100", json!({ "cluster": 0 }), &["stays failed"]),
-        ("migration-threshold=2", json!({ "cluster": 0, "in_place": 1 }), &[]),
-        (
-            "migration-threshold=2 failure-timeout=15s",
-            json!({ "cluster": 0, "in_place": 1, "per": "180s" }),
-            &["stays failed"],
-        ),
+fn server_is_never_given_up_alone_or_in_a_group() {
+    for (options, restart) in [
+        ("", Value::Null),
+        ("migration-threshold=100", Value::Null),
+        ("migration-threshold=2", json!({ "in_place": 1 })),
+        ("migration-threshold=2 failure-timeout=15s", json!({ "in_place": 1, "per": "180s" })),
     ] {
-        let resources = dummies("a") + &dummy("b", &meta(options));
-        assert_eq!(import(&resources, "").spec("b")["restart"], alone);
-
-        let grouped = import(&resources, &colocation("b", "a", '+'));
-        grouped.assert_open(open);
-        assert_eq!(["a", "b"].map(|name| grouped.spec(name)["restart"]["cluster"].clone()), [0, 6]);
+        let resources = dummies("a") + &dummies("x") + &dummy("b", &meta(options));
+        let together = colocation("b", "a", '+');
+        for constraints in [String::new(), together.clone(), together + &colocation("x", "a", '-')] {
+            let imported = import(&resources, &constraints);
+            imported.assert_open(&[]);
+            assert_eq!(imported.spec("b")["restart"], restart, "{options} {constraints}");
+        }
     }
-}
-
-#[test]
-fn member_of_a_group_that_displaces_has_a_budget() {
-    let resources = ocf("a", "IPaddr2", "ip=10.0.0.5") + &ocf("b", "IPaddr2", "ip=10.0.0.6") + &dummies("x");
-    let together = colocation("b", "a", '+');
-    assert_eq!(import(&resources, &together).spec("b")["restart"], Value::Null);
-    let apart = import(&resources, &(together + &colocation("x", "a", '-')));
-    assert_eq!(["a", "b"].map(|name| apart.spec(name)["restart"]["cluster"].clone()), [6, 6]);
 }
 
 #[test]
@@ -348,7 +336,7 @@ fn slow_start_gets_its_time_and_still_moves() {
 fn setting_that_changes_a_failure_needs_work() {
     let operation = |options| dummy("a", &format!("<operations><op {options}/></operations>"));
     for (resource, finding) in [
-        (ocf("a", "Filesystem", "device=files:/x directory=/x fstype=nfs"), "failed server stuck"),
+        (ocf("a", "Filesystem", "device=files:/x directory=/x fstype=nfs"), "keeps the server on its machine"),
         (ocf("a", "IPaddr2", "ip=10.0.0.5 arp_count_refresh=2"), "announced only when it moves"),
         (dummy("a", &meta("requires=nothing")), "without a quorum"),
         (dummy("a", &meta("multiple-active=block")), "outside the cluster"),
