@@ -5,6 +5,8 @@
 //! is reported once nothing of it remains. Nothing starts under a token that may already have been reported as gone.
 //! Only mutants break these rules. Only the replicated store's instances crash, and they restart in place.
 
+mod held_mounts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,15 +31,16 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
+use self::held_mounts::{Decision, Held};
 use crate::checker::{Checker, Shim};
 use crate::host::{Host, Program};
 use crate::member;
 use crate::mutant::Mutant;
-use crate::workload::Workload;
 use crate::workload::placement::check_standby;
 use crate::workload::services::Instances;
 use crate::workload::store::StoreHosts;
 use crate::workload::units::check_units;
+use crate::workload::{Workload, liveness};
 
 /// The kernel's longest delay in killing after a deadline: less than the grace period of its level.
 const KILL_DELAY_MAX: Duration = Duration::from_millis(80);
@@ -97,6 +100,9 @@ struct Agent {
     /// Starts that are under way, and under which token the last one of each server is.
     starts: JoinSet<Start>,
     starting: BTreeMap<ServerName, FencingToken>,
+    /// The file systems of dead instances that another program keeps busy.
+    held: BTreeMap<ServerName, Held>,
+    decisions: JoinSet<Decision>,
 }
 
 /// A start that the grant allows.
@@ -120,9 +126,23 @@ async fn run(host: Arc<Host>, config: Config, checker: Checker) {
     let (desired, sets) = watch::channel(BTreeMap::new());
     tokio::spawn(member::sync_sets(Arc::clone(&host), checker.clone(), sets, config.mutant));
     let boot_id = format!("{}-{}", host.name(), host.boots());
-    let (ended, running, starts, starting) = Default::default();
-    let mut agent =
-        Agent { host, config, checker, client, machine, boot_id, reports, desired, ended, running, starts, starting };
+    let (ended, running, starts, starting, held, decisions) = Default::default();
+    let mut agent = Agent {
+        host,
+        config,
+        checker,
+        client,
+        machine,
+        boot_id,
+        reports,
+        desired,
+        ended,
+        running,
+        starts,
+        starting,
+        held,
+        decisions,
+    };
     loop {
         let keeper = agent.session().await;
         agent.checker.agent_renews(&agent.host, keeper.standing());
@@ -178,6 +198,7 @@ impl Agent {
     async fn session(&mut self) -> Keeper {
         let (id, boot) = (self.host.id(), self.host.boots());
         let saved = self.checker.saved_session(id, boot);
+        (self.held, self.decisions) = Default::default();
         self.running =
             self.local_instances().into_iter().map(|(server, (number, token, _))| (server, (number, token))).collect();
         if let Some(session) = saved
@@ -197,15 +218,22 @@ impl Agent {
         let all_dead = self.kill_all().await || self.config.mutant == Some(Mutant::Sweep);
         let watchdog_ms = (!self.config.mounts.is_empty()).then_some(WATCHDOG.as_millis() as u64);
         let fence = if watchdog_ms.is_some() { FenceLevel::F4 } else { FenceLevel::F3 };
-        let open = OpenMachine {
+        let mut open = OpenMachine {
             machine: self.machine.clone(),
             incarnation: Incarnation { boot_id: self.boot_id.clone(), instance: self.checker.next_instance(id) },
             profile: MachineProfile { fence, watchdog_ms, ..MachineProfile::default() },
             swept: all_dead && saved.is_some(),
             ttl_ms: self.config.ttl.as_millis() as u64,
         };
+        let is_site = self.config.workloads.contains(&Workload::Liveness);
+        if is_site {
+            liveness::describe(&mut open.profile, &self.host);
+        }
         let sent = Moment::now();
         loop {
+            if is_site {
+                liveness::identify(&self.client, &open, &self.host, &self.checker).await;
+            }
             if let Ok(Reply::Session(session)) = self.client.write(Command::OpenMachine(open.clone())).await {
                 self.checker.save_session(id, boot, session.0);
                 self.host.log(&format!("opens session {session}"));
@@ -242,7 +270,7 @@ impl Agent {
         for (server, (number, token)) in std::mem::take(&mut self.running) {
             self.kill(&server, number, token).await;
         }
-        self.running.is_empty()
+        self.running.is_empty() && self.held.is_empty()
     }
 
     /// Kills an instance, and tears down its resources. Its end is reported once both are done.
@@ -251,6 +279,10 @@ impl Agent {
         if gone {
             sleep(between(Duration::ZERO, RESOURCE_SETUP_MAX)).await;
             gone = self.checker.tear_down(number);
+            if !gone && self.config.workloads.contains(&Workload::Liveness) {
+                self.held.insert(server.clone(), Held::new(number, token));
+                return;
+            }
         }
         if !gone {
             self.checker.count("copies that stay");
@@ -295,6 +327,17 @@ impl Agent {
             ));
             helpers.spawn(check_standby(host, checker, self.client.another(), keeper.session(), views.clone()));
         }
+        if self.config.workloads.contains(&Workload::Liveness) {
+            let (host, checker, session) = (Arc::clone(&self.host), self.checker.clone(), keeper.session());
+            helpers.spawn(check_units(
+                Arc::clone(&host),
+                checker.clone(),
+                self.client.another(),
+                session,
+                views.clone(),
+            ));
+            helpers.spawn(liveness::check_preference(host, checker, self.client.another(), session, views.clone()));
+        }
         let (mut reported, mut seen) = (BTreeMap::new(), Revision(0));
         let mut session_status = keeper.standing();
         loop {
@@ -320,6 +363,7 @@ impl Agent {
                     keeper.renew_now();
                 }
             }
+            self.follow_held_mounts(&view, keeper.session());
             self.reconcile(&view, &status, keeper).await;
             let live = view.sets.iter().filter_map(|(set, order)| Some((set.clone(), order.live?.number))).collect();
             let ignores_updates = self.config.mutant == Some(Mutant::Newest);
@@ -337,6 +381,7 @@ impl Agent {
                 _ = session_status.changed() => {}
                 _ = views.changed() => {}
                 Some(Ok(start)) = self.starts.join_next() => self.execute(start).await,
+                Some(Ok(decision)) = self.decisions.join_next() => self.apply_decision(decision),
                 () = sleep(Duration::from_millis(100)) => {}
             }
         }
@@ -381,7 +426,7 @@ impl Agent {
             return;
         }
         for order in &view.orders {
-            if self.ended.get(&order.server).is_some_and(|token| *token >= order.token) {
+            if self.ended.get(&order.server).is_some_and(|token| *token >= order.token) || self.is_held_back(order) {
                 continue;
             }
             let instance = self.running.get(&order.server).copied();
@@ -444,6 +489,9 @@ impl Agent {
         if is_last {
             self.starting.remove(&server);
         }
+        if self.held.get(&server).is_some_and(|held| !held.is_passed_to(token)) {
+            return;
+        }
         let (host, boot) = (self.host.id(), self.host.boots());
         let ignores_retired = self.config.mutant == Some(Mutant::Retire);
         if self.checker.retired(host, boot, &server).is_some_and(|retired| token <= retired) && !ignores_retired {
@@ -456,6 +504,16 @@ impl Agent {
         if deadline <= read(ClockKind::Boot) || self.running.contains_key(&server) {
             return;
         }
+        let (has_disk, is_missing) =
+            self.checker.site(|site| (site.disk_servers.contains(&server), site.without_disks.contains(&host)));
+        match self.held.remove(&server) {
+            Some(held) => self.checker.take_over(self.host.now(), held.number),
+            None if has_disk && is_missing => {
+                self.checker.count("starts without a disk");
+                return self.report_end(&server, token, ServerReport::NotStarted { why: "no such device".into() });
+            }
+            None => {}
+        }
         let armed_first = self.config.mutant != Some(Mutant::Arm);
         let shim = Shim {
             server: server.clone(),
@@ -464,7 +522,7 @@ impl Agent {
             boot,
             deadline: armed_first.then_some(deadline),
             kill_delay: between(Duration::ZERO, KILL_DELAY_MAX),
-            mounts: self.config.mounts.contains(&server),
+            mounts: has_disk || self.config.mounts.contains(&server),
             broken: self.config.mutant,
             executes: false,
         };

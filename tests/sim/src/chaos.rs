@@ -68,6 +68,8 @@ pub struct Chaos {
     pace: At,
     /// Whether clocks may violate the assumptions about them.
     breaks_clocks: bool,
+    /// Whether an operator demotes and replaces voters.
+    changes_voters: bool,
     /// What is to be undone, and when.
     undo: Vec<(At, Undo)>,
 }
@@ -76,13 +78,19 @@ impl Chaos {
     /// Returns faults that come at this pace: the longest time from one to the next.
     #[must_use]
     pub fn new(pace: At) -> Self {
-        Self { pace, breaks_clocks: false, undo: Vec::new() }
+        Self { pace, breaks_clocks: false, changes_voters: true, undo: Vec::new() }
     }
 
     /// Returns the same with virtual machines that are paused, and clocks whose rates are far beyond what is assumed.
     #[must_use]
     pub fn with_broken_clocks(self) -> Self {
         Self { breaks_clocks: true, ..self }
+    }
+
+    /// Returns the same without the changes of voters, which an operator would have to finish.
+    #[must_use]
+    pub fn without_voter_changes(self) -> Self {
+        Self { changes_voters: false, ..self }
     }
 
     /// Injects random faults into a cluster for this long.
@@ -216,6 +224,7 @@ impl Chaos {
                 count_fault(&harness.checker, "leadership handed over");
                 harness.submit(OperatorRequest::Rpc(RpcRequest::Members(MemberChange::Transfer(None))));
             }
+            25 | 32 if !self.changes_voters => self.operate(harness),
             25 => self.members(harness),
             26 => {
                 let voter = self.voter(harness);

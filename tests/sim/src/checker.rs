@@ -13,6 +13,7 @@ mod placement;
 mod registers;
 mod rollouts;
 mod services;
+mod site;
 mod stops;
 mod store;
 mod tokens;
@@ -31,6 +32,7 @@ use crate::trace::Trace;
 pub use executions::{LocalInstance, Shim};
 pub use holders::{Hold, Write};
 pub use registers::RegisterResponse;
+pub(crate) use site::Status;
 pub(crate) use store::{ADDRESS, STORE, StoreFaults};
 
 /// Observes a run and checks its invariants. Clones share the observations.
@@ -72,6 +74,7 @@ struct Inner {
     inbox: notifications::Inbox,
     keys: keys::Keys,
     service: services::Service,
+    site: site::Site,
     store: store::Store,
     rollout: rollouts::Rollout,
     standbys: placement::Standbys,

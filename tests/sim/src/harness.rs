@@ -1,7 +1,9 @@
 //! Assembles a simulated cluster, injects faults and checks the invariants after each step.
 
 mod heal;
+mod liveness;
 mod operator;
+mod placeable;
 mod restore;
 mod store;
 mod workloads;
@@ -144,6 +146,7 @@ impl Harness {
         self.start_operator(voters.clone());
         let servers: Vec<ServerName> =
             (0..self.setup.servers).filter_map(|i| ServerName::new(format!("s{i}")).ok()).collect();
+        let servers = if self.has(Workload::Liveness) { Vec::new() } else { servers };
         let mounts: BTreeSet<ServerName> = servers.iter().take(self.setup.mounts).cloned().collect();
         let competes = self.has(Workload::Placement);
         for server in servers.iter().filter(|_| !competes).cloned() {
@@ -173,7 +176,7 @@ impl Harness {
             self.world.install(id, client::program(config.clone(), self.checker.clone()));
             self.world.boot(id);
         }
-        if competes {
+        if competes || self.has(Workload::Liveness) {
             self.until("all machines are connected", 60 * SECOND, |harness| {
                 harness.leader_state().is_some_and(|state| state.machines().count() == harness.setup.agents)
             });
@@ -182,7 +185,7 @@ impl Harness {
         if self.has(Workload::Store) {
             self.define_store();
         }
-        let servers = self.all_servers();
+        let servers = if self.has(Workload::Liveness) { 0 } else { self.all_servers() };
         self.until("servers run", 60 * SECOND, |harness| harness.checker.executing() == servers);
     }
 
@@ -377,6 +380,7 @@ impl Harness {
                 self.boot_after(id, after);
             }
         }
+        self.finish_hooks();
         let due: Vec<usize> = self.reboots.extract_if(.., |_, at| *at <= now).map(|(id, _)| id).collect();
         for id in due {
             self.boot(id);
@@ -475,6 +479,10 @@ impl Harness {
     pub fn crash(&mut self, id: usize, loses_power: bool) {
         self.replicas.lock().expect("no holder of this lock panics").remove(&id);
         self.checker.process_exited(id);
+        self.checker.site(|site| {
+            site.known_since.remove(&id);
+            site.hooks.retain(|_, hook| hook.node != id || !loses_power);
+        });
         let seed = loses_power.then(|| self.world.random.r#gen());
         self.world.machines[id].crash(self.world.now, seed);
         self.reboots.remove(&id);

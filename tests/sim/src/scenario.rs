@@ -10,6 +10,7 @@ mod endurance;
 mod fencing;
 mod inputs;
 mod keys;
+mod liveness;
 mod notifications;
 mod recovery;
 mod replicas;
@@ -28,6 +29,7 @@ use crate::clocks::{MS, SECOND};
 use crate::harness::{Harness, OperatorRequest, Setup};
 use crate::mutant::Mutant;
 use crate::voter::Backend;
+use crate::workload::Workload;
 
 /// A scenario.
 pub struct Scenario {
@@ -157,14 +159,16 @@ impl Scenario {
         ALL.iter().find(|scenario| scenario.name == name)
     }
 
-    /// Runs the scenario, and then heals all faults.
+    /// Runs the scenario, and then heals all faults, unless it is in the liveness mode.
     #[must_use]
     pub fn run(&self, seed: u64, mutant: Option<Mutant>, print: bool) -> Harness {
         let mut harness = Harness::open(seed, (self.setup)(), mutant, print);
         if harness.is_passing() {
             (self.script)(&mut harness);
         }
-        harness.heal();
+        if !harness.has(Workload::Liveness) {
+            harness.heal();
+        }
         harness.run_for(10 * MS);
         harness
     }

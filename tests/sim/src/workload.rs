@@ -3,6 +3,7 @@
 
 pub(crate) mod backups;
 pub(crate) mod keys;
+pub(crate) mod liveness;
 pub(crate) mod notifications;
 pub(crate) mod placement;
 pub(crate) mod services;
@@ -43,6 +44,8 @@ pub enum Workload {
     Backups,
     /// Each voter reports when it is ready, as a deploy would ask it.
     Readiness,
+    /// The liveness mode: the script defines the servers, some faults never end, and no operator repairs anything.
+    Liveness,
 }
 
 /// Each server, and the one whose machine it shares.

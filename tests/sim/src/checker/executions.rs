@@ -104,6 +104,7 @@ impl Checker {
         let now = shim.host.now();
         shim.host.log(&format!("starts {} under {}", shim.server, shim.token));
         self.count("servers started");
+        self.check_unfenced_start(now, shim.host.id(), &shim.server);
         let before = self.lock().started.insert(shim.server.clone(), (shim.token, shim.host.id()));
         if let Some((token, host)) = before
             && (token > shim.token || (token == shim.token && host != shim.host.id()))
@@ -171,11 +172,23 @@ impl Checker {
     pub fn tear_down(&self, number: u64) -> bool {
         let mut inner = self.lock();
         let Some(shim) = inner.shims.get(&number) else { return true };
-        if shim.mounts && inner.stuck.contains(&shim.host.id()) {
+        if shim.mounts && (inner.stuck.contains(&shim.host.id()) || inner.site.busy.contains(&shim.host.id())) {
             return false;
         }
         inner.shims.remove(&number);
         true
+    }
+
+    /// Gives the file system of a dead instance to its successor, which has it mounted from now on.
+    pub(crate) fn take_over(&self, now: At, number: u64) {
+        let mut inner = self.lock();
+        let Some(Shim { server, host, .. }) = inner.shims.remove(&number) else { return };
+        let is_stale = inner.started.get(&server).is_some_and(|(_, last)| *last != host.id());
+        drop(inner);
+        self.count("mounts taken over");
+        if is_stale {
+            self.violated(now, &format!("{server} uses an old mount on {}, after it ran elsewhere", host.name()));
+        }
     }
 
     /// Returns the instances that execute or have resources on a host, with their numbers.

@@ -22,9 +22,13 @@ impl Harness {
     /// Ends every fault.
     pub fn end_faults(&mut self) {
         self.world.log("every fault ends");
-        let count = self.world.machines.len();
-        for from in 0..count {
-            for to in 0..count {
+        self.repair(&Vec::from_iter(0..self.world.machines.len()));
+    }
+
+    /// Ends the faults of these hosts, and of the links between them.
+    pub(crate) fn repair(&mut self, hosts: &[usize]) {
+        for &from in hosts {
+            for &to in hosts {
                 self.world.net.link(from, to, |link| {
                     link.cut = false;
                     link.delay = (MS, 2 * MS);
@@ -32,9 +36,11 @@ impl Harness {
                 });
             }
         }
-        self.agents().for_each(|id| self.checker.store_faults(id, |it| *it = StoreFaults::default()));
+        self.agents()
+            .filter(|id| hosts.contains(id))
+            .for_each(|id| self.checker.store_faults(id, |it| *it = StoreFaults::default()));
         let now = self.world.now;
-        for id in 0..count {
+        for &id in hosts {
             let machine = &mut self.world.machines[id];
             machine.hold(false);
             machine.sleep(now, false);

@@ -16,7 +16,7 @@ use crate::voter::Tasks;
 use crate::workload::{AFTER, WITH, Workload, keys, name, notifications, placement, services, tokens, work};
 
 impl Harness {
-    pub(super) fn has(&self, workload: Workload) -> bool {
+    pub(crate) fn has(&self, workload: Workload) -> bool {
         self.setup.workloads.contains(&workload)
     }
 
@@ -74,6 +74,9 @@ impl Harness {
                     checker.count("ready nodes");
                 });
             }
+            if workloads.contains(&Workload::Liveness) {
+                crate::workload::liveness::start(host, &checker, replica);
+            }
             if workloads.contains(&Workload::Keys) {
                 keys::start(host, &checker, replica);
             }
@@ -105,7 +108,7 @@ impl Harness {
         let now = self.world.now;
         for workload in self.setup.workloads {
             match workload {
-                Workload::Groups => self.checker.check_groups(now),
+                Workload::Groups | Workload::Liveness => self.checker.check_groups(now),
                 Workload::Services => self.checker.check_service(now),
                 Workload::Store => self.check_store(),
                 Workload::Placement => {
@@ -146,7 +149,7 @@ impl Harness {
                     self.checker.check_due_runs(self.world.now, work::EVERY_MS);
                 }
                 Workload::Store => self.settle_store(300 * MS),
-                Workload::Placement | Workload::Readiness => {}
+                Workload::Placement | Workload::Readiness | Workload::Liveness => {}
                 Workload::Backups => {
                     self.until("every voter has a backup of this generation", 30 * SECOND, |harness| {
                         let generation = harness.leader_state().map(|state| state.generation().0);

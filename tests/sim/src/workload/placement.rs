@@ -9,7 +9,9 @@ use std::time::Duration;
 use leaseward::client::Client;
 use leaseward::{MachineName, ServerName};
 use leaseward_raft::net::wire::{MachineView, RpcRequest, RpcResponse};
-use leaseward_state::internal::{Doc, NamedPoll, ReportStandby, Respond, ServerExtension, StandbyCheck, StandbyPoll};
+use leaseward_state::internal::{
+    CheckKind, Doc, NamedPoll, ReportStandby, Respond, ServerExtension, StandbyCheck, StandbyPoll,
+};
 use leaseward_state::server::{Mount, ServerKind, ServerSpec};
 use leaseward_state::{Command, Revision, SessionId};
 use tokio::sync::watch;
@@ -80,7 +82,14 @@ pub(crate) async fn check_standby(
         // then.
         if order.passed != Some(is_fit) || !is_fit && failures == 0 {
             let (server, failure) = (order.server.clone(), (!is_fit).then(|| "it is unfit".to_owned()));
-            let report = ReportStandby { machine: machine.clone(), session, server, epoch: order.epoch, failure };
+            let report = ReportStandby {
+                machine: machine.clone(),
+                session,
+                server,
+                epoch: order.epoch,
+                failure,
+                kind: CheckKind::Standby,
+            };
             if let Ok(committed) = client.write_within(report.into(), REQUEST_TIMEOUT).await {
                 (needed, failures) = (committed.revision, u8::from(order.passed == Some(false) && !is_fit));
             }
