@@ -144,6 +144,7 @@ fn dispatch(state: &mut State, command: &Command, term: Term, events: &mut Vec<E
         Command::Authorized { .. } => Err(Refusal::Denied("a command has one principal".into())),
         Command::Named(command) => match command.get()? {
             NamedCommand::Disks(report) => report_disks(state, report),
+            NamedCommand::SetPlaces(report) => crate::config::apply::places::report_places(state, report),
             NamedCommand::Instances(command) => step_instances(state, command, events),
             NamedCommand::Mounts(report) => crate::unit::apply::mounts::report_mounts(state, report),
             NamedCommand::Units(report) => crate::unit::apply::report_units(state, report),

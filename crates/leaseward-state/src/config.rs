@@ -24,6 +24,7 @@ pub(crate) mod extension;
 pub mod hook;
 pub(crate) mod inputs;
 pub mod links;
+pub(crate) mod places;
 pub(crate) mod poll;
 pub mod program;
 mod query;
@@ -552,6 +553,7 @@ pub(crate) struct Config {
     removed: Table<SetName, ForgottenSet>,
     syncs: Table<(SetName, MachineName), MemberReport>,
     programs: Table<SessionId, Arc<ProgramSync>>,
+    places: Table<MachineName, Arc<places::SetPlaces>>,
     /// The bytes of all retained versions, each counted whole. Not stored.
     bytes: u64,
 }

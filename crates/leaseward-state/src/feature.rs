@@ -228,3 +228,7 @@ pub const FENCE_RUNS: u32 = 30;
 /// From this level on, a server may have a preference check.
 #[doc(hidden)]
 pub const PREFERENCES: u32 = 30;
+
+/// From this level on, agents report where they keep their config sets.
+#[doc(hidden)]
+pub const SET_PLACES: u32 = 30;

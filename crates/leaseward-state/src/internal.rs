@@ -9,6 +9,7 @@ pub use crate::command::named::{create_key_token, create_token, is_key_traffic};
 pub use crate::config::extension::SetExtension;
 pub use crate::config::inputs::poll::{InputsPoll, InputsView};
 pub use crate::config::inputs::{InputReads, KeysFault, MachineInput, PlacedInput, TableReads, TemplateInputs};
+pub use crate::config::places::{ReportPlaces, SetPlaces};
 pub use crate::config::poll::EarlierVersionPoll;
 pub use crate::doc::{Doc, Document, RawDoc};
 pub use crate::extended::{Extended, Extensions, Orders};

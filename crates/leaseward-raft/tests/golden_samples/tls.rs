@@ -10,7 +10,8 @@ use leaseward_state::config::Digest;
 use leaseward_state::internal::kv::KeyRange;
 use leaseward_state::internal::{
     Departure, DiskFault, Doc, DrainCommand, Extension, InputReads, InputsPoll, InstanceAction, InstanceCommand,
-    KeyChangesPoll, KeyCursor, KeysPoll, LeaseCommand, Rearrange, ReportDisks, TeardownPoll, TimerExtension,
+    KeyChangesPoll, KeyCursor, KeysPoll, LeaseCommand, Rearrange, ReportDisks, ReportPlaces, SetPlaces, TeardownPoll,
+    TimerExtension,
 };
 use leaseward_state::label::{LabelChange, LabelSources};
 use leaseward_state::network::{LinkFault, NetworkReport, Route};
@@ -188,9 +189,16 @@ pub(crate) fn all_commands() -> Vec<Command> {
         services::follower_commands(),
         vec![unit_report()],
         shared_host_commands(),
-        vec![super::problems::quorum_returned()],
+        vec![super::problems::quorum_returned(), places_report()],
     ]
     .concat()
+}
+
+fn places_report() -> Command {
+    let mut places = SetPlaces::default();
+    (places.config_dir, places.is_chosen) = ("/etc".into(), true);
+    places.targets.insert(super::set(), "/srv/app".into());
+    ReportPlaces { machine: machine(), session: SessionId(1), places }.into()
 }
 
 fn unit_report() -> Command {

@@ -71,7 +71,7 @@ fn allowed(name: &str) -> String {
         "put_timer" | "remove_timer" | "pause_timer" | "run_timer" | "stop_timer_run" | "declare_timer"
         | "offer_timers" => "n1 n2 operator admin",
         "open_timer_worker" | "report_disks" | "report_standby" | "report_units" | "report_mounts"
-        | "step_down_service" | "report_replica" => "n1 n2 m1",
+        | "report_set_places" | "step_down_service" | "report_replica" => "n1 n2 m1",
         "withdraw_timer_worker" | "finish_timer_runs" => "n1 n2 m1 m2 READERS",
         "kv_txn" | "kv_grant" | "kv_revoke" | "kv_compact" | "kv_set_quota" | "kv_begin_import" | "kv_import"
         | "kv_finish_import" | "kv_abort_import" => "n1 n2 operator admin",

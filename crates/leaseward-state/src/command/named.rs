@@ -61,6 +61,7 @@ named_commands! {
     KeyHistory(crate::policy::history::SetKeyHistory),
     Units(crate::unit::command::ReportUnits),
     Mounts(crate::unit::command::ReportMounts),
+    SetPlaces(crate::config::places::ReportPlaces),
 }
 
 /// Returns the command that creates a token, which also has the role `keys:PREFIX` for each of `prefixes`.

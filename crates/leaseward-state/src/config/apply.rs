@@ -1,6 +1,7 @@
 //! Publishes and removes config sets, and records the members' sync reports.
 
 mod lost_content;
+pub(crate) mod places;
 pub(crate) mod program;
 mod restore;
 pub(crate) mod rollout;
@@ -27,7 +28,7 @@ use crate::session::Owner;
 use crate::state::State;
 use crate::state::capability::{Capability, Hooks};
 
-stored!(Config: sets, extensions, rights, removed, syncs, programs; bytes);
+stored!(Config: sets, extensions, rights, removed, syncs, programs, places; bytes);
 
 impl Capability for Config {
     const HOOKS: Hooks = Hooks {
@@ -282,6 +283,7 @@ pub(crate) fn report_sync(
 
 fn remove_member(state: &mut State, name: &MachineName, events: &mut Vec<Event>) {
     state.config.syncs.remove_where(|(_, machine), _| machine == name);
+    state.config.places.remove(name);
     // Otherwise the pins would apply to the next machine of this name.
     if state.feature_level() >= MACHINE_REMOVAL_UNPINS {
         let pinning = state.sets().filter(|(_, set)| set.pins.contains_key(&Some(name.clone())));

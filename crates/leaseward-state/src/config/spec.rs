@@ -103,7 +103,7 @@ pub struct SetHook {
 pub enum DriftRule {
     /// Drift is reported, and left in place until the next version.
     Report,
-    /// Drift is repaired at once. The modified files are saved next to the set's state.
+    /// Drift is repaired, once no editor or package manager is at work. The modified files are saved next to the set's state.
     Repair,
     /// The leader publishes the drifted files as a new version for all members.
     Adopt,
