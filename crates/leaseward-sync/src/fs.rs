@@ -11,5 +11,7 @@ pub(crate) mod location;
 pub(crate) mod mounts;
 pub(crate) mod owner;
 pub(crate) mod space;
+pub(crate) mod times;
+pub(crate) mod watches;
 pub(crate) mod writeback;
 pub(crate) mod xattr;

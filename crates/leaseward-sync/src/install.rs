@@ -2,5 +2,6 @@
 
 mod drift;
 pub(crate) mod files;
+mod found;
 pub(crate) mod takeover;
 pub(crate) mod tree;

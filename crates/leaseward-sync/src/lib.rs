@@ -26,6 +26,7 @@ mod fuzzing;
 mod install;
 pub mod limits;
 pub mod member;
+mod origin;
 mod parallel;
 pub mod patterns;
 mod progress;
@@ -35,6 +36,7 @@ mod scan;
 #[cfg(test)]
 mod small_disk;
 mod store;
+mod work_files;
 
 pub use error::Space;
 pub use error::{Error, Result};
@@ -62,12 +64,16 @@ pub mod internal {
     pub use crate::fs::acl::Acl;
     #[cfg(feature = "fuzzing")]
     pub use crate::fuzzing::{fuzz_member_file, fuzz_overlays};
+    pub use crate::install::tree::retired::ReplacedTree;
     #[cfg(feature = "fuzzing")]
     pub use crate::member::template::fuzzing::{fuzz_pipe, fuzz_render, fuzz_vars, fuzz_whitespace_tags};
-    pub use crate::member::template::preview::render_preview;
+    pub use crate::member::template::preview::{RenderedPreview, render_preview, render_version};
     pub use crate::member::template::syntax::has_syntax;
+    pub use crate::origin::Origin;
     pub use crate::patterns::exclude::skip_ignored_special_files;
+    pub use crate::scan::modes::{narrow_modes, narrow_scanned, narrowed_mode, private_mode, readable_files};
     pub use crate::scan::{paths_with_acl, resolve_source};
+    pub use crate::work_files::is_work_file;
 }
 
 /// Returns the digest of the empty manifest, which is the base of a set's first version.

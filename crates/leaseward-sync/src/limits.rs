@@ -99,8 +99,12 @@ pub(crate) const SYNC_THREADS: usize = 12;
 /// it. A change in this window is detected as drift after the switch.
 pub(crate) const TREE_CHECK_VALID_FOR: Duration = Duration::from_millis(250);
 
-/// Minimum files for prelinking the next tree. A smaller tree is built within a millisecond.
-pub const AHEAD_FILES_MIN: usize = 64;
+/// Minimum files of a set whose trees share unchanged files, and whose next tree is prelinked. A smaller set is copied,
+/// because programs such as cron distrust a file with several links.
+pub const AHEAD_FILES_MIN: usize = 1_001;
+
+/// The most bytes that one version copies to keep its unchanged files at one link.
+pub(crate) const COPIED_BYTES_MAX: u64 = 64 << 20;
 
 /// Maximum packs kept open for individual syncs. With more, the whole file system is synced.
 pub const PACKS_OPEN_MAX: usize = 16;
@@ -321,12 +325,25 @@ pub(crate) const REPAIR_BACKOFF_MAX: Duration = Duration::from_mins(5);
 /// Delay after a file change, to collect related changes.
 pub const WATCH_SETTLES: Duration = Duration::from_millis(100);
 
-/// Earlier backups kept, in addition to the latest, of a file that drifts again before a switch completes.
-pub(crate) const EARLIER_BACKUPS_MAX: usize = 3;
+/// Earlier copies that are kept of a locally edited file, in addition to the latest.
+pub(crate) const EARLIER_BACKUPS_MAX: usize = 9;
 
-/// Maximum bytes of drifted files backed up when an in-place switch replaces them. Only the latest backup is kept.
-/// Files over the limit are logged but not saved.
+/// Maximum bytes of locally edited files that one switch copies; further files are kept as hard links. Copies from
+/// earlier switches are deleted beyond this size, oldest first.
 pub const FOUND_BYTES_MAX: u64 = 64 << 20;
+
+/// As [`FOUND_BYTES_MAX`], for the number of copies from earlier switches.
+pub(crate) const FOUND_FILES_MAX: usize = 10_000;
+
+/// How long a repair waits for an editor or a package manager after its work file last changed.
+pub(crate) const WORK_FILE_ABANDONED_AFTER: Duration = Duration::from_hours(1);
+
+/// The interval between scans while a repair or an adoption waits for such a program.
+pub(crate) const UNFINISHED_EDIT_POLL: Duration = Duration::from_secs(2);
+
+/// The file descriptors of each process that are searched for inotify watches. Programs open those early, and a server
+/// may have a million sockets.
+pub(crate) const WATCHER_DESCRIPTORS_MAX: usize = 256;
 
 /// Maximum drifted paths listed in a report. The report also gives the total.
 pub const DRIFTS_REPORTED_MAX: usize = 20;

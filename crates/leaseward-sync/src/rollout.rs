@@ -7,6 +7,7 @@
 //! - A rollout waits for released members to apply the version and for the bake time to pass.
 //! - Too many failures take precedence over other steps. They halt the rollout, or roll it back if there is a base
 //!   version.
+//! - A member whose directory no program is known to read is no canary, and comes last: its check proves nothing.
 //! - Failures never stop a rollback.
 //! - Only one set drains machines at a time, except for machines that are already out.
 //!
@@ -161,7 +162,9 @@ pub fn next(state: &State, name: &SetName, set: &ConfigSet, rollout: &Rollout, q
 
     let mut waiting = names(unreleased());
     // Release members with the oldest version first, so that frequent publishing cannot starve any of them.
-    waiting.sort_by_key(|machine| rollout.kept.get(machine).copied().unwrap_or(rollout.base));
+    waiting.sort_by_key(|machine| {
+        (members.misplaced.contains(machine), rollout.kept.get(machine).copied().unwrap_or(rollout.base))
+    });
     if waiting.is_empty() {
         // Disconnected members receive the version when they reconnect.
         let done = is_baked && members.in_progress_count() == 0 && (rollout.released.is_empty() || quiet_for.is_some());
@@ -279,6 +282,8 @@ struct Members<'a> {
     unpinned: Vec<Member<'a>>,
     /// Whether a pinned member has not been released.
     pinned_follow: bool,
+    /// The members that lack the set's target; see [`State::misplaced_members`].
+    misplaced: BTreeSet<&'a MachineName>,
 }
 
 impl<'a> Members<'a> {
@@ -307,7 +312,8 @@ impl<'a> Members<'a> {
         };
 
         let pinned_follow = pinned.iter().any(|(machine, _)| !rollout.released.contains(*machine));
-        Self { unpinned: free.into_iter().map(member).collect(), pinned_follow }
+        let misplaced = state.misplaced_members(name, set).into_keys().collect();
+        Self { unpinned: free.into_iter().map(member).collect(), pinned_follow, misplaced }
     }
 
     fn in_progress(&self) -> impl Iterator<Item = &Member<'a>> {
@@ -357,7 +363,8 @@ impl<'a> Members<'a> {
     }
 
     fn canaries(&self, rule: &RolloutRule) -> Vec<MachineName> {
-        let mut reachable: Vec<&Member<'_>> = self.unpinned.iter().filter(|member| member.connected).collect();
+        let can_test = |member: &&Member<'_>| member.connected && !self.misplaced.contains(member.name);
+        let mut reachable: Vec<&Member<'_>> = self.unpinned.iter().filter(can_test).collect();
         let has_canary_labels = |member: &Member<'_>| {
             let labels = &member.machine.profile.labels;
             rule.canary_labels.iter().all(|(key, value)| labels.get(key) == Some(value))

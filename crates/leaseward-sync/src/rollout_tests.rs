@@ -7,6 +7,7 @@ use leaseward_state::config::Digest;
 use leaseward_state::config::rollout::{Pin, RolloutAction};
 use leaseward_state::config::spec::{DrainRule, SetSpec};
 use leaseward_state::feature::FEATURE_LEVEL;
+use leaseward_state::internal::{ReportPlaces, SetPlaces};
 use leaseward_state::machine::{Cordon, MachineProfile};
 use leaseward_state::session::Incarnation;
 use leaseward_state::{ClusterMillis, Command, Entry, Request, SessionId, Term, UnixMillis};
@@ -385,6 +386,30 @@ fn disconnected_machines_count_as_unavailable_but_do_not_block() {
     assert_eq!(cluster.step(0), "d", "with both disconnected, members are released one at a time");
     cluster.applied(&["d"], 2);
     assert_eq!(cluster.step(0), "finish");
+}
+
+#[test]
+fn member_without_the_target_is_no_canary_and_comes_last() {
+    for (canaries, max_unavailable) in [(1, 0), (0, 1)] {
+        let rule = RolloutRule { canaries, max_unavailable, ..RolloutRule::default() };
+        let mut cluster = Cluster::first(&["a", "b", "d", "old"], DrainRule::Never, rule);
+        let mut misplaced_after = |machine: &str, config_dir: &str, target: Option<&str>| {
+            let mut places = SetPlaces::default();
+            (places.config_dir, places.is_chosen) = (config_dir.into(), config_dir != "/data");
+            places.targets.extend(target.map(|target| (app(), target.into())));
+            cluster.done(ReportPlaces { machine: name(machine), session: cluster.sessions[machine], places }.into());
+            let (state, set) = (&cluster.state, app());
+            Vec::from_iter(state.misplaced_members(&set, state.set(&set).unwrap()).keys().map(ToString::to_string))
+        };
+        assert_eq!(misplaced_after("a", "/data", None), [""; 0]);
+        assert_eq!(misplaced_after("d", "/srv", None), ["a"]);
+        assert_eq!(misplaced_after("b", "/data", Some("/etc/app")), ["a", "d"]);
+        assert_eq!(misplaced_after("d", "/etc", None), ["a"], "the path is the same");
+
+        let set = cluster.state.set(&app()).unwrap();
+        let step = next(&cluster.state, &app(), set, set.rollout.as_ref().unwrap(), None);
+        assert_eq!(step, Next::Step(RolloutStep::Release(vec![name("b")])));
+    }
 }
 
 #[test]

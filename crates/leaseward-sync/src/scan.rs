@@ -10,6 +10,7 @@
 //!
 //! Memory use is one chunk per thread, the path list and a few megabytes of cached content.
 
+pub(crate) mod modes;
 pub(crate) mod stat_cache;
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};

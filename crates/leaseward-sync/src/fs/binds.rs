@@ -81,6 +81,16 @@ fn mounts(table: &str) -> impl Iterator<Item = Mount<'_>> {
     })
 }
 
+/// Returns the kernel's own number for the file system of `directory`. On btrfs, `stat` gives another.
+pub(crate) fn device_of(directory: &Path) -> Option<u64> {
+    const MINOR_BITS: u32 = 20;
+    let id = statx(CWD, directory, AtFlags::empty(), StatxFlags::MNT_ID).ok()?.stx_mnt_id.to_string();
+    let table = std::fs::read("/proc/self/mountinfo").ok()?;
+    let table = String::from_utf8_lossy(&table);
+    let (major, minor) = mounts(&table).find(|mount| mount.id == id)?.device.split_once(':')?;
+    Some(major.parse::<u64>().ok()? << MINOR_BITS | minor.parse::<u64>().ok()?)
+}
+
 /// Returns the bind mounts of paths below `directory`, which must be canonical.
 pub(crate) fn below(directory: &Path) -> Result<Vec<Bind>> {
     let path = "/proc/self/mountinfo";

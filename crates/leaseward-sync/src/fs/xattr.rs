@@ -77,6 +77,19 @@ pub(crate) fn write(file: &File, xattrs: &Xattrs, path: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Gives a copy of unchanged content all attributes of the original that this user may set, including capabilities.
+pub(crate) fn keep_all(original: &File, copy: &File, path: &Path) -> Result<()> {
+    for name in list(original, path)?.split(|byte| *byte == 0).flat_map(std::str::from_utf8) {
+        if !name.is_empty()
+            && let Some(value) = get(original, name, path)?
+            && let Err(error) = fsetxattr(copy, name, &value, XattrFlags::empty())
+        {
+            tracing::debug!(path = %path.display(), attribute = name, %error, "cannot keep an attribute");
+        }
+    }
+    Ok(())
+}
+
 /// Gives the file at `to` the attributes of the one at `from`.
 ///
 /// # Errors

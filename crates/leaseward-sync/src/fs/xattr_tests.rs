@@ -84,12 +84,11 @@ fn changed_attribute_makes_a_new_version_and_a_new_inode() {
         (fixture.read("etc/app/a"), fixture.read("etc/app/b")),
         (single_xattr("user.origin", b"one"), Xattrs::new())
     );
-    let (a, b) = (fixture.inode("etc/app/a"), fixture.inode("etc/app/b"));
+    let a = fixture.inode("etc/app/a");
 
     let done = applier.apply(2, &second, &mut |digest| fixture.read_chunk(digest)).unwrap();
-    assert_eq!((done.linked, done.written), (1, 1), "files with equal attributes are linked");
+    assert_eq!((done.linked, done.written), (1, 1), "files with equal attributes are reused");
     assert_eq!(fixture.read("etc/app/a"), single_xattr("user.origin", b"two"));
-    assert_eq!(fixture.inode("etc/app/b"), b);
     assert_ne!(fixture.inode("etc/app/a"), a);
     assert_eq!(
         fixture.read("etc/.app.leaseward-prev/tree/a"),

@@ -12,7 +12,7 @@
 //! - Unmanaged files are never replaced or removed.
 //! - If a file changed after it was examined, the version is staged again.
 //! - Drifted files are backed up before a version replaces them.
-//! - Owner-only files, such as secrets, are never copied to another file.
+//! - Owner-only files, such as secrets, are never copied to the state directory.
 
 mod baseline;
 pub(crate) mod check_tree;
@@ -28,7 +28,7 @@ use std::sync::Arc;
 
 use leaseward_state::config::{Digest, Manifest, ManifestEntry, ManifestNode};
 
-use self::baseline::{Baseline, DriftedFiles, back_up};
+use self::baseline::Baseline;
 use self::journal::{
     Op, SwitchJournal, encode_paths, encode_version, journal, read_journal, read_paths, read_version, write_durably,
 };
@@ -43,8 +43,9 @@ use crate::fs::binds::{self, Bind};
 use crate::fs::dir::{Dir, Parents, is_unreachable};
 use crate::fs::location::{TargetLocation, identity};
 use crate::fs::owner::{Owner, Owners};
-use crate::fs::space;
-use crate::install::tree::{Drift, DriftKind, Live, Lock, differs};
+use crate::fs::{space, times};
+use crate::install::found::{self, EditedFile};
+use crate::install::tree::{Drift, DriftKind, Live, Lock, Stamp, differs, remove_unused};
 use crate::limits::{DRIFTS_MAX, RESERVE_BYTES};
 use crate::patterns::Patterns;
 use crate::progress::Progress;
@@ -55,8 +56,6 @@ const STAGE: &str = ".leaseward-stage";
 const JOURNAL: &str = "journal";
 pub(crate) const LIVE: &str = "live.files";
 const PREVIOUS: &str = "previous.files";
-/// The directory, in the state directory, for backups of drifted files that a version replaced or removed.
-const BACKUPS: &str = "found";
 /// The file that lists drifted paths which a version dropped but left in place.
 const LEFT_IN_PLACE: &str = "left";
 
@@ -74,7 +73,7 @@ pub struct InPlace {
     ignore: Patterns,
     owners: Owners,
     reserve: u64,
-    /// The chunks of replaced owner-only files. They stay in memory, because a secret is never copied to another file.
+    /// The chunks of replaced owner-only files. They stay in memory, because a secret is never copied to the cache.
     rollback_chunks: RollbackChunks,
     /// Interrupted switches, oldest first. Files at their paths may have been installed by them.
     interrupted: Vec<SwitchJournal>,
@@ -87,6 +86,8 @@ pub struct InPlace {
     /// Whether the newest interrupted switch is still the journal, which the next open replays unless another version
     /// is staged first.
     is_journaled: bool,
+    /// Whether the last switch changed no file. The files may then have been edited since the version was staged.
+    pub(crate) was_kept: bool,
     _lock: Lock,
 }
 
@@ -100,7 +101,7 @@ struct StagedFiles {
     /// The metadata of the affected paths at staging.
     staged_metadata: Baseline,
     /// Drifted files that the switch replaces or removes.
-    drifted: DriftedFiles,
+    drifted: Vec<EditedFile>,
     /// Drifted paths that the switch leaves in place; see [`InPlace::left_in_place`].
     left_in_place: BTreeSet<String>,
 }
@@ -160,6 +161,7 @@ impl InPlace {
             unsynced_paths: BTreeSet::new(),
             left_in_place: BTreeSet::new(),
             is_journaled: false,
+            was_kept: false,
             _lock: lock,
         };
 
@@ -438,13 +440,14 @@ impl InPlace {
         };
         let root = self.root()?;
 
-        // Back up drifted files before any is replaced. Backups from an interrupted switch are kept, because they are
-        // the only copies.
-        let prepared = back_up(&root, &drifted, &self.state_dir, BACKUPS, !self.interrupted.is_empty())
+        // Back up drifted files before any is replaced. Without a step, an edit made since staging simply stays.
+        self.was_kept = ops.is_empty();
+        let prepared = found::save(&root, &drifted, &self.state_dir, &self.target)
             .and_then(|()| self.record_left_in_place(left_in_place))
             // Check after the backup, so that a file edited during the copy makes the version be staged again.
             .and_then(|()| refuse_mounts(&root, &ops))
-            .and_then(|()| staged_metadata.check(&root))
+            .and_then(|()| if ops.is_empty() { Ok(()) } else { staged_metadata.check(&root) })
+            .and_then(|()| advance_times(&root, &ops))
             // This comes after the check, because its hard links change ctime.
             .and_then(|()| Undo::prepare(root, &ops));
         let undo = prepared.or_else(|error| self.clear_stage().and(Err(error)))?;
@@ -474,6 +477,21 @@ impl InPlace {
         Err(error)
     }
 
+    /// Gives the live files the number of the staged version, which has the same manifest. Their drift stays.
+    pub(crate) fn renumber(&mut self) -> Result<()> {
+        let live = self.live.as_ref().filter(|_| self.interrupted.is_empty());
+        if let Some(ready) = self.ready.as_mut().filter(|ready| live.is_some_and(|(_, live)| *live == ready.manifest)) {
+            ready.ops.clear();
+            ready.drifted.clear();
+        }
+        self.switch().map(drop)
+    }
+
+    /// Removes the trees that the tree layout kept for processes which have since left them.
+    pub(crate) fn release_removed(&self) -> Result<()> {
+        remove_unused(&self.target, &self.state_dir, &self.ignore)
+    }
+
     /// Restores the old version after a failed switch. Returns `false` if the old version was incomplete, or the new
     /// one is already recorded.
     fn undo(&mut self, undo: &Undo, switch: &SwitchJournal) -> Result<bool> {
@@ -499,7 +517,7 @@ impl InPlace {
     fn resume(&mut self, switch: &SwitchJournal) -> Result<()> {
         let root = self.root()?;
         JournalRunner::new(&root, &switch.manifest, None, &self.owners).verify_staged(&switch.ops)?;
-        back_up(&root, &self.drifted_since(&root, switch)?, &self.state_dir, BACKUPS, true)?;
+        found::save(&root, &self.drifted_since(&root, switch)?, &self.state_dir, &self.target)?;
         self.run_journal(switch)
     }
 
@@ -543,6 +561,19 @@ impl InPlace {
     fn root(&self) -> Result<Dir> {
         Dir::open(&self.target)
     }
+}
+
+/// Gives each staged file a newer time than the file that it replaces.
+fn advance_times(root: &Dir, ops: &[Op]) -> Result<()> {
+    let (stage, mut parents) = (root.child(STAGE)?, Parents::new(root));
+    for op in ops {
+        if let Op::Put(number, path) = op
+            && let Ok(Some(replaced)) = parents.resolve(path).and_then(|(dir, name)| dir.stat(name))
+        {
+            times::set_newer(&stage, &number.to_string(), Stamp::from_stat(&replaced).mtime);
+        }
+    }
+    Ok(())
 }
 
 /// Returns how the file at an entry's path differs from the entry, if it does.

@@ -129,7 +129,7 @@ fn version_removes_a_drifted_file_and_can_be_rolled_back() {
         std::os::unix::fs::symlink("b", fixture.dirs.target.join("dir/link")).unwrap();
         fixture.apply(&mut in_place, 2, &v2).unwrap();
         fixture.assert_files(&[left]);
-        let found = |name: &str| fs::read_to_string(fixture.dirs.state_dir.join(BACKUPS).join(name)).unwrap();
+        let found = |name: &str| fs::read_to_string(fixture.dirs.state_dir.join("found").join(name)).unwrap();
         assert_eq!((found("a"), found("dir%2Fb")), ("by hand".to_owned(), "too".to_owned()));
         fixture.apply(&mut in_place, 3, &v1).unwrap();
         fixture.assert_files(&[("a", "1"), ("dir/b", "2"), ("dir/link", "3")]);
@@ -146,7 +146,7 @@ fn drifted_file_without_a_backup_stays_and_blocks_no_version() {
     fs::set_permissions(fixture.dirs.target.join("key"), fs::Permissions::from_mode(0o600)).unwrap();
     fixture.apply(&mut in_place, 2, &v2).unwrap();
     fixture.assert_files(&[("a", "1"), ("key", "by hand")]);
-    assert!(!fixture.dirs.state_dir.join(BACKUPS).join("key").exists());
+    assert!(!fixture.dirs.state_dir.join("found").join("key").exists());
     // The same holds after a reopen.
     drop(in_place);
     let mut in_place = fixture.open();
@@ -238,7 +238,7 @@ fn programs_write_is_not_replaced_by_a_staged_placeholder() {
 }
 
 #[test]
-fn drifted_file_is_backed_up_unless_it_may_be_a_secret() {
+fn drifted_file_is_backed_up_and_a_secret_stays_out_of_the_state() {
     let fixture = Fixture::new();
     let mut in_place = fixture.open();
     fixture.apply(&mut in_place, 1, &published(&[("a", "1"), ("d/b", "1"), ("p", "1"), ("untouched", "1")])).unwrap();
@@ -250,7 +250,7 @@ fn drifted_file_is_backed_up_unless_it_may_be_a_secret() {
     fixture.apply(&mut in_place, 2, &published(&v2)).unwrap();
     fixture.assert_files(&v2);
     let found = || {
-        let all = fs::read_dir(fixture.dirs.state_dir.join(BACKUPS)).unwrap().map(|entry| {
+        let all = fs::read_dir(fixture.dirs.state_dir.join("found")).unwrap().map(|entry| {
             let entry = entry.unwrap();
             (entry.file_name().into_string().unwrap(), fs::read_to_string(entry.path()).unwrap())
         });
@@ -258,12 +258,14 @@ fn drifted_file_is_backed_up_unless_it_may_be_a_secret() {
     };
     let expected = [("a", "a by hand"), ("d%2Fb", "d/b by hand")].map(|(path, text)| (path.into(), text.into()));
     assert_eq!(found(), BTreeMap::from(expected));
-    // The backup stays until there is new drift.
+    let beside = fixture.dirs.target.with_file_name(".etc.leaseward-found/p");
+    assert_eq!(fs::read_to_string(beside).unwrap(), "p by hand");
     fixture.apply(&mut in_place, 3, &published(&[("a", "3")])).unwrap();
     assert_eq!(found().len(), 2);
     fs::write(fixture.dirs.target.join("a"), "again").unwrap();
     fixture.apply(&mut in_place, 4, &published(&[("a", "4")])).unwrap();
-    assert_eq!(found(), BTreeMap::from([("a".into(), "again".into())]));
+    let backup = |name| fs::read_to_string(fixture.dirs.state_dir.join("found").join(name)).unwrap();
+    assert_eq!(["a", "%1/a", "d%2Fb"].map(backup), ["again", "a by hand", "d/b by hand"]);
 }
 
 #[test]
@@ -307,7 +309,7 @@ fn set_is_complete_on_open_after_a_crash_at_any_step() {
             fixture.assert_files(v2);
             assert_eq!(in_place.live().unwrap().version, 2);
         }
-        assert!(!fixture.dirs.state_dir.join(BACKUPS).exists(), "nothing has drifted");
+        assert!(!fixture.dirs.state_dir.join("found").exists(), "nothing has drifted");
     }
 }
 
@@ -331,7 +333,7 @@ fn write_between_a_crash_and_the_replay_is_backed_up_or_left_alone() {
         let fixture = written_after_a_crash(path, 0o644);
         assert_eq!(fixture.open().live().unwrap().version, 2);
         fixture.assert_files(&[("replaced", "2"), ("new", "2")]);
-        assert_eq!(fs::read_to_string(fixture.dirs.state_dir.join(BACKUPS).join(path)).unwrap(), "by hand");
+        assert_eq!(fs::read_to_string(fixture.dirs.state_dir.join("found").join(path)).unwrap(), "by hand");
     }
     // An unmanaged file, and one that cannot be backed up.
     for (path, mode) in [("new", 0o644), ("removed", 0o600)] {

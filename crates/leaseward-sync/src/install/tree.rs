@@ -8,10 +8,10 @@
 //! An apply plans, checks free space, builds the tree and its record next to the live tree, and syncs them. It verifies
 //! the tree during the sync or after it. With the state `Staged`, it exchanges the trees, moves the older retained tree
 //! aside, retains the replaced tree and syncs the parent. The version is then live. Ignored paths are preserved across
-//! the exchange.
+//! the exchange. A directory that already has the version's files is not exchanged.
 //!
-//! The rest is deferred: writing `Idle`, removing the older tree, recording stamps and prelinking the next tree. The
-//! caller chooses the version and runs hooks. [`crate::InPlace`] implements the files layout.
+//! The rest is deferred: writing `Idle`, saving local edits, removing the older tree, recording stamps and prelinking
+//! the next tree. The caller chooses the version and runs hooks. [`crate::InPlace`] implements the files layout.
 
 mod bind_mounts;
 mod build;
@@ -24,12 +24,14 @@ mod plan;
 mod planning;
 mod prelink;
 mod preserve;
+mod previous;
 mod record;
 mod recover;
-mod retired;
+pub(crate) mod retired;
 pub(crate) mod slot;
 mod step;
 mod switch;
+mod unchanged;
 mod unlocked;
 mod verify;
 
@@ -117,7 +119,7 @@ pub struct Applier {
     are_old_trees_free: AtomicBool,
     /// The next tree, prelinked before any version needs it.
     prelinked: Option<PrelinkedTree>,
-    /// The minimum number of files for which prelinking pays off.
+    /// The minimum number of files for which trees share inodes.
     prelink_min_files: usize,
     /// The cached record of the live tree, including stamps that were refreshed since it was written.
     cached_record: Mutex<Option<(TreeId, Arc<Record>)>>,
@@ -127,6 +129,12 @@ pub struct Applier {
     unfinished: Option<Vec<Stamp>>,
     /// The ignored paths that the last switch preserved. The previous tree still has links to the files.
     preserved: Option<preserve::PreservedPaths>,
+    /// Whether the last switch kept the live directory, which may have been edited since the version was staged.
+    was_kept: bool,
+    /// Whether the local edits in the previous tree have been copied.
+    are_edits_saved: bool,
+    /// Whether the previous tree may have links to live files that should have only one.
+    may_share_with_previous: bool,
     /// The ignored path that blocked the last switch, because it could not be preserved.
     unmovable: Option<preserve::UnmovablePath>,
     steps: Steps,
@@ -141,6 +149,8 @@ struct StagedTree {
     expected: ExpectedTree,
     replaced: ReplacedAccess,
     exists: bool,
+    /// The live directory, if it need not be exchanged.
+    equal: Option<unchanged::EqualTree>,
     done: Applied,
     /// Indexes of the placeholder entries that were moved out for the check hook, because programs have replaced them.
     moved_placeholders: Vec<usize>,
@@ -189,13 +199,15 @@ impl Applier {
     /// [`Error::Busy`] if another process has it open, [`Error::TargetNotOurs`] if the target is not a directory,
     /// [`Error::Io`], [`Error::DiskFull`].
     pub fn open(dirs: &SetDirs) -> Result<Self> {
-        Self::open_with(dirs, Patterns::default(), Steps::default())
+        Self::open_with_ignored(dirs, &Patterns::default())
     }
 
     /// Like [`Applier::open`], with the set's ignored paths. Recovery needs them to recognize a tree restored from a
     /// backup, which also contains ignored files.
     pub(crate) fn open_with_ignored(dirs: &SetDirs, ignore: &Patterns) -> Result<Self> {
-        Self::open_with(dirs, ignore.clone(), Steps::default())
+        let mut applier = Self::open_with(dirs, ignore.clone(), Steps::default())?;
+        applier.unshare_if_possible();
+        Ok(applier)
     }
 
     fn open_with(dirs: &SetDirs, ignore: Patterns, steps: Steps) -> Result<Self> {
@@ -228,12 +240,18 @@ impl Applier {
             planned: None,
             unfinished: None,
             preserved: None,
+            was_kept: false,
+            are_edits_saved: false,
+            may_share_with_previous: true,
             unmovable: None,
             steps,
             _lock: lock,
         };
 
         applier.recover()?;
+        if let Err(error) = applier.save_edits_of_previous() {
+            tracing::warn!(target = %applier.names.live, %error, "cannot save the local edits in the previous tree");
+        }
         Ok(applier)
     }
 
@@ -497,7 +515,7 @@ impl Applier {
     }
 
     /// Returns whether the directory at the live path is the one that the state records as live.
-    fn is_target_managed(&self) -> Result<bool> {
+    pub(crate) fn is_target_managed(&self) -> Result<bool> {
         let root = root_id(&self.parent, &self.names.live)?;
         Ok(root.is_some() && root == self.slots.state().live.map(|tree| tree.root))
     }
@@ -508,6 +526,7 @@ impl Applier {
         debug_assert!(self.unfinished.is_none(), "the deferred cleanup would remove the new tree");
 
         let (mut plan, mut source_trees, mut exists) = self.plan_of(wanted.manifest, manifest)?;
+        let equal = self.equal_tree(manifest)?;
         let prelinked = self.take_prelinked()?;
         if prelinked.is_none() && source_trees.iter().any(SourceTree::assumes) {
             // The plan relies on a prelinked tree that has since been removed or replaced.
@@ -558,6 +577,7 @@ impl Applier {
             expected,
             replaced,
             exists,
+            equal,
             done,
             moved_placeholders: Vec::new(),
         });

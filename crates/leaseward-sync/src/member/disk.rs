@@ -13,7 +13,7 @@ use crate::fs::location::TargetLocation;
 use crate::fs::owner::Owners;
 use crate::install::files::check_tree;
 use crate::install::takeover;
-use crate::install::tree::{Applied, Applier, Drift, Live, Needs, SetDirs, Source, remove_unused, stale_process};
+use crate::install::tree::{Applied, Applier, Drift, Live, Needs, SetDirs, Source, stale_process};
 use crate::patterns::Patterns;
 use crate::progress::Progress;
 use crate::{EncodedManifest, InPlace, Scanned};
@@ -150,15 +150,15 @@ impl Disk {
         needs
     }
 
-    /// Returns whether even a switch to identical files would leave a bind mount or a working directory behind.
-    pub(crate) fn is_bound(&self) -> Result<bool> {
+    /// Returns whether the directory that holds the live version is still at the set's path.
+    pub(crate) fn has_live_directory(&self) -> Result<bool> {
         match self {
-            Self::Tree(disk) => disk.is_bound(),
-            Self::Files(_) => Ok(false),
+            Self::Tree(disk) => disk.is_target_managed(),
+            Self::Files(disk) => Ok(disk.live().is_some() && disk.directories().iter().any(|dir| dir.is_dir())),
         }
     }
 
-    /// Describes a bind mount or a working directory that still shows an earlier version.
+    /// Describes a bind mount, a working directory or a watch that still shows an earlier version.
     pub(crate) fn stale_reader(&self) -> Result<Option<String>> {
         let bind = match self {
             Self::Tree(disk) => disk.stale_bind()?,
@@ -179,10 +179,9 @@ impl Disk {
     /// Frees the space of ignored files that programs have removed since the last switch, and of old trees that
     /// processes have left.
     pub(crate) fn release_removed(&mut self) -> Result<()> {
-        remove_unused(&self.target())?;
         match self {
             Self::Tree(disk) => disk.release_removed(),
-            Self::Files(_) => Ok(()),
+            Self::Files(disk) => disk.release_removed(),
         }
     }
 
@@ -259,13 +258,21 @@ impl Disk {
         }
     }
 
-    /// Does the cleanup that the last switch deferred. Returns `false` if a live file was modified in the meantime.
+    /// Makes the staged version live without touching a file. It must have the live version's manifest.
+    pub(crate) fn renumber(&mut self) -> Result<()> {
+        match self {
+            Self::Tree(disk) => disk.renumber(),
+            Self::Files(disk) => disk.renumber(),
+        }
+    }
+
+    /// Does the cleanup that the last switch deferred. Returns `false` if a live file may have been modified meanwhile.
     pub(crate) fn finish(&mut self) -> Result<bool> {
         match self {
             Self::Tree(disk) => disk.finish().map(|()| disk.is_verified()),
             Self::Files(disk) => {
                 disk.finish();
-                Ok(true)
+                Ok(!disk.was_kept)
             }
         }
     }

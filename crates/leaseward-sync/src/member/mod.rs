@@ -36,7 +36,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use leaseward_os::internal::TaskSet;
+use leaseward_os::internal::{TaskSet, spawn_blocking};
 use leaseward_state::config::delta::SharedBytes;
 use leaseward_state::config::render_inputs::RenderInputs;
 use leaseward_state::config::spec::SetSpec;
@@ -56,6 +56,7 @@ use crate::install::files::LIVE;
 use crate::install::tree::{SetDirs, is_record};
 use crate::limits::{FETCHES_PARALLEL, FETCHES_PARALLEL_MAX, RESERVE_BYTES, RESOLVED_WITHIN};
 use crate::member::template::{Facts, Filler};
+use crate::origin::Origin;
 
 /// Unstable items for other Leaseward crates.
 #[doc(hidden)]
@@ -213,6 +214,12 @@ pub trait Source: Send + Sync + 'static {
     /// Reports that `supplier` returned wrong data, so that it is tried last for a while.
     fn refuse(&self, supplier: &str, reason: &str) {
         let _ = (supplier, reason);
+    }
+
+    /// Returns the part of the cluster's ID that survives a restore, if it is known.
+    #[doc(hidden)]
+    fn lineage(&self) -> Option<u64> {
+        None
     }
 
     /// Fetches a delta from the manifest `base` to `next`, if one is available.
@@ -428,6 +435,13 @@ async fn run(
     let (claims, mut started) = (Arc::new(Claims::default()), BTreeSet::new());
     let mut tasks = TaskSet::new();
     let (facts, keys) = (Arc::new(config.facts.clone()), Arc::new(config.keys.clone()));
+
+    // A job on a rebuilt machine may publish a directory before the cluster has ordered a version for it. A hung file
+    // system must not delay the sets, so nothing waits for this.
+    for (set, target) in config.targets.clone() {
+        let origin = Origin { set: set.to_string(), version: 0, lineage: source.lineage() };
+        drop(spawn_blocking(move || origin.record_if_missing(&target)));
+    }
 
     loop {
         let now = wanted.borrow_and_update().clone();

@@ -9,6 +9,7 @@
 
 mod drain;
 mod maintenance;
+mod obstacles;
 mod opening;
 mod rejection;
 mod reload_marker;
@@ -44,7 +45,7 @@ use crate::error::{Error, Result};
 use crate::format::secret::Keys;
 use crate::fs::owner::Owners;
 use crate::install::tree::{Live, SetDirs};
-use crate::limits::{GONE_LOOK_EACH, HELD_FOR, RETRY_FIRST, RETRY_LONGEST, WATCH_SETTLES};
+use crate::limits::{GONE_LOOK_EACH, HELD_FOR, RETRY_FIRST, RETRY_LONGEST, UNFINISHED_EDIT_POLL, WATCH_SETTLES};
 use crate::member::backoff::Pace;
 use crate::member::render;
 use crate::member::template::{Facts, Filler};
@@ -127,6 +128,10 @@ pub(crate) struct TaskState {
     is_directory_missing: bool,
     /// Why drift could not be repaired.
     not_repaired: Option<String>,
+    /// Whether a repair or an adoption waits for an editor or a package manager.
+    awaits_edit: bool,
+    /// The version that was last recorded beside the directory, for publishers.
+    origin: Option<u64>,
     /// The current rejection, and the condition of the version that stays live.
     rejection: RejectionState,
     /// The backoff for repairs that are undone at once.
@@ -295,7 +300,9 @@ impl SetTask {
             let retry_at = retry_at.map(|pause| Instant::now() + pause.max(self.drain_backoff().unwrap_or_default()));
 
             loop {
-                let next_scan = scan_interval.map(|interval| Instant::now() + interval);
+                // No event may tell that the editor or the package manager has finished.
+                let longest = if self.state.awaits_edit { UNFINISHED_EDIT_POLL } else { Duration::MAX };
+                let next_scan = scan_interval.map(|interval| Instant::now() + interval.min(longest));
                 match self.wait(want.as_ref(), retry_at, next_scan).await {
                     WakeReason::Retry => break,
                     WakeReason::Changed => {
@@ -613,7 +620,8 @@ impl SetTask {
         self.state.last_logged = None;
         self.state.refused = None;
         self.state.settled = Some(goal);
-        (self.state.may_have_drifted, self.state.not_repaired) = (false, None);
+        // A version that only got a new number leaves any drift, so the scan that follows reports its state.
+        (self.state.may_have_drifted, self.state.not_repaired) = (!needs_reload, None);
         // This version's reload may not cause the drift that the previous one did.
         self.state.repairs = Pace::default();
 
@@ -622,7 +630,7 @@ impl SetTask {
         // Late events from the old watch go to the old table, which is discarded.
         self.state.authors = Arc::default();
         self.restart_watch(opened).await;
-        if !is_requested {
+        if !is_requested && needs_reload {
             // Report before the cleanup, because the rollout waits for the report.
             self.report(SyncState::Applied).await;
             self.delay_cleanup(want).await;
@@ -632,14 +640,13 @@ impl SetTask {
         Ok(Outcome::Settled)
     }
 
-    /// Returns whether the version needs a reload. It does not if its files equal the live ones and those have not
-    /// drifted, as after a rollout that was rolled back before it reached this member.
+    /// Returns whether the version must be installed and reloaded. One with the live version's files need not be, as
+    /// after a rollout that was rolled back before it reached this member. It must not destroy that member's edits.
     async fn needs_reload(&self, prepared: &PreparedVersion, opened: &OpenSet) -> bool {
         let is_same = self.state.live.is_some_and(|live| live.manifest == prepared.wanted.manifest);
-        if !is_same || self.state.may_have_drifted || ReloadMarker::new(&self.dirs).is_pending() {
-            return true;
-        }
-        !opened.with_disk(|disk| Ok(disk.drifts(false)?.is_empty() && !disk.is_bound()?)).await.unwrap_or(false)
+        !is_same
+            || ReloadMarker::new(&self.dirs).is_pending()
+            || !opened.with_disk(|disk| disk.has_live_directory()).await.unwrap_or(false)
     }
 
     fn drains(&self, want: &WantedSet) -> bool {

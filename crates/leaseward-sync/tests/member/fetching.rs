@@ -243,7 +243,7 @@ async fn slow_staging_reports_progress() {
     let (slow, release) = std::sync::mpsc::channel();
     *fixture.voter.slow_local.lock().unwrap() = Some((digest_of(b"defg"), release));
     fixture.want("app", v2);
-    fixture.until(|report| matches!(report.state, SyncState::Fetching { version: 2, done: 3, total: 7, .. })).await;
+    fixture.until(|report| matches!(report.state, SyncState::Fetching { version: 2, done: 6, total: 10, .. })).await;
     drop(slow);
     fixture.applied("app", 2).await;
 }

@@ -147,10 +147,14 @@ async fn version_with_unchanged_files_causes_no_reload_or_drain() {
     fixture.applied("app", 3).await;
     assert_eq!(fs::read_to_string(&log).unwrap(), "1", "it was loaded again");
     assert_eq!(*fixture.gate.0.lock().unwrap(), before, "the machine left its load balancer");
-    // A drifted file may have been loaded.
+    // A version that changes no file does not discard a local edit either.
     let v4 = fixture.voter.publish(4, &[("a", "1")]);
     fixture.change_and_want("app", v4, |app| fs::write(app.join("a"), "by hand").unwrap());
-    fixture.applied("app", 4).await;
+    fixture.until(|report| report.applied == 4 && matches!(report.state, SyncState::Drifted { .. })).await;
+    assert_eq!((fixture.read("app/a"), fs::read_to_string(&log).unwrap()), ("by hand".into(), "1".into()));
+    // A repair reloads, because the drifted file may have been loaded.
+    fixture.order("app", |wanted| wanted.attempt += 1);
+    fixture.until(|report| report.applied == 4 && report.state == SyncState::Applied).await;
     assert_eq!((fixture.read("app/a"), fs::read_to_string(&log).unwrap()), ("1".into(), "11".into()));
 }
 

@@ -114,7 +114,7 @@ fn staged_files_are_never_installed_for_another_version_after_a_crash() {
             fixture.apply(&mut in_place, 4, &published(&[("half", "4"), ("z", "1")])).unwrap();
             fixture.assert_files(&[("half", "4"), ("z", "1")]);
         }
-        assert!(!fixture.dirs.state_dir.join(BACKUPS).exists(), "a managed file was treated as drifted");
+        assert!(!fixture.dirs.state_dir.join("found").exists(), "a managed file was treated as drifted");
         drop(in_place);
         let in_place = fixture.open();
         assert!(in_place.live().is_some() && in_place.interrupted.is_empty() && in_place.unsynced_paths.is_empty());
@@ -136,7 +136,7 @@ fn unmanaged_file_at_a_failed_versions_path_stays_unmanaged() {
 }
 
 #[test]
-fn first_and_last_edits_during_an_interrupted_switch_are_backed_up() {
+fn all_edits_during_an_interrupted_switch_are_backed_up() {
     let fixture = Fixture::new();
     let mut in_place = fixture.open();
     fixture.apply(&mut in_place, 1, &published(&[("a", "1")])).unwrap();
@@ -145,8 +145,8 @@ fn first_and_last_edits_during_an_interrupted_switch_are_backed_up() {
         interrupt_switch(&fixture, &mut in_place, 2, &published(&[("a", "2"), (BLOCKED, "2")]));
         fs::remove_dir_all(fixture.dirs.target.join(BLOCKED)).unwrap();
     }
-    let backup = |path| fs::read_to_string(fixture.dirs.state_dir.join(BACKUPS).join(path)).unwrap_or_default();
-    assert_eq!(["%1/a", "%2/a", "%3/a", "%4/a", "a"].map(backup), ["first", "second", "third", "", "last"]);
+    let backup = |path| fs::read_to_string(fixture.dirs.state_dir.join("found").join(path)).unwrap_or_default();
+    assert_eq!(["%1/a", "%2/a", "%3/a", "%4/a", "a"].map(backup), ["fourth", "third", "second", "first", "last"]);
 }
 
 #[test]

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNode};
 use rustix::fs::StatVfsMountFlags;
 
-use super::baseline::{Baseline, DriftedFiles, can_back_up};
+use super::baseline::Baseline;
 use super::journal::{Op, SwitchJournal};
 use super::undo::refuse_immutable;
 use super::{InPlace, RollbackChunks, StagedFiles, difference};
@@ -23,8 +23,9 @@ use crate::format::delta::plain_bytes;
 use crate::fs::access::{self, LocalAccess};
 use crate::fs::dir::{Dir, Kind, Parents, chown, is_unreachable, kind, read_range};
 use crate::fs::xattr;
+use crate::install::found::EditedFile;
 use crate::install::tree::DriftKind;
-use crate::limits::{BLOCK_BYTES, PACKED_BYTES_MORE, RENDERED_BYTES_MAX, SYNC_EACH_MAX};
+use crate::limits::{BLOCK_BYTES, FOUND_BYTES_MAX, PACKED_BYTES_MORE, RENDERED_BYTES_MAX, SYNC_EACH_MAX};
 use crate::{Applied, BlobStore, Space, digest_of};
 
 impl InPlace {
@@ -133,7 +134,7 @@ impl InPlace {
         let mut staged_metadata = Baseline::record(root, others.into_iter())?;
         let ignored = Baseline::record_reachable(root, ignored);
 
-        let (mut drifted, mut drifted_removed, mut left_in_place) = (Vec::new(), Vec::new(), BTreeSet::new());
+        let (mut drifted, mut left_in_place) = (Vec::new(), BTreeSet::new());
         let mut puts = Vec::new();
         let mut done = Applied::default();
         let mut rollback_chunks = RollbackChunks::default();
@@ -201,12 +202,12 @@ impl InPlace {
         let is_dropped = |path: &&&str| !new_nodes.contains_key(**path) && !self.ignore.ignores(path);
         for path in old.iter().rev().filter(is_dropped) {
             let Some(op) = self.removal(root, path)? else {
-                left_in_place.extend(self.drifted_file(root, path)?.map(|(path, _)| path));
+                left_in_place.extend(self.drifted_file(root, path)?.map(|file| file.path));
                 continue;
             };
             if let Op::Remove(path) = &op {
                 self.save_for_rollback(root, path, cache, &mut rollback_chunks)?;
-                drifted_removed.extend(self.drifted_file(root, path)?);
+                drifted.extend(self.drifted_file(root, path)?);
             }
             let mut ancestors = path.match_indices('/').filter_map(|(end, _)| new_nodes.get(&path[..end]));
             let is_below_a_file = ancestors.any(|node| !matches!(node, ManifestNode::Directory { .. }));
@@ -226,14 +227,13 @@ impl InPlace {
         let ops = [first, puts, last].concat();
         refuse_immutable(root, &ops)?;
         self.rollback_chunks = rollback_chunks;
-        let drifted = DriftedFiles { replaced: drifted, removed: drifted_removed };
         Ok(StagedFiles { version, manifest: manifest.clone(), ops, done, staged_metadata, drifted, left_in_place })
     }
 
     /// Returns the drifted files that an interrupted switch has yet to replace or remove. Like staging, refuses to
     /// replace an unmanaged file or to remove a file that cannot be backed up.
-    pub(super) fn drifted_since(&self, root: &Dir, switch: &SwitchJournal) -> Result<DriftedFiles> {
-        let mut drifted = DriftedFiles::default();
+    pub(super) fn drifted_since(&self, root: &Dir, switch: &SwitchJournal) -> Result<Vec<EditedFile>> {
+        let mut drifted = Vec::new();
         for op in &switch.ops {
             let path = op.path();
             let unmanaged_error = || Err(Error::TargetNotOurs { path: self.target.join(path) });
@@ -243,12 +243,12 @@ impl InPlace {
             match switch.manifest.entry(path) {
                 Some(entry) if difference(root, entry, &switch.manifest, None)? != Some(DriftKind::Content) => {}
                 Some(entry) if is_unmanaged()? || self.is_program_file(root, entry)? => return unmanaged_error(),
-                Some(_) => drifted.replaced.extend(self.drifted_file(root, path)?),
+                Some(_) => drifted.extend(self.drifted_file(root, path)?),
                 None if matches!(op, Op::RemoveDirectory(_)) || !exists() => {}
                 None if is_unmanaged()? => return unmanaged_error(),
                 None => match self.drifted_file(root, path)? {
                     Some(_) if self.removal(root, path)?.is_none() => return unmanaged_error(),
-                    file => drifted.removed.extend(file),
+                    file => drifted.extend(file),
                 },
             }
         }
@@ -285,26 +285,28 @@ impl InPlace {
         }
         let was_private = self.entries_at(path).any(|(entry, _)| is_private(entry));
         let is_readable = kind(&stat) != Kind::File || dir.file(name).is_ok();
-        if was_private || !is_readable || !can_back_up(path, &stat) {
+        let is_ordinary =
+            kind(&stat) == Kind::File && stat.st_mode & 0o077 != 0 && stat.st_size as u64 <= FOUND_BYTES_MAX;
+        if was_private || !is_readable || !is_ordinary && kind(&stat) != Kind::Symlink {
             tracing::warn!(path, "drifted file was removed from the set but cannot be backed up; leaving it in place");
             return Ok(None);
         }
         Ok(Some(Op::Remove(path.to_owned())))
     }
 
-    /// Returns the path if its content has drifted, and whether the set has it as an owner-only file.
-    fn drifted_file(&self, root: &Dir, path: &str) -> Result<Option<(String, bool)>> {
+    /// Returns the file at `path` if its content has drifted.
+    fn drifted_file(&self, root: &Dir, path: &str) -> Result<Option<EditedFile>> {
         if self.ignore.ignores(path) || !self.is_in_live(path) || self.is_managed(root, path)? {
             return Ok(None);
         }
         if self.entries_at(path).next().is_none() {
             // An earlier version left it in place.
-            return Ok(Some((path.to_owned(), false)));
+            return Ok(Some(EditedFile { path: path.to_owned(), is_private: false }));
         }
         let is_private = self.entries_at(path).any(|(entry, _)| is_private(entry));
         for (entry, manifest) in self.entries_at(path) {
             if difference(root, entry, manifest, None)? == Some(DriftKind::Content) {
-                return Ok(Some((path.to_owned(), is_private)));
+                return Ok(Some(EditedFile { path: path.to_owned(), is_private }));
             }
         }
         Ok(None)

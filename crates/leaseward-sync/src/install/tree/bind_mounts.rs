@@ -54,11 +54,6 @@ impl Applier {
         Ok(())
     }
 
-    /// Returns whether the live tree is mounted, or holds a working directory.
-    pub(crate) fn is_bound(&self) -> Result<bool> {
-        Ok(self.find_bind(&[&self.names.live], false)?.is_some() || self.is_in_use(&self.names.live)?)
-    }
-
     /// Returns a bind mount of a tree that is no longer live.
     pub(crate) fn stale_bind(&self) -> Result<Option<Bind>> {
         let bind = self.find_bind(&[&self.names.previous, &self.names.held, &self.names.trash], true)?;

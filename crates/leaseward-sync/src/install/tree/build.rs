@@ -1,4 +1,4 @@
-//! Builds a tree next to the live one: hard links for verified unchanged files, new inodes for the rest.
+//! Builds a tree next to the live one: copies or hard links for verified unchanged files, new content for the rest.
 //!
 //! Invariants:
 //! - The live tree is only read.
@@ -6,6 +6,8 @@
 //! - Modes and attributes are set only on new inodes, never on shared ones.
 //! - Nothing is created outside the new root, even if another process swaps directories during the build.
 
+use std::collections::HashMap;
+use std::fs::File;
 use std::io::Write as _;
 use std::ops::Deref;
 use std::os::fd::OwnedFd;
@@ -24,10 +26,10 @@ use crate::digest_of;
 use crate::error::{Error, Result, at};
 use crate::format::delta::plain_bytes;
 use crate::fs::access::{self, LocalAccess};
-use crate::fs::dir::{Dir, Kind, OWNER_RWX, Parents, read_range};
+use crate::fs::dir::{Dir, Kind, OWNER_RWX, Parents, chown, read_range};
 use crate::fs::owner::{Owners, finish_directory};
 use crate::fs::writeback::Writeback;
-use crate::fs::xattr;
+use crate::fs::{times, xattr};
 use crate::limits::{SYNC_EACH_MAX, SYNC_THREADS, UNSYNCED_MAX};
 use crate::progress::Progress;
 
@@ -126,12 +128,17 @@ impl Build<'_> {
         let syncs_each_file = prelinked_entries.fresh(&self.plan.actions) < SYNC_EACH_MAX
             && (self.steps.is_writeback_busy() || !self.root.has_fast_syncfs()?);
         self.unsynced = syncs_each_file.then(Vec::new);
-        let fresh = manifest.entries.iter().zip(&self.plan.actions).filter(|(_, action)| **action == Action::Write);
+        let fresh = manifest
+            .entries
+            .iter()
+            .zip(&self.plan.actions)
+            .filter(|(_, action)| matches!(action, Action::Write | Action::Copy(_)));
         self.written.expect(fresh.map(|(entry, _)| plain_bytes(entry.node.chunks())).sum());
 
         // The manifest is sorted by path, so each directory is created before its entries.
         let mut expected = vec![Stamp::default(); manifest.entries.len()];
         let mut reused = vec![false; manifest.entries.len()];
+        let mut originals = HashMap::new();
         let mut parents = Parents::new(self.root);
         let source_trees = self.source_trees;
         let mut from: Vec<Parents<'_>> =
@@ -171,6 +178,15 @@ impl Build<'_> {
                     dir.symlink(target, name)?;
                 }
                 ManifestNode::File { .. } => {
+                    let xattrs = manifest.xattrs_of(&entry.path);
+                    if let Action::Copy(origin) = self.plan.actions[i]
+                        && let Some((copy, original)) = self.copy(dir, name, (entry, xattrs), origin)?
+                    {
+                        expected[i] = copy;
+                        originals.insert(i, original);
+                        continue;
+                    }
+
                     let (linked, duplicate) = match self.plan.actions[i] {
                         // An assumed file is unverified. The final check covers that only for prelinked entries.
                         Action::Link(origin) if source_trees[origin.tree].assumed[origin.entry] => {
@@ -179,14 +195,13 @@ impl Build<'_> {
                         Action::Link(origin) if !self.has_right_access(origin, dir, &entry.path)? => {
                             (None, Some(origin))
                         }
-                        Action::Link(origin) => {
+                        Action::Link(origin) | Action::Copy(origin) => {
                             let verified =
                                 prelinked_entries.moved(origin).or(source_trees[origin.tree].verified[origin.entry]);
                             (self.link(dir, name, (origin, verified), &mut from[origin.tree])?, Some(origin))
                         }
                         _ => (None, None),
                     };
-                    let xattrs = manifest.xattrs_of(&entry.path);
                     reused[i] = linked.is_some();
                     expected[i] = linked.map_or_else(|| self.write(dir, name, (entry, xattrs), duplicate), Ok)?;
                 }
@@ -200,7 +215,7 @@ impl Build<'_> {
         self.save_record(&Record::unverified(Arc::clone(manifest)))?;
 
         self.steps.before(Step::SyncTree)?;
-        let mut expected = ExpectedTree { stamps: expected, reused, last_check: None };
+        let mut expected = ExpectedTree { stamps: expected, reused, originals, last_check: None };
         if self.prelinked.is_none() {
             // A full build syncs for so long that a concurrent check would expire before the switch.
             self.sync()?;
@@ -333,6 +348,36 @@ impl Build<'_> {
         Ok(None)
     }
 
+    /// Copies an unchanged file, so that only its inode differs. Returns the stamps of the copy and of the original, or
+    /// `None` if the file has changed or has an owner that the agent cannot give to a copy.
+    fn copy(
+        &mut self,
+        dir: &Dir,
+        name: &str,
+        (entry, xattrs): (&ManifestEntry, Option<&Xattrs>),
+        origin: Origin,
+    ) -> Result<Option<(Stamp, Stamp)>> {
+        let (source_tree, path) = (&self.source_trees[origin.tree], dir.path().join(name));
+        let Ok(original) = source_tree.root.file(&entry.path) else { return Ok(None) };
+        let stat = rustix::fs::fstat(&original).map_err(at("stat", &path))?;
+        let stamp = Stamp::from_stat(&stat);
+        if source_tree.verified[origin.entry].is_none_or(|verified| !verified.same_data(&stamp)) {
+            return Ok(None);
+        }
+
+        let file = self.create(dir, name, (entry, xattrs), Some(origin))?;
+        // An owner that was set by hand stays for as long as the content does.
+        match chown(&file, stat.st_uid, stat.st_gid, &path) {
+            Err(error @ Error::DiskFull { .. }) => return Err(error),
+            Err(_) => return dir.unlink(name).map(|()| None),
+            Ok(()) => {}
+        }
+        self.set_mode(&file, entry, &path, Some(&original))?;
+        times::set_modified(dir, name, stamp.mtime);
+        self.done.linked += 1;
+        Ok(Some((self.seal(file, &path)?, stamp)))
+    }
+
     /// Writes a file and returns its stamp. `duplicate` is a local file with the same content that could not be linked.
     fn write(
         &mut self,
@@ -341,9 +386,22 @@ impl Build<'_> {
         (entry, xattrs): (&ManifestEntry, Option<&Xattrs>),
         duplicate: Option<Origin>,
     ) -> Result<Stamp> {
-        let ManifestNode::File { mode, digest, chunks, .. } = &entry.node else {
-            unreachable!("only files are written")
-        };
+        let (file, path) = (self.create(dir, name, (entry, xattrs), duplicate)?, dir.path().join(name));
+        self.set_mode(&file, entry, &path, None)?;
+        self.done.written += 1;
+        self.done.bytes += plain_bytes(entry.node.chunks());
+        self.seal(file, &path)
+    }
+
+    /// Creates a file with its content, and with the owner and attributes that the version and the policy give it.
+    fn create(
+        &mut self,
+        dir: &Dir,
+        name: &str,
+        (entry, xattrs): (&ManifestEntry, Option<&Xattrs>),
+        duplicate: Option<Origin>,
+    ) -> Result<File> {
+        let ManifestNode::File { digest, chunks, .. } = &entry.node else { unreachable!("only files are written") };
         let path = dir.path().join(name);
 
         // The file is private to the agent until it gets its owner and mode below.
@@ -359,7 +417,6 @@ impl Build<'_> {
             if chunks.len() > 1 {
                 hasher.update(&bytes);
             }
-            self.done.bytes += bytes.len() as u64;
             self.written.advance(bytes.len() as u64);
             if self.unsynced.is_none() {
                 self.writeback.wrote(self.root, bytes.len() as u64);
@@ -371,23 +428,33 @@ impl Build<'_> {
             return Err(Error::illegal(path, "the chunks do not match the file's digest"));
         }
 
-        // Set the mode last: it must not open the file to the wrong group, and a read-only mode forbids attributes.
         self.steps.before(Step::FinishFile)?;
         if let Some(owner) = self.owners.of(&entry.path) {
-            crate::fs::dir::chown(&file, owner.user, owner.group, &path)?;
+            chown(&file, owner.user, owner.group, &path)?;
         }
         if let Some(xattrs) = xattrs {
             xattr::write(&file, xattrs, &path)?;
         }
-        if let Some(access) = self.replaced.read(self.live, &entry.path, Kind::File)? {
-            access.apply_to(&file, *mode, &path)?;
-        }
-        access::set_mode(&file, *mode, &path)?;
-        self.done.written += 1;
+        Ok(file)
+    }
 
-        // Take the stamp after the last change, since each change above advances ctime.
-        let stamp = Stamp::from_stat(&rustix::fs::fstat(&file).map_err(at("stat", &path))?);
-        self.register_for_sync(|| Ok(file.into()), &path)?;
+    /// Gives a file its ACL and mode, and a copy the other attributes of its `original`. This comes after the owner:
+    /// the mode must not open the file to the wrong group, and a read-only mode forbids attributes.
+    fn set_mode(&mut self, file: &File, entry: &ManifestEntry, path: &Path, original: Option<&File>) -> Result<()> {
+        let ManifestNode::File { mode, .. } = entry.node else { unreachable!("only files are written") };
+        if let Some(original) = original {
+            xattr::keep_all(original, file, path)?;
+        }
+        if let Some(access) = self.replaced.read(self.live, &entry.path, Kind::File)? {
+            access.apply_to(file, mode, path)?;
+        }
+        access::set_mode(file, mode, path)
+    }
+
+    /// Returns the stamp of a complete file, and registers it for the sync. Any later change would advance its ctime.
+    fn seal(&mut self, file: File, path: &Path) -> Result<Stamp> {
+        let stamp = Stamp::from_stat(&rustix::fs::fstat(&file).map_err(at("stat", path))?);
+        self.register_for_sync(|| Ok(file.into()), path)?;
         Ok(stamp)
     }
 

@@ -45,6 +45,7 @@ impl Applier {
         let siblings = [next.as_str(), &previous, &trash, &held];
         self.refuse_binds(false)?;
         mounts::refuse_below(&self.parent, &siblings)?;
+        self.save_edits_of_previous()?;
         self.write_state(State::EMPTY)?;
         for name in siblings {
             self.keep_if_in_use(name)?;

@@ -4,6 +4,7 @@
 //! - [`plan`] is pure and deterministic.
 //! - A file is linked only if its content, mode and attributes are verified to match.
 //! - A file is linked at most once, so no two paths of a tree share an inode.
+//! - A path whose content changes gets a new inode, because an old one would bring an old modification time.
 //!
 //! Reflinks would protect the previous version from in-place edits. They are not used because ext4 lacks them.
 
@@ -15,6 +16,7 @@ use leaseward_state::config::{Chunk, Digest, Manifest, ManifestEntry, ManifestNo
 use super::Needs;
 use super::record::{Record, Stamp};
 use crate::error::{Result, Space};
+use crate::format::delta::plain_bytes;
 use crate::format::tables::{DigestMap, DigestSet, InodeSet};
 use crate::fs::access::has_mode;
 use crate::fs::dir::{Dir, Kind, Parents, hash_file, kind};
@@ -37,6 +39,8 @@ pub(crate) enum Action {
     Directory,
     Symlink,
     Link(Origin),
+    /// Copy an unchanged file of the live tree, with its time, owner and attributes.
+    Copy(Origin),
     Write,
 }
 
@@ -45,6 +49,8 @@ pub(crate) enum Action {
 pub(crate) struct SourceTree {
     pub(crate) root: Dir,
     pub(crate) record: Arc<Record>,
+    /// Whether this is the live tree. Any other only supplies chunks.
+    pub(crate) is_live: bool,
     /// For each entry: the stamp that the file had when its content was verified, if it was.
     pub(crate) verified: Vec<Option<Stamp>>,
     /// For each entry: whether the stamp comes from the record unchecked. The check before the switch must confirm it.
@@ -75,7 +81,7 @@ impl SourceTree {
     pub(crate) fn new(root: Dir, record: Arc<Record>) -> Self {
         let (verified, assumed) =
             (vec![None; record.manifest.entries.len()], vec![false; record.manifest.entries.len()]);
-        Self { root, record, verified, assumed }
+        Self { root, record, is_live: true, verified, assumed }
     }
 
     /// Returns whether any file is assumed to be unchanged, without having been checked.
@@ -204,14 +210,17 @@ pub(crate) fn unmet(manifest: &Manifest, is_found: impl Fn(usize) -> bool) -> Di
 }
 
 impl Plan {
-    /// Returns the digests of files and chunks in `manifest` that this plan could not link.
+    /// Returns the digests of files and chunks in `manifest` that this plan could not reuse.
     pub(crate) fn unmet(&self, manifest: &Manifest) -> DigestSet {
         unmet(manifest, |entry| self.actions[entry] != Action::Write)
     }
 }
 
-/// Plans the build of `manifest` from the verified files of the source trees. Earlier trees are preferred.
-pub(crate) fn plan(manifest: &Manifest, source_trees: &[SourceTree], owners: &Owners) -> Plan {
+/// Plans the build of `manifest` from the verified files of the source trees. Earlier trees are preferred. Only files
+/// of at least `smallest_linked` bytes are linked.
+pub(crate) fn plan(manifest: &Manifest, source_trees: &[SourceTree], owners: &Owners, smallest_linked: u64) -> Plan {
+    let may_link = |entry: &ManifestEntry| plain_bytes(entry.node.chunks()) >= smallest_linked;
+    let live = source_trees.first().filter(|source_tree| source_tree.is_live);
     let mut used = InodeSet::with_capacity_and_hasher(manifest.entries.len(), Default::default());
     let node = |entry: &ManifestEntry| match &entry.node {
         ManifestNode::Directory { .. } => Action::Directory,
@@ -222,23 +231,27 @@ pub(crate) fn plan(manifest: &Manifest, source_trees: &[SourceTree], owners: &Ow
     let mut plan = Plan { actions, need: Space { bytes: BLOCK_BYTES, inodes: 1 }, ..Plan::default() };
 
     // Match files at the same path first, so that a renamed file cannot take an inode that an unchanged path needs.
-    for (tree, source_tree) in source_trees.iter().enumerate() {
-        for (action, old) in plan.actions.iter_mut().zip(unchanged_files(manifest, &source_tree.record.manifest)) {
-            if *action == Action::Write
-                && let Some(entry) = old
-                && let Some(stamp) = source_tree.verified[entry]
-                && used.insert(stamp.inode)
+    if let Some(live) = live {
+        for (i, old) in unchanged_files(manifest, &live.record.manifest).into_iter().enumerate() {
+            if let Some(entry) = old
+                && let Some(stamp) = live.verified[entry]
             {
-                *action = Action::Link(Origin { tree, entry });
+                let origin = Origin { tree: 0, entry };
+                if !may_link(&manifest.entries[i]) {
+                    plan.actions[i] = Action::Copy(origin);
+                } else if used.insert(stamp.inode) {
+                    plan.actions[i] = Action::Link(origin);
+                }
             }
         }
     }
 
-    // Then match the remaining files by content, at any path.
+    // Then match the files at new paths by content, so that a renamed directory is not written again.
+    let is_new = |entry: &ManifestEntry| live.is_some_and(|live| live.record.manifest.entry(&entry.path).is_none());
     let index = ReuseIndex::new(source_trees, owners, &plan.unmet(manifest));
     for (entry, action) in manifest.entries.iter().zip(&mut plan.actions) {
         let ManifestNode::File { mode, digest, .. } = &entry.node else { continue };
-        if *action == Action::Write {
+        if *action == Action::Write && may_link(entry) && is_new(entry) {
             let mut others =
                 index.with_content((*digest, *mode, owners.of(&entry.path), manifest.xattrs_of(&entry.path)));
             if let Some((origin, _)) = others.find(|(_, inode)| used.insert(*inode)) {
@@ -265,7 +278,7 @@ fn count(manifest: &Manifest, plan: &mut Plan) {
         };
         plan.need.bytes += size.next_multiple_of(BLOCK_BYTES);
         for Chunk { digest, size } in chunks {
-            if !plan.chunks.contains_key(digest) {
+            if *action == Action::Write && !plan.chunks.contains_key(digest) {
                 plan.fetch.insert(*digest, *size);
             }
         }
@@ -275,7 +288,7 @@ fn count(manifest: &Manifest, plan: &mut Plan) {
 /// An index of the verified local files that hold wanted content.
 struct ReuseIndex<'a> {
     source_trees: &'a [SourceTree],
-    /// Files with their inode numbers, because the previous tree shares most inodes with the live one.
+    /// The files of the live tree, with their inode numbers.
     contents: HashMap<ReuseKey<'a>, Vec<(Origin, u64)>>,
 }
 
@@ -290,7 +303,7 @@ impl<'a> ReuseIndex<'a> {
             for (entry, source_entry) in source_tree.record.manifest.entries.iter().enumerate() {
                 let ManifestNode::File { mode, digest, .. } = &source_entry.node else { continue };
                 let Some(stamp) = source_tree.verified[entry] else { continue };
-                if needed.contains(digest) {
+                if source_tree.is_live && needed.contains(digest) {
                     let xattrs = source_tree.record.manifest.xattrs_of(&source_entry.path);
                     let key = (*digest, *mode, owners.of(&source_entry.path), xattrs);
                     index.contents.entry(key).or_default().push((Origin { tree, entry }, stamp.inode));

@@ -46,9 +46,17 @@ fn source_tree(spec: &str, inodes: &[u64]) -> SourceTree {
 
 /// Checks the action and the source for each path.
 fn check(new: &str, source_trees: &[SourceTree], expected: Expect) {
+    check_linking_from(0, new, source_trees, expected);
+}
+
+fn previous_tree(spec: &str, inodes: &[u64]) -> SourceTree {
+    SourceTree { is_live: false, ..source_tree(spec, inodes) }
+}
+
+fn check_linking_from(smallest: u64, new: &str, source_trees: &[SourceTree], expected: Expect) {
     let manifest = tree(new);
-    let planned = plan(&manifest, source_trees, &Owners::default());
-    assert_eq!(planned, plan(&manifest, source_trees, &Owners::default()), "equal inputs, equal plans");
+    let planned = plan(&manifest, source_trees, &Owners::default(), smallest);
+    assert_eq!(planned, plan(&manifest, source_trees, &Owners::default(), smallest), "equal inputs, equal plans");
     let path_of = |origin: &Origin| {
         format!("{}:{}", origin.tree, source_trees[origin.tree].record.manifest.entries[origin.entry].path)
     };
@@ -56,6 +64,7 @@ fn check(new: &str, source_trees: &[SourceTree], expected: Expect) {
     for (entry, action) in manifest.entries.iter().zip(&planned.actions) {
         let _ = match action {
             Action::Link(origin) => writeln!(description, "{} <- {}", entry.path, path_of(origin)),
+            Action::Copy(origin) => writeln!(description, "{} copied from {}", entry.path, path_of(origin)),
             Action::Write => writeln!(description, "{} written", entry.path),
             other => writeln!(description, "{} {other:?}", entry.path),
         };
@@ -111,15 +120,17 @@ fn unchanged_and_moved_files_are_linked() {
         0 to fetch, 2 inodes
     "#]],
     );
-    // Swapped.
+    // Swapped files need newer times.
     check(
         "a=2, b=1",
         &[source_tree("a=1, b=2", &[10, 11])],
         expect![[r#"
-        a <- 0:b
-        b <- 0:a
-        0 to fetch, 1 inodes
-    "#]],
+            a written
+            b written
+            chunk 1 from 0:a@0
+            chunk 2 from 0:b@0
+            0 to fetch, 3 inodes
+        "#]],
     );
     // A new path does not take the inode of an unchanged one, although it sorts first.
     check(
@@ -130,6 +141,22 @@ fn unchanged_and_moved_files_are_linked() {
         b <- 0:b
         c written
         chunk 1 from 0:b@0
+        0 to fetch, 3 inodes
+    "#]],
+    );
+}
+
+#[test]
+fn small_files_are_copied_and_need_no_fetch() {
+    check_linking_from(
+        3,
+        "a=1, b=2, big=333",
+        &[source_tree("a=1, big=333, c=2", &[10, 11, 12])],
+        expect![[r#"
+        a copied from 0:a
+        b written
+        big <- 0:big
+        chunk 2 from 0:c@0
         0 to fetch, 3 inodes
     "#]],
     );
@@ -161,14 +188,14 @@ fn no_inode_is_linked_twice() {
     // The previous tree has the same inode under another name, and one of its own.
     check(
         "a=1, b=1, c=1",
-        &[source_tree("b=1", &[10]), source_tree("a=1, c=1", &[10, 11])],
+        &[source_tree("b=1", &[10]), previous_tree("a=1, c=1", &[10, 11])],
         expect![[r#"
-        a written
-        b <- 0:b
-        c <- 1:c
-        chunk 1 from 0:b@0
-        0 to fetch, 2 inodes
-    "#]],
+            a written
+            b <- 0:b
+            c written
+            chunk 1 from 0:b@0
+            0 to fetch, 3 inodes
+        "#]],
     );
 }
 
@@ -185,15 +212,16 @@ fn only_verified_files_are_reused_and_the_live_tree_is_preferred() {
     );
     check(
         "a=1",
-        &[source_tree("a=1", &[0]), source_tree("a=1", &[20])],
+        &[source_tree("a=1", &[0]), previous_tree("a=1", &[20])],
         expect![[r#"
-        a <- 1:a
-        0 to fetch, 1 inodes
-    "#]],
+            a written
+            chunk 1 from 1:a@0
+            0 to fetch, 2 inodes
+        "#]],
     );
     check(
         "a=1",
-        &[source_tree("b=1", &[10]), source_tree("b=1", &[20])],
+        &[source_tree("b=1", &[10]), previous_tree("b=1", &[20])],
         expect![[r#"
         a <- 0:b
         0 to fetch, 1 inodes
@@ -215,7 +243,7 @@ fn only_verified_files_are_reused_and_the_live_tree_is_preferred() {
 fn only_chunks_of_written_files_are_taken_from_verified_files() {
     check(
         "a=one+four+three, b=same+text",
-        &[source_tree("a=one+two+three, b=same+text, c=four+five", &[10, 11, 0]), source_tree("z=zzz+four", &[20])],
+        &[source_tree("a=one+two+three, b=same+text, c=four+five", &[10, 11, 0]), previous_tree("z=zzz+four", &[20])],
         expect![[r#"
             a written
             b <- 0:b

@@ -15,12 +15,12 @@ use super::slot::{TreeId, root_id};
 use super::{Applier, Names, Needs, drift};
 use crate::error::{Error, Result};
 use crate::format::manifest::check_with;
-use crate::format::tables::DigestSet;
 use crate::fs::dir::{Dir, Kind, Parents, is_unreachable, kind};
 use crate::fs::mounts;
 use crate::fs::owner::Owners;
 use crate::fs::space;
 use crate::install::takeover;
+use crate::limits::{AHEAD_FILES_MIN, COPIED_BYTES_MAX};
 use crate::patterns::Patterns;
 
 /// A plan that is cached until its manifest is staged.
@@ -86,7 +86,8 @@ impl Applier {
             source_trees.extend(self.source_tree(&self.slots.state().live, &self.names.live)?);
         }
         let owners = &self.owners;
-        let prelinked_stamps = self.prelinked_stamps()?;
+        let smallest_linked = self.smallest_linked(manifest);
+        let prelinked_stamps = self.prelinked_stamps()?.filter(|_| smallest_linked == 0);
         for source_tree in &mut source_trees {
             let unchanged = unchanged_files(manifest, &source_tree.record.manifest);
             if let Some(prelinked_stamps) = prelinked_stamps {
@@ -94,30 +95,49 @@ impl Applier {
             }
             source_tree.verify_reusable(&unchanged, &unmet(manifest, |entry| unchanged[entry].is_some()), owners);
         }
-        let mut planned = plan(manifest, &source_trees, owners);
+        let mut planned = plan(manifest, &source_trees, owners, smallest_linked);
 
         // Later links have outdated the previous tree's stamps, so reusing its files means hashing them. Do that only
         // if chunks are still missing. Search the live tree again too: if a file that should have stayed was edited,
         // its content may be there under another path.
         if planned.fetch.keys().any(|digest| !is_held(*digest)) {
-            source_trees.extend(self.source_tree(&self.slots.state().previous, &self.root_of(&self.names.previous))?);
+            let previous = self.source_tree(&self.slots.state().previous, &self.root_of(&self.names.previous))?;
+            source_trees.extend(previous.map(|previous| SourceTree { is_live: false, ..previous }));
             let needed = planned.unmet(manifest);
             source_trees.iter_mut().for_each(|source_tree| source_tree.verify_reusable(&[], &needed, owners));
-            planned = plan(manifest, &source_trees, owners);
+            planned = plan(manifest, &source_trees, owners, smallest_linked);
         }
 
+        // Links need no space. The switch then removes them from the previous tree.
+        if smallest_linked > 0 && space::fits(planned.need, &self.parent, self.reserve).is_err() {
+            planned = plan(manifest, &source_trees, owners, 0);
+        }
         space::fits(planned.need, &self.parent, self.reserve)?;
         Ok((planned, source_trees, exists))
     }
 
-    /// Estimates the bytes that deleting the previous tree would free.
+    /// Returns the size from which a file of this version may share its inode with another tree. In a set of few files,
+    /// only a large one does, and only if the set is too large to copy.
+    pub(super) fn smallest_linked(&self, manifest: &Manifest) -> u64 {
+        match manifest.totals() {
+            (files, _) if files >= self.prelink_min_files as u64 => 0,
+            (_, bytes) if bytes > COPIED_BYTES_MAX => COPIED_BYTES_MAX / AHEAD_FILES_MIN as u64,
+            _ => u64::MAX,
+        }
+    }
+
+    /// Returns the bytes that deleting the previous tree would free.
     fn reclaimable_bytes(&self) -> u64 {
-        let state = self.slots.state();
-        let record = |tree: Option<TreeId>| tree.and_then(|tree| self.record(&tree));
-        let (Some(previous), Some(live)) = (record(state.previous), record(state.live)) else { return 0 };
-        // Files with equal content share an inode.
-        let shared: DigestSet = files(&live.manifest).map(|(digest, _)| digest).collect();
-        files(&previous.manifest).filter(|(digest, _)| !shared.contains(digest)).map(|(_, size)| size).sum()
+        let mut bytes = 0;
+        let counted = self.parent.child(&self.names.previous).and_then(|previous| {
+            previous.visit_mount(&mut |_, _, _, stat| {
+                if kind(stat) == Kind::File && stat.st_nlink == 1 {
+                    bytes += stat.st_size as u64;
+                }
+                Ok(())
+            })
+        });
+        counted.map_or(0, |()| bytes)
     }
 
     /// Refuses if any of the set's trees contains a mount, because a switch moves or removes all of them.
@@ -224,14 +244,6 @@ fn conflicting_file(root: &Dir, live: &Manifest, entry: &ManifestEntry, ignore: 
         Err(error) if !is_unreachable(&error) => Err(error),
         _ => Ok(first),
     }
-}
-
-/// Returns the digest and size of each file.
-fn files(manifest: &Manifest) -> impl Iterator<Item = (Digest, u64)> {
-    manifest.entries.iter().filter_map(|entry| match &entry.node {
-        ManifestNode::File { digest, size, .. } => Some((*digest, *size)),
-        _ => None,
-    })
 }
 
 /// Returns whether `root` holds exactly `manifest`, apart from ignored paths. An entry that no set may contain counts

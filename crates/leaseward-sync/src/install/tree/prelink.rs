@@ -69,7 +69,7 @@ impl PrelinkedEntries {
     /// Returns how many files and directories must be written or changed, and therefore synced.
     pub(crate) fn fresh(&self, actions: &[Action]) -> usize {
         let needs_sync = |(entry, action): (usize, &Action)| {
-            matches!(action, Action::Write | Action::Directory) && !self.is_in_place(entry)
+            matches!(action, Action::Write | Action::Copy(_) | Action::Directory) && !self.is_in_place(entry)
         };
         actions.iter().enumerate().filter(|item| needs_sync(*item)).count() + self.changed.len()
     }

@@ -15,6 +15,7 @@ pub(crate) use crate::format::record::{Record, Stamp};
 use crate::fs::access::has_mode;
 use crate::fs::dir::{Dir, Kind, Parents, kind, link_target};
 use crate::fs::owner::Owners;
+use crate::fs::times;
 use crate::limits::{SETTLE_TRIES, TREE_CHECK_VALID_FOR};
 
 /// Returns the file name of the record of a tree.
@@ -76,6 +77,8 @@ pub(crate) struct ExpectedTree {
     pub(crate) stamps: Vec<Stamp>,
     /// For each entry: whether it was prelinked or linked instead of created. Its mode and owner must be checked too.
     pub(crate) reused: Vec<bool>,
+    /// For each entry that is a copy of an unchanged file: the stamp of that file.
+    pub(crate) originals: HashMap<usize, Stamp>,
     /// A check that has already found the tree as expected.
     pub(crate) last_check: Option<TreeCheck>,
 }
@@ -138,6 +141,31 @@ pub(crate) fn check_tree(root: &Dir, tree: &Manifest, expected: &ExpectedTree, o
         stamps.push(stamp);
     }
     Ok(stamps)
+}
+
+/// Gives each new file below `root` a newer time than the file that it replaces in `live`, and refreshes `stamps`. This
+/// waits for the switch, because the live file may have been edited since the tree was staged.
+pub(crate) fn advance_times(
+    (root, live): (&Dir, &Dir),
+    tree: &Manifest,
+    expected: &ExpectedTree,
+    stamps: &mut [Stamp],
+) -> Result<()> {
+    let (mut parents, mut live_parents) = (Parents::new(root), Parents::new(live));
+    for (i, entry) in tree.entries.iter().enumerate() {
+        if expected.reused[i] || !matches!(entry.node, ManifestNode::File { .. }) {
+            continue;
+        }
+        let replaced = read_stamp(&mut live_parents, &entry.path);
+        let is_unchanged = expected.originals.get(&i).is_some_and(|original| original.same_data(&replaced));
+        if replaced != Stamp::default() && !is_unchanged {
+            let was_intact = read_stamp(&mut parents, &entry.path) == stamps[i];
+            let (dir, name) = parents.resolve(&entry.path)?;
+            times::set_newer(dir, name, replaced.mtime);
+            stamps[i] = if was_intact { read_stamp(&mut parents, &entry.path) } else { Stamp::default() };
+        }
+    }
+    Ok(())
 }
 
 /// Unlinks the files of the old tree `old_root` that share an inode with `root`, and refreshes their `stamps`, because

@@ -210,6 +210,7 @@ impl Applier {
 
     /// Renames the older retained tree for deletion, so that a partly deleted tree never counts as the previous one.
     pub(super) fn rename_previous_for_deletion(&mut self) -> Result<()> {
+        self.save_edits_of_previous()?;
         self.clear(&self.names.trash.clone())?;
         self.keep_if_in_use(&self.names.previous)?;
         if self.parent.stat(&self.names.previous)?.is_some() {

@@ -16,8 +16,8 @@ use std::sync::Arc;
 use leaseward_state::config::ManifestNode;
 
 use super::preserve::{PreservedPaths, Trees};
-use super::record::{self, Record, Stamp, TreeCheck, check_tree, settle_stamps, unlink_shared};
-use super::retired::remove_unused;
+use super::record::{self, Record, Stamp, TreeCheck, advance_times, check_tree, settle_stamps, unlink_shared};
+use super::retired::{remove_unused, save_late_edits};
 use super::slot::{Phase, State, TreeId, root_id};
 use super::step::Step;
 use super::{Applied, Applier, StagedTree};
@@ -29,14 +29,18 @@ use crate::fs::mounts;
 impl Applier {
     /// Makes the staged tree live: checks it again, exchanges the trees, retains the old one and syncs the parent.
     pub(super) fn switch_to_ready(&mut self) -> Result<Applied> {
-        let Some(StagedTree { wanted, manifest, mut expected, replaced, exists, done, .. }) = self.ready.take() else {
-            return Err(self.changed(&self.names.next));
-        };
+        let Some(mut staged) = self.ready.take() else { return Err(self.changed(&self.names.next)) };
 
         // Repeat the plan's checks. A check hook or a load balancer may have taken long, and the target may have been
         // replaced or mounted over in that time.
         self.refuse_mounts()?;
-        self.refuse_unmanaged_target(&manifest)?;
+        self.refuse_unmanaged_target(&staged.manifest)?;
+        let live_root = root_id(&self.parent, &self.names.live)?;
+        if let Some(equal) = staged.equal.take().filter(|equal| Some(equal.root) == live_root) {
+            return self.keep_live_tree(staged, equal);
+        }
+
+        let StagedTree { wanted, manifest, mut expected, replaced, exists, done, .. } = staged;
         if exists && !self.is_target_managed()? {
             // An unmanaged tree may not be retained, so a mount made since the plan would be emptied.
             self.refuse_binds(true)?;
@@ -63,16 +67,19 @@ impl Applier {
             }
         }
 
-        // Check the tree as late as possible: it shares inodes with the live tree, so an edit there changes both.
+        // Check the tree as late as possible: it may share inodes with the live tree, so an edit there changes both.
         self.steps.before(Step::Check)?;
         // A recent check of the new tree does not cover the live tree's ACLs, which the build has copied.
         if exists {
             replaced.check(&self.parent.child(&self.names.live)?)?;
         }
-        let stamps = match expected.last_check.take().and_then(TreeCheck::if_recent) {
+        let mut stamps = match expected.last_check.take().and_then(TreeCheck::if_recent) {
             Some(stamps) => stamps,
             None => check_tree(&root, &manifest, &expected, &self.owners)?,
         };
+        if exists {
+            advance_times((&root, &self.parent.child(&self.names.live)?), &manifest, &expected, &mut stamps)?;
+        }
 
         // Programs' files replace published placeholders only after the check, which would report them as changes.
         if let Some(preserved) = preserved.as_mut().filter(|_| !self.ignore.is_empty()) {
@@ -141,6 +148,8 @@ impl Applier {
         self.planned = None;
         self.cache_record(Some((next, Arc::new(Record::unverified(manifest)))));
         self.unfinished = Some(stamps);
+        (self.was_kept, self.are_edits_saved, self.may_share_with_previous) = (false, false, true);
+        self.unshare_if_possible();
         Ok(done)
     }
 
@@ -169,8 +178,8 @@ impl Applier {
         Ok(())
     }
 
-    /// Does the work deferred by the last switch, if any: removes the oldest tree, prelinks the next one, and records
-    /// stamps so that later scans and applies need not read the live files.
+    /// Does the work deferred by the last switch, if any: saves the local edits that it replaced, removes the oldest
+    /// tree, prelinks the next one, and records stamps so that later scans and applies need not read the live files.
     ///
     /// # Errors
     /// [`crate::Error::Io`], [`crate::Error::DiskFull`]. Reopening the set or the next apply then does the cleanup.
@@ -180,6 +189,8 @@ impl Applier {
         // Make `Idle` durable first, so that recovery no longer interprets what it finds at the staging path.
         let state = *self.slots.state();
         self.write_state(state)?;
+        self.save_edits_of_previous()?;
+        save_late_edits(&self.parent, &self.names.trash, (&self.state_dir, &self.target()), &self.ignore)?;
 
         let Some(live) = state.live else { return Ok(()) };
         let Some(record) = self.record(&live) else { return Ok(()) };
@@ -192,25 +203,30 @@ impl Applier {
         // Unlinking and prelinking both change the ctime of live files, so the stamps are recorded after them.
         self.prelink_next(live, &root, &record.manifest, &mut stamps)?;
         self.save_stamps(live, &root, &record.manifest, stamps)?;
-        remove_unused(&self.target())
+        remove_unused(&self.target(), &self.state_dir, &self.ignore)
     }
 
-    /// Returns whether every live file has a stamp. If not, a file was modified around the switch, or
-    /// [`Applier::finish`] has not completed.
+    /// Returns whether the last switch installed a new tree, and every live file has a stamp. If not, a file may have
+    /// been modified around the switch, or [`Applier::finish`] has not completed.
     pub(crate) fn is_verified(&self) -> bool {
         let record = self.slots.state().live.and_then(|live| self.record(&live));
-        record.is_none_or(|record| {
-            let mut files = record.manifest.entries.iter().zip(&record.stamps);
-            files.all(|(entry, stamp)| !matches!(entry.node, ManifestNode::File { .. }) || *stamp != Stamp::default())
-        })
+        !self.was_kept
+            && record.is_none_or(|record| {
+                let mut files = record.manifest.entries.iter().zip(&record.stamps);
+                files.all(|(entry, stamp)| {
+                    !matches!(entry.node, ManifestNode::File { .. }) || *stamp != Stamp::default()
+                })
+            })
     }
 
-    /// Frees the space of ignored files that programs have removed since the last switch, but that the previous tree
-    /// still links. The list of preserved files is in memory only, so after a reopen they stay until the next version.
+    /// Frees the space of old trees that processes have left, and of ignored files that programs have removed since the
+    /// last switch, but that the previous tree still links. The list of preserved files is in memory only, so after a reopen they stay until the next version.
     ///
     /// # Errors
     /// [`crate::Error::Io`].
     pub(crate) fn release_removed(&mut self) -> Result<()> {
+        remove_unused(&self.target(), &self.state_dir, &self.ignore)?;
+        self.unshare_previous()?;
         let Some(previous) = self.slots.state().previous else { return Ok(()) };
         let Some(record) = self.record(&previous) else { return Ok(()) };
         let root = self.root_of(&self.names.previous);

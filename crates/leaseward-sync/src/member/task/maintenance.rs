@@ -42,6 +42,10 @@ impl SetTask {
             drop(old_watch);
             disk.finish()
         });
+        // A program may still have been moving to the new tree when the version was reported.
+        if self.state.last.as_ref().is_some_and(|last| matches!(last.state, SyncState::Drifted { .. })) {
+            self.state.needs_scan.store(true, Ordering::Relaxed);
+        }
         match finished.await {
             Ok(true) => {}
             // A file was modified before the current watch began, so schedule a scan.
@@ -59,7 +63,7 @@ impl SetTask {
 
         // Watch before scanning, so that an edit during the scan triggers another.
         self.restart_watch(&opened).await;
-        self.state.may_have_drifted = true;
+        (self.state.may_have_drifted, self.state.awaits_edit) = (true, false);
         let scan = move |disk: &mut Disk| {
             if let Err(error) = disk.release_removed() {
                 tracing::debug!(%error, "cannot free deleted ignored files; they use space until the next version");
@@ -88,6 +92,12 @@ impl SetTask {
             // An owner change is enforced like a new version, whatever the drift rule.
             let attributed = self.attribute(&drifts).await;
             return self.repair_or_report(want, goal, &opened, (&attributed, drifts.len() as u64)).await;
+        }
+
+        if !deep && let Some(reason) = self.obstacle(want, &drifts, &opened).await {
+            // The report names no path, because the leader adopts the drift of a report that does.
+            self.report(SyncState::Drifted { paths: vec![directory_drift(&reason)], all: 1 }).await;
+            return Ok(());
         }
 
         tracing::warn!(set = %self.set, files = drifts.len(), first = %drifts[0].path, "drift detected");

@@ -110,7 +110,9 @@ impl SetTask {
 
         let has_owner_changed =
             self.state.has_owner_changed && drifts.iter().all(|drift| drift.kind == DriftKind::Owner);
-        let wants_repair = deep || needs_reload || has_owner_changed || want.spec.drift == DriftRule::Repair;
+        self.state.awaits_edit = false;
+        let repairs = want.spec.drift == DriftRule::Repair && self.obstacle(want, &drifts, &opened).await.is_none();
+        let wants_repair = deep || needs_reload || has_owner_changed || repairs;
         // A repair is impossible in two cases. Decrypted content exists nowhere else, and its digests must not be
         // disclosed. And a version that was never loaded must not be loaded by a repair.
         let can_repair = !has_drift || want.spec.key.is_none() && (needs_reload || !marker.is_pending());

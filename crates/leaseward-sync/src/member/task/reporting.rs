@@ -2,7 +2,7 @@
 //!
 //! Invariants:
 //! - Only changes are reported.
-//! - A version is not reported as applied while a bind mount or a working directory shows an earlier one.
+//! - A version is not reported as applied while a bind mount, a working directory or a watch shows an earlier one.
 //! - Hooks that finish quickly are not reported.
 //! - A member that cannot reach the voters does not reject the version.
 
@@ -12,10 +12,12 @@ use tokio::time::{Instant, interval_at, sleep};
 
 use super::SetTask;
 use super::maintenance::directory_drift;
+use crate::error::at;
 use crate::limits::{GIVEN_WITHIN, PROGRESS_EACH, STEP_SHOWN_AFTER, SYNC_REPORT_BYTES_MIN};
-use crate::member::fetch::Failure;
+use crate::member::fetch::{Failure, blocking};
 use crate::member::running::{Running, Step};
 use crate::member::{Report, WantedSet};
+use crate::origin::Origin;
 
 impl SetTask {
     /// Waits for `work`, and reports its write progress and its hook if they take long.
@@ -118,6 +120,21 @@ impl SetTask {
         }
     }
 
+    /// Records the live version for publishers on this machine. This precedes the report, so that a command that has
+    /// waited for the version can publish from the directory again.
+    async fn record_origin(&mut self, version: u64) {
+        // A set that is not open may not own its directory.
+        if self.state.origin == Some(version) || self.state.opened.is_none() {
+            return;
+        }
+        let origin = Origin { set: self.set.to_string(), version, lineage: self.source.lineage() };
+        let target = self.dirs.target.clone();
+        match blocking(move || origin.record_for_member(&target).map_err(at("record the version of", target))).await {
+            Ok(()) => self.state.origin = Some(version),
+            Err(error) => tracing::debug!(set = %self.set, %error, "cannot record the live version for publishers"),
+        }
+    }
+
     pub(super) async fn report(&mut self, mut state: SyncState) {
         if state == SyncState::Applied
             && let Some(opened) = &self.state.opened
@@ -127,6 +144,7 @@ impl SetTask {
         }
 
         let applied = self.state.live.map_or(0, |live| live.version);
+        self.record_origin(applied).await;
         // While sync is disabled, the operator is responsible for the directory's content.
         let has_version = state == SyncState::Disabled && !self.is_target_empty().await || self.has_had_version();
         self.gate.has_version(&self.set, has_version);

@@ -54,10 +54,10 @@ impl SetTask {
         Ok(Outcome::Settled)
     }
 
-    /// Switches to a staged version whose files equal the loaded ones, without a reload. If the files were edited in
-    /// the meantime, the attempt starts over.
+    /// Switches to a staged version whose files equal the loaded ones, without a reload. Local edits stay. If the
+    /// directory was replaced in the meantime, the attempt starts over.
     pub(super) async fn renumber(&mut self, opened: &OpenSet) -> Result<Outcome, Failure> {
-        let done = opened.with_disk(|disk| disk.switch().map(drop)).await;
+        let done = opened.with_disk(Disk::renumber).await;
         self.state.live = opened.with_disk(|disk| Ok(disk.live())).await?;
         match done {
             Err(Error::Changed { .. }) => {

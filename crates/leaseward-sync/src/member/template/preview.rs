@@ -78,6 +78,37 @@ impl Preview {
     }
 }
 
+/// A whole version as a member would have it.
+#[derive(Default)]
+pub struct RenderedPreview {
+    /// The member's paths.
+    pub manifest: Manifest,
+    /// The chunks that are not in the published version.
+    pub generated: DigestMap<Arc<Vec<u8>>>,
+}
+
+/// Renders every file of a version.
+///
+/// # Errors
+/// As [`render_preview`], which also tells when the result is `None`.
+pub fn render_version(
+    preview: &Preview,
+    inputs: Option<&Arc<TemplateInputs>>,
+    blobs: &DigestMap<Vec<u8>>,
+    keys: &Keys,
+    filler: &Filler,
+) -> Result<Option<RenderedPreview>> {
+    let (filler, _lifeline) = filler.with_lifeline()?;
+    let mut read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
+    let mut reads = InputReads::default();
+    let session = RenderSession::new(&preview.facts, Some(&filler)).with_inputs(inputs.cloned().unwrap_or_default());
+    let rendered = render(preview.tree.clone(), &preview.spec, session.recording(&mut reads), keys, &mut read);
+    if inputs.is_none() && reads != InputReads::default() {
+        return Ok(None);
+    }
+    rendered.map(|rendered| Some(RenderedPreview { manifest: rendered.manifest, generated: rendered.generated }))
+}
+
 /// As [`Preview::render`]. Returns `None` if the templates read the cluster and there are no `inputs`.
 ///
 /// # Errors
@@ -89,15 +120,8 @@ pub fn render_preview(
     keys: &Keys,
     filler: &Filler,
 ) -> Result<Option<Vec<PreviewFile>>> {
-    let (filler, _lifeline) = filler.with_lifeline()?;
-    let mut read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
-    let mut reads = InputReads::default();
-    let session = RenderSession::new(&preview.facts, Some(&filler)).with_inputs(inputs.cloned().unwrap_or_default());
-    let rendered = render(preview.tree.clone(), &preview.spec, session.recording(&mut reads), keys, &mut read);
-    if inputs.is_none() && reads != InputReads::default() {
-        return Ok(None);
-    }
-    let rendered = rendered?;
+    let Some(rendered) = render_version(preview, inputs, blobs, keys, filler)? else { return Ok(None) };
+    let read = |digest: Digest| blobs.get(&digest).cloned().ok_or(Error::BlobMissing { digest });
 
     let node = |path: &str| rendered.manifest.entry(path).map(|entry| &entry.node);
     let mut files = Vec::new();

@@ -1,5 +1,6 @@
 //! Tests the tree layout on real directories.
 
+mod copied;
 mod crash;
 mod full;
 mod hostile;
@@ -76,7 +77,8 @@ impl Machine {
 
     /// Opens the set with prelinking enabled regardless of its size.
     pub(super) fn open(&self) -> Applier {
-        let mut applier = Applier::open(&self.dirs).unwrap().with_reserve(0);
+        let mut applier =
+            Applier::open_with(&self.dirs, Patterns::default(), Steps::default()).unwrap().with_reserve(0);
         applier.prelink_min_files = 0;
         applier
     }

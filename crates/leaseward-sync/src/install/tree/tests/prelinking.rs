@@ -46,7 +46,7 @@ fn apply_touches_only_changed_entries() {
     // Prelinking did not invalidate any stamp.
     steps.lock().unwrap().clear();
     stage(&mut applier, 3, &v3);
-    assert_eq!((count(Step::LinkFile), count(Step::CreateFile)), (1, 1), "one file is reused from the previous tree");
+    assert_eq!((count(Step::LinkFile), count(Step::CreateFile)), (0, 2), "a restored file needs a new time");
     applier.switch().unwrap();
     assert_eq!(machine.tree(), v3.manifest);
 }
@@ -275,6 +275,7 @@ fn staged_tree_is_checked_however_long_it_waited() {
             applier.prelink_min_files = if is_prelinked { 0 } else { usize::MAX };
             install(&mut applier, 1, &Published::new(&files("1"))).unwrap();
             let v2 = Published::new(&files("2"));
+            applier.prelink_min_files = 0;
             stage(&mut applier, 2, &v2);
             expire_check(&mut applier);
             edit(&machine.temp.path().join("etc").join(path));

@@ -1,11 +1,16 @@
 //! Tests who can reach a replaced tree, and how long it is kept.
 
+use crate::install::tree::retired::ReplacedTree;
 use std::process::{Command, Stdio};
 
 use super::*;
 
 fn apply(applier: &mut Applier, version: u64) {
     install(applier, version, &Published::new(&[("d/a", &version.to_string())])).unwrap();
+}
+
+fn remove_old_trees(machine: &Machine) {
+    remove_unused(&machine.dirs.target, &Dir::open(&machine.dirs.state_dir).unwrap(), &Patterns::default()).unwrap();
 }
 
 #[test]
@@ -42,12 +47,61 @@ fn working_directory_is_kept_until_its_process_ends() {
         (1..=last).for_each(|version| apply(&mut applier, version));
         drop(applier);
         machine.open().hand_over().unwrap();
-        remove_unused(&target).unwrap();
+        remove_old_trees(&machine);
         assert_eq!(fs::read_to_string(format!("/proc/{}/cwd/a", process.id())).unwrap(), "1");
         assert!(stale_process(&target).unwrap().unwrap().contains(&process.id().to_string()));
         process.wait().unwrap();
-        remove_unused(&target).unwrap();
+        remove_old_trees(&machine);
         assert_eq!(machine.siblings(), ["app"]);
+    }
+}
+
+#[test]
+fn watched_tree_is_reported_and_kept_unless_the_watcher_follows() {
+    use rustix::fs::inotify::{CreateFlags, WatchFlags, add_watch, init};
+    for watched in ["", "d", "d/a"] {
+        let machine = Machine::new();
+        let mut applier = machine.open();
+        apply(&mut applier, 1);
+        let watches = init(CreateFlags::CLOEXEC).unwrap();
+        let watch = || add_watch(&watches, machine.path(watched), WatchFlags::MODIFY).unwrap();
+        watch();
+        let mut process = Command::new("sleep").arg("100").stdin(watches.try_clone().unwrap()).spawn().unwrap();
+        let is_reported = || stale_process(&machine.dirs.target).unwrap().is_some_and(|text| text.contains("watches"));
+        assert!(!is_reported());
+
+        for version in 2..=4 {
+            apply(&mut applier, version);
+            assert!(is_reported(), "{watched:?} at v{version}");
+        }
+        watch();
+        assert!(!is_reported(), "{watched:?}");
+        remove_old_trees(&machine);
+        assert_eq!(machine.siblings(), [".app.leaseward-next", ".app.leaseward-prev", "app"]);
+        process.kill().and_then(|()| process.wait()).unwrap();
+    }
+}
+
+#[test]
+fn edit_in_a_replaced_tree_is_found_and_saved() {
+    for has_shell in [false, true] {
+        let machine = Machine::new();
+        let mut applier = machine.open();
+        apply(&mut applier, 1);
+        let directory = if has_shell { machine.path("d") } else { "/".into() };
+        let mut shell = Command::new("cat").current_dir(directory).stdin(Stdio::piped()).spawn().unwrap();
+        apply(&mut applier, 2);
+        let old = machine.temp.path().join("etc/.app.leaseward-prev/tree/d");
+        let tree = ReplacedTree::containing(&old).unwrap();
+        assert_eq!((&tree.target, tree.edits()), (&machine.dirs.target, Some(vec![])));
+        assert_eq!(ReplacedTree::containing(&machine.path("d")), None);
+
+        fs::write(old.join("a"), "late").unwrap();
+        assert_eq!(tree.edits().unwrap(), ["d/a"]);
+        (3..=4).for_each(|version| apply(&mut applier, version));
+        shell.wait().unwrap();
+        remove_old_trees(&machine);
+        assert_eq!(fs::read_to_string(machine.dirs.state_dir.join("found/d%2Fa")).unwrap(), "late");
     }
 }
 

@@ -18,8 +18,7 @@ fn unchanged_files_keep_their_inode_and_rollback_needs_no_source() {
     assert_eq!(inode(&machine.path("keep")), keep);
     assert_ne!(inode(&machine.path("a")), a);
     assert_eq!(applier.previous().unwrap().version, 1);
-    assert_eq!(offline(&mut applier, 3, &v1).unwrap().linked, 2);
-    assert_eq!(inode(&machine.path("a")), a, "the previous tree's file is reused");
+    assert_eq!(offline(&mut applier, 3, &v1).unwrap(), Applied { linked: 1, written: 1, bytes: 1 });
     assert_eq!(machine.tree(), v1.manifest);
 }
 
@@ -169,12 +168,14 @@ fn unlinkable_file_is_copied_locally_without_a_source() {
     let large: String = (0..80_000).map(|i| format!("line {i}\n")).collect();
     let files = |a| [("a", a), ("d/keep", "k"), ("large", large.as_str())];
     let (v1, mut v2) = (Published::new(&files("1")), Published::new(&files("2")));
-    for prelink_min_files in [0, usize::MAX] {
+    // With 3, the first version is not prelinked.
+    for prelink_min_files in [0, 3] {
         let machine = Machine::new();
         let mut applier = open_without_links(&machine);
-        applier.prelink_min_files = prelink_min_files;
+        applier.prelink_min_files = if prelink_min_files == 0 { 0 } else { usize::MAX };
         install(&mut applier, 1, &v1).unwrap();
         let (keep, large_inode) = (inode(&machine.path("d/keep")), inode(&machine.path("large")));
+        applier.prelink_min_files = prelink_min_files;
         v2.chunks.retain(|digest, _| *digest == digest_of(b"2"));
         assert_eq!(applier.needs(&v2.manifest).unwrap().fetch.len(), 1);
         let done = install(&mut applier, 2, &v2).expect("all other chunks are local");
@@ -213,13 +214,12 @@ fn file_edited_between_the_plan_and_its_link_is_written_again() {
     let (edited, before) = (keep.clone(), inode(&keep));
     let mut applier = machine
         .open_with(move |step| {
-            if step == Step::LinkFile {
+            if step == Step::LinkFile && edited.with_file_name("z").exists() {
                 fs::write(&edited, "evil and longer").unwrap();
             }
             true
         })
         .unwrap();
-    applier.prelink_min_files = usize::MAX;
     assert_eq!(offline(&mut applier, 2, &v2).unwrap_err().code(), "LW0801", "the original content is unavailable");
     assert_eq!(fs::read_to_string(&keep).unwrap(), "evil and longer", "the live tree is only read");
     let done = install(&mut applier, 2, &v2).unwrap();
@@ -251,7 +251,7 @@ fn previous_tree_is_searched_only_for_missing_chunks() {
     let (live, previous) = (vec![false, true, true], vec![true, false, false]);
     assert_eq!(plan(true), (1, plan::Action::Write, vec![live.clone()]));
     // No other file of that tree is read, although its stamps are outdated.
-    assert_eq!(plan(false), (0, plan::Action::Link(plan::Origin { tree: 1, entry: 0 }), vec![live, previous]));
+    assert_eq!(plan(false), (0, plan::Action::Write, vec![live, previous]));
 }
 
 #[test]

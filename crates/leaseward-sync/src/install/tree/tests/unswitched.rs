@@ -9,14 +9,15 @@ const FILES: &[(&str, &str)] = &[("a", "1")];
 
 #[test]
 fn failed_first_switch_applies_nothing_until_the_cause_is_removed() {
-    let (v1, v2) = (Published::new(FILES), Published::new(&[("a", "2")]));
+    // The directory lacks the placeholder, so it must be exchanged.
+    let (v1, v2) = (Published::new(&[("a", "1"), ("pid", "")]), Published::new(&[("a", "2")]));
     for (errno, cause) in [(Errno::XDEV, "overlayfs"), (Errno::BUSY, "mount point"), (Errno::PERM, "owner")] {
         let machine = Machine::new();
         let contents = || ["a", "log"].map(|name| fs::read_to_string(machine.path(name)).unwrap());
         write(&machine.dirs.target, FILES);
         write(&machine.dirs.target, &[("log", "kept")]);
         let mut applier = machine.open();
-        applier.keep(Patterns::new(&["log".to_owned()]).unwrap(), None);
+        applier.keep(Patterns::new(&["log".to_owned(), "pid".to_owned()]).unwrap(), None);
         failing::EXCHANGE.set(Some(errno));
         let error = install(&mut applier, 1, &v1).unwrap_err();
         failing::EXCHANGE.set(None);
