@@ -49,11 +49,11 @@ use crate::client::keepalive::{Keeper, KeeperOptions};
 use crate::error::{Error, Result};
 use crate::limits::REPORTS_WAITING_MAX;
 use crate::machine::handle::Requests;
+use crate::machine::reporter::Reporter;
 use crate::machine::{AgentContext, update_profile};
 use crate::server::agent::actions::Actions;
 use crate::server::agent::hand_over::HandOver;
 use crate::server::agent::kills::Kills;
-use crate::server::agent::reporter::Reporter;
 use crate::server::agent::{Ended, Reconciler, disks, network};
 use crate::{capabilities, config};
 
@@ -324,6 +324,7 @@ impl Agent {
         let (publish, disks) = watch::channel(None);
         let directories = vec![self.config.data.clone(), self.config.run_dir.clone(), self.config.log_dir.clone()];
         monitor.spawn(disks::monitor(directories, publish));
+        let (_, places) = watch::channel(Some(crate::config::agent::places(&self.config)));
 
         let inherited = self.file.load(&self.boot_id).map(|saved| saved.session());
         let mut saved = self.saved_session(!adopted.is_empty());
@@ -342,6 +343,7 @@ impl Agent {
                 || Reporter { client: self.client.clone(), machine: self.config.machine.clone(), session: id };
             reporters.spawn(reporter().run(network.clone(), inherited == Some(id)));
             reporters.spawn(reporter().run(disks.clone(), inherited == Some(id)));
+            reporters.spawn(reporter().run(places.clone(), inherited == Some(id)));
             // It outlives the session, whose end may be the first sign that the quorum is back.
             while monitor.try_join_next().is_some() {}
             monitor.spawn(self.own_node.clone().log_outages(self.config.ttl, keeper.standing()));

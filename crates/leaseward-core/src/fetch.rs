@@ -262,6 +262,10 @@ fn classify_response(digests: &[Digest], response: RpcResponse) -> FetchOutcome 
 }
 
 impl Source for VoterSource {
+    fn lineage(&self) -> Option<u64> {
+        self.client.cluster_pin().lineage()
+    }
+
     fn fetch(&self, digest: Digest) -> Fetching<'_> {
         Box::pin(async move {
             let digests = [digest];

@@ -2,6 +2,7 @@
 
 pub(crate) mod handle;
 pub mod readiness;
+pub(crate) mod reporter;
 mod settings;
 
 use std::time::Duration;

@@ -21,6 +21,7 @@ use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::internal::check_unit_name;
 use leaseward_state::{Code, MachineName, ServerName, SetName};
 use leaseward_sync::format::frame;
+use leaseward_sync::internal::private_mode;
 use leaseward_sync::limits::FRAMES_BYTES_MAX;
 use leaseward_sync::member::MemberConfig;
 use leaseward_sync::patterns::Patterns;
@@ -129,6 +130,10 @@ impl QueryHandler {
             AgentQueryKind::Directory(set) => {
                 let target = self.sets.dirs(&set).target;
                 AgentQueryResult::Lines(vec![std::path::absolute(&target).unwrap_or(target).display().to_string()])
+            }
+            AgentQueryKind::PrivateMode(set) => {
+                let mode = private_mode(&self.sets.dirs(&set).target);
+                AgentQueryResult::Lines(mode.iter().map(|mode| format!("{mode:o}")).collect())
             }
             AgentQueryKind::Pieces { set, digests } => self.chunks(&set, &digests),
         }

@@ -70,6 +70,11 @@ impl ClusterPin {
         std::mem::take(&mut self.lock().is_loaded)
     }
 
+    /// Returns the part of the pinned ID that survives a restore.
+    pub(crate) fn lineage(&self) -> Option<u64> {
+        self.lock().cluster.map(|cluster| ClusterId::of(cluster).lineage())
+    }
+
     /// Returns whether the client is pinned to this cluster.
     pub(crate) fn is_of(&self, cluster: u128) -> bool {
         self.lock().cluster == Some(cluster)

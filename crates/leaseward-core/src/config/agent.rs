@@ -4,10 +4,14 @@ mod drain_slots;
 mod paced_inputs;
 mod reload;
 
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use leaseward_node::Supervisor;
 use leaseward_raft::net::wire::{MachineView, VersionOrder};
+use leaseward_state::internal::{ReportPlaces, SetPlaces};
+use leaseward_state::{Command, MachineName, SessionId};
 use leaseward_sync::Facts;
 use leaseward_sync::member::internal::spawn_with_inputs;
 use leaseward_sync::member::{Member, MemberConfig, Report, Wanted, WantedSet, WantedVersion};
@@ -22,12 +26,32 @@ use crate::config::inputs::ClusterInputs;
 use crate::content::Arrivals;
 use crate::fetch::VoterSource;
 use crate::machine::AgentConfig;
+use crate::machine::reporter::Problems;
 
 /// Returns member settings that only locate the sets, without keys or render inputs.
 pub(crate) fn locations(config: &AgentConfig) -> MemberConfig {
     let mut member = MemberConfig::new(&config.config_dir, config.data.join("sync"));
     member.targets = config.targets.clone();
     member
+}
+
+/// Returns where this machine keeps its sets, for the cluster.
+pub(crate) fn places(config: &AgentConfig) -> SetPlaces {
+    let text = |path: &Path| std::path::absolute(path).unwrap_or_else(|_| path.to_owned()).display().to_string();
+    let mut places = SetPlaces::default();
+    places.config_dir = text(&config.config_dir);
+    places.is_chosen = config.config_dir != config.data.join("config");
+    places.targets = config.targets.iter().map(|(set, target)| (set.clone(), text(target))).collect();
+    places
+}
+
+impl Problems for SetPlaces {
+    // Every machine has this report.
+    const UPGRADE_POLL: Duration = Duration::from_secs(60);
+
+    fn command(self, machine: MachineName, session: SessionId, _: u64) -> Command {
+        ReportPlaces { machine, session, places: self }.into()
+    }
 }
 
 /// Starts the member loop, and returns it with its input and output. `stop` only ends the waits of a reload.

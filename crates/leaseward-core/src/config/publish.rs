@@ -1,6 +1,7 @@
 //! Publishes config versions from a program, by the rules in `leaseward_sync::publication`.
 //!
-//! Invariant: a change to one file is committed only on the version that it was applied to, so it undoes no other.
+//! Invariant: a change to one file is committed only on the version that it was applied to, so it undoes no other. The
+//! same holds for a directory that records its version.
 
 mod transfer;
 
@@ -18,7 +19,9 @@ use leaseward_state::config::{Manifest, ManifestNode};
 use leaseward_state::{Code, Command, Refusal, Reply, SetName};
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Key;
-use leaseward_sync::internal::{has_syntax, resolve_source, skip_ignored_special_files};
+use leaseward_sync::internal::{
+    Origin, has_syntax, narrow_scanned, private_mode, readable_files, resolve_source, skip_ignored_special_files,
+};
 use leaseward_sync::member::template::{Source, check_syntax};
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::publication::Rejection;
@@ -60,6 +63,7 @@ pub struct PublishRequest {
     mode: Option<u32>,
     allows_empty: bool,
     if_changed: bool,
+    keeps_modes: bool,
     exclude: Vec<String>,
 }
 
@@ -77,6 +81,7 @@ impl PublishRequest {
             mode: None,
             allows_empty: false,
             if_changed: false,
+            keeps_modes: false,
             exclude: Vec::new(),
         }
     }
@@ -119,6 +124,12 @@ impl PublishRequest {
         Self { allows_empty: true, ..self }
     }
 
+    /// Lets [`PublishRequest::directory`] publish paths that every user may write. By default they lose the write
+    /// permission of the group and of others, and a warning is logged.
+    pub fn keep_modes(self) -> Self {
+        Self { keeps_modes: true, ..self }
+    }
+
     /// Adds or replaces one file and keeps the others, like `leaseward config put`. Creates the set if necessary.
     ///
     /// # Errors
@@ -142,20 +153,26 @@ impl PublishRequest {
     /// key, an encrypted copy is kept in [`std::env::temp_dir`] meanwhile.
     ///
     /// # Errors
-    /// As [`PublishRequest::file`], and [`Error::Config`] if the directory is unreadable, is empty, changes meanwhile,
-    /// or has an entry that a set cannot hold.
+    /// - As [`PublishRequest::file`].
+    /// - [`Error::Config`] if the directory is unreadable, is empty, changes meanwhile, or has an entry that a set cannot
+    ///   hold.
+    /// - [`Error::Refused`] if it is a member's directory or a pulled copy, and lacks the newest version.
+    ///   [`PublishRequest::if_version`] overrides that.
     pub async fn directory(self, from: impl AsRef<Path>) -> Result<u64> {
         let head = self.head().await?;
         let from = from.as_ref();
         check_key(self.set.as_str(), head.spec.key.as_deref(), self.key.as_ref())?;
 
         let (this, dir, spec) = (self.clone(), from.to_owned(), Arc::clone(&head.spec));
-        let (scanned, _encrypted) = blocking(move || {
+        let (origin, scanned, encrypted) = blocking(move || {
+            // Read this before the files, which a member may replace meanwhile.
+            let origin =
+                Origin::newest(Origin::all(&dir, this.set.as_str(), None), this.client.cluster_pin().lineage());
             let (scanned, encrypted) = this.scan(&dir, &spec)?;
             if spec.templates {
                 check_syntax(Source::all(&scanned, this.key.as_ref()), None)?;
             }
-            Ok((scanned, encrypted))
+            Ok((origin, scanned, encrypted))
         })
         .await?;
 
@@ -174,18 +191,50 @@ impl PublishRequest {
             }
         }
 
+        if encrypted.is_none() {
+            self.warn_if_exposed(from, scanned.manifest(), &head).await?;
+        }
+
         let manifest = scanned.spelled().name();
+        let parent = self.if_version.or(origin.as_ref().map(|origin| match head.version {
+            Some(newest) if newest.manifest != manifest => origin.version,
+            newest => newest.map_or(0, |newest| newest.number),
+        }));
         let blobs = BTreeMap::from([(manifest, scanned.spelled().text().to_vec())]);
-        self.commit(&head, Upload { manifest, blobs, scanned: Some(scanned) }, self.if_version).await
+        let version = self.commit(&head, Upload { manifest, blobs, scanned: Some(scanned) }, parent).await?;
+        if let Some(Err(error)) = origin.map(|origin| Origin { version, ..origin }.record_for_copy(from, None)) {
+            tracing::debug!(set = %self.set, %error, "cannot record the published version for its directory");
+        }
+        Ok(version)
+    }
+
+    /// Logs the files that only the mode of `from` keeps private, unless every user could read them before.
+    async fn warn_if_exposed(&self, from: &Path, tree: &Manifest, head: &SetView) -> Result<()> {
+        if private_mode(from).is_none() || readable_files(tree).next().is_none() {
+            return Ok(());
+        }
+        let old = self.tree(head).await?;
+        let exposed: Vec<_> =
+            readable_files(tree).filter(|path| old.entry(path).is_none() || old.is_private(path)).collect();
+        if let Some(first) = exposed.first() {
+            tracing::warn!(set = %self.set, source = %from.display(), files = exposed.len(), first,
+                "a version does not store the mode of its directory, so every user and token can read these files");
+        }
+        Ok(())
     }
 
     fn scan(&self, from: &Path, spec: &SetSpec) -> Result<(Scanned, Option<TempDir>)> {
         let from = &resolve_source(from)?;
         let excludes = skip_ignored_special_files(Excludes::of_directory(from, &self.exclude)?, &spec.ignore);
         let Some(key) = &self.key else {
-            let scanned =
+            let mut scanned =
                 ScanRules::new(spec.xattrs, &spec.ignore).scan(from, None, &|path| excludes.keeps(from, path))?;
             refuse_sealed(self.set.as_str(), from, scanned.manifest())?;
+            let narrowed = if self.keeps_modes { Vec::new() } else { narrow_scanned(&mut scanned) };
+            if let Some(first) = narrowed.first() {
+                tracing::warn!(set = %self.set, paths = narrowed.len(), first,
+                    "world-writable paths are published without write permission for group and others");
+            }
             return Ok((scanned, None));
         };
         let temp = TempDir::create()?;

@@ -98,6 +98,7 @@ kinds! {
     MAINTENANCE = "maintenance", Warning, degrades: true, after: 3_600;
     CONFIG_REJECTED = "config_rejected", Warning, degrades: true, after: 15;
     CONFIG_DRIFTED = "config_drifted", Warning, degrades: true, after: 60;
+    CONFIG_MISPLACED = "config_misplaced", Warning, degrades: false, after: 15;
     CONFIG_LOST = "config_lost", Warning, degrades: true, after: 15;
     TIMER_FAILED = "timer_failed", Warning, degrades: true, after: 2;
     TIMER_OVERDUE = "timer_overdue", Warning, degrades: true, after: 60;

@@ -112,6 +112,12 @@ fn set_problems(state: &State, name: &SetName, set: &ConfigSet) -> Vec<Problem> 
         let text = format!("config {name} has drifted on {}", and_others(machine, others.len()));
         problems.push(kinds::CONFIG_DRIFTED.of("config", name, text).then(&monitor));
     }
+    let misplaced = state.misplaced_members(name, set);
+    if let Some((machine, description)) = misplaced.first_key_value().filter(|_| set.head > 0) {
+        let members = and_others(machine, misplaced.len() - 1);
+        let text = format!("programs probably do not read config {name} on {members}: {machine} {description}");
+        problems.push(kinds::CONFIG_MISPLACED.of("config", name, text).then(&monitor));
+    }
     if let Some((version, why)) =
         set.rollout.as_ref().and_then(|rollout| Some((rollout.version, rollout.halted.as_ref()?)))
     {

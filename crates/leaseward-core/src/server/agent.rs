@@ -21,7 +21,6 @@ pub(crate) mod network;
 mod order_polls;
 mod outcomes;
 mod prepare;
-pub(crate) mod reporter;
 mod sets;
 mod standby;
 mod units;
@@ -53,6 +52,7 @@ use crate::client::keepalive::Keeper;
 use crate::config::agent::wanted_sets;
 use crate::machine::AgentConfig;
 use crate::machine::handle::Requests;
+use crate::machine::reporter::Reporter;
 use grants::{extend_deadlines, renew_last, retire, start_granted};
 use kills::{Kill, Kills};
 use sets::{SetAvailability, Sets};
@@ -227,7 +227,7 @@ impl Reconciler<'_> {
         ));
         helpers.spawn(corrections::follow(self.client.another(), self.config.machine.clone(), self.supervisor.clone()));
         let (machine, session) = (self.config.machine.clone(), self.keeper.session());
-        let reporter = reporter::Reporter { client: self.client.clone(), machine, session };
+        let reporter = Reporter { client: self.client.clone(), machine, session };
         helpers.spawn(units::follow(reporter.clone(), self.supervisor.clone(), views.clone(), self.keeper.standing()));
         for kind in [CheckKind::Standby, CheckKind::Preference] {
             let (reporter, supervisor) = (reporter.clone(), self.supervisor.clone());

@@ -164,6 +164,7 @@ pub(crate) fn agent_query_kinds() -> Vec<AgentQueryKind> {
         AgentQueryKind::UnitSetup { unit: "a.service".into(), mounts: Vec::new() },
         AgentQueryKind::BusyMounts(vec!["/srv".into()]),
         AgentQueryKind::level(),
+        AgentQueryKind::PrivateMode(super::set()),
     ]
 }
 

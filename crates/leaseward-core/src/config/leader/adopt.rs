@@ -20,6 +20,7 @@ use leaseward_state::state::ConfigSet;
 use leaseward_state::{Code, Command, MachineName, Revision, SetName, State, Term};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::{frame, manifest};
+use leaseward_sync::internal::{is_work_file, narrow_modes};
 use leaseward_sync::member::backoff::Pace;
 use leaseward_sync::patterns::Patterns;
 use tokio::sync::watch;
@@ -273,6 +274,19 @@ async fn publish_drift(
     if ignore.other_files(&*content.manifest(manifest_digest).await?).next().is_none() {
         // Probably an unmounted disk or a mistake. Adopting it would delete every member's files.
         let why = format!("the member has no files of config/{set}; if that is intended, publish manually");
+        return Err(Error::Failed { code: Code::Invalid.into(), why });
+    }
+
+    // The member does not offer such drift, but its files may have changed since its report.
+    let tree = content.manifest(manifest_digest).await?;
+    let newest = match base {
+        Some((_, newest)) => content.manifest(newest).await?,
+        None => Arc::default(),
+    };
+    let work_file =
+        tree.entries.iter().find(|entry| is_work_file(&entry.path, &newest)).map(|entry| entry.path.clone());
+    if let Some(path) = work_file.or_else(|| narrow_modes(&mut Manifest::clone(&tree), &newest).pop()) {
+        let why = format!("{path} is a temporary file, or every user may write to it");
         return Err(Error::Failed { code: Code::Invalid.into(), why });
     }
 

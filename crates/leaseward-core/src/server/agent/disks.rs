@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{error, info};
 
-use super::reporter::Problems;
+use crate::machine::reporter::Problems;
 
 const CHECK_EVERY: Duration = Duration::from_secs(3);
 

@@ -18,9 +18,9 @@ use tracing::{debug, warn};
 
 use super::RETRY_AFTER;
 use super::grants::retire;
-use super::reporter::Reporter;
 use crate::client::negotiate::write_if_supported;
 use crate::error::{Error, Result};
+use crate::machine::reporter::Reporter;
 
 /// Runs until cancelled. Sends nothing while no mount is held.
 pub(super) async fn follow(reporter: Reporter, supervisor: Supervisor, mut views: watch::Receiver<MachineView>) {

@@ -11,7 +11,7 @@ use leaseward_state::{Command, MachineName, SessionId};
 use tokio::sync::watch;
 use tracing::warn;
 
-use super::reporter::Problems;
+use crate::machine::reporter::Problems;
 
 /// Watches the machine's links, and its leftover resources, until cancelled.
 pub(crate) async fn monitor(

@@ -20,8 +20,8 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, info, warn};
 
 use super::order_polls::OrderPolls;
-use super::reporter::Reporter;
 use crate::client::keepalive::SessionStatus;
+use crate::machine::reporter::Reporter;
 
 /// A report is repeated if the orders do not reflect it after this time.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);

@@ -22,8 +22,8 @@ use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info, warn};
 
 use super::order_polls::OrderPolls;
-use super::reporter::Reporter;
 use crate::client::keepalive::SessionStatus;
+use crate::machine::reporter::Reporter;
 
 /// The pause between two checks. Each runs `systemctl` once for each unit.
 const CHECK_EVERY: Duration = Duration::from_secs(5);

@@ -61,6 +61,10 @@ pub enum AgentQueryKind {
     /// Only for an agent whose [`AgentQueryKind::level`] is at least 29.
     #[doc(hidden)]
     BusyMounts(Vec<String>),
+    /// Requests the octal mode of a set's directory as one line, or no line if every user may enter it. Only for an
+    /// agent whose [`AgentQueryKind::level`] is at least 30.
+    #[doc(hidden)]
+    PrivateMode(SetName),
 }
 
 impl AgentQueryKind {

@@ -1,4 +1,4 @@
-//! Keeps the cluster informed of one kind of this machine's problems.
+//! Keeps the cluster informed of one kind of fact about this machine, such as its problems.
 //!
 //! Invariants:
 //! - Only the newest report is sent, and only if the cluster may have a different one.
@@ -16,11 +16,14 @@ use crate::client::Client;
 use crate::error::{Error, Result};
 use crate::limits::REPORT_RESEND_AFTER;
 
-/// Interval at which a report is retried while the cluster's upgrade is unfinished.
-const UPGRADE_POLL: Duration = Duration::from_secs(5);
+/// The first pause before a report is retried while the cluster's upgrade is unfinished. It doubles.
+const UPGRADE_POLL_FIRST: Duration = Duration::from_secs(1);
 
-/// A list of problems. The default is empty.
+/// The content of a report. The default is what the cluster assumes without one.
 pub(crate) trait Problems: Clone + Default + PartialEq {
+    /// The longest such pause.
+    const UPGRADE_POLL: Duration = Duration::from_secs(5);
+
     fn command(self, machine: MachineName, session: SessionId, sequence: u64) -> Command;
 }
 
@@ -54,6 +57,7 @@ impl Reporter {
     async fn deliver<P: Problems>(&self, report: &P) {
         // Reports are rare, so the connection is not kept.
         let client = self.client.another_at_same_node();
+        let mut pause = UPGRADE_POLL_FIRST;
         loop {
             match self.send(&client, report).await {
                 Ok(()) | Err(Error::Refused(Refusal::NoSession { .. })) => return,
@@ -62,7 +66,8 @@ impl Reporter {
                     if *report == P::default() {
                         return;
                     }
-                    sleep(UPGRADE_POLL).await;
+                    sleep(pause).await;
+                    pause = P::UPGRADE_POLL.min(pause * 2);
                 }
                 Err(Error::Refused(refusal)) => return warn!(%refusal, "the cluster refused the machine's report"),
                 Err(error) => {
