@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use leaseward::timer::{Calendar, Schedule, TimerSpec};
-use leaseward_http::internal::{check_zone, timer_warnings};
+use leaseward_http::internal::{check_zone, crontab_warnings, timer_warnings};
 use leaseward_http::model::toml_file::misplaced_keys;
 use leaseward_http::model::{RequestedRun, StoppedRun, Timer, TimerAttempt, TimerFile, TimerHistory, TimerList};
 use leaseward_raft::runtime::clock::wall_millis;
@@ -92,7 +92,7 @@ async fn read(session: &Session, path: &Path) -> Result<(String, TimerFile, Cale
             .and_then(|timer| Schedule::from_keys(timer.spec.cron, timer.spec.time_zone, None).ok());
         check_zone(&schedule, stored.as_ref()).map_err(invalid)?;
     }
-    for warning in timer_warnings(&schedule, file.random_delay) {
+    for warning in [timer_warnings(&schedule, file.random_delay), crontab_warnings(&file)].concat() {
         note!("warning: {origin}: {warning}");
     }
     Ok((name, file, calendar))

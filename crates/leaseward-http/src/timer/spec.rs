@@ -162,6 +162,37 @@ pub fn timer_warnings(schedule: &Schedule, random_delay: Option<Duration>) -> Ve
     warnings
 }
 
+/// Returns the parts of a timer that work in a crontab, but not here.
+#[must_use]
+pub fn crontab_warnings(file: &TimerFile) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (variable, advice) in [
+        ("MAILTO", "Leaseward sends no mail: see `leaseward timer history`, or add a notification receiver"),
+        ("CRON_TZ", "it does not change the schedule: set `time_zone`"),
+    ] {
+        if file.env.contains_key(variable) {
+            warnings.push(format!("`env.{variable}` is only passed to the command; {advice}"));
+        }
+    }
+    if file.env.contains_key("TZ") && file.cron.is_some() && file.time_zone.is_none() {
+        warnings.push("`env.TZ` is only passed to the command, and `cron` is in UTC: set `time_zone`".to_owned());
+    }
+
+    // `;` is left out, because it ends the command of `find -exec`.
+    let is_syntax = |word: &&String| {
+        let redirection =
+            word.trim_start_matches(['1', '2', '&']).strip_prefix('>').map(|to| to.trim_start_matches('>'));
+        matches!(word.as_str(), "<" | "|" | "||" | "&&" | "&")
+            || redirection.is_some_and(|to| to.is_empty() || to.starts_with(['/', '&']))
+    };
+    if let Some(word) = file.command.iter().find(is_syntax) {
+        warnings.push(format!(
+            "`command` runs without a shell, so {word:?} is only an argument: write [\"sh\", \"-c\", \"…\"]"
+        ));
+    }
+    warnings
+}
+
 impl From<TimerSpec> for TimerFile {
     fn from(spec: TimerSpec) -> Self {
         let (cron, time_zone, every) = match spec.schedule {
@@ -191,6 +222,43 @@ impl From<TimerSpec> for TimerFile {
             retry_delay: Some(Duration::from_millis(spec.retry_delay_ms)),
             requires_fence: Some(spec.requires_fence.into()),
             grace: spec.grace_ms.map(Duration::from_millis),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn warnings_about(timer: &str) -> Vec<String> {
+        crontab_warnings(&toml::from_str(&format!("cron = '0 3 * * *'\n{timer}")).unwrap())
+    }
+
+    #[test]
+    fn crontab_features_that_have_no_effect_are_reported() {
+        for (timer, expected) in [
+            ("command = ['job']\nenv.MAILTO = 'root'", "sends no mail"),
+            ("command = ['job']\nenv.CRON_TZ = 'Europe/Rome'", "set `time_zone`"),
+            ("command = ['job']\nenv.TZ = 'Europe/Rome'", "`cron` is in UTC"),
+            ("command = ['job', '>', '/var/log/job']", "without a shell"),
+            ("command = ['job', '>>/var/log/job']", "without a shell"),
+            ("command = ['job', '2>&1']", "without a shell"),
+            ("command = ['job', '&&', 'next']", "without a shell"),
+        ] {
+            let warnings = warnings_about(timer);
+            assert!(matches!(&warnings[..], [warning] if warning.contains(expected)), "{timer}: {warnings:?}");
+        }
+    }
+
+    #[test]
+    fn ordinary_commands_cause_no_warning() {
+        for timer in [
+            "command = ['sh', '-c', 'job > /var/log/job 2>&1']",
+            "command = ['find', '/tmp', '-exec', 'rm', '{}', ';']",
+            "command = ['job', '--size', '>10']",
+            "command = ['job']\ntime_zone = 'Europe/Rome'\nenv.TZ = 'Europe/Rome'",
+        ] {
+            assert_eq!(warnings_about(timer), [""; 0], "{timer}");
         }
     }
 }

@@ -8,7 +8,7 @@ use leaseward_state::timer::{Attempt, HistoryEntry, Occurrence, Outcome, Timer};
 use leaseward_state::{Revision, State, TimerName, UnixMillis};
 
 use super::model::{self, TimerAttempt};
-use super::spec::{TimerFile, timer_warnings};
+use super::spec::{TimerFile, crontab_warnings, timer_warnings};
 use crate::model::Duration;
 
 pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Timer {
@@ -52,7 +52,7 @@ pub(crate) fn timer(state: &State, name: &TimerName, timer: &Timer) -> model::Ti
     model::Timer {
         name: name.to_string(),
         version: timer.version,
-        warnings: timer_warnings(&timer.spec.schedule, spec.random_delay),
+        warnings: [timer_warnings(&timer.spec.schedule, spec.random_delay), crontab_warnings(&spec)].concat(),
         spec,
         state: phase.to_owned(),
         paused: timer.paused,
