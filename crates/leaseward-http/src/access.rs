@@ -242,6 +242,8 @@ pub(crate) fn required_permission(method: &Method, path: &str) -> Option<Permiss
         },
         (true, "health" | "openapi.json") => return None,
         (true, "backup") | (false, "tls") | (_, "tokens" | "join-tokens") => Permission::Administer,
+        // A member's files are unpublished, and its templates may have put keys into them.
+        (true, "configs") if verb == Some("members") && parts.nth(1) == Some("files") => Permission::Operate,
         (true, _) => Permission::Look,
         // `kv/request.rs` checks the keys.
         (false, "kv") if matches!(name, "key" | "keys") => Permission::Look,
@@ -299,6 +301,9 @@ mod tests {
             ("GET", "/v1/backup", Some(Permission::Administer)),
             ("GET", "/v1/tokens", Some(Permission::Administer)),
             ("PUT", "/v1/tokens/ci", Some(Permission::Administer)),
+            ("GET", "/v1/configs/app/members/m1/files", Some(Permission::Operate)),
+            ("GET", "/v1/configs/app/members/m1/files/a", Some(Permission::Operate)),
+            ("GET", "/v1/configs/app/members/files/directory", Some(Permission::Look)),
             ("POST", "/v1/configs/app/publish", Some(set.clone())),
             ("POST", "/v1/configs/app/rollout", Some(set)),
             ("POST", "/v1/configs/%61pp/publish", Some(Permission::Operate)),

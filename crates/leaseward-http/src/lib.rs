@@ -69,8 +69,10 @@ pub mod internal {
     pub use leaseward_core::internal::problems::reload_warning_among;
 
     pub use crate::apply::model::{ApplyPlan, ApplyProgress, ApplySpecs, CompareSpecs, SpecChange, SpecComparison};
+    pub use crate::config::explain::needs_takeover;
     pub use crate::config::model::{ConfigSet, ConfigSetList};
     pub use crate::config::routes::directory::MemberDirectory;
+    pub use crate::config::routes::member_files::MemberFiles;
     pub use crate::config::spec::{SetHookFile, SetPolicy};
     pub use crate::desired::schema::json_schema;
     pub use crate::desired::secrets::{assume_hidden_values, mask_variables};
@@ -100,5 +102,5 @@ pub mod internal {
     pub use crate::server::spec::convert::inherited_timeouts;
     pub use crate::service::model::{ReplicaPhase, Service, ServiceList, ServiceReplica};
     pub use crate::service::spec::ServiceFile;
-    pub use crate::timer::spec::timer_warnings;
+    pub use crate::timer::spec::{crontab_warnings, timer_warnings};
 }

@@ -23,6 +23,17 @@ impl Api {
         self.same_cluster_check.get_or_init(|| Box::pin(self.compare())).await.clone()
     }
 
+    /// Returns the part of the cluster's ID that survives a restore, unless no node tells it in time.
+    pub(crate) async fn lineage(&self) -> Option<u64> {
+        let mut probes: FuturesUnordered<_> = self.target.api.iter().map(|address| self.cluster_at(address)).collect();
+        let deadline = Instant::now() + self.target.timeout / 4;
+        loop {
+            if let Some((_, Some(cluster), _)) = timeout_at(deadline, probes.next()).await.ok()?? {
+                return Some(cluster.lineage());
+            }
+        }
+    }
+
     async fn compare(&self) -> Result<(), Diagnostic> {
         let mut probes: FuturesUnordered<_> = self.target.api.iter().map(|address| self.cluster_at(address)).collect();
         let (mut deadline, mut first) = (Instant::now() + self.target.timeout / 8, None);

@@ -264,10 +264,14 @@ fn owner(header: &tar::Header) -> Option<String> {
 /// Unpacks an archive that [`validate`] accepted. The tar crate refuses paths that leave the directory.
 fn write_out(tar: impl Read, to: &Path) -> io::Result<()> {
     let mut archive = tar::Archive::new(tar);
-    let (mut directories, mut owners) = (BTreeMap::new(), BTreeSet::new());
+    let (mut directories, mut owners) = (BTreeMap::from([(String::new(), 0o755)]), BTreeSet::new());
     for entry in archive.entries()? {
         let mut entry = entry?;
         let (kind, path) = (entry.header().entry_type(), unpacked_path(&entry.path_bytes()).unwrap_or_default());
+        if path.is_empty() && is_directory(&entry) {
+            // The top directory's mode is not published, but shows whether the files were private.
+            directories.insert(path.clone(), entry.header().mode()? & 0o777 | 0o700);
+        }
         if kind.is_pax_global_extensions() || is_pipe_or_device(kind) || path.is_empty() {
             continue;
         }

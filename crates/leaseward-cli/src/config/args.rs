@@ -53,19 +53,22 @@ pub(crate) enum ConfigCommand {
         #[arg(short, long, default_value = "")]
         message: String,
     },
-    /// Show the differences between two versions of a set.
+    /// Show the differences between two versions of a set, or a member's local edits.
     ///
     /// Exits with 1 if they differ.
-    #[command(after_help = "Examples:\n  leaseward config diff app 1 1\n  leaseward config diff app 2 2 -o json")]
+    #[command(after_help = "Examples:\n  leaseward config diff app 1 1\n  leaseward config diff app --machine m1")]
     Diff {
         /// Name of the config set.
         set: String,
-        /// Older version; 0 compares against an empty set.
-        #[arg(value_parser = crate::value::version)]
-        from: u64,
+        /// Older version; 0 compares against an empty set. Default with --machine: the member's version.
+        #[arg(required_unless_present = "machine", value_parser = crate::value::version)]
+        from: Option<u64>,
         /// Newer version. Default: the latest.
         #[arg(value_parser = crate::value::version)]
         to: Option<u64>,
+        /// Compare with the files that are on this member's disk now, instead of a newer version.
+        #[arg(long, conflicts_with = "to")]
+        machine: Option<String>,
         /// Skip paths that match this gitignore pattern; repeat for several.
         #[arg(long, value_name = "PATTERN")]
         exclude: Vec<String>,
@@ -224,8 +227,8 @@ pub(crate) enum ConfigCommand {
     },
     /// Restore the published files on members, discarding edits made by hand, and retry rejected versions.
     ///
-    /// It does not ask for confirmation. Run `config monitor SET` first to see which files were edited. Ignored paths
-    /// and members pinned with --as-is are left unchanged.
+    /// It does not ask for confirmation. Run `config diff SET --machine NAME` first to see the edits; each member keeps
+    /// a copy of them. Ignored paths and members pinned with --as-is are left unchanged.
     #[command(
         after_help = "Examples:\n  leaseward config sync app\n  leaseward config sync app --machine m1 --machine m2"
     )]
@@ -293,13 +296,17 @@ pub(crate) struct PublishArguments {
     /// Create no version if the latest one is identical.
     #[arg(long)]
     pub(crate) if_changed: bool,
+    /// Publish paths that every user may write as they are. By default they lose write permission for group and others.
+    #[arg(long)]
+    pub(crate) keep_modes: bool,
     /// Key file with which to encrypt every file.
     #[arg(long, value_name = "FILE", value_parser = crate::value::path_flag())]
     pub(crate) key: Option<PathBuf>,
     /// Message to record with the new version.
     #[arg(short, long, default_value = "")]
     pub(crate) message: String,
-    /// Publish only if this is the set's latest version; 0 means only if the set is new.
+    /// Publish only if this is the set's latest version; 0 means only if the set is new. Default for a member's directory
+    /// or a pulled copy: the version that it came from.
     #[arg(long, value_parser = crate::value::version)]
     pub(crate) if_version: Option<u64>,
 }

@@ -6,9 +6,10 @@ use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use leaseward_http::internal::{ConfigSet, SetPolicy};
-use leaseward_http::model::{FileChange, MachineList};
+use leaseward_http::model::{FileChange, FileDiff, MachineList};
+use leaseward_state::config::Manifest;
 use leaseward_sync::format::secret::{Key, MORE_BYTES};
-use leaseward_sync::internal::has_syntax;
+use leaseward_sync::internal::{has_syntax, is_work_file};
 use leaseward_sync::member::template::{Filler, Source, check_syntax};
 use leaseward_sync::patterns::{IGNORE_FILE, Patterns};
 
@@ -26,6 +27,7 @@ const NAMED_MAX: usize = 10;
 /// Warns about files that probably should have been excluded.
 pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a str>, ignore: &Patterns) {
     let (mut has_git, mut ignored, mut nested) = (false, Vec::new(), Vec::new());
+    let (mut temporary, no_files) = (Vec::new(), Manifest::default());
     for path in paths {
         has_git = has_git || path.contains(".git") && path.split('/').any(|part| part == ".git");
         if ignore.ignores(path) {
@@ -33,6 +35,9 @@ pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a st
         }
         if path.strip_suffix(IGNORE_FILE).is_some_and(|above| above.ends_with('/')) {
             nested.push(path);
+        }
+        if is_work_file(path, &no_files) {
+            temporary.push(path);
         }
     }
 
@@ -47,6 +52,13 @@ pub(super) fn warn_about_paths<'a>(set: &str, paths: impl Iterator<Item = &'a st
             "warning: {set}: files that match `ignore` still go to every member that has no copy of its own: {}; to \
              leave them out, use --exclude or {IGNORE_FILE}",
             format_paths(&ignored)
+        );
+    }
+    if !temporary.is_empty() {
+        note!(
+            "warning: {set}: an editor or a package manager may not have finished: {}; to leave such files out, use \
+             --exclude or {IGNORE_FILE}",
+            format_paths(&temporary)
         );
     }
     if !nested.is_empty() {
@@ -68,9 +80,16 @@ pub(super) fn warn_about_acls(set: &str, paths: &[impl Borrow<str>]) {
     }
 }
 
-/// Warns about links that may dangle on members. `source` is the published directory, if it is on this machine.
-pub(super) fn warn_about_links(set: &str, entries: &[Entry<'_>], source: Option<&Path>, policy: &SetPolicy) {
-    let DanglingLinks { missing, into_source, outside } = DanglingLinks::find(entries, source, policy);
+/// Warns about links that may dangle on members. `source` is the published directory, if it is on this machine. A link
+/// that leaves the set may be right, so it is named only if it is among `changes`.
+pub(super) fn warn_about_links(
+    set: &str,
+    (entries, changes): (&[Entry<'_>], &[FileDiff]),
+    source: Option<&Path>,
+    policy: &SetPolicy,
+) {
+    let is_changed = |path: &str| changes.binary_search_by(|changed| changed.path.as_str().cmp(path)).is_ok();
+    let DanglingLinks { missing, into_source, outside } = DanglingLinks::find(entries, source, policy, &is_changed);
     for (links, problem, fix) in [
         (
             missing,
@@ -86,7 +105,7 @@ pub(super) fn warn_about_links(set: &str, entries: &[Entry<'_>], source: Option<
     }
 }
 
-fn format_paths(paths: &[impl Borrow<str>]) -> String {
+pub(super) fn format_paths(paths: &[impl Borrow<str>]) -> String {
     let (first, rest) = paths.split_at(paths.len().min(NAMED_MAX));
     let first = first.join(", ");
     if rest.is_empty() { first } else { format!("{first} and {} more", rest.len()) }

@@ -6,7 +6,7 @@ use reqwest::Method;
 use serde_json::Value;
 
 use super::output::{set_columns, version_columns};
-use super::{edit, export, files, monitor, policy, publish, query, render, takeover, wait};
+use super::{diff, edit, export, files, monitor, plan, policy, publish, query, render, takeover, wait};
 use crate::api::route::Route;
 use crate::args::ConfigCommand;
 use crate::output::diagnostic::Diagnostic;
@@ -29,7 +29,12 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
         ConfigCommand::Publish(arguments) => publish::publish(session, arguments).await?,
         ConfigCommand::Put(arguments) => files::put(session, arguments).await?,
         ConfigCommand::Edit { set, path, key, message } => edit::edit(session, &set, &path, key, message).await?,
-        ConfigCommand::Diff { set, from, to, exclude } => return files::diff(session, &set, from, to, &exclude).await,
+        ConfigCommand::Diff { set, from, to, machine, exclude } => {
+            return match machine {
+                Some(machine) => diff::with_member(session, &set, &machine, from, &exclude).await,
+                None => diff::of_versions(session, &set, from.unwrap_or(0), to, &exclude).await,
+            };
+        }
         ConfigCommand::Render { set, path, machine, version, from, exclude, key } => {
             let input = from.map_or(render::Input::Version(version), |from| render::Input::Directory { from, exclude });
             render::run(session, &set, &machine, input, path, key).await?;
@@ -50,10 +55,17 @@ pub(crate) async fn run(session: &Session, command: ConfigCommand) -> Result<u8,
         }
         ConfigCommand::Rollback { set, to, message } => {
             let route = Route::set(&set)?.then("rollback");
+            // The user agrees to replace this version, and not one that is published during the prompt.
+            let mut condition = Vec::new();
+            if plan::is_asked(session) {
+                let newest = query::newest(session, &set, None).await?;
+                plan::edits_lost(session, &set).await?.inspect(|line| note!("{line}"));
+                condition.push(("If-Match", format!("\"v{newest}\"")));
+            }
             session.confirm(&format!("This rolls back {set} to the content of version {to} on every member."))?;
 
             let request = Rollback { to, author: current_user(), message };
-            let version: ConfigVersion = api.call(Method::POST, route, Some(&request)).await?;
+            let version: ConfigVersion = api.send(Method::POST, route, Some(&request), &condition).await?;
             note!("✓ {set} v{} = v{to} (rolled back as a new version; history is kept)", version.version);
             printer::object(&session.output, &version, &version_columns())?;
             wait::wait_until_live(session, &set, version.version).await?;

@@ -18,11 +18,12 @@ use tokio::signal::ctrl_c;
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::contents::{self, file, read_key};
-use super::files::{check_request_size, file_change, is_private, report_published, text_diff, warn_if_halted};
+use super::diff::{is_private, text_diff};
+use super::files::{check_request_size, file_change, report_published, warn_if_halted};
 use super::local_files::failed;
 use super::query::{listing, policy};
 use super::secrets::{check_policy_key, check_single_key, seal_change};
-use super::wait;
+use super::{plan, wait};
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::escape;
@@ -144,6 +145,7 @@ async fn edit_held(
     fence: (&str, &str),
 ) -> Result<Option<ConfigVersion>, Diagnostic> {
     let read: ConfigSet = session.api.get(Route::set(set)?).await?;
+    plan::confirm_lost_edits(session, &read).await?;
     let mut before = original_file(session, set, read.version, path).await?;
     if is_sealed(&before.bytes) {
         let none =

@@ -17,15 +17,16 @@ use leaseward_state::Code;
 use leaseward_state::config::links::Links;
 use leaseward_state::config::{BadPath, Manifest, ManifestEntry, ManifestNode, Xattrs};
 use leaseward_state::text::counted;
+use leaseward_sync::internal::{Origin, narrowed_mode};
 use leaseward_sync::patterns::{Excludes, Patterns};
 use leaseward_sync::{ScanRules, digest_of, write_xattrs};
 use serde_json::json;
 
-use super::archive;
 use super::contents::{Contents, read_key};
 use super::local_files::{create_new, failed, refused, set_mode};
 use super::query::{listing, newest, policy};
 use super::secrets::check_version_key;
+use super::{archive, origin, permissions};
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, Output, line, note};
 use crate::session::Session;
@@ -61,6 +62,7 @@ pub(super) async fn pull(
     match (to, tar) {
         (Some(to), _) => {
             into_directory(&listing, &to, contents).await?;
+            origin::record(&to, &Origin { set: set.to_owned(), version, lineage: session.api.lineage().await });
             note!("✓ {set} v{version} written to {}", to.display());
         }
         (None, Some(tar)) => {
@@ -275,11 +277,18 @@ pub(super) async fn verify(
     let mut published: BTreeMap<&str, &FileEntry> =
         listing.entries.iter().map(|entry| (entry.path.as_str(), entry)).collect();
     let mut differences = Vec::new();
+    // A source matches if a publish would give it these modes. On a member, any other mode is drift.
+    let (is_source, mut narrowed) = (!Origin::is_member_directory(dir), Vec::new());
+    let as_narrowed = |entry: &FileEntry| FileEntry {
+        mode: permissions::mode_of(entry).map(|mode| format!("{:o}", narrowed_mode(mode))),
+        ..entry.clone()
+    };
     let mut record = |difference: &str, path: &str| differences.push((difference.to_owned(), path.to_owned()));
     for (path, actual) in &local {
         match published.remove(path.as_str()) {
             None => record("extra", path),
             Some(expected) if expected == actual => {}
+            Some(expected) if is_source && *expected == as_narrowed(actual) => narrowed.push(path.as_str()),
             Some(expected) if expected.digest != actual.digest || expected.kind != actual.kind => {
                 record("content", path);
             }
@@ -291,6 +300,7 @@ pub(super) async fn verify(
         }
     }
     published.keys().for_each(|path| record("missing", path));
+    permissions::warn_about_narrowed(set, &narrowed, "`config publish --keep-modes`");
 
     match session.output {
         Output::Table | Output::Wide => {

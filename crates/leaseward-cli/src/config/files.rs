@@ -1,4 +1,4 @@
-//! `leaseward config get`, `put` and `diff`: read, change and compare the files of a set.
+//! `leaseward config get` and `put`: read and change the files of a set.
 
 use std::cell::Cell;
 use std::io::{Read, stdin};
@@ -7,36 +7,28 @@ use std::path::{Path, PathBuf};
 
 use leaseward_http::internal::ConfigSet;
 use leaseward_http::limits::BLOB_BYTES_MAX;
-use leaseward_http::model::{
-    ChangeFiles, ConfigDiff, ConfigVersion, FileChange, FileDiffKind, FileEntry, FileKind, RolloutView,
-};
+use leaseward_http::model::{ChangeFiles, ConfigVersion, FileChange, FileKind, RolloutView};
 use leaseward_state::Code;
-use leaseward_state::text::counted;
-use leaseward_sync::format::secret::{Key, is_sealed};
+use leaseward_sync::format::secret::Key;
 use leaseward_sync::internal::Acl;
-use leaseward_sync::patterns::Excludes;
 use reqwest::Method;
 use serde_json::json;
 
-use super::contents::{self, file, read_key};
+use super::contents::{self, read_key};
 use super::local_files::{failed, refused};
 use super::output::version_columns;
 use super::query::{listing, newest, policy};
 use super::secrets::{check_policy_key, check_single_key, seal_change};
-use super::wait;
+use super::{origin, permissions, plan, wait};
 use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::args::PutArguments;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::escape;
-use crate::output::printer::{self, Output, column, field, line, note, wide};
+use crate::output::printer::{self, Output, column, field, note, wide};
 use crate::session::{Session, current_user};
 
 /// The number of races that `put` may lose before it fails. In each race, one publisher succeeds.
 const PUT_TRIES: usize = 50;
-
-/// The size of the largest file that `diff` compares by line. The comparison needs over three times that much memory.
-const COMPARED_BYTES_MAX: u64 = 16 << 20;
 
 pub(super) async fn get(
     session: &Session,
@@ -97,6 +89,9 @@ pub(super) async fn report_published(session: &Session, set: &str, version: &Con
 
 pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<(), Diagnostic> {
     let PutArguments { set, path, from, text, remove, mode, batch, key, message, if_version } = arguments;
+    if let Some(from) = &from {
+        origin::warn_if_in_replaced_tree(from);
+    }
     let mut changes = match (batch, path) {
         (Some(batch), _) => read_batch(&batch)?,
         (None, Some(path)) => {
@@ -139,7 +134,11 @@ pub(super) async fn put(session: &Session, arguments: PutArguments) -> Result<()
 
     if let Some(config_set) = not_found_as_none(session.api.get::<ConfigSet>(Route::set(&set)?).await)? {
         warn_if_halted(&config_set);
-        super::checks::file_changes(session, &config_set, &changes, key).await?;
+        super::checks::file_changes(session, &config_set, &changes, key.clone()).await?;
+        plan::confirm_lost_edits(session, &config_set).await?;
+    }
+    if key.is_none() {
+        permissions::warn_about_given_modes(&set, &changes);
     }
 
     let request = ChangeFiles { parent: if_version, changes, author: current_user(), message };
@@ -176,7 +175,7 @@ async fn new_file_mode(session: &Session, set: &str, path: &str, from: &Path) ->
         super::checks::warn_about_acls(set, &[path]);
         mode = acl.published_mode(mode);
     }
-    Ok(Some(format!("{mode:03o}")))
+    Ok(Some(format!("{:03o}", permissions::mode_of_new_file(set, path, from, mode))))
 }
 
 /// Warns that a change of single files builds on a version whose rollout was halted by an operator or a rejection.
@@ -220,92 +219,6 @@ fn read_batch(path: &Path) -> Result<Vec<FileChange>, Diagnostic> {
                 .map_err(|error| Diagnostic::new(Code::BadValue, format!("{}:{}: {error}", path.display(), number + 1)))
         })
         .collect()
-}
-
-pub(super) async fn diff(
-    session: &Session,
-    set: &str,
-    from: u64,
-    to: Option<u64>,
-    exclude: &[String],
-) -> Result<u8, Diagnostic> {
-    let excludes = Excludes::new(&[], exclude).map_err(refused)?;
-    let to = newest(session, set, to).await?;
-    let mut diff: ConfigDiff = session.api.get(Route::set(set)?.then("diff").with("from", from).with("to", to)).await?;
-    let is_included = |entry: &FileEntry| !excludes.matches(&entry.path, entry.kind == FileKind::Directory);
-    diff.files.retain(|changed| changed.old.iter().chain(&changed.new).any(is_included));
-
-    match session.output {
-        Output::Table | Output::Wide => {
-            for changed in &diff.files {
-                let letter = match changed.kind {
-                    FileDiffKind::Added => 'A',
-                    FileDiffKind::Removed => 'D',
-                    FileDiffKind::Changed => 'M',
-                };
-                let modes = match (&changed.old, &changed.new) {
-                    (Some(old), Some(new)) if old.mode != new.mode => {
-                        format!("  {} → {}", old.mode.as_deref().unwrap_or("-"), new.mode.as_deref().unwrap_or("-"))
-                    }
-                    _ => String::new(),
-                };
-                line(&format!("{letter} {}{modes}", changed.path));
-                for (sign, entry) in [('-', &changed.old), ('+', &changed.new)] {
-                    if let Some(target) = entry.as_ref().and_then(|entry| entry.target.as_ref()) {
-                        line(&format!("  {sign} link to {target}"));
-                    }
-                }
-
-                let text = async |entry: &Option<FileEntry>, version: u64| match entry {
-                    Some(entry) if entry.kind == FileKind::File => file(session, set, version, entry).await,
-                    _ => Ok(Vec::new()),
-                };
-                let is_file =
-                    |entry: &Option<FileEntry>| entry.as_ref().is_some_and(|entry| entry.kind == FileKind::File);
-                let digest = |entry: &Option<FileEntry>| entry.as_ref().and_then(|entry| entry.digest.clone());
-                if (is_file(&changed.old) || is_file(&changed.new)) && digest(&changed.old) != digest(&changed.new) {
-                    if changed.in_private_directory
-                        || [&changed.old, &changed.new].into_iter().flatten().any(is_private)
-                    {
-                        line(&format!("  {} changed (readable only by its owner; diff hidden)", changed.path));
-                        continue;
-                    }
-                    let [before, now] = [&changed.old, &changed.new]
-                        .map(|entry| entry.as_ref().and_then(|entry| entry.size).unwrap_or(0));
-                    if before.max(now) > COMPARED_BYTES_MAX {
-                        let path = &changed.path;
-                        line(&format!("  {path} is too large to compare: {now} bytes, {before} bytes before"));
-                        continue;
-                    }
-                    let old = text(&changed.old, from).await?;
-                    let new = text(&changed.new, to).await?;
-                    printer::content(text_diff(&changed.path, &old, &new).as_bytes());
-                }
-            }
-        }
-        _ => printer::object(&session.output, &diff, &[column("PATH", |diff| field(diff, "files.path"))])?,
-    }
-    Ok(u8::from(!diff.files.is_empty()))
-}
-
-/// Returns whether a file or directory is owner-only. Such content is shown only on request.
-pub(super) fn is_private(entry: &FileEntry) -> bool {
-    let mode = entry.mode.as_deref().and_then(|mode| u32::from_str_radix(mode, 8).ok());
-    mode.is_some_and(|mode| mode & 0o077 == 0)
-}
-
-/// Returns the diff of two texts. For secrets and binary files, it says only that they differ.
-pub(super) fn text_diff(path: &str, old: &[u8], new: &[u8]) -> String {
-    let path = escape::line(path);
-    if is_sealed(old) || is_sealed(new) {
-        return format!("  {path} is encrypted: changed\n");
-    }
-    match (std::str::from_utf8(old), std::str::from_utf8(new)) {
-        (Ok(old), Ok(new)) => {
-            crate::output::line_diff(old, new).unified_diff().context_radius(2).missing_newline_hint(false).to_string()
-        }
-        _ => format!("  {path} is not text: {}, {} before\n", counted(new.len(), "byte"), counted(old.len(), "byte")),
-    }
 }
 
 #[cfg(test)]

@@ -26,7 +26,13 @@ pub(super) struct DanglingLinks {
 }
 
 impl DanglingLinks {
-    pub(super) fn find(entries: &[Entry<'_>], source: Option<&Path>, policy: &SetPolicy) -> Self {
+    /// Of the links that leave the set, finds only those that `is_changed` accepts.
+    pub(super) fn find(
+        entries: &[Entry<'_>],
+        source: Option<&Path>,
+        policy: &SetPolicy,
+        is_changed: &dyn Fn(&str) -> bool,
+    ) -> Self {
         let mut dangling = Self::default();
         if entries.iter().all(|(_, target)| target.is_none()) {
             return dangling;
@@ -39,13 +45,15 @@ impl DanglingLinks {
             let (link, installed) = (format!("{path} -> {target}"), installed_path(*entry, policy));
             if let Some(inside) = source.as_deref().and_then(|source| path_in(source, Path::new(target))) {
                 let to_root = "../".repeat(installed.matches('/').count());
-                dangling.into_source.push(format!("{link} (use {to_root}{})", inside.display()));
+                dangling
+                    .into_source
+                    .extend(is_changed(path).then(|| format!("{link} (use {to_root}{})", inside.display())));
                 continue;
             }
             match resolves(&tree, &ignore, installed, target) {
                 Some(true) => {}
                 Some(false) => dangling.missing.push(link),
-                None => dangling.outside.push(link),
+                None => dangling.outside.extend(is_changed(path).then_some(link)),
             }
         }
         dangling
@@ -106,7 +114,7 @@ mod tests {
         let counts = |target: &str| {
             let mut entries = ["d", "d/a", "b.tmpl", "@x=y", "@x=y/c"].map(|path| (path, None)).to_vec();
             entries.extend([("alias", Some("d")), ("@x=y/d/link", Some(target))]);
-            let dangling = DanglingLinks::find(&entries, Some(source.path()), &policy);
+            let dangling = DanglingLinks::find(&entries, Some(source.path()), &policy, &|_| true);
             [dangling.missing.len(), dangling.into_source.len(), dangling.outside.len()]
         };
         for target in ["a", "..", "../alias/./a", "../b", "../c", "run/x.pid"] {

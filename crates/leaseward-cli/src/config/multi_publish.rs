@@ -9,9 +9,9 @@ use leaseward_state::Code;
 use reqwest::Method;
 use serde_json::json;
 
-use super::prepare::{Options, Prepared, prepare_directory};
-use super::upload::{PreparedPublish, TRIES};
-use super::wait;
+use super::prepare::{NewVersion, Options, Prepared, prepare_directory};
+use super::upload::TRIES;
+use super::{origin, wait};
 use crate::api::Key;
 use crate::output::diagnostic::Diagnostic;
 use crate::output::printer::{self, column, field, note};
@@ -58,13 +58,12 @@ pub(super) async fn publish(
     }
 
     let mut request = Transaction { conditions: Vec::new(), operations: Vec::new() };
-    // The encrypted copies must outlive the upload.
-    let (mut ready, mut encrypted, mut unchanged) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut ready, mut unchanged) = (Vec::new(), Vec::new());
     for part in &parts {
         let set = part.set.clone();
         match prepare_directory(session, &set, &part.from, part.if_version, options).await? {
-            Prepared::New(prepared, sealed) => {
-                let (parent, manifest) = (part.if_version, prepared.manifest().to_string());
+            Prepared::New(prepared) => {
+                let (parent, manifest) = (prepared.parent, prepared.upload.manifest().to_string());
                 request.operations.push(Change::Publish {
                     set,
                     parent,
@@ -72,8 +71,7 @@ pub(super) async fn publish(
                     author: current_user(),
                     message: message.clone(),
                 });
-                ready.push(prepared);
-                encrypted.push(sealed);
+                ready.push(*prepared);
                 unchanged.push(None);
             }
             Prepared::Unchanged(newest) => {
@@ -84,8 +82,21 @@ pub(super) async fn publish(
         }
     }
 
-    let outcomes = if ready.is_empty() { Vec::new() } else { commit(session, &request, &mut ready).await?.outcomes };
-    drop(encrypted);
+    let mut outcomes = Vec::new();
+    if !ready.is_empty() {
+        outcomes = match commit(session, &request, &mut ready).await {
+            Ok(result) => result.outcomes,
+            Err(mut error) => {
+                for prepared in &ready {
+                    error = origin::explain_conflict(session, &prepared.set, prepared.parent, error).await;
+                }
+                return Err(error);
+            }
+        };
+    }
+    for (prepared, version) in ready.into_iter().zip(outcomes.iter().filter_map(|outcome| outcome.version)) {
+        prepared.committed(session, version).await;
+    }
 
     let (mut outcomes, mut versions) = (outcomes.into_iter(), Vec::new());
     for (Part { set, .. }, unchanged) in parts.iter().zip(unchanged) {
@@ -113,10 +124,10 @@ pub(super) async fn publish(
 async fn commit(
     session: &Session,
     request: &Transaction,
-    ready: &mut [PreparedPublish],
+    ready: &mut [NewVersion],
 ) -> Result<TransactionResult, Diagnostic> {
     for prepared in &*ready {
-        prepared.send(&session.api).await?;
+        prepared.upload.send(&session.api).await?;
     }
     // A failed node may have committed the request before the next node reported missing content.
     let key = Key::new();
@@ -125,7 +136,7 @@ async fn commit(
         match session.api.call_with_key(&key, Method::POST, "/v1/transaction", Some(request)).await {
             Err(diagnostic) if diagnostic.code == Code::ContentMissing && tries < TRIES => {
                 for prepared in &mut *ready {
-                    prepared.resend_missing(&session.api).await?;
+                    prepared.upload.resend_missing(&session.api).await?;
                 }
                 tries += 1;
             }

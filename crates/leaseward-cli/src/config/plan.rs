@@ -2,16 +2,13 @@
 //!
 //! Invariant: without a terminal there is no prompt, and the preview is computed only for a dry run.
 
-use std::cmp::Ordering;
 use std::io::{IsTerminal as _, stdin};
 
 use leaseward_http::internal::{ConfigSet, SetHookFile, SetPolicy};
-use leaseward_http::model::{FileEntry, FileKind, MemberSync, MemberSyncList, SyncPhase};
-use leaseward_state::Code;
-use leaseward_state::config::{Manifest, ManifestEntry, ManifestNode};
+use leaseward_http::model::{FileDiff, FileDiffKind, MemberSyncList, SyncPhase};
 use leaseward_state::text::counted;
 
-use super::query::listing;
+use super::diff::letter;
 use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
@@ -22,100 +19,75 @@ use crate::session::Session;
 /// The number of paths that are listed. The others are counted.
 const NAMED_MAX: usize = 20;
 
-/// Shows the changes and the rollout that publishing this tree causes, and asks for confirmation unless this is a dry
-/// run.
+/// Returns whether a person confirms the command.
+pub(super) fn is_asked(session: &Session) -> bool {
+    !session.api.is_dry_run() && !session.global.yes && stdin().is_terminal()
+}
+
+/// Shows these changes of `version` and their rollout, and asks for confirmation unless this is a dry run.
 pub(super) async fn confirm(
     session: &Session,
-    set: &str,
-    next: &Manifest,
+    (set, version): (&str, u64),
+    changes: &[FileDiff],
     policy: &SetPolicy,
 ) -> Result<(), Diagnostic> {
-    let is_dry_run = session.api.is_dry_run();
-    if !is_dry_run && (session.global.yes || !stdin().is_terminal()) {
-        return Ok(());
-    }
-    let version = match session.api.get::<ConfigSet>(Route::set(set)?).await {
-        Ok(found) => found.version,
-        Err(error) if error.code == Code::NotFound => 0,
-        Err(error) => return Err(error),
-    };
-    let now = if version == 0 { Vec::new() } else { listing(session, set, version).await?.entries };
-    let mut summary = plan_lines(set, version, &changes(&now, next), policy);
-    if let Some(members) =
-        not_found_as_none(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)?
-    {
-        summary.extend(edits_lost(&members.items));
+    let mut summary = plan_lines(set, version, changes, policy);
+    if !changes.is_empty() {
+        summary.extend(edits_lost(session, set).await?);
     }
     // The prompt prints the last line.
     let last = summary.pop().unwrap_or_default();
     summary.iter().for_each(|line| note!("{line}"));
-    if is_dry_run {
+    if session.api.is_dry_run() {
         note!("{last}");
         return Ok(());
     }
     session.confirm(&last)
 }
 
-/// Returns a line that names the members whose drifted files the version overwrites, if any.
-fn edits_lost(members: &[MemberSync]) -> Option<String> {
+/// Returns a line that names the members whose drifted files a new version overwrites, if any.
+pub(super) async fn edits_lost(session: &Session, set: &str) -> Result<Option<String>, Diagnostic> {
+    let members = not_found_as_none(session.api.list::<MemberSyncList>(Route::set(set)?.then("members")).await)?;
+    let members = members.map(|members| members.items).unwrap_or_default();
     let drifted = members.iter().filter(|member| member.phase == SyncPhase::Drifted && !member.pinned);
     let names: Vec<&str> = drifted.map(|member| member.machine.as_str()).collect();
     let more = if names.len() > NAMED_MAX { format!(" and {} more", names.len() - NAMED_MAX) } else { String::new() };
     let named = names[..names.len().min(NAMED_MAX)].join(", ");
-    (!names.is_empty()).then(|| format!("This overwrites local changes on {named}{more}"))
+    Ok(names.first().map(|first| {
+        format!(
+            "This overwrites local changes on {named}{more}, after saving a copy there; `leaseward config diff {set} \
+             --machine {first}` shows them"
+        )
+    }))
 }
 
-/// Returns the differing paths in order, each with A, M or D as in `config diff`. Both inputs must be sorted.
-fn changes<'a>(now: &'a [FileEntry], next: &'a Manifest) -> Vec<(char, &'a str)> {
-    let (mut old, mut new) = (now.iter().peekable(), next.entries.iter().peekable());
-    let mut found = Vec::new();
-    loop {
-        let order = match (old.peek(), new.peek()) {
-            (None, None) => return found,
-            (Some(_), None) => Ordering::Less,
-            (None, Some(_)) => Ordering::Greater,
-            (Some(old), Some(new)) => old.path.cmp(&new.path),
-        };
-        let before = if order.is_le() { old.next() } else { None };
-        let after = if order.is_ge() { new.next() } else { None };
-        match (before, after) {
-            (Some(before), None) => found.push(('D', before.path.as_str())),
-            (None, Some(after)) => found.push(('A', after.path.as_str())),
-            (Some(before), Some(after)) if !is_same(before, after) => found.push(('M', after.path.as_str())),
-            _ => {}
-        }
+/// Asks a person, or warns a script, before a change of single files overwrites the local edits of any file.
+pub(super) async fn confirm_lost_edits(session: &Session, set: &ConfigSet) -> Result<(), Diagnostic> {
+    let line = if set.in_sync < set.members { edits_lost(session, &set.name).await? } else { None };
+    match line {
+        Some(line) if is_asked(session) => return session.confirm(&line),
+        Some(line) => note!("warning: {}: {line}", set.name),
+        None => {}
     }
+    Ok(())
 }
 
-fn is_same(before: &FileEntry, after: &ManifestEntry) -> bool {
-    let has_mode = |mode: u32| before.mode.as_deref() == Some(format!("{mode:o}").as_str());
-    match &after.node {
-        ManifestNode::Directory { mode } => before.kind == FileKind::Directory && has_mode(*mode),
-        ManifestNode::File { mode, digest, .. } => {
-            before.kind == FileKind::File && has_mode(*mode) && before.digest.as_deref() == Some(&digest.to_string())
-        }
-        ManifestNode::Symlink { target } => {
-            before.kind == FileKind::Symlink && before.target.as_deref() == Some(target.as_str())
-        }
-    }
-}
-
-fn plan_lines(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPolicy) -> Vec<String> {
-    let count = |kind: char| changes.iter().filter(|(change, _)| *change == kind).count();
+fn plan_lines(set: &str, version: u64, changes: &[FileDiff], policy: &SetPolicy) -> Vec<String> {
+    let count = |kind| changes.iter().filter(|change| change.kind == kind).count();
     let summary = match version {
         0 => format!("first version of {set}: {}", counted(changes.len(), "path")),
         _ => format!(
             "{set} v{version} → v{}: {} changed, {} added, {} removed",
             version + 1,
-            count('M'),
-            count('A'),
-            count('D')
+            count(FileDiffKind::Changed),
+            count(FileDiffKind::Added),
+            count(FileDiffKind::Removed)
         ),
     };
 
     let mut lines = vec![summary];
-    for (kind, path) in changes.iter().take(NAMED_MAX) {
-        lines.push(format!("  {kind} {path}"));
+    for change in changes.iter().take(NAMED_MAX) {
+        lines.push(format!("  {} {}", letter(change.kind), change.path));
     }
     if changes.len() > NAMED_MAX {
         lines.push(format!("  and {} more", changes.len() - NAMED_MAX));
@@ -149,13 +121,14 @@ fn plan_lines(set: &str, version: u64, changes: &[(char, &str)], policy: &SetPol
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
+    use leaseward_http::model::{FileEntry, FileKind};
     use leaseward_state::config::Digest;
 
     use super::*;
+    use crate::config::diff::differences;
 
-    fn file(path: &str, digest: u8) -> ManifestEntry {
-        let node = ManifestNode::File { mode: 0o644, size: 1, digest: Digest([digest; 32]), chunks: Vec::new() };
-        ManifestEntry { path: path.into(), node }
+    fn file(path: &str, digest: u8) -> FileEntry {
+        entry(path, FileKind::File, "644", Some(digest))
     }
 
     fn entry(path: &str, kind: FileKind, mode: &str, digest: Option<u8>) -> FileEntry {
@@ -172,9 +145,7 @@ mod tests {
             entry("d", FileKind::Directory, "755", None),
             entry("e", FileKind::File, "644", Some(5)),
         ];
-        let directory = ManifestEntry { path: "d".into(), node: ManifestNode::Directory { mode: 0o755 } };
-        let entries = vec![file("a", 1), file("b", 2), file("c", 9), directory, file("f", 6)];
-        let next = Manifest { entries, ..Manifest::default() };
+        let next = [file("a", 1), file("b", 2), file("c", 9), now[3].clone(), file("f", 6)];
         let text = "rollout.canaries = 1\ncheck.command = ['nginx', '-t']\nreload = { server = 'web', restart = true }";
         let policy = SetPolicy::from_toml(text).unwrap();
         expect![[r#"
@@ -186,7 +157,7 @@ mod tests {
             Check command on each member: nginx -t
             Reload command on each member: restart of server web
             Rollout: canaries first: 1; stops at failure 1"#]]
-        .assert_eq(&plan_lines("app", 42, &changes(&now, &next), &policy).join("\n"));
+        .assert_eq(&plan_lines("app", 42, &differences(&now, &next), &policy).join("\n"));
         expect!["first version of new: 0 paths"]
             .assert_eq(&plan_lines("new", 0, &[], &SetPolicy::default()).join("\n"));
     }

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use leaseward_http::internal::Reason;
-use leaseward_http::model::{AdoptFiles, ConfigVersion};
+use leaseward_http::internal::{MemberDirectory, MemberFiles, Reason};
+use leaseward_http::model::{AdoptFiles, ConfigVersion, MemberSyncList};
 use leaseward_state::Code;
 use leaseward_sync::patterns::Patterns;
 use reqwest::Method;
@@ -11,20 +11,32 @@ use reqwest::Method;
 use super::files::report_published;
 use super::multi_publish::{self, Part};
 use super::output::version_columns;
-use super::prepare::{Options, Prepared, confirm_empty, prepare_directory, replaced_version};
+use super::permissions::{self, PrivateSource};
+use super::prepare::{Options, Prepared, changes_of, confirm_empty, prepare_directory, replaced_version};
 use super::query::{listing, policy};
-use super::{archive, checks, wait};
+use super::{archive, checks, diff, origin, wait};
 use crate::api::route::Route;
 use crate::args::PublishArguments;
 use crate::output::diagnostic::Diagnostic;
-use crate::output::printer::{self, note};
+use crate::output::printer::{self, Output, note};
 use crate::session::{Session, current_user};
 use crate::unfinished::TempPath;
 
 pub(super) async fn publish(session: &Session, arguments: PublishArguments) -> Result<(), Diagnostic> {
-    let PublishArguments { set, from, tar, from_member, also, exclude, if_changed, key, message, if_version } =
-        arguments;
-    let options = Options { key, exclude, if_changed, is_unpacked: tar.is_some() };
+    let PublishArguments {
+        set,
+        from,
+        tar,
+        from_member,
+        also,
+        exclude,
+        if_changed,
+        keep_modes,
+        key,
+        message,
+        if_version,
+    } = arguments;
+    let options = Options { key, exclude, if_changed, keep_modes, is_unpacked: tar.is_some() };
     match (from, tar, from_member) {
         (Some(from), _, _) if !also.is_empty() => {
             multi_publish::publish(session, Part { set, from, if_version }, &also, &options, message).await
@@ -68,6 +80,20 @@ async fn adopt(session: &Session, set: &str, mut request: AdoptFiles, options: &
         before = replaced_version(session, set).await?;
     }
 
+    if options.keep_modes {
+        route = route.with("keep_modes", true);
+    }
+    if session.api.is_dry_run()
+        && matches!(session.output, Output::Table | Output::Wide)
+        && let Err(error) = diff::with_member(session, set, &request.machine, None, &options.exclude).await
+    {
+        note!("warning: cannot show the member's changes: {}", error.message());
+    }
+
+    // The voter narrows the modes, and the member then loses them. Only an operator may list them first.
+    let files = Route::set(set)?.then("members").then(&request.machine).then("files");
+    let on_disk: Option<MemberFiles> = if options.keep_modes { None } else { session.api.get(files).await.ok() };
+
     let mut adopted = session.api.call(Method::POST, &route, Some(&request)).await;
     if adopted.as_ref().is_err_and(|error| error.reason == Some(Reason::EmptyTree)) {
         confirm_empty(session, set).await?;
@@ -75,25 +101,53 @@ async fn adopt(session: &Session, set: &str, mut request: AdoptFiles, options: &
         adopted = session.api.call(Method::POST, &route, Some(&request)).await;
     }
 
-    let hint = format!("leaseward config publish {set} --from-member {} --if-version N", request.machine);
-    let version: ConfigVersion = adopted.map_err(|error| match error.code == Code::VersionConflict {
-        true => error.hint(format!("{hint}      replace vN with the member's files")),
-        false => error,
-    })?;
+    let version: ConfigVersion = match adopted {
+        Err(error) if error.code == Code::VersionConflict => {
+            let members: Option<MemberSyncList> = session.api.list(Route::set(set)?.then("members")).await.ok();
+            let member = members.and_then(|list| list.items.into_iter().find(|it| it.machine == request.machine));
+            let parent = request.parent.or(member.map(|member| member.applied));
+            return Err(origin::explain_conflict(session, set, parent, error).await);
+        }
+        adopted => adopted?,
+    };
     if before.is_some_and(|before| before.version == version.version) {
         return unchanged(session, set, &version).await;
     }
 
-    if let Ok(listing) = listing(session, set, version.version).await {
-        // A member sends no ignored files.
-        checks::warn_about_paths(set, listing.entries.iter().map(|entry| entry.path.as_str()), &Patterns::default());
-        if let Ok(policy) = policy(session, set).await {
-            let entries: Vec<_> =
-                listing.entries.iter().map(|entry| (entry.path.as_str(), entry.target.as_deref())).collect();
-            checks::warn_about_links(set, &entries, None, &policy);
-        }
+    if let Err(error) = warn_about_adopted(session, set, &request.machine, version.version, on_disk).await {
+        tracing::debug!(?error, "cannot examine the adopted version");
     }
     report_published(session, set, &version).await
+}
+
+/// Gives the warnings that a local source gets.
+async fn warn_about_adopted(
+    session: &Session,
+    set: &str,
+    machine: &str,
+    version: u64,
+    on_disk: Option<MemberFiles>,
+) -> Result<(), Diagnostic> {
+    let entries = listing(session, set, version).await?.entries;
+    let unpublished = on_disk.map(|on_disk| diff::differences(&on_disk.entries, &entries)).unwrap_or_default();
+    let is_open = |entry: &Option<_>| entry.as_ref().and_then(permissions::mode_of).map(|mode| mode & 0o002 != 0);
+    let narrowed = unpublished.iter().filter(|it| (is_open(&it.old), is_open(&it.new)) == (Some(true), Some(false)));
+    permissions::warn_about_narrowed(set, &narrowed.map(|it| it.path.as_str()).collect::<Vec<_>>(), "--keep-modes");
+
+    // A member sends no ignored files.
+    checks::warn_about_paths(set, entries.iter().map(|entry| entry.path.as_str()), &Patterns::default());
+    let changes = changes_of(session, set, version).await.unwrap_or_else(|| diff::differences(&[], &entries));
+    let links: Vec<_> = entries.iter().map(|entry| (entry.path.as_str(), entry.target.as_deref())).collect();
+    checks::warn_about_links(set, (&links, &changes), None, &policy(session, set).await?);
+
+    let route = Route::set(set)?.then("members").then(machine).then("directory");
+    let directory: Option<MemberDirectory> = session.api.get(route).await.ok();
+    let private_source = directory.and_then(|MemberDirectory { path, private_mode }| {
+        let description = format!("{path} has mode {} on {machine}", private_mode?);
+        Some(PrivateSource { description, readable: permissions::readable_in(&entries) })
+    });
+    permissions::warn_about_access(set, &changes, private_source.as_ref());
+    Ok(())
 }
 
 async fn publish_dir(
@@ -104,15 +158,17 @@ async fn publish_dir(
     message: String,
     if_version: Option<u64>,
 ) -> Result<(), Diagnostic> {
-    let (mut prepared, sealed) = match prepare_directory(session, set, from, if_version, options).await? {
-        Prepared::New(prepared, sealed) => (prepared, sealed),
+    let mut prepared = match prepare_directory(session, set, from, if_version, options).await? {
+        Prepared::New(prepared) => prepared,
         Prepared::Unchanged(version) => return unchanged(session, set, &version).await,
     };
-    prepared.send(&session.api).await?;
-    let version = prepared.commit(&session.api, if_version, current_user(), message).await?;
-    if sealed.is_none() && !session.api.is_dry_run() {
-        prepared.save_scan_cache().await;
+    prepared.upload.send(&session.api).await?;
+    let version = match prepared.upload.commit(&session.api, prepared.parent, current_user(), message).await {
+        Ok(version) => version,
+        Err(error) => return Err(origin::explain_conflict(session, set, prepared.parent, error).await),
+    };
+    if !session.api.is_dry_run() {
+        prepared.committed(session, version.version).await;
     }
-    drop((prepared, sealed));
     report_published(session, set, &version).await
 }

@@ -4,6 +4,7 @@ use leaseward_http::internal::{ConfigSet, SetPolicy};
 use leaseward_http::model::ManifestListing;
 use leaseward_state::Code;
 
+use crate::api::not_found_as_none;
 use crate::api::route::Route;
 use crate::output::diagnostic::Diagnostic;
 use crate::session::Session;
@@ -13,6 +14,11 @@ pub(super) async fn newest(session: &Session, set: &str, version: Option<u64>) -
         Some(version) => Ok(version),
         None => Ok(session.api.get::<ConfigSet>(Route::set(set)?).await?.version),
     }
+}
+
+/// Returns a set, unless it does not exist.
+pub(super) async fn config_set(session: &Session, set: &str) -> Result<Option<ConfigSet>, Diagnostic> {
+    not_found_as_none(session.api.get(Route::set(set)?).await)
 }
 
 pub(super) async fn listing(session: &Session, set: &str, version: u64) -> Result<ManifestListing, Diagnostic> {

@@ -12,7 +12,9 @@ use leaseward_state::config::spec::SetSpec;
 use leaseward_state::internal::TemplateInputs;
 use leaseward_sync::format::manifest;
 use leaseward_sync::format::secret::Keys;
-use leaseward_sync::internal::{render_preview, resolve_source, skip_ignored_special_files};
+use leaseward_sync::internal::{
+    RenderedPreview, render_preview, render_version, resolve_source, skip_ignored_special_files,
+};
 use leaseward_sync::member::template::{Filler, Preview, PreviewFile};
 use leaseward_sync::patterns::Excludes;
 use leaseward_sync::{DigestMap, Error, Facts, Scanned, digest_of};
@@ -79,7 +81,7 @@ pub(super) async fn run(
     };
 
     let preview = Preview::new(&tree, spec, Facts { machine: name, labels }, path.as_deref());
-    let files = render(session, preview, scanned.as_ref(), &inputs, Keys::new(key)).await?;
+    let files = render(session, (preview, Keys::new(key)), scanned.as_ref(), &inputs, render_preview).await?;
     let Some(path) = path else { return show_all(session, &files) };
     let file = files.first().ok_or_else(|| {
         Diagnostic::new(Code::NotFound, format!("{set} has no regular file {path} on {machine}"))
@@ -89,14 +91,55 @@ pub(super) async fn run(
     Ok(())
 }
 
-/// Renders until nothing is missing. Only a render shows what the templates include, and whether they read the cluster.
-async fn render(
+/// Returns a version of an unencrypted set as `machine` installs it. Version 0 is empty.
+pub(super) async fn as_installed(
     session: &Session,
-    preview: Preview,
+    (set, number): (&str, u64),
+    policy: &SetPolicy,
+    machine: &str,
+) -> Result<RenderedPreview, Diagnostic> {
+    if number == 0 {
+        return Ok(RenderedPreview::default());
+    }
+    let version = listing(session, set, number).await?.version;
+    let tree = manifest::decode(&blob(session, &version.manifest).await?).map_err(refused)?;
+    if !policy.overlays && !policy.templates {
+        return Ok(RenderedPreview { manifest: tree, ..RenderedPreview::default() });
+    }
+    let Machine { name, labels, .. } = session.api.get(Route::machine(machine)?).await?;
+    let preview = Preview::new(&tree, SetSpec::from(policy), Facts { machine: name, labels }, None);
+    let inputs = Route::set(set)?.then("inputs").with("version", number);
+    render(session, (preview, Keys::default()), None, &inputs, render_version).await
+}
+
+/// Returns the content of a file in the result of [`as_installed`].
+pub(super) async fn installed_file(
+    session: &Session,
+    version: &RenderedPreview,
+    path: &str,
+) -> Result<Vec<u8>, Diagnostic> {
+    let mut bytes = Vec::new();
+    for chunk in version.manifest.entry(path).map_or(&[][..], |entry| entry.node.chunks()) {
+        match version.generated.get(&chunk.digest) {
+            Some(generated) => bytes.extend_from_slice(generated),
+            None => bytes.extend(blob(session, &chunk.digest.to_string()).await?),
+        }
+    }
+    Ok(bytes)
+}
+
+/// One attempt to render. It returns `None` if the templates need the cluster's inputs.
+type Attempt<T> =
+    fn(&Preview, Option<&Arc<TemplateInputs>>, &DigestMap<Vec<u8>>, &Keys, &Filler) -> Result<Option<T>, Error>;
+
+/// Renders until nothing is missing. Only a render shows what the templates include, and whether they read the cluster.
+async fn render<T: Send + 'static>(
+    session: &Session,
+    (preview, keys): (Preview, Keys),
     scanned: Option<&Scanned>,
     route: &Route,
-    keys: Keys,
-) -> Result<Vec<PreviewFile>, Diagnostic> {
+    attempt: Attempt<T>,
+) -> Result<T, Diagnostic> {
     let mut missing: Vec<_> = preview.chunks().collect();
     let (fixed, mut blobs) = (Arc::new((preview, keys)), Arc::new(DigestMap::default()));
     let mut inputs: Option<Arc<TemplateInputs>> = None;
@@ -111,7 +154,7 @@ async fn render(
         let (fixed, blobs, task_inputs) = (Arc::clone(&fixed), Arc::clone(&blobs), inputs.clone());
         let attempt = blocking(move || {
             let (preview, keys) = &*fixed;
-            Ok(render_preview(preview, task_inputs.as_ref(), &blobs, keys, &Filler::this_program()))
+            Ok(attempt(preview, task_inputs.as_ref(), &blobs, keys, &Filler::this_program()))
         });
         match attempt.await? {
             Ok(Some(files)) => return Ok(files),

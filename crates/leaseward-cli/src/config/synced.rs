@@ -129,13 +129,13 @@ fn is_live(members: &MemberSyncList, requested: Option<u64>) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use serde_json::{Value, json};
 
     use super::*;
 
     /// Returns a set whose versions have these contents, starting at v1. The `bad` versions were rolled back.
-    fn set(contents: &[&str], bad: &[u64]) -> (ConfigSet, Vec<ConfigVersion>) {
+    pub(in crate::config) fn set(contents: &[&str], bad: &[u64]) -> (ConfigSet, Vec<ConfigVersion>) {
         let version = |(i, content): (usize, &&str)| {
             json!({
                 "set": "app", "version": i + 1, "parent": i, "manifest": content, "files": 1, "bytes": 1,

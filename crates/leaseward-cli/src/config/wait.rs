@@ -9,7 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use leaseward_http::internal::ConfigSet;
+use leaseward_http::internal::{ConfigSet, needs_takeover};
 use leaseward_http::model::{MemberSync, MemberSyncList, RolloutView, SyncPhase};
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep_until};
@@ -119,7 +119,9 @@ pub(super) async fn wait_until_live(session: &Session, set: &str, version: u64) 
         }
     }
 
-    report_outcome(set, version, state.into_inner())
+    let ProgressReporter { caveats, unmanaged, .. } = reporter.into_inner();
+    caveats.iter().take(REFUSALS_NAMED).for_each(|caveat| note!("warning: {set}: {caveat}"));
+    report_outcome(set, version, state.into_inner(), &unmanaged)
 }
 
 /// Returns how long a slow disk needs to sync the largest amount that a member has just written.
@@ -196,7 +198,16 @@ fn is_awaited(member: &MemberSync) -> bool {
     member.connected && !member.pinned && member.phase != SyncPhase::Disabled
 }
 
-fn report_outcome(set: &str, version: u64, state: RolloutState) -> Result<(), Diagnostic> {
+/// `unmanaged` names the members that reject the version because their directories hold other files.
+fn report_outcome(set: &str, version: u64, state: RolloutState, unmanaged: &[String]) -> Result<(), Diagnostic> {
+    let with_takeover = |error: Diagnostic| {
+        match unmanaged.first() {
+        Some(machine) => error.hint(format!(
+            "leaseward config takeover {set} DIR --machine {machine}      run there, to replace its files and keep a copy"
+        )),
+        None => error,
+    }
+    };
     match state {
         RolloutState::InProgress => Ok(()),
         RolloutState::Live { members, others } => {
@@ -223,7 +234,7 @@ fn report_outcome(set: &str, version: u64, state: RolloutState) -> Result<(), Di
                 .hint(format!("leaseward config monitor {set}             show each member's status"))
                 .hint(format!("leaseward config rollout {set} resume      continue, skipping failed members"));
             let abort = format!("leaseward config rollout {set} abort       roll back all members");
-            Err(if can_roll_back { halted.hint(abort) } else { halted })
+            Err(with_takeover(if can_roll_back { halted.hint(abort) } else { halted }))
         }
         RolloutState::Refused(refusals) => {
             let count = refusals.len();
@@ -237,9 +248,14 @@ fn report_outcome(set: &str, version: u64, state: RolloutState) -> Result<(), Di
             }
             let members =
                 if count == 1 { "1 member rejected it".into() } else { format!("{count} members rejected it") };
-            Err(Diagnostic::new(Code::NotLiveEverywhere, format!("{set} v{version} is published, but {members}"))
-                .cause(reasons.join("; "))
-                .hint(format!("leaseward config monitor {set}      show each member's status"))
+            let error =
+                Diagnostic::new(Code::NotLiveEverywhere, format!("{set} v{version} is published, but {members}"))
+                    .cause(reasons.join("; "))
+                    .hint(format!("leaseward config monitor {set}      show each member's status"));
+            if unmanaged.len() == count {
+                return Err(with_takeover(error));
+            }
+            Err(with_takeover(error)
                 .hint(format!("leaseward config sync {set}         retry after fixing the cause"))
                 .hint(format!("leaseward config history {set}      list versions to roll back to")))
         }
@@ -254,12 +270,22 @@ struct ProgressReporter {
     /// The values whose change shows that members make progress.
     /// `None` before the first poll, which does not count as progress.
     member_progress: Option<Vec<(u64, Option<u64>)>>,
+    /// Why programs may not read the version on members that have it.
+    caveats: Vec<String>,
+    /// The members whose directories need a takeover.
+    unmanaged: Vec<String>,
 }
 
 impl ProgressReporter {
     /// Prints the changes, and returns whether there was progress.
     fn report(&mut self, members: &[MemberSync], version: u64, newest: u64) -> bool {
         let awaited: Vec<&MemberSync> = members.iter().filter(|member| is_awaited(member)).collect();
+        let is_settled = |member: &&&MemberSync| matches!(member.phase, SyncPhase::Applied | SyncPhase::Drifted);
+        let settled = awaited.iter().filter(is_settled).filter(|member| has(member, version, newest));
+        self.caveats =
+            settled.filter_map(|member| Some(format!("{}: {}", member.machine, member.why.as_ref()?))).collect();
+        self.unmanaged = awaited.iter().filter(|it| needs_takeover(it)).map(|it| it.machine.clone()).collect();
+
         let phase = |member: &MemberSync| phase(member, version, newest).as_str();
         if members.len() <= NAMED_MAX {
             for member in &awaited {
@@ -267,7 +293,7 @@ impl ProgressReporter {
                 if self.phases.insert(member.machine.clone(), now) != Some(now) && is_reported(member, now) {
                     let reason = match now {
                         "rejected" => member.why.as_deref(),
-                        "drifted" => Some("this version overwrites its local changes"),
+                        "drifted" => Some("if this version overwrites its local changes, it keeps a copy"),
                         _ => None,
                     };
                     progress!(

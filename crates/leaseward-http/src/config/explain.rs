@@ -1,7 +1,8 @@
 //! Explains a config set's rollout and the status of its members.
 
+use leaseward_state::internal::CodedError;
 use leaseward_state::state::ConfigSet;
-use leaseward_state::{MachineName, SetName, State};
+use leaseward_state::{Code, MachineName, SetName, State};
 use leaseward_sync::rollout::waits_for;
 
 use super::model::{MemberSync, SyncPhase};
@@ -12,8 +13,7 @@ use crate::view::explain::begin;
 /// Explains a config set: which members have its newest version, and why the others do not.
 pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
     let set = state.set(name)?;
-    let members: Vec<MemberSync> =
-        state.members_of(name, set).map(|(at, machine)| view::member(state, name, set, at, machine)).collect();
+    let members = view::members(state, name, set, state.members_of(name, set));
     let is_live = |member: &&MemberSync| matches!(member.phase, SyncPhase::Applied | SyncPhase::Disabled);
     let applied = members.iter().filter(is_live).filter(|member| member.applied == set.head).count();
     let sentence = match (applied, members.len()) {
@@ -79,7 +79,7 @@ pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
         explanation.because(format!("{} pinned {target} to {place}{reason}", pin.by));
     }
 
-    for member in members.iter().filter(|member| member.phase != SyncPhase::Applied) {
+    for member in members.iter().filter(|member| member.phase != SyncPhase::Applied || member.why.is_some()) {
         explanation.fact(&member.machine, member_text(member));
     }
     for (session, sync) in state.programs_of(name) {
@@ -90,7 +90,13 @@ pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
         }
     }
 
-    if members.iter().any(|member| member.phase == SyncPhase::Rejected && member.connected) {
+    let rejecting = members.iter().filter(|member| member.phase == SyncPhase::Rejected && member.connected);
+    let (unmanaged, others): (Vec<_>, Vec<_>) = rejecting.partition(|member| needs_takeover(member));
+    if let Some(MemberSync { machine, .. }) = unmanaged.first() {
+        let command = format!("leaseward config takeover {name} DIR --machine {machine}");
+        explanation.hint(command, "run on that member, to replace its own files and keep a copy");
+    }
+    if !others.is_empty() {
         explanation
             .hint(format!("leaseward config sync {name}"), "retry after fixing the cause; discards edits made by hand");
     }
@@ -100,6 +106,13 @@ pub(crate) fn explain(name: &SetName, state: &State) -> Option<Explanation> {
     }
     explanation.hint(format!("leaseward config monitor {name}"), "show every member");
     Some(explanation)
+}
+
+/// Returns whether a member has no version, because its directory holds other files. A retry does not help then.
+#[must_use]
+pub fn needs_takeover(member: &MemberSync) -> bool {
+    let rejection = member.why.as_deref().filter(|_| member.phase == SyncPhase::Rejected && member.applied == 0);
+    rejection.is_some_and(|why| CodedError::lift(why, Code::Internal).code == Code::ForeignTarget)
 }
 
 /// Returns the newest version that is live on the rejecting members, if it can be restored. They accepted no later one.
@@ -133,7 +146,7 @@ pub(crate) fn member_text(member: &MemberSync) -> String {
         }
         SyncPhase::Fetching => format!("fetching{version}"),
         SyncPhase::OnDisk => format!("has{version} on disk, not yet live"),
-        SyncPhase::Applied => "applied".into(),
+        SyncPhase::Applied => member.why.as_ref().map_or_else(|| "applied".into(), |why| format!("applied, but {why}")),
         SyncPhase::Rejected => format!("rejected{version}: {}", member.why.as_deref().unwrap_or("no reason given")),
         SyncPhase::Drifted => format!("drifted: {}", member.why.as_deref().unwrap_or_default()),
         SyncPhase::Draining => "draining from the load balancer".into(),

@@ -274,8 +274,8 @@ pub struct MemberSync {
     /// Estimated time to finish fetching, at the average rate so far.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub eta: Option<Duration>,
-    /// The reason for a rejection, a summary of drift, or why the member is behind despite having the desired version
-    /// number.
+    /// The reason for a rejection, a summary of drift, why the member is behind despite having the desired version
+    /// number, or that it has applied the version in another directory than the other members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub why: Option<String>,
     /// The first few drifted paths.

@@ -5,6 +5,7 @@ pub(crate) mod blobs;
 mod changes;
 pub(crate) mod directory;
 mod inputs;
+pub(crate) mod member_files;
 mod patches;
 pub(crate) mod policy;
 pub(crate) mod publish;
@@ -46,6 +47,7 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
         .routes(routes!(file))
         .routes(routes!(members))
         .merge(directory::routes())
+        .merge(member_files::routes())
         .merge(publish::routes())
         .merge(adopt::routes())
         .merge(changes::routes())
@@ -253,8 +255,7 @@ async fn members(
         Some(_) => Vec::new(),
     };
     let (machines, next_page) = page.take(&api, all, |(name, _)| name.to_string());
-    let items =
-        machines.into_iter().map(|(name, machine)| view::member(&page.state, &set, found, name, machine)).collect();
+    let items = view::members(&page.state, &set, found, machines);
     Ok(At(
         page.revision,
         Json(MemberSyncList { revision: page.revision.into(), version: head, rollout, items, programs, next_page }),

@@ -149,6 +149,24 @@ fn stale_text(stale: StaleReason) -> &'static str {
     }
 }
 
+/// Returns the sync status of these members. One that has applied a version outside the usual place says so.
+pub(crate) fn members<'a>(
+    state: &State,
+    name: &SetName,
+    set: &ConfigSet,
+    machines: impl IntoIterator<Item = (&'a MachineName, &'a Machine)>,
+) -> Vec<model::MemberSync> {
+    let mut misplaced = state.misplaced_members(name, set);
+    let with_place = |(machine_name, machine)| {
+        let mut member = member(state, name, set, machine_name, machine);
+        if member.phase == SyncPhase::Applied {
+            member.why = misplaced.remove(machine_name);
+        }
+        member
+    };
+    machines.into_iter().map(with_place).collect()
+}
+
 /// Returns a member's sync status. A member whose report of success is stale counts as behind.
 #[must_use]
 pub(crate) fn member(

@@ -15,7 +15,7 @@ use super::variables::variable_warning;
 use crate::model::{Policy, Problem};
 use crate::problem::invalid;
 use crate::server::spec::ServerFile;
-use crate::timer::spec::timer_warnings;
+use crate::timer::spec::{crontab_warnings, timer_warnings};
 
 const TERM: Term = Term(1);
 
@@ -139,7 +139,8 @@ impl Scratch {
                 Vec::from_iter(reload_warning_among(name, &file.into(), servers))
             }
             Spec::Timer(file) => {
-                file.to_stored().map(|(spec, _)| timer_warnings(&spec.schedule, file.random_delay)).unwrap_or_default()
+                let of_schedule = file.to_stored().map(|(spec, _)| timer_warnings(&spec.schedule, file.random_delay));
+                [of_schedule.unwrap_or_default(), crontab_warnings(file)].concat()
             }
             _ => Vec::new(),
         }

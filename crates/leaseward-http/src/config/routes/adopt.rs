@@ -3,13 +3,16 @@
 //! Invariants: adoption never overwrites a version published after the one that the member has. An emptied directory
 //! empties the other members' directories only if the caller allows it.
 
+use std::sync::Arc;
+
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::Response;
-use leaseward_state::config::{Digest, ManifestNode};
+use leaseward_state::config::{Digest, Manifest, ManifestNode};
 use leaseward_state::{Code, MachineName, Refusal, SetName};
 use leaseward_sync::EncodedManifest;
 use leaseward_sync::format::frame;
+use leaseward_sync::internal::narrow_modes;
 use leaseward_sync::limits::CHUNK_BYTES_MAX;
 use leaseward_sync::patterns::{Excludes, IGNORE_FILE, Patterns};
 use serde::Deserialize;
@@ -41,6 +44,10 @@ struct AdoptParams {
     /// Return the newest version, with status 200, if it is identical. Not for dry runs.
     #[serde(default)]
     if_changed: bool,
+    /// Publish paths that have become world-writable as they are. By default they lose the write permission of the
+    /// group and of others.
+    #[serde(default)]
+    keep_modes: bool,
 }
 
 /// Publishes the files on a member's disk as a new version.
@@ -85,6 +92,10 @@ async fn adopt(
     let head = state.set(&set).map_or(0, |stored_set| stored_set.head);
     let manifest_digest = api.content.adopt(set.clone(), machine.clone()).await?;
     let manifest_digest = without_excluded(&api, manifest_digest, &params.exclude).await?;
+    let manifest_digest = match state.set(&set).filter(|_| !params.keep_modes) {
+        Some(stored_set) => narrowed(&api, manifest_digest, stored_set.newest().map(|newest| newest.manifest)).await?,
+        None => manifest_digest,
+    };
     if params.if_changed
         && let Some(newest) = state.set(&set).and_then(|stored_set| stored_set.newest())
         && newest.manifest == manifest_digest
@@ -101,6 +112,23 @@ async fn adopt(
     let message = if body.message.is_empty() { format!("adopted from {machine}") } else { body.message };
     // The parent check keeps a concurrent publish from being overwritten.
     commit(&api, &write, &set, Some(parent.unwrap_or(head)), manifest_digest, body.author, message).await
+}
+
+/// Stores a member's tree without the write permission for others that `newest` lacks, and returns its digest.
+async fn narrowed(api: &Api, digest: Digest, newest: Option<Digest>) -> Result<Digest, Fault> {
+    let mut tree = Manifest::clone(&*manifest(api, digest).await?);
+    let newest = match newest {
+        Some(newest) => manifest(api, newest).await?,
+        None => Arc::default(),
+    };
+    if narrow_modes(&mut tree, &newest).is_empty() { Ok(digest) } else { store(api, tree).await }
+}
+
+async fn store(api: &Api, tree: Manifest) -> Result<Digest, Fault> {
+    let tree = EncodedManifest::new(tree);
+    let frame = frame::pack_later(tree.text()).map_err(|error| problem::with_code(error.code(), error.to_string()))?;
+    api.content.keep(vec![(tree.name(), frame.into())]).await?;
+    Ok(tree.name())
 }
 
 /// Stores a member's tree without its excluded paths, and returns the digest of that manifest.
@@ -124,8 +152,5 @@ async fn without_excluded(api: &Api, digest: Digest, patterns: &str) -> Result<D
     }
 
     let patterns: Vec<String> = patterns.lines().map(str::to_owned).collect();
-    let filtered = EncodedManifest::new(Excludes::new(&file, &patterns).map_err(refused)?.filter(&tree));
-    let frame = frame::pack_later(filtered.text()).map_err(refused)?;
-    api.content.keep(vec![(filtered.name(), frame.into())]).await?;
-    Ok(filtered.name())
+    store(api, Excludes::new(&file, &patterns).map_err(refused)?.filter(&tree)).await
 }

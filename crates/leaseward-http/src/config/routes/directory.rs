@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::{Path, State};
 use leaseward_raft::net::wire::{AgentQueryKind, AgentQueryResult};
-use leaseward_state::feature::PROBLEMS;
+use leaseward_state::feature::{PROBLEMS, SET_PLACES};
 use leaseward_state::{Code, MachineName, SetName};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -20,6 +20,9 @@ use crate::response::{At, Fault};
 pub struct MemberDirectory {
     /// Its absolute path.
     pub path: String,
+    /// Its mode in octal, if other users cannot enter it. Agents of release 0.1.1 and earlier do not tell.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub private_mode: Option<String>,
 }
 
 pub(super) fn routes() -> OpenApiRouter<Api> {
@@ -48,10 +51,22 @@ async fn directory(
     }
     if is_connected
         && let Some(AgentQueryResult::Lines(lines)) =
-            api.replica.told(machine.clone(), AgentQueryKind::Directory(set)).await
+            api.replica.told(machine.clone(), AgentQueryKind::Directory(set.clone())).await
     {
-        return Ok(At(state.revision(), Json(MemberDirectory { path: lines.concat() })));
+        let private_mode =
+            if state.feature_level() >= SET_PLACES { private_mode(&api, &machine, set).await } else { None };
+        return Ok(At(state.revision(), Json(MemberDirectory { path: lines.concat(), private_mode })));
     }
     let reason = format!("the agent of {machine} did not respond: it is down, or of an earlier release");
     Err(problem::of(Code::WrongState, reason).into())
+}
+
+async fn private_mode(api: &Api, machine: &MachineName, set: SetName) -> Option<String> {
+    let line = async |query| match api.replica.told(machine.clone(), query).await? {
+        AgentQueryResult::Lines(mut lines) => lines.pop(),
+        _ => None,
+    };
+    // An older agent could not decode the query.
+    line(AgentQueryKind::level()).await?.parse().ok().filter(|level: &u32| *level >= SET_PLACES)?;
+    line(AgentQueryKind::PrivateMode(set)).await
 }

@@ -235,7 +235,7 @@ async fn check_rollback(
     let detail = match (key, is_encrypted(api, manifest).await?) {
         (Some(key), Some(false)) => format!(
             "cannot roll back: config/{set} is encrypted with the key {key}, but v{number} is not; run `leaseward \
-             config pull {set} --version {number} --to DIR`, then publish that with `--key FILE`"
+             config pull {set} --version {number} --to DIR`, then publish that with `--key FILE --if-version N`"
         ),
         (None, Some(true)) => {
             format!("cannot roll back: v{number} is encrypted, but config/{set} has no key to decrypt it")
