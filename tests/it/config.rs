@@ -76,8 +76,10 @@ async fn a_staged_first_version_that_one_member_refuses_is_live_nowhere() {
     fs::write(lab.set_dir(1, "app").join("app.conf"), "by hand").expect("written");
     let phase = async |lab: &Lab| Some(members(lab, "app").await?["m2"].0.clone());
     lab.until("it is seen", phase, "drifted".into()).await;
-    let from = lab.set_dir(0, "app");
-    let (_, _, stderr) = lab.run(&["config", "publish", "app", "--from", from.to_str().expect("text"), "--dry-run"]);
+    let from = tempfile::tempdir().expect("a directory");
+    fs::write(from.path().join("app.conf"), "better").expect("written");
+    let from = from.path().to_str().expect("text");
+    let (_, _, stderr) = lab.run(&["config", "publish", "app", "--from", from, "--dry-run"]);
     assert!(stderr.contains("This overwrites local changes on m2"), "{stderr}");
 }
 

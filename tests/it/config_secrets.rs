@@ -162,10 +162,6 @@ async fn first_publish_warns_that_a_private_directory_becomes_readable() {
             fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("it is ours");
         }
         let (code, _, stderr) = lab.run(&["config", "publish", set, "--from", from.path().to_str().expect("text")]);
-        assert_eq!(
-            (code, stderr.contains("files such as db.conf may be world-readable")),
-            (Some(0), expects_warning),
-            "{stderr}"
-        );
+        assert_eq!((code, stderr.contains("users of each member: db.conf")), (Some(0), expects_warning), "{stderr}");
     }
 }

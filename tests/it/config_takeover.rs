@@ -59,7 +59,7 @@ async fn takeover_shows_differences_asks_and_keeps_a_copy() {
         test "$(xargs <plan)" = 'DIFFERENCE PATH content a extra local missing new'
         (unset LEASEWARD_YES; fails --yes takeover)
         chmod o+w etc; fails 'another user' takeover; chmod o-w etc
-        has etc/app/a old; test "$(ls -A etc)" = app
+        has etc/app/a old; test "$(ls -A etc | xargs)" = '.app.leaseward-version app'
         at_etc "leaseward config takeover app /etc/app --machine m1"
         has etc/app/a 1; test ! -e etc/app/local; test "$(stat -c %i etc/app/key)" = "$inode"
         publish 2; publish 3; takeover 2>out; grep 'nothing to take over' out
@@ -90,9 +90,10 @@ async fn interrupted_takeover_keeps_later_edits() {
 #[tokio::test]
 async fn directory_that_differs_only_in_ignored_files_needs_no_command() {
     run(r#"
+        has_one_link() { test "$(stat -c %h $1)" = 1; }
         echo 1 >src/a; cp -a src etc/app; echo secret >etc/app/key
         policy 'ignore=["key"]'; publish 1
-        has etc/app/key secret; has etc/.app.leaseward-prev/tree/key secret
+        has etc/app/key secret; soon has_one_link etc/app/key
     "#)
     .await;
 }
