@@ -83,7 +83,14 @@ pub(crate) struct Arrangement<'a> {
 }
 
 impl<'a> Arrangement<'a> {
-    pub(crate) fn new(state: &'a State, load: &Load, priorities: &Priorities<'a>, down: Vec<DownUnit<'a>>) -> Self {
+    /// The `waiting` servers are down too, but count and move with the running members of their groups.
+    pub(crate) fn new(
+        state: &'a State,
+        load: &Load,
+        priorities: &Priorities<'a>,
+        down: Vec<DownUnit<'a>>,
+        waiting: &BTreeSet<&ServerName>,
+    ) -> Self {
         let connected = state.machines().filter(|(_, machine)| machine.session.is_some());
         let slots: Vec<_> = connected
             .map(|(name, machine)| {
@@ -100,12 +107,19 @@ impl<'a> Arrangement<'a> {
             this.units.push(Unit { machines: Some(machines), ..Unit::new(members, priorities) });
         }
         for slot in 0..this.slots.len() {
-            this.add_occupants(load, priorities, slot, &down_names);
+            this.add_occupants(load, priorities, slot, &down_names, waiting);
         }
         this
     }
 
-    fn add_occupants(&mut self, load: &Load, priorities: &Priorities<'a>, slot: usize, down: &BTreeSet<&ServerName>) {
+    fn add_occupants(
+        &mut self,
+        load: &Load,
+        priorities: &Priorities<'a>,
+        slot: usize,
+        down: &BTreeSet<&ServerName>,
+        waiting: &BTreeSet<&ServerName>,
+    ) {
         let (state, machine) = (self.state, self.slots[slot].name);
         let others = load.servers_on(machine).filter(|name| !down.contains(name));
         let (leaving, staying): (Vec<_>, Vec<_>) =
@@ -118,7 +132,7 @@ impl<'a> Arrangement<'a> {
         while let Some((name, server)) = staying.pop_first() {
             let group = members(state, name, server);
             let is_here = |(other, it): &Member<'_>| {
-                (*other == name || staying.contains_key(other))
+                (*other == name || staying.contains_key(other) || waiting.contains(other))
                     && should_run(it)
                     && it.assignment().is_none_or(|at| at.machine == *machine)
             };

@@ -31,16 +31,20 @@ pub(super) struct Arranged<'a> {
 
 /// Arranges the servers that are down, and proposes the moves that this needs.
 pub(super) fn arrange<'a>(round: &mut Round<'a>) -> Option<Arranged<'a>> {
-    let state = round.state;
-    let (down, ready): (Vec<_>, Vec<_>) = down_units(round)?.into_iter().unzip();
-    let destinations: Vec<_> = down.iter().map(destination).collect();
-    let mut arrangement = Arrangement::new(state, &round.load, &round.displacements.priorities, down);
+    let mut best = search(round, down_units(round)?, &BTreeSet::new());
 
-    // A unit that was sent somewhere keeps its place. Those that can start come next, and only they may move others.
-    let mut open: Vec<_> = (0..ready.len()).collect();
-    open.retain(|unit| !destinations[*unit].is_some_and(|to| arrangement.settle(*unit, to)));
-    open.sort_by_key(|unit| !ready[*unit]);
-    open.into_iter().for_each(|unit| arrangement.place(unit, ready[unit]));
+    // A running group cannot move while its waiting members are a unit of their own. They may be waiting for the very
+    // server that needs the group's machine.
+    if unplaced(&best) > 0 {
+        let (waiting, units): (Vec<_>, Vec<_>) = down_units(round)?
+            .into_iter()
+            .partition(|(unit, is_ready)| !is_ready && home(round.state, unit.members[0].0).is_some());
+        let waiting: BTreeSet<_> = waiting.iter().flat_map(|(unit, _)| &unit.members).map(|(name, _)| *name).collect();
+        if !waiting.is_empty() {
+            best = std::cmp::min_by_key(best, search(round, units, &waiting), unplaced);
+        }
+    }
+    let (arrangement, ready) = best;
 
     let mut moves = BTreeMap::<_, Vec<_>>::new();
     for moved in arrangement.moves() {
@@ -66,6 +70,29 @@ pub(super) fn arrange<'a>(round: &mut Round<'a>) -> Option<Arranged<'a>> {
         }
     }
     Some(arranged)
+}
+
+/// Returns an arrangement of these units, and whether each could start now.
+fn search<'a>(
+    round: &Round<'a>,
+    units: Vec<(DownUnit<'a>, bool)>,
+    waiting: &BTreeSet<&ServerName>,
+) -> (Arrangement<'a>, Vec<bool>) {
+    let (down, ready): (Vec<_>, Vec<_>) = units.into_iter().unzip();
+    let destinations: Vec<_> = down.iter().map(destination).collect();
+    let mut arrangement = Arrangement::new(round.state, &round.load, &round.displacements.priorities, down, waiting);
+
+    // A unit that was sent somewhere keeps its place. Those that can start come next, and only they may move others.
+    let mut open: Vec<_> = (0..ready.len()).collect();
+    open.retain(|unit| !destinations[*unit].is_some_and(|to| arrangement.settle(*unit, to)));
+    open.sort_by_key(|unit| !ready[*unit]);
+    open.into_iter().for_each(|unit| arrangement.place(unit, ready[unit]));
+    (arrangement, ready)
+}
+
+/// Returns how many units could start now, but have no machine.
+fn unplaced((arrangement, ready): &(Arrangement<'_>, Vec<bool>)) -> usize {
+    (0..ready.len()).filter(|unit| ready[*unit] && arrangement.machine_of(*unit).is_none()).count()
 }
 
 /// Returns the servers and groups that need a machine, most important first, and whether each could start now. The
