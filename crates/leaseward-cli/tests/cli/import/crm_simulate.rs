@@ -128,8 +128,9 @@ impl Configuration {
         )
     }
 
-    /// Returns the primitives that Pacemaker runs after a fault. `placement` has their nodes before it.
-    fn simulate(&self, placement: &BTreeMap<&str, Vec<String>>, fault: &Fault<'_>) -> BTreeSet<String> {
+    /// Returns the primitives that Pacemaker runs after a fault. `placement` has their nodes before it. `None` if
+    /// Pacemaker cannot execute its own plan.
+    fn simulate(&self, placement: &BTreeMap<&str, Vec<String>>, fault: &Fault<'_>) -> Option<BTreeSet<String>> {
         let (mut command, mut status) = (system_command("crm_simulate"), String::new());
         for node in self.nodes.iter().filter(|node| **node != fault.lost) {
             let mut attributes = String::new();
@@ -152,12 +153,15 @@ impl Configuration {
         std::fs::write(dir.path().join("cib.xml"), self.cib(&status)).expect("written");
         command.args(["--xml-file=cib.xml", "--simulate", "--output-as=xml"]);
         let output = command.current_dir(&dir).env("CIB_shadow_dir", dir.path()).output().expect("it runs");
+        let text = String::from_utf8_lossy(&output.stdout);
+        if text.contains("An invalid transition was produced") {
+            return None;
+        }
         assert!(output.status.success(), "{output:?}");
 
-        let text = String::from_utf8_lossy(&output.stdout);
         let (_, revised) = text.split_once("<revised_cluster_status").expect("it shows the result");
         let started = revised.lines().filter(|line| line.contains(r#" role="Started""#));
-        started.filter_map(|line| line.split(['"', ':']).nth(1)).map(str::to_owned).collect()
+        Some(started.filter_map(|line| line.split(['"', ':']).nth(1)).map(str::to_owned).collect())
     }
 }
 
@@ -291,6 +295,8 @@ struct Counts {
     /// The runs of `crm_simulate`, and the primitives that it started in them.
     simulations: usize,
     started: usize,
+    /// Faults for which Pacemaker has no result.
+    undecided: usize,
     /// Servers that give way and find no room, although they do in Pacemaker.
     unplaced: usize,
 }
@@ -330,7 +336,10 @@ fn compare(configuration: &Configuration, import: &Import, counts: &mut Counts) 
             continue;
         }
 
-        let started = configuration.simulate(&placement, &fault);
+        let Some(started) = configuration.simulate(&placement, &fault) else {
+            counts.undecided += 1;
+            continue;
+        };
         assert!(!started.contains(unstartable), "Pacemaker ignored {fault:?}");
         counts.simulations += 1;
         counts.started += primitives.iter().filter(|id| started.contains(*id)).count();
@@ -374,4 +383,5 @@ fn no_primary_stays_down_where_pacemaker_runs_it() {
     println!("{} configurations: {counts:?}", seeds.len());
     assert!(failed.is_empty(), "seeds {failed:?}");
     assert!(counts.started > 0, "nothing was compared");
+    assert!(counts.undecided * 100 <= counts.simulations, "Pacemaker has no result for too many faults");
 }
