@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use leaseward_state::command::Assign;
 use leaseward_state::feature::REPLICAS;
-use leaseward_state::internal::{SafetyRule, Violation, held_on, is_retried, resumes_on};
+use leaseward_state::internal::{SafetyRule, Violation, held_on, is_retried, resumes_on, retrying};
 use leaseward_state::server::{Cause, Destination, FenceProof, HookStep, Placement, Wanted};
 use leaseward_state::{Command, MachineName, ServerName, State, Term};
 
@@ -288,7 +288,12 @@ impl<'a> Round<'a> {
         if let Some(member) = state.group_blocker(name, &machine) {
             return Err(format!("waiting for {member} in its group to stop"));
         }
-        self.back_off((name, server), &machine)?;
+        self.back_off((name, server), &machine).inspect_err(|_| {
+            // Until it counts as failed, the wait is short, so a less important server must not take its room.
+            if retrying(state, name).is_none() && self.displacements.priorities.is_raised(name) {
+                self.load.reserve(&machine, (name, server));
+            }
+        })?;
 
         // The first member to be placed decides the group's machine, and the later ones must still find capacity there.
         self.assign((name, server), machine.clone(), fence)?;

@@ -239,3 +239,39 @@ fn a_futile_search_among_thousands_costs_little_more_than_ranking() {
     println!("{plain:?} without priorities, {searching:?} with them");
     assert!(searching < plain * 20 + ms(2_000));
 }
+
+#[test]
+fn server_that_backs_off_displaces_only_when_its_attempt_is_due() {
+    for is_apart in [false, true] {
+        let mut world = World::sized([if is_apart { 9 } else { 1 }; 3]);
+        world.add("db", 9, 1, &["m1"]);
+        world.add("minor", 0, 1, &["m1"]);
+        world.opt_in("minor");
+        if is_apart {
+            world.separate("minor", "db");
+            world.converge();
+        }
+
+        // `db` fails as soon as it runs.
+        let mut steps = Vec::new();
+        for _ in 0..200 {
+            if world.machine_of("db").is_some() {
+                world.dead("db", Some("exit 1"));
+            }
+            let plan = world.plan(Term(1));
+            plan.commands.iter().for_each(|command| drop(world.apply(command.clone())));
+            steps.extend(world.execute_orders(|| true));
+            if plan.commands.is_empty() {
+                let again = plan.again.expect("`db` is tried again");
+                world.now += again;
+                world.clock(again.as_millis() as u64);
+                steps.push("wait".to_owned());
+            }
+        }
+
+        // It keeps its room at first. Once it counts as failed, `minor` runs between its attempts.
+        steps.dedup();
+        let expected = "+db@m1 wait ".repeat(4) + "+db@m1 " + &"+minor@m1 wait -minor +db@m1 ".repeat(20);
+        assert!(steps.join(" ").starts_with(&expected), "{}", steps.join(" "));
+    }
+}

@@ -115,6 +115,9 @@ fn find_capacity<'a>(round: &mut Round<'a>, subject: Member<'_>, members: &[Memb
     let mut machines = rank_among(state, &empty, subject, &allowed).choice.fit;
     machines.retain(|to| !is_futile(to) && has_sets(state, members, to) && admit(state, &empty, members, to).is_ok());
 
+    // A server that backs off would not take the room yet. Its victims would return, and be displaced again at once.
+    machines.retain(|to| members.iter().all(|member| round.back_off(*member, to).is_ok()));
+
     // At equal cost, prefer the machine on which the server or its group already runs.
     let current_machine = subject.1.assignment().map(|at| &at.machine).or_else(|| home(state, subject.0));
     machines.sort_by_key(|machine| Some(machine) != current_machine);
