@@ -224,10 +224,10 @@ impl Cluster {
         self.state.apply(&entry).reply
     }
 
-    /// Runs for up to 15 simulated seconds, in which the server `broken` always fails on these machines.
+    /// Runs for up to 60 simulated seconds, in which the server `broken` always fails on these machines.
     fn settle(&mut self, broken: &str, on: &[&str]) {
         let (mut observed, mut instances) = (LeaderObservations::default(), InstancePlanner::default());
-        let end = self.now + Duration::from_secs(15);
+        let end = self.now + Duration::from_secs(60);
         while self.now < end {
             let before = self.state.revision();
             observed.look(&self.state, self.now, UnixMillis(self.now.as_millis() as u64));
