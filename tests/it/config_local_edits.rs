@@ -108,6 +108,12 @@ async fn package_upgrade_completes_under_each_drift_policy() {
             _ => "leaseward config get app added".to_owned(),
         };
         site.until(&new_conffile).await;
-        site.works("for v in $(leaseward config history app -o field=.version); do ! leaseward config get app --version $v | grep dpkg-new; done");
+
+        let versions = site.works("leaseward config history app -o field=.version");
+        assert_eq!(versions != "1", drift == "adopt", "{drift}: {versions}");
+        for version in versions.lines() {
+            let files = site.works(&format!("leaseward config get app --version {version}"));
+            assert!(!files.contains("dpkg-new"), "{drift}: v{version} has a work file: {files}");
+        }
     }
 }
