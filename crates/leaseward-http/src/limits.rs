@@ -5,6 +5,9 @@ use std::time::Duration;
 /// How long a node waits for a reading of the leader's clock. The leader has just confirmed a read.
 pub(crate) const LEADER_CLOCK_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// How long a move waits for the machines' first checks. Half of the command line's default timeout.
+pub(crate) const FIRST_CHECK_WAIT: Duration = Duration::from_secs(5);
+
 /// Maximum size of a JSON body, in bytes: four times the largest server spec.
 pub const BODY_BYTES_MAX: usize = 256 << 10;
 

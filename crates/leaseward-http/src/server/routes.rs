@@ -273,7 +273,7 @@ async fn relocate(
     let server: ServerName = name(&server)?;
     write.without_version()?;
     let to: MachineName = name(&params.to)?;
-    let state = api.read_linearizable().await?;
+    let state = super::standby::state_after_checks(&api, &server, &to).await?;
     // The server would stop and then start on another machine than the target. A retry skips this check.
     if api.stored_reply(&write, 0, &state).is_none()
         && state.instance(&server).is_none()
