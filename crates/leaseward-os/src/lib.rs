@@ -1,5 +1,5 @@
 //! The operating-system jobs that several crates need: replacing a file, caching DNS, trusting certificates, backing
-//! off, starting a task, running a command and addressing a socket.
+//! off, starting a task, running a command, and addressing and measuring a socket.
 //!
 //! This crate knows nothing about leases or clusters. Callers pass in their own limits.
 
@@ -10,6 +10,7 @@ mod dns;
 mod file;
 mod socket;
 mod task;
+mod tcp;
 #[cfg(feature = "tls")]
 mod trust;
 
@@ -25,6 +26,7 @@ pub mod internal {
     pub use crate::file::{Durability, Replacement};
     pub use crate::socket::SocketPath;
     pub use crate::task::{Blocking, TaskSet, spawn, spawn_blocking, spawn_on};
+    pub use crate::tcp::{SendState, limit_unsent};
     #[cfg(feature = "tls")]
     pub use crate::trust::{Trust, client_builder, parse_certificates, read_certificates};
 }

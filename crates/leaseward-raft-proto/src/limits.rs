@@ -60,8 +60,23 @@ pub(crate) const CLIENT_READ_WAITS_MAX: Duration = Duration::from_secs(2);
 /// The retry hint of a refused request, in milliseconds. An unused connection has become replaceable by then.
 pub(crate) const BUSY_RETRY_MS: u32 = 1_000;
 
-/// Timeout of a new connection to a peer.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout of a new TCP connection: a round trip by satellite, a full queue and a lost packet.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A request waits this long for a host to accept a connection, plus the [`ROUND_TRIPS_ALLOWED`] that are known. The
+/// attempt continues without it, and sends another SYN at this interval, which is sooner than the kernel would.
+#[doc(hidden)]
+pub const CONNECT_WAIT: Duration = Duration::from_millis(500);
+
+/// The measured round trips that a timeout adds for the network: those of a TLS connection and a request, or of a
+/// request with two retransmissions.
+pub(crate) const ROUND_TRIPS_ALLOWED: u32 = 4;
+
+/// A longer round trip counts as this long, so that a hung peer cannot extend every timeout.
+pub(crate) const ROUND_TRIP_MAX: Duration = Duration::from_secs(2);
+
+/// An upload has no timeout while its connection carries this many bytes per second. Pings alone are far below it.
+pub(crate) const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 1 << 10;
 
 /// How long a new connection waits for DNS before it uses a name's last known address. An election may be waiting.
 pub(crate) const RESOLVE_TIMEOUT: Duration = Duration::from_millis(20);
@@ -87,7 +102,7 @@ pub const SPEAK_EACH: Duration = Duration::from_millis(500);
 /// Silence during a request after which the node is pinged: one round trip around the world.
 pub const QUIET_BEFORE_ASKING: Duration = Duration::from_millis(300);
 
-/// Timeout of that ping, after which the caller tries another node. Together with the silence before it, one
+/// Timeout of that ping on a LAN, after which the caller tries another node. Together with the silence before it, one
 /// second.
 pub const SILENT_AFTER: Duration = Duration::from_millis(700);
 
@@ -95,7 +110,7 @@ pub const SILENT_AFTER: Duration = Duration::from_millis(700);
 /// request.
 pub const SENT_AT_LEAST_PER_MILLI: u64 = 125;
 
-/// Timeout of the handshake, in which the other side identifies itself.
+/// Timeout of each step of the handshake on a LAN, in which the other side identifies itself.
 pub const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Certificates are valid from this long before they are issued, which tolerates a clock in the wrong time zone.

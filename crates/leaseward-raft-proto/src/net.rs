@@ -1,7 +1,8 @@
 //! The peer protocol: framed requests and responses over TCP, between nodes and from clients.
 //!
 //! Each peer has two connections: `control` for consensus and `bulk` for large transfers, so that a snapshot never
-//! delays a heartbeat.
+//! delays a heartbeat. Large transfers also yield to other traffic (`yielding.rs`), and timeouts grow with the measured
+//! round trip (`path.rs`).
 //!
 //! Invariants:
 //! - The other side identifies itself before resources are allocated for it.
@@ -25,9 +26,11 @@ pub mod links;
 pub mod listener;
 #[cfg(feature = "server")]
 mod movable;
+mod opening;
 #[cfg(feature = "server")]
 pub mod origin;
 mod outbox;
+mod path;
 mod progress;
 mod resolver;
 #[cfg(feature = "server")]
@@ -36,6 +39,7 @@ pub mod slots;
 mod throttle;
 pub mod transport;
 pub mod wire;
+mod yielding;
 
 pub use progress::BytesReceived;
 
@@ -47,6 +51,8 @@ pub mod internal {
     pub use super::executor::{Executor, Executors};
     #[cfg(feature = "server")]
     pub use super::greeting::is_from_a_cluster;
+    pub use super::opening::Opening;
+    pub use super::path::{Path, allowance, until_allowed};
     pub use super::resolver::{ADDRESSES_FILE, keep_addresses_in, last_known};
     #[cfg(feature = "server")]
     pub use super::slots::lending::borrowing_slots;
@@ -54,6 +60,8 @@ pub mod internal {
     pub use super::slots::shares::{Traffic, local_slots};
     #[cfg(feature = "server")]
     pub use super::throttle::Throttle;
+    pub use super::yielding::Yielding;
+    pub use crate::runtime::duplex::Socket;
 
     /// Resolves a peer's name in the background, so that even the first connection to it works during a DNS outage.
     pub fn prefetch(connector: &Connector, address: &str) {

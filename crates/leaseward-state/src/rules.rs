@@ -142,6 +142,16 @@ pub enum SafetyRule {
     VoterLinks,
     /// A server moves to a machine on which its preference check passes.
     Preference,
+    /// A bulk transfer slows down before it fills a link's queue.
+    BulkYields,
+    /// A client moves to a distant node that works, although a nearer one that has failed connects sooner.
+    DistantNode,
+    /// The votes are spread over the zones and a witness.
+    SpreadVotes,
+    /// A witness hands over the leadership.
+    WitnessHandover,
+    /// The heartbeats of a distant follower count, although their responses take longer than the interval.
+    DistantHeartbeat,
 }
 
 #[cfg(feature = "mutants")]

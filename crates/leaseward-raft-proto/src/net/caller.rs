@@ -7,8 +7,10 @@ use tokio::net::TcpStream;
 
 use crate::net::movable::Movable;
 use crate::net::origin::Origin;
+use crate::net::path::Path;
 use crate::net::slots::Slot;
 use crate::net::transport::{Accepted, Duplex};
+use crate::net::yielding::Yielding;
 use crate::tls::tokens::Bearer;
 use crate::tls::{Certificate, Port, Tls, TlsError};
 
@@ -49,14 +51,19 @@ pub async fn starts_handshake(stream: &TcpStream) -> io::Result<bool> {
 }
 
 /// Performs the TLS handshake, if the caller starts one.
-pub(crate) async fn accept(accepted: Accepted, slot: &Slot, tls: Option<Tls>) -> io::Result<(Box<dyn Duplex>, Caller)> {
+pub(crate) async fn accept(
+    accepted: Accepted,
+    slot: &Slot,
+    tls: Option<Tls>,
+    path: Path,
+) -> io::Result<(Box<dyn Duplex>, Caller)> {
     let origin = accepted.tcp().map(Origin::of).unwrap_or_default();
     let tcp = accepted.tcp();
     let is_tls = match tcp {
         Some(stream) => starts_handshake(stream).await?,
         None => false,
     };
-    let mut stream = slot.track(accepted.ready_as(Movable::new)?);
+    let mut stream = slot.track(accepted.ready_as(|stream| Yielding::new(Movable::new(stream), path))?);
     if !is_tls {
         return Ok((Box::new(stream), Caller { origin, credential: Credential::Plaintext }));
     }

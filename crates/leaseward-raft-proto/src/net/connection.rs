@@ -14,11 +14,12 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
-use crate::limits::{HELLO_TIMEOUT, SPEAK_EACH};
+use crate::limits::{HELLO_TIMEOUT, SPEAK_EACH, UPLOAD_BYTES_PER_SECOND_MIN};
 use crate::net::connector::Connector;
 use crate::net::frame::{self, FrameError};
 use crate::net::outbox::{Outbox, outbox};
-use crate::net::progress::{BytesReceived, CountingReader};
+use crate::net::path::Path;
+use crate::net::progress::{BytesReceived, CountingReader, while_growing};
 use crate::net::transport::{Duplex, Transport};
 use crate::net::wire::{Hello, RpcRequest, RpcResponse, Welcome};
 use crate::runtime::{BoxedFuture, random};
@@ -26,7 +27,7 @@ use crate::tls::TlsError;
 use crate::types::NodeId;
 
 /// Why a request got no response.
-#[derive(Debug, thiserror::Error)]
+#[derive(Debug, Clone, thiserror::Error)]
 pub enum CallError {
     /// The connection could not be opened, or broke before the response. The request may have been received.
     #[error("no connection: {0}")]
@@ -78,6 +79,7 @@ struct Shared {
     retired: watch::Sender<bool>,
     address: String,
     received: BytesReceived,
+    path: Path,
     tasks: Vec<AbortHandle>,
     kind: crate::codec::Kind,
     node: NodeId,
@@ -111,11 +113,23 @@ impl Connection {
         address: &'a str,
         hello: &'a Hello,
     ) -> BoxedFuture<'a, Result<Self, CallError>> {
+        Self::open_on(connector, address, hello, Path::default())
+    }
+
+    /// As [`Connection::open_with`], and measures `path` from the first packet on.
+    #[doc(hidden)]
+    pub fn open_on<'a>(
+        connector: &'a Connector,
+        address: &'a str,
+        hello: &'a Hello,
+        path: Path,
+    ) -> BoxedFuture<'a, Result<Self, CallError>> {
         Box::pin(async move {
-            let connection = Self::greet(connector.connect(address).await?, address, hello).await?;
+            let connection = Self::greet(connector.connect_on(address, &path).await?, address, hello, path).await?;
+            let time_limit = HELLO_TIMEOUT + connection.path().allowance();
             if let Connector::Program(_, Some(token)) = connector
                 && let RpcResponse::Failed { code, why } =
-                    connection.call(&RpcRequest::Authenticate(token.clone()), HELLO_TIMEOUT).await?
+                    connection.call(&RpcRequest::Authenticate(token.clone()), time_limit).await?
             {
                 return Err(CallError::Refused { code, why });
             }
@@ -123,16 +137,19 @@ impl Connection {
         })
     }
 
-    async fn greet(mut stream: Box<dyn Duplex>, address: &str, hello: &Hello) -> Result<Self, CallError> {
+    async fn greet(mut stream: Box<dyn Duplex>, address: &str, hello: &Hello, path: Path) -> Result<Self, CallError> {
+        let began = Instant::now();
         let welcome = async {
             frame::write(&mut stream, frame::HELLO, hello).await?;
             frame::read::<Welcome>(&mut stream, frame::HELLO).await
         };
         let (cluster, node, instance) =
-            match timeout(HELLO_TIMEOUT, welcome).await.map_err(|_| CallError::Timeout)?? {
+            match timeout(HELLO_TIMEOUT + path.allowance(), welcome).await.map_err(|_| CallError::Timeout)?? {
                 Welcome::Welcome { cluster, node, instance } => (cluster, node, instance),
                 Welcome::Refused { code, why } => return Err(CallError::Refused { code, why }),
             };
+        path.reset(began.elapsed());
+
         let kind = frame::message(hello.purpose);
         let (read, write) = split(stream);
         let (frames, queue) = outbox();
@@ -141,12 +158,15 @@ impl Connection {
 
         let received = BytesReceived::default();
         let read = CountingReader::to(read, received.clone());
-        let (pending, close_reader) = (Arc::clone(&waiting), close.clone());
+        let (pending, close_reader, measured) = (Arc::clone(&waiting), close.clone(), path.clone());
         // A larger response bypasses the buffer.
         let capacity = if hello.node.is_some() { 64 << 10 } else { 8 << 10 };
         let reader = spawn(async move {
             let mut read = BufReader::with_capacity(capacity, read);
             while let Ok((id, response)) = frame::read::<(u64, RpcResponse)>(&mut read, kind).await {
+                if id == MEASURED_PING_ID {
+                    measured.finish_ping();
+                }
                 let waiter = pending.lock().expect("lock is not poisoned").as_mut().and_then(|map| map.remove(&id));
                 if let Some(waiter) = waiter {
                     waiter.send(response).ok();
@@ -164,7 +184,7 @@ impl Connection {
         });
         let mut tasks = vec![reader.abort_handle(), writer.abort_handle()];
         if hello.node.is_some() {
-            tasks.push(spawn(send_pings(frames.clone(), kind)).abort_handle());
+            tasks.push(spawn(send_pings(frames.clone(), kind, path.clone())).abort_handle());
         }
         let next = AtomicU64::new(1);
         let (retired, address) = (watch::Sender::new(false), address.to_owned());
@@ -176,6 +196,7 @@ impl Connection {
             retired,
             address,
             received,
+            path,
             tasks,
             kind,
             node,
@@ -231,17 +252,39 @@ impl Connection {
         self.shared.received.bytes()
     }
 
+    /// Returns what is known of the network between both ends.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.shared.path
+    }
+
     /// Sends a request and returns the response. Dropping the future abandons the request, which the node may still
-    /// receive. A request that an overloaded node refuses is repeated after the delay that the node names.
+    /// receive. A request that an overloaded node refuses is repeated after the delay that the node names. The
+    /// timeout of an upload starts again for as long as the connection carries data.
     ///
     /// # Errors
     /// [`CallError::Broken`] or [`CallError::Timeout`]. The node may have received the request.
     pub async fn call(&self, request: &RpcRequest, time_limit: Duration) -> Result<RpcResponse, CallError> {
         retry_while_busy(time_limit, |left| async move {
             let (id, bytes) = self.encode_request(request)?;
-            self.exchange(id, bytes, left).await
+            if !request.is_upload() {
+                return self.exchange(id, bytes, left).await;
+            }
+            let carried = || self.path().bytes_sent() + self.bytes_heard();
+            let least = UPLOAD_BYTES_PER_SECOND_MIN.saturating_mul(left.as_secs().max(1));
+            let upload = Box::pin(self.exchange(id, bytes, Duration::MAX));
+            while_growing(carried, least, left, upload).await.unwrap_or(Err(CallError::Timeout))
         })
         .await
+    }
+
+    /// As [`Connection::call`], for a request that the peer handles at once. While responses to earlier requests
+    /// arrive, it only waits in a queue, so the timeout starts again, up to a few seconds.
+    #[cfg(feature = "server")]
+    pub(super) async fn call_in_order(&self, request: &RpcRequest, quiet: Duration) -> Result<RpcResponse, CallError> {
+        let call = self.call(request, quiet.max(crate::limits::UNACKNOWLEDGED_MAX));
+        while_growing(|| self.bytes_heard(), 1, quiet, call).await.unwrap_or(Err(CallError::Timeout))
     }
 
     /// As [`Connection::call`], but fails early if the other side sends nothing at all for about a second. Do not use
@@ -257,7 +300,9 @@ impl Connection {
         let (id, bytes) = self.encode_request(request)?;
         let sent = bytes.len();
         // The ping's result does not matter: any received byte shows that the peer is alive.
-        let ping = |ping_timeout| async move { drop(self.call(&RpcRequest::Ping, ping_timeout).await) };
+        let ping = |ping_timeout| async move {
+            drop(self.call(&RpcRequest::Ping, ping_timeout + self.path().allowance()).await);
+        };
         tokio::select! {
             biased;
             response = self.exchange(id, bytes, time_limit) => response,
@@ -266,6 +311,7 @@ impl Connection {
     }
 
     fn encode_request(&self, request: &RpcRequest) -> Result<(u64, Vec<u8>), CallError> {
+        self.path().record_request(request);
         let id = self.shared.next.fetch_add(1, Ordering::Relaxed);
         let bytes =
             frame::bytes(self.shared.kind, &(id, request)).map_err(|error| CallError::Broken(error.to_string()))?;
@@ -282,8 +328,9 @@ impl Connection {
         // Removes the pending request even if this future is dropped.
         let _forget = PendingRequestGuard { waiting: &self.shared.waiting, id };
         let exchange = async {
+            let began = Instant::now();
             self.shared.frames.send(bytes).await.map_err(|_| closed())?;
-            response.await.map_err(|_| closed())
+            response.await.map_err(|_| closed()).inspect(|_| self.path().record_response(began.elapsed()))
         };
         timeout(time_limit, exchange).await.map_err(|_| CallError::Timeout)?
     }
@@ -369,14 +416,18 @@ impl ConnectionGroup {
 /// The ID of a request whose response is ignored. Other IDs start at one.
 const IGNORED_RESPONSE_ID: u64 = 0;
 
+/// The ID of the ping whose round trip is measured.
+const MEASURED_PING_ID: u64 = u64::MAX;
+
 /// Sends periodic pings, which show the peer that this process is alive.
-async fn send_pings(frames: Outbox, kind: crate::codec::Kind) {
-    let ping = frame::bytes(kind, &(IGNORED_RESPONSE_ID, RpcRequest::Ping)).expect("a ping fits in a frame");
+async fn send_pings(frames: Outbox, kind: crate::codec::Kind, path: Path) {
     let mut ticker = interval(SPEAK_EACH);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticker.tick().await;
-        if frames.send(ping.clone()).await.is_err() {
+        let id = if path.starts_ping() { MEASURED_PING_ID } else { IGNORED_RESPONSE_ID };
+        let ping = frame::bytes(kind, &(id, RpcRequest::Ping)).expect("a ping fits in a frame");
+        if frames.send(ping).await.is_err() {
             return;
         }
     }

@@ -9,11 +9,14 @@ mod migrating;
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::time::timeout;
 
 use crate::limits::HELLO_TIMEOUT;
+use crate::net::path::Path;
 use crate::net::transport::{Duplex, Transport};
+use crate::net::yielding::Yielding;
 use crate::runtime::BoxedFuture;
 use crate::tls::tokens::Secret;
 use crate::tls::{ClientTls, Port};
@@ -69,19 +72,27 @@ impl Connector {
     /// # Errors
     /// As [`Transport::connect`] and [`ClientTls::connect`].
     pub async fn connect(&self, address: &str) -> io::Result<Box<dyn Duplex>> {
+        self.connect_on(address, &Path::default()).await
+    }
+
+    pub(super) async fn connect_on(&self, address: &str, path: &Path) -> io::Result<Box<dyn Duplex>> {
         let client = match self {
-            Self::Plain(transport) => return transport.connect(address).await,
-            Self::Custom(dialer) => return dialer.dial(address).await,
+            Self::Plain(transport) => return transport.connect_on(address, path).await,
+            Self::Custom(dialer) => {
+                let stream = dialer.dial(address).await?;
+                path.record_reached(Duration::ZERO);
+                return Ok(Box::new(Yielding::new(stream, path.clone())));
+            }
             #[cfg(feature = "server")]
             Self::Migrating(transport, tls) if !migrating::prefers_tls(tls) => {
-                let stream = transport.connect(address).await?;
+                let stream = transport.connect_on(address, path).await?;
                 return Ok(Box::new(migrating::UntilTls { stream, tls: tls.clone() }));
             }
             #[cfg(feature = "server")]
             Self::Machine(tls) | Self::Migrating(_, tls) => tls.enrolled().map_err(io::Error::other)?.client.clone(),
             Self::Program(client, _) => client.clone(),
         };
-        let stream = Transport::PlainAnywhere.connect(address).await?;
-        Ok(Box::new(timeout(HELLO_TIMEOUT, client.connect(Port::Peer, address, stream)).await??))
+        let stream = Transport::PlainAnywhere.connect_on(address, path).await?;
+        Ok(Box::new(timeout(HELLO_TIMEOUT + path.allowance(), client.connect(Port::Peer, address, stream)).await??))
     }
 }

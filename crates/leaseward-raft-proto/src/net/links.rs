@@ -1,24 +1,28 @@
 //! The pool of connections to other nodes. Connections are opened on demand and dropped when broken.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use leaseward_os::internal::spawn;
 use leaseward_state::Code;
-use tokio::sync::{Mutex as AsyncMutex, watch};
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::limits::ANNOUNCE_EACH;
 use crate::net::connection::{CallError, Connection, ConnectionGroup};
 use crate::net::connector::Connector;
 use crate::net::executor::Executors;
+use crate::net::opening::Opening;
+use crate::net::path::{Path, until_allowed};
 use crate::net::transport::Transport;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::types::NodeId;
 
 /// After a failed attempt to connect, the next one waits this long: a dead peer must not cost a timeout per call.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
+
+/// A longer timeout never expires. Adding it to a clock reading could overflow.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 /// Connections to other nodes.
 #[derive(Clone)]
@@ -34,38 +38,13 @@ struct Shared {
     cluster: u128,
     node: NodeId,
     instance: u128,
-    links: Mutex<BTreeMap<(NodeId, Purpose), Arc<Link>>>,
-    opened: ConnectionGroup,
+    links: Mutex<Openings>,
+    opened: Arc<ConnectionGroup>,
     refusals: watch::Sender<(String, String)>,
 }
 
-#[derive(Default)]
-struct Link {
-    open: AsyncMutex<Slot>,
-    /// Read without `open`, in whose queue a heartbeat would wait behind throttled client requests.
-    current: watch::Sender<Option<Connection>>,
-}
-
-impl Link {
-    fn usable(&self, address: &str) -> Option<Connection> {
-        self.current.borrow().clone().filter(|connection| !connection.is_closed() && connection.address() == address)
-    }
-
-    async fn close_if(&self, applies: impl Fn(&Connection) -> bool) {
-        let _not_while_opening = self.open.lock().await;
-        self.current.send_if_modified(|current| {
-            current.take_if(|connection| applies(connection)).inspect(Connection::close).is_some()
-        });
-    }
-}
-
-#[derive(Default)]
-struct Slot {
-    address: String,
-    failed_at: Option<Instant>,
-    /// The code and the reason, if the node refused that attempt.
-    refusal: Option<(String, String)>,
-}
+/// The latest connection to each node for each purpose, or the attempt to open it.
+type Openings = BTreeMap<(NodeId, Purpose), Arc<Opening>>;
 
 impl Links {
     /// Returns an empty pool.
@@ -89,7 +68,7 @@ impl Links {
             node,
             instance,
             links: Mutex::default(),
-            opened: ConnectionGroup::default(),
+            opened: Arc::default(),
             refusals: watch::Sender::default(),
         };
         Self { shared: Arc::new(shared) }
@@ -122,122 +101,142 @@ impl Links {
         announced.get(&node).filter(|(_, until)| Instant::now() < *until).map(|(address, _)| address.clone())
     }
 
-    /// Returns the connection to a node, opened if need be.
+    fn links(&self) -> MutexGuard<'_, Openings> {
+        self.shared.links.lock().expect("lock is not poisoned")
+    }
+
+    /// Returns the connection to a node, opened if need be. Cancel safe: an attempt to connect continues.
     ///
     /// # Errors
     /// [`CallError`] if the node is unreachable, refuses the connection, or another node responds at the address.
     pub async fn connection(&self, node: NodeId, address: &str, purpose: Purpose) -> Result<Connection, CallError> {
-        let link = {
-            let mut links = self.shared.links.lock().expect("lock is not poisoned");
-            Arc::clone(links.entry((node, purpose)).or_default())
-        };
+        let opening = self.opening(node, address, purpose)?;
+        match opening.connection() {
+            Some(connection) => Ok(connection),
+            None => opening.wait().await,
+        }
+    }
 
-        let opened_by_another = async {
-            let mut changes = link.current.subscribe();
-            loop {
-                if let Some(connection) = link.usable(self.announced(node).as_deref().unwrap_or(address)) {
-                    return connection;
-                }
-                changes.changed().await.ok();
-            }
-        };
-        let mut slot = tokio::select! {
-            biased;
-            connection = opened_by_another => return Ok(connection),
-            slot = link.open.lock() => slot,
-        };
+    /// Starts to open the control connection to a node, unless it is open.
+    #[doc(hidden)]
+    pub fn keep_open(&self, node: NodeId, address: &str) {
+        self.opening(node, address, Purpose::Control).ok();
+    }
 
-        // The address or the connection may have changed during the wait for the lock.
+    /// Returns the open connection or the running attempt, and otherwise starts one.
+    fn opening(&self, node: NodeId, address: &str, purpose: Purpose) -> Result<Arc<Opening>, CallError> {
         let announced = self.announced(node);
         let address = announced.as_deref().unwrap_or(address);
-        if slot.address != address {
-            *slot = Slot { address: address.to_owned(), ..Slot::default() };
+        let mut links = self.links();
+        if let Some(last) = links.get(&(node, purpose)).filter(|last| last.address() == address) {
+            if last.is_alive() {
+                return Ok(Arc::clone(last));
+            }
+            match last.failure().filter(|(_, at)| at.elapsed() < RETRY_AFTER) {
+                // A leader retries all the time, so its other requests would otherwise never learn the reason.
+                Some((refusal @ CallError::Refused { .. }, _)) => return Err(refusal),
+                Some(_) => return Err(CallError::Broken(format!("a recent attempt to connect to {address} failed"))),
+                None => {}
+            }
         }
-        if let Some(connection) = link.usable(address) {
-            return Ok(connection);
-        }
-        link.current.send_if_modified(|current| current.take().is_some());
-
         if self.shared.opened.is_closed() {
             return Err(CallError::Broken("this node has stopped".into()));
         }
-        if slot.failed_at.is_some_and(|at| at.elapsed() < RETRY_AFTER) {
-            // A leader retries all the time, so its other requests would otherwise never learn the reason.
-            return Err(match slot.refusal.clone() {
-                Some((code, why)) => CallError::Refused { code, why },
-                None => CallError::Broken(format!("a recent attempt to connect to {address} failed")),
-            });
-        }
 
-        let hello = Hello {
-            protocol: PROTOCOL,
-            cluster: Some(self.shared.cluster),
-            node: Some(self.shared.node),
-            instance: self.shared.instance,
-            purpose,
+        // A node that was never reached may be as far away as any other.
+        let known = links.get(&(node, Purpose::Control)).map(|last| last.path().round_trip());
+        let assumed = known.or_else(|| responsive(&links).map(|(_, round_trip)| round_trip).max());
+        let opening = Arc::new(self.start(node, address, purpose, Path::assuming(assumed.unwrap_or_default())));
+        links.insert((node, purpose), Arc::clone(&opening));
+        Ok(opening)
+    }
+
+    fn start(&self, node: NodeId, address: &str, purpose: Purpose, path: Path) -> Opening {
+        let Shared { cluster, node: own_id, instance, .. } = *self.shared;
+        let hello = Hello { protocol: PROTOCOL, cluster: Some(cluster), node: Some(own_id), instance, purpose };
+        let (connector, target, measured) = (self.shared.connector.clone(), address.to_owned(), path.clone());
+        let (opened, refusals) = (Arc::clone(&self.shared.opened), self.shared.refusals.clone());
+
+        let open = async move {
+            let is_verified = connector.verifies_nodes();
+            match Connection::open_on(&connector, &target, &hello, measured).await {
+                Ok(other) if other.node() != node => {
+                    Err(CallError::Broken(format!("{target} is node {}, not {node}", other.node())))
+                }
+                Ok(connection) => {
+                    opened.add(&connection);
+                    Ok(connection)
+                }
+                Err(CallError::Refused { code, why }) if is_verified && code == Code::WrongCluster => {
+                    refusals.send_replace((target, why.clone()));
+                    Err(CallError::Refused { code, why })
+                }
+                Err(error) => Err(error),
+            }
         };
         // A connection's tasks stay on the runtime that opens it.
         let Executors { consensus, general } = &self.shared.executors;
         let executor = if purpose == Purpose::Control { consensus } else { general };
-        let (connector, target) = (self.shared.connector.clone(), address.to_owned());
-        let is_verified = connector.verifies_nodes();
-        let open = Box::pin(async move { Connection::open_with(&connector, &target, &hello).await });
-        let opened = executor.run(open).await.and_then(|connection| {
-            if connection.node() == node {
-                return Ok(connection);
-            }
-            Err(CallError::Broken(format!("{address} is node {}, not {node}", connection.node())))
-        });
+        executor.enter(|| Opening::start(address, path, open))
+    }
 
-        match opened {
-            Ok(connection) => {
-                self.shared.opened.add(&connection);
-                link.current.send_replace(Some(connection.clone()));
-                slot.failed_at = None;
-                Ok(connection)
-            }
-            Err(error) => {
-                (slot.failed_at, slot.refusal) = (Some(Instant::now()), None);
-                if let CallError::Refused { code, why } = &error {
-                    slot.refusal = Some((code.clone(), why.clone()));
-                    if is_verified && *code == Code::WrongCluster {
-                        self.shared.refusals.send_replace((address.to_owned(), why.clone()));
-                    }
-                }
-                Err(error)
-            }
-        }
+    /// Returns the last known round trip to a node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn round_trip(&self, node: NodeId) -> Duration {
+        self.links().get(&(node, Purpose::Control)).map(|link| link.path().round_trip()).unwrap_or_default()
+    }
+
+    /// Returns the nodes that respond to pings now, with their round trips.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn round_trips(&self) -> BTreeMap<NodeId, Duration> {
+        responsive(&self.links()).collect()
+    }
+
+    /// Returns the longest of those round trips.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn longest_round_trip(&self) -> Duration {
+        responsive(&self.links()).map(|(_, round_trip)| round_trip).max().unwrap_or_default()
+    }
+
+    /// Returns the bytes that the current bulk connections have sent.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn bulk_bytes_sent(&self) -> u64 {
+        let links = self.links();
+        links
+            .iter()
+            .filter(|((_, purpose), _)| *purpose == Purpose::Bulk)
+            .map(|(_, link)| link.path().bytes_sent())
+            .sum()
     }
 
     /// Closes the connections to a node's previous process. They could otherwise stay open for long, because a machine
     /// that lost power closes none.
     pub fn retire(&self, node: NodeId, instance: u128) {
-        let links = self.shared.links.lock().expect("lock is not poisoned");
-        let node_links: Vec<_> = links.range((node, Purpose::Control)..=(node, Purpose::Client)).collect();
-        for link in node_links.into_iter().map(|(_, link)| Arc::clone(link)) {
-            spawn(async move { link.close_if(|connection| connection.instance() == instance).await });
-        }
+        let links = self.links();
+        let open =
+            links.range((node, Purpose::Control)..=(node, Purpose::Client)).filter_map(|(_, it)| it.connection());
+        open.filter(|connection| connection.instance() == instance).for_each(|connection| connection.close());
     }
 
     /// Closes all connections, and refuses to open new ones.
     #[doc(hidden)]
     pub fn shut_down(&self) {
         self.shared.opened.close();
+        self.links().values().for_each(|link| link.close());
     }
 
     /// Closes all connections. Later calls open new ones.
+    #[expect(clippy::unused_async, reason = "it was released as async")]
     pub async fn close(&self) {
-        let links: Vec<_> = {
-            let links = self.shared.links.lock().expect("lock is not poisoned");
-            links.values().map(Arc::clone).collect()
-        };
-        for link in links {
-            link.close_if(|_| true).await;
-        }
+        std::mem::take(&mut *self.links()).values().for_each(|link| link.close());
     }
 
-    /// Sends a request to a node, and returns the response. A request for content fails early if the node is silent,
-    /// because another node may have the content.
+    /// Sends a request to a node, and returns the response. `time_limit` is for a LAN, and grows by a few round trips.
+    /// A request for content fails early if the node is silent, because another node may have the content.
     ///
     /// # Errors
     /// [`CallError`]; the node may have received the request.
@@ -249,13 +248,27 @@ impl Links {
         request: &RpcRequest,
         time_limit: Duration,
     ) -> Result<RpcResponse, CallError> {
-        let exchange = async {
-            let connection = self.connection(node, address, purpose).await?;
-            match request {
-                RpcRequest::GetFrames(_) | RpcRequest::Delta { .. } => connection.call_heard(request, time_limit).await,
-                _ => connection.call(request, time_limit).await,
+        let (began, opening) = (Instant::now(), self.opening(node, address, purpose)?);
+        let (time_limit, path) = (time_limit.min(TIMEOUT_MAX), opening.path());
+        let connection = match opening.connection() {
+            Some(connection) => connection,
+            None => {
+                let opened = until_allowed(began + time_limit, || path.allowance(), opening.wait());
+                Box::pin(opened).await.ok_or(CallError::Timeout)??
             }
         };
-        tokio::time::timeout(time_limit, exchange).await.map_err(|_| CallError::Timeout)?
+
+        let left = (time_limit + path.allowance()).saturating_sub(began.elapsed());
+        match request {
+            RpcRequest::GetFrames(_) | RpcRequest::Delta { .. } => connection.call_heard(request, left).await,
+            RpcRequest::Confirm { .. } => connection.call_in_order(request, left).await,
+            _ => connection.call(request, left).await,
+        }
     }
+}
+
+fn responsive(links: &Openings) -> impl Iterator<Item = (NodeId, Duration)> {
+    let control = links.iter().filter(|((_, purpose), _)| *purpose == Purpose::Control);
+    let responding = control.filter(|(_, link)| link.path().is_responsive() && link.is_alive());
+    responding.map(|((node, _), link)| (*node, link.path().round_trip()))
 }

@@ -24,10 +24,12 @@ use crate::net::frame::{self, FrameError};
 use crate::net::inbox::{ClientBudget, Inbox};
 use crate::net::origin::Origin;
 use crate::net::outbox::outbox;
+use crate::net::path::Path;
 use crate::net::progress::{BytesReceived, CountingReader};
 use crate::net::slots::{Slot, Slots};
 use crate::net::transport::{Accepted, Duplex, Listener};
 use crate::net::wire::{Hello, Purpose, RpcRequest, RpcResponse, Welcome};
+use crate::runtime::duplex::Socket;
 use crate::tls::tokens::Bearer;
 use crate::tls::{Tls, TlsError};
 
@@ -146,13 +148,15 @@ async fn connection<S: Serve>(
     common: ClientBudget,
     slot: &Arc<Slot>,
 ) -> Result<(), FrameError> {
+    let path = Path::assuming(accepted.tcp().and_then(Socket::send_state).map_or(Duration::ZERO, |it| it.round_trip));
+    let time_limit = HELLO_TIMEOUT + path.allowance();
     let greeted = async {
-        let (mut stream, caller) = caller::accept(accepted, slot, serve.tls()).await?;
+        let (mut stream, caller) = caller::accept(accepted, slot, serve.tls(), path.clone()).await?;
         frame::read::<Hello>(&mut stream, frame::HELLO).await.map(|hello| (stream, caller, hello))
     };
     // Boxed, so that an open connection does not keep the memory of its handshake.
     let (mut stream, mut caller, hello) =
-        timeout(HELLO_TIMEOUT, Box::pin(greeted)).await.map_err(std::io::Error::from)??;
+        timeout(time_limit, Box::pin(greeted)).await.map_err(std::io::Error::from)??;
 
     // Only clients need a permit, so that they cannot use up the connections that are reserved for nodes.
     let client_permit = if hello.node.is_none() { admit_client(&common, slot).await } else { None };
@@ -174,7 +178,7 @@ async fn connection<S: Serve>(
     }
 
     if matches!(caller.credential, Credential::Anonymous) {
-        let Some(identified) = Box::pin(first_request(&mut stream, &serve, caller, &hello)).await? else {
+        let Some(identified) = Box::pin(first_request(&mut stream, &serve, caller, &hello, time_limit)).await? else {
             return Ok(());
         };
         caller = identified;
@@ -185,7 +189,9 @@ async fn connection<S: Serve>(
     }
     let Executors { consensus, general } =
         if hello.purpose == Purpose::Control { serve.executors() } else { Executors::default() };
-    consensus.run(Box::pin(exchange(stream, serve, hello, common, Arc::clone(slot), Arc::new(caller), general))).await
+    consensus
+        .run(Box::pin(exchange((stream, path), serve, hello, common, Arc::clone(slot), Arc::new(caller), general)))
+        .await
 }
 
 /// Serves the one small request that an anonymous TLS caller may send. Returns the caller if it authenticated.
@@ -194,9 +200,10 @@ async fn first_request<S: Serve>(
     serve: &Arc<S>,
     mut caller: Caller,
     hello: &Arc<Hello>,
+    time_limit: Duration,
 ) -> Result<Option<Caller>, FrameError> {
     let kind = frame::message(hello.purpose);
-    let request = timeout(HELLO_TIMEOUT, frame::read(stream, Kind { max: frame::HELLO.max, ..kind })).await;
+    let request = timeout(time_limit, frame::read(stream, Kind { max: frame::HELLO.max, ..kind })).await;
     let (id, request): (u64, RpcRequest) = request.map_err(std::io::Error::from)??;
     let (response, caller) = match request {
         RpcRequest::Authenticate(token) => {
@@ -231,7 +238,7 @@ impl<S: Serve> Drop for ConnectionGuard<S> {
 }
 
 async fn exchange<S: Serve>(
-    stream: Box<dyn Duplex>,
+    (stream, path): (Box<dyn Duplex>, Path),
     serve: Arc<S>,
     hello: Arc<Hello>,
     common: ClientBudget,
@@ -273,6 +280,7 @@ async fn exchange<S: Serve>(
             return Ok(());
         }
 
+        path.record_request(&request);
         while tasks.try_join_next().is_some() {}
         let (serve, hello, responses) = (Arc::clone(&serve), Arc::clone(&hello), responses.clone());
         let verdict = admission.classify(&slot, &request);

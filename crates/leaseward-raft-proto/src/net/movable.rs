@@ -4,9 +4,12 @@ use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
+use leaseward_os::internal::SendState;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::runtime::{Handle, Id};
+
+use crate::runtime::duplex::Socket;
 
 /// Registers with the runtime that polls it. Its reader and its writer must be on the same runtime.
 pub(crate) struct Movable {
@@ -25,6 +28,16 @@ impl Movable {
             *self = Self::new(TcpStream::from_std(stream.into_std()?)?);
         }
         self.stream.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
+    }
+}
+
+impl Socket for Movable {
+    fn send_state(&self) -> Option<SendState> {
+        self.stream.as_ref()?.send_state()
+    }
+
+    fn limit_unsent(&mut self, bytes: u32) {
+        self.stream.iter_mut().for_each(|stream| stream.limit_unsent(bytes));
     }
 }
 

@@ -8,14 +8,14 @@
 
 use std::future::Future;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, ReadBuf};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::limits::{QUIET_BEFORE_ASKING, SENT_AT_LEAST_PER_MILLI, SILENT_AFTER};
 
@@ -48,6 +48,24 @@ impl BytesReceived {
     }
 }
 
+/// Runs `work` for as long as `counter` grows by `least` in each `interval`. Returns `None` once it does not.
+pub(super) async fn while_growing<F: Future>(
+    counter: impl Fn() -> u64,
+    least: u64,
+    interval: Duration,
+    work: F,
+) -> Option<F::Output> {
+    let mut work = pin!(work);
+    loop {
+        let before = counter();
+        match timeout(interval, &mut work).await {
+            Ok(done) => return Some(done),
+            Err(_) if counter() - before < least => return None,
+            Err(_) => {}
+        }
+    }
+}
+
 /// A stream that counts what it reads.
 pub(crate) struct CountingReader<R> {
     stream: R,
@@ -75,7 +93,7 @@ impl<R: AsyncRead + Unpin> AsyncRead for CountingReader<R> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::{Instant, timeout};
+    use tokio::time::Instant;
 
     use super::*;
 

@@ -421,6 +421,18 @@ impl RpcRequest {
     pub fn is_for_content(&self) -> bool {
         matches!(self, Self::GetBlob(_) | Self::GetFrames(_) | Self::Delta { .. })
     }
+
+    /// Returns whether the request is part of a transfer to its receiver, which may take any time on a slow link.
+    pub(super) fn is_upload(&self) -> bool {
+        matches!(
+            self,
+            Self::MissingBlobs(_)
+                | Self::PutBlobs(_)
+                | Self::PutFrames(_)
+                | Self::PutDelta(_)
+                | Self::SnapshotPiece { .. }
+        )
+    }
 }
 
 /// A membership change requested by an operator.

@@ -19,7 +19,7 @@ use std::time::Duration;
 use crate::runtime::BoxedFuture;
 use crate::runtime::clock_kind::ClockKind;
 use crate::runtime::disk::Disk;
-use crate::runtime::duplex::Duplex;
+use crate::runtime::duplex::{Duplex, Socket};
 use crate::store::StateStore;
 
 pub use disk::SimDisk;
@@ -31,6 +31,13 @@ pub trait Host: Send + Sync {
 
     /// Opens a stream to `address` (`host:port`).
     fn connect(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Duplex>>>;
+
+    /// As [`Host::connect`], with a stream that reports how its sending goes.
+    #[doc(hidden)]
+    fn connect_socket(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Socket>>> {
+        let stream = self.connect(address);
+        Box::pin(async { Ok(Box::new(stream.await?) as Box<dyn Socket>) })
+    }
 
     /// Returns a listener on `address`.
     ///

@@ -1,0 +1,236 @@
+//! Slows a bulk transfer down before it fills a slow link's queue, in which renewals would wait or be dropped.
+//!
+//! A loss-based congestion control sends faster until the queue overflows. So the sender watches the round trip of its
+//! own socket, as LEDBAT does (RFC 6817), and limits its unacknowledged bytes once that rises. The receiver takes no
+//! part, and may run any release.
+//!
+//! Invariants:
+//! - While the path has no queue, no write waits for a timer.
+//! - A transfer never stops, even if other software keeps the queue full.
+
+use std::io::{self, IoSlice};
+use std::os::fd::AsFd as _;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use leaseward_os::internal::{SendState, limit_unsent};
+use leaseward_state::internal::SafetyRule;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::net::path::Path;
+use crate::runtime::duplex::Socket;
+
+/// The delay that transfers may add to a round trip.
+const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
+
+/// The bytes between two looks at the socket, and those that may wait in it. They are sent whatever happens.
+const STEP_BYTES: usize = 16 << 10;
+
+/// The bytes that the slowed transfers of a process may always have in flight together: 100 ms at 2 Mbit/s.
+const SHARED_WINDOW_MIN: usize = 24 << 10;
+
+/// The bytes that each of them may always have in flight: one packet.
+const WINDOW_MIN: usize = 1_400;
+
+/// A window that has grown to this size limits nothing, and ends.
+const WINDOW_MAX: usize = 8 << 20;
+
+/// The number of [`Window`]s in this process.
+static WINDOWS: AtomicUsize = AtomicUsize::new(0);
+
+/// The limit on the unacknowledged bytes of a transfer that has met a queue.
+#[derive(Debug)]
+struct Window {
+    bytes: usize,
+    /// The effect of a change shows only after a round trip.
+    next_change: Instant,
+}
+
+impl Window {
+    fn new(now: Instant) -> Self {
+        WINDOWS.fetch_add(1, Ordering::Relaxed);
+        Self { bytes: WINDOW_MAX, next_change: now }
+    }
+
+    fn adjust(&mut self, state: &SendState, now: Instant) {
+        if now < self.next_change {
+            return;
+        }
+
+        let delay = queue_delay(state);
+        if delay > QUEUE_DELAY_MAX {
+            // Empty the queue. A transfer that began while it was full then learns the true round trip.
+            let on_the_wire = state.round_trip_min.div_duration_f64(state.round_trip);
+            let least = (SHARED_WINDOW_MIN / WINDOWS.load(Ordering::Relaxed)).max(WINDOW_MIN);
+            self.bytes = least.max((self.bytes.min(state.queued) as f64 * on_the_wire * 0.9) as usize);
+            self.next_change = now + 2 * state.round_trip;
+        } else {
+            // The fixed part lets a small window catch up with a large one.
+            self.bytes += WINDOW_MIN / 2 + self.bytes / if delay < QUEUE_DELAY_MAX / 4 { 4 } else { 16 };
+            self.next_change = now + state.round_trip;
+        }
+    }
+}
+
+impl Drop for Window {
+    fn drop(&mut self) {
+        WINDOWS.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+fn queue_delay(state: &SendState) -> Duration {
+    state.round_trip.saturating_sub(state.round_trip_min)
+}
+
+/// A socket that counts what it sends, and yields to other traffic while its [`Path`] carries bulk.
+pub struct Yielding<S> {
+    socket: S,
+    path: Path,
+    /// The bytes that were written since the last look at the socket.
+    unchecked: usize,
+    is_unsent_limited: bool,
+    window: Option<Window>,
+    pause: Option<Pin<Box<Sleep>>>,
+}
+
+impl<S: Socket> Yielding<S> {
+    /// Wraps a socket, below TLS.
+    pub fn new(socket: S, path: Path) -> Self {
+        Self { socket, path, unchecked: 0, is_unsent_limited: false, window: None, pause: None }
+    }
+
+    /// Waits until some of `wanted` bytes may be written, and returns how many.
+    fn poll_room(&mut self, context: &mut Context<'_>, wanted: usize) -> Poll<usize> {
+        let is_small = self.window.is_none() && self.unchecked + wanted < STEP_BYTES;
+        if is_small || !self.path.yields() || SafetyRule::BulkYields.is_disabled() {
+            return Poll::Ready(wanted);
+        }
+        if !std::mem::replace(&mut self.is_unsent_limited, true) {
+            self.socket.limit_unsent(STEP_BYTES as u32);
+        }
+
+        loop {
+            if let Some(pause) = &mut self.pause {
+                ready!(pause.as_mut().poll(context));
+                self.pause = None;
+            }
+            let Some(state) = self.socket.send_state() else { return Poll::Ready(wanted) };
+            self.unchecked = 0;
+
+            let room = self.room(&state, Instant::now());
+            if room >= wanted.min(WINDOW_MIN) {
+                return Poll::Ready(room.min(wanted));
+            }
+            // The kernel does not report an acknowledgement.
+            self.pause = Some(Box::pin(sleep((state.round_trip / 8).min(QUEUE_DELAY_MAX / 4))));
+        }
+    }
+
+    fn room(&mut self, state: &SendState, now: Instant) -> usize {
+        if self.window.is_none() && queue_delay(state) <= QUEUE_DELAY_MAX {
+            return state.window.max(STEP_BYTES);
+        }
+        let window = self.window.get_or_insert_with(|| Window::new(now));
+        window.adjust(state, now);
+        let room = window.bytes.saturating_sub(state.queued);
+        self.window.take_if(|window| window.bytes >= WINDOW_MAX);
+        room
+    }
+
+    fn record(&mut self, written: io::Result<usize>) -> Poll<io::Result<usize>> {
+        Poll::Ready(written.inspect(|bytes| {
+            self.unchecked = self.unchecked.saturating_add(*bytes).min(STEP_BYTES);
+            self.path.record_sent(*bytes);
+        }))
+    }
+}
+
+impl<S: Socket> AsyncRead for Yielding<S> {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_read(cx, buffer)
+    }
+}
+
+impl<S: Socket> AsyncWrite for Yielding<S> {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        let room = ready!(self.poll_room(cx, bytes.len()));
+        let written = ready!(Pin::new(&mut self.socket).poll_write(cx, &bytes[..room]));
+        self.record(written)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let wanted = parts.iter().map(|part| part.len()).sum();
+        let room = ready!(self.poll_room(cx, wanted));
+        let socket = Pin::new(&mut self.socket);
+        let written = match parts.iter().find(|part| !part.is_empty()) {
+            Some(first) if room < wanted => ready!(socket.poll_write(cx, &first[..room.min(first.len())])),
+            _ => ready!(socket.poll_write_vectored(cx, parts)),
+        };
+        self.record(written)
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.socket.is_write_vectored()
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+impl Socket for TcpStream {
+    fn send_state(&self) -> Option<SendState> {
+        // A connection that was reset keeps its queue, and only a write reports the error.
+        SendState::of(self.as_fd()).filter(|_| self.peer_addr().is_ok())
+    }
+
+    fn limit_unsent(&mut self, bytes: u32) {
+        limit_unsent(self.as_fd(), bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sends for a minute over a link whose congestion control never backs off. Returns the longest delay that the
+    /// transfer adds after its first round trips, and the share of the bandwidth that it gets, in percent.
+    fn send(bytes_per_ms: usize, round_trip_ms: usize, foreign_queue_ms: usize) -> (usize, usize) {
+        let mut sender =
+            Yielding::new(Box::new(tokio::io::empty()) as Box<dyn crate::net::transport::Duplex>, Path::for_bulk());
+        let (mut now, mut queued, mut longest, mut sent) = (Instant::now(), STEP_BYTES, 0, 0);
+        let (millis, mut elapsed) = (|ms: usize| Duration::from_millis(ms as u64), 0);
+        while elapsed < 60_000 {
+            let took = (queued / bytes_per_ms).max(round_trip_ms + foreign_queue_ms);
+            longest = if elapsed < 10_000 { 0 } else { longest.max(took - round_trip_ms - foreign_queue_ms) };
+            (now, elapsed, sent) = (now + millis(took), elapsed + took, sent + queued);
+
+            let state =
+                SendState { queued, window: queued, round_trip: millis(took), round_trip_min: millis(round_trip_ms) };
+            let room = sender.room(&state, now);
+            queued = sender.window.as_ref().map_or(queued + room, |window| window.bytes);
+        }
+        (longest, sent * 100 / (elapsed * bytes_per_ms))
+    }
+
+    #[test]
+    fn transfer_uses_most_of_a_link_and_keeps_its_queue_short() {
+        for (bytes_per_ms, round_trip_ms) in [(250, 1), (250, 30), (250, 400), (1_250, 30), (12_500, 100)] {
+            let (delay_ms, percent) = send(bytes_per_ms, round_trip_ms, 0);
+            assert!(delay_ms < 150 && percent > 85, "{bytes_per_ms} {round_trip_ms}: {delay_ms} ms, {percent}%");
+        }
+        assert!(send(250, 30, 1_000).1 >= 5, "other software keeps the queue full");
+    }
+}
