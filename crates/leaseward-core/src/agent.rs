@@ -333,7 +333,7 @@ impl Agent {
                 session = self.session(saved, &mut adopted, reports) => session,
                 () = stop.cancelled() => return,
                 // A restarted agent needs a moment to resume the session that keeps its servers alive.
-                () = async { self.requests.hand_over_requested().await; sleep(RESUME_TIMEOUT).await } => {
+                () = async { self.requests.hand_over_requested().await; self.client.within(RESUME_TIMEOUT, std::future::pending::<()>()).await; } => {
                     break (adopted.into_iter().map(|server| (server.server, server.spec)).collect(), None);
                 }
             };

@@ -37,7 +37,7 @@ use std::time::Duration;
 use leaseward_os::internal::spawn;
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::connector::Connector;
-use leaseward_raft_proto::net::internal::prefetch;
+use leaseward_raft_proto::net::internal::{allowance, prefetch, until_allowed};
 use leaseward_raft_proto::net::transport::Transport;
 use leaseward_raft_proto::net::wire::{NodeStatus, Outcome, Renewal, Renewed, RpcRequest, RpcResponse};
 use leaseward_raft_proto::runtime::random;
@@ -45,10 +45,11 @@ use leaseward_state::config::Digest;
 use leaseward_state::propose::{Committed, NotCommitted};
 use leaseward_state::{Code, Command, Reply, Request, RequestKey};
 use tokio::sync::Mutex as AsyncMutex;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::client::cluster_id::ClusterPin;
+use crate::client::connect::Dialer;
 use crate::client::lifecycle::Lifecycle;
 pub(crate) use crate::client::lifecycle::WorkGuard;
 use crate::error::{Error, Result, client_closed};
@@ -66,6 +67,7 @@ struct Shared {
     addresses: Arc<Mutex<Vec<String>>>,
     next: AtomicUsize,
     connection: AsyncMutex<Option<Connection>>,
+    dialer: Dialer,
     /// Set for a client from [`Client::sharing`].
     sharing: OnceLock<sharing::Sharing>,
     instance: u128,
@@ -89,7 +91,13 @@ impl Client {
     /// As [`Client::new`], with TLS credentials.
     #[must_use]
     pub fn with_connector(addresses: Vec<String>, connector: Connector) -> Self {
-        Self::from_parts(Arc::new(Mutex::new(addresses)), connector, ClusterPin::default(), Arc::default())
+        Self::from_parts(
+            Arc::new(Mutex::new(addresses)),
+            connector,
+            ClusterPin::default(),
+            Arc::default(),
+            Duration::ZERO,
+        )
     }
 
     fn from_parts(
@@ -97,12 +105,14 @@ impl Client {
         connector: Connector,
         cluster_pin: ClusterPin,
         lifecycle: Arc<Lifecycle>,
+        round_trip: Duration,
     ) -> Self {
         let shared = Shared {
             connector,
             addresses,
             next: AtomicUsize::new(0),
             connection: AsyncMutex::new(None),
+            dialer: Dialer::new(round_trip),
             sharing: OnceLock::new(),
             instance: random::unique(),
             sequence: AtomicU64::new(1),
@@ -126,7 +136,13 @@ impl Client {
     /// As [`Client::another`], but the new client does not keep an embedded node running.
     fn another_without_node(&self) -> Self {
         let Shared { addresses, connector, cluster_pin, lifecycle, .. } = &*self.shared;
-        Self::from_parts(Arc::clone(addresses), connector.clone(), cluster_pin.clone(), Arc::clone(lifecycle))
+        Self::from_parts(
+            Arc::clone(addresses),
+            connector.clone(),
+            cluster_pin.clone(),
+            Arc::clone(lifecycle),
+            self.round_trip(),
+        )
     }
 
     /// Keeps `voter` alive for as long as this client, its clones, or the clients made from it exist.
@@ -143,7 +159,23 @@ impl Client {
             self.shared.connector.clone(),
             self.shared.cluster_pin.clone(),
             Arc::clone(&self.shared.lifecycle),
+            self.round_trip(),
         )
+    }
+
+    /// Returns the measured round trip to the node in use.
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.owner().unwrap_or(self).shared.dialer.round_trip()
+    }
+
+    /// Returns the time that a timeout adds for the network.
+    pub(crate) fn allowance(&self) -> Duration {
+        allowance(self.round_trip())
+    }
+
+    /// Runs `work` for `time_limit` plus the allowance for the network, which a handshake may discover meanwhile.
+    pub(crate) async fn within<T>(&self, time_limit: Duration, work: impl Future<Output = T>) -> Option<T> {
+        until_allowed(Instant::now() + time_limit.min(crate::limits::TIMEOUT_MAX), || self.allowance(), work).await
     }
 
     /// Returns the client's pin of the cluster ID and generation. Clients made from one another share it.
@@ -226,9 +258,9 @@ impl Client {
         }
 
         retire(&mut slot);
-        let Shared { connector, cluster_pin, instance, next, .. } = &*self.shared;
+        let Shared { connector, cluster_pin, instance, next, dialer, .. } = &*self.shared;
         let (turn, connection) =
-            connect::open(connector, cluster_pin, *instance, &self.addresses(), next.load(Ordering::Relaxed)).await?;
+            dialer.open(connector, cluster_pin, *instance, &self.addresses(), next.load(Ordering::Relaxed)).await?;
         self.shared.lifecycle.connections.add(&connection);
         next.store(turn, Ordering::Relaxed);
         *slot = Some(connection.clone());
@@ -246,6 +278,7 @@ impl Client {
         let mut connection = self.shared.connection.lock().await;
         let next = &self.shared.next;
         if next.compare_exchange(turn, turn.wrapping_add(1), Ordering::Relaxed, Ordering::Relaxed).is_ok() {
+            connection.iter().for_each(|failed| self.shared.dialer.record_failure(failed.node()));
             retire(&mut connection);
         }
     }
@@ -294,11 +327,22 @@ impl Client {
             () = connection.retired(), if self.shared.sharing.get().is_some() => {
                 return Err(CallError::Broken("the client switched to another node".into()));
             }
+            () = self.shared.dialer.better_than(connection.node()), if matches!(request, RpcRequest::Renew(_)) => {
+                Err(CallError::Silent)
+            }
         };
+        self.record_response(&response);
         if response.as_ref().is_err_and(|error| !self.is_overload(request, error)) {
             self.rotate(turn).await;
         }
         response.map(|response| (response, turn))
+    }
+
+    /// Ends the search for a better node once the connected one has reached the leader.
+    fn record_response(&self, response: &Result<RpcResponse, CallError>) {
+        if let Ok(RpcResponse::Renewed(Some(_)) | RpcResponse::Proposed(Outcome::Committed { .. })) = response {
+            self.shared.dialer.record_success();
+        }
     }
 
     /// As [`Client::request_in_turn`], but gives up on an unresponsive node after about a second, however long the
@@ -310,7 +354,7 @@ impl Client {
     ) -> Result<(RpcResponse, usize), CallError> {
         // On a shared connection, renewals detect a silent node. Pings from thousands of agents would swamp a slow one.
         if self.owner().is_some() {
-            let connection = timeout(time_limit, self.connection()).await.map_err(|_| CallError::Silent)??;
+            let connection = self.within(time_limit, self.connection()).await.ok_or(CallError::Silent)??;
             return self.request_on(&connection, request, time_limit).await;
         }
         self.request_while_responsive(request, time_limit, time_limit, |_| true).await
@@ -325,10 +369,7 @@ impl Client {
         check_interval: Duration,
         mut should_continue: impl FnMut(u64) -> bool,
     ) -> Result<(RpcResponse, usize), CallError> {
-        let connection = match timeout(ATTEMPT.min(time_limit), self.connection()).await {
-            Ok(connection) => connection?,
-            Err(_) => return Err(CallError::Silent),
-        };
+        let connection = self.within(ATTEMPT.min(time_limit), self.connection()).await.ok_or(CallError::Silent)??;
 
         let turn = self.turn();
         let abandoned = async {
@@ -346,6 +387,7 @@ impl Client {
             response = connection.call_heard(request, time_limit) => response,
             () = abandoned, if check_interval < time_limit => Err(CallError::Timeout),
         };
+        self.record_response(&response);
         if response.is_err() {
             self.rotate(turn).await;
         }
@@ -358,8 +400,8 @@ impl Client {
         self.owner().unwrap_or(self).shared.next.load(Ordering::Relaxed)
     }
 
-    /// Sends a request, and retries on other nodes for up to `time_limit`. Skips nodes that have no leader, or are
-    /// quarantined or removed.
+    /// Sends a request, and retries on other nodes for up to `time_limit` and a few round trips. Skips nodes that have
+    /// no leader, or are quarantined or removed.
     ///
     /// # Errors
     /// [`Error::Unavailable`] or [`Error::Unknown`] on timeout; [`Error::Failed`] if a node rejects the request.
@@ -367,11 +409,13 @@ impl Client {
         let deadline = Instant::now() + time_limit.min(crate::limits::TIMEOUT_MAX);
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
+            let attempt = async {
+                let connection = self.connection().await?;
+                let time_limit = left.min(ATTEMPT.max(time_limit / 4)) + connection.path().allowance();
+                self.request_on(&connection, request, time_limit).await
+            };
             let response =
-                match timeout(left, self.request_in_turn(request, left.min(ATTEMPT.max(time_limit / 4)))).await {
-                    Ok(response) => response,
-                    Err(_) => Err(CallError::Timeout),
-                };
+                until_allowed(deadline, || self.allowance(), attempt).await.unwrap_or(Err(CallError::Timeout));
 
             let error = match response {
                 Ok((RpcResponse::Failed { code, why }, turn)) if is_node_specific(&code) => {
@@ -553,6 +597,7 @@ mod tests {
     use leaseward_state::{MachineName, Revision};
     use tokio::net::TcpListener;
     use tokio::sync::mpsc;
+    use tokio::time::timeout;
 
     use super::*;
 

@@ -43,7 +43,7 @@ pub(crate) const WEBHOOK_FILE_BYTES_MAX: u64 = 1 << 20;
 #[cfg(feature = "server")]
 pub(crate) const WEBHOOK_THREADS_MAX: usize = 256;
 
-/// Timeout of a request to one node, before the client tries another.
+/// Timeout of a request to one node on a LAN, before the client tries another.
 pub const ATTEMPT: Duration = Duration::from_millis(1_500);
 
 /// Timeout of the renewal that resumes a saved session. Like any renewal, it may wait for slow commits.
@@ -382,7 +382,7 @@ pub(crate) const REMIND_INTERVAL: Duration = Duration::from_secs(86_400);
 #[cfg(feature = "server")]
 pub(crate) const OBSERVATIONS_MAX: usize = 64;
 
-/// The timeout of each request in a survey of the nodes.
+/// The timeout of each request in a survey of the nodes. A distant node gets a few round trips more.
 #[cfg(feature = "server")]
 pub(crate) const SURVEY_TIMEOUT: Duration = Duration::from_millis(500);
 

@@ -38,8 +38,9 @@ pub(crate) async fn resume(
 ) -> Option<Keeper> {
     loop {
         let sent = Moment::now();
-        if let Ok(Some(responses)) =
-            client.renew(vec![Renewal { session, known: Revision(0) }], resume_timeout(ttl)).await
+        if let Ok(Some(responses)) = client
+            .renew(vec![Renewal { session, known: Revision(0) }], resume_timeout(ttl).max(client.allowance()))
+            .await
         {
             let is_alive = matches!(responses.first(), Some(Renewed::Alive { .. }));
             return is_alive.then(|| Keeper::start_with(options, client.clone(), session, ttl, sent));

@@ -219,7 +219,8 @@ impl LeaseRequest {
         };
 
         // A short wait for the lease is also a short wait for an outage to end.
-        let timeout = if left.is_zero() { WRITE_WITHIN } else { left.clamp(ATTEMPT, WRITE_WITHIN) };
+        let timeout =
+            if left.is_zero() { WRITE_WITHIN } else { left.min(WRITE_WITHIN).max(ATTEMPT + self.client.allowance()) };
         // Rule R1 holds for the opening too: the clock is read before it is sent.
         let sent = Moment::now();
         let (session, granted) = claim.open(self.owner.clone(), acquire, timeout).await?;
@@ -254,7 +255,7 @@ impl LeaseRequest {
         let Some(token) = granted else { return Ok(None) };
 
         // After a late response, the lease is usable only once a renewal extends it. That always gets one attempt.
-        let deadline = deadline.map(|deadline| deadline.max(Instant::now() + ATTEMPT));
+        let deadline = deadline.map(|deadline| deadline.max(Instant::now() + ATTEMPT + self.client.allowance()));
         let usable =
             with_deadline(deadline, status(&keeper, |now| now.remaining() > timing.stop_budget && !now.is_in_doubt()))
                 .await?;

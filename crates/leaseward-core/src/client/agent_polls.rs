@@ -12,7 +12,7 @@ use leaseward_state::{Code, Command, MachineName, Request, Revision};
 use crate::client::Client;
 use crate::client::negotiate::{Negotiator, accepted, unexpected};
 use crate::error::Error;
-use crate::limits::{ATTEMPT, SHARED_BYTES_MAX, WRITE_WITHIN};
+use crate::limits::{ATTEMPT, SHARED_BYTES_MAX, VIEW_WITHIN, WRITE_WITHIN};
 
 impl Client {
     /// Long-polls for a machine's orders and config sets. Returns when they change from revision `known`, or after 10
@@ -67,7 +67,7 @@ impl Client {
         let turn = self.turn();
         let read = async {
             let connection = negotiator.connection(self).await?;
-            accepted(self.request_on(&connection, &RpcRequest::Poll(poll.into()), ATTEMPT).await?.0)
+            accepted(self.request_on(&connection, &RpcRequest::Poll(poll.into()), ATTEMPT + self.allowance()).await?.0)
         };
 
         match read.await {
@@ -108,7 +108,7 @@ impl Client {
 
     async fn poll_orders_on(&self, connection: Connection, request: &RpcRequest) -> Result<RpcResponse, CallError> {
         let before = connection.bytes_heard();
-        let response = self.request_on(&connection, request, Duration::from_secs(12)).await;
+        let response = self.request_on(&connection, request, VIEW_WITHIN + self.allowance()).await;
         // Also after a failure: a view that made a renewal time out must not do so again.
         if connection.bytes_heard() - before > SHARED_BYTES_MAX as u64 {
             self.detour(self.turn());
@@ -126,7 +126,7 @@ impl Client {
     /// [`CallError`], also if the node runs an earlier release.
     pub(crate) async fn is_drained(&self, machine: &MachineName, known: bool) -> Result<bool, CallError> {
         let request = RpcRequest::Drained { machine: machine.clone(), known };
-        match self.request_in_turn(&request, Duration::from_secs(12)).await? {
+        match self.request_in_turn(&request, VIEW_WITHIN + self.allowance()).await? {
             (RpcResponse::Yes(drained), _) => Ok(drained),
             (other, turn) => {
                 self.rotate(turn).await;
@@ -145,7 +145,10 @@ impl Client {
         timeout: Duration,
     ) -> Result<Option<(AgentQuery, Connection)>, CallError> {
         let connection = self.connection().await?;
-        match self.request_on(&connection, &RpcRequest::Questions { machine: machine.clone() }, timeout).await? {
+        match self
+            .request_on(&connection, &RpcRequest::Questions { machine: machine.clone() }, timeout + self.allowance())
+            .await?
+        {
             (RpcResponse::Question(query), _) => Ok(query.map(|query| (query, connection))),
             (other, turn) => {
                 self.rotate(turn).await;
@@ -168,7 +171,7 @@ impl Client {
         if encoded_len(&request) <= SHARED_BYTES_MAX
             || self.shared.connection.lock().await.as_ref().is_some_and(|dedicated| dedicated.is(from))
         {
-            return from.call(&request, ATTEMPT).await.map(drop);
+            return from.call(&request, ATTEMPT + self.allowance()).await.map(drop);
         }
         let dedicated = self.for_address(from.address()).connection().await?;
         if dedicated.node() != from.node() {
@@ -176,11 +179,11 @@ impl Client {
             self.detour(self.turn());
             return Err(CallError::Broken(format!("{} leads to several nodes", from.address())));
         }
-        dedicated.call(&request, ATTEMPT).await.map(drop)
+        dedicated.call(&request, ATTEMPT + self.allowance()).await.map(drop)
     }
 
     /// Returns whether the connected node responds in time. If not, the next request goes to another node.
     pub(crate) async fn is_responsive(&self, timeout: Duration) -> bool {
-        self.ask_once(&RpcRequest::Ping, timeout).await.is_ok()
+        self.ask_once(&RpcRequest::Ping, timeout + self.allowance()).await.is_ok()
     }
 }

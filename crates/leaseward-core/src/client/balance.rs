@@ -26,7 +26,8 @@ const ROUND_MIN: Duration = Duration::from_secs(5);
 /// The longest time between two rounds.
 const ROUND_MAX: Duration = Duration::from_secs(40);
 
-/// A node that takes longer to respond, or to apply what is committed, is too far away or too busy to move to.
+/// A node that takes longer to respond, or to apply what is committed, is too far away or too busy to move to. An
+/// agent whose current node is distant adds the allowance for that distance.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Sorts addresses into a machine's order of preference.
@@ -132,6 +133,8 @@ impl Balancer {
             let Some(turn) = later.find(|turn| addresses[turn % addresses.len()] == *address) else { continue };
             self.client.shared.next.store(turn, Ordering::Relaxed);
             retire(&mut slot);
+            self.client.shared.dialer.record_success();
+            self.client.shared.dialer.record_choice(&connection);
             *slot = Some(connection);
             return debug!(address, "moved to a preferred node");
         }
@@ -153,12 +156,12 @@ impl Balancer {
     /// Returns a connection to the node, if it reaches the leader and applies the log.
     async fn probe(&self, node: u64, address: &str) -> Option<Connection> {
         let connection = self.client.for_address(address).connection().await.ok().filter(|open| open.node() == node)?;
-        let Ok(RpcResponse::ReadPoint(Some(point))) = connection.call(&RpcRequest::ReadPoint, PROBE_TIMEOUT).await
-        else {
+        let time_limit = PROBE_TIMEOUT + self.client.allowance();
+        let Ok(RpcResponse::ReadPoint(Some(point))) = connection.call(&RpcRequest::ReadPoint, time_limit).await else {
             return None;
         };
-        sleep(PROBE_TIMEOUT).await;
-        let status = connection.call(&RpcRequest::Status, PROBE_TIMEOUT).await;
+        sleep(time_limit).await;
+        let status = connection.call(&RpcRequest::Status, time_limit).await;
         matches!(status, Ok(RpcResponse::Status(status)) if status.applied_index >= point).then_some(connection)
     }
 }

@@ -1,14 +1,26 @@
 //! Chooses the node that a client connects to.
 //!
-//! Invariant: before its first connection, a client asks all its addresses. If the nodes that respond belong to
-//! different clusters, it uses none of them.
+//! The first handshake to finish wins, so that a dead node costs little time. But a node that is cut off from the leader
+//! may be much nearer than one that works. So after a failure, the attempts that lost continue. The client moves to one
+//! of them as soon as it is open, unless the winner has served a request by then.
+//!
+//! Invariants:
+//! - Before its first connection, a client asks all its addresses. If the nodes that respond belong to different
+//!   clusters, it uses none of them.
+//! - A client reaches every node that accepts connections, however near the others are, and never waits for one.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use leaseward_os::internal::TaskSet;
 use leaseward_raft_proto::cluster_id::{ClusterId, ClusterRelation};
 use leaseward_raft_proto::net::connection::{CallError, Connection};
 use leaseward_raft_proto::net::connector::Connector;
+use leaseward_raft_proto::net::internal::{Opening, Path};
 use leaseward_raft_proto::net::wire::{Hello, PROTOCOL, Purpose};
+use leaseward_raft_proto::types::NodeId;
 use leaseward_state::Code;
+use leaseward_state::internal::SafetyRule;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::debug;
 
@@ -34,20 +46,145 @@ pub(crate) fn is_tls_error(code: &str) -> bool {
     )
 }
 
-/// Connects to the node whose turn it is, and also to the next one whenever that fails or takes long. Returns the
-/// first connection with its turn.
-pub(super) async fn open(
-    connector: &Connector,
+/// A client's attempts to connect, and what it remembers of earlier ones.
+pub(super) struct Dialer(Mutex<Attempts>);
+
+struct Attempts {
+    /// At most one for each address.
+    openings: Vec<Arc<Opening>>,
+    /// The nodes that have failed a request since the last success, in that order.
+    failed: Vec<NodeId>,
+    /// The path of the latest connection.
+    path: Path,
+}
+
+impl Attempts {
+    /// Returns a value that is lower for a more promising node.
+    fn rank(&self, node: NodeId) -> Option<usize> {
+        self.failed.iter().position(|failed| *failed == node)
+    }
+}
+
+impl Dialer {
+    /// Returns a dialer that expects nodes at this distance.
+    pub(super) fn new(round_trip: Duration) -> Self {
+        Self(Mutex::new(Attempts { openings: Vec::new(), failed: Vec::new(), path: Path::assuming(round_trip) }))
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Attempts> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the longest round trip among the latest connection and the handshakes in progress.
+    pub(super) fn round_trip(&self) -> Duration {
+        let attempts = self.lock();
+        attempts.openings.iter().map(|it| it.path().round_trip()).fold(attempts.path.round_trip(), Duration::max)
+    }
+
+    pub(super) fn record_failure(&self, node: NodeId) {
+        let failed = &mut self.lock().failed;
+        failed.retain(|other| *other != node);
+        failed.push(node);
+    }
+
+    /// Records that the connected node has reached the leader, so that no other is needed.
+    pub(super) fn record_success(&self) {
+        let mut attempts = self.lock();
+        attempts.failed.clear();
+        attempts.openings.clear();
+    }
+
+    /// Records that the client uses this connection from now on.
+    pub(super) fn record_choice(&self, connection: &Connection) {
+        let mut attempts = self.lock();
+        attempts.path = connection.path().clone();
+        let keeps_others = !attempts.failed.is_empty() && !SafetyRule::DistantNode.is_disabled();
+        attempts.openings.retain(|opening| keeps_others && opening.address() != connection.address());
+    }
+
+    /// Completes once a connection is open to a node that is more promising than `node`, which has failed before.
+    /// Cancel safe.
+    pub(super) async fn better_than(&self, node: NodeId) {
+        let mut rivals = TaskSet::new();
+        {
+            let attempts = self.lock();
+            for opening in attempts.openings.iter().filter(|_| attempts.rank(node).is_some()) {
+                let opening = Arc::clone(opening);
+                rivals.spawn(async move { opening.finished().await });
+            }
+        }
+        while let Some(opened) = rivals.join_next().await {
+            let attempts = self.lock();
+            if matches!(opened, Ok(Ok(other)) if !other.is_closed() && attempts.rank(other.node()) < attempts.rank(node))
+            {
+                return;
+            }
+        }
+        std::future::pending::<()>().await;
+    }
+
+    /// Returns the attempt for an address, which an earlier call may have started.
+    fn opening(&self, connector: &Connector, instance: u128, address: &str) -> Arc<Opening> {
+        let mut attempts = self.lock();
+        attempts.openings.retain(|opening| opening.is_alive());
+        if let Some(running) = attempts.openings.iter().find(|opening| opening.address() == address) {
+            return Arc::clone(running);
+        }
+
+        let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
+        let path = Path::assuming(attempts.path.round_trip());
+        let (connector, target, measured) = (connector.clone(), address.to_owned(), path.clone());
+        let open = async move { Connection::open_on(&connector, &target, &hello, measured).await };
+        let opening = Arc::new(Opening::start(address, path, open));
+        attempts.openings.push(Arc::clone(&opening));
+        opening
+    }
+
+    /// Returns the most promising connection that an earlier attempt has opened meanwhile.
+    fn ready(&self, pin: &ClusterPin) -> Option<Connection> {
+        let mut attempts = self.lock();
+        // A node of another cluster may be replaced at any time, so its connection is not kept.
+        attempts.openings.retain(|it| pin.is_unset() || it.connection().is_none_or(|open| pin.is_of(open.cluster())));
+        let open = attempts.openings.iter().filter_map(|opening| opening.connection());
+        open.filter(|_| !pin.is_unset()).min_by_key(|connection| attempts.rank(connection.node()))
+    }
+
+    /// Connects to the node whose turn it is, and also to the next one whenever that fails or takes long. Returns the
+    /// first connection with its turn. Cancel safe: the attempts continue.
+    pub(super) async fn open(
+        &self,
+        connector: &Connector,
+        pin: &ClusterPin,
+        instance: u128,
+        addresses: &[String],
+        first: usize,
+    ) -> Result<(usize, Connection), CallError> {
+        let turn_of = |ready: &Connection| {
+            (first..first + addresses.len()).find(|turn| addresses[turn % addresses.len()] == ready.address())
+        };
+        let opened = match self.ready(pin).and_then(|ready| Some((turn_of(&ready)?, ready))) {
+            Some(ready) => Ok(ready),
+            None => race(pin, addresses, first, |address| self.opening(connector, instance, address)).await,
+        };
+        match &opened {
+            Ok((_, connection)) => self.record_choice(connection),
+            // The nodes that did respond were rejected.
+            Err(_) => self.lock().openings.retain(|opening| opening.connection().is_none()),
+        }
+        opened
+    }
+}
+
+async fn race(
     pin: &ClusterPin,
-    instance: u128,
     addresses: &[String],
     first: usize,
+    start: impl Fn(&str) -> Arc<Opening>,
 ) -> Result<(usize, Connection), CallError> {
     let address = |turn: usize| &addresses[turn % addresses.len()];
     let attempt = |turn| {
-        let (connector, address) = (connector.clone(), address(turn).clone());
-        let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
-        async move { Connection::open_with(&connector, &address, &hello).await.map(|connection| (turn, connection)) }
+        let opening = start(address(turn));
+        async move { opening.wait().await.map(|connection| (turn, connection)) }
     };
 
     // A client without a pin tries every address at once, to compare their clusters.
@@ -70,7 +207,7 @@ pub(super) async fn open(
             Some(Ok(Err(error))) => error,
             Some(Ok(Ok((mut chosen_turn, mut chosen)))) => {
                 // Prefer the latest generation, and within it the earliest turn.
-                let deadline = Instant::now() + COMPARE_CLUSTERS_WITHIN;
+                let deadline = Instant::now() + COMPARE_CLUSTERS_WITHIN + chosen.path().round_trip();
                 while compares && let Ok(Some(other)) = timeout_at(deadline, opening.join_next()).await {
                     let Ok(Ok((other_turn, other))) = other else { continue };
                     match ClusterId::of(chosen.cluster()).meets(ClusterId::of(other.cluster())) {

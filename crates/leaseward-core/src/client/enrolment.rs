@@ -120,8 +120,8 @@ pub async fn keep_current(client: Client, tls: Tls) {
 
     // A separate client presents the current certificate, whichever connector the caller's client has.
     let (addresses, pin) = (Arc::clone(&client.shared.addresses), client.cluster_pin().clone());
-    let client =
-        Client::from_parts(addresses, Connector::Machine(tls.clone()), pin, Arc::clone(&client.shared.lifecycle));
+    let (lifecycle, round_trip) = (Arc::clone(&client.shared.lifecycle), client.round_trip());
+    let client = Client::from_parts(addresses, Connector::Machine(tls.clone()), pin, lifecycle, round_trip);
 
     let (mut failures, mut presented, mut is_locked_out) = (0_u32, None, false);
     loop {

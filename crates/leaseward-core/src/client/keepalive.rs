@@ -89,6 +89,15 @@ impl SessionStatus {
     }
 }
 
+/// Waits for a renewal that is recent enough to list `token`, for as long as the session lasts. A renewal may take
+/// seconds on a distant machine, so only from then on can a missing token be called stale.
+#[cfg(feature = "server")]
+pub(crate) async fn renewed_since(status: &mut watch::Receiver<SessionStatus>, token: FencingToken) {
+    let remaining = status.borrow().remaining();
+    let is_recent = |status: &SessionStatus| status.over || status.held_revision >= token.revision();
+    tokio::time::timeout(remaining, status.wait_for(is_recent)).await.ok();
+}
+
 /// The settings in which keepers differ.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct KeeperOptions {

@@ -40,7 +40,7 @@ impl Negotiator {
         let connection = client.connection().await?;
         let level = match self.cached_level {
             Some((instance, level)) if instance == connection.instance() => level,
-            _ => match accepted(connection.call(&RpcRequest::Status, ATTEMPT).await?)? {
+            _ => match accepted(connection.call(&RpcRequest::Status, ATTEMPT + client.allowance()).await?)? {
                 RpcResponse::Status(status) => status.feature_level,
                 other => return Err(unexpected(&other)),
             },
@@ -70,10 +70,11 @@ impl Negotiator {
         loop {
             let connection = self.connection(client).await;
             let turn = client.turn();
-            let error = match async { accepted(connection?.call_heard(request, timeout).await?) }.await {
-                Ok(response) => return Ok(response),
-                Err(error) => error,
-            };
+            let error =
+                match async { accepted(connection?.call_heard(request, timeout + client.allowance()).await?) }.await {
+                    Ok(response) => return Ok(response),
+                    Err(error) => error,
+                };
 
             too_old += usize::from(error.code() == Code::Unsupported);
             if !is_temporary(&error) || too_old >= client.addresses().len() {

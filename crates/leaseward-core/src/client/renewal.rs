@@ -55,6 +55,6 @@ impl Client {
 async fn is_silent(connection: &Connection, span: Duration) -> bool {
     sleep(span / 2).await;
     let before = connection.bytes_heard();
-    connection.call(&RpcRequest::Ping, span / 2).await.ok();
+    connection.call(&RpcRequest::Ping, (span / 2).max(2 * connection.path().round_trip())).await.ok();
     connection.bytes_heard() == before
 }

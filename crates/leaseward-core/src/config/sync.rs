@@ -17,7 +17,6 @@ use leaseward_sync::member::internal::spawn_with_inputs;
 use leaseward_sync::member::template::Filler;
 use leaseward_sync::member::{MemberConfig, Report, Ungated, Wanted, WantedSet, WantedVersion};
 use tokio::sync::{mpsc, watch};
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::background::Background;
@@ -128,7 +127,7 @@ impl SyncRequest {
 
         drop(reports);
         member.stop().await;
-        timeout(ATTEMPT, reporter.close()).await.ok();
+        self.client.within(ATTEMPT, reporter.close()).await;
         ended
     }
 

@@ -24,7 +24,7 @@ use leaseward_state::config::program::{ProgramReport, RejectedVersion};
 use leaseward_state::config::{Digest, check_path};
 use leaseward_state::{Code, Revision, SetName};
 use serde::de::DeserializeOwned;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::{debug, info, warn};
 
 use self::follow::{FileFollower, FileLookup};
@@ -107,7 +107,7 @@ impl WatchTarget {
         let Self { set, file } = self;
         let why = format!("config/{set} v{} {file}: {}", rejected.version, rejected.why);
         let reported = report_once(client, name, self.status_report(0, Some(rejected)));
-        if !matches!(timeout(ATTEMPT, reported).await, Ok(Ok(()))) {
+        if !matches!(client.within(ATTEMPT, reported).await, Some(Ok(()))) {
             debug!(%set, file, "failed to report the rejection of the initial version");
         }
         Error::Config { code, why }

@@ -157,7 +157,9 @@ impl<H: ServiceHosts> Worker<H> {
         loop {
             let client = self.shared.client();
             let turn = client.turn();
-            if let Ok(RpcResponse::Status(node)) = client.ask_once(&RpcRequest::Status, READ_TIMEOUT).await {
+            if let Ok(RpcResponse::Status(node)) =
+                client.ask_once(&RpcRequest::Status, READ_TIMEOUT + client.allowance()).await
+            {
                 // This node cannot decode the request. So the cluster has no services, and the lease is ordinary.
                 if node.feature_level < TIMERS_AND_SERVICES {
                     return None;

@@ -16,7 +16,7 @@ use leaseward_state::internal::TimerPoll;
 use leaseward_state::timer::{AttemptReport, AttemptResult, Outcome, Run, TimerCommand};
 use leaseward_state::{Command, Reply, Revision, SessionId, TimerName};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -116,7 +116,7 @@ impl Worker<'_> {
         let leave_timeout = async {
             self.stopping.run_until_cancelled(self.keeper.standing().wait_for(|status| status.over)).await;
             self.stopping.cancel();
-            sleep(STOP_TIMEOUT + LEAVE_TIMEOUT).await;
+            sleep(STOP_TIMEOUT + LEAVE_TIMEOUT + self.client.allowance()).await;
         };
         tokio::select! {
             () = work => {}
@@ -145,7 +145,7 @@ impl Worker<'_> {
 
         // Attempts that were assigned meanwhile are returned, or their retries would wait for a TTL.
         self.withdraw().await;
-        self.keeper.renewed(LEAVE_TIMEOUT).await;
+        self.keeper.renewed(LEAVE_TIMEOUT + self.client.allowance()).await;
         while self.keeper.standing().borrow().held.values().any(|token| token.revision() > seen_revision) {
             seen_revision = start(self.orders(seen_revision).await);
         }
@@ -153,7 +153,8 @@ impl Worker<'_> {
     }
 
     async fn withdraw(&self) {
-        timeout(LEAVE_TIMEOUT, deliver(self.client, TimerCommand::Withdraw(self.keeper.session()).into())).await.ok();
+        let withdrawal = deliver(self.client, TimerCommand::Withdraw(self.keeper.session()).into());
+        self.client.within(LEAVE_TIMEOUT, withdrawal).await;
     }
 
     async fn orders(&self, seen_revision: Revision) -> (Revision, Vec<(TimerName, Run)>) {
@@ -164,7 +165,7 @@ impl Worker<'_> {
             // Renewals reveal new grants, so they expose a node that fails to deliver the orders.
             let overdue = async {
                 self.keeper.standing().wait_for(|status| status.held_revision > seen_revision).await.ok();
-                sleep(ORDERS_TIMEOUT).await;
+                sleep(ORDERS_TIMEOUT + self.client.allowance()).await;
             };
             let poll = async {
                 match self.client.ask_once(&request, POLL_TIMEOUT).await? {

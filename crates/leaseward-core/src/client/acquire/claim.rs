@@ -66,7 +66,7 @@ impl Claim {
     /// Withdraws the request and waits briefly for that, because the caller may be about to exit.
     pub(super) async fn withdraw(mut self) {
         if let Some(task) = self.spawn_withdrawal() {
-            timeout(WITHDRAWAL_TIMEOUT, task).await.ok();
+            self.client.within(WITHDRAWAL_TIMEOUT, task).await;
         }
     }
 
@@ -84,7 +84,7 @@ impl Claim {
             tokio::select! {
                 biased;
                 _ = timeout(time_limit, retries) => {}
-                () = async { closing.cancelled().await; sleep(WITHDRAWAL_TIMEOUT).await } => {}
+                () = async { closing.cancelled().await; sleep(WITHDRAWAL_TIMEOUT + client.allowance()).await } => {}
             }
             drop(guard);
         }))

@@ -149,6 +149,7 @@ impl ServerController {
             session_status.over || session_status.held.get(&lease) == Some(&self.token) && !session_status.is_in_doubt()
         };
         let mut session_status = self.session_status.clone();
+        crate::client::keepalive::renewed_since(&mut session_status, self.token).await;
         let granted = match tokio::time::timeout(GRANT_TIMEOUT, session_status.wait_for(is_decided)).await {
             Ok(Ok(session_status)) => !session_status.remaining().is_zero(),
             Ok(Err(_)) | Err(_) => false,

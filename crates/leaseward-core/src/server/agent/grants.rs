@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{debug, warn};
 
-use crate::client::keepalive::{Keeper, SessionStatus};
+use crate::client::keepalive::{Keeper, SessionStatus, renewed_since};
 
 /// An order is stale unless a renewal confirms its token within this time.
 const GRANT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,6 +28,7 @@ pub(super) async fn start_granted(
     clients: Vec<Connection>,
     unit: Option<String>,
 ) -> Result<(), leaseward_node::Error> {
+    renewed_since(&mut status, order.token).await;
     let lease = order.server.lease();
     let granted =
         status.wait_for(|status| status.over || status.held.get(&lease) == Some(&order.token) && !status.is_in_doubt());

@@ -107,7 +107,7 @@ impl<'a> HandOver<'a> {
         open.profile.capacity = Some(0);
         let withdraw =
             update_profile(self.client.another(), Command::OpenMachine(open), keeper.standing(), keeper.ttl());
-        let is_connected = timeout(REQUEST_TIMEOUT, withdraw).await.is_ok();
+        let is_connected = self.client.within(REQUEST_TIMEOUT + self.client.allowance(), withdraw).await.is_some();
         if is_connected {
             // Otherwise their dependents would be started elsewhere while they still seem to run.
             for (server, token) in std::mem::take(&mut self.delayed) {
@@ -190,7 +190,7 @@ impl<'a> HandOver<'a> {
     }
 
     async fn write(&self, command: Command) -> Result<(), String> {
-        match self.client.write_within(command, REQUEST_TIMEOUT).await {
+        match self.client.write_within(command, REQUEST_TIMEOUT + self.client.allowance()).await {
             // A refusal means that the instance or session has already ended.
             Ok(_) | Err(Error::Refused(_)) => Ok(()),
             Err(error) => Err(format!("cannot report the stopped servers: {error}")),

@@ -45,7 +45,7 @@ pub(crate) async fn follow_views(
         };
         let response = tokio::select! {
             response = view => response,
-            () = overdue(&mut status, seen_revision, delivery_timeout(ttl, seen_revision, misses)) => {
+            () = overdue(&mut status, seen_revision, delivery_timeout(ttl, seen_revision, misses) + client.allowance()) => {
                 misses += 1;
                 debug!("voter has not delivered new orders; trying another");
                 client.rotate(turn).await;
