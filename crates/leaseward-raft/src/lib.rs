@@ -46,9 +46,10 @@ pub mod internal {
     pub use crate::hosting::Hosting;
     pub use crate::replica::membership::founding::{Listed, check_no_cluster, probe_listed};
     pub use crate::replica::membership::readiness::Unready;
+    pub use crate::replica::membership::sites::Site;
     pub use crate::replica::restore::peers::Peers;
     pub use crate::replica::restore::unfinished::{AWAITS_INIT, OldNode};
-    pub use crate::replica::stats::{set_renewal_gap, set_unreachable};
+    pub use crate::replica::stats::{bulk_bytes_sent, network_allowance, set_renewal_gap, set_unreachable};
     pub use crate::replica::survivor::peers_of;
     pub use crate::replica::unopened::refuse_peers;
     pub use crate::replica::{check_ready, exclusion, hosting_of};

@@ -87,11 +87,10 @@ pub const WORDS_NAMED_MAX: usize = 16_384;
 /// sessions.
 pub const RENEWED_NAMED_MAX: usize = 4_096;
 
-/// Timeout of a confirmation round.
+/// The silence after which a confirmation round fails on a LAN. A distant voter gets a few round trips more.
 ///
-/// With one of three voters down, a round depends on a single connection, so it must outlast a lost packet. At the
-/// largest tolerated delay, that is a round trip of 200 ms and a retransmission after 400 ms. It is no longer than a
-/// renewal's own timeout at the default TTL.
+/// With one of three voters down, a round depends on a single connection, so it must outlast a lost packet. It is no
+/// longer than a renewal's own timeout at the default TTL.
 pub const CONFIRM_TIMEOUT: Duration = Duration::from_millis(750);
 
 /// After this much silence (six missed pings), another process may take over a node's ID.
@@ -198,7 +197,7 @@ pub(crate) const STALL_WARNING_INTERVAL: Duration = Duration::from_secs(300);
 /// shorter stalls, and on a shared disk no other node would do better.
 pub const DISK_WAIT_MIN: Duration = Duration::from_secs(1);
 
-/// Interval at which a leader with a nearly full disk tries to transfer leadership.
+/// Interval at which a leader that should not lead, such as one with a nearly full disk, tries to transfer leadership.
 pub const STEPS_ASIDE_EACH: Duration = Duration::from_secs(5);
 
 /// After this long without a leader, which is longer than an election, a node checks whether it was removed.

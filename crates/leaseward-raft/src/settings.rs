@@ -26,7 +26,7 @@ pub struct Timing {
 }
 
 impl Default for Timing {
-    /// For a local network.
+    /// For most networks. A node adds the round trips that it measures.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(100),
@@ -47,7 +47,7 @@ impl Timing {
         }
     }
 
-    /// For machines far apart.
+    /// For links that often stall for seconds. Sessions need a TTL of 20 s to outlast its elections.
     #[must_use]
     pub fn wan() -> Self {
         Self {

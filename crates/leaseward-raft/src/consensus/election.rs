@@ -6,6 +6,8 @@
 //!
 //! Invariant: a node campaigns only after a quorum has confirmed that it would grant the vote and has also lost the
 //! leader. So neither a node that returns from a partition nor a single broken link deposes the leader.
+//!
+//! The times here are for a LAN. Each grows by the measured round trips that it must cover.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -15,8 +17,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use leaseward_state::internal::SafetyRule;
 use openraft::ServerState;
-use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, info};
 
@@ -24,7 +26,6 @@ use crate::consensus::confirm::is_quorum;
 use crate::consensus::log_store::LogStore;
 use crate::consensus::workers::Workers;
 use crate::limits::VOTE_WITHIN;
-use crate::net::connection::CallError;
 use crate::net::links::Links;
 use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::rules::{Rule, broken};
@@ -36,11 +37,14 @@ use crate::types::{Metrics, NodeId, Raft};
 #[doc(hidden)]
 pub use LeaderContact as Heard;
 
-/// The timeout of a pre-vote, unless the election timeout is longer: voters may be distant and not yet connected.
+/// The timeout of a pre-vote, unless the election timeout is longer.
 const PRE_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// After granting a pre-vote, this node waits this long so that the other node campaigns first.
 const CAMPAIGN_DELAY: Duration = Duration::from_millis(150);
+
+/// The round trips from a granted pre-vote until the new leader's first append arrives, with one to spare.
+const CAMPAIGN_ROUND_TRIPS: u32 = 3;
 
 /// How many times in a row the delay between attempts doubles.
 const BACKOFF_DOUBLINGS_MAX: u32 = 5;
@@ -55,6 +59,8 @@ pub struct LeaderContact {
     inner: Mutex<LeaderContactState>,
     changed: Notify,
     succeeded: Notify,
+    /// The leader that does not respond to this node, whether or not its own messages arrive.
+    unreachable: watch::Sender<Option<NodeId>>,
 }
 
 #[derive(Debug, Default)]
@@ -62,9 +68,8 @@ struct LeaderContactState {
     at: Option<Instant>,
     /// The connection to this leader broke, and no message has arrived from it since.
     lost: bool,
-    /// The leader that does not respond to this node, whether or not its own messages arrive.
-    unreachable: Option<NodeId>,
-    pre_vote_granted_at: Option<Instant>,
+    /// Another node is campaigning, and this one does not until then.
+    defers_until: Option<Instant>,
     /// The term and ID of the newest leader that contacted this node. The core may not know it yet, because it handles
     /// no messages while the disk is stalled.
     newest: Option<(u64, NodeId)>,
@@ -114,9 +119,9 @@ impl LeaderContact {
         inner.lost = false;
     }
 
-    /// Records that this node granted a pre-vote.
-    fn record_pre_vote(&self) {
-        self.lock().pre_vote_granted_at = Some(Instant::now());
+    /// Lets a candidate at this distance finish its campaign.
+    fn defer_campaign(&self, round_trip: Duration) {
+        self.lock().defers_until = Some(Instant::now() + CAMPAIGN_DELAY + CAMPAIGN_ROUND_TRIPS * round_trip);
     }
 
     /// Marks the leader as lost, so that this node does not wait for the election timeout.
@@ -127,7 +132,7 @@ impl LeaderContact {
     }
 
     pub(super) fn set_unreachable(&self, leader: Option<NodeId>) {
-        self.lock().unreachable = leader;
+        self.unreachable.send_replace(leader);
         if leader.is_some() {
             self.changed.notify_one();
         }
@@ -135,7 +140,12 @@ impl LeaderContact {
 
     /// Returns the leader, if it does not respond to this node.
     pub(crate) fn unreachable(&self) -> Option<NodeId> {
-        self.lock().unreachable
+        *self.unreachable.borrow()
+    }
+
+    /// Waits until this leader does not respond to this node. Cancel safe.
+    pub(crate) async fn until_unreachable(&self, leader: NodeId) {
+        self.unreachable.subscribe().wait_for(|unreachable| *unreachable == Some(leader)).await.ok();
     }
 
     fn silence(&self, since_start: Instant) -> Duration {
@@ -148,12 +158,11 @@ impl LeaderContact {
     }
 
     fn is_lost(&self) -> bool {
-        let inner = self.lock();
-        inner.lost || inner.unreachable.is_some()
+        self.lock().lost || self.unreachable().is_some()
     }
 
     fn defers_campaign(&self) -> bool {
-        self.lock().pre_vote_granted_at.is_some_and(|at| at.elapsed() < CAMPAIGN_DELAY)
+        self.lock().defers_until.is_some_and(|until| Instant::now() < until)
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, LeaderContactState> {
@@ -195,33 +204,46 @@ impl Elections {
             return false;
         }
 
+        let has_lost_leader = self.has_lost_leader();
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         // A pre-vote from the leader itself means that it restarted and no longer leads.
         let is_own_leader = candidate.is_some() && candidate == metrics.current_leader && term > metrics.current_term;
         if metrics.state == ServerState::Leader {
             // A leader that a quorum still follows is no reason for an election.
-            let time_limit = self.timing.election_min.as_millis() as u64;
+            let time_limit = (self.timing.election_min + self.links.longest_round_trip()).as_millis() as u64;
             if metrics.millis_since_quorum_ack.is_some_and(|millis| millis < time_limit) {
                 return false;
             }
-        } else if !is_own_leader && !self.has_lost_leader() {
+        } else if !is_own_leader && !has_lost_leader {
             return false;
         }
         let up_to_date = last >= self.log.last();
         if up_to_date {
-            self.leader_contact.record_pre_vote();
+            self.leader_contact.defer_campaign(candidate.map(|id| self.links.round_trip(id)).unwrap_or_default());
         }
         up_to_date
     }
 
     fn has_lost_leader(&self) -> bool {
-        self.leader_contact.is_lost() || self.leader_contact.silence(self.started) >= self.timing.election_min
+        self.leader_contact.is_lost() || self.silence() >= self.timing.election_min
+    }
+
+    /// Returns for how long the leader has been silent, beyond the round trip by which a lost packet delays it.
+    fn silence(&self) -> Duration {
+        let leader = self.raft.metrics().borrow().current_leader;
+        self.leader_contact
+            .silence(self.started)
+            .saturating_sub(leader.map(|id| self.links.round_trip(id)).unwrap_or_default())
+    }
+
+    fn term(&self) -> u64 {
+        self.raft.metrics().borrow().current_term
     }
 
     /// Campaigns when the leader is gone. Ends with openraft's core.
     pub(crate) async fn run(self) {
-        let (mut tries, mut needs_longer) = (0, false);
+        let mut tries = 0;
         loop {
             let time_limit = random::between(self.timing.election_min, self.timing.election_max);
             let Some((may_campaign, membership)) = self.candidacy() else { return };
@@ -232,7 +254,7 @@ impl Elections {
                 continue;
             }
 
-            let left = time_limit.saturating_sub(self.leader_contact.silence(self.started));
+            let left = time_limit.saturating_sub(self.silence());
             if !self.leader_contact.is_lost() && !left.is_zero() {
                 tries = 0;
                 self.wait(left).await;
@@ -252,9 +274,13 @@ impl Elections {
             // Distant votes for the previous attempt can arrive during the pre-vote, and make this node the leader.
             let has_no_leader =
                 || self.has_lost_leader() && self.candidacy().is_some_and(|(may_campaign, _)| may_campaign);
-            if self.quorum_would_vote(&membership, &mut needs_longer).await && has_no_leader() {
+            let term = self.term();
+            let would_win = self.quorum_would_vote(&membership, term + 1).await;
+            if self.term() != term {
+                // Another node has begun its campaign during the pre-vote.
+                self.leader_contact.defer_campaign(self.links.longest_round_trip());
+            } else if would_win && has_no_leader() {
                 info!("starting an election: a quorum has no leader");
-                let term = self.raft.metrics().borrow().current_term;
                 if self.raft.trigger().elect().await.is_err() {
                     return;
                 }
@@ -263,8 +289,9 @@ impl Elections {
                     |metrics: &Metrics| metrics.current_term > term || metrics.state == ServerState::Leader;
                 self.raft.wait(Some(VOTE_WITHIN)).metrics(has_started, "its own vote").await.ok();
 
-                // Each attempt invalidates the previous one's votes, so back off for slow disks and distant voters.
-                let wait = random::between(Duration::from_millis(60), Duration::from_millis(180)) * (1 << tries);
+                // Each attempt invalidates the previous one's votes, so back off for slow disks.
+                let wait = random::between(Duration::from_millis(60), Duration::from_millis(180)) * (1 << tries)
+                    + 2 * self.links.longest_round_trip();
                 tries = (tries + 1).min(BACKOFF_DOUBLINGS_MAX);
                 let leads = |metrics: &Metrics| metrics.current_term > term && metrics.current_leader.is_some();
                 self.raft.wait(Some(wait)).metrics(leads, "a leader").await.ok();
@@ -289,15 +316,11 @@ impl Elections {
         Some((may_campaign, membership.into()))
     }
 
-    /// A timeout cancels a connection that is being opened, which takes three round trips with TLS. So it sets
-    /// `needs_longer`, which gives the next pre-vote twice the time.
-    async fn quorum_would_vote(&self, membership: &Membership, needs_longer: &mut bool) -> bool {
-        let term = self.raft.metrics().borrow().current_term + 1;
+    async fn quorum_would_vote(&self, membership: &Membership, term: u64) -> bool {
         let request = RpcRequest::PreVote { term, last: self.log.last() };
         let voters: BTreeSet<NodeId> =
             membership.voters.iter().flatten().copied().filter(|id| *id != self.node).collect();
-        let is_long = std::mem::take(needs_longer);
-        let time_limit = PRE_VOTE_TIMEOUT.max(self.timing.election_min) * if is_long { 2 } else { 1 };
+        let time_limit = PRE_VOTE_TIMEOUT.max(self.timing.election_min);
         let mut possible = &voters | &BTreeSet::from([self.node]);
 
         let mut responses: FuturesUnordered<_> = voters
@@ -317,7 +340,6 @@ impl Elections {
                 }
                 Some((id, response)) => {
                     debug!(id, answer = ?response, "pre-vote not granted");
-                    *needs_longer |= !is_long && matches!(response, Err(CallError::Timeout));
                     possible.remove(&id);
                     if !is_quorum(membership, &possible) {
                         // Do not wait for voters that may be dead.

@@ -12,11 +12,12 @@ use std::time::Duration;
 use leaseward_os::internal::Backoff;
 use leaseward_state::internal::SafetyRule;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::debug;
 
 use crate::consensus::election::LeaderContact;
 use crate::limits::SILENT_AFTER;
+use crate::net::internal::until_allowed;
 use crate::net::links::Links;
 use crate::net::wire::{Purpose, RpcRequest};
 use crate::settings::Timing;
@@ -111,9 +112,11 @@ impl LeaderProbe {
         let default_timeout = self.timing.election_min.max(SILENT_AFTER);
         // The first ping may need a new connection, which takes three more round trips with TLS.
         let mut time_limit = default_timeout * 3;
+        // A lost ping and its retransmission take two round trips.
+        let allowance = || 2 * self.links.round_trip(leader.0);
         while !SafetyRule::LeaderProbe.is_disabled() {
             let mut response = pin!(self.response(leader));
-            if timeout(time_limit, &mut response).await.is_err() {
+            if until_allowed(Instant::now() + time_limit, allowance, &mut response).await.is_none() {
                 debug!(leader = leader.0, "the leader does not respond");
                 self.contact.set_unreachable(Some(leader.0));
                 response.await;

@@ -11,6 +11,7 @@
 //!   it.
 
 pub(crate) mod commit_notice;
+mod heartbeats;
 mod snapshot;
 
 use std::future::Future;
@@ -18,6 +19,7 @@ use std::time::Duration;
 
 use leaseward_os::internal::spawn;
 use leaseward_state::Term;
+use leaseward_state::internal::SafetyRule;
 use openraft::error::{Fatal, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetwork, RaftNetworkFactory};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
@@ -27,6 +29,7 @@ use tokio::task::{JoinError, JoinHandle};
 use tokio::time::{Instant, sleep};
 
 use self::commit_notice::{Burst, Readers};
+use self::heartbeats::Heartbeats;
 use self::snapshot::{SnapshotSender, UnexpectedResponse};
 use crate::consensus::disk_speed::DiskSpeed;
 use crate::consensus::leader_contact::Ballots;
@@ -72,6 +75,7 @@ pub(crate) struct Peer {
     address: String,
     /// The append that has no response yet.
     in_flight: Option<InFlightAppend>,
+    heartbeats: Heartbeats,
     /// The position up to which the follower's log is known to match this leader's.
     agreed: Option<(Vote, LogPosition)>,
 }
@@ -116,13 +120,31 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 
     async fn new_client(&mut self, target: NodeId, node: &NodeInfo) -> Peer {
         let (network, address) = (self.clone(), node.peer_address.clone());
-        Peer { network, burst: Burst::default(), node: target, address, in_flight: None, agreed: None }
+        let (burst, heartbeats) = Default::default();
+        Peer { network, burst, node: target, address, in_flight: None, heartbeats, agreed: None }
     }
 }
 
 impl Peer {
     async fn call(&self, request: &RpcRequest, time_limit: Duration) -> Result<RpcResponse, CallError> {
         self.network.links.call(self.node, &self.address, Purpose::Control, request, time_limit).await
+    }
+
+    /// Sends an append without entries.
+    async fn heartbeat(
+        &mut self,
+        vote: Vote,
+        previous: Option<LogPosition>,
+        committed: Option<LogPosition>,
+        interval: Duration,
+    ) -> Result<RpcResponse, CallError> {
+        let request = RpcRequest::Append { vote, previous, entries: Vec::new(), committed };
+        if self.network.links.round_trip(self.node) < interval / 2 || SafetyRule::DistantHeartbeat.is_disabled() {
+            return self.call(&request, interval).await;
+        }
+        let (links, node, address) = (self.network.links.clone(), self.node, self.address.clone());
+        let call = async move { links.call(node, &address, Purpose::Control, &request, interval).await };
+        self.heartbeats.send((vote, previous), interval * HEARTBEATS_FRESH, call).await
     }
 
     /// Sends entries, or keeps waiting for those in flight. Returns the response and the last entry that it covers.
@@ -301,8 +323,8 @@ impl RaftNetwork<TypeConfig> for Peer {
             }
             // A success acknowledges the entries up to `previous`.
             sync.synced(previous).await;
-            let rpc = RpcRequest::Append { vote, previous, entries, committed };
-            (self.call(&rpc, option.hard_ttl()).await.map_err(|error| unreachable(&error))?, previous)
+            let response = self.heartbeat(vote, previous, committed, option.hard_ttl()).await;
+            (response.map_err(|error| unreachable(&error))?, previous)
         } else {
             self.burst.sending(sync);
             let sent = Instant::now();

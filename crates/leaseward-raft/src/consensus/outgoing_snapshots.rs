@@ -22,6 +22,8 @@ pub(crate) struct Outgoing {
     is_suspect: Arc<AtomicBool>,
     /// Why the latest transfer to each node failed.
     failures: Arc<Mutex<BTreeMap<NodeId, String>>>,
+    /// The bytes that each receiver has, and the size of its snapshot.
+    progress: Arc<Mutex<BTreeMap<NodeId, (u64, u64)>>>,
 }
 
 impl Outgoing {
@@ -42,6 +44,17 @@ impl Outgoing {
         let mut failures = self.failures.lock().expect("lock is not poisoned");
         failures.remove(&to);
         failures.extend(failure.map(|why| (to, why)));
+    }
+
+    /// Records how many bytes of how many a node has, or that its transfer has ended.
+    pub(crate) fn set_progress(&self, to: NodeId, bytes: Option<(u64, u64)>) {
+        let mut progress = self.progress.lock().expect("lock is not poisoned");
+        progress.remove(&to);
+        progress.extend(bytes.map(|bytes| (to, bytes)));
+    }
+
+    pub(crate) fn progress(&self) -> BTreeMap<NodeId, (u64, u64)> {
+        self.progress.lock().expect("lock is not poisoned").clone()
     }
 
     /// Returns why the latest transfer to each node failed.

@@ -40,10 +40,10 @@ use crate::replica::view::{Core, NodeView};
 use crate::rules::{Rule, broken};
 use crate::types::{NodeId, NodeInfo};
 
-/// The timeout of one attempt. The request is then retried with the current leader.
+/// The timeout of one attempt on a LAN. The request is then retried with the current leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
-/// On a database, a read or a renewal waits for the commit in progress and for the next one.
+/// A read or a renewal waits for the round or the database commit in progress, and for the next one.
 const CONFIRM_COMMITS: u32 = 2;
 
 /// A proposal may also wait for a batch that is already queued.
@@ -384,12 +384,15 @@ impl Forwarder {
         }
     }
 
-    /// On a database, the timeout grows with the longest TTL among the sessions.
+    /// The timeout grows with the longest TTL among the sessions, so that this node waits as long as their holders do.
     fn renewal_timeout(&self, renewals: &[Renewal]) -> Duration {
-        let Some(database) = self.node.database() else { return ATTEMPT_TIMEOUT };
         let state = self.view.state();
         let ttl_ms = renewals.iter().filter_map(|renewal| Some(state.session(renewal.session)?.ttl_ms)).max();
-        ATTEMPT_TIMEOUT + CONFIRM_COMMITS * allowance(database, ttl_ms.map(Duration::from_millis))
+        let ttl = ttl_ms.map(Duration::from_millis);
+        match self.node.database() {
+            Some(database) => ATTEMPT_TIMEOUT + CONFIRM_COMMITS * allowance(database, ttl),
+            None => (ATTEMPT_TIMEOUT + self.allowance(CONFIRM_COMMITS)).max(ttl.unwrap_or_default() / 4),
+        }
     }
 
     async fn propose_at(&self, id: NodeId, info: &NodeInfo, request: Request) -> Result<Committed, NotCommitted> {
@@ -422,7 +425,7 @@ impl Forwarder {
     /// never arrive. Cancel safe.
     async fn leader_lost(&self) {
         let leads = || self.view.leader().is_some_and(|(id, _)| id == self.node.id());
-        while leads() || self.view.leader_contact().ago().is_none_or(|ago| ago < REMOVED_AFTER) {
+        while leads() || self.view.leader_contact().ago().is_none_or(|ago| ago < REMOVED_AFTER + self.allowance(1)) {
             sleep(self.node.settings().timing.heartbeat).await;
         }
     }
@@ -458,6 +461,10 @@ impl Forwarder {
                     }
                     Some((id, info)) if may_forward => {
                         let rpc = RpcRequest::Renew(renewals.clone());
+                        let is_cut_off = async {
+                            self.view.leader_contact().until_unreachable(id).await;
+                            sleep(ELECTION_WAIT).await;
+                        };
                         tokio::select! {
                             biased;
                             response = self.node.call(id, &info.peer_address, &rpc, time_limit) => {
@@ -468,6 +475,8 @@ impl Forwarder {
                             }
                             // A renewal has no time to wait for a dead leader.
                             () = self.view.leader_changed(core, Some(id)) => {}
+                            // The leader may be alive, so that no election comes. Another node may still reach it.
+                            () = is_cut_off => return None,
                         }
                     }
                     None if may_forward && !waited => {

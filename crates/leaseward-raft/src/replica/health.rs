@@ -160,6 +160,10 @@ impl Health {
         NodeHealth {
             slow_disk: self.slow_disk(),
             failed_transfers: self.outgoing.failures(),
+            transfers: self.outgoing.progress(),
+            reached: self.node.links().round_trips().into_keys().collect(),
+            election_ms: Some(self.view.election_time().as_millis() as u64),
+            is_witness: Some(self.node.settings().standing == crate::types::VotingEligibility::Witness),
             ..self.reported().clone()
         }
     }

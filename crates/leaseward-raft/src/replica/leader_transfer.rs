@@ -1,9 +1,11 @@
-//! Transfers the leadership away from a node whose disk keeps it from serving.
+//! Transfers the leadership away from a node that should not lead.
 //!
 //! - A leader whose disk is nearly full refuses even its own proposals, so no session would expire and no server would
 //!   be placed.
 //! - A leader whose disk is slow makes every commit slow. It transfers only if the faster followers are a quorum,
 //!   because the next leader would otherwise wait for a slow disk too.
+//! - A witness is far from every agent, and may be small. It keeps leading while the other voters cannot reach each
+//!   other, because it then serves both sides.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,19 +21,21 @@ use crate::limits::STEPS_ASIDE_EACH;
 use crate::replica::health::Health;
 use crate::replica::membership::Members;
 use crate::replica::view::NodeView;
-use crate::types::NodeId;
+use crate::types::{NodeId, VotingEligibility};
 
-/// The latest attempt at a transfer.
 #[derive(Default)]
-pub(super) struct LeaderTransfer(Option<(Instant, JoinHandle<()>)>);
+pub(super) struct LeaderTransfer {
+    latest_attempt: Option<(Instant, JoinHandle<()>)>,
+    leading_since: Option<Instant>,
+}
 
 impl LeaderTransfer {
     /// Starts a transfer in the background, if one is needed and due.
     pub(super) fn check(&mut self, view: &NodeView, health: &Arc<Health>, members: &Arc<Members>) {
-        let is_due = self.0.as_ref().is_none_or(|(at, task)| task.is_finished() && at.elapsed() > STEPS_ASIDE_EACH);
-        if !is_due || view.leading().is_none() {
-            return;
-        }
+        let is_due =
+            self.latest_attempt.as_ref().is_none_or(|(at, task)| task.is_finished() && at.elapsed() > STEPS_ASIDE_EACH);
+        self.leading_since = view.leading().map(|_| self.leading_since.unwrap_or_else(Instant::now));
+        let Some(leading_since) = self.leading_since.filter(|_| is_due) else { return };
 
         let (health, members) = (Arc::clone(health), Arc::clone(members));
         let transfer = if health.is_disk_full() {
@@ -46,11 +50,24 @@ impl LeaderTransfer {
                     warn!(to, "transferred leadership because this node's disk is much slower than its followers'");
                 }
             })
+        } else if is_witness(view) && leading_since.elapsed() > STEPS_ASIDE_EACH {
+            // The wait lets every session recover from the election that this node has won.
+            spawn(async move {
+                let better = members.better_leaders().await;
+                if let Ok(to) = members.offer_leadership(|id| better.contains(&id)).await {
+                    info!(to, "transferred leadership because this node is a witness");
+                }
+            })
         } else {
             return;
         };
-        self.0 = Some((Instant::now(), transfer));
+        self.latest_attempt = Some((Instant::now(), transfer));
     }
+}
+
+fn is_witness(view: &NodeView) -> bool {
+    let is_witness = view.leader().is_some_and(|(_, leader)| leader.standing == VotingEligibility::Witness);
+    is_witness && !SafetyRule::WitnessHandover.is_disabled()
 }
 
 fn faster_quorum(view: &NodeView) -> Option<BTreeSet<NodeId>> {

@@ -19,7 +19,7 @@ use crate::settings::Settings;
 use crate::storage::identity::{DataDir, Identity};
 use crate::types::NodeId;
 
-/// A peer that does not respond to a probe within this time is unreachable.
+/// A peer that does not respond to a probe within this time, plus a few round trips, is unreachable.
 pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(crate) struct LocalNode {
@@ -140,6 +140,26 @@ impl LocalNode {
     }
 }
 
+/// The timeout of a request on a connection of its own. It covers a membership change.
+pub(crate) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Connects to all addresses at once, so that a silent one delays no other. Each result has its address.
+pub(crate) fn open_all<'a>(
+    connector: &Connector,
+    addresses: impl IntoIterator<Item = &'a String>,
+    hello: &Hello,
+) -> TaskSet<(String, Result<Connection, CallError>)> {
+    let mut attempts = TaskSet::new();
+    for address in addresses {
+        let (connector, address, hello) = (connector.clone(), address.clone(), hello.clone());
+        attempts.spawn(async move {
+            let opened = Connection::open_with(&connector, &address, &hello).await;
+            (address, opened)
+        });
+    }
+    attempts
+}
+
 /// Sends one request on a new connection.
 pub(crate) async fn exchange(
     connector: &Connector,
@@ -148,5 +168,5 @@ pub(crate) async fn exchange(
     request: &RpcRequest,
 ) -> Result<RpcResponse, CallError> {
     let connection = Connection::open_with(connector, address, hello).await?;
-    connection.call(request, Duration::from_secs(10)).await
+    connection.call(request, EXCHANGE_TIMEOUT).await
 }

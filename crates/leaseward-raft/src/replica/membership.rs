@@ -10,6 +10,7 @@ pub(crate) mod founding;
 pub(crate) mod join;
 pub(crate) mod readiness;
 pub(crate) mod removal;
+pub(crate) mod sites;
 pub(crate) mod upgrade;
 
 use std::sync::Arc;

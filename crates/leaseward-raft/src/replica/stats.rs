@@ -83,3 +83,15 @@ pub fn set_renewal_gap(replica: &Replica, gap: RenewalGap) {
 pub fn set_unreachable(replica: &Replica, voters: Vec<crate::NodeId>) {
     replica.parts.health.reported().unreachable = voters;
 }
+
+/// Returns the time that a timeout adds for the network, if the request may involve any of a node's peers.
+#[must_use]
+pub fn network_allowance(replica: &Replica) -> std::time::Duration {
+    crate::net::internal::allowance(replica.parts.node.links().longest_round_trip())
+}
+
+/// Returns a counter of the config content and snapshots that a node sends to its peers. It may restart at any time.
+#[must_use]
+pub fn bulk_bytes_sent(replica: &Replica) -> u64 {
+    replica.parts.node.links().bulk_bytes_sent()
+}

@@ -35,6 +35,9 @@ const CAUGHT_UP_BYTES: u64 = 4 << 20;
 /// A working leader applies its log within this time of its election.
 const LEADER_READY_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// Those of the longer timeout, the pre-vote, the vote, the first commit, and a forwarded renewal with its round.
+const ELECTION_ROUND_TRIPS: u32 = 6;
+
 /// The handles of the running consensus core.
 pub(crate) struct Core {
     pub(super) log: Log,
@@ -137,7 +140,17 @@ impl NodeView {
         // A leader that has lost its database reports no age until its statement times out.
         let confirmed = self.node.database().and_then(|_| self.freshness().as_of(self.applied()));
         let age = confirmed.map(|at| at.elapsed()).or_else(|| self.state_age());
-        age.is_none_or(|age| age > 3 * self.node.settings().timing.election_max)
+        age.is_none_or(|age| {
+            age > 3 * self.node.settings().timing.election_max + self.node.links().longest_round_trip()
+        })
+    }
+
+    /// Returns the longest time from the loss of the leader until the next one serves renewals, without a split vote.
+    pub(crate) fn election_time(&self) -> Duration {
+        let voters = self.membership().voters.into_iter().flatten().collect::<BTreeSet<_>>();
+        let round_trips = self.node.links().round_trips().into_iter().filter(|(id, _)| voters.contains(id));
+        let longest = round_trips.map(|(_, round_trip)| round_trip).max().unwrap_or_default();
+        self.node.settings().timing.election_max + ELECTION_ROUND_TRIPS * longest
     }
 
     /// Refuses to remove a node whose machine runs servers, unless another node of that name keeps the machine.
@@ -165,11 +178,12 @@ impl NodeView {
         }
     }
 
-    /// Returns how much longer a request may take for each commit of a database that it waits for.
+    /// Returns how much longer than on a LAN a request may take for each commit or round that it waits for.
     pub(crate) fn commit_allowance(&self) -> Duration {
         match self.core().map(|core| &core.log) {
             Some(Log::Database(log)) => log.allowance(),
-            _ => Duration::ZERO,
+            // A lost packet costs a second round trip.
+            _ => 2 * self.node.links().longest_round_trip(),
         }
     }
 
@@ -210,7 +224,10 @@ impl NodeView {
             && let Some(core) = self.core()
         {
             let mut leadership = core.leadership.clone();
-            timeout(LEADER_READY_TIMEOUT, leadership.wait_for(Option::is_some)).await.map(drop).ok();
+            timeout(LEADER_READY_TIMEOUT + self.commit_allowance(), leadership.wait_for(Option::is_some))
+                .await
+                .map(drop)
+                .ok();
         }
     }
 

@@ -30,7 +30,8 @@ fn allowed(name: &str) -> String {
         "View" | "Drained" | "Questions" | "ServiceOrder" | "Poll" => "n1 n2 m1",
         "Keys" => "n1 n2 operator admin",
         "Needed" => "n1 n2 m1",
-        "Orders" | "Clock" | "NodeHealth" => "n1 n2",
+        "Orders" | "Clock" => "n1 n2",
+        "NodeHealth" => "n1 n2 m1 m2",
         // This cluster does not restrict reads.
         "Names" | "Get" => "n1 n2 READERS",
         "Answered" => "n1 n2 m1 m2",

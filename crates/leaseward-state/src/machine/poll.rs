@@ -140,6 +140,18 @@ pub struct NodeHealth {
     /// Why its latest snapshot did not reach a node, by the node's ID.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub failed_transfers: BTreeMap<u64, String>,
+    /// The bytes that it has sent of each snapshot in transit, and the snapshot's size, by the receiver's ID.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub transfers: BTreeMap<u64, (u64, u64)>,
+    /// The IDs of the nodes that respond to its pings now. An earlier release reports none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub reached: Vec<u64>,
+    /// How long the replacement of a lost leader may take, with its timing and its round trips.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub election_ms: Option<u64>,
+    /// Whether its settings make it a witness. `None` from an earlier release.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub is_witness: Option<bool>,
 }
 
 impl NodeHealth {
@@ -150,13 +162,13 @@ impl NodeHealth {
     }
 }
 
-/// Requests a node's [`NodeHealth`], which is not part of the state. Only for nodes.
+/// Requests a node's [`NodeHealth`], which is not part of the state. A member gets only `election_ms`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeHealthPoll;
 
 impl Poll for NodeHealthPoll {
-    fn permits(&self, _: &State, _: &Principal) -> bool {
-        false
+    fn permits(&self, _: &State, principal: &Principal) -> bool {
+        matches!(principal, Principal::Member(_))
     }
 
     fn is_unprivileged(&self) -> bool {

@@ -7,6 +7,8 @@ use std::time::Duration;
 use openraft::Snapshot;
 use openraft::error::{Fatal, StreamingError, Unreachable};
 use openraft::raft::SnapshotResponse;
+use tokio::time::Instant;
+use tracing::info;
 
 use crate::consensus::outgoing_snapshots::Outgoing;
 use crate::limits::{SNAPSHOT_CHUNK_TIMEOUT_MIN, SNAPSHOT_INSTALL_BYTES_PER_SECOND, SNAPSHOT_PIECE_BYTES};
@@ -15,6 +17,8 @@ use crate::net::wire::{Purpose, RpcRequest, RpcResponse};
 use crate::runtime::background::may_block;
 use crate::stored::{StoredMembership, Vote};
 use crate::types::{NodeId, TypeConfig};
+
+const LOG_PROGRESS_EVERY: Duration = Duration::from_secs(30);
 
 #[derive(Debug, thiserror::Error)]
 #[error("unexpected response: {0}")]
@@ -25,6 +29,12 @@ pub(super) struct SnapshotSender {
     pub(super) outgoing: Outgoing,
     pub(super) node: NodeId,
     pub(super) address: String,
+}
+
+impl Drop for SnapshotSender {
+    fn drop(&mut self) {
+        self.outgoing.set_progress(self.node, None);
+    }
 }
 
 impl SnapshotSender {
@@ -69,7 +79,9 @@ impl SnapshotSender {
             other => return Err(rejected(other, "SnapshotBegin")),
         };
 
+        let (mut logged_at, is_resumed) = (Instant::now(), at > 0);
         while at < size {
+            self.outgoing.set_progress(self.node, Some((at, size)));
             let mut bytes = vec![0; SNAPSHOT_PIECE_BYTES.min((size - at) as usize)];
             may_block(|| file.read_exact_at(&mut bytes, at)).map_err(unreadable)?;
             let length = bytes.len() as u64;
@@ -78,6 +90,14 @@ impl SnapshotSender {
             {
                 RpcResponse::Done => {
                     at += length;
+                    if is_resumed {
+                        // The transfer was only interrupted. One that begins anew may fail again as before.
+                        self.outgoing.record_outcome(self.node, None);
+                    }
+                    if logged_at.elapsed() >= LOG_PROGRESS_EVERY {
+                        logged_at = Instant::now();
+                        info!(node = self.node, sent = at, size, "still sending a snapshot");
+                    }
                     self.outgoing.record_chunk(self.node, last_index);
                 }
                 other => return Err(rejected(other, "SnapshotPiece")),

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use leaseward_state::Code;
 use leaseward_state::tls::{Authority, TlsChange};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::limits::{CERTIFICATE_CHECK_EACH, HELLO_TIMEOUT};
 use crate::net::connector::Connector;
 use crate::net::wire::{RpcRequest, RpcResponse};
 use crate::replica::certificates::Certificates;
-use crate::replica::local::exchange;
+use crate::replica::local::open_all;
 use crate::runtime::clock::wall_millis;
 use crate::tls::{Signer, Tls, TlsError};
 
@@ -87,9 +87,14 @@ impl Certificates {
         }
         let hello = self.node.client_hello();
         let (connector, request) = (Connector::Machine(tls.clone()), RpcRequest::AuthorityKey(authority.id));
-        for (_, node) in self.view.membership().nodes.iter().filter(|(id, _)| **id != self.node.id()) {
-            let response = timeout(HELLO_TIMEOUT, exchange(&connector, &node.peer_address, &hello, &request)).await;
-            if let Ok(Ok(RpcResponse::AuthorityKey(key))) = response {
+        let mut others = self.view.membership().nodes;
+        others.remove(&self.node.id());
+        let mut attempts = open_all(&connector, others.values().map(|node| &node.peer_address), &hello);
+        while let Some(Ok((_, opened))) = attempts.join_next().await {
+            let Ok(node) = opened else { continue };
+            if let Ok(RpcResponse::AuthorityKey(key)) =
+                node.call(&request, HELLO_TIMEOUT + node.path().allowance()).await
+            {
                 let signer = Signer::new(authority.clone(), key.0.as_bytes())?;
                 return tls.with_files(move |files| files.save_signer(&signer)).await;
             }

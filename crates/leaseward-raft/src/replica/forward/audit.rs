@@ -125,7 +125,7 @@ impl Forwarder {
 
         let record = Command::Note(Action { action: action.to_owned(), object: object.clone() });
         let record = self.authorized(record, credential, || principal.clone());
-        match timeout(AUDIT_TIMEOUT, self.propose(record.into(), true)).await {
+        match timeout(AUDIT_TIMEOUT + self.allowance(super::PROPOSE_COMMITS), self.propose(record.into(), true)).await {
             Ok(Ok(Committed { reply: Reply::Refused(refusal @ Refusal::Denied(_)), .. })) => return Err(refusal.into()),
             Ok(Ok(_)) => {}
             _ => warn!(%principal, action, object, "the audit log may lack this membership request"),

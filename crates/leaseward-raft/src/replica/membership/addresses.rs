@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Weak;
 
-use futures_util::future::join_all;
+use leaseward_os::internal::TaskSet;
 use leaseward_state::feature::ADDRESS_CHANGES;
 use openraft::ChangeMembers;
 use tokio::time::{sleep, timeout};
@@ -17,6 +17,7 @@ use tracing::info;
 
 use crate::limits::{ANNOUNCE_EACH, HELLO_TIMEOUT};
 use crate::net::connection::Connection;
+use crate::net::links::Links;
 use crate::net::wire::{Hello, Purpose, RpcRequest, RpcResponse};
 use crate::replica::membership::Members;
 use crate::stored::Membership;
@@ -30,7 +31,7 @@ fn moved(recorded: &NodeInfo, actual: &NodeInfo) -> Option<NodeInfo> {
 
 /// Runs until the node is gone. `on_disk` is the membership until the consensus core starts.
 pub(crate) async fn run(weak: Weak<Members>, on_disk: Membership, join: Vec<String>) {
-    let mut is_first = true;
+    let (mut is_first, mut announcing) = (true, TaskSet::new());
     while let Some(members) = weak.upgrade() {
         let (own_id, own, admitted) =
             (members.node.id(), members.node.settings().node_info(), members.view.core().is_some());
@@ -49,7 +50,12 @@ pub(crate) async fn run(weak: Weak<Members>, on_disk: Membership, join: Vec<Stri
             // A node that has not moved only looks for peers that have.
             let targets = if has_moved { &member_addresses | &listed } else { &listed - &member_addresses };
             let request = RpcRequest::Announce { info: own.clone(), admitted };
-            join_all(targets.into_iter().map(|to| timeout(HELLO_TIMEOUT, members.announce(to, &request)))).await;
+            let hello = Hello { node: Some(own_id), purpose: Purpose::Control, ..members.node.client_hello() };
+            // A distant peer needs longer than one interval, and must not delay the others.
+            for to in targets {
+                announcing.spawn(announce(members.node.links().clone(), to.clone(), hello.clone(), request.clone()));
+            }
+            while announcing.try_join_next().is_some() {}
             members.record_address(own_id, &own).await;
         }
 
@@ -58,22 +64,20 @@ pub(crate) async fn run(weak: Weak<Members>, on_disk: Membership, join: Vec<Stri
     }
 }
 
-impl Members {
-    async fn announce(&self, address: &str, request: &RpcRequest) -> Option<()> {
-        let hello = Hello { node: Some(self.node.id()), purpose: Purpose::Control, ..self.node.client_hello() };
-        let peer = Connection::open_with(self.node.links().connector(), address, &hello).await.ok()?;
-        let RpcResponse::Status(status) = peer.call(&RpcRequest::Status, HELLO_TIMEOUT).await.ok()? else {
-            return None;
-        };
-        if status.feature_level >= ADDRESS_CHANGES
-            && status.quarantined.is_none()
-            && let RpcResponse::Address(address) = peer.call(request, HELLO_TIMEOUT).await.ok()?
-        {
-            self.node.links().redirect(peer.node(), address);
-        }
-        Some(())
+async fn announce(links: Links, address: String, hello: Hello, request: RpcRequest) -> Option<()> {
+    let peer = Connection::open_with(links.connector(), &address, &hello).await.ok()?;
+    let time_limit = HELLO_TIMEOUT + peer.path().allowance();
+    let RpcResponse::Status(status) = peer.call(&RpcRequest::Status, time_limit).await.ok()? else { return None };
+    if status.feature_level >= ADDRESS_CHANGES
+        && status.quarantined.is_none()
+        && let RpcResponse::Address(address) = peer.call(&request, time_limit).await.ok()?
+    {
+        links.redirect(peer.node(), address);
     }
+    Some(())
+}
 
+impl Members {
     pub(crate) async fn handle_announcement(&self, from: &Hello, info: NodeInfo, admitted: bool) -> RpcResponse {
         if let Some(id) = from.node {
             self.node.links().redirect(id, info.peer_address.clone());
@@ -92,7 +96,7 @@ impl Members {
         let Ok(_one_at_a_time) = self.changing.try_lock() else { return };
         let Some(new) = self.view.membership().nodes.get(&id).and_then(|old| moved(old, actual)) else { return };
         let change = self.change(ChangeMembers::SetNodes(BTreeMap::from([(id, new)])));
-        if let Ok(Ok(())) = timeout(ANNOUNCE_EACH, change).await {
+        if let Ok(Ok(())) = timeout(ANNOUNCE_EACH + self.view.commit_allowance(), change).await {
             info!(node = id, address = actual.peer_address, "recorded a node's new address");
         }
     }

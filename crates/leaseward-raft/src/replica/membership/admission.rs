@@ -12,6 +12,7 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use leaseward_os::internal::TaskSet;
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
@@ -127,6 +128,7 @@ impl Members {
         // Peers respond slowly when many nodes restart together, so the timeout doubles in each round. A sole voter
         // makes only one attempt.
         let mut time_limit = if is_only_voter { ROUND_TIMEOUT_MAX.max(timing.election_max) } else { ROUND_TIMEOUT };
+        let mut listed_calls = TaskSet::new();
 
         loop {
             let Some(this) = weak.upgrade() else { return false };
@@ -135,7 +137,7 @@ impl Members {
                 let response = members.node.call(id, address, request, time_limit).await;
                 let is_superseded = match &response {
                     Err(CallError::Refused { code, why }) if holds_log && *code == Code::WrongCluster => {
-                        members.is_superseded(address, why, time_limit).await
+                        members.is_superseded(address, why).await
                     }
                     _ => false,
                 };
@@ -143,10 +145,12 @@ impl Members {
             });
             // Most starts need only the first round, so it requests no status from the known peers.
             let others = if std::mem::replace(&mut is_retry, true) { check.others() } else { BTreeMap::new() };
-            let (responses, statuses) = tokio::join!(join_all(calls), this.statuses(&others, join, time_limit));
+            let listed = this.listed_statuses(&mut listed_calls, join, time_limit);
+            let (responses, statuses, listed) =
+                tokio::join!(join_all(calls), this.statuses(&others, time_limit), listed);
             let queried: BTreeSet<NodeId> = responses.iter().map(|(id, ..)| *id).collect();
 
-            for status in statuses {
+            for status in statuses.into_iter().chain(listed) {
                 check.learn(status, opened.membership_as_of);
             }
             for (id, response, is_superseded) in responses {
@@ -198,29 +202,47 @@ impl Members {
         }
     }
 
-    /// Returns the statuses that arrive in time from `nodes`, and from this cluster's nodes at the `join` addresses.
-    async fn statuses(&self, nodes: &BTreeMap<NodeId, &str>, join: &[String], time_limit: Duration) -> Vec<NodeStatus> {
-        let hello = self.node.client_hello();
-        let member_calls =
-            nodes.iter().map(|(id, address)| self.node.call(*id, address, &RpcRequest::Status, time_limit));
-        let join_calls = join.iter().map(|address| {
-            timeout(time_limit, exchange(self.node.links().connector(), address, &hello, &RpcRequest::Status))
-        });
-        let (member_calls, join_calls) = tokio::join!(join_all(member_calls), join_all(join_calls));
-        let responses = member_calls.into_iter().chain(join_calls.into_iter().flatten());
-        responses
-            .filter_map(|response| if let Ok(RpcResponse::Status(status)) = response { Some(*status) } else { None })
-            .collect()
+    /// Returns the statuses that arrive in time from `nodes`.
+    async fn statuses(&self, nodes: &BTreeMap<NodeId, &str>, time_limit: Duration) -> Vec<NodeStatus> {
+        let calls = nodes.iter().map(|(id, address)| self.node.call(*id, address, &RpcRequest::Status, time_limit));
+        join_all(calls).await.into_iter().filter_map(status_in).collect()
+    }
+
+    /// Returns the statuses that arrive in time from this cluster's nodes at the `join` addresses. A distant node
+    /// responds in a later round, so `calls` outlives this one.
+    async fn listed_statuses(
+        &self,
+        calls: &mut TaskSet<Result<RpcResponse, CallError>>,
+        join: &[String],
+        time_limit: Duration,
+    ) -> Vec<NodeStatus> {
+        for address in join {
+            let address = address.clone();
+            let (connector, hello) = (self.node.links().connector().clone(), self.node.client_hello());
+            calls.spawn(async move { exchange(&connector, &address, &hello, &RpcRequest::Status).await });
+        }
+        let mut statuses = Vec::new();
+        let collect = async {
+            while let Some(response) = calls.join_next().await {
+                statuses.extend(response.ok().and_then(status_in));
+            }
+        };
+        timeout(time_limit, collect).await.ok();
+        statuses
     }
 
     /// Returns whether the peer that sent this refusal belongs to a later generation of this cluster, created by a
     /// restore. An unrelated cluster proves nothing: the peer may have lost its disk and bootstrapped again.
-    async fn is_superseded(&self, address: &str, refusal: &str, time_limit: Duration) -> bool {
+    async fn is_superseded(&self, address: &str, refusal: &str) -> bool {
         // A refusal has no field for the cluster ID, but a client that expects no particular cluster receives it.
         let (own, hello) = (self.node.identity().cluster, Hello { cluster: None, ..self.node.client_hello() });
-        let peer = timeout(time_limit, Connection::open_with(self.node.links().connector(), address, &hello)).await;
-        is_later_generation(own, peer.ok().and_then(Result::ok).map(|peer| peer.cluster()), refusal)
+        let peer = Connection::open_with(self.node.links().connector(), address, &hello).await;
+        is_later_generation(own, peer.ok().map(|peer| peer.cluster()), refusal)
     }
+}
+
+fn status_in(response: Result<RpcResponse, CallError>) -> Option<NodeStatus> {
+    if let Ok(RpcResponse::Status(status)) = response { Some(*status) } else { None }
 }
 
 /// Returns whether a peer's cluster was restored from `own`. The refusal's text counts only if the handshake named no

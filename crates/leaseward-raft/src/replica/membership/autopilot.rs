@@ -1,9 +1,11 @@
-//! Autopilot: keeps the number of voters odd, and replaces a lost voter with a standby.
+//! Autopilot: keeps the number of voters odd, replaces a lost voter with a standby, and spreads the votes over sites.
 //!
 //! Invariants:
 //! - It acts only while this node is the leader, on what it has observed in this term, one change at a time.
 //! - A node catches up as a learner before it votes.
 //! - A node holds the content of committed config versions before it counts towards a content quorum.
+//! - A vote moves by choice only while all resulting voters report that they reach each other. An earlier release does
+//!   not report that, so no vote moves to or among its nodes.
 
 mod choose;
 
@@ -13,24 +15,28 @@ use std::sync::Weak;
 use std::time::Duration;
 
 use leaseward_os::internal::TaskSet;
-use leaseward_state::Code;
-use leaseward_state::{Command, MachineName, Revision, State, Term};
+use leaseward_state::internal::SafetyRule;
+use leaseward_state::{Code, Command, MachineName, Revision, State, Term};
 use openraft::ChangeMembers;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
-use crate::limits::{ASK_NODES_EACH, GONE_SHARE, MISSED_AFTER, STEADY_SHARE};
+use crate::limits::{ASK_NODES_EACH, CONNECT_WAIT, GONE_SHARE, MISSED_AFTER, STEADY_SHARE};
 use crate::net::connection::CallError;
 use crate::net::wire::{MemberChange, NodeStatus, Purpose, RpcRequest, RpcResponse};
 use crate::replica::local::PROBE_TIMEOUT;
 use crate::replica::membership::Members;
+use crate::replica::membership::sites::Site;
 use crate::replica::view::Core;
 use crate::stored::Membership;
 use crate::types::{NodeId, NodeInfo};
-use choose::{Bounds, Reachability, VoterCandidate, VoterChoice, choose, choose_all};
+use choose::{Bounds, Reachability, VoterCandidate, VoterChoice, choose, choose_all, spread};
 
 /// A candidate for voter may lack content that is newer than this, if the log carries it.
 const CONTENT_LAG_MAX: Duration = Duration::from_millis(750);
+
+/// How often a node opens the connections that it lacks.
+const LINKS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Recent samples of the newest content revision, oldest first. While versions are published continuously, a
 /// learner never has the very newest.
@@ -83,11 +89,15 @@ enum ProbeResult {
 pub(crate) async fn run(weak: Weak<Members>) {
     let mut observed_term: Option<Term> = None;
     let mut peers: BTreeMap<NodeId, PeerHealth> = BTreeMap::new();
-    let mut recent = RecentContent::default();
+    let (mut recent, mut links_checked) = (RecentContent::default(), None);
     loop {
         sleep(ASK_NODES_EACH).await;
         let Some(members) = weak.upgrade() else { return };
         let Some(core) = members.view.core() else { continue };
+        if links_checked.is_none_or(|at: Instant| at.elapsed() >= LINKS_CHECK_INTERVAL) {
+            links_checked = Some(Instant::now());
+            members.keep_links_open();
+        }
         let term = members.view.leading();
         if term != observed_term {
             peers.clear();
@@ -97,7 +107,7 @@ pub(crate) async fn run(weak: Weak<Members>) {
         let membership = members.view.membership();
         members.probe_peers(&membership, &mut peers, &mut recent).await;
         let state = members.view.state();
-        if let Some(choice) = members.choose_voters(core, &membership, &peers, &state) {
+        if let Some(choice) = members.choose_voters(core, &membership, &peers, &state).await {
             members.apply_choice(core, (&membership, &peers), choice, term).await;
         }
     }
@@ -121,10 +131,12 @@ impl Members {
                     Ok(RpcResponse::Status(status)) if status.quarantined.is_none() => ProbeResult::Status(status),
                     Ok(_) => ProbeResult::Unavailable,
                     Err(CallError::Refused { code, .. }) if code == Code::NodeFailed => ProbeResult::Refused,
-                    Err(_) => match timeout(PROBE_TIMEOUT, links.connector().connect(&address)).await {
-                        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => ProbeResult::Refused,
-                        _ => ProbeResult::Unavailable,
-                    },
+                    Err(_) => {
+                        match timeout(CONNECT_WAIT + links.round_trip(id), links.connector().connect(&address)).await {
+                            Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => ProbeResult::Refused,
+                            _ => ProbeResult::Unavailable,
+                        }
+                    }
                 };
                 (id, result)
             });
@@ -179,7 +191,7 @@ impl Members {
         }
     }
 
-    fn choose_voters(
+    async fn choose_voters(
         &self,
         core: &Core,
         membership: &Membership,
@@ -225,6 +237,7 @@ impl Members {
                 id: *id,
                 name: info.name.clone(),
                 eligibility: info.standing,
+                site: Site::of(state, *id, info),
                 votes,
                 reachability,
                 ready: ready && !votes,
@@ -239,13 +252,18 @@ impl Members {
         let bounds = Bounds { min: policy.voters_min as usize, max: policy.voters_max as usize };
         let choice = choose(&candidates, self.node.id(), bounds, policy.maintenance.is_some());
         // Complete a change that an earlier leader left unfinished.
-        choice.or_else(|| {
+        let choice = choice.or_else(|| {
             (membership.voters.len() > 1).then(|| VoterChoice {
                 voters: voters.clone(),
                 settled: None,
                 why: "completed an interrupted voter change".into(),
             })
-        })
+        });
+        if choice.is_some() || policy.maintenance.is_some() || SafetyRule::SpreadVotes.is_disabled() {
+            return choice;
+        }
+        let better = spread(&candidates, self.node.id(), bounds)?;
+        self.are_all_linked(&better.voters).await.then_some(better)
     }
 
     /// Transfers leadership to one of `targets` that is a voter. Returns whether that succeeded.

@@ -29,6 +29,9 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A new leader learns the log positions of the reachable nodes within this time.
 const POSITIONS_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// A stopping leader gives the other voters this head start over a witness, which would hand over again.
+const WITNESS_DELAY: Duration = Duration::from_millis(50);
+
 fn failed(code: Code, reason: impl Into<String>) -> RpcResponse {
     RpcResponse::Failed { code: code.into(), why: reason.into() }
 }
@@ -40,6 +43,10 @@ pub(super) fn no_leader() -> RpcResponse {
 /// Returns the voters that remain without `removed`, and without those that an interrupted change was removing.
 fn voters_without(membership: &Membership, removed: NodeId) -> BTreeSet<NodeId> {
     membership.voters.last().into_iter().flatten().copied().filter(|id| *id != removed).collect()
+}
+
+fn is_witness(membership: &Membership, id: NodeId) -> bool {
+    membership.nodes.get(&id).is_some_and(|node| node.standing == VotingEligibility::Witness)
 }
 
 impl Members {
@@ -149,7 +156,15 @@ impl Members {
                 info.replaces = Some(old);
                 self.change(ChangeMembers::SetNodes(BTreeMap::from([(by, info)]))).await
             }
-            MemberChange::Promote(id) => self.set_eligibility(&membership, id, VotingEligibility::Voter).await,
+            MemberChange::Promote(id) => {
+                // A demotion overwrites the role, so only the node itself still knows it.
+                let reported = self.report_of(id).await.and_then(|report| report.is_witness);
+                let eligibility = match reported.unwrap_or_else(|| is_witness(&membership, id)) {
+                    true => VotingEligibility::Witness,
+                    false => VotingEligibility::Voter,
+                };
+                self.set_eligibility(&membership, id, eligibility).await
+            }
             MemberChange::Demote(id) | MemberChange::Remove(id) => {
                 if voters.contains(&id) {
                     if let Err(response) = self.keeps_quorum(core, &membership, id).await {
@@ -204,7 +219,8 @@ impl Members {
         let (membership, caught_up) = (self.view.membership(), self.view.caught_up(core));
         let others = membership.voters.iter().flatten().copied().filter(|id| *id != self.node.id());
         let mut refused = failed(Code::TransferFailed, "cannot transfer leadership: no other voter has caught up");
-        for id in others.filter(|id| caught_up.contains(id)).collect::<BTreeSet<_>>() {
+        let witnesses_last = others.filter(|id| caught_up.contains(id)).map(|id| (is_witness(&membership, id), id));
+        for (_, id) in witnesses_last.collect::<BTreeSet<_>>() {
             if !is_eligible(id) {
                 continue;
             }
@@ -222,10 +238,16 @@ impl Members {
     /// Transfers leadership to the first voter that responds and accepts it. Returns whether one did.
     pub(crate) async fn step_down(&self) -> bool {
         self.view.await_leadership().await;
-        let mut others: BTreeSet<_> = self.view.membership().voters.into_iter().flatten().collect();
+        let membership = &self.view.membership();
+        let mut others: BTreeSet<_> = membership.voters.iter().flatten().copied().collect();
         others.remove(&self.node.id());
-        let mut probes: FuturesUnordered<_> =
-            others.into_iter().map(|id| async move { (id, self.view.is_healthy(id).await) }).collect();
+        let probe = |id| async move {
+            if is_witness(membership, id) {
+                sleep(WITNESS_DELAY + self.view.commit_allowance()).await;
+            }
+            (id, self.view.is_healthy(id).await)
+        };
+        let mut probes: FuturesUnordered<_> = others.into_iter().map(probe).collect();
         while self.view.leading().is_some()
             && let Some((id, is_healthy)) = probes.next().await
         {
@@ -291,7 +313,12 @@ impl Members {
         let Some(core) = self.view.core() else { return no_leader() };
         let positions = |id: &NodeId| self.view.positions(core).get(id).copied();
         let target = to.or_else(|| {
-            voters.iter().copied().filter(|id| *id != self.node.id()).max_by_key(|id| positions(id).unwrap_or(0))
+            // A witness would hand it over again. The position of a dead voter does not show that it is dead.
+            let (others, responsive) =
+                (voters.iter().copied().filter(|id| *id != self.node.id()), self.node.links().round_trips());
+            others.max_by_key(|id| {
+                (responsive.contains_key(id), !is_witness(membership, *id), positions(id).unwrap_or(0))
+            })
         });
         let Some(target) = target else {
             return failed(Code::TransferFailed, "cannot transfer leadership: there is no other voter");

@@ -6,21 +6,21 @@
 //! - All nodes choose the same founder: the first voter in the sorted list.
 //! - A node stops confirming before it asks to join.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use leaseward_state::Code;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use crate::codec;
-use crate::net::connection::{CallError, Connection};
+use crate::net::connection::CallError;
 use crate::net::connector::Connector;
 use crate::net::listener::{self, Serve};
 use crate::net::transport::Listener;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse, Welcome};
+use crate::replica::local::open_all;
 use crate::replica::membership::join::WARN_AFTER;
 use crate::tls::Tls;
 use crate::types::NodeId;
@@ -54,20 +54,29 @@ pub(crate) async fn is_founder(
     let decide = async {
         let (began, mut warned) = (Instant::now(), false);
         loop {
-            let responses = join_all(addresses.iter().map(|address| Connection::open_with(connector, address, &hello)));
+            let (mut attempts, mut responses) =
+                (open_all(connector, addresses.iter().copied(), &hello), BTreeMap::new());
+            while let Some(Ok((address, response))) = attempts.join_next().await {
+                if matches!(&response, Err(CallError::Refused { code, .. }) if *code == Code::WrongCluster) {
+                    return false;
+                }
+                responses.insert(address, response);
+            }
+
             let (mut waiting, mut problems) = (Vec::new(), Vec::new());
-            for (address, response) in addresses.iter().zip(responses.await) {
+            for (address, response) in responses {
                 match response {
                     Ok(node) if waiting.iter().any(|(other, _)| *other == node.instance()) => {
                         problems.push(format!("{address}: this node is listed twice"));
                     }
                     Ok(node) => waiting.push((node.instance(), node.node() == CAN_FOUND)),
-                    Err(CallError::Refused { code, .. }) if code == Code::WrongCluster => return false,
                     Err(error) => problems.push(format!("{address}: {error}")),
                 }
             }
 
-            if problems.is_empty() && waiting.iter().find(|(_, can_found)| *can_found) == Some(&(instance, true)) {
+            if waiting.len() == addresses.len()
+                && waiting.iter().find(|(_, can_found)| *can_found) == Some(&(instance, true))
+            {
                 return true;
             }
             if !warned && began.elapsed() >= WARN_AFTER {

@@ -10,7 +10,7 @@ use crate::net::connection::CallError;
 use crate::net::connector::Connector;
 use crate::net::wire::{Hello, PROTOCOL, Purpose, RpcRequest, RpcResponse};
 use crate::replica::error::StartError;
-use crate::replica::local::exchange;
+use crate::replica::local::{EXCHANGE_TIMEOUT, open_all};
 use crate::settings::Settings;
 use crate::types::NodeId;
 
@@ -23,7 +23,7 @@ pub(crate) struct Joined {
 /// Nodes that start together fail to join for a moment, which needs no warning.
 pub(crate) const WARN_AFTER: Duration = Duration::from_secs(10);
 
-/// Tries the addresses in turn until one accepts this node. There is no timeout: the cluster may be starting too.
+/// Asks the nodes in the order in which they respond, until one accepts this node. There is no timeout: the cluster may be starting too.
 /// `cluster` is the one in this node's database, if it has a database.
 pub(crate) async fn request_join(
     settings: &Settings,
@@ -41,8 +41,9 @@ pub(crate) async fn request_join(
 
     loop {
         let (mut quarantined, mut last) = (Vec::new(), String::new());
-        for address in addresses {
-            match exchange(connector, address, &hello, &request).await {
+        let mut attempts = open_all(connector, addresses, &hello);
+        while let Some(Ok((address, opened))) = attempts.join_next().await {
+            match async { opened?.call(&request, EXCHANGE_TIMEOUT).await }.await {
                 Ok(RpcResponse::Joined { cluster, node }) => {
                     info!(node, cluster = format!("{cluster:032x}"), "joined");
                     return Ok(Joined { cluster, node });

@@ -10,7 +10,6 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use leaseward_state::internal::SafetyRule;
 use leaseward_state::{Code, Generation, Revision};
-use tokio::time::timeout;
 
 use crate::consensus::confirm::is_quorum;
 use crate::net::connection::{CallError, Connection};
@@ -94,8 +93,7 @@ impl Peers {
     async fn query_with(&self, connector: &Connector, address: &str) -> Result<Peer, CallError> {
         let instance = random::unique();
         let hello = Hello { protocol: PROTOCOL, cluster: None, node: None, instance, purpose: Purpose::Client };
-        let opened = timeout(RESPONSE_TIMEOUT, Connection::open_with(connector, address, &hello)).await;
-        let connection = opened.map_err(|_| CallError::Timeout)??;
+        let connection = Connection::open_with(connector, address, &hello).await?;
         let peer_cluster = ClusterId::of(connection.cluster());
         if peer_cluster.lineage() != ClusterId::of(self.cluster).lineage() {
             return Ok(Peer::Silent);

@@ -81,7 +81,7 @@ impl PeerServer {
         if is_unknown && self.identify(caller).is_err() {
             // The token or the enrolment may be newer than this node's state.
             self.forwarder
-                .read_within(HELLO_TIMEOUT / 2)
+                .read_within(HELLO_TIMEOUT / 2 + 2 * self.node.links().longest_round_trip())
                 .await
                 .map_err(|error| TlsError::new(Code::Unavailable, error))?;
         }

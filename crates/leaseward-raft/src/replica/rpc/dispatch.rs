@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::TryFutureExt;
 use leaseward_state::Code;
-use leaseward_state::internal::{MachinePoll, NamedPoll, ServicePoll};
+use leaseward_state::internal::{MachinePoll, NamedPoll, NodeHealth, ServicePoll};
 
 use crate::net::wire::{Hello, RpcRequest, RpcResponse};
 use crate::replica::leasing::LeasingStatus;
@@ -64,7 +64,10 @@ impl PeerServer {
                 self.core_for(from)?;
                 let poll = poll.get().map_err(|refusal| (Code::Unsupported, refusal.to_string()))?;
                 if matches!(poll, NamedPoll::NodeHealth(_)) {
-                    return Ok(RpcResponse::Polled(self.health.local().encode()));
+                    let health = self.health.local();
+                    // A machine that joins needs the timing, and no more.
+                    let timing = NodeHealth { election_ms: health.election_ms, ..NodeHealth::default() };
+                    return Ok(RpcResponse::Polled(if from.node.is_some() { health } else { timing }.encode()));
                 }
                 self.state_for(poll.rules()).await.map(|state| RpcResponse::Polled(poll.respond(&state)))
             }),

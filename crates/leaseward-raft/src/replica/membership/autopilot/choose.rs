@@ -3,10 +3,12 @@
 //! Invariants, with Raft:
 //! - Whenever autopilot changes the number of voters, the result is odd.
 //! - A change is made only if a majority of the resulting voters is reachable.
-//! - The leader is a voter, and healthy voters keep their votes.
+//! - The leader is a voter. A healthy voter gives up its vote only to spread the votes over more sites.
+//! - The number of voters never grows if that gives one site a majority which it did not have.
 
 use std::collections::BTreeSet;
 
+use crate::replica::membership::sites::Site;
 use crate::types::{NodeId, VotingEligibility};
 
 /// Whether the leader can reach a node.
@@ -28,6 +30,7 @@ pub(super) struct VoterCandidate {
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) eligibility: VotingEligibility,
+    pub(super) site: Site,
     pub(super) votes: bool,
     pub(super) reachability: Reachability,
     /// The node responds steadily, and has caught up on the log and the content.
@@ -78,8 +81,8 @@ pub(super) fn choose(
         Reachability::Lost => !in_maintenance,
     };
     // A voter that refuses connections keeps its vote unless a ready node can take it.
-    let without_refusing = pick(candidates, leader, bounds, |candidate| absent(candidate, true));
-    let with_refusing = pick(candidates, leader, bounds, |candidate| absent(candidate, false));
+    let without_refusing = pick(candidates, leader, bounds, Priority::Voters, |candidate| absent(candidate, true));
+    let with_refusing = pick(candidates, leader, bounds, Priority::Voters, |candidate| absent(candidate, false));
     let chosen = if without_refusing.len() >= with_refusing.len() { without_refusing } else { with_refusing };
 
     let shrinks_too_far = chosen.len() < voters.len() && chosen.len() < bounds.min;
@@ -88,6 +91,27 @@ pub(super) fn choose(
     }
     let why = reason(candidates, &voters, &chosen);
     Some(VoterChoice { voters: chosen, settled: None, why })
+}
+
+/// Returns voters that are spread better over the sites, if there are such and all of them are reachable. Call it when
+/// [`choose`] has nothing to change.
+pub(super) fn spread(candidates: &[VoterCandidate], leader: NodeId, bounds: Bounds) -> Option<VoterChoice> {
+    let names = |is_named: &dyn Fn(&VoterCandidate) -> bool| {
+        Vec::from_iter(candidates.iter().filter(|it| is_named(it)).map(|it| it.name.as_str())).join(" and ")
+    };
+    let voters = pick(candidates, leader, bounds, Priority::Sites, |_| false);
+    let demoted = names(&|candidate| candidate.votes && !voters.contains(&candidate.id));
+    let promoted = names(&|candidate| !candidate.votes && voters.contains(&candidate.id));
+    let are_up =
+        candidates.iter().all(|it| it.reachability == Reachability::Up || !it.votes && !voters.contains(&it.id));
+
+    let why = match promoted.is_empty() {
+        true => format!("moved {demoted} to standby, so that no site holds a majority of the votes"),
+        false if demoted.is_empty() => format!("promoted {promoted}"),
+        false => format!("promoted {promoted} in place of {demoted}, to spread the votes over the sites"),
+    };
+    let is_change = !(demoted.is_empty() && promoted.is_empty());
+    (is_change && are_up && voters.len() >= SPREAD_VOTERS_MIN).then_some(VoterChoice { voters, settled: None, why })
 }
 
 /// Returns a change of voters for a backend that needs no majority: every eligible node votes, reachable or not.
@@ -123,10 +147,23 @@ fn take_over(
     (!after.is_empty()).then_some(VoterChoice { voters: after, settled: Some((candidate.id, old)), why })
 }
 
+/// What counts first when more nodes could vote than are needed.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Priority {
+    /// The current voters keep their votes.
+    Voters,
+    /// The sites get equal shares.
+    Sites,
+}
+
+/// Fewer voters survive the loss of no site.
+const SPREAD_VOTERS_MIN: usize = 3;
+
 fn pick(
     candidates: &[VoterCandidate],
     leader: NodeId,
     bounds: Bounds,
+    priority: Priority,
     absent: impl Fn(&VoterCandidate) -> bool,
 ) -> BTreeSet<NodeId> {
     let eligible = |candidate: &&VoterCandidate| {
@@ -136,22 +173,30 @@ fn pick(
     };
     let mut eligible: Vec<&VoterCandidate> = candidates.iter().filter(eligible).collect();
 
-    // If there are too many, drop an unreachable voter first. Without a reachable one instead, the next failure would
-    // stop the cluster.
-    eligible.sort_by_key(|candidate| {
-        (
-            candidate.id != leader,
-            !candidate.votes,
-            candidate.reachability != Reachability::Up,
-            candidate.eligibility == VotingEligibility::Witness,
-            candidate.id,
-        )
-    });
+    let least = if priority == Priority::Voters { eligible.iter().filter(|it| it.votes).count() } else { 0 };
 
-    // An even number of voters tolerates no more failures than the odd number below it.
-    let count = eligible.len().min(bounds.max);
-    let odd = if count.is_multiple_of(2) { count.saturating_sub(1) } else { count };
-    eligible.into_iter().take(odd).map(|candidate| candidate.id).collect()
+    // Rank the nodes one by one, because each choice changes the shares of the sites.
+    let mut ranked: Vec<&VoterCandidate> = Vec::new();
+    let key = |ranked: &[&VoterCandidate], candidate: &VoterCandidate| {
+        let share = ranked.iter().filter(|other| other.site == candidate.site).count();
+        // One witness is a site that no other node can stand for. A second one is only a poor leader.
+        let site = (share, (candidate.site == Site::Witness) != (share == 0));
+        // Drop an unreachable voter first. Without a reachable one instead, the next failure would stop the cluster.
+        let health = (!candidate.votes, candidate.reachability != Reachability::Up);
+        (candidate.id != leader, (priority == Priority::Sites).then_some(site), health, site, candidate.id)
+    };
+    while let Some(best) = (0..eligible.len()).min_by_key(|index| key(&ranked, eligible[*index])) {
+        ranked.push(eligible.swap_remove(best));
+    }
+
+    // An even number of voters tolerates no more failures than the odd number below it. Three that survive the loss of
+    // any site are better than five that do not, because standbys replace single nodes.
+    let odd = |count: usize| if count.is_multiple_of(2) { count.saturating_sub(1) } else { count };
+    let most = odd(ranked.len().min(bounds.max));
+    let is_spread =
+        |count: &usize| Site::with_majority(&Vec::from_iter(ranked[..*count].iter().map(|it| &it.site))).is_none();
+    let mut counts = (odd(least).max(bounds.min).max(SPREAD_VOTERS_MIN)..=most).rev().step_by(2);
+    ranked[..counts.find(is_spread).unwrap_or(most)].iter().map(|candidate| candidate.id).collect()
 }
 
 fn reason(candidates: &[VoterCandidate], before: &BTreeSet<NodeId>, after: &BTreeSet<NodeId>) -> String {
@@ -190,13 +235,17 @@ mod tests {
 
     /// Parses nodes. `3`: a reachable voter; `3s`: a ready standby; `3?`: briefly unreachable; `3g`: refuses
     /// connections; `3x`: lost. A final `w` makes it a witness, `l` a learner, and `b` a standby that is not ready.
+    /// A capital letter is its zone.
     fn candidates(text: &str) -> Vec<VoterCandidate> {
         text.split(' ')
             .map(|token| {
                 let has_flag = |flag: char| token.contains(flag);
+                let id = token.trim_end_matches(|c: char| !c.is_ascii_digit()).parse().expect("a number");
+                let zone = token.chars().find(char::is_ascii_uppercase).map(|zone| Site::Zone(zone.into()));
                 VoterCandidate {
-                    id: token.chars().take_while(char::is_ascii_digit).collect::<String>().parse().expect("a number"),
-                    name: format!("n{}", token.trim_end_matches(|c: char| !c.is_ascii_digit())),
+                    id,
+                    name: format!("n{id}"),
+                    site: if has_flag('w') { Site::Witness } else { zone.unwrap_or(Site::Unknown(id)) },
                     eligibility: match (has_flag('w'), has_flag('l')) {
                         (true, _) => VotingEligibility::Witness,
                         (_, true) => VotingEligibility::Learner,
@@ -217,7 +266,8 @@ mod tests {
     }
 
     fn describe_choice(text: &str, bounds: Bounds) -> String {
-        match choose(&candidates(text), 1, bounds, false) {
+        let nodes = candidates(text);
+        match choose(&nodes, 1, bounds, false).or_else(|| spread(&nodes, 1, bounds)) {
             None => "no change".into(),
             Some(choice) => {
                 let voters: Vec<_> = choice.voters.iter().map(ToString::to_string).collect();
@@ -270,11 +320,28 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_votes_only_if_it_makes_the_number_odd() {
-        assert_eq!(describe_choice("1 2s 3sw", DEFAULT_BOUNDS), "1 2 3: promoted n2 and n3");
-        assert_eq!(describe_choice("1 2s 3sw 4s", DEFAULT_BOUNDS), "1 2 4: promoted n2 and n4");
-        assert_eq!(describe_choice("1 2 3w 4s", DEFAULT_BOUNDS), "no change", "a healthy voter keeps its vote");
-        assert_eq!(describe_choice("1 2x 3w 4s", DEFAULT_BOUNDS), "1 3 4: lost contact with n2, replaced by n4");
+    fn votes_spread_over_the_zones_and_a_witness() {
+        for (nodes, expected) in [
+            ("1 2sw", "no change"),
+            ("1 2s 3s 4sw", "1 2 4: promoted n2 and n4"),
+            ("1 2x 3w 4s", "1 3 4: lost contact with n2, replaced by n4"),
+            ("1A 2B 3gw 4sA", "1 2 4: lost contact with n3, replaced by n4"),
+            ("1A 2B 3sw 4A", "1 2 3: promoted n3 in place of n4, to spread the votes over the sites"),
+            ("1A 2A 3B 4sw", "1 3 4: promoted n4 in place of n2, to spread the votes over the sites"),
+            ("1 2 3 4sw", "1 2 4: promoted n4 in place of n3, to spread the votes over the sites"),
+            ("1A 2A 3A 4B 5B 6sB 7sw", "1 2 4 5 7: promoted n7 in place of n3, to spread the votes over the sites"),
+            ("1A 2A 3A 4B 5w", "1 4 5: moved n2 and n3 to standby, so that no site holds a majority of the votes"),
+            ("1A 2A 3B 4xB 5w 6sA", "1 3 5: lost contact with n4; no replacement is available"),
+            ("1A 2B 3w 4sA 5sA", "no change"),
+            ("1A 2B 3?w 4sA 5sA", "no change"),
+            ("1A 2A 3?B 4sw", "no change"),
+            ("1A 2A 3B 4bw", "no change"),
+            ("1A 2A 3A 4A 5A 6sA", "no change"),
+            ("1 2 3w 4sw", "no change"),
+        ] {
+            assert_eq!(describe_choice(nodes, DEFAULT_BOUNDS), expected, "{nodes}");
+        }
+        assert_eq!(describe_choice("1A 2A 3A 4B 5w", Bounds { min: 5, max: 5 }), "no change");
     }
 
     #[test]
@@ -349,8 +416,13 @@ mod tests {
             Just(VotingEligibility::Witness),
             Just(VotingEligibility::Learner)
         ];
-        (reachability, eligibility, any::<bool>(), any::<bool>()).prop_map(
-            move |(reachability, eligibility, votes, ready)| VoterCandidate {
+        (reachability, eligibility, any::<bool>(), any::<bool>(), 0..4).prop_map(
+            move |(reachability, eligibility, votes, ready, zone)| VoterCandidate {
+                site: match zone {
+                    _ if eligibility == VotingEligibility::Witness => Site::Witness,
+                    0 => Site::Unknown(id),
+                    zone => Site::Zone(zone.to_string()),
+                },
                 id,
                 name: format!("n{id}"),
                 eligibility,
@@ -380,7 +452,7 @@ mod tests {
             candidates.push(VoterCandidate {
                 id: 1, name: "n1".into(), eligibility: VotingEligibility::Voter, votes: true,
                 reachability: Reachability::Up, ready: false,
-                replaces: None,
+                replaces: None, site: Site::Zone("1".into()),
             });
             let bounds = Bounds { min: 1, max: max * 2 + 1 };
             if let Some(choice) = choose(&candidates, 1, bounds, in_maintenance) {
@@ -397,6 +469,16 @@ mod tests {
                     candidate.ready &= !candidate.votes;
                 }
                 prop_assert_eq!(choose(&candidates, 1, bounds, in_maintenance), None, "the choice converges");
+            }
+            if let Some(choice) = spread(&candidates, 1, bounds).filter(|_| !in_maintenance) {
+                for candidate in &mut candidates {
+                    let votes = choice.voters.contains(&candidate.id);
+                    prop_assert!(!votes || candidate.reachability == Reachability::Up);
+                    (candidate.ready, candidate.votes) = (!votes && (candidate.ready || candidate.votes), votes);
+                }
+                prop_assert!(choice.voters.len() % 2 == 1 && choice.voters.contains(&1));
+                prop_assert_eq!(choose(&candidates, 1, bounds, false), None, "the spread is not undone");
+                prop_assert_eq!(spread(&candidates, 1, bounds), None, "the spread converges");
             }
         }
     }
