@@ -9,6 +9,7 @@ mod leaderless;
 mod link;
 mod message;
 mod overload;
+mod replication;
 pub(crate) mod route;
 mod same_cluster;
 pub(crate) mod target;

@@ -51,6 +51,10 @@ const STORAGE_BYTES_MIN: u64 = 1 << 20;
 /// Minimum retention of unreferenced content: enough for a small publish on a slow disk.
 const CONTENT_RETENTION_MIN: Duration = Duration::from_secs(30);
 
+/// The default of `timing.lease_ttl` with the `wan` profile. Renewals may then fail for 8 s, which covers its election
+/// between voters that are 500 ms apart.
+const WAN_LEASE_TTL: Duration = Duration::from_secs(20);
+
 /// Default data directory. Only one agent per machine can use it.
 const DATA: &str = "/var/lib/leaseward";
 
@@ -131,7 +135,7 @@ pub(crate) struct Cluster {
 pub(crate) struct TimingSettings {
     /// Raft timing.
     pub(crate) profile: Profile,
-    /// TTL of the machine's session; at least 200 ms. Default: `3s`; `30s` on PostgreSQL.
+    /// TTL of the machine's session; at least 200 ms. Default: `3s`; `20s` with `wan`; `30s` on PostgreSQL.
     pub(crate) lease_ttl: DurationSetting,
 }
 
@@ -145,11 +149,11 @@ impl Default for TimingSettings {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Profile {
-    /// For a local network.
+    /// For most networks. Its timeouts grow with the measured round trip.
     Default,
     /// For machines next to each other.
     Fast,
-    /// For machines far apart.
+    /// For links that often stall for seconds.
     Wan,
 }
 
@@ -338,6 +342,8 @@ impl Settings {
         let has = |section: &str, key: &str| table.get(section).is_some_and(|keys| keys.get(key).is_some());
         if settings.leasing.backend == Backend::Postgres && !has("timing", "lease_ttl") {
             settings.timing.lease_ttl.0 = leasing::LEASE_TTL;
+        } else if settings.timing.profile == Profile::Wan && !has("timing", "lease_ttl") {
+            settings.timing.lease_ttl.0 = WAN_LEASE_TTL;
         }
         if table.get("backup").and_then(toml::Value::as_table).is_some_and(|keys| !keys.is_empty()) {
             settings.backup.enabled.get_or_insert(true);

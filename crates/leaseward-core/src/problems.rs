@@ -20,6 +20,7 @@ pub(crate) mod objects;
 pub(crate) mod quorum;
 pub(crate) mod servers;
 pub(crate) mod services;
+mod sites;
 mod strays;
 pub(crate) mod survey;
 pub(crate) mod text;
@@ -55,6 +56,7 @@ pub(crate) fn find(sources: Sources<'_>) -> Vec<Problem> {
     let mut problems = Vec::from_iter((!sources.has_leader).then(|| nodes::no_leader(replica, now_ms)));
     problems.extend(servers::find(state, now_ms));
     problems.extend(nodes::find(survey, state, replica.leasing().database.is_some()));
+    problems.extend(sites::find(survey, state).into_iter().filter(|_| replica.leasing().database.is_none()));
     problems.extend(backups::find(survey, now_ms));
     problems.extend(objects::machines(replica, state));
     problems.extend(objects::config(state, sources.lost_versions));

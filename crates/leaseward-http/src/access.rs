@@ -20,6 +20,7 @@ use axum::extract::{Request, State};
 use axum::http::{Extensions, HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use leaseward_raft::internal::network_allowance;
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::tls::tokens::{self, Bearer};
 use leaseward_state::access::{AccessToken, Credential, Permission, Role};
@@ -214,7 +215,7 @@ async fn authorization_state(api: &Api, needs_leader: bool, reads_log: bool) -> 
         return Ok(local);
     }
     let now = if !needs_leader {
-        match timeout(HEAR_WITHIN, api.read_linearizable()).await {
+        match timeout(HEAR_WITHIN + network_allowance(&api.replica), api.read_linearizable()).await {
             Ok(Ok(now)) => now,
             // Its response would include entries that are not applied yet, so the tokens in those count.
             _ if reads_log => {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use leaseward_core::internal::problems::database_risks;
 use leaseward_raft::Replica;
+use leaseward_raft::internal::network_allowance;
 use leaseward_state::{Code, State};
 
 use crate::limits::STATUS_READ_WITHIN;
@@ -30,7 +31,8 @@ pub(crate) fn local(replica: &Replica, state: &State) -> Leasing {
 /// database.
 pub(crate) fn status_read_timeout(replica: &Replica) -> std::time::Duration {
     let own = replica.leasing();
-    if own.problem.is_some() { STATUS_READ_WITHIN } else { STATUS_READ_WITHIN + 2 * own.commit_allowance }
+    let commits = if own.problem.is_some() { Default::default() } else { 2 * own.commit_allowance };
+    STATUS_READ_WITHIN + network_allowance(replica).max(commits)
 }
 
 /// Adds the database's problem to an error that it explains. The code stays: clients retry and change nodes by it.

@@ -56,7 +56,7 @@ pub const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a read waits for the leader to report remaining times. The response omits them after that.
 pub(crate) const REMAINING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The same for a stale read, which must stay prompt without a leader. It covers a round trip between continents.
+/// The same for a stale read, which must stay prompt without a leader.
 pub(crate) const STALE_REMAINING_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Added to [`WAIT_MAX`] to give the timeout of a request that sets none.

@@ -30,7 +30,7 @@ use leaseward_core::CancellationToken;
 use leaseward_os::internal::TaskSet;
 use leaseward_raft::limits::IDLE_TIMEOUT;
 use leaseward_raft::net::caller::starts_handshake;
-use leaseward_raft::net::internal::{Throttle, Traffic};
+use leaseward_raft::net::internal::{Path, Throttle, Traffic, Yielding};
 use leaseward_raft::net::origin::Origin;
 use leaseward_raft::net::slots::{Slot, Slots};
 use leaseward_raft::net::transport::Duplex;
@@ -93,6 +93,7 @@ async fn accept(stream: TcpStream, slot: &Slot, tls: Option<Tls>) -> io::Result<
     stream.set_nodelay(true).ok();
     let origin = Arc::new(Origin::of(&stream));
     let is_tls = starts_handshake(&stream).await?;
+    let stream = Yielding::new(stream, Path::for_bulk());
     Ok(match tls.filter(|_| is_tls).and_then(|tls| tls.credentials()) {
         Some(own) => (Box::new(own.accept(Port::Api, slot.track(stream)).await?.0), Source::Tls(origin)),
         None => (Box::new(slot.track(stream)), Source::Plaintext(origin)),

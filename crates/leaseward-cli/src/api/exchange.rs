@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use super::leaderless::{is_cut_off, lacks_leader};
 use super::link::{Failure, Link};
+use super::replication::replicates;
 use super::{Api, not_leaseward_error, problem};
 use crate::output::diagnostic::Diagnostic;
 
@@ -175,7 +176,10 @@ impl Api {
                 let upload_timeout = left + Duration::from_secs(sent as u64 / UPLOAD_RATE_MIN);
                 timeout(upload_timeout, until_probes_fail(&http, host, self.target.timeout)).await.ok();
             }
-            sleep_until(deadline).await;
+            match replicates(method, path) {
+                true => self.until_replication_stalls(address, deadline).await,
+                false => sleep_until(deadline).await,
+            }
         };
         let mut response = tokio::select! {
             biased;

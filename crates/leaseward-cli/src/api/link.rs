@@ -1,14 +1,14 @@
 //! Sends HTTP requests in plaintext or over TLS.
 //!
 //! reqwest builds every request. HTTPS goes through a connector of our own, which shares the peer port's verification
-//! of nodes and its typed errors, and keeps reqwest's platform verifier out of the build.
+//! of nodes and its typed errors, and keeps reqwest's platform verifier out of the build. Its uploads yield to other
+//! traffic.
 
 use std::error::Error as _;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
 use axum::http::Uri;
 use hyper_util::client::legacy::Client;
@@ -16,7 +16,8 @@ use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use leaseward_os::internal::SocketPath;
 use leaseward_raft::BoxedFuture;
-use leaseward_raft::limits::{HELLO_TIMEOUT, IDLE_TIMEOUT};
+use leaseward_raft::limits::{CONNECT_TIMEOUT, HELLO_TIMEOUT, IDLE_TIMEOUT};
+use leaseward_raft::net::internal::{self as net, Yielding, allowance};
 use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::tls::{ClientTls, Port, TlsError};
 use reqwest::{Body, Method, Request, RequestBuilder, Response};
@@ -25,8 +26,6 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
 use crate::output::printer::note;
-
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// A pool of connections. Clones share it.
 #[derive(Debug, Clone)]
@@ -144,9 +143,12 @@ impl tower_service::Service<Uri> for Dialer {
         let (tls, address) =
             (self.0.clone(), format!("{}:{}", uri.host().unwrap_or(""), uri.port_u16().unwrap_or(443)));
         Box::pin(async move {
+            let began = Instant::now();
             let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&address)).await??;
             stream.set_nodelay(true)?;
-            let stream = timeout(HELLO_TIMEOUT, tls.connect(Port::Api, &address, stream)).await??;
+            let (time_limit, stream) =
+                (HELLO_TIMEOUT + allowance(began.elapsed()), Yielding::new(stream, net::Path::for_bulk()));
+            let stream = timeout(time_limit, tls.connect(Port::Api, &address, stream)).await??;
             Ok(TokioIo::new(Box::new(stream) as Box<dyn Verified>))
         })
     }

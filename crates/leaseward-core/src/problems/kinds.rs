@@ -82,6 +82,8 @@ kinds! {
     VOTER_BEHIND = "voter_behind", Warning, degrades: true, after: 15;
     VOTERS_APART = "voters_apart", Warning, degrades: true, after: 60;
     VOTERS_MISSING = "voters_missing", Warning, degrades: true, after: 300;
+    VOTES_NOT_SPREAD = "votes_not_spread", Warning, degrades: true, after: 300;
+    TTL_TOO_SHORT = "ttl_too_short", Warning, degrades: false, after: 300;
     SINGLE_VOTER = "single_voter", Warning, degrades: true, after: 60;
     DATABASE_UNUSABLE = "database_unusable", Warning, degrades: true, after: 15;
     DATABASE_AT_RISK = "database_at_risk", Warning, degrades: false, after: 60;
@@ -113,6 +115,7 @@ kinds! {
     CERTIFICATE_EXPIRING = "certificate_expiring", Warning, degrades: false, after: 2;
     RECEIVER_FAILING = "receiver_failing", Warning, degrades: false, after: 60;
     RECEIVER_UNUSABLE = "receiver_unusable", Warning, degrades: false, after: 15;
+    NODE_CATCHING_UP = "node_catching_up", Info, degrades: false, after: 300;
     OPEN_ACCESS = "open_access", Info, degrades: false, after: 0;
     PLAINTEXT_ACCEPTED = "plaintext_accepted", Info, degrades: false, after: 0;
     CA_ROTATING = "ca_rotating", Info, degrades: false, after: 0;

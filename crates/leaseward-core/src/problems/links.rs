@@ -8,11 +8,11 @@ use leaseward_raft::internal::set_unreachable;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{Purpose, RpcRequest};
 use leaseward_raft::{NodeId, Replica};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use crate::limits::LOCAL_CHECK_INTERVAL;
 
-/// Only a link that stays silent for this long counts as broken, however far away the peer is.
+/// Only a link that stays silent for this long counts as broken.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The pause between the probes of a peer that does not respond. A survey waits longer than this for a fresh result.
@@ -56,8 +56,8 @@ pub async fn watch_links(replica: Replica) {
 async fn probe_after(replica: Replica, peer: NodeId, pause: Duration) -> (NodeId, bool) {
     sleep(pause).await;
     for _ in 0..2 {
-        let request = replica.ask(peer, Purpose::Control, &RpcRequest::Status, PROBE_TIMEOUT);
-        if let Ok(Ok(_) | Err(CallError::Refused { .. })) = timeout(PROBE_TIMEOUT, request).await {
+        let response = replica.ask(peer, Purpose::Control, &RpcRequest::Status, PROBE_TIMEOUT).await;
+        if let Ok(_) | Err(CallError::Refused { .. }) = response {
             return (peer, true);
         }
     }

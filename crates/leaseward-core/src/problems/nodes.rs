@@ -5,6 +5,7 @@ use leaseward_state::internal::notify::Problem;
 use leaseward_state::{Code, State, UnixMillis};
 
 use super::kinds::{self, Kind};
+use super::sites;
 use super::survey::{Survey, SurveyedNode};
 use super::text::duration_text;
 use crate::limits::CLOCK_OFFSET_WARN_MS;
@@ -34,7 +35,7 @@ pub(super) fn find(survey: &Survey, state: &State, has_database: bool) -> Vec<Pr
     }
     problems.extend(others.iter().flat_map(|node| node_problems(survey, node)));
     problems.extend(survey.broken_links().into_iter().map(broken_link));
-    problems.extend(missing_votes(voters.len(), &others, state.policy().voters_max, has_database));
+    problems.extend(missing_votes(voters.len(), &others, sites::voters_wanted(survey, state), has_database));
     problems.extend(clock_offset(survey));
     problems
 }
@@ -50,6 +51,8 @@ fn node_problems(survey: &Survey, node: &SurveyedNode) -> Vec<Problem> {
         problems.push(coded(kinds::DATABASE_UNUSABLE, code, text));
     } else if node.is_behind {
         problems.push(behind(survey, node));
+    } else if let Some(progress) = survey.transfer_to(node.id) {
+        problems.push(kinds::NODE_CATCHING_UP.of("node", name, format!("node {name} is catching up: {progress}")));
     }
 
     if response.is_disk_full {
@@ -109,9 +112,11 @@ fn behind(survey: &Survey, node: &SurveyedNode) -> Problem {
     }
 
     // Until a node has replayed its log, it reports an empty one.
-    let text = match node.response.status.as_ref().is_some_and(|(status, _)| status.last_index == 0) {
-        true => format!("voter {name} is still starting, and cannot vote yet"),
-        false => format!("voter {name} is still catching up, and is no spare yet"),
+    let is_empty = node.response.status.as_ref().is_some_and(|(status, _)| status.last_index == 0);
+    let text = match survey.transfer_to(node.id) {
+        Some(progress) => format!("voter {name} is still catching up, and is no spare yet: {progress}"),
+        None if is_empty => format!("voter {name} is still starting, and cannot vote yet"),
+        None => format!("voter {name} is still catching up, and is no spare yet"),
     };
     kinds::VOTER_STARTING.of("node", name, text)
 }

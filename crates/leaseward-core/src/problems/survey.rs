@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use leaseward_os::internal::TaskSet;
+use leaseward_raft::internal::network_allowance;
 use leaseward_raft::net::connection::CallError;
 use leaseward_raft::net::wire::{NodeStatus, Purpose, RpcRequest, RpcResponse};
 use leaseward_raft::runtime::clock::wall_millis;
@@ -14,7 +15,7 @@ use leaseward_raft::{NodeId, NodeInfo, Replica, VotingEligibility};
 use leaseward_state::feature::{ENDURANCE, NODE_STATS, NODES_SAY_FULL};
 use leaseward_state::internal::{NodeHealth, NodeHealthPoll, Respond, SafetyRule};
 use leaseward_state::{Code, Revision};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use crate::limits::{CONTENT_LATE_AFTER, SURVEY_TIMEOUT};
 
@@ -99,7 +100,7 @@ impl Survey {
         let leader = survey.nodes.iter().find(|node| node.leads).and_then(|node| node.response.status.as_ref());
         let (newest, committed) = leader.map(|(status, _)| (status.last_index, status.applied_index)).unzip();
         let has_log = replica.leasing().database.is_none() && !SafetyRule::VoterBehind.is_disabled();
-        let deadline = Instant::now() + SURVEY_TIMEOUT;
+        let deadline = Instant::now() + SURVEY_TIMEOUT + network_allowance(replica);
         loop {
             for node in &mut survey.nodes {
                 let last_index = node.response.status.as_ref().map(|(status, _)| status.last_index);
@@ -126,6 +127,19 @@ impl Survey {
         let misses = |from: &SurveyedNode, to: &SurveyedNode| from.response.health.unreachable.contains(&to.id);
         let pairs = voters().flat_map(|from| voters().map(move |to| (from, to)));
         pairs.filter(|(from, to)| misses(from, to) && (from.id < to.id || !misses(to, from))).collect()
+    }
+
+    /// Returns how many voters work, and would still work without the nodes of these names.
+    #[must_use]
+    pub fn voters_without(&self, lost: &[String]) -> usize {
+        let is_left = |node: &&SurveyedNode| node.votes && node.response.is_up && !lost.contains(&node.info.name);
+        self.nodes.iter().filter(is_left).count()
+    }
+
+    /// Describes the snapshot that a node is receiving, if it is.
+    pub(super) fn transfer_to(&self, id: NodeId) -> Option<String> {
+        let (sent, size) = self.nodes.iter().find(|node| node.leads)?.response.health.transfers.get(&id)?;
+        Some(format!("it has received {}% of a snapshot of {:.1} MB", sent * 100 / size.max(&1), *size as f64 / 1e6))
     }
 
     /// Returns how many voters may fail, whichever they are, if the cluster needs `needed` of them.
@@ -181,16 +195,15 @@ fn own_response(replica: &Replica) -> NodeResponse {
     }
 }
 
-/// Returns `None` at the timeout, which also covers the wait for a connection.
-async fn send_request(replica: &Replica, node: NodeId, request: RpcRequest) -> Option<Result<RpcResponse, CallError>> {
-    timeout(4 * SURVEY_TIMEOUT, replica.ask(node, Purpose::Control, &request, SURVEY_TIMEOUT)).await.ok()
+async fn send_request(replica: &Replica, node: NodeId, request: RpcRequest) -> Result<RpcResponse, CallError> {
+    replica.ask(node, Purpose::Control, &request, SURVEY_TIMEOUT).await
 }
 
 async fn query_node(replica: &Replica, node: NodeId) -> NodeResponse {
     let began = Instant::now();
     let status = match send_request(replica, node, RpcRequest::Status).await {
-        Some(Ok(RpcResponse::Status(status))) => *status,
-        Some(Err(CallError::Refused { code, why })) => {
+        Ok(RpcResponse::Status(status)) => *status,
+        Err(CallError::Refused { code, why }) => {
             return match Code::parse(&code) {
                 Some(Code::WrongCluster) => NodeResponse { instead: Some(why), ..NodeResponse::default() },
                 Some(Code::NodeFailed | Code::NodeOpening) => {
@@ -204,7 +217,7 @@ async fn query_node(replica: &Replica, node: NodeId) -> NodeResponse {
     let (level, mut response) = (status.feature_level, response_from_status(replica, status, began.elapsed()));
 
     let request_if = async |is_supported: bool, request| {
-        if is_supported { send_request(replica, node, request).await?.ok() } else { None }
+        if is_supported { send_request(replica, node, request).await.ok() } else { None }
     };
     let sent = wall_millis();
     let ((stats, received), full, health, database) = tokio::join!(

@@ -12,6 +12,7 @@ use axum::http::{Extensions, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::unfold;
 use leaseward_core::internal::problems::Survey;
+use leaseward_raft::internal::network_allowance;
 use leaseward_state::Command;
 use leaseward_state::audit::Action;
 use leaseward_state::feature::PRINCIPALS;
@@ -102,7 +103,11 @@ async fn record_download(api: &Api, extensions: &Extensions) {
     let principal = Source::from_extensions(extensions).principal(extensions.get::<Caller>(), &api.shared.name);
     let audit_record = Command::Note(Action { action: "download_backup".to_owned(), object: "cluster".to_owned() });
     if !matches!(
-        timeout(AUDIT_TIMEOUT, api.replica.propose(audit_record.by(principal.clone()).into())).await,
+        timeout(
+            AUDIT_TIMEOUT + network_allowance(&api.replica),
+            api.replica.propose(audit_record.by(principal.clone()).into())
+        )
+        .await,
         Ok(Ok(_))
     ) {
         warn!(principal = %principal, "the audit log may lack this download of a backup");

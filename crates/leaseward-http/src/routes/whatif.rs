@@ -2,8 +2,11 @@
 
 use axum::Json;
 use axum::extract::State;
-use leaseward_failover::predict::{foresee_deaths, loss_of};
-use leaseward_state::MachineName;
+use leaseward_core::internal::problems::Survey;
+use leaseward_failover::predict::{Foreseen, foresee_deaths, loss_of};
+use leaseward_state::server::Server;
+use leaseward_state::text::counted;
+use leaseward_state::{MachineName, ServerName};
 use serde::Deserialize;
 use utoipa::IntoParams;
 use utoipa_axum::router::OpenApiRouter;
@@ -24,13 +27,14 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 struct WhatIfParams {
-    /// Comma-separated names of the machines that are assumed to fail.
+    /// Comma-separated names of the machines and nodes that are assumed to fail.
     down: String,
 }
 
 /// Predicts which servers would move where, and how long that would take, if the given machines crashed.
 ///
-/// Nothing changes: the leader's failover planner runs on a copy of the state.
+/// Nothing changes: the leader's failover planner runs on a copy of the state. If too few voters would remain, the
+/// summary begins with `the cluster would lose its quorum`, and every running server stops.
 #[utoipa::path(get, path = "/v1/whatif", params(WhatIfParams), responses((status = 200, body = Prediction)))]
 async fn deaths(
     State(api): State<Api>,
@@ -38,14 +42,40 @@ async fn deaths(
     Params(params): Params<WhatIfParams>,
 ) -> Result<At<Json<Prediction>>, Fault> {
     let state = api.read(&fresh).await?;
-    let mut machines = Vec::new();
+    let survey = Survey::take(&api.replica).await;
+    let (mut names, mut machines) = (Vec::new(), Vec::new());
     for item in params.down.split(',').map(str::trim) {
-        let machine: MachineName = name(item)?;
-        state.machine(&machine).ok_or_else(|| not_found("machine", &machine))?;
-        machines.push(machine);
+        let host: MachineName = name(item)?;
+        names.push(host.to_string());
+        if state.machine(&host).is_some() {
+            machines.push(host);
+        } else if survey.nodes.iter().all(|node| node.info.name != item) {
+            return Err(not_found("machine", &host));
+        }
     }
-    let names: Vec<_> = machines.iter().map(ToString::to_string).collect();
     let event = format!("{} down", names.join(", "));
+
+    // The planner assumes a leader that commits its decisions.
+    let voters = survey.nodes.iter().filter(|node| node.votes).count();
+    let (left, needed) = (survey.voters_without(&names), api.replica.voters_needed(voters));
+    if left < needed {
+        let sentence = format!(
+            "the cluster would lose its quorum: {left} of {} would remain, and it needs {needed}; every server would \
+             stop, and none would fail over",
+            counted(voters, "voter")
+        );
+        return Ok(At(state.revision(), Json(Prediction { sentence, ..prediction(&state, event, &all_stop(&state)) })));
+    }
+
     let servers = prediction(&state, event, &foresee_deaths(&state, &machines));
     Ok(At(state.revision(), Json(service::view::predict(servers, &state, &loss_of(&state, &machines)))))
+}
+
+fn all_stop(state: &leaseward_state::State) -> Vec<Foreseen> {
+    let stop = |(name, server): (&ServerName, &Server)| {
+        let (from, why_not) =
+            (Some(server.assignment()?.machine.clone()), Some("the cluster has no quorum".to_owned()));
+        Some(Foreseen { server: name.clone(), from, to: None, wait_ms: None, start_ms: None, why_not })
+    };
+    state.servers().filter_map(stop).collect()
 }

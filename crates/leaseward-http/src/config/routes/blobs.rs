@@ -7,9 +7,12 @@ use axum::extract::rejection::BytesRejection;
 use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use leaseward_raft::internal::bulk_bytes_sent;
 use leaseward_state::{Code, SetName};
 use leaseward_sync::digest_of;
 use leaseward_sync::format::frame;
+use serde::Serialize;
+use utoipa::ToSchema;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
@@ -24,7 +27,22 @@ pub(crate) fn routes() -> OpenApiRouter<Api> {
     let names = OpenApiRouter::new().routes(routes!(missing)).layer(DefaultBodyLimit::max(NAMES_BYTES_MAX));
     let blobs = OpenApiRouter::new().routes(routes!(put, get)).layer(DefaultBodyLimit::max(BLOB_BYTES_MAX));
     let frames = OpenApiRouter::new().routes(routes!(put_many)).layer(DefaultBodyLimit::max(FRAMES_BYTES_MAX));
-    names.merge(blobs).merge(frames)
+    names.merge(blobs).merge(frames).routes(routes!(replication))
+}
+
+/// Returns how much content this node has sent to other nodes.
+///
+/// A publish returns once a majority of the voters has its content. While this counter grows, it is still in progress.
+#[utoipa::path(get, path = "/v1/blobs/replication", responses((status = 200, body = Replication)))]
+async fn replication(State(api): State<Api>, Params(NoParams {}): Params<NoParams>) -> Json<Replication> {
+    Json(Replication { sent_bytes: bulk_bytes_sent(&api.replica) })
+}
+
+/// The progress of a node's transfers to other nodes.
+#[derive(Debug, Serialize, ToSchema)]
+struct Replication {
+    /// The bytes sent on the current connections for content and snapshots. It falls when one of them is replaced.
+    sent_bytes: u64,
 }
 
 /// Returns which of the given blobs this node lacks.
