@@ -3,3 +3,4 @@
 mod hosts;
 mod links;
 mod silent;
+mod sites;

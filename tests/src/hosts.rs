@@ -18,6 +18,7 @@ pub mod monitor;
 pub mod network;
 pub mod outage;
 pub mod probe;
+mod publish;
 pub mod service;
 pub mod watch;
 

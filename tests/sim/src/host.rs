@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use leaseward::SetName;
 use leaseward_raft::BoxedFuture;
+use leaseward_raft::net::internal::Socket;
 use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::runtime::clock::ClockKind;
 use leaseward_raft::runtime::disk::Disk;
@@ -354,9 +355,14 @@ impl simulation::Host for Host {
     }
 
     fn connect(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Duplex>>> {
+        let socket = self.connect_socket(address);
+        Box::pin(async move { socket.await.map(|socket| socket as Box<dyn Duplex>) })
+    }
+
+    fn connect_socket(&self, address: &str) -> BoxedFuture<'static, io::Result<Box<dyn Socket>>> {
         let this = self.this.upgrade().expect("the world keeps its hosts");
         let stream = net::connect(&this, address);
-        Box::pin(async move { stream.await.map(|stream| Box::new(stream) as Box<dyn Duplex>) })
+        Box::pin(async move { stream.await.map(|stream| Box::new(stream) as Box<dyn Socket>) })
     }
 
     fn listen(&self, _: SocketAddr) -> io::Result<Box<dyn Accept>> {

@@ -3,8 +3,9 @@
 //! Bytes arrive once and in order, or the stream breaks. Bytes blocked by a partition are retransmitted. A process that
 //! exits closes its streams. A machine that loses power closes nothing, and its peers notice after the same delay as
 //! with a real kernel. Packet loss, duplication and reordering are modelled as delay, which is all that a stream
-//! exposes. Streams on one path share its bandwidth. Full windows are not modelled.
+//! exposes. Streams on one path share its bandwidth. Windows are modelled only on a link with a router queue.
 
+mod congestion;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -19,6 +20,7 @@ use leaseward_raft::limits::UNACKNOWLEDGED_MAX;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use self::congestion::Congestion;
 use crate::clocks::{At, MS};
 use crate::trace::Trace;
 
@@ -83,6 +85,8 @@ pub struct Link {
     pub delay: (At, At),
     /// The bandwidth. Excess bytes queue. `None` is unlimited.
     pub bytes_per_ms: Option<u64>,
+    /// How long that queue may get before it drops packets. `None` is unlimited.
+    pub queue: Option<At>,
     /// The percentage of packets that are lost, and retransmitted with backoff.
     pub loses_percent: u8,
 }
@@ -95,6 +99,8 @@ enum Event {
     Opened(u64, bool),
     /// The next bytes of a stream, from this end.
     Bytes(u64, usize),
+    /// This end gets the acknowledgement of so many bytes, after this round trip.
+    Acknowledged(u64, usize, usize, At),
     /// This end learns that the stream is broken.
     Broken(u64, usize),
 }
@@ -128,6 +134,7 @@ struct End {
     /// The machine does not know it any more.
     lost: bool,
     waker: Option<Waker>,
+    congestion: Option<Congestion>,
 }
 
 impl Net {
@@ -136,7 +143,7 @@ impl Net {
     pub fn new(seed: u64, addresses: &[SocketAddr], trace: Trace) -> Self {
         let nodes =
             addresses.iter().map(|address| Node { address: *address, powered: false, listening: None, firewall: None });
-        let default_link = Link { cut: false, delay: (MS, 2 * MS), bytes_per_ms: None, loses_percent: 0 };
+        let default_link = Link { cut: false, delay: (MS, 2 * MS), bytes_per_ms: None, queue: None, loses_percent: 0 };
         let inner = Inner {
             random: SmallRng::seed_from_u64(seed),
             trace,
@@ -170,6 +177,12 @@ impl Net {
     #[must_use]
     pub fn is_cut(&self, from: usize, to: usize) -> bool {
         self.lock().links[from][to].cut
+    }
+
+    /// Returns how long a packet would now wait in the queue of this direction.
+    #[must_use]
+    pub fn backlog(&self, from: usize, to: usize, now: At) -> At {
+        self.lock().busy_until[from][to].saturating_sub(now)
     }
 
     /// Draws how long a packet takes between a host and the last one. Returns `None` if either direction is cut.
@@ -274,12 +287,27 @@ impl Inner {
         *busy
     }
 
+    /// Returns the congestion control of a stream's end, if its link has a router queue.
+    fn congestion(&mut self, id: u64, side: usize) -> Option<&mut Congestion> {
+        let ends = &mut self.streams.get_mut(&id)?.ends;
+        let (from, to) = (ends[side].host, ends[1 - side].host);
+        self.links[from][to].queue.filter(|_| from != to)?;
+        let round_trip = self.links[from][to].delay.0 + self.links[to][from].delay.0;
+        Some(ends[side].congestion.get_or_insert_with(|| Congestion::new(round_trip)))
+    }
+
     /// Sends one packet of a stream, after those before it.
     fn send(&mut self, id: u64, side: usize, now: At, packet: Option<Vec<u8>>) {
         let Some(pair) = self.streams.get(&id) else { return };
         let (from, to) = (pair.ends[side].host, pair.ends[1 - side].host);
         let bytes = packet.as_ref().map_or(0, Vec::len);
-        let at = self.transmitted_at(from, to, now, bytes) + self.delay(from, to);
+        let is_dropped = self.links[from][to].queue.is_some_and(|queue| self.busy_until[from][to] > now + queue);
+        let mut at = self.transmitted_at(from, to, now, bytes) + self.delay(from, to);
+        if let Some(congestion) = self.congestion(id, side) {
+            at += congestion.send(bytes, is_dropped, now);
+            let acknowledged = at + self.delay(to, from);
+            self.push(acknowledged, Event::Acknowledged(id, side, bytes, acknowledged - now));
+        }
         let Some(pair) = self.streams.get_mut(&id) else { return };
         let end = &mut pair.ends[side];
         end.last_at = end.last_at.max(at);
@@ -301,6 +329,12 @@ impl Inner {
                 wakers.extend(pair.ends[0].waker.take());
             }
             Event::Bytes(id, side) => self.arrive(id, side, now, wakers),
+            Event::Acknowledged(id, side, bytes, round_trip) => {
+                if let Some(congestion) = self.streams.get_mut(&id).and_then(|it| it.ends[side].congestion.as_mut()) {
+                    congestion.acknowledge(bytes, round_trip);
+                    wakers.extend(congestion.waker.take());
+                }
+            }
             Event::Broken(id, side) => {
                 let Some(pair) = self.streams.get_mut(&id) else { return };
                 pair.ends[side].broken = true;

@@ -14,6 +14,7 @@ mod liveness;
 mod notifications;
 mod recovery;
 mod replicas;
+mod sites;
 mod tolerated;
 mod voters;
 mod write_path;
@@ -159,14 +160,14 @@ impl Scenario {
         ALL.iter().find(|scenario| scenario.name == name)
     }
 
-    /// Runs the scenario, and then heals all faults, unless it is in the liveness mode.
+    /// Runs the scenario, and then heals all faults, unless it is in the liveness mode or has several sites.
     #[must_use]
     pub fn run(&self, seed: u64, mutant: Option<Mutant>, print: bool) -> Harness {
         let mut harness = Harness::open(seed, (self.setup)(), mutant, print);
         if harness.is_passing() {
             (self.script)(&mut harness);
         }
-        if !harness.has(Workload::Liveness) {
+        if !harness.has(Workload::Liveness) && !matches!(harness.setup.backend, Backend::RaftWithWitness) {
             harness.heal();
         }
         harness.run_for(10 * MS);

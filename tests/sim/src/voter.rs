@@ -11,7 +11,7 @@ use leaseward_failover::master::{self, LeaderClock};
 use leaseward_raft::net::transport::Transport;
 use leaseward_raft::postgres::internal::DatabaseModel;
 use leaseward_raft::runtime::clock::{GrantClock, KernelClock, Reading};
-use leaseward_raft::{Replica, Settings, Start, StartOptions, Timing};
+use leaseward_raft::{Replica, Settings, Start, StartOptions, Timing, VotingEligibility};
 use leaseward_state::feature::FEATURE_LEVEL;
 use leaseward_state::order::Order;
 use leaseward_state::{MachineName, UnixMillis};
@@ -39,7 +39,12 @@ pub enum Backend {
     Raft,
     /// A model of PostgreSQL, with the default profile.
     Database(DatabaseModel),
+    /// Raft with the default profile, and the third voter as a witness.
+    RaftWithWitness,
 }
+
+/// The host of that witness.
+pub const WITNESS: usize = 2;
 
 /// Returns the settings of a voter whose release reads this feature level.
 #[must_use]
@@ -104,6 +109,9 @@ async fn run(
     let mut settings = settings(&host, level);
     if !matches!(backend, Backend::FastRaft) {
         settings.timing = Timing::default();
+    }
+    if matches!(backend, Backend::RaftWithWitness) && host.id() == WITNESS {
+        settings.standing = VotingEligibility::Witness;
     }
     let mut options = StartOptions::default();
     if let Backend::Database(model) = backend {

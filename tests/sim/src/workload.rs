@@ -9,6 +9,7 @@ pub(crate) mod placement;
 pub(crate) mod services;
 pub(crate) mod store;
 pub(crate) mod tokens;
+pub(crate) mod transfers;
 pub(crate) mod units;
 pub(crate) mod work;
 
@@ -46,6 +47,8 @@ pub enum Workload {
     Readiness,
     /// The liveness mode: the script defines the servers, some faults never end, and no operator repairs anything.
     Liveness,
+    /// A voter sends content to the other nodes, while a script asks for that.
+    Transfers,
 }
 
 /// Each server, and the one whose machine it shares.

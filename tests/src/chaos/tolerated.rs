@@ -157,7 +157,7 @@ async fn run_schedule(
     let mut last_event = "the start";
     let (began, mut random) = (Instant::now(), SmallRng::seed_from_u64(plan.seed));
     let mut kinds = plan.only.clone().unwrap_or_else(|| Kind::ALL.to_vec());
-    kinds.retain(|kind| plan.with_database || *kind != Kind::DatabaseLatency);
+    kinds.retain(|kind| kind.applies(plan.with_database));
     loop {
         let actions = match plan.exceeds {
             true => beyond_bounds(plan.ttl),

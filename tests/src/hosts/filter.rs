@@ -7,8 +7,10 @@ use std::fmt::Write as _;
 use std::io::Write as _;
 use std::net::IpAddr;
 use std::process::Stdio;
+use std::time::Duration;
 
 use leaseward_test_support::system_command;
+use leaseward_test_support::tolerated::{SLOW_LINK_KILOBITS, SLOW_LINK_QUEUE};
 
 use super::network::{LINK, Network, SWITCH};
 
@@ -61,22 +63,37 @@ impl Network {
     /// # Panics
     /// If `tc` is not there.
     pub fn set_rate(&self, host: &str, kilobits: Option<u32>) {
-        shape(&self.namespace(host), LINK, kilobits);
+        shape(&self.namespace(host), LINK, kilobits, QUEUE);
     }
 
     /// As [`Network::set_rate`], for what is sent to a host.
     pub fn set_rate_to(&self, host: &str, kilobits: Option<u32>) {
-        shape(&self.namespace(SWITCH), host, kilobits);
+        shape(&self.namespace(SWITCH), host, kilobits, QUEUE);
+    }
+
+    /// Gives a host the slow link of the tolerated faults, and a congestion control that fills its queue.
+    ///
+    /// # Panics
+    /// If `tc` is not there.
+    pub fn set_slow_link(&self, host: &str, is_slow: bool) {
+        // Unlike the default, which may be BBR, every kernel has this one. It applies to new connections.
+        self.within(host, || {
+            std::fs::write("/proc/sys/net/ipv4/tcp_congestion_control", "reno").expect("reno is allowed");
+        });
+        shape(&self.namespace(host), LINK, is_slow.then_some(SLOW_LINK_KILOBITS), SLOW_LINK_QUEUE);
     }
 }
 
-fn shape(namespace: &str, link: &str, kilobits: Option<u32>) {
+/// For how long a limited link queues packets before it drops them.
+const QUEUE: Duration = Duration::from_millis(400);
+
+fn shape(namespace: &str, link: &str, kilobits: Option<u32>, queue: Duration) {
     let mut tc = system_command("tc");
     tc.args(["-n", namespace, "qdisc"]);
     match kilobits {
         Some(rate) => {
             tc.args(["replace", "dev", link, "root", "tbf", "rate", &format!("{rate}kbit")]);
-            tc.args(["burst", "16kb", "latency", "400ms"]);
+            tc.args(["burst", "16kb", "latency", &format!("{}ms", queue.as_millis())]);
         }
         None => {
             tc.args(["del", "dev", link, "root"]).stderr(Stdio::null());

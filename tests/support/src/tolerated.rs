@@ -17,6 +17,12 @@ pub const LOSS_PERCENT: u8 = 1;
 /// The largest packet that [`Kind::LargePackets`] lets through, in bytes.
 pub const PACKET_BYTES_MAX: usize = 1_200;
 
+/// The bandwidth of the link of [`Kind::BulkTransfer`].
+pub const SLOW_LINK_KILOBITS: u32 = 2_000;
+
+/// For how long its router queues packets before it drops them.
+pub const SLOW_LINK_QUEUE: Duration = Duration::from_secs(1);
+
 /// The concurrent writes of [`Kind::Requests`].
 pub const BURST: usize = 200;
 
@@ -49,6 +55,8 @@ pub enum Kind {
     LeaderPort,
     LeaderBacklog,
     LargePackets,
+    SiteLink,
+    BulkTransfer,
     Restart,
     PlannedRestart,
     LogStall,
@@ -74,7 +82,7 @@ enum Bound {
 
 impl Kind {
     /// Every kind.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 24] = [
         Self::ClockBack,
         Self::ClockForward,
         Self::Loss,
@@ -91,6 +99,8 @@ impl Kind {
         Self::LeaderPort,
         Self::LeaderBacklog,
         Self::LargePackets,
+        Self::SiteLink,
+        Self::BulkTransfer,
         Self::Restart,
         Self::PlannedRestart,
         Self::LogStall,
@@ -121,6 +131,12 @@ impl Kind {
             }
             Self::LeaderBacklog => ("leader-backlog", "The leader accepts no new connection", Endless),
             Self::LargePackets => ("large-packets", "The leader receives no large packet", Endless),
+            Self::SiteLink => {
+                ("site-link", "The link between two sites breaks, and both reach a third Raft voter", Endless)
+            }
+            Self::BulkTransfer => {
+                ("bulk-transfer", "A Raft voter sends config or a snapshot over a slow link", Endless)
+            }
             Self::Restart => ("restart", "An agent is killed and starts again", Lasts(4)),
             Self::PlannedRestart => {
                 ("planned-restart", "An agent is stopped and starts again, also with another TTL", Lasts(2))
@@ -136,6 +152,16 @@ impl Kind {
     #[must_use]
     pub fn name(self) -> &'static str {
         self.row().0
+    }
+
+    /// Returns whether the fault is tolerated with this backend.
+    #[must_use]
+    pub fn applies(self, has_database: bool) -> bool {
+        match self {
+            Self::DatabaseLatency => has_database,
+            Self::SiteLink | Self::BulkTransfer => !has_database,
+            _ => true,
+        }
     }
 
     /// Returns whether it is a background fault. The others are interruptions, which come one at a time.
@@ -240,6 +266,13 @@ mod tests {
         let (name, description, bound) = kind.row();
         let bound = match (kind, bound) {
             (Kind::Loss, _) => format!("{LOSS_PERCENT}%, for any time"),
+            (Kind::BulkTransfer, _) => {
+                format!(
+                    "{} Mbit/s with {} s of queue, for any time",
+                    SLOW_LINK_KILOBITS / 1_000,
+                    SLOW_LINK_QUEUE.as_secs()
+                )
+            }
             (Kind::Requests, _) => format!("{BURST} at once"),
             (Kind::KeyLoad, _) => format!("{KEY_CLIENTS} clients and {KEY_WATCHERS} watchers, for any time"),
             (_, Bound::Step) => "Any size".to_owned(),

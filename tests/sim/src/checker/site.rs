@@ -48,6 +48,8 @@ pub(crate) struct Site {
     pub(crate) repaired: BTreeSet<usize>,
     /// Since when the cluster has known of the current boot of each agent's host, unless it has been lost since.
     pub(crate) known_since: BTreeMap<usize, At>,
+    /// The voter that sends content to the others.
+    pub(crate) sender: Option<usize>,
     /// The voter that should take the status next, and its response.
     pub(crate) status_request: Option<usize>,
     pub(crate) status: Option<Status>,

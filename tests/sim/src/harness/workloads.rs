@@ -77,6 +77,9 @@ impl Harness {
             if workloads.contains(&Workload::Liveness) {
                 crate::workload::liveness::start(host, &checker, replica);
             }
+            if workloads.contains(&Workload::Transfers) {
+                tokio::spawn(crate::workload::transfers::send(host.id(), checker.clone(), replica.clone()));
+            }
             if workloads.contains(&Workload::Keys) {
                 keys::start(host, &checker, replica);
             }
@@ -133,6 +136,7 @@ impl Harness {
                 | Workload::Keys
                 | Workload::Notifications
                 | Workload::Readiness
+                | Workload::Transfers
                 | Workload::Backups => {}
             }
         }
@@ -149,7 +153,7 @@ impl Harness {
                     self.checker.check_due_runs(self.world.now, work::EVERY_MS);
                 }
                 Workload::Store => self.settle_store(300 * MS),
-                Workload::Placement | Workload::Readiness | Workload::Liveness => {}
+                Workload::Placement | Workload::Readiness | Workload::Liveness | Workload::Transfers => {}
                 Workload::Backups => {
                     self.until("every voter has a backup of this generation", 30 * SECOND, |harness| {
                         let generation = harness.leader_state().map(|state| state.generation().0);

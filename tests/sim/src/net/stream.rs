@@ -7,7 +7,9 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use leaseward_os::internal::SendState;
 use leaseward_raft::BoxedFuture;
+use leaseward_raft::net::internal::Socket;
 use leaseward_raft::net::transport::Duplex;
 use leaseward_raft::runtime::simulation::Accept;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -87,7 +89,7 @@ impl AsyncRead for Stream {
 }
 
 impl AsyncWrite for Stream {
-    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(self: Pin<&mut Self>, context: &mut Context<'_>, mut bytes: &[u8]) -> Poll<io::Result<usize>> {
         // A dead process sends nothing more, although its tasks still run to the end of the step.
         if !self.host.count_write() {
             return Poll::Ready(Ok(bytes.len()));
@@ -97,6 +99,13 @@ impl AsyncWrite for Stream {
         let end = net.streams.get(&self.id).map(|pair| &pair.ends[self.side]);
         if end.is_none_or(|end| end.broken) {
             return Poll::Ready(Err(io::Error::from(io::ErrorKind::ConnectionReset)));
+        }
+        if let Some(congestion) = net.congestion(self.id, self.side) {
+            if congestion.room() == 0 {
+                congestion.waker = Some(context.waker().clone());
+                return Poll::Pending;
+            }
+            bytes = &bytes[..bytes.len().min(congestion.room())];
         }
         net.send(self.id, self.side, now, Some(bytes.to_vec()));
         Poll::Ready(Ok(bytes.len()))
@@ -110,6 +119,12 @@ impl AsyncWrite for Stream {
         let now = self.host.now();
         self.host.net().lock().send(self.id, self.side, now, None);
         Poll::Ready(Ok(()))
+    }
+}
+
+impl Socket for Stream {
+    fn send_state(&self) -> Option<SendState> {
+        self.host.net().lock().congestion(self.id, self.side).map(|congestion| congestion.state())
     }
 }
 

@@ -26,9 +26,9 @@ const HOOK_TIMEOUT_MS: u64 = 8_000;
 const SERVERS: usize = 6;
 
 /// The host of the machine that has no voter.
-const MEMBER: usize = 2 * VOTERS;
+pub(super) const MEMBER: usize = 2 * VOTERS;
 
-fn site() -> Setup {
+pub(super) fn site() -> Setup {
     Setup { voters: VOTERS, agents: VOTERS + 1, servers: SERVERS, workloads: &[Workload::Liveness], ..machines() }
 }
 
@@ -55,7 +55,7 @@ staged! {
 
 /// The spec of server `sI`. Other servers and the machines are given by their numbers.
 #[derive(Default)]
-struct Definition {
+pub(super) struct Definition {
     candidates: Vec<usize>,
     weight: u32,
     apart_from: Option<usize>,
@@ -66,7 +66,7 @@ struct Definition {
     has_preference: bool,
 }
 
-fn on(candidates: &[usize], weight: u32) -> Definition {
+pub(super) fn on(candidates: &[usize], weight: u32) -> Definition {
     Definition { candidates: candidates.to_vec(), weight, ..Definition::default() }
 }
 
@@ -79,7 +79,7 @@ fn server(number: usize) -> ServerName {
 }
 
 /// Defines servers in a cluster without faults, and waits until those run that can.
-fn define(harness: &mut Harness, definitions: Vec<Definition>) {
+pub(super) fn define(harness: &mut Harness, definitions: Vec<Definition>) {
     let (all, count) = (0..harness.world.machines.len(), definitions.len());
     harness.checker.site(|site| (site.repaired, site.hook_time) = (all.collect(), SECOND));
     for (number, it) in definitions.into_iter().enumerate() {
@@ -198,7 +198,7 @@ fn break_for_good(harness: &mut Harness) -> Vec<usize> {
 }
 
 /// Cuts the power of these hosts. They boot in any order, and their networks and disks may come later still.
-fn cold_boot(harness: &mut Harness, hosts: &[usize]) {
+pub(super) fn cold_boot(harness: &mut Harness, hosts: &[usize]) {
     harness.checker.count("cold boots");
     let mut order: Vec<_> = harness.agents().filter(|id| hosts.contains(id)).collect();
     order.iter().for_each(|id| harness.power_off(*id));

@@ -14,12 +14,14 @@ use leaseward_test_support::tolerated::{
     Action, BURST, Fault, Kind, LOSS_PERCENT, PACKET_BYTES_MAX, TTL_LONG, TTL_MIN, beyond_bounds, schedule,
 };
 
+use super::sites::set_slow;
 use super::{Scenario, full_cluster};
 use crate::clocks::{At, MS, SECOND};
 use crate::harness::{Harness, OperatorRequest, Setup};
 use crate::mutant::Mutant;
 use crate::net::{Firewall, Link};
 use crate::voter::Backend;
+use crate::workload::Workload;
 
 /// The default TTL, where the bounds are tightest.
 pub(super) const SHORT: Scenario =
@@ -60,7 +62,8 @@ fn unreachable_leader(harness: &mut Harness) {
 
 fn setup(ttl: Duration, backend: Backend) -> Setup {
     let (holds, effect_delay_max) = ((Duration::from_secs(3_600), Duration::from_secs(3_600)), Duration::ZERO);
-    Setup { ttl, backend, clients: 1, registers: 0, holds, effect_delay_max, ..full_cluster() }
+    let workloads = &[Workload::Transfers];
+    Setup { ttl, backend, clients: 1, registers: 0, holds, effect_delay_max, workloads, ..full_cluster() }
 }
 
 fn script(harness: &mut Harness) {
@@ -68,10 +71,9 @@ fn script(harness: &mut Harness) {
     let has_database = matches!(harness.setup.backend, Backend::Database(_));
     kinds.retain(|kind| match kind {
         Kind::DnsOutage | Kind::KeyLoad | Kind::LogStall | Kind::PlannedRestart => false,
-        Kind::DatabaseLatency => has_database,
         // Only the disk of a Raft log is simulated.
         Kind::DiskStall | Kind::AllDisksStall | Kind::DiskFull | Kind::DiskSlow => !has_database,
-        _ => true,
+        _ => kind.applies(has_database),
     });
     let actions = match harness.mutant {
         Some(Mutant::Bounds) => beyond_bounds(ttl),
@@ -116,10 +118,10 @@ fn run(harness: &mut Harness, actions: Vec<Action>) {
 fn target_host(harness: &Harness, fault: Fault) -> usize {
     let (leader, voters, any) = (harness.leader().unwrap_or(0), harness.setup.voters, fault.choice / 4);
     match fault.kind {
-        Kind::LeaderTransfer => (leader + 1 + any % (voters - 1)) % voters,
+        Kind::LeaderTransfer | Kind::SiteLink => (leader + 1 + any % (voters - 1)) % voters,
         Kind::LeaderLoss | Kind::LeaderPort | Kind::LeaderBacklog | Kind::LargePackets => leader,
         _ if fault.choice % 2 == 1 => leader,
-        Kind::DiskStall | Kind::DiskFull | Kind::DiskSlow | Kind::Requests => any % voters,
+        Kind::DiskStall | Kind::DiskFull | Kind::DiskSlow | Kind::Requests | Kind::BulkTransfer => any % voters,
         // A program that restarts gives up its leases.
         Kind::Restart => any % harness.agents().end,
         _ => (harness.agents().start + any) % harness.ops(),
@@ -147,6 +149,18 @@ fn set(harness: &mut Harness, fault: Fault, host: usize, is_on: bool) {
         Kind::LargePackets => {
             harness.world.net.firewall(host, is_on.then_some(Firewall::LargerThan(PACKET_BYTES_MAX)));
             set(harness, Fault { kind: Kind::Requests, ..fault }, (host + 1) % harness.setup.voters, is_on);
+        }
+        Kind::SiteLink => {
+            // This follower and one machine are cut off from the voter before or after it, and the other machine.
+            let (voters, agent) = (harness.setup.voters, harness.agents().start);
+            let other = (host + if variant { 1 } else { voters - 1 }) % voters;
+            for id in [host, agent + fault.choice % 2] {
+                harness.isolate(id, [other, agent + 1 - fault.choice % 2], is_on);
+            }
+        }
+        Kind::BulkTransfer => {
+            (0..=harness.ops()).for_each(|to| harness.world.net.link(host, to, |link| set_slow(link, is_on)));
+            harness.checker.site(|site| site.sender = is_on.then_some(host));
         }
         Kind::DiskStall => stall(host),
         Kind::DiskSlow => {

@@ -1,11 +1,13 @@
 //! Injects and heals tolerated faults on real hosts.
 
 use std::collections::BTreeMap;
+use std::process::Child;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use leaseward_raft::limits::SEGMENT_BYTES;
 use leaseward_state::value::PEER_PORT;
-use leaseward_test_support::tolerated::{Fault, Kind, LOSS_PERCENT, PACKET_BYTES_MAX};
+use leaseward_test_support::tolerated::{Fault, Kind, LOSS_PERCENT, PACKET_BYTES_MAX, SLOW_LINK_KILOBITS};
 use rustix::process::Signal;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep, timeout};
@@ -47,6 +49,7 @@ pub(super) struct Injector<'a> {
     filters: BTreeMap<Kind, u64>,
     delay: Option<Delay>,
     load: Option<KeyLoad>,
+    publish: Option<Child>,
     pub(super) key_requests: usize,
 }
 
@@ -63,6 +66,7 @@ impl<'a> Injector<'a> {
             filters,
             delay: None,
             load: None,
+            publish: None,
             key_requests: 0,
         };
         injector.sql(SLOW_COMMITS).await;
@@ -138,6 +142,19 @@ impl<'a> Injector<'a> {
                 self.drop_packets(fault, host, format!("meta length > {PACKET_BYTES_MAX}"));
                 self.bursts.send((host + 1) % HOSTS.len()).ok();
             }
+            Kind::SiteLink => {
+                let other = (host + 1 + usize::from(variant)) % HOSTS.len();
+                let links = [(host, other), (other, host)].map(|(on, from)| {
+                    let filter = Filter { blocked_sources: [self.hosts.address(from)].into(), ..Filter::default() };
+                    (HOSTS[on], LinkFault { filter, kilobits: None })
+                });
+                self.filters.insert(fault.kind, self.links.add(links.into(), self.hosts.network()));
+            }
+            Kind::BulkTransfer => {
+                self.hosts.network().set_slow_link(HOSTS[host], true);
+                let bytes = SLOW_LINK_KILOBITS as usize / 8 * fault.size.as_millis() as usize;
+                self.publish = Some(self.hosts.publish_random(host, bytes));
+            }
             Kind::Restart => {
                 self.hosts.kill_agent(host);
                 // The other half is for the startup.
@@ -158,8 +175,22 @@ impl<'a> Injector<'a> {
         let host = self.targets[&fault.kind];
         match fault.kind {
             Kind::ClockBack | Kind::ClockForward | Kind::LeaderTransfer | Kind::Requests => {}
-            Kind::Loss | Kind::Blackout | Kind::LeaderPort | Kind::LeaderBacklog | Kind::LargePackets => {
+            Kind::Loss
+            | Kind::Blackout
+            | Kind::LeaderPort
+            | Kind::LeaderBacklog
+            | Kind::LargePackets
+            | Kind::SiteLink => {
                 self.links.remove(self.filters[&fault.kind], self.hosts.network());
+            }
+            Kind::BulkTransfer => {
+                self.hosts.network().set_slow_link(HOSTS[host], false);
+                let publish = self.publish.take().expect("the fault has begun");
+                let output = tokio::task::spawn_blocking(|| publish.wait_with_output()).await;
+                let output = output.expect("it does not panic").expect("it is a child");
+                if !output.status.success() {
+                    return Err(format!("the publish failed: {}", String::from_utf8_lossy(&output.stderr)));
+                }
             }
             Kind::Delay => {
                 self.delay = None;
@@ -187,6 +218,9 @@ impl<'a> Injector<'a> {
             | Kind::LeaderLoss
             | Kind::LeaderPort
             | Kind::LargePackets => self.until_caught_up(host).await,
+            Kind::SiteLink => {
+                join_all((0..HOSTS.len()).map(|host| self.until_caught_up(host))).await.into_iter().collect()
+            }
             _ => Ok(()),
         }
     }
