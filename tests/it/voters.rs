@@ -236,6 +236,16 @@ async fn two_machines_and_a_witness_are_three_voters() {
     let nodes = lab.cli(&["node", "ls"]);
     let nodes = String::from_utf8_lossy(&nodes.stdout).into_owned();
     assert!(nodes.contains("(witness)"), "{nodes}");
+
+    lab.works(&["node", "demote", "n3"]);
+    lab.works(&["node", "promote", "n3"]);
+    voters(&lab, 3, &BTreeSet::new()).await;
+    assert!(lab.works(&["node", "ls"]).contains("(witness)"), "the promotion made it an ordinary voter");
+    for (down, loses_quorum) in [("n3", false), ("n1,n3", true)] {
+        let prediction = lab.works(&["whatif", "machine", down, "down"]);
+        assert_eq!(prediction.contains("would lose its quorum"), loses_quorum, "{prediction}");
+    }
+
     lab.kill_voter(0);
     commit(&lab, "still").await;
 }

@@ -216,7 +216,7 @@ pub(crate) enum Command {
         #[arg(value_parser = crate::value::object)]
         what: String,
     },
-    /// Predict where servers would move, and how long it would take, if machines failed.
+    /// Predict where servers would move, and how long it would take, if machines or nodes failed.
     #[command(
         after_help = "Examples:\n  leaseward whatif machine m1 down\n  leaseward whatif machine m1,m2 down -o json"
     )]

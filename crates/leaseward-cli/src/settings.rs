@@ -110,7 +110,7 @@ impl Default for Node {
 pub(crate) enum Role {
     /// Stores the log and votes, or stands by to keep the voter count odd.
     Voter,
-    /// Stores the log and votes when there are too few voters. Runs no servers.
+    /// Stores the log and votes, but avoids leading. Runs no servers.
     Witness,
     /// Runs servers and syncs config sets.
     Member,
@@ -612,6 +612,14 @@ mod tests {
             let refused = Settings::parse(&format!("[storage]\n{low}\n"), "x.toml").expect_err("refused");
             assert_eq!(refused.code, "LW0104");
             assert!(refused.to_string().contains(key), "{refused}");
+        }
+    }
+
+    #[test]
+    fn wan_profile_lengthens_only_the_default_ttl() {
+        for (line, seconds) in [("", 20), ("lease_ttl = '3s'", 3)] {
+            let settings = Settings::parse(&format!("[timing]\nprofile = 'wan'\n{line}"), "x.toml").unwrap();
+            assert_eq!(settings.timing.lease_ttl.0, Duration::from_secs(seconds));
         }
     }
 

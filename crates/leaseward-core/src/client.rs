@@ -168,6 +168,11 @@ impl Client {
         self.owner().unwrap_or(self).shared.dialer.round_trip()
     }
 
+    /// Returns the bytes that the current connection has received.
+    pub(crate) fn bytes_heard(&self) -> u64 {
+        self.shared.connection.try_lock().ok().and_then(|slot| slot.as_ref().map(Connection::bytes_heard)).unwrap_or(0)
+    }
+
     /// Returns the time that a timeout adds for the network.
     pub(crate) fn allowance(&self) -> Duration {
         allowance(self.round_trip())

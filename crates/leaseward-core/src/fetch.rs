@@ -47,6 +47,9 @@ pub(crate) trait LocalVoter: Send + Sync + 'static {
     /// Returns whether one of these blobs is in transit to the voter.
     fn is_receiving(&self, digests: &[Digest]) -> bool;
 
+    /// Returns a counter of the bytes that other voters push to it.
+    fn bytes_pushed(&self) -> u64;
+
     /// Waits while the voter receives these blobs, or may be about to request them. Calls `on_arrival` with those that
     /// arrive. Cancel safe.
     fn watch<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a>;
@@ -264,6 +267,12 @@ fn classify_response(digests: &[Digest], response: RpcResponse) -> FetchOutcome 
 impl Source for VoterSource {
     fn lineage(&self) -> Option<u64> {
         self.client.cluster_pin().lineage()
+    }
+
+    fn bytes_received(&self) -> u64 {
+        let pushed = (self.local)().map_or(0, |local| local.bytes_pushed());
+        let voters = self.voters.lock().unwrap_or_else(PoisonError::into_inner);
+        pushed + voters.values().map(|voter| voter.client.bytes_heard()).sum::<u64>()
     }
 
     fn fetch(&self, digest: Digest) -> Fetching<'_> {

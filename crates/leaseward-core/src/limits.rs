@@ -173,7 +173,7 @@ pub const COMPARE_CLUSTERS_WITHIN: Duration = Duration::from_millis(250);
 /// long poll.
 pub(crate) const DETOUR_FOR: Duration = Duration::from_secs(15);
 
-/// Largest view or query result that shares a connection with renewals, in bytes: 130 ms at 1 Mbit/s.
+/// Largest view, query result or distant delta that shares a connection with renewals, in bytes: 130 ms at 1 Mbit/s.
 pub(crate) const SHARED_BYTES_MAX: usize = 16 << 10;
 
 /// How often a member reports its certificate and asks for the cluster's TLS policy.

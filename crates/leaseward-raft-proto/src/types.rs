@@ -37,7 +37,7 @@ pub enum VotingEligibility {
     /// Eligible to vote.
     #[default]
     Voter,
-    /// Votes only when there are too few other voters. It runs no servers, so its machine can be small.
+    /// Votes once there are three nodes, but hands over the leadership. It runs no servers, so its machine can be small.
     Witness,
     /// Never votes. It keeps a full replica for reads and backups.
     Learner,

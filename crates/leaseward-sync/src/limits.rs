@@ -367,6 +367,9 @@ pub(crate) const SYNC_REPORT_BYTES_MIN: u64 = 1 << 20;
 /// Minimum interval between progress reports. Each report is a Raft log entry.
 pub const PROGRESS_EACH: Duration = Duration::from_secs(1);
 
+/// The received bytes in that interval that count as progress. Pings alone are far below it.
+pub(crate) const PROGRESS_BYTES_MIN: u64 = 1 << 10;
+
 /// Characters of a member's rejection stored with the rollout that it stops. The member's report has the full text.
 pub const REASON_CHARS: usize = 300;
 

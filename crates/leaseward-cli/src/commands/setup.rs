@@ -9,6 +9,7 @@ pub(crate) mod init;
 pub(crate) mod join;
 mod replace;
 mod settings_file;
+mod timing;
 
 use std::io::{IsTerminal, stdin};
 use std::net::TcpListener;

@@ -232,7 +232,12 @@ async fn watch_clock(publish: &watch::Sender<SessionStatus>, renew: &Notify, int
 }
 
 /// The minimum timeout of a renewal, however short the TTL is.
-pub(super) const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_millis(100);
+
+/// Returns the timeout of a renewal. If it were shorter than the round trip, no renewal could ever succeed.
+pub(super) fn response_timeout(client: &Client, period: Duration) -> Duration {
+    period.max(RESPONSE_TIMEOUT_MIN).max(2 * client.round_trip())
+}
 
 /// Returns the delay after a failed renewal.
 pub(super) fn retry_pause(period: Duration) -> Duration {
@@ -256,7 +261,7 @@ async fn renew_until_ended(
 
         // A slower response counts as lost. If the node has lost power, the renewal must reach another one before the
         // leader suspects this session.
-        match client.renew_with(late, vec![renewal], period.max(RESPONSE_TIMEOUT_MIN)).await {
+        match client.renew_with(late, vec![renewal], response_timeout(&client, period)).await {
             Ok(Some(responses)) => match responses.into_iter().next() {
                 Some(alive @ Renewed::Alive { .. }) => publish.send_modify(|status| {
                     status.validity.set_ttl(ttl);

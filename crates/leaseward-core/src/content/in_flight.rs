@@ -242,6 +242,10 @@ impl LocalVoter for Arrivals {
         transfers.pushes_any(digests) || transfers.planned.iter().any(|planned| has_any(planned, digests))
     }
 
+    fn bytes_pushed(&self) -> u64 {
+        self.transfers().pushes.values().map(|push| push.received.bytes()).sum()
+    }
+
     fn watch<'a>(&'a self, digests: Vec<Digest>, on_arrival: &'a (dyn Fn(&[Digest]) + Sync)) -> Waiting<'a> {
         Box::pin(async move {
             self.wait(digests, |left| self.is_receiving(left), VOTER_ASKS_WITHIN, on_arrival).await;

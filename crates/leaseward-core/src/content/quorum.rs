@@ -28,7 +28,10 @@ use tracing::debug;
 
 use super::{PEER_TIMEOUT, QuorumContent, missing_everywhere, read_frames};
 use crate::error::{Error, Result};
-use crate::limits::{MADE_LATER_BYTES_MAX, PROVEN_BYTES, QUORUM_WITHOUT_SLOW_WITHIN};
+use crate::limits::{MADE_LATER_BYTES_MAX, PROVEN_BYTES, QUORUM_WITHOUT_SLOW_WITHIN, SHARED_BYTES_MAX};
+
+/// The allowance of a round trip of 5 ms. A node that is further away is at another site.
+const LAN_ALLOWANCE_MAX: Duration = Duration::from_millis(20);
 
 /// A version, expressed as the changes since the previous one.
 #[derive(Debug)]
@@ -43,10 +46,12 @@ pub(super) struct Change {
 }
 
 impl Change {
-    /// Returns whether the delta is self-contained and fits in a log entry.
-    pub(super) fn fits_entry(&self) -> bool {
+    /// Returns whether the delta is self-contained and fits in a log entry, on a network that needs this allowance.
+    pub(super) fn fits_entry(&self, allowance: Duration) -> bool {
         let bytes = self.delta.as_slice();
-        let is_small = bytes.len() <= DELTA_BYTES_MAX && self.plain_bytes <= MADE_LATER_BYTES_MAX;
+        // Renewals wait behind an entry, and the link to another site may be slow. A bulk transfer yields to them.
+        let bytes_max = if allowance > LAN_ALLOWANCE_MAX { SHARED_BYTES_MAX } else { DELTA_BYTES_MAX };
+        let is_small = bytes.len() <= bytes_max && self.plain_bytes <= MADE_LATER_BYTES_MAX;
         is_small && Delta::open(bytes).is_ok_and(|delta| delta.is_complete())
     }
 

@@ -9,6 +9,7 @@
 use std::sync::Arc;
 
 use leaseward_os::internal::spawn_blocking;
+use leaseward_raft::internal::network_allowance;
 use leaseward_state::config::delta::InlineDelta;
 use leaseward_state::config::{Chunk, Digest};
 use leaseward_state::feature::DELTAS_BETWEEN_VOTERS;
@@ -70,7 +71,7 @@ impl QuorumContent {
             _ => None,
         };
         if let Some(change) = &change {
-            if change.fits_entry() {
+            if change.fits_entry(network_allowance(&self.replica)) {
                 self.check_manifest(Arc::clone(&next), old_manifest).await?;
                 self.make_inline_durable(&next).await?;
                 let base = base.flatten().map_or(0, |(number, _)| number);

@@ -115,7 +115,7 @@ kinds! {
     CERTIFICATE_EXPIRING = "certificate_expiring", Warning, degrades: false, after: 2;
     RECEIVER_FAILING = "receiver_failing", Warning, degrades: false, after: 60;
     RECEIVER_UNUSABLE = "receiver_unusable", Warning, degrades: false, after: 15;
-    NODE_CATCHING_UP = "node_catching_up", Info, degrades: false, after: 300;
+    NODE_CATCHING_UP = "node_catching_up", Info, degrades: false, after: 0;
     OPEN_ACCESS = "open_access", Info, degrades: false, after: 0;
     PLAINTEXT_ACCEPTED = "plaintext_accepted", Info, degrades: false, after: 0;
     CA_ROTATING = "ca_rotating", Info, degrades: false, after: 0;

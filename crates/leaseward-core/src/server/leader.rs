@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use leaseward_failover::limits::ORDER_TAKEN_WITHIN;
 use leaseward_failover::manager::NodeManager;
 use leaseward_failover::master::{self, LeaderClock};
 use leaseward_node::internal::{kill_fence_leftovers, run_fence_until};
@@ -82,8 +83,12 @@ impl NodeManager for Agents {
     fn order(&self, machine: &MachineName, order: &Order) {
         let (mut states, machine, order) = (self.states.clone(), machine.clone(), order.clone());
         spawn(async move {
+            // A distant machine needs a long TTL, and a few round trips for an order.
+            let ttl_ms = Some(Arc::clone(&states.borrow()))
+                .and_then(|it| Some(it.session(it.machine(&machine)?.session?)?.ttl_ms));
+            let time_limit = ORDER_TAKEN_WITHIN.max(Duration::from_millis(ttl_ms.unwrap_or(0) / 2));
             let taken = states.wait_for(|state| !is_waiting(state, &order));
-            if tokio::time::timeout(leaseward_failover::limits::ORDER_TAKEN_WITHIN, taken).await.is_err() {
+            if tokio::time::timeout(time_limit, taken).await.is_err() {
                 warn!(
                     %machine, server = %order.server, token = %order.token,
                     "{}: timed out waiting for the agent to act on its order", Code::OrderNotTaken

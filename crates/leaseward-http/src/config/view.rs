@@ -231,7 +231,8 @@ pub(crate) fn member_as_reported(
             member.version = Some(*version);
             (member.done, member.total) = (Some(*done), Some(*total));
             let left = total.saturating_sub(*done);
-            member.eta = (*done > 0).then(|| Duration::from_millis(elapsed_ms.saturating_mul(left) / done));
+            member.eta =
+                (*done > 0 && *total > 0).then(|| Duration::from_millis(elapsed_ms.saturating_mul(left) / done));
             SyncPhase::Fetching
         }
         SyncState::OnDisk { version } => {

@@ -112,7 +112,7 @@ pub struct Node {
     pub name: String,
     /// The node's role.
     pub role: NodeRole,
-    /// Whether the node is a witness, which votes only if other nodes are too few and runs no servers.
+    /// Whether the node is a witness, which votes but avoids leading, and runs no servers.
     #[serde(default)]
     pub witness: bool,
     /// Whether the node responded to the status probe and is in service.

@@ -1,4 +1,6 @@
 //! The pool of connections to other nodes. Connections are opened on demand and dropped when broken.
+//!
+//! Invariant: heartbeats, votes and renewals never wait behind large log entries, which have a connection of their own.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -44,7 +46,26 @@ struct Shared {
 }
 
 /// The latest connection to each node for each purpose, or the attempt to open it.
-type Openings = BTreeMap<(NodeId, Purpose), Arc<Opening>>;
+type Openings = BTreeMap<(NodeId, Lane), Arc<Opening>>;
+
+/// Tells apart the connections to one node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Lane {
+    For(Purpose),
+    /// A second control connection, which yields to other traffic.
+    LargeEntries,
+}
+
+const CONTROL: Lane = Lane::For(Purpose::Control);
+
+impl Lane {
+    fn purpose(self) -> Purpose {
+        match self {
+            Self::For(purpose) => purpose,
+            Self::LargeEntries => Purpose::Control,
+        }
+    }
+}
 
 impl Links {
     /// Returns an empty pool.
@@ -110,7 +131,7 @@ impl Links {
     /// # Errors
     /// [`CallError`] if the node is unreachable, refuses the connection, or another node responds at the address.
     pub async fn connection(&self, node: NodeId, address: &str, purpose: Purpose) -> Result<Connection, CallError> {
-        let opening = self.opening(node, address, purpose)?;
+        let opening = self.opening(node, address, Lane::For(purpose))?;
         match opening.connection() {
             Some(connection) => Ok(connection),
             None => opening.wait().await,
@@ -120,15 +141,15 @@ impl Links {
     /// Starts to open the control connection to a node, unless it is open.
     #[doc(hidden)]
     pub fn keep_open(&self, node: NodeId, address: &str) {
-        self.opening(node, address, Purpose::Control).ok();
+        self.opening(node, address, CONTROL).ok();
     }
 
     /// Returns the open connection or the running attempt, and otherwise starts one.
-    fn opening(&self, node: NodeId, address: &str, purpose: Purpose) -> Result<Arc<Opening>, CallError> {
+    fn opening(&self, node: NodeId, address: &str, lane: Lane) -> Result<Arc<Opening>, CallError> {
         let announced = self.announced(node);
         let address = announced.as_deref().unwrap_or(address);
         let mut links = self.links();
-        if let Some(last) = links.get(&(node, purpose)).filter(|last| last.address() == address) {
+        if let Some(last) = links.get(&(node, lane)).filter(|last| last.address() == address) {
             if last.is_alive() {
                 return Ok(Arc::clone(last));
             }
@@ -144,10 +165,10 @@ impl Links {
         }
 
         // A node that was never reached may be as far away as any other.
-        let known = links.get(&(node, Purpose::Control)).map(|last| last.path().round_trip());
+        let known = links.get(&(node, CONTROL)).map(|last| last.path().round_trip());
         let assumed = known.or_else(|| responsive(&links).map(|(_, round_trip)| round_trip).max());
-        let opening = Arc::new(self.start(node, address, purpose, Path::assuming(assumed.unwrap_or_default())));
-        links.insert((node, purpose), Arc::clone(&opening));
+        let opening = Arc::new(self.start(node, address, lane.purpose(), Path::assuming(assumed.unwrap_or_default())));
+        links.insert((node, lane), Arc::clone(&opening));
         Ok(opening)
     }
 
@@ -184,7 +205,7 @@ impl Links {
     #[doc(hidden)]
     #[must_use]
     pub fn round_trip(&self, node: NodeId) -> Duration {
-        self.links().get(&(node, Purpose::Control)).map(|link| link.path().round_trip()).unwrap_or_default()
+        self.links().get(&(node, CONTROL)).map(|link| link.path().round_trip()).unwrap_or_default()
     }
 
     /// Returns the nodes that respond to pings now, with their round trips.
@@ -208,7 +229,7 @@ impl Links {
         let links = self.links();
         links
             .iter()
-            .filter(|((_, purpose), _)| *purpose == Purpose::Bulk)
+            .filter(|((_, lane), _)| *lane == Lane::For(Purpose::Bulk))
             .map(|(_, link)| link.path().bytes_sent())
             .sum()
     }
@@ -217,8 +238,7 @@ impl Links {
     /// that lost power closes none.
     pub fn retire(&self, node: NodeId, instance: u128) {
         let links = self.links();
-        let open =
-            links.range((node, Purpose::Control)..=(node, Purpose::Client)).filter_map(|(_, it)| it.connection());
+        let open = links.range((node, CONTROL)..=(node, Lane::LargeEntries)).filter_map(|(_, it)| it.connection());
         open.filter(|connection| connection.instance() == instance).for_each(|connection| connection.close());
     }
 
@@ -248,7 +268,8 @@ impl Links {
         request: &RpcRequest,
         time_limit: Duration,
     ) -> Result<RpcResponse, CallError> {
-        let (began, opening) = (Instant::now(), self.opening(node, address, purpose)?);
+        let lane = if request.has_large_entries() { Lane::LargeEntries } else { Lane::For(purpose) };
+        let (began, opening) = (Instant::now(), self.opening(node, address, lane)?);
         let (time_limit, path) = (time_limit.min(TIMEOUT_MAX), opening.path());
         let connection = match opening.connection() {
             Some(connection) => connection,
@@ -268,7 +289,65 @@ impl Links {
 }
 
 fn responsive(links: &Openings) -> impl Iterator<Item = (NodeId, Duration)> {
-    let control = links.iter().filter(|((_, purpose), _)| *purpose == Purpose::Control);
+    let control = links.iter().filter(|((_, lane), _)| *lane == CONTROL);
     let responding = control.filter(|(_, link)| link.path().is_responsive() && link.is_alive());
     responding.map(|((node, _), link)| (*node, link.path().round_trip()))
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::net::listener::{self, Serve};
+    use crate::net::wire::Welcome;
+    use crate::stored::{Entry, LogPosition, Payload};
+
+    /// Records the connection of each request.
+    #[derive(Default)]
+    struct Recorder(Mutex<Vec<Arc<Hello>>>);
+
+    impl Serve for Recorder {
+        fn welcome(&self, _: &Hello) -> Welcome {
+            Welcome::Welcome { cluster: 1, node: 2, instance: 1 }
+        }
+
+        async fn answer(self: Arc<Self>, from: Arc<Hello>, request: RpcRequest) -> RpcResponse {
+            self.0.lock().unwrap().extend((request != RpcRequest::Ping).then_some(from));
+            RpcResponse::Done
+        }
+
+        fn hears(&self, _: &Hello) -> bool {
+            true
+        }
+
+        fn gone(&self, _: &Hello) {}
+    }
+
+    mod timed {
+        use super::*;
+
+        #[tokio::test]
+        async fn only_large_entries_take_a_second_connection_and_yield() {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let (address, recorder) = (listener.local_addr().unwrap().to_string(), Arc::new(Recorder::default()));
+            tokio::spawn(listener::run(listener, Arc::clone(&recorder)));
+            let links = Links::new(Transport::PlainLoopback, 1, 1, 9);
+
+            for count in [0, 10, 10_000] {
+                let entry =
+                    |index| Entry { position: LogPosition { term: 1, node: 1, index }, payload: Payload::Blank };
+                let (vote, entries) = (openraft::Vote::new_committed(1, 1).into(), (0..count).map(entry).collect());
+                let append = RpcRequest::Append { vote, previous: None, entries, committed: None };
+                links.call(2, &address, Purpose::Control, &append, Duration::from_secs(20)).await.unwrap();
+            }
+
+            let seen = recorder.0.lock().unwrap();
+            assert_eq!([1, 2].map(|at| Arc::ptr_eq(&seen[0], &seen[at])), [true, false]);
+            assert_eq!(
+                [CONTROL, Lane::LargeEntries].map(|lane| links.links()[&(2, lane)].path().yields()),
+                [false, true]
+            );
+        }
+    }
 }

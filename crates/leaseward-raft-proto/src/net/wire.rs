@@ -422,6 +422,12 @@ impl RpcRequest {
         matches!(self, Self::GetBlob(_) | Self::GetFrames(_) | Self::Delta { .. })
     }
 
+    /// Returns whether the request carries so much for the log that it would delay renewals on a slow link.
+    pub(super) fn has_large_entries(&self) -> bool {
+        matches!(self, Self::Append { .. } | Self::Propose(_))
+            && crate::codec::encoded_len(self) > crate::limits::SHARED_ENTRY_BYTES_MAX
+    }
+
     /// Returns whether the request is part of a transfer to its receiver, which may take any time on a slow link.
     pub(super) fn is_upload(&self) -> bool {
         matches!(
@@ -431,7 +437,7 @@ impl RpcRequest {
                 | Self::PutFrames(_)
                 | Self::PutDelta(_)
                 | Self::SnapshotPiece { .. }
-        )
+        ) || self.has_large_entries()
     }
 }
 

@@ -27,11 +27,12 @@ use crate::runtime::duplex::Socket;
 /// The delay that transfers may add to a round trip.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(100);
 
-/// The bytes between two looks at the socket, and those that may wait in it. They are sent whatever happens.
+/// The bytes between two looks at the socket. Half as many may wait in it. They are sent whatever happens.
 const STEP_BYTES: usize = 16 << 10;
 
-/// The bytes that the slowed transfers of a process may always have in flight together: 100 ms at 2 Mbit/s.
-const SHARED_WINDOW_MIN: usize = 24 << 10;
+/// The bytes per second that the slowed transfers of a process may always send together. Five voters then take a third
+/// of 2 Mbit/s.
+const SHARED_RATE_MIN: f64 = 16_000.0;
 
 /// The bytes that each of them may always have in flight: one packet.
 const WINDOW_MIN: usize = 1_400;
@@ -48,12 +49,14 @@ struct Window {
     bytes: usize,
     /// The effect of a change shows only after a round trip.
     next_change: Instant,
+    /// The bytes that were written since the last change. The kernel's average needs several packets to follow it.
+    written: usize,
 }
 
 impl Window {
     fn new(now: Instant) -> Self {
         WINDOWS.fetch_add(1, Ordering::Relaxed);
-        Self { bytes: WINDOW_MAX, next_change: now }
+        Self { bytes: WINDOW_MAX, next_change: now, written: 0 }
     }
 
     fn adjust(&mut self, state: &SendState, now: Instant) {
@@ -65,13 +68,14 @@ impl Window {
         if delay > QUEUE_DELAY_MAX {
             // Empty the queue. A transfer that began while it was full then learns the true round trip.
             let on_the_wire = state.round_trip_min.div_duration_f64(state.round_trip);
-            let least = (SHARED_WINDOW_MIN / WINDOWS.load(Ordering::Relaxed)).max(WINDOW_MIN);
+            let share = (SHARED_RATE_MIN * state.round_trip.as_secs_f64()) as usize / WINDOWS.load(Ordering::Relaxed);
+            let least = share.max(WINDOW_MIN);
             self.bytes = least.max((self.bytes.min(state.queued) as f64 * on_the_wire * 0.9) as usize);
-            self.next_change = now + 2 * state.round_trip;
-        } else {
+            (self.next_change, self.written) = (now + 2 * state.round_trip, 0);
+        } else if self.written >= STEP_BYTES {
             // The fixed part lets a small window catch up with a large one.
             self.bytes += WINDOW_MIN / 2 + self.bytes / if delay < QUEUE_DELAY_MAX / 4 { 4 } else { 16 };
-            self.next_change = now + state.round_trip;
+            (self.next_change, self.written) = (now + state.round_trip, 0);
         }
     }
 }
@@ -110,7 +114,7 @@ impl<S: Socket> Yielding<S> {
             return Poll::Ready(wanted);
         }
         if !std::mem::replace(&mut self.is_unsent_limited, true) {
-            self.socket.limit_unsent(STEP_BYTES as u32);
+            self.socket.limit_unsent(STEP_BYTES as u32 / 2);
         }
 
         loop {
@@ -144,6 +148,7 @@ impl<S: Socket> Yielding<S> {
     fn record(&mut self, written: io::Result<usize>) -> Poll<io::Result<usize>> {
         Poll::Ready(written.inspect(|bytes| {
             self.unchecked = self.unchecked.saturating_add(*bytes).min(STEP_BYTES);
+            self.window.iter_mut().for_each(|window| window.written += bytes);
             self.path.record_sent(*bytes);
         }))
     }
@@ -219,6 +224,7 @@ mod tests {
 
             let state =
                 SendState { queued, window: queued, round_trip: millis(took), round_trip_min: millis(round_trip_ms) };
+            sender.window.iter_mut().for_each(|window| window.written += queued);
             let room = sender.room(&state, now);
             queued = sender.window.as_ref().map_or(queued + room, |window| window.bytes);
         }

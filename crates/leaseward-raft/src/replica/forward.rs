@@ -43,6 +43,12 @@ use crate::types::{NodeId, NodeInfo};
 /// The timeout of one attempt on a LAN. The request is then retried with the current leader.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 
+/// The rate that a large command is allowed, in bytes per second. A retry would only queue a second copy behind it.
+const SLOW_LINK_BYTES_PER_SECOND: u64 = 32 << 10;
+
+/// A caller has given up by then.
+const TRANSFER_TIME_MAX: Duration = Duration::from_secs(10);
+
 /// A read or a renewal waits for the round or the database commit in progress, and for the next one.
 const CONFIRM_COMMITS: u32 = 2;
 
@@ -55,6 +61,11 @@ const ELECTION_WAIT: Duration = Duration::from_millis(100);
 /// The first pause before a retry with the same leader. Each pause doubles, up to [`PAUSE_LAST`].
 const PAUSE_FIRST: Duration = Duration::from_millis(10);
 const PAUSE_LAST: Duration = Duration::from_millis(80);
+
+/// Returns the whole seconds that a slow link needs for a request: none for all but large ones.
+fn transfer_time(request: &Request) -> Duration {
+    Duration::from_secs(crate::codec::encoded_len(request) as u64 / SLOW_LINK_BYTES_PER_SECOND).min(TRANSFER_TIME_MAX)
+}
 
 /// A handle for the leader's own loops. It does not keep the node alive.
 #[derive(Clone)]
@@ -188,11 +199,12 @@ impl Forwarder {
 
         // The timeout includes the level check, which commits an entry of its own in a new cluster.
         let needs = request.command.feature_level();
+        let time_limit = ATTEMPT_TIMEOUT + self.allowance(PROPOSE_COMMITS) + transfer_time(&request);
         let submit = async {
             self.check_level(core, needs).await?;
             core.batcher.submit(request).await
         };
-        timeout(ATTEMPT_TIMEOUT + self.allowance(PROPOSE_COMMITS), submit).await.unwrap_or(Err(NotCommitted::Unknown))
+        timeout(time_limit, submit).await.unwrap_or(Err(NotCommitted::Unknown))
     }
 
     /// As [`Forwarder::propose_here`], but gives up once a newer leader is known, so that the caller retries there.
@@ -368,9 +380,8 @@ impl Forwarder {
         id: NodeId,
         info: &NodeInfo,
         rpc: &RpcRequest,
-        commits: u32,
+        allowance: Duration,
     ) -> Result<RpcResponse, CallError> {
-        let allowance = self.allowance(commits);
         let replaced = async {
             sleep(ATTEMPT_TIMEOUT).await;
             if let Some(core) = self.view.core() {
@@ -399,8 +410,8 @@ impl Forwarder {
         debug_assert!(request.key.is_some(), "a forwarded proposal may be retried, so it has an idempotency key");
         debug_assert!(!request.command.is_internal(), "the leader's internal commands are never forwarded");
 
-        let rpc = RpcRequest::Propose(request);
-        match self.call_leader(id, info, &rpc, PROPOSE_COMMITS).await {
+        let allowance = self.allowance(PROPOSE_COMMITS) + transfer_time(&request);
+        match self.call_leader(id, info, &RpcRequest::Propose(request), allowance).await {
             Ok(RpcResponse::Proposed(outcome)) => Outcome::into(outcome),
             // The connection was refused, so the request was not sent.
             Err(CallError::Refused { .. }) => Err(NotCommitted::NoLeader),
@@ -532,7 +543,7 @@ impl Forwarder {
             }
             (id, info) if may_forward => {
                 let _permit = timeout(ATTEMPT_TIMEOUT, self.reads.acquire()).await.ok()?;
-                match self.call_leader(id, &info, &RpcRequest::ReadPoint, CONFIRM_COMMITS).await {
+                match self.call_leader(id, &info, &RpcRequest::ReadPoint, self.allowance(CONFIRM_COMMITS)).await {
                     Ok(RpcResponse::ReadPoint(read_index)) => read_index,
                     Ok(_) | Err(_) => None,
                 }

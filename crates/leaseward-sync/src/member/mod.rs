@@ -222,6 +222,12 @@ pub trait Source: Send + Sync + 'static {
         None
     }
 
+    /// Returns a counter of the bytes of content that this machine receives, for any set. It may restart at any time.
+    #[doc(hidden)]
+    fn bytes_received(&self) -> u64 {
+        0
+    }
+
     /// Fetches a delta from the manifest `base` to `next`, if one is available.
     fn delta<'a>(&'a self, set: &'a SetName, base: Digest, next: Digest) -> FetchingDelta<'a> {
         let _ = (set, base, next);

@@ -13,7 +13,6 @@ use leaseward_raft::storage::identity::Identity;
 use leaseward_raft::tls::tokens::Invitation;
 use leaseward_raft::tls::{ClientTls, Tls, TlsFiles};
 use leaseward_raft::{Backend, Database};
-use leaseward_state::internal::{NodeHealthPoll, Respond as _};
 use leaseward_state::tls::{MachineRole, TlsMode};
 use leaseward_state::{Code, value};
 
@@ -83,8 +82,8 @@ pub(crate) async fn run(global: &Global, arguments: JoinArguments) -> Result<(),
     if !is_enrolled {
         applicant.enrol(&files).await?;
     }
-    if !file.is_in_use && !file.has("timing", "profile") && uses_wan_profile(&applicant, &files).await == Some(true) {
-        file.set("timing", "profile", "wan");
+    if !file.is_in_use {
+        super::timing::adopt(&mut file, &applicant.addresses[0], &files).await?;
     }
     file.save()?;
 
@@ -233,17 +232,6 @@ async fn fetch_backend(applicant: &Applicant) -> Result<Backend, Diagnostic> {
         }
     }
     Ok(Backend::Raft)
-}
-
-/// Returns whether the node's elections take as long as those of the `wan` profile, which the default TTL does not
-/// outlast. An earlier release does not tell.
-async fn uses_wan_profile(applicant: &Applicant, files: &TlsFiles) -> Option<bool> {
-    let connector = Connector::Machine(Tls::open(files.clone(), false).ok()?);
-    let client = leaseward::client::Client::with_connector(applicant.addresses.clone(), connector);
-    let response = client.ask(&RpcRequest::Poll(NodeHealthPoll.into()), Duration::from_secs(3)).await.ok()?;
-    let RpcResponse::Polled(bytes) = response else { return None };
-    let election = Duration::from_millis(NodeHealthPoll::decode(bytes.as_slice())?.election_ms?);
-    Some(election >= leaseward_raft::Timing::wan().election_max)
 }
 
 /// Gives the settings the cluster's backend. Returns the database, if this machine connects to one.

@@ -21,7 +21,7 @@ use super::mailbox::Mailbox;
 use super::schedule::Schedule;
 use super::tenure::Tenure;
 use crate::client::clock::Moment;
-use crate::client::keepalive::RESPONSE_TIMEOUT_MIN;
+use crate::client::keepalive::response_timeout;
 use crate::client::{Client, Shared, is_node_specific};
 use crate::error::LostReason;
 use crate::limits::CLOCK_STEP_CHECK;
@@ -188,7 +188,7 @@ async fn request(client: &Client, batch: &[Arc<Tenure>]) -> Result<bool, CallErr
     // Rule R1: the clock is read before the request is sent.
     let sent = Moment::now();
     let (response, turn) =
-        client.request_on(&connection, &RpcRequest::Renew(renewals), period.max(RESPONSE_TIMEOUT_MIN)).await?;
+        client.request_on(&connection, &RpcRequest::Renew(renewals), response_timeout(client, period)).await?;
     match response {
         RpcResponse::Renewed(Some(results)) if results.len() == held.len() => {
             held.into_iter().zip(results).for_each(|(tenure, renewed)| tenure.record(sent, renewed));

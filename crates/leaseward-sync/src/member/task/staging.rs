@@ -9,7 +9,7 @@ use tokio::time::{Instant, interval_at};
 
 use super::{OpenSet, Outcome, SetTask, wanted_manifests};
 use crate::error::Error;
-use crate::limits::{PROGRESS_AFTER, PROGRESS_EACH};
+use crate::limits::{PROGRESS_AFTER, PROGRESS_BYTES_MIN, PROGRESS_EACH};
 use crate::member::fetch::{CacheGate, Failure, Fetch, blocking};
 use crate::member::prepare::{Member, PreparedVersion};
 use crate::member::running::Running;
@@ -93,13 +93,20 @@ impl SetTask {
         let mut superseded =
             std::pin::pin!(async { drop(wanted_rx.wait_for(|wanted| wanted.get(&set) != Some(want)).await) });
         let mut tick = interval_at(started + PROGRESS_AFTER, PROGRESS_EACH);
+        let (mut counter, mut done) = (fetch.source.bytes_received(), 0);
 
         loop {
             tokio::select! {
                 fetched = &mut fetching => return fetched.map(Some),
                 () = &mut superseded => return Ok(None),
                 _ = tick.tick() => {
-                    let (done, total) = progress.read();
+                    // One response can take a minute on a slow link, so its bytes count before it is complete.
+                    let before = std::mem::replace(&mut counter, fetch.source.bytes_received());
+                    let more = Some(counter.saturating_sub(before)).filter(|more| *more >= PROGRESS_BYTES_MIN);
+                    let (complete, needed) = progress.read();
+                    done = complete.max(done + more.unwrap_or(0));
+                    // A response from a slow voter may be requested again from another one.
+                    let total = if needed > 0 && done > complete { needed.max(done + 1) } else { needed };
                     let elapsed_ms = started.elapsed().as_millis() as u64;
                     let state = SyncState::Fetching { version: goal.number, done, total, elapsed_ms };
                     self.progress(state, goal.number).await;
