@@ -5,7 +5,7 @@
 //! part, and may run any release.
 //!
 //! Invariants:
-//! - While the path has no queue, no write waits for a timer.
+//! - While a LAN has no queue, no write waits for a timer.
 //! - A transfer never stops, even if other software keeps the queue full.
 
 use std::io::{self, IoSlice};
@@ -39,6 +39,12 @@ const WINDOW_MIN: usize = 1_400;
 
 /// A window that has grown to this size limits nothing, and ends.
 const WINDOW_MAX: usize = 8 << 20;
+
+/// A path with a longer round trip leaves the site.
+const LAN_ROUND_TRIP_MAX: Duration = Duration::from_millis(5);
+
+/// After a longer pause, the next write begins a new transfer.
+const PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// The number of [`Window`]s in this process.
 static WINDOWS: AtomicUsize = AtomicUsize::new(0);
@@ -96,6 +102,8 @@ pub struct Yielding<S> {
     path: Path,
     /// The bytes that were written since the last look at the socket.
     unchecked: usize,
+    /// The bytes that the current transfer has written, and the time of its last look at the socket.
+    transfer: (usize, Option<Instant>),
     is_unsent_limited: bool,
     window: Option<Window>,
     pause: Option<Pin<Box<Sleep>>>,
@@ -104,7 +112,7 @@ pub struct Yielding<S> {
 impl<S: Socket> Yielding<S> {
     /// Wraps a socket, below TLS.
     pub fn new(socket: S, path: Path) -> Self {
-        Self { socket, path, unchecked: 0, is_unsent_limited: false, window: None, pause: None }
+        Self { socket, path, unchecked: 0, transfer: (0, None), is_unsent_limited: false, window: None, pause: None }
     }
 
     /// Waits until some of `wanted` bytes may be written, and returns how many.
@@ -135,9 +143,21 @@ impl<S: Socket> Yielding<S> {
     }
 
     fn room(&mut self, state: &SendState, now: Instant) -> usize {
-        if self.window.is_none() && queue_delay(state) <= QUEUE_DELAY_MAX {
-            return state.window.max(STEP_BYTES);
+        let (written, last_look) = &mut self.transfer;
+        if last_look.replace(now).is_some_and(|at| now > at + PAUSE_MAX + state.round_trip) {
+            *written = 0;
         }
+
+        if self.window.is_none() && queue_delay(state) <= QUEUE_DELAY_MAX {
+            let room = state.window.max(STEP_BYTES);
+            if state.round_trip_min <= LAN_ROUND_TRIP_MAX {
+                return room;
+            }
+            // Many members start at once. The kernel's first ten packets for each would fill the queue before any
+            // sender could notice. So start with two, and grow by half in each round trip.
+            return room.min((*written / 3).max(2 * WINDOW_MIN).saturating_sub(state.queued));
+        }
+
         let window = self.window.get_or_insert_with(|| Window::new(now));
         window.adjust(state, now);
         let room = window.bytes.saturating_sub(state.queued);
@@ -148,6 +168,7 @@ impl<S: Socket> Yielding<S> {
     fn record(&mut self, written: io::Result<usize>) -> Poll<io::Result<usize>> {
         Poll::Ready(written.inspect(|bytes| {
             self.unchecked = self.unchecked.saturating_add(*bytes).min(STEP_BYTES);
+            self.transfer.0 = self.transfer.0.saturating_add(*bytes);
             self.window.iter_mut().for_each(|window| window.written += bytes);
             self.path.record_sent(*bytes);
         }))
@@ -210,11 +231,25 @@ impl Socket for TcpStream {
 mod tests {
     use super::*;
 
+    fn sender() -> Yielding<Box<dyn crate::net::transport::Duplex>> {
+        Yielding::new(Box::new(tokio::io::empty()), Path::for_bulk())
+    }
+
+    #[test]
+    fn each_transfer_to_another_site_starts_with_two_packets() {
+        for (millis, first) in [(1, 1 << 20), (30, 2 * WINDOW_MIN)] {
+            let (mut sender, now, round_trip) = (sender(), Instant::now(), Duration::from_millis(millis));
+            let state = SendState { queued: 0, window: 1 << 20, round_trip, round_trip_min: round_trip };
+            assert_eq!(sender.room(&state, now), first);
+            assert!(sender.record(Ok(3 << 20)).is_ready());
+            assert_eq!([now, now + 2 * PAUSE_MAX].map(|now| sender.room(&state, now)), [1 << 20, first]);
+        }
+    }
+
     /// Sends for a minute over a link whose congestion control never backs off. Returns the longest delay that the
     /// transfer adds after its first round trips, and the share of the bandwidth that it gets, in percent.
     fn send(bytes_per_ms: usize, round_trip_ms: usize, foreign_queue_ms: usize) -> (usize, usize) {
-        let mut sender =
-            Yielding::new(Box::new(tokio::io::empty()) as Box<dyn crate::net::transport::Duplex>, Path::for_bulk());
+        let mut sender = sender();
         let (mut now, mut queued, mut longest, mut sent) = (Instant::now(), STEP_BYTES, 0, 0);
         let (millis, mut elapsed) = (|ms: usize| Duration::from_millis(ms as u64), 0);
         while elapsed < 60_000 {
@@ -224,7 +259,7 @@ mod tests {
 
             let state =
                 SendState { queued, window: queued, round_trip: millis(took), round_trip_min: millis(round_trip_ms) };
-            sender.window.iter_mut().for_each(|window| window.written += queued);
+            assert!(sender.record(Ok(queued)).is_ready());
             let room = sender.room(&state, now);
             queued = sender.window.as_ref().map_or(queued + room, |window| window.bytes);
         }
