@@ -23,6 +23,7 @@ use utoipa_axum::routes;
 
 use super::model::{Server, ServerList};
 use super::spec::ServerFile;
+use super::standby::{has_pending_check, move_blocker};
 use super::{history, instances, view};
 use crate::access::reader::Reader;
 use crate::api::Api;
@@ -273,12 +274,18 @@ async fn relocate(
     let server: ServerName = name(&server)?;
     write.without_version()?;
     let to: MachineName = name(&params.to)?;
-    let state = super::standby::state_after_checks(&api, &server, &to).await?;
+    let mut state = api.read_linearizable().await?;
+    if has_pending_check(&state, &server, &to) {
+        // A machine repeats its checks in each new session, so a move would otherwise be refused after any reconnection.
+        let mut published = api.replica.published();
+        let checked = published.wait_for(|now| !has_pending_check(&now.state, &server, &to));
+        tokio::time::timeout(crate::limits::FIRST_CHECK_WAIT, checked).await.ok();
+        state = api.read_linearizable().await?;
+    }
     // The server would stop and then start on another machine than the target. A retry skips this check.
     if api.stored_reply(&write, 0, &state).is_none()
         && state.instance(&server).is_none()
-        && let Some(why) =
-            super::standby::move_blocker(&state, &server, &to).or_else(|| move_objection(&state, &server, &to))
+        && let Some(why) = move_blocker(&state, &server, &to).or_else(|| move_objection(&state, &server, &to))
     {
         let why = format!("{to} is not eligible: {why}");
         return Err(api.refusal_fault(&Refusal::InUse { kind: "server".into(), name: server.to_string(), why }));

@@ -2,17 +2,11 @@
 //!
 //! Invariant: a check's output ends its string, where the filter for restricted readers removes it.
 
-use std::sync::Arc;
-
 use leaseward_state::internal::{CheckKind, Standby, check_result, join_hook_output, unit_obstacle};
 use leaseward_state::server::Wanted;
 use leaseward_state::{MachineName, ServerName, State};
-use tokio::time::timeout;
 
 use super::model::StandbyResult;
-use crate::api::Api;
-use crate::limits::FIRST_CHECK_WAIT;
-use crate::response::Fault;
 
 fn describe(kind: CheckKind, result: Standby<'_>) -> String {
     join_hook_output(result.describe(kind), if let Standby::Failed(_, output) = result { output } else { "" })
@@ -34,23 +28,13 @@ pub(super) fn results(state: &State, kind: CheckKind, name: &ServerName) -> Vec<
     results.collect()
 }
 
-/// Returns a current state in which no first check that a move depends on is pending, unless that takes too long. A
-/// machine repeats its checks in each new session, so a move would otherwise be refused after any reconnection.
-pub(super) async fn state_after_checks(api: &Api, name: &ServerName, to: &MachineName) -> Result<Arc<State>, Fault> {
-    let is_pending = |state: &State, name: &ServerName| {
+/// Returns whether a move to a machine waits for its first check for the server, or for a member of its group.
+pub(super) fn has_pending_check(state: &State, name: &ServerName, to: &MachineName) -> bool {
+    let is_pending = |name: &ServerName| {
         state.standby(name, to) == Some(Standby::Pending)
             || unit_obstacle(state, name, to).is_some_and(|obstacle| obstacle.is_pending())
     };
-    let is_checked = |state: &State| {
-        !is_pending(state, name) && state.group(name).iter().all(|(member, _)| !is_pending(state, member))
-    };
-
-    let state = api.read_linearizable().await?;
-    if is_checked(&state) {
-        return Ok(state);
-    }
-    timeout(FIRST_CHECK_WAIT, api.replica.published().wait_for(|now| is_checked(&now.state))).await.ok();
-    api.read_linearizable().await
+    is_pending(name) || state.group(name).iter().any(|(member, _)| is_pending(member))
 }
 
 /// Returns why the unit, the disks or the check of a server, or of a member of its group, forbids a move to a machine.
