@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use leaseward_test_support::left_out;
 use leaseward_test_support::tolerated::{Kind, TTL_LONG};
+use leaseward_test_support::{left_out, only_in_slow_suite};
 use leaseward_tests::aged::Age;
 use leaseward_tests::chaos::nemesis::{DATABASE_NEMESES, Fault, NEMESES, Nemesis, Target, schedule};
 use leaseward_tests::chaos::report::Report;
@@ -225,6 +225,26 @@ mod timed {
             let Some(report) = tolerated::run(&plan).await else { return left_out!("{CANNOT_RUN}") };
             out.report = json!(report).to_string();
             assert_eq!((report.failure, report.by_kind.len()), (None, 3));
+        }
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn broken_site_link_and_bulk_transfer_stop_no_server() {
+            only_in_slow_suite!();
+            let mut out = OutputDir::new();
+            let plan = tolerated::Plan {
+                with_database: false,
+                seed: seed(),
+                duration: Duration::ZERO,
+                ttl: TTL_LONG,
+                age: None,
+                only: Some(vec![Kind::SiteLink, Kind::BulkTransfer]),
+                exceeds: false,
+                checks_logs: false,
+                out: out.path().to_owned(),
+            };
+            let Some(report) = tolerated::run(&plan).await else { return left_out!("{CANNOT_RUN}") };
+            out.report = json!(report).to_string();
+            assert_eq!((report.failure, report.by_kind.len()), (None, 2));
         }
 
         /// The faults that test the agent's independence of its voter. `.ci/slow aged` has every kind, and more data.
