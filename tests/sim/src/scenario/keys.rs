@@ -106,11 +106,17 @@ fn restore(harness: &mut Harness) {
 /// The leader loses its followers for twice a lease's TTL. The lease has the rest of its time afterwards, and then
 /// ends.
 fn outage(harness: &mut Harness) {
-    write(harness, KvCommand::Grant { id: 7, ttl: 4 });
-    write(harness, KvCommand::Txn(put("lock", "", 7).into()));
+    // The leader notices at once that a process is back, and stays. After a power loss, an election may come first.
+    lose_quorum(harness, 7, false);
+    lose_quorum(harness, 8, true);
+}
+
+fn lose_quorum(harness: &mut Harness, lease: i64, loses_power: bool) {
+    write(harness, KvCommand::Grant { id: lease, ttl: 4 });
+    write(harness, KvCommand::Txn(put("lock", "", lease).into()));
     until_store(harness, "the lock is taken", |store| store.get(b"lock").is_some());
     let leader = harness.leader();
-    let (followers, loses_power) = (harness.voters().filter(|id| Some(*id) != leader), harness.world.draw(0, 1) == 0);
+    let followers = harness.voters().filter(|id| Some(*id) != leader);
     followers.clone().for_each(|id| harness.crash(id, loses_power));
     harness.run_for(8 * SECOND);
 
