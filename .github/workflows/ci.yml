@@ -58,7 +58,7 @@ jobs:
       # The whole suite would exceed the six hours that a job may take.
       matrix:
         steps:
-          - advisories size sim repeats crash power-cut
+          - advisories size sim repeats sites crash power-cut
           - chaos overlap postgres keys keys-postgres peer
           - tolerated tolerated-postgres exceeded load soak
           - aged aged-postgres restart replicas-postgresql replicas-redis
