@@ -85,7 +85,7 @@ impl Guarded {
     /// # Errors
     /// [`Error::DeadlinePassed`], or [`Error::Launch`] with the reason. Any process that was started is killed.
     pub async fn spawn(order: GuardOrder) -> Result<Self> {
-        Self::start(order, false, None).await.map_err(|failure| failure.error)
+        Self::start(order, false, None, 0).await.map_err(|failure| failure.error)
     }
 
     /// As [`Self::spawn`], at fence level F0, for machines that forbid namespaces. An ordinary process kills the
@@ -94,23 +94,24 @@ impl Guarded {
     /// # Errors
     /// As [`Self::spawn`].
     pub async fn spawn_unfenced(order: GuardOrder) -> Result<Self> {
-        Self::start(order, true, None).await.map_err(|failure| failure.error)
+        Self::start(order, true, None, 0).await.map_err(|failure| failure.error)
     }
 
     /// As [`Self::spawn`], with the clean environment of a server, no input, and both output streams sent to
-    /// [`Capture::output`]. The command and its variables must be UTF-8. [`Self::stop`] signals all its processes.
+    /// [`Capture::output`]. The command and its variables must be UTF-8.
     ///
     /// # Errors
     /// As [`Self::spawn`].
     pub async fn spawn_captured(order: GuardOrder, capture: Capture) -> Result<Self> {
-        Self::start(order, capture.unfenced, Some((capture, 0))).await.map_err(|failure| failure.error)
+        Self::start(order, capture.unfenced, Some(capture), 0).await.map_err(|failure| failure.error)
     }
 
-    /// `capture` includes the grace period for background processes, in milliseconds.
+    /// `stop_grace_ms` is the grace period of the processes that outlive the command.
     pub(crate) async fn start(
         order: GuardOrder,
         unfenced: bool,
-        capture: Option<(Capture, u64)>,
+        capture: Option<Capture>,
+        stop_grace_ms: u64,
     ) -> Result<Self, SpawnError> {
         let server = order.lease.to_string();
         if order.command.is_empty() {
@@ -133,9 +134,10 @@ impl Guarded {
             attempt: 0,
             real_time: order.real_time,
             work: Work::Command,
+            command_grace_ms: Some(stop_grace_ms),
         };
 
-        let running = if let Some((Capture { user, directory, output, .. }, stop_grace_ms)) = capture {
+        let running = if let Some(Capture { user, directory, output, .. }) = capture {
             let text = |text: &OsString| text.to_string_lossy().into_owned();
             let environment = environment.iter().map(|(name, value)| (text(name), text(value))).collect();
             let spec =
@@ -184,7 +186,8 @@ impl Guarded {
         self.link.request(Request::Extend { token, deadline, boot_id }).await.map(drop)
     }
 
-    /// Sends SIGTERM to the command, and has it killed after the grace period. Does not wait for its exit. Cancel safe.
+    /// Sends SIGTERM to the command, and to each of its processes whose parent cannot pass the signal on. Those that
+    /// remain after the grace period are killed. Does not wait for their exit. Cancel safe.
     ///
     /// # Errors
     /// [`Error::Unacked`]: use [`Self::kill`].

@@ -53,12 +53,12 @@ pub fn ran_out_of_lease(supervisor: &Supervisor, server: &ServerName, exit: Exit
     exit == Exit::Unseen || files::read(&cause).is_ok_and(|record: CauseRecord| record.why == files::UNRENEWED)
 }
 
-/// As [`Guarded::spawn`] or [`Guarded::spawn_unfenced`].
+/// As [`Guarded::spawn`] or [`Guarded::spawn_unfenced`], with a grace period as in [`spawn_job`].
 ///
 /// # Errors
 /// The same errors, with the kernel's reason if it did not execute the command.
-pub async fn spawn_guarded(order: GuardOrder, unfenced: bool) -> Result<Guarded, SpawnError> {
-    Guarded::start(order, unfenced, None).await
+pub async fn spawn_guarded(order: GuardOrder, unfenced: bool, stop_grace_ms: u64) -> Result<Guarded, SpawnError> {
+    Guarded::start(order, unfenced, None, stop_grace_ms).await
 }
 
 /// As [`Guarded::spawn_captured`]. Processes that outlive the command get `stop_grace_ms` between SIGTERM and SIGKILL.
@@ -66,7 +66,7 @@ pub async fn spawn_guarded(order: GuardOrder, unfenced: bool) -> Result<Guarded,
 /// # Errors
 /// As [`Guarded::spawn`].
 pub async fn spawn_job(order: GuardOrder, capture: Capture, stop_grace_ms: u64) -> crate::Result<Guarded> {
-    Guarded::start(order, capture.unfenced, Some((capture, stop_grace_ms))).await.map_err(|failure| failure.error)
+    Guarded::start(order, capture.unfenced, Some(capture), stop_grace_ms).await.map_err(|failure| failure.error)
 }
 
 /// Returns whether the command's main process is known to have exited. Its other processes may still run.

@@ -317,9 +317,15 @@ pub const CHECK_OFFSET_HIGH: Duration = Duration::from_secs(2);
 /// Wall clock offset above which a check fails, because nodes disagree on when credentials are valid.
 pub const CHECK_OFFSET_MAX: Duration = Duration::from_secs(300);
 
-/// How long a timer's background processes may outlive its command before SIGTERM: enough for `tee` or `logger` to
-/// finish.
+/// How long background processes may outlive their command before SIGTERM: enough for `tee` or `logger` to finish.
 pub(crate) const BACKGROUND_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The grace period of the processes that a crashed server leaves behind. Its restart waits for them.
+pub(crate) const CRASH_GRACE_MAX: Duration = Duration::from_secs(3);
+
+/// The first and the longest interval at which init looks for orphans during a stop.
+pub(crate) const STOP_SCAN_MIN: Duration = Duration::from_millis(5);
+pub(crate) const STOP_SCAN_MAX: Duration = Duration::from_millis(500);
 
 /// Background processes that a run's output names, so that the report fits in one line.
 pub(crate) const BACKGROUND_NAMED_MAX: usize = 5;

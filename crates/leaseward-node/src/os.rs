@@ -13,6 +13,7 @@ pub(crate) mod log_pipe;
 pub(crate) mod mounts;
 pub(crate) mod output;
 pub(crate) mod process;
+pub(crate) mod signals;
 pub(crate) mod spawn;
 pub(crate) mod stall;
 pub mod watchdog;

@@ -105,15 +105,16 @@ pub(crate) struct RunArguments {
     /// until a signal arrives.
     #[arg(long, conflicts_with = "wait")]
     pub(crate) restart: bool,
-    /// Time between SIGTERM and SIGKILL when the lease is being lost; at most half of --ttl. Default: a quarter of
-    /// --ttl.
+    /// Time between SIGTERM and SIGKILL when the lease is being lost, or for processes that outlive the command; at most
+    /// half of --ttl. Default: a quarter of --ttl.
     #[arg(long, value_parser = crate::value::duration)]
     pub(crate) grace: Option<Duration>,
     /// Where namespaces are forbidden, run at fence level F0 instead of failing. The command can then outlive its
     /// lease.
     #[arg(long)]
     pub(crate) allow_unfenced: bool,
-    /// Command to run, with its arguments. SIGTERM, SIGINT, SIGQUIT and SIGHUP are forwarded to it as SIGTERM.
+    /// Command to run, with its arguments. SIGTERM, SIGINT, SIGQUIT and SIGHUP are forwarded to it as SIGTERM, and it
+    /// may take any time to exit. Ctrl-C reaches it as SIGINT only.
     #[arg(required = true, trailing_var_arg = true)]
     pub(crate) command: Vec<OsString>,
 }

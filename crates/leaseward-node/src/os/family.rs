@@ -11,6 +11,8 @@ pub(crate) struct Descendant {
     pub(crate) listed: u32,
     /// Its ID in the ancestor's PID namespace.
     pub(crate) pid: Pid,
+    /// Its parent's ID in `/proc`.
+    pub(crate) parent: u32,
     pub(crate) is_child: bool,
 }
 
@@ -28,7 +30,7 @@ pub(crate) fn descendants(ancestor: u32) -> Vec<Descendant> {
         for (listed, (_, ids)) in others.extract_if(.., |(_, (parent_id, _))| *parent_id == parent) {
             parents.push(listed);
             let pid = ids.get(depth).filter(|id| **id > 0).map(|id| Pid::from_raw(*id));
-            result.extend(pid.map(|pid| Descendant { listed, pid, is_child: parent == ancestor }));
+            result.extend(pid.map(|pid| Descendant { listed, pid, parent, is_child: parent == ancestor }));
         }
     }
     result

@@ -1,15 +1,17 @@
-//! How init follows a server's main process, in the foreground or as a daemon.
+//! How init follows the main process, in the foreground or as a daemon.
 //!
 //! Invariant: a PID file counts only if it names a child of init. A stale or forged one cannot direct a signal
 //! elsewhere.
 
 use leaseward_state::server::Exit;
-use nix::sys::signal::{Signal, kill};
+use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::unistd::Pid;
 
 use super::exec::main_variables;
+use super::protocol::Work;
 use super::reaper::pid_file::{current_main, read_pid_file};
-use super::reaper::{Event, Killed, Reaper, in_child};
+use super::reaper::{Event, Killed, Notice, Reaper, in_child};
 use crate::limits::{PID_FILE_HANDOVER, PID_FILE_POLL};
 use crate::os::clock::BootInstant;
 
@@ -95,24 +97,30 @@ fn wait_for(reaper: &mut Reaper<'_>, main: Pid) -> Result<Exit, Killed> {
     }
 }
 
-fn request_stop(reaper: &Reaper<'_>) {
+/// Begins a stop, with the server's stop command or signal.
+pub(super) fn request_stop(reaper: &mut Reaper<'_>) {
     let (mut main, spec) = (current_main(reaper), reaper.server.spec());
     let named = spec.and_then(|spec| spec.options().stop_signal?.to_string().parse().ok());
-    let mut signal = Some(named.unwrap_or(Signal::SIGTERM));
-    if let Some(spec) = spec.filter(|spec| !spec.stop_command.is_empty()) {
-        match reaper
-            .server
-            .job
-            .with_command(&spec.stop_command, main_variables(&main))
-            .and_then(|job| Ok(job.start(|| ())?))
-        {
-            Ok(_) => signal = None,
-            Err(reason) => in_child(|| eprintln!("stop command: {reason}; sending the stop signal")),
-        }
-    }
+    let is_from_keyboard = matches!(reaper.server.order.work, Work::Command) && take_keyboard_signal();
+    let mut notice = if is_from_keyboard { Notice::Keyboard } else { Notice::Signal };
+    let stop_command = spec.map(|spec| &spec.stop_command).filter(|command| !command.is_empty());
+    let stop_command = stop_command.map(|command| reaper.server.job.with_command(command, main_variables(&main)));
     main.extend(reaper.main.filter(|old| !main.contains(old)));
-    for pid in main {
-        // A stopped process would not act on the request.
-        let _ = (kill(pid, signal), kill(pid, Signal::SIGCONT));
+
+    // Listed before the stop command starts, which is then not stopped with the server's processes.
+    let processes: Vec<_> = reaper.processes().collect();
+    match stop_command.map(|job| job.and_then(|job| Ok(job.start(|| ())?))) {
+        Some(Ok(_)) => notice = Notice::Command,
+        Some(Err(reason)) => in_child(|| eprintln!("stop command: {reason}; sending the stop signal")),
+        None => {}
     }
+    reaper.begin_stop(&processes, main, named.unwrap_or(Signal::SIGTERM), notice);
+}
+
+/// Returns whether Ctrl-C or Ctrl-\ was pressed since the last call. Init is in the process group of the caller and its
+/// command, and blocks these signals, so its own copy is still pending.
+fn take_keyboard_signal() -> bool {
+    let keyboard: SigSet = Signal::SIGINT | Signal::SIGQUIT;
+    SignalFd::with_flags(&keyboard, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)
+        .is_ok_and(|pending| pending.count() > 0)
 }

@@ -8,7 +8,6 @@
 //! the shim and kills the server itself; see [`super::unfenced`].
 
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
-use std::time::Duration;
 
 use leaseward_state::server::{Exit, ServerKind};
 use nix::errno::Errno;
@@ -20,9 +19,9 @@ use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 
 use super::exec::{silence_stdin, silence_stdout};
-use super::protocol::{GO, StartFailure, Work};
-use super::reaper::{Killed, Reaper, Workload};
-use super::{daemon, isolate, job, ocf, unfenced, unit};
+use super::protocol::{GO, StartFailure};
+use super::reaper::{Reaper, Workload};
+use super::{daemon, isolate, leftovers, ocf, unfenced, unit};
 use crate::os::family;
 
 /// A message from init to its shim. Each is one packet.
@@ -36,7 +35,7 @@ pub(super) enum Report {
     Failed(StartFailure),
     /// The server's main process has exited.
     Exited(Exit),
-    /// Describes the processes that a timer's command left behind, which init now terminates.
+    /// Describes the processes that the main process left behind, which init now stops.
     Leftovers(String),
 }
 
@@ -111,14 +110,9 @@ fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
     report(link, &Report::Started);
     let _ = (silence_stdin(), silence_stdout());
 
-    // Follow the server until it exits. Returning ends init, and with it every remaining process.
+    // Follow the main process until it exits.
     let ended = match kind {
-        ServerKind::Simple => match &server.order.work {
-            Work::Captured { spec, .. } => {
-                follow_job(link, &mut reaper, first, Duration::from_millis(spec.stop_grace_ms))
-            }
-            Work::Server { .. } | Work::Command => daemon::foreground(&mut reaper, first),
-        },
+        ServerKind::Simple => daemon::foreground(&mut reaper, first),
         ServerKind::Forking { pid_file } => daemon::forking(&mut reaper, first, pid_file),
         ServerKind::Ocf(_) => ocf::supervise(&mut reaper),
         ServerKind::ResourcesOnly => match server.order.unit_run() {
@@ -127,22 +121,18 @@ fn supervise(link: &OwnedFd, server: &Workload<'_>, signals: &SigSet) -> i32 {
         },
     };
 
-    let exit = ended.unwrap_or(Exit::Signal(libc::SIGKILL));
+    let (has_exited, exit) = (ended.is_ok(), ended.unwrap_or(Exit::Signal(libc::SIGKILL)));
     report(link, &Report::Exited(exit));
+
+    // Returning ends init, and with it every remaining process. Those of a unit are systemd's to stop.
+    if has_exited && server.order.unit().is_none() {
+        let _ = leftovers::end(&mut reaper, |leftovers| report(link, &Report::Leftovers(leftovers)));
+    }
     match exit {
         Exit::Code(code) => code,
         Exit::Signal(signal) => 128 + signal,
         Exit::Unseen => 1,
     }
-}
-
-/// Waits for a timer's command and for its other processes.
-fn follow_job(link: &OwnedFd, reaper: &mut Reaper<'_>, main: Pid, grace: Duration) -> Result<Exit, Killed> {
-    let exit = job::wait(reaper, main)?;
-    report(link, &Report::Exited(exit));
-    // The command's result is kept, even if the rest is killed.
-    let _ = job::end_background(reaper, grace, |leftovers| report(link, &Report::Leftovers(leftovers)));
-    Ok(exit)
 }
 
 /// Waits for the shim's permission to start the server. Returns false if the shim has died.

@@ -8,9 +8,11 @@
 //! - Both hold the pipe's reading end, so the death of either sends the server no SIGPIPE.
 
 use std::fs::File;
-use std::io;
+use std::io::{self, Write};
+use std::os::fd::AsFd;
 use std::path::Path;
 
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, dup2_stdin};
 
@@ -22,6 +24,8 @@ use crate::os::{kernel, log_pipe};
 
 pub(super) struct LogWriter {
     pid: Pid,
+    /// The shim's own end of the pipe, for the last line.
+    output: File,
     /// The length of the log before this run.
     pub(super) log_start: u64,
 }
@@ -39,11 +43,17 @@ impl LogWriter {
             keep_writing(log);
             0
         })?;
-        Ok((Self { pid: Pid::from_raw(pid), log_start }, output))
+        Ok((Self { pid: Pid::from_raw(pid), output: output.try_clone()?, log_start }, output))
     }
 
-    /// Waits briefly for the writer's exit, which follows the server's.
-    pub(super) fn finish(&self) {
+    /// Adds a last line, unless that would block. Then waits briefly for the writer's exit, which follows the server's.
+    pub(super) fn finish(self, last_line: Option<&str>) {
+        let has_room = poll(&mut [PollFd::new(self.output.as_fd(), PollFlags::POLLOUT)], PollTimeout::ZERO) == Ok(1);
+        if let Some(line) = last_line.filter(|_| has_room) {
+            let _ = (&self.output).write_all(line.as_bytes());
+        }
+        drop(self.output);
+
         let until = BootInstant::now() + SHIM_LINGER / 2;
         while waitpid(self.pid, Some(WaitPidFlag::WNOHANG)) == Ok(WaitStatus::StillAlive) && BootInstant::now() < until
         {

@@ -7,6 +7,7 @@
 //! - The encoding stays compatible, because an upgraded agent adopts shims of the previous release.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use leaseward_state::server::{Exit, ServerSpec};
 use leaseward_state::token::FencingToken;
@@ -18,7 +19,7 @@ use crate::unit::run::UnitRun;
 
 /// The shim's request to init to start the server.
 pub(super) const GO: u8 = b'G';
-/// The shim's request to init to stop the server.
+/// The shim's request to init to stop the server. The end of the grace period follows, as 8 bytes in native order.
 pub(super) const STOP: u8 = b'S';
 
 /// The start request, sent to a shim once.
@@ -36,9 +37,20 @@ pub(crate) struct Order {
     /// Whether to ask for real-time scheduling and locked memory.
     pub(crate) real_time: bool,
     pub(crate) work: Work,
+    /// For [`Work::Command`]: the grace period of the processes that outlive the command, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) command_grace_ms: Option<u64>,
 }
 
 impl Order {
+    /// Returns the grace period that the user has set.
+    pub(crate) fn stop_grace(&self) -> Duration {
+        Duration::from_millis(match &self.work {
+            Work::Server { spec, .. } | Work::Captured { spec, .. } => spec.stop_grace_ms,
+            Work::Command => self.command_grace_ms.unwrap_or(0),
+        })
+    }
+
     /// Returns the systemd unit that the server is, if it is one.
     pub(crate) fn unit(&self) -> Option<&str> {
         let Work::Server { unit, .. } = &self.work else { return None };

@@ -6,6 +6,7 @@
 
 pub(super) mod pid_file;
 mod runner;
+mod stop;
 
 use std::collections::BTreeSet;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -19,14 +20,17 @@ use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::socket::{MsgFlags, recv};
 use nix::unistd::Pid;
-use rustix::process::{WaitOptions, WaitStatus};
+use rustix::process::{WaitId, WaitIdOptions, WaitOptions, WaitStatus, waitid};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+pub(super) use self::stop::Notice;
+use self::stop::Stop;
 use super::exec::Job;
 use super::protocol::{Order, STOP, Work};
 use crate::files::{self, CauseRecord, Files};
 use crate::limits::CONTEXT_CALLS_MAX;
+use crate::os::clock::BootInstant;
 use crate::os::process::Pidfd;
 use crate::os::{family, kernel, log_pipe};
 
@@ -51,7 +55,7 @@ impl Workload<'_> {
 pub(super) enum Event {
     /// A child other than a runner has exited.
     Exited(Pid, Exit),
-    /// The shim asks the server to stop.
+    /// The shim asks the server to stop. Only a caller's own command gets this more than once.
     Stop,
     /// Nothing else happened.
     Idle,
@@ -71,6 +75,9 @@ pub(super) struct Reaper<'a> {
     pub(super) main: Option<Pid>,
     /// A process that is not a child of init. Once it has exited, [`Self::next`] returns at once.
     pub(super) watched: Option<Pidfd>,
+    /// When the grace period ends, once there is one.
+    pub(super) kill_at: BootInstant,
+    stop: Option<Stop>,
     link: &'a OwnedFd,
     signals: SignalFd,
     runners: BTreeSet<Pid>,
@@ -86,6 +93,8 @@ impl<'a> Reaper<'a> {
             is_stopping: false,
             main: None,
             watched: None,
+            kill_at: BootInstant(u64::MAX),
+            stop: None,
             link,
             signals: SignalFd::with_flags(signals, SfdFlags::SFD_CLOEXEC)?,
             runners: BTreeSet::new(),
@@ -94,7 +103,7 @@ impl<'a> Reaper<'a> {
     }
 
     /// Waits for the next event. [`Event::Idle`] may come before the timeout.
-    pub(super) fn next(&mut self, timeout: Option<Duration>) -> Result<Event, Killed> {
+    pub(super) fn next(&mut self, mut timeout: Option<Duration>) -> Result<Event, Killed> {
         while let Ok(Some((pid, status))) = rustix::process::wait(WaitOptions::NOHANG) {
             let pid = Pid::from_raw(pid.as_raw_nonzero().get());
             if let Some(exit) = exit_of(status)
@@ -102,6 +111,12 @@ impl<'a> Reaper<'a> {
             {
                 return Ok(Event::Exited(pid, exit));
             }
+        }
+
+        if let Some(mut stop) = self.stop.take() {
+            // `poll` rounds down to milliseconds.
+            let next_scan = stop.advance(&self.processes().collect::<Vec<_>>()) + Duration::from_millis(1);
+            (self.stop, timeout) = (Some(stop), Some(timeout.map_or(next_scan, |timeout| timeout.min(next_scan))));
         }
 
         let calls = self.server.calls.as_ref().filter(|_| self.is_started);
@@ -118,17 +133,50 @@ impl<'a> Reaper<'a> {
             self.accept(calls);
         }
 
-        let mut request = [0];
+        let mut request = [0; 9];
         match has_request.then(|| recv(self.link.as_raw_fd(), &mut request, MsgFlags::MSG_DONTWAIT)) {
             Some(Ok(0) | Err(Errno::ECONNRESET)) => Err(Killed),
             Some(Ok(_)) if request[0] == STOP => {
-                self.is_stopping = true;
+                let [_, kill_at @ ..] = request;
+                self.kill_at = self.kill_at.min(BootInstant(u64::from_ne_bytes(kill_at)));
+                self.stop.iter_mut().for_each(|stop| stop.shorten(self.kill_at));
+                // Many programs take a second signal as an order to skip their cleanup. Only a user may ask for that.
+                let is_repeated = std::mem::replace(&mut self.is_stopping, true);
+                if is_repeated && !matches!(self.server.order.work, Work::Command) {
+                    return Ok(Event::Idle);
+                }
                 if self.server.files.is_some_and(|files| in_child(|| files.suspended().exists())) {
                     let _ = self.set_suspended(false);
                 }
                 Ok(Event::Stop)
             }
             _ => Ok(Event::Idle),
+        }
+    }
+
+    /// Begins to stop the processes by the [stop rule](stop), which [`Self::next`] then follows.
+    pub(super) fn begin_stop(
+        &mut self,
+        processes: &[family::Descendant],
+        main: Vec<Pid>,
+        signal: Signal,
+        notice: Notice,
+    ) {
+        self.stop = Some(Stop::begin(processes, main, signal, notice, self.kill_at));
+    }
+
+    /// Returns whether [`Self::begin_stop`] has been called.
+    pub(super) fn has_begun_stop(&self) -> bool {
+        self.stop.is_some()
+    }
+
+    /// Returns whether the server has a process left.
+    pub(super) fn has_processes(&self) -> bool {
+        match self.has_runners() {
+            // A scan misses a daemon that forks and exits during it, so an empty result is confirmed.
+            true => (0..3).any(|_| !self.children().is_empty()),
+            // Init adopts orphans, so it has a child for as long as the server has a process.
+            false => waitid(WaitId::All, WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT).is_ok(),
         }
     }
 

@@ -26,7 +26,7 @@ use super::timer::KillTimer;
 use super::unit::fence::UnitFence;
 use super::{Channel, unfenced};
 use crate::files::{self, CauseRecord, ExitRecord, Files};
-use crate::limits::{CLIENTS_MAX, DEADLINE_AHEAD_MAX, LINE_BYTES_MAX};
+use crate::limits::{CLIENTS_MAX, CRASH_GRACE_MAX, DEADLINE_AHEAD_MAX, LINE_BYTES_MAX};
 use crate::os::clock::BootInstant;
 use crate::os::kernel;
 use crate::os::process::Pidfd;
@@ -71,10 +71,12 @@ pub(super) struct Shim {
     pub(super) failed: Option<StartFailure>,
     /// The exit status of the server's main process, as init reported it.
     pub(super) exit: Option<Exit>,
-    /// Describes the background processes that init ended after a timer's command.
+    /// Describes the background processes that init stopped after the main process had exited by itself.
     pub(super) leftovers: Option<String>,
-    /// When the grace period of a stop ends.
-    pub(super) kill_at: Option<BootInstant>,
+    /// When the grace period of a stop ends, and how long it is.
+    pub(super) kill_at: Option<(BootInstant, Duration)>,
+    /// The grace period that has run out, if one has.
+    pub(super) exceeded_grace: Option<Duration>,
     /// When to ask the server to stop, unless its deadline is extended first.
     pub(super) stop_at: Option<BootInstant>,
     /// The server's lock. It is released before the exit is reported, so the next shim need not wait for this one.
@@ -120,9 +122,9 @@ impl Shim {
                 self.stop(self.stop_grace);
                 is_unrenewed = true;
             }
-            if self.kill_at.is_some_and(|at| at <= now) {
+            if let Some((_, grace)) = self.kill_at.take_if(|(at, _)| *at <= now) {
                 self.init_fd.kill();
-                self.kill_at = None;
+                self.exceeded_grace = Some(grace);
             }
             if self.timer.unarmed_deadline().is_some_and(|at| at <= now) {
                 return Err("the deadline has passed".to_owned());
@@ -141,7 +143,8 @@ impl Shim {
         let mut poll_fds =
             vec![read(self.signals.as_fd()), read(init_link), read(self.init_fd.as_fd()), read(listener)];
         poll_fds.extend(clients.iter().map(|client| read(client.stream.as_fd())));
-        let until = self.kill_at.into_iter().chain(self.stop_at).chain(self.timer.unarmed_deadline()).min();
+        let kill_at = self.kill_at.map(|(at, _)| at);
+        let until = kill_at.into_iter().chain(self.stop_at).chain(self.timer.unarmed_deadline()).min();
         let timeout = until.map_or(PollTimeout::NONE, |at| {
             let millis = at.saturating_since(BootInstant::now()).as_millis() + 1;
             PollTimeout::try_from(millis).unwrap_or(PollTimeout::MAX)
@@ -305,24 +308,42 @@ impl Shim {
         Status { deadline: self.timer.deadline(), has_exited: self.exit.is_some(), ..self.status.clone() }
     }
 
-    /// Asks the server to stop. A second call repeats the request, and can only shorten the grace period.
+    /// Asks the server to stop. A second call can only shorten the grace period.
     fn stop(&mut self, grace: Duration) {
-        let at = BootInstant::now() + grace;
-        self.kill_at = Some(self.kill_at.map_or(at, |earlier| earlier.min(at)));
-        let _ = send(self.init_link.as_raw_fd(), &[STOP], MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT);
+        let end = (BootInstant::now() + grace, grace);
+        self.kill_at = Some(self.kill_at.map_or(end, |earlier| earlier.min(end)));
+        let request = [&[STOP][..], &end.0.0.to_ne_bytes()].concat();
+        let _ = send(self.init_link.as_raw_fd(), &request, MsgFlags::MSG_NOSIGNAL | MsgFlags::MSG_DONTWAIT);
+    }
+
+    /// Returns the line that tells the user why processes were killed, if any were.
+    fn kill_notice(&self) -> Option<String> {
+        let text = match (&self.leftovers, self.exceeded_grace.filter(|grace| !grace.is_zero())) {
+            (Some(leftovers), _) if self.is_server() => {
+                format!("the main process exited, so {leftovers} got SIGTERM, and SIGKILL within {CRASH_GRACE_MAX:?}")
+            }
+            (Some(leftovers), _) => format!("killed {leftovers}; make the command wait for its work"),
+            (None, grace) => {
+                let setting = if matches!(self.order.work, Work::Command) { "--grace" } else { "stop_grace" };
+                format!("sent SIGKILL, because the grace period of {:?} ({setting}) is over", grace?)
+            }
+        };
+        Some(format!("\nleaseward: {text}\n"))
     }
 
     /// Records the exit and reports it to every client. Call it after init has exited: the kernel lets a namespace's
     /// init exit only after all its other processes.
     fn finish(self, clients: &[Client], is_unrenewed: bool) -> Result<(), String> {
+        let kill_notice = self.kill_notice();
+
         // First make sure that no process is left. The time of death is taken only after that.
         drop(self.unit_fence);
         let status = self.status;
         let init = waitpid(Pid::from_raw(i32::try_from(status.init.pid).unwrap_or(0)), None);
-        if let Some(writer) = &self.log_writer
+        if let Some(writer) = self.log_writer
             && (!self.unfenced || matches!(init, Ok(WaitStatus::Exited(..))))
         {
-            writer.finish();
+            writer.finish(kill_notice.as_deref());
         }
         if self.unfenced {
             // If init was killed, its descendants are now ours.
@@ -350,9 +371,9 @@ impl Shim {
             }
         }
 
-        if let Some(leftovers) = &self.leftovers {
+        if let Some(line) = kill_notice.filter(|_| self.files.is_none()) {
             // Only now, so that this is the last line, and a full pipe delays no kill.
-            let _ = writeln!(std::io::stderr(), "\nleaseward: killed {leftovers}; make the command wait for its work");
+            let _ = std::io::stderr().write_all(line.as_bytes());
         }
         if let (false, Some(why)) = (self.started, self.failed) {
             reply_to_starter(clients, &Reply::Failed(why));

@@ -12,7 +12,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
 use std::rc::Rc;
-use std::time::Duration;
 
 use leaseward_os::internal::SocketPath;
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -59,12 +58,12 @@ impl Shim {
         let mut job = Job::from_order(&order, command_line)?;
         let mut log_writer = None;
         let (files, stop_grace) = match &order.work {
-            Work::Server { run_dir, spec, log, .. } => {
+            Work::Server { run_dir, log, .. } => {
                 let _ = rustix::process::setsid();
                 let (writer, output) = LogWriter::start(log).map_err(|e| format!("start the log writer: {e}"))?;
                 let output = Rc::new(output);
                 (log_writer, job.output) = (Some(writer), Some([Rc::clone(&output), output]));
-                (Some(Files::new(run_dir, &order.server)), Duration::from_millis(spec.stop_grace_ms))
+                (Some(Files::new(run_dir, &order.server)), order.stop_grace())
             }
             Work::Command => (None, DEADLINE_AHEAD_MAX),
             Work::Captured { .. } => {
@@ -184,6 +183,7 @@ impl Shim {
             exit: None,
             leftovers: None,
             kill_at: None,
+            exceeded_grace: None,
             stop_at: None,
             lock,
             log_writer,

@@ -323,6 +323,7 @@ pub(super) fn order(config: &NodeConfig, boot_id: &str, server: &ServerName, ent
         deadline: entry.deadline,
         attempt: entry.attempt,
         real_time: config.real_time,
+        command_grace_ms: None,
         work: Work::Server {
             run_dir: config.run_dir.clone(),
             log: files::log_path(&config.log_dir, server),

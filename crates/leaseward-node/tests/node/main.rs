@@ -14,6 +14,7 @@ mod timed {
     mod mounts;
     mod resources;
     mod restart;
+    mod stop_rule;
     mod strays;
     mod supervise;
 }

@@ -191,6 +191,7 @@ impl TestUnit {
             deadline: BootInstant::now() + LEASE,
             attempt: 0,
             real_time: true,
+            command_grace_ms: None,
             work: Work::Server {
                 run_dir: self.dir.clone(),
                 log: self.dir.join("log"),
