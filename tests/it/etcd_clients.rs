@@ -65,6 +65,7 @@ async fn etcdctl_and_python_work_in_plaintext(base: Plan) {
     for (is_installed, interpreter, program) in [
         (true, "bash", "etcdctl"),
         (has_python("etcd3"), "python3", "etcd_grpc.py"),
+        (has_python("etcd3"), "python3", "grpc_addresses.py"),
         (has_python("etcd3gw"), "python3", "etcd_json.py"),
     ] {
         if is_installed {
@@ -94,6 +95,7 @@ async fn clients_work_with_tls_and_a_token_for_their_prefix() {
     site.fails(&format!("{app}; unset ETCDCTL_USER; etcdctl get /app/colour"), "user name is empty");
     if has_python("etcd3") {
         site.works(&format!("{locks}; timeout 180 python3 '{PROGRAMS}/etcd_grpc.py'"));
+        site.works(&format!("{app}; timeout 180 python3 '{PROGRAMS}/grpc_addresses.py'"));
     }
     if std::env::var_os(CLIENTS).is_some() {
         site.works(&format!("{app}; leaseward-etcd-client-test"));

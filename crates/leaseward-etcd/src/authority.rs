@@ -1,10 +1,12 @@
-//! Overwrites the `:authority` of HTTP/2 requests, which nothing here uses.
+//! Removes the `:authority` from HTTP/2 requests, because nothing here uses it.
 //!
-//! etcd's Go clients send values such as `http://host:2379` or `#initially=[a;b]`, and the HTTP/2 library resets such a
-//! call. This filter follows the frames and the HPACK fields just far enough to find the value.
-//!
-//! Invariant: the substitute has the same encoded length, and decodes to no more bytes than a URL of that length. The
-//! frames stay valid, and the server's header table evicts no entry before the client's does.
+//! etcd's clients send values such as `http://host:2379`, `#initially=[a;b]` or a list of addresses, and the HTTP/2
+//! library resets such a call. This filter collects each header block, and passes it on without that field. All other
+//! frames pass unchanged.
+
+mod hpack;
+#[cfg(test)]
+mod tests;
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -12,169 +14,157 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::internal::limits::HEADER_BLOCK_BYTES_MAX;
+
 const PREFACE_BYTES: usize = 24;
+const HEAD_BYTES: usize = 9;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
+const END_STREAM: u8 = 0x01;
+const END_HEADERS: u8 = 0x04;
 const PADDED: u8 = 0x08;
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 
-/// The index of `:authority` in HPACK's static table.
-const AUTHORITY_INDEX: u8 = 1;
+/// The payload that every HTTP/2 server accepts in one frame.
+const FRAME_BYTES_MAX: usize = 16 << 10;
 
 /// An HTTP/2 connection, from its preface on.
 pub(crate) struct AnyAuthority<S> {
     stream: S,
-    frames: Frames,
+    filter: Filter,
+    /// Filtered bytes that the server has not read yet.
+    unread: Vec<u8>,
 }
 
 impl<S> AnyAuthority<S> {
     pub(crate) fn new(stream: S) -> Self {
-        Self { stream, frames: Frames { after: PREFACE_BYTES, ..Frames::default() } }
+        Self { stream, filter: Filter { passing: PREFACE_BYTES, ..Filter::default() }, unread: Vec::new() }
     }
 }
 
-/// The position in a frame: its head, then the bytes that are left before, in and after its header block.
 #[derive(Default)]
-struct Frames {
-    head: Vec<u8>,
-    before: usize,
-    block: usize,
-    after: usize,
-    field: Field,
+struct Filter {
+    /// How many of the next bytes pass unchanged.
+    passing: usize,
+    /// The frame being received: its head, and the payload too if it belongs to a header block.
+    frame: Vec<u8>,
+    block: Option<Block>,
+    table: hpack::Table,
 }
 
-impl Frames {
-    fn rewrite(&mut self, bytes: &mut [u8]) {
-        let mut at = 0;
-        while at < bytes.len() {
-            let mut step = 1;
-            if self.before > 0 {
-                self.before -= 1;
-            } else if self.block > 0 {
-                self.block -= 1;
-                self.field = self.field.next(&mut bytes[at]);
-            } else if self.after > 0 {
-                step = self.after.min(bytes.len() - at);
-                self.after -= step;
-            } else {
-                self.head.push(bytes[at]);
-                self.start_frame();
+/// A header block whose last frame has not arrived.
+struct Block {
+    stream: [u8; 4],
+    /// The flag [`END_STREAM`], or none.
+    flags: u8,
+    fields: Vec<u8>,
+    /// The size of its frames so far, with their heads and padding.
+    received: usize,
+}
+
+impl Filter {
+    /// Appends the filtered form of the next bytes to `output`. Returns `None` if they break the protocol or the limit.
+    fn push(&mut self, mut input: &[u8], output: &mut Vec<u8>) -> Option<()> {
+        while !input.is_empty() {
+            if self.passing > 0 {
+                let passed = input.split_off(..self.passing.min(input.len()))?;
+                output.extend_from_slice(passed);
+                self.passing -= passed.len();
+                continue;
             }
-            at += step;
-        }
-    }
 
-    /// Does nothing until the head is complete, with the length of the padding.
-    fn start_frame(&mut self) {
-        let [a, b, c, kind, flags, _, _, _, _, ref padding @ ..] = self.head[..] else { return };
-        let has = |flag: u8| kind == HEADERS && flags & flag != 0;
-        if has(PADDED) && padding.is_empty() {
-            return;
-        }
-        let length = (u32::from_be_bytes([0, a, b, c]) as usize).saturating_sub(padding.len());
-        let padding = usize::from(padding.first().copied().unwrap_or(0));
-        self.before = if has(PRIORITY) { PRIORITY_BYTES } else { 0 };
-        self.after = if matches!(kind, HEADERS | CONTINUATION) { padding } else { length };
-        self.block = length.saturating_sub(self.before + self.after);
-        self.head.clear();
-    }
-}
-
-/// What the next byte of a header block belongs to.
-#[derive(Clone, Copy, Default)]
-enum Field {
-    #[default]
-    Start,
-    LongIndex {
-        has_value: bool,
-    },
-    Length(Role),
-    LongLength(Text, u32),
-    Content(Text, u64),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Role {
-    Name,
-    Value,
-    Authority,
-}
-
-#[derive(Clone, Copy)]
-struct Text {
-    role: Role,
-    is_huffman: bool,
-    length: u64,
-}
-
-impl Field {
-    fn next(self, byte: &mut u8) -> Self {
-        let (is_high, low) = (*byte >= 0x80, u64::from(*byte & 0x7f));
-        let after_index = |has_value: bool| if has_value { Self::Length(Role::Value) } else { Self::Start };
-        match self {
-            Self::Start => {
-                // An indexed field, a literal to index, a new table size, or another literal.
-                let (mask, has_value): (u8, bool) = match *byte {
-                    0x80..=0xff => (0x7f, false),
-                    0x40..=0x7f => (0x3f, true),
-                    0x20..=0x3f => (0x1f, false),
-                    _ => (0x0f, true),
-                };
-                match *byte & mask {
-                    index if index == mask => Self::LongIndex { has_value },
-                    0 if has_value => Self::Length(Role::Name),
-                    AUTHORITY_INDEX if has_value => Self::Length(Role::Authority),
-                    _ => after_index(has_value),
+            // The head says whether the payload must be collected too.
+            if !self.fill(&mut input, HEAD_BYTES) {
+                break;
+            }
+            let [a, b, c, kind, ..] = self.frame[..] else { return None };
+            let length = u32::from_be_bytes([0, a, b, c]) as usize;
+            match (kind, &self.block) {
+                (HEADERS, None) | (CONTINUATION, Some(_)) if length <= FRAME_BYTES_MAX => {
+                    if self.fill(&mut input, HEAD_BYTES + length) {
+                        self.collect(output)?;
+                    }
+                }
+                (HEADERS | CONTINUATION, _) | (_, Some(_)) => return None,
+                (_, None) => {
+                    output.append(&mut self.frame);
+                    self.passing = length;
                 }
             }
-            Self::LongIndex { .. } if is_high => self,
-            Self::LongIndex { has_value } => after_index(has_value),
-            Self::Length(role) => {
-                let text = Text { role, is_huffman: is_high, length: low };
-                if low == 0x7f { Self::LongLength(text, 0) } else { Self::within(text, 0) }
-            }
-            Self::LongLength(mut text, shift) => {
-                text.length = text.length.saturating_add(low << shift);
-                if is_high { Self::LongLength(text, (shift + 7).min(28)) } else { Self::within(text, 0) }
-            }
-            Self::Content(text, at) => {
-                if text.role == Role::Authority {
-                    *byte = if text.is_huffman { huffman_filler(at, text.length) } else { b'x' };
-                }
-                Self::within(text, at + 1)
-            }
         }
+        Some(())
     }
 
-    fn within(text: Text, at: u64) -> Self {
-        match text.role {
-            _ if at < text.length => Self::Content(text, at),
-            Role::Name => Self::Length(Role::Value),
-            Role::Value | Role::Authority => Self::Start,
+    /// Moves bytes from `input` to the frame, until that has `length` of them. Returns whether it has.
+    fn fill(&mut self, input: &mut &[u8], length: usize) -> bool {
+        let missing = length.saturating_sub(self.frame.len());
+        self.frame.extend_from_slice(input.split_off(..missing.min(input.len())).unwrap_or_default());
+        self.frame.len() >= length
+    }
+
+    /// Adds the complete frame to its header block. After the last one, writes the filtered block.
+    fn collect(&mut self, output: &mut Vec<u8>) -> Option<()> {
+        let frame = std::mem::take(&mut self.frame);
+        let (&[_, _, _, kind, flags, stream @ ..], mut payload) = frame.split_first_chunk::<HEAD_BYTES>()?;
+        if kind == HEADERS && flags & PADDED != 0 {
+            let padding = usize::from(*payload.split_off_first()?);
+            payload = &payload[..payload.len().checked_sub(padding)?];
+        }
+        // The server has no use for priorities.
+        if kind == HEADERS && flags & PRIORITY != 0 {
+            payload.split_off(..PRIORITY_BYTES)?;
+        }
+
+        let first = || Block { stream, flags: flags & END_STREAM, fields: Vec::new(), received: 0 };
+        let mut block = self.block.take().unwrap_or_else(first);
+        block.fields.extend_from_slice(payload);
+        block.received += frame.len();
+        if block.stream != stream || block.received > HEADER_BLOCK_BYTES_MAX {
+            return None;
+        }
+        if flags & END_HEADERS == 0 {
+            self.block = Some(block);
+            return Some(());
+        }
+
+        let fields = self.table.remove_authority(&block.fields)?;
+        let (mut rest, mut kind, mut flags) = (&fields[..], HEADERS, block.flags);
+        loop {
+            let part = rest.split_off(..rest.len().min(FRAME_BYTES_MAX))?;
+            output.extend_from_slice(&(part.len() as u32).to_be_bytes()[1..]);
+            output.extend([kind, if rest.is_empty() { flags | END_HEADERS } else { flags }]);
+            output.extend(stream.iter().chain(part));
+            if rest.is_empty() {
+                return Some(());
+            }
+            (kind, flags) = (CONTINUATION, 0);
         }
     }
-}
-
-/// Returns a byte of a run of `$`, whose code of 13 bits is as long as any in a URL. An `X` of 8 bits follows if it fits,
-/// because the padding must be shorter than that.
-fn huffman_filler(at: u64, length: u64) -> u8 {
-    const DOLLAR: u16 = 0x1ff9;
-    const X: u16 = 0xfc;
-    let bits = length.saturating_mul(8);
-    let bit = |index: u64| match index.checked_sub(bits - bits % 13) {
-        None => DOLLAR >> (12 - index % 13),
-        Some(rest) if rest < 8 && bits % 13 >= 8 => X >> (7 - rest),
-        Some(_) => 1,
-    };
-    (at * 8..at * 8 + 8).fold(0_u8, |byte, index| (byte << 1) | (bit(index) & 1) as u8)
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for AnyAuthority<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Self { stream, filter, unread } = self.get_mut();
         let start = buffer.filled().len();
-        ready!(Pin::new(&mut self.stream).poll_read(cx, buffer))?;
-        self.frames.rewrite(&mut buffer.filled_mut()[start..]);
+
+        // An empty result would mean the end of the stream, so read on while the filter holds everything back.
+        while unread.is_empty() {
+            ready!(Pin::new(&mut *stream).poll_read(cx, buffer))?;
+            let input = &buffer.filled()[start..];
+            if input.len() <= filter.passing {
+                filter.passing -= input.len();
+                return Poll::Ready(Ok(()));
+            }
+            unread.reserve(input.len());
+            let filtered = filter.push(input, unread);
+            buffer.set_filled(start);
+            filtered.ok_or_else(|| io::Error::other("the request's headers are malformed or too large"))?;
+        }
+
+        // An idle connection keeps no buffer.
+        let later = unread.split_off(unread.len().min(buffer.remaining()));
+        buffer.put_slice(&std::mem::replace(unread, later));
         Poll::Ready(Ok(()))
     }
 }
@@ -205,39 +195,10 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for AnyAuthority<S> {
     }
 }
 
-/// Returns what the filter makes of a connection that arrives in reads of `chunk` bytes.
-#[cfg(feature = "fuzzing")]
+/// Returns what the filter makes of a connection that arrives in reads of `chunk` bytes, up to its first error.
+#[cfg(any(test, feature = "fuzzing"))]
 pub fn rewrite_authority(connection: &[u8], chunk: usize) -> Vec<u8> {
-    let (mut bytes, mut filter) = (connection.to_vec(), AnyAuthority::new(()));
-    bytes.chunks_mut(chunk).for_each(|chunk| filter.frames.rewrite(chunk));
-    bytes
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn connection(plain: &[u8], huffman: &[u8]) -> Vec<u8> {
-        let frame = |kind: u8, flags: u8, parts: &[&[u8]]| {
-            let payload = parts.concat();
-            [vec![0, 0, payload.len() as u8, kind, flags, 0, 0, 0, 1], payload].concat()
-        };
-        let others = b"\x3f\xe1\x1f\x83\x40\x01A\x00\x0f\x10\x7f\x01";
-        [
-            vec![0x41; PREFACE_BYTES],
-            frame(0, 0, &[b"\x41\x01/"]),
-            frame(HEADERS, PADDED | PRIORITY, &[b"\x02AAAAA", others, &[0x41; 128], b"\x41\x03", b"AA"]),
-            frame(CONTINUATION, 0, &[plain, b"\x01\x83", huffman, b"\x81\x44\x01/"]),
-        ]
-        .concat()
-    }
-
-    #[test]
-    fn only_the_authority_changes_wherever_the_stream_is_cut() {
-        for chunk_bytes in 1..40 {
-            let (mut bytes, mut filter) = (connection(b"://", b"abc"), AnyAuthority::new(()));
-            bytes.chunks_mut(chunk_bytes).for_each(|chunk| filter.frames.rewrite(chunk));
-            assert_eq!(bytes, connection(b"xxx", b"\xff\xcf\xe7"));
-        }
-    }
+    let (mut output, mut filter) = (Vec::new(), AnyAuthority::new(()).filter);
+    let _ = connection.chunks(chunk).try_for_each(|chunk| filter.push(chunk, &mut output));
+    output
 }

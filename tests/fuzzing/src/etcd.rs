@@ -84,7 +84,9 @@ pub(crate) fn grpc(bytes: &[u8]) -> bool {
     assert_eq!(rewrite_authority(bytes, 3), rewritten, "the headers depend on how the connection is read");
     assert_eq!(rewrite_authority(&rewritten, usize::MAX), rewritten, "the filter changes the framing");
     // Few mutations keep the length in the prefix correct.
-    body(Format::Grpc, bytes) || bytes.get(5..).is_some_and(|rest| message(Format::Grpc, rest)) || rewritten != bytes
+    body(Format::Grpc, bytes)
+        || bytes.get(5..).is_some_and(|rest| message(Format::Grpc, rest))
+        || !bytes.starts_with(&rewritten)
 }
 
 fn body(format: Format, bytes: &[u8]) -> bool {

@@ -62,6 +62,9 @@ pub(crate) const INLINE_KEYS_MAX: usize = 256;
 
 /// A watch stream sends events in batches of about this size, or of what it finds in [`BATCH_TIME_MAX`].
 pub(crate) const BATCH_BYTES: usize = 64 << 10;
+
+/// The frames of one request's headers. A larger block closes the connection.
+pub(crate) const HEADER_BLOCK_BYTES_MAX: usize = 64 << 10;
 pub(crate) const BATCH_TIME_MAX: Duration = Duration::from_millis(2);
 
 /// The size of a revision's parts, for a watcher that accepts fragments. gRPC clients accept 4 MiB by default.
