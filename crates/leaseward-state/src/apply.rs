@@ -33,7 +33,6 @@ use crate::machine::apply::{confirm_dead, open_machine, quarantine, remove_machi
 use crate::notify::apply::apply_notify;
 use crate::policy::apply::{end_pauses, put_policy, raise_feature_level};
 use crate::refusal::Refusal;
-use crate::rules::SafetyRule;
 use crate::server::apply::failover_target::{prepare, report_prepared};
 use crate::server::apply::fence::{prove_dead, settle};
 use crate::server::apply::instances::step_instances;
@@ -227,13 +226,7 @@ fn check_condition(state: &State, condition: &Condition) -> Result<(), Refusal> 
         Err(Refusal::Version { kind: kind.into(), name: name.into(), expected, current })
     };
     match condition {
-        Condition::Fence { lease, token } => {
-            let current = state.token(lease);
-            if current == Some(*token) || SafetyRule::FencedWrite.is_disabled() {
-                return Ok(());
-            }
-            Err(Refusal::StaleToken { lease: lease.to_string(), given: *token, current })
-        }
+        Condition::Fence { lease, token } => state.check_fence(lease, *token),
         Condition::LeaseFree(lease) => match state.lease(lease) {
             None if is_withheld(state, lease) => Err(withheld(lease)),
             None => Ok(()),

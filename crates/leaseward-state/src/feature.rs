@@ -232,3 +232,6 @@ pub const PREFERENCES: u32 = 30;
 /// From this level on, agents report where they keep their config sets.
 #[doc(hidden)]
 pub const SET_PLACES: u32 = 30;
+
+/// From this level on, a write of keys may be fenced by a lease.
+pub(crate) const FENCED_KEYS: u32 = 30;

@@ -14,6 +14,7 @@ use leaseward_raft::net::wire::{RpcRequest, RpcResponse};
 use leaseward_raft::runtime::random::{Source, between};
 use leaseward_state::command::{Condition, PublishSet};
 use leaseward_state::config::Digest;
+use leaseward_state::internal::kv::{KvCommand, Txn};
 use leaseward_state::{Command, Reply};
 use rand::RngCore;
 use tokio::sync::watch;
@@ -174,8 +175,12 @@ async fn write_guarded(host: &Arc<Host>, checker: &Checker, client: &Client, lea
     let conditions = vec![Condition::Fence { lease: lease.name().clone(), token: lease.token() }];
     let content = content();
     checker.guards(lease.name(), &set, lease.token(), content);
-    let commands = vec![publish(&set, None, content)];
-    let written = client.write_within(Command::Atomic { conditions, commands }, Duration::from_secs(1)).await;
+    let command = match lease.token().0 % 4 {
+        // The transaction is empty, because the workload of keys must know every write to the store.
+        0 => KvCommand::FencedTxn { lease: lease.name().clone(), token: lease.token(), txn: Txn::default() }.into(),
+        _ => Command::Atomic { conditions, commands: vec![publish(&set, None, content)] },
+    };
+    let written = client.write_within(command, Duration::from_secs(1)).await;
     if let Ok(committed) = written {
         checker.guarded_write(host.now(), lease.name(), lease.token(), committed.revision.0);
     }

@@ -6,6 +6,7 @@ use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use leaseward_state::Code;
+use leaseward_state::command::Condition;
 use leaseward_state::feature::AUDITED_KEYS;
 use leaseward_state::internal::kv::{Compare, Delete, KeyRange, KvCommand, Op, Put, Relation, Target, Txn, TxnOutcome};
 use serde::Deserialize;
@@ -183,7 +184,7 @@ fn delete(keys: KeyRange) -> Op {
     Op::Delete(Delete { keys, prev_kv: false })
 }
 
-/// Commits one operation, if the key has the `mod_revision` that the request's precondition names.
+/// Commits one operation, if the request's fence holds, and the key has the `mod_revision` that its precondition names.
 async fn commit(
     api: &Api,
     request: &KeyRequest,
@@ -191,20 +192,21 @@ async fn commit(
     keys: KeyRange,
     operation: impl FnOnce(KeyRange) -> Op,
 ) -> Result<At<Json<KvWritten>>, Fault> {
-    write.without_fence()?;
     request.check(api, &api.local_state(), &keys)?;
 
     let mut txn = Txn::from(operation(keys.clone()));
     let target = write.version().map(|expected| Target::Mod(expected.cast_signed()));
     txn.compare.extend(target.map(|target| Compare { keys: keys.clone(), relation: Relation::Equal, target }));
 
-    // Below this feature level, some nodes may not know the audited command.
-    let command = if api.local_state().feature_level() >= AUDITED_KEYS {
-        KvCommand::AuditedTxn(txn)
-    } else {
-        KvCommand::Txn(txn)
+    // Keys cannot be part of the cluster's transactions, so their command checks the fence itself.
+    let mut write = write.clone();
+    let command = match write.fence.take() {
+        Some(Condition::Fence { lease, token }) => KvCommand::FencedTxn { lease, token, txn },
+        // Below this feature level, some nodes may not know the audited command.
+        _ if api.local_state().feature_level() >= AUDITED_KEYS => KvCommand::AuditedTxn(txn),
+        _ => KvCommand::Txn(txn),
     };
-    let (revision, reply) = api.commit_single(write, command.into()).await?;
+    let (revision, reply) = api.commit_single(&write, command.into()).await?;
     let outcome = TxnOutcome::of(&reply)?;
     if outcome.succeeded {
         return Ok(At(revision, Json(KvWritten { revision: wide(outcome.revision), changed: outcome.wrote })));

@@ -171,7 +171,9 @@ impl<'a> KeyAccess<'a> {
     #[must_use]
     pub fn permits_command(&self, command: &Command) -> Option<bool> {
         match KvCommand::of(command)? {
-            KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn) => Some(self.writes_any() && self.permits(txn)),
+            KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn) | KvCommand::FencedTxn { txn, .. } => {
+                Some(self.writes_any() && self.permits(txn))
+            }
             KvCommand::Grant { .. } => Some(self.writes_any()),
             KvCommand::Revoke { id } => Some(self.may_end_lease(*id)),
             KvCommand::Compact { .. } => Some(self.may_write(&KeyRange::prefix(""))),

@@ -61,6 +61,10 @@ pub(crate) fn apply_kv(state: &mut State, command: &KvCommand, token: Option<&To
         KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn) => {
             return Ok(transact(state, txn, token)?.reply());
         }
+        KvCommand::FencedTxn { lease, token: given, txn } => {
+            state.check_fence(lease, *given)?;
+            return Ok(transact(state, txn, token)?.reply());
+        }
         KvCommand::Grant { id, ttl } => return leases::grant(state, *id, *ttl, token).map(number),
         KvCommand::Revoke { id } => leases::revoke(state, *id)?,
         KvCommand::Compact { revision } => compact::compact(&mut state.kv, *revision)?,

@@ -14,7 +14,9 @@ const KEY_BYTES_MAX: usize = 256;
 
 /// Returns what an applied command did to keys, if it is audited and has changed any.
 pub(crate) fn key_actions(command: &Command, reply: &Reply) -> Vec<Action> {
-    let Some(KvCommand::AuditedTxn(txn)) = KvCommand::of(command) else { return Vec::new() };
+    let Some(KvCommand::AuditedTxn(txn) | KvCommand::FencedTxn { txn, .. }) = KvCommand::of(command) else {
+        return Vec::new();
+    };
     match TxnOutcome::of(reply) {
         Ok(TxnOutcome { wrote: true, succeeded, .. }) => {
             if succeeded { &txn.success } else { &txn.failure }.iter().filter_map(action).collect()

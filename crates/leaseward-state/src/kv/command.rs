@@ -6,8 +6,10 @@ use super::spec::KeyValue;
 use super::txn::Txn;
 use crate::command::info::{CommandInfo, Proposer};
 use crate::doc::Document;
-use crate::feature::{AUDITED_KEYS, KEYS};
+use crate::feature::{AUDITED_KEYS, FENCED_KEYS, KEYS};
 use crate::limits::keys::KEY_TTL_SECONDS;
+use crate::name::LeaseName;
+use crate::token::FencingToken;
 
 /// A change to the key-value store. Unless a variant says otherwise, its reply is the store's revision.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -55,6 +57,15 @@ pub enum KvCommand {
     },
     /// As [`KvCommand::Txn`], and the audit log records the keys that it writes.
     AuditedTxn(Txn),
+    /// As [`KvCommand::AuditedTxn`], but refused unless a lease is held under a token.
+    FencedTxn {
+        /// The lease.
+        lease: LeaseName,
+        /// The fencing token.
+        token: FencingToken,
+        /// The transaction.
+        txn: Txn,
+    },
 }
 
 /// A step of an import.
@@ -91,7 +102,11 @@ pub(super) fn granted_ms(ttl: i64) -> u64 {
 
 impl Document for KvCommand {
     fn level(&self) -> u32 {
-        if matches!(self, Self::AuditedTxn(_)) { AUDITED_KEYS } else { KEYS }
+        match self {
+            Self::FencedTxn { .. } => FENCED_KEYS,
+            Self::AuditedTxn(_) => AUDITED_KEYS,
+            _ => KEYS,
+        }
     }
 }
 
@@ -100,7 +115,7 @@ impl KvCommand {
     pub(crate) fn info(&self) -> CommandInfo<'_> {
         use Proposer::{KeyUser, Node, Operator};
         match self {
-            Self::Txn(_) | Self::AuditedTxn(_) => KeyUser.command("kv_txn"),
+            Self::Txn(_) | Self::AuditedTxn(_) | Self::FencedTxn { .. } => KeyUser.command("kv_txn"),
             Self::Grant { .. } => KeyUser.command("kv_grant").opens(0),
             Self::Revoke { .. } => KeyUser.command("kv_revoke"),
             Self::Compact { .. } => KeyUser.command("kv_compact"),

@@ -23,7 +23,9 @@ fn visits_many(command: &Command) -> bool {
         Command::As { command, .. } | Command::Authorized { command, .. } => visits_many(command),
         Command::CloseSessions { .. } => true,
         Command::Named(named) => match named.get() {
-            Ok(NamedCommand::Kv(KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn))) => has_interval(txn),
+            Ok(NamedCommand::Kv(
+                KvCommand::Txn(txn) | KvCommand::AuditedTxn(txn) | KvCommand::FencedTxn { txn, .. },
+            )) => has_interval(txn),
             Ok(NamedCommand::Kv(other)) => !matches!(other, KvCommand::Grant { .. }),
             _ => false,
         },

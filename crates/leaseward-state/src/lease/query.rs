@@ -5,6 +5,8 @@ use std::time::Duration;
 use super::Lease;
 use crate::limits::TTL_MS_MAX;
 use crate::name::LeaseName;
+use crate::refusal::Refusal;
+use crate::rules::SafetyRule;
 use crate::session::Session;
 use crate::state::State;
 use crate::token::FencingToken;
@@ -25,6 +27,15 @@ impl State {
     #[must_use]
     pub fn token(&self, lease: &LeaseName) -> Option<FencingToken> {
         Some(self.lease(lease)?.grant()?.token)
+    }
+
+    /// Refuses a write that is fenced by `token`, unless the lease is held under it.
+    pub(crate) fn check_fence(&self, lease: &LeaseName, token: FencingToken) -> Result<(), Refusal> {
+        let current = self.token(lease);
+        if current == Some(token) || SafetyRule::FencedWrite.is_disabled() {
+            return Ok(());
+        }
+        Err(Refusal::StaleToken { lease: lease.to_string(), given: token, current })
     }
 
     /// Returns the leases whose sessions are `session`'s, with their tokens, ascending.
